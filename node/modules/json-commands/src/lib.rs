@@ -7,6 +7,7 @@ mod figures;
 mod rows;
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use holdfast_engine::boxed::{BoxedType, Item, LoadItems, SaveItems};
 use holdfast_engine::digest::ValueDigest;
@@ -15,8 +16,8 @@ use holdfast_engine::{
 };
 use holdfast_json::rdb::{self, FileItem, FileItems};
 use holdfast_json::{
-    Change, Command, Context, Dialect, Document, Effect, Fault, Node, Outcome, Reply, ToSet, Value,
-    apply, check_args, get_for_many, is_effect, run,
+    Budget, Change, Command, Context, Dialect, Document, Effect, Fault, Node, Outcome, Reply,
+    ToSet, Value, apply, check_args, get_for_many, is_effect, run,
 };
 use holdfast_resp::{Proto, write};
 
@@ -135,6 +136,7 @@ fn context(engine: &Engine, call: &Call<'_>) -> Context {
         max_size: config.json_bytes_max,
         max_depth: config.json_depth_max,
         max_answer: config.bulk_bytes_max,
+        budget: Budget::default(),
     }
 }
 
@@ -350,6 +352,12 @@ fn mset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let to_set = ToSet::check(&context, json.map(Json::document), set[1], set[2]);
         all.push((set[0], to_set.map_err(|fault| failed(call, &fault))?));
     }
+    let may_branch = |path: &[u8]| {
+        path.iter().any(|byte| b"*,:?".contains(byte)) || path.windows(2).any(|it| it == b"..")
+    };
+    if argv[1..].chunks(3).any(|set| may_branch(set[1])) {
+        check_repeated_keys(engine, call, &all)?;
+    }
     for (key, to_set) in all {
         // Skip an update that an earlier one in this command has made invalid.
         let _ = change_by(engine, call, "json.mset", key, |context, document| {
@@ -358,6 +366,32 @@ fn mset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     call.reply_ok();
     DONE
+}
+
+/// Fails if an update of `JSON.MSET` makes a later path for the same key too expensive. The updates
+/// are tried on copies, so that the command fails before it changes anything.
+fn check_repeated_keys(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    updates: &[(&[u8], ToSet<'_>)],
+) -> Result<(), CmdError> {
+    let context = Context {
+        has_copies: false,
+        ..context(engine, call)
+    };
+    let mut by_key = BTreeMap::<_, Vec<_>>::new();
+    for (key, to_set) in updates {
+        by_key.entry(*key).or_default().push(to_set);
+    }
+    for (key, updates) in by_key.into_iter().filter(|it| it.1.len() > 1) {
+        let mut copy = engine.look::<Json>(call, key)?.map(Json::document).cloned();
+        for to_set in updates {
+            if let Err(fault @ Fault::TooManyMatches) = to_set.clone().set(&context, &mut copy) {
+                return Err(failed(call, &fault));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn debug(_: &mut Engine, _: &mut Call<'_>) -> CmdResult {

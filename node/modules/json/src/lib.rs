@@ -36,6 +36,6 @@ pub use commands::{
 pub use edit::NewItem;
 pub use number::Number;
 pub use parse::{MAX_DEPTH, ParseError, ParseErrorKind, Parser, Rules, Source, parse};
-pub use path::{Dialect, Fault, Found, Path, Purpose, Selection, select};
+pub use path::{Budget, Dialect, Fault, Found, Path, Purpose, Selection, select};
 pub use text::Format;
 pub use tree::{Document, Items, List, Node, Value};

@@ -361,9 +361,11 @@ impl<'a> List<'a> {
     pub(crate) fn search_cost(self) -> usize {
         const BYTES: usize = 256;
         match self.of {
-            Node::Packed(body) => body.len() / BYTES,
+            Node::Packed(body) if self.object => body.len() / BYTES,
+            // Elements have no names, so the same bytes hold more of them.
+            Node::Packed(body) => 8 * body.len() / BYTES,
             Node::Large(large) if self.object => large.len / 64 + PIECE / BYTES,
-            Node::Large(_) => PIECE / BYTES,
+            Node::Large(_) => 4 * PIECE / BYTES,
         }
     }
 

@@ -168,3 +168,62 @@ fn large_documents_are_saved_and_freed_in_steps() {
     }
     assert!(steps > 10, "{steps}");
 }
+
+const TOO_MANY: &str = "(error) LIMIT Path matches too many values";
+
+fn nested(depth: usize) -> String {
+    format!("{}1{}", "[".repeat(depth), "]".repeat(depth))
+}
+
+#[test]
+fn explosive_paths_fail_and_change_nothing() {
+    // The path has 142,506 matches, in a document with 31 values.
+    let (document, path) = (nested(30), "$..*..*..*..*..*");
+    for names_redis in [false, true] {
+        let mut node = node();
+        node.engine.config_mut().names_redis = names_redis;
+        node.run(&format!("JSON.SET d $ {document}"));
+        node.run("JSON.SET e $ [0]");
+        node.effects();
+        for command in [
+            format!("GET d {path}"),
+            format!("MGET d {path}"),
+            format!("TYPE d {path}"),
+            format!("DEL d {path}"),
+            format!("SET d {path} 2"),
+            format!("ARRAPPEND d {path} 2"),
+            format!("MSET e $ {document} e {path} 2"),
+            // Each of these evaluations would be within the limits on its own.
+            "MGET d d d d d $..*..*..*..*".into(),
+        ] {
+            assert_eq!(node.run(&format!("JSON.{command}")), TOO_MANY, "{command}");
+        }
+        assert!(node.effects().is_empty());
+        assert_eq!(
+            node.run("JSON.MGET d e ."),
+            format!(r#"["{document}" "[0]"]"#)
+        );
+
+        // A command that a primary has executed is applied whatever it costs.
+        node.mode = Mode::Apply;
+        node.run(&format!("JSON.DEL d {path}"));
+        node.script(r#"JSON.GET d => "[[[[[]]]]]""#);
+    }
+}
+
+#[test]
+fn path_limits_grow_with_the_document() {
+    let mut node = node();
+    let document = format!("{{\"a\":[{}0]}}", "0,".repeat(120_000));
+    node.raw(&[b"JSON.SET", b"d", b"$", document.as_bytes()]);
+    for path in ["$..a..*", "$.a[?(@<1)]"] {
+        let reply = node.raw(&[b"JSON.TYPE", b"d", path.as_bytes()]);
+        assert!(reply.starts_with(b"*120001\r\n"), "{path}");
+    }
+    // There are few matches, but the command would have to search each of them.
+    let repeated = ["'a'"; 1000].join(",");
+    assert_eq!(
+        node.run(&format!("JSON.ARRINDEX d \"$[{repeated}]\" 1")),
+        TOO_MANY
+    );
+}

@@ -40,6 +40,7 @@ fuzz_target!(|data: &[u8]| {
             max_size: 1 << 20,
             max_depth: 128,
             max_answer: 1 << 20,
+            budget: Default::default(),
         };
         let (mut document, mut copy) = (None, None);
         // Each line is a command with tab-separated arguments.
@@ -52,7 +53,7 @@ fuzz_target!(|data: &[u8]| {
                 [] => Vec::new(),
                 _ => rest.split(|byte| *byte == b'\t').collect(),
             };
-            let Ok(outcome) = run(command, &context, &mut document, &args) else {
+            let Ok(outcome) = run(command, &context.clone(), &mut document, &args) else {
                 continue;
             };
             match outcome.change {

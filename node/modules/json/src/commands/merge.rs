@@ -20,7 +20,7 @@ pub fn merge<'a>(
     }
     let context = Context {
         has_copies: false,
-        ..*context
+        ..context.clone()
     };
     editor.each(places, |_, value| {
         let edits = edits(value, patch, &[], context.dialect);

@@ -18,12 +18,12 @@ pub use effect::{Effect, apply, is_effect};
 use targets::Targets;
 
 use crate::parse::{MAX_DEPTH, ParseError, ParseErrorKind, Rules, Source, parse};
-use crate::path::{Dialect, Fault};
+use crate::path::{Budget, Dialect, Fault, Path, Purpose, Selection, select_within};
 use crate::text::{Format, begin_line};
 use crate::tree::{Document, Node, Value};
 
 /// The settings and client properties that affect a command, in addition to its arguments.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Context {
     pub dialect: Dialect,
     /// Whether the client uses RESP3.
@@ -40,6 +40,8 @@ pub struct Context {
     pub max_depth: usize,
     /// `proto-max-bulk-len`: the maximum reply size in bytes.
     pub max_answer: usize,
+    /// What the command's paths may still cost.
+    pub budget: Budget,
 }
 
 /// Maximum length of a document's text, which is saved as one string in files. Leaves headroom for
@@ -47,6 +49,17 @@ pub struct Context {
 const MAX_TEXT: usize = (u32::MAX - (1 << 26)) as usize;
 
 impl Context {
+    /// Evaluates a path. A command that another server has executed must be applied at any cost.
+    fn select<'a>(
+        &self,
+        document: &'a Document,
+        path: &Path,
+        purpose: Purpose,
+    ) -> (Selection<'a>, Result<(), Fault>) {
+        let budget = (!self.is_foreign).then_some(&self.budget);
+        select_within(budget, document.root(), path, purpose)
+    }
+
     /// Returns the maximum nesting depth of a client-supplied value.
     fn depth(&self) -> usize {
         match self.dialect {
@@ -323,12 +336,15 @@ pub fn get_for_many(
             Err(Fault::Path | Fault::NoPath) => Ok(Reply::Null),
             other => other,
         },
-        Dialect::Redis => Ok(redis::get_text(context, document, path).unwrap_or(Reply::Null)),
+        Dialect::Redis => match redis::get_text(context, document, path) {
+            Err(fault) if fault != Fault::TooManyMatches => Ok(Reply::Null),
+            other => other,
+        },
     }
 }
 
 /// One validated update of a `JSON.MSET`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ToSet<'a> {
     path: &'a [u8],
     value: Given<'a>,
@@ -348,8 +364,8 @@ impl<'a> ToSet<'a> {
         json: &'a [u8],
     ) -> Result<ToSet<'a>, Fault> {
         let targets = match context.dialect {
-            Dialect::Valkey => valkey::targets(document, path),
-            Dialect::Redis => redis::targets(document, path, false, false),
+            Dialect::Valkey => valkey::targets(context, document, path),
+            Dialect::Redis => redis::targets(context, document, path, false, false),
         };
         let targets = targets.map_err(|fault| match fault {
             Fault::NewKeyNotRoot => Fault::Syntax,
@@ -371,8 +387,8 @@ impl<'a> ToSet<'a> {
         document: &mut Option<Document>,
     ) -> Result<Outcome<'a>, Fault> {
         let targets = match context.dialect {
-            Dialect::Valkey => valkey::targets(document.as_ref(), self.path)?,
-            Dialect::Redis => redis::targets(document.as_ref(), self.path, false, false)?,
+            Dialect::Valkey => valkey::targets(context, document.as_ref(), self.path)?,
+            Dialect::Redis => redis::targets(context, document.as_ref(), self.path, false, false)?,
         };
         targets.check(context, document.as_ref(), &self.value, self.depth)?;
         Ok(targets.set(context, document, &self.value))

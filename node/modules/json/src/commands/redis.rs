@@ -15,7 +15,7 @@ use super::{
 use crate::bson::first_value;
 use crate::number::{Number as Written, shortest};
 use crate::path::redis::whole;
-use crate::path::{Dialect, Fault, Found, Path, Purpose, Step, select};
+use crate::path::{Dialect, Fault, Found, Path, Purpose, Step};
 use crate::text::Format;
 use crate::tree::{Document, Node, Value};
 
@@ -61,13 +61,13 @@ pub fn run<'a>(
     match command {
         ArrAppend => {
             let values = parse_all(context, &args[1..])?;
-            let found = arrays(document, name, true)?;
+            let found = arrays(context, document, name, true)?;
             values.insert(context, document, found, |len| len)
         }
         ArrInsert => {
             let index = int(1, None)?;
             let values = parse_all(context, &args[2..])?;
-            let found = arrays(document, name, false)?;
+            let found = arrays(context, document, name, false)?;
             let at = |len: usize| {
                 let index = if index < 0 { index + len as i64 } else { index };
                 usize::try_from(index).ok().filter(|index| *index <= len)
@@ -80,7 +80,7 @@ pub fn run<'a>(
         }
         ArrTrim => {
             let (start, stop) = (int(1, None)?, int(2, None)?);
-            let found = arrays(document, name, false)?;
+            let found = arrays(context, document, name, false)?;
             found.change(context, document, |node| {
                 super::trim(node, |len| trimmed(start, stop, len))
             })
@@ -98,6 +98,7 @@ pub fn run<'a>(
             let wanted = context.parse(args[1])?.0.value;
             let index = |node: Node<'_>| index_of(node, wanted.root(), start, end);
             read(
+                context,
                 document,
                 name,
                 |node| Ok(int_or_null(index(node))),
@@ -121,7 +122,7 @@ fn append_string<'a>(
     name: &[u8],
     json: &'a [u8],
 ) -> Result<Outcome<'a>, Fault> {
-    let found = find(document, name, string_len, "not a string", false)?;
+    let found = find(context, document, name, string_len, "not a string", false)?;
     if found.fitting.iter().all(Option::is_none) {
         return found.change(context, document, |_| (None, Reply::Null));
     }
@@ -148,7 +149,7 @@ fn toggle<'a>(
         Value::Bool(value) => Some(value),
         _ => None,
     };
-    let found = find(document, name, bool, "not a bool", false)?;
+    let found = find(context, document, name, bool, "not a bool", false)?;
     let many = found.many;
     found.change(context, document, |node| match node.value() {
         Value::Bool(value) => {
@@ -176,6 +177,7 @@ fn inspect<'a>(
                 return missing(name);
             };
             read(
+                context,
                 present,
                 name,
                 |node| Ok(int_or_null(len(node, false))),
@@ -190,6 +192,7 @@ fn inspect<'a>(
                 return missing(name);
             };
             read(
+                context,
                 present,
                 name,
                 |node| Ok(int_or_null(string_len(node))),
@@ -211,7 +214,7 @@ fn inspect<'a>(
                 None => Err(expected("object", kind(node))),
             };
             let all = |node| Ok(int_or_null(len(node, true)));
-            null_if_missing(read(present, name, all, one), name)
+            null_if_missing(read(context, present, name, all, one), name)
         }
         ObjKeys => {
             let Some(present) = document else {
@@ -223,14 +226,14 @@ fn inspect<'a>(
                 names.ok_or_else(|| no_path_or(&fixed(name), "not an object"))
             };
             let all = |node| Ok(names(node, &room)?.unwrap_or(Reply::Null));
-            null_if_missing(read(present, name, all, one), name)
+            null_if_missing(read(context, present, name, all, one), name)
         }
         Type => {
             let reply = match document {
                 None => Reply::Null,
                 Some(present) => {
                     let of = |node| Ok(text(kind(node)));
-                    let reply = read(present, name, of, of);
+                    let reply = read(context, present, name, of, of);
                     null_if_missing(reply, name)?.reply
                 }
             };
@@ -246,7 +249,7 @@ fn inspect<'a>(
             Some(present) => {
                 let room = ReplyBudget::new(context);
                 let resp = |node| resp(node, &room);
-                read(present, name, resp, resp)
+                read(context, present, name, resp, resp)
             }
         },
         Debug => {
@@ -255,7 +258,7 @@ fn inspect<'a>(
             match document {
                 None if many => Ok(Reply::Array(Vec::new()).into()),
                 None => Ok(Reply::Int(0).into()),
-                Some(present) => read(present, name, memory, memory),
+                Some(present) => read(context, present, name, memory, memory),
             }
         }
         _ => unreachable!("{command:?} describes nothing"),
@@ -311,22 +314,24 @@ fn null_if_missing<'a>(
 }
 
 fn search<'a>(
+    context: &Context,
     document: &'a Document,
     path: &Path,
     purpose: Purpose,
 ) -> Result<Vec<Found<'a>>, Fault> {
-    let (selection, result) = select(document.root(), path, purpose);
+    let (selection, result) = context.select(document, path, purpose);
     result.map(|()| selection.found)
 }
 
 fn read<'a, 'o>(
+    context: &Context,
     document: &'a Document,
     name: &[u8],
     all: impl Fn(Node<'a>) -> Result<Reply, Fault>,
     one: impl Fn(Node<'a>) -> Result<Reply, Fault>,
 ) -> Result<Outcome<'o>, Fault> {
     let path = Path::parse(name, Dialect::Redis)?;
-    let found = search(document, &path, Purpose::Read)?;
+    let found = search(context, document, &path, Purpose::Read)?;
     if path.many {
         let all = found.iter().map(|found| all(found.node));
         return Ok(Reply::Array(all.collect::<Result<_, _>>()?).into());
@@ -369,6 +374,7 @@ impl<T> ToChange<T> {
 /// Finds the values to modify. For a legacy path (without `$`), keeps only values of the right
 /// type, and fails if there are none.
 fn find<T>(
+    context: &Context,
     document: &Option<Document>,
     name: &[u8],
     fits: impl Fn(Node<'_>) -> Option<T>,
@@ -377,7 +383,7 @@ fn find<T>(
 ) -> Result<ToChange<T>, Fault> {
     let path = Path::parse(name, Dialect::Redis)?;
     let document = document.as_ref().ok_or(Fault::from(MISSING_KEY))?;
-    let found = search(document, &path, Purpose::Change)?.into_iter();
+    let found = search(context, document, &path, Purpose::Change)?.into_iter();
     let found = found.map(|found| (found.place, fits(found.node)));
     let (places, fitting): (Vec<_>, Vec<_>) = found
         .filter(|(_, fitting)| path.many || fitting.is_some())
@@ -395,12 +401,13 @@ fn find<T>(
 
 /// Finds the arrays at a path, with their lengths.
 fn arrays(
+    context: &Context,
     document: &Option<Document>,
     name: &[u8],
     original: bool,
 ) -> Result<ToChange<i64>, Fault> {
     let len = |node: Node<'_>| len(node, false);
-    find(document, name, len, "not an array", original)
+    find(context, document, name, len, "not an array", original)
 }
 
 /// Values to insert into arrays.
@@ -555,6 +562,7 @@ fn arithmetic<'a>(
     let for_many = context.resp3.then(|| fixed(name));
     let name = for_many.as_deref().unwrap_or(name);
     let found = find(
+        context,
         document,
         name,
         Number::of,
@@ -618,7 +626,7 @@ fn clear<'a>(
         Value::Number(text) if text.to_double() != 0.0 => Some(Document::int(0)),
         _ => None,
     };
-    let found = search(document, &path, Purpose::Change)?.into_iter();
+    let found = search(context, document, &path, Purpose::Change)?.into_iter();
     let found = found.filter(|found| cleared(found.node).is_some());
     // Values inside a cleared container are not counted.
     let places = outermost(found.map(|found| found.place).collect());
@@ -645,7 +653,7 @@ fn del<'a>(
     let Some(document) = document else {
         return Ok(Reply::Int(0).into());
     };
-    let found = search(document, &path, Purpose::Change)?.into_iter();
+    let found = search(context, document, &path, Purpose::Change)?.into_iter();
     let places: Vec<_> = found.map(|found| found.place).collect();
     if places.iter().any(Vec::is_empty) {
         return Ok(Outcome {
@@ -686,6 +694,7 @@ fn parse_as<'a>(
 /// Finds what a path would set: existing values, unless `new` (`NX`) is set, or else new members,
 /// unless `old` (`XX`) is set.
 pub fn targets(
+    context: &Context,
     document: Option<&Document>,
     name: &[u8],
     new: bool,
@@ -700,7 +709,7 @@ pub fn targets(
         _ => return Ok(Targets::of_key()),
     };
     let path = Path::parse(name, Dialect::Redis)?;
-    let found = search(document, &path, Purpose::Change)?;
+    let found = search(context, document, &path, Purpose::Change)?;
     if !new && !found.is_empty() {
         return Ok(Targets {
             places: found.into_iter().map(|found| found.place).collect(),
@@ -716,7 +725,7 @@ pub fn targets(
     let mut above = path.clone();
     match above.steps.pop() {
         Some(Step::Name(name)) => {
-            let objects = search(document, &above, Purpose::Change)?.into_iter();
+            let objects = search(context, document, &above, Purpose::Change)?.into_iter();
             let objects = objects.filter(|object| match object.node.value() {
                 Value::Object(members) => members.member(&name).is_none(),
                 _ => false,
@@ -752,7 +761,7 @@ fn set<'a>(
         }
     }
     let (value, depth) = parse_as(context, args[1], bson)?;
-    let targets = targets(document.as_ref(), args[0], new, old)?;
+    let targets = targets(context, document.as_ref(), args[0], new, old)?;
     targets.check(context, document.as_ref(), &value, depth)?;
     if targets.is_empty() {
         return Ok(Reply::Null.into());
@@ -774,7 +783,7 @@ fn merge_patch<'a>(
         bson = is_bson(options.next())?;
     }
     let (value, depth) = parse_as(context, args[1], bson)?;
-    let mut targets = targets(document.as_ref(), args[0], false, false)?;
+    let mut targets = targets(context, document.as_ref(), args[0], false, false)?;
     if document.is_some() && targets.whole {
         // Merge into the existing root instead of replacing the document.
         (targets.whole, targets.places) = (false, vec![Vec::new()]);
@@ -837,7 +846,7 @@ fn get<'a>(
         let (mut all, room) = (Vec::with_capacity(paths.len()), ReplyBudget::new(context));
         for name in paths {
             let found = match Path::parse(name, Dialect::Redis) {
-                Ok(path) => search(document, &path, Purpose::Read)?,
+                Ok(path) => search(context, document, &path, Purpose::Read)?,
                 Err(_) => Vec::new(),
             };
             let values = found.iter();
@@ -885,7 +894,7 @@ fn write_path(
     level: usize,
 ) -> Result<(), Fault> {
     let path = Path::parse(name, Dialect::Redis)?;
-    let found = search(document, &path, Purpose::Read)?;
+    let found = search(context, document, &path, Purpose::Read)?;
     if !many.unwrap_or(path.many) {
         let name = if many.is_some() {
             name.to_vec()
@@ -953,7 +962,7 @@ fn pop<'a>(
         _ => expand(element, how, &Format::default(), &ReplyBudget::endless())
             .expect("there is room for all"),
     };
-    arrays(document, name, false)?.change(context, document, |node| {
+    arrays(context, document, name, false)?.change(context, document, |node| {
         let index = |len: i64| match index {
             ..0 => index.saturating_add(len).max(0),
             _ => index.min(len - 1),

@@ -8,7 +8,7 @@ use super::{
     int_or_null, json, len, names, parse_int, string_len, text, type_name,
 };
 use crate::number::{precise, short};
-use crate::path::{Dialect, Fault, Found, Path, Purpose, select, unique};
+use crate::path::{Dialect, Fault, Found, Path, Purpose, unique};
 use crate::text::{Format, write_string};
 use crate::tree::{Document, Node, Value};
 
@@ -139,12 +139,24 @@ pub fn run<'a>(
         StrAppend => str_append(context, present, &path, args[args.len() - 1]),
         Toggle => toggle(context, present, &path),
         ArrIndex => arr_index(context, present, &path, args[1], first, second),
-        Debug => debug(present, args[0], &path, args.len() == 1),
-        ArrLen => lengths(present, &path, |node| len(node, false), Fault::NotArray),
-        ObjLen => lengths(present, &path, |node| len(node, true), Fault::NotObject),
-        StrLen => lengths(present, &path, string_len, Fault::NotString),
+        Debug => debug(context, present, args[0], &path, args.len() == 1),
+        ArrLen => lengths(
+            context,
+            present,
+            &path,
+            |node| len(node, false),
+            Fault::NotArray,
+        ),
+        ObjLen => lengths(
+            context,
+            present,
+            &path,
+            |node| len(node, true),
+            Fault::NotObject,
+        ),
+        StrLen => lengths(context, present, &path, string_len, Fault::NotString),
         ObjKeys => obj_keys(context, present, &path),
-        Type => match self::read(present, &path) {
+        Type => match self::read(context, present, &path) {
             Err(Fault::Path | Fault::NoPath) => Ok(Reply::Null.into()),
             found => one_or_all(&path, found?, |node| {
                 Ok(Reply::Simple(type_name(node.value())))
@@ -152,15 +164,21 @@ pub fn run<'a>(
         },
         Resp => {
             let room = ReplyBudget::new(context);
-            one_or_all(&path, self::read(present, &path)?, |node| resp(node, &room))
+            one_or_all(&path, self::read(context, present, &path)?, |node| {
+                resp(node, &room)
+            })
         }
         Get | Set => unreachable!("handled above"),
     }
 }
 
 /// Finds values to read. A legacy path (without `$`) must match at least one.
-fn read<'a>(document: &'a Document, path: &Path) -> Result<Vec<Found<'a>>, Fault> {
-    let (selection, result) = select(document.root(), path, Purpose::Read);
+fn read<'a>(
+    context: &Context,
+    document: &'a Document,
+    path: &Path,
+) -> Result<Vec<Found<'a>>, Fault> {
+    let (selection, result) = context.select(document, path, Purpose::Read);
     match result {
         Err(fault) if !path.many || fault.is_fatal() => Err(fault),
         _ if !path.many && selection.found.is_empty() => Err(Fault::NoPath),
@@ -170,12 +188,13 @@ fn read<'a>(document: &'a Document, path: &Path) -> Result<Vec<Found<'a>>, Fault
 
 /// Finds values to modify. A legacy path (without `$`) must match at least one of the right type.
 fn find<'a>(
+    context: &Context,
     document: &'a Document,
     path: &Path,
     fits: impl Fn(Node<'_>) -> bool,
     none: Fault,
 ) -> Result<Vec<Found<'a>>, Fault> {
-    let (selection, result) = select(document.root(), path, Purpose::Change);
+    let (selection, result) = context.select(document, path, Purpose::Change);
     result?;
     let found = unique(selection.found);
     if !path.many && !found.iter().any(|found| fits(found.node)) {
@@ -227,13 +246,17 @@ fn is_array(node: Node<'_>) -> bool {
 }
 
 /// Finds what a path would set. `document` is `None` if the key does not exist.
-pub fn targets(document: Option<&Document>, path: &[u8]) -> Result<Targets, Fault> {
+pub fn targets(
+    context: &Context,
+    document: Option<&Document>,
+    path: &[u8],
+) -> Result<Targets, Fault> {
     if matches!(path, b"." | b"$") {
         return Ok(Targets::of_key());
     }
     let document = document.ok_or(Fault::NewKeyNotRoot)?;
     let path = Path::parse(path, Dialect::Valkey)?;
-    let (mut selection, result) = select(document.root(), &path, Purpose::Set);
+    let (mut selection, result) = context.select(document, &path, Purpose::Set);
     result?;
     selection.missing.sort_unstable();
     selection.missing.dedup();
@@ -270,7 +293,7 @@ fn set<'a>(
     args: &[&'a [u8]],
     (new, old): (bool, bool),
 ) -> Result<Outcome<'a>, Fault> {
-    let targets = targets(document.as_ref(), args[0])?;
+    let targets = targets(context, document.as_ref(), args[0])?;
     let (finds, adds) = match targets.whole {
         true => (document.is_some(), document.is_none()),
         false => (!targets.places.is_empty(), !targets.objects.is_empty()),
@@ -292,7 +315,7 @@ pub fn get(
     let mut out = Vec::new();
     if paths.len() < 2 {
         let path = Path::parse(paths.first().copied().unwrap_or(b"."), Dialect::Valkey)?;
-        let found = read(document, &path)?;
+        let found = read(context, document, &path)?;
         if path.many {
             write_list(context, &mut out, &found, format, 0)?;
         } else {
@@ -305,7 +328,7 @@ pub fn get(
     for (number, text) in paths.iter().enumerate() {
         let mut path = Path::parse(text, Dialect::Valkey)?;
         path.many = many;
-        let found = read(document, &path)?;
+        let found = read(context, document, &path)?;
         if number > 0 {
             out.push(b',');
         }
@@ -348,7 +371,7 @@ fn write_list(
 }
 
 fn del<'a>(context: &Context, document: &mut Document, path: &Path) -> Result<Outcome<'a>, Fault> {
-    let (selection, result) = select(document.root(), path, Purpose::Delete);
+    let (selection, result) = context.select(document, path, Purpose::Delete);
     match result {
         Err(Fault::Path | Fault::NoPath) => return Ok(Reply::Int(0).into()),
         result => result?,
@@ -371,7 +394,7 @@ fn merge_patch<'a>(
     patch: &'a [u8],
 ) -> Result<Outcome<'a>, Fault> {
     let (patch, depth) = context.parse(patch)?;
-    let (mut selection, result) = select(document.root(), path, Purpose::Set);
+    let (mut selection, result) = context.select(document, path, Purpose::Set);
     result?;
     selection.missing.sort_unstable();
     selection.missing.dedup();
@@ -431,7 +454,7 @@ fn arithmetic<'a>(
     operand: Node<'_>,
 ) -> Result<Outcome<'a>, Fault> {
     context.check_size(Some(document), 0, 0)?;
-    let (selection, result) = select(document.root(), path, Purpose::Change);
+    let (selection, result) = context.select(document, path, Purpose::Change);
     result?;
     let found = unique(selection.found);
     let (mut places, mut values) = (
@@ -479,12 +502,13 @@ fn arithmetic<'a>(
 }
 
 fn lengths<'a>(
+    context: &Context,
     document: &Document,
     path: &Path,
     len: impl Fn(Node<'_>) -> Option<i64>,
     none: Fault,
 ) -> Result<Outcome<'a>, Fault> {
-    let found = read(document, path)?;
+    let found = read(context, document, path)?;
     let all = found.iter().map(|found| int_or_null(len(found.node)));
     match results(path, all.collect()) {
         Reply::Null => Err(none),
@@ -499,7 +523,7 @@ fn str_append<'a>(
     json: &'a [u8],
 ) -> Result<Outcome<'a>, Fault> {
     let is_string = |node: Node<'_>| string_len(node).is_some();
-    let places = places(find(document, path, is_string, Fault::NotString)?);
+    let places = places(find(context, document, path, is_string, Fault::NotString)?);
     let (more, _) = context.parse(json)?;
     let Value::String(added) = more.value.root().value() else {
         return Err(Fault::ValueNotString);
@@ -524,7 +548,7 @@ fn toggle<'a>(
     path: &Path,
 ) -> Result<Outcome<'a>, Fault> {
     let is_bool = |node: Node<'_>| matches!(node.value(), Value::Bool(_));
-    let (selection, result) = select(document.root(), path, Purpose::Change);
+    let (selection, result) = context.select(document, path, Purpose::Change);
     match result {
         Err(fault) if !path.many || fault.is_fatal() => return Err(fault),
         _ => {}
@@ -552,7 +576,7 @@ fn toggle<'a>(
 }
 
 fn obj_keys<'a>(context: &Context, document: &Document, path: &Path) -> Result<Outcome<'a>, Fault> {
-    let found = match read(document, path) {
+    let found = match read(context, document, path) {
         Err(Fault::Path | Fault::NoPath) => return Ok(Reply::Null.into()),
         found => found?,
     };
@@ -582,7 +606,7 @@ fn insert<'a>(
     index: Option<i64>,
     values: &[&'a [u8]],
 ) -> Result<Outcome<'a>, Fault> {
-    let found = find(document, path, is_array, Fault::NotArray)?;
+    let found = find(context, document, path, is_array, Fault::NotArray)?;
     // The array itself adds a nesting level.
     let above = 1 + found
         .iter()
@@ -636,7 +660,7 @@ fn pop<'a>(
     path: &Path,
     index: i64,
 ) -> Result<Outcome<'a>, Fault> {
-    let places = places(find(document, path, is_array, Fault::NotArray)?);
+    let places = places(find(context, document, path, is_array, Fault::NotArray)?);
     let mut editor = Editor::new(context, document);
     let all = editor.each(&places, |_, node| {
         let index = |len: i64| match index {
@@ -655,7 +679,7 @@ fn trim<'a>(
     start: i64,
     stop: i64,
 ) -> Result<Outcome<'a>, Fault> {
-    let places = places(find(document, path, is_array, Fault::NotArray)?);
+    let places = places(find(context, document, path, is_array, Fault::NotArray)?);
     let mut editor = Editor::new(context, document);
     let all = editor.each(&places, |_, node| {
         let keep = |len: i64| (start.max(0), stop.min(len - 1) + 1);
@@ -669,7 +693,7 @@ fn clear<'a>(
     document: &mut Document,
     path: &Path,
 ) -> Result<Outcome<'a>, Fault> {
-    let (selection, result) = select(document.root(), path, Purpose::Change);
+    let (selection, result) = context.select(document, path, Purpose::Change);
     result?;
     let cleared = |node: Node<'_>| match node.value() {
         Value::Array(items) if !items.is_empty() => Some(Document::empty(false)),
@@ -698,7 +722,7 @@ fn arr_index<'a>(
     start: i64,
     stop: i64,
 ) -> Result<Outcome<'a>, Fault> {
-    let found = read(document, path)?;
+    let found = read(context, document, path)?;
     if !path.many && found.iter().all(|found| len(found.node, false).is_none()) {
         return Err(Fault::NotArray);
     }
@@ -759,6 +783,7 @@ fn fields(node: Node<'_>) -> i64 {
 }
 
 fn debug<'a>(
+    context: &Context,
     document: &Document,
     what: &[u8],
     path: &Path,
@@ -774,6 +799,6 @@ fn debug<'a>(
     } else {
         return Err(Fault::Subcommand);
     };
-    let found = read(document, path)?;
+    let found = read(context, document, path)?;
     one_or_all(path, found, |node| Ok(Reply::Int(measure(node))))
 }

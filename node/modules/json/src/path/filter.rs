@@ -5,15 +5,16 @@ use std::collections::{HashMap, HashSet};
 
 use regex_lite::{Regex, RegexBuilder};
 
+use super::budget::Cost;
 use super::select::{Found, Search, items};
 use super::{Dialect, Fault, Operator, Step, Term, Test};
 use crate::tree::{Node, Value};
 
 /// State shared between a search and the nested searches of its filters.
 #[derive(Debug, Default)]
-pub struct Shared<'a> {
-    /// The number of values visited.
-    pub work: usize,
+pub(super) struct Shared<'a> {
+    pub spent: Cost,
+    pub limit: Cost,
     /// The current recursion depth.
     pub calls: usize,
     /// The current total depth of all nested `..` descents.
@@ -114,7 +115,7 @@ impl<'a> Search<'a, '_> {
                 Ok(all)
             }
             _ => {
-                self.spend(len)?;
+                self.spend(len.max(1))?;
                 let mut all = Vec::new();
                 for number in 0..len {
                     if passes(self, number, test)? {
@@ -320,7 +321,18 @@ impl<'a> Search<'a, '_> {
                 _ => Ok(false),
             };
         }
-        let order = order(left.value(), right.value());
+        let values = (left.value(), right.value());
+        let smaller = left.memory().min(right.memory());
+        self.spend(match values {
+            (Value::Array(_), Value::Array(_)) | (Value::Object(_), Value::Object(_)) => {
+                smaller / 4
+            }
+            (Value::Number(_) | Value::Int(_), Value::Number(_) | Value::Int(_)) => {
+                (left.memory() + right.memory()) / 64
+            }
+            _ => smaller / 256,
+        })?;
+        let order = order(values.0, values.1);
         if !redis && matches!(left.value(), Value::Null) {
             return Ok(order.is_some() && operator == Operator::Equal);
         }
@@ -358,7 +370,7 @@ impl<'a> Search<'a, '_> {
         };
         // In the worst case, every state is tried at every byte. 64 such steps cost as much as
         // visiting one value.
-        self.spend(text.len().saturating_mul(size / STATE) / 64)?;
+        self.spend(text.len().saturating_mul(size / STATE) / 64 + pattern.len() / 256)?;
         let matches = match (&regex, std::str::from_utf8(text)) {
             (Some(regex), Ok(text)) => regex.is_match(text),
             _ => false,

@@ -4,6 +4,7 @@
 //! Both parse into the same [`Step`]s, which `select.rs` and `filter.rs` evaluate. Where the
 //! modules' semantics differ, evaluation depends on the [`Dialect`].
 
+mod budget;
 mod filter;
 pub mod redis;
 mod select;
@@ -11,7 +12,8 @@ mod valkey;
 
 use std::borrow::Cow;
 
-pub use select::{Found, Purpose, Selection, select, unique};
+pub use budget::Budget;
+pub use select::{Found, Purpose, Selection, select, select_within, unique};
 
 use crate::tree::Document;
 

@@ -1,20 +1,21 @@
 //! Path evaluation: finds the values that a path selects.
 
+use super::budget::Budget;
 use super::filter::Shared;
 use super::{Dialect, Fault, Path, Step};
 use crate::parse::MAX_DEPTH;
 use crate::tree::{List, Node, Value};
 
-/// Limit on the number of values a search may visit, counting repeats. It bounds a search to a few
-/// seconds.
-const MAX_WORK: usize = 10_000_000;
 /// Recursion limit: one call per document level, plus some for steps that stay on the same level.
 const MAX_CALLS: usize = MAX_DEPTH + 200;
 /// Limit on the total depth of nested `..` descents. A filter at the deepest level can start again
 /// from the root.
 const MAX_DESCENTS: usize = 2 * MAX_DEPTH;
-/// Maximum number of values that a path may match.
-const MAX_FOUND: usize = 2_000_000;
+/// Factor on the size of the matches of a path with several `..`. Such a path can select each value
+/// many times, so on a large document it has to fail long before it has used the whole allowance.
+const REPEATING_WEIGHT: usize = 8;
+/// Number of values that can be skipped for the cost of visiting one.
+const SKIPS_PER_STEP: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
@@ -53,13 +54,16 @@ pub(super) struct Search<'a, 's> {
     purpose: Purpose,
     pub root: Node<'a>,
     keeps_places: bool,
+    /// Factor on the size of each match. It is zero inside a filter, which returns no matches.
+    weight: usize,
     trail: Vec<u32>,
     descended: bool,
     pub shared: &'s mut Shared<'a>,
     into: Selection<'a>,
 }
 
-/// Finds the values that a path selects, in path order.
+/// Finds the values that a path selects, in path order, within the limits that apply to each
+/// document of an index or a query.
 ///
 /// # Errors
 ///
@@ -70,11 +74,27 @@ pub fn select<'a>(
     path: &Path,
     purpose: Purpose,
 ) -> (Selection<'a>, Result<(), Fault>) {
+    select_within(Some(&Budget::per_document()), root, path, purpose)
+}
+
+/// Like [`select`], but charges a command's budget. Without a budget, the cost is not limited.
+pub fn select_within<'a>(
+    budget: Option<&Budget>,
+    root: Node<'a>,
+    path: &Path,
+    purpose: Purpose,
+) -> (Selection<'a>, Result<(), Fault>) {
     let mut shared = Shared::default();
+    shared.limit = Budget::limit(budget, root.memory());
     let mut search = Search::new(path.dialect, root, &mut shared);
     (search.many, search.purpose) = (path.many, purpose);
     search.keeps_places |= purpose != Purpose::Read;
+    let mut descents = path.steps.iter().filter(|it| matches!(it, Step::Descend));
+    search.weight = descents.nth(1).map_or(1, |_| REPEATING_WEIGHT);
     let result = search.run(root, &path.steps);
+    if let Some(budget) = budget {
+        budget.charge(search.shared.spent, root.memory());
+    }
     (search.into, result)
 }
 
@@ -110,6 +130,7 @@ impl<'a, 's> Search<'a, 's> {
             purpose: Purpose::Read,
             root,
             keeps_places: false,
+            weight: 0,
             trail: Vec::new(),
             descended: false,
             shared,
@@ -121,7 +142,7 @@ impl<'a, 's> Search<'a, 's> {
     fn run(&mut self, from: Node<'a>, steps: &[Step]) -> Result<(), Fault> {
         self.keeps_places |= self.valkey() && steps.contains(&Step::Descend);
         let result = self.follow(from, steps);
-        if self.valkey() && self.descended {
+        if self.valkey() && self.descended && result != Err(Fault::TooManyMatches) {
             self.into.found = unique(std::mem::take(&mut self.into.found));
         }
         result
@@ -129,7 +150,10 @@ impl<'a, 's> Search<'a, 's> {
 
     /// Evaluates a path inside a filter.
     pub fn values(mut self, from: Node<'a>, steps: &[Step]) -> Result<Vec<Found<'a>>, Fault> {
+        let matches = self.shared.spent.matches;
         self.run(from, steps)?;
+        // The filter drops these matches at once.
+        self.shared.spent.matches = matches;
         Ok(self.into.found)
     }
 
@@ -139,8 +163,8 @@ impl<'a, 's> Search<'a, 's> {
 
     /// Charges `work` against the search's budget.
     pub fn spend(&mut self, work: usize) -> Result<(), Fault> {
-        self.shared.work += work;
-        if self.shared.work > MAX_WORK {
+        self.shared.spent.steps += work;
+        if self.shared.spent.steps > self.shared.limit.steps {
             return Err(Fault::TooManyMatches);
         }
         Ok(())
@@ -152,14 +176,30 @@ impl<'a, 's> Search<'a, 's> {
         members: List<'a>,
         name: &[u8],
     ) -> Result<Option<(usize, Node<'a>)>, Fault> {
-        self.spend(members.search_cost())?;
+        self.spend(members.search_cost() + name.len() / 256)?;
         Ok(members.member(name))
     }
 
-    fn found(&mut self, node: Node<'a>) -> Result<(), Fault> {
-        if self.into.found.len() >= MAX_FOUND {
+    /// Charges a match of `bytes` bytes at the current location.
+    fn count_match(&mut self, bytes: usize) -> Result<(), Fault> {
+        let levels = if self.keeps_places {
+            self.trail.len()
+        } else {
+            0
+        };
+        let Shared { spent, limit, .. } = &mut *self.shared;
+        spent.matches += 1;
+        spent.levels += levels;
+        spent.bytes = spent.bytes.saturating_add(self.weight * (bytes + levels));
+        if spent.matches > limit.matches || spent.levels > limit.levels || spent.bytes > limit.bytes
+        {
             return Err(Fault::TooManyMatches);
         }
+        Ok(())
+    }
+
+    fn found(&mut self, node: Node<'a>) -> Result<(), Fault> {
+        self.count_match(node.memory())?;
         let place = match self.keeps_places {
             true => self.trail.clone(),
             false => Vec::new(),
@@ -273,6 +313,7 @@ impl<'a, 's> Search<'a, 's> {
             if !is_last {
                 return Err(Fault::NoPath);
             }
+            self.count_match(name.len())?;
             self.into.missing.push(self.trail.clone());
             self.into.name = name.to_vec();
         }
@@ -294,7 +335,7 @@ impl<'a, 's> Search<'a, 's> {
             },
             Step::Indexes(indexes) => {
                 for index in indexes {
-                    self.spend(elements.search_cost())?;
+                    self.spend(elements.search_cost().max(1))?;
                     if let Some((index, element)) = element(self.index(*index, len)) {
                         self.item(index, element, rest)?;
                     }
@@ -315,7 +356,7 @@ impl<'a, 's> Search<'a, 's> {
                     _ => (end + 1, (start + 1).min(len)),
                 };
                 // Skipped elements also have to be traversed.
-                self.spend(last.max(0) as usize / 32)?;
+                self.spend(last.max(0) as usize / SKIPS_PER_STEP)?;
                 let chosen = (elements.iter().enumerate())
                     .take(last.max(0) as usize)
                     .skip(first as usize);
@@ -361,6 +402,10 @@ impl<'a, 's> Search<'a, 's> {
             _ => {}
         }
         for (number, (_, item)) in items.into_iter().flatten().enumerate() {
+            // valkey-json skips scalars without visiting them.
+            self.spend(usize::from(
+                self.valkey() && (number + 1) % SKIPS_PER_STEP == 0,
+            ))?;
             self.trail.push(number as u32);
             self.shared.descents += 1;
             self.descend(item, steps)?;

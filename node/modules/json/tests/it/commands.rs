@@ -1,8 +1,8 @@
 //! Tests of the commands. The expected replies are those of the real JSON modules.
 
 use holdfast_json::{
-    Change, Command, Context, Dialect, Document, MAX_DEPTH, Reply, Rules, Source, apply, is_effect,
-    parse, run,
+    Budget, Change, Command, Context, Dialect, Document, MAX_DEPTH, Reply, Rules, Source, apply,
+    is_effect, parse, run,
 };
 
 use crate::random::Random;
@@ -47,6 +47,7 @@ fn context(dialect: Dialect) -> Context {
         max_size: 0,
         max_depth: 128,
         max_answer: 512 << 20,
+        budget: Budget::default(),
     }
 }
 
@@ -80,6 +81,10 @@ fn execute(
     command: Command,
     args: &[&[u8]],
 ) -> String {
+    let context = &Context {
+        budget: Budget::default(),
+        ..*context
+    };
     let before = document.clone();
     let text = |document: &Option<Document>| document.as_ref().map(Document::to_text);
     let outcome = match run(command, context, document, args) {
@@ -704,7 +709,7 @@ fn adversarial_commands_are_bounded() {
     assert_eq!(run(&valkey, document, Command::Get, &get), too_long);
     let resp3 = Context {
         resp3: true,
-        ..redis
+        ..redis.clone()
     };
     let get = ["format", "EXPAND1", "indent", &indent, "$..*"];
     assert_eq!(run(&resp3, document, Command::Get, &get), too_long);

@@ -1,0 +1,111 @@
+//! Limits on path evaluation. They count work instead of time, so they do not depend on load.
+//!
+//! A short path can select each value many times: the cost of `$..*..*..*` grows with the cube of
+//! the document's depth. Each evaluation therefore has an allowance in proportion to the document's
+//! size, which suffices to visit every value several times. Costs above the allowance come from a
+//! reserve that all paths of a command share.
+
+use std::cell::Cell;
+
+/// Maximum number of steps of one path, whatever the document's size.
+const PATH_STEPS_MAX: usize = 10_000_000;
+/// Maximum number of steps of all paths of a command.
+const COMMAND_STEPS_MAX: usize = 5 * PATH_STEPS_MAX;
+/// Maximum number of matches of one path, whatever the document's size.
+const MATCHES_MAX: usize = 2_000_000;
+/// Maximum total length of the locations of one path's matches. They then use 128 MB.
+const LEVELS_MAX: usize = 16 * MATCHES_MAX;
+
+/// The resources that an evaluation has used, or may use.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Cost {
+    /// Values visited, counting repeats, and other work in the same unit.
+    pub steps: usize,
+    pub matches: usize,
+    /// The total size of the matches. It bounds the work that a command then does with them.
+    pub bytes: usize,
+    /// The total length of the matches' locations.
+    pub levels: usize,
+}
+
+impl Cost {
+    const UNLIMITED: Cost = Cost {
+        steps: usize::MAX,
+        matches: usize::MAX,
+        bytes: usize::MAX,
+        levels: usize::MAX,
+    };
+
+    /// Returns the allowance for a document of `size` bytes. Each value takes at least one byte.
+    fn allowance(size: usize) -> Cost {
+        Cost {
+            steps: size.saturating_mul(16),
+            matches: size,
+            bytes: size.saturating_mul(16),
+            levels: LEVELS_MAX,
+        }
+    }
+
+    fn zip(self, other: Cost, combine: impl Fn(usize, usize) -> usize) -> Cost {
+        Cost {
+            steps: combine(self.steps, other.steps),
+            matches: combine(self.matches, other.matches),
+            bytes: combine(self.bytes, other.bytes),
+            levels: combine(self.levels, other.levels),
+        }
+    }
+}
+
+/// What the remaining paths of a command may cost. Create one for each command.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    reserve: Cell<Cost>,
+    steps_left: Cell<usize>,
+}
+
+impl Default for Budget {
+    fn default() -> Budget {
+        Budget::with_reserve(1_000_000, 100_000)
+    }
+}
+
+impl Budget {
+    /// A smaller budget, for a path that is evaluated on each of many documents.
+    pub(super) fn per_document() -> Budget {
+        Budget::with_reserve(100_000, 10_000)
+    }
+
+    fn with_reserve(steps: usize, matches: usize) -> Budget {
+        Budget {
+            reserve: Cell::new(Cost {
+                steps,
+                matches,
+                bytes: 64 << 20,
+                levels: 0,
+            }),
+            steps_left: Cell::new(COMMAND_STEPS_MAX),
+        }
+    }
+
+    /// Returns the limit for the next evaluation, on a document of `size` bytes.
+    pub(super) fn limit(budget: Option<&Budget>, size: usize) -> Cost {
+        let Some(budget) = budget else {
+            return Cost::UNLIMITED;
+        };
+        let limit = Cost::allowance(size).zip(budget.reserve.get(), usize::saturating_add);
+        Cost {
+            steps: limit.steps.min(PATH_STEPS_MAX).min(budget.steps_left.get()),
+            matches: limit.matches.min(MATCHES_MAX),
+            ..limit
+        }
+    }
+
+    /// Deducts the cost of an evaluation on a document of `size` bytes.
+    pub(super) fn charge(&self, spent: Cost, size: usize) {
+        let excess = spent.zip(Cost::allowance(size), usize::saturating_sub);
+        self.reserve
+            .update(|left| left.zip(excess, usize::saturating_sub));
+        let steps = spent.steps + spent.matches + spent.levels;
+        self.steps_left.update(|left| left.saturating_sub(steps));
+    }
+}
