@@ -29,7 +29,7 @@ mod value;
 
 pub use args::{ArgError, Args, shown};
 pub use expression::Expression;
-pub use number::{format_general, format_number, parse_number};
+pub use number::{EXACT_INTEGERS_END, format_exact, format_general, format_number, parse_number};
 pub use plan::{Attribute, Computed, Plan, Schema, Source};
 pub use run::{Budget, Documents, Output, Row, Run};
 pub use sort::{Top, compare_cells};

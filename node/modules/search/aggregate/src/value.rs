@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::Result;
 use crate::args::shown;
-use crate::number::{format_number, parse_number};
+use crate::number::{EXACT_INTEGERS_END, format_number, keeps_digits, parse_number};
 
 pub type Text = Arc<[u8]>;
 
@@ -19,13 +19,43 @@ pub enum Value {
     /// A JSON object. It is opaque to the pipeline and only expanded in replies.
     Map(Arc<[(Text, Value)]>),
     /// A pair of the value used in computations and the value shown in replies, such as the first
-    /// match of a JSON path and all of its matches.
+    /// match of a JSON path and all of its matches. See also [`Value::stored`] and
+    /// [`Value::unrounded`].
     Dual(Arc<(Value, Value)>),
 }
 
 impl Value {
     pub fn text(bytes: &[u8]) -> Value {
         Value::Text(bytes.into())
+    }
+
+    /// A number that a document stores as `text`. Replies show all its significant digits.
+    pub fn stored(number: f64, text: &[u8]) -> Value {
+        match keeps_digits(number, text) {
+            true => Value::Number(number),
+            false => Value::Dual((Value::Number(number), Value::text(text.trim_ascii())).into()),
+        }
+    }
+
+    /// Marks a number so that replies show it with the full precision of a double. It is not
+    /// formatted yet, because most rows never reach the reply.
+    pub fn unrounded(self) -> Value {
+        match self {
+            Value::Number(number) if number.fract() != 0.0 => {
+                Value::Dual((self.clone(), self).into())
+            }
+            other => other,
+        }
+    }
+
+    /// Returns the exact value of an integer that was made by [`Value::stored`] with its text.
+    pub fn stored_integer(&self) -> Option<i128> {
+        let Value::Dual(both) = self else {
+            return None;
+        };
+        // Dialect 3 shows the match of a JSON path as an array.
+        let text = str::from_utf8(both.1.as_text()?).ok()?;
+        text.trim_matches(['[', ']']).parse().ok()
     }
 
     pub(crate) fn truth(holds: bool) -> Value {
@@ -124,6 +154,11 @@ impl Value {
     /// number.
     pub fn order(&self, other: &Value) -> Ordering {
         match (self.first(), other.first()) {
+            // Large integers, such as IDs, can differ although they round to the same double.
+            (Value::Number(a), Value::Number(b)) if a == b && a.abs() >= EXACT_INTEGERS_END => {
+                let exact = |value: &Value| value.stored_integer().unwrap_or(*a as i128);
+                exact(self).cmp(&exact(other))
+            }
             (Value::Number(a), Value::Number(b)) => a
                 .partial_cmp(b)
                 .unwrap_or_else(|| a.is_nan().cmp(&b.is_nan())),
@@ -160,6 +195,10 @@ impl Eq for Value {}
 impl Hash for Value {
     fn hash<H: Hasher>(&self, state: &mut H) {
         match self.first() {
+            Value::Number(number) if number.abs() >= EXACT_INTEGERS_END => {
+                let exact = self.stored_integer().unwrap_or(*number as i128);
+                (number.to_bits(), exact).hash(state);
+            }
             // Adding zero turns -0 into 0.
             Value::Number(number) if !number.is_nan() => (number + 0.0).to_bits().hash(state),
             Value::Text(text) => text.hash(state),

@@ -7,7 +7,7 @@ use std::ops::Range;
 use crate::chinese::begins_word;
 use crate::phonetic::sound;
 use crate::run::Run;
-use crate::words::{is_separator, is_space, normalize};
+use crate::words::{is_space, normalize, separator, separator_end};
 use crate::{Error, Index, Kind, Language, Query, Schema, Scratch, Search};
 
 /// Assumed word length in bytes, for converting lengths that are given in words.
@@ -97,7 +97,7 @@ impl Highlighter {
         };
         let (mut matches, mut buffer, mut position) = (Vec::new(), Vec::new(), 0);
         for bytes in self.language.split(text) {
-            let word = normalize(&text[bytes.clone()], &mut buffer);
+            let word = normalize(&text[bytes.clone()], self.schema.language, &mut buffer);
             if word.is_empty() || self.schema.is_stopword(word) {
                 continue;
             }
@@ -182,7 +182,7 @@ fn beginning(text: &[u8], summary: &Summary<'_>) -> Vec<u8> {
         .saturating_mul(summary.fragments)
         .saturating_add(1)
         .saturating_mul(WORD);
-    let is_end = |at: &usize| is_separator(text[at - 1]) || begins_word(&text[*at..]);
+    let is_end = |at: &usize| separator_end(text, at - 1) == Some(*at) || begins_word(&text[*at..]);
     let end = match len < text.len() {
         true => (1..=len).rev().find(is_end).unwrap_or(0),
         false => text.len(),
@@ -233,7 +233,7 @@ fn summarize(text: &[u8], matches: &[Match<'_>], tags: Tags<'_>, summary: &Summa
 /// Extends `part` by whole words, up to `context` bytes on each side. As in RediSearch, a word that
 /// touches the bounds is omitted, and the separator after `part` is kept if no word follows it.
 fn widen(text: &[u8], part: Range<usize>, context: usize, bounds: Range<usize>) -> Range<usize> {
-    let is_word = |at: usize| !is_separator(text[at]);
+    let is_word = |at: usize| separator_end(text, at).is_none();
     let mut starts = part.start.saturating_sub(context).max(bounds.start) + 1..part.start;
     let ends = part.end + 2
         ..=part
@@ -244,6 +244,6 @@ fn widen(text: &[u8], part: Range<usize>, context: usize, bounds: Range<usize>) 
     let is_chinese = |at: usize| begins_word(&text[at..]);
     let start = starts.find(|at| is_word(*at) && !is_word(at - 1) || is_chinese(*at));
     let end = (ends.rev()).find(|at| (!is_word(*at) || is_chinese(*at)) && is_word(at - 1));
-    let separator = usize::from(text.get(part.end).is_some_and(|it| is_separator(*it)));
+    let separator = separator(&text[part.end..]).unwrap_or(0);
     start.unwrap_or(part.start)..end.unwrap_or(part.end + separator)
 }

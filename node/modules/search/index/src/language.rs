@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use frostem::{Algorithm, Stemmer};
 
-/// A language, which selects the stemmer. The default is English.
+/// A language, which selects the stemmer and the case rules. The default is English.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Language(u8);
 

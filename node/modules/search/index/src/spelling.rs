@@ -6,7 +6,6 @@ use crate::pattern::{self, LONGEST, Likeness, Shape, Speller};
 use crate::query::{Expr, Form};
 use crate::schema::Mask;
 use crate::store::END;
-use crate::words::lower;
 use crate::{Error, Index, Query};
 
 /// Maximum number of unknown words in a query. Each may be compared with the entire dictionary.
@@ -35,6 +34,7 @@ impl Index {
         exclude: &[&[u8]],
         timed_out: &dyn Fn() -> bool,
     ) -> Result<Vec<Misspelled>, Error> {
+        let lower = |word: &[u8]| self.schema.language.lower(word);
         let mut exclude: Vec<_> = exclude.iter().map(|word| lower(word)).collect();
         exclude.sort_unstable();
         let include: Vec<_> = include.iter().map(|word| (lower(word), *word)).collect();

@@ -3,10 +3,14 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
+use crate::Language;
+
 /// Maximum number of bytes of an argument to quote in an error message.
 const SHOWN_BYTES_MAX: usize = 256;
 
-/// Returns whether a byte ends a word when it is not escaped with a backslash.
+/// Returns whether an ASCII byte ends a word when it is not escaped with a backslash.
 #[inline]
 pub(crate) fn is_separator(byte: u8) -> bool {
     const SEPARATORS: [bool; 256] = {
@@ -30,22 +34,72 @@ pub(crate) fn is_escapable(byte: u8) -> bool {
     byte.is_ascii_punctuation() || is_space(byte)
 }
 
+/// Returns the length of the non-ASCII punctuation mark or space that `text` starts with, if any.
+/// These characters always end a word, even after a backslash.
+#[inline]
+fn unicode_separator(text: &[u8]) -> Option<usize> {
+    let len = text.first().filter(|byte| **byte >= 0xc0)?.leading_ones() as usize;
+    let letter = str::from_utf8(text.get(..len)?).ok()?.chars().next()?;
+    // The two zero-width spaces do not have the `White_Space` property.
+    let is_space = letter.is_whitespace() || matches!(letter, '\u{200b}' | '\u{feff}');
+    (is_space || letter.general_category_group() == GeneralCategoryGroup::Punctuation)
+        .then_some(len)
+}
+
+/// Returns the length of the separator that `text` starts with, if any.
+#[inline]
+pub(crate) fn separator(text: &[u8]) -> Option<usize> {
+    match is_separator(*text.first()?) {
+        true => Some(1),
+        false => unicode_separator(text),
+    }
+}
+
+/// Returns the end of the separator that contains the byte at `at`, if any.
+pub(crate) fn separator_end(text: &[u8], at: usize) -> Option<usize> {
+    let mut ends =
+        (at.saturating_sub(3)..=at).filter_map(|from| Some(from + separator(&text[from..])?));
+    ends.find(|end| *end > at)
+}
+
+pub(crate) fn has_unicode_separator(text: &[u8]) -> bool {
+    (0..text.len()).any(|at| unicode_separator(&text[at..]).is_some())
+}
+
 /// Tokenizes `text` and returns the byte range of each word.
 pub(crate) fn split(text: &[u8]) -> impl Iterator<Item = Range<usize>> {
+    split_at(text, separator)
+}
+
+/// Splits a query term at non-ASCII separators, and returns the byte range of each piece.
+pub(crate) fn pieces(term: &[u8]) -> impl Iterator<Item = Range<usize>> {
+    split_at(term, unicode_separator)
+}
+
+fn split_at(
+    text: &[u8],
+    separator: impl Fn(&[u8]) -> Option<usize>,
+) -> impl Iterator<Item = Range<usize>> {
     let mut at = 0;
     std::iter::from_fn(move || {
-        let start = at + text[at..].iter().position(|byte| !is_separator(*byte))?;
-        at = start;
-        while let Some(byte) = text.get(at).filter(|byte| !is_separator(**byte)) {
-            at += 1 + usize::from(*byte == b'\\');
+        while let Some(len) = separator(&text[at..]) {
+            at += len;
         }
-        at = at.min(text.len());
-        Some(start..at)
+        let start = at;
+        while at < text.len() && separator(&text[at..]).is_none() {
+            at += 1 + usize::from(text[at] == b'\\' && text.get(at + 1).is_some_and(u8::is_ascii));
+        }
+        (start < at).then_some(start..at)
     })
 }
 
-/// Returns a document word in its indexed form: lowercased, without escapes and control characters.
-pub(crate) fn normalize<'a>(word: &'a [u8], buffer: &'a mut Vec<u8>) -> &'a [u8] {
+/// Returns a document word in its indexed form: lowercased by the rules of the index's language,
+/// without escapes and control characters.
+pub(crate) fn normalize<'a>(
+    word: &'a [u8],
+    language: Language,
+    buffer: &'a mut Vec<u8>,
+) -> &'a [u8] {
     if word
         .iter()
         .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
@@ -57,16 +111,42 @@ pub(crate) fn normalize<'a>(word: &'a [u8], buffer: &'a mut Vec<u8>) -> &'a [u8]
     for byte in word {
         is_escaped = *byte == b'\\' && !is_escaped;
         if !is_escaped && !byte.is_ascii_control() {
-            buffer.push(byte.to_ascii_lowercase());
+            buffer.push(*byte);
         }
     }
-    if !buffer.is_ascii() {
-        *buffer = lower(buffer);
+    if buffer.is_ascii() && !language.has_dotless_i() {
+        buffer.make_ascii_lowercase();
+    } else {
+        *buffer = language.lower(buffer);
     }
     buffer
 }
 
-/// Lowercases text. Bytes that are not valid UTF-8 are left unchanged.
+impl Language {
+    /// Returns whether the lowercase form of `I` is `ı`.
+    fn has_dotless_i(self) -> bool {
+        self.name() == "turkish"
+    }
+
+    /// Lowercases text by the rules of this language.
+    pub fn lower(self, text: &[u8]) -> Vec<u8> {
+        if !self.has_dotless_i() {
+            return lower(text);
+        }
+        let mut replaced = Vec::with_capacity(text.len());
+        for (at, byte) in text.iter().enumerate() {
+            // `I` with a combining dot is the decomposed form of `İ`.
+            if *byte == b'I' && !text[at + 1..].starts_with("\u{307}".as_bytes()) {
+                replaced.extend_from_slice("ı".as_bytes());
+            } else {
+                replaced.push(*byte);
+            }
+        }
+        lower(&replaced)
+    }
+}
+
+/// Lowercases text without regard to a language. Bytes that are not valid UTF-8 are left unchanged.
 pub(crate) fn lower(text: &[u8]) -> Vec<u8> {
     if text.is_ascii() {
         return text.to_ascii_lowercase();
@@ -74,8 +154,13 @@ pub(crate) fn lower(text: &[u8]) -> Vec<u8> {
     let mut lowered = Vec::with_capacity(text.len());
     for chunk in text.utf8_chunks() {
         for letter in chunk.valid().chars().flat_map(char::to_lowercase) {
-            // Fold final sigma to the ordinary form, since both have the same uppercase letter.
-            let letter = if letter == 'ς' { 'σ' } else { letter };
+            let letter = match letter {
+                // Fold final sigma to the ordinary form, since both have the same uppercase letter.
+                'ς' => 'σ',
+                // Unicode lowercases `İ` to `i` and a combining dot, which `i` would not match.
+                '\u{307}' if lowered.ends_with(b"i") => continue,
+                other => other,
+            };
             lowered.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
         }
         lowered.extend_from_slice(chunk.invalid());

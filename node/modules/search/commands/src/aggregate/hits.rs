@@ -99,8 +99,8 @@ impl<'a> Loader<'a> {
         let sorted_by = reader::sortable(index, self.hits.docs[at], field);
         let (schema, format) = (index.schema(), self.hits.format);
         let has_many = schema.on == holdfast_index::Source::Json && format != Format::First;
-        if sorted_by.is_some() && !has_many {
-            return Ok(sorted_by);
+        if sorted_by.as_ref().is_some_and(|it| !reader::is_rounded(it)) && !has_many {
+            return Ok(sorted_by.map(Value::unrounded));
         }
         Ok(
             match (sorted_by, self.read(at, &schema.fields[field].name)?) {
@@ -119,13 +119,13 @@ impl<'a> Loader<'a> {
             return Ok(None);
         };
         let mut terms = Vec::new();
+        let language = self.hits.view.index.schema().language;
         let fields = self.hits.view.index.schema().fields.iter().enumerate();
         for (number, field) in fields.filter(|it| matches!(it.1.kind, Kind::Text { .. })) {
             let value = self.read(at, &field.name)?;
             let text = value.as_ref().and_then(Value::as_text).unwrap_or_default();
             for range in highlighter.matches(number, text) {
-                let word = String::from_utf8_lossy(&text[range]).to_lowercase();
-                let word = Value::text(word.as_bytes());
+                let word = Value::text(&language.lower(&text[range]));
                 if terms.len() < TERMS_MAX && !terms.contains(&word) {
                     terms.push(word);
                 }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use holdfast_aggregate::{Result, Value, parse_number};
+use holdfast_aggregate::{EXACT_INTEGERS_END, Result, Value, parse_number};
 use holdfast_index::{DocId, Index, Kind, Schema, Sortable};
 use holdfast_json::{Node, Path, Purpose, Value as Json};
 
@@ -93,7 +93,8 @@ impl Selector {
             (Selector::Field { name, numeric }, Source::Hash(fields)) => {
                 fields.get(name).map(|bytes| {
                     let number = numeric.then(|| parse_number(&bytes)).flatten();
-                    number.map_or(Cell::Bytes(bytes), |it| Cell::Value(Value::Number(it)))
+                    let number = number.map(|it| Value::stored(it, &bytes));
+                    number.map_or(Cell::Bytes(bytes), Cell::Value)
                 })
             }
             (Selector::Path { path, sortable }, Source::Json(document)) => {
@@ -137,6 +138,29 @@ pub(crate) fn sortable(index: &Index, doc: DocId, field: usize) -> Option<Value>
     })
 }
 
+/// Returns whether a sort key is a number so large that only the document has its last digits.
+pub(crate) fn is_rounded(sort_key: &Value) -> bool {
+    matches!(sort_key, Value::Number(it) if it.abs() >= EXACT_INTEGERS_END)
+}
+
+/// Like [`sortable`], but for a reply, in which numbers are not rounded.
+pub(crate) fn shown_sortable(
+    index: &Index,
+    doc: DocId,
+    field: usize,
+    source: Option<Source<'_>>,
+) -> Option<Value> {
+    let (schema, sort_key) = (index.schema(), sortable(index, doc, field)?);
+    let stored = source.filter(|_| is_rounded(&sort_key)).map(|source| {
+        let selector = Selector::new(schema, &schema.fields[field].name);
+        selector.read(index.key(doc), source, Format::First)
+    });
+    match stored {
+        Some(Ok(Some(Cell::Value(stored)))) if *stored.first() == sort_key => Some(stored),
+        _ => Some(sort_key.unrounded()),
+    }
+}
+
 /// Returns whether `name` is the schema's language, score or payload field. Replies omit these
 /// fields.
 pub(crate) fn is_reserved(schema: &Schema, name: &[u8]) -> bool {
@@ -158,7 +182,9 @@ fn matches(nodes: &[Node<'_>], format: Format) -> Result<Value> {
         _ => Some(nodes[0]),
     };
     let first = first.map_or(Value::Null, |it| single(it).into_value());
-    Ok(Value::Dual((first, several(nodes, format)).into()))
+    Ok(Value::Dual(
+        (first.first().clone(), several(nodes, format)).into(),
+    ))
 }
 
 /// Converts one JSON value. Containers are serialized, and booleans become 0 or 1.
@@ -168,8 +194,11 @@ fn single(node: Node<'_>) -> Cell<'_> {
         Json::Array(_) | Json::Object(_) => return Cell::Bytes(node.to_text().into()),
         Json::Null => Value::Null,
         Json::Bool(holds) => Value::Number(u8::from(holds).into()),
-        Json::Int(number) => Value::Number(number as f64),
-        Json::Number(number) => Value::Number(number.to_double()),
+        Json::Int(number) if (number as f64).abs() < EXACT_INTEGERS_END => {
+            Value::Number(number as f64)
+        }
+        Json::Int(number) => Value::stored(number as f64, &node.to_text()),
+        Json::Number(number) => Value::stored(number.to_double(), &number.text()),
     })
 }
 
@@ -194,6 +223,7 @@ fn expanded(node: Node<'_>) -> Value {
             let pairs = members.iter().map(|(name, it)| (name.into(), expanded(it)));
             Value::Map(pairs.collect())
         }
+        Json::Number(number) => Value::Number(number.to_double()),
         _ => single(node).into_value(),
     }
 }

@@ -1,6 +1,6 @@
 //! Reply formatting shared by `FT.SEARCH` and `FT.AGGREGATE`.
 
-use holdfast_aggregate::{Value, format_number};
+use holdfast_aggregate::{Value, format_exact, format_number};
 use holdfast_engine::Call;
 use holdfast_resp::Proto;
 
@@ -85,7 +85,18 @@ pub(crate) fn reply_value(call: &mut Call<'_>, value: &Value, format: Format) {
             call.reply_int(*number as i64)
         }
         Value::Number(number) => call.reply_double(*number),
-        Value::Dual(both) => reply_value(call, &both.1, format),
+        Value::Dual(both) => match &**both {
+            (number @ Value::Number(_), Value::Text(_)) if format == Format::Expanded => {
+                match value.stored_integer().and_then(|it| it.try_into().ok()) {
+                    Some(integer) => call.reply_int(integer),
+                    None => reply_value(call, number, format),
+                }
+            }
+            (_, Value::Number(number)) if format != Format::Expanded => {
+                call.reply_bulk(format_exact(*number).as_bytes());
+            }
+            (_, shown) => reply_value(call, shown, format),
+        },
         Value::List(items) => {
             call.reply_array(items.len());
             items.iter().for_each(|it| reply_value(call, it, format));

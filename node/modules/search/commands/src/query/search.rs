@@ -248,7 +248,7 @@ impl<'a> Page<'a> {
                 .map(Value::Number)
                 .map(Cell::Value)),
             Column::Sortable(field) => {
-                Ok(reader::sortable(self.index, hit.doc, *field).map(Cell::Value))
+                Ok(reader::shown_sortable(self.index, hit.doc, *field, source).map(Cell::Value))
             }
             Column::Read(selector) => {
                 source.map_or(Ok(None), |it| selector.read(key, it, self.format))

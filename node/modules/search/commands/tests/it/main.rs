@@ -1,5 +1,6 @@
 //! Integration tests of the search commands.
 
 mod life;
+mod matching;
 mod options;
 mod queries;

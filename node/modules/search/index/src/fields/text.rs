@@ -207,7 +207,7 @@ impl Text {
                     );
                 }
                 for range in language.split(text) {
-                    let word = normalize(&text[range], &mut buffer);
+                    let word = normalize(&text[range], schema.language, &mut buffer);
                     if word.is_empty() || schema.is_stopword(word) {
                         continue;
                     }

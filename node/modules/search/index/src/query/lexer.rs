@@ -6,7 +6,7 @@ use crate::pattern::Shape;
 use crate::words::{is_escapable, is_space};
 
 /// Maximum number of tokens in a query.
-const TOKENS_MAX: usize = 1 << 17;
+pub(super) const TOKENS_MAX: usize = 1 << 17;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Comparison {

@@ -2,6 +2,7 @@
 
 mod lexer;
 mod parser;
+mod pieces;
 mod ranges;
 mod tags;
 mod vector;

@@ -7,7 +7,7 @@ use super::lexer::{Kind, Token, tokens};
 use super::{Expr, Form, Syntax, VectorQuery};
 use crate::pattern::{LONGEST, Shape};
 use crate::schema::Mask;
-use crate::words::{is_separator, lower, number, shown, unescape};
+use crate::words::{has_unicode_separator, is_separator, number, pieces, shown, unescape};
 use crate::{Error, Schema};
 
 /// Maximum nesting depth.
@@ -78,6 +78,8 @@ pub(super) struct Parser<'a> {
     substituted: usize,
     /// The total number of points in the shapes parsed so far.
     pub(super) points: usize,
+    /// The total number of pieces that terms have been split into so far.
+    pub(super) pieces: usize,
     /// The text fields selected by the enclosing field modifier, if any.
     scope: Option<Mask>,
 }
@@ -100,6 +102,7 @@ pub(super) fn parse(
         depth: 0,
         substituted: 0,
         points: 0,
+        pieces: 0,
         scope: None,
     };
     let is_all = parser.star()?;
@@ -291,19 +294,30 @@ impl<'a> Parser<'a> {
             Kind::Mark(b'%') => self.fuzzy()?,
             _ => {
                 let (shape, text) = self.pattern()?;
-                Form::Pattern(shape, lower(&text))
+                Form::Pattern(shape, self.schema.language.lower(&text))
             }
         };
+        if let Form::Pattern(shape, text) = &form
+            && has_unicode_separator(text)
+            && let Some(split) = self.split_term(Some(*shape), text)?
+        {
+            return Ok(Some(split));
+        }
         Ok(Some(form.into()))
     }
 
-    fn is_stopword(&self, word: &[u8]) -> bool {
+    pub(super) fn is_stopword(&self, word: &[u8]) -> bool {
         !self.syntax.no_stopwords && self.schema.is_stopword(word)
     }
 
     fn word(&mut self) -> Result<Option<Expr>, Error> {
         let is_param = self.peek(0) == Kind::Param;
-        let word = lower(&self.value()?);
+        let word = self.schema.language.lower(&self.value()?);
+        if has_unicode_separator(&word) && !self.is_stopword(&word) {
+            // A parameter always restricts the result, even if it has only stop words.
+            let nothing = is_param.then(|| Form::Nothing.into());
+            return Ok(self.split_term(None, &word)?.or(nothing));
+        }
         if word.is_empty()
             && !is_param
             && let Some(scope) = self.scope.filter(|scope| *scope != 0)
@@ -332,10 +346,14 @@ impl<'a> Parser<'a> {
 
     /// Builds a phrase. Stop words are dropped because they are not indexed.
     fn phrase(&self, words: impl IntoIterator<Item = Vec<u8>>) -> Result<Option<Expr>, Error> {
-        let words = words
-            .into_iter()
-            .filter(|word| !self.is_stopword(word))
-            .take(LONGEST_PHRASE + 1);
+        let split = |word: Vec<u8>| -> Vec<_> {
+            pieces(&word)
+                .map(|piece| self.schema.language.lower(&word[piece]))
+                .filter(|piece| !self.is_stopword(piece))
+                .take(LONGEST_PHRASE + 1)
+                .collect()
+        };
+        let words = words.into_iter().flat_map(split).take(LONGEST_PHRASE + 1);
         let mut words: Vec<Expr> = words
             .map(|word| {
                 Form::Word {
@@ -357,9 +375,9 @@ impl<'a> Parser<'a> {
 
     fn old_phrase(&mut self) -> Result<Option<Expr>, Error> {
         self.at += 1;
-        let mut words = vec![lower(&self.value()?)];
+        let mut words = vec![self.value()?];
         while !self.take(Kind::Mark(b'"')) {
-            words.push(lower(&self.value()?));
+            words.push(self.value()?);
         }
         self.phrase(words)
     }
@@ -369,7 +387,7 @@ impl<'a> Parser<'a> {
         while edits < 3 && self.take(Kind::Mark(b'%')) {
             edits += 1;
         }
-        let word = short(lower(&self.value()?))?;
+        let word = short(self.schema.language.lower(&self.value()?))?;
         for _ in 0..edits {
             self.expect(Kind::Mark(b'%'))?;
         }
@@ -516,7 +534,7 @@ pub(super) fn apply(expr: &mut Expr, name: &[u8], value: Vec<u8>) -> Result<(), 
 }
 
 /// Combines two operands into an intersection if `is_and` is set, otherwise into a union.
-fn join(left: Option<Expr>, right: Option<Expr>, is_and: bool) -> Option<Expr> {
+pub(super) fn join(left: Option<Expr>, right: Option<Expr>, is_and: bool) -> Option<Expr> {
     let (mut left, right) = match (left, right) {
         (Some(left), Some(right)) => (left, right),
         (left, right) => return left.or(right),
@@ -531,8 +549,8 @@ fn join(left: Option<Expr>, right: Option<Expr>, is_and: bool) -> Option<Expr> {
     Some(left)
 }
 
-/// Splits quoted text into words the way documents are tokenized. `$` is kept, because it does not
-/// start a parameter inside quotes.
+/// Splits quoted text at ASCII separators. `$` is kept, because it does not start a parameter
+/// inside quotes.
 fn phrase_words(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let mut is_escaped = false;
     let words = text.split(move |byte| {
@@ -540,9 +558,7 @@ fn phrase_words(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         is_escaped = *byte == b'\\' && !is_escaped;
         ends
     });
-    words
-        .filter(|word| !word.is_empty())
-        .map(|word| lower(&unescape(word)))
+    words.filter(|word| !word.is_empty()).map(unescape)
 }
 
 fn short(pattern: Vec<u8>) -> Result<Vec<u8>, Error> {

@@ -3,7 +3,7 @@
 use holdfast_vector::Metric;
 
 use super::{Algorithm, Coordinates, Element, Field, Kind, Mask, Schema, Source, VectorOptions};
-use crate::words::{lower, number, shown};
+use crate::words::{number, shown};
 use crate::{Error, Language};
 
 const FIELDS_MAX: usize = 1024;
@@ -107,6 +107,14 @@ impl Schema {
             let option = args.next().ok_or_else(|| Error::new("No schema found"))?;
             schema.read_option(option, &mut args)?;
         }
+        // `LANGUAGE` may follow `STOPWORDS`.
+        if let Some(words) = &mut schema.stopwords {
+            words
+                .iter_mut()
+                .for_each(|word| *word = schema.language.lower(word));
+            words.sort();
+            words.dedup();
+        }
         if schema.prefixes.is_empty() {
             schema.prefixes.push(Vec::new());
         }
@@ -162,12 +170,10 @@ impl Schema {
             "SCORE_FIELD" => self.score_field = Some(args.value(&name)?.to_vec()),
             "PAYLOAD_FIELD" => self.payload_field = Some(args.value(&name)?.to_vec()),
             "STOPWORDS" => {
-                let mut words: Vec<_> = args.list(&name)?.iter().map(|word| lower(word)).collect();
+                let words: Vec<_> = args.list(&name)?.iter().map(|word| word.to_vec()).collect();
                 if words.len() > STOPWORDS_MAX {
                     return Err(bad(&name, OUT_OF_BOUNDS));
                 }
-                words.sort();
-                words.dedup();
                 self.stopwords = Some(words);
             }
             "TEMPORARY" => self.temporary = Some(args.integer(&name, 0, u64::MAX)?),
