@@ -70,7 +70,7 @@ pub fn while_loaded<T>(plan: &Plan, work: impl FnOnce() -> T) -> T {
 
 /// Stops the background threads on drop. Without it, a panic in `work` would leave the thread scope
 /// waiting forever.
-struct End<'a>(&'a AtomicBool);
+pub struct End<'a>(pub &'a AtomicBool);
 
 impl Drop for End<'_> {
     fn drop(&mut self) {

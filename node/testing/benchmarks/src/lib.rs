@@ -10,6 +10,7 @@ pub mod generator;
 pub mod loads;
 pub mod pipe;
 pub mod process;
+pub mod setup;
 pub mod snapshot;
 
 pub use holdfast_testkit::harness;
