@@ -111,6 +111,16 @@ pub trait LoadItems {
             other => Err(unexpected("a string", other)),
         }
     }
+
+    /// Calls `each` with consecutive pieces of a string. Unlike [`string`](Self::string), this does
+    /// not need a contiguous copy of a long string.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the next item is not a valid string, possibly after some pieces.
+    fn pieces(&mut self, each: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+        self.string().map(|bytes| each(&bytes))
+    }
 }
 
 fn unexpected(wanted: &str, found: Option<Item<'_>>) -> String {

@@ -10,18 +10,89 @@
 /// Maximum expansion ratio: a three-byte back reference copies at most 264 bytes.
 pub const RATIO_MAX: usize = 88;
 
+const SHORT: &str = "compressed string is truncated";
+const LONG: &str = "compressed string is longer than its declared length";
+const ENDS_EARLY: &str = "compressed string is shorter than its declared length";
+
 /// Decompresses `input` into `out`. Fails unless the result is exactly `len` bytes long, and never
 /// writes more than that.
 pub fn decompress(input: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), &'static str> {
-    if len > input.len().saturating_mul(RATIO_MAX) {
-        return Err("compressed string declares an impossible length");
-    }
+    check_ratio(input.len(), len)?;
     out.clear();
-    out.reserve_exact(len);
+    append(input, len, out)
+}
+
+fn check_ratio(packed: usize, len: usize) -> Result<(), &'static str> {
+    match len > packed.saturating_mul(RATIO_MAX) {
+        true => Err("compressed string declares an impossible length"),
+        false => Ok(()),
+    }
+}
+
+/// Decompresses a string that arrives in pieces, in a bounded amount of memory.
+#[derive(Debug)]
+pub struct Decompressor {
+    /// The latest output, which back references copy from.
+    window: Vec<u8>,
+    /// The number of bytes left to produce.
+    left: usize,
+}
+
+impl Decompressor {
+    /// Approximate maximum output of one step.
+    const STEP: usize = 128 << 10;
+
+    /// Creates a decompressor for `packed` bytes that are declared to expand to `len` bytes.
+    pub fn new(packed: usize, len: usize) -> Result<Decompressor, &'static str> {
+        check_ratio(packed, len)?;
+        Ok(Decompressor {
+            window: Vec::new(),
+            left: len,
+        })
+    }
+
+    /// Decompresses a prefix of `input`, and returns its length and its output. The length is 0 if
+    /// more input is needed. `is_last` means that `input` reaches the end of the string.
+    pub fn step(&mut self, input: &[u8], is_last: bool) -> Result<(usize, &[u8]), &'static str> {
+        let (mut used, mut len) = (0, 0);
+        while len < Self::STEP
+            && let Some((size, output)) = token(&input[used..])
+        {
+            used += size;
+            len += output;
+        }
+        self.left = self.left.checked_sub(len).ok_or(LONG)?;
+        if is_last && used == 0 {
+            return Err(SHORT);
+        }
+        if is_last && used == input.len() && self.left > 0 {
+            return Err(ENDS_EARLY);
+        }
+        self.window
+            .drain(..self.window.len().saturating_sub(BACK_MAX));
+        let start = self.window.len();
+        append(&input[..used], len, &mut self.window)?;
+        Ok((used, &self.window[start..]))
+    }
+}
+
+/// Returns the size and the output length of the first run or back reference, if it is complete.
+fn token(input: &[u8]) -> Option<(usize, usize)> {
+    let ctrl = usize::from(*input.first()?);
+    let (size, output) = match ctrl >> 5 {
+        0 => (ctrl + 2, ctrl + 1),
+        7 => (3, usize::from(*input.get(1)?) + 9),
+        n => (2, n + 2),
+    };
+    (size <= input.len()).then_some((size, output))
+}
+
+/// Appends the output of `input`, which must be `more` bytes long, to the earlier output in `out`.
+fn append(input: &[u8], more: usize, out: &mut Vec<u8>) -> Result<(), &'static str> {
+    let (mut from, mut to) = (0, out.len());
+    let len = to + more;
+    out.reserve_exact(more);
     out.resize(len, 0);
-    const SHORT: &str = "compressed string is truncated";
-    const LONG: &str = "compressed string is longer than its declared length";
-    let (mut from, mut to) = (0, 0);
     while let Some(ctrl) = input.get(from) {
         let ctrl = usize::from(*ctrl);
         from += 1;
@@ -60,7 +131,7 @@ pub fn decompress(input: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), &'s
         to += n;
     }
     if to != len {
-        return Err("compressed string is shorter than its declared length");
+        return Err(ENDS_EARLY);
     }
     Ok(())
 }
@@ -70,6 +141,10 @@ pub fn decompress(input: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), &'s
 #[inline]
 fn repeat(out: &mut [u8], from: usize, to: usize, n: usize) {
     const STEP: usize = 8;
+    if to - from == 1 {
+        let byte = out[from];
+        return out[to..to + n].fill(byte);
+    }
     let mut done = 0;
     if to - from >= STEP {
         // The last step may copy excess bytes, which are overwritten later.
@@ -190,7 +265,19 @@ mod tests {
 
     fn unpack(input: &[u8], len: usize) -> Result<Vec<u8>, &'static str> {
         let mut out = vec![1, 2, 3];
-        decompress(input, len, &mut out)?;
+        let whole = decompress(input, len, &mut out).map(|()| out);
+        assert_eq!(unpack_bytewise(input, len).ok(), whole.clone().ok());
+        whole
+    }
+
+    fn unpack_bytewise(input: &[u8], len: usize) -> Result<Vec<u8>, &'static str> {
+        let mut decompressor = Decompressor::new(input.len(), len)?;
+        let (mut out, mut at) = (Vec::new(), 0);
+        for end in 1..=input.len() {
+            let (used, piece) = decompressor.step(&input[at..end], end == input.len())?;
+            out.extend_from_slice(piece);
+            at += used;
+        }
         Ok(out)
     }
 

@@ -471,6 +471,9 @@ impl Engine {
     /// Deletes all keys in `slots` from all databases. Generates no effects, because each replica
     /// does the same when it applies the ownership change.
     pub fn flush_slots(&mut self, slots: &SlotSet) -> usize {
+        if slots.is_empty() {
+            return 0;
+        }
         if !self.config.cluster {
             return self.flush_keys_of(slots);
         }

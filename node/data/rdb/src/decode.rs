@@ -2,10 +2,11 @@
 //!
 //! Every function works on the bytes received so far. [`Stop::More`] means that the current item
 //! (such as a length or one string) is incomplete: nothing was consumed, and the caller must retry
-//! once the given number of bytes is available. No allocation exceeds the size of the received
-//! input, except for compressed strings, which are bounded by LZF's maximum ratio.
+//! once the given number of bytes is available. Allocations are proportional to the received input,
+//! whatever lengths it declares.
 
 use crate::format::{container, kind};
+use crate::long::{Collector, LongString};
 use crate::module::{self, ModuleDecoder};
 use crate::stream::StreamDecoder;
 use crate::ziplist;
@@ -17,8 +18,10 @@ use holdfast_engine::types::listpack::Listpack;
 use holdfast_engine::types::set_ints::IntSet;
 use holdfast_engine::types::{HashValue, ListValue, SetValue, TypeLimits, ZsetBuilder, ZsetValue};
 use holdfast_engine::{StrValue, Value};
-use holdfast_resp::format_i64;
 use holdfast_resp::number::IntText;
+use holdfast_resp::{format_i64, parse_i64};
+
+const DUPLICATE_FIELD: &str = "Duplicate hash fields detected";
 
 /// The reason why an item could not be decoded.
 #[derive(Debug)]
@@ -105,7 +108,7 @@ impl<'a> Input<'a> {
             .map_err(|_| Stop::Bad("a string encoding where a length is expected".into()))
     }
 
-    fn string_length(&self, n: u64) -> Result<usize, Stop> {
+    pub fn string_length(&self, n: u64) -> Result<usize, Stop> {
         match usize::try_from(n) {
             Ok(n) if n <= self.string_max => Ok(n),
             _ => Err(Stop::Bad(format!(
@@ -148,21 +151,18 @@ impl<'a> Input<'a> {
         })
     }
 
-    /// Skips a string without decompressing it.
-    pub fn skip_string(&mut self) -> Result<(), Stop> {
-        let len = match self.length_or_encoding()? {
-            Ok(n) => self.string_length(n)?,
-            Err(0) => 1,
-            Err(1) => 2,
-            Err(2) => 4,
-            Err(3) => {
-                let packed = self.length()?;
-                self.length()?;
-                self.string_length(packed)?
-            }
+    /// Reads a string's header. Returns the number of bytes that follow and, if they are
+    /// compressed, the length of the content. Neither is validated.
+    #[inline]
+    pub fn string_header(&mut self) -> Result<(u64, Option<u64>), Stop> {
+        Ok(match self.length_or_encoding()? {
+            Ok(n) => (n, None),
+            Err(0) => (1, None),
+            Err(1) => (2, None),
+            Err(2) => (4, None),
+            Err(3) => (self.length()?, Some(self.length()?)),
             Err(e) => return Err(Stop::Bad(format!("unknown string encoding {e}"))),
-        };
-        self.take(len).map(drop)
+        })
     }
 
     /// Reads a string in any encoding. Borrows from the input if possible, and from `scratch`
@@ -228,6 +228,51 @@ pub(crate) enum Decoder {
     },
     Stream(Box<StreamDecoder>),
     Module(ModuleDecoder),
+    Long(Box<LongPart>),
+}
+
+/// A long string that is being collected, and then becomes part of a value without being copied.
+pub(crate) struct LongPart {
+    collector: Collector,
+    /// The decoder of the value that the string belongs to.
+    suspended: Decoder,
+    /// Whether the string is an unpacked element of a list.
+    is_plain: bool,
+}
+
+impl LongPart {
+    /// Adds the complete string to its value. Returns the value if that was its last part.
+    fn finish(
+        &mut self,
+        input: &mut Input<'_>,
+        limits: &TypeLimits,
+    ) -> Result<Option<Decoded>, Stop> {
+        let collector = &mut self.collector;
+        match &mut self.suspended {
+            Decoder::Start(kind) => decode_whole(*kind, collector.take(), limits).map(Some),
+            Decoder::Quick {
+                left,
+                version,
+                list,
+            } => {
+                let node = quick_node(*version, self.is_plain, collector.take())?;
+                Ok(append_node(node, left, list, limits))
+            }
+            Decoder::Hash {
+                left,
+                with_expiry,
+                hash,
+            } => {
+                let ttl = field_ttl(*with_expiry, input)?;
+                if !hash.load_long(collector.take(), collector.prefix_len(), ttl, limits) {
+                    return Err(DUPLICATE_FIELD.into());
+                }
+                *left -= 1;
+                Ok((*left == 0).then(|| Decoded::Value(Value::Hash(std::mem::take(hash)))))
+            }
+            _ => unreachable!("no other decoder is suspended"),
+        }
+    }
 }
 
 /// Returns the reason why values of type `kind` cannot be read, or `None` if they can.
@@ -246,6 +291,20 @@ pub(crate) fn refuse(kind: u8) -> Option<&'static str> {
 }
 
 impl Decoder {
+    fn take(&mut self) -> Decoder {
+        std::mem::replace(self, Decoder::Start(kind::STRING))
+    }
+
+    /// Suspends this decoder until `collector` is complete.
+    fn suspend(&mut self, collector: Collector, is_plain: bool) {
+        let suspended = self.take();
+        *self = Decoder::Long(Box::new(LongPart {
+            collector,
+            suspended,
+            is_plain,
+        }));
+    }
+
     /// Decodes the next item. Returns the value once it is complete.
     pub fn step(
         &mut self,
@@ -273,17 +332,22 @@ impl Decoder {
                 version,
                 list,
             } => {
-                quick_node(*version, input, list, limits)?;
-                *left -= 1;
-                if *left == 0 {
-                    list.fit(limits);
-                    if list.is_empty() {
-                        return Ok(Some(Decoded::Empty));
-                    }
-                    Some(Value::List(std::mem::take(list)))
-                } else {
-                    None
+                let is_plain = is_plain_node(*version, input)?;
+                if let Some(string) = LongString::begin(input)? {
+                    self.suspend(Collector::new(b"", string), is_plain);
+                    return Ok(None);
                 }
+                let node = quick_node(*version, is_plain, input.string()?)?;
+                return Ok(append_node(node, left, list, limits));
+            }
+            Decoder::Long(long) if !long.collector.is_complete() => {
+                long.collector.step(input)?;
+                None
+            }
+            Decoder::Long(long) => {
+                let decoded = long.finish(input, limits)?;
+                *self = long.suspended.take();
+                return Ok(decoded);
             }
             Decoder::Stream(decoder) => {
                 let stream = decoder.step(input)?;
@@ -306,18 +370,14 @@ impl Decoder {
                 hash,
             } => {
                 let field = input.element(&mut scratch)?;
+                if let Some(string) = LongString::begin(input)? {
+                    self.suspend(Collector::new(field, string), false);
+                    return Ok(None);
+                }
                 let value = input.element(&mut other)?;
-                let ttl = match if *with_expiry {
-                    input.u64_le()?
-                } else {
-                    NO_EXPIRY
-                } {
-                    NO_EXPIRY => FieldTtl::Clear,
-                    at if i64::try_from(at).is_ok() => FieldTtl::At(at),
-                    _ => return Err("hash field with a negative expiry".into()),
-                };
+                let ttl = field_ttl(*with_expiry, input)?;
                 if hash.put(field, value, ttl, ALL_FIELDS, limits) != FieldSet::Added {
-                    return Err("Duplicate hash fields detected".into());
+                    return Err(DUPLICATE_FIELD.into());
                 }
                 *left -= 1;
                 (*left == 0).then(|| Value::Hash(std::mem::take(hash)))
@@ -353,24 +413,33 @@ pub(crate) fn broken(container: &'static str) -> impl Fn(&'static str) -> Stop {
     move |reason| Stop::Bad(format!("{container} integrity check failed. ({reason})"))
 }
 
-/// Reads one quicklist node and appends it to `list`.
-fn quick_node(
-    version: u8,
-    input: &mut Input<'_>,
-    list: &mut ListValue,
-    limits: &TypeLimits,
-) -> Result<(), Stop> {
-    let plain = version == kind::LIST_QUICKLIST_2
-        && match input.length()? {
-            container::PLAIN => true,
-            container::PACKED => false,
-            _ => return Err("Quicklist integrity check failed. (node of unknown kind)".into()),
-        };
-    let bytes = input.string()?;
+/// Reads the expiry that follows a hash field's value if `with_expiry` is set.
+fn field_ttl(with_expiry: bool, input: &mut Input<'_>) -> Result<FieldTtl, Stop> {
+    match with_expiry.then(|| input.u64_le()).transpose()? {
+        None | Some(NO_EXPIRY) => Ok(FieldTtl::Clear),
+        Some(at) if i64::try_from(at).is_ok() => Ok(FieldTtl::At(at)),
+        Some(_) => Err("hash field with a negative expiry".into()),
+    }
+}
+
+/// Reads a quicklist node's header. Returns whether the node is a single, unpacked element.
+fn is_plain_node(version: u8, input: &mut Input<'_>) -> Result<bool, Stop> {
+    if version != kind::LIST_QUICKLIST_2 {
+        return Ok(false);
+    }
+    match input.length()? {
+        container::PLAIN => Ok(true),
+        container::PACKED => Ok(false),
+        _ => Err("Quicklist integrity check failed. (node of unknown kind)".into()),
+    }
+}
+
+/// Decodes the content of a quicklist node.
+fn quick_node(version: u8, is_plain: bool, bytes: Vec<u8>) -> Result<Node, Stop> {
     if bytes.is_empty() {
         return Err("Quicklist integrity check failed. (empty node)".into());
     }
-    let node = if plain {
+    let node = if is_plain {
         Node::Plain(bytes.into())
     } else if version == kind::LIST_QUICKLIST_2 {
         let pack = Listpack::from_bytes(bytes);
@@ -379,11 +448,29 @@ fn quick_node(
         let pack = ziplist::to_listpack(&bytes);
         Node::Pack(pack.map_err(broken("Ziplist"))?)
     };
-    list.append_node(node, limits);
-    Ok(())
+    Ok(node)
 }
 
-/// Starts decoding a value. Returns the complete value (`Ok`) if it is stored as a single string,
+/// Appends one of the `left` remaining nodes to `list`. Returns the list after its last node.
+fn append_node(
+    node: Node,
+    left: &mut u64,
+    list: &mut ListValue,
+    limits: &TypeLimits,
+) -> Option<Decoded> {
+    list.append_node(node, limits);
+    *left -= 1;
+    if *left > 0 {
+        return None;
+    }
+    list.fit(limits);
+    Some(match list.is_empty() {
+        true => Decoded::Empty,
+        false => Decoded::Value(Value::List(std::mem::take(list))),
+    })
+}
+
+/// Starts decoding a value. Returns the complete value (`Ok`) if it is stored as one short string,
 /// and otherwise reads its header and returns a decoder for the rest (`Err`).
 fn start(
     kind: u8,
@@ -394,11 +481,6 @@ fn start(
         return Err(Stop::Bad(format!("{reason} (type {kind})")));
     }
     match kind {
-        kind::STRING => {
-            return Ok(Ok(Decoded::Value(Value::Str(StrValue::new(
-                &input.string()?,
-            )))));
-        }
         kind::LIST
         | kind::SET
         | kind::ZSET
@@ -456,13 +538,21 @@ fn start(
         let decoder = ModuleDecoder::new(id).ok_or_else(|| Stop::Bad(unknown()))?;
         return Ok(Err(Decoder::Module(decoder)));
     }
-    decode_packed(kind, input, limits).map(Ok)
+    let Some(string) = LongString::begin(input)? else {
+        return decode_whole(kind, input.string()?, limits).map(Ok);
+    };
+    let mut decoder = Decoder::Start(kind);
+    decoder.suspend(Collector::new(b"", string), false);
+    Ok(Err(decoder))
 }
 
-/// Decodes a collection that is stored as one string: an intset, listpack, ziplist or zipmap.
-fn decode_packed(kind: u8, input: &mut Input<'_>, limits: &TypeLimits) -> Result<Decoded, Stop> {
-    let bytes = input.string()?;
+/// Decodes a value that is stored as one string: a string, intset, listpack, ziplist or zipmap.
+pub(crate) fn decode_whole(kind: u8, bytes: Vec<u8>, limits: &TypeLimits) -> Result<Decoded, Stop> {
     let (empty, value) = match kind {
+        kind::STRING => {
+            let string = parse_i64(&bytes).map_or(StrValue::Bytes(bytes), StrValue::Int);
+            (false, Value::Str(string))
+        }
         kind::SET_INTSET => {
             let ints = IntSet::from_bytes(bytes).map_err(broken("Intset"))?;
             (

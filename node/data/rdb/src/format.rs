@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use crc::{Algorithm, Crc, Table};
+use crc_fast::{CrcAlgorithm, Digest};
 
 /// The auxiliary field that holds one search definition. Other servers ignore it.
 pub(crate) const AUX_SEARCH: &str = "holdfast-search";
@@ -56,22 +56,11 @@ pub(crate) mod container {
 }
 
 /// The checksum of RDB files and `DUMP` payloads: the "Jones" CRC-64.
-const JONES: Algorithm<u64> = Algorithm {
-    width: 64,
-    poly: 0xad93_d235_94c9_35a9,
-    init: 0,
-    refin: true,
-    refout: true,
-    xorout: 0,
-    check: 0xe9c6_d914_c4b8_d9ca,
-    residue: 0,
-};
-
-static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&JONES);
+const JONES: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
 
 /// An incrementally computed checksum.
 #[derive(Clone)]
-pub(crate) struct Checksum(crc::Digest<'static, u64, Table<16>>);
+pub(crate) struct Checksum(Box<Digest>);
 
 impl std::fmt::Debug for Checksum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -81,7 +70,7 @@ impl std::fmt::Debug for Checksum {
 
 impl Checksum {
     pub fn new() -> Self {
-        Checksum(CRC.digest())
+        Checksum(Box::new(Digest::new(JONES)))
     }
 
     pub fn update(&mut self, bytes: &[u8]) {
@@ -89,13 +78,13 @@ impl Checksum {
     }
 
     pub fn value(&self) -> u64 {
-        self.0.clone().finalize()
+        self.0.finalize()
     }
 }
 
 /// Returns the "Jones" CRC-64 of `bytes`, as used by RDB files and `DUMP`.
 pub fn crc64(bytes: &[u8]) -> u64 {
-    CRC.checksum(bytes)
+    crc_fast::checksum(JONES, bytes)
 }
 
 /// The RDB version in which a file or payload is written.
@@ -148,6 +137,21 @@ pub(crate) fn readable(version: u32, relaxed: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The SIMD implementation takes different paths depending on length and alignment.
+    #[test]
+    fn the_checksum_matches_a_table_driven_one() {
+        let table = crc::Crc::<u64>::new(&crc::CRC_64_REDIS);
+        let bytes: Vec<u8> = (0..3000u32).map(|n| (n * n / 7) as u8).collect();
+        for split in 0..bytes.len() {
+            let (head, tail) = bytes.split_at(split);
+            assert_eq!(crc64(tail), table.checksum(tail));
+            let mut sum = Checksum::new();
+            sum.update(head);
+            sum.update(tail);
+            assert_eq!(sum.value(), crc64(&bytes));
+        }
+    }
 
     #[test]
     fn the_checksum_is_valkeys() {

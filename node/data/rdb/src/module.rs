@@ -10,6 +10,8 @@
 use crate::decode::{Input, Stop, Text};
 use crate::draft::Draft;
 use crate::encode;
+use crate::long::{Collector, LongString, SHORT_MAX};
+use crate::spool::Spool;
 use holdfast_engine::Value;
 use holdfast_engine::boxed::{self, BoxedValue, Item, LoadItems, NAME_LETTERS, SaveItems, TypeRow};
 use std::borrow::Cow;
@@ -24,6 +26,8 @@ mod op {
 }
 
 const VERSION_BITS: u32 = 10;
+/// Upper bound on the encoded size of any item but a long string, including its header.
+const ITEM_MAX: usize = SHORT_MAX + 32;
 
 pub(crate) fn type_name(id: u64) -> String {
     let letter = |n: u32| NAME_LETTERS[(id >> (VERSION_BITS + 6 * n) & 63) as usize];
@@ -94,16 +98,25 @@ pub(crate) enum Skipped {
 
 /// Skips one item or the end marker.
 pub(crate) fn skip_item(input: &mut Input<'_>) -> Result<Skipped, Stop> {
-    match input.length()? {
-        op::EOF => return Ok(Skipped::End),
-        op::SINT | op::UINT if input.length()? == 0 => return Ok(Skipped::Zero),
-        op::SINT | op::UINT => {}
-        op::FLOAT => drop(input.take(4)?),
-        op::DOUBLE => drop(input.take(8)?),
-        op::STRING => input.skip_string()?,
+    let (item, len) = item_header(input)?;
+    input.take(len)?;
+    Ok(item)
+}
+
+/// Reads the start of an item. Returns its kind and the number of its remaining bytes.
+fn item_header(input: &mut Input<'_>) -> Result<(Skipped, usize), Stop> {
+    Ok(match input.length()? {
+        op::EOF => (Skipped::End, 0),
+        op::SINT | op::UINT if input.length()? == 0 => (Skipped::Zero, 0),
+        op::SINT | op::UINT => (Skipped::Item, 0),
+        op::FLOAT => (Skipped::Item, 4),
+        op::DOUBLE => (Skipped::Item, 8),
+        op::STRING => {
+            let (len, _) = input.string_header()?;
+            (Skipped::Item, input.string_length(len)?)
+        }
         other => return Err(Stop::Bad(format!("unknown module opcode {other}"))),
-    }
-    Ok(Skipped::Item)
+    })
 }
 
 /// Reads an opcode and, if it denotes an unsigned integer, skips the integer. Returns whether it
@@ -121,7 +134,9 @@ pub(crate) fn skip_integer(input: &mut Input<'_>) -> Result<bool, Stop> {
 pub(crate) struct ModuleDecoder {
     row: &'static TypeRow,
     version: u16,
-    items: Vec<u8>,
+    items: Spool,
+    /// The number of bytes of the current item that have not arrived yet.
+    missing: usize,
 }
 
 impl ModuleDecoder {
@@ -132,31 +147,26 @@ impl ModuleDecoder {
         Some(ModuleDecoder {
             row,
             version: (id & ((1 << VERSION_BITS) - 1)) as u16,
-            items: Vec::new(),
+            items: Spool::default(),
+            missing: 0,
         })
     }
 
-    /// Consumes the complete items in `input`. Returns the value once the end marker is reached.
+    /// Consumes the items in `input`. Returns the value once the end marker is reached.
     pub fn step(&mut self, input: &mut Input<'_>) -> Result<Option<Value>, Stop> {
         let start = input.at;
         loop {
-            let whole = input.at;
-            match skip_item(input) {
-                Ok(Skipped::Zero | Skipped::Item) => {}
-                Ok(Skipped::End) => {
-                    let last = &input.bytes[start..whole];
-                    let value = match self.items.is_empty() {
-                        true => self.load(last, input.string_max),
-                        false => {
-                            self.items.extend_from_slice(last);
-                            self.load(&self.items, input.string_max)
-                        }
-                    };
-                    return value.map(Some).map_err(Stop::Bad);
-                }
-                Err(Stop::More(_)) if whole > start => {
-                    input.at = whole;
-                    self.items.extend_from_slice(&input.bytes[start..whole]);
+            // If the item stays incomplete, this exhausts the input, so no header is read below.
+            let arrived = self.missing.min(input.bytes.len() - input.at);
+            self.missing -= arrived;
+            input.at += arrived;
+            let consumed = &input.bytes[start..input.at];
+            match item_header(input) {
+                Ok((Skipped::End, _)) => return self.load(consumed, input.string_max).map(Some),
+                Ok((Skipped::Zero | Skipped::Item, len)) => self.missing = len,
+                Err(Stop::More(_)) if !consumed.is_empty() => {
+                    input.at = start + consumed.len();
+                    self.items.push(consumed)?;
                     return Ok(None);
                 }
                 Err(stop) => return Err(stop),
@@ -164,54 +174,116 @@ impl ModuleDecoder {
         }
     }
 
-    fn load(&self, items: &[u8], string_max: usize) -> Result<Value, String> {
+    /// Loads the value from the buffered bytes, followed by `last`.
+    fn load(&mut self, mut last: &[u8], string_max: usize) -> Result<Value, Stop> {
+        if !self.items.is_empty() {
+            self.items.push(std::mem::take(&mut last))?;
+        }
         let mut items = Gathered {
-            input: Input {
-                bytes: items,
-                at: 0,
-                string_max,
-            },
+            window: Cow::Borrowed(last),
+            at: 0,
+            rest: std::mem::take(&mut self.items),
+            string_max,
             unpacked: Vec::new(),
         };
-        let value = (self.row.load)(self.version, &mut items)?;
-        match items.next()? {
-            None => Ok(value),
-            Some(_) => Err("trailing items after the value".into()),
+        let value = (self.row.load)(self.version, &mut items).map_err(Stop::Bad)?;
+        match items.is_at_end() {
+            true => Ok(value),
+            false => Err("trailing items after the value".into()),
         }
     }
 }
 
+/// The complete items of a value: those in `window` from `at` on, followed by `rest`.
 struct Gathered<'a> {
-    input: Input<'a>,
+    window: Cow<'a, [u8]>,
+    at: usize,
+    rest: Spool,
+    string_max: usize,
     unpacked: Vec<u8>,
 }
 
 impl Gathered<'_> {
-    fn item(&mut self) -> Result<Item<'_>, Stop> {
-        let input = &mut self.input;
-        Ok(match input.length()? {
-            op::FLOAT => Item::Float(f32::from_le_bytes(input.array()?)),
-            op::DOUBLE => Item::Double(f64::from_le_bytes(input.array()?)),
-            op::STRING => Item::String(match input.text(&mut self.unpacked)? {
-                Text::Bytes(bytes) => Cow::Borrowed(bytes),
-                Text::Int(value) => Cow::Owned(value.to_string().into_bytes()),
-                Text::Unpacked => Cow::Borrowed(&self.unpacked),
-            }),
-            _ => Item::Integer(input.length()?),
+    fn is_at_end(&self) -> bool {
+        self.at == self.window.len() && self.rest.is_empty()
+    }
+
+    /// Calls `read` with at least [`ITEM_MAX`] bytes of input, or with all that is left, and with a
+    /// buffer for decompression.
+    fn read<'s, T>(
+        &'s mut self,
+        read: impl FnOnce(&mut Input<'s>, &'s mut Vec<u8>) -> Result<T, Stop>,
+    ) -> Result<T, String> {
+        while self.window.len() - self.at < ITEM_MAX && !self.rest.is_empty() {
+            let window = self.window.to_mut();
+            window.drain(..std::mem::take(&mut self.at));
+            self.rest.pop_into(window);
+        }
+        let mut input = Input {
+            bytes: &self.window,
+            at: self.at,
+            string_max: self.string_max,
+        };
+        let result = read(&mut input, &mut self.unpacked);
+        self.at = input.at;
+        result.map_err(|stop| match stop {
+            Stop::Bad(reason) => reason,
+            // Not expected, because all items are complete.
+            Stop::More(_) => "an item is truncated".into(),
+        })
+    }
+
+    /// Reads the header of the next item if it is a long string.
+    fn long_string(&mut self) -> Result<Option<LongString>, String> {
+        self.read(|input, _| {
+            let start = input.at;
+            if matches!(input.length(), Ok(op::STRING))
+                && let Some(string) = LongString::begin(input)?
+            {
+                return Ok(Some(string));
+            }
+            input.at = start;
+            Ok(None)
         })
     }
 }
 
+fn short_item<'a>(input: &mut Input<'a>, unpacked: &'a mut Vec<u8>) -> Result<Item<'a>, Stop> {
+    Ok(match input.length()? {
+        op::FLOAT => Item::Float(f32::from_le_bytes(input.array()?)),
+        op::DOUBLE => Item::Double(f64::from_le_bytes(input.array()?)),
+        op::STRING => Item::String(match input.text(unpacked)? {
+            Text::Bytes(bytes) => Cow::Borrowed(bytes),
+            Text::Int(value) => Cow::Owned(value.to_string().into_bytes()),
+            Text::Unpacked => Cow::Borrowed(unpacked),
+        }),
+        _ => Item::Integer(input.length()?),
+    })
+}
+
 impl LoadItems for Gathered<'_> {
     fn next(&mut self) -> Result<Option<Item<'_>>, String> {
-        if self.input.at == self.input.bytes.len() {
+        if self.is_at_end() {
             return Ok(None);
         }
-        // Only complete items were buffered, so `More` is not expected here.
-        self.item().map(Some).map_err(|stop| match stop {
-            Stop::Bad(reason) => reason,
-            Stop::More(_) => "an item is truncated".into(),
-        })
+        let Some(string) = self.long_string()? else {
+            return self.read(short_item).map(Some);
+        };
+        let mut collector = Collector::new(b"", string);
+        while !collector.is_complete() {
+            self.read(|input, _| collector.step(input))?;
+        }
+        Ok(Some(Item::String(Cow::Owned(collector.take()))))
+    }
+
+    fn pieces(&mut self, each: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+        let Some(mut string) = self.long_string()? else {
+            return self.string().map(|bytes| each(&bytes));
+        };
+        while !string.is_complete() {
+            self.read(|input, _| string.piece(input).map(&mut *each))?;
+        }
+        Ok(())
     }
 }
 

@@ -1,14 +1,15 @@
 //! Reads an RDB file incrementally from chunks of any size.
 
-use crate::decode::{Decoded, Decoder, Input, Stop, Text, refuse};
+mod batch;
+
+use crate::decode::{Decoded, Decoder, Input, Stop, refuse};
 use crate::format::{
     Checksum, FOREIGN_TYPES, FOREIGN_VERSIONS, NEWEST_VERSION, kind, op, readable,
 };
 use crate::module::{self, ModuleDecoder, Skipped};
+use holdfast_engine::Value;
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::types::TypeLimits;
-use holdfast_engine::{AccessNote, LoadBatch, LoadHead, Value};
-use holdfast_resp::format_i64;
 
 /// The default maximum string length, which [`RdbReader::with_limits`] can override. It equals the
 /// largest string that a key can hold, so anything that can be saved can be loaded.
@@ -18,6 +19,9 @@ pub const STRING_BYTES_MAX: usize = holdfast_engine::STR_BYTES_MAX;
 const RANGES_MAX: u64 = 16384;
 /// The length of the job name in a slot import record.
 const JOB_NAME_BYTES: usize = 40;
+
+/// Buffers larger than this are freed instead of reused.
+const SCRATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Options for reading an RDB file.
 #[derive(Debug, Clone, Copy)]
@@ -266,6 +270,9 @@ impl RdbReader {
             self.offset += self.at as u64;
             self.need = self.need.saturating_sub(self.at);
             self.at = 0;
+            // Release the space that a long element needed.
+            self.buf
+                .shrink_to(SCRATCH_BYTES_MAX.max(2 * (self.buf.len() + bytes.len())));
         }
         self.buf.extend_from_slice(bytes);
     }
@@ -392,131 +399,6 @@ impl RdbReader {
             }
         }
     }
-}
-
-impl RdbReader {
-    /// Like [`poll`](Self::poll), but appends keys to `batch` and returns [`Event::Batch`] when it
-    /// is full. The caller must also process the batch before handling any other event.
-    ///
-    /// # Errors
-    /// See [`poll`](Self::poll).
-    pub fn poll_batch(
-        &mut self,
-        batch: &mut LoadBatch,
-        size: BatchSize,
-    ) -> Result<Option<Event>, RdbError> {
-        let from = self.offset();
-        loop {
-            if matches!(self.state, State::Record) && !self.failed && self.buf.len() >= self.need {
-                self.read_strings(batch, size, from);
-            }
-            if batch.len() >= size.keys || self.offset() - from >= size.bytes {
-                return Ok(Some(Event::Batch));
-            }
-            match self.poll()? {
-                Some(Event::Key {
-                    db,
-                    key,
-                    expire_at_ms,
-                    idle_s,
-                    frequency,
-                    value,
-                }) => batch.push(
-                    &LoadHead {
-                        db,
-                        key: &key,
-                        expire_at_ms,
-                        access: access_note(idle_s, frequency),
-                    },
-                    value,
-                ),
-                other => return Ok(other),
-            }
-        }
-    }
-
-    /// Fast path that reads consecutive string keys. Stops before any other or incomplete record.
-    fn read_strings(&mut self, batch: &mut LoadBatch, size: BatchSize, from: u64) {
-        let mut input = Input {
-            bytes: &self.buf,
-            at: self.at,
-            string_max: self.options.string_bytes_max,
-        };
-        let end =
-            usize::try_from((from + size.bytes).saturating_sub(self.offset)).unwrap_or(usize::MAX);
-        while batch.len() < size.keys
-            && input.at < end
-            && read_string(
-                &mut input,
-                self.db,
-                self.attributes,
-                &mut self.scratch,
-                batch,
-            )
-            .is_ok()
-        {
-            self.at = input.at;
-            self.attributes = Attributes::default();
-        }
-        if self
-            .scratch
-            .iter()
-            .any(|s| s.capacity() > SCRATCH_BYTES_MAX)
-        {
-            self.scratch = Default::default();
-        }
-    }
-}
-
-/// Decompression buffers larger than this are freed instead of reused.
-const SCRATCH_BYTES_MAX: usize = 1 << 20;
-
-fn access_note(idle_s: Option<u64>, frequency: Option<u8>) -> Option<AccessNote> {
-    let frequency = frequency.map(AccessNote::Frequency);
-    frequency.or(idle_s.map(AccessNote::IdleSeconds))
-}
-
-/// Reads one string key and its attributes. Fails on malformed input and on any other record, both
-/// of which are left to the general path.
-fn read_string(
-    input: &mut Input<'_>,
-    db: u32,
-    mut attributes: Attributes,
-    [key_scratch, scratch]: &mut [Vec<u8>; 2],
-    batch: &mut LoadBatch,
-) -> Result<(), Stop> {
-    loop {
-        match input.byte()? {
-            kind::STRING => break,
-            op::EXPIRETIME_MS => {
-                attributes.expire_at_ms = Some(milliseconds(input.u64_le()?));
-            }
-            op::IDLE => attributes.idle_s = Some(input.length()?),
-            op::FREQ => attributes.frequency = Some(input.byte()?),
-            _ => return Err("not a string".into()),
-        }
-    }
-    let number;
-    let key: &[u8] = match input.text(key_scratch)? {
-        Text::Bytes(bytes) => bytes,
-        Text::Int(n) => {
-            number = format_i64(n);
-            number.as_bytes()
-        }
-        Text::Unpacked => key_scratch,
-    };
-    let head = LoadHead {
-        db,
-        key,
-        expire_at_ms: attributes.expire_at_ms,
-        access: access_note(attributes.idle_s, attributes.frequency),
-    };
-    match input.text(scratch)? {
-        Text::Bytes(bytes) => batch.push_str(&head, bytes),
-        Text::Int(value) => batch.push_int(&head, value),
-        Text::Unpacked => batch.push_str(&head, scratch),
-    }
-    Ok(())
 }
 
 /// Converts a signed timestamp, clamping negative values to 0 (already expired).

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use holdfast_engine::boxed::LoadItems;
 use holdfast_engine::digest::ValueDigest;
 
 /// Size of a chunk in bytes.
@@ -34,6 +35,37 @@ impl Chunks {
             chunks: bytes.chunks(CHUNK).map(chunk_of).collect(),
             len: bytes.len(),
         }
+    }
+
+    /// Reads a string item, without ever holding it in one piece.
+    pub fn load(items: &mut dyn LoadItems) -> Result<Chunks, String> {
+        Chunks::load_after(&mut [], items)
+    }
+
+    /// Like [`load`](Self::load), but stores the string's first bytes in `header` instead.
+    pub fn load_after(header: &mut [u8], items: &mut dyn LoadItems) -> Result<Chunks, String> {
+        let (mut all, mut last, mut filled) = (Chunks::default(), Vec::new(), 0);
+        items.pieces(&mut |piece| {
+            let (head, mut piece) = piece.split_at(piece.len().min(header.len() - filled));
+            header[filled..][..head.len()].copy_from_slice(head);
+            filled += head.len();
+            all.len += piece.len();
+            while let Some((fitting, rest)) = piece.split_at_checked(CHUNK - last.len()) {
+                last.extend_from_slice(fitting);
+                all.chunks.push(chunk_of(&last));
+                last.clear();
+                piece = rest;
+            }
+            last.extend_from_slice(piece);
+        })?;
+        if filled < header.len() {
+            return Err("a string that is shorter than its header".into());
+        }
+        if !last.is_empty() {
+            all.chunks.push(chunk_of(&last));
+        }
+        all.chunks.shrink_to_fit();
+        Ok(all)
     }
 
     pub fn len(&self) -> usize {

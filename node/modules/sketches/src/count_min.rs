@@ -164,15 +164,15 @@ impl BoxedType for CountMin {
         }
         let (width, depth) = (items.integer()?, items.integer()?);
         let count = items.integer()?;
-        let bytes = items.string()?;
-        if CountMin::bytes_len(width, depth) != Some(bytes.len()) {
+        let counters = Chunks::load(items)?;
+        if CountMin::bytes_len(width, depth) != Some(counters.len()) {
             return Err("a count-min sketch with impossible numbers".into());
         }
         Ok(CountMin {
             width,
             depth,
             count,
-            counters: Chunks::of(&bytes),
+            counters,
         })
     }
 }

@@ -288,13 +288,11 @@ impl BoxedType for TopK {
         let impossible = || "a top-k list with impossible numbers".to_owned();
         let (k, width, depth) = (items.integer()?, items.integer()?, items.integer()?);
         let decay = items.double()?;
-        let bytes = items.string()?;
-        let is_sound = TopK::bytes_len(width, depth) == Some(bytes.len())
+        let buckets = Chunks::load(items)?;
+        let is_sound = TopK::bytes_len(width, depth) == Some(buckets.len())
             && u32::try_from(width).is_ok()
             && decay > 0.0
             && decay <= 1.0;
-        let buckets = Chunks::of(&bytes);
-        drop(bytes);
         let entries = items.string()?.into_owned();
         let (entries, rest) = entries.as_chunks::<ENTRY>();
         if !is_sound || !rest.is_empty() || entries.is_empty() || entries.len() as u64 != k {

@@ -60,6 +60,10 @@ const _: () = assert!(PIECE_MAX - 1 <= SIZE_BITS);
 const CHUNK_PAGES: u32 = 16;
 const CHUNK: usize = PAGE * CHUNK_PAGES as usize;
 
+/// Number of chunks from which a bulk load maps memory eagerly. In a smaller keyspace, the
+/// untouched parts of each size class's last page are a significant share.
+const POPULATE_FROM: usize = 32;
+
 /// Number of empty pages that keep their memory for reuse.
 const SPARE_PAGES: usize = 8;
 
@@ -309,6 +313,8 @@ pub(crate) struct Slabs {
     tables: u64,
     /// Whether all tables use the same salt, and thus the same mapping of keys to groups.
     alike: bool,
+    /// Whether a bulk load is in progress, which will fill new chunks right away.
+    pub is_loading: bool,
 }
 
 impl Default for Slabs {
@@ -323,6 +329,7 @@ impl Default for Slabs {
             live_bytes: 0,
             tables: 0,
             alike: false,
+            is_loading: false,
         }
     }
 }
@@ -475,13 +482,19 @@ impl Slabs {
 
     /// Maps a new chunk from the OS and assigns numbers to its pages.
     fn new_chunk(&mut self) {
+        let flags = match self.is_loading && self.chunks.len() >= POPULATE_FROM {
+            // One system call is much cheaper than a fault for each of the chunk's OS pages.
+            #[cfg(target_os = "linux")]
+            true => MapFlags::PRIVATE | MapFlags::POPULATE,
+            _ => MapFlags::PRIVATE,
+        };
         // SAFETY: this creates a new anonymous mapping at an address that the kernel chooses.
         let memory = unsafe {
             mmap_anonymous(
                 std::ptr::null_mut(),
                 CHUNK,
                 ProtFlags::READ | ProtFlags::WRITE,
-                MapFlags::PRIVATE,
+                flags,
             )
         };
         let memory = match memory {

@@ -55,7 +55,9 @@ impl Engine {
     /// Fails at the first key that cannot be inserted. Earlier keys remain.
     pub fn load(&mut self, batch: &mut LoadBatch, how: LoadMode) -> Result<LoadCounts, LoadError> {
         let mut counts = LoadCounts::default();
+        self.slabs.is_loading = true;
         let result = self.load_all(batch, how, &mut counts);
+        self.slabs.is_loading = false;
         batch.clear();
         result.map(|()| counts)
     }

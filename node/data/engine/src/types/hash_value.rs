@@ -226,6 +226,29 @@ impl HashValue {
         }
     }
 
+    /// Adds a field without copying its long value. `record` holds the field's name, which has
+    /// `field_len` bytes, followed by the value. Returns `false` if the field existed.
+    pub fn load_long(
+        &mut self,
+        record: Vec<u8>,
+        field_len: usize,
+        ttl: FieldTtl,
+        limits: &TypeLimits,
+    ) -> bool {
+        let (field, value) = record.split_at(field_len);
+        if value.len() > limits.hash_value {
+            self.make_table(0);
+        }
+        let HashValue::Table(table) = self else {
+            return self.put(field, value, ttl, ALL_FIELDS, limits) == FieldSet::Added;
+        };
+        let expire_at_ms = match ttl {
+            FieldTtl::At(at) => at.min(NEVER - 1),
+            FieldTtl::Keep | FieldTtl::Clear => NEVER,
+        };
+        table.put_owned(record, field_len, expire_at_ms) == Put::Added
+    }
+
     /// Sets the expiry of an existing field ([`NO_EXPIRY`] removes it), converting to the table
     /// encoding if necessary.
     pub fn set_expiry(&mut self, field: &[u8], expire_at_ms: u64) {

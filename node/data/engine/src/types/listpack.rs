@@ -333,7 +333,12 @@ impl Listpack {
             canonical &= is_canonical(elem, n);
             let (back, back_len) = backlen(n);
             at += n;
-            if !buf[at..end].starts_with(&back[..usize::from(back_len)]) {
+            // Comparing a single byte directly avoids a call to `memcmp`.
+            let is_intact = match &back[..usize::from(back_len)] {
+                [byte] => buf[at..end].first() == Some(byte),
+                bytes => buf[at..end].starts_with(bytes),
+            };
+            if !is_intact {
                 return Err("listpack entry with wrong backlen");
             }
             at += usize::from(back_len);

@@ -389,6 +389,12 @@ impl Segment {
         self.link(hash, at);
     }
 
+    /// Replaces the separate allocation of the record in `slot` by one with the same key.
+    pub fn replace_large(&mut self, slot: usize, bytes: Box<[u8]>) {
+        let index = self.large_index(&self.layout(self.slots[slot] as usize));
+        self.large[index].bytes = bytes;
+    }
+
     fn link(&mut self, hash: u64, at: u32) {
         let mask = self.tags.len() - 1;
         let mut slot = self.home(hash);

@@ -20,7 +20,7 @@
 
 use std::collections::BTreeSet;
 
-use super::record_segment::{Record, Segment, record_hash};
+use super::record_segment::{INLINE_MAX, Record, Segment, record_hash};
 use crate::keyspace::due::NEVER;
 use crate::rng::Rng;
 
@@ -199,6 +199,19 @@ impl RecordTable {
         self.len += 1;
         self.reindex(hash, NEVER, new);
         Put::Added
+    }
+
+    /// Sets a record and takes over its allocation. `record` holds the key, which has `key_len`
+    /// bytes, followed by the value.
+    pub fn put_owned(&mut self, record: Vec<u8>, key_len: usize, expire_at_ms: u64) -> Put {
+        let key = &record[..key_len];
+        // The placeholder is too long to be stored inline, so it gets an allocation to replace.
+        let put = self.put_with(key, &[0; INLINE_MAX + 1], |_| expire_at_ms);
+        let hash = record_hash(key);
+        let at = self.segment_of(hash);
+        let slot = self.segments[at].find(hash, key);
+        self.segments[at].replace_large(slot.expect("the record was just set"), record.into());
+        put
     }
 
     /// Sets a record's expiry. Returns the old expiry, or `None` if the key is missing.
@@ -526,7 +539,6 @@ impl<'a> Iterator for Iter<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::record_segment::INLINE_MAX;
     use std::collections::BTreeMap;
 
     type Model = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;

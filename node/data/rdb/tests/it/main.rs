@@ -4,6 +4,7 @@ mod attributes;
 mod common;
 mod corrupt_streams;
 mod hash_fields;
+mod long_strings;
 mod models;
 mod old_forms;
 mod pieces;

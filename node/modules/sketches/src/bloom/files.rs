@@ -111,11 +111,11 @@ fn is_share(number: f64) -> bool {
 
 /// Decodes a valkey-bloom layer and its seed from the module's serialized bytes.
 fn valkey_layer(
-    bytes: &[u8],
+    header: &[u8; HEADER],
+    bits: Chunks,
     (capacity, items): (u64, Option<u64>),
     error: f64,
 ) -> Option<(Layer, [u8; 32])> {
-    let (header, bits) = bytes.split_first_chunk::<HEADER>()?;
     let len = u64::from_le_bytes(*header[1..].first_chunk()?);
     let hashes = u32::from_le_bytes(*header[9..].first_chunk()?);
     let is_sound = header[0] == 1
@@ -127,7 +127,7 @@ fn valkey_layer(
     }
     let numbers = (capacity, items.unwrap_or(capacity));
     let how = (error, hashes, Extra::default());
-    let layer = Layer::of(numbers, how, len * 8, Chunks::of(bits))?;
+    let layer = Layer::of(numbers, how, len * 8, bits)?;
     Some((layer, *header[13..].first_chunk()?))
 }
 
@@ -172,7 +172,9 @@ pub fn load_valkey(version: u16, items: &mut dyn LoadItems) -> Result<Filter, St
         let capacity = items.integer()?;
         let has = is_last.then(|| items.integer()).transpose()?;
         let error = with.error_at(number).map_err(|_| "too many layers")?;
-        let layer = valkey_layer(&items.string()?, (capacity, has), error);
+        let mut header = [0; HEADER];
+        let bits = Chunks::load_after(&mut header, items)?;
+        let layer = valkey_layer(&header, bits, (capacity, has), error);
         layers.push(layer.ok_or("a malformed layer of a Bloom filter")?);
     }
     valkey_filter(with, layers).ok_or_else(|| "layers that do not fit together".into())
@@ -197,7 +199,7 @@ pub fn load_redis(version: u16, items: &mut dyn LoadItems) -> Result<Filter, Str
             0 => ((capacity as f64 * bits_per_item) as u64, 0),
             _ => (items.integer()?, items.integer()?),
         };
-        let bytes = Chunks::of(&items.string()?);
+        let bytes = Chunks::load(items)?;
         let numbers = (capacity, items.integer()?);
         let how = (error, hashes, bits_per_item);
         let layer = redis_layer(numbers, how, (bits, used_log2), bytes);
@@ -403,9 +405,10 @@ pub fn of_valkey_dump(dump: &[u8]) -> Result<Filter, &'static str> {
     };
     let layer = |number| {
         let len = usize::try_from(numbers.u64()?).ok()?;
-        let bytes = numbers.take(len)?;
+        let (header, bits) = numbers.take(len)?.split_first_chunk()?;
         let (items, capacity) = (numbers.u64()?, numbers.u64()?);
-        valkey_layer(bytes, (capacity, Some(items)), with.error_at(number).ok()?)
+        let error = with.error_at(number).ok()?;
+        valkey_layer(header, Chunks::of(bits), (capacity, Some(items)), error)
     };
     let layers: Option<Vec<_>> = (0..layers_len as usize).map(layer).collect();
     let filter = layers.and_then(|layers| valkey_filter(with.clone(), layers));

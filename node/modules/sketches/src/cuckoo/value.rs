@@ -100,7 +100,7 @@ impl BoxedType for Cuckoo {
             } else {
                 buckets
             };
-            let bytes = Chunks::of(&items.string()?);
+            let bytes = Chunks::load(items)?;
             let wanted = buckets.checked_mul(bucket_size);
             if buckets == 0 || wanted != Some(bytes.len() as u64) {
                 return Err("a malformed layer of a cuckoo filter".into());

@@ -1,0 +1,149 @@
+//! Reads keys into batches, with a fast path for small values.
+
+use super::{
+    Attributes, BatchSize, Event, RdbError, RdbReader, SCRATCH_BYTES_MAX, State, milliseconds,
+};
+use crate::decode::{Decoded, Input, Stop, Text, decode_whole};
+use crate::format::{kind, op};
+use crate::long::LongString;
+use holdfast_engine::types::TypeLimits;
+use holdfast_engine::{AccessNote, LoadBatch, LoadHead};
+use holdfast_resp::format_i64;
+
+impl RdbReader {
+    /// Like [`poll`](Self::poll), but appends keys to `batch` and returns [`Event::Batch`] when it
+    /// is full. The caller must also process the batch before handling any other event.
+    ///
+    /// # Errors
+    /// See [`poll`](Self::poll).
+    pub fn poll_batch(
+        &mut self,
+        batch: &mut LoadBatch,
+        size: BatchSize,
+    ) -> Result<Option<Event>, RdbError> {
+        let from = self.offset();
+        loop {
+            if matches!(self.state, State::Record) && !self.failed && self.buf.len() >= self.need {
+                self.read_small_keys(batch, size, from);
+            }
+            if batch.len() >= size.keys || self.offset() - from >= size.bytes {
+                return Ok(Some(Event::Batch));
+            }
+            match self.poll()? {
+                Some(Event::Key {
+                    db,
+                    key,
+                    expire_at_ms,
+                    idle_s,
+                    frequency,
+                    value,
+                }) => batch.push(
+                    &LoadHead {
+                        db,
+                        key: &key,
+                        expire_at_ms,
+                        access: access_note(idle_s, frequency),
+                    },
+                    value,
+                ),
+                other => return Ok(other),
+            }
+        }
+    }
+
+    /// Fast path that reads consecutive small keys. Stops before any other or incomplete record.
+    fn read_small_keys(&mut self, batch: &mut LoadBatch, size: BatchSize, from: u64) {
+        let mut input = Input {
+            bytes: &self.buf,
+            at: self.at,
+            string_max: self.options.string_bytes_max,
+        };
+        let end =
+            usize::try_from((from + size.bytes).saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        while batch.len() < size.keys
+            && input.at < end
+            && read_small_key(
+                &mut input,
+                self.db,
+                self.attributes,
+                &mut self.scratch,
+                &self.options.limits,
+                batch,
+            )
+            .unwrap_or(false)
+        {
+            self.at = input.at;
+            self.attributes = Attributes::default();
+        }
+        if self
+            .scratch
+            .iter()
+            .any(|s| s.capacity() > SCRATCH_BYTES_MAX)
+        {
+            self.scratch = Default::default();
+        }
+    }
+}
+
+fn access_note(idle_s: Option<u64>, frequency: Option<u8>) -> Option<AccessNote> {
+    let frequency = frequency.map(AccessNote::Frequency);
+    frequency.or(idle_s.map(AccessNote::IdleSeconds))
+}
+
+/// Reads a key whose value is stored as one short string, and its attributes. Returns `false` for
+/// any other record. These are left to the general path, as are errors.
+fn read_small_key(
+    input: &mut Input<'_>,
+    db: u32,
+    mut attributes: Attributes,
+    [key_scratch, scratch]: &mut [Vec<u8>; 2],
+    limits: &TypeLimits,
+    batch: &mut LoadBatch,
+) -> Result<bool, Stop> {
+    let kind = loop {
+        match input.byte()? {
+            kind @ (kind::STRING
+            | kind::HASH_LISTPACK
+            | kind::ZSET_LISTPACK
+            | kind::SET_LISTPACK
+            | kind::SET_INTSET) => break kind,
+            op::EXPIRETIME_MS => {
+                attributes.expire_at_ms = Some(milliseconds(input.u64_le()?));
+            }
+            op::IDLE => attributes.idle_s = Some(input.length()?),
+            op::FREQ => attributes.frequency = Some(input.byte()?),
+            _ => return Ok(false),
+        }
+    };
+    let number;
+    let key: &[u8] = match input.text(key_scratch)? {
+        Text::Bytes(bytes) => bytes,
+        Text::Int(n) => {
+            number = format_i64(n);
+            number.as_bytes()
+        }
+        Text::Unpacked => key_scratch,
+    };
+    if LongString::begin(input)?.is_some() {
+        return Ok(false);
+    }
+    let head = LoadHead {
+        db,
+        key,
+        expire_at_ms: attributes.expire_at_ms,
+        access: access_note(attributes.idle_s, attributes.frequency),
+    };
+    if kind != kind::STRING {
+        let Decoded::Value(value) = decode_whole(kind, input.string()?, limits)? else {
+            return Ok(false);
+        };
+        batch.push(&head, value);
+        return Ok(true);
+    }
+    match input.text(scratch)? {
+        Text::Bytes(bytes) => batch.push_str(&head, bytes),
+        Text::Int(value) => batch.push_int(&head, value),
+        Text::Unpacked => batch.push_str(&head, scratch),
+    }
+    Ok(true)
+}
