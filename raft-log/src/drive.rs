@@ -4,6 +4,7 @@
 
 mod compaction;
 mod leadership;
+mod probe;
 mod proposals;
 mod witness;
 
@@ -29,6 +30,7 @@ use crate::types::Role;
 use compaction::cut;
 pub use leadership::is_alone;
 use leadership::{confirm, leader_term, leadership};
+use probe::probe;
 use proposals::pump;
 use witness::witness;
 
@@ -40,22 +42,28 @@ const SLOW_VOTE: Duration = Duration::from_secs(2);
 /// Number of election timeouts after which a leader that cannot serve transfers leadership.
 const UNAVAILABLE_ELECTION_TIMEOUTS: u32 = 4;
 
-/// Spawns the group's background tasks.
+/// Spawns the background tasks that a member needs to vote and to follow a leader.
 pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
     rt::spawn(pump(core.clone(), proposals));
     rt::spawn(leadership(core.clone()));
     rt::spawn(pace(core.clone()));
-    rt::spawn(cut(core.clone()));
     rt::spawn(load(core.clone()));
     rt::spawn(greet(core.clone()));
     rt::spawn(confirm(core.clone()));
     rt::spawn(forget_promises(core.clone()));
+}
+
+/// Spawns the remaining tasks, once the `App` has loaded its state. Until then, a data node does
+/// not stand for election.
+pub fn spawn_after_load(core: &Arc<Core>) {
+    rt::spawn(cut(core.clone()));
     rt::spawn(scrub::run(core.clone()));
     match core.config.role {
         Role::Data => {
             rt::spawn(unmute(core.clone()));
             rt::spawn(members::tend(core.clone()));
             rt::spawn(succeed(core.clone()));
+            rt::spawn(probe(core.clone()));
         }
         Role::Witness => {
             rt::spawn(witness(core.clone()));

@@ -13,6 +13,7 @@ use std::time::Duration;
 use holdfast_ids::MemberId;
 
 use crate::clock::Moment;
+use crate::slowness::Slowness;
 use crate::types::SILENT;
 
 /// An application that has not reported for this long is [`Condition::Busy`].
@@ -155,16 +156,25 @@ impl Progress {
     }
 }
 
+/// A member's health, as it states it in a heartbeat response.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Report {
+    pub condition: Condition,
+    /// See [`Slowness::can_relieve`].
+    pub can_relieve: bool,
+}
+
 /// The inputs of this node's condition, and the conditions that other members have reported.
 #[derive(Debug, Default)]
 pub(crate) struct Observed {
     pub progress: Progress,
+    pub slowness: Slowness,
     /// The last contact with a quorum, either as leader or through the leader.
     pub contact: Option<Moment>,
     /// The application's last report.
     pub app: Option<(Condition, Moment)>,
     /// Conditions from heartbeat responses. Only used on the leader.
-    replies: BTreeMap<MemberId, (Condition, Moment)>,
+    replies: BTreeMap<MemberId, (Report, Moment)>,
     /// Conditions from greetings, each with the sender's term.
     pub greetings: BTreeMap<MemberId, (Condition, u64)>,
 }
@@ -191,15 +201,20 @@ impl Observed {
         }
     }
 
-    pub fn on_reply(&mut self, member: MemberId, condition: Condition, now: Moment) {
+    pub fn on_reply(&mut self, member: MemberId, report: Report, now: Moment) {
         self.replies.retain(|_, (_, at)| now.since(*at) < SILENT);
-        self.replies.insert(member, (condition, now));
+        self.replies.insert(member, (report, now));
     }
 
     /// Returns the condition from the member's latest heartbeat response, if it is recent.
     pub fn replied(&self, member: &MemberId, now: Moment) -> Option<Condition> {
-        let (condition, at) = self.replies.get(member)?;
-        (now.since(*at) < SILENT).then_some(*condition)
+        Some(self.last_reply(member, now)?.condition)
+    }
+
+    /// Returns the member's latest heartbeat response, if it is recent.
+    pub fn last_reply(&self, member: &MemberId, now: Moment) -> Option<Report> {
+        let (report, at) = self.replies.get(member)?;
+        (now.since(*at) < SILENT).then_some(*report)
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use crate::acks::{InFlight, LONG};
 use crate::frames::{Exchange, Line};
-use crate::health::Condition;
+use crate::health::{Condition, Report};
 use crate::links::ConnectionKind;
 use crate::net::{Answer, Callee, Context, append_reply, promise_of, unreachable};
 use crate::raft::LeaderId;
@@ -169,11 +169,12 @@ impl ConnectionTask {
     fn on_reply(&self, under_way: &InFlight, reply: wire::AppendReply) {
         let promise = promise_of(&reply);
         self.context.acks.note_full(self.target, reply.is_full);
-        let (condition, now) = (
-            Condition::from_wire(reply.condition),
-            self.context.clock.now(),
-        );
-        (self.context.health.lock()).on_reply(self.target, condition, now);
+        let report = Report {
+            condition: Condition::from_wire(reply.condition),
+            can_relieve: reply.can_relieve,
+        };
+        let now = self.context.clock.now();
+        (self.context.health.lock()).on_reply(self.target, report, now);
         let answer = append_reply(reply);
         if let Ok(reply) = &answer {
             self.context

@@ -144,6 +144,7 @@ pub mod injected_bugs;
 
 mod acks;
 mod app;
+mod background;
 #[cfg(not(madsim))]
 mod channel;
 mod checksummed;
@@ -179,6 +180,7 @@ mod scrub;
 mod secret;
 mod server;
 mod skipped;
+mod slowness;
 mod sm;
 mod snapshots;
 pub mod ticks;
@@ -186,6 +188,7 @@ mod types;
 pub mod watch;
 
 pub use app::{App, NoApp, SnapshotTask, SnapshotWriter, Written};
+pub use background::on_thread;
 pub use clock::{Clock, Moment};
 pub use error::{ChangeError, ProposeError, ReadError, StartError};
 pub use fetch::{Fetched, KeyRequest, KeySource};
@@ -205,6 +208,7 @@ pub use scrub::ScrubStats;
 pub use secret::{SECRET_FILE, hash_secret};
 pub use server::RaftServer;
 pub use skipped::{Skipped, read_entry};
+pub use slowness::SlowLeader;
 pub use types::{
     Committed, EntryId, Greeting, GroupConfig, GroupStatus, Leadership, LeadershipId, Member,
     MemberStatus, Role, SnapshotInfo,

@@ -2,8 +2,11 @@
 //!
 //! [`App`]: crate::App
 
+mod restore;
+
 use std::collections::VecDeque;
 use std::io;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::stream::{Stream, StreamExt};
@@ -19,6 +22,7 @@ use crate::raft::{LeaderId, LogId, Payload, SnapshotMeta, StoredMembership, Type
 use crate::snapshots::{Snapshots, Stored};
 use crate::types::{Committed, Member, Role, SnapshotInfo};
 use crate::watch;
+use restore::Restore;
 
 /// Approximate maximum size of a batch passed to the `App`.
 const APPLY_BYTES: u64 = 4 << 20;
@@ -30,6 +34,8 @@ pub struct Applied {
     pub index: watch::Sender<Option<u64>>,
     /// Notified when a snapshot has been received that the `App` has not loaded yet.
     pub unloaded: Notify,
+    /// Whether the group is still restoring the `App`'s state from its own files after a start.
+    pub is_restoring: AtomicBool,
 }
 
 #[derive(Default)]
@@ -49,6 +55,7 @@ impl Applied {
             state: Mutex::default(),
             index,
             unloaded: Notify::new(),
+            is_restoring: AtomicBool::new(false),
         })
     }
 
@@ -110,6 +117,7 @@ pub struct StateMachine {
     /// A snapshot that has been received but not loaded yet. openraft handles no votes or entries
     /// during an installation, so loading, which may take minutes, is deferred until afterwards.
     coming: Option<(SnapshotMeta, SnapshotInfo)>,
+    restore: Restore,
     /// Called for each applied entry with its leader id, index and payload length.
     pub on_applied: Box<dyn FnMut(LeaderId, u64, u64) + Send + Sync>,
 }
@@ -132,6 +140,7 @@ impl StateMachine {
             snapshots,
             log,
             coming: None,
+            restore: Restore::Done,
             on_applied,
         }
     }
@@ -152,8 +161,15 @@ impl StateMachine {
         self.app().begin_snapshot(&path).await
     }
 
-    /// Makes the `App` load the pending snapshot, if there is one.
+    /// Gives the `App` everything that openraft already considers applied: the state on disk after
+    /// a start, or a snapshot from the leader.
     pub async fn load(&mut self) -> io::Result<()> {
+        self.restore().await?;
+        self.load_snapshot().await
+    }
+
+    /// Makes the `App` load the pending snapshot, if there is one.
+    async fn load_snapshot(&mut self) -> io::Result<()> {
         if let Some((meta, info)) = self.coming.clone() {
             self.app().install_snapshot(info).await?;
             // Clear it only on success, so that later callers also see a failure.
@@ -223,6 +239,9 @@ impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        if let Restore::Pending(last, membership) = &self.restore {
+            return Ok((Some(*last), membership.clone()));
+        }
         self.load().await?;
         Ok((self.applied.last(), self.applied.membership()))
     }
@@ -272,12 +291,7 @@ impl RaftStateMachine<Types> for StateMachine {
             self.note_installed(meta);
             return Ok(());
         }
-        let Some(info) = snapshot.info() else {
-            return Err(io::Error::other(
-                "a marker cannot be installed as a snapshot",
-            ));
-        };
-        self.coming = Some((meta.clone(), info));
+        self.coming = Some((meta.clone(), file_of(&snapshot)?));
         let mut voters = meta.last_membership.membership().voter_ids();
         if !voters.any(|voter| voter == self.me) {
             // Load immediately on a learner. No election needs its vote, and it must not be
@@ -293,6 +307,11 @@ impl RaftStateMachine<Types> for StateMachine {
     ) -> Result<Option<Snapshot<LeaderId, MemberId, Member, Stored>>, io::Error> {
         Ok(self.snapshots.current().map(to_openraft))
     }
+}
+
+fn file_of(snapshot: &Stored) -> io::Result<SnapshotInfo> {
+    let info = snapshot.info();
+    info.ok_or_else(|| io::Error::other("a marker cannot be installed as a snapshot"))
 }
 
 fn to_openraft(stored: Stored) -> Snapshot<LeaderId, MemberId, Member, Stored> {

@@ -9,6 +9,8 @@
 //! snapshot, so a witness uses a *marker* instead: a `current` without a snapshot file. A marker is
 //! never sent or installed.
 
+mod verify;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_proto::Message;
 use holdfast_proto::raft::SnapshotHeader;
 
-use crate::disk::{self, Disk, OpenMode};
+use crate::disk::{self, Disk};
 use crate::error::StartError;
 use crate::log::{is_quarantined, quarantine, remove_quarantined};
 use crate::raft::{
@@ -36,8 +38,6 @@ const SUFFIX: &str = ".snapshot";
 const HAS_GAP: &str = "the log was compacted past the snapshot in this directory, as happens when \
      a running node's directory is copied. Part of the data is gone. If this directory is all \
      that is left, keep it: a .snapshot file is an RDB file";
-/// Number of bytes read at a time when verifying a snapshot.
-const VERIFY_CHUNK: usize = 1 << 20;
 
 /// A handle to a snapshot. On a witness it may be only a log position, without a file. The file is
 /// removed once a newer snapshot has replaced it and the last clone has been dropped.
@@ -71,52 +71,6 @@ impl File {
             self.damaged.store(true, Ordering::Relaxed);
         }
         is_whole
-    }
-
-    /// Reads the file and verifies its checksum. `proceed` is called with the length of each chunk,
-    /// and may wait or stop the verification.
-    ///
-    /// # Errors
-    /// Returns [`StartError::Corrupt`] if the file is damaged or missing. Also fails on a disk
-    /// error.
-    pub async fn verify<F: Future<Output = bool>>(
-        &self,
-        disk: &dyn Disk,
-        bypass_cache: bool,
-        mut proceed: impl FnMut(u64) -> F,
-    ) -> Result<(), StartError> {
-        let read = async {
-            let file = disk.open(&self.path, OpenMode::Read).await?;
-            if bypass_cache {
-                file.evict(self.len).await?;
-            }
-            let (mut offset, mut crc) = (0, 0);
-            loop {
-                let data = file.read_at(offset, VERIFY_CHUNK).await?;
-                if data.is_empty() {
-                    return Ok(offset == self.len && self.check(crc));
-                }
-                crc = crc32c::crc32c_append(crc, &data);
-                offset += data.len() as u64;
-                if !proceed(data.len() as u64).await {
-                    return Ok(true);
-                }
-            }
-        };
-        let read: io::Result<bool> = read.await;
-        let what = match read {
-            Ok(true) => return Ok(()),
-            Ok(false) => "checksum does not match".into(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => "the snapshot is gone".into(),
-            Err(error) if disk::is_unreadable(&error) => error.to_string(),
-            Err(error) => return Err(error.into()),
-        };
-        self.damaged.store(true, Ordering::Relaxed);
-        Err(StartError::Corrupt {
-            file: self.path.clone(),
-            offset: 0,
-            what,
-        })
     }
 }
 
@@ -286,7 +240,7 @@ impl Snapshots {
     /// Same as [`File::verify`].
     pub async fn verify(&self) -> Result<(), StartError> {
         match self.current().and_then(|stored| stored.file) {
-            Some(file) => file.verify(&*self.disk, false, |_| async { true }).await,
+            Some(file) => file.verify_at_once(&*self.disk).await,
             None => Ok(()),
         }
     }
@@ -577,6 +531,7 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
+    use crate::disk::OpenMode;
     use crate::disk::{Crash, MemDisk};
     use crate::raft::log_id;
     use holdfast_ids::MemberId;

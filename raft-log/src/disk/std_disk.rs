@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rustix::buffer::spare_capacity;
 
 use super::replace::replace_file;
 use super::{
@@ -87,12 +88,14 @@ impl StdFile {
 impl DiskFile for StdFile {
     fn read_at(&self, offset: u64, len: usize) -> DiskFuture<'_, Vec<u8>> {
         self.run(move |file| {
-            let mut buf = vec![0; len];
-            let mut done = 0;
-            while done < len {
-                match file.read_at(&mut buf[done..], offset + done as u64) {
+            // The buffer is not zeroed, which would cost as much as a read from the page cache.
+            let mut buf = Vec::with_capacity(len);
+            while buf.len() < len {
+                let at = offset + buf.len() as u64;
+                let read = rustix::io::pread(file, spare_capacity(&mut buf), at);
+                match read.map_err(io::Error::from) {
                     Ok(0) => break,
-                    Ok(n) => done += n,
+                    Ok(_) => {}
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                     Err(e) if e.raw_os_error() == Some(libc::EIO) => {
                         return Err(io::Error::new(io::ErrorKind::InvalidData, e));
@@ -100,7 +103,7 @@ impl DiskFile for StdFile {
                     Err(e) => return Err(e),
                 }
             }
-            buf.truncate(done);
+            buf.truncate(len);
             Ok(buf)
         })
     }

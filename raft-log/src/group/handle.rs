@@ -22,6 +22,7 @@ use crate::net::{Callee, MESSAGE_MAX};
 use crate::propose::Pending;
 use crate::secret::{Secret, Secrets};
 use crate::server::RaftServer;
+use crate::slowness::SlowLeader;
 use crate::types::{
     Committed, GroupConfig, GroupStatus, Leadership, LeadershipId, Role, SnapshotInfo,
 };
@@ -65,7 +66,8 @@ pub struct Group {
 
 impl Group {
     /// Opens the log in `config.dir` and starts the group. Passes the entries known to be committed
-    /// to `app`, then follows a leader or stands for election.
+    /// to `app`, and returns once it has them. Meanwhile, a voter already votes and stores a
+    /// leader's entries, but does not stand for election.
     ///
     /// A node that has never been a member stays idle until [`Group::initialize`] or
     /// [`Group::join`] is called. The group runs on the caller's runtime. Outside the simulator,
@@ -255,6 +257,12 @@ impl Group {
     /// seconds, because several candidates are asked whether they could win an election.
     pub async fn next_leader(&self) -> Option<NodeId> {
         self.core.next_leader_name().await
+    }
+
+    /// Returns a successor if this node leads, its process rarely gets to run, and another member
+    /// would do better. The caller must then attempt the transfer. Meant to be called periodically.
+    pub fn poll_slow_leader(&self) -> Option<SlowLeader> {
+        self.core.poll_slow_leader()
     }
 
     /// Stands for election immediately, without consulting the current leader or waiting for an

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::contact::LeaderContact;
 use super::handle::Tuning;
@@ -28,12 +28,13 @@ use crate::promises::Promises;
 use crate::raft::LeaderId;
 use crate::rebuild::{self, Excluded};
 use crate::repair::{self, Damage, Repair};
+use crate::rt;
 use crate::scrub;
 use crate::secret::{self, Secret, SecretCell, Secrets};
 use crate::server::RaftServer;
 use crate::sm::{Applied, StateMachine};
 use crate::snapshots::Snapshots;
-use crate::types::{GroupConfig, Leadership};
+use crate::types::{GroupConfig, Leadership, Role};
 use crate::watch;
 
 /// Capacity of the queue of commits waiting for the `App`.
@@ -88,21 +89,58 @@ fn config(config: &GroupConfig) -> Result<Config, StartError> {
         .map_err(|e| StartError::Config(e.to_string()))
 }
 
-/// Makes the `App` load any pending snapshot. On failure, shuts openraft down, because it would not
-/// stop on its own.
-async fn load(raft: Raft) -> Result<Raft, StartError> {
+/// Makes the `App` load the state on disk.
+async fn load(raft: &Raft) -> Result<(), StartError> {
     let loaded = raft
         .with_state_machine(|machine| Box::pin(async move { machine.load().await }))
         .await;
-    let error = match loaded {
-        Ok(Ok(())) => return Ok(raft),
-        Ok(Err(e)) => StartError::Disk(e),
-        Err(e) => StartError::Raft(e.to_string()),
-    };
-    if let Err(e) = raft.shutdown().await {
-        tracing::warn!("raft did not shut down: {e}");
+    let loaded = loaded.map_err(|e| StartError::Raft(e.to_string()))?;
+    loaded.map_err(StartError::Disk)
+}
+
+/// Loads the state of a group that is already running. Stops the group if that fails or the caller
+/// is cancelled, since no handle to it would exist.
+async fn load_while_voting(core: &Arc<Core>) -> Result<(), StartError> {
+    let (succeed, succeeded) = oneshot::channel();
+    let running = core.clone();
+    let guard = rt::spawn(async move {
+        if succeeded.await.is_err() {
+            running.stop().await;
+        }
+    });
+    if let Err(error) = load(&core.raft).await {
+        // If the group has failed, that is what interrupted the load.
+        let failure = core.log.watch_failed().get();
+        drop(succeed);
+        let _ = guard.await;
+        return Err(failure.map_or(error, StartError::Raft));
     }
-    Err(error)
+    let _ = succeed.send(());
+    Ok(())
+}
+
+/// Starts openraft. Returns whether the `App` still has to load its state.
+///
+/// Only a data node whose vote other members may need loads later. In particular, a learner must
+/// not be promoted before it has its data.
+async fn start_raft(
+    config: &GroupConfig,
+    raft_config: Arc<Config>,
+    context: &Arc<Context>,
+    mut machine: StateMachine,
+) -> Result<(Raft, bool), StartError> {
+    let loads_later = config.role == Role::Data && machine.defer_restore().await?;
+    let (factory, log) = (Factory(context.clone()), context.log.clone());
+    let raft = Raft::new(config.me, raft_config, factory, log, machine).await;
+    let raft = raft.map_err(|e| StartError::Raft(e.to_string()))?;
+    if !loads_later && let Err(error) = load(&raft).await {
+        // openraft would not stop on its own.
+        if let Err(e) = raft.shutdown().await {
+            tracing::warn!("raft did not shut down: {e}");
+        }
+        return Err(error);
+    }
+    Ok((raft, loads_later))
 }
 
 /// Reads the secrets with which the shard's members authenticate each other. `has_history` is
@@ -259,11 +297,8 @@ impl Group {
         if let Some(covered) = snapshots.current().and_then(|s| s.meta.last_log_id) {
             log.purge_to_snapshot(covered).await?;
         }
-        let factory = Factory(context.clone());
-        let raft = match Raft::new(config.me, raft_config, factory, log.clone(), machine).await {
-            Ok(raft) => load(raft).await?,
-            Err(e) => return Err(StartError::Raft(e.to_string())),
-        };
+        let (raft, loads_later) = start_raft(&config, raft_config, &context, machine).await?;
+        applied.is_restoring.store(loads_later, Ordering::Relaxed);
         // Cannot fail: this is the only place that sets it.
         let _ = context.metrics.set(raft.metrics());
         let (leadership, _) = watch::channel(Leadership::Follower {
@@ -307,6 +342,11 @@ impl Group {
         });
         drive::spawn(&core, proposals);
         server.register(core.clone());
+        if loads_later {
+            load_while_voting(&core).await?;
+            core.applied.is_restoring.store(false, Ordering::Relaxed);
+        }
+        drive::spawn_after_load(&core);
         Ok(Group::from_core(core))
     }
 }

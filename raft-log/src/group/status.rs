@@ -224,7 +224,8 @@ impl Core {
     }
 
     fn loads_snapshot(&self) -> bool {
-        self.config.role == Role::Data && self.snapshot_waits()
+        self.applied.is_restoring.load(Ordering::Relaxed)
+            || self.config.role == Role::Data && self.snapshot_waits()
     }
 
     /// Records the condition that a member sent in its greeting.

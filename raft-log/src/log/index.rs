@@ -1,7 +1,7 @@
 //! A sparse index from log entries to their location on disk. Its size is bounded by the log's size
 //! in bytes, not by the number of entries.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// Maximum size in bytes of a run, a group of consecutive log entries that share one index record.
 /// A run with a single entry may be larger.
@@ -29,6 +29,9 @@ pub struct Run {
 #[derive(Debug, Default)]
 pub struct Index {
     runs: VecDeque<Run>,
+    /// The indexes at which recovery saw a membership entry. Some of these entries may have been
+    /// purged or replaced since.
+    pub recovered_memberships: BTreeSet<u64>,
 }
 
 impl Index {

@@ -15,7 +15,7 @@ use super::watermark::Watermark;
 use crate::disk::{self, Disk, OpenMode};
 use crate::error::StartError;
 use crate::injected_bugs::injected;
-use crate::raft::LogId;
+use crate::raft::{LogId, Payload};
 
 /// How the last segment ends.
 pub enum Tail {
@@ -233,6 +233,9 @@ impl<'a> Replay<'a> {
                     return Err("an entry with an older term than the previous entry");
                 }
                 self.index.push(entry.id.index, segment, start, end);
+                if matches!(entry.payload, Payload::Membership(_)) {
+                    self.index.recovered_memberships.insert(entry.id.index);
+                }
                 self.state.last = Some(entry.id);
             }
             Record::Vote(vote) => self.state.vote = Some(vote),

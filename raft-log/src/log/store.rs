@@ -626,6 +626,13 @@ impl LogStore {
         Ok(entries)
     }
 
+    /// Returns the indexes that may have held a membership entry when the log was opened, in
+    /// ascending order.
+    pub fn recovered_memberships(&self) -> Vec<u64> {
+        let mem = self.shared.lock();
+        mem.index.recovered_memberships.iter().copied().collect()
+    }
+
     /// Locates the requested entries on disk and in the cache, under a single lock acquisition.
     fn plan(&self, from: u64, to: u64, max_bytes: u64) -> io::Result<Vec<Piece>> {
         let mem = self.shared.lock();

@@ -601,7 +601,7 @@ pub fn spawn(writer: Writer) -> std::io::Result<()> {
     let name = format!("log-{}", &writer.owner.shard.to_string()[..8]);
     std::thread::Builder::new()
         .name(name)
-        .spawn(move || block_on(writer.run()))?;
+        .spawn(move || crate::background::block_on(writer.run()))?;
     Ok(())
 }
 
@@ -613,24 +613,4 @@ pub fn spawn(writer: Writer) -> std::io::Result<()> {
 pub fn spawn(writer: Writer) -> std::io::Result<()> {
     madsim::task::spawn(writer.run());
     Ok(())
-}
-
-#[cfg(not(madsim))]
-fn block_on(future: impl Future<Output = ()>) {
-    use std::task::{Context, Wake, Waker};
-
-    struct Unpark(std::thread::Thread);
-
-    impl Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-    let mut context = Context::from_waker(&waker);
-    let mut future = std::pin::pin!(future);
-    while future.as_mut().poll(&mut context).is_pending() {
-        std::thread::park();
-    }
 }

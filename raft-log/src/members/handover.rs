@@ -13,6 +13,7 @@ use super::STEP_TIMEOUT;
 use crate::error::ChangeError;
 use crate::group::{Core, SharedState, rand_u64};
 use crate::raft::{LeaderId, LogId, Vote};
+use crate::slowness::SlowLeader;
 use crate::types::{Leadership, Role};
 
 impl Core {
@@ -32,6 +33,22 @@ impl Core {
             [only] => Some(*only),
             [best, ..] => Some(self.first_ready(&possible).await.unwrap_or(*best)),
         }
+    }
+
+    /// See [`Group::poll_slow_leader`](crate::Group::poll_slow_leader).
+    pub fn poll_slow_leader(&self) -> Option<SlowLeader> {
+        let leads = matches!(self.leadership.get(), Leadership::Leader(_));
+        if !leads || !self.context.health.lock().slowness.is_slow() {
+            return None;
+        }
+        let (membership, mut possible) = (self.membership(), self.possible_leaders());
+        possible.sort_by_key(|(_, matched)| Reverse(*matched));
+        let (mut health, now) = (self.context.health.lock(), self.clock.now());
+        let reported = |(id, _): &(MemberId, _)| {
+            Some((membership.get_node(id)?.name, health.last_reply(id, now)?))
+        };
+        let replicas: Vec<_> = possible.iter().filter_map(reported).collect();
+        health.slowness.poll_handover(now, &replicas)
     }
 
     /// Returns a random eligible successor. Leader only.

@@ -61,7 +61,9 @@ impl Service {
                 core.on_quorum_contact(came);
             }
         }
+        let can_relieve = core.context.health.lock().slowness.can_relieve(came);
         Ok(wire::AppendReply {
+            can_relieve,
             is_full: core.log.stalled().is_some(),
             condition: core.condition(&core.metrics()) as u32,
             ..append_reply(&core, result)

@@ -1,12 +1,18 @@
 //! Loads a shard's snapshot into a fresh engine. The snapshot is an RDB file whose auxiliary fields
 //! hold the shard's replicated state.
+//!
+//! One thread decodes the file into batches, and another inserts them. The control thread only
+//! waits, so the node keeps voting and answering heartbeats.
 
-use holdfast_engine::{AccessNote, Engine};
+mod decode;
+
+use decode::{Decoder, Part};
+use holdfast_engine::{Engine, LoadBatch, LoadMode};
 use holdfast_executor::journal::JournalPos;
 use holdfast_ids::{MemberId, ShardId};
-use holdfast_raft_log::SnapshotInfo;
 use holdfast_raft_log::disk::{Disk, DiskFile, OpenMode, is_full};
-use holdfast_rdb::{Event, RdbReader};
+use holdfast_raft_log::{SnapshotInfo, on_thread};
+use holdfast_rdb::Event;
 use holdfast_shard::apply::hide_staged;
 use holdfast_shard::entry::{EntryError, Level};
 use holdfast_shard::fields::{
@@ -18,10 +24,11 @@ use holdfast_slot_migration::ShardSlots;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tracing::warn;
 
-/// Read size in bytes. The loader yields to other tasks between reads.
-const CHUNK: usize = 256 * 1024;
+/// Capacity of the queue of decoded batches, and of the queue that returns them.
+const QUEUE: usize = 8;
 /// Retry delay when a file cannot be opened because the process is out of file descriptors.
 pub(super) const OPEN_RETRY: Duration = Duration::from_secs(1);
 
@@ -58,95 +65,114 @@ pub async fn load(
     me: MemberId,
     shard: ShardId,
     knows: Level,
-    mut engine: Engine,
+    engine: Engine,
     now_ms: u64,
 ) -> io::Result<(Engine, Replica)> {
     let file = open(disk, &info.path).await?;
-    let mut reader = RdbReader::new(engine.limits());
-    let mut offset = 0;
+    let (parts, decoded) = mpsc::channel(QUEUE);
+    let (give_back, emptied) = mpsc::channel(QUEUE);
+    let decoder = Decoder {
+        file,
+        info: info.clone(),
+        limits: engine.limits(),
+        placer: engine.placer(),
+        parts,
+        emptied,
+    };
+    let info = info.clone();
+    let inserting = async move {
+        insert(
+            (decoded, give_back),
+            &info,
+            me,
+            shard,
+            knows,
+            engine,
+            now_ms,
+        )
+        .await
+    };
+    let ((), loaded) = tokio::join!(
+        on_thread("snapshot-decode", decoder.run()),
+        on_thread("snapshot-insert", Box::pin(inserting)),
+    );
+    loaded
+}
+
+/// The second stage of [`load`]: builds the state from the decoded parts.
+async fn insert(
+    (mut parts, give_back): (mpsc::Receiver<io::Result<Part>>, mpsc::Sender<LoadBatch>),
+    info: &SnapshotInfo,
+    me: MemberId,
+    shard: ShardId,
+    knows: Level,
+    mut engine: Engine,
+    now_ms: u64,
+) -> io::Result<(Engine, Replica)> {
+    // Only the log deletes expired keys, so that all members have the same data.
+    let mode = LoadMode {
+        now_ms,
+        keeps_expired: true,
+        merge: true,
+    };
     let mut position = None;
     let mut slots = None;
     let (mut level, mut contains) = (Level::FIRST, None);
     let mut emptied = None;
     let mut state = ShardState::default();
     let mut db = 0;
-    while !reader.is_finished() {
-        let chunk = file.read_at(offset, CHUNK).await?;
-        if chunk.is_empty() {
-            reader
-                .end_of_input()
-                .map_err(|e| corrupt(info, e.offset, &e.reason))?;
-            break;
-        }
-        offset += chunk.len() as u64;
-        reader.feed(&chunk);
-        while let Some(event) = reader
-            .poll()
-            .map_err(|e| corrupt(info, e.offset, &e.reason))?
-        {
-            match event {
-                Event::Key {
-                    db,
-                    key,
-                    expire_at_ms,
-                    idle_s,
-                    frequency,
-                    value,
-                } => {
-                    let db = u16::try_from(db)
-                        .map_err(|_| corrupt(info, reader.offset(), "database out of range"))?;
-                    // The member that wrote the snapshot may be configured with more databases.
+    let offset = loop {
+        let stopped = || io::Error::other("the snapshot's decoder has stopped");
+        let mut part = parts.recv().await.ok_or_else(stopped)??;
+        let offset = part.offset;
+        // This creates missing databases, since the snapshot's writer may be configured with more.
+        let loaded = engine.load(&mut part.keys, mode);
+        loaded.map_err(|_| corrupt(info, offset, "database out of range"))?;
+        // If the queue is full, the batch is dropped.
+        let _ = give_back.try_send(part.keys);
+        match part.event {
+            Event::End => break offset,
+            Event::SelectDb(number) => db = number,
+            Event::ResizeDb { keys, .. } => {
+                // Cap the hint: a file cannot hold more keys than it has bytes.
+                let keys = usize::try_from(keys.min(info.len)).unwrap_or(0);
+                if let Ok(db) = u16::try_from(db) {
                     engine.make_database(db);
-                    engine.load_key(db, &key, expire_at_ms, value);
-                    // A key without LRU/LFU metadata is treated as just accessed.
-                    let idle = AccessNote::IdleSeconds(idle_s.unwrap_or(0));
-                    let note = frequency.map_or(idle, AccessNote::Frequency);
-                    engine.set_access(db, &key, note, now_ms);
                 }
-                Event::SelectDb(number) => db = number,
-                Event::ResizeDb { keys, .. } => {
-                    // Cap the hint: a file cannot hold more keys than it has bytes.
-                    let keys = usize::try_from(keys.min(info.len)).unwrap_or(0);
-                    if let Ok(db) = u16::try_from(db) {
-                        engine.make_database(db);
-                    }
-                    while engine.load_reserve(db, None, keys) {
-                        tokio::task::yield_now().await;
-                    }
+                while engine.load_reserve(db, None, keys) {
+                    tokio::task::yield_now().await;
                 }
-                Event::Definition(kind, text) => engine.catalog.put(kind, &text).map_err(|_| {
-                    let what = format!("a {} without a name", kind.title());
-                    corrupt(info, reader.offset(), &what)
-                })?,
-                Event::Aux { name, value } if name == AUX_POSITION.as_bytes() => {
-                    position = number(&value);
-                }
-                Event::Aux { name, value } if name == AUX_CONTAINS.as_bytes() => {
-                    contains = number(&value);
-                }
-                Event::Aux { name, value } if name == AUX_EMPTIED.as_bytes() => {
-                    let slots = ranges_from_text(&value)
-                        .ok_or_else(|| corrupt(info, reader.offset(), "emptied slots"))?;
-                    emptied = Some(slots);
-                }
-                Event::Aux { name, value } if name == AUX_LEVEL.as_bytes() => {
-                    level = level.max(required_level(info, reader.offset(), &value, knows)?);
-                }
-                Event::Aux { name, value } if name == AUX_SLOTS.as_bytes() => {
-                    let bytes = from_hex(&value)
-                        .ok_or_else(|| corrupt(info, reader.offset(), "shard slots"))?;
-                    let decoded = ShardSlots::decode(&bytes)
-                        .map_err(|e| corrupt(info, reader.offset(), &e.to_string()))?;
-                    slots = Some(decoded);
-                }
-                Event::Aux { name, value } => state
-                    .load_field(&name, &value)
-                    .map_err(|what| corrupt(info, reader.offset(), what))?,
-                _ => {}
             }
+            Event::Definition(kind, text) => engine.catalog.put(kind, &text).map_err(|_| {
+                let what = format!("a {} without a name", kind.title());
+                corrupt(info, offset, &what)
+            })?,
+            Event::Aux { name, value } if name == AUX_POSITION.as_bytes() => {
+                position = number(&value);
+            }
+            Event::Aux { name, value } if name == AUX_CONTAINS.as_bytes() => {
+                contains = number(&value);
+            }
+            Event::Aux { name, value } if name == AUX_EMPTIED.as_bytes() => {
+                let slots = ranges_from_text(&value)
+                    .ok_or_else(|| corrupt(info, offset, "emptied slots"))?;
+                emptied = Some(slots);
+            }
+            Event::Aux { name, value } if name == AUX_LEVEL.as_bytes() => {
+                level = level.max(required_level(info, offset, &value, knows)?);
+            }
+            Event::Aux { name, value } if name == AUX_SLOTS.as_bytes() => {
+                let bytes = from_hex(&value).ok_or_else(|| corrupt(info, offset, "shard slots"))?;
+                let decoded = ShardSlots::decode(&bytes)
+                    .map_err(|e| corrupt(info, offset, &e.to_string()))?;
+                slots = Some(decoded);
+            }
+            Event::Aux { name, value } => state
+                .load_field(&name, &value)
+                .map_err(|what| corrupt(info, offset, what))?,
+            _ => {}
         }
-        tokio::task::yield_now().await;
-    }
+    };
     while engine.load_settle() {
         tokio::task::yield_now().await;
     }

@@ -2,10 +2,12 @@
 //!
 //! - `role`: tracks this node's role in its Raft group, and publishes it on the bus.
 //! - `handover`: transfers leadership for `FAILOVER` and before a shutdown.
+//! - `slow`: transfers leadership if this process rarely gets to run.
 //! - `takeover`: makes a durable shard replace a primary that has no log.
 //! - `watchdog`: detects a stalled executor or control loop.
 
 pub(crate) mod handover;
 pub(crate) mod role;
+mod slow;
 pub(crate) mod takeover;
 pub(crate) mod watchdog;

@@ -143,6 +143,10 @@ pub struct AppendReply {
     /// version.
     #[prost(uint32, tag = "7")]
     pub condition: u32,
+    /// Heartbeat replies only: the follower's process runs promptly, and it offers to take over from a
+    /// slow leader. Not set by older versions.
+    #[prost(bool, tag = "8")]
+    pub can_relieve: bool,
     #[prost(oneof = "append_reply::Result", tags = "1, 2, 3")]
     pub result: ::core::option::Option<append_reply::Result>,
 }

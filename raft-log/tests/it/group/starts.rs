@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use holdfast_raft_log::disk::MemDisk;
 use holdfast_raft_log::{
-    App, ChangeError, Committed, Group, NoApp, Role, SnapshotInfo, SnapshotTask, StartError,
+    App, ChangeError, Committed, Condition, Group, NoApp, Role, SnapshotInfo, SnapshotTask,
+    StartError,
 };
 
 use crate::common::cluster::*;
@@ -122,5 +123,72 @@ fn start_with_a_damaged_file_releases_the_directory_lock() {
         door.0.abort();
         let _ = door.0.await;
         server.stop().await;
+    });
+}
+
+/// A restarted voter must vote and store entries while it loads its snapshot and replays its log.
+#[test]
+fn restarted_node_completes_a_quorum_while_it_loads() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let a = cluster.one().await;
+        let b = cluster.join(1, Role::Data).await;
+        assert!(a.write("in the snapshot").await);
+        until("b has it", LONG, || b.items().len() == 1).await;
+        b.group.request_snapshot();
+        until("a snapshot", LONG, || b.group.latest_snapshot().is_some()).await;
+        // The latest membership is only in the log.
+        let c = cluster.join(2, Role::Witness).await;
+        assert!(a.write("in the log").await);
+        until("b has both", LONG, || b.items().len() == 2).await;
+        for node in [b, c, a] {
+            node.stop().await;
+        }
+
+        let (server, door) = cluster.serve(1).await;
+        let disk: Arc<MemDisk> = Arc::new(cluster.disk.clone());
+        let app = ListApp {
+            list: Arc::default(),
+            disk: disk.clone(),
+        };
+        let list = app.list.clone();
+        list.lock().unwrap().is_loading = true;
+        let meanwhile = async {
+            let a = cluster.start(0, Role::Data).await;
+            until("b elects a", LONG, || a.leadership().is_some()).await;
+            assert!(a.write("during the load").await);
+            let status = server.group(&SHARD).unwrap().status();
+            assert_eq!(
+                (status.condition, status.applied),
+                (Condition::Loading, None)
+            );
+            assert_eq!(status.voters().count(), 3);
+            list.lock().unwrap().is_loading = false;
+            a
+        };
+        let starting = Group::start(config(1, Role::Data), disk, app, &server);
+        let (group, a) = tokio::join!(starting, meanwhile);
+        let b = Node {
+            group: group.unwrap(),
+            server,
+            door,
+            list,
+        };
+        until("b has everything", LONG, || b.items() == a.items()).await;
+        a.stop().await;
+        b.stop().await;
+
+        // A group that is already voting must stop if its load fails.
+        let (server, _door) = cluster.serve(1).await;
+        for _ in 0..2 {
+            let disk: Arc<MemDisk> = Arc::new(cluster.disk.clone());
+            let app = Unloadable(ListApp {
+                list: Arc::default(),
+                disk: disk.clone(),
+            });
+            let started = Group::start(config(1, Role::Data), disk, app, &server).await;
+            assert!(started.is_err_and(|error| error.to_string().contains("unreadable")));
+            assert!(server.group(&SHARD).is_none());
+        }
     });
 }

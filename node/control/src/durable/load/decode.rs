@@ -1,0 +1,76 @@
+//! The first stage of loading a snapshot: reads the file, verifies it and decodes its keys.
+
+use super::corrupt;
+use holdfast_engine::types::TypeLimits;
+use holdfast_engine::{LoadBatch, Placer};
+use holdfast_raft_log::SnapshotInfo;
+use holdfast_raft_log::disk::DiskFile;
+use holdfast_rdb::{BatchSize, Event, RdbError, RdbReader};
+use std::io;
+use tokio::sync::mpsc;
+
+/// Read size in bytes.
+const CHUNK: usize = 256 << 10;
+/// A batch is large enough that waking the other stage costs little, and fits in the CPU's cache.
+const BATCH: BatchSize = BatchSize {
+    keys: 2048,
+    bytes: CHUNK as u64,
+};
+
+/// Consecutive keys, and the event that follows them in the file.
+pub(super) struct Part {
+    pub keys: LoadBatch,
+    pub event: Event,
+    /// The file offset after the event.
+    pub offset: u64,
+}
+
+pub(super) struct Decoder {
+    pub file: Box<dyn DiskFile>,
+    pub info: SnapshotInfo,
+    pub limits: TypeLimits,
+    pub placer: Placer,
+    pub parts: mpsc::Sender<io::Result<Part>>,
+    /// Emptied batches, whose buffers are reused.
+    pub emptied: mpsc::Receiver<LoadBatch>,
+}
+
+impl Decoder {
+    /// Sends the file's parts, up to [`Event::End`] or an error. Stops if the receiver is dropped.
+    pub async fn run(mut self) {
+        if let Err(error) = self.decode().await {
+            // The receiver may have found an earlier error.
+            let _ = self.parts.send(Err(error)).await;
+        }
+    }
+
+    async fn decode(&mut self) -> io::Result<()> {
+        let damaged = |e: RdbError| corrupt(&self.info, e.offset, &e.reason);
+        let mut reader = RdbReader::new(self.limits);
+        let mut keys = LoadBatch::new(self.placer);
+        let mut read = 0;
+        while !reader.is_finished() {
+            let chunk = self.file.read_at(read, CHUNK).await?;
+            if chunk.is_empty() {
+                break;
+            }
+            read += chunk.len() as u64;
+            reader.feed(&chunk);
+            while let Some(event) = reader.poll_batch(&mut keys, BATCH).map_err(damaged)? {
+                let offset = reader.offset();
+                let part = Part {
+                    keys,
+                    event,
+                    offset,
+                };
+                if self.parts.send(Ok(part)).await.is_err() {
+                    return Ok(());
+                }
+                let emptied = self.emptied.try_recv();
+                keys = emptied.unwrap_or_else(|_| LoadBatch::new(self.placer));
+            }
+            tokio::task::yield_now().await;
+        }
+        reader.end_of_input().map_err(damaged)
+    }
+}
