@@ -7,6 +7,7 @@
 //! <id> <ip>:<port>@<bus port>,<hostname>[,<name>=<value>]* <flags> <primary|-> <ping> <pong> <epoch> <link> <slots>*
 //! vars currentEpoch <n> lastVoteEpoch <n> [metNobody 1]
 //!      [slotsVacated <first>-<last>[,<first>-<last>]*] [slotsTaken <claim>[,<claim>]*]
+//!      [sentinelPort <id>:<port>]*
 //! ```
 //!
 //! Slots are written as `7` or `0-99`. This node's line may also contain `[7->-<node>]` (migrating)
@@ -98,6 +99,8 @@ pub struct NodesConf {
     pub vacated: SlotSet,
     /// Claims to slots that an operator reassigned. The previous owner may not know about them yet.
     pub taken: SlotClaims,
+    /// The `sentinel-port` of each node that has one.
+    pub sentinel_ports: BTreeMap<NodeId, u16>,
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, &'static str> {
@@ -208,6 +211,10 @@ impl NodesConf {
                     }
                     self.vacated.extend(&SlotSet::from_ranges([(first, last)]));
                 }
+            } else if name.eq_ignore_ascii_case("sentinelPort") {
+                let (id, port) = value.split_once(':').ok_or("bad Sentinel port")?;
+                let id = id.parse().map_err(|_| "bad node id for a Sentinel port")?;
+                self.sentinel_ports.insert(id, number(port)?);
             } else if name.eq_ignore_ascii_case("slotsTaken") {
                 let claims: Option<Vec<SlotClaim>> = value.split(',').map(claim).collect();
                 self.taken.merge(&claims.ok_or("invalid slot claim")?);
@@ -331,6 +338,7 @@ impl NodesConf {
             node.announced.client_ipv4.clone_from(&conf.client_ipv4);
             node.announced.client_ipv6.clone_from(&conf.client_ipv6);
             node.announced.client_port = conf.client_port;
+            node.announced.sentinel_port = self.sentinel_ports.get(&id).copied().unwrap_or(0);
             node.announced.client_tls_port = conf.client_tls_port;
             node.liveness.ping_sent = conf.ping_pending.then_some(now.mono_ms);
             node.liveness.pong_received = conf.pong_seen.then_some(now.mono_ms);
@@ -481,6 +489,12 @@ pub(crate) fn text(bus: &Bus, now: Now) -> String {
         let _ = write!(out, "{before}{first}-{last}");
     }
     write_taken(bus.slot_claims(), &mut out);
+    for (_, node) in table.iter() {
+        let port = node.announced.sentinel_port;
+        if port != 0 {
+            let _ = write!(out, " sentinelPort {}:{port}", node.id);
+        }
+    }
     out.push('\n');
     out
 }

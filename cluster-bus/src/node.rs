@@ -47,6 +47,7 @@ pub(crate) struct Announced {
     pub client_ipv6: String,
     pub client_port: u16,
     pub client_tls_port: u16,
+    pub sentinel_port: u16,
 }
 
 /// The failure detector's evidence about a node. Times are monotonic milliseconds.

@@ -54,6 +54,8 @@ pub struct NodeView {
     pub handshake: bool,
     /// Whether the outbound link is up. Always `true` for the local node.
     pub connected: bool,
+    /// Whether the node has sent a message since our startup. Always `true` for the local node.
+    pub heard: bool,
     /// Replication offset, in bytes.
     pub offset: u64,
     /// The config epoch; for a replica, that of its primary.
@@ -198,7 +200,8 @@ impl Bus {
             epoch: self.table().epoch(ix),
             slots: node.slots.clone(),
             quorum: holdfast.is_some_and(|info| info.quorum),
-            sentinel_port: holdfast.map_or(0, |info| info.sentinel_port),
+            sentinel_port: node.announced.sentinel_port,
+            heard: node.heard || node.has(flags::MYSELF),
             shard_is_guessed: node.shard_is_guessed,
             membership: match ix == self.me_ix() {
                 true => self.membership(),

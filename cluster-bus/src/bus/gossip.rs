@@ -235,6 +235,7 @@ impl Bus {
                 ..known
             });
             news |= known.as_ref() != Some(info);
+            node.announced.sentinel_port = info.sentinel_port;
             let is_unfollowed = info.quorum && !info.followed && node.is_primary();
             let since = node.unfollowed_since.unwrap_or(now.mono_ms);
             node.unfollowed_since = is_unfollowed.then_some(since);

@@ -3,7 +3,7 @@
 use super::{Bus, HANDSHAKES_MAX, Ix, NODES_MAX, Stray, flags};
 use crate::api::{Action, LinkId, Now};
 use crate::node::Node;
-use crate::wire::{DropReason, Header, Membership, PingBody};
+use crate::wire::{DropReason, Header, Membership, MessageType, PingBody};
 use holdfast_ids::{NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -55,6 +55,15 @@ impl Forgotten {
     }
 }
 
+/// The state that lets a node of a durable server detect other servers.
+#[derive(Default, Debug)]
+pub(super) struct Admission {
+    /// Whether all unknown nodes are rejected.
+    is_suspended: bool,
+    /// The membership in the latest handshake reply from each IP address and bus port.
+    replies: BTreeMap<(String, u16), Membership>,
+}
+
 impl Bus {
     /// Implements `CLUSTER MEET`: starts a handshake with the given address, unless one is already
     /// in progress.
@@ -91,6 +100,30 @@ impl Bus {
         self.membership
     }
 
+    /// Sets whether all unknown nodes are rejected.
+    pub fn suspend_admission(&mut self, is_suspended: bool) {
+        self.admission.is_suspended = is_suspended;
+    }
+
+    /// Returns the membership of each node that has replied to a handshake since the last call, by
+    /// IP address and bus port. Includes rejected nodes. Always empty in a cluster.
+    pub fn take_handshake_replies(&mut self) -> BTreeMap<(String, u16), Membership> {
+        std::mem::take(&mut self.admission.replies)
+    }
+
+    /// Records the sender's membership if this node opened `link` for a handshake.
+    pub(super) fn note_handshake_reply(&mut self, link: LinkId, membership: Membership) {
+        if self.cfg.server
+            && self.admission.replies.len() < HANDSHAKES_MAX
+            && let Some(link) = self.links.get(&link).filter(|link| !link.inbound)
+            && let Some(node) = link.node.map(|ix| self.table.node(ix))
+            && node.has(flags::HANDSHAKE)
+        {
+            let address = (node.addr.ip.clone(), node.addr.bus_port);
+            self.admission.replies.insert(address, membership);
+        }
+    }
+
     /// Returns a known node that belongs to a durable server and has not failed.
     fn server_node(&self) -> Option<&Node> {
         let mut nodes = self.table.iter().map(|(_, node)| node);
@@ -113,7 +146,7 @@ impl Bus {
             (Membership::Free(digest), Some(own)) => digest != own,
             _ => false,
         };
-        !is_foreign && self.membership.admits(other, known)
+        !is_foreign && !self.admission.is_suspended && self.membership.admits(other, known)
     }
 
     /// Rejects an unknown node that may not join, and returns the reason for dropping its message.
@@ -122,12 +155,29 @@ impl Bus {
     /// the peer retries the handshake. The retry may succeed, for example if one side was still
     /// starting. If the peer is a cluster node, the link stays open, because it would otherwise
     /// reconnect ten times per second.
-    pub(super) fn reject_node(&mut self, link: LinkId, other: Membership, now: Now) -> DropReason {
+    ///
+    /// A `MEET` from another durable server gets a reply, so that the sender learns of the conflict.
+    /// The sender rejects that reply and closes the link.
+    pub(super) fn reject_node(
+        &mut self,
+        link: LinkId,
+        other: Membership,
+        is_meet: bool,
+        now: Now,
+    ) -> DropReason {
+        if let (Membership::Server(ours), Membership::Server(theirs)) = (self.membership, other)
+            && ours != theirs
+            && is_meet
+        {
+            self.send_ping(link, MessageType::Pong, now);
+            return DropReason::NotOurs;
+        }
         if !other.is_cluster() {
             self.on_disconnected(link, now);
             self.actions.push_back(Action::Close { link });
         }
-        match [self.membership, other].contains(&Membership::Starting) {
+        let is_starting = [self.membership, other].contains(&Membership::Starting);
+        match is_starting || self.admission.is_suspended {
             true => DropReason::UnknownSender,
             false => DropReason::NotOurs,
         }

@@ -146,6 +146,7 @@ pub enum DownReason {
 pub struct Bus {
     cfg: BusConfig,
     membership: Membership,
+    admission: membership::Admission,
     rng: Rng,
     table: Table,
     me: Ix,
@@ -254,6 +255,7 @@ impl Bus {
         let mut bus = Bus {
             cfg: BusConfig::default(),
             membership,
+            admission: membership::Admission::default(),
             rng: Rng::new(seed),
             table,
             me,
@@ -304,6 +306,7 @@ impl Bus {
         me.announced.client_ipv4.clone_from(&cfg.client_ipv4);
         me.announced.client_ipv6.clone_from(&cfg.client_ipv6);
         me.announced.client_port = cfg.client_port;
+        me.announced.sentinel_port = cfg.sentinel_port;
         me.announced.client_tls_port = cfg.client_tls_port;
         me.addr.port = cfg.port;
         me.addr.tls_port = cfg.tls_port;

@@ -109,8 +109,10 @@ impl Bus {
             return Err(DropReason::EpochTooHigh);
         }
         let sender = self.sender_of(link, header, now);
+        self.note_handshake_reply(link, header.membership);
         if sender.is_none() && !self.may_meet(header.membership) {
-            return Err(self.reject_node(link, header.membership, now));
+            let is_meet = matches!(message.body, Body::Meet(_));
+            return Err(self.reject_node(link, header.membership, is_meet, now));
         }
         if let Some(l) = self.links.get_mut(&link) {
             l.extensions |= header.mflags & mflags::EXT_DATA != 0;

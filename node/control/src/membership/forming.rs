@@ -7,14 +7,17 @@
 //! member, and [`replacing`] removes its old identity.
 //!
 //! Clients are only served once a majority of the listed nodes are voters. No client data is
-//! therefore lost if the bootstrapping node fails or is partitioned before then.
+//! therefore lost if the bootstrapping node fails or is partitioned before then. A server that
+//! already has data serves earlier, unless there is a [`conflict`].
 
+mod conflict;
 mod replacing;
 
 use crate::cluster::{ShardRequest, Token, own_slots};
 use crate::event_loop::Control;
 use crate::forwarding::Forwarding;
 use crate::sentinel::Sentinel;
+use conflict::{Census, Verdict};
 use holdfast_cluster_bus::{Bus, Membership, NodeView};
 use holdfast_executor::config::durable_nodes::{self, NodePlace};
 use holdfast_executor::requests::AwaitServer;
@@ -40,6 +43,10 @@ const WAIT_LOG_DELAY_MS: u64 = 3000;
 const WAIT_LOG_INTERVAL_MS: u64 = 10_000;
 /// Timeout for resolving a host name.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
+/// Explains a join that does not finish.
+const JOIN_ADVICE: &str = "This needs a majority of its existing voters. If it takes long, check \
+     INFO durability on the other nodes, and this node's log. If a majority has lost its disks, see \
+     docs/recovery.md";
 
 /// This node's membership state in its durable server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -189,6 +196,10 @@ pub(crate) struct Forming {
     silent: Option<(NodeId, u64)>,
     /// When to log that there are too many members.
     spare_told_at: Option<u64>,
+    census: Census,
+    verdict: Verdict,
+    /// Whether this node votes in a server whose voters are not a majority of the listed nodes.
+    is_minority: bool,
 }
 
 impl Forming {
@@ -210,6 +221,9 @@ impl Forming {
             was_formed: false,
             silent: None,
             spare_told_at: None,
+            census: Census::default(),
+            verdict: Verdict::Clear,
+            is_minority: false,
         })
     }
 }
@@ -294,12 +308,15 @@ impl Control {
             forwarding.on_group(group);
         }
         if let Some(sentinel) = &self.server.sentinel {
-            sentinel.show(&host.node.bus, group);
+            let verdict = self.server.forming.as_ref().map(|it| &it.verdict);
+            let has_conflict = matches!(verdict, Some(Verdict::Conflict(_)));
+            sentinel.show(&host.node.bus, group, has_conflict);
         }
     }
 
     fn form(&mut self, forming: &mut Forming) {
         let standing = self.standing();
+        self.detect_conflict(forming, standing);
         self.open_server(forming, standing);
         let shard = match self.settings.witness {
             true => self.witness.keys().next().copied(),
@@ -328,7 +345,7 @@ impl Control {
         // nodes, because each round resolves the listed host names, which reveals the node that is
         // not listed. Skip this during startup, because peers reject a node that cannot yet say
         // which server it belongs to.
-        if (lacks_some || has_spare) && standing != Standing::Starting {
+        if (lacks_some || has_spare || forming.is_minority) && standing != Standing::Starting {
             self.greet(forming, &others);
         }
         if is_under_way || now.mono_ms < forming.step_at {
@@ -358,7 +375,8 @@ impl Control {
             });
         }
         if step == Step::Done {
-            if !std::mem::replace(&mut forming.was_formed, true) {
+            let is_clear = forming.verdict == Verdict::Clear;
+            if is_clear && !std::mem::replace(&mut forming.was_formed, true) {
                 info!("This node is a member of its durable server");
             }
             return;
@@ -389,7 +407,7 @@ impl Control {
                 }
             }
             Step::Join { shard, primary } => {
-                info!("Joining the durable server of {primary}");
+                info!("Joining the durable server of {primary}. {JOIN_ADVICE}");
                 (
                     ShardRequest::Join { shard, primary },
                     "Joining the durable server",
@@ -429,6 +447,7 @@ impl Control {
     /// answers `PING`.
     fn open_server(&self, forming: &Forming, standing: Standing) {
         let is_formed = match standing {
+            _ if forming.verdict != Verdict::Clear => false,
             Standing::Member if !forming.is_formed.load(Ordering::Relaxed) => {
                 let status = self.server_group().map(Group::status);
                 let members = status.iter().flat_map(|status| &status.members);
@@ -496,6 +515,7 @@ impl Control {
             forming.looking = None;
             forming.found.clone_from(&found);
             forming.attempt += 1;
+            forming.census.on_greeted(now.mono_ms);
             for (place, addresses) in found {
                 let Some(ip) = addresses.get(forming.attempt % addresses.len().max(1)) else {
                     continue;
@@ -509,7 +529,11 @@ impl Control {
             }
         } else if now.mono_ms >= forming.greet_at {
             let greeted_for = now.mono_ms.saturating_sub(forming.answering.1);
-            let pause = (greeted_for / PAUSE_PART).clamp(PAUSE_MS, PAUSE_MAX_MS);
+            let pause = match forming.is_minority {
+                // Only a reply to this node's own `MEET` reveals a conflict.
+                true => PAUSE_MS,
+                false => (greeted_for / PAUSE_PART).clamp(PAUSE_MS, PAUSE_MAX_MS),
+            };
             forming.greet_at = now.mono_ms + pause;
             let (found, looking) = oneshot::channel();
             let places = forming.places.clone();
@@ -539,6 +563,9 @@ fn named_twice(found: &Found) -> Option<(&NodePlace, &NodePlace)> {
 /// Describes what this node's clients are waiting for. `None` means that they are at most waiting
 /// for data to load.
 fn awaited(view: &View, step: &Step, bus: &Bus, forming: &Forming) -> Option<String> {
+    if let Verdict::Conflict(message) = &forming.verdict {
+        return Some(message.clone());
+    }
     let is_formed = forming.is_formed.load(Ordering::Relaxed);
     let answering = view.others.len() + 1;
     match (view.standing, step) {
@@ -559,9 +586,7 @@ fn awaited(view: &View, step: &Step, bus: &Bus, forming: &Forming) -> Option<Str
                 .into(),
         ),
         (_, Step::Wait) => Some(waits_for(view, &bus.myself(), forming)),
-        (_, Step::Join { .. }) => {
-            Some("Joining the durable server. If this takes long, check this node's log".into())
-        }
+        (_, Step::Join { .. }) => Some(format!("Joining the durable server. {JOIN_ADVICE}")),
         _ => None,
     }
 }

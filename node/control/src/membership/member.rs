@@ -389,7 +389,8 @@ impl Context {
                 if !std::mem::replace(&mut is_reported, true) {
                     error!(
                         "This witness has no directory for shard {shard} and cannot vote in it. \
-                         Run CLUSTER REPLICATE on this witness to join the shard again, or \
+                         In a durable server, restart it with an empty directory. In a cluster, \
+                         run CLUSTER REPLICATE on this witness to join the shard again, or \
                          CLUSTER RESET to leave all shards"
                     );
                 }
@@ -504,7 +505,7 @@ pub async fn join(group: &Group, via: &[NodeId], limit: Duration) -> Result<(), 
         Err(_) => Err(ChangeError::Busy(
             match is_member(group) {
                 true => GOES_ON,
-                false => "say CLUSTER REPLICATE again",
+                false => "try again",
             }
             .into(),
         )),

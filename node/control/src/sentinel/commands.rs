@@ -331,7 +331,7 @@ impl Client {
 
     fn check_quorum(&self, out: &mut Vec<u8>) {
         let up = self.view.voters_up;
-        match self.view.is_led && up > self.view.voters / 2 {
+        match self.view.is_led && !self.view.is_cut_off && up > self.view.voters / 2 {
             true => write::simple(
                 out,
                 &format!(

@@ -84,8 +84,11 @@ impl Sentinel {
     }
 
     /// Updates the published view from the state of the cluster bus and the shard's log.
-    pub fn show(&self, bus: &Bus, group: Option<&Group>) {
-        let next = View::of(bus, group, self.by_name);
+    /// `has_conflict` means that the node refuses clients because listed nodes belong to another
+    /// server, which is reported like a lost quorum.
+    pub fn show(&self, bus: &Bus, group: Option<&Group>, has_conflict: bool) {
+        let mut next = View::of(bus, group, self.by_name);
+        next.is_cut_off |= has_conflict;
         self.view.send_if_modified(|view| {
             let next = next.after(view);
             let is_news = next != **view;

@@ -1,7 +1,7 @@
 //! The topology reported to Sentinel clients, and the events published when it changes.
 
 use holdfast_cluster_bus::{Bus, NodeView, Reach};
-use holdfast_raft_log::{Condition, Group, GroupStatus, MemberStatus};
+use holdfast_raft_log::{Condition, Group, GroupStatus, MemberStatus, Role};
 use std::time::{Duration, Instant};
 
 /// A member that has been silent for this long counts as down, even if the cluster bus does not
@@ -33,22 +33,24 @@ pub struct ClientRoute {
     pub is_loopback: bool,
 }
 
-/// Returns `true` if the cluster bus or the shard's log has lost contact with a node.
+/// Returns `true` if the cluster bus or the shard's log has lost contact with a node, or if neither
+/// has heard from it since startup.
 fn is_down(node: &NodeView, status: Option<&GroupStatus>) -> bool {
-    let is_silent = status.is_some_and(|status| {
-        let member = status.members.iter().find(|it| it.member.name == node.id);
+    let is_silent = status.and_then(|status| {
+        let member = status.members.iter().find(|it| it.member.name == node.id)?;
         // Also require a long silence. A newly elected leader has received no replies yet, so
         // `Condition::Down` alone would mark healthy members as down.
-        member.is_some_and(|it| {
-            let has_left = match it.greeted {
-                Some(greeting) => greeting.silent >= SILENCE_MAX,
-                // No greeting has arrived since startup, so use the state of the bus link.
-                None => !node.myself && !node.connected,
-            };
-            has_left && status.condition_of(it) == Condition::Down
+        Some(match member.greeted {
+            Some(greeting) => {
+                greeting.silent >= SILENCE_MAX && status.condition_of(member) == Condition::Down
+            }
+            // A connection alone proves nothing: the kernel also accepts it for a hung process.
+            None => {
+                !node.heard || !node.connected && status.condition_of(member) == Condition::Down
+            }
         })
     });
-    node.failed || node.suspect || is_silent
+    node.failed || node.suspect || is_silent.unwrap_or(!node.heard)
 }
 
 impl Node {
@@ -105,7 +107,7 @@ pub struct View {
     pub epoch: u64,
     /// The primary. During an election, the previous one.
     pub primary: Option<Node>,
-    /// The other data nodes.
+    /// The other data nodes. One that the bus lists as the owner of the slots comes first.
     pub replicas: Vec<Node>,
     /// The other nodes that serve a Sentinel port, with `ports` set to that port.
     pub sentinels: Vec<Node>,
@@ -139,7 +141,15 @@ impl View {
         let leader = status.as_ref().and_then(|status| status.leader);
         let leader = voters.iter().find(|voter| Some(voter.node) == leader);
         let leads = |node: &&&NodeView| leader.is_some_and(|leader| is_node(leader, node));
-        let data = |node: &&NodeView| !node.witness && !node.undeclared && !node.handshake;
+        // The log records each member's role. The bus only knows the roles of the nodes that it has
+        // heard from since startup.
+        let data = |node: &&NodeView| {
+            let mut members = status.iter().flat_map(|status| &status.members);
+            match members.find(|member| is_node(member, node)) {
+                Some(it) => it.member.role == Role::Data,
+                None => node.heard && !node.witness && !node.undeclared && !node.handshake,
+            }
+        };
         let known = |node: &NodeView| Node::of(node, status.as_ref(), by_name);
         let answers = |node: &&NodeView| !node.myself && node.sentinel_port != 0;
         let sentinel = |node: &NodeView| {
@@ -150,12 +160,13 @@ impl View {
         let epoch = primary.map_or(0, |primary| primary.epoch);
         let primary = primary.as_ref().filter(leads);
         let is_replica = |node: &&NodeView| primary.is_none_or(|it| it.id != node.id);
-        let replicas = nodes.iter().filter(data).filter(is_replica);
+        let mut replicas: Vec<_> = nodes.iter().filter(data).filter(is_replica).collect();
+        replicas.sort_by_key(|node| !has_slots(node));
         View {
             id: bus.my_id().to_string(),
             epoch,
             primary: primary.and_then(|node| known(node)),
-            replicas: replicas.filter_map(known).collect(),
+            replicas: replicas.into_iter().filter_map(known).collect(),
             sentinels: nodes.iter().filter(answers).filter_map(sentinel).collect(),
             voters_up: voters_up.count(),
             voters: voters.len(),
@@ -170,7 +181,7 @@ impl View {
         if let (None, Some(last)) = (&self.primary, &before.primary) {
             let at = self.replicas.iter().position(|it| it.id == last.id);
             let down_since = match at {
-                Some(at) => self.replicas.remove(at).down_since,
+                Some(at) => self.replicas.remove(at).down_since.or(last.down_since),
                 // The bus no longer knows the node or its address.
                 None => Some(Instant::now()),
             };
@@ -178,6 +189,11 @@ impl View {
                 down_since,
                 ..last.clone()
             });
+        }
+        // A node that has had no quorum since startup has seen no primary. It reports the most
+        // likely one as down, because clients take an unknown name for a configuration error.
+        if self.primary.is_none() && self.is_cut_off && !self.replicas.is_empty() {
+            self.primary = Some(self.replicas.remove(0));
         }
         if let Some(primary) = self.primary.as_mut().filter(|_| self.is_cut_off) {
             primary.down_since.get_or_insert_with(Instant::now);

@@ -385,3 +385,49 @@ fn a_deleted_node_id_is_read_from_the_log() {
     assert_eq!(std::fs::read(dir.join("node")).expect("the ID file"), id);
     assert_survives(&mut cluster, primary, replica);
 }
+
+/// Starts a node as a server of its own, writes a key, and stops it with `nodes` configured.
+fn give_own_data(cluster: &mut Cluster, node: NodeRef, nodes: [NodeRef; 3]) {
+    cluster.configure(node, "durable-nodes \"\"");
+    cluster.spawn(node);
+    wait_reply(cluster, node, "SET own 1", "OK");
+    cluster.stop(node);
+    cluster.configure(node, &format!("durable-nodes {}", list(cluster, nodes)));
+}
+
+#[test]
+fn a_replacement_with_its_own_data_serves_no_clients() {
+    let (mut cluster, nodes @ [primary, stray, _]) = server(Cluster::new());
+    cluster.kill(stray);
+    cluster.wipe(stray);
+    give_own_data(&mut cluster, stray, nodes);
+    cluster.spawn(stray);
+    for command in ["PING", "SET k lost"] {
+        wait_reply(&mut cluster, stray, command, "a different durable server");
+    }
+    assert!(!reply(&cluster, stray, "INFO durability").contains("health:ready"));
+    wait_reply(&mut cluster, primary, "SET other v", "OK");
+    lose_disk(&mut cluster, stray);
+    wait_reply(&mut cluster, stray, "PING", "PONG");
+    assert_eq!(reply(&cluster, stray, "GET k"), "v");
+}
+
+#[test]
+fn two_nodes_with_their_own_data_wait_until_one_is_emptied() {
+    let mut cluster = Cluster::new();
+    let nodes @ [a, b, witness] = cluster.plan_durable_server();
+    for node in [a, b] {
+        give_own_data(&mut cluster, node, nodes);
+    }
+    cluster.spawn(a);
+    cluster.spawn(b);
+    for node in [a, b] {
+        wait_reply(&mut cluster, node, "PING", "a different durable server");
+    }
+    cluster.spawn(witness);
+    wait_log(&mut cluster, witness, "1 of its 3 nodes");
+    lose_disk(&mut cluster, b);
+    cluster.wait_complete(3);
+    wait_reply(&mut cluster, b, "PING", "PONG");
+    assert_eq!(reply(&cluster, b, "GET own"), "1");
+}

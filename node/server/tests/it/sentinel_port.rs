@@ -123,6 +123,28 @@ fn restarted_node_reports_a_node_that_stopped_before() {
     });
 }
 
+#[test]
+fn node_restarted_without_a_quorum_reports_all_others_as_down() {
+    let mut cluster = Cluster::new()
+        .common("sentinel-port {sentinel-port}")
+        .common("cluster-node-timeout 600000");
+    let [a, b, witness] = cluster.add_durable_server();
+    let count = |cluster: &Cluster, what: &str, text: &str| {
+        let client = Client::connect(cluster.sentinel_port(witness));
+        let reply = client.and_then(|mut it| it.try_run(&format!("SENTINEL {what} mymaster")));
+        reply.map_or(0, |it| words(&it).matches(text).count())
+    };
+    cluster.wait("both Sentinels", |it| count(it, "sentinels", "runid") == 2);
+    cluster.stop(witness);
+    cluster.kill(a);
+    cluster.kill(b);
+    cluster.spawn(witness);
+    cluster.wait("a failed primary", |it| count(it, "master", "s_down") == 1);
+    assert_eq!(count(&cluster, "replicas", "s_down"), 1);
+    assert_eq!(count(&cluster, "sentinels", "s_down"), 2);
+    assert_eq!(count(&cluster, "ckquorum", "NOQUORUM 1 usable"), 1);
+}
+
 /// Runs a client program, and kills the primary once the client reports that it is writing
 /// steadily.
 fn through_a_failover(name: &str, mut command: Command) {
