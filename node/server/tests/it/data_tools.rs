@@ -398,7 +398,7 @@ fn migrate_does_not_switch_to_a_server_that_would_evict() {
 }
 
 #[test]
-fn migrate_checks_every_node_of_a_durable_server_for_evictions() {
+fn migrate_and_restore_check_every_node_of_a_durable_server_for_evictions() {
     let mut cluster = Cluster::new();
     let (old, mut source) = plain(&mut cluster, &[]);
     source.ok("DEBUG POPULATE 10000 key 1000");
@@ -411,6 +411,13 @@ fn migrate_checks_every_node_of_a_durable_server_for_evictions() {
     let evicts = format!("{} evicts keys", address(successor));
     fails(migrate(from, to, &[]), &[&evicts]);
     assert_eq!(source.info("stats", "sync_full").as_deref(), Some("0"));
+
+    client.ok("CONFIG SET maxmemory 6mb");
+    let file = saved(&cluster, old, "large.rdb");
+    fails(
+        restore(to, &[&file], &[]),
+        &[&address(successor), "would evict"],
+    );
 
     client.ok("CONFIG SET maxmemory 0");
     succeeds(migrate(from, to, &[]), &["going back loses nothing"]);
@@ -748,4 +755,43 @@ fn make_cluster_verifies_the_nodes_and_limits_its_waits() {
     cluster.start(replica);
     let outcome = make_cluster(cluster.port(witness), &[]);
     fails(outcome, &["database 5", "'cluster-databases 6'"]);
+}
+
+#[test]
+fn migrate_and_restore_check_the_replicas_of_a_plain_server() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    let (new, mut target) = plain(&mut cluster, &[]);
+    let (small, mut replica) = plain(&mut cluster, &SMALL_CACHE);
+    let [from, to, small] = [old, new, small].map(|node| cluster.port(node));
+    source.ok("DEBUG POPULATE 10000 key 1000");
+    replica.ok(&format!("REPLICAOF 127.0.0.1 {to}"));
+    cluster.wait("the replica", |_| {
+        target.ask("INFO replication").contains("state=online")
+    });
+    let file = saved(&cluster, old, "large.rdb");
+    fails(restore(to, &[&file], &[]), &[&address(small), "evict"]);
+    fails(migrate(from, to, &[]), &[&address(small), "evict"]);
+}
+
+#[test]
+fn make_durable_refuses_data_files_that_its_configuration_omits() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &["appendonly yes"]);
+    client.ok("SET k v");
+    client.ok("SAVE");
+    cluster.stop(node);
+    for (directive, omitted) in [
+        ("--appenddirname", "appendonlydir"),
+        ("--dbfilename", "dump.rdb"),
+    ] {
+        let outcome = make_durable(&cluster, node, &[directive, "other"]);
+        fails(outcome, &[omitted, "would not be converted"]);
+    }
+    // A server ignores a single append-only file if there is a manifest.
+    fs::write(cluster.node_dir(node).join("appendonly.aof"), "*1\r\n").expect("written");
+    fails(
+        make_durable(&cluster, node, &[]),
+        &["appendonly.aof may hold data"],
+    );
 }

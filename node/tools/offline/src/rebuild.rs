@@ -135,6 +135,14 @@ fn work(options: &Options) -> Result<bool, String> {
     } = Stopped::open(&options.dir, options.shard)?;
     let damage = runtime.block_on(holdfast_raft_log::find_damage(&disk, &group));
     if let Some(damage) = damage.map_err(|e| text(&e))? {
+        // The log only continues the snapshot, so no data precedes damage to the snapshot.
+        if !options.confirmed && damage.contains(&*group.join("snapshots").to_string_lossy()) {
+            return Err(format!(
+                "Nothing can be rebuilt from this node, because its snapshot is damaged: {damage}\n\
+                 Keep the directories of all nodes. Use another data node or a backup: see \
+                 docs/recovery.md. Nothing was changed."
+            ));
+        }
         println!(
             "THIS NODE'S FILES ARE DAMAGED: {damage}\n\
              A rebuild loses every write after the damage. If another data node of the shard is \
@@ -155,7 +163,9 @@ fn work(options: &Options) -> Result<bool, String> {
         .block_on(holdfast_raft_log::inspect(&disk, &group))
         .map_err(|e| text(&e))?;
     let undecided = runtime.block_on(survivor::undecided(&disk, &group))?;
-    print!("{}", describe(&found, &undecided));
+    // Only a durable server keeps its `nodes.conf` inside the `raft` directory.
+    let is_server = options.dir.join("raft/nodes.conf").exists();
+    print!("{}", describe(&found, &undecided, is_server));
     if !options.confirmed {
         println!(
             "\nNothing was changed. {}",
@@ -167,9 +177,7 @@ fn work(options: &Options) -> Result<bool, String> {
         return Ok(false);
     }
     runtime.block_on(survivor::rebuild(&disk, &group))?;
-    // The next steps differ between a standalone durable server and a cluster. Only the former
-    // keeps its `nodes.conf` inside the `raft` directory.
-    let next = match options.dir.join("raft/nodes.conf").exists() {
+    let next = match is_server {
         true => {
             "Start it as before: it serves all the data it has. Then start new nodes with empty \
              directories and the same 'durable-nodes': they join automatically."
@@ -219,7 +227,7 @@ fn name_of(found: &Survivor) -> String {
     name.unwrap_or_else(|| "that is not a member".into())
 }
 
-fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>) -> String {
+fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>, is_server: bool) -> String {
     let entry = |id: Option<EntryId>| match id {
         Some(id) => format!("entry {} of term {}", id.index, id.term),
         None => "nothing".to_owned(),
@@ -281,15 +289,19 @@ cannot determine whether there are any. If another data node of this shard survi
 and rebuild from the node whose last entry has the higher term. If the terms are equal, choose the greater
 leader ID (ordered 0 to 9, then a to f). Only if those are also equal, choose the higher entry index.
 Unacknowledged writes that this node has will count as committed.
+The other data nodes above must never run again with their current disks. This node rejects their messages, but
+together they could continue as this shard with a divergent history. Rebuild the shard from one node only.
+If this node was joining, or is an old copy, save the .snapshot file under 'raft' in the witness's directory: it may
+have newer data.";
+    if !is_server {
+        out += "
 Slots that were being migrated to this shard: this node may have only some of their keys, or may not
 know that the shard had taken them over. It keeps these keys hidden until the source shard hands them
 off, until another shard is known to have them, or until you decide. CLUSTER
 GETHELDSLOTS lists them.
-The other data nodes above must never run again with their current disks. This node rejects their messages, but
-together they could continue as this shard with a divergent history. Rebuild the shard from one node only.
 A witness may go on running, since other shards need it. Rejoin it to this shard with CLUSTER REPLICATE,
-which deletes its data for this shard. If this node was joining, or is an old copy, first save the .snapshot file under
-'raft' in the witness's directory: it may have newer data.";
+which deletes its data for this shard.";
+    }
     out
 }
 
@@ -320,7 +332,7 @@ mod tests {
             ended: Some("an old copy".into()),
             ..found()
         };
-        let text = describe(&found, &BTreeMap::new());
+        let text = describe(&found, &BTreeMap::new(), false);
         assert!(text.contains("\nan old copy.\n"), "{text}");
     }
 
@@ -339,7 +351,7 @@ mod tests {
             last: Some(last),
             ..found()
         };
-        let text = describe(&found, &BTreeMap::new());
+        let text = describe(&found, &BTreeMap::new(), false);
         assert!(text.contains(&format!("leader {leader}")), "{text}");
         assert!(text.contains("the greater\nleader"), "{text}");
     }
@@ -348,15 +360,21 @@ mod tests {
     /// would stop serving in favor of the rebuilt node.
     #[test]
     fn report_warns_if_the_node_is_not_a_member() {
-        let text = describe(&found(), &BTreeMap::new());
+        let text = describe(&found(), &BTreeMap::new(), false);
         assert!(text.contains("This node is none of them"), "{text}");
+    }
+
+    #[test]
+    fn report_for_a_durable_server_names_no_cluster_command() {
+        let text = describe(&found(), &BTreeMap::new(), true);
+        assert!(!text.contains("CLUSTER"), "{text}");
     }
 
     /// The rebuild report must advise keeping the witness. Wiping the witness would also remove it
     /// from other shards, one of which may already be missing a data node.
     #[test]
     fn report_advises_keeping_the_witness() {
-        let text = describe(&found(), &BTreeMap::new());
+        let text = describe(&found(), &BTreeMap::new(), false);
         assert!(text.contains("A witness may go on"), "{text}");
     }
 }

@@ -4,6 +4,7 @@
 //! server's state can be queried after any failure.
 
 use super::facts::{Divergence, Facts, Role, Software};
+use super::screen::Screen;
 use holdfast_client::{Address, ClientError, Connection, Info, NodeLine, Place, Reply, Target};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -269,6 +270,51 @@ impl Peer {
             Err(silent) => return Err(silent),
         }
         Ok(nodes)
+    }
+
+    /// Returns the state of the other nodes that store the data of `primary`, which is this server,
+    /// and could take over from it. Prints a warning for each node that cannot be queried.
+    ///
+    /// # Errors
+    /// Fails if this server cannot be queried.
+    pub fn replica_facts(
+        &mut self,
+        primary: &Facts,
+        screen: &mut Screen,
+    ) -> Result<Vec<Facts>, String> {
+        let places = self
+            .replica_places(primary)
+            .map_err(|e| format!("{}: {e}", self.place))?;
+        let mut replicas = Vec::new();
+        for place in places.into_iter().filter(|place| *place != primary.place) {
+            match self.data_node_facts(place.clone()) {
+                Ok(facts) => replicas.extend(facts),
+                Err(error) => screen.line(&format!(
+                    "Warning: the maxmemory settings of {place} were not checked: {error}."
+                )),
+            }
+        }
+        Ok(replicas)
+    }
+
+    fn replica_places(&mut self, primary: &Facts) -> Result<Vec<Place>, PeerError> {
+        // Prefer the lists that include disconnected nodes.
+        let mut places = Vec::new();
+        if primary.is_clustered {
+            let lines = match self.cluster_nodes() {
+                Err(PeerError::Refused(_)) => Vec::new(),
+                lines => lines?,
+            };
+            let me = lines.iter().find(|it| it.has("myself")).map(|it| &it.id);
+            let replicas = lines.iter().filter(|it| it.primary.as_ref() == me);
+            places.extend(replicas.filter_map(NodeLine::place));
+        } else if primary.has_quorum {
+            places = self.nodes()?;
+        }
+        if places.is_empty() {
+            places.extend(self.info(&["INFO", "replication"])?.replicas());
+        }
+        Ok(places)
     }
 
     /// The state of another node, queried with this one's credentials. `None` for a witness.

@@ -1,6 +1,8 @@
 //! The RDB and append-only files of the server being converted.
 
+use crate::common::data_files::{self, Content};
 use holdfast_executor::config::Config;
+use holdfast_os::locks::MAKING;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,6 +35,7 @@ impl OldFiles {
         let exists = |name: &str| config.path(name).exists();
         let log = [log_dir, log_file].into_iter().find(|name| exists(name));
         let dir = config.dir();
+        account_for_rest(&dir, all)?;
         match log {
             None if !exists(rdb) => {
                 return Err(format!(
@@ -142,6 +145,30 @@ impl OldFiles {
         let mut names = self.names.iter();
         names.try_for_each(|name| fs::rename(self.dir.join(name), to.join(name)))
     }
+}
+
+/// Fails if `dir` has data files that a server with these file names would not load. Prints the
+/// other entries that are not converted.
+fn account_for_rest(dir: &Path, [rdb, log_dir, log_file]: [&str; 3]) -> Result<(), String> {
+    let manifest = dir.join(log_dir).join(format!("{log_file}.manifest"));
+    // A missing or damaged manifest gets a more specific error later.
+    let mut loaded = data_files::manifest_files(&manifest)
+        .unwrap_or_else(|| vec![dir.join(log_dir), dir.join(log_file)]);
+    loaded.extend([rdb, MAKING, super::BEFORE].map(|name| dir.join(name)));
+    // A dangling link is not loaded.
+    loaded.retain(|path| path.exists());
+    for other in data_files::others(dir, &loaded)? {
+        if other.content == Content::Data {
+            return Err(format!(
+                "{} may hold data, but would not be converted. Pass the 'dir', 'dbfilename', \
+                 'appenddirname' and 'appendfilename' that the server ran with, or move it out of {}",
+                other.path.display(),
+                dir.display()
+            ));
+        }
+        println!("{}", other.note());
+    }
+    Ok(())
 }
 
 fn stamps(dir: &Path, names: &[String]) -> Result<Stamps, String> {

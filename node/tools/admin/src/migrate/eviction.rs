@@ -36,11 +36,11 @@ impl Move {
         }
         let stay = |reason| format!("{reason}. Clients still use {}", from.place);
         if self.is_back {
-            for node in data_nodes(&mut self.from, from, &mut self.screen)? {
+            for node in data_nodes(&mut self.from, from, to, &mut self.screen)? {
                 check_never_evicted(&node, &to.place).map_err(stay)?;
             }
         }
-        for node in data_nodes(&mut self.to, to, &mut self.screen)? {
+        for node in data_nodes(&mut self.to, to, from, &mut self.screen)? {
             check_room_to_grow(&node, &from.place, needed).map_err(stay)?;
             node.memory.check_fits(&node.place, needed).map_err(stay)?;
         }
@@ -57,7 +57,7 @@ impl Move {
         if self.ignores_maxmemory {
             return Ok(());
         }
-        let nodes = data_nodes(&mut self.to, to, &mut self.screen)?;
+        let nodes = data_nodes(&mut self.to, to, from, &mut self.screen)?;
         self.may_evict = nodes.iter().any(|node| node.memory.can_evict());
         let check = |node| check_room_to_grow(node, &from.place, to.memory.dataset);
         let checked = nodes.iter().try_for_each(check);
@@ -65,22 +65,17 @@ impl Move {
     }
 }
 
-/// Returns the state of `primary` and, if it is part of a Raft group, of the other nodes that store
-/// its data. Prints a warning for each node that cannot be queried.
-fn data_nodes(peer: &mut Peer, primary: &Facts, screen: &mut Screen) -> Result<Vec<Facts>, String> {
-    let mut nodes = vec![primary.clone()];
-    if !primary.has_quorum {
-        return Ok(nodes);
-    }
-    let places = peer.nodes().map_err(|e| format!("{}: {e}", peer.place))?;
-    for place in places.into_iter().filter(|place| *place != primary.place) {
-        match peer.data_node_facts(place.clone()) {
-            Ok(facts) => nodes.extend(facts),
-            Err(error) => screen.line(&format!(
-                "Warning: the maxmemory settings of {place} were not checked: {error}."
-            )),
-        }
-    }
+/// Returns the state of `primary` and of its replicas, except for `other`, the other server of the
+/// migration.
+fn data_nodes(
+    peer: &mut Peer,
+    primary: &Facts,
+    other: &Facts,
+    screen: &mut Screen,
+) -> Result<Vec<Facts>, String> {
+    let mut nodes = peer.replica_facts(primary, screen)?;
+    nodes.retain(|node| node.run != other.run);
+    nodes.insert(0, primary.clone());
     Ok(nodes)
 }
 

@@ -4,7 +4,7 @@
 //! The base file of an append-only directory is a valid RDB file on its own. Restoring it without
 //! the commands that follow would bring back old values and deleted keys.
 
-use super::selection::{entries, has_suffix};
+use crate::common::data_files::{entries, has_suffix, manifest_files};
 use holdfast_executor::persist::aof::{Manifest, Saved};
 use std::ffi::OsStr;
 use std::fs;
@@ -14,18 +14,6 @@ use std::path::{Path, PathBuf};
 /// The advice shown for restoring an append-only file.
 pub const ADVICE: &str = "To convert it, start a server with '--appendonly yes' on a copy of it, and \
                           fetch an RDB file from that server with 'valkey-cli --rdb'";
-
-/// Returns whether `bytes` look like the start of an append-only file's commands or annotations.
-pub fn starts_with_commands(bytes: &[u8]) -> bool {
-    let Some(end) = bytes.windows(2).position(|pair| pair == b"\r\n") else {
-        return false;
-    };
-    match &bytes[..end] {
-        [b'*', count @ ..] => !count.is_empty() && count.iter().all(u8::is_ascii_digit),
-        [b'#', text @ ..] => text.len() > 1 && text.iter().all(|b| (b' '..=b'~').contains(b)),
-        _ => false,
-    }
-}
 
 /// Returns whether `path` names an AOF manifest or a file of commands.
 pub fn is_part(path: &Path) -> bool {
@@ -75,12 +63,22 @@ pub fn may_be_newer(dir: &Path, log_end: Option<&[u8]>) -> bool {
     manifest.saved != Saved::Since && (end.is_none() || end.as_deref() != log_end)
 }
 
+/// Returns the files that the directory's manifest accounts for.
+pub fn files_in(dir: &Path) -> Vec<PathBuf> {
+    manifest_path(dir)
+        .and_then(|path| manifest_files(&path))
+        .unwrap_or_default()
+}
+
 /// Returns the directory's manifest, if there is exactly one and it is valid.
 fn manifest_in(dir: &Path) -> Option<Manifest> {
+    Manifest::parse(&fs::read(manifest_path(dir)?).ok()?).ok()
+}
+
+fn manifest_path(dir: &Path) -> Option<PathBuf> {
     let mut paths = entries(dir).ok()?;
     paths.retain(|path| has_suffix(path, ".manifest"));
-    let [path] = &paths[..] else { return None };
-    Manifest::parse(&fs::read(path).ok()?).ok()
+    paths.pop().filter(|_| paths.is_empty())
 }
 
 fn part_path(dir: &Path, name: &[u8]) -> PathBuf {

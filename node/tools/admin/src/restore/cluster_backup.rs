@@ -5,8 +5,9 @@
 //! primaries and, after an interrupted run, files that are newer than `nodes.json`.
 
 use super::inventory::describe_slots;
-use super::selection::{Selection, has_suffix};
+use super::selection::Selection;
 use super::source::Source;
+use crate::common::data_files::has_suffix;
 use holdfast_ids::{SLOTS, SlotSet};
 use holdfast_json::{List, Rules, Value};
 use std::fs;

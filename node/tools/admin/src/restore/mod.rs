@@ -126,8 +126,11 @@ impl Restore {
     }
 
     fn check_memory(&mut self) -> Result<(), String> {
-        let fits = self.primaries.check_memory(&self.inventory.memory).is_ok();
-        if fits || self.options.ignore_maxmemory {
+        if self.options.ignore_maxmemory {
+            return Ok(());
+        }
+        self.primaries.survey_replicas(&mut self.screen)?;
+        if self.primaries.check_memory(&self.inventory.memory).is_ok() {
             return Ok(());
         }
         // The files do not fit if every key is new. Find out which keys already exist, for example

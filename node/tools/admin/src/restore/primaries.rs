@@ -6,6 +6,7 @@
 use super::tally::SlotBytes;
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError, Server};
+use crate::common::screen::Screen;
 use holdfast_client::cluster::Topology;
 use holdfast_client::{Address, Place};
 use holdfast_ids::SlotSet;
@@ -25,6 +26,8 @@ struct Primary {
     /// The slots that this primary owns and for which the files contain keys.
     slots: SlotSet,
     facts: Facts,
+    /// Empty until [`Primaries::survey_replicas`] is called.
+    replicas: Vec<Facts>,
 }
 
 /// The primaries that receive the keys, with their state from before the restore.
@@ -75,7 +78,12 @@ impl Primaries {
         let ask = |(server, slots): (Server, SlotSet)| {
             let mut peer = Peer::new(server);
             let facts = peer.facts().map_err(|e| format!("{}: {e}", peer.place))?;
-            Ok(Primary { peer, slots, facts })
+            Ok(Primary {
+                peer,
+                slots,
+                facts,
+                replicas: Vec::new(),
+            })
         };
         self.owners()?.into_iter().map(ask).collect()
     }
@@ -147,16 +155,35 @@ impl Primaries {
         Ok(())
     }
 
+    /// Queries the replicas, whose `maxmemory` applies after a failover.
+    ///
+    /// # Errors
+    /// Fails if a primary cannot be queried.
+    pub fn survey_replicas(&mut self, screen: &mut Screen) -> Result<(), String> {
+        for primary in &mut self.all {
+            primary.replicas = primary.peer.replica_facts(&primary.facts, screen)?;
+        }
+        Ok(())
+    }
+
     /// Checks that the data fits in memory.
     ///
     /// # Errors
-    /// Fails if adding it would take a primary above its `maxmemory`.
+    /// Fails if adding it would take a primary or a replica above its `maxmemory`.
     pub fn check_memory(&self, added: &SlotBytes) -> Result<(), String> {
-        for Primary { slots, facts, .. } in &self.all {
+        for Primary {
+            slots,
+            facts,
+            replicas,
+            ..
+        } in &self.all
+        {
             let bytes: u64 = slots.iter().filter_map(|slot| added.get(&slot)).sum();
             if bytes > 0 {
                 let needed = facts.memory.used + bytes + bytes.min(BUFFER_BYTES_MAX);
-                facts.memory.check_fits(&facts.place, needed)?;
+                for node in std::iter::once(facts).chain(replicas) {
+                    node.memory.check_fits(&node.place, needed)?;
+                }
             }
         }
         Ok(())

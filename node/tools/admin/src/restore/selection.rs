@@ -1,32 +1,18 @@
 //! Resolves the paths on the command line to RDB files.
 //!
 //! Naming a directory means restoring all data in it, so it is rejected unless its RDB files
-//! contain all of that data. A file that is named explicitly is restored as it is.
+//! contain all of that data. A file that is named explicitly is restored as it is, with a warning
+//! if it is part of something newer.
 
 use super::source::Source;
 use super::{append_only, cluster_backup};
+use crate::common::data_files::{self, Content, entries, has_suffix};
 use std::fs;
-use std::io::Read;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Hint appended to the error for a rejected directory.
 pub const NAME_THE_FILES: &str =
     "To restore individual RDB files anyway, specify them instead of the directory";
-
-/// The first bytes of an RDB file of Redis and of Valkey.
-const RDB_SIGNATURES: [&[u8]; 2] = [b"REDIS0", b"VALKEY0"];
-/// The first bytes of gzip, bzip2, xz, zstd, LZ4 and zip files.
-const ARCHIVE_SIGNATURES: [&[u8]; 6] = [
-    b"\x1f\x8b",
-    b"BZh",
-    b"\xfd7zXZ",
-    b"\x28\xb5\x2f\xfd",
-    b"\x04\x22\x4d\x18",
-    b"PK\x03\x04",
-];
-/// How many levels of subdirectories are searched for files that a restore would skip.
-const DEPTH_MAX: usize = 16;
 
 /// The files to restore.
 #[derive(Debug, Default)]
@@ -52,6 +38,11 @@ pub fn select(paths: &[PathBuf]) -> Result<Selection, String> {
             false => selection.add_file(path)?,
         }
     }
+    let warnings = selection
+        .sources
+        .iter()
+        .filter_map(|it| partial_warning(&it.path));
+    selection.notes.extend(warnings);
     let mut sources = selection.sources.iter();
     selection.has_open_slots |= sources.len() > 1 && sources.any(|it| it.header.has_open_slots);
     Ok(selection)
@@ -64,10 +55,7 @@ impl Selection {
         files.retain(|path| has_suffix(path, ".rdb"));
         if all.iter().any(|path| append_only::is_part(path)) {
             let base = append_only::complete_base(dir)?;
-            // Other base files are earlier versions of the same data.
-            refuse_skipped(dir, &all, |path| {
-                has_suffix(path, ".base.rdb") || append_only::is_part(path)
-            })?;
+            self.account_for_rest(dir, &append_only::files_in(dir))?;
             self.sources.push(Source::open(&base)?);
             return Ok(());
         }
@@ -82,27 +70,50 @@ impl Selection {
             };
             return Err(format!("{} has no *.rdb file{hint}", dir.display()));
         }
-        // `outdated` compares an append-only file with the RDB file next to it.
-        refuse_skipped(dir, &all, |path| {
-            has_suffix(path, ".rdb") || append_only::is_part(path)
-        })?;
         self.has_directory = true;
         let nodes = dir.join(cluster_backup::NODES_FILE);
         if nodes.exists() {
+            self.account_for_rest(dir, &[&files[..], std::slice::from_ref(&nodes)].concat())?;
             let selected = cluster_backup::select(&nodes, &files, self);
             return selected.map_err(|reason| format!("{reason}. {NAME_THE_FILES}"));
         }
-        for file in files {
-            let source = Source::open(&file)?;
+        for file in &files {
+            let source = Source::open(file)?;
             if let Some(reason) = outdated(&source, &all) {
                 return Err(format!("{reason}. {NAME_THE_FILES}"));
             }
             self.sources.push(source);
         }
+        for log in all.iter().filter(|path| is_append_only_directory(path)) {
+            self.notes.push(format!(
+                "Skipping the append-only file in {}: the RDB file was saved after it.",
+                log.display()
+            ));
+            files.extend(append_only::files_in(log));
+        }
+        self.account_for_rest(dir, &files)
+    }
+
+    /// Fails if an entry of `dir` that is not in `accounted` may hold data. Adds a note for each of
+    /// the remaining entries.
+    fn account_for_rest(&mut self, dir: &Path, accounted: &[PathBuf]) -> Result<(), String> {
+        for other in data_files::others(dir, accounted)? {
+            if other.content != Content::Unrelated {
+                return Err(format!(
+                    "{} may hold data, but would not be restored from {}. {NAME_THE_FILES}",
+                    other.path.display(),
+                    dir.display()
+                ));
+            }
+            self.notes.push(other.note());
+        }
         Ok(())
     }
 
     fn add_file(&mut self, path: &Path) -> Result<(), String> {
+        // Newer data lies next to the file itself, not next to a link to it.
+        let target = fs::canonicalize(path).ok().filter(|_| path.is_symlink());
+        let path = target.as_deref().unwrap_or(path);
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new("."));
         if has_suffix(path, ".manifest") && path.is_file() {
@@ -147,72 +158,29 @@ fn outdated(source: &Source, siblings: &[PathBuf]) -> Option<String> {
     })
 }
 
-/// Fails if `dir`, whose entries are `all`, has data that would not be restored. `is_handled`
-/// selects the files that the caller restores or checks itself.
-fn refuse_skipped(
-    dir: &Path,
-    all: &[PathBuf],
-    is_handled: impl Fn(&Path) -> bool,
-) -> Result<(), String> {
-    // The subdirectories of a node hold the same data as its RDB file, not other backups.
-    let is_nodes_own = |path: &Path| {
-        path.ends_with("raft") || path.ends_with("before-durable") || is_append_only_directory(path)
-    };
-    let mut others = all.iter().filter(|it| !is_handled(it) && !is_nodes_own(it));
-    match others.find_map(|path| find_backup(path, DEPTH_MAX)) {
-        None => Ok(()),
-        Some(skipped) => Err(format!(
-            "{} looks like a backup, but would not be restored from {}. {NAME_THE_FILES}",
-            skipped.display(),
-            dir.display()
-        )),
-    }
-}
-
-/// Returns a path at or below `path` that may hold data: an RDB file, an append-only file, an
-/// archive, or anything that cannot be inspected, such as a directory more than `depth` levels down.
-fn find_backup(path: &Path, depth: usize) -> Option<PathBuf> {
-    if path.is_dir() {
-        return match (depth.checked_sub(1), entries(path)) {
-            (Some(depth), Ok(children)) => children.iter().find_map(|it| find_backup(it, depth)),
-            _ if path.ends_with("lost+found") => None,
-            _ => Some(path.to_owned()),
-        };
-    }
-    // Opening a FIFO would block.
-    if !path.is_file() {
+/// Returns a warning if the name or location of a file shows that later writes are stored elsewhere.
+fn partial_warning(path: &Path) -> Option<String> {
+    let real = fs::canonicalize(path).ok()?;
+    let name = real.file_name()?.to_string_lossy();
+    let is_complete_base = |dir| append_only::complete_base(dir).is_ok_and(|base| base == real);
+    let reason = if name.contains(".snapshot") && !name.ends_with(".rdb") {
+        "it is the snapshot of a durable node. Later writes are only in that node's log segments, \
+         and are not restored"
+    } else if real.ancestors().any(|dir| dir.ends_with("before-durable")) {
+        "it was written before the server became durable"
+    } else if name.ends_with(".base.rdb") && !real.parent().is_some_and(is_complete_base) {
+        "it is only the base of an append-only file"
+    } else {
         return None;
-    }
-    let mut start = Vec::new();
-    let read = fs::File::open(path).and_then(|file| file.take(8).read_to_end(&mut start));
-    let starts_with = |signatures: &[&[u8]]| signatures.iter().any(|it| start.starts_with(it));
-    let name = path.file_name()?.to_string_lossy().to_lowercase();
-    let has_extension = |wanted| name.split(['.', '-']).skip(1).any(|it| it == wanted);
-    let is_log = has_extension("log") && !has_extension("rdb") && !has_extension("aof");
-    let is_archive = has_suffix(path, ".tar") || starts_with(&ARCHIVE_SIGNATURES);
-    let is_backup = starts_with(&RDB_SIGNATURES)
-        || append_only::is_part(path)
-        || !is_log && (is_archive || read.is_err());
-    is_backup.then(|| path.to_owned())
+    };
+    Some(format!(
+        "Warning: {} may lack writes: {reason}.",
+        path.display()
+    ))
 }
 
 fn is_append_only_directory(path: &Path) -> bool {
     path.is_dir() && entries(path).is_ok_and(|all| all.iter().any(|it| append_only::is_part(it)))
-}
-
-/// Returns the entries of a directory, sorted by name.
-///
-/// # Errors
-/// Fails if the directory cannot be read.
-pub fn entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
-    let paths = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
-    let mut paths: Vec<PathBuf> = paths.map_err(|e| format!("{}: {e}", dir.display()))?;
-    paths.sort();
-    Ok(paths)
-}
-
-pub fn has_suffix(path: &Path, suffix: &str) -> bool {
-    path.as_os_str().as_bytes().ends_with(suffix.as_bytes())
 }
 
 #[cfg(test)]
@@ -236,7 +204,16 @@ mod tests {
         let manifest: &[u8] = b"file a.1.base.rdb seq 1 type b\n";
         let plain: [(&str, &[u8]); 1] = [("a.rdb", b"")];
         let append_only: [(&str, &[u8]); 2] = [("a.manifest", manifest), ("a.1.base.rdb", b"")];
-        let cases: [(&[_], &str, &[u8]); 10] = [
+        let cases: [(&[_], &str, &[u8]); 19] = [
+            (&append_only, "shard2/b.1.base.rdb", rdb),
+            (&append_only, "b.1.base.rdb", rdb),
+            (&append_only, "a.2.base.rdb", rdb),
+            (&append_only, "b.aof", b"*1\r\n"),
+            (&append_only, "raft/1/0001.log", b"\x01\x02"),
+            (&plain, "audit-log.tar.gz", b"\x1f\x8b\x08"),
+            (&plain, "b.enc", b"Salted__\x01"),
+            (&plain, "b.aof.bak", b"*1\r\n"),
+            (&plain, "before-durable/dump.rdb", rdb),
             (&plain, "b.gz", b"\x1f\x8b\x08"),
             (&plain, "b.rdb.1", rdb),
             (&plain, "prod.login.rdb.gz", b"\x1f\x8b\x08"),
@@ -250,10 +227,7 @@ mod tests {
         ];
         for (others, name, content) in cases {
             let error = select_among(&[others, &[(name, content)]].concat()).expect_err("rejected");
-            assert!(
-                error.contains(&format!("{name} looks like a backup")),
-                "{error}"
-            );
+            assert!(error.contains(&format!("{name} may hold data")), "{error}");
         }
     }
 
@@ -264,6 +238,33 @@ mod tests {
             ("a.rdb.sha256", b"12ab"),
             ("server.log.1.gz", b"\x1f\x8b"),
         ]);
-        assert_eq!(selection.expect("accepted").sources.len(), 1);
+        let selection = selection.expect("accepted");
+        assert_eq!((selection.sources.len(), selection.notes.len()), (1, 2));
+    }
+
+    #[test]
+    fn dangling_link_is_rejected() {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::write(dir.path().join("a.rdb"), "").expect("written");
+        std::os::unix::fs::symlink("gone", dir.path().join("shard2")).expect("linked");
+        let error = select(&[dir.path().to_owned()]).expect_err("rejected");
+        assert!(error.contains("shard2 may hold data"), "{error}");
+    }
+
+    #[test]
+    fn named_file_that_is_partial_or_packed_is_reported() {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::create_dir(dir.path().join("before-durable")).expect("created");
+        for (name, content, expected) in [
+            ("00000000.snapshot", "REDIS0011", "log segments"),
+            ("a.1.base.rdb", "REDIS0011", "only the base"),
+            ("before-durable/dump.rdb", "REDIS0011", "became durable"),
+            ("a.rdb.bz2", "BZh9", "unpack it"),
+        ] {
+            let path = dir.path().join(name);
+            fs::write(&path, content).expect("written");
+            let output = select(&[path]).map_or_else(|error| error, |it| it.notes.concat());
+            assert!(output.contains(expected), "{name}: {output}");
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Opens and reads the RDB files to restore.
 
-use super::append_only::{ADVICE, starts_with_commands};
+use super::append_only::ADVICE;
 use super::trailer::{self, Trailer};
+use crate::common::data_files::{is_archive, starts_with_commands};
 use holdfast_client::cluster::slot_of;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::{AccessNote, Value, ValueRef};
@@ -17,8 +18,8 @@ use std::path::{Path, PathBuf};
 /// Size of each read.
 const READ_BYTES: usize = 256 << 10;
 
-/// Number of bytes examined to recognize the commands of an append-only file.
-const PROBE_BYTES: usize = 128;
+/// Number of bytes examined to recognize an archive or an append-only file.
+const PROBE_BYTES: usize = 512;
 
 /// Estimated server memory per key, in addition to its name and value.
 const KEY_OVERHEAD_BYTES: usize = 32;
@@ -115,7 +116,7 @@ impl Source {
     /// Opens a file and reads its header.
     ///
     /// # Errors
-    /// Fails if the file cannot be opened or is an append-only file.
+    /// Fails if the file cannot be opened, or is an archive or an append-only file.
     pub fn open(path: &Path) -> Result<Source, String> {
         let failed = |e| format!("{}: {e}", path.display());
         // Reject pipes and other special files before opening them. The file must be read several
@@ -128,7 +129,15 @@ impl Source {
             header: Header::default(),
             file: File::open(path).map_err(failed)?,
         };
-        if source.starts_with_commands()? {
+        let mut probe = [0; PROBE_BYTES];
+        let bytes = source.file.read_at(&mut probe, 0).map_err(failed)?;
+        if is_archive(&probe[..bytes]) {
+            return Err(format!(
+                "{} is compressed or an archive: unpack it first",
+                path.display()
+            ));
+        }
+        if starts_with_commands(&probe[..bytes]) {
             return Err(format!(
                 "{} is an append-only file, and only RDB files can be restored. {ADVICE}",
                 path.display()
@@ -142,13 +151,6 @@ impl Source {
         }
         source.header = header;
         Ok(source)
-    }
-
-    fn starts_with_commands(&self) -> Result<bool, String> {
-        let mut probe = [0; PROBE_BYTES];
-        let read = self.file.read_at(&mut probe, 0);
-        let bytes = read.map_err(|e| format!("{}: {e}", self.path.display()))?;
-        Ok(starts_with_commands(&probe[..bytes]))
     }
 
     /// Fails if the bytes after the RDB data, which ends at `offset`, may hold more data.

@@ -4,7 +4,7 @@
 //! from its standard output. And if the server sends no marker, it does not truncate the file that
 //! it overwrites, so the end of an older, longer backup remains. Anything else may be data.
 
-use super::append_only::starts_with_commands;
+use crate::common::data_files::starts_with_commands;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
