@@ -1,5 +1,8 @@
 //! The HNSW graph: its nodes and links, and insertion and removal of vectors.
 
+mod repair;
+mod saved;
+
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,6 +12,8 @@ use crate::kernels::{Kernel, Target};
 use crate::nodes::Nodes;
 use crate::search::{Near, Scratch};
 use crate::{Metric, Options, Query};
+
+pub use saved::{Restorer, Unclaimed};
 
 /// An HNSW index. Each vector is identified by the node id (`place`) that insertion assigns to it.
 /// Mapping names to ids is up to the caller.
@@ -26,8 +31,9 @@ pub struct Graph {
     /// Node ids available for reuse.
     free: Vec<u32>,
     /// The nodes with upper levels as `(level, id)`, or an arbitrary node if there are none. The
-    /// last entry is the entry point of searches.
+    /// last entry is the entry point of searches. Excludes retired nodes.
     tops: BTreeSet<(u8, u32)>,
+    retired: repair::Retired,
 }
 
 /// A quantized vector and its level, as stored in a graph node.
@@ -58,6 +64,9 @@ const LEVEL_MAX: u32 = 15;
 
 /// Maximum number of links that a node gains to replace its link to a removed node.
 const REPAIRS: usize = 8;
+
+/// Number of additional nodes that a search for links may expand to get past retired nodes.
+const DETOURS_MAX: usize = 100;
 
 /// Number of sample vectors that `blurs` checks for quantization error.
 const PROBES: usize = 16;
@@ -97,6 +106,7 @@ impl Graph {
             free_uppers: Vec::new(),
             free: Vec::new(),
             tops: BTreeSet::new(),
+            retired: repair::Retired::default(),
         }
     }
 
@@ -115,7 +125,7 @@ impl Graph {
     }
 
     pub fn len(&self) -> usize {
-        self.nodes.len() - self.free.len()
+        self.nodes.len() - self.free.len() - self.retired()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -371,12 +381,13 @@ impl Graph {
         }
         let width = query.width.max(query.count);
         // A graph search of this width would visit most nodes anyway, with random memory access, so
-        // scan instead.
-        let sees_all = self.nodes.len() / 32 <= width && self.nodes.len() <= query.most;
+        // scan instead. Retired nodes widen the search in proportion to their share.
+        let passed = width.saturating_mul(1 + self.retired() / self.len());
+        let sees_all = self.nodes.len() / 32 <= passed && self.nodes.len() <= query.most;
         if sees_all {
             self.scan(scratch, target, query.count, accept);
         } else if let Some(start) = self.descend(scratch, target, 0) {
-            self.explore(scratch, target, (start, 0), (width, query.most), accept);
+            self.explore::<true>(scratch, target, (start, 0), (width, query.most), accept);
         }
         let found = scratch.found(query.count).iter();
         found.map(|near| (near.place(), near.distance())).collect()
@@ -436,14 +447,44 @@ impl Graph {
         if let Some(mut start) = self.descend(scratch, target, level) {
             let top = self.height();
             for level in (0..=level.min(top)).rev() {
-                let width = (self.options.effort, usize::MAX);
-                self.explore(scratch, target, (start, level), width, |_| true);
-                let candidates = scratch.found(self.options.effort);
+                let candidates = self.link_candidates(scratch, target, (start, level), None);
                 start = candidates[0];
-                chosen.push(self.choose(Vec::new(), candidates, self.options.links));
+                chosen.push(self.choose(Vec::new(), &candidates, self.options.links));
             }
         }
         chosen
+    }
+
+    /// Returns the nodes other than `own` that a node at `target` could link to, nearest first.
+    fn link_candidates(
+        &self,
+        scratch: &mut Scratch,
+        target: Target<'_>,
+        (start, level): (Near, usize),
+        own: Option<u32>,
+    ) -> Vec<Near> {
+        let (effort, has_retired) = (self.options.effort, self.retired() > 0);
+        let is_other = |place| Some(place) != own;
+        // Without a limit, the search could pass through any number of retired nodes.
+        let most = match has_retired {
+            true => effort.saturating_add(DETOURS_MAX),
+            false => usize::MAX,
+        };
+        self.explore::<true>(scratch, target, (start, level), (effort, most), is_other);
+        let mut found = scratch.found(effort).to_vec();
+        // If mostly retired nodes are nearby, also approach from the entry point without them, so
+        // that the node is still connected once they are freed.
+        if has_retired
+            && found.len() < effort
+            && let Some((_, entry)) = self.entry()
+        {
+            let start = (self.near(target, entry), level);
+            self.explore::<false>(scratch, target, start, (effort, most), is_other);
+            found.extend(scratch.found(effort));
+            found.sort_unstable();
+            found.dedup();
+        }
+        found
     }
 
     /// Links a new node to its chosen neighbours, and links them back to it.
@@ -528,21 +569,32 @@ impl Graph {
     /// Panics if there is no vector with this id.
     pub fn remove(&mut self, scratch: &mut Scratch, place: u32) {
         let node = self.nodes.get(place);
-        assert!(node.has_level(0), "no vector at place {place}");
-        let (highest, upper) = (node.level(), node.upper());
+        assert!(node.is_current(0), "no vector at place {place}");
+        let highest = node.level();
         for level in (0..=highest).rev() {
             self.unlink(scratch, place, level);
         }
+        self.release(place);
+        self.remove_top(highest, place);
+    }
+
+    /// Makes a node's id available for reuse.
+    fn release(&mut self, place: u32) {
+        let upper = self.nodes.get(place).upper();
         self.nodes.clear(place);
         self.free.push(place);
         if upper != NO_UPPER {
             self.uppers[upper as usize] = Vec::new();
             self.free_uppers.push(upper);
         }
+    }
+
+    /// Ensures that a removed or retired node is not the entry point.
+    fn remove_top(&mut self, highest: usize, place: u32) {
         self.tops.remove(&(highest as u8, place));
         if self.tops.is_empty() {
             let mut places = 0..self.nodes.len() as u32;
-            let any = places.find(|place| self.nodes.get(*place).has_level(0));
+            let any = places.find(|place| self.nodes.get(*place).is_current(0));
             self.tops.extend(any.map(|place| (0, place)));
         }
     }
@@ -556,8 +608,8 @@ impl Graph {
     fn unlink(&mut self, scratch: &mut Scratch, place: u32, level: usize) {
         let mut buffer = Vec::new();
         let target = self.target_of(place, &mut buffer);
-        let start = Near::new(self.distance(target, place), place);
-        self.explore(
+        let start = self.near(target, place);
+        self.explore::<true>(
             scratch,
             target,
             (start, level),
@@ -640,7 +692,7 @@ impl Graph {
         }
         links.push(to);
         if links.len() > self.capacity(level) {
-            links.retain(|link| self.nodes.get(*link).has_level(level));
+            links.retain(|link| self.nodes.get(*link).is_current(level));
             links = self.choose(Vec::new(), &self.sorted(from, &links), self.capacity(level));
         }
         self.set_links(from, level, &links);

@@ -5,8 +5,8 @@
 //! code | scale | bias | state | upper | base-level links …
 //! ```
 //!
-//! `state` holds the link count, the node's level, and whether the node is in use. `upper` locates
-//! the upper-level links, which about one node in sixteen has.
+//! `state` holds the link count, the node's level, and whether the node is in use or retired.
+//! `upper` locates the upper-level links, which about one node in sixteen has.
 
 use crate::pages::{LINE, Pages};
 
@@ -18,6 +18,7 @@ const UPPER: usize = 3;
 const LINKS: usize = 4;
 
 const LIVE: u32 = 1 << 31;
+const RETIRED: u32 = 1 << 30;
 const LEVEL: u32 = 16;
 
 /// Size of a full block in words, about 8 MiB.
@@ -120,6 +121,11 @@ impl Nodes {
         rest[UPPER] = upper;
     }
 
+    /// Marks a node as retired. It keeps its vector and its links.
+    pub(crate) fn retire(&mut self, place: u32) {
+        self.rest_mut(place)[STATE] |= RETIRED;
+    }
+
     /// Marks a node as free.
     pub(crate) fn clear(&mut self, place: u32) {
         self.rest_mut(place)[STATE] = 0;
@@ -176,6 +182,12 @@ impl<'a> Node<'a> {
     pub(crate) fn has_level(self, level: usize) -> bool {
         let state = self.rest()[STATE];
         state & LIVE != 0 && self.level() >= level
+    }
+
+    /// Like `has_level`, but `false` for a retired node.
+    #[inline]
+    pub(crate) fn is_current(self, level: usize) -> bool {
+        self.rest()[STATE] & (LIVE | RETIRED) == LIVE && self.level() >= level
     }
 
     pub(crate) fn level(self) -> usize {

@@ -79,6 +79,10 @@ impl Graph {
         distances[0]
     }
 
+    pub(crate) fn near(&self, target: Target<'_>, place: u32) -> Near {
+        Near::new(self.distance(target, place), place)
+    }
+
     /// Descends greedily from the entry point through the levels above `level`, and returns the
     /// nearest node reached.
     pub(crate) fn descend(
@@ -88,7 +92,7 @@ impl Graph {
         level: usize,
     ) -> Option<Near> {
         let (top, place) = self.entry()?;
-        let mut best = Near::new(self.distance(target, place), place);
+        let mut best = self.near(target, place);
         for level in (level + 1..=top).rev() {
             loop {
                 let links = self.links(best.place(), level);
@@ -113,8 +117,9 @@ impl Graph {
     }
 
     /// Runs a beam search on one level. Fills `found` with up to `width` nearest accepted nodes,
-    /// expanding at most `most` nodes.
-    pub(crate) fn explore(
+    /// expanding at most `most` nodes. Retired nodes are never results, and are expanded only with
+    /// `VIA_RETIRED`.
+    pub(crate) fn explore<const VIA_RETIRED: bool>(
         &self,
         scratch: &mut Scratch,
         target: Target<'_>,
@@ -135,7 +140,7 @@ impl Graph {
         found.clear();
         visited.add(start.place());
         open.push(Reverse(start));
-        if accept(start.place()) {
+        if self.nodes.get(start.place()).is_current(level) && accept(start.place()) {
             found.push(start);
         }
         while let Some(Reverse(next)) = open.pop() {
@@ -158,7 +163,11 @@ impl Graph {
                 }
                 // Skip dangling links to removed nodes. They remain until their source node is
                 // relinked.
-                if !self.nodes.get(*link).has_level(level) {
+                let node = self.nodes.get(*link);
+                if !node.is_current(level) {
+                    if VIA_RETIRED && node.has_level(level) {
+                        open.push(Reverse(near));
+                    }
                     continue;
                 }
                 open.push(Reverse(near));
@@ -178,7 +187,7 @@ impl Graph {
         accept: impl FnMut(u32) -> bool,
     ) {
         let all = 0..self.nodes.len() as u32;
-        let taken = all.filter(|place| self.nodes.get(*place).has_level(0));
+        let taken = all.filter(|place| self.nodes.get(*place).is_current(0));
         self.scan_places(scratch, target, count, taken, accept);
     }
 

@@ -1,5 +1,7 @@
 //! Tests of graph searches against brute force.
 
+mod repair;
+
 use holdfast_vector::{Format, Graph, Metric, Options, Query, Scratch};
 
 /// SplitMix64
