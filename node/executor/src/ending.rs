@@ -10,6 +10,8 @@ use crate::replica_feed::listing::replicas;
 use crate::upkeep::shutdown::{
     Awaited, Pending, ShutdownOptions, may_leave_slots, tell_of_shutdown, wait_for_end,
 };
+use holdfast_ids::NodeId;
+use holdfast_raft_log::Condition;
 use std::time::Duration;
 
 impl Executor {
@@ -21,6 +23,9 @@ impl Executor {
         }
         if let Some(pending) = &mut self.shutdown {
             pending.add_client(client);
+            if pending.awaits_indexes() && (options.now || options.force) {
+                pending.end_now(&self.core);
+            }
             return wait_for_end(&mut self.core, client);
         }
         let timeout_ms = self.core.config.size("shutdown-timeout") as u64 * 1000;
@@ -59,6 +64,14 @@ impl Executor {
             && self.core.control.is_present()
             && !options.force
         {
+            // Waiting is pointless if this node cannot answer queries either.
+            if !self.deriving.is_building()
+                && let Some((condition, node)) = self.successor_without_indexes()
+            {
+                let node = self.address_of(&node);
+                tracing::info!("Waiting before handing the shard over: node {node} {condition}");
+                return Some(Awaited::Indexes);
+            }
             self.core.control.send(ToControl::HandOver);
             return Some(Awaited::Successor);
         }
@@ -76,6 +89,37 @@ impl Executor {
             all: pause.is_some_and(|pause| pause.all),
         });
         Some(Awaited::Followers { pause })
+    }
+
+    /// If this node leads a shard with search indexes, and its best successor is on the way to
+    /// completing them, returns that node and its condition.
+    fn successor_without_indexes(&self) -> Option<(Condition, NodeId)> {
+        if !self.core.leads() || !self.core.engine.derives() {
+            return None;
+        }
+        let status = self.shard_status()?;
+        let replicas = status.voters().filter(|it| Some(it.node) != status.leader);
+        let best = replicas.map(|it| (status.condition_of(it), it.member.name));
+        let transient = [Condition::Indexing, Condition::Behind, Condition::Loading];
+        best.min().filter(|it| transient.contains(&it.0))
+    }
+
+    /// Starts the leadership transfer once a successor has its indexes or the wait has timed out.
+    fn poll_successor_indexes(&mut self, is_late: bool) {
+        if let Some((condition, node)) = self.successor_without_indexes() {
+            if !is_late {
+                return;
+            }
+            tracing::warn!(
+                "Handing the shard over although node {} {condition}, so queries will wait. A \
+                 higher 'shutdown-timeout' allows more time",
+                self.address_of(&node)
+            );
+        }
+        if let Some(pending) = &mut self.shutdown {
+            pending.await_successor(&self.core);
+            self.core.control.send(ToControl::HandOver);
+        }
     }
 
     /// Called when the control thread has finished or given up transferring leadership
@@ -120,6 +164,9 @@ impl Executor {
             return;
         };
         let (options, is_late) = (pending.options(), self.shutdown_in_ms() == Some(0));
+        if pending.awaits_indexes() {
+            return self.poll_successor_indexes(is_late);
+        }
         if pending.awaits_successor() && !is_late {
             return;
         }

@@ -76,7 +76,11 @@ impl Executor {
     fn local_condition(&self) -> Condition {
         let (core, journal) = (&self.core, &self.core.shard.journal);
         let upstream = self.following.primary();
-        if core.ending != Ending::Running || self.shutdown.is_some() {
+        let is_leaving = self
+            .shutdown
+            .as_ref()
+            .is_some_and(|it| !it.awaits_indexes());
+        if core.ending != Ending::Running || is_leaving {
             Condition::Stopping
         } else if journal.quorum().is_some_and(QuorumJournal::is_banished) {
             Condition::Removed

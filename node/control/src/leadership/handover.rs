@@ -2,7 +2,7 @@
 
 use crate::event_loop::messages::reply;
 use crate::event_loop::{Control, HANDOVER_LIMIT};
-use crate::requests::quorum;
+use crate::requests::quorum::{self, INDEX_LIMIT};
 use holdfast_executor::mailbox::DeferredToken;
 use holdfast_executor::requests::EndHandOver;
 use holdfast_ids::NodeId;
@@ -32,7 +32,8 @@ const SUCCESSOR_POLL: Duration = Duration::from_millis(50);
 /// reachable, since the handover itself reports that.
 ///
 /// # Errors
-/// Returns the best replica and its condition after [`SUCCESSOR_LIMIT`].
+/// Returns the best replica and its condition after [`SUCCESSOR_LIMIT`], or after
+/// [`INDEX_LIMIT`] if it only lacks its search indexes.
 async fn until_replica_can_serve(group: &Group) -> Result<(), (NodeId, Condition)> {
     let began = Instant::now();
     loop {
@@ -42,6 +43,9 @@ async fn until_replica_can_serve(group: &Group) -> Result<(), (NodeId, Condition
         let unfit = |(best, _): &(Condition, _)| !best.can_take_over() && *best != Condition::Down;
         match best.min().filter(unfit) {
             None => return Ok(()),
+            Some((Condition::Indexing, _)) if began.elapsed() < INDEX_LIMIT => {
+                sleep(SUCCESSOR_POLL).await;
+            }
             Some((condition, node)) if began.elapsed() > SUCCESSOR_LIMIT => {
                 return Err((node, condition));
             }

@@ -393,6 +393,11 @@ impl Control {
 
     /// Makes this node the leader: by a transfer, or with `force` by an election.
     fn take_leadership(&mut self, token: Token, force: bool) {
+        if !force && let Some(group) = self.own_group().filter(|it| quorum::is_indexing(it)) {
+            return self
+                .requests
+                .spawn(quorum::until_indexed(group.clone(), token));
+        }
         let asked = self
             .host
             .as_mut()

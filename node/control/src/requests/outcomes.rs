@@ -32,7 +32,12 @@ impl Control {
             renamed,
             left,
             is_lost,
+            retry,
         } = completion;
+        if let Some(request) = retry {
+            self.begin(token, request);
+            return Ok(());
+        }
         if is_lost {
             // The node is in no shard. Exit, so that startup can recover the half-finished change.
             let why = result

@@ -11,7 +11,7 @@ use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{EndShard, PauseSlots, ProposeByCommand, ResumeSlots};
 use holdfast_ids::{NodeId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log as raft;
-use holdfast_raft_log::{ChangeError, Group, Leadership, MemberStatus};
+use holdfast_raft_log::{ChangeError, Condition, Group, Leadership, MemberStatus};
 use holdfast_shard::replica::RecordId;
 use holdfast_slot_migration::SlotRecord;
 use std::collections::VecDeque;
@@ -33,6 +33,9 @@ const ELECTION_LIMIT: Duration = Duration::from_secs(3);
 const ELECTION_POLL: Duration = Duration::from_millis(20);
 /// How long `CLUSTER FORGET` and `CLUSTER RESET` wait for the shard to remove a member.
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
+/// How long a failover command waits for the successor's search indexes. Together with the transfer,
+/// this must fit in the timeout of `SENTINEL FAILOVER`.
+pub const INDEX_LIMIT: Duration = Duration::from_secs(20);
 /// How long `CLUSTER REPLICATE` waits for the shard to admit this node.
 const JOIN_LIMIT: Duration = Duration::from_secs(30);
 
@@ -90,6 +93,8 @@ pub struct Completion {
     pub left: Vec<ShardId>,
     /// Whether the node left its shard and failed to enter another.
     pub is_lost: bool,
+    /// Set if the request has only waited for a precondition, and must now be started again.
+    pub retry: Option<ShardRequest>,
 }
 
 impl Completion {
@@ -104,6 +109,7 @@ impl Completion {
             renamed: None,
             left: Vec::new(),
             is_lost: false,
+            retry: None,
         }
     }
 }
@@ -757,6 +763,29 @@ async fn with_writes_paused(
     // If the executor has stopped, there are no writes to resume.
     let _ = executor.run(ResumeSlots(PauseId::HandOver)).await;
     result
+}
+
+/// Returns whether this node is ready except for its search indexes.
+pub fn is_indexing(group: &Group) -> bool {
+    group.status().condition == Condition::Indexing
+}
+
+/// Delays `CLUSTER FAILOVER` until this node's search indexes are complete.
+pub async fn until_indexed(group: Group, token: Token) -> Completion {
+    info!("Waiting before taking the shard over: this node is building an index");
+    let began = Instant::now();
+    while is_indexing(&group) {
+        if began.elapsed() > INDEX_LIMIT {
+            let why =
+                "This node is building an index. Try again later, or use CLUSTER FAILOVER FORCE";
+            return Completion::plain(token, Err(refused(why)));
+        }
+        tokio::time::sleep(ELECTION_POLL).await;
+    }
+    Completion {
+        retry: Some(ShardRequest::TakeLeadership { force: false }),
+        ..Completion::plain(token, Ok(()))
+    }
 }
 
 /// Waits until this node leads its shard, after it has requested leadership.

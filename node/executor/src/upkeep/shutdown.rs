@@ -7,6 +7,9 @@ use crate::core::{Core, Pause};
 /// control thread is blocked on a disk. Some service managers kill a process after 10 s.
 pub(crate) const SUCCESSOR_MS: u64 = 5000;
 
+/// The part of `shutdown-timeout` that a wait for indexes leaves for the leadership transfer.
+const TRANSFER_MS: u64 = 2000;
+
 /// The options of `SHUTDOWN`, or of the `shutdown-on-*` directive for a signal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShutdownOptions {
@@ -62,6 +65,9 @@ pub(crate) enum Awaited {
     /// Waiting for leadership to be transferred, and for all nodes to learn of the new leader.
     /// Clients are served or redirected in the meantime.
     Successor,
+    /// Waiting for a replica to complete its search indexes, before leadership is transferred. This
+    /// node serves as usual in the meantime.
+    Indexes,
 }
 
 impl Pending {
@@ -69,7 +75,7 @@ impl Pending {
     pub(crate) fn pause_of_clients(&mut self) -> Option<&mut Option<Pause>> {
         match &mut self.awaited {
             Awaited::Followers { pause } => Some(pause),
-            Awaited::Successor => None,
+            Awaited::Successor | Awaited::Indexes => None,
         }
     }
 
@@ -84,6 +90,7 @@ impl Pending {
         let limit_ms = match awaited {
             Awaited::Followers { .. } => timeout_ms,
             Awaited::Successor => timeout_ms.min(SUCCESSOR_MS),
+            Awaited::Indexes => timeout_ms.saturating_sub(TRANSFER_MS),
         };
         Pending {
             awaited,
@@ -103,6 +110,16 @@ impl Pending {
 
     pub(crate) fn awaits_successor(&self) -> bool {
         matches!(self.awaited, Awaited::Successor)
+    }
+
+    pub(crate) fn awaits_indexes(&self) -> bool {
+        matches!(self.awaited, Awaited::Indexes)
+    }
+
+    /// Ends the wait for indexes, and starts the wait for the leadership transfer.
+    pub(crate) fn await_successor(&mut self, core: &Core) {
+        self.awaited = Awaited::Successor;
+        self.until_ms = core.now.mono_ms() + SUCCESSOR_MS;
     }
 
     /// Returns the remaining time to wait for other nodes.
