@@ -41,6 +41,7 @@ pub use crate::core::switches::{REPLY_PEAK_MS, Switches};
 pub use crate::listeners::pubsub::Channels;
 pub use crate::sessions::access::Access;
 pub use crate::sessions::parse_ahead::{READS_MAX, Read};
+pub use crate::upkeep::graph_file::graph_file;
 pub use crate::upkeep::memory::MemoryUse;
 pub use crate::upkeep::shutdown::ShutdownOptions;
 

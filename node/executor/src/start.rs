@@ -43,6 +43,7 @@ impl Executor {
         };
         let access = Access::of(&config, table)?;
         let mut core = Core::new(config, [table, Table::shared()], codec, control, host, now);
+        core.engine.with_cache(|cache, _| cache.enable());
 
         let followers = Followers::new(core.random_id());
 

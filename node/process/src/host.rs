@@ -2,12 +2,13 @@
 
 use crate::logging;
 use crate::run::{Build, re_exec};
+use holdfast_engine::derived::CacheLoader;
 use holdfast_engine::{Collate, Reaper};
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::{Host, TlsInfo};
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::persist::{
-    LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
+    GraphsIn, GraphsOut, LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
 use holdfast_executor::ticks::Ticks;
 use holdfast_net::tls::Tls;
@@ -20,7 +21,7 @@ use holdfast_raft_log::disk;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The production implementation of the executor's [`Host`].
@@ -117,6 +118,14 @@ impl Host for StdHost {
 
     fn open_rdb(&self, request: LoadRequest) -> io::Result<Box<dyn RdbIn>> {
         crate::files::file::open(request)
+    }
+
+    fn read_graphs(&self, path: PathBuf, loader: Box<dyn CacheLoader>) -> Option<GraphsIn> {
+        crate::files::graphs::open(path, loader)
+    }
+
+    fn write_graphs(&self, path: PathBuf) -> Option<GraphsOut> {
+        crate::files::graphs::create(path)
     }
 
     fn make_dir(&self, path: &Path) -> io::Result<()> {

@@ -6,8 +6,9 @@
 //! only if it is unused in two checks some time apart, because a writer closes it just before
 //! renaming it. On a file system without leases, nothing is removed.
 
-use crate::files::file;
+use crate::files::{file, graphs};
 use holdfast_executor::config::Config;
+use holdfast_executor::executor::graph_file;
 use holdfast_raft_log::disk::replaced_by;
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -25,6 +26,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Removes stale temporary files from this node's directories.
 pub fn remove(config: &Config) {
     let mut left = named(&config.dir(), is_unfinished);
+    left.push(graphs::temporary(&graph_file(config)));
     let logs = config.log_path(config.get("appenddirname"));
     let begun = format!("temp-{}.", config.get("appendfilename"));
     left.extend(named(&logs, |name| {

@@ -1,8 +1,11 @@
 //! State that a module derives from the keyspace, such as search indexes.
 //!
-//! Derived state is local to the node: it is never written to a file or log, and a new engine
-//! rebuilds it from the [catalog](crate::catalog) and the keys. The [change feed](crate::changes)
-//! notifies it of each change immediately, and it catches up incrementally between commands.
+//! Derived state is local to the node: it is never replicated, and a new engine rebuilds it from
+//! the [catalog](crate::catalog) and the keys, helped by a [`Cache`]. The
+//! [change feed](crate::changes) notifies it of each change immediately, and it catches up
+//! incrementally between commands.
+
+mod cache;
 
 use std::any::Any;
 use std::sync::{Arc, Mutex};
@@ -18,6 +21,8 @@ use crate::keyspace::terms::KeyFilter;
 use crate::rng::Rng;
 use crate::spec::CommandSpec;
 use crate::value::{Content, Value, ValueRef};
+
+pub use cache::{Cache, CacheLoader, CacheStatus, Saved};
 
 /// A command's spec and arguments.
 pub type Request<'a> = (&'a CommandSpec, &'a [&'a [u8]]);
@@ -36,11 +41,34 @@ pub trait Derived: Any + Send {
     /// Called when any key in `db` may have changed. `None` means all databases.
     fn on_database(&mut self, db: Option<u16>);
 
-    /// Called after a command. Implementations should enforce their backlog limit here.
+    /// Called after a write command.
     fn after_command(&mut self, engine: &Engine, now_ms: u64);
 
     /// Does about 100 µs of work without modifying any key. Returns whether work remains.
     fn step(&mut self, engine: &mut Engine, now_ms: u64) -> bool;
+
+    /// Does about 100 µs of maintenance that no command waits for. Returns whether more remains.
+    fn tidy(&mut self) -> bool;
+
+    /// Returns whether so many changes are queued that commands may be delayed.
+    fn is_backlogged(&self) -> bool;
+
+    /// Returns whether a write to `key` should be delayed until more steps have run. `None` stands
+    /// for unknown keys.
+    fn holds_write(&mut self, db: u16, key: Option<&[u8]>) -> bool;
+
+    /// If `command` would delete too many keys for one step, returns a batch of them. The caller
+    /// may delete them and ask again before it executes the command.
+    fn early_deletions(
+        &mut self,
+        engine: &Engine,
+        command: Request<'_>,
+        db: u16,
+        now_ms: u64,
+    ) -> Vec<Vec<u8>>;
+
+    /// Returns the part of this state that is cached in a file. At most one state may have one.
+    fn cache(&mut self) -> Option<&mut dyn Cache>;
 
     /// Returns whether `command` should be delayed until more steps have run.
     fn holds_back(&mut self, engine: &Engine, command: Request<'_>, db: u16, now_ms: u64) -> bool;
@@ -253,6 +281,31 @@ impl Engine {
     pub fn derived_is_building(&self, now_ms: u64) -> bool {
         let mut all = self.feed.derived.all.iter();
         all.any(|it| it.is_building(now_ms))
+    }
+
+    /// Calls [`Derived::tidy`] until a state has work left. Returns whether one has.
+    pub fn tidy_derived(&mut self) -> bool {
+        self.feed.derived.all.iter_mut().any(|it| it.tidy())
+    }
+
+    /// Returns whether [`Derived::is_backlogged`] is true for any state.
+    pub fn derived_is_backlogged(&self) -> bool {
+        self.feed.derived.all.iter().any(|it| it.is_backlogged())
+    }
+
+    /// Returns whether [`Derived::holds_write`] is true for any state.
+    pub fn derived_holds_write(&mut self, db: u16, key: Option<&[u8]>) -> bool {
+        let mut all = self.feed.derived.all.iter_mut();
+        all.any(|it| it.holds_write(db, key))
+    }
+
+    /// Returns the [`Derived::early_deletions`] of all states.
+    pub fn early_deletions(&mut self, command: Request<'_>, db: u16, now_ms: u64) -> Vec<Vec<u8>> {
+        self.with_states(|all, engine| {
+            all.iter_mut()
+                .flat_map(|it| it.early_deletions(engine, command, db, now_ms))
+                .collect()
+        })
     }
 
     /// Returns whether [`Derived::holds_back`] is true for any state.

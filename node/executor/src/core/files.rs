@@ -2,10 +2,12 @@
 
 use holdfast_config::Settings;
 use holdfast_engine::catalog::Kind;
+use holdfast_engine::derived::{CacheLoader, Saved};
 use holdfast_engine::{LoadBatch, Placer, TypeLimits};
 use holdfast_rdb::Draft;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, SyncSender};
 use std::time::Duration;
 
 /// A request to write a snapshot file.
@@ -69,6 +71,17 @@ pub trait RdbOut: Send {
     /// # Errors
     /// Returns the reason why writing failed.
     fn wait(&mut self) -> Result<(), String>;
+}
+
+/// Yields the loader once it has been given the valid records of the graph file.
+pub type GraphsIn = Receiver<Box<dyn CacheLoader>>;
+
+/// Writer for the graph file. The old file is replaced only after [`Saved::End`].
+#[derive(Debug)]
+pub struct GraphsOut {
+    pub records: SyncSender<Saved>,
+    /// Closed without a result if the save was aborted.
+    pub outcome: Receiver<io::Result<()>>,
 }
 
 /// The `appendfsync` policy.

@@ -1,10 +1,14 @@
 //! The executor's interface to its environment: files, memory, time and other threads.
 
-use super::files::{LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy};
+use super::files::{
+    GraphsIn, GraphsOut, LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
+};
 use crate::ticks::Ticks;
 use holdfast_config::Config;
+use holdfast_engine::derived::CacheLoader;
 use holdfast_engine::{Collate, Reaper};
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The timestamp of a turn (one iteration of the executor's event loop).
@@ -124,6 +128,16 @@ pub trait Host: Send {
     /// Fails if the file cannot be opened or the host does not support RDB files.
     fn open_rdb(&self, _request: LoadRequest) -> io::Result<Box<dyn RdbIn>> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Starts reading the file of search graphs, if the host can.
+    fn read_graphs(&self, _path: PathBuf, _loader: Box<dyn CacheLoader>) -> Option<GraphsIn> {
+        None
+    }
+
+    /// Starts replacing the file of search graphs, if the host can.
+    fn write_graphs(&self, _path: PathBuf) -> Option<GraphsOut> {
+        None
     }
 
     /// Prints diagnostics for an RDB file that failed to load.

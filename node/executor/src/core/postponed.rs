@@ -9,6 +9,8 @@ pub(crate) struct Postponed {
     /// Clients whose commands wait for a state change. See
     /// [`Executor::retry_parked`](crate::executor::Executor::retry_parked).
     parked: Vec<ConnId>,
+    /// Parked clients that are retried after those in `parked`.
+    yielding: Vec<ConnId>,
     /// Clients whose commands wait for a file to finish loading.
     awaiting_load: Vec<ConnId>,
     /// Clients whose commands are due for a retry, in order.
@@ -22,13 +24,20 @@ impl Postponed {
         self.parked.push(id);
     }
 
+    /// Lets the client that was just parked go last in the next retry. Otherwise a client with a
+    /// long pipeline would be parked again, and so be retried, before the others every time.
+    pub fn yield_to_others(&mut self) {
+        self.yielding.extend(self.parked.pop());
+    }
+
     pub fn has_parked(&self) -> bool {
-        !self.parked.is_empty()
+        !self.parked.is_empty() || !self.yielding.is_empty()
     }
 
     /// Queues all parked commands for a retry.
     pub fn retry_parked(&mut self) {
         self.retrying.extend(self.parked.drain(..));
+        self.retrying.extend(self.yielding.drain(..));
     }
 
     pub fn await_load(&mut self, id: ConnId) {

@@ -1,12 +1,13 @@
 //! Commands that access keys without naming them, such as search queries.
 //!
 //! A command that needs an index waits until the index is complete, while other clients continue.
-//! See [`crate::upkeep::deriving`].
+//! So does a write to an index that has a backlog. See [`crate::upkeep::deriving`].
 
 use crate::connection::ConnId;
 use crate::executor::Executor;
+use crate::persist::aof::LogState;
 use crate::table::{Entry, Special};
-use holdfast_engine::{CommandSpec, Group, Key};
+use holdfast_engine::{CommandSpec, Flags, Group, Key};
 use smallvec::SmallVec;
 
 /// Maximum wait for an index. The command then runs anyway and reports the indexing progress to its
@@ -41,10 +42,142 @@ impl Executor {
         name.clone_into(&mut finding.user);
     }
 
-    /// Delays a command that needs a search index, if that index is far from up to date. For
-    /// `EXEC`, checks each queued command. Returns whether the command was delayed.
+    /// Whether keys are arriving from a file or from the part of the log that predates the start.
+    fn is_replaying(&self) -> bool {
+        self.is_loading() || self.core.shard.catches_up || !self.core.shard.journal.is_whole()
+    }
+
+    /// Whether the graphs are worth saving: the keys are complete and will survive a restart.
+    fn saves_graphs(&self) -> bool {
+        let has_files = self.persist.has_points() || self.aof.state() != LogState::Off;
+        (has_files || self.core.settings.mode.is_durable()) && !self.is_replaying()
+    }
+
+    /// Saves the graphs of the search indexes before the process exits. Blocks until it is done.
+    pub fn save_graphs(&mut self) {
+        if self.saves_graphs() && self.fatal().is_none() {
+            self.deriving.graphs.save_now(&mut self.core);
+        }
+    }
+
+    /// Does this turn's work on derived state.
+    pub(crate) fn derive(&mut self, is_cron_due: bool) {
+        if is_cron_due && self.saves_graphs() {
+            self.deriving.graphs.plan_save(&mut self.core);
+        }
+        let is_replaying = self.core.engine.derives() && self.is_replaying();
+        if self.deriving.step(&mut self.core, is_replaying) {
+            // Retry now, before newly arriving writes can refill the backlog.
+            self.retry_parked();
+        }
+    }
+
+    /// Delays a command until the search indexes that it reads or writes have caught up. Returns
+    /// whether the command was delayed.
     pub(crate) fn waits_for_derived(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
-        let (unix_ms, mono_ms) = (self.core.now.unix_ms(), self.core.now.mono_ms());
+        // Do not delay a large write whose arguments were already put in the Raft log in advance.
+        // It must execute now.
+        if self.large_writes.executing().is_some() || !self.may_wait_longer(id) {
+            return false;
+        }
+        if self.needs_index(id, entry, argv) || self.outpaces_index(id, entry, argv) {
+            self.park_for_index(id, argv, false);
+        } else if finds_keys(entry.spec) && self.deletes_early(id, entry, argv) {
+            self.park_for_index(id, argv, true);
+            self.deriving.retry_soon();
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Delays the data of an incoming slot migration while an index has a full backlog. Queries
+    /// would otherwise wait until all imported keys are indexed. Returns whether it was delayed.
+    pub(crate) fn import_waits_for_derived(&mut self, id: ConnId, argv: &[&[u8]]) -> bool {
+        let waits = self.core.engine.derived_is_backlogged() && self.may_wait_longer(id);
+        if waits {
+            self.park_for_index(id, argv, false);
+        }
+        waits
+    }
+
+    fn may_wait_longer(&self, id: ConnId) -> bool {
+        let is_recent = |since_ms| self.core.now.mono_ms() < since_ms + WAIT_MS;
+        self.core
+            .conns
+            .get(id)
+            .is_some_and(|c| c.waits_since_ms.is_none_or(is_recent))
+    }
+
+    /// Parks a command. It keeps its place among the waiting ones, unless it is new or `has_worked`.
+    fn park_for_index(&mut self, id: ConnId, argv: &[&[u8]], has_worked: bool) {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        let goes_last = has_worked || c.waits_since_ms.is_none();
+        c.waits_since_ms.get_or_insert(self.core.now.mono_ms());
+        self.deriving.await_one(&self.core);
+        self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
+        if goes_last {
+            self.core.postponed.yield_to_others();
+        }
+    }
+
+    /// Whether a command may write to an index that has a full backlog.
+    fn outpaces_index(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        let writes = Flags::WRITE.and(Flags::MAY_REPLICATE);
+        if entry.spec.flags.has_any(Flags::READONLY.and(Flags::PUBSUB))
+            || !self.has_flags(id, entry, argv, writes)
+            || self.refuses_writes_as_copy()
+        {
+            return false;
+        }
+        if entry.special == Special::Exec {
+            let mut keys = self.named_keys(id, entry, argv).keys.into_iter();
+            return keys.any(|(db, key)| self.core.engine.derived_holds_write(db, Some(&key)));
+        }
+        let (engine, db) = (&mut self.core.engine, self.core.conns[id].db);
+        let (mut waits, mut has_keys) = (false, false);
+        // The command itself refuses arguments that match no key spec.
+        let _ = entry.spec.each_key(argv, &mut |at, _| {
+            has_keys = true;
+            waits = waits || engine.derived_holds_write(db, argv.get(at).copied());
+        });
+        let may_write_any = !has_keys && entry.runs_scripts;
+        waits || may_write_any && engine.derived_holds_write(db, None)
+    }
+
+    /// If the command would delete too many keys for one step, deletes some of them and returns
+    /// `true`. In a cluster, such a command can still be refused later, so nothing is deleted.
+    #[cold]
+    fn deletes_early(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        if !entry.spec.flags.has(Flags::WRITE)
+            || self.core.settings.mode.is_cluster()
+            || self.following.may_be_copy(&self.core)
+        {
+            return false;
+        }
+        self.prepare_finding(id, entry.spec);
+        let (db, now_ms) = (self.core.conns[id].db, self.core.now.unix_ms());
+        let keys = self
+            .core
+            .engine
+            .early_deletions((entry.spec, argv), db, now_ms);
+        self.core.engine.show_only(None);
+        let mut unlink: Vec<&[u8]> = vec![b"UNLINK"];
+        unlink.extend(keys.iter().map(Vec::as_slice));
+        !keys.is_empty()
+            && self.ahead_of_reply(id, |ex| {
+                let is_done = ex.core.execute_quietly(db, &unlink);
+                ex.note_background_writes();
+                is_done
+            })
+    }
+
+    /// Whether a command needs a search index that is not up to date. For `EXEC`, checks each
+    /// queued command.
+    fn needs_index(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        let unix_ms = self.core.now.unix_ms();
         let Some(c) = self.core.conns.get_mut(id) else {
             return false;
         };
@@ -52,7 +185,7 @@ impl Executor {
         let mut is_early = |entry: &Entry, argv: &[&[u8]]| {
             finds_keys(entry.spec) && engine.derived_holds_back((entry.spec, argv), db, unix_ms)
         };
-        let waits = match c
+        match c
             .transaction
             .multi()
             .filter(|_| entry.special == Special::Exec)
@@ -65,17 +198,6 @@ impl Executor {
                     .is_some_and(|it| is_early(it, &argv))
             }),
             None => is_early(entry, argv),
-        };
-        // Do not delay a large write whose arguments were already put in the Raft log in advance.
-        // It must execute now.
-        if !waits
-            || self.large_writes.executing().is_some()
-            || mono_ms >= *c.waits_since_ms.get_or_insert(mono_ms) + WAIT_MS
-        {
-            return false;
         }
-        self.deriving.await_one(&self.core);
-        self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
-        true
     }
 }

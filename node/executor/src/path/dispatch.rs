@@ -51,6 +51,9 @@ impl Executor {
             if waits || self.scripts.is_paused() {
                 return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
             }
+            if self.core.engine.derives() && self.import_waits_for_derived(id, argv) {
+                return;
+            }
             self.import_command(id, argv);
             self.after_effects();
             return self.bound_turn();

@@ -151,9 +151,10 @@ impl Executor {
         }
     }
 
-    /// Continues an eviction that did not finish in an earlier turn.
+    /// Continues an eviction that did not finish in an earlier turn, unless the indexes must catch
+    /// up first, which also frees memory.
     pub(crate) fn evict_keys(&mut self) {
-        if self.memory.evicts_more() {
+        if self.memory.evicts_more() && !self.deriving.is_backlogged() {
             self.make_room();
         }
     }

@@ -25,6 +25,7 @@ impl Executor {
     pub fn replace_engine(&mut self, engine: Engine) -> Engine {
         let old = std::mem::replace(&mut self.core.engine, engine);
         self.core.engine.succeed(&old);
+        self.deriving.graphs.on_new_engine();
         if let Some(reaper) = self.core.host.reaper() {
             self.core.engine.set_reaper(reaper);
         }

@@ -320,7 +320,11 @@ impl Executor {
     }
 
     /// Runs `f` before the current command, so that any pushes to its client precede the reply.
-    fn ahead_of_reply<T>(&mut self, id: ConnId, f: impl FnOnce(&mut Executor) -> T) -> T {
+    pub(super) fn ahead_of_reply<T>(
+        &mut self,
+        id: ConnId,
+        f: impl FnOnce(&mut Executor) -> T,
+    ) -> T {
         let client = self.core.current.set_client(None);
         let result = f(self);
         self.core.current.set_client(client);

@@ -17,8 +17,8 @@ pub mod save;
 
 pub use crate::core::engine::{LoggedCodec, dump_codec};
 pub use crate::core::files::{
-    Databases, Failure, Framing, LoadRequest, Loaded, LogIn, LogOut, RdbIn, RdbOut, SaveRequest,
-    SyncPolicy,
+    Databases, Failure, Framing, GraphsIn, GraphsOut, LoadRequest, Loaded, LogIn, LogOut, RdbIn,
+    RdbOut, SaveRequest, SyncPolicy,
 };
 
 use crate::core::Core;

@@ -13,6 +13,7 @@ mod election;
 mod forwarding;
 mod forwarding_state;
 mod histories;
+mod indexing;
 mod input;
 mod introspection;
 mod large_write;

@@ -47,7 +47,10 @@ impl Executor {
         if let Some(due) = self.followers.feeds_at_ms() {
             at = at.min(due);
         }
-        if self.core.control.is_congested() || self.memory.evicts_more() {
+        if self.core.control.is_congested()
+            || self.memory.evicts_more()
+            || self.deriving.graphs.is_active()
+        {
             at = at.min(self.core.now.mono_ms() + 1);
         }
         if let Some(due) = self.defrag.deadline_ms() {
@@ -188,17 +191,18 @@ impl Executor {
                 return self.end_turn_of_script();
             }
         }
-        // Flushed keys count as used memory, so free them without waiting for the tick.
-        if self.core.engine.has_more_to_free()
-            || self.upkeep.expires_more()
-            || self.upkeep.fields_due_ms() <= now
-        {
+        // Flushed keys count as used memory, so free them without waiting for the tick. Between
+        // ticks, expiry does not outpace the indexes, because queries would have to wait.
+        let expires = self.upkeep.expires_more() || self.upkeep.fields_due_ms() <= now;
+        if self.core.engine.has_more_to_free() || expires && !self.deriving.is_backlogged() {
             self.expire_cycle();
         }
         self.evict_keys();
         self.defrag.step(&mut self.core);
-        let is_loading = self.is_loading();
-        self.deriving.step(&mut self.core, is_loading);
+        self.derive(is_cron_due);
+        if self.scripts.is_paused() {
+            return self.end_turn_of_script();
+        }
         if self.core.shard.gated {
             self.report_condition(is_cron_due);
         }

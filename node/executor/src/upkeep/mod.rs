@@ -2,6 +2,7 @@
 
 pub(crate) mod defrag;
 pub(crate) mod deriving;
+pub(crate) mod graph_file;
 pub(crate) mod group_commit;
 pub(crate) mod huge_values;
 pub(crate) mod memory;

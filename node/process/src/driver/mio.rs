@@ -330,6 +330,9 @@ impl MioDriver {
             self.remotes.revive_stalled(&mut self.executor);
             self.remotes.end_turn();
             if self.executor.core.ending() == Ending::Done {
+                // Save before the connections close, since clients take that as the sign that the
+                // server can be started again.
+                self.executor.save_graphs();
                 self.remotes.stop();
                 return Ok(self.executor);
             }

@@ -244,3 +244,106 @@ fn a_cluster_searches_only_while_all_slots_are_served() {
         assert!(error.starts_with("CLUSTERDOWN No answer for "), "{error}");
     }
 }
+
+/// Creates an index with a graph of 400 vectors, and waits until it is complete.
+fn fill_graph(c: &mut Client) {
+    c.ok("FT.CREATE points SCHEMA v VECTOR HNSW 6 TYPE UINT8 DIM 4 DISTANCE_METRIC L2");
+    let script = b"for n = 1000, 1399 do redis.call('HSET', '{p}' .. n, 'v', n) end";
+    c.try_call(&[b"EVAL", script, b"1", b"{p}"])
+        .expect("an answer");
+    assert_finds_point(c);
+}
+
+fn assert_finds_point(c: &mut Client) {
+    let query = "FT.SEARCH,points,*=>[KNN 1 @v $p],PARAMS,2,p,1234,NOCONTENT,DIALECT,2";
+    let query: Vec<&[u8]> = query.split(',').map(str::as_bytes).collect();
+    assert_eq!(words(&c.try_call(&query).expect("an answer")), "1 {p}1234");
+}
+
+const LOADED: &str = "Loaded search graphs with 400 vectors";
+
+#[test]
+fn graphs_are_saved_at_a_stop_and_a_damaged_file_is_ignored() {
+    let (mut cluster, [node]) = alone(&["appendonly yes"]);
+    let file = cluster.node_dir(node).join("dump.rdb.graphs");
+    fill_graph(&mut cluster.client(node));
+    cluster.stop(node);
+    cluster.start(node);
+    assert_finds_point(&mut cluster.client(node));
+    cluster.wait("the load", |it| it.log(node).contains(LOADED));
+
+    cluster.kill(node);
+    let mut bytes = std::fs::read(&file).expect("a file");
+    bytes[1000] ^= 1;
+    std::fs::write(&file, bytes).expect("written");
+    cluster.start(node);
+    assert_finds_point(&mut cluster.client(node));
+    cluster.wait("a warning", |it| it.log(node).contains("checksum mismatch"));
+
+    cluster.client(node).ok("FLUSHALL");
+    cluster.stop(node);
+    assert!(!file.exists());
+}
+
+#[test]
+fn a_killed_durable_node_reuses_its_graphs_without_a_snapshot() {
+    let (mut cluster, _) = Cluster::durable_server();
+    let node = cluster.primary();
+    fill_graph(&mut cluster.client(node));
+    let saved = LOADED.replace("Loaded", "Saved");
+    cluster.wait("the save", |it| it.log(node).contains(&saved));
+    cluster.kill(node);
+    cluster.start(node);
+    cluster.wait("the load", |it| it.log(node).contains(LOADED));
+}
+
+/// Restarts a replica with a FIFO as its graph file, which keeps its index incomplete. Then calls
+/// `request`, and checks that leadership moves only once the FIFO is closed.
+fn assert_handover_waits(
+    mut cluster: Cluster,
+    [primary, replica]: [NodeRef; 2],
+    request: impl FnOnce(&Cluster) -> NodeRef,
+) {
+    let mut c = cluster.client(primary);
+    c.ok("CONFIG SET shutdown-timeout 600");
+    fill_graph(&mut c);
+    cluster.kill(replica);
+    let file = cluster.node_dir(replica).join("raft/graphs");
+    let _ = std::fs::remove_file(&file);
+    assert!(tools::run(Command::new("mkfifo").arg(&file), TIME_LIMIT).0);
+    cluster.start(replica);
+    let is_indexing = |c: &mut Client| c.ask("INFO durability").contains("indexing");
+    cluster.wait("the build", |it| {
+        is_indexing(&mut c) && is_indexing(&mut it.client(replica))
+    });
+    let waiter = request(&cluster);
+    cluster.wait("the reason", |it| it.log(waiter).contains("Waiting before"));
+    c.ok("SET key value");
+    assert_eq!(c.ask("PING"), "PONG");
+    assert_finds_point(&mut c);
+    cluster.wait("the handover", |it| {
+        // Opening a FIFO in both directions never blocks.
+        drop(std::fs::File::options().read(true).write(true).open(&file));
+        it.log(primary).contains("Handed the shard over")
+    });
+}
+
+#[test]
+fn a_stopping_primary_serves_until_its_successor_has_its_indexes() {
+    let (mut cluster, nodes) = Cluster::durable_server();
+    let primary = cluster.primary();
+    let replica = nodes[usize::from(primary == nodes[0])];
+    assert_handover_waits(cluster, [primary, replica], |cluster| {
+        cluster.terminate(primary);
+        primary
+    });
+}
+
+#[test]
+fn cluster_failover_waits_for_the_indexes() {
+    let (cluster, [primary, replica, _]) = Cluster::one_durable_shard();
+    assert_handover_waits(cluster, [primary, replica], |cluster| {
+        cluster.client(replica).ok("CLUSTER FAILOVER");
+        replica
+    });
+}

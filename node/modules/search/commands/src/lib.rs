@@ -11,6 +11,7 @@
 //! | `definitions.rs` | indexes, aliases, synonyms and dictionaries in the catalog |
 //! | `state.rs` | all indexes of an engine, kept in sync with the catalog |
 //! | `live.rs`, `backlog.rs` | one index and its pending keys |
+//! | `pace.rs`, `saved.rs` | backpressure; the records of the graph file |
 //! | `lifetime.rs`, `figures.rs` | temporary indexes; the `INFO` sections |
 //! | `source.rs`, `reader.rs` | access to hashes and JSON documents, and extraction of indexed values |
 //! | `view.rs` | an up-to-date index for a query |
@@ -26,9 +27,11 @@ mod definitions;
 mod figures;
 mod lifetime;
 mod live;
+mod pace;
 mod query;
 mod reader;
 mod rows;
+mod saved;
 mod settings;
 mod shards;
 mod source;

@@ -4,30 +4,34 @@
 //! Work is measured in estimated microseconds, because the engine has no clock.
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 
 use holdfast_engine::Engine;
 use holdfast_engine::derived::WalkCursor;
-use holdfast_index::{Algorithm, DocId, Document, Index, Kind, Rejected, Schema, Value};
+use holdfast_index::{
+    Algorithm, DocId, Document, GraphLoader, Index, Kind, Rejected, Schema, Value,
+};
 
 use crate::backlog::{Expiring, Key, Pending};
 use crate::lifetime::Lifetime;
+use crate::pace::Pace;
 use crate::reader::Reader;
+use crate::saved::{Lookup, VECTORS_MIN};
 use crate::source::Source;
 
-/// With more pending keys than this, writes are indexed synchronously. This bounds the catch-up
-/// work before a query.
-const PENDING_MAX: usize = 1024;
-/// Replaces [`PENDING_MAX`] for an index with an HNSW graph.
-const PENDING_GRAPH_MAX: usize = 64;
-const PENDING_BYTES_MAX: usize = 16 << 20;
-/// Loading or expiring keys can exceed the pending limits. Beyond these hard limits, the index is
-/// rebuilt from scratch.
+/// Maximum number of hashes with expired fields that a query reindexes before it runs.
+const DUE_MAX: usize = 1024;
+/// Writes that cannot be delayed, such as those on a replica, can outpace indexing. Beyond these
+/// limits of pending keys, the index is rebuilt.
 const OVERFLOW_KEYS: usize = 1 << 20;
 const OVERFLOW_BYTES: usize = 256 << 20;
 
 const KEY_US: usize = 2;
 const VALUE_BYTES_PER_US: usize = 16;
 const GRAPH_US: usize = 300;
+const REMOVAL_US: usize = 4;
+/// Number of unused nodes of a restored graph that are removed per microsecond.
+const UNUSED_NODES_PER_US: usize = 4;
 const WALKED_KEYS_PER_US: usize = 8;
 
 /// Statistics on documents that could not be indexed.
@@ -51,6 +55,10 @@ struct Backfill {
     /// The scan cursor. `None` once every key has been queued or indexed.
     next: Option<WalkCursor>,
     walked: usize,
+    /// The keys of the last batch that have not been indexed yet.
+    batch: VecDeque<Key>,
+    /// Whether the scan goes next. It alternates with the pending keys, so that neither starves.
+    has_turn: bool,
     /// Whether only documents with their own score or language need reindexing.
     is_for_options: bool,
 }
@@ -68,9 +76,8 @@ pub(crate) struct Live {
     pub index: Index,
     reader: Reader,
     pending: Pending,
-    pending_max: usize,
-    /// The number of keys that became pending since the last command or step.
-    added: usize,
+    pub pace: Pace,
+    pub lookup: Lookup,
     expiring: Expiring,
     backfill: Option<Backfill>,
     /// Whether changes were missed, which invalidates the entire index.
@@ -89,6 +96,7 @@ fn has_graph(kind: &Kind) -> bool {
     matches!(kind, Kind::Vector(options) if options.algorithm == Algorithm::Hnsw)
 }
 
+/// Estimates the work for a value, excluding insertions into a graph.
 fn work_of(kind: &Kind, value: &Value<'_>) -> usize {
     let (count, bytes) = match value {
         Value::Missing => (0, 0),
@@ -98,7 +106,7 @@ fn work_of(kind: &Kind, value: &Value<'_>) -> usize {
         Value::Vectors(all) => (all.len(), all.iter().map(Vec::len).sum()),
     };
     match kind {
-        _ if has_graph(kind) => count * GRAPH_US,
+        _ if has_graph(kind) => count + bytes / 128,
         Kind::Vector(_) => count + bytes / 1024,
         _ => count + bytes / VALUE_BYTES_PER_US,
     }
@@ -115,8 +123,8 @@ impl Live {
             dialects: Cell::default(),
             index: Index::new(schema, seed),
             pending: Pending::default(),
-            pending_max: 0,
-            added: 0,
+            pace: Pace::default(),
+            lookup: Lookup::Done,
             expiring: Expiring::default(),
             backfill: None,
             is_lost: false,
@@ -129,12 +137,45 @@ impl Live {
         Some(live)
     }
 
+    fn has_graph(&self) -> bool {
+        let mut fields = self.index.schema().fields.iter();
+        fields.any(|field| has_graph(&field.kind))
+    }
+
+    /// Lets a new index wait for its saved graphs before it reads any key.
+    pub fn expect_saved_graphs(&mut self) {
+        if self.has_graph() {
+            self.lookup = Lookup::Possible;
+        }
+    }
+
+    /// Ends the wait for saved graphs. Returns the number of restored vectors.
+    pub fn restore(&mut self, loader: Option<&mut GraphLoader>) -> usize {
+        self.lookup = Lookup::Done;
+        loader.map_or(0, |it| self.index.restore_graphs(it))
+    }
+
+    /// Returns whether indexing waits for saved graphs. A caller with an unlimited budget cannot
+    /// wait.
+    fn awaits_graphs(&mut self, engine: &Engine, budget_us: usize) -> bool {
+        if budget_us == usize::MAX {
+            self.lookup = Lookup::Done;
+        } else if self.lookup == Lookup::Possible {
+            let keys = match self.backfill {
+                Some(_) => engine.dbsize(self.db),
+                None => self.pending.len(),
+            };
+            self.lookup = match keys < VECTORS_MIN {
+                true => Lookup::Done,
+                false => Lookup::Wanted,
+            };
+        }
+        self.lookup != Lookup::Done
+    }
+
     fn begin_backfill(&mut self) {
+        self.pace = Pace::new(if self.has_graph() { GRAPH_US } else { KEY_US });
         let fields = &self.index.schema().fields;
-        self.pending_max = match fields.iter().any(|field| has_graph(&field.kind)) {
-            true => PENDING_GRAPH_MAX,
-            false => PENDING_MAX,
-        };
         self.field_failures
             .resize(fields.len(), Failures::default());
         self.overflow = None;
@@ -179,7 +220,9 @@ impl Live {
 
     fn exceeds_limit(&self) -> bool {
         let limit = self.index.schema().max_memory;
-        limit.is_some_and(|bytes| self.index.memory() as u64 > bytes)
+        limit.is_some_and(|bytes| {
+            (self.index.memory() - self.index.reusable_memory()) as u64 > bytes
+        })
     }
 
     /// Returns whether documents are missing because the index reached its `MAXMEMORY`.
@@ -210,7 +253,9 @@ impl Live {
             overflow.may_fit = true;
         }
         self.lifetime.iter_mut().for_each(Lifetime::renew);
-        self.added += usize::from(self.pending.push(key));
+        if self.pending.push(key) {
+            self.pace.on_pending();
+        }
         self.is_lost = self.pending.len() > OVERFLOW_KEYS || self.pending.bytes() > OVERFLOW_BYTES;
     }
 
@@ -252,19 +297,29 @@ impl Live {
         self.is_lost
     }
 
-    fn is_full(&self) -> bool {
-        self.pending.len() > self.pending_max || self.pending.bytes() > PENDING_BYTES_MAX
+    /// Returns whether a query should wait for background steps to index the pending keys.
+    pub fn is_full(&self) -> bool {
+        self.pace.is_full(self.pending.len())
     }
 
-    /// Returns whether the backlog is larger than what a query would index inline.
+    /// Returns whether a write to `key` should wait for background steps. `None` is any key.
+    pub fn holds_write(&mut self, key: Option<&[u8]>) -> bool {
+        key.is_none_or(|key| self.index.schema().covers(key))
+            && !self.pace.admit(self.pending.len())
+    }
+
+    /// Returns whether the backlog is too large even for a query that cannot wait.
     pub fn is_behind(&self, now_ms: u64) -> bool {
-        self.backfill.is_some() || self.is_full() || self.due(now_ms).count() > self.pending_max
+        self.backfill.is_some()
+            || self.pace.is_behind(self.pending.len())
+            || self.due(now_ms).count() > DUE_MAX
+            || self.index.is_restoring()
     }
 
     /// Iterates over the hashes with an expired indexed field. The list is complete unless the
     /// index is behind.
     pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
-        self.expiring.due(now_ms).take(self.pending_max + 1)
+        self.expiring.due(now_ms).take(DUE_MAX + 1)
     }
 
     /// Estimates the fraction of keys indexed, from 0 to 1. Only a complete index reports 1.
@@ -279,39 +334,52 @@ impl Live {
         (walked.saturating_sub(self.pending.len()) as f64 / all as f64).min(0.99)
     }
 
-    /// Applies backpressure after a write: while the queue is over its limit, indexes up to as many
-    /// keys as the write added.
-    pub fn relieve(&mut self, engine: &Engine, now_ms: u64) {
-        for _ in 0..std::mem::take(&mut self.added) {
-            if self.is_full()
-                && !self.is_lost
-                && let Some(key) = self.pending.pop()
-            {
-                self.read(engine, &key, now_ms);
-            }
-        }
+    /// Repairs the graphs until the budget is spent. Returns whether work remains.
+    pub fn repair(&mut self, budget_us: &mut usize) -> bool {
+        self.index.repair(budget_us)
     }
 
     /// Indexes keys until the budget is spent. Returns whether the index is up to date.
     pub fn advance(&mut self, engine: &Engine, now_ms: u64, budget_us: &mut usize) -> bool {
-        self.added = 0;
+        if self.awaits_graphs(engine, *budget_us) {
+            return false;
+        }
         loop {
+            self.backfill
+                .take_if(|it| it.next.is_none() && it.batch.is_empty());
             if self.pending.len() == 0 {
-                self.backfill.take_if(|it| it.next.is_none());
-                if self.backfill.is_none() && self.due(now_ms).next().is_none() {
+                self.pace.on_drained();
+                let is_built = self.backfill.is_none() && !self.index.is_restoring();
+                if is_built && self.due(now_ms).next().is_none() {
                     return true;
                 }
             }
             if *budget_us == 0 {
                 return false;
             }
-            let next = self.pending.pop();
-            let work_us = match next.or_else(|| self.due(now_ms).next().cloned()) {
-                Some(key) => self.read(engine, &key, now_ms),
-                None => self.walk(engine),
-            };
-            *budget_us = budget_us.saturating_sub(work_us);
+            *budget_us = budget_us.saturating_sub(self.work(engine, now_ms));
         }
+    }
+
+    /// Does the next unit of work, and returns its estimate in microseconds.
+    fn work(&mut self, engine: &Engine, now_ms: u64) -> usize {
+        if let Some(backfill) = &mut self.backfill {
+            backfill.has_turn = !backfill.has_turn || self.pending.len() == 0;
+            if backfill.has_turn {
+                return match backfill.batch.pop_front() {
+                    Some(key) => self.read(engine, &key, now_ms),
+                    None => self.walk(engine),
+                };
+            }
+        }
+        let next = self.pending.pop();
+        let Some(key) = next.or_else(|| self.due(now_ms).next().cloned()) else {
+            self.index.end_restore(UNUSED_NODES_PER_US);
+            return 1;
+        };
+        let work_us = self.read(engine, &key, now_ms);
+        self.pace.on_indexed(work_us);
+        work_us
     }
 
     /// Queues the next batch of backfill keys. Returns the estimated work in microseconds.
@@ -320,6 +388,8 @@ impl Live {
             next,
             walked,
             is_for_options,
+            batch,
+            ..
         }) = &mut self.backfill
         else {
             return 1;
@@ -334,7 +404,7 @@ impl Live {
         let mut each = |key: &[u8]| {
             *walked += 1;
             if self.index.schema().covers(key) && (!*is_for_options || has_options(key)) {
-                self.pending.push(key);
+                batch.push_back(key.into());
             }
         };
         *next = next.and_then(|from| engine.walk_stored(self.db, from, &mut each));
@@ -352,13 +422,12 @@ impl Live {
         self.expiring.set(key, expiry);
         let Some(source) = source.filter(|source| self.reader.accepts(key, *source)) else {
             let was_indexed = self.index.remove(key);
-            let is_linked = was_indexed && self.pending_max == PENDING_GRAPH_MAX;
-            return if is_linked { GRAPH_US } else { KEY_US };
+            return if was_indexed { REMOVAL_US } else { KEY_US };
         };
         if self.is_over_limit() && self.index.find(key).is_none() {
             return KEY_US;
         }
-        let mut work_us = KEY_US;
+        let (mut work_us, insertions) = (KEY_US, self.index.graph_counts().insertions);
         let values = self.reader.values(self.index.schema(), source);
         let put = values.and_then(|values| {
             let fields = self.index.schema().fields.iter().zip(&values);
@@ -384,6 +453,6 @@ impl Live {
             let may_fit = self.backfill.take().is_none() && self.pending.len() > 0;
             self.overflow.get_or_insert(Overflow { may_fit });
         }
-        work_us
+        work_us + (self.index.graph_counts().insertions - insertions) as usize * GRAPH_US
     }
 }

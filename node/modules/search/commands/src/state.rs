@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_engine::catalog::{Kind, Scoped};
-use holdfast_engine::derived::Derived;
+use holdfast_engine::derived::{Cache, Derived, Request};
 use holdfast_engine::{CommandSpec, Engine};
 use holdfast_index::Scratch;
 
 use crate::aggregate::Cursors;
+use crate::commands::indexes::early_deletions;
 use crate::commands::needs_documents;
 use crate::definitions::{Definitions, Name, schema_in, split_part};
 use crate::live::Live;
+use crate::saved::Saving;
 use crate::settings::Settings;
 use crate::shards::version::Versions;
 
@@ -75,6 +77,15 @@ impl Indexes {
         !Name::is_index(name)
     }
 
+    /// Iterates over all indexes, each with its database and name.
+    pub fn named(&mut self) -> impl Iterator<Item = (u16, &[u8], &mut Live)> {
+        self.0.iter_mut().flat_map(|(db, named)| {
+            named
+                .iter_mut()
+                .map(|(name, it)| (*db, &name[..], &mut it.live))
+        })
+    }
+
     /// Iterates over the indexes of one database, or of all databases if `db` is `None`.
     fn of(&mut self, db: Option<u16>) -> impl Iterator<Item = &mut Live> {
         let dbs = self.0.range_mut(db.unwrap_or(0)..=db.unwrap_or(u16::MAX));
@@ -90,6 +101,7 @@ pub(crate) struct State {
     pub cursors: Cursors,
     pub scratch: Scratch,
     pub versions: Versions,
+    pub saving: Saving,
     /// The catalog change count that the indexes reflect. `None` forces a sync, for example after
     /// an index is invalidated.
     synced: Option<u64>,
@@ -110,7 +122,7 @@ impl State {
     }
 
     /// Creates, updates and drops indexes to match the catalog.
-    fn sync(&mut self, engine: &Engine) {
+    pub fn sync(&mut self, engine: &Engine) {
         let catalog = engine.catalog.of(Kind::Search);
         let before = self.synced.replace(catalog.changes());
         if before == self.synced {
@@ -121,6 +133,7 @@ impl State {
         if put.is_some_and(|names| names.iter().all(|it| self.indexes.note_put(it))) {
             return;
         }
+        let (retired, is_cached) = (self.retired.len(), self.saving.is_enabled);
         let mut old = std::mem::take(&mut self.indexes).0;
         for db in (0..=u16::MAX).take(engine.databases_len()) {
             let definitions = Definitions::of(engine, db);
@@ -128,7 +141,7 @@ impl State {
                 let mut built = old.get_mut(&db).and_then(|named| named.remove(name));
                 let outdated = built.take_if(|it| !it.follow(definitions, name, body));
                 self.retired.extend(outdated);
-                if let Some(built) = built.or_else(|| build(engine, db, name, body)) {
+                if let Some(built) = built.or_else(|| build(engine, db, name, body, is_cached)) {
                     let named = self.indexes.0.entry(db).or_default();
                     named.insert(name.to_vec(), built);
                 }
@@ -140,12 +153,15 @@ impl State {
                 self.retired.push(built);
             }
         }
+        for built in &self.retired[retired..] {
+            self.saving.on_retired(&built.live);
+        }
     }
 }
 
 /// Creates an empty index with a pending backfill. Returns `None` if the definition cannot be
 /// decoded.
-fn build(engine: &Engine, db: u16, name: &[u8], body: &[u8]) -> Option<Built> {
+fn build(engine: &Engine, db: u16, name: &[u8], body: &[u8], is_cached: bool) -> Option<Built> {
     let [seed, _] = engine.config().hash_seed;
     let mut built = Built {
         live: Live::new(db, schema_in(body)?, seed)?,
@@ -153,6 +169,9 @@ fn build(engine: &Engine, db: u16, name: &[u8], body: &[u8]) -> Option<Built> {
         synonyms: BTreeSet::new(),
     };
     built.follow(Definitions::of(engine, db), name, body);
+    if is_cached {
+        built.live.expect_saved_graphs();
+    }
     Some(built)
 }
 
@@ -175,9 +194,8 @@ impl Derived for State {
         self.synced = None;
     }
 
-    fn after_command(&mut self, engine: &Engine, now_ms: u64) {
-        let all = self.indexes.of(None);
-        all.for_each(|live| live.relieve(engine, now_ms));
+    fn after_command(&mut self, _: &Engine, _: u64) {
+        self.indexes.of(None).for_each(|it| it.pace.after_write());
     }
 
     fn step(&mut self, engine: &mut Engine, now_ms: u64) -> bool {
@@ -186,6 +204,7 @@ impl Derived for State {
         if !self.retired.is_empty() {
             engine.free_elsewhere(std::mem::take(&mut self.retired));
         }
+        self.indexes.of(None).for_each(|it| it.pace.on_step());
         let (first, mut budget_us) = (self.next, STEP_US);
         let mut advance = |(_, live): &mut (usize, &mut Live)| {
             // Unless the index is behind, do not reindex hashes with expired fields here. The next
@@ -203,6 +222,35 @@ impl Derived for State {
         unfinished.is_some()
     }
 
+    fn tidy(&mut self) -> bool {
+        let mut budget_us = STEP_US;
+        self.indexes.of(None).any(|it| it.repair(&mut budget_us))
+    }
+
+    fn is_backlogged(&self) -> bool {
+        let mut all = self.indexes.0.values().flat_map(BTreeMap::values);
+        all.any(|it| it.live.is_full())
+    }
+
+    fn holds_write(&mut self, db: u16, key: Option<&[u8]>) -> bool {
+        self.indexes.of(Some(db)).any(|it| it.holds_write(key))
+    }
+
+    fn early_deletions(
+        &mut self,
+        engine: &Engine,
+        command: Request<'_>,
+        db: u16,
+        now_ms: u64,
+    ) -> Vec<Vec<u8>> {
+        self.sync(engine);
+        early_deletions(&mut self.indexes, engine, command, db, now_ms).unwrap_or_default()
+    }
+
+    fn cache(&mut self) -> Option<&mut dyn Cache> {
+        Some(self)
+    }
+
     fn holds_back(
         &mut self,
         engine: &Engine,
@@ -210,7 +258,8 @@ impl Derived for State {
         db: u16,
         now_ms: u64,
     ) -> bool {
-        if !needs_documents(spec, argv) {
+        let is_info = spec.name == "ft.info";
+        if !is_info && !needs_documents(spec, argv) {
             return false;
         }
         self.sync(engine);
@@ -218,8 +267,12 @@ impl Derived for State {
         let name = argv.get(1).and_then(|name| definitions.resolve(name));
         let live = name.and_then(|name| self.indexes.get(db, &name));
         live.is_some_and(|live| {
+            // `FT.INFO` reports the progress of a build, but otherwise counts all earlier writes.
+            if is_info {
+                return live.is_full() && !live.is_behind(now_ms);
+            }
             live.retry();
-            live.is_behind(now_ms)
+            live.is_full() || live.is_behind(now_ms)
         })
     }
 
@@ -246,6 +299,7 @@ impl Derived for State {
 
     fn successor(&self) -> Box<dyn Derived> {
         Box::new(State {
+            saving: self.saving.successor(),
             settings: self.settings.clone(),
             ..State::default()
         })

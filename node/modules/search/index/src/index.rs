@@ -1,8 +1,8 @@
 //! The [`Index`] type: adding, replacing and removing documents.
 //!
 //! A document keeps its id while it is indexed, and the id is reused afterwards. Each field records
-//! what it indexed for a document, so an update removes exactly those entries and no garbage
-//! collection is needed.
+//! what it indexed for a document, so an update removes exactly those entries. Only HNSW graphs
+//! defer part of that work, to [`Index::repair`].
 
 use crate::fields::{Parsed, Store, Text};
 use crate::store::Table;

@@ -41,6 +41,7 @@ mod words;
 use std::fmt;
 
 pub use document::{DocId, Document, Rejected, Sortable, Stats, Value};
+pub use fields::{GraphCounts, GraphLoader, SaveCursor};
 pub use highlight::{Highlighter, Summary};
 pub use holdfast_vector::Metric;
 pub use index::Index;

@@ -114,7 +114,7 @@ impl Graph {
         self.set_links(place, level, &links);
         // The new neighbours have lost an incoming link too.
         for link in &links[known..] {
-            if self.links(*link, level).len() < self.options.links {
+            if self.links(*link, level).len() < self.capacity(level) {
                 self.link(*link, place, level);
             }
         }

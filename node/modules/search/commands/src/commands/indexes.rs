@@ -3,6 +3,7 @@
 //! Variants such as `FT._CREATEIFNX` are the forms that a Redis primary sends to its replicas.
 
 use holdfast_engine::catalog::{Kind, Scoped};
+use holdfast_engine::derived::Request;
 use holdfast_engine::{Acl, Call, CmdError, CmdResult, Command, DONE, Engine, Mode};
 use holdfast_index::{DocId, Schema};
 
@@ -10,7 +11,7 @@ use super::{UNKNOWN, UNKNOWN_CAPITAL, documents, named_index};
 use crate::definitions::{self, Definitions, Name, body_of, index_in, schema_in};
 use crate::reader::Reader;
 use crate::rows::{CREATE, DROP, UNDO, row};
-use crate::state::State;
+use crate::state::{Indexes, State};
 use crate::view::{live, with_index};
 
 /// Maximum number of indexes per database. Every key write is checked against the prefixes of all
@@ -19,6 +20,10 @@ const INDEXES_MAX: usize = 1000;
 /// Work budget for the synchronous first backfill step of a new index. It is enough to finish the
 /// index in a small database.
 const FIRST_STEP_US: usize = 500;
+/// Maximum number of documents that are deleted in the same step in which their index is dropped.
+const DROPPED_AT_ONCE_MAX: usize = 2048;
+/// Number of documents per batch that is deleted ahead of that step.
+const DROPPED_BATCH: usize = 128;
 
 fn ok(call: &mut Call<'_>) -> CmdResult {
     call.reply_ok();
@@ -92,8 +97,11 @@ pub(crate) fn start(engine: &mut Engine, db: u16, name: &[u8], now_ms: u64) {
         if let Some(live) = state.indexes.get(db, name) {
             if live.index.schema().skip_initial_scan {
                 live.skip_backfill();
+            } else {
+                // A new index has no saved graphs to wait for.
+                live.restore(None);
+                live.advance(engine, now_ms, &mut { FIRST_STEP_US });
             }
-            live.advance(engine, now_ms, &mut { FIRST_STEP_US });
         }
     });
 }
@@ -192,6 +200,43 @@ pub(crate) fn documents_of(
         // Document ids differ between nodes, so sort by key for a deterministic order.
         keys.sort_unstable();
         Ok(keys)
+    })
+}
+
+/// If the command drops a large index with its documents and is certain to be permitted, returns
+/// the next documents to delete ahead of it.
+pub(crate) fn early_deletions(
+    indexes: &mut Indexes,
+    engine: &Engine,
+    (spec, argv): Request<'_>,
+    db: u16,
+    now_ms: u64,
+) -> Option<Vec<Vec<u8>>> {
+    let name = match (spec.name, argv) {
+        ("ft.dropindex" | "ft._dropindexifx", [_, name, dd]) if dd.eq_ignore_ascii_case(b"DD") => {
+            name
+        }
+        ("ft.drop" | "ft._dropifx", [_, name] | [_, name, []]) => name,
+        _ => return None,
+    };
+    let live = indexes.get(db, &Definitions::of(engine, db).resolve(name)?)?;
+    let (schema, may_use) = (live.index.schema(), |key: &[u8]| engine.user_may_use(key));
+    let is_due = live.index.len() > DROPPED_AT_ONCE_MAX
+        && !schema.skip_initial_scan
+        && schema.prefixes.iter().all(|it| allows_prefix(it, may_use))
+        && !live.is_behind(now_ms)
+        && live.advance(engine, 0, &mut { usize::MAX })
+        && !live.is_over_limit();
+    is_due.then(|| {
+        // A hash with an expired field may no longer match the index's filter.
+        let is_certain = |key: &[u8]| !live.due(now_ms).any(|it| **it == *key);
+        let keys = live
+            .index
+            .docs(DocId(0))
+            .take(DROPPED_BATCH)
+            .map(|doc| live.index.key(doc));
+        let keys = keys.filter(|key| engine.may_show(key) && is_certain(key));
+        keys.map(<[u8]>::to_vec).collect()
     })
 }
 

@@ -273,7 +273,7 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             ("indexing", Count(is_building.into())),
             ("percent_indexed", Real(progress)),
             ("number_of_uses", Count(live.uses)),
-            // Always 0: dropped indexes are freed elsewhere, and live indexes have no garbage.
+            // Always 0: dropped indexes are freed elsewhere, and graph repair is not reported.
             ("cleaning", Count(0)),
             ("cursor_stats", Map(cursors)),
             ("dialect_stats", dialects(live)),

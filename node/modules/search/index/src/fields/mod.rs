@@ -14,6 +14,7 @@ pub(crate) use numbers::Numbers;
 pub(crate) use tags::Tags;
 pub(crate) use text::{Text, Token};
 pub(crate) use vectors::Vectors;
+pub use vectors::{GraphCounts, GraphLoader, SaveCursor};
 
 use crate::geometry::{Geometry, Shapes};
 use crate::store::{Bits, Column, Name};
@@ -198,6 +199,13 @@ impl Store {
 
     pub(crate) fn vectors(&self) -> Option<&Vectors> {
         match &self.values {
+            Values::Vectors(vectors) => Some(vectors),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn vectors_mut(&mut self) -> Option<&mut Vectors> {
+        match &mut self.values {
             Values::Vectors(vectors) => Some(vectors),
             _ => None,
         }

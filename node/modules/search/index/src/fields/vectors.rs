@@ -4,15 +4,20 @@
 //! A graph query needs only a few vectors at full precision. Vectors that a hash key stores
 //! verbatim are therefore read from the key instead of being copied into the index.
 
+mod saved;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 
-use holdfast_vector::{Format, Graph, Options, Query, Scratch};
+use holdfast_vector::{Format, Graph, Options, Query, Scratch, Unclaimed};
 
+use super::Store;
 use super::distance::{Target, decode};
 use crate::store::{Bits, Column, Lists};
-use crate::{Algorithm, VectorOptions};
+use crate::{Algorithm, Index, VectorOptions};
+
+pub use saved::{GraphLoader, SaveCursor};
 
 /// Minimum number of dimensions for 8-bit quantization. With fewer, quantization errors do not
 /// average out, and float vectors are small anyway.
@@ -21,6 +26,30 @@ const QUANTIZED_DIMS_MIN: usize = 64;
 /// Number of vectors sampled to check that 8-bit quantization distinguishes them. If it does not,
 /// the graph is rebuilt with floats.
 const SAMPLE: usize = 64;
+
+/// Estimated microseconds of pending repair work that each insertion does. This bounds the memory
+/// of removed vectors even if the caller never has time for [`Index::repair`].
+const REPAIR_US: usize = 200;
+
+/// A restored graph is abandoned if it has none of the vectors of this many first documents. Its
+/// format was then chosen for unrelated vectors.
+const MISSES_MAX: usize = 64;
+
+/// The work done on HNSW graphs so far, in vectors.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct GraphCounts {
+    /// Excludes vectors that were found in a restored graph.
+    pub insertions: u64,
+    pub removals: u64,
+}
+
+/// A change of a document's vectors.
+struct Update {
+    doc: u32,
+    /// The hash of the document's key.
+    hash: u64,
+    vectors: Vec<Vec<f32>>,
+}
 
 /// A document's full-precision vectors.
 #[derive(PartialEq)]
@@ -52,6 +81,9 @@ pub(crate) struct Vectors {
     written_size: usize,
     /// The HNSW graph. Present only for HNSW fields with at least one vector.
     linked: Option<Linked>,
+    /// How often `linked` has been replaced.
+    generation: u64,
+    counts: GraphCounts,
 }
 
 struct Linked {
@@ -66,6 +98,22 @@ struct Linked {
     unindexable: BTreeSet<u32>,
     /// The vector and hash of each graph node, kept until the graph's format is decided.
     sample: Option<BTreeMap<u32, (Vec<f32>, u64)>>,
+    /// A wrapping count of insertions, and its value when each node was inserted. They tell a save
+    /// which nodes are newer than its start.
+    insertions: u32,
+    insertion_of: Column<u32>,
+    /// The nodes of a restored graph that have no owner yet.
+    unclaimed: Unclaimed,
+    /// The updates of a restored graph, until a document claims one of its nodes.
+    misses: Option<Vec<Update>>,
+}
+
+fn graph_options(options: &VectorOptions, format: Format) -> Options {
+    Options {
+        links: options.links.max(2),
+        effort: options.ef_construction.max(options.links),
+        ..Options::new(options.dims, options.metric, format)
+    }
 }
 
 impl Linked {
@@ -75,26 +123,25 @@ impl Linked {
         } else {
             Format::Int8
         };
-        let graph = Graph::new(Options {
-            links: options.links.max(2),
-            effort: options.ef_construction.max(options.links),
-            ..Options::new(options.dims, options.metric, format)
-        });
         Linked {
-            graph,
+            graph: Graph::new(graph_options(options, format)),
             scratch: Scratch::default(),
             places: Lists::default(),
             owners: Column::default(),
             unindexable: BTreeSet::new(),
             sample: (format == Format::Int8).then(BTreeMap::new),
+            insertions: 0,
+            insertion_of: Column::default(),
+            unclaimed: Unclaimed::default(),
+            misses: None,
         }
     }
 
     /// Adds an inserted vector to the sample, and decides the graph's format once the sample is
     /// full.
-    fn learn(&mut self, place: u32, vector: Vec<f32>, hash: u64) {
+    fn learn(&mut self, place: u32, vector: &[f32], hash: u64) {
         if let Some(sample) = &mut self.sample {
-            sample.insert(place, (vector, hash));
+            sample.insert(place, (vector.to_vec(), hash));
         }
         let Some(sample) = self.sample.take_if(|it| it.len() == SAMPLE) else {
             return;
@@ -116,30 +163,54 @@ impl Linked {
     fn memory(&self) -> usize {
         let sampled = self.sample.as_ref().map_or(0, BTreeMap::len);
         let sample = sampled * self.graph.options().dims * size_of::<f32>();
-        self.graph.memory() + self.places.memory() + self.owners.memory() + sample
+        let columns = self.places.memory() + self.owners.memory() + self.insertion_of.memory();
+        self.graph.memory() + columns + sample
     }
 
-    fn set(&mut self, doc: u32, mut hash: u64, vectors: impl Iterator<Item = Vec<f32>>) {
+    /// Returns a node for a vector, or `None` if the graph rejects it.
+    fn add(&mut self, vector: &[f32], hash: u64, counts: &mut GraphCounts) -> Option<u32> {
+        if let Some(place) = self.unclaimed.claim(&self.graph, vector) {
+            self.misses = None;
+            return Some(place);
+        }
+        self.graph.repair(&mut self.scratch, &mut { REPAIR_US });
+        let place = self.graph.insert(&mut self.scratch, vector, hash).ok()?;
+        self.insertion_of.replace(place, Some(self.insertions));
+        self.insertions = self.insertions.wrapping_add(1);
+        counts.insertions += 1;
+        self.learn(place, vector, hash);
+        Some(place)
+    }
+
+    fn set(&mut self, update: Update, counts: &mut GraphCounts) {
+        let Update { doc, mut hash, .. } = update;
         for place in self.places.get(doc) {
-            self.graph.remove(&mut self.scratch, *place);
+            match self.sample.as_mut().and_then(|it| it.remove(place)) {
+                // The graph is tiny, and `learn` relies on the immediate reuse of ids.
+                Some(_) => self.graph.remove(&mut self.scratch, *place),
+                None => self.graph.retire(*place),
+            }
             self.owners.replace(*place, None);
-            self.sample.as_mut().and_then(|it| it.remove(place));
+            self.insertion_of.replace(*place, None);
+            counts.removals += 1;
         }
         self.unindexable.remove(&doc);
         let mut places = Vec::new();
-        for vector in vectors {
-            match self.graph.insert(&mut self.scratch, &vector, hash) {
-                Ok(place) => {
+        for vector in &update.vectors {
+            match self.add(vector, hash, counts) {
+                Some(place) => {
                     self.owners.replace(place, Some(doc));
                     places.push(place);
-                    self.learn(place, vector, hash);
                 }
-                Err(_) => _ = self.unindexable.insert(doc),
+                None => _ = self.unindexable.insert(doc),
             }
             // Vary the hash so that each vector of a document gets an independent HNSW level.
             hash = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);
         }
         self.places.set(doc, &places);
+        if let Some(misses) = &mut self.misses {
+            misses.push(update);
+        }
     }
 
     /// Returns the sorted ids of the documents that own the `found` nodes, plus the `unindexable`
@@ -161,6 +232,42 @@ impl Vectors {
             written: Column::default(),
             written_size: 0,
             linked: None,
+            generation: 0,
+            counts: GraphCounts::default(),
+        }
+    }
+
+    fn has_graph(&self) -> bool {
+        self.options.algorithm == Algorithm::Hnsw
+    }
+
+    fn is_restoring(&self) -> bool {
+        self.linked
+            .as_ref()
+            .is_some_and(|it| !it.unclaimed.is_empty())
+    }
+
+    fn replace_graph(&mut self, new: Option<Linked>) {
+        let old = std::mem::replace(&mut self.linked, new);
+        self.counts.removals += old.map_or(0, |it| it.graph.len() as u64);
+        self.generation += 1;
+    }
+
+    /// Replaces a restored graph with a new one if no document has claimed any of its nodes.
+    fn abandon_unused_graph(&mut self) {
+        if let Some(misses) = self.linked.as_mut().and_then(|it| it.misses.take()) {
+            self.replace_graph(None);
+            misses.into_iter().for_each(|it| self.update_graph(it));
+        }
+    }
+
+    fn update_graph(&mut self, update: Update) {
+        let linked = self
+            .linked
+            .get_or_insert_with(|| Linked::new(&self.options));
+        linked.set(update, &mut self.counts);
+        if linked.misses.as_ref().map(Vec::len) == Some(MISSES_MAX) {
+            self.abandon_unused_graph();
         }
     }
 
@@ -182,15 +289,12 @@ impl Vectors {
         }
         self.written_size += new.as_ref().map_or(0, Written::size);
         self.written_size -= self.written.replace(doc, new).map_or(0, |old| old.size());
-        if self.written.len() == 0 {
-            self.linked = None;
-        } else if options.algorithm == Algorithm::Hnsw {
-            let vectors = vectors
-                .chunks_exact(options.size())
-                .map(|vector| decode(options.element, vector));
-            self.linked
-                .get_or_insert_with(|| Linked::new(options))
-                .set(doc, hash, vectors);
+        if self.written.len() == 0 && !self.is_restoring() {
+            self.replace_graph(None);
+        } else if self.has_graph() {
+            let vectors = vectors.chunks_exact(options.size());
+            let vectors = vectors.map(|it| decode(options.element, it)).collect();
+            self.update_graph(Update { doc, hash, vectors });
         }
     }
 
@@ -253,5 +357,51 @@ impl Vectors {
 
     pub(crate) fn memory(&self) -> usize {
         self.written.memory() + self.written_size + self.linked.as_ref().map_or(0, Linked::memory)
+    }
+}
+
+impl Index {
+    fn graphs(&self) -> impl Iterator<Item = &Vectors> {
+        let all = self.stores.iter().filter_map(Store::vectors);
+        all.filter(|it| it.has_graph())
+    }
+
+    fn graphs_mut(&mut self) -> impl Iterator<Item = &mut Vectors> {
+        let all = self.stores.iter_mut().filter_map(Store::vectors_mut);
+        all.filter(|it| it.has_graph())
+    }
+
+    /// Returns the number of vectors in all HNSW graphs.
+    pub fn graph_len(&self) -> usize {
+        let all = self.graphs().flat_map(|it| &it.linked);
+        all.map(|it| it.graph.len()).sum()
+    }
+
+    /// Returns the totals of all HNSW fields.
+    pub fn graph_counts(&self) -> GraphCounts {
+        let mut sum = GraphCounts::default();
+        for vectors in self.graphs() {
+            sum.insertions += vectors.counts.insertions;
+            sum.removals += vectors.counts.removals;
+        }
+        sum
+    }
+
+    /// Returns the part of [`memory`](Self::memory) that graph nodes without a document occupy.
+    pub fn reusable_memory(&self) -> usize {
+        let all = self.graphs().flat_map(|it| &it.linked).map(|it| {
+            let nodes = it.graph.end() as usize;
+            it.graph.memory() / nodes.max(1) * (nodes - it.owners.len())
+        });
+        all.sum()
+    }
+
+    /// Unlinks removed vectors from the graphs, within a budget of estimated microseconds. Queries
+    /// are correct without this, but slower. Returns whether work remains.
+    pub fn repair(&mut self, budget_us: &mut usize) -> bool {
+        self.graphs_mut().flat_map(|it| &mut it.linked).any(|it| {
+            it.graph.repair(&mut it.scratch, budget_us);
+            it.graph.needs_repair()
+        })
     }
 }

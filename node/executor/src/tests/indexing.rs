@@ -1,0 +1,113 @@
+//! Tests that index maintenance delays only the clients that cause or need it.
+
+use super::Test;
+use crate::connection::ConnId;
+use std::ops::Range;
+
+const GRAPH: &str = "VECTOR HNSW 6 TYPE UINT8 DIM 4 DISTANCE_METRIC L2";
+const COUNT: &str = "FT.SEARCH i * LIMIT 0 0\n";
+
+fn with_index(field: &str) -> (Test, [ConnId; 3]) {
+    let mut t = Test::new(false);
+    let ids = [(); 3].map(|()| t.connect());
+    let create = format!("FT.CREATE i PREFIX 1 d SCHEMA v {field}\n");
+    assert_eq!(ask(&mut t, ids[0], &create).0, "+OK\n");
+    (t, ids)
+}
+
+fn writes(keys: Range<u32>) -> String {
+    keys.map(|n| format!("HSET d{n} v {n:04}\n")).collect()
+}
+
+/// Returns the first output after `lines`, and the number of extra turns that it took.
+fn ask(t: &mut Test, id: ConnId, lines: &str) -> (String, usize) {
+    t.send(id, lines);
+    for turns in 0..10_000 {
+        match t.read(id) {
+            reply if reply.is_empty() => t.pass(1),
+            reply => return (reply, turns),
+        }
+    }
+    panic!("no reply to {lines}");
+}
+
+fn settle(t: &mut Test) {
+    t.pass(0);
+    while t.ex.deriving.is_busy() {
+        t.pass(0);
+    }
+}
+
+/// Creates 3,000 documents with a script that also runs `more` for each key `k`.
+fn fill(t: &mut Test, id: ConnId, more: &str) {
+    let each = format!("local k = 'd' .. n redis.call('HSET', k, 'v', n) {more}");
+    ask(
+        t,
+        id,
+        &format!("EVAL \"for n = 1, 3000 do {each} end\" 0\n"),
+    );
+    settle(t);
+}
+
+#[test]
+fn bulk_writers_take_turns_with_each_other_and_with_queries() {
+    let (mut t, [a, b, other]) = with_index(GRAPH);
+    t.send(a, &writes(0..200));
+    t.send(b, &writes(200..400));
+    assert_eq!(ask(&mut t, other, "SET key 1\n"), ("+OK\n".into(), 0));
+    assert!(ask(&mut t, other, COUNT).1 < 5);
+    (0..20).for_each(|_| t.pass(0));
+    let done = [a, b].map(|id| t.read(id).lines().count());
+    assert!(done.iter().all(|it| (10..100).contains(it)), "{done:?}");
+    settle(&mut t);
+    assert_eq!(ask(&mut t, other, COUNT), ("*1\n:400\n".into(), 0));
+}
+
+#[test]
+fn nothing_is_indexed_while_the_log_is_replayed() {
+    let (mut t, [id, ..]) = with_index(GRAPH);
+    t.ex.core.shard.catches_up = true;
+    t.send(id, &format!("MULTI\n{}EXEC\n", writes(0..100)));
+    for expected in [0, 100] {
+        settle(&mut t);
+        let status = t.ex.core.engine.with_cache(|it, engine| it.status(engine));
+        assert_eq!(status.flatten().unwrap().items, expected);
+        assert_eq!(t.ex.deriving.is_building(), expected == 0);
+        t.ex.core.shard.catches_up = false;
+    }
+}
+
+#[test]
+fn a_large_index_is_dropped_with_its_documents_over_several_turns() {
+    let (mut t, [id, limited, _]) = with_index("TAG");
+    fill(&mut t, id, "");
+    ask(
+        &mut t,
+        limited,
+        "SET key 1\nACL SETUSER u on nopass ~d1* +@all\nAUTH u x\n",
+    );
+    assert!(
+        ask(&mut t, limited, "FT.DROPINDEX i DD\n")
+            .0
+            .starts_with("-NOPERM")
+    );
+    for invalid in ["FT.DROPINDEX i DD x\n", "FT.DROP i DD\n"] {
+        assert!(ask(&mut t, id, invalid).0.starts_with("-ERR"));
+    }
+    assert_eq!(t.ex.core.engine.dbsize(0), 3001);
+    let (reply, turns) = ask(&mut t, id, "FT.DROPINDEX i DD\n");
+    assert!(reply == "+OK\n" && turns > 3, "{reply} {turns}");
+    assert_eq!(t.ex.core.engine.dbsize(0), 1);
+}
+
+#[test]
+fn queries_are_answered_during_mass_expiry() {
+    let (mut t, [id, ..]) = with_index("TAG");
+    // With a second index, a turn can expire more keys than it can remove from the indexes.
+    ask(&mut t, id, "FT.CREATE j SCHEMA v TAG\n");
+    fill(&mut t, id, "redis.call('PEXPIRE', k, 500)");
+    t.pass(1000);
+    (0..8).for_each(|_| t.pass(0));
+    let (reply, turns) = ask(&mut t, id, COUNT);
+    assert!(reply == "*1\n:0\n" && turns < 3, "{reply} {turns}");
+}

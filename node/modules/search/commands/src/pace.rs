@@ -1,0 +1,104 @@
+//! Backpressure for one index: decides from the number of its pending keys whether writes and
+//! queries must wait. All times are estimated microseconds.
+
+/// Pending work up to which commands do not wait. A query does this much before it runs, so this
+/// also bounds the delay for other clients.
+const FULL_US: usize = 600;
+
+/// Pending work beyond which the index counts as being built. A query that cannot wait, as in a
+/// script, then fails instead of catching up.
+const BEHIND_US: usize = 250_000;
+
+/// Maximum number of writes that are admitted in a row while the backlog is full.
+const BURST_MAX: usize = 64;
+
+#[derive(Default)]
+pub(crate) struct Pace {
+    /// A moving average of the work per key.
+    key_us: usize,
+    /// The number of keys that became pending since the last background step.
+    recent: usize,
+    /// While the backlog is full, a write is admitted only if fewer keys than this are pending.
+    ///
+    /// Each write lowers it. Writers thus wait for all of a backlog that they caused. They are only
+    /// slowed down by one that they found, for example on a newly promoted replica.
+    ceiling: Option<usize>,
+    /// The number of pending keys when the current command was admitted.
+    admitted_at: Option<usize>,
+}
+
+impl Pace {
+    pub fn new(key_us: usize) -> Pace {
+        Pace {
+            key_us,
+            ..Pace::default()
+        }
+    }
+
+    pub fn on_pending(&mut self) {
+        self.recent += 1;
+    }
+
+    pub fn on_indexed(&mut self, work_us: usize) {
+        self.key_us = (3 * self.key_us + work_us) / 4;
+    }
+
+    pub fn on_drained(&mut self) {
+        self.ceiling = None;
+    }
+
+    pub fn on_step(&mut self) {
+        (self.recent, self.admitted_at) = (0, None);
+    }
+
+    pub fn after_write(&mut self) {
+        if let Some(pending) = self.admitted_at.take() {
+            let lowered = self.ceiling.map_or(pending, |it| it.saturating_sub(1));
+            self.ceiling = Some(lowered.min(pending + BURST_MAX));
+        }
+    }
+
+    pub fn is_full(&self, pending: usize) -> bool {
+        pending.saturating_mul(self.key_us) > FULL_US
+    }
+
+    /// Recent keys do not count, so that a transaction or script can query what it has written.
+    pub fn is_behind(&self, pending: usize) -> bool {
+        let older = pending.saturating_sub(self.recent);
+        older.saturating_mul(self.key_us) > BEHIND_US
+    }
+
+    /// Returns whether a write may run now.
+    pub fn admit(&mut self, pending: usize) -> bool {
+        let admits = !self.is_full(pending) || self.ceiling.is_none_or(|it| pending < it);
+        self.admitted_at = admits.then_some(pending);
+        admits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writers_wait_for_a_backlog_that_they_caused() {
+        let mut pace = Pace::new(300);
+        assert!(pace.admit(0));
+        pace.after_write();
+        assert!((3..1000).all(|pending| !pace.admit(pending)));
+        assert!(pace.admit(2));
+    }
+
+    #[test]
+    fn an_inherited_backlog_shrinks_while_writes_continue() {
+        let (mut pace, mut pending) = (Pace::new(300), 10_000);
+        for _ in 0..100 {
+            pending -= 10;
+            while pace.admit(pending) {
+                pace.after_write();
+                pending += 1;
+            }
+        }
+        assert!((9490..9510).contains(&pending), "{pending}");
+    }
+}

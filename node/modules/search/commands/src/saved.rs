@@ -1,0 +1,150 @@
+//! The HNSW graphs of all indexes as a [`Cache`], so that a restart need not rebuild them.
+//!
+//! ```text
+//! record: version: u8 | database: u16 LE | name length: u64 LE | index name | record of the index
+//! ```
+
+use std::any::Any;
+
+use holdfast_engine::Engine;
+use holdfast_engine::derived::{Cache, CacheLoader, CacheStatus, Saved};
+use holdfast_index::{GraphLoader, SaveCursor};
+
+use crate::live::Live;
+use crate::state::State;
+
+/// Must be increased when any part of a record changes. Records of other versions are ignored.
+const VERSION: u8 = 1;
+
+/// Fewer vectors than this are indexed in a moment, so they are neither saved nor looked for.
+pub(crate) const VECTORS_MIN: usize = 256;
+
+fn prefix(db: u16, name: &[u8]) -> Vec<u8> {
+    let len = (name.len() as u64).to_le_bytes();
+    [&[VERSION][..], &db.to_le_bytes(), &len, name].concat()
+}
+
+/// Whether an index that has not read any key yet expects saved graphs.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum Lookup {
+    #[default]
+    Done,
+    /// The index decides at its first step, when the size of its database is known.
+    Possible,
+    Wanted,
+    /// The cache is being read.
+    Running,
+}
+
+/// The cache's state for all indexes.
+#[derive(Default)]
+pub(crate) struct Saving {
+    pub is_enabled: bool,
+    /// The changes of the indexes that no longer exist, including the removal of their vectors.
+    past_changes: u64,
+    /// The indexes that the current save has yet to finish. `None` if it cannot be completed.
+    left: Option<Vec<(u16, Vec<u8>, SaveCursor)>>,
+}
+
+impl Saving {
+    /// Returns the initial state for the next engine.
+    pub fn successor(&self) -> Saving {
+        Saving {
+            is_enabled: self.is_enabled,
+            ..Saving::default()
+        }
+    }
+
+    /// Records that an index was dropped or replaced.
+    pub fn on_retired(&mut self, live: &Live) {
+        let counts = live.index.graph_counts();
+        let changes = counts.insertions + counts.removals + live.index.graph_len() as u64;
+        if changes > 0 {
+            self.past_changes += changes;
+            self.left = None;
+        }
+    }
+}
+
+/// The decoder of each waiting index, with the prefix of its records.
+struct Loader(Vec<(Vec<u8>, GraphLoader)>);
+
+impl CacheLoader for Loader {
+    fn read(&mut self, record: &[u8]) {
+        for (prefix, loader) in &mut self.0 {
+            if let Some(rest) = record.strip_prefix(&prefix[..]) {
+                loader.read(rest);
+            }
+        }
+    }
+}
+
+impl Cache for State {
+    fn enable(&mut self) {
+        self.saving.is_enabled = true;
+    }
+
+    fn begin_load(&mut self) -> Option<Box<dyn CacheLoader>> {
+        let mut loaders = Vec::new();
+        for (db, name, live) in self.indexes.named() {
+            if live.lookup == Lookup::Wanted {
+                live.lookup = Lookup::Running;
+                loaders.push((prefix(db, name), live.index.graph_loader()));
+            }
+        }
+        (!loaders.is_empty()).then(|| Box::new(Loader(loaders)) as _)
+    }
+
+    fn end_load(&mut self, loader: Option<&mut dyn CacheLoader>) -> usize {
+        let loader = loader.and_then(|it| (it as &mut dyn Any).downcast_mut::<Loader>());
+        let loaders = loader.map_or(&mut [][..], |it| &mut it.0);
+        let waiting = self
+            .indexes
+            .named()
+            .filter(|it| it.2.lookup == Lookup::Running);
+        let restored = waiting.map(|(db, name, live)| {
+            let prefix = prefix(db, name);
+            let own = loaders.iter_mut().find(|it| it.0 == prefix);
+            live.restore(own.map(|it| &mut it.1))
+        });
+        restored.sum()
+    }
+
+    fn status(&mut self, engine: &Engine) -> Option<CacheStatus> {
+        self.sync(engine);
+        let (mut items, mut changes) = (0, self.saving.past_changes);
+        for (.., live) in self.indexes.named() {
+            if live.lookup != Lookup::Done {
+                return None;
+            }
+            let counts = live.index.graph_counts();
+            changes += counts.insertions + counts.removals;
+            items += live.index.graph_len() as u64;
+        }
+        Some(CacheStatus { items, changes })
+    }
+
+    fn begin_save(&mut self) {
+        let large = self
+            .indexes
+            .named()
+            .filter(|it| it.2.index.graph_len() >= VECTORS_MIN);
+        let left = large.map(|(db, name, _)| (db, name.to_vec(), SaveCursor::default()));
+        self.saving.left = Some(left.collect());
+    }
+
+    fn save(&mut self) -> Saved {
+        let Some(left) = &mut self.saving.left else {
+            return Saved::Aborted;
+        };
+        while let Some((db, name, cursor)) = left.last_mut() {
+            let mut record = prefix(*db, name);
+            let live = self.indexes.get(*db, name);
+            if live.is_some_and(|it| it.index.save_graphs(cursor, &mut record)) {
+                return Saved::Record(record);
+            }
+            left.pop();
+        }
+        Saved::End
+    }
+}
