@@ -84,6 +84,7 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("passed_read_from_memory", Subject::Server),
     ("index_misses_expiry", Subject::Server),
     ("index_misses_entry", Subject::Server),
+    ("query_reads_new_values", Subject::Server),
     ("query_before_commit", Subject::Server),
 ];
 

@@ -63,6 +63,7 @@ use crate::upkeep::defrag::Defrag;
 use crate::upkeep::deriving::Deriving;
 use crate::upkeep::group_commit::Gathering;
 use crate::upkeep::huge_values::HugeValues;
+use crate::upkeep::queries::Queries;
 use crate::upkeep::shutdown::Pending;
 use crate::upstream::Following;
 use std::collections::VecDeque;
@@ -114,6 +115,8 @@ pub struct Executor {
     /// would change.
     pub(crate) huge_values: HugeValues,
     pub(crate) deriving: Deriving,
+    /// Commands that run in slices.
+    pub(crate) queries: Queries,
     /// Commands that wait for replies from the shards of a cluster.
     pub(crate) fan_outs: FanOuts,
     /// Pub/sub subscribers, watched keys, client-side caching and blocked clients.

@@ -20,6 +20,7 @@ use crate::upkeep::deriving::Deriving;
 use crate::upkeep::group_commit::Gathering;
 use crate::upkeep::huge_values::HugeValues;
 use crate::upkeep::memory::MemoryUse;
+use crate::upkeep::queries::Queries;
 use crate::upstream::Following;
 use holdfast_config::Config;
 use holdfast_engine::ValueCodec;
@@ -73,6 +74,7 @@ impl Executor {
             kept_messages: VecDeque::new(),
             huge_values: HugeValues::default(),
             deriving: Deriving::default(),
+            queries: Queries::default(),
             fan_outs: Default::default(),
             listeners: Listeners::default(),
             functions: functions(),

@@ -20,6 +20,7 @@ use crate::keyspace::place;
 use crate::keyspace::terms::KeyFilter;
 use crate::rng::Rng;
 use crate::spec::CommandSpec;
+use crate::task::{Permit, Tasks};
 use crate::value::{Content, Value, ValueRef};
 
 pub use cache::{Cache, CacheLoader, CacheStatus, Saved};
@@ -79,6 +80,9 @@ pub trait Derived: Any + Send {
     /// Returns the next command that deletes an expired item, with its database. Only called on a
     /// primary.
     fn expired(&mut self, engine: &Engine, now_ms: u64) -> Option<(u16, Vec<Vec<u8>>)>;
+
+    /// Returns this state's paused commands. At most one type of state may have any.
+    fn tasks(&mut self) -> Option<&mut dyn Tasks>;
 
     /// Returns the titles and contents of this state's `INFO` sections.
     fn sections(&self) -> Vec<(&'static str, String)>;
@@ -154,6 +158,8 @@ pub struct Finding {
     pub part: Option<Part>,
     /// The keys that this part is responsible for, if the engine also holds other keys.
     pub served: Option<KeyFilter>,
+    /// Set while a command executes that may run in slices.
+    pub permit: Option<Permit>,
 }
 
 impl std::fmt::Debug for Finding {
@@ -188,7 +194,10 @@ pub struct WalkCursor {
 
 impl Engine {
     /// Moves the derived states out of the engine so that `f` can borrow both mutably.
-    fn with_states<R>(&mut self, f: impl FnOnce(&mut [Box<dyn Derived>], &mut Engine) -> R) -> R {
+    pub(crate) fn with_states<R>(
+        &mut self,
+        f: impl FnOnce(&mut [Box<dyn Derived>], &mut Engine) -> R,
+    ) -> R {
         let mut all = std::mem::take(&mut self.feed.derived.all);
         let result = f(&mut all, self);
         self.feed.derived.is_active = all.iter().any(|it| it.is_active());

@@ -22,6 +22,7 @@ use crate::keyspace::terms::{KeyFilter, terms_of};
 use crate::keyspace::{Db, Place, place};
 use crate::load::LoadBatch;
 use crate::repair::Uncommitted;
+use crate::retained::Retained;
 use crate::snapshot::Snapshots;
 use crate::spec::{Command, Flags};
 use crate::types::{TypeLimits, ZsetValue};
@@ -110,6 +111,7 @@ pub struct Engine {
     pub(crate) dbs: Vec<Db>,
     pub(crate) snapshots: Snapshots,
     pub(crate) uncommitted: Uncommitted,
+    pub(crate) retained: Retained,
     /// The change feed; see [`crate::changes`].
     pub(crate) feed: Feed,
     pub(crate) garbage: crate::garbage::Garbage,
@@ -158,6 +160,7 @@ impl Engine {
                 .collect(),
             snapshots: Snapshots::default(),
             uncommitted: Uncommitted::default(),
+            retained: Retained::default(),
             feed: Feed::default(),
             garbage: Default::default(),
             hidden: None,
@@ -434,6 +437,7 @@ impl Engine {
         // `secure` does not use `self.dbs`, and the returned reference borrows all of `self`.
         let entry = unsafe { at.as_mut() };
         self.snapshots.secure(call.db, place.slot, entry);
+        self.retained.keep(call.db, entry);
         self.uncommitted.note(key);
         if note {
             evict::accessed(&how, call, entry);
@@ -495,6 +499,7 @@ impl Engine {
             return false;
         };
         self.snapshots.secure(db, place.slot, &mut entry);
+        self.retained.keep(db, &entry);
         self.uncommitted.note(key);
         self.feed.changed(db, key);
         self.garbage.values.extend(entry.take_if_large());
@@ -879,6 +884,7 @@ impl Engine {
         let space = self.dbs.get_mut(usize::from(db))?;
         let mut entry = space.remove(place, key, &mut self.slabs)?;
         self.snapshots.secure(db, place.slot, &mut entry);
+        self.retained.keep(db, &entry);
         self.uncommitted.note(key);
         let ttl = entry.expiry().map_or(Ttl::Clear, Ttl::At);
         Some((entry.into_value(&mut self.slabs), ttl))

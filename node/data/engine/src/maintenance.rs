@@ -226,6 +226,7 @@ impl Engine {
             return 0;
         };
         self.snapshots.secure(db, place.slot, entry);
+        self.retained.keep(db, entry);
         self.uncommitted.note(key);
         let ValueMut::Hash(hash) = entry.value_mut() else {
             return 0;

@@ -3,10 +3,11 @@
 //! A command that needs an index waits until the index is complete, while other clients continue.
 //! So does a write to an index that has a backlog. See [`crate::upkeep::deriving`].
 
-use crate::connection::ConnId;
+use crate::connection::{ConnId, State};
 use crate::executor::Executor;
 use crate::persist::aof::LogState;
 use crate::table::{Entry, Special};
+use holdfast_engine::task::Status;
 use holdfast_engine::{CommandSpec, Flags, Group, Key};
 use smallvec::SmallVec;
 
@@ -66,15 +67,43 @@ impl Executor {
             self.deriving.graphs.plan_save(&mut self.core);
         }
         let is_replaying = self.core.engine.derives() && self.is_replaying();
-        if self.deriving.step(&mut self.core, is_replaying) {
+        if self
+            .deriving
+            .step(&mut self.core, is_replaying, self.queries.is_busy())
+        {
             // Retry now, before newly arriving writes can refill the backlog.
             self.retry_parked();
         }
     }
 
+    /// Parks the client if the command that has just executed continues in later slices.
+    #[cold]
+    pub(crate) fn park_if_paused(&mut self, id: ConnId, argv: &[&[u8]]) {
+        let permit = self.core.engine.finding.permit.take();
+        if let Some(permit) = permit.filter(|it| it.has_paused) {
+            self.queries.add(&self.core, id, permit.ticket);
+            self.await_query(id, argv);
+        }
+    }
+
+    /// Parks a command until [`crate::upkeep::queries`] retries it.
+    fn await_query(&mut self, id: ConnId, argv: &[&[u8]]) {
+        self.core.conns[id].state = State::Parked(argv.iter().map(|a| Box::from(*a)).collect());
+    }
+
     /// Delays a command until the search indexes that it reads or writes have caught up. Returns
     /// whether the command was delayed.
     pub(crate) fn waits_for_derived(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        if self.queries.has_clients() {
+            match self.queries.status(&mut self.core, id) {
+                Status::Running => {
+                    self.await_query(id, argv);
+                    return true;
+                }
+                Status::Finished { .. } => return false,
+                Status::Gone => {}
+            }
+        }
         // Do not delay a large write whose arguments were already put in the Raft log in advance.
         // It must execute now.
         if self.large_writes.executing().is_some() || !self.may_wait_longer(id) {
@@ -102,7 +131,9 @@ impl Executor {
     }
 
     fn may_wait_longer(&self, id: ConnId) -> bool {
-        let is_recent = |since_ms| self.core.now.mono_ms() < since_ms + WAIT_MS;
+        // Giving up on a paused query would make it finish at once, which stalls all clients.
+        let awaits_query = self.queries.is_busy() && !self.deriving.is_building();
+        let is_recent = |since_ms| awaits_query || self.core.now.mono_ms() < since_ms + WAIT_MS;
         self.core
             .conns
             .get(id)

@@ -138,6 +138,7 @@ impl Executor {
         {
             // The next command starts its own timeout.
             c.waits_since_ms = None;
+            self.queries.forget(&mut self.core, id);
         }
     }
 
@@ -406,8 +407,11 @@ impl Executor {
         } else {
             Mode::Primary
         };
-        if super::derived::finds_keys(&command.spec) {
+        let finds_keys = super::derived::finds_keys(&command.spec);
+        if finds_keys {
             self.prepare_finding(id, entry.spec);
+            let permit = may_block.then(|| self.queries.permit(&mut self.core, id));
+            self.core.engine.finding.permit = permit.flatten();
         }
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -482,6 +486,9 @@ impl Executor {
                     .block(&mut self.core, id, db, argv, *block);
                 return;
             }
+        }
+        if finds_keys {
+            self.park_if_paused(id, argv);
         }
         if writes && mode == Mode::Primary {
             let db = self.core.conns.get(id).map_or(0, |c| c.db);

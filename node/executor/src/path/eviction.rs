@@ -100,6 +100,10 @@ impl Executor {
             tenacity @ 11..100 => EVICT_KEYS << ((tenacity - 10) / 8).min(12),
             _ => u32::MAX,
         };
+        // Paused queries hold working memory, and would keep the values of evicted documents.
+        if self.queries.is_busy() {
+            self.core.engine.finish_tasks();
+        }
         // Free already deleted data before evicting anything.
         self.free_down_to(self.memory_limit(), FREE_FIRST);
         let begun = self.core.used_memory();

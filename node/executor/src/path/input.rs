@@ -68,6 +68,7 @@ impl Executor {
         }
         self.listeners.waiting.unblock_quietly(&mut self.core, id);
         self.large_writes.forget_client(&mut self.core, id);
+        self.queries.forget(&mut self.core, id);
         self.listeners
             .channels
             .drop_subscriptions(&mut self.core, id);

@@ -47,7 +47,14 @@ impl Executor {
         begin_ns: u64,
         reply_start: usize,
     ) {
-        let took_ns = self.core.observer.lap(begin_ns);
+        let mut took_ns = self.core.observer.lap(begin_ns);
+        if self.queries.has_clients() {
+            // A paused query is counted when it is answered.
+            match self.queries.measure(&self.core, id, took_ns) {
+                Some(total_ns) => took_ns = total_ns,
+                None => return,
+            }
+        }
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };

@@ -23,6 +23,7 @@ impl Executor {
     /// Installs another engine, after lost leadership or from a snapshot, and drops the state that
     /// refers to the old engine's keys. Returns the old engine, which may be slow to drop.
     pub fn replace_engine(&mut self, engine: Engine) -> Engine {
+        self.queries.abandon_engine(&mut self.core);
         let old = std::mem::replace(&mut self.core.engine, engine);
         self.core.engine.succeed(&old);
         self.deriving.graphs.on_new_engine();

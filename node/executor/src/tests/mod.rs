@@ -27,6 +27,7 @@ mod migration;
 mod modules;
 mod output;
 mod plain_import;
+mod queries;
 mod quorum;
 mod refusals;
 mod replay;

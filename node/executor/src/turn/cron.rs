@@ -61,6 +61,7 @@ impl Executor {
             || self.listeners.caching.has_work()
             || self.gives_huge_values()
             || self.deriving.is_busy()
+            || self.queries.is_busy()
             || self.forwarding.has_unsent_frames()
         {
             at = at.min(self.core.now.mono_ms());
@@ -123,6 +124,7 @@ impl Executor {
             || self.memory.evicts_more()
             || self.defrag.effort() > 0
             || self.deriving.is_busy()
+            || self.queries.is_busy()
             || self.persist.saving().is_some()
             || self.aof.rewriting().is_some()
             || self.persist.loading().is_some()
@@ -158,6 +160,9 @@ impl Executor {
             self.serve_more();
         }
         self.give_huge_values();
+        if self.queries.is_busy() && !self.scripts.is_paused() {
+            self.queries.step(&mut self.core);
+        }
         if self.core.postponed.has_retries() && !self.listeners.waiting.is_serving() {
             self.retry_some();
         }

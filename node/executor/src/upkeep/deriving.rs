@@ -59,7 +59,9 @@ impl Deriving {
 
     /// Updates the derived state for one time slice. During a load or replay, keys keep arriving,
     /// so it does so only if a command is waiting. Returns whether to retry the waiting commands.
-    pub fn step(&mut self, core: &mut Core, is_replaying: bool) -> bool {
+    ///
+    /// `has_queries` is whether queries are paused, whose indexes do not catch up meanwhile.
+    pub fn step(&mut self, core: &mut Core, is_replaying: bool, has_queries: bool) -> bool {
         self.graphs.poll_load(core);
         self.is_busy = self.graphs.save_step(core);
         let derives = core.engine.derives();
@@ -76,7 +78,7 @@ impl Deriving {
             self.is_busy |= core.engine.tidy_derived();
         }
         self.is_building = has_more && core.engine.derived_is_building(core.now.unix_ms());
-        let has_caught_up = !has_more || was_backlogged && !self.is_backlogged();
+        let has_caught_up = !has_more && !has_queries || was_backlogged && !self.is_backlogged();
         let is_due = |at_ms: &mut u64| has_caught_up || *at_ms <= core.now.mono_ms();
         let retries = self.retry_at_ms.take_if(is_due).is_some();
         // The retried commands may leave new work.

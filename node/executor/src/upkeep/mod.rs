@@ -6,6 +6,7 @@ pub(crate) mod graph_file;
 pub(crate) mod group_commit;
 pub(crate) mod huge_values;
 pub(crate) mod memory;
+pub(crate) mod queries;
 pub(crate) mod shutdown;
 
 use crate::core::control::ControlOut;

@@ -71,6 +71,35 @@ fn calls(cluster: &Cluster, node: NodeRef) -> Option<String> {
     stats.and_then(|it| it.split(',').next().map(str::to_owned))
 }
 
+/// The aggregation is long enough to pause on the shards and on the coordinating node.
+#[test]
+fn long_aggregations_read_one_state_of_each_shard() {
+    let (cluster, nodes) = two_shards_and_a_spare("durability quorum");
+    let (mut writer, mut reader) = (cluster.client(nodes[0]), cluster.client(nodes[1]));
+    let fill = "for^n=1,5000^do^redis.call('hset',KEYS[1]..n,'name','sock','price',1)^end";
+    say(&mut writer, &format!("EVAL {fill} 1 item:{{b}}:"));
+    let transfer =
+        "redis.call('hincrby',KEYS[1],'price',1)^redis.call('hincrby',KEYS[2],'price',-1)";
+    let sum = "FT.AGGREGATE items sock LOAD 1 @price GROUPBY 0 REDUCE SUM 1 @price AS sum";
+    std::thread::scope(|scope| {
+        let reading = scope.spawn(|| {
+            for _ in 0..5 {
+                assert_eq!(say(&mut reader, sum), "1 sum 5000");
+            }
+            assert_eq!(
+                say(&mut reader, &format!("{sum} WITHCURSOR")),
+                "1 sum 5000 0"
+            );
+        });
+        for n in (1..2500).cycle().take_while(|_| !reading.is_finished()) {
+            say(
+                &mut writer,
+                &format!("EVAL {transfer} 2 item:{{b}}:{n} item:{{b}}:{}", n + 2500),
+            );
+        }
+    });
+}
+
 #[test]
 fn every_node_answers_as_a_single_server() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);

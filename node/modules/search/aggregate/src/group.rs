@@ -6,7 +6,7 @@ use indexmap::IndexMap;
 
 use crate::Result;
 use crate::reduce::{Reducer, State};
-use crate::run::{Budget, Row};
+use crate::run::{Budget, Documents, Row};
 use crate::value::Value;
 
 /// Maximum number of groups per row. A row with list-valued keys joins one group for each
@@ -72,10 +72,15 @@ impl Grouping {
         Ok(self.groups.insert_full(self.key[..].into(), states).0)
     }
 
-    pub fn finish(&mut self) -> Vec<Row> {
+    pub fn discard(&mut self, documents: &dyn Documents) {
+        self.groups.drain(..).for_each(|_| documents.tick());
+    }
+
+    pub fn finish(&mut self, documents: &dyn Documents) -> Vec<Row> {
         let row = |(key, states): (Box<[Value]>, Box<[State]>)| {
+            documents.tick();
             let reduced = self.reducers.iter().zip(states);
-            let reduced = reduced.map(|(reducer, state)| reducer.finish(state));
+            let reduced = reduced.map(|(reducer, state)| reducer.finish(state, documents));
             Row::of(key.into_iter().chain(reduced))
         };
         let groups = std::mem::take(&mut self.groups);

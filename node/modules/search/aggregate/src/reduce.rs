@@ -8,7 +8,7 @@ use indexmap::IndexSet;
 use crate::Result;
 use crate::args::{Args, shown};
 use crate::hll::Sketch;
-use crate::run::{Budget, Row};
+use crate::run::{Budget, Documents, Row};
 use crate::sort::compare_cells;
 use crate::steps::{Reduce, without_at};
 use crate::value::Value;
@@ -253,7 +253,7 @@ impl Reducer {
     }
 
     /// Returns the reducer's result. Numeric statistics over no values are zero.
-    pub fn finish(&self, state: State) -> Value {
+    pub fn finish(&self, state: State, documents: &dyn Documents) -> Value {
         Value::Number(match (state, self.function) {
             (State::Count(count), _) => count as f64,
             (State::Folded { count, value }, Function::Average) => value / count.max(1) as f64,
@@ -263,13 +263,19 @@ impl Reducer {
             (State::Numbers(mut all), Function::Quantile(fraction)) if !all.is_empty() => {
                 let rank = (fraction * all.len() as f64).ceil() as usize;
                 let at = rank.clamp(1, all.len()) - 1;
-                *all.select_nth_unstable_by(at, f64::total_cmp).1
+                let order = |a: &f64, b: &f64| {
+                    documents.tick();
+                    a.total_cmp(b)
+                };
+                *all.select_nth_unstable_by(at, order).1
             }
             (State::Numbers(_), _) => 0.0,
             (State::Distinct(set), Function::List) => {
-                return Value::List(set.into_iter().collect());
+                return Value::List(set.into_iter().inspect(|_| documents.tick()).collect());
             }
-            (State::Distinct(set), _) => set.len() as f64,
+            (State::Distinct(set), _) => {
+                set.into_iter().inspect(|_| documents.tick()).count() as f64
+            }
             (State::Sketch(sketch), Function::Sketch) => {
                 return Value::text(&sketch.unwrap_or_default().to_bytes());
             }

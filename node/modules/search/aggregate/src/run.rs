@@ -18,6 +18,10 @@ pub trait Documents {
     fn check_time(&mut self) -> Result<()> {
         Ok(())
     }
+
+    /// Called for each small step of work that cannot be aborted, such as a comparison in a sort.
+    /// The caller may pause the run here.
+    fn tick(&self) {}
 }
 
 /// Tracks a pipeline's memory usage against a limit.
@@ -166,30 +170,51 @@ impl Run {
             document,
             ..Row::default()
         };
-        self.pass(row, 0, documents)
+        let passed = self.pass(row, 0, documents);
+        passed.inspect_err(|_| self.discard(documents))
     }
 
     /// Flushes buffered rows through the remaining stages and returns the output.
     pub fn finish(mut self, documents: &mut dyn Documents) -> Result<Output> {
-        for at in 0..self.stages.len() {
-            let rows = match &mut self.stages[at] {
-                Stage::Sort(sorting) => sorting.finish(&mut self.budget),
-                Stage::Group(grouping) => {
-                    let rows = grouping.finish();
-                    self.output.counted = rows.len();
-                    rows
-                }
-                _ => continue,
-            };
-            for row in rows {
-                if self.satisfied > at + 1 {
-                    break;
-                }
-                self.output.stages[at].1 += 1;
-                self.pass(row, at + 1, documents)?;
+        let flushed = (0..self.stages.len()).try_for_each(|at| self.flush(at, documents));
+        flushed.inspect_err(|_| self.discard(documents))?;
+        Ok(self.output)
+    }
+
+    /// Passes the rows that stage `at` has buffered to the next stage.
+    fn flush(&mut self, at: usize, documents: &mut dyn Documents) -> Result<()> {
+        let rows = match &mut self.stages[at] {
+            Stage::Sort(sorting) => sorting.finish(&mut self.budget, documents),
+            Stage::Group(grouping) => {
+                let rows = grouping.finish(documents);
+                self.output.counted = rows.len();
+                rows
+            }
+            _ => return Ok(()),
+        };
+        let mut result = Ok(());
+        for row in rows {
+            if self.satisfied > at + 1 || result.is_err() {
+                // The remaining rows are only freed.
+                documents.tick();
+                continue;
+            }
+            self.output.stages[at].1 += 1;
+            result = self.pass(row, at + 1, documents);
+        }
+        result
+    }
+
+    /// Frees the rows of a failed run in small steps.
+    fn discard(&mut self, documents: &dyn Documents) {
+        for stage in &mut self.stages {
+            match stage {
+                Stage::Sort(sorting) => sorting.discard(documents),
+                Stage::Group(grouping) => grouping.discard(documents),
+                _ => {}
             }
         }
-        Ok(self.output)
+        self.output.rows.drain(..).for_each(|_| documents.tick());
     }
 
     fn pass(&mut self, mut row: Row, from: usize, documents: &mut dyn Documents) -> Result<()> {
@@ -233,7 +258,7 @@ impl Run {
                 Stage::Group(grouping) => {
                     return grouping.add(&row, budget, &mut |it| documents.random(it));
                 }
-                Stage::Sort(sorting) => return sorting.add(row, budget),
+                Stage::Sort(sorting) => return sorting.add(row, budget, documents),
                 Stage::Page { take: 0, .. } => return Ok(()),
                 Stage::Page { skip: 0, take } => {
                     *take -= 1;

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use crate::Result;
-use crate::run::{Budget, Row};
+use crate::run::{Budget, Documents, Row};
 use crate::value::Value;
 
 /// Keeps the `limit` smallest of the items offered. All calls must use the same total order.
@@ -84,21 +84,36 @@ impl Sorting {
         }
     }
 
-    pub fn add(&mut self, row: Row, budget: &mut Budget) -> Result<()> {
+    pub fn add(&mut self, row: Row, budget: &mut Budget, documents: &dyn Documents) -> Result<()> {
         budget.spend(row.memory())?;
         self.arrived += 1;
-        let dropped = |(_, row): (usize, Row)| budget.refund(row.memory());
-        let order = |a: &_, b: &_| order(&self.keys, a, b);
+        let dropped = |(_, row): (usize, Row)| {
+            documents.tick();
+            budget.refund(row.memory());
+        };
+        let order = |a: &_, b: &_| {
+            documents.tick();
+            order(&self.keys, a, b)
+        };
         self.top.offer((self.arrived, row), order, dropped);
         Ok(())
     }
 
-    pub fn finish(&mut self, budget: &mut Budget) -> Vec<Row> {
+    pub fn discard(&mut self, documents: &dyn Documents) {
+        self.top.items.drain(..).for_each(|_| documents.tick());
+        self.top.has_bound = false;
+    }
+
+    pub fn finish(&mut self, budget: &mut Budget, documents: &dyn Documents) -> Vec<Row> {
         let mut refund = |(_, row): (usize, Row)| {
+            documents.tick();
             budget.refund(row.memory());
             row
         };
-        let order = |a: &_, b: &_| order(&self.keys, a, b);
+        let order = |a: &_, b: &_| {
+            documents.tick();
+            order(&self.keys, a, b)
+        };
         let rows = self.top.take(order, |it| drop(refund(it)));
         rows.into_iter().map(refund).collect()
     }

@@ -15,6 +15,7 @@
 //! | `lifetime.rs`, `figures.rs` | temporary indexes; the `INFO` sections |
 //! | `source.rs`, `reader.rs` | access to hashes and JSON documents, and extraction of indexed values |
 //! | `view.rs` | an up-to-date index for a query |
+//! | `sliced` | queries that pause, so that other commands can run |
 //! | `commands`, `query`, `aggregate` | the commands |
 //! | `shards` | distributed execution in a cluster with several shards |
 
@@ -34,6 +35,7 @@ mod rows;
 mod saved;
 mod settings;
 mod shards;
+mod sliced;
 mod source;
 mod state;
 mod suggest;

@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use holdfast_engine::Engine;
 use holdfast_engine::derived::WalkCursor;
@@ -73,7 +74,8 @@ struct Overflow {
 /// An index together with the state that keeps it in sync with the keyspace.
 pub(crate) struct Live {
     db: u16,
-    pub index: Index,
+    /// Shared with the running queries, which keep it *frozen*.
+    pub index: Arc<Index>,
     reader: Reader,
     pending: Pending,
     pub pace: Pace,
@@ -121,7 +123,7 @@ impl Live {
             reader: Reader::new(&schema).ok()?,
             lifetime: schema.temporary.map(Lifetime::new),
             dialects: Cell::default(),
-            index: Index::new(schema, seed),
+            index: Arc::new(Index::new(schema, seed)),
             pending: Pending::default(),
             pace: Pace::default(),
             lookup: Lookup::Done,
@@ -135,6 +137,29 @@ impl Live {
         };
         live.begin_backfill();
         Some(live)
+    }
+
+    /// Returns whether a paused query reads the index, which therefore must not change.
+    pub fn is_frozen(&self) -> bool {
+        Arc::strong_count(&self.index) > 1
+    }
+
+    /// # Panics
+    ///
+    /// Panics if the index is frozen.
+    pub fn index_mut(&mut self) -> &mut Index {
+        Arc::get_mut(&mut self.index).expect("no query reads an index that changes")
+    }
+
+    /// Returns whether the index is out of date until its paused queries have finished.
+    pub fn awaits_queries(&self, now_ms: u64) -> bool {
+        self.is_frozen() && (self.pending.len() > 0 || self.due(now_ms).next().is_some())
+    }
+
+    /// Returns the size of the backlog as a share of the size at which the index is rebuilt.
+    pub fn backlog_share(&self) -> f64 {
+        let keys = self.pending.len() as f64 / OVERFLOW_KEYS as f64;
+        keys.max(self.pending.bytes() as f64 / OVERFLOW_BYTES as f64)
     }
 
     fn has_graph(&self) -> bool {
@@ -152,7 +177,7 @@ impl Live {
     /// Ends the wait for saved graphs. Returns the number of restored vectors.
     pub fn restore(&mut self, loader: Option<&mut GraphLoader>) -> usize {
         self.lookup = Lookup::Done;
-        loader.map_or(0, |it| self.index.restore_graphs(it))
+        loader.map_or(0, |it| self.index_mut().restore_graphs(it))
     }
 
     /// Returns whether indexing waits for saved graphs. A caller with an unlimited budget cannot
@@ -209,8 +234,8 @@ impl Live {
         let own = self.index.schema();
         let loses_options = own.score_field.is_some() && own.score_field != schema.score_field
             || own.language_field.is_some() && own.language_field != schema.language_field;
-        self.index.adopt_options(schema);
-        self.index.add_fields(added);
+        self.index_mut().adopt_options(schema);
+        self.index_mut().add_fields(added);
         self.begin_backfill();
         if let Some(backfill) = &mut self.backfill {
             backfill.is_for_options = is_for_options && !loses_options;
@@ -254,7 +279,7 @@ impl Live {
         }
         self.lifetime.iter_mut().for_each(Lifetime::renew);
         if self.pending.push(key) {
-            self.pace.on_pending();
+            self.pace.on_pending(self.is_frozen());
         }
         self.is_lost = self.pending.len() > OVERFLOW_KEYS || self.pending.bytes() > OVERFLOW_BYTES;
     }
@@ -299,13 +324,16 @@ impl Live {
 
     /// Returns whether a query should wait for background steps to index the pending keys.
     pub fn is_full(&self) -> bool {
-        self.pace.is_full(self.pending.len())
+        self.pace.is_full(self.pending.len()) && !self.is_frozen()
     }
 
     /// Returns whether a write to `key` should wait for background steps. `None` is any key.
     pub fn holds_write(&mut self, key: Option<&[u8]>) -> bool {
         key.is_none_or(|key| self.index.schema().covers(key))
-            && !self.pace.admit(self.pending.len())
+            && match self.is_frozen() {
+                true => !self.pace.admits_frozen(self.pending.len()),
+                false => !self.pace.admit(self.pending.len()),
+            }
     }
 
     /// Returns whether the backlog is too large even for a query that cannot wait.
@@ -336,11 +364,15 @@ impl Live {
 
     /// Repairs the graphs until the budget is spent. Returns whether work remains.
     pub fn repair(&mut self, budget_us: &mut usize) -> bool {
-        self.index.repair(budget_us)
+        !self.is_frozen() && self.index_mut().repair(budget_us)
     }
 
     /// Indexes keys until the budget is spent. Returns whether the index is up to date.
     pub fn advance(&mut self, engine: &Engine, now_ms: u64, budget_us: &mut usize) -> bool {
+        if self.is_frozen() {
+            return !self.awaits_queries(now_ms);
+        }
+        self.pace.on_unfrozen();
         if self.awaits_graphs(engine, *budget_us) {
             return false;
         }
@@ -374,7 +406,7 @@ impl Live {
         }
         let next = self.pending.pop();
         let Some(key) = next.or_else(|| self.due(now_ms).next().cloned()) else {
-            self.index.end_restore(UNUSED_NODES_PER_US);
+            self.index_mut().end_restore(UNUSED_NODES_PER_US);
             return 1;
         };
         let work_us = self.read(engine, &key, now_ms);
@@ -421,7 +453,7 @@ impl Live {
         let expiry = source.and_then(|source| self.reader.first_expiry(source));
         self.expiring.set(key, expiry);
         let Some(source) = source.filter(|source| self.reader.accepts(key, *source)) else {
-            let was_indexed = self.index.remove(key);
+            let was_indexed = self.index_mut().remove(key);
             return if was_indexed { REMOVAL_US } else { KEY_US };
         };
         if self.is_over_limit() && self.index.find(key).is_none() {
@@ -437,16 +469,16 @@ impl Live {
                 score: self.reader.score(source),
                 language: self.reader.language(source),
             };
-            self.index.put(key, &document)
+            self.index_mut().put(key, &document)
         });
         if let Err(Rejected { field, message }) = put {
-            self.index.remove(key);
+            self.index_mut().remove(key);
             self.failures.add(&message, key);
             if let Some(failures) = self.field_failures.get_mut(field) {
                 failures.add(&message, key);
             }
         } else if self.exceeds_limit() {
-            self.index.remove(key);
+            self.index_mut().remove(key);
             self.failures
                 .add("The index has reached its MAXMEMORY", key);
             // Pending changes may still free enough memory.

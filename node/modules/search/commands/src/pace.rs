@@ -9,6 +9,9 @@ const FULL_US: usize = 600;
 /// script, then fails instead of catching up.
 const BEHIND_US: usize = 250_000;
 
+/// Pending work that writes may add to an index as soon as a paused query has frozen it.
+const FROZEN_US: usize = 20_000;
+
 /// Maximum number of writes that are admitted in a row while the backlog is full.
 const BURST_MAX: usize = 64;
 
@@ -25,6 +28,12 @@ pub(crate) struct Pace {
     ceiling: Option<usize>,
     /// The number of pending keys when the current command was admitted.
     admitted_at: Option<usize>,
+    /// The time that paused queries have run since the index last advanced.
+    queried_us: usize,
+    /// Whether writes must wait until those queries have finished.
+    is_closed: bool,
+    /// The number of keys that became pending while the index was frozen.
+    deferred: usize,
 }
 
 impl Pace {
@@ -35,8 +44,29 @@ impl Pace {
         }
     }
 
-    pub fn on_pending(&mut self) {
+    pub fn on_pending(&mut self, is_frozen: bool) {
         self.recent += 1;
+        if is_frozen {
+            // A query causes this backlog, so writers will not have to wait for all of it.
+            (self.deferred, self.ceiling) = (self.deferred + 1, None);
+        }
+    }
+
+    /// Records a slice of a paused query. `has_room` is whether more keys may change under it.
+    pub fn on_query_slice(&mut self, slice_us: usize, has_room: bool) {
+        self.queried_us = self.queried_us.saturating_add(slice_us);
+        self.is_closed = !has_room;
+    }
+
+    /// Records that no query keeps the index frozen.
+    pub fn on_unfrozen(&mut self) {
+        (self.queried_us, self.is_closed) = (0, false);
+    }
+
+    /// Returns whether a write to a frozen index may run now. The backlog grows with the time of the
+    /// queries, so that catching up does not take much longer than they did.
+    pub fn admits_frozen(&self, pending: usize) -> bool {
+        !self.is_closed && pending.saturating_mul(self.key_us) <= FROZEN_US + self.queried_us / 2
     }
 
     pub fn on_indexed(&mut self, work_us: usize) {
@@ -44,6 +74,7 @@ impl Pace {
     }
 
     pub fn on_drained(&mut self) {
+        self.deferred = 0;
         self.ceiling = None;
     }
 
@@ -63,8 +94,9 @@ impl Pace {
     }
 
     /// Recent keys do not count, so that a transaction or script can query what it has written.
+    /// Neither do the keys that a paused query has deferred.
     pub fn is_behind(&self, pending: usize) -> bool {
-        let older = pending.saturating_sub(self.recent);
+        let older = pending.saturating_sub(self.recent + self.deferred);
         older.saturating_mul(self.key_us) > BEHIND_US
     }
 

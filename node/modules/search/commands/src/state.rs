@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::derived::{Cache, Derived, Request};
+use holdfast_engine::task::Tasks;
 use holdfast_engine::{CommandSpec, Engine};
 use holdfast_index::Scratch;
 
@@ -15,6 +16,7 @@ use crate::live::Live;
 use crate::saved::Saving;
 use crate::settings::Settings;
 use crate::shards::version::Versions;
+use crate::sliced::Paused;
 
 /// Work budget of one background step between commands.
 const STEP_US: usize = 100;
@@ -44,11 +46,19 @@ impl Built {
         count == self.synonyms.len() && !self.live.is_lost()
     }
 
+    /// Returns whether the index is valid and its definitions have not changed.
+    fn is_current(&self, definitions: Definitions<'_>, name: &[u8]) -> bool {
+        let synonyms = definitions.list(&Name::synonyms(name)).map(|it| it.0);
+        !self.live.is_lost()
+            && definitions.get(&Name::index(name)) == Some(&self.body[..])
+            && synonyms.eq(self.synonyms.iter().map(Vec::as_slice))
+    }
+
     fn add_synonym(&mut self, synonym: &[u8]) {
         if !self.synonyms.contains(synonym) {
             self.synonyms.insert(synonym.to_vec());
             if let Some((group, word)) = split_part(synonym) {
-                self.live.index.add_synonyms(group, &[word]);
+                self.live.index_mut().add_synonyms(group, &[word]);
             }
         }
     }
@@ -99,6 +109,7 @@ pub(crate) struct State {
     pub indexes: Indexes,
     pub settings: Settings,
     pub cursors: Cursors,
+    pub paused: Paused,
     pub scratch: Scratch,
     pub versions: Versions,
     pub saving: Saving,
@@ -129,6 +140,10 @@ impl State {
             return;
         }
         self.versions.clear();
+        self.paused.discard(|db, name| {
+            let built = self.indexes.0.get(&db).and_then(|it| it.get(name));
+            !built.is_some_and(|it| it.is_current(Definitions::of(engine, db), name))
+        });
         let put = before.and_then(|changes| catalog.put_since(changes));
         if put.is_some_and(|names| names.iter().all(|it| self.indexes.note_put(it))) {
             return;
@@ -190,6 +205,7 @@ impl Derived for State {
     }
 
     fn on_database(&mut self, db: Option<u16>) {
+        self.paused.discard(|own, _| db.is_none_or(|it| it == own));
         self.indexes.of(db).for_each(Live::lose);
         self.synced = None;
     }
@@ -211,7 +227,7 @@ impl Derived for State {
             // query does that, because it must delete the fields before it omits them from its
             // results.
             let at_ms = if live.is_behind(now_ms) { now_ms } else { 0 };
-            !live.advance(engine, at_ms, &mut budget_us)
+            !live.is_frozen() && !live.advance(engine, at_ms, &mut budget_us)
         };
         let mut unfinished_in = |from: usize, count: usize| {
             let mut some = self.indexes.of(None).enumerate().skip(from).take(count);
@@ -267,12 +283,15 @@ impl Derived for State {
         let name = argv.get(1).and_then(|name| definitions.resolve(name));
         let live = name.and_then(|name| self.indexes.get(db, &name));
         live.is_some_and(|live| {
+            if live.awaits_queries(now_ms) {
+                return true;
+            }
             // `FT.INFO` reports the progress of a build, but otherwise counts all earlier writes.
             if is_info {
                 return live.is_full() && !live.is_behind(now_ms);
             }
             live.retry();
-            live.is_full() || live.is_behind(now_ms)
+            live.is_full() || live.is_behind(now_ms) || self.paused.is_full()
         })
     }
 
@@ -290,6 +309,10 @@ impl Derived for State {
                 all.find_map(|(name, it)| it.live.expired(name, engine, now_ms))?,
             ))
         })
+    }
+
+    fn tasks(&mut self) -> Option<&mut dyn Tasks> {
+        Some(self)
     }
 
     fn sections(&self) -> Vec<(&'static str, String)> {

@@ -1,15 +1,17 @@
 //! A query's view of the data: an index that reflects all earlier writes, and the keys it covers.
 
-use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 
+use holdfast_engine::task::{Reading, Scope};
 use holdfast_engine::{Call, CmdError, Engine, Mode};
 use holdfast_index::{DocId, Hashes, Index, Scratch};
 
-use crate::aggregate::Cursors;
+use crate::aggregate::{Cursor, Cursors, open_cursor};
 use crate::definitions::{Definitions, Name};
 use crate::lifetime::Lifetime;
 use crate::live::Live;
+use crate::query::profile::Profile;
 use crate::settings::Settings;
 use crate::source::Source;
 use crate::state::{Indexes, State};
@@ -26,9 +28,13 @@ const OVER_LIMIT: CmdError = CmdError::Static(
 const UNREADABLE: CmdError =
     CmdError::Static("ERR This version cannot read the definition of the index");
 
+type Filter<'a> = &'a dyn Fn(&[u8]) -> bool;
+
 /// The keys of the selected database that are visible to the caller.
 pub(crate) struct Keys<'a> {
-    engine: &'a Engine,
+    scope: &'a Scope<'a>,
+    /// Accepts the keys that this node serves and the user may read. `None` means all keys.
+    filter: Option<Filter<'a>>,
     db: u16,
     now_ms: u64,
     may_have_expired: bool,
@@ -37,14 +43,30 @@ pub(crate) struct Keys<'a> {
 }
 
 impl<'a> Keys<'a> {
+    pub fn new(
+        scope: &'a Scope<'a>,
+        call: &Call<'_>,
+        may_have_expired: bool,
+        filter: Option<Filter<'a>>,
+    ) -> Keys<'a> {
+        Keys {
+            scope,
+            filter,
+            db: call.db,
+            now_ms: call.now_ms,
+            may_have_expired,
+            expired: RefCell::default(),
+        }
+    }
+
     /// Returns whether [`shows`](Self::shows) might reject any indexed key.
     pub fn hides_any(&self) -> bool {
-        self.may_have_expired || self.engine.restricts_keys()
+        self.may_have_expired || self.filter.is_some()
     }
 
     /// Returns whether an indexed key may be counted and returned.
     pub fn shows(&self, key: &[u8]) -> bool {
-        let expiry = || self.engine.stored(self.db, key)?.1;
+        let expiry = || self.scope.read().stored(self.db, key)?.1;
         if self.may_have_expired && expiry().is_some_and(|at_ms| at_ms < self.now_ms) {
             let mut expired = self.expired.borrow_mut();
             if expired.len() < EXPIRED_MAX {
@@ -52,19 +74,29 @@ impl<'a> Keys<'a> {
             }
             return false;
         }
-        self.engine.may_show(key)
+        self.filter.is_none_or(|accepts| accepts(key))
     }
 
-    /// Returns the value of a key that [`shows`](Self::shows) has accepted.
-    pub fn document(&self, key: &[u8]) -> Option<Source<'a>> {
-        Source::of(self.engine.stored(self.db, key)?.0, self.now_ms)
+    /// Gives access to the values. The query does not pause until the result is dropped.
+    pub fn documents(&self) -> Documents<'_> {
+        Documents(self, self.scope.read())
+    }
+}
+
+pub(crate) struct Documents<'a>(&'a Keys<'a>, Reading<'a>);
+
+impl Documents<'_> {
+    /// Returns the value of a key that [`Keys::shows`] has accepted.
+    pub fn get(&self, key: &[u8]) -> Option<Source<'_>> {
+        let Documents(keys, reading) = self;
+        Source::of(reading.stored(keys.db, key)?.0, keys.now_ms)
     }
 }
 
 impl Hashes for Keys<'_> {
-    fn field(&self, key: &[u8], name: &[u8]) -> Option<Cow<'_, [u8]>> {
-        match self.document(key)? {
-            Source::Hash(fields) => fields.get(name),
+    fn measure(&self, key: &[u8], name: &[u8], distance: &dyn Fn(&[u8]) -> f64) -> Option<f64> {
+        match self.documents().get(key)? {
+            Source::Hash(fields) => fields.get(name).map(|it| distance(&it)),
             Source::Json(_) => None,
         }
     }
@@ -77,19 +109,73 @@ pub(crate) struct View<'a> {
     pub name: &'a [u8],
     /// The name of the calling user.
     pub user: &'a [u8],
-    /// A bit set of the dialects used by queries on this index.
-    pub dialects: &'a Cell<u8>,
+    /// A bit set of the dialects that the command has used.
+    pub dialects: Cell<u8>,
     pub settings: &'a Settings,
-    pub cursors: &'a mut Cursors,
+    /// The configured limit on the size of a reply.
+    pub reply_bytes_max: usize,
+    /// Set instead of a reply by an aggregation with `WITHCURSOR`.
+    pub cursor: Option<Cursor>,
     pub scratch: &'a mut Scratch,
     pub keys: &'a Keys<'a>,
-    pub engine: &'a Engine,
+    pub scope: &'a Scope<'a>,
+    /// `None` in a query that may pause.
+    pub engine: Option<&'a Engine>,
+}
+
+/// The changes that a query requires but cannot make through its [`View`].
+pub(crate) struct Remains {
+    /// The keys that were excluded because they had expired by `now_ms`.
+    expired: Vec<Vec<u8>>,
+    now_ms: u64,
+    dialects: u8,
+    cursor: Option<Cursor>,
+}
+
+impl Remains {
+    /// Makes the changes, and writes the first page of the cursor if there is one.
+    pub fn apply(
+        self,
+        state: &mut State,
+        engine: &mut Engine,
+        call: &mut Call<'_>,
+        name: &[u8],
+    ) -> Result<(), CmdError> {
+        if let Some(live) = state.indexes.get(call.db, name) {
+            live.dialects.set(live.dialects.get() | self.dialects);
+        }
+        // The clock may have been set back while the query was paused.
+        call.now_ms = call.now_ms.max(self.now_ms);
+        if call.mode == Mode::Primary {
+            for key in &self.expired {
+                engine.exists(call, key);
+            }
+        }
+        let open = |cursor| open_cursor(call, &mut state.cursors, cursor, &Profile::default());
+        self.cursor.map_or(Ok(()), open).map_err(CmdError::text)
+    }
 }
 
 impl<'a> View<'a> {
+    pub fn into_remains(self) -> Remains {
+        Remains {
+            expired: self.keys.expired.take(),
+            now_ms: self.keys.now_ms,
+            dialects: self.dialects.get(),
+            cursor: self.cursor,
+        }
+    }
+
+    /// # Panics
+    ///
+    /// Panics unless the view comes from [`with_index`].
+    pub fn engine(&self) -> &'a Engine {
+        self.engine.expect("a command that does not pause")
+    }
+
     /// Returns the words of a dictionary, or `None` if it is empty or does not exist.
     pub fn dictionary(&self, name: &[u8]) -> Option<Vec<&'a [u8]>> {
-        let words = Definitions::of(self.engine, self.keys.db).list(&Name::words(name));
+        let words = Definitions::of(self.engine(), self.keys.db).list(&Name::words(name));
         Some(words.map(|(word, _)| word).collect::<Vec<_>>()).filter(|words| !words.is_empty())
     }
 
@@ -101,8 +187,8 @@ impl<'a> View<'a> {
     /// Returns `NOPERM` if the user may not access one of the keys.
     pub fn require_all_keys(&self) -> Result<(), CmdError> {
         let mut keys = self.index.docs(DocId(0)).map(|doc| self.index.key(doc));
-        let is_refused = |key| self.engine.serves(key) && !self.engine.user_may_use(key);
-        match self.engine.restricts_keys() && keys.any(is_refused) {
+        let is_refused = |key| self.engine().serves(key) && !self.engine().user_may_use(key);
+        match self.engine().restricts_keys() && keys.any(is_refused) {
             true => Err(CmdError::Static(
                 "NOPERM No permissions to access all keys of the index",
             )),
@@ -132,61 +218,81 @@ fn catch_up(live: &mut Live, engine: &Engine, call: &Call<'_>) -> bool {
     live.advance(engine, call.now_ms, &mut budget_us)
 }
 
-/// Runs a query on the index with this name or alias.
+/// Returns the name of the index with this name or alias.
+pub(crate) fn resolve(engine: &Engine, call: &Call<'_>, name: &[u8]) -> Result<Vec<u8>, CmdError> {
+    let resolved = Definitions::of(engine, call.db).resolve(name);
+    resolved.ok_or_else(|| CmdError::text([name, b": no such index"].concat()))
+}
+
+/// Brings an index up to date for a query. It stays frozen until the result is dropped.
 ///
 /// # Errors
 ///
-/// Fails if the index does not exist or is incomplete, or if the query fails.
+/// Fails if the index is incomplete.
+pub(crate) fn prepare(
+    state: &mut State,
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    name: &[u8],
+) -> Result<Arc<Index>, CmdError> {
+    let (db, now_ms) = (call.db, call.now_ms);
+    let live = live(&mut state.indexes, db, name)?;
+    // This applies only to commands that cannot wait, such as those of a script.
+    if live.awaits_queries(now_ms) {
+        state.paused.finish(engine, db, name);
+    }
+    live.lifetime.iter_mut().for_each(Lifetime::renew);
+    // A primary deletes expired data that it hides from a query. Otherwise the data could
+    // reappear on a later primary whose clock is behind.
+    let deletes = call.mode == Mode::Primary;
+    for key in live.due(now_ms).filter(|_| deletes) {
+        engine.expire_fields_of(db, key, None, (now_ms, EXPIRED_MAX), call.fx);
+    }
+    if !catch_up(live, engine, call) {
+        let percent = (live.progress(engine, now_ms) * 100.0).floor();
+        let text = format!("TRYAGAIN The index is being built: {percent}% done");
+        return Err(CmdError::text(text));
+    }
+    if live.is_over_limit() && call.mode != Mode::Apply {
+        return Err(OVER_LIMIT);
+    }
+    live.uses += 1;
+    Ok(live.index.clone())
+}
+
+/// Runs a command on the index with this name or alias, without pausing.
+///
+/// # Errors
+///
+/// Fails if the index does not exist or is incomplete, or if the command fails.
 pub(crate) fn with_index<R>(
     engine: &mut Engine,
     call: &mut Call<'_>,
     name: &[u8],
     query: impl FnOnce(&mut View<'_>, &mut Call<'_>) -> Result<R, CmdError>,
 ) -> Result<R, CmdError> {
-    let (db, now_ms) = (call.db, call.now_ms);
-    let name = Definitions::of(engine, db)
-        .resolve(name)
-        .ok_or_else(|| CmdError::text([name, b": no such index"].concat()))?;
+    let name = resolve(engine, call, name)?;
     State::with(engine, |state, engine| {
-        let live = live(&mut state.indexes, db, &name)?;
-        live.lifetime.iter_mut().for_each(Lifetime::renew);
-        // A primary deletes expired data that it hides from a query. Otherwise the data could
-        // reappear on a later primary whose clock is behind.
-        let deletes = call.mode == Mode::Primary;
-        for key in live.due(now_ms).filter(|_| deletes) {
-            engine.expire_fields_of(db, key, None, (now_ms, EXPIRED_MAX), call.fx);
-        }
-        if !catch_up(live, engine, call) {
-            let percent = (live.progress(engine, now_ms) * 100.0).floor();
-            let text = format!("TRYAGAIN The index is being built: {percent}% done");
-            return Err(CmdError::text(text));
-        }
-        if live.is_over_limit() && call.mode != Mode::Apply {
-            return Err(OVER_LIMIT);
-        }
-        live.uses += 1;
-        let keys = Keys {
-            engine,
-            db,
-            now_ms,
-            may_have_expired: engine.may_have_expired(db, now_ms),
-            expired: RefCell::default(),
-        };
+        let index = prepare(state, engine, call, &name)?;
+        let (scope, may_show) = (Scope::at_once(engine), |key: &[u8]| engine.may_show(key));
+        let filter = engine.restricts_keys().then_some(&may_show as Filter<'_>);
+        let may_have_expired = engine.may_have_expired(call.db, call.now_ms);
+        let keys = Keys::new(&scope, call, may_have_expired, filter);
         let mut view = View {
-            index: &live.index,
+            index: &index,
             name: &name,
             user: &engine.finding.user,
-            dialects: &live.dialects,
+            dialects: Cell::default(),
             settings: &state.settings,
-            cursors: &mut state.cursors,
+            reply_bytes_max: engine.config().reply_bytes_max,
+            cursor: None,
             scratch: &mut state.scratch,
             keys: &keys,
-            engine,
+            scope: &scope,
+            engine: Some(engine),
         };
         let result = query(&mut view, call);
-        for key in keys.expired.take().iter().filter(|_| deletes) {
-            engine.exists(call, key);
-        }
+        view.into_remains().apply(state, engine, call, &name)?;
         result
     })
 }

@@ -18,12 +18,12 @@ const FREED_ROWS: usize = 512;
 /// immediately.
 const ENDED_MAX: usize = 8;
 
-pub(super) struct Cursor {
+pub(crate) struct Cursor {
     pub db: u16,
     pub index: Vec<u8>,
     pub user: Vec<u8>,
     pub idle_ms_max: u64,
-    pub pages: Pages,
+    pub(super) pages: Pages,
 }
 
 /// Rows that have not been sent yet.

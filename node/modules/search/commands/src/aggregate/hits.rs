@@ -12,7 +12,6 @@ use holdfast_index::{DocId, Highlighter, Kind};
 use crate::query::options::Deadline;
 use crate::query::reader::{self, Cell, Format, Selector};
 use crate::query::reply_bytes_max;
-use crate::source;
 use crate::view::View;
 
 pub(super) struct Attributes<'a>(pub &'a holdfast_index::Schema);
@@ -37,11 +36,10 @@ pub(super) struct Hits<'a> {
 }
 
 impl Hits<'_> {
-    pub fn loader<'a>(&'a self, deadline: Deadline, rng: &'a mut Rng) -> impl Documents {
+    pub fn loader<'a>(&'a self, deadline: Deadline<'a>, rng: &'a mut Rng) -> impl Documents {
         Loader {
             hits: self,
             selectors: BTreeMap::new(),
-            current: None,
             deadline,
             rng,
         }
@@ -64,21 +62,13 @@ struct Loader<'a> {
     hits: &'a Hits<'a>,
     /// Selectors cached by name or path, so that each JSON path is parsed only once.
     selectors: BTreeMap<Vec<u8>, Selector>,
-    /// The most recently opened document, with its index in `docs`.
-    current: Option<(usize, source::Source<'a>)>,
-    deadline: Deadline,
+    deadline: Deadline<'a>,
     rng: &'a mut Rng,
 }
 
 impl<'a> Loader<'a> {
-    /// Loads a document into `current` if its key exists, and returns the key.
-    fn open(&mut self, at: usize) -> &'a [u8] {
-        let view = self.hits.view;
-        let key = view.index.key(self.hits.docs[at]);
-        if self.current.as_ref().is_none_or(|it| it.0 != at) {
-            self.current = view.keys.document(key).map(|it| (at, it));
-        }
-        key
+    fn key(&self, at: usize) -> &'a [u8] {
+        self.hits.view.index.key(self.hits.docs[at])
     }
 
     fn read(&mut self, at: usize, name: &[u8]) -> Result<Option<Value>> {
@@ -86,8 +76,8 @@ impl<'a> Loader<'a> {
             let selector = Selector::new(self.hits.view.index.schema(), name);
             self.selectors.insert(name.to_vec(), selector);
         }
-        let key = self.open(at);
-        let Some((_, source)) = self.current else {
+        let (key, documents) = (self.key(at), self.hits.view.keys.documents());
+        let Some(source) = documents.get(key) else {
             return Ok(None);
         };
         let cell = self.selectors[name].read(key, source, self.hits.format)?;
@@ -149,8 +139,8 @@ impl Documents for Loader<'_> {
 
     /// Numeric fields keep their original text in replies, but act as numbers in expressions.
     fn load_all(&mut self, at: usize) -> Vec<(Text, Value)> {
-        self.open(at);
-        let Some((_, source)) = self.current else {
+        let documents = self.hits.view.keys.documents();
+        let Some(source) = documents.get(self.key(at)) else {
             return Vec::new();
         };
         let schema = self.hits.view.index.schema();
@@ -182,5 +172,9 @@ impl Documents for Loader<'_> {
 
     fn check_time(&mut self) -> Result<()> {
         self.deadline.check()
+    }
+
+    fn tick(&self) {
+        self.hits.view.scope.tick();
     }
 }

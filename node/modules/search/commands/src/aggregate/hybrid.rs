@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use holdfast_aggregate::{Args, Computed, Output, Plan, Result, Steps, Value, shown};
 use holdfast_engine::derived::Clock;
+use holdfast_engine::task::Scope;
 use holdfast_engine::{Call, Engine};
 use holdfast_index::{DocId, Kind, Metric, Order, Schema, Scorer};
 
@@ -289,10 +290,15 @@ const VECTOR_PARAM: &str = "hybrid_vector_";
 const DISTANCE: &str = "hybrid_distance_";
 
 /// Fuses the two rankings into one, sorted by descending fused score.
-fn fuse<D: Ord>(rankings: [Vec<(D, f64)>; 2], fusion: Fusion) -> Vec<(D, Scores)> {
+fn fuse<D: Ord>(
+    rankings: [Vec<(D, f64)>; 2],
+    fusion: Fusion,
+    scope: &Scope<'_>,
+) -> Vec<(D, Scores)> {
     let mut all: BTreeMap<D, Scores> = BTreeMap::new();
     for (side, ranking) in rankings.into_iter().enumerate() {
         for (rank, (doc, score)) in (1_u32..).zip(ranking) {
+            scope.tick();
             let scores = all.entry(doc).or_default();
             scores[side] = Some(score);
             *scores[FUSED].get_or_insert(0.0) += match fusion {
@@ -301,9 +307,12 @@ fn fuse<D: Ord>(rankings: [Vec<(D, f64)>; 2], fusion: Fusion) -> Vec<(D, Scores)
             };
         }
     }
-    let mut all: Vec<_> = all.into_iter().collect();
+    let mut all: Vec<_> = all.into_iter().inspect(|_| scope.tick()).collect();
     let fused = |it: &(D, Scores)| it.1[FUSED].unwrap_or_default();
-    all.sort_by(|a, b| fused(b).total_cmp(&fused(a)));
+    all.sort_by(|a, b| {
+        scope.tick();
+        fused(b).total_cmp(&fused(a))
+    });
     all
 }
 
@@ -321,7 +330,14 @@ impl Request<'_> {
     }
 
     /// Writes the reply. `fused` is the number of documents that entered the pipeline.
-    fn reply(&self, call: &mut Call<'_>, output: &Output, fused: usize, report: Report) {
+    fn reply(
+        &self,
+        call: &mut Call<'_>,
+        mut output: Output,
+        fused: usize,
+        report: Report,
+        scope: &Scope<'_>,
+    ) {
         call.reply_map(4);
         call.reply_simple("total_results");
         call.reply_len(match self.steps.groups() {
@@ -330,7 +346,10 @@ impl Request<'_> {
         });
         call.reply_simple("results");
         call.reply_array(output.rows.len());
-        (output.rows.iter()).for_each(|row| reply_row(call, output, row, Format::First));
+        while let Some(row) = output.take_row() {
+            scope.tick();
+            reply_row(call, &output, &row, Format::First);
+        }
         call.reply_simple("warnings");
         reply_warning(call, report.warning.as_deref());
         call.reply_simple("execution_time");
@@ -355,7 +374,7 @@ fn computed(key: &[u8], scores: &Scores, positions: &[usize], which: usize) -> O
 }
 
 pub(super) fn hybrid(view: &mut View<'_>, call: &mut Call<'_>) -> Result<()> {
-    let clock = view.engine.finding.clock;
+    let clock = view.scope.clock();
     let report = Report {
         clock,
         began_ns: clock.now_ns(),
@@ -364,7 +383,11 @@ pub(super) fn hybrid(view: &mut View<'_>, call: &mut Call<'_>) -> Result<()> {
     let request = Request::parse(&call.argv[2..])?;
     let deadline = request.options.deadline(view);
     let (plan, positions) = request.plan(view.index.schema())?;
-    let fused = fuse(request.rankings(view, deadline)?, request.fusion);
+    let fused = fuse(
+        request.rankings(view, deadline)?,
+        request.fusion,
+        view.scope,
+    );
     let value =
         |at: usize, which| computed(view.index.key(fused[at].0), &fused[at].1, &positions, which);
     let hits = Hits {
@@ -375,7 +398,7 @@ pub(super) fn hybrid(view: &mut View<'_>, call: &mut Call<'_>) -> Result<()> {
         format: Format::First,
     };
     let output = hits.run(plan, deadline, call.rng)?;
-    request.reply(call, &output, fused.len(), report);
+    request.reply(call, output, fused.len(), report, view.scope);
     Ok(())
 }
 
@@ -443,16 +466,16 @@ pub(crate) fn merge_rankings(
         rankings[VECTOR].truncate(request.neighbours.unwrap_or(NEIGHBOURS));
     }
     let (plan, positions) = request.plan(&read_schema(schema)?)?;
-    let fused = fuse(rankings, request.fusion);
+    let settings = State::with(engine, |state, _| state.settings.clone());
+    let scope = &Scope::at_once(engine);
+    let fused = fuse(rankings, request.fusion, scope);
     let value = |at: usize, which| computed(fused[at].0, &fused[at].1, &positions, which);
     let rows = Rows {
         rows: fused.iter().map(|it| rows[it.0]).collect(),
         computed: Some(&value),
-        deadline: State::with(engine, |it, engine| {
-            request.options.deadline_by(&it.settings, engine)
-        }),
+        deadline: request.options.deadline_by(&settings, scope),
     };
-    let output = rows.run(plan, engine, call.rng)?;
-    request.reply(call, &output, fused.len(), report);
+    let output = rows.run(plan, engine.config().reply_bytes_max, call.rng)?;
+    request.reply(call, output, fused.len(), report, scope);
     Ok(())
 }

@@ -6,19 +6,21 @@ pub(crate) mod hybrid;
 pub(crate) mod parts;
 
 use holdfast_aggregate::{Args, Computed, Output, Plan, Result, Row, Steps, Value};
+use holdfast_engine::task::Scope;
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
 use holdfast_index::{Order, Query, Schema};
 
+use crate::query::distance_names;
 use crate::query::options::{Deadline, Options, Wanted};
 use crate::query::profile::Profile;
 use crate::query::reader::Format;
 use crate::query::reply::{Frame, label, reply_value};
-use crate::query::{distance_names, on_index};
 use crate::rows::{QUERY, row};
 use crate::settings::Settings;
+use crate::sliced;
 use crate::view::{View, with_cursors};
-pub(crate) use cursors::{CURSORS_OF_INDEX_MAX, Cursors};
-use cursors::{Cursor, Pages};
+use cursors::Pages;
+pub(crate) use cursors::{CURSORS_OF_INDEX_MAX, Cursor, Cursors};
 use hits::{Attributes, Hits};
 
 /// Default number of rows per cursor page, used without `COUNT`.
@@ -88,10 +90,12 @@ fn cursor_args(args: &mut Args<'_>) -> Result<(usize, u64)> {
 }
 
 fn aggregate(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let request = Request::parse(&call.argv[2..]).map_err(CmdError::text)?;
-    on_index(engine, call, |view, call| {
+    let result = sliced::run(engine, call, |view, call| {
+        let request = Request::parse(&call.argv[2..])?;
         run(view, call, &request, &mut Profile::default())
-    })
+    });
+    // A syntax error takes precedence over a missing or incomplete index.
+    result.map_err(|error| Request::parse(&call.argv[2..]).map_or_else(CmdError::text, |_| error))
 }
 
 pub(crate) fn run(
@@ -106,24 +110,25 @@ pub(crate) fn run(
         hits.run(plan, deadline, call.rng)
     })?;
     let keeper = CursorContext {
-        cursors: view.cursors,
+        scope: view.scope,
         settings: view.settings,
         index: view.name,
         user: view.user,
     };
-    keeper.reply(call, request, output, format, profile)
+    view.cursor = keeper.reply(call, request, output, format, profile)?;
+    Ok(())
 }
 
-/// The context needed to keep unsent rows in a cursor: the cursor table, and the index and user
-/// that own the cursor.
+/// The context needed to reply with rows, or to keep them in a cursor for an index and a user.
 struct CursorContext<'a> {
-    cursors: &'a mut Cursors,
+    scope: &'a Scope<'a>,
     settings: &'a Settings,
     index: &'a [u8],
     user: &'a [u8],
 }
 
 impl CursorContext<'_> {
+    /// Writes the reply or, with `WITHCURSOR`, returns the cursor to pass to [`open_cursor`].
     fn reply(
         self,
         call: &mut Call<'_>,
@@ -131,7 +136,7 @@ impl CursorContext<'_> {
         output: Output,
         format: Format,
         profile: &mut Profile,
-    ) -> Result<()> {
+    ) -> Result<Option<Cursor>> {
         (output.stages.iter()).for_each(|(name, rows)| profile.step(name, *rows));
         let mut pages = Pages {
             output,
@@ -146,21 +151,30 @@ impl CursorContext<'_> {
                     "The number of results exceeds maximum of {rows_max}"
                 ));
             }
-            reply_page(call, &mut pages, profile);
-            return Ok(());
+            reply_page(call, &mut pages, profile, || self.scope.tick());
+            return Ok(None);
         };
-        let cursor = Cursor {
+        Ok(Some(Cursor {
             db: call.db,
             index: self.index.to_vec(),
             user: self.user.to_vec(),
             idle_ms_max: idle_ms.min(self.settings.cursor_max_idle_ms),
             pages,
-        };
-        self.cursors.expire(call.now_ms);
-        let id = self.cursors.reserve(&cursor, call.rng)?;
-        reply_cursor(call, self.cursors, id, cursor, profile);
-        Ok(())
+        }))
     }
+}
+
+/// Registers a new cursor and writes its first page.
+pub(crate) fn open_cursor(
+    call: &mut Call<'_>,
+    cursors: &mut Cursors,
+    cursor: Cursor,
+    profile: &Profile,
+) -> Result<()> {
+    cursors.expire(call.now_ms);
+    let id = cursors.reserve(&cursor, call.rng)?;
+    reply_cursor(call, cursors, id, cursor, profile);
+    Ok(())
 }
 
 /// Plans the pipeline, runs the query, and passes the hits and the plan to `then`.
@@ -220,8 +234,8 @@ fn reply_row(call: &mut Call<'_>, output: &Output, row: &Row, format: Format) {
     }
 }
 
-/// Writes the next page of rows. Returns whether the page was full.
-fn reply_page(call: &mut Call<'_>, pages: &mut Pages, profile: &Profile) -> bool {
+/// Writes the next page of rows, calling `tick` for each. Returns whether the page was full.
+fn reply_page(call: &mut Call<'_>, pages: &mut Pages, profile: &Profile, tick: impl Fn()) -> bool {
     let output = &mut pages.output;
     // As in RediSearch, the reported total is the number of documents (or groups) that had been
     // read when this page's first row was produced, minus those counted for earlier pages.
@@ -234,6 +248,7 @@ fn reply_page(call: &mut Call<'_>, pages: &mut Pages, profile: &Profile) -> bool
     };
     frame.open(call, profile);
     for _ in 0..frame.results {
+        tick();
         let Some(row) = output.take_row() else { break };
         frame.open_result(call);
         label(call, "extra_attributes");
@@ -254,7 +269,7 @@ fn reply_cursor(
     profile: &Profile,
 ) {
     call.reply_array(2);
-    if reply_page(call, &mut cursor.pages, profile) {
+    if reply_page(call, &mut cursor.pages, profile, || {}) {
         call.reply_int(id as i64);
         cursors.put(id, cursor, call.now_ms);
     } else {
@@ -328,6 +343,6 @@ pub(crate) const COMMANDS: &[Command] = &[
             "O(N) where N is the number of matches",
             "Ranks documents by a text query and by vector similarity together.",
         ),
-        |engine, call| on_index(engine, call, hybrid::hybrid),
+        |engine, call| sliced::run(engine, call, hybrid::hybrid),
     ),
 ];

@@ -3,18 +3,19 @@
 //! shard sends only its top documents.
 
 use holdfast_aggregate::{Budget, Documents, Output, Plan, Result, Run, Source, Text, Value};
-use holdfast_engine::{Call, Engine, Rng};
+use holdfast_engine::task::Scope;
+use holdfast_engine::{Call, Rng};
 use holdfast_index::Schema;
 
 use super::hits::Hits;
-use super::{CursorContext, Request, with_hits};
+use super::{Cursor, CursorContext, Request, with_hits};
 use crate::definitions::{body_of, schema_in};
 use crate::query::options::{Deadline, Options};
 use crate::query::profile::Profile;
 use crate::query::reader::Format;
 use crate::query::{QUERY_BYTES_MAX, reply_bytes_max};
+use crate::settings::Settings;
 use crate::shards::wire::{Reader, UNREADABLE, Writer};
-use crate::state::State;
 use crate::view::View;
 
 pub(crate) fn options<'a>(words: &'a [&'a [u8]]) -> Option<Options<'a>> {
@@ -68,11 +69,11 @@ pub(super) struct Rows<'a> {
     pub rows: Vec<&'a [u8]>,
     /// Values computed on the coordinating node. If `None`, computed values are read from the rows.
     pub computed: Option<&'a dyn Fn(usize, usize) -> Option<Value>>,
-    pub deadline: Deadline,
+    pub deadline: Deadline<'a>,
 }
 
 impl Rows<'_> {
-    pub fn run(&self, plan: Plan, engine: &Engine, rng: &mut Rng) -> Result<Output> {
+    pub fn run(&self, plan: Plan, reply_bytes_max: usize, rng: &mut Rng) -> Result<Output> {
         let mut loader = Loader {
             rows: self,
             loads: Loads::of(&plan),
@@ -82,7 +83,7 @@ impl Rows<'_> {
             next: 0,
             rng,
         };
-        let bytes_max = engine.config().reply_bytes_max.min(QUERY_BYTES_MAX);
+        let bytes_max = reply_bytes_max.min(QUERY_BYTES_MAX);
         let mut run = Run::new(plan, Budget::new(bytes_max));
         for at in 0..self.rows.len() {
             if !run.wants_more() {
@@ -148,6 +149,10 @@ impl Documents for Loader<'_> {
     fn check_time(&mut self) -> Result<()> {
         self.rows.deadline.check()
     }
+
+    fn tick(&self) {
+        self.rows.deadline.scope.tick();
+    }
 }
 
 pub(super) fn write_schema(schema: &Schema, out: &mut Writer) {
@@ -164,7 +169,8 @@ fn select(hits: &Hits<'_>, plan: Plan, deadline: Deadline, rng: &mut Rng) -> Res
         return Ok((0..hits.docs.len()).collect());
     };
     let output = hits.run(selection, deadline, rng)?;
-    let mut selected: Vec<usize> = output.rows.iter().map(|it| it.document).collect();
+    let rows = output.rows.into_iter().inspect(|_| hits.view.scope.tick());
+    let mut selected: Vec<usize> = rows.map(|it| it.document).collect();
     selected.sort_unstable();
     Ok(selected)
 }
@@ -224,7 +230,7 @@ struct Sent<'a> {
 }
 
 impl<'a> Sent<'a> {
-    fn read(body: &'a [u8]) -> Result<Sent<'a>> {
+    fn read(body: &'a [u8], scope: &Scope<'_>) -> Result<Sent<'a>> {
         let from = &mut Reader::new(body);
         let mut sent = Sent {
             index: from.bytes()?,
@@ -236,6 +242,7 @@ impl<'a> Sent<'a> {
             rows: Vec::new(),
         };
         sent.rows = from.list(|it| {
+            scope.tick();
             let distance = sent.nearest.map_or(Ok(0.0), |_| it.float())?;
             Ok((distance, it.bytes()?))
         })?;
@@ -243,18 +250,28 @@ impl<'a> Sent<'a> {
     }
 }
 
+/// The context of [`merge_rows`].
+pub(crate) struct Merging<'a> {
+    pub scope: &'a Scope<'a>,
+    pub settings: &'a Settings,
+    pub user: &'a [u8],
+    pub reply_bytes_max: usize,
+}
+
+/// Runs the pipeline on the shards' rows. The call's arguments start at the query string. Writes the
+/// reply or, with `WITHCURSOR`, returns the cursor.
 pub(crate) fn merge_rows(
-    engine: &mut Engine,
+    merging: Merging<'_>,
     call: &mut Call<'_>,
-    words: &[&[u8]],
     bodies: &[&[u8]],
     profile: &mut Profile,
-) -> Result<()> {
-    let request = Request::parse(words)?;
+) -> Result<Option<Cursor>> {
+    let (scope, settings) = (merging.scope, merging.settings);
+    let request = Request::parse(call.argv)?;
     request.check_profile(profile)?;
-    let mut all = Sent::read(bodies.first().ok_or(UNREADABLE)?)?;
+    let mut all = Sent::read(bodies.first().ok_or(UNREADABLE)?, scope)?;
     for body in &bodies[1..] {
-        let sent = Sent::read(body)?;
+        let sent = Sent::read(body, scope)?;
         all.left_out = all.left_out.saturating_add(sent.left_out);
         all.rows.extend(sent.rows);
     }
@@ -264,23 +281,26 @@ pub(crate) fn merge_rows(
     }
     let plan = request.plan(&read_schema(all.schema)?, &all.distances)?;
     profile.gathered(all.nearest.is_some(), all.rows.len() + all.left_out);
-    State::with(engine, |state, engine| {
-        let rows = Rows {
-            rows: all.rows.iter().map(|it| it.1).collect(),
-            computed: None,
-            deadline: request.options.deadline_by(&state.settings, engine),
-        };
-        let mut output = rows.run(plan, engine, call.rng)?;
-        if !request.steps.groups() {
-            output.counted += all.left_out;
-            (output.rows.iter_mut()).for_each(|row| row.counted += all.left_out);
-        }
-        let keeper = CursorContext {
-            cursors: &mut state.cursors,
-            settings: &state.settings,
-            index: all.index,
-            user: &engine.finding.user,
-        };
-        keeper.reply(call, &request, output, all.format, profile)
-    })
+    let rows = Rows {
+        rows: all
+            .rows
+            .iter()
+            .inspect(|_| scope.tick())
+            .map(|it| it.1)
+            .collect(),
+        computed: None,
+        deadline: request.options.deadline_by(settings, scope),
+    };
+    let mut output = rows.run(plan, merging.reply_bytes_max, call.rng)?;
+    if !request.steps.groups() {
+        output.counted += all.left_out;
+        (output.rows.iter_mut()).for_each(|row| row.counted += all.left_out);
+    }
+    let keeper = CursorContext {
+        scope,
+        settings,
+        index: all.index,
+        user: merging.user,
+    };
+    keeper.reply(call, &request, output, all.format, profile)
 }

@@ -13,7 +13,8 @@ use crate::view::{View, with_index};
 /// hash.
 fn reply_document(view: &View<'_>, call: &mut Call<'_>, key: &[u8]) {
     let is_shown = view.index.find(key).is_some() && view.keys.shows(key);
-    let Some(Source::Hash(fields)) = view.keys.document(key).filter(|_| is_shown) else {
+    let documents = view.keys.documents();
+    let Some(Source::Hash(fields)) = documents.get(key).filter(|_| is_shown) else {
         return call.reply_null();
     };
     let shown = || {

@@ -195,7 +195,7 @@ pub(crate) fn documents_of(
         }
         view.require_all_keys()?;
         let keys = view.index.docs(DocId(0)).map(|doc| view.index.key(doc));
-        let served = keys.filter(|key| view.engine.serves(key));
+        let served = keys.filter(|key| view.engine().serves(key));
         let mut keys: Vec<Vec<u8>> = served.map(<[u8]>::to_vec).collect();
         // Document ids differ between nodes, so sort by key for a deterministic order.
         keys.sort_unstable();

@@ -18,6 +18,7 @@ use holdfast_index::{Query, Schema};
 
 use crate::aggregate;
 use crate::rows::{QUERY, row};
+use crate::sliced;
 use crate::view::{View, with_index};
 use profile::Profile;
 use request::Request;
@@ -26,11 +27,11 @@ use request::Request;
 pub(crate) const QUERY_BYTES_MAX: usize = 1 << 30;
 
 pub(crate) fn reply_bytes_max(view: &View<'_>) -> usize {
-    view.engine.config().reply_bytes_max.min(QUERY_BYTES_MAX)
+    view.reply_bytes_max.min(QUERY_BYTES_MAX)
 }
 
 /// Runs a command on the index named by its first argument.
-pub(crate) fn on_index(
+fn on_index(
     engine: &mut Engine,
     call: &mut Call<'_>,
     run: impl FnOnce(&mut View<'_>, &mut Call<'_>) -> Result<()>,
@@ -54,10 +55,12 @@ pub(crate) fn distance_names<'a>(schema: &Schema, query: &'a Query) -> Result<&'
 }
 
 fn search(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let request = Request::parse(&call.argv[2..]).map_err(CmdError::text)?;
-    on_index(engine, call, |view, call| {
+    let result = sliced::run(engine, call, |view, call| {
+        let request = Request::parse(&call.argv[2..])?;
         search::search(view, call, &request, &mut Profile::default())
-    })
+    });
+    // A syntax error takes precedence over a missing or incomplete index.
+    result.map_err(|error| Request::parse(&call.argv[2..]).map_or_else(CmdError::text, |_| error))
 }
 
 /// Parses the leading arguments of `FT.PROFILE`. Returns `true` for `SEARCH` or `false` for
@@ -80,7 +83,9 @@ pub(crate) fn profiled<'a>(
 fn profile(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (searches, words) = profiled(&call.argv[2..])?;
     let clock = engine.finding.clock;
-    on_index(engine, call, |view, call| {
+    let query_at = call.argv.len() - words.len();
+    sliced::run(engine, call, move |view, call| {
+        let words = &call.argv[query_at..];
         let profile = &mut Profile::since(clock, clock.now_ns());
         profile.is_limited = call.arg_is(3, "LIMITED");
         match searches {

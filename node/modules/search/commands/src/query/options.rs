@@ -1,8 +1,7 @@
 //! Options shared by all query commands, and parsing and running a query with them.
 
 use holdfast_aggregate::{ArgError, Args, Result, shown};
-use holdfast_engine::Engine;
-use holdfast_engine::derived::Clock;
+use holdfast_engine::task::Scope;
 use holdfast_index::{Found, Hit, Language, Order, Query, Reason, Scorer, Search, Source, Syntax};
 use holdfast_resp::Proto;
 
@@ -192,15 +191,16 @@ impl<'a> Options<'a> {
     }
 
     /// Starts the `TIMEOUT` clock and returns the deadline.
-    pub fn deadline(&self, view: &View<'_>) -> Deadline {
-        self.deadline_by(view.settings, view.engine)
+    pub fn deadline<'v>(&self, view: &View<'v>) -> Deadline<'v> {
+        self.deadline_by(view.settings, view.scope)
     }
 
     /// Like `deadline`, for callers that have no index view.
-    pub fn deadline_by(&self, settings: &Settings, engine: &Engine) -> Deadline {
+    pub fn deadline_by<'s>(&self, settings: &Settings, scope: &'s Scope<'s>) -> Deadline<'s> {
         let timeout_ms = self.timeout_ms.unwrap_or(settings.timeout_ms);
-        let (clock, timeout_ns) = (engine.finding.clock, timeout_ms.saturating_mul(1_000_000));
-        Deadline((timeout_ms > 0).then(|| (clock, clock.now_ns().saturating_add(timeout_ns))))
+        let (clock, timeout_ns) = (scope.clock(), timeout_ms.saturating_mul(1_000_000));
+        let end_ns = (timeout_ms > 0).then(|| clock.now_ns().saturating_add(timeout_ns));
+        Deadline { scope, end_ns }
     }
 
     /// Runs the query and returns the matches that the caller is allowed to see.
@@ -222,7 +222,7 @@ impl<'a> Options<'a> {
             scores: wanted.scores,
             hashes: Some(keys),
             accept: keys.hides_any().then_some(&shows),
-            timed_out: deadline.0.is_some().then_some(&has_passed),
+            timed_out: Some(&has_passed),
             ..self.matching(view)
         };
         let mut found = (view.index.search(query, &search, view.scratch)).map_err(|it| it.0)?;
@@ -230,7 +230,10 @@ impl<'a> Options<'a> {
             self.score_payloads(view, &mut found.hits, deadline)?;
         }
         if ranks {
-            found.hits.sort_by(|a, b| b.score.total_cmp(&a.score));
+            found.hits.sort_by(|a, b| {
+                view.scope.tick();
+                b.score.total_cmp(&a.score)
+            });
             found.hits.truncate(wanted.limit);
         }
         Ok(found)
@@ -245,9 +248,9 @@ impl<'a> Options<'a> {
         for hit in hits {
             deadline.check()?;
             let key = view.index.key(hit.doc);
-            let read = view
-                .keys
-                .document(key)
+            let documents = view.keys.documents();
+            let read = documents
+                .get(key)
                 .map(|it| selector.read(key, it, Format::First));
             hit.score = match read.transpose()?.flatten() {
                 Some(Cell::Bytes(own)) if !own.is_empty() && own.len() == self.payload.len() => {
@@ -289,16 +292,18 @@ impl<'a> Options<'a> {
     }
 }
 
-/// The time at which a query times out. Without a timeout, checking it does not read the clock.
+/// The time at which a query times out.
 #[derive(Clone, Copy)]
-pub(crate) struct Deadline(Option<(Clock, u64)>);
+pub(crate) struct Deadline<'a> {
+    pub scope: &'a Scope<'a>,
+    end_ns: Option<u64>,
+}
 
-impl Deadline {
+impl Deadline<'_> {
+    /// Pauses the query if its slice is over. Fails if it has timed out or is cancelled.
     pub fn check(self) -> Result<()> {
-        match self
-            .0
-            .is_some_and(|(clock, end_ns)| clock.now_ns() > end_ns)
-        {
+        let has_passed = |end_ns| self.scope.clock().now_ns() > end_ns;
+        match !self.scope.poll() || self.end_ns.is_some_and(has_passed) {
             true => Err("Timeout limit was reached".into()),
             false => Ok(()),
         }

@@ -125,7 +125,6 @@ pub(crate) fn merge_hits(
 pub(crate) fn write_misspelled(
     view: &mut View<'_>,
     call: &mut Call<'_>,
-    _: &[&[u8]],
     out: &mut Writer,
 ) -> Result<()> {
     out.count(view.index.len());

@@ -175,7 +175,8 @@ impl<'a> Page<'a> {
             Some(Column::Distance(at)) => found.distance(hit.doc, *at).map(Value::Number),
             Some(Column::Sortable(field)) => reader::sortable(self.index, hit.doc, *field),
             Some(Column::Read(selector)) => {
-                let source = view.keys.document(key);
+                let documents = view.keys.documents();
+                let source = documents.get(key);
                 let read = source.map(|it| selector.read(key, it, self.format));
                 read.transpose()?.flatten().map(Cell::into_value)
             }
@@ -214,6 +215,7 @@ impl<'a> Page<'a> {
             return Ok(found);
         }
         let order = |a: &(Option<Value>, usize), b: &(Option<Value>, usize)| {
+            view.scope.tick();
             let tie = if descending {
                 b.1.cmp(&a.1)
             } else {
@@ -226,8 +228,11 @@ impl<'a> Page<'a> {
             deadline.check()?;
             top.offer((self.sort_value(view, &found, hit)?, at), order, drop);
         }
-        let sorted = top.take(order, drop);
-        found.hits = sorted.iter().map(|it| found.hits[it.1]).collect();
+        let sorted = top.take(order, drop).into_iter();
+        found.hits = sorted
+            .inspect(|_| view.scope.tick())
+            .map(|it| found.hits[it.1])
+            .collect();
         Ok(found)
     }
 
@@ -241,7 +246,8 @@ impl<'a> Page<'a> {
     ) -> Result<()> {
         let (request, key) = (self.request, self.index.key(hit.doc));
         let reads = !request.no_content || request.payloads || request.sort_keys;
-        let source = reads.then(|| view.keys.document(key)).flatten();
+        let documents = view.keys.documents();
+        let source = reads.then(|| documents.get(key)).flatten();
         let cell = |column: &Column| match column {
             Column::Distance(at) => Ok(found
                 .distance(hit.doc, *at)

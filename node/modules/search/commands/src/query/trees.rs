@@ -31,8 +31,7 @@ impl Iterators {
         query: &Query,
         is_limited: bool,
     ) -> Result<Iterators> {
-        let (clock, deadline, keys) =
-            (view.engine.finding.clock, options.deadline(view), view.keys);
+        let (clock, deadline, keys) = (view.scope.clock(), options.deadline(view), view.keys);
         let clock = || (clock.now_ns() / 1000) as f64;
         let shows = |key: &[u8]| keys.shows(key);
         let has_passed = || deadline.check().is_err();

@@ -21,6 +21,7 @@ use super::version::{Version, databases};
 use super::wire::Reader;
 use super::{Class, deletes_documents, info_has, replies};
 use crate::query::profile::Profile;
+use crate::sliced::Merge;
 use crate::state::State;
 use crate::{aggregate, query};
 
@@ -40,6 +41,8 @@ struct Coordinator {
     manner: RoundOptions,
     /// The current round. `None` before the first round starts.
     round: Option<Round>,
+    /// The pipeline of an aggregation, which follows the last round.
+    merge: Option<Merge>,
     began_ns: u64,
     /// Whether the shards' definitions have already been synchronized for this command.
     has_shared: bool,
@@ -78,7 +81,7 @@ fn entitled(pieces: &[ShardResponse]) -> impl Iterator<Item = &ShardResponse> {
 
 impl FanOut for Coordinator {
     fn advance(&mut self, engine: &mut Engine, call: &mut Call<'_>, mut at: Progress<'_>) -> Next {
-        if self.round.is_none() {
+        if self.round.is_none() && self.merge.is_none() {
             self.start(engine, call, &at);
         }
         while let Some(mut round) = self.round.take() {
@@ -98,7 +101,15 @@ impl FanOut for Coordinator {
                 write::error(call.reply, error.as_bytes());
             }
         }
-        Next::Done
+        match self.merge.take().map(|it| it.advance(engine, call)) {
+            Some(Ok(unfinished)) => self.merge = unfinished,
+            Some(Err(error)) => write::error(call.reply, error.as_bytes()),
+            None => {}
+        }
+        match self.merge {
+            Some(_) => Next::Wait(at.now_ms),
+            None => Next::Done,
+        }
     }
 
     fn has_written(&self) -> bool {
@@ -113,6 +124,7 @@ impl Coordinator {
             argv: argv.iter().map(|it| it.to_vec()).collect(),
             manner: RoundOptions::default(),
             round: None,
+            merge: None,
             began_ns: 0,
             has_shared: false,
             newest: Version::default(),
@@ -222,7 +234,7 @@ impl Coordinator {
         let change = Task::Change(self.newest, self.manner.random);
         match (task, self.command) {
             (Task::Read(_), Some((_, class))) => {
-                return self.merge(engine, call, class, &pieces, missing);
+                return self.merge(engine, call, class, pieces, missing);
             }
             (Task::Check, Some((it, _))) if deletes_documents(&it.spec, &self.words()) => {
                 self.ask(Task::Delete);
@@ -278,11 +290,11 @@ impl Coordinator {
     }
 
     fn merge(
-        &self,
+        &mut self,
         engine: &mut Engine,
         call: &mut Call<'_>,
         class: Class,
-        pieces: &[ShardResponse],
+        pieces: Vec<ShardResponse>,
         missing: Option<String>,
     ) -> Result<()> {
         let (argv, clock) = (self.words(), engine.finding.clock);
@@ -303,7 +315,8 @@ impl Coordinator {
             Class::Search => query::parts::merge_hits(call, words, &bodies, &mut profile),
             Class::Spellcheck => query::parts::merge_misspelled(call, &bodies),
             Class::Aggregate => {
-                aggregate::parts::merge_rows(engine, call, words, &bodies, &mut profile)
+                self.merge = Some(Merge::new(engine, call, words, pieces, profile)?);
+                Ok(())
             }
             Class::Hybrid => {
                 let report = aggregate::hybrid::Report {

@@ -100,7 +100,7 @@ impl Note {
 }
 
 /// A shard's response.
-pub(super) struct ShardResponse {
+pub(crate) struct ShardResponse {
     /// The slots that this response covers.
     pub slots: SlotSet,
     /// The covered slots that are being migrated manually: a node of the target shard, and the keys

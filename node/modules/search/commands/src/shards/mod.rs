@@ -23,6 +23,8 @@ mod round;
 pub(crate) mod version;
 pub(crate) mod wire;
 
+pub(crate) use messages::ShardResponse;
+
 use holdfast_engine::fanout::{SPREAD, Spread};
 use holdfast_engine::{CommandSpec, Flags, linkme};
 

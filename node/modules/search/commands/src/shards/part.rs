@@ -20,7 +20,7 @@ use crate::definitions::{Definitions, Name};
 use crate::rows::{DROP, QUERY, row};
 use crate::state::State;
 use crate::view::with_index;
-use crate::{aggregate, query};
+use crate::{aggregate, query, sliced};
 
 /// An error that makes the coordinating node retry.
 const NOT_SERVING: CmdError = CmdError::Static("TRYAGAIN does not serve these slots");
@@ -56,6 +56,9 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let note = Note::decode(&note).map_err(CmdError::text)?;
     let serving = serving.filter(|it| may_answer(it, &note));
     let mut serving = serving.ok_or(NOT_SERVING)?;
+    if let Some((response, body)) = sliced::take_part(engine, call) {
+        return respond(call, response, body);
+    }
     let is_owner = note.arriving.is_empty();
     if !is_owner {
         serving.owned = note.arriving.iter().map(|it| it.0).collect();
@@ -75,17 +78,32 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     engine.finding.served = None;
     let left = |slot| engine.slot_keys(call.db, slot, if reads { usize::MAX } else { 0 });
     let leaving = serving.leaving.iter();
-    let piece = ShardResponse {
+    let response = ShardResponse {
         leaving: leaving.map(|(it, to)| (*to, (*it, left(*it)))).collect(),
         slots: serving.owned,
         subject: subject(engine, call),
         version: Version::of(engine, call.db),
-        has_failed: body.is_err(),
-        body: body.unwrap_or_else(|error| error.as_bytes().to_vec()),
+        has_failed: false,
+        body: Vec::new(),
     };
-    let head = piece.head();
-    write::bulk_len(call.reply, head.len() + piece.body.len());
-    for bytes in [&head[..], &piece.body, b"\r\n"] {
+    // A paused query reads the current state, so its response must list the current slots and keys.
+    match sliced::keep_part(engine, response) {
+        Some(response) => respond(call, response, body),
+        None => DONE,
+    }
+}
+
+/// Writes `response` with the given body.
+fn respond(
+    call: &mut Call<'_>,
+    mut response: ShardResponse,
+    body: Result<Vec<u8>, CmdError>,
+) -> CmdResult {
+    response.has_failed = body.is_err();
+    response.body = body.unwrap_or_else(|error| error.as_bytes().to_vec());
+    let head = response.head();
+    write::bulk_len(call.reply, head.len() + response.body.len());
+    for bytes in [&head[..], &response.body, b"\r\n"] {
         call.reply.extend_from_slice(bytes);
     }
     DONE
@@ -254,7 +272,13 @@ fn read(
     };
     let write = match class {
         Class::Search => query::parts::write_hits,
-        Class::Spellcheck => query::parts::write_misspelled,
+        Class::Spellcheck => {
+            with_index(engine, call, argv[1], |view, call| {
+                view.require_all_keys()?;
+                query::parts::write_misspelled(view, call, &mut out).map_err(CmdError::text)
+            })?;
+            return Ok(out.0);
+        }
         Class::Aggregate => aggregate::parts::write_rows,
         Class::Hybrid => aggregate::hybrid::write_rankings,
         Class::Info => {
@@ -265,13 +289,12 @@ fn read(
         }
         _ => return reply_of(engine, call, command, argv),
     };
-    with_index(engine, call, argv[1], |view, call| {
-        if class == Class::Spellcheck {
-            view.require_all_keys()?;
-        }
-        write(view, call, words, &mut out).map_err(CmdError::text)
-    })?;
-    Ok(out.0)
+    let query_at = argv.len() - words.len();
+    sliced::start(engine, call, move |view, call| {
+        write(view, call, &call.argv[query_at..], &mut out)?;
+        *call.reply = out.0;
+        Ok(())
+    })
 }
 
 /// Counts the documents of the named index that this shard's response covers.

@@ -169,7 +169,7 @@ impl Target {
 
     /// Returns the distance to the nearest of the concatenated `vectors`. A NaN distance counts as
     /// infinite.
-    pub(super) fn distance(&self, vectors: &[u8]) -> f64 {
+    pub(crate) fn distance(&self, vectors: &[u8]) -> f64 {
         let singles = &self.singles;
         let distances =
             vectors

@@ -307,17 +307,17 @@ impl Vectors {
         self.written.len()
     }
 
-    /// Returns the exact distance to the document's nearest vector. `read` fetches the field from
-    /// the key if the index has no copy.
-    pub(crate) fn distance<'k>(
+    /// Returns the exact distance to the document's nearest vector. `in_key` computes it from the
+    /// key if the index has no copy.
+    pub(crate) fn distance(
         &self,
         target: &Target,
         doc: u32,
-        read: impl FnOnce() -> Option<Cow<'k, [u8]>>,
+        in_key: impl FnOnce() -> Option<f64>,
     ) -> Option<f64> {
         match self.written.get(doc)? {
             Written::Copied(vectors) => Some(target.distance(vectors)),
-            Written::InKey(_) => read().map(|vector| target.distance(&vector)),
+            Written::InKey(_) => in_key(),
         }
     }
 

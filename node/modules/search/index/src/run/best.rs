@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use super::Hit;
+use super::{Hit, Ticker};
 use crate::fields::numbers;
 use crate::{DocId, Sortable};
 
@@ -24,16 +24,18 @@ pub(super) struct Best<'a> {
     kept: Vec<Ranked<'a>>,
     /// The best hit discarded so far. Hits that sort after it can be rejected immediately.
     bar: Option<Ranked<'a>>,
+    ticker: Ticker<'a>,
 }
 
 impl<'a> Best<'a> {
     /// Creates an empty collector. `limit` must be at least 1.
-    pub(super) fn new(limit: usize, ascending: bool) -> Best<'a> {
+    pub(super) fn new(limit: usize, ascending: bool, ticker: Ticker<'a>) -> Best<'a> {
         Best {
             limit,
             ascending,
             kept: Vec::new(),
             bar: None,
+            ticker,
         }
     }
 
@@ -110,9 +112,10 @@ impl<'a> Best<'a> {
 
     fn cut(&mut self) {
         if self.kept.len() > self.limit {
-            let (_, bar, _) = self
-                .kept
-                .select_nth_unstable_by(self.limit, |a, b| Self::order(self.ascending, a, b));
+            let (_, bar, _) = self.kept.select_nth_unstable_by(self.limit, |a, b| {
+                self.ticker.spend(1);
+                Self::order(self.ascending, a, b)
+            });
             self.bar = Some(*bar);
             self.kept.truncate(self.limit);
         }
@@ -120,8 +123,11 @@ impl<'a> Best<'a> {
 
     pub(super) fn finish(mut self) -> Vec<Hit> {
         self.cut();
-        self.kept
-            .sort_unstable_by(|a, b| Self::order(self.ascending, a, b));
-        self.kept.iter().map(|ranked| ranked.hit).collect()
+        self.kept.sort_unstable_by(|a, b| {
+            self.ticker.spend(1);
+            Self::order(self.ascending, a, b)
+        });
+        let kept = self.kept.iter().inspect(|_| self.ticker.spend(1));
+        kept.map(|ranked| ranked.hit).collect()
     }
 }

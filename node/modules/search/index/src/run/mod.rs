@@ -14,6 +14,8 @@ mod set;
 pub use options::{Hashes, Order, Scorer, Search};
 pub use reasons::Reason;
 
+use std::cell::Cell;
+
 use best::Best;
 use nearest::Distances;
 use node::Node;
@@ -25,8 +27,9 @@ use crate::schema::Mask;
 use crate::store::END;
 use crate::{DocId, Error, Index, Language, Query, Sortable};
 
-/// Number of work steps between timeout checks. A step takes a few nanoseconds.
-const STEPS: usize = 16_384;
+/// Number of work steps between calls of [`Search::timed_out`]. A step takes between a few
+/// nanoseconds and, with a key filter, a few hundred. The simulator's indexes are tiny.
+const STEPS: usize = if cfg!(madsim) { 4 } else { 512 };
 
 /// Base memory budget in bytes for a query's materialized sets. It grows by [`SETS_SIZE_PER_DOC`]
 /// for each document in the index.
@@ -89,6 +92,33 @@ impl Index {
             hits,
             distances: run.distances,
         })
+    }
+}
+
+/// Calls [`Search::timed_out`] during work that cannot be aborted, such as a sort, so that the
+/// caller can still pause.
+struct Ticker<'a> {
+    poll: Option<&'a dyn Fn() -> bool>,
+    steps: Cell<usize>,
+}
+
+impl<'a> Ticker<'a> {
+    fn new(search: &Search<'a>) -> Ticker<'a> {
+        Ticker {
+            poll: search.timed_out,
+            steps: Cell::new(0),
+        }
+    }
+
+    #[inline]
+    fn spend(&self, steps: usize) {
+        self.steps.set(self.steps.get() + steps);
+        if self.steps.get() >= STEPS
+            && let Some(poll) = self.poll
+        {
+            self.steps.set(0);
+            poll();
+        }
     }
 }
 
@@ -292,7 +322,7 @@ impl<'a> Run<'a> {
                 ..
             }
         );
-        let mut best = Best::new(limit, !is_descending);
+        let mut best = Best::new(limit, !is_descending, Ticker::new(self.search));
         self.each_match(&mut root, |run, root, doc| {
             total += 1;
             let meta = index.docs.value(doc);

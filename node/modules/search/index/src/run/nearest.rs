@@ -5,10 +5,10 @@
 
 use holdfast_vector::Query as Walk;
 
-use super::Run;
 use super::node::Node;
 use super::plan::collected;
 use super::set::Combine;
+use super::{Run, Ticker};
 use crate::Error;
 use crate::fields::{Target, Vectors};
 use crate::query::{Effort, Goal, VectorQuery};
@@ -102,8 +102,9 @@ impl<'a> Run<'a> {
         let steps = 1 + quest.vectors.options.dims / 32;
         let (index, hashes) = (self.index, self.search.hashes);
         for doc in docs.into_iter().take_while(|_| self.spend(steps)) {
-            let read = || hashes?.field(index.docs.name(doc), quest.path);
-            if let Some(distance) = quest.vectors.distance(&quest.target, doc, read) {
+            let to_target = |vector: &[u8]| quest.target.distance(vector);
+            let in_key = || hashes?.measure(index.docs.name(doc), quest.path, &to_target);
+            if let Some(distance) = quest.vectors.distance(&quest.target, doc, in_key) {
                 visit(doc, distance);
             }
         }
@@ -136,13 +137,14 @@ impl<'a> Run<'a> {
     fn surrounding(&mut self, quest: &VectorSearch<'_>, radius: f64) -> Option<Vec<u32>> {
         let outside = radius * (1.0 + quest.effort.epsilon);
         let mut walk = quest.walk(32);
+        let accept = self.polling(|_| true);
         while !quest.is_scan_quicker(quest.vectors.len() / 2, walk, STEP_IN_VECTORS)
             && self.spend(walk.width * 64)
         {
             let docs =
                 quest
                     .vectors
-                    .candidates(&mut self.scratch.graph, &quest.target, walk, |_| true)?;
+                    .candidates(&mut self.scratch.graph, &quest.target, walk, &accept)?;
             let mut beyond = 0;
             self.measure(quest, docs.iter().copied(), |_, distance| {
                 beyond += usize::from(distance > outside)
@@ -170,7 +172,9 @@ impl<'a> Run<'a> {
         let count = count.min(quest.vectors.len());
         let mut found = Distances::new();
         let index = self.index;
+        let ticker = Ticker::new(self.search);
         let order = |a: &(u32, f64), b: &(u32, f64)| {
+            ticker.spend(1);
             let written = |doc| index.docs.value(doc).written;
             a.1.total_cmp(&b.1)
                 .then_with(|| written(a.0).cmp(&written(b.0)))
@@ -192,6 +196,7 @@ impl<'a> Run<'a> {
             None => {
                 let search = self.search;
                 let accepted = |doc: &u32| {
+                    ticker.spend(1);
                     search
                         .accept
                         .is_none_or(|accept| accept(index.docs.name(*doc)))
@@ -200,7 +205,10 @@ impl<'a> Run<'a> {
             }
         }
         trim(&mut found);
-        found.sort_unstable_by_key(|(doc, _)| *doc);
+        found.sort_unstable_by_key(|(doc, _)| {
+            ticker.spend(1);
+            *doc
+        });
         Ok(found)
     }
 
@@ -260,6 +268,15 @@ impl<'a> Run<'a> {
         ))
     }
 
+    /// Wraps the filter of a graph search, so that the caller can pause a wide search.
+    fn polling<F: Fn(u32) -> bool>(&self, accept: F) -> impl Fn(u32) -> bool + use<'a, F> {
+        let ticker = Ticker::new(self.search);
+        move |doc| {
+            ticker.spend(STEP_IN_CODES);
+            accept(doc)
+        }
+    }
+
     /// Searches the graph for at least `count` accepted documents. Retries with a wider search if
     /// too many of the results belong to the same documents.
     fn walk(
@@ -269,6 +286,7 @@ impl<'a> Run<'a> {
         accept: impl Fn(u32) -> bool,
     ) -> Option<Vec<u32>> {
         let mut walk = quest.walk(count);
+        let accept = self.polling(accept);
         while self.spend(walk.width * 64) {
             let docs =
                 quest

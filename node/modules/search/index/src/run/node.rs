@@ -91,6 +91,7 @@ impl Keys<'_> {
         };
         for range in &self.ranges {
             self.numbers.visit(range, |key, doc| {
+                run.spend(1);
                 if self
                     .circle
                     .as_ref()

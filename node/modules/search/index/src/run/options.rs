@@ -1,7 +1,5 @@
 //! Options for executing a query.
 
-use std::borrow::Cow;
-
 use crate::Language;
 
 /// The scoring function.
@@ -50,7 +48,8 @@ type KeyFilter<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 /// Read access to the hash keys from which the documents were indexed.
 pub trait Hashes {
-    fn field(&self, key: &[u8], name: &[u8]) -> Option<Cow<'_, [u8]>>;
+    /// Applies `distance` to the value of a field, if it exists.
+    fn measure(&self, key: &[u8], name: &[u8], distance: &dyn Fn(&[u8]) -> f64) -> Option<f64>;
 }
 
 /// Options for [`Index::search`](crate::Index::search).
@@ -77,8 +76,8 @@ pub struct Search<'a> {
     /// The source of vectors that were put as [`Value::Bytes`](crate::Value::Bytes) and not copied
     /// into the index. Without it, such vectors are not found.
     pub hashes: Option<&'a dyn Hashes>,
-    /// Polled periodically. If it returns `true`, the search fails with
-    /// `Timeout limit was reached`.
+    /// Polled periodically. If it keeps returning `true`, the search fails with
+    /// `Timeout limit was reached`. The caller may also pause the search here.
     pub timed_out: Option<&'a dyn Fn() -> bool>,
     /// Minimum length of a prefix, suffix or infix; shorter ones match nothing. Defaults to 2.
     pub min_prefix: usize,

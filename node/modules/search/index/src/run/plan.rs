@@ -258,7 +258,7 @@ impl<'a> Run<'a> {
         for list in lists {
             let (mut cursor, rarity) = (list.cursor(), self.scoring.rarity(list.len()));
             let mut doc = cursor.advance_in(0, fields);
-            while doc != END {
+            while doc != END && self.spend(1) {
                 let score = || {
                     self.scoring.term(
                         rarity,

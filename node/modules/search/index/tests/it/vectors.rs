@@ -1,7 +1,5 @@
 //! Tests of nearest-neighbour search against exact distances.
 
-use std::borrow::Cow;
-
 use holdfast_index::{Document, Hashes, Index, Order, Search, Value};
 
 use crate::{Random, index, keys, number, run};
@@ -179,8 +177,8 @@ fn vectors_rejected_by_the_graph_are_still_found() {
 struct Stored(Vec<Vec<u8>>);
 
 impl Hashes for Stored {
-    fn field(&self, key: &[u8], name: &[u8]) -> Option<Cow<'_, [u8]>> {
-        (name == b"v").then(|| self.0[number(key)][..].into())
+    fn measure(&self, key: &[u8], name: &[u8], distance: &dyn Fn(&[u8]) -> f64) -> Option<f64> {
+        (name == b"v").then(|| distance(&self.0[number(key)]))
     }
 }
 
