@@ -183,7 +183,7 @@ fn explosive_paths_fail_and_change_nothing() {
         let mut node = node();
         node.engine.config_mut().names_redis = names_redis;
         node.run(&format!("JSON.SET d $ {document}"));
-        node.run("JSON.SET e $ [0]");
+        node.run("JSON.SET e $ [[[[[0]]]]]");
         node.effects();
         for command in [
             format!("GET d {path}"),
@@ -201,7 +201,7 @@ fn explosive_paths_fail_and_change_nothing() {
         assert!(node.effects().is_empty());
         assert_eq!(
             node.run("JSON.MGET d e ."),
-            format!(r#"["{document}" "[0]"]"#)
+            format!(r#"["{document}" "[[[[[0]]]]]"]"#)
         );
 
         // A command that a primary has executed is applied whatever it costs.

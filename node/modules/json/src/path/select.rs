@@ -199,7 +199,11 @@ impl<'a, 's> Search<'a, 's> {
     }
 
     fn found(&mut self, node: Node<'a>) -> Result<(), Fault> {
-        self.count_match(node.memory())?;
+        self.count_match(match node {
+            Node::Packed(bytes) => bytes.len(),
+            // In a deeply nested value, most of the memory is overhead that no command reads.
+            Node::Large(large) => large.memory.min(large.text),
+        })?;
         let place = match self.keeps_places {
             true => self.trail.clone(),
             false => Vec::new(),
