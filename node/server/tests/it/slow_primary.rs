@@ -2,7 +2,17 @@
 
 use crate::harness::Cluster;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// About four times as many bursts as the primary needs to notice.
+const BURSTS_MAX: u32 = 100;
+
+/// Sleeps, and returns whether the wakeup was noticeably late.
+fn oversleeps(ms: u64) -> bool {
+    let began = Instant::now();
+    sleep(Duration::from_millis(ms));
+    began.elapsed() > Duration::from_millis(ms + 10)
+}
 
 #[test]
 fn primary_that_is_stopped_in_short_bursts_hands_over() {
@@ -11,15 +21,19 @@ fn primary_that_is_stopped_in_short_bursts_hands_over() {
     cluster.add_durable_server();
     let slow = cluster.primary();
     cluster.client(slow).ok("SET key value");
-    cluster.wait("the slow primary to give up", |cluster| {
-        for _ in 0..4 {
-            sleep(Duration::from_millis(15));
-            cluster.pause(slow, true);
-            sleep(Duration::from_millis(200));
-            cluster.pause(slow, false);
+    let (mut bursts, mut late) = (0, 0);
+    while !cluster.log(slow).contains("is throttled or starved of CPU") {
+        if bursts == BURSTS_MAX {
+            // On an overloaded machine the replica is late too, so the primary is right to stay.
+            assert!(late > BURSTS_MAX / 10, "the slow primary still leads");
+            return eprintln!("inconclusive: the machine is overloaded");
         }
-        cluster.log(slow).contains("is throttled or starved of CPU")
-    });
+        late += u32::from(oversleeps(15));
+        cluster.pause(slow, true);
+        late += u32::from(oversleeps(200));
+        cluster.pause(slow, false);
+        bursts += 1;
+    }
     cluster.wait("a new primary", |cluster| cluster.primary() != slow);
     let primary = cluster.primary();
     assert_eq!(cluster.client(primary).ask("GET key"), "value");

@@ -162,7 +162,7 @@ fn restarted_node_completes_a_quorum_while_it_loads() {
                 (status.condition, status.applied),
                 (Condition::Loading, None)
             );
-            assert_eq!(status.voters().count(), 3);
+            assert_eq!(status.members.iter().filter(|it| it.voter).count(), 3);
             list.lock().unwrap().is_loading = false;
             a
         };
