@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesOrdered, FuturesUnordered, StreamExt};
@@ -111,6 +112,9 @@ impl Core {
         }
         if self.repair.is_pending() {
             return Err(crate::repair::REPAIRING.to_owned());
+        }
+        if self.applied.is_restoring.load(Ordering::Relaxed) {
+            return Err("it is still loading its data".to_owned());
         }
         let mut answers = FuturesUnordered::new();
         for id in membership.voter_ids().filter(|id| *id != me) {

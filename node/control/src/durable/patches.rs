@@ -26,8 +26,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 type Chunks = mpsc::Sender<io::Result<Bytes>>;
 
-/// Fetches a patch from any other data node, starting with the leader. `reload_time` is the estimated
-/// duration of the alternative.
+/// Fetches a patch from any other data node, starting with the leader. `reload_time` is the
+/// estimated duration of the alternative.
 ///
 /// # Errors
 /// Returns the reason why no member has supplied a patch in time.
@@ -66,8 +66,8 @@ struct WaitLimit<'a> {
 }
 
 impl WaitLimit<'_> {
-    /// Returns the current limit. Unless another data node leads, clients are waiting for this node,
-    /// so it waits no longer than a reload would take.
+    /// Returns the current limit. Unless another data node leads, clients are waiting for this
+    /// node, so it waits no longer than a reload would take.
     fn now(&self) -> Duration {
         let status = self.group.status();
         let leader = status.leader.filter(|leader| *leader != self.group.me());

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! The command itself is still applied, so it emits its usual keyspace event, but it takes its
-//! result from the hint. Valkey replicas and older members ignore the `PING` and compute the result.
+//! result from the hint. Valkey replicas and older members ignore the `PING` and compute the
+//! result.
 
 use crate::call::Call;
 use crate::engine::Engine;

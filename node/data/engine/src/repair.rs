@@ -115,22 +115,22 @@ impl Engine {
         }
     }
 
-    /// Deletes the stale keys that have large values, so that memory never holds both a large value
-    /// and its replacement. Small values stay, because search indexes then only have to process the
-    /// fields that differ.
-    pub fn drop_large_stale(&mut self, stale: &StaleKeys) {
+    /// Deletes the keys in `names` that have huge values and marks them as stale, so that memory
+    /// never holds both such a value and its replacement.
+    pub fn drop_huge(&mut self, names: &KeyNames, stale: &mut StaleKeys) {
         for db in self.used_databases() {
-            for key in &stale.names {
+            for key in names {
                 let stored = self.stored(db, key);
-                if stored.is_some_and(|(value, _)| crate::snapshot::is_large(value)) {
+                if stored.is_some_and(|(value, _)| crate::snapshot::is_huge(value)) {
                     self.remove(db, place(self.hasher, self.config.cluster, None, key), key);
+                    stale.insert(key);
                 }
             }
         }
     }
 
-    /// Replaces the keys in `names`, and all definitions, with those of `source`. Keys that `source`
-    /// lacks are deleted. The replaced keys are no longer stale.
+    /// Replaces the keys in `names`, and all definitions, with those of `source`. Keys that
+    /// `source` lacks are deleted. The replaced keys are no longer stale.
     ///
     /// `source` must hold the state at the position that this engine has applied.
     pub fn replace_stale(
@@ -163,6 +163,8 @@ impl Engine {
                 };
                 self.make_database(db);
                 self.load_key(db, key, expiry, value);
+                // A client may have cached the key as missing.
+                self.feed.changed(db, key);
                 if let Some(access) = access {
                     self.set_access(db, key, access, now_ms);
                 }

@@ -31,7 +31,7 @@ use crate::keyspace::table::Table;
 use crate::repair::KeyNames;
 use crate::slots::SlotFilter;
 use crate::value::{StrRef, Value, ValueRef};
-pub(crate) use large::is_large;
+pub(crate) use large::is_huge;
 use large::{Given, Large, Place};
 
 /// Receives the keys of a snapshot.

@@ -160,7 +160,9 @@ impl QuorumJournal {
     /// Marks the in-memory state as readable again after a repair.
     pub fn end_repair(&mut self) {
         self.replica.end_repair();
-        self.distrusted = false;
+        // The leadership may have ended during the repair, and the notification may still be in
+        // flight.
+        self.distrusted = self.on_leadership(*self.replica.leadership());
     }
 
     /// Marks this node as removed from its shard, which disables all reads.

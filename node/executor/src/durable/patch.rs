@@ -2,8 +2,8 @@
 //! requested for its [repair](super::repair).
 //!
 //! A patch is an RDB file with all definitions and those of the requested keys that exist. Its
-//! auxiliary fields state the log entry and journal position that it reflects, and how many keys the
-//! sender had in total.
+//! auxiliary fields state the log entry and journal position that it reflects, and how many keys
+//! the sender had in total.
 
 use crate::core::Core;
 use crate::durable::snapshot::{SNAPSHOT_STEP_KEYS, SnapshotStep, shard_writer};
@@ -99,8 +99,8 @@ impl PatchReader {
 /// A patch that this node is encoding.
 #[derive(Debug)]
 struct Export {
-    /// Identifies the writes that this node had proposed when it captured the keys. The patch cannot
-    /// be completed until they are committed.
+    /// Identifies the writes that this node had proposed when it captured the keys. The patch
+    /// cannot be completed until they are committed.
     mark: u64,
     /// The last applied entry at the moment when those writes had committed.
     last: Option<EntryId>,
@@ -111,8 +111,8 @@ struct Export {
 pub(crate) struct PatchExports(BTreeMap<SnapshotId, Export>);
 
 impl PatchExports {
-    /// Captures the keys in `names`, provided that this node has applied entry `applied`. All effects
-    /// so far must already be in the journal.
+    /// Captures the keys in `names`, provided that this node has applied entry `applied`. All
+    /// effects so far must already be in the journal.
     pub(crate) fn begin(
         &mut self,
         core: &mut Core,
@@ -143,8 +143,8 @@ impl PatchExports {
         Ok(id)
     }
 
-    /// Records the last applied entry in each patch whose writes have just committed. Must be called
-    /// after every entry.
+    /// Records the last applied entry in each patch whose writes have just committed. Must be
+    /// called after every entry.
     pub(crate) fn settle(&mut self, core: &Core) {
         for export in self.0.values_mut().filter(|export| export.last.is_none()) {
             let replica = core.shard.journal.quorum().map(|it| it.replica());

@@ -11,8 +11,8 @@
 //! Each round also requests the keys of all earlier rounds. Otherwise two keys that clients keep
 //! combining, as with `LMOVE`, would make each other stale forever.
 //!
-//! A repair changes only memory, and the node takes no snapshot in the meantime. After a crash or any
-//! failure, it can therefore still reload its snapshot and log.
+//! A repair changes only memory, and the node takes no snapshot in the meantime. After a crash or
+//! any failure, it can therefore still reload its snapshot and log.
 
 use super::patch::Patch;
 use crate::journal::JournalPos;
@@ -61,7 +61,7 @@ impl Repair {
     }
 
     /// Returns the next step, and starts a round if necessary. `applied` is the last applied entry.
-    pub fn next_step(&mut self, applied: u64) -> RepairStep {
+    pub fn next_step(&mut self, engine: &mut Engine, applied: u64) -> RepairStep {
         if let Some(why) = &self.failure {
             return RepairStep::Reload(why.clone());
         }
@@ -74,6 +74,7 @@ impl Repair {
         self.rounds += 1;
         self.has_emptied_slots = false;
         self.requested.extend(self.stale.names().iter().cloned());
+        engine.drop_huge(&self.requested, &mut self.stale);
         let keys = self.requested.iter().cloned().map(Bytes::from).collect();
         RepairStep::Fetch(KeyRequest { applied, keys })
     }

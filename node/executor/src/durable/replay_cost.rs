@@ -1,8 +1,8 @@
 //! Decides when to take a snapshot because replaying the log would slow down a restart.
 //!
-//! The log's size says little about that: a `ZUNIONSTORE` of a few bytes can run for a second. So the
-//! node adds up the time that it spent on the writes since its last snapshot, and compares it with
-//! the time to load a snapshot.
+//! The log's size says little about that: a `ZUNIONSTORE` of a few bytes can run for a second. So
+//! the node adds up the time that it spent on the writes since its last snapshot, and compares it
+//! with the time to load a snapshot.
 
 use std::time::Duration;
 
@@ -55,8 +55,8 @@ impl ReplayCost {
         self.total += Duration::from_nanos(took_ns);
     }
 
-    /// Accounts for a primary's own writes. `total_ns` is the execution time of all write commands so
-    /// far, which drops to zero when the statistics are reset.
+    /// Accounts for a primary's own writes. `total_ns` is the execution time of all write commands
+    /// so far, which drops to zero when the statistics are reset.
     pub fn set_command_time(&mut self, total_ns: u64) {
         let before = std::mem::replace(&mut self.commands_ns, total_ns);
         self.add_replay(total_ns.checked_sub(before).unwrap_or(total_ns));

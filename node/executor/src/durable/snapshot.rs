@@ -153,7 +153,8 @@ impl Snapshots {
         estimated_load(core) + self.cost.replay()
     }
 
-    /// Asks the log for a snapshot if its entries would take too long to replay. Called periodically.
+    /// Asks the log for a snapshot if its entries would take too long to replay. Called
+    /// periodically.
     pub(crate) fn request_if_replay_is_slow(&mut self, core: &Core) {
         let commands = core.table.entries().iter();
         let writes = commands.filter(|it| it.spec.flags.has(Flags::WRITE));

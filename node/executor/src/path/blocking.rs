@@ -97,6 +97,10 @@ impl Executor {
     /// Re-executes a blocked client's command if it waits for a key in this state. `ready` is the
     /// key's type, or `None` if the key is absent.
     fn try_serve(&mut self, id: ConnId, ready: Option<Type>) {
+        // During a repair, some keys hold uncommitted values. All keys are signaled when it ends.
+        if self.repair.is_some() {
+            return;
+        }
         // Skip a closing client, which would pop an element and never receive it.
         let Some(c) = self.core.conns.get(id).filter(|c| c.close == Close::Open) else {
             return;

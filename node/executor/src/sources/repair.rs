@@ -23,8 +23,7 @@ impl Executor {
         let Some(repair) = &mut self.repair else {
             return RepairStep::Reload("they changed a whole database or too many keys".into());
         };
-        self.core.engine.drop_large_stale(&repair.stale);
-        repair.next_step(applied.map_or(0, |last| last.index))
+        repair.next_step(&mut self.core.engine, applied.map_or(0, |last| last.index))
     }
 
     /// Starts a repair, unless the keys of the uncommitted writes are unknown.
@@ -36,7 +35,8 @@ impl Executor {
         // Running snapshots may contain the uncommitted writes.
         self.give_up_snapshots();
         self.snapshot.abort_all(&mut self.core);
-        // Later entries reuse the journal positions of these writes, so their replies must fail now.
+        // Later entries reuse the journal positions of these writes, so their replies must fail
+        // now.
         self.fail_held_writes();
         self.restart_large_writes();
         self.core.shard.gate.clear();

@@ -122,7 +122,7 @@ impl Executor {
                 let (leader, term) = (None, entry.term);
                 self.take_leadership(Leadership::Follower { leader, term });
             }
-            let waits = !self.listeners.waiting.is_empty() && self.repair.is_none();
+            let waits = !self.listeners.waiting.is_empty();
             let Some(journal) = self.core.shard.journal.quorum_mut() else {
                 break;
             };

@@ -1,5 +1,5 @@
-//! Tests that recovery costs what was lost: a former primary rolls back only its uncommitted writes,
-//! and a restart does not repeat expensive commands.
+//! Tests that recovery costs what was lost: a former primary rolls back only its uncommitted
+//! writes, and a restart does not repeat expensive commands.
 
 use crate::harness::client::words;
 use crate::harness::{Cluster, NodeRef};
@@ -36,7 +36,7 @@ fn lose_writes(cluster: &mut Cluster, old: NodeRef, new: NodeRef, script: &str) 
     client.send(&[b"EVAL", endless.as_bytes(), b"0"]).unwrap();
     cluster.wait("the script", |it| it.log(old).contains("has written"));
     cluster.pause(old, true);
-    cluster.wait("a new primary", |it| figure(it, new, "role") == "primary");
+    cluster.wait("a new primary", |it| figure(it, new, "role") == "leader");
 }
 
 fn wait_for_equal_data(cluster: &mut Cluster, nodes: [NodeRef; 2]) {
@@ -70,11 +70,25 @@ fn a_former_primary_fetches_only_the_keys_of_its_lost_writes() {
     assert_eq!(repairs_and_reloads(&cluster, old), ["1", "0"]);
 
     cluster.kill(new);
-    cluster.wait("a takeover", |it| figure(it, old, "role") == "primary");
+    cluster.wait("a takeover", |it| figure(it, old, "role") == "leader");
     let mut client = cluster.client(old);
     assert_eq!(client.ask("LPOP active"), "a job with the number 1");
     assert_eq!(client.ask("FT.SEARCH docs @kind:{kept} LIMIT 0 0"), "2");
     assert_eq!(client.ask("FT.SEARCH docs @kind:{lost} LIMIT 0 0"), "0");
+}
+
+#[test]
+fn a_repair_invalidates_a_key_that_was_cached_as_missing() {
+    let (mut cluster, old, new) = server();
+    let mut caching = cluster.client(old);
+    caching.run("HELLO 3");
+    caching.ok("CLIENT TRACKING ON");
+    assert_eq!(caching.ask("EXISTS copy"), "0");
+    lose_writes(&mut cluster, old, new, "redis.call('SET', 'key', 'lost')");
+    cluster.client(new).ok("SET key kept");
+    assert_eq!(cluster.client(new).ask("COPY key copy"), "1");
+    cluster.pause(old, false);
+    assert!(words(&caching.receive().unwrap()).contains("invalidate"));
 }
 
 #[test]

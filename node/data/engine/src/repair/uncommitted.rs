@@ -58,8 +58,8 @@ impl Uncommitted {
 impl Engine {
     /// Starts or continues recording modified keys, and forgets those whose writes have committed.
     ///
-    /// The effects of every change so far must end at or before journal position `executed`, so this
-    /// must not be called during a script.
+    /// The effects of every change so far must end at or before journal position `executed`, so
+    /// this must not be called during a script.
     pub fn track_uncommitted(&mut self, executed: u64, committed: u64) {
         let list = &mut self.uncommitted;
         // Changes from before the recording started are unknown.

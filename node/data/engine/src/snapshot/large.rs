@@ -19,13 +19,13 @@ const HUGE_ELEMENTS: usize = 100_000;
 const HUGE_BYTES: usize = 16 << 20;
 
 /// Returns whether a value is captured in chunks.
-pub(crate) fn is_large(value: ValueRef<'_>) -> bool {
+pub(super) fn is_large(value: ValueRef<'_>) -> bool {
     exceeds(value, ELEMENTS_MAX, BYTES_MAX)
 }
 
 /// Returns whether a write should wait for chunked capture instead of capturing the value
 /// synchronously.
-pub(super) fn is_huge(value: ValueRef<'_>) -> bool {
+pub(crate) fn is_huge(value: ValueRef<'_>) -> bool {
     exceeds(value, HUGE_ELEMENTS, HUGE_BYTES)
 }
 
