@@ -33,7 +33,7 @@ const ELECTION_LIMIT: Duration = Duration::from_secs(3);
 const ELECTION_POLL: Duration = Duration::from_millis(20);
 /// How long `CLUSTER FORGET` and `CLUSTER RESET` wait for the shard to remove a member.
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
-/// How long a failover command waits for the successor's search indexes. Together with the transfer,
+/// How long a failover command waits for the successor's search indexes. With the transfer,
 /// this must fit in the timeout of `SENTINEL FAILOVER`.
 pub const INDEX_LIMIT: Duration = Duration::from_secs(20);
 /// How long `CLUSTER REPLICATE` waits for the shard to admit this node.

@@ -5,7 +5,6 @@
 
 use crate::connection::{ConnId, State};
 use crate::executor::Executor;
-use crate::persist::aof::LogState;
 use crate::table::{Entry, Special};
 use holdfast_engine::task::Status;
 use holdfast_engine::{CommandSpec, Flags, Group, Key};
@@ -50,7 +49,7 @@ impl Executor {
 
     /// Whether the graphs are worth saving: the keys are complete and will survive a restart.
     fn saves_graphs(&self) -> bool {
-        let has_files = self.persist.has_points() || self.aof.state() != LogState::Off;
+        let has_files = self.persist.has_points() || self.core.config.yes("appendonly");
         (has_files || self.core.settings.mode.is_durable()) && !self.is_replaying()
     }
 
@@ -140,7 +139,7 @@ impl Executor {
             .is_some_and(|c| c.waits_since_ms.is_none_or(is_recent))
     }
 
-    /// Parks a command. It keeps its place among the waiting ones, unless it is new or `has_worked`.
+    /// Parks a command. It keeps its place in the queue, unless it is new or `has_worked`.
     fn park_for_index(&mut self, id: ConnId, argv: &[&[u8]], has_worked: bool) {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
