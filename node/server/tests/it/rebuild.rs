@@ -264,3 +264,19 @@ fn shard_cannot_be_rebuilt_from_a_witness() {
     cluster.start(witness);
     cluster.router().run("SET k 1");
 }
+
+#[test]
+fn dry_run_does_not_advise_a_rebuild_from_a_damaged_snapshot() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["durability quorum"]);
+    cluster.start(node);
+    let shard = cluster.client(node).ask("CLUSTER MYSHARDID");
+    cluster.stop(node);
+    let log = cluster.node_dir(node).join("raft").join(shard);
+    std::fs::create_dir_all(log.join("snapshots")).expect("created");
+    std::fs::write(log.join("snapshots/current"), [1; 64]).expect("written");
+    let (success, output) = rebuild(&cluster, node, &[]);
+    assert!(!success, "{output}");
+    assert!(output.contains("Nothing can be rebuilt"), "{output}");
+    assert!(!output.contains("--accept-data-loss"), "{output}");
+}

@@ -90,8 +90,10 @@ fn restarted_primary_reports_its_successor() {
             return false;
         };
         let reply = client.run("SENTINEL get-master-addr-by-name mymaster");
-        named = words(&reply);
-        reply != Reply::Null
+        // A node that is slow to reach its quorum names the previous primary, flagged as down.
+        let flags = words(&client.run("SENTINEL master mymaster"));
+        named = words(&client.run("SENTINEL get-master-addr-by-name mymaster"));
+        reply != Reply::Null && !flags.contains("s_down")
     });
     assert_eq!(named, to);
 }
