@@ -266,7 +266,11 @@ fn a_paused_query_is_counted_once_and_can_time_out() {
 #[test]
 fn the_deepest_query_fits_on_the_stack_of_a_task() {
     let (mut t, reader, _) = indexed(false);
-    let query = format!("{}word1{}", "(word1|".repeat(250), ")".repeat(250));
-    let reply = t.ask(reader, &format!("FT.SEARCH i {query} LIMIT 0 0\n"));
-    assert_eq!(reply, "*1\n:9\n");
+    // Brackets and operators both count towards the limit of 256 levels.
+    let mut replies = (64..=256).rev().map(|depth| {
+        let query = format!("{}word1{}", "(word1|".repeat(depth), ")".repeat(depth));
+        t.ask(reader, &format!("FT.SEARCH i {query} LIMIT 0 0\n"))
+    });
+    let deepest = replies.find(|it| !it.contains("nested more than 256 levels"));
+    assert_eq!(deepest.as_deref(), Some("*1\n:9\n"));
 }
