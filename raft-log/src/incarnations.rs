@@ -51,7 +51,8 @@ pub const SUPERSEDED: &str = "superseded";
 pub const OLD_COPY: &str = "this directory is an old copy of a member's directory, or another \
      process is running with a copy of it. It lacks votes and entries that the member has \
      acknowledged, and must not participate. If another data node of the shard is healthy, empty \
-     the directory, join as a new node with CLUSTER MEET and CLUSTER REPLICATE, and run CLUSTER \
+     the directory and start again. In a cluster, then \
+     join as a new node with CLUSTER MEET and CLUSTER REPLICATE, and run CLUSTER \
      FORGET for the old ID. If none is left, keep it: 'holdfast-server rebuild-shard' can rebuild \
      the shard from it";
 const FILE_MAX: u64 = 1 << 20;

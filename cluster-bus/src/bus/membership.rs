@@ -156,8 +156,8 @@ impl Bus {
     /// starting. If the peer is a cluster node, the link stays open, because it would otherwise
     /// reconnect ten times per second.
     ///
-    /// A `MEET` from another durable server gets a reply, so that the sender learns of the conflict.
-    /// The sender rejects that reply and closes the link.
+    /// A `MEET` from another durable server gets a reply, so that the sender learns of the
+    /// conflict. The sender rejects that reply and closes the link.
     pub(super) fn reject_node(
         &mut self,
         link: LinkId,

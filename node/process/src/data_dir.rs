@@ -63,7 +63,8 @@ pub fn check_data_matches_durability(config: &Config) -> io::Result<()> {
             // log.
             return Err(io::Error::other(format!(
                 "{} holds keys, but there is no log in {}, and 'durability quorum' reads only the \
-                 log. If this node has lost its log, start with an empty directory, join the node \
+                 log. If this node has lost its log, start with an empty directory. In a cluster, \
+                 then join the node \
                  with CLUSTER MEET and CLUSTER REPLICATE, and run CLUSTER FORGET for the old ID. \
                  If the keys were saved under 'durability async', 'holdfast make-durable' \
                  converts them for a server without a cluster. To start without them, move the \

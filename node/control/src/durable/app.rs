@@ -291,8 +291,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Rolls back uncommitted writes, if memory still contains any. Used when this node becomes leader
-    /// again with writes left from an earlier leadership.
+    /// Rolls back uncommitted writes, if memory still contains any. Used when this node becomes
+    /// leader again with writes left from an earlier leadership.
     ///
     /// # Errors
     /// Returns any disk or log error.

@@ -22,8 +22,8 @@ impl Shard {
     /// Works on the rollback until the executor can apply entries again. The caller must hold the
     /// `turn` lock.
     ///
-    /// Returns the index of the next entry to apply. A reload can advance it, because the leader may
-    /// have sent a newer snapshot in the meantime.
+    /// Returns the index of the next entry to apply. A reload can advance it, because the leader
+    /// may have sent a newer snapshot in the meantime.
     pub(super) async fn roll_back(&self) -> io::Result<u64> {
         let group = self
             .group

@@ -244,8 +244,9 @@ impl Control {
         let why = format!(
             "the shard was rebuilt from another node as well, and continues with node {rival}. \
              This node is stopping to prevent two shards from serving the same slots. To continue \
-             with the other node, empty this directory and rejoin with CLUSTER MEET and CLUSTER \
-             REPLICATE. To continue with this node, stop the other one permanently and run \
+             with the other node, empty this directory and start again. In a cluster, then \
+             rejoin with CLUSTER MEET and CLUSTER REPLICATE. \
+             To continue with this node, stop the other one permanently and run \
              'holdfast-server rebuild-shard' here again"
         );
         // Stop the group. The control loop then handles this like any other failure of a Raft

@@ -111,8 +111,8 @@ async fn check_roles(
             _ => continue,
         };
         return Err(ControlError::Files(format!(
-            "{} contains the log of {what}. To change this node's role, remove it from all shards \
-             with CLUSTER RESET and empty its directory",
+            "{} contains the log of {what}. To change this node's role, empty its directory. In a \
+             cluster, first remove it from all shards with CLUSTER RESET",
             dir.display()
         )));
     }
@@ -437,8 +437,8 @@ impl Control {
                     .map_err(member::MemberError::from)?;
             } else {
                 info!(
-                    "This node has no data of shard {shard} yet. If none arrives within a minute, \
-                     run CLUSTER REPLICATE again"
+                    "This node has no data of shard {shard} yet. If none arrives within a minute \
+                     and this is a cluster, run CLUSTER REPLICATE again"
                 );
             }
         }
@@ -485,7 +485,7 @@ impl Control {
                 }
                 false => warn!(
                     "This witness has no log of shard {shard} yet. If none arrives within a \
-                     minute, run CLUSTER REPLICATE again"
+                     minute and this is a cluster, run CLUSTER REPLICATE again"
                 ),
             }
             self.witness.insert(shard, group);

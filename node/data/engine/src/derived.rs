@@ -58,6 +58,12 @@ pub trait Derived: Any + Send {
     /// for unknown keys.
     fn holds_write(&mut self, db: u16, key: Option<&[u8]>) -> bool;
 
+    /// Returns whether a script should wait for more steps. Once it runs, its queries cannot wait.
+    fn holds_script(&mut self, db: u16) -> bool;
+
+    /// Returns the definition that `command` currently refers to, such as that of an index.
+    fn target(&self, engine: &Engine, command: Request<'_>, db: u16) -> Option<Vec<u8>>;
+
     /// If `command` would delete too many keys for one step, returns a batch of them. The caller
     /// may delete them and ask again before it executes the command.
     fn early_deletions(
@@ -306,6 +312,18 @@ impl Engine {
     pub fn derived_holds_write(&mut self, db: u16, key: Option<&[u8]>) -> bool {
         let mut all = self.feed.derived.all.iter_mut();
         all.any(|it| it.holds_write(db, key))
+    }
+
+    /// Returns whether [`Derived::holds_script`] is true for any state.
+    pub fn derived_holds_script(&mut self, db: u16) -> bool {
+        let mut all = self.feed.derived.all.iter_mut();
+        all.any(|it| it.holds_script(db))
+    }
+
+    /// Returns the [`Derived::target`] of a command.
+    pub fn derived_target(&self, command: Request<'_>, db: u16) -> Option<Vec<u8>> {
+        let mut all = self.feed.derived.all.iter();
+        all.find_map(|it| it.target(self, command, db))
     }
 
     /// Returns the [`Derived::early_deletions`] of all states.

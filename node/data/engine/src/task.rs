@@ -106,8 +106,8 @@ impl Engine {
         self.with_tasks(|tasks, _| tasks.cancel(ticket));
     }
 
-    /// Returns [`may_show`](Self::may_show) as a filter that outlives the current command, or `None`
-    /// if it accepts all keys. The command must not call `may_show` afterwards.
+    /// Returns [`may_show`](Self::may_show) as a filter that outlives the current command, or
+    /// `None` if it accepts all keys. The command must not call `may_show` afterwards.
     pub fn take_key_filter(&mut self) -> Option<crate::KeyFilter> {
         if !self.restricts_keys() {
             return None;

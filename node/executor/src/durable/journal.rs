@@ -54,7 +54,7 @@ const PIECE_BYTES: usize = 32;
 const REBUILDING: &str = "LOADING This node is rebuilding its data: it was the primary, and some of its writes may not be committed";
 /// Error for a node that has been removed from its shard.
 const REMOVED_FROM_SHARD: &str = "CLUSTERDOWN This node was removed from its shard while it was offline, \
-     and its data is stale. Rejoin it with CLUSTER REPLICATE";
+     and its data is stale. In a cluster, rejoin it with CLUSTER REPLICATE";
 /// Error for writes while the uncommitted backlog is too large.
 const BACKLOG_FULL: &str =
     "NOREPLICAS Too many writes waiting for the quorum of this shard. Try again later.";

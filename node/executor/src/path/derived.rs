@@ -14,6 +14,9 @@ use smallvec::SmallVec;
 /// client.
 const WAIT_MS: u64 = 30_000;
 
+const TARGET_CHANGED: &str = "ERR The index or its alias was redefined while its documents were \
+    being deleted. Some documents were deleted, and no index was dropped";
+
 /// Returns whether this is a module command that accesses keys without naming them.
 #[inline]
 pub(crate) fn finds_keys(spec: &CommandSpec) -> bool {
@@ -103,6 +106,10 @@ impl Executor {
                 Status::Gone => {}
             }
         }
+        if finds_keys(entry.spec) && self.has_lost_target(id, entry, argv) {
+            self.reject(id, entry, TARGET_CHANGED);
+            return true;
+        }
         // Do not delay a large write whose arguments were already put in the Raft log in advance.
         // It must execute now.
         if self.large_writes.executing().is_some() || !self.may_wait_longer(id) {
@@ -112,6 +119,7 @@ impl Executor {
             self.park_for_index(id, argv, false);
         } else if finds_keys(entry.spec) && self.deletes_early(id, entry, argv) {
             self.park_for_index(id, argv, true);
+            self.pin_target(id, entry, argv);
             self.deriving.retry_soon();
         } else {
             return false;
@@ -145,7 +153,10 @@ impl Executor {
             return;
         };
         let goes_last = has_worked || c.waits_since_ms.is_none();
-        c.waits_since_ms.get_or_insert(self.core.now.mono_ms());
+        if goes_last {
+            self.deriving.targets.remove(&id);
+            c.waits_since_ms = Some(self.core.now.mono_ms());
+        }
         self.deriving.await_one(&self.core);
         self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
         if goes_last {
@@ -204,6 +215,32 @@ impl Executor {
             })
     }
 
+    /// Records which index a parked command has begun to delete documents from.
+    fn pin_target(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
+        let (conns, targets) = (&self.core.conns, &mut self.deriving.targets);
+        targets.retain(|id, _| conns.get(*id).is_some());
+        let target = self
+            .core
+            .engine
+            .derived_target((entry.spec, argv), conns[id].db);
+        if let Some(pinned) = conns[id].waits_since_ms.zip(target) {
+            targets.insert(id, pinned);
+        }
+    }
+
+    /// Whether a command that has begun to delete documents now refers to a different index, for
+    /// example because an alias was updated. It must not delete that index's documents too.
+    #[cold]
+    fn has_lost_target(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        let (Some((since_ms, pinned)), Some(c)) =
+            (self.deriving.targets.get(&id), self.core.conns.get(id))
+        else {
+            return false;
+        };
+        let target = || self.core.engine.derived_target((entry.spec, argv), c.db);
+        c.waits_since_ms == Some(*since_ms) && target().is_some_and(|it| it != *pinned)
+    }
+
     /// Whether a command needs a search index that is not up to date. For `EXEC`, checks each
     /// queued command.
     fn needs_index(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
@@ -214,6 +251,7 @@ impl Executor {
         let (engine, db) = (&mut self.core.engine, c.db);
         let mut is_early = |entry: &Entry, argv: &[&[u8]]| {
             finds_keys(entry.spec) && engine.derived_holds_back((entry.spec, argv), db, unix_ms)
+                || entry.runs_scripts && engine.derived_holds_script(db)
         };
         match c
             .transaction

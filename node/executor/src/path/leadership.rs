@@ -38,8 +38,8 @@ impl Executor {
         self.release_committed();
     }
 
-    /// Updates the engine's list of keys with uncommitted writes, which this node needs to roll those
-    /// writes back if it loses the leadership.
+    /// Updates the engine's list of keys with uncommitted writes, which this node needs to roll
+    /// those writes back if it loses the leadership.
     pub(crate) fn track_uncommitted(&mut self) {
         let core = &mut self.core;
         let Some(replica) = core.shard.journal.quorum().map(|it| it.replica()) else {

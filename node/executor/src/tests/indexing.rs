@@ -101,6 +101,36 @@ fn a_large_index_is_dropped_with_its_documents_over_several_turns() {
 }
 
 #[test]
+fn a_drop_in_batches_does_not_follow_its_alias_to_another_index() {
+    let (mut t, [id, other, _]) = with_index("TAG");
+    ask(
+        &mut t,
+        id,
+        "FT.CREATE j PREFIX 1 e SCHEMA v TAG\nFT.ALIASADD a i\nHSET e v 1\n",
+    );
+    fill(&mut t, id, "");
+    t.send(id, "FT.DROPINDEX a DD\n");
+    assert_eq!(ask(&mut t, other, "FT.ALIASUPDATE a j\n").0, "+OK\n");
+    settle(&mut t);
+    assert!(
+        t.read(id)
+            .starts_with("-ERR The index or its alias was redefined")
+    );
+    assert_eq!(ask(&mut t, id, "FT.SEARCH j * LIMIT 0 0\n").0, "*1\n:1\n");
+}
+
+#[test]
+fn a_script_can_query_right_after_a_bulk_write() {
+    let (mut t, [id, other, _]) = with_index(GRAPH);
+    t.send(id, &format!("MULTI\n{}EXEC\n", writes(0..2000)));
+    while t.ex.core.engine.dbsize(0) == 0 {
+        t.pass(0);
+    }
+    let script = "EVAL_RO \"return redis.call('FT.SEARCH', 'i', '*', 'LIMIT', 0, 0)\" 0\n";
+    assert_eq!(ask(&mut t, other, script).0, "*1\n:2000\n");
+}
+
+#[test]
 fn queries_are_answered_during_mass_expiry() {
     let (mut t, [id, ..]) = with_index("TAG");
     // With a second index, a turn can expire more keys than it can remove from the indexes.

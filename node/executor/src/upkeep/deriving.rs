@@ -2,7 +2,9 @@
 //! search indexes.
 
 use super::graph_file::GraphFile;
+use crate::connection::ConnId;
 use crate::core::Core;
+use std::collections::BTreeMap;
 
 /// The CPU time of a slice, and its maximum number of steps.
 const TURN_US: u64 = 500;
@@ -26,6 +28,9 @@ pub(crate) struct Deriving {
     /// Monotonic time at which waiting commands are retried.
     retry_at_ms: Option<u64>,
     pub graphs: GraphFile,
+    /// The clients that delete an index's documents in batches. For each, the start of its current
+    /// wait, which identifies the command, and the definition of the index.
+    pub targets: BTreeMap<ConnId, (u64, Vec<u8>)>,
 }
 
 impl Deriving {

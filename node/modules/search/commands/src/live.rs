@@ -336,6 +336,11 @@ impl Live {
             }
     }
 
+    /// Returns whether the index has been built, but has since fallen far behind the writes.
+    pub fn lags(&self) -> bool {
+        self.backfill.is_none() && self.pace.is_behind(self.pending.len())
+    }
+
     /// Returns whether the backlog is too large even for a query that cannot wait.
     pub fn is_behind(&self, now_ms: u64) -> bool {
         self.backfill.is_some()

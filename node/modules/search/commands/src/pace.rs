@@ -19,12 +19,14 @@ const BURST_MAX: usize = 64;
 pub(crate) struct Pace {
     /// A moving average of the work per key.
     key_us: usize,
+    /// The expected work for a new document. The average can be far lower after deletions.
+    new_key_us: usize,
     /// The number of keys that became pending since the last background step.
     recent: usize,
     /// While the backlog is full, a write is admitted only if fewer keys than this are pending.
     ///
-    /// Each write lowers it. Writers thus wait for all of a backlog that they caused. They are only
-    /// slowed down by one that they found, for example on a newly promoted replica.
+    /// Each written key lowers it. Writers thus wait for all of a backlog that they caused. They
+    /// are only slowed down by one that they found, for example on a newly promoted replica.
     ceiling: Option<usize>,
     /// The number of pending keys when the current command was admitted.
     admitted_at: Option<usize>,
@@ -32,24 +34,22 @@ pub(crate) struct Pace {
     queried_us: usize,
     /// Whether writes must wait until those queries have finished.
     is_closed: bool,
-    /// The number of keys that became pending while the index was frozen.
-    deferred: usize,
 }
 
 impl Pace {
     pub fn new(key_us: usize) -> Pace {
         Pace {
             key_us,
+            new_key_us: key_us,
             ..Pace::default()
         }
     }
 
     pub fn on_pending(&mut self, is_frozen: bool) {
         self.recent += 1;
-        if is_frozen {
-            // A query causes this backlog, so writers will not have to wait for all of it.
-            (self.deferred, self.ceiling) = (self.deferred + 1, None);
-        }
+        // If a query causes the backlog, writers will not have to wait for all of it.
+        let ceiling = self.ceiling.filter(|_| !is_frozen);
+        self.ceiling = ceiling.map(|it| it.saturating_sub(1));
     }
 
     /// Records a slice of a paused query. `has_room` is whether more keys may change under it.
@@ -63,10 +63,11 @@ impl Pace {
         (self.queried_us, self.is_closed) = (0, false);
     }
 
-    /// Returns whether a write to a frozen index may run now. The backlog grows with the time of the
-    /// queries, so that catching up does not take much longer than they did.
+    /// Returns whether a write to a frozen index may run now. The backlog grows with the time of
+    /// the queries, so that catching up does not take much longer than they did.
     pub fn admits_frozen(&self, pending: usize) -> bool {
-        !self.is_closed && pending.saturating_mul(self.key_us) <= FROZEN_US + self.queried_us / 2
+        let allowed_us = (FROZEN_US + self.queried_us / 2).min(BEHIND_US / 2);
+        !self.is_closed && pending.saturating_mul(self.key_us.max(self.new_key_us)) <= allowed_us
     }
 
     pub fn on_indexed(&mut self, work_us: usize) {
@@ -74,7 +75,6 @@ impl Pace {
     }
 
     pub fn on_drained(&mut self) {
-        self.deferred = 0;
         self.ceiling = None;
     }
 
@@ -84,8 +84,7 @@ impl Pace {
 
     pub fn after_write(&mut self) {
         if let Some(pending) = self.admitted_at.take() {
-            let lowered = self.ceiling.map_or(pending, |it| it.saturating_sub(1));
-            self.ceiling = Some(lowered.min(pending + BURST_MAX));
+            self.ceiling = Some(self.ceiling.unwrap_or(pending).min(pending + BURST_MAX));
         }
     }
 
@@ -94,9 +93,8 @@ impl Pace {
     }
 
     /// Recent keys do not count, so that a transaction or script can query what it has written.
-    /// Neither do the keys that a paused query has deferred.
     pub fn is_behind(&self, pending: usize) -> bool {
-        let older = pending.saturating_sub(self.recent + self.deferred);
+        let older = pending.saturating_sub(self.recent);
         older.saturating_mul(self.key_us) > BEHIND_US
     }
 
@@ -122,11 +120,32 @@ mod tests {
     }
 
     #[test]
+    fn a_large_transaction_waits_for_an_inherited_backlog_of_its_size() {
+        let mut pace = Pace::new(300);
+        assert!(pace.admit(1000));
+        for _ in 0..1000 {
+            pace.on_pending(false);
+            pace.after_write();
+        }
+        assert!((3..2000).all(|pending| !pace.admit(pending)));
+    }
+
+    #[test]
+    fn writes_during_a_long_query_do_not_put_the_index_behind() {
+        let mut pace = Pace::new(300);
+        (0..100).for_each(|_| pace.on_indexed(2));
+        pace.on_query_slice(60_000_000, true);
+        let admitted = (0..).take_while(|it| pace.admits_frozen(*it)).count();
+        assert!(!Pace::new(300).is_behind(admitted), "{admitted}");
+    }
+
+    #[test]
     fn an_inherited_backlog_shrinks_while_writes_continue() {
         let (mut pace, mut pending) = (Pace::new(300), 10_000);
         for _ in 0..100 {
             pending -= 10;
             while pace.admit(pending) {
+                pace.on_pending(false);
                 pace.after_write();
                 pending += 1;
             }

@@ -252,6 +252,16 @@ impl Derived for State {
         self.indexes.of(Some(db)).any(|it| it.holds_write(key))
     }
 
+    fn holds_script(&mut self, db: u16) -> bool {
+        self.indexes.of(Some(db)).any(|it| it.lags())
+    }
+
+    fn target(&self, engine: &Engine, (_, argv): Request<'_>, db: u16) -> Option<Vec<u8>> {
+        let definitions = Definitions::of(engine, db);
+        let name = Name::index(&definitions.resolve(argv.get(1)?)?);
+        Some(name.text(db, definitions.get(&name)?))
+    }
+
     fn early_deletions(
         &mut self,
         engine: &Engine,

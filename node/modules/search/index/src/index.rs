@@ -191,9 +191,10 @@ impl Index {
 
     /// Adds words to a synonym group. The change applies immediately to all documents.
     pub fn add_synonyms(&mut self, group: &[u8], words: &[impl AsRef<[u8]>]) {
-        words
-            .iter()
-            .for_each(|word| self.synonyms.add(group, word.as_ref()));
+        words.iter().for_each(|word| {
+            self.synonyms
+                .add(group, &self.schema.language.lower(word.as_ref()))
+        });
     }
 
     /// Iterates over the words that have synonyms, each with its groups.

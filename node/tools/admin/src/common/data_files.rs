@@ -166,8 +166,8 @@ pub fn starts_with_commands(bytes: &[u8]) -> bool {
     }
 }
 
-/// Returns the manifest at `path` and the files that it accounts for: those that it lists, and their
-/// earlier versions. Returns `None` if the manifest cannot be read.
+/// Returns the manifest at `path` and the files that it accounts for: those that it lists, and
+/// their earlier versions. Returns `None` if the manifest cannot be read.
 pub fn manifest_files(path: &Path) -> Option<Vec<PathBuf>> {
     let manifest = Manifest::parse(&fs::read(path).ok()?).ok()?;
     let dir = path.parent()?;

@@ -158,7 +158,8 @@ fn outdated(source: &Source, siblings: &[PathBuf]) -> Option<String> {
     })
 }
 
-/// Returns a warning if the name or location of a file shows that later writes are stored elsewhere.
+/// Returns a warning if the name or location of a file shows that later writes are stored
+/// elsewhere.
 fn partial_warning(path: &Path) -> Option<String> {
     let real = fs::canonicalize(path).ok()?;
     let name = real.file_name()?.to_string_lossy();

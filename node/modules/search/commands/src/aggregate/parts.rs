@@ -258,8 +258,8 @@ pub(crate) struct Merging<'a> {
     pub reply_bytes_max: usize,
 }
 
-/// Runs the pipeline on the shards' rows. The call's arguments start at the query string. Writes the
-/// reply or, with `WITHCURSOR`, returns the cursor.
+/// Runs the pipeline on the shards' rows. The call's arguments start at the query string. Writes
+/// the reply or, with `WITHCURSOR`, returns the cursor.
 pub(crate) fn merge_rows(
     merging: Merging<'_>,
     call: &mut Call<'_>,
