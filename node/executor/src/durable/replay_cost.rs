@@ -6,8 +6,6 @@
 
 use std::time::Duration;
 
-/// Replay time that never justifies a snapshot.
-const REPLAY_MIN: Duration = Duration::from_millis(400);
 /// A snapshot is due when the replay time exceeds the load time divided by this.
 const LOAD_PER_REPLAY: u32 = 3;
 /// Minimum interval between snapshots, as a multiple of the executor time of one. This limits what
@@ -77,8 +75,8 @@ impl ReplayCost {
     }
 
     /// Returns whether to request a snapshot at monotonic time `now`. `load` is the current
-    /// [`load_time`].
-    pub fn poll_snapshot(&mut self, now: Duration, load: Duration) -> bool {
+    /// [`load_time`], and `accepted` is a replay time that never justifies a snapshot.
+    pub fn poll_snapshot(&mut self, now: Duration, load: Duration, accepted: Duration) -> bool {
         let (began, total) = self.window;
         let is_idle = self.total - total < IDLE_WORK_MAX;
         if now >= began + IDLE_WINDOW {
@@ -89,7 +87,7 @@ impl ReplayCost {
             false => INTERVAL_BUSY,
         };
         let last = self.last_snapshot.get_or_insert(now);
-        let is_due = self.total - self.covered > REPLAY_MIN.max(load / LOAD_PER_REPLAY)
+        let is_due = self.total - self.covered > accepted.max(load / LOAD_PER_REPLAY)
             && now >= *last + self.snapshot_time.max(load) * factor;
         if is_due {
             *last = now;
@@ -102,6 +100,8 @@ impl ReplayCost {
 mod tests {
     use super::*;
 
+    const ACCEPTED: Duration = Duration::from_millis(400);
+
     /// Simulates `seconds` in ticks of 100 ms. Writes take `write_ms(tick)` in each tick, and a
     /// snapshot takes `load_ms`. Returns the number of snapshots and the final replay time.
     fn simulate(seconds: u64, load_ms: u64, write_ms: impl Fn(u64) -> u64) -> (u64, Duration) {
@@ -109,7 +109,7 @@ mod tests {
         for tick in 0..seconds * 10 {
             let now = Duration::from_millis(tick * 100);
             cost.add_replay(write_ms(tick) * 1_000_000);
-            if cost.poll_snapshot(now, Duration::from_millis(load_ms)) {
+            if cost.poll_snapshot(now, Duration::from_millis(load_ms), ACCEPTED) {
                 cost.on_snapshot_begun();
                 cost.on_snapshot_step(load_ms * 1_000_000);
                 cost.on_snapshot_done(now);
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn expensive_writes_to_little_data_keep_the_replay_short() {
-        assert!(simulate(60, 5, |_| 90).1 <= REPLAY_MIN);
+        assert!(simulate(60, 5, |_| 90).1 <= ACCEPTED);
     }
 
     #[test]

@@ -161,9 +161,11 @@ impl Snapshots {
         let stats = writes.filter_map(|it| core.stats.of(it.id));
         self.cost.set_command_time(stats.map(|it| it.ns).sum());
         let now = Duration::from_millis(core.now.mono_ms());
+        let accepted = Duration::from_millis(core.config.size("raft-log-max-replay") as u64);
         if self.running.is_none()
+            && !accepted.is_zero()
             && core.shard.journal.is_whole()
-            && self.cost.poll_snapshot(now, estimated_load(core))
+            && self.cost.poll_snapshot(now, estimated_load(core), accepted)
             && let Some(group) = core.shard.journal.quorum().and_then(|it| it.group())
         {
             group.request_snapshot();

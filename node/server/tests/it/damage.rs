@@ -82,7 +82,9 @@ fn the_scrub_finds_damage_at_the_primary_and_at_the_witness() {
 /// damaged entry from the new primary to do so.
 #[test]
 fn a_node_that_needs_a_damaged_entry_fetches_it_from_the_primary() {
-    let mut cluster = Cluster::new().common("raft-scrub-rate 0");
+    let mut cluster = Cluster::new()
+        .common("raft-scrub-rate 0")
+        .common("raft-log-max-replay 0");
     let nodes = cluster.add_durable_server();
     write_to_all(&mut cluster, "key", "acknowledged");
     // Push the entry out of the log's cache.
@@ -98,7 +100,8 @@ fn a_node_that_needs_a_damaged_entry_fetches_it_from_the_primary() {
     // Kill the other nodes so that they do not receive the write. The lease stays valid for a
     // moment.
     others.iter().for_each(|node| cluster.kill(*node));
-    client.ok("SET uncommitted 1");
+    // Rolling back a flush needs a reload, which reads the damaged entry.
+    client.ok("FLUSHALL");
     cluster.pause(old, true);
     others.iter().for_each(|node| cluster.spawn(*node));
     let new = cluster.primary();
