@@ -15,7 +15,7 @@ const SLICE_NS: u64 = 250_000;
 const SLICE_NS_MAX: u64 = 1_000_000;
 /// The first slice is longer than most, because pausing delays updates of the index.
 const FIRST_SLICE_NS: u64 = 500_000;
-/// The simulator's clock stands still during a command, and its queries are tiny.
+/// The simulator's clock does not advance during a command, and its queries are tiny.
 const POLLS: u64 = if cfg!(madsim) { 3 } else { u64::MAX };
 /// A query that was discarded this often runs without pausing, so that it cannot starve.
 const STARTS_MAX: u8 = 2;
