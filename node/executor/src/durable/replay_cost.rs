@@ -8,11 +8,13 @@ use std::time::Duration;
 
 /// A snapshot is due when the replay time exceeds the load time divided by this.
 const LOAD_PER_REPLAY: u32 = 3;
-/// Minimum interval between snapshots, as a multiple of the executor time of one. This limits what
-/// they cost writing clients to 2 % of the executor.
-const INTERVAL_BUSY: u32 = 50;
+/// Minimum interval between snapshots, as a multiple of the executor time of one. This keeps their
+/// cost negligible for writing clients.
+const INTERVAL_BUSY: u32 = 400;
 /// The same while clients hardly write. It limits the load on the disk.
 const INTERVAL_IDLE: u32 = 2;
+/// The interval does not apply once the replay takes this many times as long as a snapshot.
+const REPLAY_PER_SNAPSHOT_MAX: u32 = 40;
 /// The node counts as idle if writes took less than `IDLE_WORK_MAX` in the last `IDLE_WINDOW`.
 const IDLE_WINDOW: Duration = Duration::from_secs(1);
 const IDLE_WORK_MAX: Duration = Duration::from_millis(10);
@@ -86,9 +88,10 @@ impl ReplayCost {
             true => INTERVAL_IDLE,
             false => INTERVAL_BUSY,
         };
+        let (replay, cost) = (self.replay(), self.snapshot_time.max(load));
         let last = self.last_snapshot.get_or_insert(now);
-        let is_due = self.total - self.covered > accepted.max(load / LOAD_PER_REPLAY)
-            && now >= *last + self.snapshot_time.max(load) * factor;
+        let is_affordable = now >= *last + cost * factor || replay > cost * REPLAY_PER_SNAPSHOT_MAX;
+        let is_due = is_affordable && replay > accepted.max(load / LOAD_PER_REPLAY);
         if is_due {
             *last = now;
         }

@@ -141,8 +141,9 @@ impl Queries {
         }
     }
 
-    /// Ends all tasks before the engine is replaced, because the thread that drops the engine
-    /// cannot. The commands start again.
+    /// Ends all paused queries before the engine is replaced. Another thread may drop the old
+    /// engine, and an unfinished task would leak its memory there. The queries restart on the new
+    /// engine.
     pub fn abandon_engine(&mut self, core: &mut Core) {
         for query in self.clients.values() {
             core.engine.cancel_task(query.ticket);

@@ -41,7 +41,7 @@ fn lose_writes(cluster: &mut Cluster, old: NodeRef, new: NodeRef, script: &str) 
 
 fn wait_for_equal_data(cluster: &mut Cluster, nodes: [NodeRef; 2]) {
     cluster.wait("equal digests", |cluster| {
-        let [a, b] = nodes.map(|node| cluster.client(node).ask("DEBUG DIGEST"));
+        let [a, b] = nodes.map(|node| words(&cluster.client(node).run("DEBUG DIGEST")));
         a.len() == 40 && a == b
     });
 }
@@ -73,8 +73,14 @@ fn a_former_primary_fetches_only_the_keys_of_its_lost_writes() {
     cluster.wait("a takeover", |it| figure(it, old, "role") == "leader");
     let mut client = cluster.client(old);
     assert_eq!(client.ask("LPOP active"), "a job with the number 1");
-    assert_eq!(client.ask("FT.SEARCH docs @kind:{kept} LIMIT 0 0"), "2");
-    assert_eq!(client.ask("FT.SEARCH docs @kind:{lost} LIMIT 0 0"), "0");
+    assert_eq!(
+        words(&client.run("FT.SEARCH docs @kind:{kept} LIMIT 0 0")),
+        "2"
+    );
+    assert_eq!(
+        words(&client.run("FT.SEARCH docs @kind:{lost} LIMIT 0 0")),
+        "0"
+    );
 }
 
 #[test]
@@ -109,7 +115,9 @@ fn a_former_primary_reloads_if_its_successor_is_gone() {
     cluster.client(new).ask("APPEND key !");
     cluster.kill(new);
     cluster.pause(old, false);
-    cluster.wait("the key", |it| it.client(old).ask("GET key") == "kept!");
+    cluster.wait("the key", |it| {
+        words(&it.client(old).run("GET key")) == "kept!"
+    });
     assert_eq!(repairs_and_reloads(&cluster, old), ["0", "1"]);
 }
 

@@ -56,9 +56,10 @@ fn sentinel_fails_over_and_demotes_the_returning_primary() {
 
     let mut client = cluster.client(sentinel);
     // Use short periods, so that Sentinel detects and corrects problems quickly.
-    client.ok("SENTINEL DEBUG info-period 300 publish-period 100");
+    client.ok("SENTINEL DEBUG info-period 300 publish-period 100 ping-period 100");
     client.ok(&format!("SENTINEL MONITOR shard 127.0.0.1 {port} 1"));
-    client.ok("SENTINEL SET shard down-after-milliseconds 500 failover-timeout 3000");
+    // With a shorter time, Sentinel takes a busy primary for dead and fails over a second time.
+    client.ok("SENTINEL SET shard down-after-milliseconds 3000 failover-timeout 6000");
     cluster.wait("the sentinel to know both replicas", |_| {
         let replicas = words(&client.run("SENTINEL REPLICAS shard"));
         replicas.matches("master-link-status ok").count() == 2

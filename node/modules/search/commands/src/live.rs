@@ -31,6 +31,8 @@ const KEY_US: usize = 2;
 const VALUE_BYTES_PER_US: usize = 16;
 const GRAPH_US: usize = 300;
 const REMOVAL_US: usize = 4;
+/// Removing a text edits one posting list per word.
+const TEXT_REMOVAL_US: usize = 32;
 /// Number of unused nodes of a restored graph that are removed per microsecond.
 const UNUSED_NODES_PER_US: usize = 4;
 const WALKED_KEYS_PER_US: usize = 8;
@@ -459,7 +461,12 @@ impl Live {
         self.expiring.set(key, expiry);
         let Some(source) = source.filter(|source| self.reader.accepts(key, *source)) else {
             let was_indexed = self.index_mut().remove(key);
-            return if was_indexed { REMOVAL_US } else { KEY_US };
+            let mut fields = self.index.schema().fields.iter();
+            return match was_indexed {
+                true if fields.any(|it| matches!(it.kind, Kind::Text { .. })) => TEXT_REMOVAL_US,
+                true => REMOVAL_US,
+                false => KEY_US,
+            };
         };
         if self.is_over_limit() && self.index.find(key).is_none() {
             return KEY_US;
