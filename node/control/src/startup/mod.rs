@@ -84,9 +84,9 @@ fn home_of(
 /// Returns whether the cause is an interrupted `CLUSTER RESET HARD`, in which case the ID in
 /// `nodes.conf` is valid.
 ///
-/// A data node must have a log written under that ID, and a witness must have no logs left.
-/// Otherwise an operator may have restored another member's `nodes.conf`. Two nodes with the same
-/// ID could reach neither each other nor the rest of the shard.
+/// A reset is assumed if a data node has a log written under that ID, or if a witness has no logs
+/// left. Otherwise startup fails: an operator may have restored another member's `nodes.conf`, and
+/// two nodes with the same ID could reach neither each other nor the rest of the shard.
 async fn was_renamed(context: &Context, known: &[ShardId], is_witness: bool) -> bool {
     match is_witness {
         true => known.is_empty(),

@@ -725,9 +725,9 @@ fn a_witness_that_is_reset_leaves_its_shards() {
     cluster.start(primary);
 }
 
-/// If one shard cannot spare the witness, `CLUSTER RESET` must fail before the witness leaves any
-/// other working shard. It deletes only the log of a shard whose data nodes were forgotten, because
-/// the shard that needs the witness may be waiting for that disk space.
+/// `CLUSTER RESET` on a witness must fail if one shard still needs its vote, and the witness must
+/// stay in the healthy shard too. Even so, the failed reset deletes the log of the third shard,
+/// whose data nodes were forgotten, because the first shard may be waiting for that disk space.
 #[test]
 fn a_witness_that_one_shard_needs_stays_in_all() {
     let (mut cluster, mut shards, witness) = Cluster::durable_shards(3);
