@@ -44,9 +44,9 @@ const WAIT_LOG_INTERVAL_MS: u64 = 10_000;
 /// Timeout for resolving a host name.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 /// Explains a join that does not finish.
-const JOIN_ADVICE: &str = "This needs a majority of its existing voters. If it takes long, check \
-     INFO durability on the other nodes, and this node's log. If a majority has lost its disks, see \
-     docs/recovery.md";
+const JOIN_ADVICE: &str = "This needs a majority of its existing voters, and the same password. If \
+     it takes long, check INFO durability on the other nodes, and this node's log. If a majority \
+     has lost its disks, see docs/recovery.md";
 
 /// This node's membership state in its durable server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -178,6 +178,10 @@ fn guide_conversion(options: &Options) -> Result<(), String> {
                         "Add 'cluster-enabled yes' to the configuration of each node, and remove \
                          'sentinel-port'.",
                     );
+                    screen.line(
+                        "Unless all clients support clusters, also add 'cluster-pass-on yes'. \
+                         Without it, a converted node that is not the primary replies with MOVED.",
+                    );
                 }
                 said = step;
                 screen.line(&format!("Restart {} now.", peers[at].place));

@@ -137,6 +137,12 @@ impl Source {
                 path.display()
             ));
         }
+        if path.file_name().is_some_and(|name| name == "nodes.json") {
+            return Err(format!(
+                "{} describes a cluster backup: pass its directory instead of the files",
+                path.display()
+            ));
+        }
         if starts_with_commands(&probe[..bytes]) {
             return Err(format!(
                 "{} is an append-only file, and only RDB files can be restored. {ADVICE}",
