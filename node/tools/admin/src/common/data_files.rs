@@ -22,8 +22,14 @@ const ARCHIVE_SIGNATURES: [&[u8]; 6] = [
     b"\x04\x22\x4d\x18",
     b"PK\x03\x04",
 ];
-/// The first bytes of executables, and of the `.DS_Store` and `._*` files of macOS.
-const UNRELATED_SIGNATURES: [&[u8]; 3] = [b"\x7fELF", b"\0\0\0\x01Bud1", b"\0\x05\x16\x07"];
+/// The first bytes of executables, of cached search graphs, and of the `.DS_Store` and `._*` files
+/// of macOS.
+const UNRELATED_SIGNATURES: [&[u8]; 4] =
+    [b"\x7fELF", b"HFGRAPH", b"\0\0\0\x01Bud1", b"\0\x05\x16\x07"];
+/// The extensions of backups and of archives that may contain one.
+const BACKUP_EXTENSIONS: [&str; 9] = [
+    ".rdb", ".gz", ".bz2", ".xz", ".zst", ".lz4", ".zip", ".tar", ".tgz",
+];
 /// How many levels of subdirectories are searched.
 const DEPTH_MAX: usize = 16;
 /// How much of a file is examined.
@@ -123,8 +129,9 @@ fn content_of(path: &Path) -> io::Result<Option<Content>> {
         .all(|b| !b.is_ascii_control() || b.is_ascii_whitespace());
     let is_encrypted = starts_with(&[b"-----BEGIN PGP MESSAGE", b"-----BEGIN AGE"]);
     Ok(if start.is_empty() {
-        // An empty RDB file is what a failed backup leaves.
-        name.ends_with(".rdb").then_some(Content::Opaque)
+        // A failed backup leaves an empty file.
+        let is_backup = BACKUP_EXTENSIONS.iter().any(|it| name.ends_with(it));
+        (is_backup && !is_log_name(&name)).then_some(Content::Opaque)
     } else if starts_with(&RDB_SIGNATURES) || has_commands || has_data_name {
         Some(Content::Data)
     } else if is_text && !is_encrypted

@@ -84,12 +84,15 @@ impl Selection {
             }
             self.sources.push(source);
         }
-        for log in all.iter().filter(|path| is_append_only_directory(path)) {
+        // The files do not say which server wrote them. An append-only file is therefore attributed
+        // to the RDB file only if both are laid out as in one server's directory.
+        let log = dir.join("appendonlydir");
+        if files.len() == 1 && is_append_only_directory(&log) {
             self.notes.push(format!(
                 "Skipping the append-only file in {}: the RDB file was saved after it.",
                 log.display()
             ));
-            files.extend(append_only::files_in(log));
+            files.extend(append_only::files_in(&log));
         }
         self.account_for_rest(dir, &files)
     }
@@ -187,6 +190,7 @@ fn is_append_only_directory(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_executor::persist::aof::{Manifest, Saved};
 
     /// Selects a directory with these files.
     fn select_among(files: &[(&str, &[u8])]) -> Result<Selection, String> {
@@ -205,7 +209,8 @@ mod tests {
         let manifest: &[u8] = b"file a.1.base.rdb seq 1 type b\n";
         let plain: [(&str, &[u8]); 1] = [("a.rdb", b"")];
         let append_only: [(&str, &[u8]); 2] = [("a.manifest", manifest), ("a.1.base.rdb", b"")];
-        let cases: [(&[_], &str, &[u8]); 19] = [
+        let cases: [(&[_], &str, &[u8]); 20] = [
+            (&plain, "b.rdb.gz", b""),
             (&append_only, "shard2/b.1.base.rdb", rdb),
             (&append_only, "b.1.base.rdb", rdb),
             (&append_only, "a.2.base.rdb", rdb),
@@ -237,10 +242,25 @@ mod tests {
         let selection = select_among(&[
             ("a.rdb", b""),
             ("a.rdb.sha256", b"12ab"),
+            ("a.rdb.graphs", b"HFGRAPH1\0\x01"),
             ("server.log.1.gz", b"\x1f\x8b"),
         ]);
         let selection = selection.expect("accepted");
-        assert_eq!((selection.sources.len(), selection.notes.len()), (1, 2));
+        assert_eq!((selection.sources.len(), selection.notes.len()), (1, 3));
+    }
+
+    #[test]
+    fn only_a_servers_own_append_only_directory_is_skipped() {
+        let mut manifest = Manifest::parse(b"file a.1.base.rdb seq 1 type b\n").expect("valid");
+        manifest.saved = Saved::Since;
+        for (log, is_skipped) in [("appendonlydir", true), ("shard2", false)] {
+            let selection = select_among(&[
+                ("dump.rdb", b""),
+                (&format!("{log}/a.manifest"), &manifest.text()),
+                (&format!("{log}/a.1.base.rdb"), b"REDIS0011"),
+            ]);
+            assert_eq!(selection.is_ok(), is_skipped, "{selection:?}");
+        }
     }
 
     #[test]
