@@ -5,8 +5,8 @@
 //! [`crate::journal::Journal::gates_replies`] is true.
 
 use crate::journal::JournalPos;
+use holdfast_engine::KeyHasher;
 use std::collections::{BTreeMap, VecDeque};
-use std::hash::{DefaultHasher, Hasher};
 
 /// Hash of a database and key. A collision is harmless: a read of one key also waits for a write of
 /// the other.
@@ -16,10 +16,7 @@ type Key = u64;
 const NOTE_BYTES: usize = 24;
 
 fn key_of(db: u16, key: &[u8]) -> Key {
-    let mut hasher = DefaultHasher::new();
-    hasher.write_u16(db);
-    hasher.write(key);
-    hasher.finish()
+    KeyHasher::new([1, 2]).hash(key) ^ u64::from(db)
 }
 
 /// The newest uncommitted position of each key. The size is bounded by the number of uncommitted

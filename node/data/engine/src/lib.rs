@@ -119,6 +119,7 @@ pub use garbage::Reaper;
 #[cfg(madsim)]
 pub use injected::inject;
 pub use keyspace::entry::STR_BYTES_MAX;
+pub use keyspace::hash::KeyHasher;
 pub use keyspace::terms::KeyFilter;
 pub use load::{
     KEYS_EFFECT, LoadBatch, LoadCounts, LoadError, LoadHead, LoadMode, Placer, ShowKey,

@@ -15,7 +15,7 @@ use crate::engine::Engine;
 #[derive(Clone, Copy, Debug)]
 pub struct Slice {
     pub ns: u64,
-    /// Ends slices where the clock stands still, as in the simulator.
+    /// Ends slices where the clock does not advance, as in the simulator.
     pub polls: u64,
 }
 

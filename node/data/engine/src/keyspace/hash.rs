@@ -11,7 +11,7 @@ const K: [u64; 3] = [
 
 /// The keyed hash function of an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct KeyHasher {
+pub struct KeyHasher {
     seed: [u64; 2],
 }
 
@@ -32,6 +32,7 @@ fn half(bytes: &[u8; 4]) -> u64 {
 }
 
 impl KeyHasher {
+    #[inline]
     pub fn new(seed: [u64; 2]) -> Self {
         // Force the seeds to be nonzero, since a zero factor would erase the other operand.
         KeyHasher {

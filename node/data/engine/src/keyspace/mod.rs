@@ -476,7 +476,7 @@ impl Db {
 }
 
 /// Computes the slot and hash of a key.
-#[inline]
+#[inline(always)]
 pub(crate) fn place(hasher: KeyHasher, cluster: bool, slot: Option<u16>, key: &[u8]) -> Place {
     let slot = if !cluster {
         0

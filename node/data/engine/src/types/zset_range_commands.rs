@@ -316,7 +316,8 @@ impl<'a> LexRange<'a> {
             let end = zset.partition_by_member(|m| self.max.admits(m));
             return start..end.max(start);
         }
-        // The members are not in lexicographic order, so only a linear scan is deterministic.
+        // The scores differ, so the members may not be in lexicographic order. The result of a
+        // binary search would depend on which members it probes, so scan in rank order.
         let mut members = zset.iter().map(|(member, _)| member).peekable();
         let mut start = 0;
         while members
