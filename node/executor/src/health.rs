@@ -248,7 +248,9 @@ impl Executor {
             return Some(NO_PRIMARY);
         }
         if shard.catches_up {
-            return Some(CATCHES_UP);
+            // Catching up cannot finish during an outage, so report the outage instead.
+            let is_out = settings.mode.is_durable_server() && self.explain_outage();
+            return Some(if is_out { NO_PRIMARY } else { CATCHES_UP });
         }
         let refusal = shard.journal.refusal(false);
         if !is_health_check || !settings.mode.is_durable() || settings.mode.is_cluster() {

@@ -43,7 +43,7 @@ fn bgsave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         [word] if word.eq_ignore_ascii_case(b"cancel") => return cancel(ex, id),
         _ => return ex.core.reply_error(id, "ERR syntax error"),
     };
-    if let Some(text) = ex.export_refusal() {
+    if let Some(text) = ex.backup_refusal() {
         return ex.core.reply_error(id, &text);
     }
     if ex.following.awaits_file() {

@@ -28,7 +28,7 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .core
             .reply_error(id, "NOMASTERLINK Can't SYNC while failing over");
     }
-    if let Some(text) = ex.export_refusal() {
+    if let Some(text) = ex.backup_refusal() {
         return ex.core.reply_error(id, &text);
     }
     // Any node with data can serve an RDB file, but only the leader can serve the replication

@@ -17,6 +17,14 @@ use std::time::Duration;
 /// Polling interval while a save is in progress and its next step is not yet due.
 pub(crate) const POLL: Duration = Duration::from_millis(1);
 
+/// Time without contact with a quorum after which a node refuses backups, unless its election
+/// timeout is long.
+const BACKUP_SILENCE: Duration = Duration::from_secs(1);
+
+fn unverified(cause: Condition) -> String {
+    format!("NOMASTERLINK This node {cause}, so a copy of its data could lack committed writes")
+}
+
 impl Executor {
     /// Returns the error with which any export of the dataset must fail, if any. A member of a
     /// durable shard exports only data that it has verified to be complete, because a backup is
@@ -34,9 +42,17 @@ impl Executor {
             _ if status.is_cut_off || is_stalled => Condition::NoQuorum,
             _ => Condition::Behind,
         };
-        Some(format!(
-            "NOMASTERLINK This node {cause}, so a copy of its data could lack committed writes"
-        ))
+        Some(unverified(cause))
+    }
+
+    /// Like [`Executor::export_refusal`], for a client's request. It allows no grace period for an
+    /// election, because an unreachable majority may already be committing new writes.
+    pub(crate) fn backup_refusal(&self) -> Option<String> {
+        self.export_refusal().or_else(|| {
+            let group = self.core.shard.journal.quorum()?.group()?;
+            let limit = BACKUP_SILENCE.max(group.election_timeout() * 2);
+            (group.status().quorum_silence? > limit).then(|| unverified(Condition::NoQuorum))
+        })
     }
 
     /// Starts a point-in-time snapshot of the whole shard. Returns `None` if no entry has ever been

@@ -405,6 +405,19 @@ fn a_node_that_may_lack_committed_writes_exports_nothing() {
 }
 
 #[test]
+fn a_primary_that_may_have_been_deposed_refuses_a_backup_immediately() {
+    let (mut server, [primary, replica, witness]) = Probed::server();
+    server.cluster.pause(primary, true);
+    server.cluster.kill(replica);
+    server.cluster.kill(witness);
+    // Longer than two election timeouts, but within the grace period of the readiness check.
+    std::thread::sleep(std::time::Duration::from_millis(2500));
+    server.cluster.pause(primary, false);
+    let reply = words(&server.cluster.client(primary).run("BGSAVE"));
+    assert!(reply.starts_with("NOMASTERLINK"), "{reply}");
+}
+
+#[test]
 fn a_save_does_not_wait_for_a_write_that_cannot_be_committed() {
     let (mut server, [primary, replica, witness]) = Probed::server();
     let mut client = server.cluster.client(primary);
