@@ -130,7 +130,9 @@ fn content_of(path: &Path) -> io::Result<Option<Content>> {
     let is_encrypted = starts_with(&[b"-----BEGIN PGP MESSAGE", b"-----BEGIN AGE"]);
     Ok(if start.is_empty() {
         // A failed backup leaves an empty file.
-        let is_backup = BACKUP_EXTENSIONS.iter().any(|it| name.ends_with(it));
+        let is_backup = BACKUP_EXTENSIONS
+            .iter()
+            .any(|it| name.to_lowercase().contains(it));
         (is_backup && !is_log_name(&name)).then_some(Content::Opaque)
     } else if starts_with(&RDB_SIGNATURES) || has_commands || has_data_name {
         Some(Content::Data)

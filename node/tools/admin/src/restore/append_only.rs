@@ -60,7 +60,8 @@ pub fn may_be_newer(dir: &Path, log_end: Option<&[u8]>) -> bool {
         let bytes = length(&part_path(dir, &last.name))?;
         Some([&last.name, format!(" {bytes}").as_bytes()].concat())
     });
-    manifest.saved != Saved::Since && (end.is_none() || end.as_deref() != log_end)
+    // A manifest can say that some RDB file is newer, but not that this one is.
+    end.is_none() || end.as_deref() != log_end
 }
 
 /// Returns the files that the directory's manifest accounts for.

@@ -209,7 +209,8 @@ mod tests {
         let manifest: &[u8] = b"file a.1.base.rdb seq 1 type b\n";
         let plain: [(&str, &[u8]); 1] = [("a.rdb", b"")];
         let append_only: [(&str, &[u8]); 2] = [("a.manifest", manifest), ("a.1.base.rdb", b"")];
-        let cases: [(&[_], &str, &[u8]); 20] = [
+        let cases: [(&[_], &str, &[u8]); 21] = [
+            (&plain, "b.RDB.gpg", b""),
             (&plain, "b.rdb.gz", b""),
             (&append_only, "shard2/b.1.base.rdb", rdb),
             (&append_only, "b.1.base.rdb", rdb),
@@ -250,16 +251,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_servers_own_append_only_directory_is_skipped() {
+    fn a_manifest_does_not_vouch_for_an_rdb_file() {
         let mut manifest = Manifest::parse(b"file a.1.base.rdb seq 1 type b\n").expect("valid");
         manifest.saved = Saved::Since;
-        for (log, is_skipped) in [("appendonlydir", true), ("shard2", false)] {
+        for log in ["appendonlydir", "shard2"] {
             let selection = select_among(&[
                 ("dump.rdb", b""),
                 (&format!("{log}/a.manifest"), &manifest.text()),
                 (&format!("{log}/a.1.base.rdb"), b"REDIS0011"),
             ]);
-            assert_eq!(selection.is_ok(), is_skipped, "{selection:?}");
+            assert!(selection.expect_err("rejected").contains("may lack writes"));
         }
     }
 
