@@ -165,8 +165,9 @@ mod tests {
         let ids = names.each_ref().map(|name| name.parse::<NodeId>().unwrap());
         assert_ne!(ids[0], ids[1]);
         assert_eq!(ids.map(|id| id.to_string()), names);
-        // The id round-trips through its raw bytes (as stored in a log) and through hexadecimal (as
-        // written by a node that has not seen the name).
+        // The id of a non-hexadecimal name is a digest of that name. Logs store the id's raw bytes,
+        // and a node that knows only those prints them in hexadecimal. Both forms must map back to
+        // the same id.
         assert_eq!(NodeId::from_slice(&ids[0].0).unwrap().to_string(), names[0]);
         assert_eq!(NodeId::parse(&text_of(&ids[0].0)), Some(ids[0]));
         assert_eq!(names[0].parse::<MemberId>(), Err(BadId));

@@ -59,10 +59,13 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         false => ex.core.shard.leadership.term().is_none(),
     };
     if !has_stream && !has_file {
-        return ex.core.reply_error(
-            id,
-            "NOMASTERLINK This node does not lead its shard. Connect to the shard's primary",
-        );
+        let text = match ex.core.config.yes("witness") {
+            true => "NOMASTERLINK A witness keeps no data. Connect to the shard's primary",
+            false => {
+                "NOMASTERLINK This node does not lead its shard. Connect to the shard's primary"
+            }
+        };
+        return ex.core.reply_error(id, text);
     }
     if !ex.core.conns[id].out.is_empty() {
         return ex

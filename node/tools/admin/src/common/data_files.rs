@@ -27,9 +27,9 @@ const ARCHIVE_SIGNATURES: [&[u8]; 6] = [
 const UNRELATED_SIGNATURES: [&[u8]; 4] =
     [b"\x7fELF", b"HFGRAPH", b"\0\0\0\x01Bud1", b"\0\x05\x16\x07"];
 /// The extensions of backups and of archives that may contain one.
-const BACKUP_EXTENSIONS: [&str; 9] = [
-    ".rdb", ".gz", ".bz2", ".xz", ".zst", ".lz4", ".zip", ".tar", ".tgz",
-];
+const BACKUP_EXTENSIONS: [&str; 9] = ["rdb", "gz", "bz2", "xz", "zst", "lz4", "zip", "tar", "tgz"];
+/// The suffixes of files that scripts create empty on purpose.
+const MARKER_SUFFIXES: [&str; 3] = [".done", ".lock", ".ok"];
 /// How many levels of subdirectories are searched.
 const DEPTH_MAX: usize = 16;
 /// How much of a file is examined.
@@ -130,10 +130,10 @@ fn content_of(path: &Path) -> io::Result<Option<Content>> {
     let is_encrypted = starts_with(&[b"-----BEGIN PGP MESSAGE", b"-----BEGIN AGE"]);
     Ok(if start.is_empty() {
         // A failed backup leaves an empty file.
-        let is_backup = BACKUP_EXTENSIONS
-            .iter()
-            .any(|it| name.to_lowercase().contains(it));
-        (is_backup && !is_log_name(&name)).then_some(Content::Opaque)
+        let lower = name.to_lowercase();
+        let is_backup = lower.split('.').any(|it| BACKUP_EXTENSIONS.contains(&it));
+        let is_marker = MARKER_SUFFIXES.iter().any(|it| lower.ends_with(it));
+        (is_backup && !is_marker && !is_log_name(&name)).then_some(Content::Opaque)
     } else if starts_with(&RDB_SIGNATURES) || has_commands || has_data_name {
         Some(Content::Data)
     } else if is_text && !is_encrypted

@@ -66,6 +66,11 @@ impl Selection {
                     log.display(),
                     append_only::ADVICE
                 ),
+                None if dir.join("raft").is_dir() => {
+                    ", only the log of a durable node. Back up a running node, or see \
+                     'holdfast rebuild-shard --help' if its shard is lost"
+                        .into()
+                }
                 None => String::new(),
             };
             return Err(format!("{} has no *.rdb file{hint}", dir.display()));
@@ -261,6 +266,23 @@ mod tests {
                 (&format!("{log}/a.1.base.rdb"), b"REDIS0011"),
             ]);
             assert!(selection.expect_err("rejected").contains("may lack writes"));
+        }
+    }
+
+    #[test]
+    fn only_a_servers_own_append_only_directory_is_skipped() {
+        let manifest = b"file a.1.base.rdb seq 1 type b\nfile a.1.incr.aof seq 1 type i\n";
+        let dump = b"REDIS0011\xfa\x07aof-end\x0ea.1.incr.aof 0\xff\0\0\0\0\0\0\0\0";
+        for (log, is_skipped) in [("appendonlydir", true), ("shard2", false)] {
+            let selection = select_among(&[
+                ("dump.rdb", dump),
+                ("dump.rdb.done", b""),
+                ("holdfast.target", b""),
+                (&format!("{log}/a.manifest"), manifest),
+                (&format!("{log}/a.1.base.rdb"), b"REDIS0011"),
+                (&format!("{log}/a.1.incr.aof"), b""),
+            ]);
+            assert_eq!(selection.is_ok(), is_skipped, "{selection:?}");
         }
     }
 
