@@ -27,7 +27,10 @@ const ARCHIVE_SIGNATURES: [&[u8]; 6] = [
 const UNRELATED_SIGNATURES: [&[u8]; 4] =
     [b"\x7fELF", b"HFGRAPH", b"\0\0\0\x01Bud1", b"\0\x05\x16\x07"];
 /// The extensions of backups and of archives that may contain one.
-const BACKUP_EXTENSIONS: [&str; 9] = ["rdb", "gz", "bz2", "xz", "zst", "lz4", "zip", "tar", "tgz"];
+const BACKUP_EXTENSIONS: [&str; 14] = [
+    "rdb", "gpg", "age", "enc", "zstd", "gzip", "gz", "bz2", "xz", "zst", "lz4", "zip", "tar",
+    "tgz",
+];
 /// The suffixes of files that scripts create empty on purpose.
 const MARKER_SUFFIXES: [&str; 3] = [".done", ".lock", ".ok"];
 /// How many levels of subdirectories are searched.
@@ -64,7 +67,7 @@ impl Other {
     }
 }
 
-/// Classifies the entries of `dir` that are not in `accounted`. Omits those that are empty.
+/// Classifies the entries of `dir` that are not in `accounted`. Omits empty directories.
 ///
 /// # Errors
 /// Fails if `dir` cannot be read.
@@ -105,7 +108,7 @@ fn classify(path: &Path, depth: usize) -> Option<Other> {
     worst
 }
 
-/// Returns `None` for an empty file or a socket.
+/// Returns `None` for a socket.
 fn content_of(path: &Path) -> io::Result<Option<Content>> {
     let kind = fs::metadata(path)?.file_type();
     // Opening a FIFO would block.
@@ -131,9 +134,13 @@ fn content_of(path: &Path) -> io::Result<Option<Content>> {
     Ok(if start.is_empty() {
         // A failed backup leaves an empty file.
         let lower = name.to_lowercase();
-        let is_backup = lower.split('.').any(|it| BACKUP_EXTENSIONS.contains(&it));
+        let mut parts = lower.split(|c: char| !c.is_alphanumeric());
+        let is_backup = parts.any(|it| BACKUP_EXTENSIONS.contains(&it));
         let is_marker = MARKER_SUFFIXES.iter().any(|it| lower.ends_with(it));
-        (is_backup && !is_marker && !is_log_name(&name)).then_some(Content::Opaque)
+        Some(match is_backup && !is_marker && !is_log_name(&name) {
+            true => Content::Opaque,
+            false => Content::Unrelated,
+        })
     } else if starts_with(&RDB_SIGNATURES) || has_commands || has_data_name {
         Some(Content::Data)
     } else if is_text && !is_encrypted

@@ -214,7 +214,9 @@ mod tests {
         let manifest: &[u8] = b"file a.1.base.rdb seq 1 type b\n";
         let plain: [(&str, &[u8]); 1] = [("a.rdb", b"")];
         let append_only: [(&str, &[u8]); 2] = [("a.manifest", manifest), ("a.1.base.rdb", b"")];
-        let cases: [(&[_], &str, &[u8]); 21] = [
+        let cases: [(&[_], &str, &[u8]); 23] = [
+            (&plain, "b.rdb-20260101", b""),
+            (&plain, "b.gpg", b""),
             (&plain, "b.RDB.gpg", b""),
             (&plain, "b.rdb.gz", b""),
             (&append_only, "shard2/b.1.base.rdb", rdb),
@@ -248,11 +250,12 @@ mod tests {
         let selection = select_among(&[
             ("a.rdb", b""),
             ("a.rdb.sha256", b"12ab"),
+            ("empty", b""),
             ("a.rdb.graphs", b"HFGRAPH1\0\x01"),
             ("server.log.1.gz", b"\x1f\x8b"),
         ]);
         let selection = selection.expect("accepted");
-        assert_eq!((selection.sources.len(), selection.notes.len()), (1, 3));
+        assert_eq!((selection.sources.len(), selection.notes.len()), (1, 4));
     }
 
     #[test]

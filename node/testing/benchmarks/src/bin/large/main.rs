@@ -4,7 +4,7 @@
 //! | variable | default | meaning |
 //! |---|---|---|
 //! | `HOLDFAST_SERVER` | next to this program | the server to measure |
-//! | `HOLDFAST_BASELINE` | none | another Holdfast server, which `set` and `knn` compare with |
+//! | `HOLDFAST_BASELINE` | none | a Holdfast server newer than `f31677a`, for `set` and `knn` |
 //! | `HOLDFAST_VALKEY` | from `.ci/tools` | the Valkey server, which `restart` compares with |
 //! | `PART` | all | `set`, `restart`, `pause`, `knn`, `index`, `rolling` or `latency`, with commas |
 //! | `PERCENT` | 100 | size of the data sets; 100 is 10 million keys and 200,000 documents |
