@@ -61,7 +61,7 @@ impl Inventory {
                 Err(damage) if takes_damaged => inventory.missing.push(damage),
                 Err(damage) => {
                     return Err(format!(
-                        "{damage}. Use --damaged to restore the data before the damage"
+                        "{damage}. Use --damaged to restore the data that can be read"
                     ));
                 }
             }

@@ -230,7 +230,11 @@ impl Items<'_> {
         };
         let damaged = |e: holdfast_rdb::RdbError| {
             let (path, at) = (path.display(), e.offset);
-            format!("{path} cannot be read from offset {at} on: {}", e.reason)
+            let reason = e.reason.trim_end_matches('.');
+            format!(
+                "{path} cannot be read from offset {at} on: {reason}. No checksum confirms the \
+                 values before that offset, so any of them may be wrong"
+            )
         };
         loop {
             match reader.poll().map_err(damaged)? {
