@@ -48,6 +48,8 @@ pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 pub(crate) type Metrics = RaftMetrics<Types>;
 
 /// The state shared by a group's tasks, its handles and the RPC server.
+///
+/// It is large because it has one field per component of the group, each with its own state.
 pub(crate) struct Core {
     pub config: GroupConfig,
     pub raft: Raft,

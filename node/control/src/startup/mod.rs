@@ -236,6 +236,7 @@ async fn check_files(
 }
 
 impl Control {
+    // Long because it lists every part of `Control`, and then starts them in dependency order.
     pub(crate) async fn start(parts: Parts) -> Result<Control, ControlError> {
         let Parts {
             on_listening,

@@ -96,8 +96,10 @@ impl Executor {
 
     /// Re-executes a blocked client's command if it waits for a key in this state. `ready` is the
     /// key's type, or `None` if the key is absent.
+    ///
+    /// Does nothing during a repair, when some keys hold uncommitted values. All keys are signaled
+    /// when it ends.
     fn try_serve(&mut self, id: ConnId, ready: Option<Type>) {
-        // During a repair, some keys hold uncommitted values. All keys are signaled when it ends.
         if self.repair.is_some() {
             return;
         }
