@@ -10,6 +10,9 @@
 //! 2. On a new link, a node sends all its scripts before any command. The new primary thus has them
 //!    before the next `EVALSHA`, even if it has just started.
 //!
+//! Cluster nodes exchange no scripts. Instead, a node caches the scripts that it forwards, and
+//! forwards an `EVALSHA` of a cached script as `EVAL`.
+//!
 //! The payload of a script frame:
 //!
 //! ```text
@@ -19,7 +22,7 @@
 use super::frames::{self, Invalid, Kind, NO_CLIENT};
 use super::links::Forwarding;
 use crate::connection::forwarded_client::LinkId;
-use crate::scripts::{Cache, Change, Scripts};
+use crate::scripts::{Cache, Change, Scripts, sha_of};
 use crate::table::Entry;
 use holdfast_script::sha1;
 
@@ -88,9 +91,9 @@ impl Forwarding {
         }
     }
 
-    /// Caches the script of a forwarded `EVAL` or `SCRIPT LOAD`, if the primary runs an older
-    /// version that does not share its scripts. At the end of a rolling upgrade this node may
-    /// become the primary, and must then know the script for the client's `EVALSHA`.
+    /// Caches the script of a forwarded `EVAL` or `SCRIPT LOAD`, so that the client's `EVALSHA`
+    /// still works after a failover or slot move. Only needed if the primary does not share its
+    /// scripts, because it is a cluster node or runs an older version.
     pub(crate) fn keep_forwarded_script(&self, cache: &mut Cache, entry: &Entry, argv: &[&[u8]]) {
         if self.primary_shares_scripts {
             return;
@@ -98,6 +101,12 @@ impl Forwarding {
         match (&entry.full_name[..], argv) {
             ("eval" | "eval_ro", [_, body, ..]) => cache.store(sha1(body), body, false, false),
             ("script|load", [_, _, body]) => cache.store(sha1(body), body, true, false),
+            // Mark the script as used, so that it is not evicted.
+            ("evalsha" | "evalsha_ro", [_, sha, ..]) => {
+                if let Some(sha) = sha_of(sha) {
+                    cache.find(&sha);
+                }
+            }
             _ => {}
         }
     }

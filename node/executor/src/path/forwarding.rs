@@ -393,7 +393,7 @@ impl Executor {
     }
 
     fn note_forwarded_script(&mut self, entry: &Entry, argv: &[&[u8]]) {
-        if entry.spec.group == Group::Scripting && self.core.settings.mode.is_durable_server() {
+        if entry.spec.group == Group::Scripting {
             (self.forwarding).keep_forwarded_script(&mut self.scripts.cache, entry, argv);
         }
     }

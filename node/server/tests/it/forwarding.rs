@@ -243,6 +243,36 @@ fn spread() -> (Cluster, Vec<NodeRef>) {
     (cluster, nodes)
 }
 
+/// Clients such as ioredis send the text of a script only once per connection.
+#[test]
+fn a_script_sent_once_runs_on_every_primary_of_a_cluster() {
+    const SHA: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    let mut cluster = Cluster::new().common("cluster-pass-on yes");
+    let (shards, witness) = cluster.add_durable_shards(2);
+    let [_, replica] = shards[0];
+    let mut clients = [witness, replica].map(|node| cluster.client(node));
+    let eval = |c: &mut Client, n: usize| {
+        let body = format!("return {n}");
+        let reply = c.try_call(&[b"EVAL", body.as_bytes(), b"1", b"b"]);
+        assert_eq!(words(&reply.expect("a reply")), n.to_string());
+    };
+    clients.iter_mut().for_each(|c| eval(c, 1));
+    // A script that is in use stays cached while 500 others fill the cache.
+    for n in 2..=510 {
+        eval(&mut clients[0], n);
+        if n == 250 {
+            assert_eq!(clients[0].ask(&format!("EVALSHA {SHA} 1 b")), "1");
+        }
+    }
+    cluster.client(replica).ok("CLUSTER FAILOVER");
+    cluster.wait("the replica leads", |it| it.primary_of(3300) == replica);
+    for c in &mut clients {
+        for key in ["a", "b"] {
+            assert_eq!(c.ask(&format!("EVALSHA {SHA} 1 {key}")), "1");
+        }
+    }
+}
+
 /// With forwarding, every node must serve keys of every shard. Key `b` hashes to slot 3300 and `a`
 /// to slot 15495.
 #[test]
