@@ -162,8 +162,8 @@ pub enum Refusal {
     AnotherMember,
     /// The caller's user or password was not accepted.
     #[error(
-        "the remote node rejected the password: check 'primaryauth' and 'primaryuser'. That user \
-         needs '+psync' on the remote node"
+        "the remote node rejected the password: check this node's 'requirepass', or 'primaryauth' \
+         and 'primaryuser' if they are set. The user needs '+psync' on the remote node"
     )]
     WrongPassword,
     /// The caller does not know the shard's secret.

@@ -279,12 +279,15 @@ impl Bus {
             {
                 *latest = self.current_epoch;
             }
-            info!(
-                "Leading shard {} with {} slots, configEpoch {}",
-                self.my().shard,
-                slots.len(),
-                self.current_epoch
-            );
+            // Until it joins its durable server, a node leads an empty provisional shard.
+            if !(self.cfg.server && slots.is_empty()) {
+                info!(
+                    "Leading shard {} with {} slots, configEpoch {}",
+                    self.my().shard,
+                    slots.len(),
+                    self.current_epoch
+                );
+            }
         }
         // No sync is needed before the broadcast, because the log restores this state after a
         // restart.

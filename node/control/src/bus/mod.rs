@@ -155,7 +155,10 @@ pub enum BusStartError {
     #[error("cluster config file {0}: {1}")]
     Io(PathBuf, io::Error),
     /// `nodes.conf` is malformed. It is not recreated, because it holds this node's ID and votes.
-    #[error("cluster config file {0}: {1}")]
+    #[error(
+        "cluster config file {0}: {1}. The file is damaged. Correct it or, if other nodes have \
+         the data, move this node's directory away and add it as a new node. See docs/recovery.md"
+    )]
     Conf(PathBuf, holdfast_cluster_bus::ConfError),
     /// Listening on the bus port failed.
     #[error("cluster bus port {0}: {1}")]

@@ -107,8 +107,13 @@ impl Control {
             }
             (before, now) => before == now,
         };
+        // Until it joins its durable server, a node leads a provisional shard of its own.
+        let is_alone = self
+            .own_group()
+            .is_none_or(|it| it.member_names().len() <= 1);
         match leadership {
             _ if is_known => {}
+            Leadership::Leader(_) if is_alone && self.server.forming.is_some() => {}
             Leadership::Leader(id) => info!("Leading shard {shard} in term {}", id.term),
             Leadership::Follower {
                 leader: Some(leader),

@@ -338,6 +338,11 @@ impl Client {
                     "OK {up} usable Sentinels. Quorum and failover authorization can be reached"
                 ),
             ),
+            false if up > self.view.voters / 2 => error(
+                out,
+                "NOQUORUM This node knows no primary that a majority follows. Check INFO \
+                 durability on each node",
+            ),
             false => error(
                 out,
                 &format!(

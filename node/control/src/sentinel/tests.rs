@@ -274,6 +274,37 @@ fn unsupported_commands_are_rejected() {
     );
 }
 
+#[test]
+fn ckquorum_names_a_missing_primary() {
+    let electing = View {
+        is_led: false,
+        ..view(1, &[2])
+    };
+    let reply = TestClient::of(electing, false).ask("SENTINEL ckquorum mymaster");
+    assert!(reply.starts_with("-NOQUORUM This node knows no primary"));
+}
+
+#[test]
+fn first_primary_after_a_restart_is_announced_unless_guessed() {
+    let started = View {
+        primary: None,
+        ..view(1, &[1, 2])
+    };
+    let events = |next: View| {
+        next.after(&started)
+            .events(&started, "m", &ClientRoute::default())
+    };
+    let switch = ("+switch-master", "m 10.0.0.1 6379 10.0.0.2 6379".to_owned());
+    assert_eq!(events(view(2, &[1])), [switch]);
+    assert!(
+        events(View {
+            is_cut_off: true,
+            ..started.clone()
+        })
+        .is_empty()
+    );
+}
+
 async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut read = Vec::new();
     while !read.ends_with(end.as_bytes()) {

@@ -211,8 +211,18 @@ impl View {
         name: &str,
         way: &ClientRoute,
     ) -> Vec<(&'static str, String)> {
-        let (Some(old), Some(new)) = (&before.primary, &self.primary) else {
+        let Some(new) = &self.primary else {
             return Vec::new();
+        };
+        let Some(old) = &before.primary else {
+            // This node has just started. A client that has resubscribed may still use an earlier
+            // primary. A primary that is down is only a guess, and is not announced.
+            let from = before.replicas.first().unwrap_or(new).words(way);
+            let event = (
+                "+switch-master",
+                format!("{name} {from} {}", new.words(way)),
+            );
+            return Vec::from_iter((!new.is_down()).then_some(event));
         };
         let mut events = Vec::new();
         let (from, to) = (old.words(way), new.words(way));
