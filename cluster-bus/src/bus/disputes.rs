@@ -237,9 +237,8 @@ impl Bus {
     }
 
     /// Returns whether to re-add the sender, which `CLUSTER FORGET` removed. That is the case if it
-    /// now leads a shard with a quorum, and the primary that we know for that shard has failed. The
-    /// sender must have rejoined the shard, and without it we would know no live owner of the
-    /// shard's slots.
+    /// leads a shard that has slots and a quorum, and we still know another node of that shard.
+    /// Ignoring the sender would send clients to a node that does not serve the slots.
     pub(super) fn is_needed_again(
         &self,
         sender: Option<Ix>,
@@ -247,14 +246,14 @@ impl Bus {
         ext: &Extensions,
         now: Now,
     ) -> bool {
-        let failed = |node: &Node| {
-            Some(node.shard) == ext.shard && node.votes() && node.has(flags::FAIL | flags::PFAIL)
-        };
+        let has_slots = || header.slots.iter().any(|slots| *slots != 0);
+        let needs_leader =
+            |node: &Node| Some(node.shard) == ext.shard && (node.votes() || has_slots());
         sender.is_none()
             && self.is_forgotten(&header.sender, now)
             && header.replica_of.is_none()
             && ext.holdfast.as_ref().is_some_and(|info| info.followed)
-            && self.table.iter().any(|(_, node)| failed(node))
+            && self.table.iter().any(|(_, node)| needs_leader(node))
     }
 
     /// Merges the slot claims in a message. Immediately gives up any of our slots that turn out to

@@ -563,6 +563,32 @@ fn forgotten_node_is_readmitted_when_it_leads_its_shard() {
     assert!((1..6).all(|n| world.buses[n].is_ok()));
 }
 
+/// A forgotten node must be followed when it leads, even if no node of its shard has failed.
+#[test]
+fn forgotten_leader_is_followed_while_its_shard_is_healthy() {
+    for leader in [1, 0] {
+        let mut world = three_quorum_shards();
+        for bus in &mut world.buses[..2] {
+            bus.set_members([name(0), name(1)].into());
+        }
+        let now = world.now;
+        world.buses[2].forget(&name(leader), now).unwrap();
+        world.run(500);
+        if leader == 1 {
+            let now = world.now;
+            world.buses[0].set_followed(false, now);
+            follow(&mut world, 0, 0, 1, third(0));
+            lead(&mut world, 1, 0, third(0));
+        }
+        // Less than the node timeout, after which the forgotten node would send `MEET`.
+        world.run(500);
+        for _ in 0..50 {
+            world.agreed(0, leader);
+            world.run(100);
+        }
+    }
+}
+
 /// Returns whether every slot has an owner in this node's view.
 fn is_covered(bus: &Bus) -> bool {
     bus.down_reason() != Some(DownReason::NotCovered)

@@ -21,9 +21,9 @@ use std::sync::Arc;
 impl Control {
     pub(crate) fn on_message(&mut self, message: ToControl) -> Result<(), ControlError> {
         if let ToControl::Command { token, argv, .. } = &message
-            && let Some(node) = forget::asked(argv)
+            && let Some(request) = forget::asked(argv)
         {
-            self.forget_for_other(*token, node);
+            self.on_forget_request(*token, request);
             return Ok(());
         }
         let message = match message {

@@ -12,20 +12,28 @@
 //! A shard that gets this request only removes a member that has failed. A briefly unreachable
 //! member will return with its data, which may be the only other copy. The shard decides from its
 //! own view, since the requesting node may be partitioned.
+//!
+//! With `durability-min-voters`, the node first asks those shards whether they can spare the
+//! member, even a running one. If one cannot, the command fails before anything has changed:
+//!
+//! ```text
+//! CLUSTER SYNCSLOTS CANFORGET <node>   +OK
+//! ```
 
 use super::forming;
 use super::min_voters;
-use crate::cluster::{ShardError, Token};
+use crate::cluster::{ShardError, ShardRequest, Token};
 use crate::event_loop::Control;
 use crate::event_loop::messages::reply;
 use crate::migration::directory::{Directory, Peer};
-use crate::migration::peer::{Credentials, call_shard};
+use crate::migration::peer::{Credentials, call, call_shard};
 use crate::requests::has_failed;
 use crate::requests::quorum::{self, Completion};
 use bytes::Bytes;
 use holdfast_executor::mailbox::DeferredToken;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log::Group;
+use holdfast_resp::reply::Reply;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tracing::warn;
@@ -40,50 +48,83 @@ const FAILURE_GOSSIP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Retry interval within `FAILURE_GOSSIP_TIMEOUT`.
 const FAILURE_GOSSIP_POLL: Duration = Duration::from_millis(100);
 
-/// Parses `CLUSTER SYNCSLOTS FORGET <node>` and returns the node to remove.
-pub(crate) fn asked(argv: &[Bytes]) -> Option<NodeId> {
-    let [cluster, syncslots, forget, node] = argv else {
+/// A request from the node that received `CLUSTER FORGET`.
+#[derive(Clone, Copy)]
+pub(crate) enum Request {
+    CanForget(NodeId),
+    Forget(NodeId),
+}
+
+/// Parses `CLUSTER SYNCSLOTS FORGET|CANFORGET <node>`.
+pub(crate) fn asked(argv: &[Bytes]) -> Option<Request> {
+    let [cluster, syncslots, verb, node] = argv else {
         return None;
     };
-    let words = [
-        (cluster, "cluster"),
-        (syncslots, "syncslots"),
-        (forget, "forget"),
-    ];
-    let is_it = words
-        .iter()
-        .all(|(arg, word)| arg.eq_ignore_ascii_case(word.as_bytes()));
-    NodeId::parse(node).filter(|_| is_it)
+    if !cluster.eq_ignore_ascii_case(b"cluster") || !syncslots.eq_ignore_ascii_case(b"syncslots") {
+        return None;
+    }
+    let node = NodeId::parse(node)?;
+    match &verb.to_ascii_lowercase()[..] {
+        b"canforget" => Some(Request::CanForget(node)),
+        b"forget" => Some(Request::Forget(node)),
+        _ => None,
+    }
 }
 
 impl Control {
     /// Removes a node from all shards, for an operator's `CLUSTER FORGET`.
     pub(crate) fn forget(&mut self, token: Token, node: NodeId) {
         let groups = self.groups_to_leave(&node);
-        let others = match groups {
-            Ok(_) => self.other_shards_of(&node).into_iter(),
-            Err(_) => BTreeMap::new().into_iter(),
-        };
-        let begin = |(shard, peers): (ShardId, Vec<Peer>)| {
-            let credentials = self.settings.credentials.clone();
-            tokio::spawn(async move { ask(shard, &peers, &credentials, node).await })
-        };
-        // Send the requests concurrently, since each may take seconds.
-        let asked: Vec<_> = others.map(begin).collect();
-        let completed = self.requests.completed.clone();
-        tokio::spawn(async move {
-            let mut result = remove_from(groups, node).await;
+        let others = self.other_shards_of(&node);
+        let checks_voters = self.min_voters().is_some();
+        let view = self.host.as_ref().and_then(|it| it.node.bus.node(&node));
+        let is_running = view.as_ref().is_some_and(forming::answers);
+        let credentials = self.settings.credentials.clone();
+        let remove = async move {
+            let groups = groups?;
+            if checks_voters {
+                for (shard, peers) in &others {
+                    let checked = can_forget(*shard, peers, &credentials, node).await;
+                    checked.map_err(ShardError::Refused)?;
+                }
+            }
+            let begin = |(shard, peers): (ShardId, Vec<Peer>)| {
+                let credentials = credentials.clone();
+                tokio::spawn(async move { ask(shard, &peers, &credentials, node).await })
+            };
+            // Send the requests concurrently, since each may take seconds.
+            let asked: Vec<_> = match is_running {
+                true => Vec::new(),
+                false => others.into_iter().map(begin).collect(),
+            };
+            let mut result = remove_from(Ok(groups), node).await;
             for shard in asked {
                 result = result.and(shard.await.unwrap_or(Ok(())));
             }
+            result
+        };
+        let completed = self.requests.completed.clone();
+        tokio::spawn(async move {
+            let result = remove.await;
             // The receiver is gone if the control loop has exited.
             let _ = completed.send(Completion::plain(token, result)).await;
         });
     }
 
+    /// Answers a request from the node that received `CLUSTER FORGET`.
+    pub(crate) fn on_forget_request(&mut self, token: DeferredToken, request: Request) {
+        match request {
+            Request::Forget(node) => self.forget_for_other(token, node),
+            Request::CanForget(node) => {
+                let checked = self.check_min_voters(&ShardRequest::RemoveMember(node));
+                reply(&self.executor, token, encode(checked));
+            }
+        }
+    }
+
     /// Removes a failed node from this node's shards only, on behalf of the node that received
     /// `CLUSTER FORGET`.
-    pub(crate) fn forget_for_other(&mut self, token: DeferredToken, node: NodeId) {
+    fn forget_for_other(&mut self, token: DeferredToken, node: NodeId) {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
         let view = bus.and_then(|bus| Some((bus, bus.node(&node)?)));
         let is_lost = view.is_some_and(|(bus, view)| has_failed(bus, &view));
@@ -94,10 +135,7 @@ impl Control {
         };
         let executor = self.executor.clone();
         tokio::spawn(async move {
-            let bytes = match remove_from(groups, node).await {
-                Ok(()) => b"+OK\r\n".to_vec(),
-                Err(why) => format!("-ERR {why}\r\n").into_bytes(),
-            };
+            let bytes = encode(remove_from(groups, node).await);
             reply(&executor, token, bytes);
         });
     }
@@ -113,9 +151,6 @@ impl Control {
         let Some((host, view)) = known else {
             return BTreeMap::new();
         };
-        if forming::answers(&view) {
-            return BTreeMap::new();
-        }
         let own: Vec<ShardId> = self.groups().iter().map(Group::shard).collect();
         let bus = &host.node.bus;
         let mut shards = BTreeMap::<ShardId, Vec<Peer>>::new();
@@ -132,6 +167,41 @@ impl Control {
         }
         shards
     }
+}
+
+fn encode(result: Result<(), impl std::fmt::Display>) -> Vec<u8> {
+    match result {
+        Ok(()) => b"+OK\r\n".to_vec(),
+        Err(why) => format!("-ERR {why}\r\n").into_bytes(),
+    }
+}
+
+/// Asks another shard whether it has enough voters without `node`. The first of `peers` that
+/// answers decides.
+async fn can_forget(
+    shard: ShardId,
+    peers: &[Peer],
+    credentials: &Credentials,
+    node: NodeId,
+) -> Result<(), String> {
+    let argv = ["CLUSTER", "SYNCSLOTS", "CANFORGET", &node.to_string()].map(Vec::from);
+    let mut failure = String::new();
+    for peer in peers {
+        failure = match call(peer, credentials, &argv).await {
+            Ok(Reply::Error(error)) => String::from_utf8_lossy(&error).into_owned(),
+            Ok(_) => return Ok(()),
+            Err(why) => why,
+        };
+        match failure.strip_prefix("ERR ") {
+            Some(UNKNOWN) => return Ok(()),
+            Some(why) if why.contains(min_voters::DIRECTIVE) => return Err(why.to_owned()),
+            _ => {}
+        }
+    }
+    Err(format!(
+        "'{}' is set, and shard {shard} does not report its voters: {failure}",
+        min_voters::DIRECTIVE
+    ))
 }
 
 /// Asks another shard to remove a member.

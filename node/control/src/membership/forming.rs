@@ -11,6 +11,7 @@
 //! already has data serves earlier, unless there is a [`conflict`].
 
 mod conflict;
+mod conflict_file;
 mod replacing;
 
 use crate::cluster::{ShardRequest, Token, own_slots};
@@ -376,7 +377,7 @@ impl Control {
         }
         if step == Step::Done {
             let is_clear = forming.verdict == Verdict::Clear;
-            if is_clear && !std::mem::replace(&mut forming.was_formed, true) {
+            if is_clear && view.has_vote && !std::mem::replace(&mut forming.was_formed, true) {
                 info!("This node is a member of its durable server");
             }
             return;

@@ -119,7 +119,7 @@ fn targets_of(bus: &Bus, argv: &[Bytes]) -> Vec<NodeId> {
 impl Control {
     /// Returns the directive's value and the bus, or `None` if the directive has no effect on this
     /// node.
-    fn min_voters(&self) -> Option<(usize, &Bus)> {
+    pub(super) fn min_voters(&self) -> Option<(usize, &Bus)> {
         let min = self.config.size(DIRECTIVE);
         let host = self.host.as_ref()?;
         (min > 1 && self.settings.quorum && self.settings.cluster).then_some((min, &host.node.bus))

@@ -331,6 +331,11 @@ impl Control {
             control.server.forwarding = forwarding;
             if !settings.cluster {
                 control.server.forming = Forming::new(config.get("durable-nodes"));
+                if let Some(forming) = &mut control.server.forming {
+                    forming
+                        .restore_conflict(disk.clone(), &settings.raft_dir)
+                        .await?;
+                }
                 let tls = &control.settings.credentials.tls;
                 control.server.sentinel = Sentinel::start(&config, tls).await?;
             }

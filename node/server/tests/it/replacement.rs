@@ -98,6 +98,7 @@ fn a_replacement_with_the_wrong_role_can_be_corrected() {
     cluster.configure(replica, "witness yes");
     lose_disk(&mut cluster, replica);
     wait_log(&mut cluster, replica, "cannot replace a data node");
+    assert!(!cluster.log(replica).contains("is a member of its"));
     assert_eq!(voters(&cluster, primary), "3");
     cluster.configure(replica, "witness no");
     lose_disk(&mut cluster, replica);
@@ -341,6 +342,27 @@ fn a_voter_leaves_only_if_enough_are_left() {
     cluster.wait_complete(3);
 }
 
+/// `valkey-cli --cluster del-node` sends `CLUSTER FORGET` to every node, in any order.
+#[test]
+fn nodes_of_other_shards_refuse_to_forget_a_needed_voter() {
+    let mut cluster = Cluster::new().common("durability-min-voters 3");
+    let (shards, witness) = cluster.add_durable_shards(2);
+    let ([primary, replica], others) = (shards[0], shards[1]);
+    let id = cluster.id(replica);
+    let forget = format!("CLUSTER FORGET {id}");
+    for node in others {
+        assert_too_few(&cluster, node, &forget);
+        assert!(reply(&cluster, node, "CLUSTER NODES").contains(&id));
+    }
+    // A shard that could spare the witness keeps it if another shard cannot.
+    set(&mut cluster, primary, "durability-min-voters", "2");
+    cluster.client(primary).run("CLUSTER LINKS");
+    let forget_witness = format!("CLUSTER FORGET {}", cluster.id(witness));
+    assert_too_few(&cluster, primary, &forget_witness);
+    assert_eq!(voters(&cluster, primary), "3");
+    cluster.client(others[0]).ok(&forget);
+}
+
 /// A repair waits for a report from every member. The primary must therefore remove a replaced
 /// learner that has stopped, although the server lacks the voter that is being repaired.
 #[test]
@@ -410,6 +432,11 @@ fn a_replacement_with_its_own_data_serves_no_clients() {
     lose_disk(&mut cluster, stray);
     wait_reply(&mut cluster, stray, "PING", "PONG");
     assert_eq!(reply(&cluster, stray, "GET k"), "v");
+    let log = cluster.log(stray);
+    let (provisional, _) = log
+        .split_once("Joining the durable server")
+        .expect("a join");
+    assert!(!provisional.contains("Leading shard"), "{log}");
 }
 
 #[test]
@@ -424,6 +451,13 @@ fn two_nodes_with_their_own_data_wait_until_one_is_emptied() {
     for node in [a, b] {
         wait_reply(&mut cluster, node, "PING", "a different durable server");
     }
+    // The conflict outlasts a restart during which the other server is unreachable.
+    cluster.kill(b);
+    cluster.stop(a);
+    cluster.spawn(a);
+    wait_reply(&mut cluster, a, "PING", "a different durable server");
+    cluster.spawn(b);
+    wait_reply(&mut cluster, b, "PING", "a different durable server");
     cluster.spawn(witness);
     wait_log(&mut cluster, witness, "1 of its 3 nodes");
     lose_disk(&mut cluster, b);

@@ -5,11 +5,16 @@
 //! are not a majority of the list therefore asks the listed nodes first. If one belongs to another
 //! server, it serves no clients. It also admits no empty nodes, which could make it a majority.
 
+use super::conflict_file::ConflictFile;
 use super::{Forming, Found, Standing, answers};
 use crate::event_loop::Control;
 use holdfast_cluster_bus::Membership;
 use holdfast_executor::config::durable_nodes::NodePlace;
 use holdfast_ids::ShardId;
+use holdfast_raft_log::disk::Disk;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
 use tracing::warn;
 
 /// How long the listed nodes have to reply to the first `MEET`.
@@ -33,6 +38,7 @@ pub(super) struct Census {
     /// unreachable server still has its data.
     servers: Vec<(NodePlace, ShardId)>,
     probe_ends_ms: Option<u64>,
+    file: Option<ConflictFile>,
 }
 
 impl Census {
@@ -83,6 +89,20 @@ impl Census {
     }
 }
 
+impl Forming {
+    /// Restores a conflict that was detected before the restart, and records future ones.
+    pub async fn restore_conflict(
+        &mut self,
+        disk: Arc<dyn Disk>,
+        raft_dir: &Path,
+    ) -> io::Result<()> {
+        let file = ConflictFile::open(disk, raft_dir).await?;
+        self.census.servers = file.servers(&self.places);
+        self.census.file = Some(file);
+        Ok(())
+    }
+}
+
 impl Control {
     /// Updates the verdict from the latest replies of the listed nodes.
     pub(super) fn detect_conflict(&mut self, forming: &mut Forming, standing: Standing) {
@@ -99,6 +119,12 @@ impl Control {
         }
         for ((ip, bus_port), membership) in bus.take_handshake_replies() {
             census.on_reply(found, (&ip, bus_port), membership);
+        }
+        // A node that is still starting does not know its own server yet.
+        if is_server && let Some(file) = &census.file {
+            file.record(census.servers.iter().filter(|(place, shard)| {
+                minority.is_some_and(|own| own != *shard) && forming.places.contains(place)
+            }));
         }
         let verdict = minority.map(|own| census.verdict(own, &forming.places, now_ms));
         let verdict = verdict.unwrap_or_default();
