@@ -206,7 +206,7 @@ impl Graph {
     }
 
     /// Returns a node's links on `level`, which the node must have.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn links(&self, place: u32, level: usize) -> &[u32] {
         let node = self.nodes.get(place);
         if level == 0 {
@@ -674,9 +674,13 @@ impl Graph {
                 break;
             }
             let target = self.target_of(near.place(), &mut buffer);
-            self.kernel
-                .distances(target, &self.nodes, &chosen, &mut distances);
-            if !distances.iter().any(|other| *other < near.distance()) {
+            // Most candidates are ruled out by one of the first neighbours.
+            let is_covered = chosen.chunks(4).any(|some| {
+                self.kernel
+                    .distances(target, &self.nodes, some, &mut distances);
+                distances.iter().any(|other| *other < near.distance())
+            });
+            if !is_covered {
                 chosen.push(near.place());
             }
         }

@@ -7,7 +7,7 @@
 use crate::Metric;
 use crate::codes::{Format, half_to_single};
 use crate::nodes::Nodes;
-use crate::pages::prefetch;
+use crate::pages::{LINE, prefetch};
 
 /// Computes the distance from a target to each of the given nodes, and stores the results in the
 /// same order.
@@ -86,8 +86,10 @@ pub(crate) struct Target<'a> {
     pub(crate) bias: f32,
 }
 
-/// Prefetch distance, in nodes.
-const PREFETCH_DISTANCE: usize = 4;
+/// The prefetch distance in words of the target's code, and its minimum in nodes. Short codes are
+/// compared so quickly that a few nodes would not cover the latency of memory.
+const PREFETCH_WORDS: usize = 512;
+const PREFETCH_NODES_MIN: usize = 4;
 
 #[inline(always)]
 fn each(
@@ -97,12 +99,13 @@ fn each(
     distances: &mut Vec<f32>,
     product: impl Fn(&[u32], &[u32]) -> f32,
 ) {
-    for place in places.iter().take(PREFETCH_DISTANCE) {
+    let ahead = (PREFETCH_WORDS >> target.code.len().max(LINE).ilog2()).max(PREFETCH_NODES_MIN);
+    for place in places.iter().take(ahead) {
         prefetch(nodes.get(*place).coded());
     }
     distances.clear();
     distances.extend(places.iter().enumerate().map(|(at, place)| {
-        if let Some(later) = places.get(at + PREFETCH_DISTANCE) {
+        if let Some(later) = places.get(at + ahead) {
             prefetch(nodes.get(*later).coded());
         }
         let node = nodes.get(*place);

@@ -8,7 +8,7 @@
 //! `state` holds the link count, the node's level, and whether the node is in use or retired.
 //! `upper` locates the upper-level links, which about one node in sixteen has.
 
-use crate::pages::{LINE, Pages};
+use crate::pages::{LINE, Pages, prefetch};
 
 /// Word offsets of the fields that follow a node's code.
 const SCALE: usize = 0;
@@ -196,6 +196,13 @@ impl<'a> Node<'a> {
 
     pub(crate) fn upper(self) -> u32 {
         self.rest()[UPPER]
+    }
+
+    /// Prefetches the first base-level links that do not share a cache line with the vector.
+    #[inline]
+    pub(crate) fn prefetch_links(self) {
+        let first = self.coded().len().next_multiple_of(LINE);
+        prefetch(&self.words[first..self.words.len().min(first + 2 * LINE)]);
     }
 
     /// Returns the base-level links.

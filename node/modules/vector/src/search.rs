@@ -61,6 +61,7 @@ impl Scratch {
 }
 
 /// Adds a node to `found` if it is among the `width` nearest.
+#[inline]
 fn keep(found: &mut BinaryHeap<Near>, near: Near, width: usize) {
     if found.len() < width {
         found.push(near);
@@ -131,14 +132,13 @@ impl Graph {
             visited,
             open,
             found,
-            links,
             distances,
             ..
         } = scratch;
         visited.clear(self.nodes.len());
         open.clear();
         found.clear();
-        visited.add(start.place());
+        visited.add(&[start.place()]);
         open.push(Reverse(start));
         if self.nodes.get(start.place()).is_current(level) && accept(start.place()) {
             found.push(start);
@@ -149,12 +149,7 @@ impl Graph {
                 break;
             }
             most -= 1;
-            links.clear();
-            links.extend(
-                self.links(next.place(), level)
-                    .iter()
-                    .filter(|link| visited.add(**link)),
-            );
+            let links = visited.add(self.links(next.place(), level));
             self.kernel.distances(target, &self.nodes, links, distances);
             for (link, distance) in links.iter().zip(distances.iter()) {
                 let near = Near::new(*distance, *link);
@@ -170,6 +165,7 @@ impl Graph {
                     }
                     continue;
                 }
+                node.prefetch_links();
                 open.push(Reverse(near));
                 if accept(*link) {
                     keep(found, near, width);

@@ -10,6 +10,11 @@ pub(crate) struct Visited {
 impl Visited {
     /// Empties the set and ensures capacity for `places` nodes.
     pub(crate) fn clear(&mut self, places: usize) {
+        // Filling is several times faster per word than clearing scattered words.
+        if self.bits.len() < 4 * self.seen.len() {
+            self.bits.fill(0);
+            self.seen.clear();
+        }
         for place in self.seen.drain(..) {
             self.bits[place as usize / 64] = 0;
         }
@@ -23,15 +28,21 @@ impl Visited {
         &self.seen
     }
 
-    /// Marks a node as visited. Returns `false` if it already was.
+    /// Marks nodes as visited, and returns those that were not visited before.
     #[inline]
-    pub(crate) fn add(&mut self, place: u32) -> bool {
-        let (word, bit) = (&mut self.bits[place as usize / 64], 1 << (place % 64));
-        if *word & bit != 0 {
-            return false;
+    pub(crate) fn add(&mut self, places: &[u32]) -> &[u32] {
+        let start = self.seen.len();
+        self.seen.extend_from_slice(places);
+        let (bits, new) = (&mut self.bits[..], &mut self.seen[start..]);
+        let mut count = 0;
+        // The CPU cannot predict which nodes are new, so the loop does not branch on that.
+        for &place in places {
+            let (word, bit) = (&mut bits[place as usize / 64], 1 << (place % 64));
+            new[count] = place;
+            count += usize::from(*word & bit == 0);
+            *word |= bit;
         }
-        *word |= bit;
-        self.seen.push(place);
-        true
+        self.seen.truncate(start + count);
+        &self.seen[start..]
     }
 }
