@@ -7,19 +7,26 @@ use std::time::{Duration, Instant};
 use holdfast_benchmarks::harness::NodeRef;
 use holdfast_benchmarks::harness::client::{Reply, encode, words};
 use holdfast_benchmarks::process::cpu_time;
-use holdfast_benchmarks::{is_wanted, ms, percentile, progress};
+use holdfast_benchmarks::{is_wanted, ms, percentile, progress, setting};
 
 use crate::corpus::{self, NEIGHBORS, QUERIES, count};
 use crate::probe::{Probe, during, failures, latencies};
 use crate::server::{Server, answers_ping, call, connect, limit, wait};
 use crate::{rates, row, scaled, seconds};
 
+/// Number of distinct queries in a measurement of the rate. The nodes that a few queries visit would
+/// fit in the CPU's cache, and the rate would depend on where they happen to be in memory.
+const TIMED_QUERIES: u64 = 5000;
+
 pub fn measure(programs: &[PathBuf]) {
+    let build_baseline = || {
+        let program = programs.get(1).filter(|_| is_wanted("knn"))?;
+        Some(build(program, "building the baseline's index").0)
+    };
+    let baseline = (setting("BASELINE_FIRST", 0) == 1).then(build_baseline);
     let (mut server, build_time) = build(&programs[0], "building the index");
     if is_wanted("knn") {
-        let baseline = programs
-            .get(1)
-            .map(|it| build(it, "building the baseline's index").0);
+        let baseline = baseline.unwrap_or_else(build_baseline);
         knn(&[&server].into_iter().chain(&baseline).collect::<Vec<_>>());
     }
     if is_wanted("index") {
@@ -76,11 +83,12 @@ fn build(program: &Path, name: &str) -> (Server, Duration) {
 }
 
 fn knn(servers: &[&Server]) {
-    let queries: Vec<_> = (0..QUERIES).map(corpus::knn).collect();
+    let queries: Vec<_> = (0..TIMED_QUERIES).map(corpus::knn).collect();
+    let checked = queries[..QUERIES as usize].concat();
     let nearest = corpus::nearest();
     let recall = |server: &&Server| {
         let mut client = server.client(server.settle()[0]);
-        let replies = call(&mut client, &queries.concat(), QUERIES).expect("KNN results");
+        let replies = call(&mut client, &checked, QUERIES).expect("KNN results");
         let hits = |(reply, exact): (&Reply, &Vec<String>)| {
             words(reply)
                 .split(' ')
@@ -96,8 +104,14 @@ fn knn(servers: &[&Server]) {
         &recalls.join("; baseline "),
         "as the baseline",
     );
+    // One server was idle while the other was built, so both first run all queries untimed.
+    for server in servers {
+        server.send(server.settle()[0], 0..TIMED_QUERIES, 50, |out, n| {
+            out.extend(&queries[n as usize])
+        });
+    }
     rates::compare("KNN queries", servers, 4, &|out, n| {
-        out.extend(&queries[(n % QUERIES) as usize])
+        out.extend(&queries[(n % TIMED_QUERIES) as usize])
     });
 }
 

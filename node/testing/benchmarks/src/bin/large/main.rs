@@ -8,9 +8,10 @@
 //! | `HOLDFAST_VALKEY` | from `.ci/tools` | the Valkey server, which `restart` compares with |
 //! | `PART` | all | `set`, `restart`, `pause`, `knn`, `index`, `rolling` or `latency`, with commas |
 //! | `PERCENT` | 100 | size of the data sets; 100 is 10 million keys and 200,000 documents |
-//! | `ROUNDS` | 5 | measurements per rate; the median is reported |
+//! | `ROUNDS` | 10 | measurements per rate; the median is reported |
+//! | `BASELINE_FIRST` | 0 | 1 builds the baseline's index first, to show the effect of the order |
 //! | `MILLIS` | 1000 | duration of one measurement of a rate |
-//! | `LIMIT` | 300 | seconds after which a wait fails, which ends the parts for its data set |
+//! | `LIMIT` | 300 | seconds after which a wait fails, which ends the run |
 
 mod corpus;
 mod documents;
@@ -53,17 +54,15 @@ fn main() -> ExitCode {
 
     let (keys, documents) = (keys::count(), corpus::count());
     println!("\n| {keys} keys, {documents} documents | result | target |\n|---|---|---|");
-    let (begin, mut status) = (Instant::now(), ExitCode::SUCCESS);
+    let begin = Instant::now();
+    server::kill_all_on_panic();
     for (parts, measure) in GROUPS {
-        if parts.iter().any(|part| is_wanted(part))
-            && std::panic::catch_unwind(|| measure(&programs)).is_err()
-        {
-            row(&parts.join(", "), "not completed", "");
-            status = ExitCode::FAILURE;
+        if parts.iter().any(|part| is_wanted(part)) {
+            measure(&programs);
         }
     }
     eprintln!("  finished after {}", seconds(begin.elapsed()));
-    status
+    ExitCode::SUCCESS
 }
 
 fn scaled(full: u64) -> u64 {

@@ -24,7 +24,7 @@ pub fn compare(
 ) {
     let duration = Duration::from_millis(setting("MILLIS", 1000));
     let mut rounds = vec![Vec::new(); servers.len()];
-    for round in 0..setting("ROUNDS", 5) as usize {
+    for round in 0..setting("ROUNDS", 10) as usize {
         for turn in 0..servers.len() {
             let at = (round + turn) % servers.len();
             let cluster = &servers[at].cluster;
@@ -43,14 +43,20 @@ pub fn compare(
         }
     }
     let medians: Vec<_> = rounds
-        .into_iter()
-        .map(|all| median_by(all, |it| it.0))
+        .iter()
+        .map(|all| median_by(all.clone(), |it| it.0))
         .collect();
     let show = |(rate, cpu): (f64, f64)| format!("{rate:.0} per second ({cpu:.1} µs of CPU each)");
     let mut result = show(medians[0]);
     if let [ours, baseline] = medians[..] {
+        let pairs = rounds[0].iter().zip(&rounds[1]);
+        let ratios = pairs.map(|(ours, baseline)| ours.0 / baseline.0);
+        let (low, high) = (
+            ratios.clone().fold(f64::MAX, f64::min),
+            ratios.fold(0.0, f64::max),
+        );
         result += &format!(
-            "; baseline {}; ratio {:.3}",
+            "; baseline {}; ratio {:.3} (rounds: {low:.2} to {high:.2})",
             show(baseline),
             ours.0 / baseline.0
         );
