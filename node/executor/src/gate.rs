@@ -15,6 +15,9 @@ type Key = u64;
 /// Approximate memory per entry in either the tree or the queue, including their spare capacity.
 const NOTE_BYTES: usize = 24;
 
+/// If a commit covers all tracked writes and there are this many, they are dropped without lookups.
+const CLEARED_MIN: usize = 64;
+
 fn key_of(db: u16, key: &[u8]) -> Key {
     KeyHasher::new([1, 2]).hash(key) ^ u64::from(db)
 }
@@ -50,6 +53,10 @@ impl Gate {
     /// Removes the writes up to `upto`, which are now committed.
     pub fn on_durable(&mut self, upto: JournalPos) {
         self.durable = self.durable.max(upto);
+        if self.order.len() >= CLEARED_MIN && self.order.back().is_some_and(|it| it.0 <= upto) {
+            self.keys.clear();
+            self.order.clear();
+        }
         while let Some((at, _)) = self.order.front()
             && *at <= upto
         {
@@ -112,6 +119,16 @@ impl Gate {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_commit_keeps_later_writes() {
+        let mut g = Gate::default();
+        (0..200).for_each(|n| g.on_write(0, &[n], JournalPos(1 + u64::from(n / 100))));
+        g.on_durable(JournalPos(1));
+        assert_eq!((g.len(), g.of_key(0, &[100])), (100, JournalPos(2)));
+        g.on_durable(JournalPos(2));
+        assert_eq!((g.len(), g.notes()), (0, 0));
+    }
 
     #[test]
     fn a_read_depends_on_the_newest_uncommitted_write_of_its_key() {

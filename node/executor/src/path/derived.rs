@@ -63,6 +63,12 @@ impl Executor {
         }
     }
 
+    /// Returns whether work on search indexes continues in the next turn.
+    #[inline]
+    pub fn is_indexing(&self) -> bool {
+        self.deriving.is_busy()
+    }
+
     /// Does this turn's work on derived state.
     pub(crate) fn derive(&mut self, is_cron_due: bool) {
         if is_cron_due && self.saves_graphs() {
@@ -189,7 +195,7 @@ impl Executor {
     }
 
     /// If the command would delete too many keys for one step, deletes some of them and returns
-    /// `true`. In a cluster, such a command can still be refused later, so nothing is deleted.
+    /// `true`. In a cluster, the command's fan-out does that once all shards have accepted it.
     #[cold]
     fn deletes_early(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         if !entry.spec.flags.has(Flags::WRITE)
@@ -198,13 +204,7 @@ impl Executor {
         {
             return false;
         }
-        self.prepare_finding(id, entry.spec);
-        let (db, now_ms) = (self.core.conns[id].db, self.core.now.unix_ms());
-        let keys = self
-            .core
-            .engine
-            .early_deletions((entry.spec, argv), db, now_ms);
-        self.core.engine.show_only(None);
+        let (db, keys) = (self.core.conns[id].db, self.next_deletions(id, entry, argv));
         let mut unlink: Vec<&[u8]> = vec![b"UNLINK"];
         unlink.extend(keys.iter().map(Vec::as_slice));
         !keys.is_empty()
@@ -213,6 +213,23 @@ impl Executor {
                 ex.note_background_writes();
                 is_done
             })
+    }
+
+    /// Returns the next batch of keys if the command would delete too many for one step.
+    pub(super) fn next_deletions(
+        &mut self,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+    ) -> Vec<Vec<u8>> {
+        self.prepare_finding(id, entry.spec);
+        let (db, now_ms) = (self.core.conns[id].db, self.core.now.unix_ms());
+        let keys = self
+            .core
+            .engine
+            .early_deletions((entry.spec, argv), db, now_ms);
+        self.core.engine.show_only(None);
+        keys
     }
 
     /// Records which index a parked command has begun to delete documents from.

@@ -110,6 +110,10 @@ impl Executor {
         let asked = self.core.conns.get(id).and_then(|c| c.part());
         let note = asked.map(|it| it.note.clone());
         let is_change = entry.spec.flags.has(Flags::WRITE) && self.concerns_all(id, entry, argv);
+        // A fan-out deletes in batches, so it is also used if this shard owns all slots.
+        if is_change && may_block && !self.next_deletions(id, entry, argv).is_empty() {
+            return self.fan_out(id, entry, argv);
+        }
         let note = note.or(is_change.then(Vec::new));
         let executed = SPREAD.first().and_then(|it| (it.part)(entry.spec));
         let Some((note, executed)) = note.zip(executed) else {

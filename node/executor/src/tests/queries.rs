@@ -4,6 +4,7 @@ use super::Test;
 use crate::connection::ConnId;
 use crate::ticks::Ticks;
 use holdfast_engine::Engine;
+use holdfast_engine::retained::RETAINED_BYTES_MAX;
 use holdfast_ids::ShardId;
 use holdfast_modules as _;
 use holdfast_rdb::DumpCodec;
@@ -146,6 +147,53 @@ fn a_bulk_load_is_paced_by_a_paused_query() {
     assert!((10..300).contains(&admitted), "{admitted}");
     assert_eq!(t.answer(reader), sum(TOTAL));
     assert_eq!(t.ask(reader, SUM), sum(TOTAL + 300));
+}
+
+/// Pauses a query, and then deletes documents with `tenths` of the limit on old values.
+fn with_old_values(tenths: usize) -> (Test, ConnId, ConnId) {
+    let (mut t, reader, other) = indexed(false);
+    let padding = vec![0; RETAINED_BYTES_MAX / 10];
+    let keys: Vec<_> = (0..tenths).map(|n| format!("d{n}")).collect();
+    for key in &keys {
+        let write = [b"HSET", key.as_bytes(), b"padding", &padding];
+        assert!(t.ex.core.execute_quietly(0, &write));
+        t.finish_queries();
+    }
+    t.pause(reader, SUM);
+    t.send(other, &format!("DEL {}\n", keys.join(" ")));
+    assert_eq!(t.read(other), format!(":{tenths}\n"));
+    (t, reader, other)
+}
+
+#[test]
+fn writes_to_documents_wait_at_half_of_the_limit_on_old_values() {
+    let (mut t, reader, other) = with_old_values(6);
+    t.send(other, "SET key 1\nDEL d59\n");
+    assert_eq!(t.read(other), "+OK\n");
+    assert_eq!(t.answer(reader), sum(TOTAL));
+    assert_eq!(t.read(other), ":1\n");
+}
+
+#[test]
+fn a_query_finishes_at_once_near_the_limit_on_old_values() {
+    let (mut t, reader, _) = with_old_values(8);
+    assert_eq!(t.read(reader), sum(TOTAL));
+}
+
+#[test]
+fn a_query_starts_again_beyond_the_limit_on_old_values() {
+    let (mut t, reader, _) = with_old_values(11);
+    assert_eq!(t.answer(reader), sum(TOTAL - 55));
+}
+
+#[test]
+fn a_query_finishes_before_keys_are_evicted() {
+    let (mut t, reader, other) = indexed(false);
+    t.pause(reader, SUM);
+    let limit = "CONFIG SET maxmemory-policy allkeys-random maxmemory 1";
+    t.send(other, &format!("{limit}\nSET key 1\n"));
+    assert!(t.ex.core.engine.dbsize(0) < DOCUMENTS);
+    assert_eq!(t.read(reader), sum(TOTAL));
 }
 
 #[test]

@@ -6,12 +6,13 @@ use crate::connection::ConnId;
 use crate::core::Core;
 use std::collections::BTreeMap;
 
-/// The CPU time of a slice, and its maximum number of steps.
-const TURN_US: u64 = 500;
+/// The CPU time of a slice, and its maximum number of steps. A request can wait for two slices: one
+/// before it is read, and one before its reply is sent.
+const TURN_US: u64 = 200;
 const STEPS_PER_TURN: u64 = 8;
-/// While changes queue up, a slice is as long as the rest of the turn, up to this multiple of the
-/// usual length. Otherwise a busy replica would apply writes faster than it indexes them.
-const STRETCH_MAX: u64 = 20;
+/// While changes queue up, a slice is as long as the rest of an average turn, up to this limit.
+/// Otherwise a busy replica would apply writes faster than it indexes them.
+const STRETCHED_US_MAX: u64 = 10_000;
 /// How often commands that wait for derived state are retried while work remains. They may be able
 /// to run before all of the work is done.
 const RETRY_MS: u64 = 10;
@@ -25,6 +26,9 @@ pub(crate) struct Deriving {
     is_building: bool,
     /// The thread's CPU time at the end of the last slice, if that slice left a full backlog.
     backlogged_at_us: Option<u64>,
+    /// A moving average of the CPU time between slices during a backlog. Averaging keeps one long
+    /// command from being followed by an equally long slice.
+    others_us: u64,
     /// Monotonic time at which waiting commands are retried.
     retry_at_ms: Option<u64>,
     pub graphs: GraphFile,
@@ -101,14 +105,15 @@ impl Deriving {
         }
         let began_us = core.host.thread_cpu_us();
         let others_us = last_us.map_or(0, |it| began_us.saturating_sub(it));
-        let stretch = (others_us / TURN_US).clamp(1, STRETCH_MAX);
+        self.others_us = (7 * self.others_us + others_us) / 8;
+        let slice_us = self.others_us.clamp(TURN_US, STRETCHED_US_MAX);
         let mut now_us = began_us;
-        for _ in 0..STEPS_PER_TURN * stretch {
+        for _ in 0..STEPS_PER_TURN * slice_us / TURN_US {
             if !core.engine.derive_step(now_ms) {
                 return false;
             }
             now_us = core.host.thread_cpu_us();
-            if now_us >= began_us + TURN_US * stretch {
+            if now_us >= began_us + slice_us {
                 break;
             }
         }

@@ -190,6 +190,36 @@ fn every_node_answers_as_a_single_server() {
     }
 }
 
+#[test]
+fn a_large_index_is_dropped_with_its_documents_in_batches() {
+    for shards in [1, 2] {
+        let mut cluster = Cluster::new();
+        let nodes: Vec<_> = (0..shards)
+            .map(|_| cluster.add_node(&["durability quorum"]))
+            .collect();
+        cluster.start_all();
+        for (n, node) in (0..).zip(&nodes) {
+            cluster.add_slots(*node, n * 16384 / shards, (n + 1) * 16384 / shards - 1);
+        }
+        cluster.meet_all();
+        cluster.wait_healthy();
+        let mut owner = cluster.client(nodes[0]);
+        let mut c = cluster.client(nodes[nodes.len() - 1]);
+        c.ok(CREATE);
+        fill(&cluster);
+        let more = "for^n=1,1000^do^redis.call('hset',KEYS[1]..n,'price',1)^end";
+        say(&mut owner, &format!("EVAL {more} 1 item:{{b}}:"));
+        owner.ok("SET {b}other 1");
+        c.ok("FT.DROPINDEX items DD");
+        assert_eq!(owner.ask("DBSIZE"), "1");
+        assert_eq!(c.ask("KEYS item:*"), "");
+        assert_eq!(c.error("FT.SEARCH items *"), "items: no such index");
+        let stats = owner.info("commandstats", "cmdstat_ft.dropindex").unwrap();
+        let calls: u32 = stats.split(['=', ',']).nth(1).unwrap().parse().unwrap();
+        assert!(calls >= 8, "{stats}");
+    }
+}
+
 fn move_at_once(cluster: &mut Cluster, (first, last): (u16, u16), from: NodeRef, to: NodeRef) {
     let id = cluster.id(to);
     let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE {first} {last} NODE {id}");

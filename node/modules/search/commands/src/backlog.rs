@@ -19,12 +19,11 @@ pub(crate) struct Pending {
 impl Pending {
     /// Enqueues a key. Returns `false` if it was already queued.
     pub fn push(&mut self, key: &[u8]) -> bool {
-        if self.queued.contains(key) {
+        let key = Key::from(key);
+        if !self.queued.insert(key.clone()) {
             return false;
         }
-        let key = Key::from(key);
         self.bytes += key.len();
-        self.queued.insert(key.clone());
         self.queue.push_back(key);
         true
     }

@@ -21,9 +21,9 @@ const INDEXES_MAX: usize = 1000;
 /// index in a small database.
 const FIRST_STEP_US: usize = 500;
 /// Maximum number of documents that are deleted in the same step in which their index is dropped.
-const DROPPED_AT_ONCE_MAX: usize = 2048;
+const DROPPED_AT_ONCE_MAX: usize = 256;
 /// Number of documents per batch that is deleted ahead of that step.
-const DROPPED_BATCH: usize = 128;
+pub(crate) const DROPPED_BATCH: usize = 128;
 
 fn ok(call: &mut Call<'_>) -> CmdResult {
     call.reply_ok();
@@ -178,11 +178,13 @@ fn remove(engine: &mut Engine, call: &mut Call<'_>, name: &[u8]) {
     State::with(engine, |_, _| {});
 }
 
-/// Returns the keys to delete when an index is dropped together with its documents.
+/// Returns the keys to delete when an index is dropped together with its documents, up to `limit`
+/// of them. The user must have access to all documents or, with a nonzero limit, to those returned.
 pub(crate) fn documents_of(
     engine: &mut Engine,
     call: &mut Call<'_>,
     name: &[u8],
+    limit: usize,
 ) -> Result<Vec<Vec<u8>>, CmdError> {
     require_index(engine, call, name)?;
     with_index(engine, call, name, |view, call| {
@@ -193,10 +195,12 @@ pub(crate) fn documents_of(
                 "ERR The documents of an index with SKIPINITIALSCAN cannot be deleted with it",
             ));
         }
-        view.require_all_keys()?;
         let keys = view.index.docs(DocId(0)).map(|doc| view.index.key(doc));
         let served = keys.filter(|key| view.engine().serves(key));
-        let mut keys: Vec<Vec<u8>> = served.map(<[u8]>::to_vec).collect();
+        let mut keys: Vec<Vec<u8>> = served.take(limit).map(<[u8]>::to_vec).collect();
+        if limit == 0 || !keys.iter().all(|key| view.engine().user_may_use(key)) {
+            view.require_all_keys()?;
+        }
         // Document ids differ between nodes, so sort by key for a deterministic order.
         keys.sort_unstable();
         Ok(keys)
@@ -244,7 +248,7 @@ fn drop_with(engine: &mut Engine, call: &mut Call<'_>, with_documents: bool) -> 
     let name = named_index(engine, call).ok_or(UNKNOWN_CAPITAL)?;
     require_index(engine, call, &name)?;
     let keys = match with_documents {
-        true => documents_of(engine, call, &name)?,
+        true => documents_of(engine, call, &name, usize::MAX)?,
         false => Vec::new(),
     };
     remove(engine, call, &name);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! query     Read
-//! change    Check ─► Delete (only with DD) ─► Change ─► Install
+//! change    Check ─► Delete (only with DD, once per batch) ─► Change ─► Install
 //! ```
 //!
 //! If the first round finds that the shards' definitions differ, `Fetch` and `Install` synchronize
@@ -15,11 +15,12 @@ use holdfast_engine::fanout::{FanOut, Next, Progress};
 use holdfast_engine::{Call, Command, Engine};
 use holdfast_resp::write;
 
-use super::messages::{ShardResponse, Task};
+use super::messages::{Batch, ShardResponse, Task};
 use super::round::{Gathered, Round, RoundOptions, Step};
 use super::version::{Version, databases};
 use super::wire::Reader;
 use super::{Class, deletes_documents, info_has, replies};
+use crate::commands::indexes::DROPPED_BATCH;
 use crate::query::profile::Profile;
 use crate::sliced::Merge;
 use crate::state::State;
@@ -52,6 +53,8 @@ struct Coordinator {
     missing: Option<String>,
     /// Whether a round that modifies data has been started.
     has_written: bool,
+    /// The lowest number of documents that the shards have reported during a deletion.
+    undeleted: u64,
     /// The saved reply of an applied change.
     reply: Vec<u8>,
 }
@@ -130,6 +133,7 @@ impl Coordinator {
             newest: Version::default(),
             missing: None,
             has_written: false,
+            undeleted: u64::MAX,
             reply: Vec::new(),
         }
     }
@@ -178,7 +182,7 @@ impl Coordinator {
     fn ask(&mut self, task: Task) {
         let is_clients = !matches!(task, Task::Fetch(_) | Task::Install(..));
         let argv = (is_clients && self.command.is_some()).then_some(&self.argv[..]);
-        self.has_written |= matches!(task, Task::Delete | Task::Change(..));
+        self.has_written |= matches!(task, Task::Delete(_) | Task::Change(..));
         self.round = Some(Round::new(task, argv, self.manner));
     }
 
@@ -237,9 +241,20 @@ impl Coordinator {
                 return self.merge(engine, call, class, pieces, missing);
             }
             (Task::Check, Some((it, _))) if deletes_documents(&it.spec, &self.words()) => {
-                self.ask(Task::Delete);
+                self.ask(Task::Delete(pieces.first().map(|it| Batch {
+                    limit: DROPPED_BATCH as u64,
+                    subject: it.subject,
+                })));
             }
-            (Task::Check | Task::Delete, Some(_)) => self.ask(change),
+            (Task::Delete(Some(batch)), _) if bodies.clone().next().is_some() => {
+                let left = bodies.try_fold(0, |sum: u64, it| {
+                    Reader::new(&it.body)
+                        .number()
+                        .map(|it| sum.saturating_add(it))
+                })?;
+                self.delete_more(batch, left, at);
+            }
+            (Task::Check | Task::Delete(_), Some(_)) => self.ask(change),
             (Task::Change(..), _) => match bodies.next() {
                 Some(piece) => {
                     let mut from = Reader::new(&piece.body);
@@ -269,6 +284,17 @@ impl Coordinator {
             },
         }
         Ok(())
+    }
+
+    /// Starts the next round of a deletion, after the shards have reported `left` documents.
+    fn delete_more(&mut self, mut batch: Batch, left: u64, at: &Progress<'_>) {
+        // The deletion must end even if clients keep adding documents.
+        if left >= self.undeleted {
+            batch.limit = batch.limit.saturating_mul(2);
+        }
+        self.undeleted = self.undeleted.min(left);
+        self.manner.end_ms = at.now_ms.saturating_add(BUILD_MS + at.time_limit_ms);
+        self.ask(Task::Delete(Some(batch)));
     }
 
     fn ask_primaries(&mut self, engine: &mut Engine) {

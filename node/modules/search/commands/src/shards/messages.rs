@@ -17,8 +17,9 @@ pub(super) enum Task {
     Read(u64),
     /// Only run the checks that precede a change.
     Check,
-    /// Delete the documents of the index.
-    Delete,
+    /// Delete the documents of the index, or one batch of them. If some may remain, the response
+    /// body is the size of the index. Otherwise it is empty.
+    Delete(Option<Batch>),
     /// Execute the change with this id, if the shard owns slot 0 and has at least this version.
     Change(Version, u64),
     /// Send the shard's definitions if they have at least this version. With the default (lowest)
@@ -27,6 +28,16 @@ pub(super) enum Task {
     /// Install these definitions unless the shard has newer ones. The flag is set if they result
     /// from a change that was just made.
     Install(Vec<u8>, bool),
+}
+
+/// Limits a deletion. It is encoded at the end of the note, where a node that does not support
+/// batches ignores it and deletes all documents.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Batch {
+    /// The maximum number of documents.
+    pub limit: u64,
+    /// The [`ShardResponse::subject`] that the index must still have.
+    pub subject: u64,
 }
 
 /// A slot that is being migrated manually, and a list of its keys.
@@ -59,7 +70,7 @@ impl Note {
                 out.number(*dialect);
             }
             Task::Check => out.byte(1),
-            Task::Delete => out.byte(2),
+            Task::Delete(_) => out.byte(2),
             Task::Change(version, change) => {
                 out.byte(3);
                 version.write(&mut out);
@@ -77,24 +88,35 @@ impl Note {
         }
         out.flag(needs_primary);
         out.list(arriving, write_keys);
+        if let Task::Delete(Some(batch)) = task {
+            out.number(batch.limit);
+            out.number(batch.subject);
+        }
         out.0
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Note> {
         let from = &mut Reader::new(bytes);
-        let task = match from.array()? {
+        let mut task = match from.array()? {
             [FORMAT, 0] => Task::Read(from.number()?),
             [FORMAT, 1] => Task::Check,
-            [FORMAT, 2] => Task::Delete,
+            [FORMAT, 2] => Task::Delete(None),
             [FORMAT, 3] => Task::Change(Version::read(from)?, from.number()?),
             [FORMAT, 4] => Task::Fetch(Version::read(from)?),
             [FORMAT, 5] => Task::Install(from.bytes()?.to_vec(), from.flag()?),
             _ => return Err(UNREADABLE.into()),
         };
+        let (needs_primary, arriving) = (from.flag()?, from.list(read_keys)?);
+        if let Task::Delete(batch) = &mut task
+            && !from.rest().is_empty()
+        {
+            let (limit, subject) = (from.number()?, from.number()?);
+            *batch = Some(Batch { limit, subject });
+        }
         Ok(Note {
             task,
-            needs_primary: from.flag()?,
-            arriving: from.list(read_keys)?,
+            needs_primary,
+            arriving,
         })
     }
 }

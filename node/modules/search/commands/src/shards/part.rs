@@ -11,7 +11,7 @@ use holdfast_ids::SlotSet;
 use holdfast_index::DocId;
 use holdfast_resp::write;
 
-use super::messages::{Note, ShardResponse, SlotKeys, Task};
+use super::messages::{Batch, Note, ShardResponse, SlotKeys, Task};
 use super::version::{self, History, Set, Version, digest};
 use super::wire::Writer;
 use super::{Class, deletes_documents};
@@ -26,6 +26,10 @@ use crate::{aggregate, query, sliced};
 const NOT_SERVING: CmdError = CmdError::Static("TRYAGAIN does not serve these slots");
 const OTHER_DATABASE: CmdError = CmdError::Static(
     "ERR In a cluster, definitions can only be restored, and only to the selected database",
+);
+const REDEFINED: CmdError = CmdError::Static(
+    "ERR The index or its alias was redefined while its documents were being deleted. Some \
+     documents may have been deleted, and no index was dropped",
 );
 
 static READING: Command = row(("ft._part", -1), QUERY, "", ("", ""), execute);
@@ -170,15 +174,15 @@ fn carry_out(
             set(engine, own);
             body
         }
-        (task @ (Task::Check | Task::Delete), _) => {
+        (task @ (Task::Check | Task::Delete(_)), _) => {
             let index = Definitions::of(engine, call.db).resolve(call.arg(1));
-            if let Some(index) = index.filter(|_| deletes) {
-                let keys = indexes::documents_of(engine, call, &index)?;
-                for key in keys.iter().filter(|_| matches!(task, Task::Delete)) {
-                    documents::delete(engine, call, key);
+            match (index.filter(|_| deletes), task) {
+                (Some(index), Task::Delete(batch)) => delete(engine, call, &index, batch),
+                (Some(index), _) => {
+                    indexes::documents_of(engine, call, &index, 0).map(|_| Vec::new())
                 }
+                (None, _) => Ok(Vec::new()),
             }
-            Ok(Vec::new())
         }
         (Task::Change(version, number), Some(Class::Change)) => {
             match decides && Version::of(engine, call.db) >= version {
@@ -198,6 +202,31 @@ fn carry_out(
         }
         _ => Err(CmdError::SYNTAX),
     }
+}
+
+/// Executes [`Task::Delete`] and returns the response body.
+fn delete(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    index: &[u8],
+    batch: Option<Batch>,
+) -> Result<Vec<u8>, CmdError> {
+    if batch.is_some_and(|it| it.subject != subject(engine, call)) {
+        return Err(REDEFINED);
+    }
+    let limit = batch.and_then(|it| usize::try_from(it.limit).ok());
+    let keys = indexes::documents_of(engine, call, index, limit.unwrap_or(usize::MAX))?;
+    let mut out = Writer::default();
+    if Some(keys.len()) == limit {
+        out.number(State::with(engine, |state, _| {
+            let live = state.indexes.get(call.db, index);
+            live.map_or(0, |it| it.index.len() as u64)
+        }));
+    }
+    for key in &keys {
+        documents::delete(engine, call, key);
+    }
+    Ok(out.0)
 }
 
 /// Executes a command as on a standalone server, and returns its reply.
