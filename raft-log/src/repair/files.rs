@@ -172,13 +172,20 @@ async fn truncate(
 }
 
 /// Describes any damage in a stopped node's files, including damage whose repair is unfinished.
+/// Reports the first damage in the log and the first in the snapshot, one per line.
 ///
 /// # Errors
 /// Fails if the log is missing or in use, or on a disk error.
 pub async fn find_damage(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<String>, StartError> {
     match check(disk, dir).await {
         Ok(()) => Ok(read(&**disk, dir).await?.map(|damage| damage.what)),
-        Err(error @ StartError::Corrupt { .. }) => Ok(Some(error.to_string())),
+        Err(error @ StartError::Corrupt { .. }) => {
+            let mut found = vec![error.to_string()];
+            let in_snapshot = verified_snapshots(disk, dir).await.err();
+            found.extend(in_snapshot.map(|error| error.to_string()));
+            found.dedup();
+            Ok(Some(found.join("\n")))
+        }
         Err(error) => Err(error),
     }
 }

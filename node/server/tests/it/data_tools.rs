@@ -277,7 +277,7 @@ fn restore_takes_exactly_one_backup_of_a_cluster() {
         restore(port, &[&monday], &[]),
         &["no file covers the slots"],
     );
-    succeeds(restore(port, &[&single], &[]), &[]);
+    succeeds(restore(port, &[&single], &[]), &["Warning", " ago"]);
 }
 
 #[test]
@@ -319,6 +319,7 @@ fn restore_notices_a_restart_that_loses_keys() {
     let mut cluster = Cluster::new();
     let (node, mut client) = plain(&mut cluster, &[]);
     client.ok("DEBUG POPULATE 100000 key 10");
+    load_library(&mut client);
     let file = saved(&cluster, node, "keys.rdb");
     client.ok("FLUSHALL");
     let port = cluster.port(node);
@@ -330,7 +331,10 @@ fn restore_notices_a_restart_that_loses_keys() {
     cluster.kill(node);
     cluster.start(node);
     let outcome = restoring.join().expect("no panic");
-    fails(outcome, &["keys, because", "restarted"]);
+    fails(
+        outcome,
+        &["keys, because", "possibly functions", "restarted"],
+    );
 }
 
 #[test]
@@ -522,14 +526,14 @@ fn make_durable_refuses_an_append_only_file_that_is_older_than_the_rdb_file() {
     };
     write_log(10);
     let outcome = make_durable(&cluster, node, &["--appendonly", "yes"]);
-    fails(outcome, &["last written 500", "their data differs"]);
+    fails(outcome, &["last written 13 h ago", "their data differs"]);
     assert!(!dir.join("raft").exists());
 
     // The append-only file is older but holds the same data, as after `SHUTDOWN SAVE`, which writes
     // the RDB file last.
     write_log(99);
     let outcome = make_durable(&cluster, node, &["--appendonly", "yes"]);
-    succeeds(outcome, &["Comparing the two", "The 1 keys"]);
+    succeeds(outcome, &["Comparing the two", "Converted 1 key "]);
 }
 
 /// The two servers that load the files expire keys independently, which is not a difference.
@@ -619,7 +623,7 @@ fn migrate_names_what_keeps_the_copy_from_starting() {
     load_library(&mut target);
     fails(
         migrate(from, to, &[]),
-        &["1 function libraries", "--replace"],
+        &["function libraries (1)", "--replace"],
     );
     assert_eq!(target.ask("FCALL f 0"), "5");
 
@@ -673,10 +677,15 @@ fn make_durable_converts_the_newest_data_or_nothing() {
     fs::remove_file(&files(&log, ".manifest")[0]).expect("removed");
     fails(make_durable(&cluster, node, &[]), &["manifest is missing"]);
     fs::remove_dir_all(&log).expect("removed");
+    fails(make_durable(&cluster, node, &[]), &["add --appendonly no"]);
+    fs::write(dir.join("nodes.conf"), "").expect("written");
+    fails(make_durable(&cluster, node, &[]), &["only one shard"]);
+    fs::remove_file(dir.join("nodes.conf")).expect("removed");
 
-    let outcome = make_durable(&cluster, node, &["--databases", "2"]);
-    fails(outcome, &["'databases 6'"]);
+    let outcome = make_durable(&cluster, node, &["--appendonly", "no", "--databases", "2"]);
+    fails(outcome, &["--databases 6", "'databases 6'"]);
     let cache = ["--maxmemory", "2mb", "--maxmemory-policy", "allkeys-lru"];
+    let cache = [&cache[..], &["--appendonly", "no"]].concat();
     fails(make_durable(&cluster, node, &cache), &["would evict"]);
 
     // A single append-only file as written by Redis 6, newer than the RDB file and truncated.
@@ -685,7 +694,7 @@ fn make_durable_converts_the_newest_data_or_nothing() {
     fails(make_durable(&cluster, node, &[]), &["aof-load-truncated"]);
     assert!(!dir.join("raft").exists() && !dir.join("making-durable").exists());
     let outcome = make_durable(&cluster, node, &["--aof-load-truncated", "yes"]);
-    succeeds(outcome, &["is truncated", "The 1 keys"]);
+    succeeds(outcome, &["is truncated", "Converted 1 key "]);
 
     cluster.configure(node, "appendonly no");
     cluster.configure(node, "durability quorum");
@@ -794,4 +803,16 @@ fn make_durable_refuses_data_files_that_its_configuration_omits() {
         make_durable(&cluster, node, &[]),
         &["appendonly.aof may hold data"],
     );
+}
+
+#[test]
+fn migrate_does_not_finish_if_only_the_old_server_has_data() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    let (new, mut target) = plain(&mut cluster, &[]);
+    let [from, to] = [old, new].map(|node| cluster.port(node));
+    source.ok("SET k v");
+    target.ok("ACL SETUSER default -psync -sync");
+    source.ok(&format!("REPLICAOF 127.0.0.1 {to}"));
+    fails(migrate(from, to, &["--finish"]), &["the only copy"]);
 }

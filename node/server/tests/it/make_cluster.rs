@@ -114,7 +114,7 @@ fn dry_run_lists_cluster_incompatibilities() {
     let (is_done, said) = tools::run(command.arg("--dry-run"), TIME_LIMIT);
     assert!(is_done, "{said}");
     for told in [
-        "database 5 has 1 keys",
+        "database 5 has 1 key.",
         "'cluster-databases 6'",
         "function 'f' cannot be called",
         "different slots",

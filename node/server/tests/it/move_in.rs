@@ -489,12 +489,15 @@ fn nothing_is_deleted_unasked() {
         .ok("CONFIG SET maxmemory-policy allkeys-lru");
     cluster.client(new).ok("SET mine 1");
     let output = refused(&cluster, both, &["--yes"]);
-    assert!(output.contains("has 1 keys of its own"), "{output}");
+    assert!(output.contains("has 1 key of its own"), "{output}");
+    let output = refused(&cluster, both, &["--finish", "--yes"]);
+    assert!(output.contains("nothing to finish"), "{output}");
+    assert!(!output.contains("--replace"), "{output}");
     let output = refused(&cluster, both, &["--back", "--replace", "--yes"]);
     assert!(output.contains("nothing to go back from"), "{output}");
     assert_eq!(cluster.client(old).ask("GET a"), "1");
     let output = migrated(&cluster, both, &["--dry-run", "--replace"]);
-    for part in ["ann", "maxmemory-policy allkeys-lru", "lose its 1 keys"] {
+    for part in ["ann", "maxmemory-policy allkeys-lru", "lose its 1 key and"] {
         assert!(output.contains(part), "{output}");
     }
     let output = refused(&cluster, both, &["--replace"]);

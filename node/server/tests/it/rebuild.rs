@@ -279,4 +279,11 @@ fn dry_run_does_not_advise_a_rebuild_from_a_damaged_snapshot() {
     assert!(!success, "{output}");
     assert!(output.contains("Nothing can be rebuilt"), "{output}");
     assert!(!output.contains("--accept-data-loss"), "{output}");
+
+    // Damage to the log, which is checked first, must not hide that of the snapshot.
+    std::fs::write(log.join("synced"), [1; 64]).expect("written");
+    let (_, output) = rebuild(&cluster, node, &[]);
+    for part in ["Nothing can be rebuilt", "synced", "snapshots/current"] {
+        assert!(output.contains(part), "{output}");
+    }
 }

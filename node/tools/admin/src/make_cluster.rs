@@ -8,7 +8,7 @@
 
 use crate::common::command_line::{NODE, environment, timeout_arg};
 use crate::common::peer::{Peer, PeerError, Server};
-use crate::common::screen::Screen;
+use crate::common::screen::{Screen, counted};
 use crate::common::waits::Stall;
 use holdfast_args::{Command, flag};
 use holdfast_client::{Info, NodeLine, Place, Reply};
@@ -166,6 +166,9 @@ fn guide_conversion(options: &Options) -> Result<(), String> {
             Step::Done => match own_slots(&mut peers).and_then(|()| serve_slots(&mut peers)) {
                 Ok(()) => {
                     screen.line("All nodes are in a cluster of one shard, which others can join.");
+                    let leaders = answered().flatten().filter(|info| Node::read(info).leads);
+                    let keys = leaders.flat_map(|info| info.keyspace().into_values()).sum();
+                    screen.line(&format!("It has {}.", counted(keys, "key")));
                     return Ok(());
                 }
                 Err(why) => format!("the cluster to serve all slots ({why})"),
@@ -324,7 +327,7 @@ fn missed(peer: &mut Peer) -> Result<Vec<String>, PeerError> {
     let others = || keys.iter().filter(|(db, _)| **db != 0);
     if let Some((last, _)) = others().next_back() {
         let all: Vec<String> = others()
-            .map(|(db, keys)| format!("database {db} has {keys} keys"))
+            .map(|(db, keys)| format!("database {db} has {}", counted(*keys, "key")))
             .collect();
         said.push(format!(
             "Only database 0 is available by default, but {}. To keep all databases, add \

@@ -10,10 +10,11 @@ mod in_use;
 mod old_files;
 mod same_keys;
 
+use crate::common::age::ago;
 use crate::common::facts::{Facts, Link, Role};
 use crate::common::peer::PeerError;
 use crate::common::process;
-use crate::common::screen::bytes;
+use crate::common::screen::{bytes, counted};
 use crate::common::waits::{CopyWatch, STALL_TIMEOUT};
 use helper::{Credentials, Helper, POLL};
 use holdfast_args::{Arg, Command, ValueHint};
@@ -29,7 +30,7 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 const DETAILS: &str = "\
 For a server without a cluster. Stop it first. The conversion needs memory for two copies of the data, \
@@ -118,6 +119,14 @@ fn make(config: &Config) -> Result<(), String> {
             logs.display()
         ));
     }
+    let nodes = config.path(config.get("cluster-config-file"));
+    if nodes.is_file() {
+        return Err(format!(
+            "{} belongs to a cluster node, whose files hold only one shard. To convert them \
+             anyway, move it away",
+            nodes.display()
+        ));
+    }
     in_use::check_addresses(config)?;
     let _lock = in_use::lock_out_servers(config)?;
     let old = OldFiles::find(config)?;
@@ -147,7 +156,8 @@ fn make(config: &Config) -> Result<(), String> {
     old.move_to(&before).map_err(|error| at(&before, error))?;
     fs::remove_dir_all(&making).map_err(|error| at(&making, error))?;
     println!(
-        "The {keys} keys are in {}, and the old files in {}.",
+        "Converted {} into {}. The old files are in {}.",
+        counted(keys, "key"),
         logs.display(),
         before.display()
     );
@@ -166,8 +176,8 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
     };
     let kind = if files.has_log { "append-only" } else { "RDB" };
     println!(
-        "Loading the {kind} file, last written {} s ago.",
-        files.age_s()
+        "Loading the {kind} file, last written {}.",
+        ago(files.written_s(), SystemTime::now())
     );
     let copies = making.join("old");
     files.copy_to(&copies)?;
@@ -189,27 +199,26 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
             path.display()
         );
     }
+    let loaded = old.facts()?;
+    check_databases(&loaded)?;
     // The AOF is what gets converted, so a newer RDB file might hold writes that would be lost.
     // Continue only if both hold the same data, which is the case if the AOF was still enabled when
     // the RDB file was saved.
-    if let Some((path, lead_s)) = files.newer_rdb() {
-        let newer = format!(
-            "{} was written {lead_s} s after the append-only file",
-            path.display()
-        );
+    if let Some(newer) = files.doubt_about_log(loaded.keys_total()) {
         println!("{newer}. Comparing the two.");
         let directives = [
             ("dir", &*copies.to_string_lossy()),
             ("dbfilename", config.get("dbfilename")),
         ];
         let mut saved = start("the server with the RDB file", "rdb.log", &directives)?;
+        check_databases(&saved.facts()?)?;
         let has_same_functions = old.facts()?.libraries == saved.facts()?.libraries;
         if !has_same_functions || !have_same_keys(&mut old, &mut saved)? {
             return Err(format!(
-                "{newer}, and their data differs: it has {} keys, the append-only file {}. If the \
+                "{newer}, and their data differs: it has {}, the append-only file {}. If the \
                  server last ran with 'appendonly no', move the append-only file away. Otherwise \
                  move the RDB file away",
-                saved.facts()?.keys_total(),
+                counted(saved.facts()?.keys_total(), "key"),
                 old.facts()?.keys_total()
             ));
         }
@@ -245,6 +254,18 @@ fn load_truncated(config: &Config) -> &str {
     match config.is_given("aof-load-truncated") {
         true => config.get("aof-load-truncated"),
         false => "no",
+    }
+}
+
+/// Fails if the server has loaded keys into a database that `databases` excludes.
+fn check_databases(loaded: &Facts) -> Result<(), String> {
+    match (loaded.keys.keys().next_back(), loaded.databases) {
+        (Some(&last), Some(count)) if last >= count => Err(format!(
+            "the files have keys in database {last}, but 'databases' is {count}. Add --databases \
+             {needed} to this command, and start the durable server with 'databases {needed}'",
+            needed = last + 1
+        )),
+        _ => Ok(()),
     }
 }
 

@@ -11,6 +11,9 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Bytes requested from the stream per read.
 const READ_BYTES: usize = 16 << 10;
 
+/// The first bytes of a TLS alert record, with which some servers reject plaintext.
+const TLS_ALERT: &[u8] = b"\x15\x03";
+
 /// A connection to one server, opened by [`Target::connect`](crate::Target::connect).
 ///
 /// After any error other than [`ClientError::Refused`], a reply may still be in flight, so the
@@ -22,11 +25,14 @@ pub struct Connection {
     received: Vec<u8>,
     timeout: Duration,
     reply_bytes_max: usize,
+    /// Whether this is a plain TCP connection on which nothing has been received yet.
+    may_need_tls: bool,
 }
 
 impl Connection {
     pub(crate) fn new(stream: Stream, timeout: Duration) -> Connection {
         Connection {
+            may_need_tls: matches!(stream, Stream::Tcp(_)),
             stream,
             received: Vec::new(),
             timeout,
@@ -109,7 +115,18 @@ impl Connection {
 
     fn read(&mut self) -> Result<(), ClientError> {
         let mut chunk = [0; READ_BYTES];
-        match self.stream.read(&mut chunk) {
+        let read = self.stream.read(&mut chunk);
+        let is_rejected = match &read {
+            Ok(bytes) => *bytes == 0 || chunk.starts_with(TLS_ALERT),
+            Err(error) => error.kind() == ErrorKind::ConnectionReset,
+        };
+        if self.may_need_tls && is_rejected {
+            let text =
+                "the connection was closed without a reply. If this is a TLS port, use --tls";
+            return Err(ClientError::Io(text.into()));
+        }
+        self.may_need_tls &= read.is_err();
+        match read {
             Ok(0) => return Err(ClientError::Io("the connection was closed".into())),
             Ok(bytes) => self.received.extend_from_slice(&chunk[..bytes]),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -313,5 +330,17 @@ mod tests {
             connection.call(&["PING"])
         });
         assert!(matches!(result, Err(ClientError::Garbled(_))), "{result:?}");
+    }
+
+    #[test]
+    fn a_close_before_any_reply_suggests_tls() {
+        for (reply, suggests) in [
+            ("", true),
+            ("\x15\x03\x03\0\x02\x02\x32", true),
+            ("+PO", false),
+        ] {
+            let error = answer(reply).expect_err("closed").to_string();
+            assert_eq!(error.contains("--tls"), suggests, "{error}");
+        }
     }
 }

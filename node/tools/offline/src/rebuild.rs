@@ -138,7 +138,8 @@ fn work(options: &Options) -> Result<bool, String> {
         // The log only continues the snapshot, so no data precedes damage to the snapshot.
         if !options.confirmed && damage.contains(&*group.join("snapshots").to_string_lossy()) {
             return Err(format!(
-                "Nothing can be rebuilt from this node, because its snapshot is damaged: {damage}\n\
+                "Nothing can be rebuilt from this node, because its snapshot is damaged. Found:\n\
+                 {damage}\n\
                  Keep the directories of all nodes. Use another data node or a backup: see \
                  docs/recovery.md. Nothing was changed."
             ));

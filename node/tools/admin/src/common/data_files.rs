@@ -4,6 +4,7 @@
 //! file counts as free of data only if it is recognized as something else.
 
 use holdfast_executor::persist::aof::Manifest;
+use holdfast_rdb::{Event, RdbReader, ReadOptions};
 use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, Read};
@@ -27,9 +28,9 @@ const ARCHIVE_SIGNATURES: [&[u8]; 6] = [
 const UNRELATED_SIGNATURES: [&[u8]; 4] =
     [b"\x7fELF", b"HFGRAPH", b"\0\0\0\x01Bud1", b"\0\x05\x16\x07"];
 /// The extensions of backups and of archives that may contain one.
-const BACKUP_EXTENSIONS: [&str; 14] = [
+const BACKUP_EXTENSIONS: [&str; 16] = [
     "rdb", "gpg", "age", "enc", "zstd", "gzip", "gz", "bz2", "xz", "zst", "lz4", "zip", "tar",
-    "tgz",
+    "tgz", "b64", "base64",
 ];
 /// The suffixes of files that scripts create empty on purpose.
 const MARKER_SUFFIXES: [&str; 3] = [".done", ".lock", ".ok"];
@@ -131,9 +132,15 @@ fn content_of(path: &Path) -> io::Result<Option<Content>> {
         .iter()
         .all(|b| !b.is_ascii_control() || b.is_ascii_whitespace());
     let is_encrypted = starts_with(&[b"-----BEGIN PGP MESSAGE", b"-----BEGIN AGE"]);
+    // A failed download can leave an error message under the backup's name.
+    let lower = name.to_lowercase();
+    let stem = lower.trim_end_matches(|c: char| !c.is_alphabetic());
+    let has_backup_name = [&*lower, stem].iter().any(|name| {
+        name.rsplit_once('.')
+            .is_some_and(|(_, it)| BACKUP_EXTENSIONS.contains(&it))
+    });
     Ok(if start.is_empty() {
         // A failed backup leaves an empty file.
-        let lower = name.to_lowercase();
         let mut parts = lower.split(|c: char| !c.is_alphanumeric());
         let is_backup = parts.any(|it| BACKUP_EXTENSIONS.contains(&it));
         let is_marker = MARKER_SUFFIXES.iter().any(|it| lower.ends_with(it));
@@ -143,7 +150,7 @@ fn content_of(path: &Path) -> io::Result<Option<Content>> {
         })
     } else if starts_with(&RDB_SIGNATURES) || has_commands || has_data_name {
         Some(Content::Data)
-    } else if is_text && !is_encrypted
+    } else if is_text && !is_encrypted && !has_backup_name
         || starts_with(&UNRELATED_SIGNATURES)
         || is_archive(&start) && is_log_name(&name)
     {
@@ -212,6 +219,28 @@ fn version_of(path: &Path) -> Option<([&str; 2], u64)> {
     let (rest, kind) = path.file_stem()?.to_str()?.rsplit_once('.')?;
     let (prefix, number) = rest.rsplit_once('.')?;
     Some(([prefix, kind], number.parse().ok()?))
+}
+
+/// Returns the Unix time in seconds at which an RDB file was created, according to its header.
+pub fn rdb_created_s(path: &Path) -> Option<u64> {
+    let mut start = Vec::new();
+    fs::File::open(path)
+        .ok()?
+        .take(PROBE_BYTES)
+        .read_to_end(&mut start)
+        .ok()?;
+    let mut reader = RdbReader::with_options(ReadOptions {
+        relaxed: true,
+        ..ReadOptions::default()
+    });
+    reader.feed(&start);
+    loop {
+        if let Event::Aux { name, value } = reader.poll().ok()??
+            && name == b"ctime"
+        {
+            return String::from_utf8(value).ok()?.parse().ok();
+        }
+    }
 }
 
 /// Returns the entries of a directory, sorted by name.

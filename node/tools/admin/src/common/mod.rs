@@ -1,5 +1,6 @@
 //! Code that several commands share. A command imports from here, and never from another command.
 
+pub mod age;
 pub mod command_line;
 pub mod data_files;
 pub mod facts;

@@ -115,6 +115,11 @@ pub fn bytes(count: u64) -> String {
     }
 }
 
+/// Formats a count with a noun whose plural ends in `s`.
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,5 +1,6 @@
 //! The RDB and append-only files of the server being converted.
 
+use crate::common::age::{span, unix_s, write_s_max};
 use crate::common::data_files::{self, Content};
 use holdfast_executor::config::Config;
 use holdfast_os::locks::MAKING;
@@ -41,6 +42,14 @@ impl OldFiles {
                 return Err(format!(
                     "there is no data in {}. Start the server with 'durability quorum'",
                     dir.display()
+                ));
+            }
+            None if config.yes("appendonly") => {
+                return Err(format!(
+                    "'appendonly' is on, but {} is missing, so {} may lack writes. To convert that \
+                     file anyway, add --appendonly no",
+                    config.path(log_dir).display(),
+                    config.path(rdb).display()
                 ));
             }
             Some(log) if exists(rdb) && !config.yes("appendonly") => {
@@ -88,18 +97,31 @@ impl OldFiles {
         loaded.map(|(.., modified)| *modified).max()
     }
 
-    /// Returns the number of seconds since the data files to be converted were last modified.
-    pub fn age_s(&self) -> u64 {
-        let age = self.loaded_at().and_then(|at| at.elapsed().ok());
-        age.map_or(0, |age| age.as_secs())
+    /// Returns the Unix time in seconds at which the data to be converted was last written.
+    pub fn written_s(&self) -> Option<u64> {
+        let created_s = data_files::rdb_created_s(&self.rdb).filter(|_| !self.has_log);
+        created_s.or(self.loaded_at().map(unix_s))
     }
 
-    /// If the RDB file is newer than the append-only file, returns its path and by how many seconds
-    /// it is newer.
-    pub fn newer_rdb(&self) -> Option<(&Path, u64)> {
-        let (path, _, modified) = self.stamps.iter().find(|(path, ..)| *path == self.rdb)?;
-        let lead = modified.duration_since(self.loaded_at()?).ok()?;
-        (!lead.is_zero()).then_some((path.as_path(), lead.as_secs()))
+    /// If both kinds of files exist, returns why the RDB file may have data that the append-only
+    /// file lacks. `log_keys` is the number of keys in the append-only file.
+    pub fn doubt_about_log(&self, log_keys: u64) -> Option<String> {
+        let rdb = self.stamps.iter().find(|(path, ..)| *path == self.rdb);
+        let (path, bytes, modified) = rdb.filter(|_| self.has_log)?;
+        let is_copy = data_files::rdb_created_s(path)
+            .is_some_and(|at_s| unix_s(*modified).saturating_sub(at_s) > write_s_max(*bytes));
+        let reason = match self.loaded_at().map(|at| modified.duration_since(at)) {
+            _ if log_keys == 0 => "is next to an append-only file without keys".to_owned(),
+            _ if is_copy => "was copied, so it may be newer than the append-only file".to_owned(),
+            Some(Ok(lead)) if !lead.is_zero() => {
+                format!(
+                    "was written {} after the append-only file",
+                    span(lead.as_secs())
+                )
+            }
+            _ => return None,
+        };
+        Some(format!("{} {reason}", path.display()))
     }
 
     /// Copies the files into `to`, because a server may modify the files that it loads.
@@ -191,4 +213,34 @@ fn stamps(dir: &Path, names: &[String]) -> Result<Stamps, String> {
         paths.into_iter().map(stamp).collect::<io::Result<Stamps>>()
     };
     read().map_err(|e| format!("{}: {e}", dir.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::{Duration, UNIX_EPOCH};
+
+    #[test]
+    fn the_append_only_file_is_trusted_only_if_it_is_known_to_be_newer() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let rdb = dir.path().join("dump.rdb");
+        fs::write(&rdb, b"REDIS0011\xfa\x05ctime\x041000\xff\0\0\0\0\0\0\0\0").expect("written");
+        let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
+        for (rdb_s, log_s, log_keys, is_trusted) in [
+            (1001, 2000, 1, true),
+            (1001, 2000, 0, false),
+            (1001, 900, 1, false),
+            (90_000, 90_001, 1, false),
+        ] {
+            let files = OldFiles {
+                dir: dir.path().to_owned(),
+                names: Vec::new(),
+                rdb: rdb.clone(),
+                log_dir: String::new(),
+                has_log: true,
+                stamps: vec![(rdb.clone(), 1, at(rdb_s)), ("a.aof".into(), 1, at(log_s))],
+            };
+            assert_eq!(files.doubt_about_log(log_keys).is_none(), is_trusted);
+        }
+    }
 }

@@ -22,12 +22,7 @@ pub fn have_same_keys(a: &mut Helper, b: &mut Helper) -> Result<bool, String> {
     let databases = [a.facts()?.keys, b.facts()?.keys];
     let mut compare =
         || Ok(is_subset(a, b, databases[0].keys())? && is_subset(b, a, databases[1].keys())?);
-    compare().map_err(|error: PeerError| match error.to_string() {
-        text if text.contains("DB index is out of range") => {
-            "the files have keys in a database that 'databases' excludes. Raise that setting".into()
-        }
-        text => format!("comparing failed: {text}"),
-    })
+    compare().map_err(|error: PeerError| format!("comparing failed: {error}"))
 }
 
 /// Returns whether `b` has every key that `a` has in `databases`, with the same value.

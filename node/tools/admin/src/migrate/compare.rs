@@ -8,6 +8,7 @@
 use super::config_check::modules;
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError};
+use crate::common::screen::counted;
 use holdfast_client::Reply;
 use std::time::{Duration, Instant};
 
@@ -49,7 +50,7 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
         && first != second
     {
         return Ok(Verdict::Differs(format!(
-            "there are {first} function libraries at {} and {second} at {}",
+            "the number of function libraries is {first} at {} and {second} at {}",
             of_a.place, of_b.place
         )));
     }
@@ -61,7 +62,7 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
     {
         if first == second {
             let total = of_a.keys_total();
-            return Ok(Verdict::Equal(format!("the digests of all {total} keys")));
+            return Ok(Verdict::Equal(format!("the digests of all keys ({total})")));
         }
         // The digests differ. That proves nothing if the two servers use different modules, which
         // may digest the same value differently or not at all. In that case, fall back to sampling.
@@ -147,8 +148,8 @@ fn counts(a: &Facts, b: &Facts) -> String {
     let mut all = a.keys.keys().chain(b.keys.keys()).copied();
     let db = all.find(|db| count(a, *db) != count(b, *db)).unwrap_or(0);
     format!(
-        "database {db} has {} keys at {} and {} at {}",
-        count(a, db),
+        "database {db} has {} at {} and {} at {}",
+        counted(count(a, db), "key"),
         a.place,
         count(b, db),
         b.place

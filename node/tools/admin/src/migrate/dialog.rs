@@ -4,7 +4,7 @@ use super::Move;
 use super::config_check::Preflight;
 use super::step::{Step, Wait};
 use crate::common::facts::{Facts, Role};
-use crate::common::screen::bytes;
+use crate::common::screen::{bytes, counted};
 
 /// The user's choice after a successful switch.
 pub(super) enum Choice {
@@ -28,8 +28,10 @@ impl Move {
             Step::Stop(obstacle) => return Err(obstacle.to_string()),
             Step::Attach { loses: 0 } => format!("{} would copy {}", to.place, from.place),
             Step::Attach { loses } => format!(
-                "{} would lose its {loses} keys and copy {}",
-                to.place, from.place
+                "{} would lose its {} and copy {}",
+                to.place,
+                counted(loses, "key"),
+                from.place
             ),
             Step::Wait(wait) => explain(&wait, from, to),
             Step::Switch { behind } => format!(
@@ -213,11 +215,11 @@ pub(super) fn describe(server: &Facts) -> String {
         Role::Replica { primary, .. } => format!("follows {primary}"),
     };
     format!(
-        "{}: {} {}, {} keys, {}, {role}",
+        "{}: {} {}, {}, {}, {role}",
         server.place,
         server.software,
         server.version,
-        server.keys_total(),
+        counted(server.keys_total(), "key"),
         bytes(server.memory_bytes)
     )
 }
@@ -225,7 +227,7 @@ pub(super) fn describe(server: &Facts) -> String {
 pub(super) fn explain(wait: &Wait, from: &Facts, to: &Facts) -> String {
     match wait {
         Wait::Loading(place) => format!("{place} reads its file"),
-        Wait::Copying(None) => format!("{} copies {}", to.place, from.place),
+        Wait::Copying(None) => format!("{} is waiting for the data of {}", to.place, from.place),
         Wait::Copying(Some(left)) => format!(
             "{} is copying {}: {} remaining",
             to.place,

@@ -6,7 +6,7 @@ use super::switch::PAUSE;
 use super::{Move, TRIES, clients};
 use crate::common::facts::{Facts, Role};
 use crate::common::peer::TIME_LIMIT;
-use crate::common::screen::bytes;
+use crate::common::screen::{bytes, counted};
 use crate::common::waits::{CopyError, CopyWatch, Stall};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -161,7 +161,7 @@ impl Move {
             self.say_left_behind()?;
             self.say_watched();
             state.may_lose = Some(loses);
-            let question = format!("Delete the {loses} keys of {}?", to.place);
+            let question = format!("Delete {} of {}?", counted(loses, "key"), to.place);
             return Ok(Flow::continue_if(loses == 0 || self.confirm(&question)?));
         }
         if state.attachments > TRIES {
@@ -281,9 +281,10 @@ impl Move {
             let before = state.evicted_at_source.take().unwrap_or(u64::MAX);
             if let count @ 1.. = from.memory.evicted_keys.saturating_sub(before) {
                 self.screen.line(&format!(
-                    "Warning: {} evicted {count} keys during the move because it reached its \
+                    "Warning: {} evicted {} during the move because it reached its \
                      maxmemory. Neither server has them.",
-                    from.place
+                    from.place,
+                    counted(count, "key")
                 ));
             }
             self.note_role();
@@ -296,6 +297,12 @@ impl Move {
             return self.finish().map(|()| Flow::Done);
         }
         if self.finishes {
+            if !is_linked {
+                self.screen.line(&format!(
+                    "Warning: the replication link is down, so {} may have data that {} lacks.",
+                    from.place, to.place
+                ));
+            }
             state.may_detach = self.agrees_to_finish()?;
             return Ok(Flow::continue_if(state.may_detach));
         }

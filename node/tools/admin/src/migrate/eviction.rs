@@ -112,7 +112,7 @@ pub(super) fn check_never_evicted(node: &Facts, replica: &Place) -> Result<(), S
     match node.memory.evicted_keys {
         0 => Ok(()),
         count => Err(format!(
-            "{} has evicted {count} keys, which its copy {replica} would lack. Override with \
+            "{} has evicted keys ({count}), which its copy {replica} would lack. Override with \
              --ignore-maxmemory. If they were evicted before the move, run CONFIG RESETSTAT there",
             node.place
         )),

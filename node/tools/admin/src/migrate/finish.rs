@@ -2,6 +2,7 @@
 
 use super::{Move, clients};
 use crate::common::peer::PeerError;
+use crate::common::screen::counted;
 use std::time::Duration;
 
 /// How long a server must be free of clients before it is detached.
@@ -24,9 +25,9 @@ impl Move {
         let clients = clients.map_err(|e| self.hides_clients(&e))?;
         if !clients.is_empty() {
             self.screen.line(&format!(
-                "{} clients are still connected to {}:{}\nDetaching it closes their connections, \
+                "{} still connected to {}:{}\nDetaching it closes their connections, \
                  and fails if any client reconnects.",
-                clients.len(),
+                counted(clients.len() as u64, "client"),
                 self.from.place,
                 clients::named(&clients)
             ));

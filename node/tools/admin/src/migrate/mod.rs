@@ -99,7 +99,7 @@ use options::Options;
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
-use step::Step;
+use step::{Obstacle, Step};
 
 pub use options::command;
 
@@ -184,19 +184,33 @@ impl Move {
     /// Returns the next step, taking the options into account.
     ///
     /// # Errors
-    /// Fails if `--finish` was given but clients have not moved yet.
+    /// Fails if `--finish` was given but clients have not moved yet, or only `from` has data.
     fn next_step(&self, from: &Facts, to: &Facts) -> Result<Step, String> {
         let step = match self.is_back {
             true => step::next_back(from, to, self.replaces),
             false => step::next(from, to, self.replaces),
         };
-        if self.finishes && !matches!(step, Step::Moved { .. } | Step::Stop(_)) {
-            return Err(format!(
-                "there is nothing to finish: clients still use {}",
-                from.place
-            ));
+        if !self.finishes {
+            return Ok(step);
         }
-        Ok(step)
+        let (old, new) = (&from.place, &to.place);
+        match step {
+            Step::Stop(Obstacle::NotEmpty { .. } | Obstacle::BothChanged { .. }) => Err(format!(
+                "there is nothing to finish: {old} does not follow {new}, and each may have data \
+                 that the other lacks. If clients have not moved yet, run the command without \
+                 --finish"
+            )),
+            Step::Moved { is_linked: false } if to.keys_total() == 0 && from.keys_total() > 0 => {
+                Err(format!(
+                    "{new} has no keys, so {old} may have the only copy of the data. To keep it, \
+                     run REPLICAOF NO ONE on {old} before it reconnects"
+                ))
+            }
+            Step::Moved { .. } | Step::Stop(_) => Ok(step),
+            Step::Attach { .. } | Step::Wait(_) | Step::Switch { .. } | Step::Join => Err(format!(
+                "there is nothing to finish: clients still use {old}"
+            )),
+        }
     }
 
     /// Queries both servers, retrying an unresponsive one for up to `time_limit`.

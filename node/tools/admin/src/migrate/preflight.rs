@@ -9,6 +9,7 @@ use super::Move;
 use super::step::Step;
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError};
+use crate::common::screen::counted;
 
 /// Free memory required for client and replica buffers, as a fraction of the memory in use: 1/20,
 /// or 5 %.
@@ -163,10 +164,10 @@ impl Move {
                     && !server.has_quorum =>
             {
                 Err(format!(
-                    "{} has restarted during the move, and may have lost writes: it had {} keys, \
+                    "{} has restarted during the move, and may have lost writes: it had {}, \
                      and now has {}. Check its data. The same command continues with that data",
                     server.place,
-                    before.keys_total(),
+                    counted(before.keys_total(), "key"),
                     server.keys_total()
                 ))
             }
@@ -186,8 +187,9 @@ impl Move {
         }) {
             0 => Ok(()),
             count => Err(format!(
-                "{} has evicted {count} keys: its maxmemory is too small",
-                to.place
+                "{} has evicted {}: its maxmemory is too small",
+                to.place,
+                counted(count, "key")
             )),
         }
     }
@@ -211,8 +213,8 @@ impl Move {
         match (to.libraries.unwrap_or(0), indexes) {
             (0, 0) => Ok(()),
             (libraries, indexes) => Err(format!(
-                "{} has {libraries} function libraries and {indexes} search indexes, which the copy \
-                 would delete. Add --replace to accept that",
+                "{} has function libraries ({libraries}) or search indexes ({indexes}), which the \
+                 copy would delete. Add --replace to accept that",
                 to.place
             )),
         }

@@ -2,6 +2,7 @@
 //! so an interrupted migration resumes where it stopped.
 
 use crate::common::facts::{Facts, Link, Role, Software};
+use crate::common::screen::counted;
 use holdfast_client::Place;
 
 /// The next step in moving clients from the server `from` to the server `to`.
@@ -73,8 +74,9 @@ pub enum Obstacle {
     // The message warns against `--replace` because this state can also follow a completed switch:
     // the old server restarts as a primary, and the new server then appears to have unrelated keys.
     #[error(
-        "{place} has {keys} keys of its own. --replace deletes them: do not use it if clients \
-         have moved there"
+        "{place} has {} of its own. --replace deletes them: do not use it if clients \
+         have moved there",
+        counted(*.keys, "key")
     )]
     NotEmpty { place: Place, keys: u64 },
     #[error(

@@ -35,6 +35,7 @@ pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Res
         format!("{shown} is damaged, so it is unknown which files belong to the backup")
     })?;
     let mut uncovered = SlotSet::full();
+    let mut newest_s = None;
     let mut others = files.to_vec();
     for primary in &primaries {
         let suffix = format!("-{}.rdb", primary.id);
@@ -53,7 +54,12 @@ pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Res
         // A node whose address has changed has several files. Use the newest.
         sources.sort_by_key(|source| (source.header.created_s, modified(&source.path)));
         match sources.pop() {
-            Some(source) => {
+            Some(mut source) => {
+                source
+                    .header
+                    .slots
+                    .get_or_insert_with(|| primary.slots.clone());
+                newest_s = newest_s.max(source.header.created_s);
                 others.retain(|path| *path != source.path);
                 selection.sources.push(source);
             }
@@ -78,7 +84,9 @@ pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Res
     }
     for path in others {
         let is_of_node = path.file_name().unwrap_or_default().to_string_lossy();
-        if !is_of_node.contains("-node-") || is_written_after(&Source::open(&path)?, nodes) {
+        let other = Source::open(&path)?;
+        let is_later = other.header.created_s > newest_s || is_written_after(&other, nodes);
+        if !is_of_node.contains("-node-") || is_later {
             return Err(format!(
                 "{} is not part of the backup that {shown} describes",
                 path.display()

@@ -4,17 +4,18 @@
 //! keys. Such files are detected by their headers if these identify the writer, and otherwise by a
 //! key that occurs in both.
 
-use super::is_due;
-use super::selection::{NAME_THE_FILES, Selection};
+use super::selection::Selection;
 use super::source::{Item, Source};
 use super::tally::{SlotBytes, show_key};
-use crate::common::screen::Screen;
+use super::{completeness, is_due};
+use crate::common::age::ago;
+use crate::common::screen::{Screen, counted};
 use holdfast_client::cluster::slot_of;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_ids::{SLOTS, SlotSet};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 /// Maximum number of keys checked for duplicates in one scan of the files. Each takes about 32
 /// bytes of memory.
@@ -56,8 +57,19 @@ impl Inventory {
         check_headers(selection)?;
         let mut inventory = Inventory::default();
         for source in &mut selection.sources {
-            match inventory.add(source, screen) {
-                Ok(()) => {}
+            let before = inventory.keys;
+            let added = inventory.add(source, screen);
+            let path = source.path.display();
+            screen.line(&format!(
+                "{path}: {}, written {}",
+                counted(inventory.keys - before, "key"),
+                ago(source.header.created_s, SystemTime::now())
+            ));
+            match added {
+                Ok(true) => {}
+                Ok(false) => selection.notes.push(format!(
+                    "Warning: {path} has no checksum, so damaged values cannot be detected."
+                )),
                 Err(damage) if takes_damaged => inventory.missing.push(damage),
                 Err(damage) => {
                     return Err(format!(
@@ -70,6 +82,13 @@ impl Inventory {
             screen.progress("Looking for keys that are in several files");
             check_distinct(&mut selection.sources, &slots)?;
         }
+        let doubts = [
+            completeness::slot_gap(&selection.sources, &inventory.slots()),
+            completeness::time_gap(&selection.sources),
+        ];
+        for doubt in doubts.into_iter().flatten() {
+            selection.raise(&doubt, selection.has_directory)?;
+        }
         inventory.note_gaps(selection);
         Ok(inventory)
     }
@@ -79,7 +98,8 @@ impl Inventory {
         self.slot_keys.keys().copied().collect()
     }
 
-    fn add(&mut self, source: &mut Source, screen: &mut Screen) -> Result<(), String> {
+    /// Scans one file. Returns whether it has a checksum.
+    fn add(&mut self, source: &mut Source, screen: &mut Screen) -> Result<bool, String> {
         let (name, bytes) = (source.path.display().to_string(), source.bytes());
         let earlier = self.slots();
         let mut shown = Instant::now();
@@ -112,7 +132,7 @@ impl Inventory {
                 screen.progress(&format!("Checking {name}: {percent} %"));
             }
         }
-        Ok(())
+        Ok(items.has_checksum())
     }
 
     /// Splits the slots that have keys in more than one file into groups of about
@@ -131,7 +151,7 @@ impl Inventory {
 
     fn note_gaps(&mut self, selection: &Selection) {
         for (module, count) in &self.modules {
-            let text = format!("{count} values of the module {module}");
+            let text = format!("{} of the module {module}", counted(*count, "value"));
             self.missing.push(text);
         }
         let mut orphaned = self.arriving.clone();
@@ -150,7 +170,7 @@ impl Inventory {
     }
 }
 
-/// Checks that the files' headers describe distinct shards and, for a directory, cover all slots.
+/// Checks that the files' headers describe distinct shards.
 fn check_headers(selection: &Selection) -> Result<(), String> {
     let sources = &selection.sources;
     for (at, second) in sources.iter().enumerate() {
@@ -169,21 +189,7 @@ fn check_headers(selection: &Selection) -> Result<(), String> {
             }
         }
     }
-    let mut uncovered = SlotSet::full();
-    for source in sources {
-        match &source.header.slots {
-            Some(slots) => uncovered.subtract(slots),
-            None => return Ok(()),
-        }
-    }
-    match selection.has_directory && !uncovered.is_empty() {
-        true => Err(format!(
-            "the backup is incomplete: no file covers the slots {}. A shard's file is missing, or \
-             slots moved during the backup. {NAME_THE_FILES}",
-            describe_slots(&uncovered)
-        )),
-        false => Ok(()),
-    }
+    Ok(())
 }
 
 /// Checks that no key of these slots is in two files.

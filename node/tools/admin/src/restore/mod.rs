@@ -11,6 +11,7 @@ mod answer;
 mod append_only;
 mod batch;
 mod cluster_backup;
+mod completeness;
 mod definitions;
 mod inventory;
 mod options;
@@ -25,7 +26,7 @@ mod trailer;
 use crate::common::command_line::environment;
 use crate::common::facts::{Facts, Role, Software};
 use crate::common::peer::{Peer, PeerError, TIME_LIMIT};
-use crate::common::screen::Screen;
+use crate::common::screen::{Screen, counted};
 use batch::{Aim, Batch, Entry};
 use definitions::Definitions;
 use holdfast_engine::catalog::Kind;
@@ -151,14 +152,14 @@ impl Restore {
         let (tally, definitions) = self.pass(aim)?;
         let mut missing = std::mem::take(&mut self.inventory.missing);
         if aim != Aim::Look {
-            let lost = self.verify();
+            let lost = self.verify(&definitions);
             missing.extend(lost.map_err(|e| format!("the result cannot be verified: {e}"))?);
         }
         Ok(self.report(tally, definitions, missing, started))
     }
 
     /// Returns user-facing descriptions of any data that the primaries lost during the restore.
-    fn verify(&mut self) -> Result<Vec<String>, String> {
+    fn verify(&mut self, definitions: &Definitions) -> Result<Vec<String>, String> {
         let changes = self.primaries.changes()?;
         let mut lost = changes.evictions;
         if self.options.ignore_maxmemory {
@@ -171,12 +172,18 @@ impl Restore {
         // meantime.
         if let Some(place) = changes.replaced.first() {
             let cause = format!("{place} restarted or was replaced. Run the command again");
+            let mut counts = definitions.loaded.iter().chain(&definitions.kept);
+            if changes.may_have_lost_writes && counts.any(|count| *count > 0) {
+                lost.push(format!(
+                    "possibly functions or search indexes, because {cause}"
+                ));
+            }
             match self.pass(Aim::Look)?.0.restored {
                 0 if self.options.replace => {
                     lost.push(format!("possibly overwritten values, because {cause}"));
                 }
                 0 => {}
-                absent => lost.push(format!("{absent} keys, because {cause}")),
+                absent => lost.push(format!("{}, because {cause}", counted(absent, "key"))),
             }
         }
         Ok(lost)
@@ -197,7 +204,9 @@ impl Restore {
                 scope.spawn(|| send(&to, &queue));
             }
             let read = sources.iter_mut().try_for_each(|source| {
-                self.send_file(source, &to, &queue, &mut definitions, started)
+                source.check_unchanged()?;
+                self.send_file(source, &to, &queue, &mut definitions, started)?;
+                source.check_unchanged()
             });
             match &read {
                 Ok(()) => queue.close(),
@@ -342,6 +351,10 @@ impl Restore {
             let kept = format!("{title} that already exist and are left unchanged");
             line(&kept, definitions.kept[kind as usize]);
         }
+        if tally.kept > 0 && !replaces {
+            let text = "Existing keys may differ from the backup. --replace overwrites them.";
+            lines.push(text.to_owned());
+        }
         for text in lines {
             self.screen.line(&text);
         }
@@ -353,7 +366,10 @@ impl Restore {
             } else {
                 ""
             };
-            missing.push(format!("{count} keys that {place} rejected{some}:"));
+            missing.push(format!(
+                "{} that {place} rejected{some}:",
+                counted(count, "key")
+            ));
             missing.extend(tally.named.iter().map(|key| format!("  {key}")));
         }
         if missing.is_empty() {

@@ -6,7 +6,7 @@
 use super::tally::SlotBytes;
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError, Server};
-use crate::common::screen::Screen;
+use crate::common::screen::{Screen, counted};
 use holdfast_client::cluster::Topology;
 use holdfast_client::{Address, Place};
 use holdfast_ids::SlotSet;
@@ -46,6 +46,8 @@ pub struct Changes {
     pub evictions: Vec<String>,
     /// Primaries that have restarted or were replaced, and may have lost keys.
     pub replaced: Vec<Place>,
+    /// Whether one of them is not durable, so that it may have lost any kind of write.
+    pub may_have_lost_writes: bool,
 }
 
 impl Primaries {
@@ -230,6 +232,8 @@ impl Primaries {
                 None if facts.has_quorum && !facts.memory.can_evict() => {}
                 None => changes.replaced.push(facts.place.clone()),
             }
+            changes.may_have_lost_writes |=
+                !facts.has_quorum && changes.replaced.contains(&facts.place);
         }
         Ok(changes)
     }
@@ -239,8 +243,9 @@ fn evictions(before: &Facts, evicted_keys: u64) -> Option<String> {
     let count = evicted_keys.saturating_sub(before.memory.evicted_keys);
     (count > 0).then(|| {
         format!(
-            "{} has evicted {count} keys during the restore because it reached its maxmemory",
-            before.place
+            "{} has evicted {} during the restore because it reached its maxmemory",
+            before.place,
+            counted(count, "key")
         )
     })
 }

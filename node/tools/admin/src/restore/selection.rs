@@ -1,8 +1,8 @@
 //! Resolves the paths on the command line to RDB files.
 //!
-//! Naming a directory means restoring all data in it, so it is rejected unless its RDB files
-//! contain all of that data. A file that is named explicitly is restored as it is, with a warning
-//! if it is part of something newer.
+//! Naming a directory asks for all data in it, and naming a file only for that file. The same
+//! checks apply to both: a sign of missing or stale data rejects a directory, and is a warning for
+//! a file (see [`Selection::raise`]).
 
 use super::source::Source;
 use super::{append_only, cluster_backup};
@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Hint appended to the error for a rejected directory.
-pub const NAME_THE_FILES: &str =
+const NAME_THE_FILES: &str =
     "To restore individual RDB files anyway, specify them instead of the directory";
 
 /// The files to restore.
@@ -33,22 +33,38 @@ pub struct Selection {
 pub fn select(paths: &[PathBuf]) -> Result<Selection, String> {
     let mut selection = Selection::default();
     for path in paths {
-        match path.is_dir() {
+        let (first, is_directory) = (selection.sources.len(), path.is_dir());
+        selection.has_directory |= is_directory;
+        match is_directory {
             true => selection.add_directory(path)?,
             false => selection.add_file(path)?,
         }
+        let doubts: Vec<String> = selection.sources[first..]
+            .iter()
+            .filter_map(staleness)
+            .collect();
+        for doubt in doubts {
+            selection.raise(&doubt, is_directory)?;
+        }
     }
-    let warnings = selection
-        .sources
-        .iter()
-        .filter_map(|it| partial_warning(&it.path));
-    selection.notes.extend(warnings);
     let mut sources = selection.sources.iter();
     selection.has_open_slots |= sources.len() > 1 && sources.any(|it| it.header.has_open_slots);
     Ok(selection)
 }
 
 impl Selection {
+    /// Reports a sign that data is missing or stale.
+    ///
+    /// # Errors
+    /// Fails if it concerns a directory. For files that the user named, it adds a warning.
+    pub fn raise(&mut self, doubt: &str, is_directory: bool) -> Result<(), String> {
+        if is_directory {
+            return Err(format!("{doubt}. {NAME_THE_FILES}"));
+        }
+        self.notes.push(format!("Warning: {doubt}."));
+        Ok(())
+    }
+
     fn add_directory(&mut self, dir: &Path) -> Result<(), String> {
         let all = entries(dir)?;
         let mut files = all.clone();
@@ -75,7 +91,6 @@ impl Selection {
             };
             return Err(format!("{} has no *.rdb file{hint}", dir.display()));
         }
-        self.has_directory = true;
         let nodes = dir.join(cluster_backup::NODES_FILE);
         if nodes.exists() {
             self.account_for_rest(dir, &[&files[..], std::slice::from_ref(&nodes)].concat())?;
@@ -136,8 +151,6 @@ impl Selection {
                 let (path, base) = (path.display(), base.display());
                 return Err(format!("{path} is outdated: {base} has replaced it"));
             }
-        } else if let Some(reason) = outdated(&source, &entries(dir).unwrap_or_default()) {
-            self.notes.push(format!("Warning: {reason}."));
         }
         self.sources.push(source);
         Ok(())
@@ -151,7 +164,7 @@ fn outdated(source: &Source, siblings: &[PathBuf]) -> Option<String> {
     siblings.iter().find_map(|path| {
         let what = if path.file_name() == Some("raft".as_ref()) && path.is_dir() {
             "the log of a durable node"
-        } else if has_suffix(path, ".aof") && *path != source.path
+        } else if has_suffix(path, ".aof")
             || is_append_only_directory(path) && append_only::may_be_newer(path, log_end)
         {
             "the append-only file"
@@ -166,25 +179,28 @@ fn outdated(source: &Source, siblings: &[PathBuf]) -> Option<String> {
     })
 }
 
-/// Returns a warning if the name or location of a file shows that later writes are stored
-/// elsewhere.
-fn partial_warning(path: &Path) -> Option<String> {
-    let real = fs::canonicalize(path).ok()?;
-    let name = real.file_name()?.to_string_lossy();
-    let is_complete_base = |dir| append_only::complete_base(dir).is_ok_and(|base| base == real);
+/// Returns a message if the header, name or real location of a file shows that later writes may be
+/// stored elsewhere.
+fn staleness(source: &Source) -> Option<String> {
+    let real = fs::canonicalize(&source.path).ok()?;
+    let (dir, name) = (real.parent()?, real.file_name()?.to_string_lossy());
     let reason = if name.contains(".snapshot") && !name.ends_with(".rdb") {
         "it is the snapshot of a durable node. Later writes are only in that node's log segments, \
          and are not restored"
     } else if real.ancestors().any(|dir| dir.ends_with("before-durable")) {
         "it was written before the server became durable"
-    } else if name.ends_with(".base.rdb") && !real.parent().is_some_and(is_complete_base) {
+    } else if append_only::complete_base(dir).is_ok_and(|base| base == real) {
+        return None;
+    } else if name.ends_with(".base.rdb") || source.header.is_log_base {
         "it is only the base of an append-only file"
     } else {
-        return None;
+        let mut siblings = entries(dir).ok()?;
+        siblings.retain(|path| *path != real);
+        return outdated(source, &siblings);
     };
     Some(format!(
-        "Warning: {} may lack writes: {reason}.",
-        path.display()
+        "{} may lack writes: {reason}",
+        source.path.display()
     ))
 }
 
@@ -214,7 +230,10 @@ mod tests {
         let manifest: &[u8] = b"file a.1.base.rdb seq 1 type b\n";
         let plain: [(&str, &[u8]); 1] = [("a.rdb", b"")];
         let append_only: [(&str, &[u8]); 2] = [("a.manifest", manifest), ("a.1.base.rdb", b"")];
-        let cases: [(&[_], &str, &[u8]); 23] = [
+        let cases: [(&[_], &str, &[u8]); 26] = [
+            (&plain, "b.rdb.gz", b"Access denied"),
+            (&plain, "b.rdb.1", b"Access denied"),
+            (&plain, "b.rdb.b64", b"UkVESVMw"),
             (&plain, "b.rdb-20260101", b""),
             (&plain, "b.gpg", b""),
             (&plain, "b.RDB.gpg", b""),
@@ -312,6 +331,44 @@ mod tests {
             fs::write(&path, content).expect("written");
             let output = select(&[path]).map_or_else(|error| error, |it| it.notes.concat());
             assert!(output.contains(expected), "{name}: {output}");
+        }
+    }
+
+    #[test]
+    fn a_link_in_a_directory_is_checked_where_it_points() {
+        let [node, backup] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let dump = node.path().join("dump.rdb");
+        fs::write(&dump, "").expect("written");
+        fs::create_dir(node.path().join("raft")).expect("created");
+        std::os::unix::fs::symlink(dump, backup.path().join("a.rdb")).expect("linked");
+        let error = select(&[backup.path().to_owned()]).expect_err("rejected");
+        assert!(error.contains("may lack writes"), "{error}");
+    }
+
+    #[test]
+    fn a_file_that_is_overwritten_after_its_selection_is_noticed() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let selection = select(&[file.path().to_owned()]).expect("accepted");
+        assert!(selection.sources[0].check_unchanged().is_ok());
+        file.as_file()
+            .set_modified(std::time::UNIX_EPOCH)
+            .expect("set");
+        assert!(selection.sources[0].check_unchanged().is_err());
+    }
+
+    #[test]
+    fn only_older_files_of_a_cluster_backup_are_skipped() {
+        let rdb = |time: u8| [b"REDIS0011\xfa\x05ctime\x01", &[time, 0xff][..], &[0; 8]].concat();
+        for (time, is_skipped) in [(b'4', true), (b'6', false)] {
+            let selection = select_among(&[
+                ("valkey-node-a.rdb", &rdb(b'5')),
+                ("valkey-node-b.rdb", &rdb(time)),
+                (
+                    "nodes.json",
+                    br#"[{"name":"a","replicate":null,"slots":[[0,16383]]}]"#,
+                ),
+            ]);
+            assert_eq!(selection.is_ok(), is_skipped, "{selection:?}");
         }
     }
 }

@@ -302,6 +302,10 @@ impl<'a> Sender<'a> {
             self.look_up_slots(None);
             let nodes = match &self.map {
                 Some(map) => map.nodes.clone(),
+                None if self.to.is_cluster => {
+                    delay.wait("no node reports the cluster's primaries")?;
+                    continue;
+                }
                 None => vec![self.to.target.address.clone()],
             };
             for node in nodes {

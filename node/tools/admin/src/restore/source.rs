@@ -14,6 +14,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Read, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// Size of each read.
 const READ_BYTES: usize = 256 << 10;
@@ -30,6 +31,8 @@ pub struct Source {
     pub path: PathBuf,
     pub header: Header,
     file: File,
+    /// The modification time when the file was opened.
+    modified: Option<SystemTime>,
 }
 
 /// The auxiliary fields at the start of a file. All of them are optional.
@@ -41,13 +44,15 @@ pub struct Header {
     pub history: Option<Vec<u8>>,
     /// The id of the shard that wrote the file, from the auxiliary field [`SHARD_FIELD`].
     pub shard: Option<Vec<u8>>,
-    /// The slots that the file covers, from the auxiliary field [`SLOTS_FIELD`].
+    /// The slots that the file covers, from the auxiliary field [`SLOTS_FIELD`] or `nodes.json`.
     pub slots: Option<SlotSet>,
     /// The name and length of the last append-only file at the time of the save, from the auxiliary
     /// field [`LOG_END_FIELD`].
     pub log_end: Option<Vec<u8>>,
     /// Whether the server that wrote the file had slots in the `IMPORTING` or `MIGRATING` state.
     pub has_open_slots: bool,
+    /// Whether the file was written as the base of an append-only file.
+    pub is_log_base: bool,
 }
 
 impl Header {
@@ -57,12 +62,17 @@ impl Header {
             "ctime" => self.created_s = text.parse().ok(),
             "cluster-slot-states" => self.has_open_slots = !text.is_empty(),
             SLOTS_FIELD => self.slots = parse_slots(&text),
+            "aof-base" => self.is_log_base = text == "1",
             "repl-id" => self.history = Some(value),
             SHARD_FIELD => self.shard = Some(value),
             LOG_END_FIELD => self.log_end = Some(value),
             _ => {}
         }
     }
+}
+
+fn modified(file: &File) -> Option<SystemTime> {
+    file.metadata().and_then(|it| it.modified()).ok()
 }
 
 fn parse_slots(text: &str) -> Option<SlotSet> {
@@ -124,10 +134,12 @@ impl Source {
         if !path.metadata().map_err(failed)?.is_file() {
             return Err(format!("{} is not a regular file", path.display()));
         }
+        let file = File::open(path).map_err(failed)?;
         let mut source = Source {
             path: path.to_owned(),
             header: Header::default(),
-            file: File::open(path).map_err(failed)?,
+            modified: modified(&file),
+            file,
         };
         let mut probe = [0; PROBE_BYTES];
         let bytes = source.file.read_at(&mut probe, 0).map_err(failed)?;
@@ -180,6 +192,17 @@ impl Source {
         }
     }
 
+    /// Fails if the file was overwritten since it was opened, for example by the next backup.
+    pub fn check_unchanged(&self) -> Result<(), String> {
+        match modified(&self.file) == self.modified {
+            true => Ok(()),
+            false => Err(format!(
+                "{} has changed since it was checked",
+                self.path.display()
+            )),
+        }
+    }
+
     pub fn bytes(&self) -> u64 {
         self.file.metadata().map_or(0, |it| it.len())
     }
@@ -208,6 +231,12 @@ impl Items<'_> {
     /// Returns the number of bytes parsed so far.
     pub fn offset(&self) -> u64 {
         self.reader.as_ref().map_or(0, RdbReader::offset)
+    }
+
+    /// Returns whether a checksum has confirmed the file. `false` until its end is read.
+    pub fn has_checksum(&self) -> bool {
+        let stored = self.reader.as_ref().and_then(RdbReader::stored_checksum);
+        stored.is_some_and(|sum| sum != 0)
     }
 
     /// Returns the next item, or `None` at the end of the file once the checksum is verified.
