@@ -15,6 +15,7 @@ use super::listeners::{Listener, listeners};
 use super::remote::{Event, Remotes};
 use super::stream::Stream;
 use super::wire::{Framing, Wire};
+use super::yielding::Yielding;
 use holdfast_control::forwarding::Ends;
 use holdfast_executor::executor::{AcceptInfo, Close, ConnId, Ending, Executor, READS_MAX, Read};
 use holdfast_executor::mailbox::{ExecutorHandle, ExecutorInbox, ToExecutor, Wake, executor_queue};
@@ -227,6 +228,7 @@ impl MioDriver {
     /// Fails if `epoll` fails.
     pub fn run(mut self) -> io::Result<Executor> {
         let mut events = Events::with_capacity(EVENTS_MAX);
+        let mut yielding = Yielding::default();
         loop {
             events.clear();
             if self.must_poll() {
@@ -329,6 +331,9 @@ impl MioDriver {
             self.revive_stalled();
             self.remotes.revive_stalled(&mut self.executor);
             self.remotes.end_turn();
+            if self.executor.is_indexing() {
+                yielding.offer_core(|| self.clock.now().mono_us);
+            }
             if self.executor.core.ending() == Ending::Done {
                 // Save before the connections close, since clients take that as the sign that the
                 // server can be started again.

@@ -7,5 +7,6 @@ pub mod mio;
 mod remote;
 mod stream;
 mod wire;
+mod yielding;
 
 use holdfast_control::clock::Clock;
