@@ -1,0 +1,374 @@
+//! Merges the nodes' reports into one view. A durable or standalone server has a single shard.
+//!
+//! A node is the authority on itself, and a serving primary on its shard. Other nodes' reports only
+//! fill in for those that are missing.
+
+use crate::Observation;
+use crate::lock::Operation;
+use crate::report::{DOWN, LogReport, Member, NodeReport, Peer, READY};
+use crate::report::{join_address, split_address};
+use holdfast_ids::SlotSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The length of an abbreviated node or shard ID.
+const SHORT_ID_LEN: usize = 8;
+
+#[derive(Clone, Debug, Default)]
+pub struct Cluster {
+    /// By ID. Includes the nodes that the operator has named, even if they have not joined.
+    pub nodes: BTreeMap<String, Node>,
+    /// Ordered by their first slot, followed by the shards without slots. A new data node is the
+    /// only member of a shard of its own.
+    pub shards: Vec<Shard>,
+    /// The ID of the node at each known address.
+    pub addresses: BTreeMap<String, String>,
+    /// Why an address did not answer.
+    pub errors: BTreeMap<String, String>,
+    /// The estimated memory of each slot, if the driver has measured it. Otherwise empty.
+    pub slot_bytes: Vec<u64>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Node {
+    /// The node's address, or its abbreviated ID if it has no address of its own.
+    pub name: String,
+    pub peer: Peer,
+    /// `None` if the node did not answer.
+    pub report: Option<NodeReport>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Shard {
+    pub id: String,
+    pub is_durable: bool,
+    /// The ID of the node that has answered as the serving primary.
+    pub primary: Option<String>,
+    pub slots: SlotSet,
+    /// The most authoritative report. If there is none, the members are taken from the cluster bus.
+    pub log: LogReport,
+}
+
+/// Abbreviates a node or shard ID.
+pub fn short_id(id: &str) -> &str {
+    id.get(..SHORT_ID_LEN).unwrap_or(id)
+}
+
+fn is_abbreviation(text: &str, id: &str) -> bool {
+    text == id || text.len() >= SHORT_ID_LEN && id.starts_with(text)
+}
+
+impl Node {
+    pub fn id(&self) -> &str {
+        &self.peer.id
+    }
+
+    pub fn answers(&self) -> bool {
+        self.report.is_some()
+    }
+}
+
+impl Shard {
+    pub fn name(&self) -> &str {
+        short_id(&self.id)
+    }
+
+    pub fn member(&self, id: &str) -> Option<&Member> {
+        self.log.members.iter().find(|member| member.id == id)
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.log.members.iter().filter(|member| member.is_voter)
+    }
+
+    pub fn data_members(&self) -> impl Iterator<Item = &Member> {
+        self.log.members.iter().filter(|member| !member.is_witness)
+    }
+}
+
+impl Cluster {
+    pub fn new(observation: &Observation) -> Cluster {
+        let mut cluster = Cluster::default();
+        cluster.add_nodes(observation);
+        cluster.add_logged_shards();
+        cluster.add_gossiped_shards();
+        cluster.add_gossiped_slots();
+        let first_slot = |shard: &Shard| shard.slots.iter().next().unwrap_or(u16::MAX);
+        cluster.shards.sort_by_cached_key(first_slot);
+        cluster
+    }
+
+    fn add_nodes(&mut self, observation: &Observation) {
+        let reports = observation.reports();
+        for (address, probe) in &observation.probes {
+            match &probe.report {
+                Ok(report) => self.addresses.insert(address.clone(), report.me.id.clone()),
+                Err(error) => self.errors.insert(address.clone(), error.clone()),
+            };
+        }
+        for &(address, report) in &reports {
+            let mut peer = report.me.clone();
+            // A node learns its own address late, and may still report its previous one.
+            let mut views = reports.iter().filter_map(|(_, other)| other.peer(&peer.id));
+            match views.find(|view| view.is_connected && !view.ip.is_empty()) {
+                Some(view) => peer.ip.clone_from(&view.ip),
+                None if peer.ip.is_empty() => peer.ip.clone_from(&observation.probes[address].ip),
+                None => {}
+            }
+            self.add_node(Some(address), peer, Some(report), observation.is_tls);
+        }
+        let peers = reports.iter().flat_map(|(_, report)| &report.peers);
+        let mut silent: Vec<_> = peers.filter(|it| self.report(&it.id).is_none()).collect();
+        silent.sort_by_key(|it| {
+            (
+                !it.is_connected,
+                it.ip.is_empty(),
+                it.silent_ms.unwrap_or(u64::MAX),
+            )
+        });
+        for peer in silent {
+            self.add_node(None, peer.clone(), None, observation.is_tls);
+        }
+        for (address, probe) in &observation.probes {
+            let resolved = split_address(address).map(|(_, port)| join_address(&probe.ip, port));
+            let node = resolved.and_then(|resolved| self.find(&resolved));
+            if let Some(id) = node.filter(|it| !it.answers()).map(|it| it.peer.id.clone()) {
+                self.addresses.entry(address.clone()).or_insert(id);
+            }
+        }
+    }
+
+    /// Adds a node unless it is known already. Nodes that were added earlier keep their addresses.
+    fn add_node(&mut self, at: Option<&str>, peer: Peer, report: Option<&NodeReport>, tls: bool) {
+        if self.nodes.contains_key(&peer.id) {
+            return;
+        }
+        let mut name = at.map(str::to_owned);
+        for address in peer.addresses(tls) {
+            let owner = self.addresses.entry(address.clone());
+            if *owner.or_insert_with(|| peer.id.clone()) == peer.id {
+                name.get_or_insert(address);
+            }
+        }
+        let name = name.unwrap_or_else(|| short_id(&peer.id).to_owned());
+        let node = Node {
+            name,
+            peer,
+            report: report.cloned(),
+        };
+        self.nodes.insert(node.peer.id.clone(), node);
+    }
+
+    /// Adds the shards of which an answering node keeps a log.
+    fn add_logged_shards(&mut self) {
+        let logs = self
+            .reports()
+            .flat_map(|it| it.logs.iter().map(move |log| (it, log)));
+        let mut logs: Vec<_> = logs
+            .filter(|(_, log)| !log.is_removed && !log.members.is_empty())
+            .collect();
+        logs.sort_by_key(|(node, log)| (log.is_serving, !node.me.is_witness, log.term));
+        let best: BTreeMap<_, _> = logs.into_iter().map(|it| (&it.1.shard, it)).collect();
+        let shard = |(node, log): (&NodeReport, &LogReport)| Shard {
+            id: log.shard.clone(),
+            is_durable: true,
+            primary: log.is_serving.then(|| node.me.id.clone()),
+            slots: SlotSet::from_ranges(log.slots.iter().copied()),
+            log: log.clone(),
+        };
+        let mut shards: Vec<Shard> = best.into_values().map(shard).collect();
+        // A witness can keep the log of a shard whose data nodes have all left or been forgotten.
+        shards.retain(|shard| {
+            let mut nodes = shard.data_members().filter_map(|it| self.nodes.get(&it.id));
+            shard.primary.is_some()
+                || nodes.any(|it| {
+                    it.report
+                        .as_ref()
+                        .is_none_or(|it| it.log(&shard.id).is_some())
+                })
+        });
+        for shard in &shards {
+            for member in &shard.log.members {
+                let peer = Peer {
+                    id: member.id.clone(),
+                    shard: shard.id.clone(),
+                    is_witness: member.is_witness,
+                    is_durable: true,
+                    ..Peer::default()
+                };
+                self.add_node(None, peer, None, false);
+            }
+        }
+        self.shards = shards;
+    }
+
+    /// Adds plain shards, and durable shards of which no member has answered.
+    fn add_gossiped_shards(&mut self) {
+        let mut shards = BTreeMap::new();
+        for Node { peer, report, .. } in self.nodes.values() {
+            let is_member = self.shards_of(&peer.id).next().is_some();
+            let has_log = peer.is_durable && report.is_some();
+            if peer.is_witness || is_member || has_log || self.shard(&peer.shard).is_some() {
+                continue;
+            }
+            let shard = shards.entry(&peer.shard).or_insert_with(|| Shard {
+                id: peer.shard.clone(),
+                is_durable: false,
+                primary: None,
+                slots: SlotSet::new(),
+                log: LogReport::default(),
+            });
+            shard.is_durable |= peer.is_durable;
+            if peer.is_primary && report.is_some() && shard.slots.is_empty() {
+                shard.primary = Some(peer.id.clone());
+                shard.slots = SlotSet::from_ranges(peer.slots.iter().copied());
+            }
+            shard.log.members.push(Member {
+                id: peer.id.clone(),
+                is_voter: peer.is_durable,
+                condition: report.as_ref().map_or(DOWN, |it| &it.condition).to_owned(),
+                ..Member::default()
+            });
+        }
+        self.shards.extend(shards.into_values());
+    }
+
+    /// Gives each shard without a primary the slots for which any node redirects clients to it.
+    fn add_gossiped_slots(&mut self) {
+        let served = self.served_slots();
+        let mut shards = std::mem::take(&mut self.shards);
+        for shard in shards.iter_mut().filter(|shard| shard.primary.is_none()) {
+            for peer in self.reports().flat_map(|report| &report.peers) {
+                if !peer.slots.is_empty() && shard.member(&peer.id).is_some() {
+                    shard
+                        .slots
+                        .extend(&SlotSet::from_ranges(peer.slots.iter().copied()));
+                }
+            }
+            shard.slots.subtract(&served);
+        }
+        self.shards = shards;
+    }
+
+    /// Returns the slots of the shards that have a primary.
+    pub fn served_slots(&self) -> SlotSet {
+        let mut served = SlotSet::new();
+        for shard in self.shards.iter().filter(|shard| shard.primary.is_some()) {
+            served.extend(&shard.slots);
+        }
+        served
+    }
+
+    pub fn reports(&self) -> impl Iterator<Item = &NodeReport> {
+        self.nodes.values().filter_map(|node| node.report.as_ref())
+    }
+
+    pub fn report(&self, id: &str) -> Option<&NodeReport> {
+        self.nodes.get(id)?.report.as_ref()
+    }
+
+    /// Returns whether this is a durable or standalone server, as opposed to a cluster.
+    pub fn is_server(&self) -> bool {
+        self.reports().all(|report| !report.is_cluster)
+    }
+
+    /// Finds a node by address or by its ID, which may be abbreviated.
+    pub fn find(&self, name: &str) -> Option<&Node> {
+        match self.addresses.get(name) {
+            Some(id) => self.nodes.get(id),
+            None => self
+                .nodes
+                .values()
+                .find(|it| is_abbreviation(name, it.id())),
+        }
+    }
+
+    /// Finds a shard by its ID, which may be abbreviated.
+    pub fn shard(&self, id: &str) -> Option<&Shard> {
+        self.shards.iter().find(|it| is_abbreviation(id, &it.id))
+    }
+
+    /// Returns the shards of which a node is a member.
+    pub fn shards_of<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Shard> {
+        self.shards.iter().filter(move |it| it.member(id).is_some())
+    }
+
+    pub fn primary(&self, shard: &Shard) -> Option<&Node> {
+        self.nodes.get(shard.primary.as_ref()?)
+    }
+
+    /// Returns the number of keys on the shard's primary, or else the most on any data node.
+    pub fn keys(&self, shard: &Shard) -> u64 {
+        let counts = |it: &&Member| shard.primary.as_ref().is_none_or(|id| *id == it.id);
+        let reports = shard
+            .data_members()
+            .filter(counts)
+            .filter_map(|it| self.report(&it.id));
+        reports.map(|it| it.usage.keys).max().unwrap_or(0)
+    }
+
+    /// Returns whether the shard has slots or keys, or is receiving some.
+    pub fn has_data(&self, shard: &Shard) -> bool {
+        let log = &shard.log;
+        !shard.slots.is_empty()
+            || self.keys(shard) + log.held_keys > 0
+            || !log.migrations.is_empty()
+            || !log.open_slots.is_empty()
+            || log.upstream.is_some()
+    }
+
+    /// Returns a member's condition. It is ready only if it says so itself and its shard agrees,
+    /// because the shard takes seconds to notice a crash or restart.
+    pub fn condition<'a>(&'a self, shard: &'a Shard, id: &str) -> &'a str {
+        let (Some(member), Some(report)) = (shard.member(id), self.report(id)) else {
+            return DOWN;
+        };
+        // The overall condition of a witness includes its other shards.
+        let log = report.log(&shard.id).filter(|_| member.is_witness);
+        let own = log.and_then(|log| log.members.iter().find(|it| it.id == id));
+        match own.map_or(report.condition.as_str(), |it| &it.condition) {
+            READY => &member.condition,
+            other => other,
+        }
+    }
+
+    /// Returns whether a node votes in the shard and could take over now.
+    pub fn is_ready_voter(&self, shard: &Shard, id: &str) -> bool {
+        shard.member(id).is_some_and(|it| it.is_voter) && self.condition(shard, id) == READY
+    }
+
+    /// Returns the IDs of the nodes that are linked to `id` on the cluster bus, in either direction
+    /// and through any number of other nodes. This includes `id`.
+    pub fn component<'a>(&'a self, id: &'a str) -> BTreeSet<&'a str> {
+        let mut found = BTreeSet::from([id]);
+        loop {
+            let before = found.len();
+            for report in self.reports() {
+                let known = report
+                    .peers
+                    .iter()
+                    .chain([&report.me])
+                    .map(|it| it.id.as_str());
+                if known.clone().any(|id| found.contains(id)) {
+                    found.extend(known);
+                }
+            }
+            if found.len() == before {
+                return found;
+            }
+        }
+    }
+
+    /// Returns the latest operation that any node knows of.
+    pub fn operation(&self) -> Option<&Operation> {
+        let operations = self.reports().filter_map(|it| it.operation.as_ref());
+        operations.max_by_key(|it| (it.serial, it.is_finished, it.lease_ms))
+    }
+
+    /// Returns a message that says why the node called `name` has no report.
+    pub fn silence(&self, name: &str) -> String {
+        match self.errors.get(name) {
+            Some(error) => format!("{name} does not answer: {error}"),
+            None => format!("{name} does not answer"),
+        }
+    }
+}

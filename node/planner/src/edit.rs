@@ -1,0 +1,409 @@
+//! The operator's tasks, each as an edit of the cluster's current shape.
+//!
+//! Repeating an edit on a partly or fully changed cluster yields the same shape or an error, never
+//! a second change. Errors are messages for the operator.
+
+use crate::cluster::{Cluster, Node, Shard};
+use crate::redundancy::{Domain, Voters};
+use crate::report::{NodeReport, listed_address, split_address};
+use crate::shape::{Balance, Shape, ShardShape};
+use std::cmp::Reverse;
+
+/// Finds a node that may be down.
+///
+/// # Errors
+/// No node has this address or ID.
+pub fn known<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Node, String> {
+    let node = cluster.find(name);
+    node.ok_or_else(|| format!("{name} is not one of the nodes that 'holdfast status' lists"))
+}
+
+fn running<'a>(cluster: &'a Cluster, name: &str) -> Result<(&'a Node, &'a NodeReport), String> {
+    let found = cluster
+        .find(name)
+        .and_then(|node| Some((node, node.report.as_ref()?)));
+    found.ok_or_else(|| cluster.silence(name))
+}
+
+fn cluster_shape(cluster: &Cluster) -> Result<Shape, String> {
+    match cluster.is_server() {
+        true => Err("this is a server, not a cluster. See 'holdfast make-cluster'".into()),
+        false => Ok(Shape::of(cluster)),
+    }
+}
+
+fn remove(shape: &mut Shape, node: &Node) {
+    let lists = shape
+        .shards
+        .iter_mut()
+        .flat_map(|it| [&mut it.nodes, &mut it.witnesses]);
+    for list in lists.chain([&mut shape.spares]) {
+        list.retain(|name| *name != node.name);
+    }
+}
+
+/// Adds a shard of the named nodes. An even number of voters is completed with the best-placed
+/// witness of the cluster.
+///
+/// # Errors
+/// A node does not answer, or belongs to another shard.
+pub fn add_shard(cluster: &Cluster, names: &[String]) -> Result<Shape, String> {
+    let mut shape = cluster_shape(cluster)?;
+    let nodes = names.iter().map(|name| Ok(running(cluster, name)?.0));
+    let mut nodes: Vec<&Node> = nodes.collect::<Result<_, String>>()?;
+    let is_named = |name: &String| nodes.iter().any(|node| node.name == *name);
+    // An earlier run may have created the shard already.
+    let begun = shape
+        .shards
+        .extract_if(.., |it| it.nodes.iter().all(is_named));
+    let begun: Vec<String> = begun
+        .flat_map(|it| it.witnesses)
+        .filter(|it| !is_named(it))
+        .collect();
+    if let Some(name) = shape
+        .shards
+        .iter()
+        .flat_map(|it| &it.nodes)
+        .find(|it| is_named(it))
+    {
+        return Err(format!(
+            "{name} already belongs to a shard. A new node must be empty"
+        ));
+    }
+    nodes.extend(begun.iter().filter_map(|name| cluster.find(name)));
+    if nodes.len().is_multiple_of(2) && nodes.iter().all(|node| !node.peer.is_witness) {
+        let witnesses = cluster.nodes.values().filter(|node| node.peer.is_witness);
+        let best = witnesses.min_by_key(|&witness| {
+            let voters = Voters::of(nodes.iter().copied().chain([witness]));
+            let flaws = Domain::ALL.map(|domain| voters.critical(domain).is_some());
+            // A witness that is shared already is meant for sharing.
+            (
+                !witness.answers(),
+                flaws,
+                Reverse(cluster.shards_of(witness.id()).count()),
+            )
+        });
+        nodes.extend(best);
+    }
+    let names = |is_witness| {
+        let nodes = nodes
+            .iter()
+            .filter(|node| node.peer.is_witness == is_witness);
+        nodes.map(|node| node.name.clone()).collect()
+    };
+    shape.shards.push(ShardShape {
+        nodes: names(false),
+        witnesses: names(true),
+        primary: None,
+    });
+    Ok(Shape {
+        balance: Balance::Slots,
+        ..shape
+    })
+}
+
+fn find_shard<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Shard, String> {
+    let node = cluster.find(name).filter(|node| !node.peer.is_witness);
+    let shard = node
+        .and_then(|node| cluster.shards_of(node.id()).next())
+        .or(cluster.shard(name));
+    match shard {
+        Some(shard) if shard.is_durable => Ok(shard),
+        Some(_) => Err(format!("the shard of {name} is not durable")),
+        None => Err(format!(
+            "{name} is neither a shard's ID nor a data node's address in 'holdfast status'"
+        )),
+    }
+}
+
+/// Removes the shard that has this ID or data node, and witnesses that serve no other shard.
+///
+/// # Errors
+/// There is no such shard, or it is the only one.
+pub fn remove_shard(cluster: &Cluster, name: &str) -> Result<Shape, String> {
+    let mut shape = cluster_shape(cluster)?;
+    for member in find_shard(cluster, name)?.data_members() {
+        remove(&mut shape, &cluster.nodes[&member.id]);
+    }
+    shape.shards.retain(|shard| !shard.nodes.is_empty());
+    match shape.shards.is_empty() {
+        true => Err(format!("the shard of {name} is the only one")),
+        false => Ok(shape),
+    }
+}
+
+/// Adds a data node to the shard that has the ID or data node `shard`. A witness is added to all
+/// shards unless one is named.
+///
+/// # Errors
+/// The node does not answer, or the shard is missing or unknown.
+pub fn add_node(cluster: &Cluster, name: &str, shard: Option<&str>) -> Result<Shape, String> {
+    let mut shape = cluster_shape(cluster)?;
+    let (node, _) = running(cluster, name)?;
+    let shard = shard.map(|name| find_shard(cluster, name)).transpose()?;
+    if shard.is_none() && !node.peer.is_witness {
+        return Err(format!(
+            "{name} is a data node: name its shard with --shard"
+        ));
+    }
+    let is_member = |name: &String| {
+        let node = cluster.find(name);
+        shard.is_none_or(|shard| node.is_some_and(|node| shard.member(node.id()).is_some()))
+    };
+    for wanted in shape
+        .shards
+        .iter_mut()
+        .filter(|it| it.nodes.iter().any(is_member))
+    {
+        let list = if node.peer.is_witness {
+            &mut wanted.witnesses
+        } else {
+            &mut wanted.nodes
+        };
+        if !list.contains(&node.name) {
+            list.push(node.name.clone());
+        }
+    }
+    let is_added = shape.members().any(|it| *it == node.name);
+    is_added
+        .then_some(shape)
+        .ok_or_else(|| "that shard is not in use. See 'holdfast shard add'".into())
+}
+
+/// # Errors
+/// The node is unknown, or the only data node of a shard.
+pub fn remove_node(cluster: &Cluster, name: &str) -> Result<Shape, String> {
+    if cluster.is_server() {
+        return Err(
+            "the nodes of a durable server are those in 'durable-nodes'. To exchange one, \
+                    use 'holdfast node replace'"
+                .into(),
+        );
+    }
+    let (mut shape, node) = (Shape::of(cluster), known(cluster, name)?);
+    if node.answers() && !node.peer.is_durable {
+        return Err(format!("{name} is not durable. Stop it first"));
+    }
+    remove(&mut shape, node);
+    match shape.shards.iter().any(|shard| shard.nodes.is_empty()) {
+        true => Err(format!(
+            "{name} is the only data node of its shard. See 'holdfast shard remove'"
+        )),
+        false => Ok(shape),
+    }
+}
+
+/// Puts the node at `new` in the place of `old`. Both may have the same address.
+///
+/// # Errors
+/// The old node is unknown, or the new one is unsuitable.
+pub fn replace_node(cluster: &Cluster, old: &str, new: &str) -> Result<Shape, String> {
+    let mut shape = Shape::of(cluster);
+    let (successor, report) = running(cluster, new)?;
+    let is_member = |node: &Node| shape.members().any(|name| *name == node.name);
+    let old = match known(cluster, old)? {
+        node if node.id() != successor.id() => node,
+        _ => match predecessor(cluster, successor)? {
+            Some(node) => node,
+            None if is_member(successor) => return Ok(shape),
+            None => return Err(format!("no lost member had the address {old}")),
+        },
+    };
+    if !is_member(old) && !is_member(successor) {
+        return Err(format!("{} is not a member of a durable shard", old.name));
+    }
+    let shares_shard = cluster
+        .shards_of(old.id())
+        .any(|it| it.member(successor.id()).is_some());
+    if is_member(old)
+        && !shares_shard
+        && !report.me.is_witness
+        && report.logs.iter().any(|it| !it.is_removed)
+        && (report.usage.keys > 0 || is_member(successor) && report.is_cluster)
+    {
+        return Err(format!(
+            "{new} has data or belongs to another shard. A new node must be empty"
+        ));
+    }
+    if cluster.is_server() {
+        shape
+            .shards
+            .retain(|it| it.members().any(|name| *name == old.name));
+        shape.durable_nodes = new_node_list(cluster, old, successor, report)?;
+    }
+    for list in shape
+        .shards
+        .iter_mut()
+        .flat_map(|it| [&mut it.nodes, &mut it.witnesses])
+    {
+        if list.contains(&old.name) && !list.contains(&successor.name) {
+            list.push(successor.name.clone());
+        }
+    }
+    remove(&mut shape, old);
+    Ok(shape)
+}
+
+/// Returns the lost member whose address `node` has taken over. The cluster bus discards the address
+/// of such a member, so it is identified as the only one without an address.
+fn predecessor<'a>(cluster: &'a Cluster, node: &Node) -> Result<Option<&'a Node>, String> {
+    let may_be = |it: &&Node| {
+        split_address(&it.name).is_none()
+            && cluster
+                .shards_of(it.id())
+                .any(|shard| shard.log.members.len() > 1)
+            && (it.peer.ip.is_empty()
+                || (&it.peer.ip, it.peer.port) == (&node.peer.ip, node.peer.port))
+    };
+    let mut lost: Vec<&Node> = cluster.nodes.values().filter(may_be).collect();
+    if lost.len() > 1 {
+        lost.retain(|it| it.peer.is_witness == node.peer.is_witness);
+    }
+    if lost.len() > 1 {
+        let names: Vec<&str> = lost.iter().map(|it| it.name.as_str()).collect();
+        return Err(format!(
+            "several members are lost. Name the old one by its ID: {}",
+            names.join(", ")
+        ));
+    }
+    Ok(lost.pop())
+}
+
+/// Returns the new node's `durable-nodes`, if it lists that node and the voters other than `old`.
+fn new_node_list(
+    cluster: &Cluster,
+    old: &Node,
+    new: &Node,
+    report: &NodeReport,
+) -> Result<Vec<String>, String> {
+    let voters = cluster
+        .shards_of(old.id())
+        .flat_map(Shard::voters)
+        .map(|it| it.id.as_str());
+    let mut expected: Vec<&str> = voters
+        .filter(|id| *id != old.id() && *id != new.id())
+        .collect();
+    expected.push(new.id());
+    let list = &report.durable_nodes;
+    let is_listed = |id: &&str| {
+        let mut nodes = list
+            .iter()
+            .filter_map(|entry| cluster.find(listed_address(entry)));
+        nodes.any(|node| node.id() == *id)
+    };
+    if list.len() != expected.len() || !expected.iter().all(is_listed) {
+        let names: Vec<&str> = expected
+            .iter()
+            .map(|id| cluster.nodes[*id].name.as_str())
+            .collect();
+        return Err(format!(
+            "start {} with 'durable-nodes {}'",
+            new.name,
+            names.join(" ")
+        ));
+    }
+    let mut members = expected.iter().filter_map(|id| cluster.report(id));
+    match members.find(|it| it.cluster_name != report.cluster_name) {
+        Some(member) => Err(format!(
+            "start {} with 'cluster-name \"{}\"'",
+            new.name, member.cluster_name
+        )),
+        None => Ok(list.clone()),
+    }
+}
+
+/// Distributes the slots as `balance` says, and optionally the primaries over zones and hosts.
+///
+/// # Errors
+/// This is not a cluster.
+pub fn rebalance(cluster: &Cluster, balance: Balance, primaries: bool) -> Result<Shape, String> {
+    let mut shape = Shape {
+        balance,
+        ..cluster_shape(cluster)?
+    };
+    if primaries {
+        set_primaries(&mut shape, &spread_primaries(cluster));
+    }
+    Ok(shape)
+}
+
+fn set_primaries(shape: &mut Shape, primaries: &[&Node]) {
+    for shard in &mut shape.shards {
+        let primary = primaries
+            .iter()
+            .find(|node| shard.nodes.contains(&node.name));
+        shard.primary = primary.map(|node| node.name.clone());
+    }
+}
+
+/// Chooses a primary for each shard: in the preferred zone if possible, and otherwise in the zone
+/// and on the host with the fewest other primaries. A primary moves only if that is an improvement.
+fn spread_primaries(cluster: &Cluster) -> Vec<&Node> {
+    let shards = cluster
+        .shards
+        .iter()
+        .filter(|shard| !shard.slots.is_empty());
+    let (shards, mut chosen): (Vec<_>, Vec<_>) = shards
+        .filter_map(|it| Some((it, cluster.primary(it)?)))
+        .unzip();
+    let is_preferred = |node: &Node| {
+        !node.peer.zone.is_empty()
+            && node
+                .report
+                .as_ref()
+                .is_some_and(|it| it.preferred_zone == node.peer.zone)
+    };
+    loop {
+        let improvement = shards.iter().enumerate().find_map(|(index, shard)| {
+            let cost = |node: &Node| {
+                let neighbors = |domain: Domain| {
+                    let others = chosen.iter().filter(|it| it.id() != chosen[index].id());
+                    others
+                        .filter(|it| domain.of(&it.peer) == domain.of(&node.peer))
+                        .count()
+                };
+                (!is_preferred(node), Domain::ALL.map(neighbors))
+            };
+            let ready = shard
+                .data_members()
+                .filter(|it| cluster.is_ready_voter(shard, &it.id));
+            let best = ready
+                .map(|it| &cluster.nodes[&it.id])
+                .min_by_key(|node| cost(node))?;
+            (cost(best) < cost(chosen[index])).then_some((index, best))
+        });
+        match improvement {
+            Some((index, node)) => chosen[index] = node,
+            None => return chosen,
+        }
+    }
+}
+
+/// Restarts all running durable nodes, primaries last. In a cluster, the primaries then get their
+/// role back.
+///
+/// # Errors
+/// No node is durable.
+pub fn restart(cluster: &Cluster) -> Result<Shape, String> {
+    let mut shape = Shape::of(cluster);
+    let primaries: Vec<&Node> = cluster
+        .shards
+        .iter()
+        .filter_map(|it| cluster.primary(it))
+        .collect();
+    let mut nodes: Vec<&Node> = cluster
+        .nodes
+        .values()
+        .filter(|it| it.peer.is_durable)
+        .collect();
+    nodes.sort_by_key(|&node| (primaries.iter().any(|it| it.id() == node.id()), &node.name));
+    let reports = nodes.iter().filter_map(|node| node.report.as_ref());
+    shape.restarts = reports
+        .map(|it| (it.me.id.clone(), it.run_id.clone()))
+        .collect();
+    set_primaries(&mut shape, &primaries);
+    match shape.restarts.is_empty() {
+        true => Err("no node runs with 'durability quorum'".into()),
+        false => Ok(shape),
+    }
+}

@@ -1,0 +1,74 @@
+//! The results of querying nodes, and the discovery of further nodes from them.
+
+use crate::report::{NodeReport, listed_address};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The result of querying one address.
+#[derive(Clone, Debug)]
+pub struct Probe {
+    /// The IP address that the host resolved to. Empty if it did not resolve.
+    pub ip: String,
+    /// The error says why there is no report, such as "connection refused".
+    pub report: Result<NodeReport, String>,
+}
+
+/// One round of queries. A driver fills in `probes` until [`Observation::pending`] is empty.
+#[derive(Clone, Debug, Default)]
+pub struct Observation {
+    /// The addresses that the operator has named, as `host:port`.
+    pub seeds: Vec<String>,
+    /// Whether the driver connects with TLS.
+    pub is_tls: bool,
+    /// By address.
+    pub probes: BTreeMap<String, Probe>,
+}
+
+impl Observation {
+    pub fn new(seeds: Vec<String>, is_tls: bool) -> Observation {
+        Observation {
+            seeds,
+            is_tls,
+            probes: BTreeMap::new(),
+        }
+    }
+
+    pub fn report_at(&self, address: &str) -> Option<&NodeReport> {
+        self.probes.get(address)?.report.as_ref().ok()
+    }
+
+    /// Returns the address and report of each seed, and of each node that is known to a seed
+    /// directly or indirectly. This omits an unrelated node that has taken over a member's address.
+    pub fn reports(&self) -> Vec<(&str, &NodeReport)> {
+        // A seed's address overrides other addresses of the same node.
+        let addresses = self.probes.keys().chain(self.seeds.iter().rev());
+        let answers = addresses.filter_map(|at| Some((at.as_str(), self.report_at(at)?)));
+        let mut unvisited: BTreeMap<_, _> = answers.map(|it| (&it.1.me.id, it)).collect();
+        let seeds = self.seeds.iter().filter_map(|seed| self.report_at(seed));
+        let mut found: Vec<_> = seeds.filter_map(|it| unvisited.remove(&it.me.id)).collect();
+        let mut next = 0;
+        while let Some(&(_, report)) = found.get(next) {
+            let members = report.logs.iter().flat_map(|log| &log.members);
+            let peers = report.peers.iter().map(|peer| &peer.id);
+            let known = peers.chain(members.map(|member| &member.id));
+            found.extend(known.filter_map(|id| unvisited.remove(id)));
+            next += 1;
+        }
+        found
+    }
+
+    /// Returns the addresses that remain to be queried.
+    pub fn pending(&self) -> Vec<String> {
+        let reports = self.reports();
+        let answered: BTreeSet<_> = reports.iter().map(|(_, it)| &it.me.id).collect();
+        let is_new = |address: &String| !self.probes.contains_key(address);
+        let mut pending: BTreeSet<String> = self.seeds.iter().cloned().collect();
+        for (_, report) in reports {
+            for peer in report.peers.iter().filter(|it| !answered.contains(&it.id)) {
+                pending.extend(peer.addresses(self.is_tls).into_iter().find(is_new));
+            }
+            let listed = report.durable_nodes.iter().filter(|_| !report.is_cluster);
+            pending.extend(listed.map(|entry| listed_address(entry).to_owned()));
+        }
+        pending.into_iter().filter(is_new).collect()
+    }
+}

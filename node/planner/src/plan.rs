@@ -1,0 +1,84 @@
+//! The planner: a pure function from a desired shape and an observed cluster to the next step.
+//!
+//! The stages add before they remove, so that redundancy never drops on the way:
+//!
+//! 1. `growth` introduces new nodes and adds them to their shards.
+//! 2. `removal::surplus_members` removes a member once its shard is complete without it.
+//! 3. `slots` founds the cluster and moves slots, but only to complete shards.
+//! 4. `removal` dissolves drained shards, and forgets nodes that belong to no shard.
+//! 5. `roles` restarts nodes and moves primaries.
+//!
+//! Each stage checks its own preconditions. A shard that must wait therefore does not keep another
+//! from being repaired.
+
+mod growth;
+mod matching;
+mod preview;
+mod removal;
+mod roles;
+mod server;
+mod slots;
+#[cfg(test)]
+mod tests;
+
+use crate::{Cluster, Shape, Step};
+use matching::Matched;
+pub use preview::{Preview, check, preview};
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Next {
+    /// The cluster has the desired shape. Members may still be down.
+    Done,
+    Do(Step),
+    /// No step is safe until the given condition has passed.
+    Wait(String),
+    /// The operator must act, for the given reason.
+    Refuse(String),
+}
+
+impl Next {
+    /// Returns the first step among the outcomes, or else the first refusal, or else the first wait.
+    fn first(outcomes: impl IntoIterator<Item = Next>) -> Next {
+        let mut result = Next::Done;
+        for outcome in outcomes {
+            match (&result, &outcome) {
+                (_, Next::Do(_)) => return outcome,
+                (Next::Done, _) | (Next::Wait(_), Next::Refuse(_)) => result = outcome,
+                _ => {}
+            }
+        }
+        result
+    }
+}
+
+/// Returns what to do next to give `cluster` the desired shape.
+///
+/// The observation must include [`Shape::addresses`]. It may be stale or inconsistent, because the
+/// nodes are queried at different times. A driver should therefore give up only on a refusal that
+/// persists.
+pub fn next_step(shape: &Shape, cluster: &Cluster) -> Next {
+    if cluster.reports().next().is_none() {
+        let name = shape.members().next().map_or("the cluster", String::as_str);
+        return Next::Wait(cluster.silence(name));
+    }
+    if cluster.is_server() && !shape.may_found {
+        return Next::first([
+            server::node_list(shape, cluster),
+            roles::restarts(shape, cluster),
+        ]);
+    }
+    let matched = match Matched::new(shape, cluster) {
+        Ok(matched) => matched,
+        Err(reason) => return Next::Refuse(reason),
+    };
+    let stages: [fn(&Matched<'_>) -> Next; 7] = [
+        growth::introductions,
+        growth::joins,
+        removal::surplus_members,
+        slots::moves,
+        removal::drained_shards,
+        removal::strays,
+        roles::restarts_and_primaries,
+    ];
+    Next::first(stages.iter().map(|stage| stage(&matched)))
+}

@@ -1,0 +1,343 @@
+//! Predicts a whole plan by applying each step to a copy of the cluster, and checks it before
+//! anything is changed.
+
+use super::matching::Matched;
+use super::{Next, next_step, server, slots};
+use crate::cluster::{Cluster, Shard};
+use crate::redundancy::{Domain, Voters};
+use crate::report::{Member, NodeReport, READY};
+use crate::{Shape, Step};
+use holdfast_ids::SlotSet;
+
+/// A limit in case the prediction does not converge. Each slot can need a step of its own.
+const STEPS_MAX: usize = 32 * 1024;
+
+/// The steps that the planner takes if each succeeds and nothing else changes.
+#[derive(Clone, Debug)]
+pub struct Preview {
+    /// Consecutive migrations between the same shards are merged.
+    pub steps: Vec<Step>,
+    /// What the planner returns after them. Never a step.
+    pub end: Next,
+    /// The predicted state after them.
+    pub cluster: Cluster,
+}
+
+pub fn preview(shape: &Shape, cluster: &Cluster) -> Preview {
+    let (mut cluster, mut steps) = (cluster.clone(), Vec::new());
+    finish_work_in_progress(&mut cluster);
+    follow_node_list(shape, &mut cluster);
+    for _ in 0..STEPS_MAX {
+        let step = match next_step(shape, &cluster) {
+            Next::Do(step) => step,
+            end => {
+                return Preview {
+                    steps,
+                    end,
+                    cluster,
+                };
+            }
+        };
+        apply(&mut cluster, &step);
+        match (steps.last_mut(), step) {
+            (
+                Some(Step::Move { from, to, slots }),
+                Step::Move {
+                    from: source,
+                    to: target,
+                    slots: more,
+                },
+            ) if (&*from, &*to) == (&source, &target) => slots.extend(more),
+            (_, step) => steps.push(step),
+        }
+    }
+    let end = Next::Refuse("the plan has too many steps".into());
+    Preview {
+        steps,
+        end,
+        cluster,
+    }
+}
+
+/// Checks that a plan does not reduce redundancy, unless the shape allows that.
+///
+/// Call this only before the first step. Later, a shard can have more voters than it had at the
+/// start or will have at the end.
+///
+/// # Errors
+/// Describes the loss of redundancy.
+pub fn check(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> Result<(), String> {
+    if cluster.is_server() && !shape.may_found {
+        let after = Voters::of(shape.members().filter_map(|name| cluster.find(name)));
+        let home =
+            server::home(cluster).filter(|_| !shape.force && !shape.durable_nodes.is_empty());
+        let loss = home.and_then(|home| after.weaker_than(&Voters::configured(cluster, home)));
+        return loss.map_or(Ok(()), |loss| Err(weaker("the server", &loss)));
+    }
+    let matched = Matched::new(shape, cluster)?;
+    let min_voters = cluster.reports().map(|it| it.min_voters).max().unwrap_or(0);
+    let is_founded = matched.is_founded();
+    for wanted in matched.shards.iter().filter(|it| it.unknown.is_none()) {
+        // The shards whose data this one will have.
+        let shrinks =
+            |home: &&Shard| cluster.has_data(home) && home.voters().any(|it| !wanted.lists(&it.id));
+        let mut origins: Vec<&Shard> = wanted.home.filter(shrinks).into_iter().collect();
+        for step in steps {
+            if let Step::Move { from, to, .. } = step
+                && wanted.lists(to)
+            {
+                let source = matched
+                    .shards
+                    .iter()
+                    .find(|it| it.lists(from))
+                    .and_then(|it| it.home);
+                origins.extend(source.or_else(|| cluster.shards_of(from).next()));
+            }
+        }
+        if !origins.is_empty() && wanted.nodes.len() < min_voters {
+            let (name, voters) = (wanted.name(), wanted.nodes.len());
+            return Err(format!(
+                "{name} would have {voters} voters, but 'durability-min-voters' is {min_voters}"
+            ));
+        }
+        let after = Voters::of(wanted.nodes.iter().copied());
+        let loss = match is_founded {
+            true => origins
+                .iter()
+                .find_map(|it| after.weaker_than(&Voters::configured(cluster, it))),
+            false => flaw(&after, &Voters::of(matched.listed())),
+        };
+        if let Some(loss) = loss.filter(|_| !shape.force) {
+            return Err(weaker(&wanted.name(), &loss));
+        }
+    }
+    Ok(())
+}
+
+fn weaker(subject: &str, loss: &str) -> String {
+    format!("{subject} would {loss}. Pass --force to accept that")
+}
+
+/// Describes an avoidable weakness in a shard of a new cluster that consists of the nodes in `all`.
+fn flaw(shard: &Voters<'_>, all: &Voters<'_>) -> Option<String> {
+    if shard.can_lose() < Some(1) {
+        return Some("stop if one node fails: it needs two data nodes and a third voter".into());
+    }
+    Domain::ALL.into_iter().find_map(|domain| {
+        let place = shard
+            .only(domain)
+            .filter(|it| !it.is_empty() && all.only(domain).is_none())?;
+        Some(format!("have all data nodes in {} {place}", domain.name()))
+    })
+}
+
+/// Assumes that running migrations succeed, and that joining members catch up.
+fn finish_work_in_progress(cluster: &mut Cluster) {
+    let mut moves = Vec::new();
+    let is_server = cluster.is_server();
+    for shard in &mut cluster.shards {
+        for migration in std::mem::take(&mut shard.log.migrations) {
+            let target = if migration.is_export {
+                migration.other_shard
+            } else {
+                shard.id.clone()
+            };
+            moves.push((target, SlotSet::from_ranges(migration.slots)));
+        }
+        for member in shard
+            .log
+            .members
+            .iter_mut()
+            .filter(|it| !it.is_voter && !is_server)
+        {
+            if let Some(report) = cluster
+                .nodes
+                .get_mut(&member.id)
+                .and_then(|it| it.report.as_mut())
+            {
+                *member = admit(report);
+            }
+        }
+    }
+    for (target, slots) in moves {
+        assign(cluster, &target, &slots);
+    }
+    gossip(cluster);
+}
+
+/// Assumes that a durable server gives its votes to the nodes in the new `durable-nodes`.
+fn follow_node_list(shape: &Shape, cluster: &mut Cluster) {
+    let primary = server::home(cluster).and_then(|home| home.primary.clone());
+    let Some(primary) = primary.filter(|_| !shape.durable_nodes.is_empty()) else {
+        return;
+    };
+    let listed = shape
+        .members()
+        .filter_map(|name| cluster.find(name)?.report.as_ref());
+    let listed: Vec<String> = listed.map(|report| report.me.id.clone()).collect();
+    let voters: Vec<Member> = listed.iter().map(|id| admit(report(cluster, id))).collect();
+    let members = &mut shard_of(cluster, &primary).log.members;
+    members.retain(|member| !listed.contains(&member.id));
+    members
+        .iter_mut()
+        .for_each(|member| member.is_voter = false);
+    members.extend(voters);
+}
+
+fn report<'a>(cluster: &'a mut Cluster, id: &str) -> &'a mut NodeReport {
+    let report = cluster
+        .nodes
+        .get_mut(id)
+        .and_then(|node| node.report.as_mut());
+    report.expect("steps are sent only to nodes that answer")
+}
+
+fn shard_of<'a>(cluster: &'a mut Cluster, primary: &str) -> &'a mut Shard {
+    let shard = cluster
+        .shards
+        .iter_mut()
+        .find(|it| it.primary.as_deref() == Some(primary));
+    shard.expect("steps name only serving primaries")
+}
+
+/// Marks a node as healthy, and returns its entry for a list of members.
+fn admit(report: &mut NodeReport) -> Member {
+    report.condition = READY.into();
+    report.logs.retain(|log| log.is_removed);
+    Member {
+        id: report.me.id.clone(),
+        is_witness: report.me.is_witness,
+        is_voter: true,
+        condition: READY.into(),
+        lag: None,
+    }
+}
+
+/// Predicts the effect of a step.
+pub(super) fn apply(cluster: &mut Cluster, step: &Step) {
+    match step {
+        Step::Meet { node, others } => {
+            for (a, b) in others
+                .iter()
+                .flat_map(|other| [(node, other), (other, node)])
+            {
+                let peer = cluster.nodes[b].peer.clone();
+                let peers = &mut report(cluster, a).peers;
+                peers.retain(|known| known.id != *b);
+                peers.push(peer);
+            }
+        }
+        Step::Join { node, primary } => {
+            admit(report(cluster, primary));
+            let member = admit(report(cluster, node));
+            let target = shard_of(cluster, primary).id.clone();
+            report(cluster, node).logs.retain(|log| log.shard != target);
+            expel(cluster, node, |shard| {
+                !member.is_witness || shard.id == target
+            });
+            shard_of(cluster, primary).log.members.push(member);
+        }
+        Step::Found { primary } => shard_of(cluster, primary).slots = SlotSet::full(),
+        Step::Move { to, slots, .. } => {
+            let target = shard_of(cluster, to).id.clone();
+            assign(
+                cluster,
+                &target,
+                &SlotSet::from_ranges(slots.iter().copied()),
+            );
+        }
+        Step::Promote { node, primary } => shard_of(cluster, primary).primary = Some(node.clone()),
+        Step::Leave { witness, shard } => {
+            report(cluster, witness)
+                .logs
+                .retain(|log| log.shard != *shard);
+            expel(cluster, witness, |it| it.id == *shard);
+        }
+        Step::Reset { node } | Step::Forget { node, .. } => {
+            expel(cluster, node, |_| true);
+            cluster.nodes.remove(node);
+            for report in cluster
+                .nodes
+                .values_mut()
+                .filter_map(|it| it.report.as_mut())
+            {
+                report.peers.retain(|peer| peer.id != *node);
+            }
+        }
+        Step::SetNodeList { node, list } => report(cluster, node).durable_nodes.clone_from(list),
+        Step::Restart { node } => report(cluster, node).run_id.push('+'),
+    }
+    gossip(cluster);
+}
+
+/// Removes a node from the selected shards, and dissolves those that have no data node left.
+fn expel(cluster: &mut Cluster, node: &str, is_selected: impl Fn(&Shard) -> bool) {
+    for shard in cluster.shards.iter_mut().filter(|shard| is_selected(shard)) {
+        shard.log.members.retain(|member| member.id != node);
+        if shard.primary.as_deref() == Some(node) {
+            let successor = shard
+                .data_members()
+                .find(|it| cluster.nodes[&it.id].answers());
+            shard.primary = successor.map(|member| member.id.clone());
+        }
+    }
+    cluster
+        .shards
+        .retain(|shard| shard.data_members().next().is_some());
+}
+
+/// Moves slots, and the memory that they use, to the shard `target`.
+fn assign(cluster: &mut Cluster, target: &str, slots: &SlotSet) {
+    let mut total = 0;
+    let mut order: Vec<usize> = (0..cluster.shards.len()).collect();
+    order.sort_by_key(|&index| cluster.shards[index].id == target);
+    for index in order {
+        let shard = &cluster.shards[index];
+        let change = if shard.id == target {
+            cluster.shards[index].slots.extend(slots);
+            total
+        } else if shard.slots.intersects(slots) {
+            let bytes = slots::bytes_of(cluster, shard, slots) as i64;
+            cluster.shards[index].slots.subtract(slots);
+            total += bytes;
+            -bytes
+        } else {
+            continue;
+        };
+        let shard = &cluster.shards[index];
+        for member in shard.data_members() {
+            let report = cluster
+                .nodes
+                .get_mut(&member.id)
+                .and_then(|it| it.report.as_mut());
+            if let Some(NodeReport { usage, .. }) = report {
+                usage.memory_bytes = usage.memory_bytes.saturating_add_signed(change);
+                usage.dataset_bytes = usage.dataset_bytes.saturating_add_signed(change);
+                if shard.slots.is_empty() {
+                    usage.keys = 0;
+                }
+            }
+        }
+    }
+}
+
+/// Tells all nodes the slots of the primaries that they know.
+fn gossip(cluster: &mut Cluster) {
+    let primaries = cluster
+        .shards
+        .iter()
+        .filter_map(|it| Some((it.primary.as_ref()?, it.slots.ranges().collect())));
+    let primaries: std::collections::BTreeMap<&String, Vec<_>> = primaries.collect();
+    for report in cluster
+        .nodes
+        .values_mut()
+        .filter_map(|it| it.report.as_mut())
+    {
+        report.is_routing = true;
+        for peer in &mut report.peers {
+            if let Some(slots) = primaries.get(&peer.id) {
+                peer.slots.clone_from(slots);
+            }
+        }
+    }
+}

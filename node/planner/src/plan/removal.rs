@@ -1,0 +1,209 @@
+//! Removes the members, shards and nodes that a shape omits.
+//!
+//! Functions that return `Result<Next, String>` use the error for a reason to wait.
+
+use super::Next;
+use super::matching::{Matched, Wanted};
+use crate::Step;
+use crate::cluster::{Node, Shard};
+use crate::report::DOWN;
+
+/// Removes unlisted members from the shards that stay.
+pub(super) fn surplus_members(matched: &Matched<'_>) -> Next {
+    let mut surplus = Vec::new();
+    for wanted in &matched.shards {
+        let members = wanted.home.iter().flat_map(|home| &home.log.members);
+        let members = members.filter(|member| !wanted.lists(&member.id));
+        surplus.extend(members.map(|member| (wanted, &matched.cluster.nodes[&member.id])));
+    }
+    // Running members go last, because their votes are needed to remove the others.
+    surplus.sort_by_key(|(_, node)| node.answers());
+    let remove = |(wanted, node)| remove_member(matched, wanted, node).unwrap_or_else(Next::Wait);
+    Next::first(surplus.into_iter().map(remove))
+}
+
+fn remove_member(matched: &Matched<'_>, wanted: &Wanted<'_>, node: &Node) -> Result<Next, String> {
+    if !node.answers() {
+        return forget(matched, node);
+    }
+    let (cluster, id) = (matched.cluster, node.peer.id.clone());
+    let (home, primary) = wanted.complete(cluster, matched.shape.force)?;
+    Ok(Next::Do(if node.peer.is_witness {
+        Step::Leave {
+            witness: id,
+            shard: home.id.clone(),
+        }
+    } else if primary.id() == id {
+        let successor = wanted
+            .data_nodes()
+            .find(|it| cluster.is_ready_voter(home, it.id()));
+        let successor =
+            successor.ok_or_else(|| format!("no node can take over from {}", node.name))?;
+        Step::Promote {
+            node: successor.peer.id.clone(),
+            primary: id,
+        }
+    } else {
+        Step::Reset { node: id }
+    }))
+}
+
+/// Forgets a node that does not answer. That removes it from all its shards, so each must be able
+/// to do without it.
+fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
+    let (cluster, id) = (matched.cluster, node.id());
+    if matched.kept.contains(id) {
+        return Err(cluster.silence(&node.name));
+    }
+    let runs = || {
+        format!(
+            "{}, but other nodes still reach it",
+            cluster.silence(&node.name)
+        )
+    };
+    let mut at = Vec::new();
+    for shard in cluster.shards_of(id) {
+        match matched.wanted(shard) {
+            Some(wanted) => drop(wanted.complete(cluster, true)?),
+            None if cluster.has_data(shard) => {
+                return Err(format!("shard {} has not been drained", shard.name()));
+            }
+            None => {}
+        }
+        if shard.primary.is_some() && shard.member(id).is_some_and(|it| it.condition != DOWN) {
+            return Err(runs());
+        }
+        at.extend(shard.primary.clone());
+    }
+    if at.is_empty() {
+        if node.peer.is_connected {
+            return Err(runs());
+        }
+        matched.all_known()?;
+        // No primary vouches that the node has no data, so all slots must be accounted for.
+        if matched.is_founded() {
+            super::slots::all_served(matched)?;
+        }
+        let knowing = cluster.reports().filter(|report| report.peer(id).is_some());
+        at.extend(knowing.map(|report| report.me.id.clone()));
+    }
+    match at.is_empty() {
+        true => Ok(Next::Done),
+        false => Ok(Next::Do(Step::Forget {
+            node: id.to_owned(),
+            at,
+        })),
+    }
+}
+
+/// Dissolves the omitted shards whose slots have moved.
+pub(super) fn drained_shards(matched: &Matched<'_>) -> Next {
+    Next::first(
+        matched
+            .omitted()
+            .map(|it| dissolve(matched, it).unwrap_or_else(Next::Wait)),
+    )
+}
+
+fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
+    let (cluster, name) = (matched.cluster, shard.name());
+    matched.all_known()?;
+    if shard.log.held_keys > 0 && shard.log.migrations.is_empty() {
+        return Ok(Next::Refuse(format!(
+            "shard {name} holds {} keys that may be the only copies. Resolve them first: see \
+             CLUSTER GETHELDSLOTS on its primary",
+            shard.log.held_keys
+        )));
+    }
+    if cluster.has_data(shard) {
+        return Err(format!("shard {name} still has slots or keys"));
+    }
+    if matched.is_founded() {
+        super::slots::all_served(matched)?;
+        super::slots::all_routed(matched)?;
+    }
+    let mut nodes: Vec<_> = shard
+        .data_members()
+        .map(|it| &cluster.nodes[&it.id])
+        .collect();
+    if shard.primary.is_none() && nodes.iter().any(|node| node.answers()) {
+        return Err(format!("shard {name} has no primary"));
+    }
+    // A shard of two voters needs both. Remove what is down while there is still a majority.
+    let witnesses = shard
+        .log
+        .members
+        .iter()
+        .filter(|it| it.is_witness && shard.primary.is_some());
+    nodes.extend(
+        witnesses
+            .map(|it| &cluster.nodes[&it.id])
+            .filter(|it| !it.answers()),
+    );
+    let silent: Vec<_> = nodes.iter().filter(|node| !node.answers()).collect();
+    if !silent.is_empty() {
+        return Ok(Next::first(
+            silent
+                .iter()
+                .map(|it| forget(matched, it).unwrap_or_else(Next::Wait)),
+        ));
+    }
+    // The primary goes last, and removes the witnesses as it leaves.
+    let next = nodes
+        .iter()
+        .min_by_key(|node| shard.primary.as_deref() == Some(node.id()));
+    Ok(next.map_or(Next::Done, |node| {
+        Next::Do(Step::Reset {
+            node: node.peer.id.clone(),
+        })
+    }))
+}
+
+/// Deletes witnesses' logs of former shards, and removes omitted nodes that are in no shard.
+pub(super) fn strays(matched: &Matched<'_>) -> Next {
+    let nodes = matched
+        .cluster
+        .nodes
+        .values()
+        .filter(|it| matched.joined.contains(it.id()));
+    Next::first(nodes.map(|node| stray(matched, node).unwrap_or_else(Next::Wait)))
+}
+
+fn stray(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
+    let (cluster, id) = (matched.cluster, node.peer.id.clone());
+    let is_omitted = !matched.kept.contains(&*id);
+    let Some(report) = &node.report else {
+        // A node that nobody has heard from since a restart is not known to be durable.
+        let is_member = cluster
+            .shards_of(&id)
+            .any(|it| it.is_durable || it.primary.is_some());
+        return if is_omitted && !is_member {
+            forget(matched, node)
+        } else {
+            Ok(Next::Done)
+        };
+    };
+    // Without `is_removed`, the shard may have been lost, and this log may be its last copy.
+    let stale = report
+        .logs
+        .iter()
+        .find(|log| log.is_removed && node.peer.is_witness);
+    if let Some(log) = stale {
+        return Ok(Next::Do(Step::Leave {
+            witness: id,
+            shard: log.shard.clone(),
+        }));
+    }
+    if !is_omitted || !node.peer.is_durable || cluster.shards_of(&id).next().is_some() {
+        return Ok(Next::Done);
+    }
+    matched.all_known()?;
+    if matched.is_founded() {
+        super::slots::all_served(matched)?;
+    }
+    // A node that is starting has not reported its logs yet.
+    if report.condition == "loading" {
+        return Err(format!("{} is loading", node.name));
+    }
+    Ok(Next::Do(Step::Reset { node: id }))
+}

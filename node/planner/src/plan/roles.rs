@@ -1,0 +1,119 @@
+//! Restarts nodes one at a time, and moves primaries.
+
+use super::Next;
+use super::matching::{Matched, Wanted};
+use crate::cluster::{Cluster, Node, Shard};
+use crate::redundancy::ok_to_stop;
+use crate::report::DOWN;
+use crate::{Shape, Step};
+
+pub(super) fn restarts_and_primaries(matched: &Matched<'_>) -> Next {
+    let promote = |wanted| promotion(matched.cluster, wanted).unwrap_or_else(Next::Wait);
+    match restarts(matched.shape, matched.cluster) {
+        Next::Done => Next::first(matched.shards.iter().map(promote)),
+        next => next,
+    }
+}
+
+fn promotion<'a>(cluster: &'a Cluster, wanted: &Wanted<'a>) -> Result<Next, String> {
+    let Some(node) = wanted
+        .shape
+        .primary
+        .as_ref()
+        .and_then(|it| cluster.find(it))
+    else {
+        return Ok(Next::Done);
+    };
+    let (home, primary) = wanted.primary(cluster)?;
+    if primary.id() == node.id() {
+        return Ok(Next::Done);
+    }
+    check_ready(cluster, home, node)?;
+    Ok(Next::Do(Step::Promote {
+        node: node.peer.id.clone(),
+        primary: primary.peer.id.clone(),
+    }))
+}
+
+fn check_ready(cluster: &Cluster, shard: &Shard, node: &Node) -> Result<(), String> {
+    let is_idle = shard.log.members.len() == 1 && !cluster.has_data(shard);
+    let is_learner = shard.member(node.id()).is_some_and(|it| !it.is_voter);
+    match is_idle || is_learner || cluster.is_ready_voter(shard, node.id()) {
+        true => Ok(()),
+        false => Err(format!(
+            "{} is not ready ({})",
+            node.name,
+            cluster.condition(shard, node.id())
+        )),
+    }
+}
+
+pub(super) fn restarts(shape: &Shape, cluster: &Cluster) -> Next {
+    next_restart(shape, cluster).unwrap_or_else(Next::Wait)
+}
+
+/// Restarts the first node that still runs its old process, once all before it are ready again.
+fn next_restart(shape: &Shape, cluster: &Cluster) -> Result<Next, String> {
+    for (id, old_run) in &shape.restarts {
+        let Some(node) = cluster.nodes.get(id) else {
+            return Ok(Next::Refuse(format!(
+                "node {id} is no longer in the cluster"
+            )));
+        };
+        let Some(report) = &node.report else {
+            return Err(cluster.silence(&node.name));
+        };
+        if report.run_id == *old_run {
+            return restart(cluster, node, shape.force);
+        }
+        if report.condition == "loading" {
+            return Err(format!("{} is loading", node.name));
+        }
+        cluster
+            .shards_of(id)
+            .try_for_each(|shard| check_ready(cluster, shard, node))?;
+        if report.is_cluster && !report.is_routing && !node.peer.is_witness && !shape.force {
+            return Err(format!("{} reports cluster_state:fail", node.name));
+        }
+    }
+    Ok(Next::Done)
+}
+
+fn restart(cluster: &Cluster, node: &Node, force: bool) -> Result<Next, String> {
+    let id = node.peer.id.clone();
+    if !force {
+        ok_to_stop(cluster, &[node]).map_err(|why| format!("{} cannot stop: {why}", node.name))?;
+        for shard in cluster
+            .shards
+            .iter()
+            .filter(|shard| cluster.has_data(shard))
+        {
+            if let Some(down) = shard
+                .voters()
+                .find(|it| cluster.condition(shard, &it.id) == DOWN)
+            {
+                return Err(cluster.silence(&cluster.nodes[&down.id].name));
+            }
+            if !shard.log.migrations.is_empty() {
+                return Err(format!("slots of shard {} are migrating", shard.name()));
+            }
+        }
+    }
+    // The hook may kill the process, so do not rely on the handover at shutdown.
+    let led = cluster
+        .shards
+        .iter()
+        .find(|shard| shard.primary.as_ref() == Some(&id));
+    let successor = led.and_then(|shard| {
+        shard
+            .data_members()
+            .find(|it| it.id != id && cluster.is_ready_voter(shard, &it.id))
+    });
+    Ok(Next::Do(match successor {
+        Some(successor) => Step::Promote {
+            node: successor.id.clone(),
+            primary: id,
+        },
+        None => Step::Restart { node: id },
+    }))
+}

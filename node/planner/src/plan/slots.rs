@@ -1,0 +1,260 @@
+//! Founds a cluster, and distributes the slots over its shards.
+//!
+//! Each slot has a weight, and each shard a quota. Slots move from shards above their quota to
+//! shards below it, one migration at a time. Every move reduces the total deviation, so the process
+//! ends.
+
+use super::Next;
+use super::matching::{Matched, Wanted};
+use crate::Step;
+use crate::cluster::{Cluster, Shard};
+use crate::shape::Balance;
+use holdfast_ids::{SLOTS, SlotSet};
+use std::cmp::Reverse;
+
+/// The approximate size limit of one migration. It bounds the work that a failure discards, and the
+/// time for which other steps wait.
+const BATCH_BYTES: u64 = 256 << 20;
+/// With [`Balance::Memory`], the accepted deviation from the mean. Sizes are only estimates.
+const MEMORY_TOLERANCE_PERCENT: u64 = 5;
+/// The weight of an empty slot, so that a nearly empty cluster is balanced by slots.
+const EMPTY_SLOT_BYTES: u64 = 64;
+
+pub(super) fn moves(matched: &Matched<'_>) -> Next {
+    let next = if matched.is_founded() {
+        rebalance(matched)
+    } else {
+        found(matched)
+    };
+    next.unwrap_or_else(Next::Wait)
+}
+
+fn found(matched: &Matched<'_>) -> Result<Next, String> {
+    let cluster = matched.cluster;
+    if !matched.shape.may_found {
+        return Ok(Next::Refuse(
+            "none of the nodes belongs to a cluster with slots".into(),
+        ));
+    }
+    if let Some(node) = cluster.nodes.values().find(|node| !node.answers()) {
+        return Err(cluster.silence(&node.name));
+    }
+    for wanted in &matched.shards {
+        wanted.complete(cluster, false)?;
+    }
+    let (_, primary) = matched.shards[0].primary(cluster)?;
+    Ok(Next::Do(Step::Found {
+        primary: primary.peer.id.clone(),
+    }))
+}
+
+/// Checks that each slot has exactly one serving primary, and that none is moving.
+pub(super) fn all_served(matched: &Matched<'_>) -> Result<(), String> {
+    matched.all_led()?;
+    if let Some(shard) = matched.existing().find(|it| !it.log.migrations.is_empty()) {
+        return Err(format!("slots of shard {} are migrating", shard.name()));
+    }
+    let missing = usize::from(SLOTS) - matched.cluster.served_slots().len();
+    let owned: usize = matched.existing().map(|shard| shard.slots.len()).sum();
+    match missing {
+        0 if owned == usize::from(SLOTS) => Ok(()),
+        0 => Err("two shards report the same slots".into()),
+        _ => Err(format!("{missing} slots have no owner")),
+    }
+}
+
+/// Checks that the listed nodes redirect clients to the current owner of every slot.
+pub(super) fn all_routed(matched: &Matched<'_>) -> Result<(), String> {
+    for shard in matched.existing().filter(|shard| !shard.slots.is_empty()) {
+        let (Some(primary), slots) = (&shard.primary, shard.slots.ranges().collect::<Vec<_>>())
+        else {
+            continue;
+        };
+        for node in matched.listed().filter(|node| node.id() != primary) {
+            let report = node.report.as_ref();
+            if report.is_some_and(|it| it.peer(primary).is_none_or(|it| it.slots != slots)) {
+                return Err(format!(
+                    "{} has not learned the slots of shard {}",
+                    node.name,
+                    shard.name()
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn rebalance(matched: &Matched<'_>) -> Result<Next, String> {
+    let (cluster, shape) = (matched.cluster, matched.shape);
+    if shape.balance == Balance::Keep && matched.omitted().all(|it| it.slots.is_empty()) {
+        return Ok(Next::Done);
+    }
+    matched.all_known()?;
+    all_served(matched)?;
+    if let Some(reason) = matched.existing().find_map(obstacle) {
+        return Ok(Next::Refuse(reason));
+    }
+    all_routed(matched)?;
+    let Some((source, target, slots)) = choose(matched) else {
+        return Ok(Next::Done);
+    };
+    let (_, to) = target.complete(cluster, shape.force)?;
+    if to.report.as_ref().is_some_and(|it| !it.is_routing) {
+        return Err(format!("{} reports cluster_state:fail", to.name));
+    }
+    if let Some(reason) = overflow(cluster, target, bytes_of(cluster, source, &slots)) {
+        return Ok(Next::Refuse(reason));
+    }
+    let from = source
+        .primary
+        .clone()
+        .expect("all shards with slots have a primary");
+    Ok(Next::Do(Step::Move {
+        from,
+        to: to.peer.id.clone(),
+        slots: slots.ranges().collect(),
+    }))
+}
+
+/// Returns why the shard prevents slot migrations, if it does.
+fn obstacle(shard: &Shard) -> Option<String> {
+    let name = shard.name();
+    if !shard.is_durable && !shard.slots.is_empty() {
+        return Some(format!(
+            "shard {name} is not durable. Convert it with 'holdfast migrate' first"
+        ));
+    }
+    if let Some(upstream) = &shard.log.upstream {
+        return Some(format!("shard {name} still replicates from {upstream}"));
+    }
+    let slot = shard.log.open_slots.first()?;
+    Some(format!(
+        "slot {slot} is being moved manually in shard {name}. If that was interrupted, run \
+         'valkey-cli --cluster fix'"
+    ))
+}
+
+/// Returns a message if a node of `target` has no room for `bytes` more. It would evict keys or
+/// refuse writes.
+fn overflow(cluster: &Cluster, target: &Wanted<'_>, bytes: u64) -> Option<String> {
+    target.data_nodes().find_map(|node| {
+        let usage = &cluster.report(node.id())?.usage;
+        let (limit, what) = match usage.maxmemory_bytes {
+            0 => (usage.system_memory_bytes, "its machine has"),
+            limit => (limit, "its 'maxmemory' is"),
+        };
+        let needed = usage.memory_bytes + bytes;
+        (limit > 0 && bytes > 0 && needed > limit).then(|| {
+            let (needed, limit) = (needed.div_ceil(1 << 20), limit >> 20);
+            format!(
+                "{} would need at least {needed} MiB, but {what} {limit} MiB",
+                node.name
+            )
+        })
+    })
+}
+
+/// Returns a function that estimates the memory of one of the shard's slots.
+fn sizes<'a>(cluster: &'a Cluster, shard: &Shard) -> impl Fn(u16) -> u64 + use<'a> {
+    let usage = cluster
+        .primary(shard)
+        .and_then(|it| Some(&it.report.as_ref()?.usage));
+    let total = usage
+        .filter(|it| it.keys > 0)
+        .map_or(0, |it| it.dataset_bytes);
+    let mean = total / shard.slots.len().max(1) as u64;
+    move |slot| {
+        cluster
+            .slot_bytes
+            .get(usize::from(slot))
+            .copied()
+            .unwrap_or(mean)
+    }
+}
+
+pub(super) fn bytes_of(cluster: &Cluster, shard: &Shard, slots: &SlotSet) -> u64 {
+    slots.iter().map(sizes(cluster, shard)).sum()
+}
+
+/// Divides `total` evenly. The remainder goes to the largest loads, so that the least has to move.
+fn quotas(total: u64, loads: &[u64]) -> Vec<u64> {
+    let count = loads.len() as u64;
+    let mut quotas = vec![total / count; loads.len()];
+    let mut order: Vec<usize> = (0..loads.len()).collect();
+    order.sort_by_key(|&index| Reverse(loads[index] > total / count));
+    for &index in &order[..(total % count) as usize] {
+        quotas[index] += 1;
+    }
+    quotas
+}
+
+/// Chooses the next migration. A source gives its highest slots to the last shard that needs any,
+/// so a new cluster gets one range per shard, in the order of the shape.
+fn choose<'a, 'm>(matched: &'m Matched<'a>) -> Option<(&'a Shard, &'m Wanted<'a>, SlotSet)> {
+    let (cluster, balance) = (matched.cluster, matched.shape.balance);
+    let by_memory = balance == Balance::Memory;
+    let weight = |slot: u16| match cluster.slot_bytes.get(usize::from(slot)) {
+        Some(bytes) if by_memory => bytes + EMPTY_SLOT_BYTES,
+        _ => 1,
+    };
+    let load = |shard: &Shard| shard.slots.iter().map(weight).sum::<u64>();
+    let loads: Vec<u64> = matched
+        .shards
+        .iter()
+        .map(|it| it.home.map_or(0, load))
+        .collect();
+    let quotas = quotas((0..SLOTS).map(weight).sum(), &loads);
+    let tolerance = if by_memory {
+        quotas[0] * MEMORY_TOLERANCE_PERCENT / 100
+    } else {
+        0
+    };
+
+    let mut sources: Vec<_> = matched.omitted().map(|shard| (shard, u64::MAX)).collect();
+    let mut targets = Vec::new();
+    for ((wanted, &load), &quota) in matched.shards.iter().zip(&loads).zip(&quotas) {
+        if load < quota {
+            targets.push((wanted, quota - load));
+        } else if load > quota && balance != Balance::Keep {
+            sources.extend(wanted.home.map(|home| (home, load - quota)));
+        }
+    }
+    for (source, surplus) in sources {
+        for &(target, deficit) in targets
+            .iter()
+            .rev()
+            .filter(|it| surplus.max(it.1) > tolerance)
+        {
+            let slots = take(cluster, source, surplus.min(deficit), weight);
+            if !slots.is_empty() {
+                return Some((source, target, slots));
+            }
+        }
+    }
+    // A slot that exceeds every deficit must still leave a removed shard.
+    let (source, slot) = matched
+        .omitted()
+        .find_map(|it| Some((it, it.slots.iter().next()?)))?;
+    let (target, _) = targets.into_iter().max_by_key(|(_, deficit)| *deficit)?;
+    Some((source, target, [slot].into_iter().collect()))
+}
+
+/// Selects one batch of the source's highest slots whose weights add up to at most `amount`.
+fn take(
+    cluster: &Cluster,
+    source: &Shard,
+    mut amount: u64,
+    weight: impl Fn(u16) -> u64,
+) -> SlotSet {
+    let (size, mut bytes, mut taken) = (sizes(cluster, source), 0, SlotSet::new());
+    for slot in (0..SLOTS).rev().filter(|slot| source.slots.contains(*slot)) {
+        if amount == 0 || bytes >= BATCH_BYTES {
+            break;
+        }
+        if let Some(rest) = amount.checked_sub(weight(slot)) {
+            (amount, bytes) = (rest, bytes + size(slot));
+            taken.insert(slot);
+        }
+    }
+    taken
+}

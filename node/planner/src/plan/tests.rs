@@ -1,0 +1,253 @@
+use super::*;
+use crate::edit;
+use crate::fixtures::{World, address};
+use crate::redundancy::ok_to_stop;
+use crate::shape::{Balance, ShardShape};
+
+const TWO: [&str; 2] = ["a1 b1 w1", "a2 b2 w1"];
+const THREE: [&str; 3] = ["a1 b1 w1", "a2 b2 w1", "a3 b3 w1"];
+
+fn declared(shards: &[&str]) -> Shape {
+    let shard = |nodes: &&str| {
+        let (witnesses, nodes) = nodes
+            .split(' ')
+            .map(address)
+            .partition(|it| it.starts_with('w'));
+        ShardShape {
+            nodes,
+            witnesses,
+            primary: None,
+        }
+    };
+    Shape {
+        shards: shards.iter().map(shard).collect(),
+        balance: Balance::Slots,
+        may_found: true,
+        ..Shape::default()
+    }
+}
+
+/// Returns the plan without introductions, followed by the reason if it does not finish.
+fn plan(shape: &Shape, cluster: &Cluster) -> Vec<String> {
+    let preview = preview(shape, cluster);
+    let steps = preview
+        .steps
+        .iter()
+        .filter(|it| !matches!(it, Step::Meet { .. }));
+    let mut lines: Vec<String> = steps.map(|step| step.describe(cluster)).collect();
+    match (check(shape, cluster, &preview.steps), preview.end) {
+        (Err(why), _) | (_, Next::Refuse(why)) => lines = vec![format!("refuse: {why}")],
+        (_, Next::Wait(why)) => lines.push(format!("wait: {why}")),
+        (_, Next::Done | Next::Do(_)) => {}
+    }
+    lines.iter().map(|line| line.replace(":6379", "")).collect()
+}
+
+#[test]
+fn a_cluster_is_founded_only_after_its_shards_are_complete() {
+    let cluster = World::default().with_empty("a1 b1 a2 b2 w1").observe();
+    let expected = [
+        "add b1 to the shard of a1",
+        "add w1 to the shard of a1",
+        "add b2 to the shard of a2",
+        "add w1 to the shard of a2",
+        "found a new cluster at a1",
+        "move 8192 slots from a1 to a2",
+    ];
+    assert_eq!(plan(&declared(&TWO), &cluster), expected);
+}
+
+#[test]
+fn nothing_is_founded_while_a_node_may_have_the_cluster() {
+    let silent = World::default().with_empty("a1 b1 a2 b2 w1").without("b2");
+    let only_witness = World::cluster(&TWO)
+        .wiped("a1")
+        .wiped("b1")
+        .wiped("a2")
+        .wiped("b2");
+    for world in [silent, only_witness] {
+        let lines = plan(&declared(&TWO), &world.observe());
+        assert!(lines[0].starts_with("wait: "), "{lines:?}");
+    }
+}
+
+#[test]
+fn adding_a_shard_resumes_from_every_step() {
+    let mut cluster = World::cluster(&TWO).with_empty("a3 b3").observe();
+    let add = |cluster: &Cluster| edit::add_shard(cluster, &["a3", "b3"].map(address)).unwrap();
+    let expected = [
+        "add b3 to the shard of a3",
+        "add w1 to the shard of a3",
+        "move 2730 slots from a1 to a3",
+        "move 2731 slots from a2 to a3",
+    ];
+    assert_eq!(plan(&add(&cluster), &cluster), expected);
+    for step in preview(&add(&cluster), &cluster).steps {
+        assert_eq!(next_step(&add(&cluster), &cluster), Next::Do(step.clone()));
+        preview::apply(&mut cluster, &step);
+    }
+    assert_eq!(next_step(&add(&cluster), &cluster), Next::Done);
+}
+
+#[test]
+fn a_shard_is_drained_before_its_nodes_are_removed() {
+    let cluster = World::cluster(&["a1 b1 w1", "a2 b2 w2"]).observe();
+    let expected = [
+        "move 8192 slots from a2 to a1",
+        "remove b2 from the cluster and empty it",
+        "remove a2 from the cluster and empty it",
+        "remove w2 from the cluster and empty it",
+    ];
+    assert_eq!(
+        plan(&edit::remove_shard(&cluster, "b2:6379").unwrap(), &cluster),
+        expected
+    );
+}
+
+#[test]
+fn a_node_is_removed_after_its_replacement_votes() {
+    let world = || World::cluster(&TWO).with_empty("a9 w9");
+    let replace = |world: World, old, new| {
+        let cluster = world.observe();
+        plan(
+            &edit::replace_node(&cluster, &address(old), &address(new)).unwrap(),
+            &cluster,
+        )
+    };
+    let primary = [
+        "add a9 to the shard of a1",
+        "make b1 the primary instead of a1",
+        "remove a1 from the cluster and empty it",
+    ];
+    assert_eq!(replace(world(), "a1", "a9"), primary);
+    // Another shard's failures do not hold up the repair.
+    let lost_disk = ["add b1 to the shard of a1", "forget node b1, which is gone"];
+    assert_eq!(
+        replace(world().wiped("b1").without("a2 b2"), "b1", "b1"),
+        lost_disk
+    );
+    let witness = [
+        "add w9 to the shard of a1",
+        "add w9 to the shard of a2",
+        "forget node w1, which is gone",
+    ];
+    assert_eq!(replace(world().without("w1"), "w1", "w9"), witness);
+}
+
+#[test]
+fn unsafe_shapes_change_nothing() {
+    let two = || World::cluster(&TWO).with_empty("a3 b3 a4");
+    let filled = two().with("a2", |it| {
+        (it.usage.keys, it.usage.dataset_bytes) = (1, 1 << 30)
+    });
+    let cases: [(World, &[&str], &str); 13] = [
+        (
+            two(),
+            &["a1 w1", TWO[1]],
+            "tolerate 0 node failures instead of 1",
+        ),
+        (two(), &[TWO[0], TWO[1], "a3"], "tolerate 0 node failures"),
+        (
+            two(),
+            &[TWO[0], TWO[1], "a3 a4 w1"],
+            "all data nodes in zone a",
+        ),
+        (
+            two(),
+            &["a1 b1 a3", TWO[1]],
+            "not survive the loss of zone a",
+        ),
+        (two(), &["a1 b2 w1", "a2 b1 w1"], "cannot be in one shard"),
+        (
+            two(),
+            &["a1 b3 w1", "a3 b1 w1"],
+            "b1 belongs to the shard of a1",
+        ),
+        (two(), &[TWO[0], "a7 b7 w1"], "wait: a7 does not answer"),
+        (
+            two().with("b3", |it| it.usage.keys = 1),
+            &THREE,
+            "b3 has data",
+        ),
+        (
+            two().with("b3", |it| it.cluster_name = "x".into()),
+            &THREE,
+            "cluster-name",
+        ),
+        (
+            two().with("a2", |it| it.logs[0].held_keys = 5),
+            &[TWO[0]],
+            "holds 5 keys",
+        ),
+        (two().without("b1"), &[TWO[0]], "wait: b1 does not answer"),
+        (
+            two().without("a2 b2"),
+            &[TWO[0]],
+            "wait: shard s-a2 has no primary",
+        ),
+        (
+            filled.with("b1", |it| it.usage.maxmemory_bytes = 900 << 20),
+            &[TWO[0]],
+            "'maxmemory' is 900 MiB",
+        ),
+    ];
+    for (world, shards, expected) in cases {
+        let lines = plan(&declared(shards), &world.observe());
+        assert!(lines[0].contains(expected), "{expected}: {lines:?}");
+    }
+}
+
+#[test]
+fn memory_is_balanced_around_a_large_slot() {
+    let mut cluster = World::cluster(&THREE).observe();
+    cluster.slot_bytes = vec![10_000; 16384];
+    cluster.slot_bytes[5000] = 60_000_000;
+    let after = preview(
+        &edit::rebalance(&cluster, Balance::Memory, false).unwrap(),
+        &cluster,
+    );
+    assert_eq!(after.end, Next::Done);
+    let mean = cluster.slot_bytes.iter().sum::<u64>() / 3;
+    for shard in &after.cluster.shards {
+        let bytes = slots::bytes_of(&cluster, shard, &shard.slots);
+        assert!(bytes.abs_diff(mean) < mean / 19, "{bytes} of {mean}");
+    }
+}
+
+#[test]
+fn primaries_are_spread_unless_a_zone_is_preferred() {
+    let spread = |world: World| {
+        let cluster = world.observe();
+        plan(
+            &edit::rebalance(&cluster, Balance::Keep, true).unwrap(),
+            &cluster,
+        )
+    };
+    assert_eq!(
+        spread(World::cluster(&TWO)),
+        ["make b1 the primary instead of a1"]
+    );
+    let prefer = |it: &mut crate::NodeReport| it.preferred_zone = "a".into();
+    assert!(spread(World::cluster(&TWO).with("a1", prefer).with("a2", prefer)).is_empty());
+}
+
+#[test]
+fn a_restart_needs_all_other_voters() {
+    let world = || World::cluster(&TWO[..1]);
+    let restart = |cluster: Cluster| plan(&edit::restart(&cluster).unwrap(), &cluster);
+    let expected = [
+        "restart b1",
+        "restart w1",
+        "make b1 the primary instead of a1",
+        "restart a1",
+        "make a1 the primary instead of b1",
+    ];
+    assert_eq!(restart(world().observe()), expected);
+    assert!(restart(world().without("w1").observe())[0].starts_with("wait: b1 cannot stop"));
+    // The primary has not noticed yet that its replica has restarted.
+    let cluster = world()
+        .with("b1", |it| it.condition = "loading".into())
+        .observe();
+    assert!(ok_to_stop(&cluster, &[&cluster.nodes["w1"]]).is_err());
+    assert!(ok_to_stop(&cluster, &[&cluster.nodes["b1"]]).is_ok());
+}

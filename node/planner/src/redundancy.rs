@@ -1,0 +1,170 @@
+//! The failures that a shard survives.
+
+use crate::cluster::{Cluster, Node, Shard};
+use crate::report::Peer;
+
+/// A group of nodes that can fail together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Domain {
+    Zone,
+    /// Hosts are told apart by IP address.
+    Host,
+}
+
+impl Domain {
+    pub const ALL: [Domain; 2] = [Domain::Zone, Domain::Host];
+
+    /// Returns the node's zone or host, which is empty if unknown.
+    pub fn of(self, node: &Peer) -> &str {
+        match self {
+            Domain::Zone => &node.zone,
+            Domain::Host => &node.ip,
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Domain::Zone => "zone",
+            Domain::Host => "host",
+        }
+    }
+}
+
+/// The voters of an existing or planned shard.
+#[derive(Clone, Debug)]
+pub struct Voters<'a> {
+    total: usize,
+    available: Vec<&'a Peer>,
+}
+
+impl<'a> Voters<'a> {
+    /// Treats all `nodes` as healthy voters.
+    pub fn of(nodes: impl IntoIterator<Item = &'a Node>) -> Voters<'a> {
+        let available: Vec<_> = nodes.into_iter().map(|node| &node.peer).collect();
+        Voters {
+            total: available.len(),
+            available,
+        }
+    }
+
+    /// Returns the shard's voters as if all were healthy.
+    pub fn configured(cluster: &'a Cluster, shard: &Shard) -> Voters<'a> {
+        Voters::of(shard.voters().map(|member| &cluster.nodes[&member.id]))
+    }
+
+    /// Returns the shard's voters, of which only those that could take over now are available.
+    pub fn current(cluster: &'a Cluster, shard: &Shard) -> Voters<'a> {
+        Voters::configured(cluster, shard).without(|it| !cluster.is_ready_voter(shard, &it.id))
+    }
+
+    /// Makes the nodes unavailable for which `fails` returns true.
+    pub fn without(mut self, fails: impl Fn(&Peer) -> bool) -> Voters<'a> {
+        self.available.retain(|node| !fails(node));
+        self
+    }
+
+    pub fn data_nodes(&self) -> usize {
+        self.available.iter().filter(|it| !it.is_witness).count()
+    }
+
+    /// Returns how many more nodes can fail while a majority with a data node remains, or `None` if
+    /// there is no such majority.
+    pub fn can_lose(&self) -> Option<usize> {
+        let spare = self.available.len().checked_sub(self.total / 2 + 1)?;
+        Some(spare.min(self.data_nodes().checked_sub(1)?))
+    }
+
+    /// Returns a zone or host whose loss would stop the shard. Nodes without one count as being in
+    /// the same one, whose name is empty.
+    pub fn critical(&self, domain: Domain) -> Option<&'a str> {
+        let mut places = self.available.iter().map(|node| domain.of(node));
+        places.find(|place| {
+            self.clone()
+                .without(|it| domain.of(it) == *place)
+                .can_lose()
+                .is_none()
+        })
+    }
+
+    /// Returns the zone or host that contains all data nodes, if there is one.
+    pub fn only(&self, domain: Domain) -> Option<&'a str> {
+        let data = self.available.iter().filter(|it| !it.is_witness);
+        let mut places = data.map(|node| domain.of(node));
+        places
+            .next()
+            .filter(|first| places.all(|place| place == *first))
+    }
+
+    /// Describes how these voters protect data less well than `before`, as a phrase that follows
+    /// "would".
+    pub fn weaker_than(&self, before: &Voters<'_>) -> Option<String> {
+        let (old, new) = (before.can_lose().unwrap_or(0), self.can_lose().unwrap_or(0));
+        if new < old {
+            return Some(format!("tolerate {new} node failures instead of {old}"));
+        }
+        if self.data_nodes() < before.data_nodes().min(2) {
+            return Some("have only one data node".into());
+        }
+        Domain::ALL.into_iter().find_map(|domain| {
+            // A lost node's host may be unknown, and must not count as a host of its own.
+            if before.available.iter().any(|it| domain.of(it).is_empty()) {
+                return None;
+            }
+            let name = |place: &str| match place {
+                "" => format!("an unknown {}", domain.name()),
+                place => format!("{} {place}", domain.name()),
+            };
+            if let (None, Some(place)) = (before.only(domain), self.only(domain)) {
+                return Some(format!("have all data nodes in {}", name(place)));
+            }
+            let place = self
+                .critical(domain)
+                .filter(|_| before.critical(domain).is_none())?;
+            Some(format!("not survive the loss of {}", name(place)))
+        })
+    }
+}
+
+/// Checks that every shard keeps serving if `nodes` stop at the same time.
+///
+/// # Errors
+/// Names a shard that would stop, and the reason.
+pub fn ok_to_stop(cluster: &Cluster, nodes: &[&Node]) -> Result<(), String> {
+    let stops = |id: &str| nodes.iter().any(|node| node.id() == id);
+    for shard in cluster
+        .shards
+        .iter()
+        .filter(|it| cluster.has_data(it) || cluster.is_server())
+    {
+        let name = shard.name();
+        if !shard.log.members.iter().any(|member| stops(&member.id)) {
+            continue;
+        }
+        if shard.primary.is_none() {
+            return Err(format!("shard {name} has no primary"));
+        }
+        if !shard.is_durable {
+            return Err(format!(
+                "shard {name} is not durable, and can lose writes if a node stops"
+            ));
+        }
+        if Voters::current(cluster, shard)
+            .without(|it| stops(&it.id))
+            .can_lose()
+            .is_some()
+        {
+            continue;
+        }
+        let mut others = shard.voters().filter(|member| !stops(&member.id));
+        let cause = match others.find(|member| !cluster.is_ready_voter(shard, &member.id)) {
+            Some(other) => format!(
+                "{} is not ready ({})",
+                cluster.nodes[&other.id].name,
+                cluster.condition(shard, &other.id)
+            ),
+            None => "it needs a majority of its voters, including a data node".into(),
+        };
+        return Err(format!("shard {name} would stop, because {cause}"));
+    }
+    Ok(())
+}

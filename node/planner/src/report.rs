@@ -1,0 +1,218 @@
+//! The reply to `HOLDFAST REPORT`: what one node knows about itself and the others.
+//!
+//! The encoding is JSON. Readers ignore unknown fields and use defaults for missing ones, so fields
+//! can be added, but not renamed. A report contains no keys, values or passwords.
+
+use crate::lock::Operation;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The condition of a node that could take over immediately, as named by `durability_health`.
+pub const READY: &str = "ready";
+/// The condition of a member that does not respond.
+pub const DOWN: &str = "down";
+
+/// Inclusive slot ranges in ascending order.
+pub type Ranges = Vec<(u16, u16)>;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeReport {
+    /// The node itself. Without a cluster bus, its ID is that of its log, or else `run_id`.
+    pub me: Peer,
+    /// Changes whenever the process restarts.
+    pub run_id: String,
+    pub version: String,
+    /// Whether a tool derived the report from `INFO`, because the node has no `HOLDFAST` command.
+    pub is_derived: bool,
+    /// `cluster-enabled`.
+    pub is_cluster: bool,
+    /// `cluster-name`.
+    pub cluster_name: String,
+    /// The entries of `durable-nodes`.
+    pub durable_nodes: Vec<String>,
+    /// `durability-preferred-zone`.
+    pub preferred_zone: String,
+    /// `durability-min-voters`.
+    pub min_voters: usize,
+    /// The number of databases that clients can select.
+    pub databases: u32,
+    /// The value of `durability_health`.
+    pub condition: String,
+    /// In a cluster, whether the node reports `cluster_state:ok`.
+    pub is_routing: bool,
+    /// The other nodes on the cluster bus, except those whose handshake is incomplete.
+    pub peers: Vec<Peer>,
+    /// One entry per log that the node keeps. Only a witness has several.
+    pub logs: Vec<LogReport>,
+    pub usage: Usage,
+    /// The settings that should be equal on all nodes: directives by name, and users as
+    /// `user NAME`. Values that contain secrets are replaced with a short digest.
+    pub settings: BTreeMap<String, String>,
+    /// The latest operation that has locked this node.
+    pub operation: Option<Operation>,
+}
+
+/// A node as the cluster bus describes it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Peer {
+    pub id: String,
+    /// The ID of its shard. Meaningless for a witness.
+    pub shard: String,
+    /// Empty if unknown.
+    pub ip: String,
+    /// `cluster-announce-hostname`.
+    pub hostname: String,
+    /// Client ports, or 0.
+    pub port: u16,
+    pub tls_port: u16,
+    pub bus_port: u16,
+    /// `availability-zone`.
+    pub zone: String,
+    pub is_witness: bool,
+    /// Whether the node is known to use `durability quorum`.
+    pub is_durable: bool,
+    pub is_primary: bool,
+    /// Whether the reporting node has a link to it, and does not suspect it of having failed.
+    pub is_connected: bool,
+    /// Time since the reporting node last received a message from it.
+    pub silent_ms: Option<u64>,
+    /// The slots for which the reporting node redirects clients to it.
+    pub slots: Ranges,
+}
+
+/// A durable shard as one of its members sees it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogReport {
+    pub shard: String,
+    pub term: u64,
+    /// Whether the reporting node is a data node that leads the shard, has a quorum and has applied
+    /// the log. Only then are the other fields known to be current.
+    pub is_serving: bool,
+    /// Whether the reporting node has been removed from the shard.
+    pub is_removed: bool,
+    /// Empty until a joining node has received the membership.
+    pub members: Vec<Member>,
+    /// The slots that the log assigns to the shard. Empty on a witness.
+    pub slots: Ranges,
+    /// Atomic slot migrations that this shard has not finished, in either direction.
+    pub migrations: Vec<Migration>,
+    /// Why the latest migration from this shard failed, if it did.
+    pub migration_error: Option<String>,
+    /// Slots that `CLUSTER SETSLOT` has marked as migrating or importing.
+    pub open_slots: Vec<u16>,
+    /// The number of keys that `CLUSTER GETHELDSLOTS` lists.
+    pub held_keys: u64,
+    /// The address of the server that the shard replicates from, if any.
+    pub upstream: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Member {
+    /// The node's ID.
+    pub id: String,
+    pub is_witness: bool,
+    pub is_voter: bool,
+    /// A value of `durability_health`, or [`DOWN`].
+    pub condition: String,
+    /// The number of committed entries that the member lacks.
+    pub lag: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Migration {
+    pub is_export: bool,
+    /// The ID of the other shard.
+    pub other_shard: String,
+    pub slots: Ranges,
+    /// The progress of an export.
+    pub keys_sent: u64,
+    pub keys_total: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Usage {
+    pub uptime_s: u64,
+    /// The number of keys that clients can see, in all databases.
+    pub keys: u64,
+    /// The number of function libraries and search indexes.
+    pub definitions: u64,
+    /// `used_memory`, `used_memory_dataset`, `maxmemory` and `total_system_memory`.
+    pub memory_bytes: u64,
+    pub dataset_bytes: u64,
+    pub maxmemory_bytes: u64,
+    pub system_memory_bytes: u64,
+    /// The file system of the node's data. Both are 0 if unknown.
+    pub disk_bytes: u64,
+    pub disk_available_bytes: u64,
+    pub clients: u64,
+    /// Counters since startup: executed commands and commits, and the time that they took.
+    pub commands: u64,
+    pub command_us: u64,
+    pub commits: u64,
+    pub commit_us: u64,
+}
+
+impl NodeReport {
+    pub fn encode(&self) -> String {
+        serde_json::to_string(self).expect("a report has only string keys")
+    }
+
+    /// # Errors
+    /// Returns a message if `json` is not a report.
+    pub fn decode(json: &[u8]) -> Result<NodeReport, String> {
+        match serde_json::from_slice::<NodeReport>(json) {
+            Ok(report) if report.me.id.is_empty() => Err("the report has no node ID".into()),
+            Ok(report) => Ok(report),
+            Err(error) => Err(format!("malformed report: {error}")),
+        }
+    }
+
+    pub fn peer(&self, id: &str) -> Option<&Peer> {
+        self.peers.iter().find(|peer| peer.id == id)
+    }
+
+    /// Returns the node's log of `shard`, unless the node has been removed from it.
+    pub fn log(&self, shard: &str) -> Option<&LogReport> {
+        let mut logs = self.logs.iter();
+        logs.find(|log| log.shard == shard && !log.is_removed)
+    }
+}
+
+impl Peer {
+    /// Returns the client addresses for a plain or TLS connection: by IP address, then by name.
+    pub fn addresses(&self, is_tls: bool) -> Vec<String> {
+        let port = match (self.port, self.tls_port) {
+            (port, 0) | (0, port) => port,
+            (_, port) if is_tls => port,
+            (port, _) => port,
+        };
+        let hosts = [&self.ip, &self.hostname].into_iter();
+        let hosts = hosts.filter(|host| !host.is_empty() && port != 0);
+        hosts.map(|host| join_address(host, port)).collect()
+    }
+}
+
+/// Formats `host:port`, with brackets around an IPv6 address.
+pub fn join_address(host: &str, port: u16) -> String {
+    match host.contains(':') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    }
+}
+
+/// The inverse of [`join_address`].
+pub fn split_address(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
+}
+
+/// Returns the client address in an entry of `durable-nodes`.
+pub fn listed_address(entry: &str) -> &str {
+    entry.split_once('@').map_or(entry, |(address, _)| address)
+}

@@ -1,0 +1,229 @@
+//! The state of each node, and what to do about it.
+
+use super::Severity::{self, Note, Warning};
+use super::{NodeStatus, Problem, Role, View, percent};
+use crate::cluster::{Node, Shard};
+use crate::report::{DOWN, NodeReport, READY, split_address};
+
+const UP: &str = "up";
+const UNUSED: &str = "unused";
+const UNREACHABLE: &str = "unreachable";
+const DENIED: &str = "denied";
+
+/// The usage at which memory or a disk counts as nearly full.
+const FULL_PERCENT: u64 = 90;
+/// A nearly full disk is no risk while it has this much space, plus room for two snapshots.
+const DISK_RESERVE_BYTES: u64 = 2 << 30;
+
+pub(super) const LOGIN_REMEDY: &str =
+    "Check --user and --password, or HOLDFAST_PASSWORD. The user must be allowed to run HOLDFAST \
+     REPORT on every node.";
+
+/// Returns whether `error` is a rejected login. Such an error can contain a user name.
+pub(super) fn is_denial(error: &str) -> bool {
+    ["NOAUTH", "WRONGPASS", "NOPERM", "ERR AUTH"].iter().any(|code| error.contains(code))
+}
+
+pub(super) fn describe(view: &View<'_>) -> Vec<NodeStatus> {
+    let mut nodes: Vec<_> = view.cluster.nodes.values().map(|it| describe_one(view, it)).collect();
+    nodes.sort_by_cached_key(|node| {
+        let shard = view.shards.iter().position(|it| it.member(&node.id).is_some());
+        (shard.is_none(), node.role == Role::Witness, shard, node.role, node.name.clone())
+    });
+    nodes
+}
+
+fn describe_one(view: &View<'_>, node: &Node) -> NodeStatus {
+    let id = node.id();
+    let shards: Vec<&Shard> = view.shards_of(id).collect();
+    let role = match shards.first().map(|shard| shard.primary.as_deref()) {
+        _ if node.peer.is_witness => Role::Witness,
+        None => Role::Spare,
+        Some(Some(primary)) if primary == id => Role::Primary,
+        Some(None) if node.peer.is_primary && !node.answers() => Role::Primary,
+        Some(_) => Role::Replica,
+    };
+    let state = state(view, node, &shards);
+    let silences = view.cluster.reports().filter_map(|it| it.peer(id)?.silent_ms);
+    let usage = node.report.as_ref().map(|report| &report.usage);
+    NodeStatus {
+        id: id.into(),
+        name: node.name.clone(),
+        shards: shards.iter().map(|shard| shard.name().into()).collect(),
+        role,
+        zone: node.peer.zone.clone(),
+        state: state.into(),
+        down_ms: (state == DOWN).then(|| silences.min()).flatten(),
+        lag: shards.iter().filter_map(|shard| shard.member(id)?.lag).max(),
+        memory_percent: usage.filter(|_| role != Role::Witness).and_then(|it| {
+            let limits = [it.maxmemory_bytes, it.system_memory_bytes].into_iter();
+            limits.filter_map(|limit| percent(it.memory_bytes, limit)).max()
+        }),
+        disk_percent: usage.and_then(|it| {
+            percent(it.disk_bytes.saturating_sub(it.disk_available_bytes), it.disk_bytes)
+        }),
+        version: node.report.as_ref().map(|it| it.version.clone()).unwrap_or_default(),
+        usage: usage.cloned(),
+    }
+}
+
+fn state<'a>(view: &View<'a>, node: &'a Node, shards: &[&'a Shard]) -> &'a str {
+    let (cluster, id) = (view.cluster, node.id());
+    let mut led = shards.iter().filter(|shard| shard.primary.is_some());
+    let Some(report) = &node.report else {
+        return match cluster.errors.get(&node.name) {
+            Some(error) if is_denial(error) => DENIED,
+            Some(error) if error.starts_with("BUSY") => "busy",
+            Some(error) if error.starts_with("LOADING") => "loading",
+            _ if node.peer.is_connected
+                && led.any(|it| it.member(id).is_some_and(|it| it.condition != DOWN)) =>
+            {
+                UNREACHABLE
+            }
+            _ => DOWN,
+        };
+    };
+    match report.condition.as_str() {
+        READY | "joining" if shards.is_empty() && view.is_cluster => UNUSED,
+        READY if shards.is_empty() => "joining",
+        READY => match led.map(|it| cluster.condition(it, id)).find(|it| *it != READY) {
+            Some(DOWN) => "isolated",
+            Some(condition) => condition,
+            None => UP,
+        },
+        condition => condition,
+    }
+}
+
+/// Returns what a state means, as a predicate, and the remedy.
+pub(super) fn explain(state: &str) -> (&'static str, &'static str) {
+    const WAIT: &str = "Wait for it: holdfast status --wait-healthy 10m";
+    const NETWORK: &str = "Check that the other nodes run, and that it reaches their bus ports.";
+    match state {
+        DENIED => ("rejects the login", LOGIN_REMEDY),
+        "isolated" => ("runs, but its primary does not reach it", NETWORK),
+        "no_quorum" => ("does not reach a quorum", NETWORK),
+        "loading" => ("is loading its data", WAIT),
+        "starting" => ("has just started", WAIT),
+        "indexing" => ("is building a search index", WAIT),
+        "replacing" => ("replaces a node that still votes", WAIT),
+        "stopping" => ("is shutting down", "Start it again when it has exited."),
+        "behind" => ("is behind its primary", "If it does not catch up, check its disk and network."),
+        "busy" => ("is blocked by a command or script", "Wait, or run SCRIPT KILL on it."),
+        "joining" => (
+            "has not finished joining",
+            "Copying the data takes time. If there is no progress, check its server log, and that \
+             cluster-name, password and TLS are the same on all nodes.",
+        ),
+        "damaged" | "repairing" => (
+            "is repairing a damaged file",
+            "Keep the other nodes running. Check its disk, and replace the node if this recurs.",
+        ),
+        "disk_full" => ("has a full disk", "Free disk space, or replace the node."),
+        "disk_error" => (
+            "cannot write to its disk",
+            "Fix the cause that its server log names, or replace the node.",
+        ),
+        "unlisted" => (
+            "is missing from its own durable-nodes",
+            "Stop it if it has been replaced. Otherwise correct that directive.",
+        ),
+        "removed" => (
+            "has been removed from its shard",
+            "Stop it if it has been replaced. Otherwise see \"Nodes\" in docs/recovery.md.",
+        ),
+        _ => ("is not ready", "Check its server log."),
+    }
+}
+
+pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
+    let report = view.cluster.report(&node.id);
+    let resources = report.into_iter().flat_map(|it| [memory(view, node, it), disk(node, it)]);
+    let found = [availability(view, node)].into_iter().chain(resources).flatten();
+    let located = found.map(|problem| Problem {
+        shard: node.shards.first().filter(|_| node.shards.len() == 1).cloned(),
+        node: Some(node.name.clone()),
+        ..problem
+    });
+    located.collect()
+}
+
+fn availability(view: &View<'_>, node: &NodeStatus) -> Option<Problem> {
+    let name = &node.name;
+    Some(match node.state.as_str() {
+        UP => return None,
+        // The problem of the whole cluster or shard already explains these states.
+        UNUSED | "joining" if view.shards.is_empty() => return None,
+        "no_quorum" if view.shards_of(&node.id).any(|it| it.primary.is_none()) => return None,
+        DOWN => down(view, node),
+        UNREACHABLE => Warning.problem(
+            "node_unreachable",
+            view.cluster.silence(name),
+            "Its primary still counts on it. It has just failed, or is not reachable from here.",
+        ),
+        UNUSED => Note.problem(
+            "node_unused",
+            format!("{name} belongs to no shard"),
+            format!("Run holdfast node add {name} --shard ID, or holdfast node remove {name}"),
+        ),
+        state => {
+            let (text, remedy) = explain(state);
+            Warning.problem("node_not_ready", format!("{name} {text}"), remedy)
+        }
+    })
+}
+
+fn down(view: &View<'_>, node: &NodeStatus) -> Problem {
+    let name = &node.name;
+    let shards: Vec<_> = view.shards_of(&node.id).collect();
+    let text = match view.cluster.errors.get(name) {
+        Some(error) => format!("{name} is down ({error})"),
+        None if split_address(name).is_some() => format!("{name} is down"),
+        None => format!("node {name} is down, and its address is unknown or used by another node"),
+    };
+    let is_voter = shards.iter().any(|shard| shard.voters().any(|it| it.id == node.id));
+    if !view.is_cluster && !is_voter {
+        return Note.problem("node_down", text, "It has no vote. Start it unless it was replaced.");
+    }
+    let remedy = if shards.iter().any(|it| it.primary.is_none()) {
+        "Start it, and keep its directory: it may have the only copy of some writes.".into()
+    } else if shards.iter().any(|shard| shard.is_durable) {
+        format!("Start it. If it is lost: holdfast node replace {name} --with NEW")
+    } else {
+        format!("Start it. If it is lost: holdfast node remove {name}")
+    };
+    Warning.problem("node_down", text, remedy)
+}
+
+fn memory(view: &View<'_>, node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
+    let usage = &report.usage;
+    let used = |limit| percent(usage.memory_bytes, limit).filter(|it| *it >= FULL_PERCENT);
+    let policy = report.settings.get("maxmemory-policy");
+    let (severity, used, limit, remedy) = match used(usage.system_memory_bytes) {
+        Some(used) => (Warning, used, "the machine's memory", "Add memory"),
+        // A cache is meant to be full.
+        None if node.role == Role::Witness || policy.is_some_and(|it| it != "noeviction") => {
+            return None;
+        }
+        None => {
+            let severity = Severity::warning_if(!report.is_derived);
+            (severity, used(usage.maxmemory_bytes)?, "maxmemory", "Raise maxmemory")
+        }
+    };
+    let other = match view.is_cluster {
+        true => "run holdfast rebalance --by memory, or holdfast shard add ADDRESS...",
+        false => "or delete keys.",
+    };
+    let text = format!("{} uses {used}% of {limit}", node.name);
+    Some(severity.problem("low_memory", text, format!("{remedy}, {other}")))
+}
+
+fn disk(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
+    let used = node.disk_percent.filter(|it| *it >= FULL_PERCENT && node.state != "disk_full")?;
+    let spare = report.usage.disk_available_bytes.saturating_sub(DISK_RESERVE_BYTES);
+    Some(Severity::warning_if(spare / 2 <= report.usage.dataset_bytes).problem(
+        "low_disk",
+        format!("the disk of {} is {used}% full", node.name),
+        "Free disk space. Logs also grow while another node of the shard is down.",
+    ))
+}

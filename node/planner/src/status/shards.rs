@@ -1,0 +1,204 @@
+//! Whether each shard serves, and which failures it survives.
+
+use super::Severity::{self, Critical, Note, Warning};
+use super::{Problem, ShardStatus, Verdict, View, list};
+use crate::cluster::Shard;
+use crate::redundancy::{Domain, Voters};
+use crate::report::{DOWN, Member};
+use holdfast_ids::SlotSet;
+use std::collections::BTreeSet;
+
+/// The conditions in which a primary rejects or delays all writes.
+const BLOCKING: [&str; 6] = ["busy", "disk_error", "disk_full", "loading", "no_quorum", "repairing"];
+
+pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> ShardStatus {
+    let cluster = view.cluster;
+    let is_serving = outage(view, shard).is_none();
+    let slots = if view.is_cluster { shard.slots.clone() } else { SlotSet::full() };
+    let voters = Voters::current(cluster, shard);
+    let has_zones = shard.voters().any(|it| !cluster.nodes[&it.id].peer.zone.is_empty());
+    let has_count = shard.data_members().any(|it| cluster.report(&it.id).is_some());
+    let members = shard.log.members.iter();
+    ShardStatus {
+        id: shard.id.clone(),
+        name: shard.name().into(),
+        verdict: Verdict::of(problems.iter().filter(|it| it.shard.as_deref() == Some(shard.name()))),
+        is_durable: shard.is_durable,
+        is_serving,
+        primary: cluster.primary(shard).map(|node| node.name.clone()),
+        nodes: members.map(|it| cluster.nodes[&it.id].name.clone()).collect(),
+        slots: slots.len(),
+        ranges: slots.ranges().collect(),
+        keys: has_count.then(|| cluster.keys(shard)),
+        can_lose: (is_serving && shard.is_durable).then(|| voters.can_lose().unwrap_or(0)),
+        survives_zone_loss: has_zones.then(|| {
+            is_serving && voters.can_lose().is_some() && voters.critical(Domain::Zone).is_none()
+        }),
+    }
+}
+
+pub(super) fn problems(view: &View<'_>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for shard in &view.shards {
+        let service = outage(view, shard).or_else(|| redundancy(view, shard));
+        let placement = Domain::ALL.into_iter().filter_map(|it| placement(view, shard, it));
+        let found = service.into_iter().chain(placement).chain(unfinished_work(view, shard));
+        problems.extend(found.map(|problem| Problem {
+            shard: Some(shard.name().into()),
+            ..problem
+        }));
+    }
+    problems
+}
+
+/// Returns why the shard does not serve.
+fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
+    let cluster = view.cluster;
+    let severity = if view.is_cluster && shard.slots.is_empty() { Warning } else { Critical };
+    let found = |kind, text: &str, remedy: &str| {
+        Some(severity.problem(kind, format!("{} {text}", view.subject(shard)), remedy))
+    };
+    let recovery = |section| {
+        let section = if view.is_cluster { section } else { "A durable server" };
+        format!("Start its nodes. If their disks are lost, see \"{section}\" in docs/recovery.md.")
+    };
+    let answers = |member: &Member| cluster.report(&member.id).is_some();
+    if !shard.data_members().any(answers) {
+        return found("shard_down", "has no data node that answers", &recovery("A shard is lost"));
+    }
+    // The primary may reach voters that the observer does not.
+    let is_alive = |it: &&Member| answers(it) || shard.primary.is_some() && it.condition != DOWN;
+    let (alive, voters) = (shard.voters().filter(is_alive).count(), shard.voters().count());
+    if shard.is_durable && alive <= voters / 2 {
+        let text = format!("has no quorum, with {alive} of {voters} voters answering");
+        return found("no_quorum", &text, &recovery("A majority is lost"));
+    }
+    let Some(primary) = cluster.primary(shard).and_then(|node| node.report.as_ref()) else {
+        let remedy = match (shard.is_durable, view.is_cluster) {
+            (true, _) => {
+                "An election takes a few seconds, and needs a data node that has loaded its data. \
+                 If this lasts, check the server logs and the network between the nodes."
+            }
+            (false, true) => "Start its primary, or run CLUSTER FAILOVER FORCE on a replica.",
+            (false, false) => {
+                let text = "this is a plain replica, whose primary has not been checked";
+                let remedy = "Run holdfast status with the address of the primary.";
+                return Some(Warning.problem("replica_only", text, remedy));
+            }
+        };
+        return found("no_primary", "has no primary", remedy);
+    };
+    if BLOCKING.contains(&primary.condition.as_str()) {
+        let text = format!("cannot write, because its primary reports {}", primary.condition);
+        return found("primary_blocked", &text, super::nodes::explain(&primary.condition).1);
+    }
+    if shard.is_durable && voters < primary.min_voters {
+        let text = "rejects writes, because it has fewer voters than durability-min-voters";
+        return found("too_few_voters", text, &add_voters(view, shard));
+    }
+    if view.is_cluster && !shard.is_durable && !primary.is_routing {
+        let text = "rejects commands, because its primary reports cluster_state:fail";
+        return found("primary_blocked", text, "Recover the other shards, and check the network.");
+    }
+    None
+}
+
+fn add_voters(view: &View<'_>, shard: &Shard) -> String {
+    let how = match view.is_cluster {
+        true => format!("holdfast node add NEW --shard {}", shard.name()),
+        false => "list them in durable-nodes, and start them.".into(),
+    };
+    format!("It needs at least three voters, two of them with data: {how}")
+}
+
+fn redundancy(view: &View<'_>, shard: &Shard) -> Option<Problem> {
+    let (cluster, subject) = (view.cluster, view.subject(shard));
+    if !shard.is_durable || Voters::current(cluster, shard).can_lose() > Some(0) {
+        return None;
+    }
+    if Voters::configured(cluster, shard).can_lose() > Some(0) {
+        let unready = shard.voters().filter(|it| !cluster.is_ready_voter(shard, &it.id));
+        let names = list(unready.map(|it| &cluster.nodes[&it.id].name));
+        let text = format!("{subject} stops if it loses one more node");
+        let remedy = format!("Do not stop its other nodes. It is waiting for {names}.");
+        return Some(Warning.problem("no_spare_voter", text, remedy));
+    }
+    let text = match shard.voters().count() {
+        1 => format!("{subject} has its data on one node only"),
+        _ => format!("{subject} has too few voters to survive the loss of a node"),
+    };
+    let is_standalone = !view.is_cluster
+        && shard.log.members.len() == 1
+        && cluster.reports().all(|it| it.durable_nodes.len() <= 1);
+    let severity = Severity::warning_if(!is_standalone);
+    Some(severity.problem("not_redundant", text, add_voters(view, shard)))
+}
+
+/// Reports a zone or host whose loss would stop the shard. This is a warning only if the zones or
+/// hosts in use allow a better placement.
+fn placement(view: &View<'_>, shard: &Shard, domain: Domain) -> Option<Problem> {
+    let cluster = view.cluster;
+    let voters = Voters::configured(cluster, shard);
+    let is_placed = |it: &Member| !domain.of(&cluster.nodes[&it.id].peer).is_empty();
+    if voters.can_lose()? == 0 || !shard.voters().all(is_placed) {
+        return None;
+    }
+    let (place, noun) = (voters.critical(domain)?, domain.name());
+    let places = |with_witnesses: bool| {
+        let peers = cluster.nodes.values().map(|node| &node.peer);
+        let places = peers.filter(|it| with_witnesses || !it.is_witness).map(|it| domain.of(it));
+        places.filter(|it| !it.is_empty()).collect::<BTreeSet<_>>().len()
+    };
+    let has_all_data = voters.only(domain) == Some(place);
+    let subject = view.subject(shard);
+    let text = match has_all_data {
+        true => format!("{subject} has all its data nodes in {noun} {place}"),
+        false => format!("{subject} does not survive the loss of {noun} {place}"),
+    };
+    let severity = Severity::warning_if(places(true) >= 3 || has_all_data && places(false) >= 2);
+    let remedy = format!("Spread its voters over three {noun}s: holdfast node replace OLD --with NEW");
+    (places(true) > 1).then(|| severity.problem("placement", text, remedy))
+}
+
+fn unfinished_work(view: &View<'_>, shard: &Shard) -> Vec<Problem> {
+    let (log, subject) = (&shard.log, view.subject(shard));
+    let primary = view.cluster.primary(shard).map_or("PRIMARY", |node| &node.name);
+    let mut problems = Vec::new();
+    if log.held_keys > 0 {
+        problems.push(Warning.problem(
+            "held_keys",
+            format!("{subject} holds keys that clients cannot see ({})", log.held_keys),
+            format!("Run CLUSTER GETHELDSLOTS on {primary}. See \"Held keys\" in docs/recovery.md."),
+        ));
+    }
+    if !log.open_slots.is_empty() {
+        problems.push(Warning.problem(
+            "open_slots",
+            format!("{subject} has open slots: {}", list(&log.open_slots)),
+            format!("If no manual migration is running: valkey-cli --cluster fix {primary}"),
+        ));
+    }
+    // The reason is omitted, because it can quote a key.
+    if log.migration_error.is_some() && log.migrations.is_empty() {
+        problems.push(Note.problem(
+            "migration_failed",
+            format!("the latest migration from {subject} failed"),
+            format!("CLUSTER GETSLOTMIGRATIONS on {primary} shows why."),
+        ));
+    }
+    if log.upstream.is_some() {
+        problems.push(Note.problem(
+            "replicating",
+            format!("{subject} replicates from another server, and is read-only"),
+            "To finish moving in, run holdfast migrate again.",
+        ));
+    }
+    if view.is_cluster && shard.primary.is_some() && !view.cluster.has_data(shard) {
+        problems.push(Note.problem(
+            "no_slots",
+            format!("{subject} has no slots"),
+            format!("Run holdfast rebalance, or holdfast shard remove {}", shard.name()),
+        ));
+    }
+    problems
+}

@@ -1,0 +1,284 @@
+//! Findings that involve several shards or nodes.
+
+use super::Severity::{self, Critical, Note, Warning};
+use super::nodes::{LOGIN_REMEDY, is_denial};
+use super::{MigrationStatus, OperationStatus, Problem, View, list, percent};
+use crate::cluster::{Cluster, Node, Shard, short_id};
+use crate::differences::{Difference, differences};
+use crate::report::{NodeReport, listed_address};
+use holdfast_ids::SlotSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Returns one problem if no node has answered, and none otherwise.
+pub(super) fn silence(cluster: &Cluster) -> Vec<Problem> {
+    if cluster.reports().next().is_some() {
+        return Vec::new();
+    }
+    if let Some((address, _)) = cluster.errors.iter().find(|(_, error)| is_denial(error)) {
+        let text = format!("the state is unknown, because {address} rejects the login");
+        return vec![Critical.problem("login_rejected", text, LOGIN_REMEDY)];
+    }
+    let text = match cluster.errors.keys().next() {
+        Some(address) if cluster.errors.len() == 1 => cluster.silence(address),
+        _ => "no node answers".into(),
+    };
+    let remedy = "Check the address, or try another node: holdfast status HOST:PORT";
+    vec![Critical.problem("no_answer", text, remedy)]
+}
+
+pub(super) fn operation(cluster: &Cluster) -> Option<OperationStatus> {
+    let operation = cluster.operation().filter(|it| !it.is_finished)?;
+    // A hook can contain credentials.
+    let task = operation.task.split(" --exec").next()?;
+    Some(OperationStatus {
+        task: task.into(),
+        is_running: operation.is_running(),
+    })
+}
+
+pub(super) fn migrations(cluster: &Cluster) -> Vec<MigrationStatus> {
+    let mut found = BTreeMap::new();
+    for shard in &cluster.shards {
+        for migration in &shard.log.migrations {
+            let (from, to) = match migration.is_export {
+                true => (shard.name(), short_id(&migration.other_shard)),
+                false => (short_id(&migration.other_shard), shard.name()),
+            };
+            // Both shards report a migration, but only the source knows its progress.
+            if migration.is_export || !found.contains_key(&migration.slots) {
+                let status = MigrationStatus {
+                    from: from.into(),
+                    to: to.into(),
+                    slots: SlotSet::from_ranges(migration.slots.iter().copied()).len(),
+                    ranges: migration.slots.clone(),
+                    keys_sent: migration.keys_sent,
+                    keys_total: migration.keys_total,
+                    percent: percent(migration.keys_sent, migration.keys_total).map(|it| it.min(100)),
+                };
+                found.insert(&migration.slots, status);
+            }
+        }
+    }
+    found.into_values().collect()
+}
+
+pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if view.is_cluster {
+        problems.extend(coverage(view));
+        problems.extend(routing(view));
+        problems.extend(links(view));
+    } else {
+        problems.extend(server(view));
+    }
+    problems.extend(settings(view));
+    problems.extend(operation.filter(|it| !it.is_running).map(|it| {
+        let text = format!("'holdfast {}' was interrupted", it.task);
+        Note.problem("interrupted", text, "Run the same command again to resume it.")
+    }));
+    problems.extend(notes(view));
+    problems
+}
+
+/// Returns the answering nodes that belong to a shard.
+fn members<'a>(view: &View<'a>) -> impl Iterator<Item = (&'a Node, &'a NodeReport)> {
+    let nodes = view.cluster.nodes.values();
+    let members = nodes.filter(|node| view.shards_of(node.id()).next().is_some());
+    members.filter_map(|node| Some((node, node.report.as_ref()?)))
+}
+
+/// Returns the slots whose owner may change while the nodes are queried.
+fn migrating(view: &View<'_>) -> SlotSet {
+    let migrations = view.shards.iter().flat_map(|shard| &shard.log.migrations);
+    SlotSet::from_ranges(migrations.flat_map(|it| it.slots.iter().copied()))
+}
+
+fn ranges(slots: &SlotSet) -> String {
+    list(slots.ranges().map(|(first, last)| match first == last {
+        true => first.to_string(),
+        false => format!("{first}-{last}"),
+    }))
+}
+
+fn coverage(view: &View<'_>) -> Option<Problem> {
+    let (mut unowned, mut disputed) = (SlotSet::full(), SlotSet::new());
+    for shard in &view.shards {
+        let mut taken = shard.slots.clone();
+        taken.subtract(&unowned);
+        disputed.extend(&taken);
+        unowned.subtract(&shard.slots);
+    }
+    let (mut lost, migrating) = (unowned.clone(), migrating(view));
+    lost.subtract(&migrating);
+    disputed.subtract(&migrating);
+    Some(if view.shards.is_empty() {
+        let names = list(view.cluster.nodes.values().map(|node| &node.name));
+        Critical.problem(
+            "not_formed",
+            format!("no shard with slots is known to {names}"),
+            "If the cluster exists, ask one of its members. To create it: holdfast apply FILE",
+        )
+    } else if !lost.is_empty() {
+        Critical.problem(
+            "unowned_slots",
+            format!("no shard owns slots {}", ranges(&lost)),
+            "If the cluster is new, run holdfast apply FILE. Otherwise see \"A shard is lost\" in \
+             docs/recovery.md.",
+        )
+    } else if !disputed.is_empty() {
+        Warning.problem(
+            "disputed_slots",
+            format!("several shards claim slots {}", ranges(&disputed)),
+            "Restore the network between them, then see \"Held keys\" in docs/recovery.md.",
+        )
+    } else if !unowned.is_empty() {
+        Warning.problem(
+            "handover",
+            format!("slots {} are between two shards", ranges(&unowned)),
+            "This normally takes milliseconds. If it lasts, see \"Slots\" in docs/recovery.md.",
+        )
+    } else {
+        return None;
+    })
+}
+
+/// Reports the data nodes that do not send clients to the shards that serve the slots.
+fn routing(view: &View<'_>) -> Option<Problem> {
+    let migrating = migrating(view);
+    let is_covered = view.cluster.served_slots().len() == SlotSet::full().len();
+    let is_wrong = |report: &NodeReport| {
+        let nodes = report.peers.iter().chain([&report.me]);
+        let routes: BTreeMap<_, _> = nodes.map(|it| (&it.id, &it.slots)).collect();
+        let misses = |shard: &&Shard| {
+            let routed = shard.data_members().filter_map(|it| routes.get(&it.id).copied());
+            let mut missing = shard.slots.clone();
+            missing.subtract(&SlotSet::from_ranges(routed.flatten().copied()));
+            missing.subtract(&migrating);
+            shard.primary.is_some() && !missing.is_empty()
+        };
+        is_covered && !report.is_routing || view.shards.iter().any(misses)
+    };
+    let data = members(view).filter(|(_, it)| !it.me.is_witness && it.condition != "loading");
+    let names = list(data.filter(|(_, it)| is_wrong(it)).map(|(node, _)| &node.name));
+    (!names.is_empty()).then(|| {
+        Warning.problem(
+            "wrong_routing",
+            format!("clients are rejected or redirected wrongly by {names}"),
+            "This passes within seconds of a change. If it lasts, check the network, or replace \
+             the node: holdfast node replace OLD --with NEW",
+        )
+    })
+}
+
+fn links(view: &View<'_>) -> Option<Problem> {
+    let members: BTreeMap<_, _> = members(view).map(|it| (it.0.id(), it)).collect();
+    let peers = members.values().flat_map(|(_, report)| &report.peers);
+    let cut = peers.filter(|it| !it.is_connected).filter_map(|it| members.get(it.id.as_str()));
+    let names: BTreeSet<_> = cut.map(|(node, _)| &node.name).collect();
+    (!names.is_empty()).then(|| {
+        Warning.problem(
+            "bus_link",
+            format!("some nodes have no link to {}", list(names)),
+            "This passes within seconds of a restart. If it lasts, check the bus ports, and run \
+             CLUSTER MEET for nodes whose address has changed.",
+        )
+    })
+}
+
+fn server(view: &View<'_>) -> Vec<Problem> {
+    let (cluster, mut problems) = (view.cluster, Vec::new());
+    match view.shards.len() {
+        0 => problems.push(Critical.problem(
+            "not_formed",
+            "no data node answers as a member of the server",
+            "Start all nodes with the same durable-nodes, cluster-name, password and TLS. If disks \
+             were lost, see \"A durable server\" in docs/recovery.md.",
+        )),
+        1 => {}
+        count => problems.push(Warning.problem(
+            "split_server",
+            format!("the nodes form {count} servers with separate data"),
+            "Decide which data to keep. Stop the other nodes, move their directories away and \
+             start them empty.",
+        )),
+    }
+    let entries = cluster.reports().flat_map(|report| &report.durable_nodes);
+    // A name that does not resolve here is no problem if every listed node is accounted for.
+    let is_short = cluster.reports().any(|it| it.durable_nodes.len() > cluster.nodes.len());
+    let absent = entries.map(|it| listed_address(it)).filter(|it| cluster.find(it).is_none());
+    let absent: BTreeSet<_> = absent.collect();
+    if is_short && !absent.is_empty() {
+        problems.push(Warning.problem(
+            "node_missing",
+            format!("no member answers at {}", list(absent)),
+            "Start every node that durable-nodes lists.",
+        ));
+    }
+    let lists = members(view).map(|(_, it)| BTreeSet::from_iter(&it.durable_nodes));
+    if lists.collect::<BTreeSet<_>>().len() > 1 {
+        problems.push(Warning.problem(
+            "node_lists_differ",
+            "the nodes differ in durable-nodes",
+            "Set the same list on all nodes, or finish holdfast node replace OLD --with NEW",
+        ));
+    }
+    problems
+}
+
+/// A difference is a risk if it can lock clients out, or if a failover would change the setting.
+fn settings(view: &View<'_>) -> Option<Problem> {
+    let found = differences(members(view).map(|(node, _)| node));
+    let splits = |difference: &Difference<'_>, shard: &Shard| {
+        let is_member = |it: &&Node| !it.peer.is_witness && shard.member(it.id()).is_some();
+        let groups = difference.groups.iter();
+        groups.filter(|(_, nodes)| nodes.iter().any(is_member)).count() > 1
+    };
+    let is_risk = |it: &Difference<'_>| it.is_user() || view.shards.iter().any(|shard| splits(it, shard));
+    let names = found.iter().map(|it| if it.is_user() { "ACL users" } else { it.name });
+    let names: BTreeSet<_> = names.collect();
+    (!names.is_empty()).then(|| {
+        Severity::warning_if(found.iter().any(is_risk)).problem(
+            "settings_differ",
+            format!("the nodes differ in {}", list(names)),
+            "Compare them: holdfast config diff",
+        )
+    })
+}
+
+fn notes(view: &View<'_>) -> Vec<Problem> {
+    let (cluster, mut notes) = (view.cluster, Vec::new());
+    let versions = cluster.reports().map(|it| (&it.version, it.is_derived));
+    if versions.collect::<BTreeSet<_>>().len() > 1 {
+        notes.push(Note.problem(
+            "mixed_versions",
+            "the nodes run different versions",
+            "Install one version everywhere, then: holdfast restart --exec CMD",
+        ));
+    }
+    let derived = list(members(view).filter(|it| it.1.is_derived).map(|it| &it.0.name));
+    if !derived.is_empty() {
+        notes.push(Note.problem(
+            "partly_checked",
+            format!("disks and settings were not checked on {derived}"),
+            "Only a current version of Holdfast reports them.",
+        ));
+    }
+    let plain = view.shards.iter().filter(|it| !it.is_durable && it.primary.is_some());
+    let plain = list(plain.map(|shard| view.subject(shard)));
+    if !plain.is_empty() {
+        notes.push(Note.problem(
+            "not_durable",
+            format!("{plain} can lose acknowledged writes if a node fails"),
+            "To prevent that, use 'durability quorum'. See docs/durable-server.md.",
+        ));
+    }
+    let hosts: BTreeSet<_> = cluster.nodes.values().map(|node| &node.peer.ip).collect();
+    if cluster.nodes.len() > 1 && hosts.len() == 1 {
+        notes.push(Note.problem(
+            "one_host",
+            "all nodes run on one host",
+            "In production, put the voters of each shard on three hosts.",
+        ));
+    }
+    notes
+}
