@@ -185,10 +185,6 @@ fn guide_conversion(options: &Options) -> Result<(), String> {
                         "Unless all clients support clusters, also add 'cluster-pass-on yes'. \
                          Without it, a converted node that is not the primary replies with MOVED.",
                     );
-                    screen.line(
-                        "Cluster nodes do not share cached scripts. Restart clients that do not \
-                         handle NOSCRIPT, such as BullMQ's FlowProducer, when the primary changes.",
-                    );
                 }
                 said = step;
                 screen.line(&format!("Restart {} now.", peers[at].place));
