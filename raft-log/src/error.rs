@@ -12,10 +12,10 @@ pub enum StartError {
     #[error("{dir}: the log is still in use, by this process or another")]
     InUse { dir: PathBuf },
     /// A file is corrupt.
-    #[error("{file}: corrupt at offset {offset}: {what}")]
+    #[error("{file}: corrupt{}: {what}", at_offset(*.offset))]
     Corrupt {
         file: PathBuf,
-        /// Byte offset of the corruption.
+        /// Byte offset of the corruption, or 0 if it concerns the file as a whole.
         offset: u64,
         what: String,
     },
@@ -37,6 +37,13 @@ pub enum StartError {
     /// openraft failed to start.
     #[error("{0}")]
     Raft(String),
+}
+
+fn at_offset(offset: u64) -> String {
+    match offset {
+        0 => String::new(),
+        _ => format!(" at offset {offset}"),
+    }
 }
 
 impl StartError {

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 
 use super::format::{self, Bad, Frame, Record, Salt, SegmentHead};
 use super::index::Run;
@@ -15,6 +15,8 @@ pub const OUT_OF_ORDER: &str = "a record that does not follow the previous recor
 pub const HEAD_MAX: usize = 256;
 /// Number of bytes read at a time.
 const CHUNK: usize = 1 << 20;
+/// A record of at least this size is read on its own, with only the header of the next one.
+const LARGE_RECORD: usize = CHUNK / 8;
 /// The smallest unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
@@ -26,7 +28,7 @@ pub struct Scanner<'a> {
     pub offset: u64,
     /// The salt used to validate the next record.
     pub salt: Salt,
-    buf: BytesMut,
+    buf: Bytes,
 }
 
 pub enum Next {
@@ -42,26 +44,21 @@ impl<'a> Scanner<'a> {
             len,
             offset,
             salt: Salt::NONE,
-            buf: BytesMut::new(),
+            buf: Bytes::new(),
         }
     }
 
     /// Reads until the buffer holds at least `want` bytes or the file ends.
     async fn fill(&mut self, want: usize) -> io::Result<()> {
-        while self.buf.len() < want {
-            let at = self.offset + self.buf.len() as u64;
-            let left = self.len.saturating_sub(at);
-            let ask = (want - self.buf.len())
-                .max(CHUNK)
-                .min(usize::try_from(left).unwrap_or(CHUNK));
-            if ask == 0 {
-                break;
-            }
-            let data = self.file.read_at(at, ask).await?;
-            if data.is_empty() {
-                break;
-            }
-            self.buf.extend_from_slice(&data);
+        let left = usize::try_from(self.len.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        if self.buf.len() < want.min(left) {
+            let ask = match want {
+                ..LARGE_RECORD => CHUNK,
+                _ => want + format::HEADER,
+            };
+            // Reading the buffered part of a record again is cheaper than copying every chunk.
+            self.buf = Bytes::new();
+            self.buf = self.file.read_at(self.offset, ask.min(left)).await?.into();
         }
         Ok(())
     }
@@ -81,7 +78,7 @@ impl<'a> Scanner<'a> {
         self.fill(len).await?;
         match format::frame(&self.buf, self.salt) {
             Ok(frame) => {
-                let whole = self.buf.split_to(frame.len).freeze();
+                let whole = self.buf.split_to(frame.len);
                 self.offset += frame.len as u64;
                 let body = whole.slice(frame.body.clone());
                 Ok(Next::Record(frame, body))

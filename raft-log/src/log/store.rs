@@ -21,6 +21,7 @@ use super::index::{Index, Run};
 use super::recover::{self, Opened, Owner, Segment};
 use super::scan::read_run;
 use super::writer::{self, Command, Writer};
+use crate::background::on_thread;
 use crate::disk::{self, Disk, DiskFile};
 use crate::error::StartError;
 use crate::incarnations::Mark;
@@ -325,7 +326,12 @@ impl LogStore {
         owner: Owner,
         limits: Limits,
     ) -> Result<(LogStore, bool), StartError> {
-        let mut opened: Opened = recover::open(&*disk, &owner).await?;
+        // On its own thread, the scan reads directly and verifies data that is still in the cache.
+        let recovery = {
+            let (disk, owner) = (disk.clone(), owner.clone());
+            Box::pin(async move { recover::open(&*disk, &owner).await })
+        };
+        let mut opened: Opened = on_thread("log-scan", recovery).await?;
         let fresh = opened.fresh;
         let (last, _) = watch::channel(opened.state.last.map(|id| id.index));
         let (flushed, _) = watch::channel(opened.state.last.map(|id| id.index));

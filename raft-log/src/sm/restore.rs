@@ -9,11 +9,15 @@
 //! are purged only after a newer snapshot, which must pass through the state machine first.
 
 use std::io;
+use std::ops::Range;
 
 use openraft::storage::RaftLogStorage;
+use tokio::sync::mpsc;
 
 use super::{APPLY_BYTES, APPLY_ENTRIES, StateMachine, file_of};
-use crate::raft::{LogId, Payload, StoredMembership};
+use crate::background::on_thread;
+use crate::log::LogStore;
+use crate::raft::{Entry, LogId, Payload, StoredMembership};
 
 pub(super) enum Restore {
     /// The last entry to restore, and the membership in effect at that entry.
@@ -74,18 +78,43 @@ impl StateMachine {
 
     async fn restore_before(&mut self, end: u64) -> io::Result<()> {
         self.load_snapshot().await?;
-        loop {
-            let next = self.applied.last().map_or(0, |id| id.index + 1);
-            if next >= end {
-                return Ok(());
-            }
-            let to = end.min(next + APPLY_ENTRIES as u64);
-            let entries = self.log.read(next, to, APPLY_BYTES).await?;
-            if entries.first().is_none_or(|first| first.id.index != next) {
-                return Err(io::Error::other(format!("log entry {next} is missing")));
-            }
-            let mut batch = entries.into_iter().map(|entry| (entry, None)).collect();
-            self.apply_batch(&mut batch).await?;
+        let next = self.applied.last().map_or(0, |id| id.index + 1);
+        if next >= end {
+            return Ok(());
         }
+        let (sender, mut batches) = mpsc::channel(1);
+        let reading = on_thread("log-read", read_ahead(self.log.clone(), next..end, sender));
+        // This owns the receiver, so a failure also stops the reader.
+        let applying = async move {
+            while let Some(entries) = batches.recv().await {
+                let mut batch = entries.into_iter().map(|entry| (entry, None)).collect();
+                self.apply_batch(&mut batch).await?;
+            }
+            io::Result::Ok(())
+        };
+        let (read, applied) = tokio::join!(reading, applying);
+        applied.and(read)
     }
+}
+
+/// Reads and verifies the entries in `range`, one batch ahead of the receiver. Stops early if the
+/// receiver is dropped.
+async fn read_ahead(
+    log: LogStore,
+    range: Range<u64>,
+    batches: mpsc::Sender<Vec<Entry>>,
+) -> io::Result<()> {
+    let mut next = range.start;
+    while next < range.end
+        && let Ok(slot) = batches.reserve().await
+    {
+        let to = range.end.min(next + APPLY_ENTRIES as u64);
+        let entries = log.read(next, to, APPLY_BYTES).await?;
+        if entries.first().is_none_or(|first| first.id.index != next) {
+            return Err(io::Error::other(format!("log entry {next} is missing")));
+        }
+        next += entries.len() as u64;
+        slot.send(entries);
+    }
+    Ok(())
 }

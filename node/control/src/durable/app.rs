@@ -32,6 +32,8 @@ use tracing::{error, info, warn};
 /// Approximate maximum size of a batch of entries. The executor does nothing else while it applies
 /// one.
 pub(super) const APPLY_BYTES: usize = 256 * 1024;
+/// The same at startup, when no data is served yet. The executor is idle between two batches.
+const REPLAY_BYTES: usize = 4 * APPLY_BYTES;
 /// Poll interval while a snapshot step cannot make progress.
 pub(super) const SETTLE_POLL: Duration = Duration::from_millis(2);
 
@@ -273,10 +275,14 @@ impl Shard {
     }
 
     async fn apply_all(&self, mut entries: VecDeque<Committed>) -> io::Result<()> {
+        let bytes_max = match self.group.get() {
+            Some(_) => APPLY_BYTES,
+            None => REPLAY_BYTES,
+        };
         while !entries.is_empty() {
             let mut batch = VecDeque::new();
             let mut bytes = 0;
-            while bytes < APPLY_BYTES
+            while bytes < bytes_max
                 && let Some(entry) = entries.pop_front()
             {
                 bytes += payload_bytes(&entry);

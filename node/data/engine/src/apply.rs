@@ -4,13 +4,16 @@
 //! restart.
 
 use std::fmt;
+use std::ops::Range;
 
 use holdfast_resp::{Limits, Parse, Proto, RequestParser};
+use smallvec::SmallVec;
 
 use crate::call::{Call, Mode, Outcome};
 use crate::catalog::Kind;
 use crate::effects::Effects;
 use crate::engine::Engine;
+use crate::keyspace::slabs;
 use crate::load::KEYS_EFFECT;
 use crate::repair::StaleKeys;
 use crate::rng::Rng;
@@ -98,36 +101,82 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Calls `each` for every command in `effects`.
-fn each_command(
-    parser: &mut RequestParser,
-    effects: &[u8],
-    mut each: impl FnMut(&[&[u8]]) -> Result<(), ApplyError>,
-) -> Result<(), ApplyError> {
-    let limits = Limits {
-        bulk_bytes_max: usize::MAX >> 1,
-        authenticated: true,
-    };
-    let mut at = 0;
-    let mut argv: Vec<&[u8]> = Vec::new();
-    while let Some(rest) = effects.get(at..).filter(|rest| !rest.is_empty()) {
-        match parser.parse(rest, &limits) {
-            Ok(Parse::Empty { consumed }) => at += consumed,
-            Ok(Parse::Incomplete { .. }) | Err(_) => {
-                return Err(ApplyError::Malformed(at));
-            }
-            Ok(Parse::Command { consumed }) => {
-                argv.clear();
+/// Maximum number of commands whose keys are prefetched together.
+const BATCH_COMMANDS: usize = 32;
+/// A batch ends with the command that brings it to this many arguments.
+const BATCH_ARGUMENTS: usize = 1024;
+/// Prefetch distance in the input, in bytes.
+const INPUT_AHEAD: usize = 2048;
+const CACHE_LINE: usize = 64;
+/// Size from which a chunk of effects counts as a bulk load.
+const BULK_BYTES: usize = 32 << 10;
+
+/// Consecutive parsed commands.
+#[derive(Default)]
+struct Batch<'a> {
+    arguments: SmallVec<[&'a [u8]; 4 * BATCH_COMMANDS]>,
+    /// The range of each command in `arguments`.
+    commands: SmallVec<[Range<usize>; BATCH_COMMANDS]>,
+}
+
+impl<'a> Batch<'a> {
+    fn iter(&self) -> impl Iterator<Item = &[&'a [u8]]> {
+        self.commands.iter().map(|it| &self.arguments[it.clone()])
+    }
+
+    /// Replaces the batch with the commands from offset `at` on, and returns the offset after them.
+    /// After an error, the batch holds the commands before the malformed one.
+    fn parse(
+        &mut self,
+        parser: &mut RequestParser,
+        effects: &'a [u8],
+        mut at: usize,
+    ) -> Result<usize, ApplyError> {
+        let limits = Limits {
+            bulk_bytes_max: usize::MAX >> 1,
+            authenticated: true,
+        };
+        self.arguments.clear();
+        self.commands.clear();
+        while at < effects.len()
+            && self.commands.len() < BATCH_COMMANDS
+            && self.arguments.len() < BATCH_ARGUMENTS
+        {
+            let rest = &effects[at..];
+            match parser.parse(rest, &limits) {
+                Ok(Parse::Empty { consumed }) => at += consumed,
                 // Effects are never inline commands, whose arguments would not be slices of
                 // `effects`.
-                if rest.first() != Some(&b'*') {
-                    return Err(ApplyError::Malformed(at));
+                Ok(Parse::Command { consumed }) if rest[0] == b'*' => {
+                    let first = self.arguments.len();
+                    self.arguments
+                        .extend((0..parser.argc()).map(|i| parser.span(rest, i)));
+                    self.commands.push(first..self.arguments.len());
+                    at += consumed;
+                    // Another thread wrote the input, so it is not in this core's cache.
+                    let ahead = consumed.max(INPUT_AHEAD)..rest.len().min(consumed + INPUT_AHEAD);
+                    ahead
+                        .step_by(CACHE_LINE)
+                        .for_each(|i| slabs::prefetch(&raw const rest[i]));
                 }
-                argv.extend((0..parser.argc()).map(|i| parser.span(rest, i)));
-                each(&argv)?;
-                at += consumed;
+                _ => return Err(ApplyError::Malformed(at)),
             }
         }
+        Ok(at)
+    }
+}
+
+/// Calls `each` with the commands in `effects`, a batch at a time.
+fn each_batch(
+    parser: &mut RequestParser,
+    effects: &[u8],
+    mut each: impl FnMut(&Batch<'_>) -> Result<(), ApplyError>,
+) -> Result<(), ApplyError> {
+    let (mut batch, mut at) = (Batch::default(), 0);
+    while at < effects.len() {
+        let parsed = batch.parse(parser, effects, at);
+        each(&batch)?;
+        at = parsed?;
     }
     Ok(())
 }
@@ -173,12 +222,28 @@ impl Engine {
         // use.
         let mut parser = std::mem::take(&mut state.parser);
         let mut stale = state.stale.take();
-        each_command(&mut parser, effects, |argv| match &mut stale {
-            None => self.apply_one(argv, state, now_ms),
-            Some(stale) => self.apply_unless_stale(argv, stale, state, now_ms),
-        })?;
+        self.slabs.is_loading = effects.len() >= BULK_BYTES;
+        let applied = each_batch(&mut parser, effects, |batch| {
+            self.prefetch_batch(state.db, batch);
+            batch.iter().try_for_each(|argv| match &mut stale {
+                None => self.apply_one(argv, state, now_ms),
+                Some(stale) => self.apply_unless_stale(argv, stale, state, now_ms),
+            })
+        });
+        self.slabs.is_loading = false;
+        applied?;
         (state.parser, state.stale) = (parser, stale);
         Ok(())
+    }
+
+    /// Prefetches the first argument of each command, which is nearly always its key.
+    fn prefetch_batch(&self, db: u16, batch: &Batch<'_>) {
+        if batch.commands.len() > 2 {
+            let keys = batch.iter().filter_map(|argv| argv.get(1).copied());
+            let mut keys = self.prefetch_keys(db, keys);
+            self.prefetch_entries(&mut keys);
+            self.prefetch_values(&keys);
+        }
     }
 
     /// Checks that every command in `effects` has a name that replicas know and a valid arity.
@@ -188,7 +253,7 @@ impl Engine {
     ///
     /// See [`ApplyError`].
     pub fn check_effects(effects: &[u8]) -> Result<(), ApplyError> {
-        each_command(&mut RequestParser::new(), effects, |argv| {
+        let check = |argv: &[&[u8]]| {
             let name = argv.first().copied().unwrap_or_default();
             let is = |word: &&str| name.eq_ignore_ascii_case(word.as_bytes());
             match Engine::command(name) {
@@ -202,6 +267,9 @@ impl Engine {
                 None if name.eq_ignore_ascii_case(KEYS_EFFECT) => Ok(()),
                 None => Err(ApplyError::UnknownCommand(text(name))),
             }
+        };
+        each_batch(&mut RequestParser::new(), effects, |batch| {
+            batch.iter().try_for_each(check)
         })
     }
 

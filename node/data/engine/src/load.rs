@@ -10,6 +10,7 @@ mod insert;
 use crate::evict::AccessNote;
 use crate::keyspace::entry::{INLINE_MAX, NEVER};
 use crate::keyspace::hash::KeyHasher;
+use crate::keyspace::slabs::Mapping;
 use crate::keyspace::{Place, place};
 use crate::value::{StrValue, Type, Value, ValueRef};
 use holdfast_resp::parse_i64;
@@ -58,6 +59,10 @@ pub struct LoadBatch {
     placer: Placer,
     bytes: Vec<u8>,
     keys: Vec<LoadKey>,
+    /// Memory that the engine takes when it needs more; see [`LoadBatch::prefault`].
+    memory: Option<Mapping>,
+    /// Whether the engine that last loaded this batch is large enough to use `memory`.
+    wants_memory: bool,
 }
 
 /// The name and metadata of a key to load.
@@ -79,6 +84,17 @@ impl LoadBatch {
             placer,
             bytes: Vec::new(),
             keys: Vec::new(),
+            memory: None,
+            wants_memory: false,
+        }
+    }
+
+    /// Attaches 1 MiB of resident memory for the engine to store keys in. This moves the cost of
+    /// page faults from the inserting thread to the caller. Does nothing unless the batch is being
+    /// reused in a large load.
+    pub fn prefault(&mut self) {
+        if self.wants_memory && self.memory.is_none() {
+            self.memory = Some(Mapping::new(true));
         }
     }
 
@@ -126,6 +142,7 @@ impl LoadBatch {
     }
 
     /// Adds a key with a string value.
+    #[inline]
     pub fn push_str(&mut self, head: &LoadHead<'_>, value: &[u8]) {
         let content = match parse_i64(value) {
             Some(value) => Content::Int(value),
@@ -157,6 +174,7 @@ impl LoadBatch {
         }
     }
 
+    #[inline(always)]
     fn push_content(&mut self, head: &LoadHead<'_>, content: Content) {
         let Place { slot, hash } = place(self.placer.hasher, self.placer.cluster, None, head.key);
         let at = u32::try_from(self.bytes.len());

@@ -120,7 +120,15 @@ impl<'a> Input<'a> {
 
     /// Reads a string in any encoding without allocating a new buffer. A compressed string is
     /// decompressed into `unpacked`.
+    #[inline(always)]
     pub fn text(&mut self, unpacked: &mut Vec<u8>) -> Result<Text<'a>, Stop> {
+        match self.plain_string() {
+            Some(bytes) => Ok(Text::Bytes(bytes)),
+            None => self.any_text(unpacked),
+        }
+    }
+
+    fn any_text(&mut self, unpacked: &mut Vec<u8>) -> Result<Text<'a>, Stop> {
         Ok(match self.length_or_encoding()? {
             Ok(n) => {
                 let n = self.string_length(n)?;
@@ -139,6 +147,22 @@ impl<'a> Input<'a> {
             }
             Err(e) => return Err(Stop::Bad(format!("unknown string encoding {e}"))),
         })
+    }
+
+    /// Fast path for an uncompressed string shorter than 16 KiB. Consumes nothing and returns `None`
+    /// for any other or incomplete input.
+    #[inline(always)]
+    pub fn plain_string(&mut self) -> Option<&'a [u8]> {
+        let (len, rest) = match self.bytes.get(self.at..)? {
+            [len @ ..0x40, rest @ ..] => (usize::from(*len), rest),
+            [high @ 0x40..0x80, low, rest @ ..] => {
+                (usize::from(high & 0x3f) << 8 | usize::from(*low), rest)
+            }
+            _ => return None,
+        };
+        let string = rest.get(..len).filter(|_| len <= self.string_max)?;
+        self.at = self.bytes.len() - rest.len() + len;
+        Some(string)
     }
 
     /// Reads a string in any encoding into a new vector.

@@ -116,6 +116,10 @@ impl BoxedType for Json {
                     None => Err("a JSON document ends too early".into()),
                 }
             }
+
+            fn pieces(&mut self, each: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+                self.0.pieces(each)
+            }
         }
         let document = rdb::load(version, &mut Items(items))?;
         Ok(Json::new(Some(document)))

@@ -1,5 +1,9 @@
 //! An incremental JSON parser: RFC 8259, plus the extensions that each JSON module accepts.
 
+mod pieces;
+
+pub(crate) use pieces::PieceParser;
+
 use crate::builder::Builder;
 use crate::number;
 use crate::packed::{is_escaped, is_verbatim};

@@ -10,7 +10,7 @@
 use std::borrow::Cow;
 
 use crate::builder::Builder;
-use crate::parse::{MAX_DEPTH, Rules, Source, parse};
+use crate::parse::{MAX_DEPTH, PieceParser};
 use crate::tree::Document;
 
 /// The module type name in RDB files.
@@ -36,6 +36,15 @@ pub trait FileItems {
     ///
     /// Fails if there are no more items or the item cannot be read.
     fn next(&mut self) -> Result<FileItem<'_>, String>;
+
+    /// Calls `each` with consecutive pieces of the next item.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the item is not a valid string, possibly after some pieces.
+    fn pieces(&mut self, each: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+        string(self).map(|bytes| each(&bytes))
+    }
 }
 
 fn integer(items: &mut dyn FileItems) -> Result<u64, String> {
@@ -45,7 +54,7 @@ fn integer(items: &mut dyn FileItems) -> Result<u64, String> {
     }
 }
 
-fn string(items: &mut dyn FileItems) -> Result<Cow<'_, [u8]>, String> {
+fn string(items: &mut (impl FileItems + ?Sized)) -> Result<Cow<'_, [u8]>, String> {
     match items.next()? {
         FileItem::String(bytes) => Ok(bytes),
         _ => Err("a JSON document has something else where a string is expected".into()),
@@ -82,18 +91,14 @@ fn read(version: u16, items: &mut dyn FileItems) -> Result<Document, String> {
     if version != 2 && version != VERSION {
         return Err(format!("JSON documents of version {version} are not known"));
     }
-    let text = string(items)?;
-    let rules = Rules {
-        source: Source::Copy,
-        depth: MAX_DEPTH,
-    };
-    let (document, _) = parse(&text, rules).map_err(|error| {
+    let mut parser = PieceParser::new();
+    items.pieces(&mut |piece| parser.feed(piece))?;
+    let document = parser.finish().map_err(|error| {
         format!(
             "a JSON document is broken at byte {}: {:?}",
             error.at, error.kind
         )
     })?;
-    drop(text);
     if version == 2 && integer(items)? > 0 {
         string(items)?;
         string(items)?;

@@ -227,10 +227,7 @@ fn load_element(
         .ok_or("a vector that is damaged or not finite")?;
     levels.truncate(Graph::level_for(0) + 1);
     links.places.push((id, set.len() as u32));
-    for ids in &levels {
-        links.lists.push(ids.len() as u64);
-        links.lists.extend(ids);
-    }
+    levels.iter_mut().for_each(|ids| links.push_list(ids));
     Ok(set.put((name, attributes), &code, levels.len() - 1)?)
 }
 
@@ -240,25 +237,55 @@ fn load_element(
 struct Links {
     /// Each element's id in the file, and its node id in the graph.
     places: Vec<(u64, u32)>,
-    /// For each level of each element: a link count followed by the linked ids.
-    lists: Vec<u64>,
+    /// For each level of each element: a link count, followed by the differences between the sorted
+    /// ids. These are varints, since 8-byte ids can take as much memory as the set itself.
+    lists: Vec<u8>,
+}
+
+fn push_varint(out: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.push(value as u8);
+}
+
+fn take_varint(bytes: &mut std::slice::Iter<'_, u8>) -> u64 {
+    let mut value = 0;
+    for (index, byte) in bytes.enumerate() {
+        value |= u64::from(byte & 0x7f) << (7 * index);
+        if *byte < 0x80 {
+            break;
+        }
+    }
+    value
 }
 
 impl Links {
+    fn push_list(&mut self, ids: &mut [u64]) {
+        ids.sort_unstable();
+        push_varint(&mut self.lists, ids.len() as u64);
+        let mut previous = 0;
+        for id in ids {
+            push_varint(&mut self.lists, *id - previous);
+            previous = *id;
+        }
+    }
+
     fn connect(mut self, set: &mut VectorSet) -> Result<(), &'static str> {
         self.places.sort_unstable();
         if self.places.windows(2).any(|two| two[0].0 == two[1].0) {
             return Err("two elements with the same id");
         }
         set.insertions = self.places.last().map_or(0, |(id, _)| *id);
-        let (mut rest, mut links) = (&self.lists[..], Vec::new());
+        let (mut rest, mut links) = (self.lists.iter(), Vec::new());
         for place in 0..set.len() as u32 {
             for level in 0..=set.graph().level(place) {
-                let ids;
-                (ids, rest) = rest[1..].split_at(rest[0] as usize);
                 links.clear();
-                for id in ids {
-                    links.push(self.place(*id).ok_or("a link to no element")?);
+                let mut id = 0;
+                for _ in 0..take_varint(&mut rest) {
+                    id += take_varint(&mut rest);
+                    links.push(self.place(id).ok_or("a link to no element")?);
                 }
                 // The graph requires that there are no self-links or duplicate links.
                 links.retain(|link| *link != place);

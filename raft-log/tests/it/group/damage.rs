@@ -332,3 +332,11 @@ fn the_scrub_restores_a_deleted_watermark() {
         assert_ne!(content(), before);
     });
 }
+
+#[test]
+fn damage_of_a_whole_file_is_reported_without_an_offset() {
+    for (offset, text) in [(0, "f: corrupt: why"), (8, "f: corrupt at offset 8: why")] {
+        let (file, what) = ("f".into(), "why".into());
+        assert_eq!(StartError::Corrupt { file, offset, what }.to_string(), text);
+    }
+}

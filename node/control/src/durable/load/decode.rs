@@ -1,6 +1,6 @@
 //! The first stage of loading a snapshot: reads the file, verifies it and decodes its keys.
 
-use super::corrupt;
+use super::{QUEUE, corrupt};
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{LoadBatch, Placer};
 use holdfast_raft_log::SnapshotInfo;
@@ -57,6 +57,10 @@ impl Decoder {
             read += chunk.len() as u64;
             reader.feed(&chunk);
             while let Some(event) = reader.poll_batch(&mut keys, BATCH).map_err(damaged)? {
+                // Take over the page faults only while the other stage is the slower one.
+                if self.parts.capacity() <= QUEUE / 2 {
+                    keys.prefault();
+                }
                 let offset = reader.offset();
                 let part = Part {
                     keys,

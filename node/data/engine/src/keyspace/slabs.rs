@@ -30,14 +30,16 @@
 //! alive; `entry.rs` and `table.rs` explain how they ensure this.
 
 mod clearing;
+mod mapping;
 
 pub(crate) use clearing::Clearing;
+pub(crate) use mapping::Mapping;
 
 use std::ffi::c_void;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicPtr, Ordering};
 
-use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
+use rustix::mm::{Advice, madvise, munmap};
 
 /// Page size in bytes.
 const PAGE: usize = 1 << 16;
@@ -315,6 +317,8 @@ pub(crate) struct Slabs {
     alike: bool,
     /// Whether a bulk load is in progress, which will fill new chunks right away.
     pub is_loading: bool,
+    /// Memory for the next chunk, which another thread has mapped during a bulk load.
+    pub next_chunk: Option<Mapping>,
 }
 
 impl Default for Slabs {
@@ -330,6 +334,7 @@ impl Default for Slabs {
             tables: 0,
             alike: false,
             is_loading: false,
+            next_chunk: None,
         }
     }
 }
@@ -480,27 +485,17 @@ impl Slabs {
         number
     }
 
+    /// Returns whether new chunks are backed with physical memory before they are used.
+    pub fn populates(&self) -> bool {
+        self.is_loading && self.chunks.len() >= POPULATE_FROM
+    }
+
     /// Maps a new chunk from the OS and assigns numbers to its pages.
     fn new_chunk(&mut self) {
-        let flags = match self.is_loading && self.chunks.len() >= POPULATE_FROM {
-            // One system call is much cheaper than a fault for each of the chunk's OS pages.
-            #[cfg(target_os = "linux")]
-            true => MapFlags::PRIVATE | MapFlags::POPULATE,
-            _ => MapFlags::PRIVATE,
-        };
-        // SAFETY: this creates a new anonymous mapping at an address that the kernel chooses.
-        let memory = unsafe {
-            mmap_anonymous(
-                std::ptr::null_mut(),
-                CHUNK,
-                ProtFlags::READ | ProtFlags::WRITE,
-                flags,
-            )
-        };
-        let memory = match memory {
-            Ok(memory) => memory.cast::<u8>(),
-            Err(error) => panic!("cannot allocate memory for keys: {error}"),
-        };
+        let ready = self.next_chunk.take();
+        let memory = ready
+            .unwrap_or_else(|| Mapping::new(self.populates()))
+            .into_raw();
         sanitizer::poison(memory, CHUNK);
         let first = {
             let mut numbers = NUMBERS.lock().unwrap_or_else(|e| e.into_inner());

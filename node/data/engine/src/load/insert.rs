@@ -4,14 +4,28 @@ use super::{Content, LoadBatch, LoadCounts, LoadError, LoadKey, LoadMode, Placer
 use crate::engine::{BadPayload, Engine};
 use crate::evict;
 use crate::injected::injected;
-use crate::keyspace::Place;
 use crate::keyspace::entry::Entry;
 use crate::keyspace::table::Table;
+use crate::keyspace::{Place, slabs};
 use crate::value::{Type, ValueRef};
 use holdfast_ids::SLOTS;
 
 /// Prefetch distance, in keys.
 const AHEAD: usize = 12;
+
+/// Prefetches the part of a batch that follows key `at`. Another thread has usually written it, so
+/// it is not in this core's cache.
+#[inline]
+fn prefetch_batch(bytes: &[u8], keys: &[LoadKey], at: usize) {
+    let record = keys.as_ptr().wrapping_add(at + 4 * AHEAD).cast::<u8>();
+    slabs::prefetch(record);
+    slabs::prefetch(record.wrapping_add(size_of::<LoadKey>() / 2));
+    if let Some([key, next, ..]) = keys.get(at + AHEAD..) {
+        for offset in (key.at..next.at).step_by(64).take(8) {
+            slabs::prefetch(bytes.as_ptr().wrapping_add(offset as usize));
+        }
+    }
+}
 
 impl Engine {
     /// Returns a `Placer` for building batches for this engine.
@@ -39,6 +53,7 @@ impl Engine {
     /// Incrementally releases reserved capacity that the load did not use. Returns whether work
     /// remains.
     pub fn load_settle(&mut self) -> bool {
+        self.slabs.next_chunk = None;
         self.dbs.iter_mut().any(|db| {
             (0..db.tables_len()).any(|slot| {
                 db.table_mut(slot)
@@ -56,6 +71,10 @@ impl Engine {
     pub fn load(&mut self, batch: &mut LoadBatch, how: LoadMode) -> Result<LoadCounts, LoadError> {
         let mut counts = LoadCounts::default();
         self.slabs.is_loading = true;
+        batch.wants_memory = self.slabs.populates();
+        if self.slabs.next_chunk.is_none() {
+            self.slabs.next_chunk = batch.memory.take();
+        }
         let result = self.load_all(batch, how, &mut counts);
         self.slabs.is_loading = false;
         batch.clear();
@@ -191,6 +210,7 @@ impl Engine {
             placer,
             bytes,
             keys,
+            ..
         } = batch;
         assert!(*placer == self.placer(), "a batch for another engine");
         let expired_by_ms = match how.keeps_expired {
@@ -198,6 +218,7 @@ impl Engine {
             false => how.now_ms,
         };
         for at in 0..keys.len() {
+            prefetch_batch(bytes, keys, at);
             self.prefetch_ahead(keys, at);
             let item = &mut keys[at];
             if item.expire_at_ms < expired_by_ms {

@@ -3,8 +3,8 @@
 use holdfast_engine::types::list_value::End;
 use holdfast_engine::types::{HashValue, ListValue};
 use holdfast_engine::{
-    AccessNote, BadPayload, Engine, EngineConfig, LoadBatch, LoadError, LoadHead, LoadMode, Rng,
-    StrValue, Type, Value, ValueCodec, ValueRef, key_slot,
+    AccessNote, ApplyError, ApplyState, BadPayload, Engine, EngineConfig, LoadBatch, LoadError,
+    LoadHead, LoadMode, Rng, StrValue, Type, Value, ValueCodec, ValueRef, key_slot,
 };
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -273,4 +273,52 @@ fn chunk_loads_only_if_all_slots_are_importing() {
     assert_eq!(shown, names.map(|name| (name.to_vec(), Some(1))));
     let [replaced, new] = names.map(|name| engine.digest_value(0, name));
     assert_eq!(replaced, new);
+}
+
+#[test]
+fn prefaulted_memory_holds_the_same_keys() {
+    let [plain, prefaulted] = [false, true].map(|prefaults| {
+        let mut engine = engine(false);
+        let mut batch = LoadBatch::new(engine.placer());
+        // Batches carry memory only once the engine holds 32 MiB.
+        for n in 0..45_000_u32 {
+            let head = LoadHead {
+                db: 0,
+                key: &n.to_le_bytes(),
+                expire_at_ms: None,
+                access: None,
+            };
+            batch.push_str(&head, &[n as u8; 900]);
+            if batch.len() == 300 {
+                if prefaults {
+                    batch.prefault();
+                }
+                engine.load(&mut batch, MODE).expect("all are new");
+            }
+        }
+        while engine.load_settle() {}
+        assert!(engine.entry_bytes() > 36 << 20);
+        engine.digest()
+    });
+    assert_eq!(plain, prefaulted);
+}
+
+/// Effects are parsed ahead of their execution, which must not change where an error stops them.
+#[test]
+fn effects_are_applied_up_to_the_first_error() {
+    let set = |n| format!("*3\r\n$3\r\nSET\r\n$4\r\n{n:04}\r\n$1\r\nv\r\n");
+    for count in [0, 1, 31, 32, 33, 3000] {
+        let valid: String = (0..count).map(set).collect();
+        for (bad, error) in [
+            ("PING\r\n", ApplyError::Malformed(valid.len())),
+            (
+                "*1\r\n$2\r\nNO\r\n",
+                ApplyError::UnknownCommand("NO".into()),
+            ),
+        ] {
+            let (mut engine, effects) = (engine(false), format!("{valid}{bad}{}*", set(count)));
+            let applied = engine.apply(effects.as_bytes(), &mut ApplyState::default(), NOW_MS);
+            assert_eq!((applied, engine.dbsize(0)), (Err(error), count));
+        }
+    }
 }

@@ -124,15 +124,21 @@ fn read_small_key(
         }
         Text::Unpacked => key_scratch,
     };
-    if LongString::begin(input)?.is_some() {
-        return Ok(false);
-    }
     let head = LoadHead {
         db,
         key,
         expire_at_ms: attributes.expire_at_ms,
         access: access_note(attributes.idle_s, attributes.frequency),
     };
+    if kind == kind::STRING
+        && let Some(bytes) = input.plain_string()
+    {
+        batch.push_str(&head, bytes);
+        return Ok(true);
+    }
+    if LongString::begin(input)?.is_some() {
+        return Ok(false);
+    }
     if kind != kind::STRING {
         let Decoded::Value(value) = decode_whole(kind, input.string()?, limits)? else {
             return Ok(false);
