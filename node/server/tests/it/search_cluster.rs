@@ -212,7 +212,7 @@ fn a_large_index_is_dropped_with_its_documents_in_batches() {
         owner.ok("SET {b}other 1");
         c.ok("FT.DROPINDEX items DD");
         assert_eq!(owner.ask("DBSIZE"), "1");
-        assert_eq!(c.ask("KEYS item:*"), "");
+        assert_eq!(say(&mut c, "KEYS item:*"), "");
         assert_eq!(c.error("FT.SEARCH items *"), "items: no such index");
         let stats = owner.info("commandstats", "cmdstat_ft.dropindex").unwrap();
         let calls: u32 = stats.split(['=', ',']).nth(1).unwrap().parse().unwrap();
