@@ -15,7 +15,7 @@ use tonic::transport::Uri;
 
 use crate::channel::{AllSeal, Unencrypted};
 use crate::handshake::{self, Failure, Refusal};
-use crate::links::{Carried, ConnectionKind, Links, Place};
+use crate::links::{Carried, ConnectionKind, Credentials, Links, Place};
 use crate::net::{CONNECT_TIMEOUT_PER_ADDRESS, Callee, Context};
 use crate::secret::Secrets;
 
@@ -132,21 +132,27 @@ pub async fn connect(
     })
 }
 
-/// Opens a connection for client commands to a node of a shard that this process is not a member
-/// of. Authenticates with the same credentials as a joining node.
+/// Opens a connection to a node of a shard that this process is not a member of. Authenticates
+/// like a joining node, with the first of `logins` that is accepted.
 ///
 /// # Errors
 /// Same as [`connect`]. Also returns [`io::ErrorKind::Unsupported`] if the remote node denies
 /// access.
-pub async fn visit(links: &dyn Links, shard: ShardId, name: &NodeId) -> io::Result<Carried> {
+pub async fn visit(
+    links: &dyn Links,
+    shard: ShardId,
+    name: &NodeId,
+    kind: ConnectionKind,
+    logins: &[Credentials],
+) -> io::Result<Carried> {
     let refused = |why: Refusal| io::Error::new(io::ErrorKind::Unsupported, why.to_string());
-    let secrets = enroll(links, shard, name, CONNECT_TIMEOUT_PER_ADDRESS).await;
+    let secrets = enroll_with_any(links, shard, name, CONNECT_TIMEOUT_PER_ADDRESS, logins).await;
     let secrets = secrets.map_err(io::Error::other)?.map_err(refused)?;
     let talk = |stream: Carried, seals: bool| {
         let secret = &secrets.present;
         async move {
             let any = MemberId::default();
-            handshake::connect(stream, shard, any, secret, ConnectionKind::Clients, seals).await
+            handshake::connect(stream, shard, any, secret, kind, seals).await
         }
     };
     // Every version that accepts client connections supports encryption.
@@ -169,7 +175,35 @@ pub async fn enroll(
     name: &NodeId,
     limit: Duration,
 ) -> Result<Result<Secrets, Refusal>, String> {
-    let credentials = &links.credentials();
+    enroll_with_any(links, shard, name, limit, &links.logins()).await
+}
+
+/// Tries each of `logins` in turn. If all are rejected, returns the most specific refusal.
+async fn enroll_with_any(
+    links: &dyn Links,
+    shard: ShardId,
+    name: &NodeId,
+    limit: Duration,
+    logins: &[Credentials],
+) -> Result<Result<Secrets, Refusal>, String> {
+    let mut refusal = Refusal::WrongPassword;
+    for credentials in logins {
+        match enroll_with(links, shard, name, limit, credentials).await? {
+            Ok(secrets) => return Ok(Ok(secrets)),
+            Err(Refusal::WrongPassword) => {}
+            Err(other) => refusal = other,
+        }
+    }
+    Ok(Err(refusal))
+}
+
+async fn enroll_with(
+    links: &dyn Links,
+    shard: ShardId,
+    name: &NodeId,
+    limit: Duration,
+    credentials: &Credentials,
+) -> Result<Result<Secrets, Refusal>, String> {
     let join = |stream: Carried, seals: bool| async move {
         handshake::join(stream, shard, credentials, seals).await
     };

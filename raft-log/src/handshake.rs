@@ -118,6 +118,8 @@ enum Purpose {
     Join = 6,
     /// Forwarded client commands.
     Clients = 7,
+    /// Users and settings. Always encrypted.
+    Settings = 8,
 }
 
 impl Purpose {
@@ -130,6 +132,7 @@ impl Purpose {
             Purpose::Line,
             Purpose::Join,
             Purpose::Clients,
+            Purpose::Settings,
         ];
         all.into_iter().find(|purpose| *purpose as u8 == byte)
     }
@@ -146,6 +149,8 @@ pub enum Proven {
     Heartbeats(ShardId),
     /// Forwarded client commands.
     Clients(ShardId),
+    /// Users and settings.
+    Settings(ShardId),
     /// The handshake itself answered the caller's request for the shard's secrets or history id. No
     /// further traffic follows.
     Answered,
@@ -394,6 +399,7 @@ pub async fn connect(
             ConnectionKind::Entries => Purpose::Entries,
             ConnectionKind::Heartbeats => Purpose::Heartbeats,
             ConnectionKind::Clients => Purpose::Clients,
+            ConnectionKind::Settings => Purpose::Settings,
         },
         seals,
         shard,
@@ -594,6 +600,7 @@ pub async fn accept(
         Purpose::Enroll => !all_admit,
         Purpose::Join => !is_plain,
         Purpose::Clients => takes_clients,
+        Purpose::Settings => seals,
         _ => true,
     };
     if !is_known {
@@ -649,6 +656,7 @@ pub async fn accept(
         | Purpose::Entries
         | Purpose::Heartbeats
         | Purpose::Clients
+        | Purpose::Settings
         | Purpose::Join => {}
     }
     stream.write_all(&answer).await?;
@@ -664,6 +672,7 @@ pub async fn accept(
         Purpose::Entries => Proven::Entries(shard),
         Purpose::Heartbeats => Proven::Heartbeats(shard),
         Purpose::Clients => Proven::Clients(shard),
+        Purpose::Settings => Proven::Settings(shard),
         Purpose::Enroll | Purpose::Line => Proven::Answered,
         Purpose::Join => {
             let hash = keys.get(at).filter(|_| status == OK);

@@ -147,7 +147,7 @@ mod app;
 mod background;
 #[cfg(not(madsim))]
 mod channel;
-mod checksummed;
+pub mod checksummed;
 pub mod clock;
 #[cfg(madsim)]
 pub mod connection_faults;

@@ -79,6 +79,8 @@ pub(crate) enum ConnectionKind {
     Heartbeats,
     /// Forwarded client commands. See [`crate::Group::connect`].
     Clients,
+    /// Users and settings. See [`crate::RaftServer::settings`].
+    Settings,
 }
 
 #[cfg(madsim)]
@@ -90,6 +92,7 @@ impl ConnectionKind {
             ConnectionKind::Entries => 1,
             ConnectionKind::Heartbeats => 2,
             ConnectionKind::Clients => 3,
+            ConnectionKind::Settings => 4,
         }
     }
 }
@@ -169,6 +172,20 @@ pub trait Links: Send + Sync {
 
     /// Returns the credentials that this process presents when it joins a shard.
     fn credentials(&self) -> Credentials;
+
+    /// Returns all credentials that this process may present, in the order in which to try them.
+    fn logins(&self) -> Vec<Credentials> {
+        vec![self.credentials()]
+    }
+
+    /// Completes when this process is ready to join `shard` through the nodes `via`.
+    fn prepare_join(
+        &self,
+        _shard: ShardId,
+        _via: &[NodeId],
+    ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(std::future::ready(()))
+    }
 
     /// Returns the requirements for `user`, connecting from `from`, to join a shard of this
     /// process.

@@ -31,7 +31,7 @@ use crate::frames;
 use crate::group::{Core, Group};
 #[cfg(not(madsim))]
 use crate::handshake::{self, Failure, Known, PASSWORDS, Refusal};
-use crate::links::{Carried, ConnectionKind, Links};
+use crate::links::{Carried, ConnectionKind, Credentials, Links};
 #[cfg(not(madsim))]
 use crate::net::known_level;
 use crate::net::{MESSAGE_MAX, WINDOW};
@@ -82,6 +82,8 @@ struct Shared {
     /// [`RaftServer::clients`].
     clients: OnceLock<mpsc::Sender<Carried>>,
     takes_clients: AtomicBool,
+    /// See [`RaftServer::settings`].
+    settings: OnceLock<mpsc::Sender<Carried>>,
     scrub: crate::scrub::Counters,
     /// The secret that authenticates connections to this node that are not tied to any shard
     /// ([`RaftServer::CLUSTER`]).
@@ -144,6 +146,13 @@ impl Shared {
         if let Some(clients) = self.clients.get() {
             // The receiver is gone if the process is shutting down.
             let _ = clients.send(stream).await;
+        }
+    }
+
+    async fn take_settings(&self, stream: Carried) {
+        if let Some(settings) = self.settings.get() {
+            // The receiver is gone if the process is shutting down.
+            let _ = settings.send(stream).await;
         }
     }
 
@@ -211,6 +220,7 @@ impl RaftServer {
             lines: Mutex::default(),
             clients: OnceLock::new(),
             takes_clients: AtomicBool::new(false),
+            settings: OnceLock::new(),
             scrub: Default::default(),
         });
         let incoming = futures_util::stream::unfold(waiting, |mut waiting| async move {
@@ -235,12 +245,14 @@ impl RaftServer {
             lines: Mutex::default(),
             clients: OnceLock::new(),
             takes_clients: AtomicBool::new(false),
+            settings: OnceLock::new(),
             scrub: Default::default(),
         });
         for speech in [
             ConnectionKind::Entries,
             ConnectionKind::Heartbeats,
             ConnectionKind::Clients,
+            ConnectionKind::Settings,
         ] {
             let port = addr.port() + speech.simulated_offset();
             let addr = (addr.ip(), port).into();
@@ -331,7 +343,15 @@ impl RaftServer {
             }
             // The peer knows only a secret from before a rebuild, so it is no longer a member. Drop
             // the connection. The peer learns of its exclusion through its other connections.
-            Ok((handshake::Proven::Clients(shard), _)) if shard == ShardId::default() => Ok(()),
+            Ok((handshake::Proven::Clients(shard) | handshake::Proven::Settings(shard), _))
+                if shard == ShardId::default() =>
+            {
+                Ok(())
+            }
+            Ok((handshake::Proven::Settings(_), stream)) => {
+                self.shared.take_settings(stream).await;
+                Ok(())
+            }
             Ok((handshake::Proven::Clients(_), stream)) => {
                 self.shared.take_clients(stream).await;
                 Ok(())
@@ -375,18 +395,59 @@ impl RaftServer {
     /// Same as [`Group::connect`]. Also returns [`std::io::ErrorKind::Unsupported`] if the node
     /// denies access.
     pub async fn connect(&self, shard: ShardId, node: NodeId) -> std::io::Result<Carried> {
-        let links = &*self.shared.links;
-        match self.group(&shard) {
-            Some(group) => group.connect(node).await,
-            #[cfg(not(madsim))]
-            None => crate::connector::visit(links, shard, &node).await,
-            #[cfg(madsim)]
-            None => {
-                let dialed = crate::net::dial(links, &node, ConnectionKind::Clients);
-                let dialed = tokio::time::timeout(crate::net::CONNECT_TIMEOUT_PER_ADDRESS, dialed);
-                dialed.await.map_err(std::io::Error::other)?
-            }
+        if let Some(group) = self.group(&shard) {
+            return group.connect(node).await;
         }
+        let logins = self.shared.links.logins();
+        self.visit(shard, node, ConnectionKind::Clients, &logins)
+            .await
+    }
+
+    /// Returns the receiver for authenticated connections over which nodes exchange users and
+    /// settings. Their traffic is opaque to the log. Must be called at most once per server.
+    pub fn settings(&self) -> mpsc::Receiver<Carried> {
+        let (settings, waiting) = mpsc::channel(PROVEN_MAX);
+        let is_first = self.shared.settings.set(settings).is_ok();
+        debug_assert!(is_first);
+        waiting
+    }
+
+    /// Like [`Group::connect_for_settings`], for a node that shares no shard with this one.
+    ///
+    /// # Errors
+    /// Same as [`RaftServer::connect`].
+    pub async fn visit_for_settings(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+        logins: &[Credentials],
+    ) -> std::io::Result<Carried> {
+        self.visit(shard, node, ConnectionKind::Settings, logins)
+            .await
+    }
+
+    #[cfg(not(madsim))]
+    async fn visit(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+        kind: ConnectionKind,
+        logins: &[Credentials],
+    ) -> std::io::Result<Carried> {
+        crate::connector::visit(&*self.shared.links, shard, &node, kind, logins).await
+    }
+
+    #[cfg(madsim)]
+    async fn visit(
+        &self,
+        _shard: ShardId,
+        node: NodeId,
+        kind: ConnectionKind,
+        _logins: &[Credentials],
+    ) -> std::io::Result<Carried> {
+        let dialed = crate::net::dial(&*self.shared.links, &node, kind);
+        let dialed = tokio::time::timeout(crate::net::CONNECT_TIMEOUT_PER_ADDRESS, dialed);
+        dialed.await.map_err(std::io::Error::other)?
     }
 
     /// Asks node `via` whether this node may join a shard, without changing anything.
@@ -488,6 +549,7 @@ async fn accept(shared: Arc<Shared>, speech: ConnectionKind, addr: SocketAddr) {
             )));
             match speech {
                 ConnectionKind::Clients => shared.take_clients(stream).await,
+                ConnectionKind::Settings => shared.take_settings(stream).await,
                 _ => shared.clone().take(stream, speech, None),
             }
         }

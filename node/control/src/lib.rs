@@ -17,6 +17,7 @@ pub mod rdb_reader;
 mod replica_link;
 pub mod requests;
 pub mod sentinel;
+mod shared_settings;
 mod startup;
 pub mod survivor;
 pub mod sync_files;

@@ -58,6 +58,7 @@ use crate::replica_feed::Followers;
 use crate::scripts::Scripts;
 use crate::sessions::client_memory::ClientMemory;
 use crate::sessions::large_writes::LargeWrites;
+use crate::shared_settings::SharedSettings;
 use crate::upkeep::Upkeep;
 use crate::upkeep::defrag::Defrag;
 use crate::upkeep::deriving::Deriving;
@@ -79,6 +80,8 @@ pub struct Executor {
     pub(crate) functions: &'static [ServerFn],
     /// ACL users and the ACL log.
     pub access: Access,
+    /// The users and directives that all nodes share.
+    pub(crate) shared_settings: SharedSettings,
     /// The shard snapshot in progress, if any.
     pub(crate) snapshot: Snapshots,
     /// The repair in progress, if this node was the primary and its last writes were not committed.

@@ -51,6 +51,7 @@ pub mod requests;
 pub mod routing;
 mod scripts;
 mod sessions;
+pub mod shared_settings;
 mod sinks;
 mod sources;
 mod start;

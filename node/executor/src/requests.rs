@@ -26,6 +26,7 @@ use crate::migrate::held::export_held_step;
 use crate::migrate::plain::Dropping;
 use crate::migrate::stream::KeyForm;
 use crate::persist::load::SyncLoad;
+use crate::shared_settings::{self, Change, Feed, Outcome, Standing};
 use crate::upstream::{
     FileCount, LinkPlan, PausedPrimary, Stage, StreamAt, StreamFacts, StreamStart, Taken,
 };
@@ -349,6 +350,16 @@ requests! { ex:
     }
     StepPatch(id: SnapshotId) -> SnapshotStep { ex.snapshot.patches.step(&mut ex.core, id) }
     EndPatch(id: SnapshotId) -> () { ex.snapshot.patches.end(&mut ex.core, id) }
+
+    // Replicated users and settings.
+
+    RestoreSettings(feed: Arc<Feed>, state: shared_settings::State) -> () {
+        ex.restore_settings(feed, state)
+    }
+    SetSettingsStanding(standing: Standing) -> () { ex.set_settings_standing(standing) }
+    MergeSettings(map: shared_settings::Map) -> () { ex.merge_settings(map) }
+    ExecuteChange(change: Change) -> Outcome { ex.execute_change(&change) }
+    FinishChange(token: DeferredToken, outcome: Outcome) -> () { ex.finish_change(token, &outcome) }
 
     // Client forwarding and health reporting.
 

@@ -50,6 +50,7 @@ impl Executor {
 
         let mut executor = Executor {
             access,
+            shared_settings: Default::default(),
             memory: MemoryUse::new(core.host.used_memory()),
             persist: {
                 let mut persist = Persistence::default();

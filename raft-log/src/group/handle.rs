@@ -192,6 +192,8 @@ impl Group {
     /// call can be retried. [`ChangeError::Removed`] means that this node is a former member and
     /// must restart with an empty directory.
     pub async fn join(&self, via: &[NodeId]) -> Result<(), ChangeError> {
+        let links = &self.core.context.links;
+        links.prepare_join(self.shard(), via).await;
         self.core.join(via).await
     }
 
@@ -220,6 +222,19 @@ impl Group {
             .context
             .connect(callee, ConnectionKind::Clients)
             .await
+    }
+
+    /// Opens a connection that a member receives from [`RaftServer::settings`].
+    ///
+    /// # Errors
+    /// Same as [`Group::connect`].
+    pub async fn connect_for_settings(&self, node: NodeId) -> std::io::Result<Carried> {
+        let callee = Callee {
+            name: node,
+            id: None,
+        };
+        let context = &self.core.context;
+        context.connect(callee, ConnectionKind::Settings).await
     }
 
     /// Removes `node` from the group, and returns once the removal is committed. May be called on

@@ -225,6 +225,27 @@ impl User {
         Ok(())
     }
 
+    /// Applies one rule, unless it is already in effect.
+    pub(crate) fn set_again(
+        &mut self,
+        commands: &impl Commands,
+        rule: &[u8],
+        all_channels: bool,
+    ) -> Result<(), RuleError> {
+        use RuleError::{ChannelsAfterAll, KeysAfterAll, NoSuchPassword};
+        let before = self.selectors.len();
+        let set = self.set(commands, rule, all_channels);
+        if let Some((old, [added])) = self.selectors.split_at_checked(before)
+            && old.contains(added)
+        {
+            self.selectors.pop();
+        }
+        match set {
+            Err(NoSuchPassword | KeysAfterAll | ChannelsAfterAll) => Ok(()),
+            set => set,
+        }
+    }
+
     /// Formats the user as a list of rules that recreates it.
     pub fn describe(&self) -> Vec<u8> {
         let mut text = if self.enabled {

@@ -167,6 +167,55 @@ impl Users {
         name: &[u8],
         rules: &[&[u8]],
     ) -> Result<Consequences, Vec<u8>> {
+        self.change(commands, name, rules, false)
+    }
+
+    /// Creates or replaces a user from the output of [`User::describe`].
+    ///
+    /// # Errors
+    /// Returns the error message for an invalid rule.
+    pub fn replace(
+        &mut self,
+        commands: &impl Commands,
+        name: &[u8],
+        description: &[u8],
+    ) -> Result<Consequences, Vec<u8>> {
+        // A pattern inside a selector may end with `)`, but no other rule starts with `(`.
+        let mut rules = vec![b"reset".to_vec()];
+        for word in description.split(|c| *c == b' ') {
+            match rules.last_mut() {
+                Some(open) if open.starts_with(b"(") && !word.starts_with(b"(") => {
+                    open.push(b' ');
+                    open.extend_from_slice(word);
+                }
+                _ => rules.push(word.to_vec()),
+            }
+        }
+        let rules: Vec<&[u8]> = rules.iter().map(Vec::as_slice).collect();
+        self.set(commands, name, &rules)
+    }
+
+    /// Like [`Users::set`], for rules that were applied before. Skips those that are already in
+    /// effect and would otherwise fail or add a selector twice.
+    ///
+    /// # Errors
+    /// Returns the error message for the client.
+    pub fn set_again(
+        &mut self,
+        commands: &impl Commands,
+        name: &[u8],
+        rules: &[&[u8]],
+    ) -> Result<Consequences, Vec<u8>> {
+        self.change(commands, name, rules, true)
+    }
+
+    fn change(
+        &mut self,
+        commands: &impl Commands,
+        name: &[u8],
+        rules: &[&[u8]],
+        is_repeated: bool,
+    ) -> Result<Consequences, Vec<u8>> {
         let rules = join_selectors(rules).map_err(|at| {
             let start = b"Unmatched parenthesis in acl selector starting at '";
             [start, rules[at], b"'."].concat()
@@ -176,7 +225,10 @@ impl Users {
             .clone()
             .unwrap_or_else(|| User::new(commands, name, self.all_channels));
         for rule in &rules {
-            let set = user.set(commands, rule, self.all_channels);
+            let set = match is_repeated {
+                true => user.set_again(commands, rule, self.all_channels),
+                false => user.set(commands, rule, self.all_channels),
+            };
             set.map_err(|error| {
                 let end = format!("': {}", error.text());
                 [
@@ -201,13 +253,20 @@ impl Users {
     /// Makes `password` the default user's only password (`requirepass`). An empty password sets
     /// `nopass`.
     pub fn set_default_password(&mut self, commands: &impl Commands, password: &[u8]) {
+        let password = Some(password).filter(|it| !it.is_empty());
+        self.set_default_passwords(commands, password.as_slice());
+    }
+
+    /// Replaces the default user's passwords. An empty list sets `nopass`.
+    pub fn set_default_passwords(
+        &mut self,
+        commands: &impl Commands,
+        passwords: &[impl AsRef<[u8]>],
+    ) {
         let mut user = self.default_user().clone();
-        let rules: [&[u8]; 2] = match password {
-            [] => [b"resetpass", b"nopass"],
-            password => [b"resetpass", &[b">", password].concat()],
-        };
-        for rule in rules {
-            let set = user.set(commands, rule, self.all_channels);
+        let added = passwords.iter().map(|it| [b">", it.as_ref()].concat());
+        for rule in std::iter::once(b"nopass".to_vec()).chain(added) {
+            let set = user.set(commands, &rule, self.all_channels);
             debug_assert_eq!(set, Ok(()));
         }
         self.add(user);

@@ -8,11 +8,13 @@ mod checks;
 mod conflicts;
 pub mod durable_nodes;
 mod mode;
+mod password_files;
 mod plain_text;
 mod read;
 mod rewrite;
 mod set;
 mod settings;
+mod shared;
 mod table;
 mod title;
 mod values;
@@ -25,6 +27,7 @@ pub use set::SetError;
 pub use settings::{
     Allowed, DefragLimits, LogLimits, Observed, OutputLimit, Settings, bloom, cuckoo, series,
 };
+pub use shared::is_replicated;
 pub use table::{
     DEPRECATED, DIRECTIVES, Directive, HIDDEN, IMMUTABLE, Kind, MULTI, OWN, PROTECTED, SENSITIVE,
     Support,
@@ -54,6 +57,10 @@ pub struct Config {
     renames: Vec<(String, String)>,
     users: Vec<Vec<Vec<u8>>>,
     warnings: Vec<String>,
+    /// The lines of `requirepass-file`.
+    file_passwords: Vec<String>,
+    /// The command line from which this configuration was read.
+    command_line: Vec<String>,
 }
 
 impl Default for Config {
@@ -69,6 +76,8 @@ impl Default for Config {
             renames: Vec::new(),
             users: Vec::new(),
             warnings: Vec::new(),
+            file_passwords: Vec::new(),
+            command_line: Vec::new(),
         }
     }
 }
@@ -107,6 +116,11 @@ impl Config {
     /// Returns the arguments of each `user` line.
     pub fn users(&self) -> &[Vec<Vec<u8>>] {
         &self.users
+    }
+
+    /// Returns the arguments that were passed to [`Config::read`].
+    pub fn command_line(&self) -> &[String] {
+        &self.command_line
     }
 
     /// Returns the value of a directive.

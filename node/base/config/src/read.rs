@@ -169,6 +169,13 @@ impl Config {
                 }
             }
         }
+        config.command_line = args.iter().map(|arg| arg.as_ref().to_owned()).collect();
+        config.read_password_files().map_err(|reason| ConfigError {
+            file: config.file.clone(),
+            line: 0,
+            text: String::new(),
+            reason,
+        })?;
         config.check()?;
         // Warn about these last, because their effect depends on `durability`, which may be set
         // after them.

@@ -59,6 +59,9 @@ impl Config {
             let value: &str = match d.name {
                 // A durable shard learns its leader from the log.
                 "replicaof" if has_log => d.default,
+                // A password from a file stays out of the configuration file.
+                "requirepass" if !self.get("requirepass-file").is_empty() => d.default,
+                "primaryauth" if !self.get("primaryauth-file").is_empty() => d.default,
                 "dir" => &dir,
                 "cluster-config-file" => &cluster_file,
                 "aclfile" => &users_file,

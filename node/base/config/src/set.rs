@@ -1,7 +1,7 @@
 //! `CONFIG SET` and `CONFIG GET`: changing and querying directives at run time.
 
 use super::{
-    Config, DIRECTIVES, HIDDEN, IMMUTABLE, Kind, MULTI, OWN, PROTECTED, durable_nodes,
+    Config, DIRECTIVES, HIDDEN, IMMUTABLE, Kind, MULTI, NodeMode, OWN, PROTECTED, durable_nodes,
     has_wildcard, lookup, values,
 };
 use holdfast_engine::EventClass;
@@ -129,7 +129,10 @@ impl Config {
             new.push(value);
         }
         let has_log = self.has_append_only_file();
-        let listens_at = (!self.server_nodes().is_empty()).then(|| self.cluster_port());
+        let is_durable_cluster = NodeMode::of(self) == NodeMode::DurableCluster;
+        let keeps_port =
+            !self.server_nodes().is_empty() || is_durable_cluster && seen.contains(&"tls-cluster");
+        let listens_at = keeps_port.then(|| self.cluster_port());
         for (id, value) in ids.iter().zip(new) {
             let before = &self.values[*id];
             match DIRECTIVES[*id].name {
@@ -145,8 +148,7 @@ impl Config {
             self.values[*id] = value;
             self.given[*id] = true;
         }
-        // Pin the bus port, because the other nodes of a durable server expect it to stay the same
-        // after a restart.
+        // Pin the bus port, because the other nodes expect it to stay the same after a restart.
         if let Some(port) = listens_at.filter(|port| *port != self.cluster_port())
             && let Some(id) = lookup("cluster-port")
         {
@@ -156,7 +158,7 @@ impl Config {
     }
 
     /// Formats a value for `CONFIG GET`.
-    fn shown(&self, id: usize) -> String {
+    pub(super) fn shown(&self, id: usize) -> String {
         let value = &self.values[id];
         match (&DIRECTIVES[id].kind, EventClass::parse(value)) {
             (Kind::EventClasses, Some(classes)) => classes.to_string(),

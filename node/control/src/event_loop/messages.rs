@@ -241,6 +241,7 @@ impl Control {
         settings.migration_log_max = settings::migration_log_max(&self.config);
         settings.credentials = Credentials {
             tls: settings.credentials.tls.clone(),
+            links: self.links.clone(),
             ..settings::credentials(&self.config)
         };
         if let Some(migration) = &self.migration {

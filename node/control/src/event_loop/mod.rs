@@ -140,7 +140,11 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
         }
     };
     if control.settings.quorum {
-        tokio::spawn(readiness::announce(control.groups(), executor.clone()));
+        tokio::spawn(readiness::announce(
+            control.groups(),
+            control.links.clone(),
+            executor.clone(),
+        ));
     }
     match control.serve(inbox).await {
         Err(ControlError::Executor(ExecutorGone)) => Ok(()),

@@ -275,7 +275,7 @@ impl OldPrimary {
             may_be_paused: false,
         };
         let mut out = Vec::new();
-        if credentials.write(&mut out) {
+        if credentials.write_configured(&mut out) {
             old.talk(&out).await?;
         }
         Ok(old)

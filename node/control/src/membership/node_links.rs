@@ -4,17 +4,21 @@
 //! The control loop updates it from the bus and the configuration. The groups query it again for
 //! each connection.
 
+use crate::shared_settings::{Replicator, View};
 use holdfast_cluster_bus::{Bus, NodeView};
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::{Login, SharedLogins};
+use holdfast_executor::shared_settings::{node_login, user_key};
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_net::tls::peer::set_low_latency;
 use holdfast_net::tls::{Link, Tls};
 use holdfast_raft_log::injected_bugs::injected;
-use holdfast_raft_log::{Admission, Credentials, Dialing, Links, Place};
+use holdfast_raft_log::{Admission, Credentials, Dialing, Links, Place, password_hash};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 /// Offset of the Raft server's port from the cluster port in the simulator.
 #[cfg(madsim)]
@@ -38,6 +42,52 @@ struct Known {
     /// For a durable server, the number of entries in `durable-nodes`.
     max_voters: Option<usize>,
     displaced: BTreeSet<NodeId>,
+    replicator: Weak<Replicator>,
+    settings: Arc<View>,
+}
+
+impl Known {
+    fn user(&self) -> &[u8] {
+        match self.credentials.user.as_bytes() {
+            b"" => b"default",
+            user => user,
+        }
+    }
+
+    /// Whether this node would accept its own configured credentials.
+    fn accepts_credentials(&self) -> bool {
+        let password = self.credentials.password.as_bytes();
+        match self.logins.of(self.user()) {
+            Some(Login::Free) => password.is_empty(),
+            Some(Login::Passwords(hashes)) => hashes.contains(&password_hash(password)),
+            None => false,
+        }
+    }
+
+    /// Whether a replicated change of users has invalidated the configured credentials.
+    fn are_credentials_retired(&self) -> bool {
+        let latest = self.replicator.upgrade().map(|it| it.feed.latest());
+        latest.is_some_and(|it| it.state.map.get(&user_key(self.user())).is_some())
+            && !self.accepts_credentials()
+    }
+
+    /// Returns the login with this node's key, if it has registered one.
+    fn key_login(&self) -> Option<Credentials> {
+        let latest = self.replicator.upgrade()?.feed.latest();
+        let user = node_login(self.settings.me);
+        latest.state.map.value(user.as_bytes())?;
+        let password = latest.state.node_key.clone();
+        Some(Credentials { user, password })
+    }
+
+    fn set_settings_view(&mut self, view: View) {
+        if *self.settings != view {
+            self.settings = Arc::new(view);
+            if let Some(replicator) = self.replicator.upgrade() {
+                replicator.feed.updated.notify_one();
+            }
+        }
+    }
 }
 
 /// A handle to the shared state. Clones refer to the same state.
@@ -72,6 +122,59 @@ impl NodeLinks {
         known.protected_mode = config.yes("protected-mode");
         known.min_voters = config.size("durability-min-voters");
         known.max_voters = Some(config.server_nodes().len()).filter(|nodes| *nodes > 0);
+        let view = View {
+            is_enabled: config.replicates_settings(),
+            timeout: Duration::from_millis(config.size("durability-timeout") as u64),
+            ..View::clone(&known.settings)
+        };
+        known.set_settings_view(view);
+    }
+
+    pub(crate) fn set_replicator(&self, replicator: &Arc<Replicator>) {
+        self.lock().replicator = Arc::downgrade(replicator);
+    }
+
+    pub(crate) fn replicator(&self) -> Option<Arc<Replicator>> {
+        self.lock().replicator.upgrade()
+    }
+
+    pub(crate) fn settings_view(&self) -> Arc<View> {
+        self.lock().settings.clone()
+    }
+
+    /// Returns the login that replaces the configured one after a change of password.
+    pub(crate) fn substitute_login(&self) -> Option<Credentials> {
+        let known = self.lock();
+        known
+            .key_login()
+            .filter(|_| known.are_credentials_retired())
+    }
+
+    /// Returns the logins that also prove the identity of the node that accepts them. A retired
+    /// password does not, nor does an empty one if this node requires a password.
+    pub(crate) fn current_logins(&self) -> Vec<Credentials> {
+        let known = self.lock();
+        let is_current = match known.credentials.password.is_empty() {
+            true => known.accepts_credentials(),
+            false => !known.are_credentials_retired(),
+        };
+        let configured = is_current.then(|| known.credentials.clone());
+        configured.into_iter().chain(known.key_login()).collect()
+    }
+
+    fn update_settings_view(&self, me: NodeId, nodes: &[NodeView]) {
+        let others = || nodes.iter().filter(|it| !it.myself && !it.handshake);
+        let reachable =
+            others().filter(|it| (it.quorum || it.witness) && !it.failed && !it.suspect);
+        let mut known = self.lock();
+        let view = View {
+            me,
+            has_slots: nodes.iter().any(|it| it.myself && !it.slots.is_empty()),
+            others: others().map(|it| it.id).collect(),
+            reachable: reachable.map(|it| it.id).collect(),
+            ..*known.settings
+        };
+        known.set_settings_view(view);
     }
 
     /// Records this node's shard if it neither owns nor is receiving slots, and `None` otherwise.
@@ -97,6 +200,7 @@ impl NodeLinks {
     /// Updates the node addresses and shards from the bus's view.
     pub fn on_view(&self, bus: &Bus) {
         let nodes = bus.nodes();
+        self.update_settings_view(bus.my_id(), &nodes);
         let mut shards: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
         // Sort responsive nodes first, but keep the unresponsive ones too: if the cluster has
         // forgotten this node, all other nodes look unresponsive to it. Also keep nodes regardless
@@ -165,6 +269,26 @@ impl Links for NodeLinks {
         self.lock().credentials.clone()
     }
 
+    fn logins(&self) -> Vec<Credentials> {
+        let (mut logins, configured) = (self.current_logins(), self.credentials());
+        // Nodes of earlier releases, or of another system, may still accept it.
+        if !logins.contains(&configured) {
+            logins.push(configured);
+        }
+        logins
+    }
+
+    fn prepare_join(
+        &self,
+        shard: ShardId,
+        via: &[NodeId],
+    ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        match self.replicator() {
+            Some(replicator) => Box::pin(replicator.fetch(shard, via.to_vec())),
+            None => Box::pin(std::future::ready(())),
+        }
+    }
+
     fn admission(&self, user: &str, from: IpAddr) -> Admission {
         let known = self.lock();
         let user = if user.is_empty() { "default" } else { user };
@@ -200,7 +324,6 @@ impl Links for NodeLinks {
 mod tests {
     use super::*;
     use holdfast_executor::executor::Logins;
-    use holdfast_raft_log::password_hash;
 
     #[test]
     fn admission_follows_logins_and_protected_mode() {

@@ -1,6 +1,7 @@
 //! Requests to other nodes. Each uses a new connection for one command and its reply.
 
 use super::directory::Peer;
+use crate::membership::NodeLinks;
 use holdfast_net::tls::peer::PeerStream;
 use holdfast_net::tls::{Link, Tls};
 use holdfast_resp::{reply::Reply, write};
@@ -25,6 +26,8 @@ pub struct Credentials {
     pub password: Option<String>,
     /// The TLS configuration for these connections.
     pub tls: Tls,
+    /// Supplies this node's key once the password has been retired.
+    pub links: Option<NodeLinks>,
 }
 
 impl PartialEq for Credentials {
@@ -45,8 +48,17 @@ impl std::fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Appends `AUTH` if a password is set. Returns whether it did.
+    /// Appends `AUTH` for another node of this cluster, if needed. Returns whether it did.
     pub fn write(&self, out: &mut Vec<u8>) -> bool {
+        let Some(login) = self.links.as_ref().and_then(NodeLinks::substitute_login) else {
+            return self.write_configured(out);
+        };
+        write::command(out, &["AUTH", &login.user, &login.password]);
+        true
+    }
+
+    /// Appends `AUTH` if a password is set. Returns whether it did.
+    pub fn write_configured(&self, out: &mut Vec<u8>) -> bool {
         let Some(password) = &self.password else {
             return false;
         };

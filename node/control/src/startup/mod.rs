@@ -26,6 +26,7 @@ use crate::migration::plain::{PlainContext, PlainMigration};
 use crate::requests::Requests;
 use crate::requests::quorum::{self, QuorumShard};
 use crate::sentinel::Sentinel;
+use crate::shared_settings::Replicator;
 use holdfast_executor::config::Config;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log as raft;
@@ -314,8 +315,9 @@ impl Control {
                 return Ok(control);
             }
         }
-        let settings = &control.settings;
         let links = NodeLinks::new(tls, &config);
+        control.settings.credentials.links = Some(links.clone());
+        let settings = &control.settings;
         let server = raft_server(&config, links.clone());
         if let Some(host) = &control.host {
             links.on_view(&host.node.bus);
@@ -339,6 +341,9 @@ impl Control {
                 let tls = &control.settings.credentials.tls;
                 control.server.sentinel = Sentinel::start(&config, tls).await?;
             }
+        }
+        if settings.quorum && settings.has_bus {
+            Replicator::restore(&config, &disk, &executor, &server, &links).await?;
         }
         on_listening();
         control.links = Some(links);

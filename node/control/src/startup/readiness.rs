@@ -4,6 +4,7 @@
 //! Only then can the shards tolerate restarting the next node, so `PING` and the service manager
 //! notification wait until that point.
 
+use crate::membership::NodeLinks;
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{BeginCatchingUp, EndCatchingUp};
 use holdfast_raft_log::{Group, Leadership};
@@ -27,9 +28,13 @@ pub async fn hold(
     executor.begin_now(BeginCatchingUp()).await.map(drop)
 }
 
-/// Waits until this node has caught up with all of its shards, then declares it ready.
-pub async fn announce(groups: Vec<Group>, executor: ExecutorHandle) {
+/// Waits until this node has caught up with the replicated settings and all of its shards, then
+/// declares it ready.
+pub async fn announce(groups: Vec<Group>, links: Option<NodeLinks>, executor: ExecutorHandle) {
     let began = Instant::now();
+    if let Some(replicator) = links.and_then(|links| links.replicator()) {
+        replicator.start().await;
+    }
     for group in groups {
         while !has_caught_up(&group) {
             let told = group.told_commits();

@@ -4,6 +4,7 @@ use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::sessions::access::would_forbid;
+use crate::shared_settings::Verb;
 use holdfast_acl::{Commands as _, Context, LogEntry, Selector, Why};
 use holdfast_resp::{Proto, parse_i64, write};
 
@@ -20,39 +21,47 @@ fn text(bytes: &[u8]) -> String {
 }
 
 fn setuser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let name = argv[2];
+    ex.change_settings(id, Verb::SetUser, argv);
+}
+
+/// Executes `ACL SETUSER` on this node. `is_repeated` says that it may have been applied before.
+pub(super) fn set_user(
+    ex: &mut Executor,
+    id: ConnId,
+    argv: &[&[u8]],
+    is_repeated: bool,
+) -> Result<(), String> {
+    let (table, name, rules) = (ex.core.table, argv[2], &argv[3..]);
     if !holdfast_acl::is_name(name) {
-        return ex
-            .core
-            .reply_error(id, "ERR Usernames can't contain spaces or null characters");
+        return Err("ERR Usernames can't contain spaces or null characters".into());
     }
-    let table = ex.core.table;
-    match ex.access.users.set(table, name, &argv[3..]) {
-        Ok(consequences) => {
-            write::ok(ex.core.out(id));
-            ex.access
-                .after_users_change(&mut ex.core, Some(id), &consequences);
-        }
-        Err(reason) => ex.core.reply_error(id, &format!("ERR {}", text(&reason))),
-    }
+    let set = match is_repeated {
+        true => ex.access.users.set_again(table, name, rules),
+        false => ex.access.users.set(table, name, rules),
+    };
+    let consequences = set.map_err(|reason| format!("ERR {}", text(&reason)))?;
+    ex.access
+        .after_users_change(&mut ex.core, Some(id), &consequences);
+    Ok(())
 }
 
 fn deluser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let names = &argv[2..];
+    ex.change_settings(id, Verb::DeleteUsers, argv);
+}
+
+/// Executes `ACL DELUSER` on this node, and returns the number of deleted users.
+pub(super) fn delete_users(ex: &mut Executor, id: ConnId, names: &[&[u8]]) -> Result<i64, String> {
     if names.contains(&&b"default"[..]) {
-        return ex
-            .core
-            .reply_error(id, "ERR The 'default' user cannot be removed");
+        return Err("ERR The 'default' user cannot be removed".into());
     }
     let users = &mut ex.access.users;
-    let gone: Vec<_> = names.iter().filter_map(|name| users.delete(name)).collect();
-    write::int(ex.core.out(id), gone.len() as i64);
     let consequences = holdfast_acl::Consequences {
-        gone,
+        gone: names.iter().filter_map(|name| users.delete(name)).collect(),
         ..Default::default()
     };
     ex.access
         .after_users_change(&mut ex.core, Some(id), &consequences);
+    Ok(consequences.gone.len() as i64)
 }
 
 /// Writes the four fields of a selector, without the header of the enclosing map.
@@ -120,20 +129,25 @@ fn whoami(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     }
 }
 
-fn load(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    match ex.access.load_users(&ex.core) {
-        Ok(consequences) => {
-            write::ok(ex.core.out(id));
-            ex.access
-                .after_users_change(&mut ex.core, Some(id), &consequences);
-        }
-        Err(reason) => ex.core.reply_error(id, &format!("ERR {reason}")),
-    }
+fn load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    ex.change_settings(id, Verb::LoadUsers, argv);
+}
+
+/// Executes `ACL LOAD` on this node.
+pub(super) fn load_users(ex: &mut Executor, id: ConnId) -> Result<(), String> {
+    let loaded = ex.access.load_users(&ex.core);
+    let consequences = loaded.map_err(|reason| format!("ERR {reason}"))?;
+    ex.access
+        .after_users_change(&mut ex.core, Some(id), &consequences);
+    Ok(())
 }
 
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     match ex.access.save_users(&ex.core) {
-        Ok(()) => write::ok(ex.core.out(id)),
+        Ok(()) => {
+            ex.note_users_file();
+            write::ok(ex.core.out(id));
+        }
         Err(reason) => ex.core.reply_error(id, &format!("ERR {reason}")),
     }
 }

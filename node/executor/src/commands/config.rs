@@ -7,6 +7,7 @@ use crate::core::control::ToControl;
 use crate::executor::Executor;
 use crate::path::checks::names_fixed;
 use crate::path::leadership::role_name;
+use crate::shared_settings::Verb;
 use crate::texts::LOADING;
 use holdfast_config::{Config, SetError};
 use holdfast_resp::write;
@@ -49,6 +50,11 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !argv.len().is_multiple_of(2) {
         return ex.core.reply_error(id, "ERR syntax error");
     }
+    ex.change_settings(id, Verb::SetConfig, argv);
+}
+
+/// Executes `CONFIG SET` on this node.
+pub(super) fn set_for_client(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> Result<(), String> {
     let mut pairs: Vec<(&str, &str)> = Vec::new();
     for pair in argv[2..].chunks_exact(2) {
         let (Ok(name), Ok(value)) = (std::str::from_utf8(pair[0]), std::str::from_utf8(pair[1]))
@@ -58,17 +64,26 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 "ERR CONFIG SET failed (possibly related to argument '{name}') - the value must \
                  be valid UTF-8"
             );
-            return ex.core.reply_error(id, &text);
+            return Err(text);
         };
         pairs.push((name, value));
     }
     if ex.is_loading() && names_fixed(argv) {
-        return ex.core.reply_error(id, LOADING);
+        return Err(LOADING.into());
     }
     let local = ex.core.conns[id].info.is_local();
     let protected = ex.core.settings.protected_configs.permits(local);
+    set_directives(ex, &pairs, protected)
+}
+
+/// Puts all of `pairs` into effect, or none. `protected` permits protected directives.
+pub(super) fn set_directives(
+    ex: &mut Executor,
+    pairs: &[(&str, &str)],
+    protected: bool,
+) -> Result<(), String> {
     let mut new = ex.core.config.clone();
-    match set_checked(ex, &mut new, &pairs, protected) {
+    match set_checked(ex, &mut new, pairs, protected) {
         Ok(names) => {
             if names.contains(&LOCALE) {
                 ex.core.host.use_locale(new.get(LOCALE));
@@ -90,13 +105,13 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 .config_changed
                 .extend(changed.iter().map(|(n, _)| *n));
             ex.core.control.send(ToControl::Config(changed));
-            write::ok(ex.core.out(id));
+            Ok(())
         }
         Err(e) => {
             // Restore the OOM score: `oom-score-adj` may have been applied before another directive
             // was rejected.
             ex.show_role();
-            ex.core.reply_error(id, &e.to_string());
+            Err(e.to_string())
         }
     }
 }
@@ -226,6 +241,7 @@ pub(super) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
         .rewritten(&old, all, &ex.access.user_lines(&ex.core));
     ex.core.host.replace_file(path, new.as_bytes())?;
     ex.core.config.note_file();
+    ex.note_rewritten_file();
     Ok(())
 }
 

@@ -64,7 +64,7 @@ fn authenticate(
     password: &[u8],
     command: &[u8],
 ) -> bool {
-    match ex.access.users.authenticate(user, password) {
+    match ex.access.authenticate(&ex.core, user, password) {
         Some(user) => {
             let c = &mut ex.core.conns[id];
             c.auth.log_in(user);

@@ -12,6 +12,7 @@ mod client_tracking;
 mod cluster;
 mod command;
 mod commandlog;
+mod comparable;
 mod config;
 mod connection;
 mod debug;
@@ -26,6 +27,8 @@ pub(crate) mod pubsub;
 mod replication;
 pub(crate) mod rows;
 mod scripting;
+mod settings_changes;
+mod settings_sources;
 mod slot_stats;
 mod transactions;
 

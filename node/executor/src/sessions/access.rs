@@ -6,9 +6,14 @@ use crate::connection::{Close, ConnId, Connection};
 use crate::core::Core;
 use crate::core::logins::{Login, Logins, SharedLogins};
 use crate::table::{Entry, Table};
-use holdfast_acl::{Consequences, Context, Denied, Event, Log, Request, User, UserId, Users, Why};
+use holdfast_acl::{
+    Consequences, Context, Denied, Event, Log, PasswordHash, Request, User, UserId, Users, Why,
+};
 use holdfast_config::{Config, plain_text, quote};
 use holdfast_engine::Key;
+use holdfast_engine::sha1::sha1;
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 
 /// The ACL users and the log of denials.
 #[derive(Debug)]
@@ -18,6 +23,12 @@ pub struct Access {
     pub log: Log,
     /// The credentials that allow a node to join, shared with other threads.
     logins: SharedLogins,
+    /// The hashes of the keys with which other nodes log in, by login name.
+    node_keys: BTreeMap<Vec<u8>, PasswordHash>,
+    /// Former passwords of the default user, and the monotonic time until which they are valid.
+    grace: Option<(Vec<PasswordHash>, u64)>,
+    /// Caches [`Access::user_digests`] until the users change.
+    digests: OnceCell<BTreeMap<String, String>>,
 }
 
 const NO_FILE: &str = "This instance is not configured to use an ACL file. You may want to specify users via the ACL \
@@ -31,7 +42,7 @@ impl Access {
     /// Returns the error text for an invalid user declaration.
     pub(crate) fn of(config: &Config, table: &Table) -> Result<Access, String> {
         let mut users = Users::new(table, config.get("acl-pubsub-default") == "allchannels");
-        users.set_default_password(table, config.get("requirepass").as_bytes());
+        users.set_default_passwords(table, &config.default_passwords());
         for words in config.users() {
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
             users
@@ -49,6 +60,9 @@ impl Access {
             users,
             log: Log::default(),
             logins: SharedLogins::default(),
+            node_keys: BTreeMap::new(),
+            grace: None,
+            digests: OnceCell::new(),
         })
     }
 
@@ -60,6 +74,44 @@ impl Access {
             users.set_default_password(table, core.config.get("requirepass").as_bytes());
             self.tell_logins(core);
         }
+    }
+
+    /// Returns the user for valid credentials. A node that presents its key acts as `primaryuser`.
+    pub(crate) fn authenticate(&self, core: &Core, name: &[u8], password: &[u8]) -> Option<UserId> {
+        if let Some(user) = self.users.authenticate(name, password) {
+            return Some(user);
+        }
+        let hash = PasswordHash::of(password);
+        if self
+            .node_keys
+            .get(name)
+            .is_some_and(|key| key.matches(&hash))
+        {
+            let user = self.users.find(core.config.get("primaryuser").as_bytes());
+            return Some(user.map_or(UserId::DEFAULT, |(id, _)| id));
+        }
+        let (former, until_ms) = self.grace.as_ref()?;
+        let is_valid = name == b"default"
+            && self.users.default_user().is_enabled()
+            && core.now.mono_ms() < *until_ms
+            && former.iter().any(|it| it.matches(&hash));
+        is_valid.then_some(UserId::DEFAULT)
+    }
+
+    pub(crate) fn set_node_keys(&mut self, core: &Core, keys: BTreeMap<Vec<u8>, PasswordHash>) {
+        if self.node_keys != keys {
+            self.node_keys = keys;
+            self.tell_logins(core);
+        }
+    }
+
+    /// Keeps accepting former passwords of the default user until the monotonic time `until_ms`.
+    pub(crate) fn begin_grace(&mut self, passwords: Vec<PasswordHash>, until_ms: u64) {
+        self.grace = Some((passwords, until_ms));
+    }
+
+    pub(crate) fn end_grace(&mut self) {
+        self.grace = None;
     }
 
     /// Returns whether clients are authenticated as the default user automatically.
@@ -270,7 +322,19 @@ impl Access {
 
     /// Publishes the credentials for joining nodes to the control thread.
     pub(crate) fn tell_logins(&mut self, core: &Core) {
+        self.digests.take();
         self.logins.replace(self.logins(core));
+    }
+
+    /// Returns a digest of each user's rules and password hashes, under the key `user NAME`.
+    pub(crate) fn user_digests(&self) -> &BTreeMap<String, String> {
+        let digest = |user: &User| {
+            let [a, b, c, ..] = sha1(&user.describe());
+            let name = String::from_utf8_lossy(user.name());
+            (format!("user {name}"), format!("{a:02x}{b:02x}{c:02x}"))
+        };
+        self.digests
+            .get_or_init(|| self.users.iter().map(digest).collect())
     }
 
     /// Returns a handle to the current credentials for joining nodes.
@@ -301,7 +365,12 @@ impl Access {
             };
             (user.name().to_vec(), login)
         };
-        Logins(self.users.iter().filter(may).map(login).collect())
+        let nodes = self
+            .node_keys
+            .iter()
+            .map(|(name, key)| (name.clone(), Login::Passwords(vec![*key.as_bytes()])));
+        let users = self.users.iter().filter(may).map(login);
+        Logins(users.chain(nodes).collect())
     }
 
     /// Loads the users from `aclfile`.
@@ -343,7 +412,7 @@ impl Access {
             return Vec::new();
         }
         let mut plain = Users::new(core.table, false);
-        plain.set_default_password(core.table, core.config.get("requirepass").as_bytes());
+        plain.set_default_passwords(core.table, &core.config.default_passwords());
         let users = self.users.iter();
         let users = users.filter(|user| *user != plain.default_user());
         let word = |word: &[u8]| match std::str::from_utf8(word) {

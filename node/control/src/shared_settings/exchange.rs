@@ -1,0 +1,221 @@
+//! Both sides of a connection over which two nodes merge their settings.
+
+use super::Replicator;
+use super::wire::{self, Kind};
+use holdfast_executor::requests::MergeSettings;
+use holdfast_executor::shared_settings::Map;
+use holdfast_ids::{NodeId, ShardId};
+use holdfast_raft_log::{Carried, Links, RaftServer, spawn};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
+
+/// How long an accepted connection may stay open.
+const CONNECTION_LIMIT: Duration = Duration::from_secs(60);
+const CONNECTIONS_MAX: usize = 128;
+/// The time limit for an exchange that nothing depends on.
+pub const EXCHANGE_LIMIT: Duration = Duration::from_secs(2);
+
+/// The calling side of a connection.
+pub struct Session {
+    pub node: NodeId,
+    /// `None` if the node does not take part, because of its version or its configuration.
+    stream: Option<Carried>,
+    /// The digest of the node's map in its last response.
+    digest: Option<[u8; 20]>,
+    is_saved: bool,
+}
+
+impl Session {
+    pub fn abstains(&self) -> bool {
+        self.stream.is_none()
+    }
+
+    /// Whether the node counts towards a quorum. One that abstains must not block the others.
+    pub fn confirms(&self) -> bool {
+        self.is_saved || self.abstains()
+    }
+}
+
+impl Replicator {
+    /// Connects to a node, and merges the settings in both directions. Members of a shard
+    /// authenticate with its secret, so no change of users can separate them.
+    pub(super) async fn open(self: Arc<Self>, node: NodeId) -> io::Result<Session> {
+        let stream = match self.groups().iter().find(|group| group.has_member(node)) {
+            Some(group) => match group.connect_for_settings(node).await {
+                Err(error) if error.kind() == io::ErrorKind::Unsupported => None,
+                connected => Some(connected?),
+            },
+            None => {
+                let logins = self.links.current_logins();
+                Some(
+                    self.server
+                        .visit_for_settings(RaftServer::CLUSTER, node, &logins)
+                        .await?,
+                )
+            }
+        };
+        let mut session = Session {
+            node,
+            stream,
+            digest: None,
+            is_saved: false,
+        };
+        self.call(&mut session, Kind::Sync).await?;
+        self.push(session).await
+    }
+
+    /// Sends this node's map, unless the other node has the same.
+    pub(super) async fn push(self: Arc<Self>, mut session: Session) -> io::Result<Session> {
+        if session.digest != Some(self.feed.latest().map_digest()) {
+            self.call(&mut session, Kind::Sync).await?;
+        }
+        if let Some(digest) = session.digest {
+            self.progress().digests.insert(session.node, digest);
+        }
+        Ok(session)
+    }
+
+    /// Sends one request, and merges the response. The first request has only the digest.
+    async fn call(&self, session: &mut Session, kind: Kind) -> io::Result<()> {
+        let Some(stream) = &mut session.stream else {
+            return Ok(());
+        };
+        let me = self.links.settings_view().me;
+        wire::send(
+            stream,
+            kind,
+            me,
+            &self.feed.latest(),
+            session.digest.is_some(),
+        )
+        .await?;
+        let response = wire::receive(stream).await?;
+        if response.sender != session.node {
+            return Err(io::Error::other("another node has its address"));
+        }
+        match response.kind {
+            Kind::Saved | Kind::Unsaved => {
+                session.digest = Some(response.digest);
+                session.is_saved = response.kind == Kind::Saved;
+                self.merge(response.map).await
+            }
+            Kind::Abstains => {
+                session.stream = None;
+                Ok(())
+            }
+            Kind::Stranger => Err(io::Error::other("it does not know this node")),
+            Kind::Sync | Kind::Fetch => Err(io::Error::other("unexpected response")),
+        }
+    }
+
+    async fn merge(&self, map: Map) -> io::Result<()> {
+        if map.is_empty() {
+            return Ok(());
+        }
+        self.executor
+            .run(MergeSettings(map))
+            .await
+            .map_err(io::Error::other)
+    }
+
+    /// Copies the settings from a member of the shard that this node is about to join, so that it
+    /// has them before it replaces another voter. Members of earlier releases have none, and the
+    /// join itself reports other failures.
+    pub async fn fetch(self: Arc<Self>, shard: ShardId, via: Vec<NodeId>) {
+        let view = self.links.settings_view();
+        for node in via
+            .into_iter()
+            .filter(|node| view.is_enabled && view.reachable.contains(node))
+        {
+            let fetching = async {
+                let logins = self.links.logins();
+                let stream = Some(self.server.visit_for_settings(shard, node, &logins).await?);
+                let mut session = Session {
+                    node,
+                    stream,
+                    digest: None,
+                    is_saved: false,
+                };
+                self.call(&mut session, Kind::Fetch).await?;
+                io::Result::Ok(!session.abstains() && self.save().await)
+            };
+            if let Ok(Ok(true)) = timeout(EXCHANGE_LIMIT, fetching).await {
+                return;
+            }
+        }
+    }
+
+    pub(super) async fn accept(self: Arc<Self>, mut incoming: mpsc::Receiver<Carried>) {
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        while let Some(stream) = incoming.recv().await {
+            let Ok(permit) = permits.clone().try_acquire_owned() else {
+                continue;
+            };
+            let this = self.clone();
+            spawn(async move {
+                // The caller closes the connection, and reports any failure.
+                let _ = timeout(CONNECTION_LIMIT, this.respond(stream)).await;
+                drop(permit);
+            });
+        }
+    }
+
+    async fn respond(self: Arc<Self>, mut stream: Carried) -> io::Result<()> {
+        loop {
+            let request = wire::receive(&mut stream).await?;
+            let (view, sender) = (self.links.settings_view(), request.sender);
+            let is_known = self.is_cluster() && view.others.contains(&sender)
+                || self.members(&view).contains(&sender);
+            let kind = match request.kind {
+                _ if !view.is_enabled => Kind::Abstains,
+                Kind::Fetch => Kind::Unsaved,
+                Kind::Sync if is_known => {
+                    self.progress().digests.insert(sender, request.digest);
+                    self.update_standing().await;
+                    self.merge(request.map).await?;
+                    match self.save().await {
+                        true => Kind::Saved,
+                        false => Kind::Unsaved,
+                    }
+                }
+                _ => Kind::Stranger,
+            };
+            let snapshot = self.feed.latest();
+            let with_map = matches!(kind, Kind::Saved | Kind::Unsaved)
+                && snapshot.map_digest() != request.digest;
+            wire::send(&mut stream, kind, view.me, &snapshot, with_map).await?;
+        }
+    }
+}
+
+/// Exchanges that run concurrently, each with a time limit.
+pub struct Exchanges(mpsc::UnboundedReceiver<Session>);
+
+impl Exchanges {
+    pub fn start<F>(limit: Duration, exchanges: impl Iterator<Item = F>) -> Exchanges
+    where
+        F: Future<Output = io::Result<Session>> + Send + 'static,
+    {
+        let (done, sessions) = mpsc::unbounded_channel();
+        for exchange in exchanges {
+            let done = done.clone();
+            spawn(async move {
+                match timeout(limit, exchange).await {
+                    // The caller may have stopped waiting.
+                    Ok(Ok(session)) => drop(done.send(session)),
+                    Ok(Err(error)) => tracing::debug!("Cannot exchange settings: {error}"),
+                    Err(_) => tracing::debug!("An exchange of settings timed out"),
+                }
+            });
+        }
+        Exchanges(sessions)
+    }
+
+    /// Returns the next exchange that succeeds, or `None` once all have ended.
+    pub async fn next(&mut self) -> Option<Session> {
+        self.0.recv().await
+    }
+}

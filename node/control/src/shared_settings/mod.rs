@@ -1,0 +1,182 @@
+//! Saves the replicated users and directives, and exchanges them with the other nodes. The executor
+//! owns and applies them. See `docs/internals/settings.md`.
+//!
+//! - `changes`: takes a client's command to a quorum.
+//! - `repair`: updates nodes that have missed a change.
+//! - `exchange`, `wire`: both sides of a connection between two nodes.
+//! - `file`: this node's saved copy.
+
+mod changes;
+mod exchange;
+mod file;
+mod repair;
+mod wire;
+
+use crate::ControlError;
+use crate::membership::NodeLinks;
+use file::SettingsFile;
+use holdfast_executor::config::Config;
+use holdfast_executor::mailbox::ExecutorHandle;
+use holdfast_executor::requests::{RestoreSettings, SetSettingsStanding};
+use holdfast_executor::shared_settings::{Feed, Standing};
+use holdfast_ids::NodeId;
+use holdfast_raft_log::disk::Disk;
+use holdfast_raft_log::{Group, RaftServer, spawn};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// What the cluster bus and the configuration say. The bus only selects the nodes to talk to: each
+/// must still authenticate.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct View {
+    pub me: NodeId,
+    pub has_slots: bool,
+    /// All other nodes.
+    pub others: BTreeSet<NodeId>,
+    /// The other nodes that are durable and responsive.
+    pub reachable: BTreeSet<NodeId>,
+    /// `replicate-settings`.
+    pub is_enabled: bool,
+    /// `durability-timeout`.
+    pub timeout: Duration,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// Whether this node's logs are open, so that their members are known.
+    is_started: bool,
+    /// The digest of each node's map at the last exchange with it.
+    digests: BTreeMap<NodeId, [u8; 20]>,
+}
+
+pub(crate) struct Replicator {
+    pub feed: Arc<Feed>,
+    executor: ExecutorHandle,
+    server: RaftServer,
+    links: NodeLinks,
+    /// The length of `durable-nodes` at startup, or 0 in a cluster.
+    server_nodes: usize,
+    file: tokio::sync::Mutex<SettingsFile>,
+    /// What the executor was last told.
+    standing: tokio::sync::Mutex<Standing>,
+    progress: Mutex<Progress>,
+}
+
+impl Replicator {
+    /// Queues the saved settings for the executor, which applies them before it accepts clients.
+    pub async fn restore(
+        config: &Config,
+        disk: &Arc<dyn Disk>,
+        executor: &ExecutorHandle,
+        server: &RaftServer,
+        links: &NodeLinks,
+    ) -> Result<(), ControlError> {
+        let (file, state) =
+            SettingsFile::open(disk.clone(), config.raft_dir().join("settings")).await?;
+        let feed = Arc::new(Feed::default());
+        executor
+            .begin_now(RestoreSettings(feed.clone(), state))
+            .await
+            .map(drop)?;
+        let replicator = Arc::new(Replicator {
+            feed,
+            executor: executor.clone(),
+            server: server.clone(),
+            links: links.clone(),
+            server_nodes: config.server_nodes().len(),
+            file: tokio::sync::Mutex::new(file),
+            standing: Default::default(),
+            progress: Mutex::default(),
+        });
+        replicator.links.set_replicator(&replicator);
+        spawn(replicator.serve_changes());
+        Ok(())
+    }
+
+    /// Starts exchanging settings, and waits for the changes that this node has missed. Call it
+    /// once the node's logs are open.
+    pub async fn start(self: Arc<Self>) {
+        // The executor has restored the saved settings by the time that it responds.
+        self.update_standing().await;
+        self.progress().is_started = true;
+        spawn(self.clone().accept(self.server.settings()));
+        self.clone().catch_up().await;
+        spawn(self.repair());
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_cluster(&self) -> bool {
+        self.server_nodes == 0
+    }
+
+    /// Returns the logs that this node still belongs to.
+    fn groups(&self) -> Vec<Group> {
+        let mut groups = self.server.groups();
+        groups.retain(|group| !group.is_stopping() && !group.status().removed);
+        groups
+    }
+
+    /// Returns the other members of this node's logs.
+    fn members(&self, view: &View) -> BTreeSet<NodeId> {
+        let groups = self.groups();
+        let names = groups.iter().flat_map(Group::member_names);
+        names.filter(|node| *node != view.me).collect()
+    }
+
+    /// Returns the nodes to send settings to. The bus of a durable server can also list nodes that
+    /// it has not admitted.
+    fn peers(&self, view: &View) -> BTreeSet<NodeId> {
+        let mut peers = self.members(view);
+        if self.is_cluster() {
+            peers.extend(&view.reachable);
+        }
+        peers
+    }
+
+    /// Updates the executor's view of this node's place in the system. Returns whether the node has
+    /// joined one.
+    async fn update_standing(&self) -> bool {
+        let mut told = self.standing.lock().await;
+        let view = self.links.settings_view();
+        let mut others = self.members(&view);
+        let has_members = !others.is_empty();
+        others.extend(&view.others);
+        self.progress()
+            .digests
+            .retain(|node, _| others.contains(node));
+        let has_met = told.is_attached
+            || !self.progress().digests.is_empty()
+            || !self.feed.latest().state.map.is_empty();
+        let is_attached = has_members
+            || match self.is_cluster() {
+                true => view.has_slots || has_met && !others.is_empty(),
+                false => self.server_nodes == 1,
+            };
+        let standing = Standing {
+            me: view.me,
+            is_attached,
+            others,
+        };
+        if *told != standing {
+            // Fails only if the process is shutting down.
+            let _ = self
+                .executor
+                .run_now(SetSettingsStanding(standing.clone()))
+                .await;
+            *told = standing;
+        }
+        is_attached
+    }
+
+    /// Returns whether the current settings are on disk, after saving them if necessary.
+    async fn save(self: &Arc<Self>) -> bool {
+        // A separate task keeps the writes in order even if the caller times out.
+        let this = self.clone();
+        let saving = spawn(async move { this.file.lock().await.save(&this.feed).await });
+        saving.await.unwrap_or(false)
+    }
+}
