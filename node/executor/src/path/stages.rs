@@ -150,7 +150,13 @@ impl Executor {
         }
         // Check authentication first, so that unauthenticated clients cannot probe which commands
         // exist.
-        if !client.is_authenticated && !flags.has(Flags::NO_AUTH) && !self.access.needs_no_login() {
+        if !client.is_authenticated
+            && !flags.has(Flags::NO_AUTH)
+            && !self.access.needs_no_login()
+            && !self
+                .access
+                .log_in_by_config_set(&mut self.core, id, entry, argv)
+        {
             return self.end_rejected(attempt, NO_AUTH);
         }
         if !entry.subs.is_empty() && argv.len() > 1 {

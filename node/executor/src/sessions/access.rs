@@ -9,7 +9,7 @@ use crate::table::{Entry, Table};
 use holdfast_acl::{
     Consequences, Context, Denied, Event, Log, PasswordHash, Request, User, UserId, Users, Why,
 };
-use holdfast_config::{Config, plain_text, quote};
+use holdfast_config::{Config, is_sensitive, plain_text, quote};
 use holdfast_engine::Key;
 use holdfast_engine::sha1::sha1;
 use std::cell::OnceCell;
@@ -96,6 +96,31 @@ impl Access {
             && core.now.mono_ms() < *until_ms
             && former.iter().any(|it| it.matches(&hash));
         is_valid.then_some(UserId::DEFAULT)
+    }
+
+    /// Accepts a `CONFIG SET` that contains the default user's password in place of `AUTH`, shortly
+    /// after another node has set the first password. A script that sets it on each node in turn
+    /// does not expect to need it yet.
+    #[cold]
+    pub(crate) fn log_in_by_config_set(
+        &self,
+        core: &mut Core,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+    ) -> bool {
+        let grace = self.grace.as_ref();
+        let was_open = grace
+            .is_some_and(|(former, until_ms)| former.is_empty() && core.now.mono_ms() < *until_ms);
+        let has_password = |pair: &[&[u8]]| {
+            is_sensitive(pair[0]) && self.users.authenticate(b"default", pair[1]).is_some()
+        };
+        let is_valid =
+            was_open && entry.full_name == "config|set" && argv.chunks_exact(2).any(has_password);
+        if is_valid {
+            core.conns[id].auth.log_in(UserId::DEFAULT);
+        }
+        is_valid
     }
 
     pub(crate) fn set_node_keys(&mut self, core: &Core, keys: BTreeMap<Vec<u8>, PasswordHash>) {

@@ -328,6 +328,7 @@ fn a_replica_with_the_wrong_password_stays_in_its_shard() {
     let (mut cluster, [primary, replica, other]) = lone_primary(["data", "data"]);
     cluster.replicate(replica, primary);
     let mut there = cluster.client(other);
+    there.ok("CONFIG SET replicate-settings no");
     there.ok("ACL SETUSER open on nopass +psync");
     there.ok("CONFIG SET requirepass secret");
     let mut asking = cluster.client(replica);

@@ -1,0 +1,312 @@
+//! Tests for users and directives that are replicated between durable nodes, and for passwords from
+//! files.
+
+use crate::harness::client::words;
+use crate::harness::{Client, Cluster, NodeRef};
+use std::fs;
+
+/// Runs commands, separated by `; `, on a new connection. Returns the last reply.
+fn reply(cluster: &Cluster, node: NodeRef, commands: &str) -> String {
+    let Ok(mut client) = Client::connect(cluster.port(node)) else {
+        return String::new();
+    };
+    let mut last = String::new();
+    for line in commands.split("; ") {
+        last = client
+            .try_run(line)
+            .map(|it| words(&it))
+            .unwrap_or_default();
+    }
+    last
+}
+
+#[track_caller]
+fn check(cluster: &Cluster, nodes: &[NodeRef], commands: &str, expected: &str) {
+    for node in nodes {
+        let reply = reply(cluster, *node, commands);
+        assert!(reply.contains(expected), "{commands}: {reply}");
+    }
+}
+
+#[track_caller]
+fn wait(cluster: &mut Cluster, nodes: &[NodeRef], commands: &str, expected: &str) {
+    cluster.wait(&format!("{commands} to answer {expected}"), |cluster| {
+        nodes
+            .iter()
+            .all(|node| reply(cluster, *node, commands).contains(expected))
+    });
+}
+
+fn restart(cluster: &mut Cluster, nodes: &[NodeRef]) {
+    nodes.iter().for_each(|node| cluster.kill(*node));
+    nodes.iter().for_each(|node| cluster.spawn(*node));
+}
+
+fn config_file(cluster: &Cluster, node: NodeRef) -> std::path::PathBuf {
+    cluster
+        .dir()
+        .join(format!("node-{}.conf", cluster.port(node)))
+}
+
+#[test]
+fn changes_reach_all_nodes_and_survive_restarts_and_lost_disks() {
+    let (mut cluster, all @ [a, b, witness]) = Cluster::durable_server();
+    check(
+        &cluster,
+        &[witness],
+        "ACL SETUSER shop on >hunter2 ~* +@all",
+        "OK",
+    );
+    check(&cluster, &[b], "CONFIG SET maxmemory 1g timeout 900", "OK");
+    check(&cluster, &all, "AUTH shop hunter2", "OK");
+    check(&cluster, &all, "CONFIG GET maxmemory", "1000000000");
+    check(&cluster, &[a, witness], "CONFIG GET timeout", "timeout 0");
+    check(&cluster, &[a], "CONFIG SET maxmemory 2g timeout x", "ERR");
+    check(
+        &cluster,
+        &[b],
+        "MULTI; ACL SETUSER temp on nopass +@all; EXEC",
+        "OK",
+    );
+    wait(&mut cluster, &all, "AUTH temp x", "OK");
+
+    // A deletion closes connections everywhere, and a node that has missed it does not undo it.
+    let mut temp = cluster.client(b);
+    temp.ok("AUTH temp x");
+    cluster.kill(witness);
+    check(&cluster, &[a], "AUTH temp x; ACL DELUSER temp", "1");
+    assert!(temp.try_run("PING").is_err());
+    let file = cluster.node_dir(a).join("raft/settings");
+    assert!(!fs::read_to_string(&file).unwrap().contains("hunter2"));
+    fs::write(file, "damaged").unwrap();
+    restart(&mut cluster, &all);
+    wait(&mut cluster, &all, "PING", "PONG");
+    wait(&mut cluster, &all, "AUTH temp x", "WRONGPASS");
+
+    for node in all {
+        cluster.kill(node);
+        cluster.wipe(node);
+        cluster.start(node);
+        check(&cluster, &[node], "AUTH shop hunter2", "OK");
+        check(&cluster, &[node], "CONFIG GET maxmemory", "1000000000");
+    }
+}
+
+#[test]
+fn scripts_may_send_the_same_command_to_each_node() {
+    let (cluster, all @ [a, b, witness]) = Cluster::durable_server();
+    check(
+        &cluster,
+        &all,
+        "ACL SETUSER u on >one >two ~a allkeys (~b +get)",
+        "OK",
+    );
+    check(&cluster, &all, "ACL SETUSER u <one", "OK");
+    check(&cluster, &[a], "ACL SETUSER u <typo", "does not exist");
+    assert_eq!(reply(&cluster, b, "ACL LIST").matches("(~b").count(), 1);
+
+    check(&cluster, &[a], "CONFIG SET requirepass old", "OK");
+    check(&cluster, &all, "GET k", "NOAUTH");
+    check(&cluster, &all, "CONFIG SET requirepass other", "NOAUTH");
+    check(&cluster, &[b, witness], "CONFIG SET requirepass old", "OK");
+    check(&cluster, &all, "AUTH old; CONFIG SET requirepass new", "OK");
+    check(&cluster, &all, "AUTH old", "WRONGPASS");
+    check(&cluster, &all, "AUTH new", "OK");
+}
+
+#[test]
+fn only_local_changes_work_without_a_quorum() {
+    let (mut cluster, [a, b, witness]) = Cluster::durable_server();
+    cluster.kill(b);
+    cluster.kill(witness);
+    check(&cluster, &[a], "CONFIG SET timeout 900", "OK");
+    check(
+        &cluster,
+        &[a],
+        "CONFIG SET timeout 5 maxmemory 1g",
+        "nothing was changed",
+    );
+    check(
+        &cluster,
+        &[a],
+        "CONFIG GET timeout maxmemory",
+        "maxmemory 0 timeout 900",
+    );
+    check(
+        &cluster,
+        &[a],
+        "CONFIG SET replicate-settings no; CONFIG SET maxmemory 1g",
+        "OK",
+    );
+    cluster.start_all();
+    check(&cluster, &[b], "CONFIG GET maxmemory", "maxmemory 0");
+    check(&cluster, &[b], "CONFIG SET maxmemory 2g", "OK");
+    check(&cluster, &[a], "CONFIG GET maxmemory", "1000000000");
+    check(&cluster, &[a], "CONFIG SET replicate-settings yes", "OK");
+    wait(&mut cluster, &[a], "CONFIG GET maxmemory", "2000000000");
+}
+
+#[test]
+fn only_an_edited_file_overrides_the_replicated_value() {
+    let mut cluster = Cluster::new().common("maxmemory 1g");
+    let all @ [a, _, witness] = cluster.add_durable_server();
+    check(
+        &cluster,
+        &[witness],
+        "CONFIG SET maxmemory 2g; CONFIG REWRITE",
+        "OK",
+    );
+    check(&cluster, &[a], "CONFIG SET maxmemory 3g", "OK");
+    // The test kit replaces the file at each start, so repeat what the rewrite has written.
+    for (file, expected) in [("2g", "3000000000"), ("4g", "4000000000")] {
+        cluster.configure(witness, &format!("maxmemory {file}"));
+        restart(&mut cluster, &[witness]);
+        wait(&mut cluster, &all, "CONFIG GET maxmemory", expected);
+    }
+
+    let users = cluster.dir().join("users.acl");
+    fs::write(&users, "").unwrap();
+    cluster.configure(witness, &format!("aclfile {}", users.display()));
+    restart(&mut cluster, &[witness]);
+    cluster.wait_answers(witness);
+    fs::write(&users, "user shop on >one").unwrap();
+    check(&cluster, &[witness], "ACL LOAD", "OK");
+    check(&cluster, &all, "AUTH shop one", "OK");
+    check(&cluster, &[a], "ACL SETUSER shop >two", "OK");
+    restart(&mut cluster, &[witness]);
+    wait(&mut cluster, &all, "AUTH shop two", "OK");
+    fs::write(&users, "").unwrap();
+    restart(&mut cluster, &[witness]);
+    wait(&mut cluster, &all, "AUTH shop two", "WRONGPASS");
+}
+
+#[test]
+fn shards_keep_working_together_after_the_password_was_rotated() {
+    let mut cluster = Cluster::new();
+    let old = [
+        "durability quorum",
+        "cluster-pass-on yes",
+        "requirepass old",
+        "primaryauth old",
+    ];
+    let all @ [a, b, new] = [(); 3].map(|()| cluster.add_node(&old));
+    restart(&mut cluster, &[a, b]);
+    wait(
+        &mut cluster,
+        &[a],
+        "AUTH old; CLUSTER ADDSLOTSRANGE 0 8191",
+        "OK",
+    );
+    wait(
+        &mut cluster,
+        &[b],
+        "AUTH old; CLUSTER ADDSLOTSRANGE 8192 16383",
+        "OK",
+    );
+    let meet = format!("CLUSTER MEET 127.0.0.1 {}", cluster.port(a));
+    check(&cluster, &[b], &format!("AUTH old; {meet}"), "OK");
+    wait(
+        &mut cluster,
+        &[a, b],
+        "AUTH old; CLUSTER INFO",
+        "cluster_state:ok",
+    );
+    check(&cluster, &[a], "AUTH old; ACL SETUSER default >new", "OK");
+    check(&cluster, &[a, b], "AUTH old", "OK");
+    wait(&mut cluster, &[a, b], "AUTH new", "OK");
+
+    // One shard misses the end of the rotation, and both restart with their old files.
+    cluster.kill(b);
+    check(&cluster, &[a], "AUTH new; ACL SETUSER default <old", "OK");
+    check(&cluster, &[a], "AUTH new; CONFIG SET maxmemory 1g", "OK");
+    restart(&mut cluster, &[a, b]);
+    wait(&mut cluster, &[a, b], "AUTH old", "WRONGPASS");
+    wait(&mut cluster, &[a, b], "AUTH new; SET b value", "OK");
+    let target = reply(&cluster, b, "AUTH new; CLUSTER MYID");
+    let migrate = format!("AUTH new; CLUSTER MIGRATESLOTS SLOTSRANGE 3300 3300 NODE {target}");
+    wait(&mut cluster, &[a], &migrate, "OK");
+    wait(
+        &mut cluster,
+        &[a],
+        "AUTH new; CLUSTER GETSLOTMIGRATIONS",
+        "success",
+    );
+
+    // A new node gets nothing with the retired password, and does not override the cluster.
+    cluster.spawn(new);
+    wait(
+        &mut cluster,
+        &[new],
+        "AUTH old; CONFIG SET maxmemory 2g",
+        "OK",
+    );
+    check(&cluster, &[new], &format!("AUTH old; {meet}"), "OK");
+    wait(
+        &mut cluster,
+        &[a, b],
+        "AUTH new; CLUSTER INFO",
+        "cluster_known_nodes:3",
+    );
+    check(
+        &cluster,
+        &[a],
+        "AUTH new; ACL SETUSER shop on >secret",
+        "OK",
+    );
+    check(&cluster, &[new], "AUTH shop secret", "WRONGPASS");
+    check(
+        &cluster,
+        &[new],
+        "AUTH old; CONFIG SET primaryauth new",
+        "OK",
+    );
+    wait(&mut cluster, &all, "AUTH shop secret", "OK");
+    check(
+        &cluster,
+        &all,
+        "AUTH new; CONFIG GET maxmemory",
+        "1000000000",
+    );
+
+    // A node that was removed no longer changes the cluster.
+    let id = reply(&cluster, new, "AUTH new; CLUSTER MYID");
+    check(&cluster, &[new], "AUTH new; CLUSTER RESET HARD", "OK");
+    check(
+        &cluster,
+        &[a],
+        &format!("AUTH new; CLUSTER FORGET {id}"),
+        "OK",
+    );
+    check(&cluster, &[new], "AUTH new; ACL DELUSER shop", "1");
+    check(&cluster, &[a, b], "AUTH shop secret", "OK");
+    let saved = fs::read_to_string(cluster.node_dir(new).join("raft/settings")).unwrap();
+    assert!(!saved.contains("maxmemory"), "{saved}");
+}
+
+#[test]
+fn passwords_come_from_a_file_and_stay_there() {
+    let mut cluster = Cluster::new();
+    let file = cluster.dir().join("password");
+    let lines = ["requirepass", "primaryauth"].map(|it| format!("{it}-file {}", file.display()));
+    let node = cluster.add_node(&[&lines[0], &lines[1]]);
+    fs::write(&file, "\n").unwrap();
+    cluster.spawn(node);
+    assert!(!cluster.wait_end(node).success());
+    assert!(cluster.log(node).contains("contains no password"));
+
+    fs::write(&file, "hunter2\r\nhunter3\n").unwrap();
+    restart(&mut cluster, &[node]);
+    wait(&mut cluster, &[node], "PING", "NOAUTH");
+    check(
+        &cluster,
+        &[node],
+        "AUTH hunter3; CONFIG GET primaryauth",
+        "hunter2",
+    );
+    check(&cluster, &[node], "AUTH hunter2; CONFIG REWRITE", "OK");
+    let text = fs::read_to_string(config_file(&cluster, node)).unwrap();
+    assert!(
+        !text.contains("hunter") && !text.contains("user default"),
+        "{text}"
+    );
+}
