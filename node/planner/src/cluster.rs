@@ -6,7 +6,7 @@
 use crate::Observation;
 use crate::lock::Operation;
 use crate::report::{DOWN, LogReport, Member, NodeReport, Peer, READY};
-use crate::report::{join_address, split_address};
+use crate::report::{join_address, listed_address, split_address};
 use holdfast_ids::SlotSet;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -196,6 +196,11 @@ impl Cluster {
                     ..Peer::default()
                 };
                 self.add_node(None, peer, None, false);
+                // The cluster bus may not know what kind of node a silent member is.
+                if let Some(node) = self.nodes.get_mut(&member.id).filter(|it| !it.answers()) {
+                    node.peer.is_durable = true;
+                    node.peer.is_witness |= member.is_witness;
+                }
             }
         }
         self.shards = shards;
@@ -356,6 +361,18 @@ impl Cluster {
                 return found;
             }
         }
+    }
+
+    /// Returns the addresses in a server's `durable-nodes` that belong to no known node. If there
+    /// are as many nodes as entries, the observer merely knows them by other addresses.
+    pub fn absent(&self) -> BTreeSet<&str> {
+        let lists = self
+            .reports()
+            .filter(|it| !it.is_cluster)
+            .map(|it| &it.durable_nodes);
+        let entries = lists.filter(|it| it.len() > self.nodes.len()).flatten();
+        let addresses = entries.map(|entry| listed_address(entry));
+        addresses.filter(|it| self.find(it).is_none()).collect()
     }
 
     /// Returns the latest operation that any node knows of.

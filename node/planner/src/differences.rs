@@ -23,10 +23,15 @@ impl Difference<'_> {
 /// Compares those of `nodes` that have reported their settings. A directive is compared only among
 /// the nodes that report it, because that depends on their version and role.
 pub fn differences<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<Difference<'a>> {
-    let nodes = nodes.into_iter().filter_map(|it| Some((it, &it.report.as_ref()?.settings)));
+    let nodes = nodes
+        .into_iter()
+        .filter_map(|it| Some((it, &it.report.as_ref()?.settings)));
     let mut nodes: Vec<_> = nodes.filter(|(_, settings)| !settings.is_empty()).collect();
     nodes.sort_by_key(|&(node, _)| &node.name);
-    let names: BTreeSet<_> = nodes.iter().flat_map(|(_, settings)| settings.keys()).collect();
+    let names: BTreeSet<_> = nodes
+        .iter()
+        .flat_map(|(_, settings)| settings.keys())
+        .collect();
     let compare = |name: &'a String| {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for &(node, settings) in &nodes {

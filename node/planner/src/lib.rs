@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 pub mod cluster;
+pub mod differences;
 pub mod edit;
 pub mod lock;
 pub mod observation;
@@ -20,6 +21,7 @@ pub mod plan;
 pub mod redundancy;
 pub mod report;
 pub mod shape;
+pub mod status;
 pub mod step;
 
 #[cfg(test)]
@@ -30,4 +32,5 @@ pub use observation::{Observation, Probe};
 pub use plan::{Next, next_step};
 pub use report::NodeReport;
 pub use shape::Shape;
+pub use status::Status;
 pub use step::Step;

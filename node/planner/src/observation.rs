@@ -49,7 +49,12 @@ impl Observation {
         while let Some(&(_, report)) = found.get(next) {
             let members = report.logs.iter().flat_map(|log| &log.members);
             let peers = report.peers.iter().map(|peer| &peer.id);
+            // A listed node that has not joined, or has data of its own, is on no member's bus.
+            let entries = report.durable_nodes.iter().filter(|_| !report.is_cluster);
+            let listed = entries.filter_map(|entry| self.report_at(listed_address(entry)));
+            let listed = listed.filter(|it| it.me.is_durable && !it.is_cluster);
             let known = peers.chain(members.map(|member| &member.id));
+            let known = known.chain(listed.map(|it| &it.me.id));
             found.extend(known.filter_map(|id| unvisited.remove(id)));
             next += 1;
         }

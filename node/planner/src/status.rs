@@ -158,12 +158,16 @@ impl Status {
         let operation = system::operation(cluster);
         let mut problems = system::silence(cluster);
         if problems.is_empty() {
+            problems.extend(system::formation(&view));
             problems.extend(shards::problems(&view));
             problems.extend(nodes.iter().flat_map(|node| nodes::problems(&view, node)));
             problems.extend(system::problems(&view, operation.as_ref()));
         }
         problems.sort_by_key(|problem| Reverse(problem.severity));
-        let shards = view.shards.iter().map(|shard| shards::describe(&view, shard, &problems));
+        let shards = view
+            .shards
+            .iter()
+            .map(|shard| shards::describe(&view, shard, &problems));
         let shards: Vec<_> = shards.collect();
         let served = shards.iter().filter(|it| it.is_serving).map(|it| it.slots);
         let mut status = Status {
@@ -192,7 +196,10 @@ impl Status {
             slots => format!("{slots} of {SLOTS} slots are served"),
         };
         let owners = self.shards.iter().filter(|shard| shard.slots > 0);
-        match (self.verdict, owners.map(|shard| shard.can_lose).min().flatten()) {
+        match (
+            self.verdict,
+            owners.map(|shard| shard.can_lose).min().flatten(),
+        ) {
             (Verdict::Healthy, None | Some(0)) => served,
             (Verdict::Healthy, Some(1)) => format!("{served}; any one node can fail"),
             (Verdict::Healthy, Some(count)) => format!("{served}; any {count} nodes can fail"),
@@ -232,7 +239,11 @@ impl Severity {
     }
 
     fn warning_if(is_risk: bool) -> Severity {
-        if is_risk { Severity::Warning } else { Severity::Note }
+        if is_risk {
+            Severity::Warning
+        } else {
+            Severity::Note
+        }
     }
 }
 
@@ -262,7 +273,10 @@ impl<'a> View<'a> {
     }
 
     fn shards_of(&self, id: &str) -> impl Iterator<Item = &'a Shard> {
-        self.shards.iter().copied().filter(move |it| it.member(id).is_some())
+        self.shards
+            .iter()
+            .copied()
+            .filter(move |it| it.member(id).is_some())
     }
 
     /// Returns how messages refer to a shard.
@@ -281,7 +295,11 @@ fn percent(part: u64, whole: u64) -> Option<u64> {
 /// Joins the first few items, and counts the others.
 pub fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items = items.into_iter();
-    let first: Vec<_> = items.by_ref().take(LISTED_MAX).map(|it| it.to_string()).collect();
+    let first: Vec<_> = items
+        .by_ref()
+        .take(LISTED_MAX)
+        .map(|it| it.to_string())
+        .collect();
     match items.count() {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),

@@ -15,20 +15,35 @@ const FULL_PERCENT: u64 = 90;
 /// A nearly full disk is no risk while it has this much space, plus room for two snapshots.
 const DISK_RESERVE_BYTES: u64 = 2 << 30;
 
-pub(super) const LOGIN_REMEDY: &str =
-    "Check --user and --password, or HOLDFAST_PASSWORD. The user must be allowed to run HOLDFAST \
+pub(super) const LOGIN_REMEDY: &str = "Check --user and --password, or HOLDFAST_PASSWORD. The user must be allowed to run HOLDFAST \
      REPORT on every node.";
 
 /// Returns whether `error` is a rejected login. Such an error can contain a user name.
 pub(super) fn is_denial(error: &str) -> bool {
-    ["NOAUTH", "WRONGPASS", "NOPERM", "ERR AUTH"].iter().any(|code| error.contains(code))
+    ["NOAUTH", "WRONGPASS", "NOPERM", "ERR AUTH"]
+        .iter()
+        .any(|code| error.contains(code))
 }
 
 pub(super) fn describe(view: &View<'_>) -> Vec<NodeStatus> {
-    let mut nodes: Vec<_> = view.cluster.nodes.values().map(|it| describe_one(view, it)).collect();
+    let mut nodes: Vec<_> = view
+        .cluster
+        .nodes
+        .values()
+        .map(|it| describe_one(view, it))
+        .collect();
     nodes.sort_by_cached_key(|node| {
-        let shard = view.shards.iter().position(|it| it.member(&node.id).is_some());
-        (shard.is_none(), node.role == Role::Witness, shard, node.role, node.name.clone())
+        let shard = view
+            .shards
+            .iter()
+            .position(|it| it.member(&node.id).is_some());
+        (
+            shard.is_none(),
+            node.role == Role::Witness,
+            shard,
+            node.role,
+            node.name.clone(),
+        )
     });
     nodes
 }
@@ -44,7 +59,10 @@ fn describe_one(view: &View<'_>, node: &Node) -> NodeStatus {
         Some(_) => Role::Replica,
     };
     let state = state(view, node, &shards);
-    let silences = view.cluster.reports().filter_map(|it| it.peer(id)?.silent_ms);
+    let silences = view
+        .cluster
+        .reports()
+        .filter_map(|it| it.peer(id)?.silent_ms);
     let usage = node.report.as_ref().map(|report| &report.usage);
     NodeStatus {
         id: id.into(),
@@ -54,15 +72,27 @@ fn describe_one(view: &View<'_>, node: &Node) -> NodeStatus {
         zone: node.peer.zone.clone(),
         state: state.into(),
         down_ms: (state == DOWN).then(|| silences.min()).flatten(),
-        lag: shards.iter().filter_map(|shard| shard.member(id)?.lag).max(),
+        lag: shards
+            .iter()
+            .filter_map(|shard| shard.member(id)?.lag)
+            .max(),
         memory_percent: usage.filter(|_| role != Role::Witness).and_then(|it| {
             let limits = [it.maxmemory_bytes, it.system_memory_bytes].into_iter();
-            limits.filter_map(|limit| percent(it.memory_bytes, limit)).max()
+            limits
+                .filter_map(|limit| percent(it.memory_bytes, limit))
+                .max()
         }),
         disk_percent: usage.and_then(|it| {
-            percent(it.disk_bytes.saturating_sub(it.disk_available_bytes), it.disk_bytes)
+            percent(
+                it.disk_bytes.saturating_sub(it.disk_available_bytes),
+                it.disk_bytes,
+            )
         }),
-        version: node.report.as_ref().map(|it| it.version.clone()).unwrap_or_default(),
+        version: node
+            .report
+            .as_ref()
+            .map(|it| it.version.clone())
+            .unwrap_or_default(),
         usage: usage.cloned(),
     }
 }
@@ -86,7 +116,10 @@ fn state<'a>(view: &View<'a>, node: &'a Node, shards: &[&'a Shard]) -> &'a str {
     match report.condition.as_str() {
         READY | "joining" if shards.is_empty() && view.is_cluster => UNUSED,
         READY if shards.is_empty() => "joining",
-        READY => match led.map(|it| cluster.condition(it, id)).find(|it| *it != READY) {
+        READY => match led
+            .map(|it| cluster.condition(it, id))
+            .find(|it| *it != READY)
+        {
             Some(DOWN) => "isolated",
             Some(condition) => condition,
             None => UP,
@@ -108,8 +141,14 @@ pub(super) fn explain(state: &str) -> (&'static str, &'static str) {
         "indexing" => ("is building a search index", WAIT),
         "replacing" => ("replaces a node that still votes", WAIT),
         "stopping" => ("is shutting down", "Start it again when it has exited."),
-        "behind" => ("is behind its primary", "If it does not catch up, check its disk and network."),
-        "busy" => ("is blocked by a command or script", "Wait, or run SCRIPT KILL on it."),
+        "behind" => (
+            "is behind its primary",
+            "If it does not catch up, check its disk and network.",
+        ),
+        "busy" => (
+            "is blocked by a command or script",
+            "Wait, or run SCRIPT KILL on it.",
+        ),
         "joining" => (
             "has not finished joining",
             "Copying the data takes time. If there is no progress, check its server log, and that \
@@ -138,10 +177,19 @@ pub(super) fn explain(state: &str) -> (&'static str, &'static str) {
 
 pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
     let report = view.cluster.report(&node.id);
-    let resources = report.into_iter().flat_map(|it| [memory(view, node, it), disk(node, it)]);
-    let found = [availability(view, node)].into_iter().chain(resources).flatten();
+    let resources = report
+        .into_iter()
+        .flat_map(|it| [memory(view, node, it), disk(node, it)]);
+    let found = [availability(view, node)]
+        .into_iter()
+        .chain(resources)
+        .flatten();
     let located = found.map(|problem| Problem {
-        shard: node.shards.first().filter(|_| node.shards.len() == 1).cloned(),
+        shard: node
+            .shards
+            .first()
+            .filter(|_| node.shards.len() == 1)
+            .cloned(),
         node: Some(node.name.clone()),
         ..problem
     });
@@ -181,9 +229,15 @@ fn down(view: &View<'_>, node: &NodeStatus) -> Problem {
         None if split_address(name).is_some() => format!("{name} is down"),
         None => format!("node {name} is down, and its address is unknown or used by another node"),
     };
-    let is_voter = shards.iter().any(|shard| shard.voters().any(|it| it.id == node.id));
+    let is_voter = shards
+        .iter()
+        .any(|shard| shard.voters().any(|it| it.id == node.id));
     if !view.is_cluster && !is_voter {
-        return Note.problem("node_down", text, "It has no vote. Start it unless it was replaced.");
+        return Note.problem(
+            "node_down",
+            text,
+            "It has no vote. Start it unless it was replaced.",
+        );
     }
     let remedy = if shards.iter().any(|it| it.primary.is_none()) {
         "Start it, and keep its directory: it may have the only copy of some writes.".into()
@@ -207,7 +261,12 @@ fn memory(view: &View<'_>, node: &NodeStatus, report: &NodeReport) -> Option<Pro
         }
         None => {
             let severity = Severity::warning_if(!report.is_derived);
-            (severity, used(usage.maxmemory_bytes)?, "maxmemory", "Raise maxmemory")
+            (
+                severity,
+                used(usage.maxmemory_bytes)?,
+                "maxmemory",
+                "Raise maxmemory",
+            )
         }
     };
     let other = match view.is_cluster {
@@ -219,11 +278,18 @@ fn memory(view: &View<'_>, node: &NodeStatus, report: &NodeReport) -> Option<Pro
 }
 
 fn disk(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
-    let used = node.disk_percent.filter(|it| *it >= FULL_PERCENT && node.state != "disk_full")?;
-    let spare = report.usage.disk_available_bytes.saturating_sub(DISK_RESERVE_BYTES);
-    Some(Severity::warning_if(spare / 2 <= report.usage.dataset_bytes).problem(
-        "low_disk",
-        format!("the disk of {} is {used}% full", node.name),
-        "Free disk space. Logs also grow while another node of the shard is down.",
-    ))
+    let used = node
+        .disk_percent
+        .filter(|it| *it >= FULL_PERCENT && node.state != "disk_full")?;
+    let spare = report
+        .usage
+        .disk_available_bytes
+        .saturating_sub(DISK_RESERVE_BYTES);
+    Some(
+        Severity::warning_if(spare / 2 <= report.usage.dataset_bytes).problem(
+            "low_disk",
+            format!("the disk of {} is {used}% full", node.name),
+            "Free disk space. Logs also grow while another node of the shard is down.",
+        ),
+    )
 }

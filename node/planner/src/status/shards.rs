@@ -9,24 +9,45 @@ use holdfast_ids::SlotSet;
 use std::collections::BTreeSet;
 
 /// The conditions in which a primary rejects or delays all writes.
-const BLOCKING: [&str; 6] = ["busy", "disk_error", "disk_full", "loading", "no_quorum", "repairing"];
+const BLOCKING: [&str; 6] = [
+    "busy",
+    "disk_error",
+    "disk_full",
+    "loading",
+    "no_quorum",
+    "repairing",
+];
 
 pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> ShardStatus {
     let cluster = view.cluster;
     let is_serving = outage(view, shard).is_none();
-    let slots = if view.is_cluster { shard.slots.clone() } else { SlotSet::full() };
+    let slots = if view.is_cluster {
+        shard.slots.clone()
+    } else {
+        SlotSet::full()
+    };
     let voters = Voters::current(cluster, shard);
-    let has_zones = shard.voters().any(|it| !cluster.nodes[&it.id].peer.zone.is_empty());
-    let has_count = shard.data_members().any(|it| cluster.report(&it.id).is_some());
+    let has_zones = shard
+        .voters()
+        .any(|it| !cluster.nodes[&it.id].peer.zone.is_empty());
+    let has_count = shard
+        .data_members()
+        .any(|it| cluster.report(&it.id).is_some());
     let members = shard.log.members.iter();
     ShardStatus {
         id: shard.id.clone(),
         name: shard.name().into(),
-        verdict: Verdict::of(problems.iter().filter(|it| it.shard.as_deref() == Some(shard.name()))),
+        verdict: Verdict::of(
+            problems
+                .iter()
+                .filter(|it| it.shard.as_deref() == Some(shard.name())),
+        ),
         is_durable: shard.is_durable,
         is_serving,
         primary: cluster.primary(shard).map(|node| node.name.clone()),
-        nodes: members.map(|it| cluster.nodes[&it.id].name.clone()).collect(),
+        nodes: members
+            .map(|it| cluster.nodes[&it.id].name.clone())
+            .collect(),
         slots: slots.len(),
         ranges: slots.ranges().collect(),
         keys: has_count.then(|| cluster.keys(shard)),
@@ -41,8 +62,13 @@ pub(super) fn problems(view: &View<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for shard in &view.shards {
         let service = outage(view, shard).or_else(|| redundancy(view, shard));
-        let placement = Domain::ALL.into_iter().filter_map(|it| placement(view, shard, it));
-        let found = service.into_iter().chain(placement).chain(unfinished_work(view, shard));
+        let placement = Domain::ALL
+            .into_iter()
+            .filter_map(|it| placement(view, shard, it));
+        let found = service
+            .into_iter()
+            .chain(placement)
+            .chain(unfinished_work(view, shard));
         problems.extend(found.map(|problem| Problem {
             shard: Some(shard.name().into()),
             ..problem
@@ -54,21 +80,36 @@ pub(super) fn problems(view: &View<'_>) -> Vec<Problem> {
 /// Returns why the shard does not serve.
 fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     let cluster = view.cluster;
-    let severity = if view.is_cluster && shard.slots.is_empty() { Warning } else { Critical };
+    let severity = if view.is_cluster && shard.slots.is_empty() {
+        Warning
+    } else {
+        Critical
+    };
     let found = |kind, text: &str, remedy: &str| {
         Some(severity.problem(kind, format!("{} {text}", view.subject(shard)), remedy))
     };
     let recovery = |section| {
-        let section = if view.is_cluster { section } else { "A durable server" };
+        let section = if view.is_cluster {
+            section
+        } else {
+            "A durable server"
+        };
         format!("Start its nodes. If their disks are lost, see \"{section}\" in docs/recovery.md.")
     };
     let answers = |member: &Member| cluster.report(&member.id).is_some();
     if !shard.data_members().any(answers) {
-        return found("shard_down", "has no data node that answers", &recovery("A shard is lost"));
+        return found(
+            "shard_down",
+            "has no data node that answers",
+            &recovery("A shard is lost"),
+        );
     }
     // The primary may reach voters that the observer does not.
     let is_alive = |it: &&Member| answers(it) || shard.primary.is_some() && it.condition != DOWN;
-    let (alive, voters) = (shard.voters().filter(is_alive).count(), shard.voters().count());
+    let (alive, voters) = (
+        shard.voters().filter(is_alive).count(),
+        shard.voters().count(),
+    );
     if shard.is_durable && alive <= voters / 2 {
         let text = format!("has no quorum, with {alive} of {voters} voters answering");
         return found("no_quorum", &text, &recovery("A majority is lost"));
@@ -89,16 +130,23 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         return found("no_primary", "has no primary", remedy);
     };
     if BLOCKING.contains(&primary.condition.as_str()) {
-        let text = format!("cannot write, because its primary reports {}", primary.condition);
-        return found("primary_blocked", &text, super::nodes::explain(&primary.condition).1);
-    }
-    if shard.is_durable && voters < primary.min_voters {
-        let text = "rejects writes, because it has fewer voters than durability-min-voters";
-        return found("too_few_voters", text, &add_voters(view, shard));
+        let text = format!(
+            "cannot write, because its primary reports {}",
+            primary.condition
+        );
+        return found(
+            "primary_blocked",
+            &text,
+            super::nodes::explain(&primary.condition).1,
+        );
     }
     if view.is_cluster && !shard.is_durable && !primary.is_routing {
         let text = "rejects commands, because its primary reports cluster_state:fail";
-        return found("primary_blocked", text, "Recover the other shards, and check the network.");
+        return found(
+            "primary_blocked",
+            text,
+            "Recover the other shards, and check the network.",
+        );
     }
     None
 }
@@ -117,7 +165,9 @@ fn redundancy(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         return None;
     }
     if Voters::configured(cluster, shard).can_lose() > Some(0) {
-        let unready = shard.voters().filter(|it| !cluster.is_ready_voter(shard, &it.id));
+        let unready = shard
+            .voters()
+            .filter(|it| !cluster.is_ready_voter(shard, &it.id));
         let names = list(unready.map(|it| &cluster.nodes[&it.id].name));
         let text = format!("{subject} stops if it loses one more node");
         let remedy = format!("Do not stop its other nodes. It is waiting for {names}.");
@@ -146,8 +196,13 @@ fn placement(view: &View<'_>, shard: &Shard, domain: Domain) -> Option<Problem> 
     let (place, noun) = (voters.critical(domain)?, domain.name());
     let places = |with_witnesses: bool| {
         let peers = cluster.nodes.values().map(|node| &node.peer);
-        let places = peers.filter(|it| with_witnesses || !it.is_witness).map(|it| domain.of(it));
-        places.filter(|it| !it.is_empty()).collect::<BTreeSet<_>>().len()
+        let places = peers
+            .filter(|it| with_witnesses || !it.is_witness)
+            .map(|it| domain.of(it));
+        places
+            .filter(|it| !it.is_empty())
+            .collect::<BTreeSet<_>>()
+            .len()
     };
     let has_all_data = voters.only(domain) == Some(place);
     let subject = view.subject(shard);
@@ -156,19 +211,28 @@ fn placement(view: &View<'_>, shard: &Shard, domain: Domain) -> Option<Problem> 
         false => format!("{subject} does not survive the loss of {noun} {place}"),
     };
     let severity = Severity::warning_if(places(true) >= 3 || has_all_data && places(false) >= 2);
-    let remedy = format!("Spread its voters over three {noun}s: holdfast node replace OLD --with NEW");
+    let remedy =
+        format!("Spread its voters over three {noun}s: holdfast node replace OLD --with NEW");
     (places(true) > 1).then(|| severity.problem("placement", text, remedy))
 }
 
 fn unfinished_work(view: &View<'_>, shard: &Shard) -> Vec<Problem> {
     let (log, subject) = (&shard.log, view.subject(shard));
-    let primary = view.cluster.primary(shard).map_or("PRIMARY", |node| &node.name);
+    let primary = view
+        .cluster
+        .primary(shard)
+        .map_or("PRIMARY", |node| &node.name);
     let mut problems = Vec::new();
     if log.held_keys > 0 {
         problems.push(Warning.problem(
             "held_keys",
-            format!("{subject} holds keys that clients cannot see ({})", log.held_keys),
-            format!("Run CLUSTER GETHELDSLOTS on {primary}. See \"Held keys\" in docs/recovery.md."),
+            format!(
+                "{subject} holds keys that clients cannot see ({})",
+                log.held_keys
+            ),
+            format!(
+                "Run CLUSTER GETHELDSLOTS on {primary}. See \"Held keys\" in docs/recovery.md."
+            ),
         ));
     }
     if !log.open_slots.is_empty() {
@@ -197,7 +261,10 @@ fn unfinished_work(view: &View<'_>, shard: &Shard) -> Vec<Problem> {
         problems.push(Note.problem(
             "no_slots",
             format!("{subject} has no slots"),
-            format!("Run holdfast rebalance, or holdfast shard remove {}", shard.name()),
+            format!(
+                "Run holdfast rebalance, or holdfast shard remove {}",
+                shard.name()
+            ),
         ));
     }
     problems

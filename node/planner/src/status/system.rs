@@ -5,7 +5,7 @@ use super::nodes::{LOGIN_REMEDY, is_denial};
 use super::{MigrationStatus, OperationStatus, Problem, View, list, percent};
 use crate::cluster::{Cluster, Node, Shard, short_id};
 use crate::differences::{Difference, differences};
-use crate::report::{NodeReport, listed_address};
+use crate::report::NodeReport;
 use holdfast_ids::SlotSet;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +53,8 @@ pub(super) fn migrations(cluster: &Cluster) -> Vec<MigrationStatus> {
                     ranges: migration.slots.clone(),
                     keys_sent: migration.keys_sent,
                     keys_total: migration.keys_total,
-                    percent: percent(migration.keys_sent, migration.keys_total).map(|it| it.min(100)),
+                    percent: percent(migration.keys_sent, migration.keys_total)
+                        .map(|it| it.min(100)),
                 };
                 found.insert(&migration.slots, status);
             }
@@ -62,19 +63,28 @@ pub(super) fn migrations(cluster: &Cluster) -> Vec<MigrationStatus> {
     found.into_values().collect()
 }
 
+/// Checks that the shards add up to one system. A problem here often explains the others.
+pub(super) fn formation(view: &View<'_>) -> Vec<Problem> {
+    match view.is_cluster {
+        true => coverage(view).into_iter().collect(),
+        false => server(view),
+    }
+}
+
 pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> Vec<Problem> {
     let mut problems = Vec::new();
     if view.is_cluster {
-        problems.extend(coverage(view));
         problems.extend(routing(view));
         problems.extend(links(view));
-    } else {
-        problems.extend(server(view));
     }
     problems.extend(settings(view));
     problems.extend(operation.filter(|it| !it.is_running).map(|it| {
         let text = format!("'holdfast {}' was interrupted", it.task);
-        Note.problem("interrupted", text, "Run the same command again to resume it.")
+        Note.problem(
+            "interrupted",
+            text,
+            "Run the same command again to resume it.",
+        )
     }));
     problems.extend(notes(view));
     problems
@@ -150,7 +160,9 @@ fn routing(view: &View<'_>) -> Option<Problem> {
         let nodes = report.peers.iter().chain([&report.me]);
         let routes: BTreeMap<_, _> = nodes.map(|it| (&it.id, &it.slots)).collect();
         let misses = |shard: &&Shard| {
-            let routed = shard.data_members().filter_map(|it| routes.get(&it.id).copied());
+            let routed = shard
+                .data_members()
+                .filter_map(|it| routes.get(&it.id).copied());
             let mut missing = shard.slots.clone();
             missing.subtract(&SlotSet::from_ranges(routed.flatten().copied()));
             missing.subtract(&migrating);
@@ -159,7 +171,10 @@ fn routing(view: &View<'_>) -> Option<Problem> {
         is_covered && !report.is_routing || view.shards.iter().any(misses)
     };
     let data = members(view).filter(|(_, it)| !it.me.is_witness && it.condition != "loading");
-    let names = list(data.filter(|(_, it)| is_wrong(it)).map(|(node, _)| &node.name));
+    let names = list(
+        data.filter(|(_, it)| is_wrong(it))
+            .map(|(node, _)| &node.name),
+    );
     (!names.is_empty()).then(|| {
         Warning.problem(
             "wrong_routing",
@@ -173,7 +188,9 @@ fn routing(view: &View<'_>) -> Option<Problem> {
 fn links(view: &View<'_>) -> Option<Problem> {
     let members: BTreeMap<_, _> = members(view).map(|it| (it.0.id(), it)).collect();
     let peers = members.values().flat_map(|(_, report)| &report.peers);
-    let cut = peers.filter(|it| !it.is_connected).filter_map(|it| members.get(it.id.as_str()));
+    let cut = peers
+        .filter(|it| !it.is_connected)
+        .filter_map(|it| members.get(it.id.as_str()));
     let names: BTreeSet<_> = cut.map(|(node, _)| &node.name).collect();
     (!names.is_empty()).then(|| {
         Warning.problem(
@@ -202,12 +219,8 @@ fn server(view: &View<'_>) -> Vec<Problem> {
              start them empty.",
         )),
     }
-    let entries = cluster.reports().flat_map(|report| &report.durable_nodes);
-    // A name that does not resolve here is no problem if every listed node is accounted for.
-    let is_short = cluster.reports().any(|it| it.durable_nodes.len() > cluster.nodes.len());
-    let absent = entries.map(|it| listed_address(it)).filter(|it| cluster.find(it).is_none());
-    let absent: BTreeSet<_> = absent.collect();
-    if is_short && !absent.is_empty() {
+    let absent = cluster.absent();
+    if !absent.is_empty() {
         problems.push(Warning.problem(
             "node_missing",
             format!("no member answers at {}", list(absent)),
@@ -231,10 +244,16 @@ fn settings(view: &View<'_>) -> Option<Problem> {
     let splits = |difference: &Difference<'_>, shard: &Shard| {
         let is_member = |it: &&Node| !it.peer.is_witness && shard.member(it.id()).is_some();
         let groups = difference.groups.iter();
-        groups.filter(|(_, nodes)| nodes.iter().any(is_member)).count() > 1
+        groups
+            .filter(|(_, nodes)| nodes.iter().any(is_member))
+            .count()
+            > 1
     };
-    let is_risk = |it: &Difference<'_>| it.is_user() || view.shards.iter().any(|shard| splits(it, shard));
-    let names = found.iter().map(|it| if it.is_user() { "ACL users" } else { it.name });
+    let is_risk =
+        |it: &Difference<'_>| it.is_user() || view.shards.iter().any(|shard| splits(it, shard));
+    let names = found
+        .iter()
+        .map(|it| if it.is_user() { "ACL users" } else { it.name });
     let names: BTreeSet<_> = names.collect();
     (!names.is_empty()).then(|| {
         Severity::warning_if(found.iter().any(is_risk)).problem(
@@ -255,7 +274,11 @@ fn notes(view: &View<'_>) -> Vec<Problem> {
             "Install one version everywhere, then: holdfast restart --exec CMD",
         ));
     }
-    let derived = list(members(view).filter(|it| it.1.is_derived).map(|it| &it.0.name));
+    let derived = list(
+        members(view)
+            .filter(|it| it.1.is_derived)
+            .map(|it| &it.0.name),
+    );
     if !derived.is_empty() {
         notes.push(Note.problem(
             "partly_checked",
@@ -263,7 +286,10 @@ fn notes(view: &View<'_>) -> Vec<Problem> {
             "Only a current version of Holdfast reports them.",
         ));
     }
-    let plain = view.shards.iter().filter(|it| !it.is_durable && it.primary.is_some());
+    let plain = view
+        .shards
+        .iter()
+        .filter(|it| !it.is_durable && it.primary.is_some());
     let plain = list(plain.map(|shard| view.subject(shard)));
     if !plain.is_empty() {
         notes.push(Note.problem(

@@ -1,0 +1,258 @@
+use super::Verdict::{AtRisk, Healthy, NotServing};
+use super::*;
+use crate::NodeReport;
+use crate::fixtures::{World, address};
+use crate::lock::Operation;
+use crate::report::Migration;
+
+fn cluster() -> World {
+    World::cluster(&["a1 b1 w1", "b2 a2 w1"])
+}
+
+/// Turns all nodes into those of a server, which is observed through the first.
+fn server(mut world: World, listed: &str) -> World {
+    for report in world.0.probes.values_mut().flat_map(|it| &mut it.report) {
+        report.is_cluster = false;
+        report.durable_nodes = listed.split_whitespace().map(address).collect();
+    }
+    world.0.seeds.truncate(1);
+    world
+}
+
+fn failing(mut world: World, node: &str, error: &str) -> World {
+    world
+        .0
+        .probes
+        .get_mut(&address(node))
+        .expect("a node")
+        .report = Err(error.into());
+    world
+}
+
+#[track_caller]
+fn check(world: World, verdict: Verdict, kinds: &str) -> Status {
+    let status = Status::of(&world.observe());
+    let mut found: Vec<_> = status.problems.iter().map(|it| it.kind).collect();
+    found.dedup();
+    assert_eq!((status.verdict, &*found.join(" ")), (verdict, kinds));
+    status
+}
+
+#[test]
+fn lost_nodes() {
+    let spare = |status: Status| {
+        Vec::from_iter(
+            status
+                .shards
+                .iter()
+                .map(|it| (it.can_lose, it.survives_zone_loss)),
+        )
+    };
+    assert_eq!(
+        spare(check(cluster(), Healthy, "")),
+        [(Some(1), Some(true)); 2]
+    );
+    let status = check(cluster().without("b1"), AtRisk, "no_spare_voter node_down");
+    assert!(
+        status.problems[1]
+            .remedy
+            .ends_with("node replace b1:6379 --with NEW")
+    );
+    assert_eq!(
+        spare(status),
+        [(Some(0), Some(false)), (Some(1), Some(true))]
+    );
+    check(
+        cluster().wiped("b1"),
+        AtRisk,
+        "no_spare_voter node_down node_unused",
+    );
+    check(cluster().without("a1"), NotServing, "no_primary node_down");
+    check(
+        cluster().without("b1 w1"),
+        NotServing,
+        "no_quorum no_spare_voter node_down",
+    );
+    let status = check(
+        cluster().without("a1 b1"),
+        NotServing,
+        "shard_down node_down",
+    );
+    assert_eq!((status.slots_served, status.shards[0].keys), (8192, None));
+    check(cluster().without("a1 b1 a2 b2 w1"), NotServing, "no_answer");
+    check(
+        failing(cluster(), "b1", "timed out"),
+        AtRisk,
+        "no_spare_voter node_unreachable",
+    );
+}
+
+#[test]
+fn only_a_ready_node_is_healthy() {
+    let world = |node, state: &str| cluster().with(node, |it| it.condition = state.into());
+    for state in [
+        "behind",
+        "damaged",
+        "disk_full",
+        "loading",
+        "removed",
+        "unheard_of",
+        "",
+    ] {
+        check(world("b1", state), AtRisk, "no_spare_voter node_not_ready");
+    }
+    check(world("w1", "disk_error"), AtRisk, "node_not_ready");
+    check(
+        world("a1", "disk_full"),
+        NotServing,
+        "primary_blocked node_not_ready",
+    );
+}
+
+#[test]
+fn slots_and_routing() {
+    let world = |change: fn(&mut NodeReport)| cluster().with("a1", change);
+    check(
+        world(|it| it.logs[0].slots[0].0 = 1),
+        NotServing,
+        "unowned_slots",
+    );
+    check(
+        world(|it| it.logs[0].slots[0].1 += 1),
+        AtRisk,
+        "disputed_slots wrong_routing",
+    );
+    check(
+        world(|it| it.logs[0].open_slots = vec![5]),
+        AtRisk,
+        "open_slots",
+    );
+    check(world(|it| it.logs[0].held_keys = 5), AtRisk, "held_keys");
+    check(world(|it| it.is_routing = false), AtRisk, "wrong_routing");
+    check(
+        world(|it| it.peers.retain(|it| it.id != "b2")),
+        AtRisk,
+        "wrong_routing",
+    );
+    check(
+        world(|it| it.peers[0].is_connected = false),
+        AtRisk,
+        "bus_link",
+    );
+    check(World::default().with_empty("a1"), NotServing, "not_formed");
+    check(World::default().with_empty("w1"), NotServing, "not_formed");
+    check(cluster().with_empty("a3"), Healthy, "node_unused");
+}
+
+#[test]
+fn a_migration_is_listed_once_with_the_progress_of_its_source() {
+    let migration = |is_export, other: &str, keys_sent| Migration {
+        is_export,
+        other_shard: other.into(),
+        slots: vec![(0, 9)],
+        keys_sent,
+        keys_total: keys_sent * 4,
+    };
+    let world = cluster()
+        .with("a1", |it| {
+            it.logs[0].migrations.push(migration(true, "s-b2", 5))
+        })
+        .with("b2", |it| {
+            it.logs[0].migrations.push(migration(false, "s-a1", 0))
+        });
+    let status = check(world, Healthy, "");
+    let found = status
+        .migrations
+        .iter()
+        .map(|it| (&*it.from, it.slots, it.percent));
+    assert_eq!(Vec::from_iter(found), [("s-a1", 10, Some(25))]);
+}
+
+#[test]
+fn placement_and_resources() {
+    check(
+        World::cluster(&["a1 a2 w1", "b1 b2 w1"]),
+        AtRisk,
+        "placement",
+    );
+    check(World::cluster(&["a1 a2 b1"]), Healthy, "placement");
+    check(World::cluster(&["a1 b1"]), AtRisk, "not_redundant");
+    let disk = |available| {
+        cluster().with("w1", |it| {
+            (it.usage.disk_bytes, it.usage.disk_available_bytes) = (1 << 40, available)
+        })
+    };
+    check(disk(1 << 30), AtRisk, "low_disk");
+    check(disk(1 << 36), Healthy, "low_disk");
+    let full = |policy: &str| {
+        cluster().with("a1", |it| {
+            (it.usage.memory_bytes, it.usage.maxmemory_bytes) = (95, 100);
+            it.settings.insert("maxmemory-policy".into(), policy.into());
+        })
+    };
+    check(full("noeviction"), AtRisk, "low_memory");
+    check(full("allkeys-lru"), Healthy, "");
+    check(
+        cluster().with("a1", |it| it.version = "2".into()),
+        Healthy,
+        "mixed_versions",
+    );
+}
+
+#[test]
+fn servers() {
+    let all = "a1 b1 w1";
+    check(server(World::cluster(&[all]), all), Healthy, "");
+    check(
+        server(World::cluster(&["a1"]), ""),
+        Healthy,
+        "not_redundant",
+    );
+    check(
+        server(World::default().with_empty("a1"), all),
+        NotServing,
+        "not_formed node_missing",
+    );
+    let joining = server(World::cluster(&["a1 w1"]).with_empty("b1"), all);
+    check(joining.clone(), AtRisk, "not_redundant node_not_ready");
+    let split = joining.with("b1", |it| it.usage.keys = 1);
+    check(split, AtRisk, "split_server not_redundant node_not_ready");
+    let plain = server(World::cluster(&["a1"]), "").with("a1", |it| {
+        it.me.is_durable = false;
+        it.logs.clear();
+    });
+    check(plain.clone(), Healthy, "not_durable");
+    check(
+        plain.with("a1", |it| it.me.is_primary = false),
+        AtRisk,
+        "replica_only",
+    );
+}
+
+#[test]
+fn no_user_names_or_values_are_shown() {
+    let denial = "NOPERM User secret has no permissions";
+    let world = failing(cluster(), "a2", denial)
+        .with("b1", |it| {
+            it.settings = [("hz".into(), "secret1".into())].into()
+        })
+        .with("a1", |it| {
+            it.settings = ["hz", "user secret"]
+                .map(|name| (name.into(), "secret2".into()))
+                .into();
+            it.logs[0].migration_error = Some("secret".into());
+            it.operation = Some(Operation {
+                owner: "secret@host".into(),
+                task: "restart --exec secret".into(),
+                ..Operation::default()
+            });
+        });
+    let kinds = "no_spare_voter node_not_ready settings_differ migration_failed interrupted";
+    let locked = failing(World::cluster(&["a1"]), "a1", denial);
+    for status in [
+        check(world, AtRisk, kinds),
+        check(locked, NotServing, "login_rejected"),
+    ] {
+        assert!(!status.to_json().contains("secret"), "{status:?}");
+    }
+}

@@ -3,12 +3,15 @@
 //! The implementation is in [`formation`], which `holdfast local-cluster` also uses.
 
 mod options;
+mod placement;
 
 use crate::common::command_line::environment;
 use crate::common::formation::{self, Failure, Node, Part, Watch};
 use crate::common::peer::Peer;
+use holdfast_planner::{cluster, report};
 use options::Options;
 use std::ffi::OsString;
+use std::net::ToSocketAddrs;
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -55,9 +58,16 @@ fn form(options: Options) -> Result<(), Failure> {
         }
     }
     let shards = shards(data.len(), options.replicas).map_err(Failure::Said)?;
-    for (index, node) in data.iter_mut().enumerate() {
+    check_cluster_names(data.iter_mut().chain(&mut witnesses)).map_err(Failure::Said)?;
+    let located = locate(&mut data, false).map_err(Failure::Said)?;
+    let located_witnesses = locate(&mut witnesses, true).map_err(Failure::Said)?;
+    let order = placement::arrange(&located, shards.into());
+    for remark in placement::remarks(&located, &located_witnesses, &order, shards.into()) {
+        watch.step(&remark);
+    }
+    for (index, &given) in order.iter().enumerate() {
         let shard = (index % usize::from(shards)) as u16;
-        node.part = match index < usize::from(shards) {
+        data[given].part = match index < usize::from(shards) {
             true => Part::Primary { shard },
             false => Part::Replica { shard },
         };
@@ -89,6 +99,51 @@ fn is_witness(peer: &mut Peer) -> Result<bool, String> {
             "{place} is not a Holdfast server, or CONFIG GET is not allowed"
         )),
     }
+}
+
+fn directive(peer: &mut Peer, name: &str) -> Result<String, String> {
+    let value = peer.directive(name).map(Option::unwrap_or_default);
+    value.map_err(|error| format!("{}: {error}", peer.place))
+}
+
+/// Fails unless all nodes have the same `cluster-name`. Otherwise they would ignore each other.
+fn check_cluster_names<'a>(nodes: impl Iterator<Item = &'a mut Node>) -> Result<(), String> {
+    let mut first = None;
+    for Node { peer, .. } in nodes {
+        let name = directive(peer, "cluster-name")?;
+        let (place, expected) = first.get_or_insert_with(|| (peer.place.clone(), name.clone()));
+        if name != *expected {
+            return Err(format!(
+                "cluster-name is {name:?} on {}, but {expected:?} on {place}: start all nodes with \
+                 the same name",
+                peer.place
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the zone, host and current shard of each node.
+fn locate(nodes: &mut [Node], is_witness: bool) -> Result<Vec<cluster::Node>, String> {
+    let locate = |Node { peer, .. }: &mut Node| {
+        let name = peer.place.to_string();
+        let address = name.to_socket_addrs().ok().and_then(|mut all| all.next());
+        let info = peer.info(&["INFO", "durability"]);
+        let info = info.map_err(|error| format!("{name}: {error}"))?;
+        let peer = report::Peer {
+            shard: info.get("durability_shard").unwrap_or(&name).into(),
+            ip: address.map(|it| it.ip().to_string()).unwrap_or_default(),
+            zone: directive(peer, "availability-zone")?,
+            is_witness,
+            ..report::Peer::default()
+        };
+        Ok(cluster::Node {
+            name,
+            peer,
+            report: None,
+        })
+    };
+    nodes.iter_mut().map(locate).collect()
 }
 
 /// Returns the number of shards that `data` data nodes form.

@@ -1,0 +1,75 @@
+//! Tests `holdfast status` and `holdfast config diff`, and the checks that `holdfast form` makes.
+
+use std::process::Command;
+
+use crate::harness::{Cluster, NodeRef};
+
+/// Runs `holdfast` with the addresses of `nodes` appended. Returns the exit code and all output.
+fn holdfast(cluster: &Cluster, line: &str, nodes: &[NodeRef]) -> (Option<i32>, String) {
+    let output = Command::new(env!("CARGO_BIN_EXE_holdfast"))
+        .args(line.split(' '))
+        .args(nodes.iter().map(|&node| cluster.port(node).to_string()))
+        .output()
+        .expect("holdfast runs");
+    let text = String::from_utf8([output.stdout, output.stderr].concat());
+    (output.status.code(), text.expect("UTF-8"))
+}
+
+/// Repeats a command until it exits with `code` and prints `part`.
+fn expect(cluster: &mut Cluster, line: &str, node: NodeRef, code: i32, part: &str) {
+    let mut previous = String::new();
+    cluster.wait(&format!("'{line}' to print '{part}'"), |cluster| {
+        let (found, text) = holdfast(cluster, line, &[node]);
+        if text != previous {
+            println!("{text}");
+            previous = text;
+        }
+        found == Some(code) && previous.contains(part)
+    });
+}
+
+#[test]
+fn a_cluster_is_formed_across_zones_and_observed_while_it_fails() {
+    let cluster = &mut Cluster::new();
+    let [a1, b1, a2, b2] = [(); 4].map(|()| cluster.add_node(&["durability quorum"]));
+    let witness = cluster.add_witness();
+    let nodes = [a1, b1, a2, b2, witness];
+    for (node, zone) in nodes.into_iter().zip("ababc".chars()) {
+        cluster.configure(node, &format!("availability-zone {zone}"));
+        let name = if node == b2 { "typo" } else { "shop" };
+        cluster.configure(node, &format!("cluster-name {name}"));
+    }
+    cluster.start_all();
+    let (code, text) = holdfast(cluster, "form", &nodes);
+    assert!(
+        code == Some(1) && text.contains("cluster-name is \"typo\""),
+        "{text}"
+    );
+    expect(cluster, "status", a1, 2, "holdfast apply FILE");
+
+    cluster.client(b2).ok("CONFIG SET cluster-name shop");
+    let (code, text) = holdfast(cluster, "form", &nodes);
+    assert!(code == Some(0) && text.contains("regrouped"), "{text}");
+    let (code, text) = holdfast(cluster, "status --json --wait-healthy 1m", &[witness]);
+    let safe_shards = text.matches("\"survives_zone_loss\":true").count();
+    assert_eq!((code, safe_shards), (Some(0), 2), "{text}");
+    expect(cluster, "config diff", a1, 0, "on 5 nodes");
+
+    cluster.kill(witness);
+    expect(cluster, "status", a1, 1, "stops if it loses one more node");
+    expect(cluster, "config diff", a1, 1, "Not compared");
+    cluster.kill(b2);
+    expect(cluster, "status", a1, 2, "8192 of 16384 slots are served");
+}
+
+#[test]
+fn a_durable_server_is_observed_through_its_witness() {
+    let (mut cluster, [a, b, witness]) = Cluster::durable_server();
+    let cluster = &mut cluster;
+    expect(cluster, "status", witness, 0, "any one node can fail");
+    expect(cluster, "status -a wrong", witness, 2, "rejects the login");
+    cluster.kill(a);
+    cluster.kill(b);
+    expect(cluster, "status", witness, 2, "no data node");
+    expect(cluster, "status --wait-healthy 0", a, 2, "does not answer");
+}

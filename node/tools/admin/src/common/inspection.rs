@@ -1,0 +1,29 @@
+//! What the read-only commands share: the address argument, and safe output of what nodes report.
+
+use super::command_line::{Environment, parse_place};
+use super::observer;
+use holdfast_args::{Arg, ArgMatches, value};
+use holdfast_client::Place;
+
+/// The observer's options, and the address as a positional argument.
+pub fn args() -> impl Iterator<Item = Arg> {
+    let address = Arg::new("address")
+        .value_name("ADDRESS")
+        .help("Any node, as HOST:PORT or a local port [default: 127.0.0.1:6379]")
+        .value_parser(parse_place)
+        .conflicts_with_all(["node", "host", "port"]);
+    std::iter::once(address).chain(observer::args())
+}
+
+/// Returns the address from [`args`], or the default.
+pub fn seed(matches: &ArgMatches, env: Environment) -> String {
+    let given = value::<Place>(matches, "address").map(|place| place.to_string());
+    let given = given.or_else(|| observer::seed(matches, env));
+    given.unwrap_or_else(|| observer::DEFAULT_SEED.into())
+}
+
+/// Removes the characters with which a node could control the terminal or reorder text.
+pub fn printable(text: &str) -> String {
+    let is_bidi = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.replace(|c: char| c.is_control() || is_bidi(c), "")
+}

@@ -1,0 +1,255 @@
+//! Queries all nodes of a cluster or server, starting from any of their addresses.
+//!
+//! Each query runs on its own thread, because name resolution cannot be cancelled. A round ends at
+//! a deadline and leaves unfinished queries behind. Until such a query ends, later rounds report
+//! its address as silent without waiting for it. A late report is never used.
+
+mod derived;
+mod link;
+#[cfg(test)]
+mod tests;
+
+use super::command_line::{Environment, parse_place};
+use holdfast_args::{Arg, ArgMatches, option, value};
+use holdfast_client::{Address, Place, Target, options};
+use holdfast_planner::{Cluster, NodeReport, Observation, Probe};
+use link::Link;
+use std::collections::BTreeMap;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// The address that is used if the operator names none.
+pub const DEFAULT_SEED: &str = "127.0.0.1:6379";
+
+/// How long a round waits for the first report, and from then on for all others.
+const ROUND_TIMEOUT: Duration = Duration::from_millis(1300);
+/// How long an address may be silent before the node's other addresses are tried as well.
+const FALLBACK_DELAY: Duration = Duration::from_millis(400);
+/// Interval of searching the reports for new addresses, which takes quadratic time.
+const DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
+/// Together, these limits stay below the usual limit of 1024 open files.
+const QUERIES_MAX: usize = 256;
+const IDLE_LINKS_MAX: usize = 512;
+
+const TIMED_OUT: &str = "timed out";
+
+/// The options that name a node and say how to log in.
+pub fn args() -> impl Iterator<Item = Arg> {
+    let help = "Any node of the cluster or server [env: HOLDFAST_NODE]";
+    let node = option("node", "HOST:PORT", help).value_parser(parse_place);
+    let address = options::address_args().map(|arg| arg.conflicts_with("node"));
+    let login = options::login_args().map(|arg| match arg.get_id().as_str() {
+        "user" => arg.help("The ACL user to log in as [env: HOLDFAST_USER]"),
+        "password" => arg.help("The password [env: HOLDFAST_PASSWORD, REDISCLI_AUTH]"),
+        _ => arg,
+    });
+    let node = std::iter::once(node.help_heading(options::HEADING));
+    node.chain(address).chain(login)
+}
+
+/// Returns the address from [`args`] or the environment, as `host:port`.
+pub fn seed(matches: &ArgMatches, env: Environment) -> Option<String> {
+    if let Some(place) = value::<Place>(matches, "node") {
+        return Some(place.to_string());
+    }
+    if options::has_address(matches) {
+        return Some(options::address(matches).to_string());
+    }
+    // A malformed value is reported when it is queried. It must not select the default address.
+    let text = env("HOLDFAST_NODE").filter(|text| !text.is_empty())?;
+    Some(parse_place(&text).map_or(text, |place| place.to_string()))
+}
+
+/// Parses a number of seconds, or a number followed by `s`, `m` or `h`.
+///
+/// # Errors
+/// Returns a message for the user.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let mut units = [('s', 1), ('m', 60), ('h', 3600)].into_iter();
+    let split = units.find_map(|(unit, seconds)| Some((text.strip_suffix(unit)?, seconds)));
+    let (number, unit_s) = split.unwrap_or((text, 1));
+    match number.parse::<u32>() {
+        Ok(number) => Ok(Duration::from_secs(u64::from(number) * unit_s)),
+        Err(_) => Err("not a duration such as 90, 30s, 5m or 1h".into()),
+    }
+}
+
+/// A query whose [`Answer`] has not been received.
+struct Query {
+    started: Instant,
+    /// Whether the round that started it has ended.
+    is_late: bool,
+    /// The resolved address, which identifies the node even if it never answers.
+    ip: Arc<Mutex<String>>,
+}
+
+impl Query {
+    fn probe(&self, report: Result<NodeReport, String>) -> Probe {
+        let ip = self.ip.lock().map(|ip| ip.clone()).unwrap_or_default();
+        Probe { ip, report }
+    }
+}
+
+struct Answer {
+    address: String,
+    result: Result<(Link, NodeReport), String>,
+}
+
+/// Keeps connections open between rounds.
+pub struct Observer {
+    login: Target,
+    timeout: Duration,
+    links: BTreeMap<String, Link>,
+    queries: BTreeMap<String, Query>,
+    /// Holds at most one answer per entry of `queries`.
+    answers: Receiver<Answer>,
+    sender: Sender<Answer>,
+}
+
+impl Observer {
+    /// Creates an observer that logs in like `login`, whose address is ignored.
+    pub fn new(login: Target) -> Observer {
+        let (sender, answers) = channel();
+        Observer {
+            login,
+            timeout: ROUND_TIMEOUT,
+            links: BTreeMap::new(),
+            queries: BTreeMap::new(),
+            answers,
+            sender,
+        }
+    }
+
+    /// Takes the login from [`args`] or the environment.
+    ///
+    /// # Errors
+    /// The TLS options are invalid, or a user has no password.
+    pub fn from_matches(matches: &ArgMatches, env: Environment) -> Result<Observer, String> {
+        let address = Address::parse(seed(matches, env).as_deref().unwrap_or(DEFAULT_SEED));
+        let address = address.map_err(|error| format!("HOLDFAST_NODE: {error}"))?;
+        let mut login = options::target(matches, address)?;
+        let given = |option: Option<String>, names: &[&str]| {
+            let mut variables = names.iter().filter_map(|name| env(name));
+            let found = option.or_else(|| variables.find(|text| !text.is_empty()));
+            found.filter(|text| !text.is_empty())
+        };
+        login.user = given(login.user, &["HOLDFAST_USER"]);
+        login.password = given(login.password, &["HOLDFAST_PASSWORD", "REDISCLI_AUTH"]);
+        if login.user.is_some() && login.password.is_none() {
+            return Err("a user needs --password or HOLDFAST_PASSWORD".into());
+        }
+        Ok(Observer::new(login))
+    }
+
+    pub fn login(&self) -> &Target {
+        &self.login
+    }
+
+    /// Queries `seeds`, and every node that they know directly or indirectly.
+    pub fn observe(&mut self, seeds: &[String]) -> Cluster {
+        let mut round = Observation::new(seeds.to_vec(), self.login.tls.is_some());
+        while let Ok(answer) = self.answers.try_recv() {
+            self.on_answer(answer, &mut round);
+        }
+        let mut deadline = Instant::now() + self.timeout;
+        let mut has_report = false;
+        while Instant::now() < deadline {
+            self.mark_silent(&mut round, FALLBACK_DELAY);
+            let pending = round.pending();
+            if pending.is_empty() && !self.is_waiting() {
+                break;
+            }
+            for address in pending {
+                self.start(address, &mut round);
+            }
+            let until = deadline.min(Instant::now() + DISCOVERY_INTERVAL);
+            let left = || until.saturating_duration_since(Instant::now());
+            while self.is_waiting()
+                && let Ok(answer) = self.answers.recv_timeout(left())
+            {
+                if answer.result.is_ok() && !std::mem::replace(&mut has_report, true) {
+                    deadline = Instant::now() + self.timeout;
+                }
+                self.on_answer(answer, &mut round);
+            }
+        }
+        self.mark_silent(&mut round, Duration::ZERO);
+        self.queries.values_mut().for_each(|it| it.is_late = true);
+        self.links.retain(|at, _| round.probes.contains_key(at));
+        derived::identify(&mut round);
+        Cluster::new(&round)
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.queries.values().any(|query| !query.is_late)
+    }
+
+    /// Records a timeout for the queries that are older than `age`. An answer overwrites it.
+    fn mark_silent(&self, round: &mut Observation, age: Duration) {
+        for (address, query) in &self.queries {
+            if !query.is_late && query.started.elapsed() >= age {
+                let probe = query.probe(Err(TIMED_OUT.into()));
+                round.probes.insert(address.clone(), probe);
+            }
+        }
+    }
+
+    /// Starts a query, records why there can be none, or leaves the address pending.
+    fn start(&mut self, address: String, round: &mut Observation) {
+        if let Some(query) = self.queries.get(&address) {
+            if query.is_late {
+                round
+                    .probes
+                    .insert(address, query.probe(Err(TIMED_OUT.into())));
+            }
+            return;
+        }
+        let query = Query {
+            started: Instant::now(),
+            is_late: false,
+            ip: Arc::default(),
+        };
+        let spawned = match self.queries.len() < QUERIES_MAX {
+            true => self.spawn(address.clone(), Arc::clone(&query.ip)),
+            false if self.is_waiting() => return,
+            false => Err("not queried, because too many other nodes hang".into()),
+        };
+        if let Err(error) = spawned {
+            round.probes.insert(address, query.probe(Err(error)));
+        } else {
+            self.queries.insert(address, query);
+        }
+    }
+
+    fn spawn(&mut self, address: String, ip: Arc<Mutex<String>>) -> Result<(), String> {
+        let place = parse_place(&address)?;
+        let link = self.links.remove(&address);
+        let (login, sender) = (self.login.clone(), self.sender.clone());
+        let thread = std::thread::Builder::new().spawn(move || {
+            let result = link::query(link, &login, &place, |resolved| {
+                if let Ok(mut ip) = ip.lock() {
+                    *ip = resolved.to_string();
+                }
+            });
+            // The observer may have been dropped.
+            let _ = sender.send(Answer { address, result });
+        });
+        thread
+            .map(drop)
+            .map_err(|error| format!("cannot start a thread: {error}"))
+    }
+
+    fn on_answer(&mut self, Answer { address, result }: Answer, round: &mut Observation) {
+        let query = self.queries.remove(&address).expect("one answer per query");
+        let report = result.map(|(link, report)| {
+            if self.links.len() < IDLE_LINKS_MAX {
+                self.links.insert(address.clone(), link);
+            }
+            report
+        });
+        if !query.is_late {
+            round.probes.insert(address, query.probe(report));
+        }
+    }
+}

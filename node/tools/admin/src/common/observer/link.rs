@@ -1,0 +1,98 @@
+//! Fetches one node's report.
+
+use super::derived;
+use holdfast_client::{ClientError, Connection, Place, Stream, Target};
+use holdfast_ids::SLOTS;
+use holdfast_planner::NodeReport;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::time::Duration;
+
+/// Longer than a round, so that a slowly opened connection is available to the next one.
+const TIMEOUT: Duration = Duration::from_secs(3);
+const REPLY_BYTES_MAX: usize = 8 << 20;
+
+pub struct Link {
+    connection: Connection,
+    ip: IpAddr,
+    /// Whether the node has rejected `HOLDFAST` as an unknown command.
+    is_derived: bool,
+}
+
+/// Queries the node over `link`, or else over a new connection. Calls `on_ip` before it waits for
+/// the node.
+pub fn query(
+    link: Option<Link>,
+    login: &Target,
+    place: &Place,
+    on_ip: impl Fn(IpAddr),
+) -> Result<(Link, NodeReport), String> {
+    let fetch = |mut link: Link| {
+        on_ip(link.ip);
+        link.report().map(|report| (link, report))
+    };
+    if let Some(Ok(found)) = link.map(fetch) {
+        return Ok(found);
+    }
+    let resolved = (place.host.as_str(), place.port).to_socket_addrs();
+    let resolved = resolved.into_iter().flatten().min_by_key(|it| it.is_ipv6());
+    on_ip(resolved.ok_or("the host name does not resolve")?.ip());
+    let link = Link::open(&login.at(place.clone().into()));
+    link.and_then(fetch).map_err(|error| {
+        let text = error.to_string();
+        let cause = text
+            .rsplit(&format!(" to {place}: "))
+            .next()
+            .unwrap_or(&text);
+        cause.split(" (os error").next().unwrap_or(cause).to_owned()
+    })
+}
+
+impl Link {
+    fn open(target: &Target) -> Result<Link, ClientError> {
+        let mut connection = target.connect_within(TIMEOUT)?;
+        connection.set_reply_bytes_max(REPLY_BYTES_MAX);
+        let peer = match connection.stream() {
+            Stream::Tcp(stream) => stream.peer_addr()?,
+            Stream::Tls(stream) => stream.socket().peer_addr()?,
+            Stream::Unix(_) => unreachable!("the target is a host and a port"),
+        };
+        Ok(Link {
+            connection,
+            ip: peer.ip(),
+            is_derived: false,
+        })
+    }
+
+    fn report(&mut self) -> Result<NodeReport, ClientError> {
+        if !self.is_derived {
+            match self.connection.text(&["HOLDFAST", "REPORT"]) {
+                Err(ClientError::Refused(text)) if text.starts_with("ERR unknown command") => {
+                    self.is_derived = true;
+                }
+                reply => {
+                    let report = NodeReport::decode(reply?.as_bytes());
+                    return check_slots(report.map_err(ClientError::Garbled)?);
+                }
+            }
+        }
+        check_slots(derived::fetch(&mut self.connection)?)
+    }
+}
+
+fn check_slots(report: NodeReport) -> Result<NodeReport, ClientError> {
+    let routed = report
+        .peers
+        .iter()
+        .chain([&report.me])
+        .flat_map(|it| &it.slots);
+    let owned = report.logs.iter().flat_map(|log| &log.slots);
+    let migrations = report.logs.iter().flat_map(|log| &log.migrations);
+    let is_valid = routed
+        .chain(owned)
+        .chain(migrations.flat_map(|it| &it.slots))
+        .all(|&(first, last)| first <= last && last < SLOTS);
+    match is_valid {
+        true => Ok(report),
+        false => Err(ClientError::Garbled("invalid slot range".into())),
+    }
+}

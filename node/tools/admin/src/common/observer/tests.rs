@@ -1,0 +1,131 @@
+use super::derived::{Replies, identify};
+use super::*;
+use holdfast_planner::status::{Status, Verdict};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+
+const REQUEST: &[u8] = b"*2\r\n$8\r\nHOLDFAST\r\n$6\r\nREPORT\r\n";
+const UNLIMITED: Duration = Duration::from_secs(60);
+
+fn listen(timeout: Duration) -> (TcpListener, Observer, [String; 1]) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let mut observer = Observer::new(Target::plain(Address::parse(&address).expect("valid")));
+    observer.timeout = timeout;
+    (listener, observer, [address])
+}
+
+fn answer(stream: &mut TcpStream, id: &str) {
+    let mut request = [0; REQUEST.len()];
+    stream.read_exact(&mut request).expect("a request");
+    assert_eq!(request, REQUEST);
+    write!(stream, "+{{\"me\":{{\"id\":\"{id}\"}}}}\r\n").expect("sent");
+}
+
+#[test]
+fn durations() {
+    let seconds = |text| parse_duration(text).ok().map(|it| it.as_secs());
+    assert_eq!(
+        ["90", "30s", "5m", "1h"].map(seconds),
+        [90, 30, 300, 3600].map(Some)
+    );
+    assert_eq!(
+        ["", "m", "-1", "5ms", "99999999999h"].map(seconds),
+        [None; 5]
+    );
+}
+
+#[test]
+fn a_connection_is_reused_until_it_breaks() {
+    let (listener, mut observer, seeds) = listen(UNLIMITED);
+    let node = std::thread::spawn(move || {
+        for ids in [["a", "b"], ["c", "d"]] {
+            let (mut stream, _) = listener.accept().expect("a client");
+            ids.iter().for_each(|id| answer(&mut stream, id));
+        }
+    });
+    for id in ["a", "b", "c", "d"] {
+        assert!(observer.observe(&seeds).report(id).is_some(), "{id}");
+    }
+    node.join().expect("two connections");
+}
+
+#[test]
+fn a_hanging_node_is_awaited_once_and_its_late_report_is_discarded() {
+    let (listener, mut observer, seeds) = listen(Duration::from_millis(200));
+    for _ in 0..3 {
+        assert_eq!(observer.observe(&seeds).errors[&seeds[0]], TIMED_OUT);
+        observer.timeout = UNLIMITED;
+    }
+    let node = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().expect("a client");
+        ["late", "fresh"]
+            .iter()
+            .for_each(|id| answer(&mut stream, id));
+    });
+    let late = observer.answers.recv().expect("an answer");
+    observer.sender.send(late).expect("queued again");
+    assert!(observer.observe(&seeds).report("fresh").is_some());
+    node.join().expect("one connection");
+}
+
+/// The status of an earlier release's durable server, whose replica also reports `extra`.
+fn earlier_server(extra: &str) -> Status {
+    let data = |office, silences: [&str; 3]| {
+        let [a, b, w] = silences;
+        format!(
+            "durability_office:{office}\ndurability_shard:s\ndurability_leader:a\n\
+             durability_member0:id=a,role=data{a}\ndurability_member1:id=b,role=data{b}\n\
+             durability_member2:id=w,role=witness{w}"
+        )
+    };
+    let mut round = Observation::new(vec!["hw:1".into()], false);
+    for (host, witness, info) in [
+        ("ha", "no", data("leader", [",silent_ms=0"; 3])),
+        (
+            "hb",
+            "no",
+            format!("{extra}\n{}", data("follower", ["", ",silent_ms=0", ""])),
+        ),
+        ("hw", "yes", String::new()),
+    ] {
+        let info = format!(
+            "{info}\nrun_id:{host}\ntcp_port:1\nloading:0\nuptime_in_seconds:9\n\
+             durability_mode:quorum\n\
+             durability_status:quorum=yes,primary=ha:1,ha:1=up,hb:1=up,hw:1=up"
+        );
+        let config = [("witness", witness), ("durable-nodes", "ha:1 hb:1 hw:1")];
+        let replies = Replies {
+            info: info.into(),
+            config: config
+                .map(|(name, value)| (name.into(), value.into()))
+                .into(),
+            ..Replies::default()
+        };
+        let probe = Probe {
+            ip: host.into(),
+            report: Ok(replies.report()),
+        };
+        round.probes.insert(format!("{host}:1"), probe);
+    }
+    identify(&mut round);
+    Status::of(&Cluster::new(&round))
+}
+
+#[test]
+fn the_members_of_an_earlier_release_are_identified() {
+    let status = earlier_server("");
+    let nodes = status.nodes.iter().map(|it| (&*it.id, &*it.name));
+    assert_eq!(
+        Vec::from_iter(nodes),
+        [("a", "ha:1"), ("b", "hb:1"), ("w", "hw:1")]
+    );
+    assert_eq!(status.verdict, Verdict::Healthy, "{status:?}");
+    for extra in [
+        "loading:1",
+        "uptime_in_seconds:0",
+        "durability_log_committed:9999",
+    ] {
+        assert_eq!(earlier_server(extra).shards[0].can_lose, Some(0), "{extra}");
+    }
+}
