@@ -32,6 +32,8 @@ struct Known {
     /// The shard of each data node, excluding nodes known to be non-durable.
     logged: BTreeMap<NodeId, ShardId>,
     credentials: Credentials,
+    /// `requirepass`.
+    default_password: String,
     /// The users that may log in. No peer is accepted until the executor has published this table.
     logins: SharedLogins,
     protected_mode: bool,
@@ -56,8 +58,11 @@ impl Known {
 
     /// Whether this node would accept its own configured credentials.
     fn accepts_credentials(&self) -> bool {
-        let password = self.credentials.password.as_bytes();
-        match self.logins.of(self.user()) {
+        self.accepts(self.user(), self.credentials.password.as_bytes())
+    }
+
+    fn accepts(&self, user: &[u8], password: &[u8]) -> bool {
+        match self.logins.of(user) {
             Some(Login::Free) => password.is_empty(),
             Some(Login::Passwords(hashes)) => hashes.contains(&password_hash(password)),
             None => false,
@@ -119,6 +124,7 @@ impl NodeLinks {
             user: config.get("primaryuser").to_owned(),
             password: config.password_for_nodes().to_owned(),
         };
+        known.default_password = config.get("requirepass").to_owned();
         known.protected_mode = config.yes("protected-mode");
         known.min_voters = config.size("durability-min-voters");
         known.max_voters = Some(config.server_nodes().len()).filter(|nodes| *nodes > 0);
@@ -160,6 +166,15 @@ impl NodeLinks {
         };
         let configured = is_current.then(|| known.credentials.clone());
         configured.into_iter().chain(known.key_login()).collect()
+    }
+
+    /// Returns the default user's login, if `requirepass` is current.
+    pub(crate) fn default_login(&self) -> Option<Credentials> {
+        let known = self.lock();
+        let (user, password) = (String::new(), known.default_password.clone());
+        known
+            .accepts(b"default", password.as_bytes())
+            .then_some(Credentials { user, password })
     }
 
     fn update_settings_view(&self, me: NodeId, nodes: &[NodeView]) {

@@ -49,7 +49,12 @@ impl Replicator {
                 connected => Some(connected?),
             },
             None => {
-                let logins = self.links.current_logins();
+                let mut logins = self.links.current_logins();
+                // `primaryauth` may be missing, or set ahead of the first password. A new node
+                // has only that to recognize its cluster by.
+                let is_attached = self.standing.lock().await.is_attached;
+                let default = self.links.default_login();
+                logins.extend(default.filter(|it| is_attached && !logins.contains(it)));
                 Some(
                     self.server
                         .visit_for_settings(RaftServer::CLUSTER, node, &logins)

@@ -310,3 +310,24 @@ fn passwords_come_from_a_file_and_stay_there() {
         "{text}"
     );
 }
+
+#[test]
+fn the_first_password_reaches_other_shards() {
+    let mut cluster = Cluster::new().common("durability quorum");
+    let all @ [a, b] = [(); 2].map(|()| cluster.add_node(&["cluster-pass-on yes"]));
+    cluster.start_all();
+    cluster.add_slots(a, 0, 8191);
+    cluster.add_slots(b, 8192, 16383);
+    cluster.meet_all();
+    cluster.wait_healthy();
+    check(
+        &cluster,
+        &[a],
+        "CONFIG SET primaryauth secret; CONFIG SET requirepass secret",
+        "OK",
+    );
+    wait(&mut cluster, &all, "PING", "NOAUTH");
+    restart(&mut cluster, &all);
+    wait(&mut cluster, &all, "AUTH secret; SET b value", "OK");
+    check(&cluster, &all, "PING", "NOAUTH");
+}
