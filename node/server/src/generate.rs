@@ -73,8 +73,10 @@ fn manual(command: &Command) -> Man {
     Man::new(page).source(concat!("holdfast ", env!("CARGO_PKG_VERSION")))
 }
 
-fn write_all_pages(program: &Command, dir: &str) -> io::Result<()> {
+fn write_all_pages(command: &Command, dir: &str) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
-    let mut pages = std::iter::once(program).chain(program.get_subcommands());
-    pages.try_for_each(|page| manual(page).generate_to(dir).map(drop))
+    manual(command).generate_to(dir)?;
+    command
+        .get_subcommands()
+        .try_for_each(|it| write_all_pages(it, dir))
 }

@@ -1,0 +1,235 @@
+//! Tests for the commands that change a cluster through the planner. Each runs under a write load.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+
+use crate::harness::load::Load;
+use crate::harness::{Cluster, NodeRef};
+
+/// A `holdfast` command in the background. Dropping it sends SIGKILL.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Running {
+    fn start(command: &mut Command) -> Running {
+        Running(command.stdout(Stdio::piped()).spawn().unwrap())
+    }
+
+    /// Returns the output up to the first line that contains `text`.
+    #[track_caller]
+    fn read_until(&mut self, text: &str) -> String {
+        let mut reader = BufReader::with_capacity(1, self.0.stdout.as_mut().unwrap());
+        let mut output = String::new();
+        while !output.contains(text) {
+            assert!(
+                reader.read_line(&mut output).unwrap() > 0,
+                "no '{text}' in: {output}"
+            );
+        }
+        output
+    }
+}
+
+/// Replaces `#N` with the address of the cluster's node N.
+fn expand(cluster: &Cluster, text: &str) -> String {
+    cluster.nodes().fold(text.to_owned(), |text, node| {
+        text.replace(
+            &format!("#{}", node.0),
+            &format!("127.0.0.1:{}", cluster.port(node)),
+        )
+    })
+}
+
+fn holdfast(cluster: &Cluster, line: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    command.args(expand(cluster, line).split(' '));
+    command.current_dir(cluster.dir()).stdin(Stdio::null());
+    command
+}
+
+#[track_caller]
+fn check(cluster: &Cluster, line: &str, code: i32, expected: &str) {
+    let output = holdfast(cluster, line).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{line}: {text}");
+    assert!(text.contains(&expand(cluster, expected)), "{line}: {text}");
+}
+
+fn declare(cluster: &Cluster, text: &str) {
+    fs::write(cluster.dir().join("cluster.toml"), expand(cluster, text)).unwrap();
+}
+
+fn field(cluster: &Cluster, node: usize, name: &str) -> String {
+    cluster
+        .client(NodeRef(node))
+        .info("everything", name)
+        .unwrap_or_default()
+}
+
+fn known_nodes(cluster: &Cluster, node: usize) -> usize {
+    cluster
+        .client(NodeRef(node))
+        .ask("CLUSTER NODES")
+        .trim()
+        .lines()
+        .count()
+}
+
+/// Starts the witnesses #0 and #5 and four data nodes, and founds a shard of #0, #1 and #2.
+fn one_shard_and_spares() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.add_witness();
+    for _ in 1..=4 {
+        cluster.add_node(&["durability quorum"]);
+    }
+    cluster.add_witness();
+    cluster.start_all();
+    declare(
+        &cluster,
+        "witnesses = ['#0']\n[[shard]]\nnodes = ['#1', '#2']",
+    );
+    check(
+        &cluster,
+        "apply cluster.toml --yes",
+        0,
+        "found a new cluster",
+    );
+    cluster
+}
+
+fn load(cluster: &Cluster) -> Load {
+    let ports = [1, 2].map(|node| cluster.port(NodeRef(node))).to_vec();
+    Load::start_each(
+        ports,
+        vec!["key".into()],
+        std::time::Duration::from_millis(20),
+    )
+}
+
+#[test]
+fn a_shard_is_added_and_another_removed_although_the_command_is_killed() {
+    let mut cluster = one_shard_and_spares();
+    let load = load(&cluster);
+    let add = "shard add #3 #4 --node #0";
+    check(&cluster, &format!("{add} --dry-run"), 0, "move 8192 slots");
+    check(&cluster, add, 1, "pass --yes");
+    check(&cluster, "shard add #3 --node #0 --yes", 1, "--force");
+    assert_eq!(known_nodes(&cluster, 3), 1);
+    check(&cluster, &format!("{add} --yes"), 0, "done");
+    assert_eq!(field(&cluster, 3, "durability_slots"), "8192");
+    assert_eq!(field(&cluster, 3, "durability_voters"), "3");
+    check(&cluster, &format!("{add} --yes"), 0, "nothing to change");
+
+    let remove = "shard remove #2 --node #0 --yes";
+    Running::start(&mut holdfast(&cluster, remove)).read_until(" s  move");
+    check(&cluster, remove, 0, "Resuming");
+    assert_eq!((known_nodes(&cluster, 1), known_nodes(&cluster, 3)), (1, 3));
+    assert_eq!(field(&cluster, 0, "durability_witness_shards"), "1");
+    let report = load.finish();
+    cluster.kill(NodeRef(1));
+    cluster.kill(NodeRef(2));
+    report.assert_nothing_lost(&mut cluster.router());
+}
+
+#[test]
+fn a_watched_file_repairs_a_lost_disk_and_replaces_nodes() {
+    let mut cluster = one_shard_and_spares();
+    let load = load(&cluster);
+    let _watch = Running::start(&mut holdfast(&cluster, "apply cluster.toml --watch"));
+    let lost = cluster.id(NodeRef(2));
+    cluster.kill(NodeRef(2));
+    check(&cluster, "node ok-to-stop #0", 1, "#2 is not ready");
+    cluster.wipe(NodeRef(2));
+    cluster.start(NodeRef(2));
+    cluster.wait("the lost node to be forgotten", |cluster| {
+        !cluster
+            .client(NodeRef(1))
+            .ask("CLUSTER NODES")
+            .contains(&lost)
+    });
+    assert_eq!(field(&cluster, 2, "durability_voters"), "3");
+
+    declare(
+        &cluster,
+        "witnesses = ['#5']\n[[shard]]\nnodes = ['#2', '#3']",
+    );
+    cluster.wait("the old nodes to be removed", |cluster| {
+        [0, 1, 2].map(|node| known_nodes(cluster, node)) == [1, 1, 3]
+    });
+    check(&cluster, "status #5 --wait-healthy 30s", 0, "#3");
+    let report = load.finish();
+    for node in [1, 4] {
+        cluster.kill(NodeRef(node));
+    }
+    report.assert_nothing_lost(&mut cluster.router());
+}
+
+#[test]
+fn a_durable_server_is_restarted_and_gets_a_new_node() {
+    let (mut cluster, nodes) = Cluster::durable_server();
+    let load = load(&cluster);
+    let mut command = holdfast(&cluster, "restart --node #2 --yes --timeout 60 --exec");
+    let mut restart = Running::start(command.arg("echo hook={port}"));
+    let mut restarted = Vec::new();
+    for _ in nodes {
+        let output = restart.read_until("hook=");
+        let port = output
+            .rsplit('=')
+            .next()
+            .unwrap()
+            .trim()
+            .parse::<u16>()
+            .unwrap();
+        let node = cluster
+            .nodes()
+            .find(|node| cluster.port(*node) == port)
+            .unwrap();
+        if restarted.is_empty() {
+            check(
+                &cluster,
+                "restart --node #2 --yes --exec true#{id}",
+                1,
+                "is running",
+            );
+        }
+        assert_eq!(field(&cluster, node.0, "durability_role"), "follower");
+        cluster.kill(node);
+        cluster.spawn(node);
+        restarted.push(node.0);
+    }
+    assert!(restart.0.wait().unwrap().success());
+    restarted.sort();
+    assert_eq!(restarted, [0, 1, 2]);
+
+    let list = expand(&cluster, "#1 #2");
+    let new = cluster.add_node(&["cluster-enabled no", "durability quorum"]);
+    cluster.configure(new, &expand(&cluster, &format!("durable-nodes #3 {list}")));
+    cluster.spawn(new);
+    cluster.wait("the new node to listen", |it| {
+        std::net::TcpStream::connect(("127.0.0.1", it.port(new))).is_ok()
+    });
+    check(
+        &cluster,
+        "node replace #1 --with #3 --yes",
+        1,
+        "start #3 with 'durable-nodes",
+    );
+    check(
+        &cluster,
+        "node replace #0 --with #3 --yes",
+        0,
+        "#0 is no longer needed",
+    );
+    let report = load.finish();
+    cluster.kill(nodes[0]);
+    cluster.kill(nodes[1]);
+    assert_eq!(cluster.primary(), new);
+    report.assert_nothing_lost(&mut cluster.router());
+}

@@ -1,0 +1,270 @@
+//! Executes the planner's steps, and decides when to repeat one and when to give up.
+
+use super::hook::Hook;
+use super::lease::Lease;
+use super::observer::Observer;
+use super::screen::Screen;
+use holdfast_client::{Address, ClientError, Connection, Target};
+use holdfast_planner::step::{Call, slot_count};
+use holdfast_planner::{Cluster, Next, Shape, Step, next_step};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// The pause between two observations.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a refusal must last to be final. Reports that were taken at different times can
+/// contradict each other.
+pub const REFUSAL_DELAY: Duration = Duration::from_secs(2);
+/// How long a step has to take effect before it is sent again.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const ATTEMPTS_MAX: u32 = 10;
+/// How long a former primary keeps redirecting clients before it is removed or restarted.
+const REDIRECT_PERIOD: Duration = Duration::from_secs(2);
+/// A command that takes longer continues on the node.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+const BAR_WIDTH: usize = 20;
+
+pub struct Reconciler {
+    /// Needed if the shape has restarts.
+    pub hook: Option<Hook>,
+    /// See [`Cluster::slot_bytes`].
+    pub slot_bytes: Vec<u64>,
+    login: Target,
+    timeout: Duration,
+    screen: Screen,
+    began: Instant,
+    /// The predicted work and the part that has been started, in the units of [`work`].
+    planned: usize,
+    started: usize,
+    last: Option<Attempt>,
+    /// When a step was last started, or a migration last advanced.
+    advanced: Instant,
+    keys_sent: u64,
+    /// When slots last moved to another primary.
+    redirected: Option<Instant>,
+    refused: Option<Instant>,
+}
+
+struct Attempt {
+    step: Step,
+    sent: Instant,
+    count: u32,
+    error: Option<String>,
+}
+
+/// Returns a step's share of the progress bar. The unit is one moved slot.
+fn work(step: &Step) -> usize {
+    match step {
+        Step::Move { slots, .. } => slot_count(slots),
+        Step::Meet { .. } | Step::Forget { .. } => 1,
+        _ => 100,
+    }
+}
+
+/// Connects to a node that has answered.
+pub fn connect(login: &Target, cluster: &Cluster, id: &str) -> Result<Connection, ClientError> {
+    let address = Address::parse(&cluster.nodes[id].name).map_err(ClientError::Io)?;
+    login.at(address).connect_within(REPLY_TIMEOUT)
+}
+
+impl Reconciler {
+    /// `plan` only scales the progress bar. `timeout` limits the time without progress.
+    pub fn new(login: &Target, plan: &[Step], timeout: Duration) -> Reconciler {
+        Reconciler {
+            hook: None,
+            slot_bytes: Vec::new(),
+            login: login.clone(),
+            timeout,
+            screen: Screen::new(),
+            began: Instant::now(),
+            planned: plan.iter().map(work).sum(),
+            started: 0,
+            last: None,
+            advanced: Instant::now(),
+            keys_sent: 0,
+            redirected: None,
+            refused: None,
+        }
+    }
+
+    /// Takes steps until the cluster has the shape, and returns its last observation.
+    ///
+    /// # Errors
+    /// Those of [`Reconciler::advance`].
+    pub fn run(
+        &mut self,
+        observer: &mut Observer,
+        lease: &Lease,
+        shape: &Shape,
+    ) -> Result<Cluster, String> {
+        loop {
+            let mut cluster = observer.observe(&shape.addresses());
+            cluster.slot_bytes.clone_from(&self.slot_bytes);
+            match self.advance(lease, shape, &cluster) {
+                Ok(true) => return Ok(cluster),
+                Ok(false) => sleep(POLL_INTERVAL),
+                Err(reason) => {
+                    self.log("stopped");
+                    return Err(reason);
+                }
+            }
+        }
+    }
+
+    /// Takes at most one step. Returns whether the cluster has the shape.
+    ///
+    /// # Errors
+    /// The planner refuses, a step keeps failing, the lock is lost, or the timeout has expired.
+    pub fn advance(
+        &mut self,
+        lease: &Lease,
+        shape: &Shape,
+        cluster: &Cluster,
+    ) -> Result<bool, String> {
+        lease.confirm(cluster)?;
+        let refused = self.refused.take();
+        let activity = match next_step(shape, cluster) {
+            Next::Done => {
+                self.log("done");
+                return Ok(true);
+            }
+            Next::Do(step) => self.attempt(step, cluster)?,
+            Next::Wait(reason) => reason,
+            Next::Refuse(reason) if refused.is_some_and(|at| at.elapsed() > REFUSAL_DELAY) => {
+                return Err(reason);
+            }
+            Next::Refuse(reason) => {
+                self.refused = refused.or_else(|| Some(Instant::now()));
+                reason
+            }
+        };
+        self.show_progress(&activity, cluster);
+        match self.advanced.elapsed() > self.timeout {
+            true => Err(format!(
+                "no progress for {} s: {activity}",
+                self.timeout.as_secs()
+            )),
+            false => Ok(false),
+        }
+    }
+
+    fn log(&mut self, text: &str) {
+        let seconds = self.began.elapsed().as_secs_f64();
+        self.screen.line(&format!("{seconds:7.1} s  {text}"));
+    }
+
+    /// Executes the step if it is due. Returns the text for the progress line.
+    fn attempt(&mut self, step: Step, cluster: &Cluster) -> Result<String, String> {
+        let text = step.describe(cluster);
+        let is_restart = matches!(step, Step::Restart { .. });
+        let disconnects = is_restart || matches!(step, Step::Reset { .. });
+        let count = match self.last.as_ref().filter(|last| last.step == step) {
+            Some(_) if is_restart => {
+                return Ok(format!("{text}: the old process is still running"));
+            }
+            Some(last) if last.sent.elapsed() < RETRY_DELAY => return Ok(text),
+            Some(last) if last.count >= ATTEMPTS_MAX => {
+                let cause = last
+                    .error
+                    .clone()
+                    .unwrap_or_else(|| silent_failure(&step, cluster));
+                return Err(format!("cannot {text}: {cause}"));
+            }
+            Some(last) => last.count + 1,
+            None if disconnects
+                && self
+                    .redirected
+                    .is_some_and(|at| at.elapsed() < REDIRECT_PERIOD) =>
+            {
+                return Ok("clients are being redirected".into());
+            }
+            None => {
+                self.log(&text);
+                self.started += work(&step);
+                1
+            }
+        };
+        if let Step::Restart { node } = &step {
+            let hook = self.hook.as_ref().expect("a restart has a hook");
+            hook.run(&cluster.nodes[node], self.timeout)?;
+        }
+        let calls = step.calls(cluster).into_iter();
+        let error = calls
+            .filter_map(|call| self.send(&call, cluster).err())
+            .min();
+        let sent = Instant::now();
+        if count == 1 {
+            self.advanced = sent;
+        }
+        if matches!(step, Step::Move { .. } | Step::Promote { .. }) {
+            self.redirected = Some(sent);
+        }
+        self.last = Some(Attempt {
+            step,
+            sent,
+            count,
+            error,
+        });
+        Ok(text)
+    }
+
+    fn send(&self, call: &Call, cluster: &Cluster) -> Result<(), String> {
+        let sent = connect(&self.login, cluster, &call.node).and_then(|mut connection| {
+            if !cluster.is_server() && connection.text(&["CLUSTER", "MYID"])? != call.node {
+                return Err(ClientError::Refused(
+                    "another node has taken this address".into(),
+                ));
+            }
+            connection.query(&call.argv)
+        });
+        sent.map(drop)
+            .map_err(|error| format!("{}: {error}", cluster.nodes[&call.node].name))
+    }
+
+    fn show_progress(&mut self, activity: &str, cluster: &Cluster) {
+        let mut migrations = cluster
+            .shards
+            .iter()
+            .flat_map(|shard| &shard.log.migrations);
+        let mut unfinished = self
+            .last
+            .as_ref()
+            .map_or(0, |last| work(&last.step))
+            .min(100);
+        let mut activity = activity.to_owned();
+        if let Some(export) = migrations.find(|it| it.is_export) {
+            let (sent, total) = (export.keys_sent, export.keys_total.max(export.keys_sent));
+            if std::mem::replace(&mut self.keys_sent, sent) < sent {
+                self.advanced = Instant::now();
+            }
+            self.redirected = Some(Instant::now());
+            let slots = slot_count(&export.slots);
+            unfinished = slots - (slots as u64 * sent / total.max(1)) as usize;
+            activity = format!("{activity}: {sent} of {total} keys");
+        }
+        let percent = (self.started.saturating_sub(unfinished) * 100 / self.planned.max(1)).min(99);
+        let bar = "#".repeat(percent * BAR_WIDTH / 100);
+        let line = format!("[{bar:-<BAR_WIDTH$}] {percent:2} %  {activity}");
+        // A line that wraps could not be overwritten.
+        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
+        let width = size
+            .and_then(|it| usize::from(it.ws_col).checked_sub(1))
+            .unwrap_or(usize::MAX);
+        self.screen
+            .progress(&line.chars().take(width).collect::<String>());
+    }
+}
+
+/// Explains why a step had no effect although its command was accepted.
+fn silent_failure(step: &Step, cluster: &Cluster) -> String {
+    let known = match step {
+        Step::Meet { .. } => {
+            Some("they cannot reach each other's cluster port, or differ in 'tls-cluster'".into())
+        }
+        Step::Move { from, .. } => cluster
+            .shards_of(from)
+            .find_map(|it| it.log.migration_error.clone()),
+        _ => None,
+    };
+    known.unwrap_or_else(|| "the command has no effect. Check the server logs".into())
+}

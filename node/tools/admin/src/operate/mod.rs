@@ -1,0 +1,49 @@
+//! The commands that change a cluster through the planner: `apply`, `shard`, `node`, `rebalance` and
+//! `restart`.
+//!
+//! Each is a [`Task`], which only determines the desired shape. `once` plans, confirms and executes
+//! it, and `watch` does that continuously for a file.
+
+mod once;
+mod options;
+mod proposal;
+mod shape_file;
+mod task;
+mod watch;
+
+use crate::common::command_line::environment;
+use holdfast_args::Command;
+use holdfast_planner::{edit, redundancy};
+use options::{Options, Request};
+use std::ffi::OsString;
+use std::process::ExitCode;
+use task::Task;
+
+pub use options::{apply_command, node_command, rebalance_command, restart_command, shard_command};
+
+/// Runs one of this module's commands with the arguments that follow its name.
+///
+/// The exit code is 0 if the task is complete, 1 if it is not, and 2 for a usage error.
+pub fn run(command: Command, args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let name = command.get_name().to_owned();
+    let outcome = match options::parse(command, args, environment) {
+        Err(error) => return holdfast_args::report(&error),
+        Ok((Request::Change(task), options)) => once::run(&task, options),
+        Ok((Request::Watch(path), options)) => watch::run(&path, options),
+        Ok((Request::OkToStop(names), options)) => ok_to_stop(&names, options),
+    };
+    holdfast_args::finish(&name, outcome)
+}
+
+fn ok_to_stop(names: &[String], mut options: Options) -> Result<(), String> {
+    let seeds = task::seeds(options.seed.as_deref(), names, &[]);
+    let cluster = options.observer.observe(&seeds);
+    task::check_subjects(&cluster, &seeds[0], names)?;
+    if let Some(operation) = cluster.operation().filter(|it| it.is_running()) {
+        return Err(format!("'holdfast {}' is running", operation.task));
+    }
+    let nodes = names.iter().map(|name| edit::known(&cluster, name));
+    redundancy::ok_to_stop(&cluster, &nodes.collect::<Result<Vec<_>, _>>()?)?;
+    println!("No shard stops without {}.", names.join(" and "));
+    Ok(())
+}

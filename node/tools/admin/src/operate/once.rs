@@ -1,0 +1,186 @@
+//! Runs a task: plans it, asks for confirmation, executes it, and reports the resulting health.
+
+use super::options::Options;
+use super::{Task, proposal};
+use crate::common::lease::Lease;
+use crate::common::reconciler::{POLL_INTERVAL, REFUSAL_DELAY, Reconciler, connect};
+use crate::common::screen::Screen;
+use holdfast_planner::lock::LEASE_MS;
+use holdfast_planner::status::{Status, Verdict};
+use holdfast_planner::{Cluster, Next, Shape, Step, next_step};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// How long to wait for the lease of another process, which may have been killed.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(LEASE_MS + 1000);
+/// How long the cluster has to become healthy after the last step.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+struct Plan {
+    shape: Shape,
+    cluster: Cluster,
+    steps: Vec<Step>,
+    is_resumed: bool,
+}
+
+pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
+    let unchanged = |reason: String| format!("{reason}. Nothing was changed.");
+    let mut screen = Screen::new();
+    let Plan {
+        shape,
+        cluster,
+        steps,
+        is_resumed,
+    } = plan(task, &mut options).map_err(unchanged)?;
+    let unfinished = cluster.operation().filter(|it| !it.is_finished);
+    match unfinished {
+        Some(_) if is_resumed => screen.line("Resuming an interrupted run."),
+        Some(other) => screen.line(&format!(
+            "This replaces the interrupted 'holdfast {}'.",
+            other.task
+        )),
+        None => {}
+    }
+    let is_done = next_step(&shape, &cluster) == Next::Done;
+    match is_done {
+        true => screen.line("There is nothing to change."),
+        false => proposal::show(&mut screen, &steps, &cluster),
+    }
+    if options.dry_run {
+        return Ok(());
+    }
+    if !is_done
+        && !options.yes
+        && !matches!(screen.ask("Proceed? [y/N]").as_deref(), Some("y" | "yes"))
+    {
+        return Err(unchanged(
+            "the plan was not confirmed. In scripts, pass --yes".into(),
+        ));
+    }
+    if !is_done || unfinished.is_some() {
+        let login = options.observer.login();
+        let lease =
+            Lease::acquire(login, &cluster, &task.to_string(), Some(&shape)).map_err(unchanged)?;
+        let mut reconciler = Reconciler::new(login, &steps, options.timeout);
+        reconciler.slot_bytes.clone_from(&cluster.slot_bytes);
+        if let Task::Restart(hook) = task {
+            reconciler.hook = Some(hook.clone());
+        }
+        let after = reconciler.run(&mut options.observer, &lease, &shape);
+        let after =
+            after.map_err(|reason| format!("{reason}. Run the command again to resume."))?;
+        save_node_list(&mut screen, &options, &shape, &after);
+        lease.finish();
+    }
+    let is_kept = |id: &str| {
+        shape
+            .members()
+            .chain(&shape.spares)
+            .any(|name| cluster.find(name).is_some_and(|it| it.id() == id))
+    };
+    for node in cluster
+        .nodes
+        .values()
+        .filter(|it| it.answers() && it.peer.is_durable && !is_kept(it.id()))
+    {
+        screen.line(&format!("{} is no longer needed. Stop it.", node.name));
+    }
+    report_health(&mut screen, &mut options, &shape)
+}
+
+/// Plans until the result is usable, or the obstacle has outlasted an election or a stale lease.
+fn plan(task: &Task, options: &mut Options) -> Result<Plan, String> {
+    let seeds = task.seeds(options.seed.as_deref())?;
+    let began = Instant::now();
+    loop {
+        let cluster = options.observer.observe(&seeds);
+        let (reason, timeout) = match cluster.operation().filter(|it| it.is_running()) {
+            Some(it) => (
+                format!("'holdfast {}' is running ({})", it.task, it.owner),
+                LOCK_TIMEOUT,
+            ),
+            None => match plan_once(task, options, &seeds[0], cluster) {
+                Ok(plan) => return Ok(plan),
+                Err(reason) => (reason, REFUSAL_DELAY),
+            },
+        };
+        if began.elapsed() > timeout {
+            return Err(reason);
+        }
+        sleep(POLL_INTERVAL * 3);
+    }
+}
+
+fn plan_once(
+    task: &Task,
+    options: &mut Options,
+    entry: &str,
+    mut cluster: Cluster,
+) -> Result<Plan, String> {
+    let earlier = proposal::interrupted(&cluster).filter(|it| it.task == task.to_string());
+    let earlier = earlier.and_then(|operation| operation.goal.clone());
+    let mut shape = match &earlier {
+        Some(goal) if !matches!(task, Task::Apply(_)) => {
+            // The goal may know the nodes by other names than this run's arguments.
+            cluster = options.observer.observe(&goal.addresses());
+            goal.clone()
+        }
+        _ => task.shape(&cluster, entry)?,
+    };
+    shape.force = options.force;
+    if let Task::Restart(hook) = task {
+        let nodes = shape
+            .restarts
+            .iter()
+            .filter_map(|(id, _)| cluster.nodes.get(id));
+        hook.check(nodes.filter(|node| node.answers()))?;
+    }
+    let preview = proposal::propose(options.observer.login(), &shape, &mut cluster)?;
+    let is_resumed = earlier.as_ref() == Some(&shape);
+    match preview.end {
+        Next::Wait(reason) if !is_resumed => Err(reason),
+        _ => Ok(Plan {
+            shape,
+            cluster,
+            steps: preview.steps,
+            is_resumed,
+        }),
+    }
+}
+
+/// Writes a changed `durable-nodes` to the nodes' configuration files.
+fn save_node_list(screen: &mut Screen, options: &Options, shape: &Shape, cluster: &Cluster) {
+    let names = shape.members().filter(|_| !shape.durable_nodes.is_empty());
+    for node in names.filter_map(|name| cluster.find(name)) {
+        let connection = connect(options.observer.login(), cluster, node.id());
+        if let Err(error) = connection.and_then(|mut it| it.query(&["CONFIG", "REWRITE"])) {
+            let (name, list) = (&node.name, shape.durable_nodes.join(" "));
+            screen.line(&format!(
+                "Make sure that {name} starts with 'durable-nodes {list}'. CONFIG REWRITE failed: {error}"
+            ));
+        }
+    }
+}
+
+fn report_health(screen: &mut Screen, options: &mut Options, shape: &Shape) -> Result<(), String> {
+    let began = Instant::now();
+    loop {
+        let Status {
+            verdict, headline, ..
+        } = Status::of(&options.observer.observe(&shape.addresses()));
+        match verdict {
+            Verdict::Healthy => screen.line(&format!("Healthy: {headline}.")),
+            _ if began.elapsed() < SETTLE_TIMEOUT => {
+                sleep(POLL_INTERVAL);
+                continue;
+            }
+            Verdict::AtRisk => screen.line(&format!("At risk: {headline}. See 'holdfast status'.")),
+            Verdict::NotServing => {
+                return Err(format!(
+                    "no step remains, but {headline}. See 'holdfast status'."
+                ));
+            }
+        }
+        return Ok(());
+    }
+}

@@ -1,0 +1,246 @@
+//! The command lines of `apply`, `shard`, `node`, `rebalance` and `restart`.
+
+use super::Task;
+use crate::common::command_line::{Environment, parse_place};
+use crate::common::hook::Hook;
+use crate::common::observer::{self, Observer, parse_duration};
+use holdfast_args::{Arg, ArgAction, ArgMatches, Command, Error, ValueHint};
+use holdfast_args::{flag, option, value, values};
+use holdfast_planner::shape::Balance;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub enum Request {
+    Change(Task),
+    Watch(PathBuf),
+    OkToStop(Vec<String>),
+}
+
+pub struct Options {
+    pub observer: Observer,
+    /// The address from `--node`, `--host` or `--port`.
+    pub seed: Option<String>,
+    pub dry_run: bool,
+    pub yes: bool,
+    pub force: bool,
+    pub timeout: Duration,
+}
+
+/// A command that changes the cluster.
+fn change(name: &'static str, summary: &'static str, details: &'static str) -> Command {
+    holdfast_args::command(name, summary, details)
+        .args([
+            flag("dry-run", "Show the plan without changing anything"),
+            flag("yes", "Do not ask for confirmation").short('y'),
+            flag("force", "Proceed even if this reduces redundancy"),
+            option(
+                "timeout",
+                "DURATION",
+                "Give up after this long without progress [default: 10m]",
+            )
+            .value_parser(parse_duration),
+        ])
+        .args(observer::args())
+        .after_help("If the command is interrupted, run it again to resume.")
+}
+
+fn group(name: &'static str, summary: &'static str) -> Command {
+    Command::new(name)
+        .about(summary)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+}
+
+fn parse_address(text: &str) -> Result<String, String> {
+    parse_place(text).map(|place| place.to_string())
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    match text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        true => Ok(text.to_ascii_lowercase()),
+        false => parse_address(text)
+            .map_err(|_| "expected HOST:PORT, or an ID of 8 or more digits".into()),
+    }
+}
+
+fn address(help: &'static str) -> Arg {
+    Arg::new("subject")
+        .value_name("HOST:PORT")
+        .help(help)
+        .required(true)
+        .value_parser(parse_address)
+}
+
+fn name(help: &'static str) -> Arg {
+    address(help)
+        .value_name("HOST:PORT|ID")
+        .value_parser(parse_name)
+}
+
+pub fn apply_command() -> Command {
+    let details = "\
+Founds the cluster if all nodes are empty. Otherwise adds the listed shards and nodes, drains and \
+removes all others, and balances the slots. An example file:
+
+  witnesses = [\"10.0.3.1:6379\"]
+  [[shard]]
+  nodes = [\"10.0.1.1:6379\", \"10.0.2.1:6379\"]";
+    change(
+        "apply",
+        "Make a cluster match a declared list of shards",
+        details,
+    )
+    .args([
+        Arg::new("subject")
+            .value_name("FILE")
+            .value_hint(ValueHint::FilePath)
+            .help("The TOML file")
+            .required(true),
+        flag(
+            "watch",
+            "Keep running, and follow the file and the nodes without asking",
+        )
+        .conflicts_with("dry-run"),
+    ])
+}
+
+pub fn shard_command() -> Command {
+    let add = "The nodes must be running and empty. Two data nodes get one of the cluster's \
+               witnesses, unless you name another.";
+    let remove =
+        "The shard's nodes are emptied afterwards, including a witness that serves no other shard.";
+    group("shard", "Add or remove a shard").subcommands([
+        change("add", "Add a shard and move slots to it", add)
+            .arg(address("The new shard's nodes").action(ArgAction::Append)),
+        change(
+            "remove",
+            "Move a shard's slots to the others and remove it",
+            remove,
+        )
+        .arg(name(
+            "One of the shard's data nodes, or its ID from 'holdfast status'",
+        )),
+    ])
+}
+
+pub fn node_command() -> Command {
+    let add = "The node must be running and empty. Without --shard, a witness joins all shards.";
+    let replace = "The new node must be running and empty. It may have the address of a lost node. \
+                   The old node is removed once the new one has the data.";
+    let remove = "A running node is emptied. Do not remove a node that is down but will return.";
+    let stop =
+        "Exits with 0 if every shard keeps serving without these nodes, and otherwise with 1.";
+    group(
+        "node",
+        "Add, replace or remove a node, or check that it can stop",
+    )
+    .subcommands([
+        change("add", "Add a replica or a witness", add).args([
+            address("The new node"),
+            option(
+                "shard",
+                "HOST:PORT|ID",
+                "One of the shard's data nodes, or its ID",
+            )
+            .value_parser(parse_name),
+        ]),
+        change("replace", "Replace a running or lost node", replace).args([
+            name("The old node"),
+            option("with", "HOST:PORT", "The new node")
+                .required(true)
+                .value_parser(parse_address),
+        ]),
+        change("remove", "Remove a node from a cluster", remove).arg(name("The node")),
+        holdfast_args::command("ok-to-stop", "Check that nodes can be stopped now", stop)
+            .arg(name("The nodes that would stop together").action(ArgAction::Append))
+            .args(observer::args()),
+    ])
+}
+
+pub fn rebalance_command() -> Command {
+    let details = "With --primaries, slots move only if --by is given too.";
+    change("rebalance", "Distribute slots or primaries evenly", details).args([
+        option(
+            "by",
+            "MEASURE",
+            "What each shard gets equally much of [default: slots]",
+        )
+        .value_parser(["slots", "memory"]),
+        flag("primaries", "Spread the primaries over zones and hosts"),
+    ])
+}
+
+pub fn restart_command() -> Command {
+    let details = "\
+Runs a shell command for one node at a time, and waits until that node is ready again. In the \
+command, {host}, {port}, {address}, {hostname} and {id} stand for the node:
+
+  holdfast restart --exec 'ssh {host} sudo systemctl restart holdfast'";
+    change("restart", "Restart all nodes without downtime", details).arg(
+        option("exec", "COMMAND", "The command that restarts a node")
+            .required(true)
+            .value_parser(Hook::parse),
+    )
+}
+
+/// Parses the arguments that follow the command's name.
+///
+/// # Errors
+/// The command line is invalid, or asks for help.
+pub fn parse(
+    command: Command,
+    args: impl IntoIterator<Item = OsString>,
+    env: Environment,
+) -> Result<(Request, Options), Error> {
+    let name = command.get_name().to_owned();
+    holdfast_args::parse(command, args, |matches| {
+        let (subcommand, matches) = matches.subcommand().unwrap_or(("", matches));
+        let request = request(&name, subcommand, matches);
+        let changes = !matches!(request, Request::OkToStop(_));
+        let timeout = changes.then(|| value(matches, "timeout")).flatten();
+        let options = Options {
+            observer: Observer::from_matches(matches, env)?,
+            seed: observer::seed(matches, env),
+            dry_run: changes && matches.get_flag("dry-run"),
+            yes: changes && matches.get_flag("yes"),
+            force: changes && matches.get_flag("force"),
+            timeout: timeout.unwrap_or(DEFAULT_TIMEOUT),
+        };
+        Ok((request, options))
+    })
+}
+
+fn request(command: &str, subcommand: &str, matches: &ArgMatches) -> Request {
+    let required = |name| value::<String>(matches, name).expect("a required argument");
+    let subject = || required("subject");
+    Request::Change(match (command, subcommand) {
+        ("apply", _) if matches.get_flag("watch") => return Request::Watch(subject().into()),
+        ("apply", _) => Task::Apply(subject().into()),
+        ("shard", "add") => Task::AddShard(values(matches, "subject")),
+        ("shard", "remove") => Task::RemoveShard(subject()),
+        ("node", "add") => Task::AddNode {
+            node: subject(),
+            shard: value(matches, "shard"),
+        },
+        ("node", "replace") => Task::ReplaceNode {
+            old: subject(),
+            new: required("with"),
+        },
+        ("node", "remove") => Task::RemoveNode(subject()),
+        ("node", "ok-to-stop") => return Request::OkToStop(values(matches, "subject")),
+        ("rebalance", _) => {
+            let primaries = matches.get_flag("primaries");
+            let balance = match value::<String>(matches, "by").as_deref() {
+                Some("memory") => Balance::Memory,
+                None if primaries => Balance::Keep,
+                _ => Balance::Slots,
+            };
+            Task::Rebalance { balance, primaries }
+        }
+        ("restart", _) => Task::Restart(value(matches, "exec").expect("a required option")),
+        _ => unreachable!("not a command of this module: {command} {subcommand}"),
+    })
+}

@@ -1,0 +1,134 @@
+//! Predicts, checks and prints the plan for a shape.
+
+use crate::common::reconciler::connect;
+use crate::common::screen::{Screen, bytes};
+use holdfast_client::{ClientError, Reply, Target};
+use holdfast_ids::SLOTS;
+use holdfast_planner::cluster::Shard;
+use holdfast_planner::lock::Operation;
+use holdfast_planner::plan::{Preview, check, preview};
+use holdfast_planner::shape::Balance;
+use holdfast_planner::{Cluster, Next, Shape, Step};
+
+/// The limit of `HOLDFAST SLOTSIZES`.
+const SLOTS_PER_CALL: u16 = 256;
+
+/// Returns the plan, after measuring the slots if it depends on their sizes.
+///
+/// # Errors
+/// The planner refuses the shape, or it reduces redundancy.
+pub fn propose(login: &Target, shape: &Shape, cluster: &mut Cluster) -> Result<Preview, String> {
+    let mut plan = preview(shape, cluster);
+    let moves = plan
+        .steps
+        .iter()
+        .any(|step| matches!(step, Step::Move { .. }));
+    if shape.restarts.is_empty() {
+        check_versions(shape, cluster)?;
+    }
+    let needs_sizes =
+        moves || shape.balance == Balance::Memory || matches!(plan.end, Next::Refuse(_));
+    if needs_sizes && cluster.slot_bytes.is_empty() {
+        cluster.slot_bytes = measure(login, cluster)?;
+        plan = preview(shape, cluster);
+    }
+    if let Next::Refuse(reason) = plan.end {
+        return Err(reason);
+    }
+    // A goal is recorded only after it has passed this check.
+    if interrupted(cluster).is_none_or(|it| it.goal.as_ref() != Some(shape)) {
+        check(shape, cluster, &plan.steps)?;
+    }
+    Ok(plan)
+}
+
+/// Returns the latest operation if it is unfinished, and no node has been added since by other means.
+pub fn interrupted(cluster: &Cluster) -> Option<&Operation> {
+    let operation = cluster.operation().filter(|it| !it.is_finished)?;
+    let in_use = |shard: &&Shard| shard.log.members.len() > 1 || cluster.has_data(shard);
+    let mut members = cluster
+        .shards
+        .iter()
+        .filter(in_use)
+        .flat_map(|it| &it.log.members);
+    members
+        .all(|it| operation.nodes.contains(&it.id))
+        .then_some(operation)
+}
+
+/// Earlier releases do not report migrations and held keys, and cannot be locked.
+fn check_versions(shape: &Shape, cluster: &Cluster) -> Result<(), String> {
+    let mut nodes = cluster
+        .nodes
+        .values()
+        .filter(|it| it.peer.is_durable && !shape.spares.contains(&it.name));
+    match nodes.find(|node| node.report.as_ref().is_some_and(|it| it.is_derived)) {
+        Some(node) => Err(format!(
+            "{} does not accept the HOLDFAST command. Upgrade the node, or grant this user +holdfast",
+            node.name
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Asks the primaries for the memory of each slot. The result is empty if one is missing.
+fn measure(login: &Target, cluster: &Cluster) -> Result<Vec<u64>, String> {
+    let mut sizes = vec![0; usize::from(SLOTS)];
+    for shard in cluster
+        .shards
+        .iter()
+        .filter(|it| it.is_durable && !it.slots.is_empty())
+    {
+        let Some(primary) = cluster.primary(shard).filter(|_| !cluster.is_server()) else {
+            return Ok(Vec::new());
+        };
+        let failed =
+            |error: ClientError| format!("cannot measure the slots of {}: {error}", primary.name);
+        let mut connection = connect(login, cluster, primary.id()).map_err(failed)?;
+        for first in (0..SLOTS).step_by(SLOTS_PER_CALL.into()) {
+            let last = first + SLOTS_PER_CALL - 1;
+            if cluster.keys(shard) == 0 || !shard.slots.intersects_run(first, last) {
+                continue;
+            }
+            let argv = [
+                "HOLDFAST",
+                "SLOTSIZES",
+                &first.to_string(),
+                &last.to_string(),
+            ];
+            let Reply::Array(items) = connection.query(&argv).map_err(failed)? else {
+                return Err(failed(ClientError::Garbled("not an array".into())));
+            };
+            for (slot, item) in (first..=last)
+                .zip(items)
+                .filter(|it| shard.slots.contains(it.0))
+            {
+                let Reply::Int(size) = item else {
+                    return Err(failed(ClientError::Garbled("not an integer".into())));
+                };
+                sizes[usize::from(slot)] = size.unsigned_abs();
+            }
+        }
+    }
+    Ok(sizes)
+}
+
+pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
+    screen.line("Plan:");
+    if steps.is_empty() {
+        screen.line("     wait for the changes in progress");
+    }
+    for (index, step) in steps.iter().enumerate() {
+        let mut text = step.describe(cluster);
+        if let Step::Move { slots, .. } = step {
+            let slots = slots.iter().flat_map(|&(first, last)| first..=last);
+            let size: u64 = slots
+                .filter_map(|slot| cluster.slot_bytes.get(usize::from(slot)))
+                .sum();
+            if size > 0 {
+                text = format!("{text} (about {})", bytes(size));
+            }
+        }
+        screen.line(&format!("{:3}. {text}", index + 1));
+    }
+}

@@ -1,0 +1,138 @@
+//! Maps a command to the nodes that it must observe, and to its desired shape.
+
+use super::shape_file;
+use crate::common::hook::Hook;
+use crate::common::observer::DEFAULT_SEED;
+use holdfast_planner::report::split_address;
+use holdfast_planner::shape::Balance;
+use holdfast_planner::{Cluster, Shape, edit};
+use std::fmt;
+use std::path::PathBuf;
+use std::slice::from_ref;
+
+/// Strings are addresses, or IDs of existing nodes and shards.
+#[derive(Clone, Debug)]
+pub enum Task {
+    Apply(PathBuf),
+    AddShard(Vec<String>),
+    RemoveShard(String),
+    AddNode { node: String, shard: Option<String> },
+    ReplaceNode { old: String, new: String },
+    RemoveNode(String),
+    Rebalance { balance: Balance, primaries: bool },
+    Restart(Hook),
+}
+
+/// Formats the command without connection options. Equal texts identify a repeated command.
+impl fmt::Display for Task {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Task::Apply(path) => write!(f, "apply {}", path.display()),
+            Task::AddShard(nodes) => write!(f, "shard add {}", nodes.join(" ")),
+            Task::RemoveShard(shard) => write!(f, "shard remove {shard}"),
+            Task::AddNode { node, shard: None } => write!(f, "node add {node}"),
+            Task::AddNode {
+                node,
+                shard: Some(shard),
+            } => write!(f, "node add {node} --shard {shard}"),
+            Task::ReplaceNode { old, new } => write!(f, "node replace {old} --with {new}"),
+            Task::RemoveNode(node) => write!(f, "node remove {node}"),
+            Task::Rebalance { balance, primaries } => {
+                let by = match balance {
+                    Balance::Keep => "",
+                    Balance::Slots => " --by slots",
+                    Balance::Memory => " --by memory",
+                };
+                write!(
+                    f,
+                    "rebalance{by}{}",
+                    if *primaries { " --primaries" } else { "" }
+                )
+            }
+            // The hook may contain secrets.
+            Task::Restart(_) => f.write_str("restart"),
+        }
+    }
+}
+
+impl Task {
+    /// Returns the arguments that name members, and those that name new nodes.
+    fn subjects(&self) -> (&[String], &[String]) {
+        match self {
+            Task::Apply(_) | Task::Rebalance { .. } | Task::Restart(_) => (&[], &[]),
+            Task::AddShard(nodes) => (&[], nodes),
+            Task::RemoveShard(name) | Task::RemoveNode(name) => (from_ref(name), &[]),
+            Task::AddNode { node, shard } => (shard.as_slice(), from_ref(node)),
+            Task::ReplaceNode { old, new } if old == new => (&[], from_ref(new)),
+            Task::ReplaceNode { old, new } => (from_ref(old), from_ref(new)),
+        }
+    }
+
+    /// Returns the addresses to observe. `seed` is the value of `--node`.
+    pub fn seeds(&self, seed: Option<&str>) -> Result<Vec<String>, String> {
+        if let Task::Apply(path) = self {
+            let listed = shape_file::read(path)?.addresses();
+            return Ok(listed.into_iter().chain(seed.map(str::to_owned)).collect());
+        }
+        let (members, newcomers) = self.subjects();
+        Ok(seeds(seed, members, newcomers))
+    }
+
+    /// Returns the desired shape. `entry` is the first of [`Task::seeds`].
+    pub fn shape(&self, cluster: &Cluster, entry: &str) -> Result<Shape, String> {
+        if !matches!(self, Task::Apply(_)) {
+            check_subjects(cluster, entry, self.subjects().0)?;
+        }
+        match self {
+            Task::Apply(path) => shape_file::read(path),
+            Task::AddShard(nodes) => edit::add_shard(cluster, nodes),
+            Task::RemoveShard(shard) => edit::remove_shard(cluster, shard),
+            Task::AddNode { node, shard } => edit::add_node(cluster, node, shard.as_deref()),
+            Task::ReplaceNode { old, new } => edit::replace_node(cluster, old, new),
+            Task::RemoveNode(node) => edit::remove_node(cluster, node),
+            Task::Rebalance { balance, primaries } => {
+                edit::rebalance(cluster, *balance, *primaries)
+            }
+            Task::Restart(_) => edit::restart(cluster),
+        }
+    }
+}
+
+/// Returns the addresses to observe. The first one determines the cluster: `seed`, or else a member
+/// that is named by its address.
+pub fn seeds(seed: Option<&str>, members: &[String], newcomers: &[String]) -> Vec<String> {
+    let members = members.iter().filter(|name| split_address(name).is_some());
+    let mut seeds: Vec<String> = seed
+        .map(str::to_owned)
+        .into_iter()
+        .chain(members.cloned())
+        .collect();
+    if seeds.is_empty() {
+        seeds.push(DEFAULT_SEED.to_owned());
+    }
+    seeds.extend_from_slice(newcomers);
+    seeds
+}
+
+/// Checks that `entry` is a running member, and that `members` are not in another cluster.
+pub fn check_subjects(cluster: &Cluster, entry: &str, members: &[String]) -> Result<(), String> {
+    const REMEDY: &str = "Name a running member with --node";
+    let Some(report) = cluster.find(entry).and_then(|node| node.report.as_ref()) else {
+        return Err(format!("{}. {REMEDY}", cluster.silence(entry)));
+    };
+    if report.is_cluster && report.peers.is_empty() && report.me.slots.is_empty() {
+        return Err(format!("{entry} is not in a cluster. {REMEDY}"));
+    }
+    let joined = cluster.component(&report.me.id);
+    let is_stranger = |name: &&String| {
+        cluster
+            .find(name)
+            .is_some_and(|it| it.answers() && !joined.contains(it.id()))
+    };
+    match members.iter().find(is_stranger) {
+        Some(name) => Err(format!(
+            "the node at {name} is not in the cluster of {entry}"
+        )),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,153 @@
+//! `holdfast apply --watch`: keeps a cluster in the shape that a file declares.
+//!
+//! Unlike a single run, it takes the steps that are possible while other nodes are still missing,
+//! and never gives up. It holds the operator lock only while it has work to do.
+
+use super::options::Options;
+use super::{proposal, shape_file};
+use crate::common::lease::Lease;
+use crate::common::reconciler::{POLL_INTERVAL, Reconciler};
+use crate::common::screen::Screen;
+use holdfast_ids::SLOTS;
+use holdfast_planner::{Cluster, Next, Shape, next_step};
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the file must stay the same before it is used. A partly written file can be a valid
+/// shape with fewer shards.
+const FILE_SETTLE: Duration = Duration::from_millis(900);
+/// How long measured slot sizes are used.
+const SIZES_AGE_MAX: Duration = Duration::from_secs(60);
+
+struct Watcher<'a> {
+    path: &'a Path,
+    options: Options,
+    screen: Screen,
+    /// The file's latest contents, and when they were first read.
+    declared: (Shape, Instant),
+    /// Once the cluster has been seen, empty nodes mean that it is lost, and it is not founded again.
+    has_seen_cluster: bool,
+    sizes: (Vec<u64>, Instant),
+    work: Option<Work>,
+}
+
+struct Work {
+    lease: Lease,
+    reconciler: Reconciler,
+    /// Whether the whole plan has been checked. If nodes are missing, only its beginning is known.
+    is_checked: bool,
+}
+
+/// Returns only if the file is invalid at the start.
+pub fn run(path: &Path, options: Options) -> Result<(), String> {
+    let mut watcher = Watcher {
+        path,
+        options,
+        screen: Screen::new(),
+        declared: (shape_file::read(path)?, Instant::now()),
+        has_seen_cluster: false,
+        sizes: (Vec::new(), Instant::now()),
+        work: None,
+    };
+    let mut shown = None;
+    loop {
+        let state = watcher.poll().unwrap_or_else(|reason| {
+            watcher.work = None;
+            Some(format!("Cannot proceed: {reason}."))
+        });
+        if let Some(text) = state.as_ref().filter(|_| state != shown) {
+            watcher.screen.line(text);
+        }
+        sleep(if state.is_some() {
+            IDLE_INTERVAL
+        } else {
+            POLL_INTERVAL
+        });
+        shown = state;
+    }
+}
+
+impl Watcher<'_> {
+    /// Takes at most one step. Returns a description of the state if there is nothing to do.
+    fn poll(&mut self) -> Result<Option<String>, String> {
+        let mut shape = shape_file::read(self.path)?;
+        if shape != self.declared.0 {
+            (self.declared, self.work) = ((shape.clone(), Instant::now()), None);
+        }
+        if self.declared.1.elapsed() < FILE_SETTLE {
+            return Ok(None);
+        }
+        let mut seeds = shape.addresses();
+        seeds.extend(self.options.seed.clone());
+        let mut cluster = self.options.observer.observe(&seeds);
+        shape.force = self.options.force;
+        let is_empty = cluster.shards.iter().all(|shard| shard.slots.is_empty());
+        if self.has_seen_cluster && is_empty {
+            return Err("none of the listed nodes answers as a member of the cluster".into());
+        }
+        self.has_seen_cluster |=
+            !cluster.is_server() && cluster.served_slots().len() == usize::from(SLOTS);
+        if self.work.is_none() && self.sizes.1.elapsed() > SIZES_AGE_MAX {
+            self.sizes = (Vec::new(), Instant::now());
+        }
+        cluster.slot_bytes.clone_from(&self.sizes.0);
+        if self.work.as_ref().is_none_or(|work| !work.is_checked)
+            && let Some(state) = self.prepare(&shape, &mut cluster)?
+        {
+            return Ok(Some(state));
+        }
+        if let Some(mut work) = self.work.take() {
+            match work.reconciler.advance(&work.lease, &shape, &cluster)? {
+                true => work.lease.finish(),
+                false => self.work = Some(work),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Checks the plan and takes the lock, or returns why there is nothing to do.
+    fn prepare(&mut self, shape: &Shape, cluster: &mut Cluster) -> Result<Option<String>, String> {
+        if let Some(other) = cluster
+            .operation()
+            .filter(|it| it.is_running() && self.work.is_none())
+        {
+            return Ok(Some(format!(
+                "Waiting: 'holdfast {}' is running.",
+                other.task
+            )));
+        }
+        let login = self.options.observer.login();
+        let plan = proposal::propose(login, shape, cluster);
+        self.sizes.0.clone_from(&cluster.slot_bytes);
+        let (plan, task) = (plan?, format!("apply {}", self.path.display()));
+        let is_checked = plan.end == Next::Done;
+        let was_interrupted = cluster
+            .operation()
+            .is_some_and(|it| !it.is_finished && it.task == task);
+        let idle = match next_step(shape, cluster) {
+            Next::Done if !was_interrupted => Some("The cluster matches the file.".into()),
+            Next::Wait(reason) | Next::Refuse(reason) if !is_checked => {
+                Some(format!("Waiting: {reason}."))
+            }
+            _ => None,
+        };
+        match (self.work.take(), &idle) {
+            (Some(work), Some(_)) => work.lease.finish(),
+            (None, Some(_)) => {}
+            (Some(work), None) => self.work = Some(Work { is_checked, ..work }),
+            (None, None) => {
+                let lease = Lease::acquire(login, cluster, &task, is_checked.then_some(shape))?;
+                proposal::show(&mut self.screen, &plan.steps, cluster);
+                let reconciler = Reconciler::new(login, &plan.steps, self.options.timeout);
+                self.work = Some(Work {
+                    lease,
+                    reconciler,
+                    is_checked,
+                });
+            }
+        }
+        Ok(idle)
+    }
+}
