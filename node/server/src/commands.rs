@@ -1,7 +1,10 @@
 //! The table of commands. Dispatch, help, shell completions and manual pages derive from it.
 
 use crate::generate;
-use holdfast_admin::{form, local_cluster, make_cluster, make_durable, migrate, restore};
+use holdfast_admin::{
+    config, enable_tls, form, local_cluster, make_cluster, make_durable, migrate, operate, restore,
+    status,
+};
 use holdfast_args::{Arg, Command, ValueHint, flag, option};
 use holdfast_offline::{check_aof, check_rdb, log_entry, rebuild};
 use std::env::ArgsOs;
@@ -28,11 +31,19 @@ const fn tool(
 }
 
 #[rustfmt::skip]
-static TOOLS: [Tool; 15] = [
+static TOOLS: &[Tool] = &[
     tool("server", server, |program, args| crate::server(&format!("{program} server"), args)),
     tool("local-server", local_cluster::server_command, |_, args| local_cluster::run_server(args)),
     tool("local-cluster", local_cluster::command, |_, args| local_cluster::run(args)),
+    tool("status", status::command, |_, args| status::run(args)),
+    tool("apply", operate::apply_command, |_, args| operate::run(operate::apply_command(), args)),
+    tool("shard", operate::shard_command, |_, args| operate::run(operate::shard_command(), args)),
+    tool("node", operate::node_command, |_, args| operate::run(operate::node_command(), args)),
+    tool("rebalance", operate::rebalance_command, |_, args| operate::run(operate::rebalance_command(), args)),
+    tool("restart", operate::restart_command, |_, args| operate::run(operate::restart_command(), args)),
+    tool("config", config::command, |_, args| config::run(args)),
     tool("form", form::command, |_, args| form::run(args)),
+    tool("enable-tls", enable_tls::command, |_, args| enable_tls::run(args)),
     tool("migrate", migrate::command, |_, args| migrate::run(args)),
     tool("restore", restore::command, |_, args| restore::run(args)),
     tool("make-durable", make_durable::command, |_, args| make_durable::run(args)),
@@ -49,6 +60,7 @@ static TOOLS: [Tool; 15] = [
 const SYNOPSIS: &str = "\
 Common forms:
   holdfast server [file.conf] [--directive value ...]
+  holdfast status HOST:PORT
   holdfast migrate --from HOST:PORT --to HOST:PORT
   holdfast restore FILE... --to HOST:PORT
   holdfast make-cluster --node HOST:PORT

@@ -10,7 +10,7 @@ use holdfast_executor::mailbox::ExecutorGone;
 use holdfast_executor::requests::{ExecuteChange, FinishChange};
 use holdfast_executor::shared_settings::Outcome;
 use holdfast_ids::NodeId;
-use holdfast_raft_log::Group;
+use holdfast_raft_log::{Group, spawn};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -135,15 +135,18 @@ impl Replicator {
     async fn spread(self: &Arc<Self>, mut sessions: Vec<Session>) -> bool {
         let (view, limit) = (self.links.settings_view(), self.time_limit());
         let mut confirmed = BTreeSet::new();
-        if let Ok(true) = timeout(limit, self.save()).await {
-            confirmed.insert(view.me);
-        }
+        // Write this node's file while the others write theirs.
+        let this = self.clone();
+        let saving = spawn(async move { timeout(limit, this.save()).await });
         // The second round passes on the keys that nodes have registered in the first.
         for _ in 0..2 {
             let exchanges =
                 Exchanges::start(limit, sessions.into_iter().map(|it| self.clone().push(it)));
             sessions = self.collect(exchanges).await.0;
             confirmed.extend(sessions.iter().filter(|it| it.confirms()).map(|it| it.node));
+        }
+        if let Ok(Ok(true)) = saving.await {
+            confirmed.insert(view.me);
         }
         let mut missing = self.peers(&view);
         missing.retain(|node| !sessions.iter().any(|it| it.node == *node && !it.abstains()));

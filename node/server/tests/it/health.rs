@@ -261,6 +261,7 @@ fn sentinel_failover_needs_the_right_to_run_failover() {
     assert!(server.cluster.primary() == replica);
 
     // Fail back without a password, through the primary's own Sentinel port.
+    admin.ok("ACL SETUSER default +failover");
     let port = format!("127.0.0.1 {}", server.cluster.port(replica));
     let ask = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
     server.wait_reply(server.cluster.sentinel_port(replica), ask, &port);

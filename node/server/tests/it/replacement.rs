@@ -60,6 +60,11 @@ fn set(cluster: &mut Cluster, node: NodeRef, name: &str, value: &str) {
     cluster.configure(node, &format!("{name} {value}"));
 }
 
+/// Returns a cluster whose nodes can be given different values at run time.
+fn with_local_settings() -> Cluster {
+    Cluster::new().common("replicate-settings no")
+}
+
 /// Starts a durable server with one key. Returns the primary, the other data node and the witness.
 fn server(mut cluster: Cluster) -> (Cluster, [NodeRef; 3]) {
     let [a, b, witness] = cluster.add_durable_server();
@@ -265,7 +270,8 @@ fn assert_too_few(cluster: &Cluster, node: NodeRef, command: &str) {
 #[test]
 fn slots_move_only_to_a_shard_with_enough_voters() {
     const SLOT: u16 = 866;
-    let (mut cluster, [source, _, witness]) = Cluster::one_durable_shard();
+    let mut cluster = with_local_settings();
+    let [source, _, witness] = cluster.add_durable_shard();
     cluster.client(source).ok("SET hello v");
     let [target, replica] = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
     cluster.start_all();
@@ -309,7 +315,8 @@ fn slots_move_only_to_a_shard_with_enough_voters() {
 
 #[test]
 fn a_voter_leaves_only_if_enough_are_left() {
-    let (mut cluster, [primary, replica, witness]) = Cluster::one_durable_shard();
+    let mut cluster = with_local_settings();
+    let [primary, replica, witness] = cluster.add_durable_shard();
     let new = cluster.add_node(&["durability quorum"]);
     cluster.start(new);
     cluster.meet_all();
@@ -345,7 +352,7 @@ fn a_voter_leaves_only_if_enough_are_left() {
 /// `valkey-cli --cluster del-node` sends `CLUSTER FORGET` to every node, in any order.
 #[test]
 fn nodes_of_other_shards_refuse_to_forget_a_needed_voter() {
-    let mut cluster = Cluster::new().common("durability-min-voters 3");
+    let mut cluster = with_local_settings().common("durability-min-voters 3");
     let (shards, witness) = cluster.add_durable_shards(2);
     let ([primary, replica], others) = (shards[0], shards[1]);
     let id = cluster.id(replica);

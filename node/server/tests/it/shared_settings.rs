@@ -1,9 +1,11 @@
-//! Tests for users and directives that are replicated between durable nodes, and for passwords from
-//! files.
+//! Tests for users and directives that are replicated between durable nodes, and for password
+//! files and `holdfast enable-tls`.
 
 use crate::harness::client::words;
 use crate::harness::{Client, Cluster, NodeRef};
+use crate::tls::certificates::Authority;
 use std::fs;
+use std::process::Command;
 
 /// Runs commands, separated by `; `, on a new connection. Returns the last reply.
 fn reply(cluster: &Cluster, node: NodeRef, commands: &str) -> String {
@@ -330,4 +332,35 @@ fn the_first_password_reaches_other_shards() {
     restart(&mut cluster, &all);
     wait(&mut cluster, &all, "AUTH secret; SET b value", "OK");
     check(&cluster, &all, "PING", "NOAUTH");
+}
+
+#[test]
+fn one_command_turns_on_tls() {
+    let authority = Authority::new();
+    for start in [Cluster::durable_server, Cluster::one_durable_shard] {
+        let (mut cluster, all @ [a, ..]) = start();
+        for (key, is_on) in [("missing.key", "no"), ("node.key", "yes")] {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+            command.args(["enable-tls", "-p", &cluster.port(a).to_string()]);
+            command.args(["--tls-port", &cluster.tls_port(a).to_string()]);
+            for (name, file) in [("cert", "node.crt"), ("key", key), ("ca-cert", "ca.crt")] {
+                command
+                    .arg(format!("--tls-{name}-file"))
+                    .arg(authority.path(file));
+            }
+            let output = command.output().unwrap();
+            assert_eq!(output.status.success(), is_on == "yes", "{output:?}");
+            check(&cluster, &all, "CONFIG GET tls-cluster", is_on);
+        }
+        // All nodes restart at once with their rewritten files, and find each other again.
+        all.into_iter().for_each(|node| cluster.kill(node));
+        for node in all {
+            let rewritten = fs::read(config_file(&cluster, node)).unwrap();
+            let command = cluster.command(node);
+            fs::write(config_file(&cluster, node), rewritten).unwrap();
+            cluster.spawn_by(node, command);
+        }
+        wait(&mut cluster, &all, "ACL SETUSER shop", "OK");
+        check(&cluster, &all, "CONFIG GET tls-cluster", "yes");
+    }
 }

@@ -5,9 +5,13 @@
 use holdfast_modules as _;
 
 mod common;
+pub mod config;
+pub mod enable_tls;
 pub mod form;
 pub mod local_cluster;
 pub mod make_cluster;
 pub mod make_durable;
 pub mod migrate;
+pub mod operate;
 pub mod restore;
+pub mod status;
