@@ -241,6 +241,13 @@ impl Bus {
         Some(self.view_of(ix, self.table().node(ix)))
     }
 
+    /// Returns the time since the node's last message, if it has sent one since our startup.
+    pub fn silent_ms(&self, id: &NodeId, now: Now) -> Option<u64> {
+        let node = self.table().node(self.table().lookup(id)?);
+        node.heard
+            .then(|| now.mono_ms.saturating_sub(node.liveness.data_received))
+    }
+
     /// Returns all nodes, ordered by ID.
     pub fn nodes(&self) -> Vec<NodeView> {
         self.table()

@@ -15,6 +15,7 @@ pub mod membership;
 pub mod migration;
 pub mod rdb_reader;
 mod replica_link;
+mod report;
 pub mod requests;
 pub mod sentinel;
 mod shared_settings;

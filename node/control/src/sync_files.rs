@@ -21,6 +21,14 @@ pub struct Kept {
 /// The file operations that a replica needs for its primary's RDB file. The simulator has its own
 /// implementation.
 pub trait SyncFiles: Send + Sync {
+    /// Returns the space on the file system of `dir`. The call may hang.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if there is no real file system.
+    fn space(&self, _dir: &Path) -> io::Result<DiskSpace> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Starts storing an incoming file durably. It is written to `names[1]` and renamed to
     /// `names[0]` when complete.
     ///
@@ -51,4 +59,12 @@ pub trait SyncFiles: Send + Sync {
         request: LoadRequest,
         total: Option<u64>,
     ) -> io::Result<(Box<dyn RdbIn>, Pieces)>;
+}
+
+/// Space on a file system.
+#[derive(Debug, Default)]
+pub struct DiskSpace {
+    pub size_bytes: u64,
+    /// Excludes the blocks that are reserved for the superuser.
+    pub available_bytes: u64,
 }

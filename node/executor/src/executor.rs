@@ -55,6 +55,7 @@ use crate::mailbox::ToExecutor;
 use crate::persist::Persistence;
 use crate::persist::aof::AppendOnly;
 use crate::replica_feed::Followers;
+use crate::reporting::Reporting;
 use crate::scripts::Scripts;
 use crate::sessions::client_memory::ClientMemory;
 use crate::sessions::large_writes::LargeWrites;
@@ -124,6 +125,8 @@ pub struct Executor {
     pub(crate) fan_outs: FanOuts,
     /// Pub/sub subscribers, watched keys, client-side caching and blocked clients.
     pub(crate) listeners: Listeners,
+    /// The operators' lock, and what the node reports while it starts.
+    pub(crate) reporting: Reporting,
 }
 
 impl std::fmt::Debug for Executor {

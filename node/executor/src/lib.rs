@@ -47,6 +47,7 @@ mod moves;
 mod path;
 pub mod persist;
 pub mod replica_feed;
+pub mod reporting;
 pub mod requests;
 pub mod routing;
 mod scripts;

@@ -78,6 +78,7 @@ impl Executor {
             queries: Queries::default(),
             fan_outs: Default::default(),
             listeners: Listeners::default(),
+            reporting: Default::default(),
             functions: functions(),
             core,
         };

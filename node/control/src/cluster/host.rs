@@ -471,6 +471,11 @@ impl ClusterHost {
         });
     }
 
+    /// Allocates a token for a request that no `CLUSTER` command waits for.
+    pub(crate) fn new_token(&mut self) -> Token {
+        self.ctl.new_token()
+    }
+
     /// Handles the completion of a shard request.
     pub fn complete(&mut self, token: Token, result: Result<(), ShardError>) {
         let now = self.node.now();

@@ -11,6 +11,7 @@ use crate::migration::held::{self, HeldContext};
 use crate::migration::jobs::Migration;
 use crate::migration::peer::Credentials;
 use crate::migration::plain::PlainMigration;
+use crate::requests::leave;
 use bytes::Bytes;
 use holdfast_executor::mailbox::{
     ClientInfo, DeferredToken, ExecutorHandle, ToControl, ToExecutor,
@@ -24,6 +25,12 @@ impl Control {
             && let Some(request) = forget::asked(argv)
         {
             self.on_forget_request(*token, request);
+            return Ok(());
+        }
+        if let ToControl::Command { token, argv, .. } = &message
+            && let Some(shard) = leave::asked(argv)
+        {
+            self.leave_shard(*token, shard);
             return Ok(());
         }
         let message = match message {
@@ -74,8 +81,18 @@ impl Control {
                 self.hand_over_and_end();
                 return Ok(());
             }
+            ToControl::Report(to) => {
+                self.report(to);
+                return Ok(());
+            }
             other => other,
         };
+        self.on_cluster_message(message);
+        Ok(())
+    }
+
+    /// Handles the messages that concern the cluster components.
+    fn on_cluster_message(&mut self, message: ToControl) {
         if let ToControl::Command { .. } = message {
             self.shard.groups = self.groups();
             // Refresh the member list before the command runs. A client that was just told that a
@@ -97,7 +114,7 @@ impl Control {
                 let bytes = b"-ERR This instance has cluster support disabled\r\n".to_vec();
                 reply(&self.executor, token, bytes);
             }
-            return Ok(());
+            return;
         };
         match message {
             ToControl::Command {
@@ -127,9 +144,9 @@ impl Control {
             | ToControl::HandOver
             | ToControl::Logins(_)
             | ToControl::Follow(_)
+            | ToControl::Report(_)
             | ToControl::Together(_) => {}
         }
-        Ok(())
     }
 
     /// Runs `MIGRATE` in a task, which sends the reply.

@@ -43,7 +43,7 @@ use holdfast_executor::config::Config;
 use holdfast_executor::mailbox::{
     ControlInbox, ExecutorGone, ExecutorHandle, ToControl, ToExecutor,
 };
-use holdfast_executor::requests::FollowSuccessor;
+use holdfast_executor::requests::{FollowSuccessor, SetStarting};
 use holdfast_ids::{SLOTS, ShardId};
 use holdfast_net::tls::Tls;
 use holdfast_raft_log as raft;
@@ -140,6 +140,8 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
         }
     };
     if control.settings.quorum {
+        // The executor may already have stopped.
+        let _ = executor.begin_now(SetStarting(None)).await;
         tokio::spawn(readiness::announce(
             control.groups(),
             control.links.clone(),
@@ -169,6 +171,8 @@ pub(crate) struct RunningTasks {
     /// Whether a task is making this shard take over from the non-durable primary that it
     /// replicates.
     pub succeeding: Arc<AtomicBool>,
+    /// Held while a thread queries the free disk space.
+    pub queries_disk: Arc<tokio::sync::Mutex<()>>,
 }
 
 pub(crate) struct Control {

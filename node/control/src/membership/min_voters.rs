@@ -163,10 +163,10 @@ impl Control {
     /// Refuses a request that would leave slots in a shard with too few voters, either by adding
     /// slots to this node's shard or by removing a voter from one of its shards.
     pub(crate) fn check_min_voters(&self, request: &ShardRequest) -> Result<(), String> {
-        let Some((min, bus)) = self.min_voters() else {
+        let Some((_, bus)) = self.min_voters() else {
             return Ok(());
         };
-        let (node, mut groups) = match request {
+        let (node, groups) = match request {
             ShardRequest::SetImporting { .. } | ShardRequest::Succeed => {
                 return self.check_own_voters();
             }
@@ -183,6 +183,14 @@ impl Control {
                 (bus.my_id(), left.into_iter().cloned().collect())
             }
             _ => return Ok(()),
+        };
+        self.check_removal(node, groups)
+    }
+
+    /// Refuses to remove `node` from `groups` if one with slots would have too few voters left.
+    pub(crate) fn check_removal(&self, node: NodeId, mut groups: Vec<Group>) -> Result<(), String> {
+        let Some((min, bus)) = self.min_voters() else {
+            return Ok(());
         };
         let nodes = bus.nodes();
         let has_slots = |group: &Group| {

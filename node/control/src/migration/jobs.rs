@@ -12,12 +12,14 @@
 //! - `source`, `target`: outgoing and incoming migrations.
 //! - `setslot`: legacy migration with `CLUSTER SETSLOT`.
 //! - `questions`: requests between primaries about jobs.
+//! - `summary`: the jobs as `HOLDFAST REPORT` lists them.
 
 mod client_commands;
 mod handle;
 mod questions;
 mod setslot;
 mod source;
+mod summary;
 mod target;
 
 use super::directory::SharedDirectory;
@@ -39,6 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
+pub use summary::Jobs;
 use tokio::sync::{mpsc, oneshot};
 
 /// Interval at which a running job's progress counters are polled, in addition to its events.
@@ -89,6 +92,8 @@ pub enum Input {
     },
     /// New values for the limits, the job history length and the credentials.
     Configure(Limits, usize, Credentials),
+    /// Asks for a summary of the jobs.
+    Summarize(oneshot::Sender<Jobs>),
 }
 
 /// The source shard's reply to a request that this node sent to claim a slot (`SETSLOT … NODE`).
@@ -314,6 +319,8 @@ impl Task {
                     ),
                 });
             }
+            // The requester may have given up.
+            Input::Summarize(done) => drop(done.send(self.summary())),
             Input::Configure(limits, log_max, credentials) => {
                 self.jobs.set_limits(limits, log_max);
                 self.cx.credentials = credentials;

@@ -1,5 +1,6 @@
 //! Starts a task for each shard request made by a `CLUSTER` command.
 
+pub(crate) mod leave;
 pub(crate) mod outcomes;
 pub mod quorum;
 
@@ -44,18 +45,21 @@ impl WitnessChanges {
         let stays = self.leaving.is_none();
         match request {
             ShardRequest::Join { .. } => stays && self.joining.insert(token),
-            ShardRequest::LeaveAndReset { .. } => {
-                let may_leave = stays && self.joining.is_empty();
-                if may_leave {
-                    self.leaving = Some(token);
-                }
-                may_leave
-            }
+            ShardRequest::LeaveAndReset { .. } => self.begin_leaving(token),
             // Refuse while the witness is leaving its shards. The task that does so has taken over
             // the Raft groups, so the removal would find no group and silently do nothing.
             ShardRequest::RemoveMember(_) => stays,
             _ => true,
         }
+    }
+
+    /// Like [`WitnessChanges::begin`], for leaving one shard or all.
+    fn begin_leaving(&mut self, token: Token) -> bool {
+        let may_leave = self.leaving.is_none() && self.joining.is_empty();
+        if may_leave {
+            self.leaving = Some(token);
+        }
+        may_leave
     }
 
     /// Records that a request has completed or was refused.
@@ -81,6 +85,18 @@ fn is_led_by(group: &Group, node: &NodeId) -> bool {
     let mut members = status.members.iter();
     let leader = members.find(|m| Some(m.node) == status.leader);
     leader.is_some_and(|m| m.member.name == *node)
+}
+
+/// Checks that the shard has a leader that can remove this witness.
+fn check_led(group: &Group) -> Result<(), String> {
+    match group.status().is_led() {
+        true => Ok(()),
+        false => Err(format!(
+            "Shard {} does not answer, but must remove this witness first. If it is lost \
+             permanently, run CLUSTER FORGET for its nodes here first",
+            group.shard()
+        )),
+    }
 }
 
 /// Shard requests in progress, and the channel on which their tasks report.
@@ -312,12 +328,7 @@ impl Control {
             .values()
             .cloned()
             .partition(|group| self.is_given_up(group));
-        if let Some(group) = left.iter().find(|group| !group.status().is_led()) {
-            let why = format!(
-                "Shard {} does not answer, but must remove this witness first. If it is lost \
-                 permanently, run CLUSTER FORGET for its nodes here first",
-                group.shard()
-            );
+        if let Err(why) = left.iter().try_for_each(check_led) {
             self.requests.refuse(token, &why);
             return;
         }

@@ -85,7 +85,7 @@ pub struct Completion {
     pub member: Option<Member>,
     /// Groups that this witness now serves.
     pub witness: Vec<Group>,
-    /// A shard whose witness group was stopped and could not be recreated.
+    /// A shard whose witness group was stopped and not recreated.
     pub ended: Option<ShardId>,
     /// The context with the node's new ID, if it changed.
     pub renamed: Option<Context>,
@@ -459,7 +459,7 @@ fn in_order_of_removal(mut members: Vec<MemberStatus>) -> Vec<MemberStatus> {
 
 /// Asks the shard to remove this node, and waits until the removal is committed. Only then may the
 /// log be deleted.
-async fn leave(group: &Group) -> Result<(), ShardError> {
+pub(super) async fn leave(group: &Group) -> Result<(), ShardError> {
     let status = group.status();
     if status.is_repairing && !status.removed {
         // A damaged log may have lost the entries that list the other members.
@@ -614,12 +614,16 @@ async fn takes_part(context: &Context, groups: &[(Group, bool)]) -> Result<(), S
     let mut known = context.known_shards().await.map_err(refused)?.into_iter();
     match known.find(|shard| !groups.iter().any(|(group, _)| group.shard() == *shard)) {
         None => Ok(()),
-        Some(shard) => Err(ShardError::Refused(format!(
-            "This witness is temporarily not participating in shard {shard} and cannot leave it. \
-             If this persists, run CLUSTER FORGET for it in all its shards. Once all have removed \
-             it, stop it and empty its directory"
-        ))),
+        Some(shard) => Err(not_participating(shard)),
     }
+}
+
+pub(super) fn not_participating(shard: ShardId) -> ShardError {
+    ShardError::Refused(format!(
+        "This witness is temporarily not participating in shard {shard} and cannot leave it. If \
+         this persists, run CLUSTER FORGET for it in all its shards. Once all have removed it, \
+         stop it and empty its directory"
+    ))
 }
 
 /// Makes this witness leave all of its shards. The flag next to each group says whether that shard

@@ -345,6 +345,7 @@ impl Control {
         if settings.quorum && settings.has_bus {
             Replicator::restore(&config, &disk, &executor, &server, &links).await?;
         }
+        control.report_starting(name).await?;
         on_listening();
         control.links = Some(links);
         if !settings.quorum {

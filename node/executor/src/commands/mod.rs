@@ -16,6 +16,7 @@ mod comparable;
 mod config;
 mod connection;
 mod debug;
+mod holdfast;
 mod info;
 mod info_stats;
 mod latency;
@@ -25,6 +26,7 @@ pub(crate) mod modules;
 mod persistence;
 pub(crate) mod pubsub;
 mod replication;
+mod report;
 pub(crate) mod rows;
 mod scripting;
 mod settings_changes;
@@ -89,6 +91,7 @@ fn server_tables() -> &'static [&'static [ServerCommand]] {
         cluster::COMMANDS,
         migrate::COMMANDS,
         modules::COMMANDS,
+        holdfast::COMMANDS,
     ]
 }
 

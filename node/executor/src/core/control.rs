@@ -9,6 +9,7 @@ use bytes::Bytes;
 use holdfast_cluster_bus::Reach;
 use holdfast_config::Config;
 use holdfast_ids::NodeId;
+use holdfast_planner::NodeReport;
 use holdfast_resp::Proto;
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::{fmt, io};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 /// Capacity of the queue to the control thread.
 pub const TO_CONTROL_MAX: usize = 4096;
@@ -48,6 +49,28 @@ pub struct ClientInfo {
     pub local: Option<SocketAddr>,
     /// Selects which node addresses and ports are announced to the client.
     pub reach: Reach,
+}
+
+/// The recipient of this node's report.
+#[derive(Debug)]
+pub enum ReportTo {
+    Client(DeferredToken),
+    Thread(oneshot::Sender<OwnReport>),
+}
+
+/// This node's report, for a thread that also wants those of the other nodes.
+pub struct OwnReport {
+    pub report: NodeReport,
+    /// The encoded `AUTH` command for other nodes, which is empty if they need none. `None` while
+    /// the node starts.
+    pub auth: Option<Vec<u8>>,
+}
+
+impl fmt::Debug for OwnReport {
+    /// Omits the password.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OwnReport").finish_non_exhaustive()
+    }
 }
 
 /// A message to the control thread.
@@ -82,6 +105,8 @@ pub enum ToControl {
     /// This node has started to replicate a primary with the Valkey protocol. The number identifies
     /// the new link. `None` means that it has stopped replicating.
     Follow(Option<u64>),
+    /// Asks for this node's report (`HOLDFAST REPORT`).
+    Report(ReportTo),
     /// Resets the cluster bus counters (`CONFIG RESETSTAT`).
     ResetStats,
     /// A `CLUSTER` command that this replica received in its primary's replication stream. If the

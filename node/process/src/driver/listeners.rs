@@ -258,7 +258,7 @@ mod tests {
         let group = groups.lines().find_map(|line| {
             let (name, gid) = (
                 line.split(':').next()?,
-                line.split(':').nth(2)?.parse().ok()?,
+                line.split(':').nth(2)?.parse::<u32>().ok()?,
             );
             let fits = if meta.uid() == 0 {
                 gid != 0

@@ -2,7 +2,7 @@
 
 use super::commands::make_key;
 use holdfast_control::rdb_reader::read_from;
-use holdfast_control::sync_files::{Kept, Pieces, SyncFiles};
+use holdfast_control::sync_files::{DiskSpace, Kept, Pieces, SyncFiles};
 use holdfast_engine::types::TypeLimits;
 use holdfast_executor::persist::{Framing, LoadRequest, RdbIn, RdbOut, SaveRequest};
 use holdfast_ids::{JobId, SlotRanges};
@@ -437,6 +437,14 @@ pub fn open(request: LoadRequest) -> io::Result<Box<dyn RdbIn>> {
 pub struct StdFiles;
 
 impl SyncFiles for StdFiles {
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
+        let disk = rustix::fs::statvfs(dir)?;
+        Ok(DiskSpace {
+            size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+            available_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        })
+    }
+
     fn keep(&self, names: &[PathBuf; 2]) -> io::Result<Kept> {
         keep(names)
     }

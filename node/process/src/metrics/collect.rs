@@ -1,10 +1,12 @@
 //! Collects metrics from the executor, in steps that each take well under a millisecond.
 
+use crate::files::file::StdFiles;
 use holdfast_control::migration::exec::MigrationStats;
+use holdfast_control::sync_files::{DiskSpace, SyncFiles};
 use holdfast_executor::commands::info_text;
 use holdfast_executor::executor::{Executor, Histogram, SlotTraffic};
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -52,37 +54,19 @@ pub struct Notes {
     pub(super) slots: Vec<SlotNote>,
 }
 
-/// Space on the file system that holds this node's files.
-#[derive(Debug)]
-pub(super) struct DiskSpace {
-    pub size_bytes: u64,
-    /// Excludes the blocks that are reserved for the superuser.
-    pub available_bytes: u64,
-}
-
-impl DiskSpace {
-    /// Queries the file system on a blocking thread, because the call can hang and `/livez` must
-    /// not. At most one call is in flight.
-    async fn query(dir: PathBuf) -> Option<DiskSpace> {
-        static CALLS: Semaphore = Semaphore::const_new(1);
-        let call = async {
-            let permit = CALLS.acquire().await.ok()?;
-            let space = tokio::task::spawn_blocking(move || {
-                let _permit = permit;
-                DiskSpace::of(&dir)
-            });
-            space.await.ok()?
-        };
-        tokio::time::timeout(DISK_TIMEOUT, call).await.ok()?
-    }
-
-    fn of(dir: &Path) -> Option<DiskSpace> {
-        let disk = rustix::fs::statvfs(dir).ok()?;
-        Some(DiskSpace {
-            size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
-            available_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
-        })
-    }
+/// Queries the file system on a blocking thread, because the call can hang and `/livez` must not.
+/// At most one call is in flight.
+async fn disk_space(dir: PathBuf) -> Option<DiskSpace> {
+    static CALLS: Semaphore = Semaphore::const_new(1);
+    let call = async {
+        let permit = CALLS.acquire().await.ok()?;
+        let space = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            StdFiles.space(&dir).ok()
+        });
+        space.await.ok()?
+    };
+    tokio::time::timeout(DISK_TIMEOUT, call).await.ok()?
 }
 
 /// A histogram of durations. The count and sum cover only the events that were timed.
@@ -134,7 +118,7 @@ pub async fn collect(executor: &ExecutorHandle) -> Result<Notes, ExecutorGone> {
     let (mut notes, commands) = executor
         .read_now(|ex| (head(ex), ex.core.table.entries().len()))
         .await?;
-    notes.disk = DiskSpace::query(notes.dir.clone()).await;
+    notes.disk = disk_space(notes.dir.clone()).await;
     for from in (0..commands).step_by(COMMANDS_PER_STEP) {
         let more = executor.read_now(move |ex| some_commands(ex, from)).await?;
         notes.commands.extend(more);

@@ -1,6 +1,6 @@
 //! The interface through which the rest of the node uses the migration task.
 
-use super::{Input, MigrationContext, Task};
+use super::{Input, Jobs, MigrationContext, Task};
 use crate::migration::peer::Credentials;
 use bytes::Bytes;
 use holdfast_executor::mailbox::DeferredToken;
@@ -85,6 +85,13 @@ impl Migration {
         answer
             .await
             .unwrap_or_else(|_| Err("the node is stopping".into()))
+    }
+
+    /// Returns the jobs, or `None` if the node is stopping.
+    pub async fn jobs(&self) -> Option<Jobs> {
+        let (done, answer) = oneshot::channel();
+        self.send(Input::Summarize(done));
+        answer.await.ok()
     }
 
     /// Updates the limits for new jobs and the credentials for new connections.

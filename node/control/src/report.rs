@@ -1,0 +1,158 @@
+//! Completes `HOLDFAST REPORT` with the cluster bus's view, a witness's logs, the progress of
+//! migrations and the disk space. The control loop only copies its state. A task does the waiting.
+
+use crate::blocking::run_blocking;
+use crate::event_loop::Control;
+use crate::event_loop::messages::reply;
+use crate::migration::jobs::Jobs;
+use crate::sync_files::DiskSpace;
+use holdfast_cluster_bus::NodeView;
+use holdfast_executor::executor::Executor;
+use holdfast_executor::mailbox::ExecutorGone;
+use holdfast_executor::reporting::{OwnReport, ReportTo, Topology, log_report};
+use holdfast_executor::requests::SetStarting;
+use holdfast_ids::NodeId;
+use holdfast_planner::report::{LogReport, Peer};
+use holdfast_raft_log::{Group, spawn};
+use holdfast_resp::write;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Timeout for querying the file system. On expiry, the report omits the disk space.
+const DISK_TIMEOUT: Duration = Duration::from_millis(200);
+/// Timeout for querying the migration task, which may be waiting for a script to end.
+const JOBS_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Control {
+    /// Returns the bus's view. Without a bus, returns only `name`, the ID of the node's log.
+    pub(crate) fn topology(&self, name: Option<NodeId>) -> Option<Topology> {
+        let Some(host) = &self.host else {
+            let mut topology = Topology::default();
+            topology.me.id = name?.to_string();
+            return Some(topology);
+        };
+        let (bus, now) = (&host.node.bus, host.node.now());
+        let peer = |node: NodeView| Peer {
+            id: node.id.to_string(),
+            shard: node.shard.to_string(),
+            ip: node.ip,
+            hostname: node.hostname,
+            port: node.port,
+            tls_port: node.tls_port,
+            bus_port: node.bus_port,
+            zone: node.availability_zone,
+            is_witness: node.witness,
+            is_durable: node.quorum || node.witness,
+            is_primary: !node.replica && !node.witness,
+            is_connected: node.connected && node.heard && !node.suspect && !node.failed,
+            silent_ms: bus.silent_ms(&node.id, now),
+            slots: node.slots.ranges().collect(),
+        };
+        let others = bus
+            .nodes()
+            .into_iter()
+            .filter(|it| !it.myself && !it.handshake);
+        Some(Topology {
+            me: peer(bus.myself()),
+            peers: others.map(peer).collect(),
+        })
+    }
+
+    /// Lets the executor of a durable node report on its own until the logs are open.
+    pub(crate) fn report_starting(
+        &self,
+        name: NodeId,
+    ) -> impl Future<Output = Result<(), ExecutorGone>> + use<> {
+        let topology = self.topology(Some(name)).filter(|_| self.settings.quorum);
+        let (executor, request) = (self.executor.clone(), SetStarting(topology.map(Box::new)));
+        async move { executor.begin_now(request).await.map(drop) }
+    }
+
+    pub(crate) fn report(&self, to: ReportTo) {
+        let topology = self.topology(self.context.as_ref().map(|it| it.name));
+        let (witness_logs, disk) = (self.witness_logs(), self.disk_space());
+        let (executor, migration) = (self.executor.clone(), self.migration.clone());
+        let credentials = self.settings.credentials.clone();
+        spawn(async move {
+            let disk = disk.await.unwrap_or_default();
+            // Read the jobs before the log, so that a job that ends in between is not missing from
+            // a report that still has the old slots.
+            let jobs = match migration {
+                Some(it) => timeout(JOBS_TIMEOUT, it.jobs()).await.ok().flatten(),
+                None => Some(Jobs::default()),
+            };
+            let Ok(mut report) = executor.read_now(Executor::partial_report).await else {
+                return;
+            };
+            if let Some(log) = report.logs.first_mut() {
+                add_jobs(log, jobs);
+            }
+            if let Some(topology) = topology {
+                topology.add_to(&mut report);
+            }
+            report.logs.extend(witness_logs);
+            report.usage.disk_bytes = disk.size_bytes;
+            report.usage.disk_available_bytes = disk.available_bytes;
+            let mut bytes = Vec::new();
+            match to {
+                ReportTo::Client(token) => {
+                    write::bulk(&mut bytes, report.encode().as_bytes());
+                    reply(&executor, token, bytes);
+                }
+                ReportTo::Thread(sender) => {
+                    credentials.write(&mut bytes);
+                    let auth = Some(bytes);
+                    // The receiver may have timed out.
+                    let _ = sender.send(OwnReport { report, auth });
+                }
+            }
+        });
+    }
+
+    /// Returns a witness's logs, including those of shards that it is joining or leaving.
+    fn witness_logs(&self) -> Vec<LogReport> {
+        let context = self.context.as_ref().filter(|_| self.settings.witness);
+        let groups = context.map(|it| it.server.groups()).unwrap_or_default();
+        let log = |group: &Group| log_report(group.shard(), &group.status());
+        groups
+            .iter()
+            .filter(|it| !it.is_stopping())
+            .map(log)
+            .collect()
+    }
+
+    /// Queries the file system on another thread. The call can hang, so at most one is in flight.
+    fn disk_space(&self) -> impl Future<Output = Option<DiskSpace>> + use<> {
+        let (files, turn) = (self.files.clone(), self.running.queries_disk.clone());
+        let dir = match self.settings.quorum {
+            true => self.settings.raft_dir.clone(),
+            false => self.config.dir(),
+        };
+        let query = async move {
+            let turn = turn.lock_owned().await;
+            let space = run_blocking(move || {
+                let _turn = turn;
+                files.space(&dir)
+            });
+            space.await.ok()
+        };
+        async move { timeout(DISK_TIMEOUT, query).await.ok().flatten() }
+    }
+}
+
+/// Adds the progress of the jobs, and the jobs whose first record has not been committed yet.
+fn add_jobs(log: &mut LogReport, jobs: Option<Jobs>) {
+    let Some(jobs) = jobs else {
+        // The list of migrations may be incomplete.
+        log.is_serving = false;
+        return;
+    };
+    log.migration_error = jobs.error;
+    for job in jobs.running {
+        let mut logged = log.migrations.iter_mut();
+        match logged.find(|it| it.is_export == job.is_export && it.slots == job.slots) {
+            Some(it) => (it.keys_sent, it.keys_total) = (job.keys_sent, job.keys_total),
+            None => log.migrations.push(job),
+        }
+    }
+}

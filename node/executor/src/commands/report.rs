@@ -1,0 +1,202 @@
+//! The executor's part of `HOLDFAST REPORT`. The control thread adds the cluster bus's view, a
+//! witness's logs, the progress of migrations and the disk space.
+
+use super::memory::Overview;
+use crate::core::control::{OwnReport, ReportTo, ToControl};
+use crate::executor::Executor;
+use crate::path::leadership::role_name;
+use crate::reporting::log_report;
+use holdfast_engine::catalog::Kind;
+use holdfast_ids::{ShardId, SlotRanges};
+use holdfast_planner::NodeReport;
+use holdfast_planner::report::{LogReport, Migration, Peer, Usage, join_address};
+use holdfast_raft_log::{Condition, Group, GroupStatus, Leadership};
+use holdfast_slot_migration::ShardSlots;
+use tokio::sync::oneshot;
+
+impl Executor {
+    /// Returns what the executor knows. In a cluster or with a log, the node's ID may be empty
+    /// until [`Topology::add_to`](crate::reporting::Topology::add_to) has run.
+    pub fn partial_report(&self) -> NodeReport {
+        let (config, mode) = (&self.core.config, self.core.settings.mode);
+        let port = |name| u16::try_from(config.int(name)).unwrap_or(0);
+        let mut me = Peer {
+            port: port("port"),
+            tls_port: port("tls-port"),
+            zone: config.get("availability-zone").to_owned(),
+            is_witness: config.yes("witness"),
+            is_durable: mode.is_durable(),
+            is_primary: role_name(self) == "master" && !self.leads_provisionally(),
+            is_connected: true,
+            ..Peer::default()
+        };
+        if !mode.is_durable() && !mode.is_cluster() {
+            (me.id, me.shard) = (
+                self.core.run_id.to_string(),
+                self.followers.id().to_string(),
+            );
+        }
+        let log = self.own_log().map(|(id, log)| {
+            me.id = id;
+            log
+        });
+        let routing = self.core.shard.routing.as_deref();
+        let durable_nodes = config.get("durable-nodes").split_whitespace();
+        NodeReport {
+            me,
+            run_id: self.core.run_id.to_string(),
+            version: crate::VERSION.to_owned(),
+            is_derived: false,
+            is_cluster: mode.is_cluster(),
+            cluster_name: config.get("cluster-name").to_owned(),
+            durable_nodes: durable_nodes.map(str::to_owned).collect(),
+            preferred_zone: config.get("durability-preferred-zone").to_owned(),
+            min_voters: config.size("durability-min-voters"),
+            databases: u32::from(self.core.settings.databases),
+            condition: self.condition().name().to_owned(),
+            is_routing: mode.is_cluster() && routing.is_some_and(|it| it.is_healthy),
+            peers: Vec::new(),
+            logs: log.into_iter().collect(),
+            usage: usage(self),
+            settings: self.comparable_settings(),
+            operation: self.reporting.lock.operation(self.core.now.mono_ms()),
+        }
+    }
+
+    /// Returns the report if the control thread cannot contribute to it now.
+    pub(super) fn immediate_report(&mut self) -> Option<NodeReport> {
+        let Some(topology) = self.reporting.starting.clone() else {
+            return (!self.core.control.ensure(&self.core.config)).then(|| self.partial_report());
+        };
+        let mut report = self.partial_report();
+        topology.add_to(&mut report);
+        report.condition = self.condition().max(Condition::Loading).name().to_owned();
+        report.is_routing = false;
+        report
+            .logs
+            .iter_mut()
+            .for_each(|log| log.is_serving = false);
+        Some(report)
+    }
+
+    /// Produces the report for another thread of this process.
+    pub(crate) fn send_report(&mut self, to: oneshot::Sender<OwnReport>) {
+        match self.immediate_report() {
+            // The receiver may have timed out.
+            Some(report) => drop(to.send(OwnReport { report, auth: None })),
+            None => self
+                .core
+                .control
+                .send(ToControl::Report(ReportTo::Thread(to))),
+        }
+    }
+
+    /// Returns whether an operator's command holds the lock, or this shard has slots in transit.
+    pub fn is_being_changed(&self) -> bool {
+        let operation = self.reporting.lock.operation(self.core.now.mono_ms());
+        let moves = |it: &ShardSlots| !migrations(it).is_empty() || !open_slots(it).is_empty();
+        operation.is_some_and(|it| it.is_running())
+            || self.core.shard.journal.slots().is_some_and(moves)
+    }
+
+    /// Returns a data node's log, and the node's ID if the log lists it.
+    fn own_log(&self) -> Option<(String, LogReport)> {
+        let journal = self.core.shard.journal.quorum()?;
+        let slots = journal.replica().slots();
+        let status = self.shard_status().unwrap_or_default();
+        let me = journal.group().map(Group::me);
+        let me = status.members.iter().find(|it| Some(it.node) == me);
+        let held = self.held_slots();
+        let origin = self.core.shard.journal.origin();
+        let log = LogReport {
+            is_serving: held.is_some()
+                && journal
+                    .group()
+                    .is_some_and(|it| self.serves_log(it, &status)),
+            slots: slots.owned().ranges().collect(),
+            migrations: migrations(slots),
+            open_slots: open_slots(slots),
+            held_keys: held.iter().flatten().map(|it| it.keys as u64).sum(),
+            upstream: origin.map(|it| join_address(&it.host, it.port)),
+            ..log_report(slots.shard(), &status)
+        };
+        Some((
+            me.map(|it| it.member.name.to_string()).unwrap_or_default(),
+            log,
+        ))
+    }
+
+    fn serves_log(&self, group: &Group, status: &GroupStatus) -> bool {
+        // After a longer silence, the other members may have elected a successor.
+        let has_quorum = self.core.shard.journal.lease_valid()
+            || status
+                .quorum_silence
+                .is_some_and(|it| it < group.election_timeout());
+        self.core.leads()
+            && !self.leads_provisionally()
+            && matches!(status.leadership, Leadership::Leader(_))
+            && status.is_current
+            && has_quorum
+            && !status.removed
+            && !group.is_stopping()
+    }
+}
+
+/// Returns the jobs in the log. The source keeps a job until the target has adopted its slots.
+fn migrations(log: &ShardSlots) -> Vec<Migration> {
+    let job = |is_export, other: ShardId, slots: &SlotRanges| Migration {
+        is_export,
+        other_shard: other.to_string(),
+        slots: slots.ranges().to_vec(),
+        ..Migration::default()
+    };
+    let exports = log
+        .exports()
+        .values()
+        .map(|it| job(true, it.target, &it.slots));
+    let handed_off = log
+        .handed_off()
+        .values()
+        .map(|it| job(true, it.target, &it.slots));
+    let imports = log
+        .stagings()
+        .values()
+        .map(|it| job(false, it.source, &it.slots));
+    let claims = log
+        .claims()
+        .values()
+        .map(|it| job(false, it.source, &it.slots));
+    let jobs = exports.chain(handed_off).chain(imports).chain(claims);
+    // A handoff to a lost shard stays in the log, without slots, after they are reassigned.
+    jobs.filter(|job| !job.slots.is_empty()).collect()
+}
+
+fn open_slots(log: &ShardSlots) -> Vec<u16> {
+    let open = log.all_migrating().chain(log.all_importing());
+    open.map(|(slot, _)| slot).collect()
+}
+
+fn usage(ex: &Executor) -> Usage {
+    let (core, memory) = (&ex.core, Overview::of(ex));
+    let databases = (0..=u16::MAX).take(core.engine.databases_len());
+    let definitions = [Kind::Library, Kind::Search].map(|it| core.engine.catalog.of(it).len());
+    let clients = core.conns.iter();
+    let clients = clients.filter(|c| !c.role.is_replica() && !c.is_forwarded_client());
+    let commits = &core.shard.commits.waited;
+    Usage {
+        uptime_s: (core.now.mono_us - core.started().mono_us) / 1_000_000,
+        keys: databases.map(|db| core.engine.dbsize(db) as u64).sum(),
+        definitions: definitions.iter().sum::<usize>() as u64,
+        memory_bytes: memory.used,
+        dataset_bytes: memory.dataset(),
+        maxmemory_bytes: core.settings.memory_bytes_max,
+        system_memory_bytes: core.host.machine().1,
+        disk_bytes: 0,
+        disk_available_bytes: 0,
+        clients: clients.count() as u64,
+        commands: core.stats.commands,
+        command_us: core.stats.command_ns / 1000,
+        commits: commits.total(),
+        commit_us: commits.sum_ns() / 1000,
+    }
+}
