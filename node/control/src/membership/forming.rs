@@ -530,8 +530,9 @@ impl Control {
             }
         } else if now.mono_ms >= forming.greet_at {
             let greeted_for = now.mono_ms.saturating_sub(forming.answering.1);
-            let pause = match forming.is_minority {
-                // Only a reply to this node's own `MEET` reveals a conflict.
+            let pause = match forming.is_minority || is_free(host.node.bus.membership()) {
+                // Only a reply to this node's own `MEET` reveals a conflict. A new node is rejected
+                // until the members have its list, and they do not contact it afterwards.
                 true => PAUSE_MS,
                 false => (greeted_for / PAUSE_PART).clamp(PAUSE_MS, PAUSE_MAX_MS),
             };
