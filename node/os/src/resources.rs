@@ -41,11 +41,17 @@ pub fn return_memory() {
 
 /// Disables transparent huge pages (`disable-thp`). With them, memory is allocated and freed in 2
 /// MiB units that may be mostly unused.
+///
+/// Since Linux 6.18, memory that asks for huge pages can keep them. Only vector graphs do: they fill
+/// their blocks completely, and their searches are limited by TLB misses.
 pub fn refuse_huge_pages() {
     #[cfg(target_os = "linux")]
     // SAFETY: the call takes no pointers, and has no effect on a kernel that does not support it.
     unsafe {
-        libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0);
+        const EXCEPT_ADVISED: libc::c_ulong = 1 << 1;
+        if libc::prctl(libc::PR_SET_THP_DISABLE, 1, EXCEPT_ADVISED, 0, 0) != 0 {
+            libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0);
+        }
     }
 }
 
