@@ -22,7 +22,6 @@ const ATTEMPTS_MAX: u32 = 10;
 const REDIRECT_PERIOD: Duration = Duration::from_secs(2);
 /// A command that takes longer continues on the node.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
-const BAR_WIDTH: usize = 20;
 
 pub struct Reconciler {
     /// Needed if the shape has restarts.
@@ -179,7 +178,14 @@ impl Reconciler {
                 return Ok("clients are being redirected".into());
             }
             None => {
-                self.log(&text);
+                // Introductions are routine, and a node is forgotten in up to two steps.
+                let is_repeated = self
+                    .last
+                    .as_ref()
+                    .is_some_and(|it| it.step.describe(cluster) == text);
+                if !is_repeated && !matches!(step, Step::Meet { .. }) {
+                    self.log(&text);
+                }
                 self.started += work(&step);
                 1
             }
@@ -242,16 +248,8 @@ impl Reconciler {
             unfinished = slots - (slots as u64 * sent / total.max(1)) as usize;
             activity = format!("{activity}: {sent} of {total} keys");
         }
-        let percent = (self.started.saturating_sub(unfinished) * 100 / self.planned.max(1)).min(99);
-        let bar = "#".repeat(percent * BAR_WIDTH / 100);
-        let line = format!("[{bar:-<BAR_WIDTH$}] {percent:2} %  {activity}");
-        // A line that wraps could not be overwritten.
-        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
-        let width = size
-            .and_then(|it| usize::from(it.ws_col).checked_sub(1))
-            .unwrap_or(usize::MAX);
-        self.screen
-            .progress(&line.chars().take(width).collect::<String>());
+        let percent = self.started.saturating_sub(unfinished) * 100 / self.planned.max(1);
+        self.screen.bar(percent, &activity);
     }
 }
 

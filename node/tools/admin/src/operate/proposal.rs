@@ -115,8 +115,12 @@ fn measure(login: &Target, cluster: &Cluster) -> Result<Vec<u64>, String> {
 
 pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
     screen.line("Plan:");
+    let steps: Vec<_> = steps
+        .iter()
+        .filter(|it| !matches!(it, Step::Meet { .. }))
+        .collect();
     if steps.is_empty() {
-        screen.line("     wait for the changes in progress");
+        screen.line("     finish the changes in progress");
     }
     for (index, step) in steps.iter().enumerate() {
         let mut text = step.describe(cluster);
