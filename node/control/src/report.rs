@@ -6,10 +6,10 @@ use crate::event_loop::Control;
 use crate::event_loop::messages::reply;
 use crate::migration::jobs::Jobs;
 use crate::sync_files::DiskSpace;
-use holdfast_cluster_bus::NodeView;
+use holdfast_cluster_bus::{Membership, NodeView};
 use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::ExecutorGone;
-use holdfast_executor::reporting::{OwnReport, ReportTo, Topology, log_report};
+use holdfast_executor::reporting::{OwnReport, ReportTo, Starting, Topology, log_report};
 use holdfast_executor::requests::SetStarting;
 use holdfast_ids::NodeId;
 use holdfast_planner::report::{LogReport, Peer};
@@ -44,7 +44,11 @@ impl Control {
             is_witness: node.witness,
             is_durable: node.quorum || node.witness,
             is_primary: !node.replica && !node.witness,
-            is_connected: node.connected && node.heard && !node.suspect && !node.failed,
+            // The reply to a handshake sets `membership`, but not `heard`.
+            is_connected: node.connected
+                && (node.heard || node.membership != Membership::Starting)
+                && !node.suspect
+                && !node.failed,
             silent_ms: bus.silent_ms(&node.id, now),
             slots: node.slots.ranges().collect(),
         };
@@ -64,7 +68,9 @@ impl Control {
         name: NodeId,
     ) -> impl Future<Output = Result<(), ExecutorGone>> + use<> {
         let topology = self.topology(Some(name)).filter(|_| self.settings.quorum);
-        let (executor, request) = (self.executor.clone(), SetStarting(topology.map(Box::new)));
+        let (executor, mut auth) = (self.executor.clone(), Vec::new());
+        self.settings.credentials.write(&mut auth);
+        let request = SetStarting(topology.map(|topology| Box::new(Starting { topology, auth })));
         async move { executor.begin_now(request).await.map(drop) }
     }
 
@@ -101,9 +107,11 @@ impl Control {
                 }
                 ReportTo::Thread(sender) => {
                     credentials.write(&mut bytes);
-                    let auth = Some(bytes);
                     // The receiver may have timed out.
-                    let _ = sender.send(OwnReport { report, auth });
+                    let _ = sender.send(OwnReport {
+                        report,
+                        auth: bytes,
+                    });
                 }
             }
         });
