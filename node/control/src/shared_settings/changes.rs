@@ -137,7 +137,7 @@ impl Replicator {
         let mut confirmed = BTreeSet::new();
         // Write this node's file while the others write theirs.
         let this = self.clone();
-        let saving = spawn(async move { timeout(limit, this.save()).await });
+        spawn(async move { this.save().await });
         // The second round passes on the keys that nodes have registered in the first.
         for _ in 0..2 {
             let exchanges =
@@ -145,7 +145,8 @@ impl Replicator {
             sessions = self.collect(exchanges).await.0;
             confirmed.extend(sessions.iter().filter(|it| it.confirms()).map(|it| it.node));
         }
-        if let Ok(Ok(true)) = saving.await {
+        // The responses may have added keys, which this node needs after a restart.
+        if let Ok(true) = timeout(limit, self.save()).await {
             confirmed.insert(view.me);
         }
         let mut missing = self.peers(&view);

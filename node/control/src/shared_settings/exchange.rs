@@ -77,9 +77,6 @@ impl Replicator {
         if session.digest != Some(self.feed.latest().map_digest()) {
             self.call(&mut session, Kind::Sync).await?;
         }
-        if let Some(digest) = session.digest {
-            self.progress().digests.insert(session.node, digest);
-        }
         Ok(session)
     }
 
@@ -105,6 +102,12 @@ impl Replicator {
             Kind::Saved | Kind::Unsaved => {
                 session.digest = Some(response.digest);
                 session.is_saved = response.kind == Kind::Saved;
+                if kind == Kind::Sync {
+                    self.progress()
+                        .digests
+                        .insert(session.node, response.digest);
+                    self.update_standing().await;
+                }
                 self.merge(response.map).await
             }
             Kind::Abstains => {

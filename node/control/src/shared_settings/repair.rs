@@ -1,10 +1,11 @@
 //! Anti-entropy: exchanges settings with every node that is not known to have the same ones.
 
 use super::Replicator;
-use super::exchange::{EXCHANGE_LIMIT, Exchanges};
+use super::exchange::{EXCHANGE_LIMIT, Exchanges, Session};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::ticks;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,14 +23,23 @@ struct Retry {
 }
 
 impl Replicator {
+    async fn exchange(self: Arc<Self>, node: NodeId) -> io::Result<Session> {
+        let session = self.clone().open(node).await;
+        self.save().await;
+        session
+    }
+
     /// Waits until a node that has restarted has the changes that it missed, or until it is clear
     /// that no member of its shards responds.
     pub(super) async fn catch_up(self: Arc<Self>) {
         let view = self.links.settings_view();
         let members = self.members(&view).into_iter().filter(|_| view.is_enabled);
-        Exchanges::start(EXCHANGE_LIMIT, members.map(|node| self.clone().open(node)))
-            .next()
-            .await;
+        Exchanges::start(
+            EXCHANGE_LIMIT,
+            members.map(|node| self.clone().exchange(node)),
+        )
+        .next()
+        .await;
     }
 
     /// Runs until the process ends. Nodes that agree exchange nothing: a map changes only while its
@@ -69,7 +79,10 @@ impl Replicator {
                 );
             }
             // Each exchange records its own result, so a hung node delays no other.
-            Exchanges::start(limit, due.iter().map(|(_, node)| self.clone().open(*node)));
+            Exchanges::start(
+                limit,
+                due.iter().map(|(_, node)| self.clone().exchange(*node)),
+            );
             if due.is_empty() {
                 tokio::select! {
                     biased;

@@ -174,7 +174,11 @@ impl Forwarding {
     /// Whether there may be forwarding work to do.
     #[inline]
     pub fn is_active(&self) -> bool {
-        self.is_on || !self.ports.is_empty() || !self.lines.is_empty() || !self.listed.is_empty()
+        self.is_on
+            || !self.ports.is_empty()
+            || !self.lines.is_empty()
+            || !self.listed.is_empty()
+            || !self.barred.is_empty()
     }
 
     /// Whether any primary has been known since startup.

@@ -357,7 +357,10 @@ fn nodes_of_other_shards_refuse_to_forget_a_needed_voter() {
     let ([primary, replica], others) = (shards[0], shards[1]);
     let id = cluster.id(replica);
     let forget = format!("CLUSTER FORGET {id}");
+    let replicas = format!("CLUSTER REPLICAS {}", cluster.id(primary));
     for node in others {
+        // The node knows which shard to ask only once gossip has reached it.
+        wait_reply(&mut cluster, node, &replicas, &id);
         assert_too_few(&cluster, node, &forget);
         assert!(reply(&cluster, node, "CLUSTER NODES").contains(&id));
     }

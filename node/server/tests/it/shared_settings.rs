@@ -270,6 +270,8 @@ fn shards_keep_working_together_after_the_password_was_rotated() {
         "1000000000",
     );
 
+    check(&cluster, &[new], "AUTH new; ACL SETUSER shop +get", "OK");
+
     // A node that was removed no longer changes the cluster.
     let id = reply(&cluster, new, "AUTH new; CLUSTER MYID");
     check(&cluster, &[new], "AUTH new; CLUSTER RESET HARD", "OK");
@@ -332,6 +334,18 @@ fn the_first_password_reaches_other_shards() {
     restart(&mut cluster, &all);
     wait(&mut cluster, &all, "AUTH secret; SET b value", "OK");
     check(&cluster, &all, "PING", "NOAUTH");
+}
+
+#[test]
+fn forwarding_resumes_after_a_refusal() {
+    let mut cluster = Cluster::new().common("durability quorum");
+    let [a, b] = ["cluster-pass-on no", "cluster-pass-on yes"].map(|it| cluster.add_node(&[it]));
+    cluster.start_all();
+    cluster.add_slots(a, 0, 16383);
+    cluster.meet_all();
+    wait(&mut cluster, &[b], "SET k v", "MOVED");
+    check(&cluster, &[a], "CONFIG SET cluster-pass-on yes", "OK");
+    wait(&mut cluster, &[b], "SET k v", "OK");
 }
 
 #[test]
