@@ -13,7 +13,14 @@ pub(crate) struct Reporting {
     pub lock: Lock,
     /// Set while the control thread opens the logs. It handles no messages then, so the executor
     /// reports on its own.
-    pub starting: Option<Topology>,
+    pub starting: Option<Box<Starting>>,
+}
+
+/// What the control thread knows before it opens the logs.
+pub struct Starting {
+    pub topology: Topology,
+    /// See [`OwnReport::auth`].
+    pub auth: Vec<u8>,
 }
 
 /// This node and the others, as the control thread knows them.

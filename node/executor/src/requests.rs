@@ -27,7 +27,7 @@ use crate::migrate::held::export_held_step;
 use crate::migrate::plain::Dropping;
 use crate::migrate::stream::KeyForm;
 use crate::persist::load::SyncLoad;
-use crate::reporting::Topology;
+use crate::reporting::Starting;
 use crate::shared_settings::{self, Change, Feed, Outcome, Standing};
 use crate::upstream::{
     FileCount, LinkPlan, PausedPrimary, Stage, StreamAt, StreamFacts, StreamStart, Taken,
@@ -369,11 +369,9 @@ requests! { ex:
     SetShardView(view: ShardView) -> () { ex.forwarding.set_shard_view(view) }
     SetLogsView(view: LogsView) -> () { ex.core.shard.health.logs = Some(view); }
     /// Sets what the node reports while the control thread opens the logs, or ends that phase.
-    SetStarting(topology: Option<Box<Topology>>) -> () {
-        ex.reporting.starting = topology.map(|it| *it);
-    }
+    SetStarting(starting: Option<Box<Starting>>) -> () { ex.reporting.starting = starting; }
     /// Asks for the equivalent of `HOLDFAST REPORT`.
-    SendReport(to: tokio::sync::oneshot::Sender<OwnReport>) -> () { ex.send_report(to); }
+    SendReport(to: oneshot::Sender<OwnReport>) -> () { ex.send_report(to); }
     /// Records whether the Raft log that this node keeps for a shard, as a witness (a voter without
     /// data), has failed.
     NoteFailedLog(shard: ShardId, has_failed: bool) -> () {

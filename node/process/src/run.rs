@@ -238,7 +238,7 @@ fn start(
     let is_ready = config.get("durability") != "quorum" && !executor.is_loading();
     let mut driver = MioDriver::new(parts, executor, clock, tls.clone())?;
     driver.set_title(title);
-    crate::metrics::start(&config, handle.clone())?;
+    crate::metrics::start(&config, handle.clone(), tls.clone())?;
     if let Some(inbox) = control_inbox {
         let links = Some(links);
         control_thread::start(&config, handle.clone(), inbox, clock, tls, links)?;

@@ -280,6 +280,16 @@ impl Group {
         self.core.poll_slow_leader()
     }
 
+    /// On the leader, returns whether `node` offers to take over from a slow leader: its process
+    /// runs promptly, and it has not been a slow leader recently.
+    pub fn can_relieve(&self, node: NodeId) -> bool {
+        let (core, now) = (&self.core, self.core.clock.now());
+        let reply = |id| core.context.health.lock().last_reply(&id, now);
+        core.member_named(node)
+            .and_then(reply)
+            .is_some_and(|it| it.can_relieve)
+    }
+
     /// Stands for election immediately, without consulting the current leader or waiting for an
     /// election timeout. Retries until this node is leader or `limit` expires. Winning still
     /// requires a majority that is not bound by promises to a live leader.

@@ -240,53 +240,54 @@ impl Control {
                 continue;
             }
             tokio::select! {
-                biased;
-                event = self.members.recv(), if self.context.is_some() => {
-                    if let Some(event) = event {
-                        self.on_member(event).await?;
-                    }
-                }
-                changes = self.news.next() => self.on_changes(changes),
-                completion = self.requests.completions.recv() => {
-                    if let Some(completion) = completion {
-                        self.on_completion(completion).await?;
-                    }
-                }
-                answer = self.committed.truth.next() => {
-                    let (number, spoken) = answer?;
-                    self.on_truth(number, spoken).await?;
-                }
-                Some(silent) = self.watchdog.silence.recv() => self.on_silence(silent),
-                wish = self.plain.next_wish() => self.on_wish(wish),
-                event = next_host_event(&mut self.host) => {
-                    if matches!(event, HostEvent::Bus(BusEvent::Tick)) {
-                        self.show_members();
-                        self.show_server();
-                        self.hand_over_if_slow();
-                    }
-                    self.show_standing();
-                    if let Some(host) = &mut self.host {
-                        match self.settings.quorum {
-                            true => host.on_event(event, &mut self.shard),
-                            false => host.on_event(event, &mut AsyncShard),
+                            biased;
+                            event = self.members.recv(), if self.context.is_some() => {
+                                if let Some(event) = event {
+                                    self.on_member(event).await?;
+                                }
+                            }
+                            changes = self.news.next() => self.on_changes(changes),
+                            completion = self.requests.completions.recv() => {
+                                if let Some(completion) = completion {
+                                    self.on_completion(completion).await?;
+                                }
+                            }
+                            answer = self.committed.truth.next() => {
+                                let (number, spoken) = answer?;
+                                self.on_truth(number, spoken).await?;
+                            }
+                            Some(silent) = self.watchdog.silence.recv() => self.on_silence(silent),
+                            wish = self.plain.next_wish() => self.on_wish(wish),
+                            event = next_host_event(&mut self.host) => {
+                                if matches!(event, HostEvent::Bus(BusEvent::Tick)) {
+                                    self.show_members();
+                                    self.show_server();
+                                    self.hand_over_if_slow();
+            self.hand_over_to_preferred_zone();
+                                }
+                                self.show_standing();
+                                if let Some(host) = &mut self.host {
+                                    match self.settings.quorum {
+                                        true => host.on_event(event, &mut self.shard),
+                                        false => host.on_event(event, &mut AsyncShard),
+                                    }
+                                }
+                            }
+                            message = inbox.next() => match message {
+                                None => return Ok(()),
+                                Some(ToControl::Shutdown) => {
+                                    self.shut_down().await;
+                                    return Ok(());
+                                }
+                                Some(message) => {
+                                    let bus = self.host.as_mut().map(|host| &mut host.node.bus);
+                                    match bus.is_some_and(Bus::show_news) {
+                                        true => held = Some(message),
+                                        false => self.on_message(message)?,
+                                    }
+                                }
+                            },
                         }
-                    }
-                }
-                message = inbox.next() => match message {
-                    None => return Ok(()),
-                    Some(ToControl::Shutdown) => {
-                        self.shut_down().await;
-                        return Ok(());
-                    }
-                    Some(message) => {
-                        let bus = self.host.as_mut().map(|host| &mut host.node.bus);
-                        match bus.is_some_and(Bus::show_news) {
-                            true => held = Some(message),
-                            false => self.on_message(message)?,
-                        }
-                    }
-                },
-            }
         }
     }
 

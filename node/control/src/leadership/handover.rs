@@ -1,5 +1,6 @@
 //! Transfers leadership of this node's shard to another node, for `FAILOVER` and before shutdown.
 
+use super::zone::ZonePreference;
 use crate::event_loop::messages::reply;
 use crate::event_loop::{Control, HANDOVER_LIMIT};
 use crate::requests::quorum::{self, INDEX_LIMIT};
@@ -62,6 +63,7 @@ pub(crate) struct Handover {
     /// Whether another node has announced on the cluster bus that it leads the shard that this node
     /// used to lead.
     pub is_claimed_by_successor: Arc<AtomicBool>,
+    pub zone: ZonePreference,
 }
 
 impl Control {

@@ -5,9 +5,11 @@
 //! - `slow`: transfers leadership if this process rarely gets to run.
 //! - `takeover`: makes a durable shard replace a primary that has no log.
 //! - `watchdog`: detects a stalled executor or control loop.
+//! - `zone`: transfers leadership to the preferred zone.
 
 pub(crate) mod handover;
 pub(crate) mod role;
 mod slow;
 pub(crate) mod takeover;
 pub(crate) mod watchdog;
+mod zone;

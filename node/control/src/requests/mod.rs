@@ -1,5 +1,6 @@
 //! Starts a task for each shard request made by a `CLUSTER` command.
 
+pub mod dissolve;
 pub(crate) mod leave;
 pub(crate) mod outcomes;
 pub mod quorum;
@@ -361,13 +362,14 @@ impl Control {
             return;
         };
         self.changing = Some(old.group.clone());
+        let witnesses = self.witnesses_of(&old.group);
         self.requests.spawn(async move {
             match request {
                 ShardRequest::Join { shard, primary } => {
-                    quorum::join_shard(context, old, shard, primary, token).await
+                    quorum::join_shard(context, old, &witnesses, shard, primary, token).await
                 }
                 ShardRequest::LeaveAndReset { node, shard } => {
-                    quorum::leave_and_reset(context, old, node, shard, token).await
+                    quorum::leave_and_reset(context, old, &witnesses, node, shard, token).await
                 }
                 _ => Completion {
                     member: Some(old),

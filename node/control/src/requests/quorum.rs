@@ -1,5 +1,6 @@
 //! Executes the requests of `CLUSTER` commands on a durable shard, through its log.
 
+use super::dissolve::Witnesses;
 use crate::cluster::{ShardControl, ShardError, ShardRequest, Token};
 use crate::durable::exec::Proposed;
 use crate::durable::waiters::Waiters;
@@ -236,6 +237,7 @@ fn to_drop(
 pub async fn join_shard(
     context: Context,
     old: Member,
+    witnesses: &Witnesses,
     target: ShardId,
     via: NodeId,
     token: Token,
@@ -270,7 +272,7 @@ pub async fn join_shard(
         }
         // Have the old shard commit this node's removal, so that the node no longer counts towards
         // its quorum. No data is lost, because any keys here are also on other members.
-        if let Err(error) = part(&context, &old.group, false).await {
+        if let Err(error) = part(&context, &old.group, witnesses, false).await {
             return ended(Err(error), Some(old));
         }
     }
@@ -498,13 +500,19 @@ pub(super) async fn leave(group: &Group) -> Result<(), ShardError> {
 
 /// Leaves this node's shard. If this is the last data node, the shard is dissolved, and
 /// `with_slots` permits that even if it still owns slots.
-async fn part(context: &Context, group: &Group, with_slots: bool) -> Result<(), ShardError> {
+async fn part(
+    context: &Context,
+    group: &Group,
+    witnesses: &Witnesses,
+    with_slots: bool,
+) -> Result<(), ShardError> {
     let parted = match may_end(context, group, with_slots).await {
         Ok(()) => leave(group).await,
         refused => refused,
     };
-    if parted.is_err() {
-        resume_writes(context).await;
+    match parted {
+        Ok(()) => witnesses.notify_if_dissolved(group).await,
+        Err(_) => resume_writes(context).await,
     }
     parted
 }
@@ -563,12 +571,13 @@ async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(
 pub async fn leave_and_reset(
     mut context: Context,
     old: Member,
+    witnesses: &Witnesses,
     node: NodeId,
     target: ShardId,
     token: Token,
 ) -> Completion {
     let before = old.group.shard();
-    if let Err(error) = part(&context, &old.group, true).await {
+    if let Err(error) = part(&context, &old.group, witnesses, true).await {
         return Completion {
             member: Some(old),
             ..Completion::plain(token, Err(error))

@@ -65,11 +65,11 @@ impl Executor {
 
     /// Returns the report if the control thread cannot contribute to it now.
     pub(super) fn immediate_report(&mut self) -> Option<NodeReport> {
-        let Some(topology) = self.reporting.starting.clone() else {
+        let Some(starting) = &self.reporting.starting else {
             return (!self.core.control.ensure(&self.core.config)).then(|| self.partial_report());
         };
         let mut report = self.partial_report();
-        topology.add_to(&mut report);
+        starting.topology.clone().add_to(&mut report);
         report.condition = self.condition().max(Condition::Loading).name().to_owned();
         report.is_routing = false;
         report
@@ -81,14 +81,14 @@ impl Executor {
 
     /// Produces the report for another thread of this process.
     pub(crate) fn send_report(&mut self, to: oneshot::Sender<OwnReport>) {
-        match self.immediate_report() {
-            // The receiver may have timed out.
-            Some(report) => drop(to.send(OwnReport { report, auth: None })),
-            None => self
-                .core
-                .control
-                .send(ToControl::Report(ReportTo::Thread(to))),
-        }
+        let Some(report) = self.immediate_report() else {
+            let message = ToControl::Report(ReportTo::Thread(to));
+            return self.core.control.send(message);
+        };
+        let starting = self.reporting.starting.as_ref();
+        let auth = starting.map(|it| it.auth.clone()).unwrap_or_default();
+        // The receiver may have timed out.
+        let _ = to.send(OwnReport { report, auth });
     }
 
     /// Returns whether an operator's command holds the lock, or this shard has slots in transit.

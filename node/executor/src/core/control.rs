@@ -61,9 +61,8 @@ pub enum ReportTo {
 /// This node's report, for a thread that also wants those of the other nodes.
 pub struct OwnReport {
     pub report: NodeReport,
-    /// The encoded `AUTH` command for other nodes, which is empty if they need none. `None` while
-    /// the node starts.
-    pub auth: Option<Vec<u8>>,
+    /// The encoded `AUTH` command for other nodes, which is empty if they need none.
+    pub auth: Vec<u8>,
 }
 
 impl fmt::Debug for OwnReport {

@@ -1,17 +1,21 @@
-//! `metrics-port`: `/metrics` for Prometheus, and the health checks `/livez` and `/readyz`.
+//! `metrics-port`: `/metrics` for Prometheus, the health checks `/livez` and `/readyz`, and the
+//! status page, whose files are in `page/` and whose data comes from [`status`].
 //!
 //! A dedicated thread serves a limited number of connections. For each scrape, the executor only
 //! gathers raw values, in short steps ([`collect`]). The text is rendered on this thread
 //! ([`text`]).
 
 pub mod collect;
+mod status;
 mod text;
 
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_net::listen::listen_all;
+use holdfast_net::tls::Tls;
 use holdfast_raft_log::Condition;
+use status::Gatherer;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -33,11 +37,40 @@ const READY_TIMEOUT: Duration = Duration::from_secs(2);
 const OK: &str = "200 OK";
 const UNAVAILABLE: &str = "503 Service Unavailable";
 
+const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// The path, content type and contents of each file of the status page.
+const PAGE: [(&str, &str, &str); 3] = [
+    (
+        "/",
+        "text/html; charset=utf-8",
+        include_str!("page/index.html"),
+    ),
+    (
+        "/page.css",
+        "text/css; charset=utf-8",
+        include_str!("page/page.css"),
+    ),
+    (
+        "/page.js",
+        "text/javascript; charset=utf-8",
+        include_str!("page/page.js"),
+    ),
+];
+/// Forbids outside resources, inline scripts, and any conversion of a string to markup.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+    img-src data:; base-uri 'none'; require-trusted-types-for 'script'";
+
+/// The sources of the responses.
+struct Sources {
+    executor: ExecutorHandle,
+    status: Gatherer,
+}
+
 /// Starts the metrics server if `metrics-port` is set.
 ///
 /// # Errors
 /// Fails if an address cannot be bound or the thread cannot be spawned.
-pub fn start(config: &Config, executor: ExecutorHandle) -> io::Result<()> {
+pub fn start(config: &Config, executor: ExecutorHandle, tls: Tls) -> io::Result<()> {
     let port = u16::try_from(config.int("metrics-port")).unwrap_or(0);
     let hosts = config.get("metrics-bind");
     let hosts = if port == 0 { "" } else { hosts };
@@ -48,13 +81,15 @@ pub fn start(config: &Config, executor: ExecutorHandle) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
+    let status = Gatherer::new(executor.clone(), tls);
+    let sources = Arc::new(Sources { executor, status });
     std::thread::Builder::new()
         .name("metrics".into())
-        .spawn(move || runtime.block_on(serve(listeners, executor)))?;
+        .spawn(move || runtime.block_on(serve(listeners, sources)))?;
     Ok(())
 }
 
-async fn serve(listeners: Vec<TcpListener>, executor: ExecutorHandle) {
+async fn serve(listeners: Vec<TcpListener>, sources: Arc<Sources>) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut tasks = Vec::new();
     for listener in listeners {
@@ -67,7 +102,7 @@ async fn serve(listeners: Vec<TcpListener>, executor: ExecutorHandle) {
         };
         tasks.push(tokio::spawn(accept(
             listener,
-            executor.clone(),
+            sources.clone(),
             room.clone(),
         )));
     }
@@ -77,17 +112,17 @@ async fn serve(listeners: Vec<TcpListener>, executor: ExecutorHandle) {
     }
 }
 
-async fn accept(listener: tokio::net::TcpListener, executor: ExecutorHandle, room: Arc<Semaphore>) {
+async fn accept(listener: tokio::net::TcpListener, sources: Arc<Sources>, room: Arc<Semaphore>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
                 let Ok(permit) = room.clone().try_acquire_owned() else {
                     continue;
                 };
-                let executor = executor.clone();
+                let sources = sources.clone();
                 tokio::spawn(async move {
                     // A slow or disconnected client is dropped and has to retry.
-                    let _ = answer(stream, executor).await;
+                    let _ = answer(stream, &sources).await;
                     drop(permit);
                 });
             }
@@ -99,28 +134,45 @@ async fn accept(listener: tokio::net::TcpListener, executor: ExecutorHandle, roo
     }
 }
 
-async fn answer(mut stream: TcpStream, executor: ExecutorHandle) -> io::Result<()> {
-    let request = tokio::time::timeout(REQUEST_TIMEOUT, request(&mut stream)).await??;
-    let (status, body) = match request.as_ref().map(|request| request.path.as_str()) {
-        Some("/metrics") => {
-            match tokio::time::timeout(REQUEST_TIMEOUT, collect::collect(&executor)).await {
+/// Returns the status, content type and body for a path.
+async fn respond(path: &str, sources: &Sources) -> (&'static str, &'static str, String) {
+    if let Some((_, kind, contents)) = PAGE.into_iter().find(|file| file.0 == path) {
+        return (OK, kind, contents.to_string());
+    }
+    let executor = &sources.executor;
+    let (status, body) = match path {
+        "/metrics" => {
+            match tokio::time::timeout(REQUEST_TIMEOUT, collect::collect(executor)).await {
                 Ok(Ok(notes)) => (OK, text::render(&notes)),
                 Ok(Err(_)) | Err(_) => (UNAVAILABLE, "busy\n".to_string()),
             }
         }
+        "/status.json" => match sources.status.json().await {
+            Some(json) => return (OK, "application/json", json),
+            None => (UNAVAILABLE, "busy\n".to_string()),
+        },
         // Liveness does not depend on the executor: a restart would not help with a long load or a
         // slow command.
-        Some("/livez") => (OK, "ok\n".to_string()),
-        Some("/readyz") => readiness(&executor).await,
-        Some(_) => (
+        "/livez" => (OK, "ok\n".to_string()),
+        "/readyz" => readiness(executor).await,
+        _ => (
             "404 Not Found",
-            "Available paths: /metrics, /livez and /readyz.\n".to_string(),
+            "Available paths: /, /metrics, /livez and /readyz.\n".to_string(),
         ),
-        None => ("400 Bad Request", "Use GET or HEAD.\n".to_string()),
+    };
+    (status, TEXT, body)
+}
+
+async fn answer(mut stream: TcpStream, sources: &Sources) -> io::Result<()> {
+    let request = tokio::time::timeout(REQUEST_TIMEOUT, request(&mut stream)).await??;
+    let (status, kind, body) = match &request {
+        Some(request) => respond(&request.path, sources).await,
+        None => ("400 Bad Request", TEXT, "Use GET or HEAD.\n".to_string()),
     };
     let wants_body = request.is_none_or(|request| request.wants_body);
     let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\n\
+        "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Security-Policy: {POLICY}\r\n\
+         X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\n\
          Content-Length: {}\r\nConnection: close\r\n\r\n",
         body.len()
     );

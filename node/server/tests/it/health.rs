@@ -10,7 +10,7 @@ use crate::metrics::scrape;
 
 /// Sends a request to the metrics port and returns the status code and body. Returns an empty
 /// string if nothing is listening.
-fn http(port: u16, method: &str, path: &str) -> String {
+pub fn http(port: u16, method: &str, path: &str) -> String {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else {
         return String::new();
     };

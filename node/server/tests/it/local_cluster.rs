@@ -163,6 +163,15 @@ fn local_server_survives_primary_loss_and_restarts() {
     client.ok("SELECT 7");
     client.ok("MSET a 1 b 2");
 
+    let said = std::fs::read_to_string(directory.with_extension("err")).expect("its output");
+    let page = said
+        .split_once("status   http://127.0.0.1:")
+        .expect(&said)
+        .1;
+    let page = page.split('/').next().and_then(|port| port.parse().ok());
+    let page = crate::health::http(page.expect(&said), "GET", "/");
+    assert!(page.starts_with("200 <!doctype html>"), "{page}");
+
     let node = server.line.split_once("\"role\":\"primary\"");
     let node = node.expect("a primary").1;
     assert_eq!(field(node, "port"), primary.to_string());

@@ -274,7 +274,7 @@ fn bad_requests_are_refused_and_idle_connections_are_harmless() {
         .map(|_| TcpStream::connect(("127.0.0.1", port)).expect("a connection"))
         .collect();
     for (request, status) in [
-        ("GET / HTTP/1.1\r\n\r\n", "404"),
+        ("GET /other HTTP/1.1\r\n\r\n", "404"),
         ("POST /metrics HTTP/1.1\r\n\r\n", "400"),
         ("nonsense\r\n\r\n", "400"),
         ("GET /metrics?x=1 HTTP/1.0\r\n\r\n", "200"),

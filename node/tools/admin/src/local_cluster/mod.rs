@@ -13,6 +13,7 @@
 mod form;
 mod node;
 mod options;
+mod page;
 mod plan;
 mod primary;
 mod server;
@@ -126,6 +127,8 @@ struct Place {
     told: bool,
     /// Whether the node's directory was missing when it was started.
     blank: bool,
+    /// The port of its status page, or 0.
+    metrics_port: u16,
 }
 
 impl Place {
@@ -187,6 +190,7 @@ impl LocalCluster {
                 restart_at: None,
                 told: false,
                 blank: false,
+                metrics_port: 0,
             })
             .collect();
         let cluster = LocalCluster {
@@ -373,8 +377,9 @@ impl LocalCluster {
         place.told = false;
         // Check before `node::start`, which writes the configuration file.
         place.blank = self.formed && !place.plan.config_file().exists();
-        place.process =
-            Some(node::start(&self.shape, &place.plan).map_err(|e| Failure::Said(e.to_string()))?);
+        place.metrics_port = page::choose_port(&place.plan);
+        let process = node::start(&self.shape, &place.plan, place.metrics_port);
+        place.process = Some(process.map_err(|e| Failure::Said(e.to_string()))?);
         Ok(())
     }
 
@@ -565,7 +570,7 @@ impl LocalCluster {
         }
         self.progress
             .line(&format!("\n{}", view::draw(&members, &known)));
-        let port = self.shape.port;
+        let (port, page) = (self.shape.port, self.page_line());
         let again = match self.shape.durability {
             Durability::Quorum => "the same command brings it back with its data",
             Durability::Async => {
@@ -574,13 +579,18 @@ impl LocalCluster {
         };
         self.progress.line(&format!(
             "  connect  valkey-cli -c -p {port}      any Valkey or Redis cluster client: 127.0.0.1:{port}\n  \
-             look     valkey-cli -p {port} cluster nodes      valkey-cli -p {port} info durability\n  \
-             stop     Ctrl-C; {again}\n"
+             look     valkey-cli -p {port} cluster nodes      valkey-cli -p {port} info durability\n\
+             {page}  stop     Ctrl-C; {again}\n"
         ));
         if self.json {
             let mut out = std::io::stdout().lock();
             let _ = writeln!(out, "{}", view::json(&members)).and_then(|()| out.flush());
         }
+    }
+
+    fn page_line(&self) -> String {
+        let running = self.places.iter().filter(|it| it.is_awaited());
+        page::announcement(running.map(|it| it.metrics_port))
     }
 
     fn where_logs_are(&self) -> String {

@@ -22,7 +22,7 @@ pub struct StartError {
 ///
 /// # Errors
 /// [`StartError`]
-pub fn start(shape: &Shape, node: &NodePlan) -> Result<Process, StartError> {
+pub fn start(shape: &Shape, node: &NodePlan, metrics_port: u16) -> Result<Process, StartError> {
     let begin = || {
         fs::create_dir_all(&node.dir)?;
         if !node.config_file().exists() {
@@ -32,7 +32,12 @@ pub fn start(shape: &Shape, node: &NodePlan) -> Result<Process, StartError> {
             fs::write(&new, shape.config(node))?;
             fs::rename(&new, node.config_file())?;
         }
-        spawn([node.config_file()], &node.dir, &node.log_file())
+        let args = [
+            node.config_file().into_os_string(),
+            "--metrics-port".into(),
+            metrics_port.to_string().into(),
+        ];
+        spawn(args, &node.dir, &node.log_file())
     };
     begin().map_err(|reason| StartError {
         port: node.port,

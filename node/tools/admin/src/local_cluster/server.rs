@@ -84,13 +84,14 @@ pub fn announce(cluster: &LocalCluster) -> Option<Primary> {
     let nodes = roles
         .iter()
         .map(|(node, _, role)| format!("{} {}", role.as_str(), node.port));
+    let page = cluster.page_line();
     let sentinel = cluster.shape.port + SENTINEL_PORT_OFFSET;
     cluster.progress.line(&format!(
         "\n  nodes    {}\n  \
          connect  valkey-cli -p {port}      any Valkey or Redis client: redis://127.0.0.1:{port}\n           \
          Each node's address works. By Sentinel: 127.0.0.1:{sentinel}, name mymaster\n  \
          look     valkey-cli -p {port} info replication      valkey-cli -p {port} info durability\n\
-         {kill}  stop     Ctrl-C; the same command brings it back with its data\n",
+         {page}{kill}  stop     Ctrl-C; the same command brings it back with its data\n",
         nodes.collect::<Vec<_>>().join("   ")
     ));
     if cluster.json {

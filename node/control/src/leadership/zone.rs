@@ -1,0 +1,147 @@
+//! `durability-preferred-zone`: a primary outside that zone hands over to a data voter in it.
+//!
+//! Three rules prevent flapping. The voter must have been ready without interruption for two node
+//! timeouts. That delay doubles with each recent attempt. And the voter must be one that would
+//! relieve a slow leader, which excludes a node that is slow or has recently stepped down as slow.
+
+use crate::event_loop::Control;
+use crate::requests::quorum;
+use holdfast_executor::executor::Executor;
+use holdfast_ids::NodeId;
+use holdfast_raft_log::{Group, spawn};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tracing::{info, warn};
+
+/// The initial delay, in multiples of `cluster-node-timeout`.
+const DELAY_TIMEOUTS: u64 = 2;
+/// How often the delay can double.
+const DOUBLINGS_MAX: u32 = 6;
+/// The delay returns to its initial value after this many current delays without an attempt.
+const CALM_DELAYS: u64 = 10;
+
+/// Decides when to hand over. Times are monotonic.
+#[derive(Default)]
+pub(crate) struct ZonePreference {
+    /// Since when each candidate has been ready.
+    ready_since_ms: BTreeMap<NodeId, u64>,
+    doublings: u32,
+    attempted_ms: u64,
+    /// Set by the task when it attempts a transfer.
+    has_attempted: Arc<AtomicBool>,
+}
+
+impl ZonePreference {
+    /// Records the candidates that are `ready` now. Returns one that has been ready for long enough
+    /// and `is_fit`, and then starts the delay again.
+    fn poll(
+        &mut self,
+        now_ms: u64,
+        delay_ms: u64,
+        ready: &[NodeId],
+        is_fit: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let doubled = |doublings: u32| delay_ms.saturating_mul(1 << doublings);
+        if self.has_attempted.swap(false, Ordering::Relaxed) {
+            (self.doublings, self.attempted_ms) = (DOUBLINGS_MAX.min(self.doublings + 1), now_ms);
+        } else if (now_ms - self.attempted_ms) / CALM_DELAYS > doubled(self.doublings) {
+            self.doublings = 0;
+        }
+        self.ready_since_ms.retain(|node, _| ready.contains(node));
+        let next = ready.iter().copied().find(|node| {
+            let since_ms = *self.ready_since_ms.entry(*node).or_insert(now_ms);
+            now_ms - since_ms >= doubled(self.doublings) && is_fit(*node)
+        })?;
+        self.ready_since_ms.clear();
+        Some(next)
+    }
+}
+
+impl Control {
+    /// Returns the ready data voters in the preferred zone, if this node leads from outside it.
+    fn preferred_successors(&self, group: &Group) -> Vec<NodeId> {
+        let zone = self.config.get("durability-preferred-zone");
+        let is_outside = !zone.is_empty() && zone != self.config.get("availability-zone");
+        // A transfer would interrupt the replication from another server.
+        let may_move = is_outside && self.shard.leads && self.shard.followed.is_none();
+        let Some(host) = self.host.as_ref().filter(|_| may_move) else {
+            return Vec::new();
+        };
+        let status = group.status();
+        let ready = status
+            .voters()
+            .filter(|it| status.condition_of(it).can_take_over());
+        let nodes = ready.filter_map(|it| host.node.bus.node(&it.member.name));
+        let inside = nodes.filter(|it| !it.myself && it.availability_zone == zone);
+        inside.map(|it| it.id).collect()
+    }
+
+    /// Starts a transfer to the preferred zone if one is due. Called periodically.
+    pub(crate) fn hand_over_to_preferred_zone(&mut self) {
+        let (Some(host), Some(member)) = (&self.host, &self.member) else {
+            return;
+        };
+        let ready = self.preferred_successors(&member.group);
+        let delay_ms = host
+            .node
+            .bus
+            .config()
+            .node_timeout_ms
+            .saturating_mul(DELAY_TIMEOUTS);
+        let is_fit = |node| member.group.can_relieve(node);
+        let zone = &mut self.handover.zone;
+        let Some(next) = zone.poll(host.node.now().mono_ms, delay_ms, &ready, is_fit) else {
+            return;
+        };
+        let (group, has_attempted) = (member.group.clone(), zone.has_attempted.clone());
+        let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
+        spawn(async move {
+            if executor
+                .read_now(Executor::is_being_changed)
+                .await
+                .unwrap_or(true)
+            {
+                return;
+            }
+            has_attempted.store(true, Ordering::Relaxed);
+            match quorum::hand_over(&executor, &turn, &group, next).await {
+                Ok(()) => info!("Handed the shard over to {next}, which is in the preferred zone"),
+                Err(error) => warn!("Failed to hand the shard over to {next}: {error}"),
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds in which a transfer is attempted.
+    fn attempts(seconds: u64, is_ready: fn(u64) -> bool, is_fit: fn(u64) -> bool) -> Vec<u64> {
+        let mut zone = ZonePreference::default();
+        let attempts = |second: &u64| {
+            let ready = Vec::from_iter(is_ready(*second).then_some(NodeId([1; 20])));
+            let next = zone.poll(second * 1000, 30_000, &ready, |_| is_fit(*second));
+            zone.has_attempted.store(next.is_some(), Ordering::Relaxed);
+            next.is_some()
+        };
+        (0..seconds).filter(attempts).collect()
+    }
+
+    #[test]
+    fn a_successor_must_be_steadily_ready_and_not_slow() {
+        assert!(attempts(600, |s| s % 25 != 0, |_| true).is_empty());
+        assert_eq!(attempts(100, |s| s != 20, |_| true), [51]);
+        assert_eq!(attempts(330, |_| true, |s| s >= 300), [300]);
+    }
+
+    #[test]
+    fn repeated_attempts_back_off_until_a_calm_period() {
+        assert_eq!(attempts(500, |_| true, |_| true), [30, 91, 212, 453]);
+        assert_eq!(
+            attempts(2050, |s| !(100..2000).contains(&s), |_| true),
+            [30, 91, 2030]
+        );
+    }
+}
