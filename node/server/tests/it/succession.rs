@@ -1,55 +1,68 @@
 //! Tests for converting a cluster of plain primaries to durable shards, one at a time, while
 //! clients write.
 
-use crate::following::pause_until_copied;
 use crate::harness::cluster::{TIME_LIMIT, server_program};
 use crate::harness::{Cluster, Load, NodeRef};
 use crate::tools;
+use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const PLAIN: [&str; 2] = ["save \"\"", "repl-diskless-sync-delay 0"];
 
-/// Three plain primaries that share the slots, and three durable shards without slots.
-struct Mixed {
-    cluster: Cluster,
-    plain: Vec<NodeRef>,
-    /// The data nodes of each durable shard, leader first.
-    durable: Vec<Vec<NodeRef>>,
-    witness: NodeRef,
-}
-
-fn mixed(program: PathBuf) -> Mixed {
-    let mut cluster = Cluster::new();
-    let plain = [(); 3].map(|()| cluster.add_program(program.clone(), &PLAIN, false));
-    // One shard with a second data node is enough to test the loss of a leader.
-    let durable = [2, 1, 1].map(|nodes| {
-        let nodes = 0..nodes;
-        let added = nodes.map(|_| cluster.add_node(&["durability quorum"]));
-        added.collect::<Vec<NodeRef>>()
-    });
-    let witness = cluster.add_witness();
+/// Starts two plain primaries that share the slots, and the empty nodes that `cluster.toml` lists.
+/// Returns the primaries and the data nodes of each new shard.
+fn old_and_new(program: PathBuf) -> (Cluster, [NodeRef; 2], [[NodeRef; 2]; 2]) {
+    let mut cluster = Cluster::new().common("repl-diskless-sync-delay 0");
+    let old = [(); 2].map(|()| cluster.add_program(program.clone(), &PLAIN, false));
     cluster.start_all();
-    for (n, node) in (0u32..).zip(plain) {
+    for (n, node) in (0u32..).zip(old) {
         let line = format!("CLUSTER SET-CONFIG-EPOCH {}", n + 1);
         cluster.client(node).ok(&line);
-        cluster.add_slots(node, n * 16384 / 3, (n + 1) * 16384 / 3 - 1);
+        cluster.add_slots(node, n * 8192, n * 8192 + 8191);
     }
     cluster.meet_all();
-    for shard in &durable {
-        for node in &shard[1..] {
-            cluster.replicate(*node, shard[0]);
-        }
-        cluster.replicate(witness, shard[0]);
-        cluster.wait_voters(&shard[..1], shard.len() + 1);
-    }
     cluster.wait_healthy();
-    Mixed {
-        cluster,
-        plain: plain.into(),
-        durable: durable.into(),
-        witness,
+    let new = [[(); 2]; 2].map(|it| it.map(|()| cluster.add_node(&["durability quorum"])));
+    let witness = cluster.add_witness();
+    cluster.start_all();
+    let mut file = format!("witnesses = ['{}']\n", cluster.port(witness));
+    for shard in new {
+        let ports = shard.map(|node| cluster.port(node).to_string());
+        file += &format!("[[shard]]\nnodes = {ports:?}\n");
     }
+    std::fs::write(cluster.dir().join("cluster.toml"), file).unwrap();
+    (cluster, old, new)
+}
+
+fn migrate(cluster: &Cluster, options: &str) -> Command {
+    let from = cluster.port(NodeRef(0));
+    let line = format!("migrate --from {from} --to-file cluster.toml --timeout 60 {options}");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    command.args(line.split_whitespace());
+    command.current_dir(cluster.dir()).stdin(Stdio::null());
+    command
+}
+
+#[track_caller]
+fn check(cluster: &Cluster, options: &str, code: i32, expected: &str) {
+    let output = migrate(cluster, options).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{options}: {text}");
+    assert!(text.contains(expected), "{options}: {text}");
+}
+
+fn known_nodes(cluster: &Cluster, node: NodeRef) -> usize {
+    let nodes = cluster.client(node).ask("CLUSTER NODES");
+    nodes.trim().lines().count()
+}
+
+fn start_load(cluster: &Cluster, nodes: [NodeRef; 2]) -> Load {
+    let ports = nodes.map(|node| cluster.port(node)).to_vec();
+    let load = Load::start_each(ports, vec!["key".into()], Duration::from_millis(5));
+    load.wait_for(50, TIME_LIMIT);
+    load
 }
 
 /// Waits until a node, or the shard that it leads, is replicating from `primary`.
@@ -63,113 +76,83 @@ fn wait_linked(cluster: &mut Cluster, node: NodeRef, primary: NodeRef) {
     });
 }
 
-fn moves_into_durable_shards(program: PathBuf) {
-    let Mixed {
-        mut cluster,
-        plain,
-        durable,
-        witness,
-    } = mixed(program);
-    let load = Load::start(&cluster, "key", 4);
-    load.wait_for(500, TIME_LIMIT);
-    for (n, (shard, old)) in (0u16..).zip(durable.iter().zip(&plain)) {
-        let mut leader = shard[0];
-        cluster.replicate(leader, *old);
-        wait_linked(&mut cluster, leader, *old);
-        if let [first, second] = shard[..] {
-            // The next leader continues to replicate from the old primary.
-            cluster.kill(first);
-            wait_linked(&mut cluster, second, *old);
-            cluster.start(first);
-            leader = second;
-        }
-        load.wait_for(100, TIME_LIMIT);
-        cluster.client(leader).ok("CLUSTER FAILOVER");
-        cluster.wait("the old primary to give way", |cluster| {
-            cluster.primary_of(n * (16384 / 3)) == leader
-        });
-        load.wait_for(100, TIME_LIMIT);
-    }
-
-    // The old primary is now a replica of the shard that replaced it, and can read that shard's
-    // replication stream.
-    let leader = cluster.primary_of(0);
-    wait_linked(&mut cluster, plain[0], leader);
-    let gone: Vec<String> = plain.iter().map(|node| cluster.id(*node)).collect();
-    for node in plain {
-        cluster.stop(node);
-    }
-    for node in durable.into_iter().flatten().chain([witness]) {
-        for id in &gone {
-            // The node may already have forgotten this ID through gossip.
-            cluster.client(node).run(&format!("CLUSTER FORGET {id}"));
-        }
-    }
-    cluster.wait_healthy();
-    load.wait_for(100, TIME_LIMIT);
-    let report = load.finish();
-    assert!(report.assert_nothing_lost(&mut cluster.router()) > 1000);
-    // No write had to wait for a client pause to time out.
-    let longest = report.longest_write();
-    assert!(longest < Duration::from_secs(8), "{longest:?}");
-}
-
 #[test]
-fn a_plain_cluster_becomes_durable_under_writes() {
-    moves_into_durable_shards(server_program());
-}
+fn a_valkey_cluster_moves_in_although_the_command_and_a_new_primary_are_killed() {
+    let Some(valkey) = tools::valkey("moving a Valkey cluster") else {
+        return;
+    };
+    let (mut cluster, old, new) = old_and_new(valkey);
+    let load = start_load(&cluster, old);
+    check(&cluster, "--dry-run", 0, "switch clients");
+    check(&cluster, "", 1, "pass --yes");
+    cluster.client(old[1]).ok("ACL SETUSER app on >secret");
+    check(&cluster, "--yes", 1, "the user 'app'");
+    cluster.client(old[1]).ok("ACL SETUSER app off");
+    assert_eq!(known_nodes(&cluster, old[0]), 2);
 
-#[test]
-fn a_valkey_cluster_becomes_durable_under_writes() {
-    if let Some(valkey) = tools::valkey("moving a Valkey cluster") {
-        moves_into_durable_shards(valkey);
-    }
-}
-
-#[test]
-fn a_cluster_of_redis_servers_becomes_durable_under_writes() {
-    if let Some(redis) = tools::redis("moving a Redis cluster") {
-        moves_into_durable_shards(redis);
-    }
-}
-
-/// Tests the reverse migration, from a durable shard to a plain primary, using manual commands.
-fn moves_out_of_a_durable_shard(program: PathBuf) {
-    let (mut cluster, [first, ..]) = Cluster::one_durable_shard();
-    let plain = cluster.add_program(program, &PLAIN, false);
-    cluster.start(plain);
-    cluster.meet(first, plain);
-    cluster.wait_all_connected();
-    let load = Load::start(&cluster, "key", 4);
-    load.wait_for(500, TIME_LIMIT);
-    let leader = cluster.primary_of(0);
-    cluster.replicate(plain, leader);
-    wait_linked(&mut cluster, plain, leader);
-
-    pause_until_copied(&mut cluster, leader, plain);
-    let mut client = cluster.client(leader);
-    client.ok("CLUSTER DELSLOTSRANGE 0 16383");
-    cluster.client(plain).ok("CLUSTER FAILOVER TAKEOVER");
-    cluster.wait("the shard to hear of it", |cluster| {
-        let nodes = cluster.client(leader).ask("CLUSTER NODES");
-        let own = nodes.lines().find(|line| line.contains(" 0-16383"));
-        own.is_some_and(|line| !line.contains("myself"))
+    let mut run = migrate(&cluster, "--yes")
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(run.stdout.take().unwrap()).lines();
+    let has_switched = lines.any(|line| line.unwrap().contains("switched"));
+    run.kill().unwrap();
+    run.wait().unwrap();
+    assert!(has_switched);
+    cluster.kill(new[1][0]);
+    cluster.wait("a failover", |cluster| {
+        let role = cluster
+            .client(new[1][1])
+            .info("durability", "durability_role");
+        role.as_deref() == Some("leader")
     });
-    client.ok("CLIENT UNPAUSE");
-    load.wait_for(500, TIME_LIMIT);
+    cluster.start(new[1][0]);
+    check(&cluster, "--yes", 0, "durable shards serve all slots");
+    load.wait_for(50, TIME_LIMIT);
     let report = load.finish();
-    assert!(report.assert_nothing_lost(&mut cluster.router()) > 1000);
+
+    check(&cluster, "--finish --yes", 0, "old nodes have left");
+    assert_eq!(known_nodes(&cluster, new[0][1]), 5);
+    for node in old {
+        cluster.kill(node);
+    }
+    report.assert_nothing_lost(&mut cluster.router());
+}
+
+fn moves_in_and_back(program: PathBuf) {
+    let (mut cluster, old, new) = old_and_new(program);
+    let load = start_load(&cluster, old);
+    check(&cluster, "--yes", 0, "durable shards serve all slots");
+    load.wait_for(50, TIME_LIMIT);
+    // The state that `--back` leaves if it is killed at the worst moment.
+    let primary = cluster.primary_of(0);
+    cluster.client(primary).ok("CLUSTER DELSLOTSRANGE 0 8191");
+    check(&cluster, "--back --yes", 0, "old nodes serve all slots");
+    check(&cluster, "--back --finish --yes", 0, "new nodes have left");
+    assert_eq!(known_nodes(&cluster, old[1]), 2);
+    for node in new.into_iter().flatten() {
+        cluster.kill(node);
+    }
+    load.wait_for(50, TIME_LIMIT);
+    load.finish().assert_nothing_lost(&mut cluster.router());
 }
 
 #[test]
-fn a_durable_shard_becomes_plain_under_writes() {
-    moves_out_of_a_durable_shard(server_program());
+fn a_plain_cluster_moves_in_and_back() {
+    moves_in_and_back(server_program());
 }
 
 #[test]
-fn a_durable_shard_moves_back_to_valkey_under_writes() {
+fn a_valkey_cluster_moves_in_and_back() {
     if let Some(valkey) = tools::valkey("moving back to Valkey") {
-        moves_out_of_a_durable_shard(valkey);
+        moves_in_and_back(valkey);
+    }
+}
+
+#[test]
+fn a_redis_cluster_moves_in_and_back() {
+    if let Some(redis) = tools::redis("moving a Redis cluster") {
+        moves_in_and_back(redis);
     }
 }
 

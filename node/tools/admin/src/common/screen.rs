@@ -1,6 +1,6 @@
 //! Terminal output, prompts and Ctrl-C handling.
 
-use rustix::termios::{QueueSelector, tcflush};
+use rustix::termios::{QueueSelector, tcflush, tcgetwinsize};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 /// Minimum interval between progress lines when the output is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
+const BAR_WIDTH: usize = 20;
 
 /// The tool's output. Write errors are ignored, so that a closed terminal does not abort a
 /// migration.
@@ -46,6 +47,17 @@ impl Screen {
             self.last = Some(Instant::now());
             self.line(text);
         }
+    }
+
+    /// Shows a progress bar for unfinished work, followed by the current activity.
+    pub fn bar(&mut self, percent: usize, activity: &str) {
+        let percent = percent.min(99);
+        let bar = "#".repeat(percent * BAR_WIDTH / 100);
+        let line = format!("[{bar:-<BAR_WIDTH$}] {percent:2} %  {activity}");
+        // A line that wraps could not be overwritten.
+        let columns = tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_col));
+        let width = columns.checked_sub(1).unwrap_or(usize::MAX);
+        self.progress(&line.chars().take(width).collect::<String>());
     }
 
     /// Prompts the user and returns the trimmed, lower-case answer. Returns `None` on EOF or a read

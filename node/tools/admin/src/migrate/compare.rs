@@ -36,23 +36,27 @@ pub enum Verdict {
     Differs(String),
 }
 
-/// Compares a primary and its replica. `facts` must be current, and in the same order as `peers`.
+/// The part of [`compare`] that reads no individual key. Returns `None` if the counts are equal and
+/// the digests are unavailable or inconclusive.
 ///
 /// # Errors
 /// Fails if a server does not respond.
-pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, PeerError> {
+pub fn compare_totals(
+    peers: [&mut Peer; 2],
+    facts: [&Facts; 2],
+) -> Result<Option<Verdict>, PeerError> {
     let [a, b] = peers;
     let [of_a, of_b] = facts;
     if of_a.keys != of_b.keys {
-        return Ok(Verdict::Differs(counts(of_a, of_b)));
+        return Ok(Some(Verdict::Differs(counts(of_a, of_b))));
     }
     if let (Some(first), Some(second)) = (of_a.libraries, of_b.libraries)
         && first != second
     {
-        return Ok(Verdict::Differs(format!(
+        return Ok(Some(Verdict::Differs(format!(
             "the number of function libraries is {first} at {} and {second} at {}",
             of_a.place, of_b.place
-        )));
+        ))));
     }
     let is_small = of_a.keys_total() <= DIGEST_KEYS_MAX
         && of_a.memory_bytes.max(of_b.memory_bytes) <= DIGEST_BYTES_MAX;
@@ -62,7 +66,9 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
     {
         if first == second {
             let total = of_a.keys_total();
-            return Ok(Verdict::Equal(format!("the digests of all keys ({total})")));
+            return Ok(Some(Verdict::Equal(format!(
+                "the digests of all keys ({total})"
+            ))));
         }
         // The digests differ. That proves nothing if the two servers use different modules, which
         // may digest the same value differently or not at all. In that case, fall back to sampling.
@@ -70,14 +76,23 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
         if modules.is_empty() || others.is_empty() || modules == others {
             // Mention `PFCOUNT` as a possible false alarm. On a replica it caches the cardinality
             // inside the value, which changes only the replica's digest.
-            return Ok(Verdict::Differs(format!(
+            return Ok(Some(Verdict::Differs(format!(
                 "the digests are {first} and {second} (PFCOUNT on a replica also changes its \
                  digest)"
-            )));
+            ))));
         }
     }
-    if let Some(refused) = refused(of_b) {
-        return Ok(Verdict::Differs(refused));
+    Ok(refused(of_b).map(Verdict::Differs))
+}
+
+/// Compares a primary and its replica. `facts` must be current, and in the same order as `peers`.
+///
+/// # Errors
+/// Fails if a server does not respond.
+pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, PeerError> {
+    let ([a, b], [of_a, _]) = (peers, facts);
+    if let Some(verdict) = compare_totals([a, b], facts)? {
+        return Ok(verdict);
     }
     let deadline = Instant::now() + SAMPLING_MAX;
     let mut compared = 0u64;

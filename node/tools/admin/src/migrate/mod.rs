@@ -1,4 +1,5 @@
 //! `holdfast migrate`: moves a running Redis or Valkey server's data and clients to Holdfast.
+//! The module `cluster` does the same for a whole cluster.
 //!
 //! The tool uses only commands that an operator could send. It keeps no state between runs:
 //! [`step::next`] derives the next step from the state that both servers report.
@@ -78,6 +79,7 @@
 //!   clients use.
 
 mod clients;
+mod cluster;
 mod compare;
 mod config_check;
 mod dialog;
@@ -92,10 +94,10 @@ mod switch;
 
 use crate::common::command_line::environment;
 use crate::common::facts::Facts;
-use crate::common::peer::{Peer, PeerError};
+use crate::common::peer::{Peer, PeerError, Server};
 use crate::common::screen::{Screen, Signals};
 use holdfast_client::Place;
-use options::Options;
+use options::{Destination, Options};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -116,7 +118,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(error) => return holdfast_args::report(&error),
     };
     let signals = Signals::new().map_err(|error| format!("cannot handle signals: {error}"));
-    let outcome = signals.and_then(|signals| Move::new(options, signals).run());
+    let outcome = signals.and_then(|signals| match options.to.clone() {
+        Destination::Server(to) => Move::new(options, *to, signals).run(),
+        Destination::Shards(file) => cluster::run(&file, &options, &signals),
+    });
     holdfast_args::finish("migrate", outcome)
 }
 
@@ -153,8 +158,8 @@ struct Move {
 }
 
 impl Move {
-    fn new(options: Options, signals: Signals) -> Move {
-        let (from, to) = (Peer::new(options.from), Peer::new(options.to));
+    fn new(options: Options, to: Server, signals: Signals) -> Move {
+        let (from, to) = (Peer::new(options.from), Peer::new(to));
         let (from, to) = match options.back {
             true => (to, from),
             false => (from, to),

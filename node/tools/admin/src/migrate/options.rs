@@ -3,29 +3,60 @@
 use crate::common::command_line::{Environment, FROM, TO, timeout_arg};
 use crate::common::peer::Server;
 use crate::common::waits::STALL_TIMEOUT;
-use holdfast_args::{Command, Error, flag, value};
+use holdfast_args::{ArgMatches, Command, Error, ValueHint, flag, option, value};
 use holdfast_client::options;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const DETAILS: &str = "\
 Moves the data and the clients of a running Redis (6.2 to 7.4) or Valkey (7.2 to 9.1) server to a \
 running Holdfast server, while clients write. It asks before the switch. The old server then follows \
 the new one, so that going back loses nothing. Run the same command again to resume an interrupted \
-move. The servers reach each other at the given addresses.";
+move. The servers reach each other at the given addresses.
+
+With --to-file, moves a whole Valkey, Redis (7.0 or 7.2) or plain Holdfast cluster to durable shards. \
+The file lists one shard of empty nodes per old primary, as for 'holdfast apply'.";
 
 /// The definition of the command line.
 pub fn command() -> Command {
     holdfast_args::command(
         "migrate",
-        "Move a running Redis or Valkey server to Holdfast",
+        "Move a running Redis or Valkey server or cluster to Holdfast",
         DETAILS,
     )
-    .override_usage("holdfast migrate --from <HOST:PORT> --to <HOST:PORT> [OPTIONS]")
+    .override_usage(
+        "holdfast migrate --from <HOST:PORT> --to <HOST:PORT> [OPTIONS]\n       \
+         holdfast migrate --from <HOST:PORT> --to-file <FILE> [OPTIONS]",
+    )
     .args(options::login_args())
-    .args(FROM.args("The old server"))
+    .args(FROM.args("The old server, or any node of the old cluster"))
     .args(TO.args("The new server"))
     .args([
+        option(
+            "to-file",
+            "FILE",
+            "The durable shards that replace a cluster",
+        )
+        .value_hint(ValueHint::FilePath)
+        .conflicts_with_all([
+            "to",
+            "to-user",
+            "to-password",
+            "to-tls",
+            "ignore-clients",
+            "no-appendonly",
+        ]),
+        flag(
+            "force",
+            "With --to-file: accept shards that cannot lose a node",
+        )
+        .conflicts_with("to"),
+        flag(
+            "ignore-settings",
+            "With --to-file: proceed even if users or settings differ",
+        )
+        .conflicts_with("to"),
         flag(
             "dry-run",
             "Show the next step and what is not copied, and change nothing",
@@ -59,9 +90,16 @@ pub fn command() -> Command {
 }
 
 #[derive(Clone, Debug)]
+pub enum Destination {
+    Server(Box<Server>),
+    /// The file that lists them.
+    Shards(PathBuf),
+}
+
+#[derive(Clone, Debug)]
 pub struct Options {
     pub from: Server,
-    pub to: Server,
+    pub to: Destination,
     pub dry_run: bool,
     pub replace: bool,
     pub yes: bool,
@@ -71,6 +109,8 @@ pub struct Options {
     pub compare: bool,
     pub needs_log: bool,
     pub ignore_maxmemory: bool,
+    pub ignore_settings: bool,
+    pub force: bool,
     pub timeout: Duration,
 }
 
@@ -80,19 +120,7 @@ pub struct Options {
 /// The command line is invalid, or asks for help.
 pub fn parse(args: impl IntoIterator<Item = OsString>, env: Environment) -> Result<Options, Error> {
     holdfast_args::parse(command(), args, |matches| {
-        let tls = options::tls(matches, FROM.is_secure(matches) || TO.is_secure(matches))?;
-        let from = FROM.server(matches, tls.as_ref(), env)?;
-        let to = TO.server(matches, tls.as_ref(), env)?;
-        if from.place == to.place {
-            return Err("--from and --to are one server".to_owned());
-        }
-        if from.target.address.is_local() != to.target.address.is_local() {
-            return Err(
-                "one of the addresses is valid on this machine only: specify an address that the \
-             other server can reach"
-                    .to_owned(),
-            );
-        }
+        let (from, to) = sides(matches, env)?;
         Ok(Options {
             from,
             to,
@@ -105,9 +133,40 @@ pub fn parse(args: impl IntoIterator<Item = OsString>, env: Environment) -> Resu
             compare: !matches.get_flag("no-compare"),
             needs_log: !matches.get_flag("no-appendonly"),
             ignore_maxmemory: matches.get_flag("ignore-maxmemory"),
+            ignore_settings: matches.get_flag("ignore-settings"),
+            force: matches.get_flag("force"),
             timeout: value(matches, "timeout").unwrap_or(STALL_TIMEOUT),
         })
     })
+}
+
+fn sides(matches: &ArgMatches, env: Environment) -> Result<(Server, Destination), String> {
+    let tls = options::tls(matches, FROM.is_secure(matches) || TO.is_secure(matches))?;
+    let mut from = FROM.server(matches, tls.as_ref(), env)?;
+    if let Some(file) = value::<String>(matches, "to-file") {
+        // Both sides are one cluster, so the login of the other cluster commands applies.
+        let (login, variable) = (&mut from.target, |name| {
+            env(name).filter(|it| !it.is_empty())
+        });
+        login.user = login.user.take().or_else(|| variable("HOLDFAST_USER"));
+        login.password = login
+            .password
+            .take()
+            .or_else(|| variable("HOLDFAST_PASSWORD"));
+        return Ok((from, Destination::Shards(file.into())));
+    }
+    let to = TO.server(matches, tls.as_ref(), env)?;
+    if from.place == to.place {
+        return Err("--from and --to are one server".to_owned());
+    }
+    if from.target.address.is_local() != to.target.address.is_local() {
+        return Err(
+            "one of the addresses is valid on this machine only: specify an address that the \
+             other server can reach"
+                .to_owned(),
+        );
+    }
+    Ok((from, Destination::Server(Box::new(to))))
 }
 
 #[cfg(test)]
@@ -119,6 +178,13 @@ mod tests {
         parse(line.split_whitespace().map(OsString::from), variable)
     }
 
+    fn server(to: &Destination) -> &Server {
+        match to {
+            Destination::Server(server) => server,
+            Destination::Shards(_) => panic!("not a server"),
+        }
+    }
+
     #[test]
     fn options_in_all_their_forms() {
         let options = read(
@@ -127,7 +193,10 @@ mod tests {
         assert_eq!(options.from.place.to_string(), "10.0.0.1:6379");
         assert_eq!(options.from.target.user.as_deref(), Some("ann"));
         assert_eq!(options.from.target.password.as_deref(), Some("x"));
-        assert_eq!(options.to.target.password.as_deref(), Some("secret"));
+        assert_eq!(
+            server(&options.to).target.password.as_deref(),
+            Some("secret")
+        );
         assert!(options.yes && options.back && options.compare && options.needs_log);
         assert!(!options.finish && !options.replace && !options.dry_run);
         assert!(read("--help").is_err_and(|help| !help.use_stderr()));
@@ -137,6 +206,7 @@ mod tests {
     fn a_servers_own_option_overrides_the_common_one() {
         let line = "--from 1 --to 3 --to 2 --user ann -a common --from-password -own";
         let Options { from, to, .. } = read(line).expect("valid");
+        let to = server(&to);
         assert_eq!(from.target.password.as_deref(), Some("-own"));
         assert_eq!(to.target.password.as_deref(), Some("common"));
         assert_eq!((to.target.user.as_deref(), to.place.port), (Some("ann"), 2));
@@ -147,6 +217,7 @@ mod tests {
         for (line, part) in [
             ("--from 1", "--to is missing"),
             ("--to 1", "--from is missing"),
+            ("--from 1 --to 2 --to-file f", "cannot be used"),
             ("--from", "value is required"),
             ("--from 1 --to x", "'x' for '--to"),
             ("--from 1 --to /socket", "host and a port"),

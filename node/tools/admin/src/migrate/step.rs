@@ -39,8 +39,9 @@ pub enum Obstacle {
     #[error("--from and --to are one server: both belong to {0}")]
     OneServer(Place),
     #[error(
-        "{0} is a node of a cluster. Move a cluster manually, shard by shard: start an empty node \
-         with cluster-enabled yes, then CLUSTER MEET a node of the cluster, CLUSTER REPLICATE the \
+        "{0} is a node of a cluster. Use --to-file to move the cluster to durable shards. To move \
+         to plain nodes, proceed shard by shard: start an empty node with cluster-enabled yes, \
+         then CLUSTER MEET a node of the cluster, CLUSTER REPLICATE the \
          primary's id, wait for master_link_status:up, and CLUSTER FAILOVER (docs/moving-in.md)"
     )]
     Clustered(Place),

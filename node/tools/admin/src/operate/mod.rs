@@ -7,7 +7,6 @@
 mod once;
 mod options;
 mod proposal;
-mod shape_file;
 mod task;
 mod watch;
 

@@ -1,8 +1,8 @@
 //! Maps a command to the nodes that it must observe, and to its desired shape.
 
-use super::shape_file;
 use crate::common::hook::Hook;
 use crate::common::observer::DEFAULT_SEED;
+use crate::common::shape_file;
 use holdfast_planner::report::split_address;
 use holdfast_planner::shape::Balance;
 use holdfast_planner::{Cluster, Shape, edit};

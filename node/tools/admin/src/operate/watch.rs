@@ -4,10 +4,11 @@
 //! and never gives up. It holds the operator lock only while it has work to do.
 
 use super::options::Options;
-use super::{proposal, shape_file};
+use super::proposal;
 use crate::common::lease::Lease;
 use crate::common::reconciler::{POLL_INTERVAL, Reconciler};
 use crate::common::screen::Screen;
+use crate::common::shape_file;
 use holdfast_ids::SLOTS;
 use holdfast_planner::{Cluster, Next, Shape, next_step};
 use std::path::Path;

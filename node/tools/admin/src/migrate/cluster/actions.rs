@@ -1,0 +1,324 @@
+//! Executes a step. The parent module explains why each may be interrupted at any point.
+
+use super::checks::check_memory;
+use super::next::Step;
+use super::survey::{NO_FAILOVER, Survey, is_linked, own_facts, slot_set};
+use super::view::View;
+use crate::common::facts::{Facts, Role};
+use crate::common::lease::Lease;
+use crate::common::peer::{Peer, PeerError};
+use crate::migrate::compare::{Verdict, compare, compare_totals};
+use crate::migrate::options::Options;
+use holdfast_ids::SlotSet;
+use holdfast_planner::cluster::short_id;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// How long a replica may take to reach its primary's offset, or a node to learn a slot's owner.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_POLL: Duration = Duration::from_millis(2);
+/// The write pause for the comparison and the switch. It ends early if they succeed.
+const PAUSE: Duration = Duration::from_secs(10);
+/// Reply timeout for commands that wait for a shard's log.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Debug)]
+pub enum Failure {
+    /// The replica is too far behind to pause writes. Nothing was changed.
+    Behind(String),
+    /// Another attempt may succeed.
+    Transient(String),
+    Fatal(String),
+}
+
+impl From<PeerError> for Failure {
+    fn from(error: PeerError) -> Failure {
+        Failure::Transient(error.to_string())
+    }
+}
+
+pub fn describe(step: &Step, survey: &Survey) -> String {
+    let name = |id| survey.name(id);
+    match step {
+        Step::Copy { new, old } => format!("copy {} to {}", name(old), name(new)),
+        Step::Repoint { node, primary } => {
+            format!("make {} replicate from {}", name(node), name(primary))
+        }
+        Step::StopCopy { new } => format!("stop copying to {}", name(new)),
+        Step::TakeOver { new: to, old: from } | Step::HandBack { new: from, old: to } => {
+            format!(
+                "verify the copy, and switch clients from {} to {}",
+                name(from),
+                name(to)
+            )
+        }
+        Step::Reclaim { new, slots } => {
+            format!("return {} unserved slots to {}", slots.len(), name(new))
+        }
+        Step::Bar {
+            old,
+            is_barred: true,
+        } => format!("disable automatic failover to {}", name(old)),
+        Step::Bar {
+            old,
+            is_barred: false,
+        } => format!("enable automatic failover to {}", name(old)),
+        Step::Flush { new } => format!("delete the stale keys of {}", name(new)),
+        Step::Reset { node } => format!("remove {} from the cluster and empty it", name(node)),
+        Step::Forget { node } => format!("forget node {}", short_id(node)),
+    }
+}
+
+pub struct Actions<'a> {
+    pub survey: &'a Survey,
+    pub view: &'a View,
+    pub options: &'a Options,
+    pub lease: &'a Lease,
+}
+
+impl Actions<'_> {
+    /// Returns what was compared, if the step has verified a copy.
+    pub fn execute(&self, step: &Step) -> Result<Option<String>, Failure> {
+        match step {
+            Step::TakeOver { new, old } => return self.take_over(new, old).map(Some),
+            Step::HandBack { new, old } => return self.hand_back(new, old).map(Some),
+            Step::Copy {
+                new: node,
+                old: primary,
+            }
+            | Step::Repoint { node, primary } => {
+                self.send(node, &["CLUSTER", "REPLICATE", primary])?;
+            }
+            Step::StopCopy { new } => self.send(new, &["REPLICAOF", "NO-ONE", "FORCE"])?,
+            Step::Reclaim { new, slots } => self.reclaim(new, slots)?,
+            Step::Bar { old, is_barred } => self.bar(old, *is_barred)?,
+            Step::Flush { new } => self.send(new, &["FLUSHALL"])?,
+            Step::Reset { node } => self.send(node, &["CLUSTER", "RESET", "HARD"])?,
+            Step::Forget { node } => {
+                let knowing = self
+                    .survey
+                    .cluster
+                    .reports()
+                    .filter(|it| it.peer(node).is_some());
+                for report in knowing {
+                    match self.send(&report.me.id, &["CLUSTER", "FORGET", node]) {
+                        // The removal also spreads by gossip.
+                        Err(Failure::Transient(reason)) if reason.contains("Unknown node") => {}
+                        result => result?,
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn connect(&self, id: &str) -> Result<Peer, Failure> {
+        let (cluster, name) = (&self.survey.cluster, self.survey.name(id));
+        cluster
+            .report(id)
+            .ok_or_else(|| Failure::Transient(cluster.silence(name)))?;
+        let mut peer = self.survey.peer(id);
+        match peer.text(&["CLUSTER", "MYID"])? == id {
+            true => Ok(peer),
+            false => Err(Failure::Transient(format!(
+                "another node has taken the address {name}"
+            ))),
+        }
+    }
+
+    fn send(&self, id: &str, argv: &[&str]) -> Result<(), Failure> {
+        self.connect(id)?.call_within(argv, COMMIT_TIMEOUT)?;
+        Ok(())
+    }
+
+    fn bar(&self, id: &str, is_barred: bool) -> Result<(), Failure> {
+        self.send(
+            id,
+            &[
+                "CONFIG",
+                "SET",
+                NO_FAILOVER,
+                if is_barred { "yes" } else { "no" },
+            ],
+        )
+    }
+
+    fn confirm_lease(&self) -> Result<(), Failure> {
+        self.lease
+            .confirm(&self.survey.cluster)
+            .map_err(Failure::Fatal)
+    }
+
+    fn take_over(&self, new: &str, old: &str) -> Result<String, Failure> {
+        for (shard, primary) in self.view.pairs() {
+            check_memory(self.survey, shard, primary, self.options).map_err(Failure::Fatal)?;
+        }
+        let (mut from, mut to) = (self.connect(old)?, self.connect(new)?);
+        let compared = self.pause_and_compare(&mut from, &mut to)?;
+        self.confirm_lease()?;
+        let nodes = self
+            .view
+            .answering()
+            .filter(|it| it.id == old || it.follows(old));
+        let electable: Vec<_> = nodes.filter(|node| !node.is_barred).collect();
+        electable
+            .iter()
+            .try_for_each(|node| self.bar(&node.id, true))?;
+        let reply = to.call_within(&["CLUSTER", "FAILOVER"], COMMIT_TIMEOUT);
+        if matches!(&reply, Err(PeerError::Refused(reason)) if !reason.contains("UNCERTAIN")) {
+            // The refusal is the error to report, even if one of these nodes has failed as well.
+            electable
+                .iter()
+                .for_each(|node| drop(self.bar(&node.id, false)));
+        }
+        reply?;
+        Ok(compared)
+    }
+
+    fn hand_back(&self, new: &str, old: &str) -> Result<String, Failure> {
+        let shard = self.view.moved().find(|shard| shard.primary == new);
+        let slots = &shard.expect("the step was planned for this view").slots;
+        let (mut from, mut to) = (self.connect(new)?, self.connect(old)?);
+        if !self.options.ignore_maxmemory {
+            let Facts { memory, place, .. } = own_facts(&mut to)?;
+            memory
+                .check_fits(&place, memory.used)
+                .map_err(Failure::Fatal)?;
+        }
+        to.call(&["READONLY"])?;
+        let compared = self.pause_and_compare(&mut from, &mut to)?;
+        self.confirm_lease()?;
+        change_slots(&mut from, "DELSLOTSRANGE", slots)?;
+        let log = from.info(&["INFO", "durability"])?;
+        if log.number("durability_slots") != Some(0) {
+            return Err(Failure::Transient(format!("{} has kept slots", from.place)));
+        }
+        // The pause may have ended before the release, but this offset covers every write.
+        catch_up(&mut from, &mut to)?;
+        if slots_of(&mut to, new)? != *slots {
+            return Err(Failure::Transient(format!(
+                "{} would not inherit the slots",
+                to.place
+            )));
+        }
+        self.confirm_lease()?;
+        to.call(&["CLUSTER", "FAILOVER", "TAKEOVER"])?;
+        // Release the waiting clients once they can be redirected.
+        let began = Instant::now();
+        while slots_of(&mut from, old)? != *slots && began.elapsed() < CATCH_UP_TIMEOUT {
+            sleep(CATCH_UP_POLL);
+        }
+        from.call(&["CLIENT", "UNPAUSE"])?;
+        Ok(compared)
+    }
+
+    fn reclaim(&self, new: &str, slots: &SlotSet) -> Result<(), Failure> {
+        let mut primary = self.connect(new)?;
+        // After a failover, the primary may still attribute the slots to its predecessor.
+        let shards = self.view.new.iter().filter(|shard| shard.primary == new);
+        for member in shards.flat_map(|it| &it.data_nodes).filter(|id| *id != new) {
+            if slots_of(&mut primary, member)? == *slots {
+                change_slots(&mut primary, "DELSLOTSRANGE", slots)?;
+            }
+        }
+        change_slots(&mut primary, "ADDSLOTSRANGE", slots)?;
+        primary.call(&["CLIENT", "UNPAUSE"])?;
+        Ok(())
+    }
+
+    /// Pauses writes on `primary`, and checks that `replica` has the same data.
+    ///
+    /// After an error, the pause is left to expire: an earlier `CLUSTER FAILOVER` whose outcome is
+    /// unknown may rely on it. That is not so if the copy differs, which rules out a failover.
+    fn pause_and_compare(&self, primary: &mut Peer, replica: &mut Peer) -> Result<String, Failure> {
+        if !reaches(primary, replica)? {
+            return Err(Failure::Behind(format!("{} is catching up", replica.place)));
+        }
+        pause(primary, CATCH_UP_TIMEOUT)?;
+        catch_up(primary, replica)?;
+        let began = Instant::now();
+        pause(primary, PAUSE)?;
+        catch_up(primary, replica)?;
+        if !self.options.compare {
+            return Ok("only the replication offsets".into());
+        }
+        let facts = [own_facts(primary)?, own_facts(replica)?];
+        let verdict = match facts[1].has_quorum {
+            // A shard serves no values before it has the slots.
+            true => compare_totals([primary, replica], facts.each_ref())?.unwrap_or_else(|| {
+                Verdict::Equal(format!(
+                    "the replication offsets and the number of keys ({})",
+                    facts[0].keys_total()
+                ))
+            }),
+            false => compare([primary, replica], facts.each_ref())?,
+        };
+        match verdict {
+            Verdict::Equal(compared) => Ok(compared),
+            Verdict::Differs(_) if began.elapsed() >= PAUSE => Err(Failure::Transient(
+                "the comparison outlasted the write pause".into(),
+            )),
+            Verdict::Differs(difference) => {
+                // A failover during the comparison also causes differences.
+                catch_up(primary, replica)?;
+                primary.call(&["CLIENT", "UNPAUSE"])?;
+                Err(Failure::Fatal(format!("the copy differs: {difference}")))
+            }
+        }
+    }
+}
+
+fn pause(primary: &mut Peer, duration: Duration) -> Result<(), PeerError> {
+    primary
+        .call(&[
+            "CLIENT",
+            "PAUSE",
+            &duration.as_millis().to_string(),
+            "WRITE",
+        ])
+        .map(drop)
+}
+
+/// Returns whether `replica` soon executes everything that `primary` has executed by now.
+fn reaches(primary: &mut Peer, replica: &mut Peer) -> Result<bool, Failure> {
+    let (end, began) = (own_facts(primary)?, Instant::now());
+    loop {
+        let copy = own_facts(replica)?;
+        if end.role != Role::Primary || !is_linked(&copy, &end) || copy.leader.is_some() {
+            return Err(Failure::Transient(format!(
+                "{} no longer replicates from {}",
+                copy.place, end.place
+            )));
+        }
+        if copy.offset >= end.offset || began.elapsed() > CATCH_UP_TIMEOUT {
+            return Ok(copy.offset >= end.offset);
+        }
+        sleep(CATCH_UP_POLL);
+    }
+}
+
+fn catch_up(primary: &mut Peer, replica: &mut Peer) -> Result<(), Failure> {
+    match reaches(primary, replica)? {
+        true => Ok(()),
+        false => Err(Failure::Transient(format!(
+            "{} has not caught up in time",
+            replica.place
+        ))),
+    }
+}
+
+/// Returns the slots that `peer` attributes to the node `id`.
+fn slots_of(peer: &mut Peer, id: &str) -> Result<SlotSet, PeerError> {
+    let line = peer.cluster_nodes()?.into_iter().find(|line| line.id == id);
+    Ok(line.map(|line| slot_set(&line.slots)).unwrap_or_default())
+}
+
+fn change_slots(peer: &mut Peer, subcommand: &str, slots: &SlotSet) -> Result<(), PeerError> {
+    let mut argv = vec!["CLUSTER".to_owned(), subcommand.to_owned()];
+    argv.extend(
+        slots
+            .ranges()
+            .flat_map(|(first, last)| [first.to_string(), last.to_string()]),
+    );
+    peer.call_within(&argv, COMMIT_TIMEOUT).map(drop)
+}

@@ -1,0 +1,345 @@
+//! A pure function from the state of a cluster migration to its next step.
+
+#[cfg(test)]
+mod tests;
+
+use super::view::{NewShard, OldNode, Presence, View};
+use holdfast_ids::{SLOTS, SlotSet};
+use std::ops::ControlFlow::{self, Break, Continue};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Goal {
+    /// The durable shards serve all slots, and an old node replicates from each.
+    MoveIn,
+    /// Old nodes serve all slots.
+    MoveBack,
+    RemoveOld,
+    RemoveNew,
+}
+
+/// The fields are node IDs. `new` is the primary of a durable shard.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Step {
+    /// Makes an idle shard replicate from an old primary.
+    Copy {
+        new: String,
+        old: String,
+    },
+    /// Corrects the primary that a node or shard replicates from.
+    Repoint {
+        node: String,
+        primary: String,
+    },
+    StopCopy {
+        new: String,
+    },
+    /// Verifies the copy and moves the slots to the shard.
+    TakeOver {
+        new: String,
+        old: String,
+    },
+    /// Verifies the copy and moves the slots to the old node.
+    HandBack {
+        new: String,
+        old: String,
+    },
+    /// Undoes an incomplete [`Step::HandBack`].
+    Reclaim {
+        new: String,
+        slots: SlotSet,
+    },
+    /// Sets `cluster-replica-no-failover`.
+    Bar {
+        old: String,
+        is_barred: bool,
+    },
+    /// Deletes the stale keys of a shard without slots.
+    Flush {
+        new: String,
+    },
+    Reset {
+        node: String,
+    },
+    Forget {
+        node: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Next {
+    Done,
+    Do(Step),
+    Wait(String),
+    /// The operator must act, unless the observation was inconsistent.
+    Refuse(String),
+}
+
+/// Continues if a stage has nothing to do.
+type Stage = ControlFlow<Next>;
+
+fn take(step: Option<Step>) -> Stage {
+    step.map_or(Continue(()), |step| Break(Next::Do(step)))
+}
+
+fn wait(reason: Option<String>) -> Stage {
+    reason.map_or(Continue(()), |reason| Break(Next::Wait(reason)))
+}
+
+fn refuse(reason: Option<String>) -> Stage {
+    reason.map_or(Continue(()), |reason| Break(Next::Refuse(reason)))
+}
+
+pub fn next_step(goal: Goal, view: &View) -> Next {
+    let stages = || {
+        all_served(goal, view)?;
+        refuse(view.open_slot.clone())?;
+        match goal {
+            Goal::MoveIn => move_in(view),
+            Goal::MoveBack => move_back(view),
+            Goal::RemoveOld => remove_old(view),
+            Goal::RemoveNew => remove_new(view),
+        }
+    };
+    stages().break_value().unwrap_or(Next::Done)
+}
+
+fn bar(node: &OldNode, is_barred: bool) -> Step {
+    Step::Bar {
+        old: node.id.clone(),
+        is_barred,
+    }
+}
+
+fn repoint(node: &str, primary: &str) -> Step {
+    Step::Repoint {
+        node: node.into(),
+        primary: primary.into(),
+    }
+}
+
+fn none_silent(view: &View) -> Stage {
+    let silent = view.old.iter().find(|it| it.presence == Presence::Silent);
+    wait(silent.map(|it| format!("{} does not answer, but other nodes reach it", it.name)))
+}
+
+/// Continues only if each slot has exactly one primary that answers.
+fn all_served(goal: Goal, view: &View) -> Stage {
+    let unled = view.new.iter().find(|shard| shard.primary.is_empty());
+    let unled = unled.map(|it| format!("the shard of {} has no primary", it.name));
+    let led = view.new.iter().filter(|shard| !shard.primary.is_empty());
+    let (mut unserved, mut claims) = (SlotSet::full(), 0);
+    for slots in led
+        .map(|it| &it.slots)
+        .chain(view.old_primaries().map(|it| &it.slots))
+    {
+        unserved.subtract(slots);
+        claims += slots.len();
+    }
+    // A failed shard without slots must not keep the others from moving back.
+    if goal != Goal::MoveBack || !unserved.is_empty() {
+        wait(unled)?;
+    }
+    if unserved.is_empty() {
+        return wait((claims > SLOTS.into()).then(|| "two primaries claim the same slots".into()));
+    }
+    if let Some(lost) = view.old.iter().find(|it| it.slots.intersects(&unserved)) {
+        // An interrupted step may have left all of its replicas unable to replace it.
+        let replicas = || view.answering().filter(|it| it.follows(&lost.id));
+        let is_copied = view
+            .new
+            .iter()
+            .any(|it| it.upstream.as_ref() == Some(&lost.id));
+        if (is_copied || goal == Goal::MoveBack) && replicas().all(|it| it.is_barred) {
+            take(replicas().next().map(|node| bar(node, false)))?;
+        }
+        return wait(Some(format!("the primary {} does not answer", lost.name)));
+    }
+    // A silent node may have taken the slots.
+    none_silent(view)?;
+    let idle = || view.new.iter().filter(|shard| shard.is_idle());
+    let has_keys = |it: &&NewShard| it.key_slot.is_some_and(|slot| unserved.contains(slot));
+    let was_empty =
+        |it: &&NewShard| it.keys == 0 && view.old.iter().any(|old| old.follows_shard(it));
+    let released = idle().find(has_keys).or_else(|| idle().find(was_empty));
+    Break(match (released, goal) {
+        (Some(shard), Goal::MoveIn | Goal::MoveBack) => Next::Do(Step::Reclaim {
+            new: shard.primary.clone(),
+            slots: unserved,
+        }),
+        (Some(_), _) => {
+            Next::Refuse("--back was interrupted. Run it again without --finish".into())
+        }
+        (None, _) => Next::Refuse(format!("{} slots have no owner", unserved.len())),
+    })
+}
+
+fn move_in(view: &View) -> Stage {
+    let (listed, needed) = (
+        view.new.len(),
+        view.moved().count() + view.old_primaries().count(),
+    );
+    refuse((listed != needed).then(|| {
+        format!("the number of shards is {needed} in the cluster, but {listed} in the file")
+    }))?;
+    let mut followers = view
+        .answering()
+        .filter(|it| view.moved().any(|shard| it.follows_shard(shard)));
+    take(followers.find(|it| !it.is_barred).map(|it| bar(it, true)))?;
+
+    let pairs = view.pairs();
+    for (shard, old) in &pairs {
+        take(match &shard.upstream {
+            None => Some(Step::Copy {
+                new: shard.primary.clone(),
+                old: old.id.clone(),
+            }),
+            Some(id) => (*id != old.id).then(|| repoint(&shard.primary, &old.id)),
+        })?;
+    }
+    // All copies come first, so that data that cannot be loaded is found before any client moves.
+    for (shard, old) in &pairs {
+        wait(
+            (!shard.is_linked)
+                .then(|| format!("the shard of {} is copying {}", shard.name, old.name)),
+        )?;
+    }
+    wait(view.uninformed.clone())?;
+    if let Some((shard, old)) = pairs.first() {
+        wait(shard.weakness.clone())?;
+        return take(Some(Step::TakeOver {
+            new: shard.primary.clone(),
+            old: old.id.clone(),
+        }));
+    }
+    none_silent(view)?;
+    all_followed(view)
+}
+
+/// Continues only if an old node has the data of each durable shard with slots.
+fn all_followed(view: &View) -> Stage {
+    for shard in view.moved() {
+        let Some(node) = view.successor(shard) else {
+            none_silent(view)?;
+            let mut unused = view
+                .answering()
+                .filter(|it| it.primary.is_none() && !it.serves());
+            take(
+                unused
+                    .find(|it| it.keys == 0)
+                    .map(|it| repoint(&it.id, &shard.primary)),
+            )?;
+            return refuse(Some(format!(
+                "the shard of {} serves its slots, but no old node replicates from it, so there is \
+                 no way back. Start its old nodes, or add an empty one with CLUSTER MEET",
+                shard.name
+            )));
+        };
+        take((!node.follows(&shard.primary)).then(|| repoint(&node.id, &shard.primary)))?;
+        wait(
+            (!node.is_linked)
+                .then(|| format!("{} is copying the shard of {}", node.name, shard.name)),
+        )?;
+    }
+    Continue(())
+}
+
+fn move_back(view: &View) -> Stage {
+    let mut led = view.new.iter().filter(|it| !it.primary.is_empty());
+    take(
+        led.find(|it| it.upstream.is_some())
+            .map(|it| Step::StopCopy {
+                new: it.primary.clone(),
+            }),
+    )?;
+    for shard in view.new.iter().filter(|shard| shard.slots.is_empty()) {
+        let straggler = view.answering().find(|it| it.follows_shard(shard));
+        let owner = view.old_primaries().min_by_key(|old| {
+            let has_slots = shard.key_slot.is_some_and(|slot| old.slots.contains(slot));
+            (
+                !has_slots,
+                view.answering().filter(|it| it.follows(&old.id)).count(),
+            )
+        });
+        take(
+            straggler
+                .zip(owner)
+                .map(|(node, owner)| repoint(&node.id, &owner.id)),
+        )?;
+    }
+    let is_back =
+        |it: &&OldNode| it.serves() || view.old_primaries().any(|old| it.follows(&old.id));
+    if !view.new.is_empty() {
+        take(
+            view.answering()
+                .filter(is_back)
+                .find(|it| it.is_barred)
+                .map(|it| bar(it, false)),
+        )?;
+    }
+    all_followed(view)?;
+    wait(view.uninformed.clone())?;
+    take(view.moved().find_map(|shard| {
+        Some(Step::HandBack {
+            new: shard.primary.clone(),
+            old: view.successor(shard)?.id.clone(),
+        })
+    }))?;
+    none_silent(view)?;
+    // Its log may contain a takeover that it has not announced.
+    let unled = view.new.iter().find(|shard| shard.primary.is_empty());
+    wait(unled.map(|it| {
+        format!(
+            "old nodes serve all slots, but the shard of {} has no primary",
+            it.name
+        )
+    }))
+}
+
+fn remove_old(view: &View) -> Stage {
+    refuse(view.old_primaries().next().map(|it| {
+        format!(
+            "{} still serves slots. Run the command without --finish first",
+            it.name
+        )
+    }))?;
+    wait(view.moved().find_map(|shard| shard.weakness.clone()))?;
+    take(view.answering().next().map(|it| Step::Reset {
+        node: it.id.clone(),
+    }))?;
+    none_silent(view)?;
+    take(view.old.first().map(|it| Step::Forget {
+        node: it.id.clone(),
+    }))?;
+    wait(view.uninformed.clone())
+}
+
+fn remove_new(view: &View) -> Stage {
+    refuse(view.moved().next().map(|it| {
+        format!(
+            "the shard of {} still serves slots. Run --back without --finish first",
+            it.name
+        )
+    }))?;
+    move_back(view)?;
+    let copying = view
+        .answering()
+        .find(|it| it.primary.is_some() && !it.is_linked);
+    wait(copying.map(|it| format!("{} is copying its primary", it.name)))?;
+    take(
+        view.new
+            .iter()
+            .find(|it| it.keys > 0)
+            .map(|it| Step::Flush {
+                new: it.primary.clone(),
+            }),
+    )?;
+    take(
+        view.joined
+            .first()
+            .map(|id| Step::Reset { node: id.clone() }),
+    )?;
+    let gone = view.old.iter().find(|it| it.presence == Presence::Gone);
+    take(gone.map(|it| Step::Forget {
+        node: it.id.clone(),
+    }))
+}

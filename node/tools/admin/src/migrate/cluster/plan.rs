@@ -1,0 +1,166 @@
+//! Checks a migration and predicts its main steps, without changing anything.
+
+use super::actions::describe;
+use super::checks::{check_pairs, check_shape, check_sides};
+use super::next::{Goal, Next, Step, next_step};
+use super::survey::Survey;
+use super::view::{Presence, View};
+use crate::common::screen::counted;
+use crate::migrate::options::Options;
+use holdfast_planner::plan::preview;
+use holdfast_planner::{self as planner, Shape};
+
+pub struct Plan {
+    pub survey: Survey,
+    /// The file's shape, with the old nodes as spares.
+    pub shape: Shape,
+    /// The planner's steps that form the empty shards.
+    pub formation: Vec<planner::Step>,
+    /// Empty if the goal has been reached.
+    pub lines: Vec<String>,
+    pub notes: Vec<String>,
+}
+
+impl Plan {
+    pub fn new(
+        goal: Goal,
+        survey: Survey,
+        shape: &Shape,
+        options: &Options,
+    ) -> Result<Plan, String> {
+        check_sides(
+            goal,
+            &survey.cluster,
+            shape,
+            &options.from.place.to_string(),
+        )?;
+        let mut view = survey.view(shape);
+        let spares = view.old.iter().map(|node| node.id.clone()).collect();
+        let shape = Shape {
+            spares,
+            ..shape.clone()
+        };
+        let mut plan = Plan {
+            survey,
+            shape,
+            formation: Vec::new(),
+            lines: Vec::new(),
+            notes: Vec::new(),
+        };
+        if goal == Goal::MoveIn {
+            view = plan.form(&view)?;
+        }
+        let first = match next_step(goal, &view) {
+            Next::Done if plan.formation.is_empty() => return Ok(plan),
+            Next::Done => None,
+            Next::Refuse(reason) => return Err(reason),
+            // The checks need every primary.
+            Next::Wait(reason) if goal == Goal::MoveIn && !is_paired(&view) => return Err(reason),
+            Next::Wait(reason) => Some(format!("wait while {reason}")),
+            Next::Do(step @ Step::Reclaim { .. }) => {
+                plan.lines.push(format!(
+                    "{}, and continue from there",
+                    describe(&step, &plan.survey)
+                ));
+                return Ok(plan);
+            }
+            Next::Do(step) => Some(describe(&step, &plan.survey)),
+        };
+        if goal == Goal::MoveIn {
+            let notes = check_pairs(&plan.survey, &view, options)?.into_iter();
+            plan.notes
+                .extend(notes.map(|note| format!("Not migrated: {note}")));
+        }
+        plan.add_steps(goal, &view);
+        if plan.lines.is_empty() {
+            plan.lines.extend(first);
+        }
+        Ok(plan)
+    }
+
+    /// Plans the empty shards, and returns the view once they exist.
+    fn form(&mut self, view: &View) -> Result<View, String> {
+        let cluster = &self.survey.cluster;
+        let preview = preview(&self.shape, cluster);
+        let has_begun = preview.steps.is_empty() && view.new.iter().any(|it| !it.is_idle());
+        match preview.end {
+            planner::Next::Wait(_) if has_begun => {}
+            planner::Next::Wait(reason) | planner::Next::Refuse(reason) => return Err(reason),
+            planner::Next::Done | planner::Next::Do(_) => {}
+        }
+        check_shape(cluster, &self.shape)?;
+        self.lines
+            .extend(preview.steps.iter().map(|step| step.describe(cluster)));
+        self.formation = preview.steps;
+        let mut formed = self.survey.clone();
+        formed.cluster = preview.cluster;
+        Ok(formed.view(&self.shape))
+    }
+
+    fn add_steps(&mut self, goal: Goal, view: &View) {
+        let text = |step| describe(&step, &self.survey);
+        let reset = |id: &String| text(Step::Reset { node: id.clone() });
+        match goal {
+            Goal::MoveIn => {
+                let mut switches = Vec::new();
+                for (shard, primary) in view
+                    .pairs()
+                    .into_iter()
+                    .filter(|it| !it.0.primary.is_empty())
+                {
+                    let (new, old) = (shard.primary.clone(), primary.id.clone());
+                    switches.push(text(Step::TakeOver {
+                        new: new.clone(),
+                        old: old.clone(),
+                    }));
+                    if !shard.is_linked {
+                        let (slots, keys) = (
+                            counted(primary.slots.len() as u64, "slot"),
+                            counted(primary.keys, "key"),
+                        );
+                        self.lines.push(format!(
+                            "{} ({slots}, {keys})",
+                            text(Step::Copy { new, old })
+                        ));
+                    }
+                }
+                self.lines.extend(switches);
+            }
+            Goal::MoveBack => {
+                self.lines
+                    .extend(view.moved().map(|shard| match view.successor(shard) {
+                        Some(old) => text(Step::HandBack {
+                            new: shard.primary.clone(),
+                            old: old.id.clone(),
+                        }),
+                        None => format!(
+                            "copy {} to an old node, and switch clients to it",
+                            shard.name
+                        ),
+                    }))
+            }
+            Goal::RemoveOld => {
+                self.lines
+                    .extend(view.answering().map(|node| reset(&node.id)));
+                self.notes.push(
+                    "There is no way back afterwards. Clients must be configured with addresses of new nodes.".into(),
+                );
+            }
+            Goal::RemoveNew => self.lines.extend(view.joined.iter().map(reset)),
+        }
+        let advice = match goal {
+            Goal::MoveIn => "Start it only with 'cluster-replica-no-failover yes'",
+            Goal::RemoveOld => "It will be forgotten, and must not be started again",
+            Goal::MoveBack | Goal::RemoveNew => "It stays in the cluster",
+        };
+        let down = view.old.iter().filter(|it| it.presence == Presence::Down);
+        self.notes
+            .extend(down.map(|it| format!("{} is down. {advice}.", it.name)));
+    }
+}
+
+/// Returns whether each shard has a primary, and either slots or an old primary to replace.
+fn is_paired(view: &View) -> bool {
+    view.new.iter().all(|shard| !shard.primary.is_empty())
+        && view.moved().count() + view.pairs().len() == view.new.len()
+}

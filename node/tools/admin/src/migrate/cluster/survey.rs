@@ -1,0 +1,335 @@
+//! Observes the cluster, adds the state of replication, and reduces both to a [`View`].
+//!
+//! The planner's plain shards are not used. A Valkey node adopts the ID of the durable shard that
+//! it replicates from, and keeps it after it has taken the slots back.
+
+use super::view::{NewShard, OldNode, Presence, View};
+use crate::common::command_line::parse_place;
+use crate::common::facts::{Facts, Link, Role};
+use crate::common::observer::Observer;
+use crate::common::peer::{Peer, PeerError, Server};
+use holdfast_client::{NodeLine, Reply, Target};
+use holdfast_ids::SlotSet;
+use holdfast_planner::cluster::{Node, Shard};
+use holdfast_planner::report::split_address;
+use holdfast_planner::{Cluster, Shape};
+use std::collections::BTreeMap;
+
+pub const NO_FAILOVER: &str = "cluster-replica-no-failover";
+
+/// Keeps connections open between observations.
+pub struct Surveyor {
+    observer: Observer,
+    seeds: Vec<String>,
+    peers: BTreeMap<String, Peer>,
+}
+
+#[derive(Clone)]
+pub struct Survey {
+    pub cluster: Cluster,
+    login: Target,
+    /// By ID, for each data node that has answered.
+    details: BTreeMap<String, Details>,
+}
+
+#[derive(Clone)]
+struct Details {
+    facts: Facts,
+    /// The primary of each replica in `CLUSTER NODES`.
+    primaries: BTreeMap<String, String>,
+    open_slot: Option<u16>,
+    is_barred: bool,
+    key_slot: Option<u16>,
+}
+
+/// Unlike [`Peer::facts`], this does not continue with the primary of a durable shard.
+pub fn own_facts(peer: &mut Peer) -> Result<Facts, PeerError> {
+    let info = peer.info(&["INFO"])?;
+    Facts::read(peer.place.clone(), &info, None).map_err(PeerError::Refused)
+}
+
+/// Returns whether `replica` has the data of `primary` and receives its writes.
+pub fn is_linked(replica: &Facts, primary: &Facts) -> bool {
+    // A durable shard reports a replication ID of its own, and checks its primary's at the takeover.
+    matches!(replica.role, Role::Replica { link: Link::Up, .. })
+        && (replica.has_quorum || replica.stream == primary.stream)
+}
+
+/// Returns whether the node has neither met another node nor been given slots.
+pub fn is_alone(node: &Node) -> bool {
+    node.report
+        .as_ref()
+        .is_some_and(|it| it.peers.is_empty() && it.me.slots.is_empty())
+}
+
+pub fn slot_set(ranges: &[(u16, u16)]) -> SlotSet {
+    SlotSet::from_ranges(ranges.iter().copied())
+}
+
+fn connect(login: &Target, node: &Node) -> Peer {
+    let place = parse_place(&node.name).expect("the node has answered at this address");
+    Peer::new(Server::at(place, login))
+}
+
+impl Details {
+    fn fetch(peer: &mut Peer, node: &Node) -> Result<Details, PeerError> {
+        let (facts, nodes) = (own_facts(peer)?, peer.text(&["CLUSTER", "NODES"])?);
+        let is_idle = facts.has_quorum && facts.role == Role::Primary && node.peer.slots.is_empty();
+        let mut key_slot = None;
+        if let Some(db) = facts.keys.keys().next().filter(|_| is_idle) {
+            peer.call(&["SELECT", &db.to_string()])?;
+            if let Reply::Bulk(key) = peer.call(&["RANDOMKEY"])?
+                && let Reply::Int(slot) = peer.call(&[b"CLUSTER".as_slice(), b"KEYSLOT", &key])?
+            {
+                key_slot = slot.try_into().ok();
+            }
+        }
+        // An open slot appears as `[93->-ID]` or `[93-<-ID]`.
+        let open_slot = |word: &str| word.strip_prefix('[')?.split_once('-')?.0.parse().ok();
+        let lines = NodeLine::parse_all(&nodes).into_iter();
+        Ok(Details {
+            primaries: lines.filter_map(|it| Some((it.id, it.primary?))).collect(),
+            open_slot: nodes
+                .split_whitespace()
+                .find_map(open_slot)
+                .filter(|_| node.peer.is_primary),
+            is_barred: !facts.has_quorum && peer.directive(NO_FAILOVER)?.as_deref() == Some("yes"),
+            key_slot,
+            facts,
+        })
+    }
+}
+
+impl Surveyor {
+    pub fn new(from: &Server, shape: &Shape) -> Surveyor {
+        let mut seeds = shape.addresses();
+        seeds.push(from.place.to_string());
+        Surveyor {
+            observer: Observer::new(from.target.clone()),
+            seeds,
+            peers: BTreeMap::new(),
+        }
+    }
+
+    /// Keeps querying these nodes, even if the node that led to them fails.
+    pub fn remember(&mut self, view: &View) {
+        self.seeds
+            .extend(view.answering().map(|node| node.name.clone()));
+    }
+
+    pub fn cluster(&mut self) -> Cluster {
+        self.observer.observe(&self.seeds)
+    }
+
+    pub fn survey(&mut self) -> Survey {
+        let (mut cluster, login) = (self.cluster(), self.observer.login().clone());
+        let mut details = BTreeMap::new();
+        for node in cluster
+            .nodes
+            .values()
+            .filter(|it| it.answers() && !it.peer.is_witness)
+        {
+            let peer = self
+                .peers
+                .entry(node.name.clone())
+                .or_insert_with(|| connect(&login, node));
+            match Details::fetch(peer, node) {
+                Ok(found) => drop(details.insert(node.peer.id.clone(), found)),
+                Err(error) => drop(cluster.errors.insert(node.name.clone(), error.to_string())),
+            }
+        }
+        Survey {
+            cluster,
+            login,
+            details,
+        }
+    }
+}
+
+impl Survey {
+    /// Returns a new connection to a node that has answered.
+    pub fn peer(&self, id: &str) -> Peer {
+        connect(&self.login, &self.cluster.nodes[id])
+    }
+
+    pub fn name(&self, id: &str) -> &str {
+        &self.cluster.nodes[id].name
+    }
+
+    pub fn facts(&self, id: &str) -> Option<&Facts> {
+        self.details.get(id).map(|it| &it.facts)
+    }
+
+    /// Returns a number that changes while any full synchronization makes progress.
+    pub fn copy_progress(&self) -> u64 {
+        let progress = |Details { facts, .. }: &Details| match facts.is_copying() {
+            true => facts.progress.bytes_read + facts.keys_total(),
+            false => facts.progress.keys_saved * u64::from(facts.keeps_waiting),
+        };
+        self.details.values().map(progress).sum()
+    }
+
+    pub fn view(&self, shape: &Shape) -> View {
+        let (cluster, addresses) = (&self.cluster, shape.addresses());
+        let listed = addresses.iter().filter_map(|name| cluster.find(name));
+        let mut listed: Vec<_> = listed.filter(|node| !is_alone(node)).collect();
+        let mut view = View::default();
+        for node in listed.iter().filter(|node| !node.peer.is_witness) {
+            let is_known = view
+                .new
+                .iter()
+                .any(|it| it.data_nodes.contains(&node.peer.id));
+            let shard = cluster
+                .shards_of(node.id())
+                .min_by_key(|it| it.primary.is_none());
+            let shard = shard.filter(|_| !is_known);
+            view.new
+                .extend(shard.map(|shard| self.new_shard(&node.name, shard, shape.force)));
+        }
+        // A durable node that was added during the run must never be taken for an old one.
+        let is_new = |node: &Node| {
+            let mut led = cluster
+                .shards_of(node.id())
+                .filter(|it| it.primary.is_some());
+            listed.iter().any(|it| it.id() == node.id())
+                || led.any(|shard| shard.is_durable)
+                || node.peer.is_durable && node.answers()
+        };
+        let old = cluster
+            .nodes
+            .values()
+            .filter(|it| !is_alone(it) && !is_new(it));
+        view.old = old.map(|node| self.old_node(node)).collect();
+        view.old
+            .sort_by_cached_key(|it| (it.slots.iter().next(), it.name.clone()));
+        listed.sort_by_key(|node| (!node.peer.is_witness, node.peer.is_primary));
+        view.joined = listed.iter().map(|node| node.peer.id.clone()).collect();
+        view.open_slot = self.open_slot();
+        view.uninformed = self.uninformed(&view);
+        view
+    }
+
+    fn is_linked(&self, replica: &str, primary: Option<&String>) -> bool {
+        let both = self
+            .facts(replica)
+            .zip(primary.and_then(|id| self.facts(id)));
+        both.is_some_and(|(replica, primary)| is_linked(replica, primary))
+    }
+
+    fn old_node(&self, node: &Node) -> OldNode {
+        let id = node.id();
+        let mut old = OldNode {
+            id: id.into(),
+            name: node.name.clone(),
+            slots: slot_set(&node.peer.slots),
+            ..OldNode::default()
+        };
+        if let Some(details) = self.details.get(id) {
+            old.primary = details.primaries.get(id).cloned();
+            old.is_linked = self.is_linked(id, old.primary.as_ref());
+            old.is_barred = details.is_barred;
+            old.has_led = details.facts.progress.copies_served > 0;
+            old.keys = details.facts.keys_total();
+            return old;
+        }
+        old.presence = match split_address(&node.name) {
+            None => Presence::Gone,
+            Some(_) if node.answers() || node.peer.is_connected => Presence::Silent,
+            Some(_) => Presence::Down,
+        };
+        old.primary = self
+            .details
+            .values()
+            .find_map(|it| it.primaries.get(id).cloned());
+        for peer in self.cluster.reports().filter_map(|report| report.peer(id)) {
+            old.slots.extend(&slot_set(&peer.slots));
+        }
+        old
+    }
+
+    fn new_shard(&self, name: &str, shard: &Shard, force: bool) -> NewShard {
+        let cluster = &self.cluster;
+        let mut new = NewShard {
+            name: name.into(),
+            data_nodes: shard.data_members().map(|it| it.id.clone()).collect(),
+            ..NewShard::default()
+        };
+        let Some((id, details)) = shard
+            .primary
+            .as_ref()
+            .and_then(|id| self.details.get_key_value(id))
+        else {
+            return new;
+        };
+        (new.primary, new.slots) = (id.clone(), shard.slots.clone());
+        (new.keys, new.key_slot) = (details.facts.keys_total(), details.key_slot);
+        if let Role::Replica { primary, .. } = &details.facts.role {
+            let mut peers = cluster.report(id).into_iter().flat_map(|it| &it.peers);
+            let found = peers.find(|it| {
+                it.is_connected
+                    && it.ip == primary.host
+                    && [it.port, it.tls_port].contains(&primary.port)
+            });
+            let found = found.or_else(|| cluster.find(&primary.to_string()).map(|it| &it.peer));
+            new.upstream = Some(found.map(|it| it.id.clone()).unwrap_or_default());
+            new.is_linked = self.is_linked(id, new.upstream.as_ref());
+        }
+        let mut others = shard.log.members.iter().filter(|it| it.id != *id && !force);
+        new.weakness = others
+            .find(|it| !cluster.is_ready_voter(shard, &it.id))
+            .map(|it| {
+                let (name, condition) = (self.name(&it.id), cluster.condition(shard, &it.id));
+                format!("{name} is not ready ({condition}); --force proceeds without it")
+            });
+        new
+    }
+
+    fn open_slot(&self) -> Option<String> {
+        if let Some(shard) = self
+            .cluster
+            .shards
+            .iter()
+            .find(|it| !it.log.migrations.is_empty())
+        {
+            return Some(format!("slots of shard {} are migrating", shard.name()));
+        }
+        let (id, slot) = self
+            .details
+            .iter()
+            .find_map(|(id, it)| Some((id, it.open_slot?)))?;
+        Some(format!(
+            "slot {slot} is open on {}. Complete its migration, for example with 'valkey-cli \
+             --cluster fix'",
+            self.name(id)
+        ))
+    }
+
+    fn uninformed(&self, view: &View) -> Option<String> {
+        let new = view
+            .new
+            .iter()
+            .filter(|it| !it.primary.is_empty() && !it.is_idle());
+        let old = view.old_primaries().map(|it| (&it.id, &it.slots));
+        let owners: Vec<_> = new.map(|it| (&it.primary, &it.slots)).chain(old).collect();
+        let mut nodes = self
+            .cluster
+            .nodes
+            .values()
+            .filter(|it| !is_alone(it) && !it.peer.is_witness);
+        nodes.find_map(|node| {
+            let (name, report) = (&node.name, node.report.as_ref()?);
+            let mut others = owners.iter().filter(|(id, _)| *id != node.id());
+            match others.find(|(id, slots)| {
+                report
+                    .peer(id)
+                    .is_none_or(|it| slot_set(&it.slots) != **slots)
+            }) {
+                Some((id, _)) => Some(format!(
+                    "{name} has not learned the slots of {}",
+                    self.name(id)
+                )),
+                None => (!report.is_routing).then(|| format!("{name} reports cluster_state:fail")),
+            }
+        })
+    }
+}
