@@ -816,3 +816,22 @@ fn migrate_does_not_finish_if_only_the_old_server_has_data() {
     source.ok(&format!("REPLICAOF 127.0.0.1 {to}"));
     fails(migrate(from, to, &["--finish"]), &["the only copy"]);
 }
+
+#[test]
+fn migrate_does_not_retry_until_its_sample_misses_a_difference() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    let config = ["enable-debug-command no", "replica-read-only no"];
+    let (new, mut target) = plain(&mut cluster, &config);
+    let [from, to] = [old, new].map(|node| cluster.port(node));
+    source.ok("DEBUG POPULATE 20");
+    target.ok(&format!("REPLICAOF 127.0.0.1 {from}"));
+    cluster.wait("the copy", |_| {
+        target.info("replication", "master_link_status").as_deref() == Some("up")
+    });
+    target.ok("SET key:7 wrong");
+    target.ok("CONFIG SET replica-read-only yes");
+    let outcome = migrate(from, to, &[]);
+    assert!(!outcome.1.contains("Not switched"), "{}", outcome.1);
+    fails(outcome, &["'key:7'"]);
+}

@@ -10,6 +10,7 @@ use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError};
 use crate::common::screen::counted;
 use holdfast_client::Reply;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Digests are used only for datasets up to this many keys and bytes, which take a second or two.
@@ -28,6 +29,10 @@ const SAMPLING_MAX: Duration = Duration::from_secs(1);
 const BYTES: &str = "9999";
 const ELEMENTS: &str = "9";
 const MEMBERS: i64 = 100;
+
+/// Marks a difference that sampling found. It must not be retried, because the next sample may omit
+/// the key.
+pub const KEY_DIFFERS: &str = "differs in its value";
 
 /// The result of a comparison, with a description of what was compared or what differs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,18 +105,13 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
         let db = db.to_string();
         a.call(&["SELECT", db.as_str()])?;
         b.call(&["SELECT", db.as_str()])?;
-        for _ in 0..SAMPLES.div_ceil(of_a.keys.len()) {
-            // Get the random key from the replica, because on some Redis versions `RANDOMKEY` hangs
-            // on a primary while writes are paused.
-            let Reply::Bulk(key) = b.call(&["RANDOMKEY"])? else {
-                break;
-            };
+        for key in sample(a, SAMPLES.div_ceil(of_a.keys.len()), deadline)? {
             let there = value(a, &key)?;
             // Re-read the key, so that one that expires during the comparison is not reported.
             if there != value(b, &key)? && there.is_some() && there == value(a, &key)? {
                 let key = String::from_utf8_lossy(&key);
                 return Ok(Verdict::Differs(format!(
-                    "the key '{key}' in database {db} differs"
+                    "the key '{key}' in database {db} {KEY_DIFFERS}"
                 )));
             }
             compared += 1;
@@ -120,12 +120,30 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
             }
         }
     }
-    // Cap the reported number of samples at the key count, because a key may have been sampled more
-    // than once.
-    let (total, drawn) = (of_a.keys_total(), compared.min(of_a.keys_total()));
+    let total = of_a.keys_total();
     Ok(Verdict::Equal(format!(
-        "the number of keys ({total}), and the values of {drawn} of them"
+        "the number of keys ({total}), and the values of {compared} of them"
     )))
+}
+
+/// Returns about `count` distinct keys from the start of a scan. They are in hash order, and a
+/// repeated run mostly gets the same ones.
+fn sample(
+    peer: &mut Peer,
+    count: usize,
+    deadline: Instant,
+) -> Result<BTreeSet<Vec<u8>>, PeerError> {
+    let (mut keys, mut cursor) = (BTreeSet::new(), b"0".to_vec());
+    loop {
+        let mut words = Vec::new();
+        texts(&peer.call(&[b"SCAN".as_slice(), &cursor])?, &mut words);
+        let mut words = words.into_iter();
+        cursor = words.next().unwrap_or_default();
+        keys.extend(words);
+        if cursor == b"0" || keys.len() >= count || Instant::now() > deadline {
+            return Ok(keys);
+        }
+    }
 }
 
 /// Returns an error message if the replica has rejected commands from its primary. It then lacks

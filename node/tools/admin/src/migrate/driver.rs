@@ -256,7 +256,9 @@ impl Move {
                 self.screen.line(&text);
                 state.copy = CopyWatch::new(self.timeout);
             }
-            Err(reason) if state.tries + 1 < TRIES => {
+            Err(reason)
+                if state.tries + 1 < TRIES && !reason.contains(super::compare::KEY_DIFFERS) =>
+            {
                 state.tries += 1;
                 // A failed attempt may leave `to` promoted, and `to` may then execute writes. The
                 // next attempt would normally ask the user before replicating these to `from`. Skip
