@@ -203,9 +203,7 @@ impl Status {
             (Verdict::Healthy, None | Some(0)) => served,
             (Verdict::Healthy, Some(1)) => format!("{served}; any one node can fail"),
             (Verdict::Healthy, Some(count)) => format!("{served}; any {count} nodes can fail"),
-            (Verdict::NotServing, _) if self.slots_served == 0 || !self.is_cluster => {
-                self.problems[0].message.clone()
-            }
+            _ if self.slots_served == 0 || !self.is_cluster => self.problems[0].message.clone(),
             _ => format!("{served}; {}", self.problems[0].message),
         }
     }

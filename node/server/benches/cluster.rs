@@ -8,13 +8,16 @@
 //! - `move`: migrates `MOVES` (20) slots between shards, one at a time. Runs once with two shards
 //!   that each own a contiguous range, and once with alternating slots, as after many migrations.
 //!   Holdfast's shards are durable.
+//! - `status`: the wall time of `holdfast status` for `NODES` (100) plain primaries, before and
+//!   after a tenth of them is stopped with `SIGSTOP`. Valkey is not measured.
 //!
 //! Prints tables and plots all ratios in `cluster.svg`.
 
 use holdfast_benchmarks as support;
 use std::path::PathBuf;
+use std::process::Command;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use support::figures::Figures;
 use support::harness::Cluster;
@@ -33,6 +36,9 @@ fn main() {
     }
     if is_wanted("move") {
         move_slots(&mut figures);
+    }
+    if is_wanted("status") {
+        status();
     }
     figures.draw("cluster");
 }
@@ -89,6 +95,36 @@ fn met(program: PathBuf, count: usize, seconds: u64) -> [f64; 2] {
     sleep(Duration::from_secs(seconds));
     let rest = (used(&cluster) - before) / seconds as f64 / count as f64;
     [met - begin, rest]
+}
+
+fn status() {
+    let count = setting("NODES", 100) as u32;
+    let mut cluster = Cluster::in_dir(&support::output_dir());
+    let config = ["save \"\"", "cluster-node-timeout 15000"];
+    let nodes: Vec<_> = (0..count).map(|_| cluster.add_node(&config)).collect();
+    cluster.start_all();
+    let bound = |index: u32| 16384 * index / count;
+    for (index, &node) in (0..).zip(&nodes) {
+        cluster.add_slots(node, bound(index), bound(index + 1) - 1);
+    }
+    cluster.meet_all();
+    cluster.wait_healthy();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    command.args(["status", "--json", &cluster.port(nodes[0]).to_string()]);
+    for stopped in [0, nodes.len() / 10] {
+        for &node in nodes.iter().rev().take(stopped) {
+            cluster.pause(node, true);
+        }
+        let run = |_| {
+            let started = Instant::now();
+            let output = command.output().expect("holdfast runs");
+            let json = String::from_utf8_lossy(&output.stdout);
+            assert_eq!(json.matches("\"usage\":{").count(), nodes.len() - stopped);
+            started.elapsed()
+        };
+        let slowest = (0..3).map(run).max().unwrap_or_default();
+        println!("status of {count} nodes, {stopped} stopped: {slowest:.2?} (slowest of 3)");
+    }
 }
 
 fn move_slots(figures: &mut Figures) {

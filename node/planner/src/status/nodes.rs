@@ -74,6 +74,7 @@ fn describe_one(view: &View<'_>, node: &Node) -> NodeStatus {
         down_ms: (state == DOWN).then(|| silences.min()).flatten(),
         lag: shards
             .iter()
+            .filter(|shard| shard.primary.is_some())
             .filter_map(|shard| shard.member(id)?.lag)
             .max(),
         memory_percent: usage.filter(|_| role != Role::Witness).and_then(|it| {

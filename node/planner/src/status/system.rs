@@ -1,7 +1,7 @@
 //! Findings that involve several shards or nodes.
 
 use super::Severity::{self, Critical, Note, Warning};
-use super::nodes::{LOGIN_REMEDY, is_denial};
+use super::nodes::{LOGIN_REMEDY, explain, is_denial};
 use super::{MigrationStatus, OperationStatus, Problem, View, list, percent};
 use crate::cluster::{Cluster, Node, Shard, short_id};
 use crate::differences::{Difference, differences};
@@ -65,10 +65,17 @@ pub(super) fn migrations(cluster: &Cluster) -> Vec<MigrationStatus> {
 
 /// Checks that the shards add up to one system. A problem here often explains the others.
 pub(super) fn formation(view: &View<'_>) -> Vec<Problem> {
-    match view.is_cluster {
+    let problems = match view.is_cluster {
         true => coverage(view).into_iter().collect(),
         false => server(view),
+    };
+    // A node that has not opened its log reports no shard, which must not look like a lost one.
+    let is_loading = view.cluster.reports().any(|it| it.condition == "loading");
+    if is_loading && problems.iter().any(|it| it.severity == Critical) {
+        let text = "some data is not served, and nodes are still loading";
+        return vec![Critical.problem("loading", text, explain("loading").1)];
     }
+    problems
 }
 
 pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> Vec<Problem> {
@@ -92,8 +99,11 @@ pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> 
 
 /// Returns the answering nodes that belong to a shard.
 fn members<'a>(view: &View<'a>) -> impl Iterator<Item = (&'a Node, &'a NodeReport)> {
-    let nodes = view.cluster.nodes.values();
-    let members = nodes.filter(|node| view.shards_of(node.id()).next().is_some());
+    let mut nodes: Vec<_> = view.cluster.nodes.values().collect();
+    nodes.sort_by_key(|&node| &node.name);
+    let members = nodes
+        .into_iter()
+        .filter(|node| view.shards_of(node.id()).next().is_some());
     members.filter_map(|node| Some((node, node.report.as_ref()?)))
 }
 

@@ -110,6 +110,15 @@ fn only_a_ready_node_is_healthy() {
 }
 
 #[test]
+fn a_shard_whose_logs_are_not_open_is_not_called_lost() {
+    let world = World::cluster(&["a1"]).with("a1", |it| {
+        it.condition = "loading".into();
+        it.logs[0].members.clear();
+    });
+    check(world, NotServing, "loading node_not_ready");
+}
+
+#[test]
 fn slots_and_routing() {
     let world = |change: fn(&mut NodeReport)| cluster().with("a1", change);
     check(
