@@ -24,7 +24,9 @@ pub(super) fn introductions(matched: &Matched<'_>) -> Next {
         .filter(|id| matched.joined.contains(id.as_str()) && is_needed(id))
         .collect();
     let meetings = matched.listed().filter_map(|node| {
-        let report = node.report.as_ref()?;
+        // A node that is starting may not have read its list of nodes yet.
+        let report = node.report.as_ref();
+        let report = report.filter(|it| !it.is_derived && it.condition != "loading")?;
         let others = joined
             .iter()
             .filter(|id| **id != node.id() && report.peer(id).is_none());

@@ -2,6 +2,7 @@
 
 use holdfast_planner::cluster::Node;
 use holdfast_planner::report::split_address;
+use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -81,6 +82,8 @@ impl Hook {
         let child = Command::new("sh")
             .args(["-c", &command])
             .stdin(Stdio::null())
+            // Ctrl-C must not reach the servers that the command has started.
+            .process_group(0)
             .spawn();
         let mut child = child.map_err(|error| failed(format!("did not start: {error}")))?;
         let began = Instant::now();
