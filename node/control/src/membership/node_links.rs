@@ -177,13 +177,12 @@ impl NodeLinks {
             .then_some(Credentials { user, password })
     }
 
-    fn update_settings_view(&self, me: NodeId, nodes: &[NodeView]) {
+    fn update_settings_view(&self, bus: &Bus, nodes: &[NodeView]) {
         let others = || nodes.iter().filter(|it| !it.myself && !it.handshake);
-        let reachable =
-            others().filter(|it| (it.quorum || it.witness) && !it.failed && !it.suspect);
+        let reachable = others().filter(|it| !bus.has_no_log(&it.id) && !it.failed && !it.suspect);
         let mut known = self.lock();
         let view = View {
-            me,
+            me: bus.my_id(),
             has_slots: nodes.iter().any(|it| it.myself && !it.slots.is_empty()),
             others: others().map(|it| it.id).collect(),
             reachable: reachable.map(|it| it.id).collect(),
@@ -215,7 +214,7 @@ impl NodeLinks {
     /// Updates the node addresses and shards from the bus's view.
     pub fn on_view(&self, bus: &Bus) {
         let nodes = bus.nodes();
-        self.update_settings_view(bus.my_id(), &nodes);
+        self.update_settings_view(bus, &nodes);
         let mut shards: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
         // Sort responsive nodes first, but keep the unresponsive ones too: if the cluster has
         // forgotten this node, all other nodes look unresponsive to it. Also keep nodes regardless

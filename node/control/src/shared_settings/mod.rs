@@ -34,7 +34,7 @@ pub(crate) struct View {
     pub has_slots: bool,
     /// All other nodes.
     pub others: BTreeSet<NodeId>,
-    /// The other nodes that are durable and responsive.
+    /// The other nodes that are responsive, except those known to be plain.
     pub reachable: BTreeSet<NodeId>,
     /// `replicate-settings`.
     pub is_enabled: bool,
