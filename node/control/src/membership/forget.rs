@@ -157,7 +157,8 @@ impl Control {
         for peer in Directory::of(bus, host.node.now()).into_peers() {
             let id = peer.node;
             let may_have = view.witness || view.shard == peer.shard;
-            let is_asked = may_have && peer.has_log == Some(true) && !own.contains(&peer.shard);
+            // A node that was met recently may not have reported yet that it is durable.
+            let is_asked = may_have && peer.has_log != Some(false) && !own.contains(&peer.shard);
             if is_asked && id != *node && bus.node(&id).as_ref().is_some_and(forming::answers) {
                 shards.entry(peer.shard).or_default().push(peer);
             }
