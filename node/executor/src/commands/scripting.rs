@@ -2,8 +2,8 @@
 
 use super::rows::*;
 use crate::connection::{Close, ConnId};
-use crate::core::observer::Observer;
 use crate::executor::Executor;
+use crate::scripts::loading::load_timeout_check;
 use crate::scripts::running::keys_of_script;
 use crate::scripts::{Kind, Policy, Program, hex, sha_of};
 use holdfast_engine::BadPayload;
@@ -210,14 +210,6 @@ fn may_change(ex: &mut Executor, id: ConnId) -> bool {
     may
 }
 
-/// Returns a check for whether loading a library has exceeded Valkey's time limit. The limit is
-/// needed because loading blocks the executor.
-fn load_timeout_check(observer: &Observer) -> impl FnMut() -> bool {
-    const LOADING_NS_MAX: u64 = 500_000_000;
-    let begun_ns = observer.now_ns();
-    move || observer.now_ns().saturating_sub(begun_ns) > LOADING_NS_MAX
-}
-
 fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let (code, options) = (argv[argv.len() - 1], &argv[2..argv.len() - 1]);
     let unknown = |option: &&&[u8]| !option.eq_ignore_ascii_case(b"replace");
@@ -230,25 +222,11 @@ fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !may_change(ex, id) {
         return;
     }
-    ex.scripts.follow_functions(&mut ex.core);
-    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
-    let (loaded, replaces) = (&mut ex.scripts.loaded, !options.is_empty());
-    let loaded = loaded.load(
-        &mut interpreter,
-        code,
-        replaces,
-        &mut load_timeout_check(&ex.core.observer),
-    );
-    ex.scripts.give_back(Kind::Function, interpreter);
-    let name = match loaded {
+    let replaces = !options.is_empty();
+    let name = match ex.scripts.load_library(&mut ex.core, code, replaces) {
         Ok(name) => name,
         Err(text) => return ex.core.reply_error(id, &format!("ERR {text}")),
     };
-    if ex.core.engine.catalog.put(Library, code).is_err() {
-        // Should not happen: the library name was already parsed above.
-        return ex.core.reply_error(id, "ERR Invalid library metadata");
-    }
-    ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
     // Without Raft, propagate `REPLACE` only if the client gave it, as Valkey does. A writable
     // replica then keeps its own library of the same name. Under `durability quorum`, all members
     // have the same libraries, so `REPLACE` is harmless and is always used.

@@ -162,7 +162,12 @@ impl Snapshots {
         self.cost.set_command_time(stats.map(|it| it.ns).sum());
         let now = Duration::from_millis(core.now.mono_ms());
         let accepted = Duration::from_millis(core.config.size("raft-log-max-replay") as u64);
+        // A snapshot would slow down a slot migration, and be outdated when that ends.
+        let migrates = core.shard.journal.slots().is_some_and(|slots| {
+            !slots.exports().is_empty() || slots.stagings().values().any(|it| it.staged.is_none())
+        });
         if self.running.is_none()
+            && !migrates
             && !accepted.is_zero()
             && core.shard.journal.is_whole()
             && self.cost.poll_snapshot(now, estimated_load(core), accepted)

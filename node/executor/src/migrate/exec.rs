@@ -239,9 +239,11 @@ const STEP_KEYS: usize = 64;
 const STEP_BYTES: usize = 256 * 1024;
 /// CPU time limit of a snapshot step. Steps should not be too short, because each costs a message
 /// round trip that wakes two threads.
-const STEP_US: u64 = 300;
+const STEP_US: u64 = 800;
 /// CPU time limit of a snapshot step while clients are active.
 const STEP_US_BUSY: u64 = 75;
+/// The keys of short steps are buffered up to this size, because each send wakes the target.
+const SEND_BYTES: usize = 64 * 1024;
 
 impl ExecMigrations {
     /// Sets the callback that delivers events to the control thread.
@@ -532,7 +534,9 @@ impl ExecMigrations {
                 }
             }
         }
-        core.stats.slots_out += export.send();
+        if done || waits || export.stream.gathered() >= SEND_BYTES {
+            core.stats.slots_out += export.send();
+        }
         Some(ExportStep {
             keys: export.stream.keys(),
             done,
@@ -593,9 +597,12 @@ impl ExecMigrations {
         let Some(export) = self.exports.get_mut(&job) else {
             return 0;
         };
-        // Send the search index definitions one last time. They cannot change after this, because
-        // the pause of the migrating slots also stops all writes that have no slot.
+        // Send the search index definitions one last time, and the functions. They cannot change
+        // after this, because the pause also stops all writes that have no slot.
         export.offer_definitions(&core.engine);
+        if export.form == KeyForm::Chunks && !export.ended && self.leadership.is_some() {
+            export.stream.libraries(&core.engine);
+        }
         export.ended = true;
         core.stats.slots_out += export.send();
         export.stream.position()

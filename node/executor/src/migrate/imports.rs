@@ -22,6 +22,19 @@ const WINDOW_BYTES_MAX: u64 = 8 << 20;
 /// below this range, and halves when it is above.
 const WINDOW_MS_MIN: u64 = 500;
 const WINDOW_MS_MAX: u64 = 1000;
+/// A chunk of keys of at least this size counts as bulk data. The rest of the stream mostly comes
+/// from the source's clients. It gets the whole window, because the source cannot slow it down.
+const BULK_CHUNK_BYTES: usize = 4 << 10;
+/// Bulk data waits while this much is uncommitted. It fits into the log's cache, so that entries
+/// are not read back from disk to be replicated and applied.
+const BULK_BYTES: u64 = 2 << 20;
+/// The same limit while clients write, because their writes commit after the imported data.
+const BULK_BYTES_BUSY: u64 = 384 << 10;
+/// The limits on bulk data apply per this much of the quorum's lowest commit latency, so that a
+/// distant quorum keeps its throughput.
+const BULK_MS: u64 = 10;
+/// How long [`BULK_BYTES_BUSY`] applies after a client has waited for a commit.
+const BUSY_MS: u64 = 1000;
 /// Interval of progress reports to the control thread while a link receives data.
 const REPORT_INTERVAL_MS: u64 = 1000;
 
@@ -46,6 +59,8 @@ pub(super) struct Import {
     window: Window,
     /// Whether the link is stalled until more of its data is committed.
     waits: bool,
+    /// Whether the link's latest command is bulk data.
+    is_bulk: bool,
 }
 
 /// Limit on how much imported data may be uncommitted. It adapts to what the quorum commits in
@@ -55,6 +70,10 @@ struct Window {
     bytes: u64,
     /// The current commit latency sample: the end offset of the data and the start time.
     timed: Option<(u64, u64)>,
+    /// The lowest commit latency so far.
+    fastest_ms: Option<u64>,
+    /// Monotonic time until which clients count as writing.
+    busy_until_ms: u64,
 }
 
 impl Window {
@@ -62,7 +81,19 @@ impl Window {
         Window {
             bytes: WINDOW_BYTES_MIN,
             timed: None,
+            fastest_ms: None,
+            busy_until_ms: 0,
         }
+    }
+
+    /// Returns the part of the window that bulk data may fill.
+    fn bulk_bytes(&self, now_ms: u64) -> u64 {
+        let bytes = match now_ms < self.busy_until_ms {
+            true => BULK_BYTES_BUSY,
+            false => BULK_BYTES,
+        };
+        let latency_ms = self.fastest_ms.unwrap_or(0).max(BULK_MS);
+        self.bytes.min(bytes * latency_ms / BULK_MS)
     }
 
     /// Adapts the window, given the executed and committed byte counts.
@@ -70,7 +101,9 @@ impl Window {
         match self.timed {
             None if executed > committed => self.timed = Some((executed, now_ms)),
             Some((upto, since_ms)) if committed >= upto => {
-                self.bytes = match now_ms.saturating_sub(since_ms) {
+                let took_ms = now_ms.saturating_sub(since_ms);
+                self.fastest_ms = Some(self.fastest_ms.map_or(took_ms, |it| it.min(took_ms)));
+                self.bytes = match took_ms {
                     0..WINDOW_MS_MIN => self.bytes * 2,
                     WINDOW_MS_MIN..=WINDOW_MS_MAX => self.bytes,
                     _ => self.bytes / 2,
@@ -85,8 +118,12 @@ impl Window {
 
 impl Import {
     /// Whether the window is full, so that execution must wait for a commit.
-    fn is_ahead(&self) -> bool {
-        self.executed - self.reported >= self.window.bytes
+    fn is_ahead(&self, now_ms: u64) -> bool {
+        let limit = match self.is_bulk {
+            true => self.window.bulk_bytes(now_ms),
+            false => self.window.bytes,
+        };
+        self.executed - self.reported >= limit
     }
 }
 
@@ -119,6 +156,7 @@ impl ExecMigrations {
             reported_ms: core.now.mono_ms(),
             window: Window::new(),
             waits: false,
+            is_bulk: false,
         };
         self.imports.insert(conn, import);
         true
@@ -205,13 +243,14 @@ impl ExecMigrations {
     }
 
     /// Returns whether an import link must wait because too much of its data is uncommitted.
-    pub(crate) fn holds_import(&mut self, core: &Core, conn: ConnId) -> bool {
+    pub(crate) fn holds_import(&mut self, core: &Core, conn: ConnId, argv: &[&[u8]]) -> bool {
         if !core.shard.gated {
             return false;
         }
         let import = self.imports.get_mut(&conn);
         import.is_some_and(|import| {
-            import.waits = !import.closed && import.is_ahead();
+            import.is_bulk = matches!(argv, [KEYS_EFFECT, keys] if keys.len() >= BULK_CHUNK_BYTES);
+            import.waits = !import.closed && import.is_ahead(core.now.mono_ms());
             import.waits
         })
     }
@@ -358,6 +397,9 @@ impl ExecMigrations {
             }
             let (executed, committed) = (import.executed, import.reported);
             import.window.learn(executed, committed, now_ms);
+            if core.holding.len() > 0 {
+                import.window.busy_until_ms = now_ms + BUSY_MS;
+            }
             // The control thread times the job out if it gets no reports. So while the link is
             // receiving data or waiting for a commit, report periodically even if nothing new has
             // committed.
@@ -366,7 +408,7 @@ impl ExecMigrations {
                 .get(*conn)
                 .map_or(0, |c| c.activity.last_seen_ms());
             let is_coming = import.waits || seen_ms > import.reported_ms;
-            if import.waits && !import.is_ahead() {
+            if import.waits && !import.is_ahead(now_ms) {
                 // Enough data has committed for the link to continue. Clear the flag so that it is
                 // retried only once: if it has to wait again, that may be for another reason.
                 import.waits = false;

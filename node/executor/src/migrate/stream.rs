@@ -22,10 +22,12 @@
 //!
 //! A target that accepts chunks also gets each database's definitions, after the keys:
 //! `PING DEFINITIONS database piece...`. Versions without search support ignore any `PING`.
+//! Between durable shards, the stream ends with one `PING LIBRARY piece...` per function library.
 
 use super::exec::Flow;
 use crate::durable::modules;
 use crate::table::{Entry, Run, Table};
+use holdfast_engine::catalog::Kind;
 use holdfast_engine::fanout::{Offer, SPREAD};
 use holdfast_engine::{
     Command, Effects, Engine, Flags, Foreign, KEYS_EFFECT, Outcome, Rng, ShowKey, SnapshotSink,
@@ -76,6 +78,13 @@ pub(crate) fn offer_in(argv: &[&[u8]]) -> Option<Offer> {
     let (db, pieces) = argv.strip_prefix(&OFFER)?.split_first()?;
     let db = u16::try_from(holdfast_resp::parse_i64(db)?).ok()?;
     Some((db, pieces.concat()))
+}
+
+const LIBRARY: [&[u8]; 2] = [b"PING", b"LIBRARY"];
+
+/// Returns the code of the function library in a `PING LIBRARY` command.
+pub(crate) fn library_in(argv: &[&[u8]]) -> Option<Vec<u8>> {
+    Some(argv.strip_prefix(&LIBRARY)?.concat())
 }
 
 #[derive(Debug, Default)]
@@ -180,6 +189,15 @@ impl Stream {
     /// Writes one effect to the stream.
     pub fn effect(&self, db: u16, argv: &[&[u8]]) {
         self.lock().put(db, argv);
+    }
+
+    /// Writes the engine's function libraries to the stream.
+    pub(crate) fn libraries(&self, engine: &Engine) {
+        for code in engine.catalog.of(Kind::Library).iter() {
+            let mut argv = LIBRARY.to_vec();
+            argv.extend(code.chunks(CHUNK_BYTES));
+            self.effect(0, &argv);
+        }
     }
 
     /// Writes the engine's search index definitions to the stream.

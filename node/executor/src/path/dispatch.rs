@@ -47,7 +47,7 @@ impl Executor {
             let waits = self.aof.awaits_base(&self.core) && !self.aof.base_has_failed();
             // During a leadership transfer, commands executed now would not be logged.
             let waits = waits || self.migrate.is_paused_for(PauseId::HandOver);
-            let waits = waits || self.migrate.holds_import(&self.core, id);
+            let waits = waits || self.migrate.holds_import(&self.core, id, argv);
             if waits || self.scripts.is_paused() {
                 return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
             }

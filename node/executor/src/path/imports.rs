@@ -3,7 +3,7 @@
 
 use crate::connection::ConnId;
 use crate::executor::Executor;
-use crate::migrate::stream::KeyForm;
+use crate::migrate::stream::{KeyForm, library_in};
 use holdfast_shard::entry::Level;
 
 impl Executor {
@@ -27,6 +27,9 @@ impl Executor {
             Err("A failover is in progress".into())
         } else if self.aof.awaits_base(&self.core) {
             Err("The append-only file cannot be written".into())
+        } else if let Some(code) = library_in(argv) {
+            self.scripts.import_library(&mut self.core, &code);
+            Ok(())
         } else if self.make_room() {
             let told = self.propagation_form();
             let owned = self.fan_outs.layout.owned(&self.core);

@@ -8,6 +8,7 @@
 
 mod cache;
 mod libraries;
+pub(crate) mod loading;
 pub(crate) mod running;
 
 pub(crate) use cache::{Cache, Change};

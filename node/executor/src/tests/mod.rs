@@ -24,6 +24,7 @@ mod listeners;
 mod logged;
 mod migrate;
 mod migration;
+mod migration_stream;
 mod modules;
 mod output;
 mod plain_import;

@@ -1,0 +1,87 @@
+//! Tests of what a slot migration sends, and of how fast its target accepts it.
+
+use super::Test;
+use crate::connection::ConnId;
+use crate::migrate::exec::PauseId;
+use crate::migrate::stream::KeyForm;
+use holdfast_ids::{JobId, ShardId, SlotRanges};
+use holdfast_shard::entry::Level;
+use holdfast_slot_migration::{ShardSlots, SlotRecord};
+use std::sync::Arc;
+
+const JOB: JobId = JobId([1; 20]);
+
+/// Returns the leader of a shard, and a client.
+fn leader(has_slots: bool) -> (Test, ConnId) {
+    let mut shard = ShardSlots::new(ShardId([2; 20]));
+    if has_slots {
+        let slots = SlotRanges::single(7);
+        assert!(shard.apply(&SlotRecord::Assign { slots, taken: 1 }).is_ok());
+    }
+    let mut t = Test::new(true);
+    let client = t.connect();
+    t.take_leadership(Some(shard));
+    t.journal().level = Some(Level::NEWEST);
+    (t, client)
+}
+
+/// Runs `commands` on a new source, and returns the buffers that it sends to export all slots.
+fn export(commands: &str) -> Vec<Vec<u8>> {
+    let (mut t, client) = leader(true);
+    t.send(client, commands);
+    let (out, mut sent) = tokio::sync::mpsc::unbounded_channel();
+    let slots = SlotRanges::all();
+    t.ex.begin_export(JOB, &slots, KeyForm::Chunks, out, Arc::default());
+    while !t.ex.export_step(JOB).expect("the export runs").done {}
+    t.ex.pause_slots(PauseId::Job(JOB), &slots);
+    std::iter::from_fn(|| sent.try_recv().ok()).collect()
+}
+
+fn import(t: &mut Test, stream: &[Vec<u8>]) {
+    let link = t.connect();
+    assert!(t.ex.begin_import(link, JOB, &SlotRanges::all()));
+    t.pass(0);
+    stream.iter().for_each(|bytes| t.send_bytes(link, bytes));
+}
+
+#[test]
+fn bulk_data_yields_to_writing_clients() {
+    let set = |n| format!("SET {n} {}\n", "v".repeat(1000));
+    let writes: String = (0..600).map(set).collect();
+    let (keys, writes) = (export(&writes), vec![writes.into_bytes()]);
+    for (stream, command, waits) in [
+        (&keys, "PING\n", false),
+        (&keys, "SET 0 v\n", true),
+        (&writes, "SET 0 v\n", false),
+    ] {
+        let (mut t, client) = leader(true);
+        t.send(client, command);
+        import(&mut t, stream);
+        assert_eq!(t.ex.core.engine.stored_len() < 600, waits, "{command}");
+        t.commit_all();
+        (0..3).for_each(|_| t.pass(1));
+        assert_eq!(t.ex.core.engine.stored_len(), 600);
+    }
+}
+
+#[test]
+fn only_a_shard_without_slots_receives_the_libraries_that_it_lacks() {
+    let load = |name: &str, result: u8| {
+        let body = format!("redis.register_function('{name}', function() return {result} end)");
+        format!("FUNCTION LOAD \"#!lua name={name}\\n{body}\"\n")
+    };
+    let stream = export(&(load("a", 1) + &load("b", 2)));
+    for (has_slots, reply, logged) in [(false, ":2", 2), (true, "Function not found", 1)] {
+        let (mut t, client) = leader(has_slots);
+        t.send(client, &load("a", 3));
+        import(&mut t, &stream);
+        t.send(client, "FCALL a 0\nFCALL b 0\n");
+        t.commit_all();
+        let replies = t.read(client);
+        assert!(
+            replies.contains(":3") && replies.contains(reply),
+            "{replies}"
+        );
+        assert_eq!(t.entries().concat().matches("#!lua").count(), logged);
+    }
+}
