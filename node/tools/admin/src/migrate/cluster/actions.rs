@@ -92,7 +92,7 @@ impl Actions<'_> {
             Step::StopCopy { new } => self.send(new, &["REPLICAOF", "NO-ONE", "FORCE"])?,
             Step::Reclaim { new, slots } => self.reclaim(new, slots)?,
             Step::Bar { old, is_barred } => self.bar(old, *is_barred)?,
-            Step::Flush { new } => self.send(new, &["FLUSHALL"])?,
+            Step::Flush { new } => self.flush(new)?,
             Step::Reset { node } => self.send(node, &["CLUSTER", "RESET", "HARD"])?,
             Step::Forget { node } => {
                 let knowing = self
@@ -210,6 +210,24 @@ impl Actions<'_> {
         }
         from.call(&["CLIENT", "UNPAUSE"])?;
         Ok(compared)
+    }
+
+    fn flush(&self, new: &str) -> Result<(), Failure> {
+        let (mut primary, name) = (self.connect(new)?, self.survey.name(new));
+        // A shard also looks idle while its takeover is being committed.
+        let log = primary.info(&["INFO", "durability"])?;
+        if log.number("durability_slots") != Some(0)
+            || log.number("durability_log_applied") != log.number("durability_log_appended")
+        {
+            return Err(Failure::Transient(format!("{name} is not idle")));
+        }
+        if !self.options.replace && !self.options.finish {
+            return Err(Failure::Fatal(format!(
+                "{name} has stale keys. Pass --replace to delete them"
+            )));
+        }
+        primary.call_within(&["FLUSHALL"], COMMIT_TIMEOUT)?;
+        Ok(())
     }
 
     fn reclaim(&self, new: &str, slots: &SlotSet) -> Result<(), Failure> {

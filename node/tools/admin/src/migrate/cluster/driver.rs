@@ -154,7 +154,7 @@ impl<'a> Driver<'a> {
         let delay = match step {
             Step::Repoint { .. } => RETRY_DELAY,
             // A single observation can miss slots that move between two queries.
-            Step::Reclaim { .. } => POLL_INTERVAL,
+            Step::Reclaim { .. } | Step::Flush { .. } => POLL_INTERVAL,
             _ => Duration::ZERO,
         };
         let mut count = match self.attempts.get(&text) {

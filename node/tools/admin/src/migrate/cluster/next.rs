@@ -189,6 +189,9 @@ fn move_in(view: &View) -> Stage {
     let pairs = view.pairs();
     for (shard, old) in &pairs {
         take(match &shard.upstream {
+            None if shard.keys > 0 => Some(Step::Flush {
+                new: shard.primary.clone(),
+            }),
             None => Some(Step::Copy {
                 new: shard.primary.clone(),
                 old: old.id.clone(),

@@ -51,12 +51,11 @@ impl Plan {
             view = plan.form(&view)?;
         }
         let first = match next_step(goal, &view) {
-            Next::Done if plan.formation.is_empty() => return Ok(plan),
-            Next::Done => None,
+            Next::Done => return Ok(plan),
             Next::Refuse(reason) => return Err(reason),
             // The checks need every primary.
             Next::Wait(reason) if goal == Goal::MoveIn && !is_paired(&view) => return Err(reason),
-            Next::Wait(reason) => Some(format!("wait while {reason}")),
+            Next::Wait(reason) => format!("wait while {reason}"),
             Next::Do(step @ Step::Reclaim { .. }) => {
                 plan.lines.push(format!(
                     "{}, and continue from there",
@@ -64,7 +63,7 @@ impl Plan {
                 ));
                 return Ok(plan);
             }
-            Next::Do(step) => Some(describe(&step, &plan.survey)),
+            Next::Do(step) => describe(&step, &plan.survey),
         };
         if goal == Goal::MoveIn {
             let notes = check_pairs(&plan.survey, &view, options)?.into_iter();
@@ -73,7 +72,7 @@ impl Plan {
         }
         plan.add_steps(goal, &view);
         if plan.lines.is_empty() {
-            plan.lines.extend(first);
+            plan.lines.push(first);
         }
         Ok(plan)
     }
@@ -89,8 +88,11 @@ impl Plan {
             planner::Next::Done | planner::Next::Do(_) => {}
         }
         check_shape(cluster, &self.shape)?;
-        self.lines
-            .extend(preview.steps.iter().map(|step| step.describe(cluster)));
+        let steps = preview
+            .steps
+            .iter()
+            .filter(|it| !matches!(it, planner::Step::Meet { .. }));
+        self.lines.extend(steps.map(|step| step.describe(cluster)));
         self.formation = preview.steps;
         let mut formed = self.survey.clone();
         formed.cluster = preview.cluster;
@@ -113,6 +115,9 @@ impl Plan {
                         new: new.clone(),
                         old: old.clone(),
                     }));
+                    if shard.is_idle() && shard.keys > 0 {
+                        self.lines.push(text(Step::Flush { new: new.clone() }));
+                    }
                     if !shard.is_linked {
                         let (slots, keys) = (
                             counted(primary.slots.len() as u64, "slot"),

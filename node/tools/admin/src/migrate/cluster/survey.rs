@@ -188,11 +188,11 @@ impl Survey {
         }
         // A durable node that was added during the run must never be taken for an old one.
         let is_new = |node: &Node| {
-            let mut led = cluster
+            let mut primaries = cluster
                 .shards_of(node.id())
-                .filter(|it| it.primary.is_some());
+                .filter_map(|it| cluster.primary(it));
             listed.iter().any(|it| it.id() == node.id())
-                || led.any(|shard| shard.is_durable)
+                || primaries.any(|primary| primary.peer.is_durable)
                 || node.peer.is_durable && node.answers()
         };
         let old = cluster

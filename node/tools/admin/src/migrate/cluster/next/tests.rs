@@ -159,6 +159,7 @@ fn nodes_are_emptied_only_when_the_other_side_has_everything() {
     check(RemoveNew, &view, "Refuse(the shard of a1 still serves");
     hand_back(&mut view, 1);
     check(MoveBack, &view, "Done");
+    check(MoveIn, &view, "Flush { new: a0 }");
     check(RemoveNew, &view, "Flush { new: a0 }");
     view.old[3].primary = Some("a1".into());
     check(RemoveNew, &view, "Repoint { node: r1, primary: p1 }");
