@@ -10,8 +10,9 @@ use holdfast_engine::catalog::Kind;
 use holdfast_ids::{ShardId, SlotRanges};
 use holdfast_planner::NodeReport;
 use holdfast_planner::report::{LogReport, Migration, Peer, Usage, join_address};
-use holdfast_raft_log::{Condition, Group, GroupStatus, Leadership};
+use holdfast_raft_log::{Condition, GroupStatus, Leadership};
 use holdfast_slot_migration::ShardSlots;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 impl Executor {
@@ -104,15 +105,15 @@ impl Executor {
         let journal = self.core.shard.journal.quorum()?;
         let slots = journal.replica().slots();
         let status = self.shard_status().unwrap_or_default();
-        let me = journal.group().map(Group::me);
+        let me = journal.group().map(|group| group.me());
         let me = status.members.iter().find(|it| Some(it.node) == me);
         let held = self.held_slots();
         let origin = self.core.shard.journal.origin();
         let log = LogReport {
             is_serving: held.is_some()
-                && journal
-                    .group()
-                    .is_some_and(|it| self.serves_log(it, &status)),
+                && journal.group().is_some_and(|it| {
+                    !it.is_stopping() && self.serves_log(&status, it.election_timeout())
+                }),
             slots: slots.owned().ranges().collect(),
             migrations: migrations(slots),
             open_slots: open_slots(slots),
@@ -126,19 +127,18 @@ impl Executor {
         ))
     }
 
-    fn serves_log(&self, group: &Group, status: &GroupStatus) -> bool {
+    fn serves_log(&self, status: &GroupStatus, election_timeout: Duration) -> bool {
         // After a longer silence, the other members may have elected a successor.
         let has_quorum = self.core.shard.journal.lease_valid()
             || status
                 .quorum_silence
-                .is_some_and(|it| it < group.election_timeout());
+                .is_some_and(|it| it < election_timeout);
         self.core.leads()
             && !self.leads_provisionally()
             && matches!(status.leadership, Leadership::Leader(_))
             && status.is_current
             && has_quorum
             && !status.removed
-            && !group.is_stopping()
     }
 }
 

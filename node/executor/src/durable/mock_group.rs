@@ -107,6 +107,10 @@ impl Group {
         in_force.max(newest)
     }
 
+    pub fn is_stopping(&self) -> bool {
+        false
+    }
+
     pub fn request_snapshot(&self) {}
 
     pub fn set_read(&self, _: bool) {}
