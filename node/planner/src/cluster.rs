@@ -24,6 +24,8 @@ pub struct Cluster {
     pub addresses: BTreeMap<String, String>,
     /// Why an address did not answer.
     pub errors: BTreeMap<String, String>,
+    /// The addresses that the operator has named.
+    pub seeds: Vec<String>,
     /// The estimated memory of each slot, if the driver has measured it. Otherwise empty.
     pub slot_bytes: Vec<u64>,
 }
@@ -87,7 +89,10 @@ impl Shard {
 
 impl Cluster {
     pub fn new(observation: &Observation) -> Cluster {
-        let mut cluster = Cluster::default();
+        let mut cluster = Cluster {
+            seeds: observation.seeds.clone(),
+            ..Cluster::default()
+        };
         cluster.add_nodes(observation);
         cluster.add_logged_shards();
         cluster.add_gossiped_shards();

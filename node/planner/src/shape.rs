@@ -3,6 +3,7 @@
 use crate::cluster::Cluster;
 use crate::report::split_address;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Durable shards and nodes that the shape omits are drained and removed. Plain nodes are never
 /// changed.
@@ -12,6 +13,8 @@ pub struct Shape {
     pub shards: Vec<ShardShape>,
     /// Nodes that belong to no shard and are left as they are.
     pub spares: Vec<String>,
+    /// The IDs of the nodes that names refer to, whatever node has that address later.
+    pub pins: BTreeMap<String, String>,
     pub balance: Balance,
     /// The processes to restart, in order: each node's ID and the `run_id` to replace.
     pub restarts: Vec<(String, String)>,
@@ -77,6 +80,41 @@ impl Shape {
         let names = cluster.nodes.values().map(|node| node.name.clone());
         shape.spares = names
             .filter(|name| shape.members().all(|it| it != name))
+            .collect();
+        shape
+    }
+
+    /// Ties each name to the node that has it now.
+    pub fn pinned(self, cluster: &Cluster) -> Shape {
+        let pin = |name: &String| Some((name.clone(), cluster.find(name)?.id().to_owned()));
+        let pins = self.members().chain(&self.spares).filter_map(pin).collect();
+        Shape { pins, ..self }
+    }
+
+    /// Returns the shape with the current names of the pinned nodes.
+    pub fn follow(&self, cluster: &Cluster) -> Shape {
+        let rename = |name: &String| {
+            let node = self.pins.get(name).and_then(|id| cluster.nodes.get(id));
+            // A name that still leads to a silent node may be the only way to reach it later.
+            let is_current = |id: &str| cluster.find(name).is_some_and(|it| it.id() == id);
+            let renamed = node.filter(|it| it.answers() || !is_current(it.id()));
+            renamed.map_or(name, |node| &node.name).clone()
+        };
+        let mut shape = self.clone();
+        let shards = shape.shards.iter_mut();
+        let names = shards.flat_map(|it| {
+            it.nodes
+                .iter_mut()
+                .chain(&mut it.witnesses)
+                .chain(&mut it.primary)
+        });
+        names
+            .chain(&mut shape.spares)
+            .for_each(|name| *name = rename(name));
+        shape.pins = self
+            .pins
+            .iter()
+            .map(|(name, id)| (rename(name), id.clone()))
             .collect();
         shape
     }

@@ -8,12 +8,10 @@ use crate::cluster::Node;
 /// Makes each listed node meet the others directly, because gossip can take many seconds.
 pub(super) fn introductions(matched: &Matched<'_>) -> Next {
     let cluster = matched.cluster;
-    if !matched.is_founded() {
-        // A node that does not answer may be the one that has the cluster.
-        let mut names = matched.shape.members();
-        if let Some(name) = names.find(|name| !cluster.find(name).is_some_and(Node::answers)) {
-            return Next::Wait(cluster.silence(name));
-        }
+    if !matched.is_founded()
+        && let Err(reason) = matched.all_answer()
+    {
+        return Next::Wait(reason);
     }
     let is_needed = |id: &str| {
         matched.listed().any(|node| node.id() == id)

@@ -174,6 +174,15 @@ impl<'a> Matched<'a> {
         if let Some((anchor, report)) = anchor {
             matched.joined = cluster.component(anchor.id());
             matched.check_newcomers(&anchor.name, report)?;
+            let mut others = cluster
+                .reports()
+                .filter(|it| !matched.joined.contains(&*it.me.id));
+            if let Some(other) = others.find(|it| !knows_slots(report) && knows_slots(it)) {
+                let name = &cluster.nodes[&other.me.id].name;
+                return Err(format!(
+                    "no listed node answers as a member of the cluster of {name}"
+                ));
+            }
         }
         Ok(matched)
     }
@@ -265,6 +274,14 @@ impl<'a> Matched<'a> {
     pub fn all_known(&self) -> Result<(), String> {
         let unknown = self.shards.iter().find_map(|it| it.unknown);
         unknown.map_or(Ok(()), |name| Err(self.cluster.silence(name)))
+    }
+
+    /// Checks that all named nodes answer. Before founding, a silent one may have the cluster.
+    pub fn all_answer(&self) -> Result<(), String> {
+        let cluster = self.cluster;
+        let mut names = self.shape.members().chain(&cluster.seeds);
+        let silent = names.find(|name| !cluster.find(name).is_some_and(Node::answers));
+        silent.map_or(Ok(()), |name| Err(cluster.silence(name)))
     }
 
     /// Checks that every shard with data has a primary.

@@ -6,6 +6,7 @@ use super::{Next, next_step, server, slots};
 use crate::cluster::{Cluster, Shard};
 use crate::redundancy::{Domain, Voters};
 use crate::report::{Member, NodeReport, READY};
+use crate::shape::ShardShape;
 use crate::{Shape, Step};
 use holdfast_ids::SlotSet;
 
@@ -61,12 +62,17 @@ pub fn preview(shape: &Shape, cluster: &Cluster) -> Preview {
 
 /// Checks that a plan does not reduce redundancy, unless the shape allows that.
 ///
-/// Call this only before the first step. Later, a shard can have more voters than it had at the
-/// start or will have at the end.
+/// A shard that is being changed can have more voters than it had at the start or will have at the
+/// end. `accepted` therefore names the shards whose membership has passed an earlier check.
 ///
 /// # Errors
 /// Describes the loss of redundancy.
-pub fn check(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> Result<(), String> {
+pub fn check(
+    shape: &Shape,
+    cluster: &Cluster,
+    steps: &[Step],
+    accepted: &[ShardShape],
+) -> Result<(), String> {
     if cluster.is_server() && !shape.may_found {
         let after = Voters::of(shape.members().filter_map(|name| cluster.find(name)));
         let home =
@@ -78,33 +84,38 @@ pub fn check(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> Result<(), Str
     let min_voters = cluster.reports().map(|it| it.min_voters).max().unwrap_or(0);
     let is_founded = matched.is_founded();
     for wanted in matched.shards.iter().filter(|it| it.unknown.is_none()) {
-        // The shards whose data this one will have.
-        let shrinks =
-            |home: &&Shard| cluster.has_data(home) && home.voters().any(|it| !wanted.lists(&it.id));
-        let mut origins: Vec<&Shard> = wanted.home.filter(shrinks).into_iter().collect();
+        // The voters of the shards whose data this one will have.
+        let mut origins = Vec::new();
         for step in steps {
             if let Step::Move { from, to, .. } = step
                 && wanted.lists(to)
             {
-                let source = matched
-                    .shards
-                    .iter()
-                    .find(|it| it.lists(from))
-                    .and_then(|it| it.home);
-                origins.extend(source.or_else(|| cluster.shards_of(from).next()));
+                origins.extend(match matched.shards.iter().find(|it| it.lists(from)) {
+                    Some(source) => Some(Voters::of(source.nodes.iter().copied())),
+                    None => cluster
+                        .shards_of(from)
+                        .next()
+                        .map(|it| Voters::configured(cluster, it)),
+                });
             }
         }
-        if !origins.is_empty() && wanted.nodes.len() < min_voters {
+        let home = wanted
+            .home
+            .filter(|it| cluster.has_data(it) && !accepted.contains(wanted.shape));
+        let shrinks = home.is_some_and(|home| home.voters().any(|it| !wanted.lists(&it.id)));
+        if (shrinks || !origins.is_empty()) && wanted.nodes.len() < min_voters {
             let (name, voters) = (wanted.name(), wanted.nodes.len());
             return Err(format!(
                 "{name} would have {voters} voters, but 'durability-min-voters' is {min_voters}"
             ));
         }
+        // An additional voter can make a zone critical.
+        let grows = |home: &Shard| wanted.nodes.iter().any(|it| home.member(it.id()).is_none());
+        let changed = home.filter(|home| shrinks || grows(home));
+        origins.extend(changed.map(|home| Voters::configured(cluster, home)));
         let after = Voters::of(wanted.nodes.iter().copied());
         let loss = match is_founded {
-            true => origins
-                .iter()
-                .find_map(|it| after.weaker_than(&Voters::configured(cluster, it))),
+            true => origins.iter().find_map(|before| after.weaker_than(before)),
             false => flaw(&after, &Voters::of(matched.listed())),
         };
         if let Some(loss) = loss.filter(|_| !shape.force) {

@@ -36,6 +36,7 @@ fn found(matched: &Matched<'_>) -> Result<Next, String> {
             "none of the nodes belongs to a cluster with slots".into(),
         ));
     }
+    matched.all_answer()?;
     if let Some(node) = cluster.nodes.values().find(|node| !node.answers()) {
         return Err(cluster.silence(&node.name));
     }

@@ -35,7 +35,7 @@ fn plan(shape: &Shape, cluster: &Cluster) -> Vec<String> {
         .iter()
         .filter(|it| !matches!(it, Step::Meet { .. }));
     let mut lines: Vec<String> = steps.map(|step| step.describe(cluster)).collect();
-    match (check(shape, cluster, &preview.steps), preview.end) {
+    match (check(shape, cluster, &preview.steps, &[]), preview.end) {
         (Err(why), _) | (_, Next::Refuse(why)) => lines = vec![format!("refuse: {why}")],
         (_, Next::Wait(why)) => lines.push(format!("wait: {why}")),
         (_, Next::Done | Next::Do(_)) => {}
@@ -65,7 +65,10 @@ fn nothing_is_founded_while_a_node_may_have_the_cluster() {
         .wiped("b1")
         .wiped("a2")
         .wiped("b2");
-    for world in [silent, only_witness] {
+    let unlisted = World::default()
+        .with_empty("a1 b1 a2 b2 w1 a9")
+        .without("a9");
+    for world in [silent, only_witness, unlisted] {
         let lines = plan(&declared(&TWO), &world.observe());
         assert!(lines[0].starts_with("wait: "), "{lines:?}");
     }
@@ -140,7 +143,12 @@ fn unsafe_shapes_change_nothing() {
     let filled = two().with("a2", |it| {
         (it.usage.keys, it.usage.dataset_bytes) = (1, 1 << 30)
     });
-    let cases: [(World, &[&str], &str); 13] = [
+    let cases: [(World, &[&str], &str); 14] = [
+        (
+            two(),
+            &["a1 b1 a3 w1", TWO[1]],
+            "not survive the loss of zone a",
+        ),
         (
             two(),
             &["a1 w1", TWO[1]],
@@ -250,4 +258,17 @@ fn a_restart_needs_all_other_voters() {
         .observe();
     assert!(ok_to_stop(&cluster, &[&cluster.nodes["w1"]]).is_err());
     assert!(ok_to_stop(&cluster, &[&cluster.nodes["b1"]]).is_ok());
+}
+
+#[test]
+fn a_pinned_shape_follows_a_node_to_its_new_address() {
+    let mut world = World::cluster(&TWO);
+    let shape = Shape::of(&world.observe()).pinned(&world.observe());
+    let probe = world.0.probes.remove("b1:6379").unwrap();
+    world.0.probes.insert("moved:6379".into(), probe);
+    let cluster = world.observe();
+    assert_eq!(
+        shape.follow(&cluster).shards[0].nodes,
+        ["a1:6379", "moved:6379"]
+    );
 }

@@ -130,6 +130,7 @@ fn a_shard_is_added_and_another_removed_although_the_command_is_killed() {
     let remove = "shard remove #2 --node #0 --yes";
     Running::start(&mut holdfast(&cluster, remove)).read_until(" s  move");
     check(&cluster, remove, 0, "Resuming");
+    check(&cluster, "shard remove #2 --yes", 1, "is not in a cluster");
     assert_eq!((known_nodes(&cluster, 1), known_nodes(&cluster, 3)), (1, 3));
     assert_eq!(field(&cluster, 0, "durability_witness_shards"), "1");
     let report = load.finish();

@@ -184,9 +184,9 @@ fn work(options: &Options) -> Result<bool, String> {
              directories and the same 'durable-nodes': they join automatically."
         }
         false => {
-            "Start it; it leads the shard with all the data it has. Then run CLUSTER FORGET for \
-             the lost nodes, and join new nodes with empty directories using CLUSTER MEET and \
-             CLUSTER REPLICATE.\nIf slots were being migrated to or from this shard, run CLUSTER \
+            "Start it; it leads the shard with all the data it has. Then start new nodes with \
+             empty directories and run 'holdfast apply', or add them with 'holdfast node add' and \
+             remove the lost ones.\nIf slots were being migrated to or from this shard, run CLUSTER \
              GETHELDSLOTS there once the cluster is healthy: it lists keys that need your \
              decision."
         }

@@ -2,6 +2,7 @@
 
 use holdfast_planner::cluster::Node;
 use holdfast_planner::report::split_address;
+use std::hash::{DefaultHasher, Hasher};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
@@ -24,6 +25,13 @@ impl Hook {
                 PLACEHOLDERS.join(" ")
             )),
         }
+    }
+
+    /// Returns a hash that is too short to reveal the command.
+    pub fn fingerprint(&self) -> u16 {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(self.0.as_bytes());
+        hasher.finish() as u16
     }
 
     /// Returns the command for a node.

@@ -3,6 +3,7 @@
 use holdfast_client::{Address, ClientError, Target};
 use holdfast_planner::lock::{LEASE_MS, Operation};
 use holdfast_planner::{Cluster, Shape};
+use std::collections::BTreeSet;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -23,6 +24,8 @@ struct State {
     login: Target,
     operation: Operation,
     addresses: Vec<String>,
+    /// Nodes that were locked, but have left or stopped answering. They also get the release.
+    former: BTreeSet<String>,
     renewed: Instant,
     /// Why the lock was lost.
     lost: Option<String>,
@@ -112,6 +115,7 @@ impl Lease {
             login: login.clone(),
             operation,
             addresses: Vec::new(),
+            former: BTreeSet::new(),
             renewed: Instant::now(),
             lost: None,
         };
@@ -144,7 +148,8 @@ impl Lease {
     pub fn confirm(&self, cluster: &Cluster) -> Result<(), String> {
         let (mut state, addresses) = (lock(&self.state), lockable(cluster));
         if state.addresses != addresses || state.renewed.elapsed() > RENEWAL_INTERVAL * 2 {
-            state.addresses = addresses;
+            let former = std::mem::replace(&mut state.addresses, addresses);
+            state.former.extend(former);
             state.broadcast();
         }
         state.lost.clone().map_or(Ok(()), Err)
@@ -164,6 +169,9 @@ impl Drop for Lease {
             let _ = renewer.join();
         }
         let mut state = lock(&self.state);
+        let mut all = std::mem::take(&mut state.former);
+        all.extend(state.addresses.drain(..));
+        state.addresses.extend(all);
         state.operation.lease_ms = 0;
         state.broadcast();
     }

@@ -96,10 +96,12 @@ impl Reconciler {
         lease: &Lease,
         shape: &Shape,
     ) -> Result<Cluster, String> {
+        let mut shape = shape.clone();
         loop {
             let mut cluster = observer.observe(&shape.addresses());
+            shape = shape.follow(&cluster);
             cluster.slot_bytes.clone_from(&self.slot_bytes);
-            match self.advance(lease, shape, &cluster) {
+            match self.advance(lease, &shape, &cluster) {
                 Ok(true) => return Ok(cluster),
                 Ok(false) => sleep(POLL_INTERVAL),
                 Err(reason) => {

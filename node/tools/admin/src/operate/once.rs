@@ -57,6 +57,7 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
             "the plan was not confirmed. In scripts, pass --yes".into(),
         ));
     }
+    let mut seeds = shape.addresses();
     if !is_done || unfinished.is_some() {
         let login = options.observer.login();
         let lease =
@@ -69,6 +70,7 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
         let after = reconciler.run(&mut options.observer, &lease, &shape);
         let after =
             after.map_err(|reason| format!("{reason}. Run the command again to resume."))?;
+        seeds = shape.follow(&after).addresses();
         save_node_list(&mut screen, &options, &shape, &after);
         lease.finish();
     }
@@ -85,7 +87,7 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
     {
         screen.line(&format!("{} is no longer needed. Stop it.", node.name));
     }
-    report_health(&mut screen, &mut options, &shape)
+    report_health(&mut screen, &mut options, &seeds)
 }
 
 /// Plans until the result is usable, or the obstacle has outlasted an election or a stale lease.
@@ -117,15 +119,24 @@ fn plan_once(
     entry: &str,
     mut cluster: Cluster,
 ) -> Result<Plan, String> {
-    let earlier = proposal::interrupted(&cluster).filter(|it| it.task == task.to_string());
-    let earlier = earlier.and_then(|operation| operation.goal.clone());
-    let mut shape = match &earlier {
-        Some(goal) if !matches!(task, Task::Apply(_)) => {
-            // The goal may know the nodes by other names than this run's arguments.
-            cluster = options.observer.observe(&goal.addresses());
-            goal.clone()
+    let goal_in = |cluster: &Cluster| {
+        let operation = proposal::interrupted(cluster).filter(|it| it.task == task.to_string())?;
+        Some(operation.goal.as_ref()?.follow(cluster))
+    };
+    let mut earlier = goal_in(&cluster);
+    let is_declared = matches!(task, Task::Apply(_));
+    if let Some(goal) = earlier.as_ref().filter(|_| !is_declared) {
+        // The record may come from a node that has been removed since, so the members must confirm it.
+        let members = options.observer.observe(&goal.addresses());
+        earlier = goal_in(&members);
+        if earlier.is_some() {
+            cluster = members;
         }
-        _ => task.shape(&cluster, entry)?,
+    }
+    let mut shape = match &earlier {
+        _ if is_declared => task.shape(&cluster, entry)?,
+        Some(goal) => goal.clone(),
+        None => task.shape(&cluster, entry)?.pinned(&cluster),
     };
     shape.force = options.force;
     if let Task::Restart(hook) = task {
@@ -135,7 +146,7 @@ fn plan_once(
             .filter_map(|(id, _)| cluster.nodes.get(id));
         hook.check(nodes.filter(|node| node.answers()))?;
     }
-    let preview = proposal::propose(options.observer.login(), &shape, &mut cluster)?;
+    let preview = proposal::propose(options.observer.login(), &shape, &mut cluster, &[])?;
     let is_resumed = earlier.as_ref() == Some(&shape);
     match preview.end {
         Next::Wait(reason) if !is_resumed => Err(reason),
@@ -162,12 +173,16 @@ fn save_node_list(screen: &mut Screen, options: &Options, shape: &Shape, cluster
     }
 }
 
-fn report_health(screen: &mut Screen, options: &mut Options, shape: &Shape) -> Result<(), String> {
+fn report_health(
+    screen: &mut Screen,
+    options: &mut Options,
+    seeds: &[String],
+) -> Result<(), String> {
     let began = Instant::now();
     loop {
         let Status {
             verdict, headline, ..
-        } = Status::of(&options.observer.observe(&shape.addresses()));
+        } = Status::of(&options.observer.observe(seeds));
         match verdict {
             Verdict::Healthy => screen.line(&format!("Healthy: {headline}.")),
             _ if began.elapsed() < SETTLE_TIMEOUT => {

@@ -7,17 +7,23 @@ use holdfast_ids::SLOTS;
 use holdfast_planner::cluster::Shard;
 use holdfast_planner::lock::Operation;
 use holdfast_planner::plan::{Preview, check, preview};
-use holdfast_planner::shape::Balance;
+use holdfast_planner::shape::{Balance, ShardShape};
 use holdfast_planner::{Cluster, Next, Shape, Step};
 
 /// The limit of `HOLDFAST SLOTSIZES`.
 const SLOTS_PER_CALL: u16 = 256;
 
-/// Returns the plan, after measuring the slots if it depends on their sizes.
+/// Returns the plan, after measuring the slots if it depends on their sizes. For `accepted`, see
+/// [`check`].
 ///
 /// # Errors
 /// The planner refuses the shape, or it reduces redundancy.
-pub fn propose(login: &Target, shape: &Shape, cluster: &mut Cluster) -> Result<Preview, String> {
+pub fn propose(
+    login: &Target,
+    shape: &Shape,
+    cluster: &mut Cluster,
+    accepted: &[ShardShape],
+) -> Result<Preview, String> {
     let mut plan = preview(shape, cluster);
     let moves = plan
         .steps
@@ -36,8 +42,9 @@ pub fn propose(login: &Target, shape: &Shape, cluster: &mut Cluster) -> Result<P
         return Err(reason);
     }
     // A goal is recorded only after it has passed this check.
-    if interrupted(cluster).is_none_or(|it| it.goal.as_ref() != Some(shape)) {
-        check(shape, cluster, &plan.steps)?;
+    let goal = interrupted(cluster).and_then(|it| it.goal.as_ref());
+    if goal.is_none_or(|goal| goal.follow(cluster) != *shape) {
+        check(shape, cluster, &plan.steps, accepted)?;
     }
     Ok(plan)
 }

@@ -49,8 +49,8 @@ impl fmt::Display for Task {
                     if *primaries { " --primaries" } else { "" }
                 )
             }
-            // The hook may contain secrets.
-            Task::Restart(_) => f.write_str("restart"),
+            // The hook may contain secrets. A different one, such as a rollback, must start over.
+            Task::Restart(hook) => write!(f, "restart (hook {:04x})", hook.fingerprint()),
         }
     }
 }

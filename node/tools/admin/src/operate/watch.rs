@@ -10,6 +10,7 @@ use crate::common::reconciler::{POLL_INTERVAL, Reconciler};
 use crate::common::screen::Screen;
 use crate::common::shape_file;
 use holdfast_ids::SLOTS;
+use holdfast_planner::shape::ShardShape;
 use holdfast_planner::{Cluster, Next, Shape, next_step};
 use std::path::Path;
 use std::thread::sleep;
@@ -31,6 +32,8 @@ struct Watcher<'a> {
     /// Once the cluster has been seen, empty nodes mean that it is lost, and it is not founded again.
     has_seen_cluster: bool,
     sizes: (Vec<u64>, Instant),
+    /// The shards whose unfinished membership changes have been checked.
+    accepted: Vec<ShardShape>,
     work: Option<Work>,
 }
 
@@ -50,6 +53,7 @@ pub fn run(path: &Path, options: Options) -> Result<(), String> {
         declared: (shape_file::read(path)?, Instant::now()),
         has_seen_cluster: false,
         sizes: (Vec::new(), Instant::now()),
+        accepted: Vec::new(),
         work: None,
     };
     let mut shown = None;
@@ -101,7 +105,10 @@ impl Watcher<'_> {
         }
         if let Some(mut work) = self.work.take() {
             match work.reconciler.advance(&work.lease, &shape, &cluster)? {
-                true => work.lease.finish(),
+                true => {
+                    self.accepted.clear();
+                    work.lease.finish();
+                }
                 false => self.work = Some(work),
             }
         }
@@ -120,9 +127,18 @@ impl Watcher<'_> {
             )));
         }
         let login = self.options.observer.login();
-        let plan = proposal::propose(login, shape, cluster);
+        let plan = proposal::propose(login, shape, cluster, &self.accepted);
         self.sizes.0.clone_from(&cluster.slot_bytes);
         let (plan, task) = (plan?, format!("apply {}", self.path.display()));
+        let is_known = |shard: &&ShardShape| shard.members().all(|it| cluster.find(it).is_some());
+        let begun = shape
+            .shards
+            .iter()
+            .filter(|it| is_known(it) && !plan.steps.is_empty());
+        let earlier = self.accepted.iter().filter(|it| shape.shards.contains(it));
+        let mut accepted: Vec<ShardShape> = earlier.cloned().collect();
+        accepted.extend(begun.filter(|it| !self.accepted.contains(it)).cloned());
+        self.accepted = accepted;
         let is_checked = plan.end == Next::Done;
         let was_interrupted = cluster
             .operation()
