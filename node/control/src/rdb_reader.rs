@@ -208,6 +208,8 @@ impl Reading {
             reader.feed(&chunk[..n]);
             loop {
                 let event = match reader.poll_batch(&mut batch, size) {
+                    // A message per slot would cost more than growing a small table.
+                    Ok(Some(Event::SlotInfo { keys: ..64, .. })) => continue,
                     Ok(Some(event)) => event,
                     Ok(None) => break,
                     Err(e) => {

@@ -217,11 +217,22 @@ impl Cluster {
         for Node { peer, report, .. } in self.nodes.values() {
             let is_member = self.shards_of(&peer.id).next().is_some();
             let has_log = peer.is_durable && report.is_some();
-            if peer.is_witness || is_member || has_log || self.shard(&peer.shard).is_some() {
+            // Plain nodes that have taken the slots back from a durable shard keep its ID.
+            let is_plain_owner = |it: &NodeReport| {
+                !it.me.is_durable && it.me.shard == peer.shard && !it.me.slots.is_empty()
+            };
+            let id = match self.shard(&peer.shard) {
+                None => peer.shard.clone(),
+                Some(_) if !peer.is_durable && self.reports().any(is_plain_owner) => {
+                    format!("p{}", peer.shard)
+                }
+                Some(_) => continue,
+            };
+            if peer.is_witness || is_member || has_log {
                 continue;
             }
-            let shard = shards.entry(&peer.shard).or_insert_with(|| Shard {
-                id: peer.shard.clone(),
+            let shard = shards.entry(id.clone()).or_insert_with(|| Shard {
+                id,
                 is_durable: false,
                 primary: None,
                 slots: SlotSet::new(),
