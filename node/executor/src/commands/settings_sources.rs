@@ -8,6 +8,7 @@ use crate::shared_settings::{Entry, Feed, Map, Standing, State, Subject, node_lo
 use holdfast_acl::{Consequences, PasswordHash};
 use holdfast_config::{DIRECTIVES, Directive, is_replicated, lookup};
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use tracing::{info, warn};
 
@@ -35,7 +36,8 @@ impl Executor {
         }
         let files = values_of(&self.core.config, &self.access.users);
         if self.replicates_settings() {
-            take_edits(&mut state, &files, self.core.now.unix_ms());
+            let is_witness = self.core.config.yes("witness");
+            take_edits(&mut state, &files, is_witness, self.core.now.unix_ms());
         }
         self.shared_settings.state = State { files, ..state };
         self.apply_all_settings();
@@ -66,6 +68,7 @@ impl Executor {
     /// Registers this node's key, admits the other nodes' keys, and hands the state to the control
     /// thread. A system without passwords or changes needs no keys, and keeps an empty map.
     pub(super) fn publish_settings(&mut self) {
+        self.discard_superseded_edits();
         let is_replicating = self.replicates_settings();
         let shared = &mut self.shared_settings;
         let map = &mut shared.state.map;
@@ -164,10 +167,62 @@ impl Executor {
         Ok(())
     }
 
+    /// Records what the files say about the keys that have just changed. Otherwise the next start
+    /// would take an earlier edit for the latest change, and could restore a retired password.
+    fn discard_superseded_edits(&mut self) {
+        let published = self.shared_settings.feed.as_ref().map(|it| it.latest());
+        let Some(published) = published.filter(|it| it.generation > 0) else {
+            return;
+        };
+        let (old, map) = (&published.state, &self.shared_settings.state.map);
+        let changed = map.keys().filter(|key| {
+            let is_relevant = || match Subject::of(key) {
+                // Creating many users must not read the files for each one.
+                Subject::User(_) => {
+                    old.map.get(key).or(old.files.get(key)).is_some() || map.value(key).is_none()
+                }
+                Subject::Directive => true,
+                Subject::Node => false,
+            };
+            old.map.get(key) != map.get(key) && is_relevant()
+        });
+        let changed: BTreeSet<Vec<u8>> = changed.cloned().collect();
+        if !changed.is_empty()
+            && let Some(values) = self.read_file_values()
+        {
+            self.note_file_values(&values, |key| changed.contains(key));
+        }
+    }
+
+    /// Returns the values that a restart would read. Returns `None` if there are no files, or if
+    /// one is invalid or cannot be read twice, such as a pipe.
+    fn read_file_values(&self) -> Option<Map> {
+        let config = &self.core.config;
+        let args = config.command_line();
+        let main = args.first().filter(|it| !it.starts_with("--"));
+        let mut paths = vec![
+            config.get("requirepass-file"),
+            config.get("primaryauth-file"),
+        ];
+        paths.extend(main.map(String::as_str));
+        paths.retain(|path| !path.is_empty());
+        let has_acl_file = !config.get("aclfile").is_empty();
+        if paths.is_empty() && !has_acl_file || paths.iter().any(|it| !Path::new(it).is_file()) {
+            return None;
+        }
+        let config = crate::config::from_args(args).ok()?;
+        let mut access = Access::of(&config, self.core.table).ok()?;
+        if has_acl_file {
+            access.load_users(&self.core).ok()?;
+        }
+        Some(values_of(&config, &access.users))
+    }
+
     /// Records that `aclfile` now has the current users.
     pub(super) fn note_users_file(&mut self) {
         let current = values_of(&self.core.config, &self.access.users);
         self.note_file_values(&current, |key| matches!(Subject::of(key), Subject::User(_)));
+        self.publish_settings();
     }
 
     /// Records what `CONFIG REWRITE` has written, so that the next start does not take it for an
@@ -184,6 +239,7 @@ impl Executor {
                 (has_users || Subject::of(key) == Subject::Directive)
                     && written.value(key) == current.value(key)
             });
+            self.publish_settings();
         }
     }
 
@@ -205,12 +261,11 @@ impl Executor {
             );
         }
         files.trim();
-        shared.publish();
     }
 }
 
-/// Replaces the entries whose values in the configuration files have changed since the last start.
-fn take_edits(state: &mut State, files: &Map, now_ms: u64) {
+/// Replaces the entries whose values in the configuration files have changed since they were read.
+fn take_edits(state: &mut State, files: &Map, is_witness: bool, now_ms: u64) {
     let edited = state
         .map
         .keys()
@@ -227,6 +282,10 @@ fn take_edits(state: &mut State, files: &Map, now_ms: u64) {
                 "The configuration has no password, but the replicated one remains in force. To \
                  remove it, run ACL SETUSER default nopass"
             );
+        } else if is_witness && key.starts_with(b"maxmemory") {
+            // A limit that suits a node without data would make the data nodes evict theirs.
+            let name = String::from_utf8_lossy(&key);
+            info!("'{name}' was edited on a witness, which does not change the replicated value");
         } else if value.as_ref() != old {
             let name = String::from_utf8_lossy(&key);
             info!("'{name}' was edited in the configuration, and now applies to all nodes");

@@ -151,26 +151,29 @@ fn only_local_changes_work_without_a_quorum() {
 #[test]
 fn only_an_edited_file_overrides_the_replicated_value() {
     let mut cluster = Cluster::new().common("maxmemory 1g");
-    let all @ [a, _, witness] = cluster.add_durable_server();
+    let all @ [a, b, witness] = cluster.add_durable_server();
     check(
         &cluster,
-        &[witness],
+        &[b],
         "CONFIG SET maxmemory 2g; CONFIG REWRITE",
         "OK",
     );
     check(&cluster, &[a], "CONFIG SET maxmemory 3g", "OK");
     // The test kit replaces the file at each start, so repeat what the rewrite has written.
     for (file, expected) in [("2g", "3000000000"), ("4g", "4000000000")] {
-        cluster.configure(witness, &format!("maxmemory {file}"));
-        restart(&mut cluster, &[witness]);
+        cluster.configure(b, &format!("maxmemory {file}"));
+        restart(&mut cluster, &[b]);
         wait(&mut cluster, &all, "CONFIG GET maxmemory", expected);
     }
 
     let users = cluster.dir().join("users.acl");
     fs::write(&users, "").unwrap();
     cluster.configure(witness, &format!("aclfile {}", users.display()));
+    // A witness's own memory limit must not make the data nodes evict.
+    cluster.configure(witness, "maxmemory 64m");
     restart(&mut cluster, &[witness]);
     cluster.wait_answers(witness);
+    check(&cluster, &all, "CONFIG GET maxmemory", "4000000000");
     fs::write(&users, "user shop on >one").unwrap();
     check(&cluster, &[witness], "ACL LOAD", "OK");
     check(&cluster, &all, "AUTH shop one", "OK");
@@ -180,6 +183,19 @@ fn only_an_edited_file_overrides_the_replicated_value() {
     fs::write(&users, "").unwrap();
     restart(&mut cluster, &[witness]);
     wait(&mut cluster, &all, "AUTH shop two", "WRONGPASS");
+
+    // An edit does not undo a later command.
+    fs::write(&users, "user shop on >three").unwrap();
+    check(&cluster, &[witness], "ACL SETUSER shop on >four", "OK");
+    restart(&mut cluster, &[witness]);
+    cluster.wait_answers(witness);
+    check(&cluster, &all, "AUTH shop three", "WRONGPASS");
+
+    // Loading a file that lacks the default user does not remove the password.
+    check(&cluster, &[witness], "ACL SETUSER default >secret", "OK");
+    check(&cluster, &[witness], "AUTH secret; ACL LOAD", "OK");
+    wait(&mut cluster, &all, "AUTH shop three", "OK");
+    check(&cluster, &all, "GET k", "NOAUTH");
 }
 
 #[test]
