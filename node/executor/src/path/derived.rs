@@ -255,7 +255,9 @@ impl Executor {
             return false;
         };
         let target = || self.core.engine.derived_target((entry.spec, argv), c.db);
-        c.waits_since_ms == Some(*since_ms) && target().is_some_and(|it| it != *pinned)
+        // If the name is gone but the index is not, an alias was deleted.
+        let remains = || self.core.engine.catalog.iter().any(|it| it.1 == *pinned);
+        c.waits_since_ms == Some(*since_ms) && target().map_or_else(remains, |it| it != *pinned)
     }
 
     /// Whether a command needs a search index that is not up to date. For `EXEC`, checks each

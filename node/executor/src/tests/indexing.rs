@@ -120,6 +120,17 @@ fn a_drop_in_batches_does_not_follow_its_alias_to_another_index() {
 }
 
 #[test]
+fn a_drop_in_batches_fails_if_its_alias_is_deleted() {
+    let (mut t, [id, other, _]) = with_index("TAG");
+    ask(&mut t, id, "FT.ALIASADD a i\n");
+    fill(&mut t, id, "");
+    t.send(id, "FT._DROPINDEXIFX a DD\n");
+    assert_eq!(ask(&mut t, other, "FT.ALIASDEL a\n").0, "+OK\n");
+    settle(&mut t);
+    assert!(t.read(id).contains("its alias was redefined"));
+}
+
+#[test]
 fn a_script_can_query_right_after_a_bulk_write() {
     let (mut t, [id, other, _]) = with_index(GRAPH);
     t.send(id, &format!("MULTI\n{}EXEC\n", writes(0..2000)));

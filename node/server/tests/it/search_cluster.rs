@@ -217,6 +217,22 @@ fn a_large_index_is_dropped_with_its_documents_in_batches() {
         let stats = owner.info("commandstats", "cmdstat_ft.dropindex").unwrap();
         let calls: u32 = stats.split(['=', ',']).nth(1).unwrap().parse().unwrap();
         assert!(calls >= 8, "{stats}");
+
+        // Once the deletion has begun, a change of the alias does not affect it.
+        c.ok("FT.CREATE other PREFIX 1 other: SCHEMA price NUMERIC");
+        for change in ["FT._ALIASDELIFX alias", "FT.ALIASUPDATE alias other"] {
+            c.ok(CREATE);
+            c.ok("FT.ALIASADD alias items");
+            let more = more.replace("1000", "3000");
+            say(&mut owner, &format!("EVAL {more} 1 item:{{b}}:"));
+            c.send(&[b"FT._DROPINDEXIFX", b"alias", b"DD"])
+                .expect("sent");
+            assert!((0..1_000_000).any(|_| owner.ask("DBSIZE") != "3001"));
+            owner.ok(change);
+            assert_eq!(words(&c.receive().expect("a reply")), "OK");
+            assert_eq!(owner.ask("DBSIZE"), "1");
+            assert_eq!(say(&mut c, "FT._LIST"), "other");
+        }
     }
 }
 

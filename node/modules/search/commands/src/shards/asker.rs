@@ -53,6 +53,8 @@ struct Coordinator {
     missing: Option<String>,
     /// Whether a round that modifies data has been started.
     has_written: bool,
+    /// The [`ShardResponse::subject`] of the index whose documents are being deleted.
+    emptied: Option<u64>,
     /// The lowest number of documents that the shards have reported during a deletion.
     undeleted: u64,
     /// The saved reply of an applied change.
@@ -133,6 +135,7 @@ impl Coordinator {
             newest: Version::default(),
             missing: None,
             has_written: false,
+            emptied: None,
             undeleted: u64::MAX,
             reply: Vec::new(),
         }
@@ -235,16 +238,13 @@ impl Coordinator {
             return Ok(());
         }
         let mut bodies = pieces.iter().filter(|it| !it.body.is_empty());
-        let change = Task::Change(self.newest, self.manner.random);
+        let change = Task::Change(self.newest, self.manner.random, self.emptied);
         match (task, self.command) {
             (Task::Read(_), Some((_, class))) => {
                 return self.merge(engine, call, class, pieces, missing);
             }
             (Task::Check, Some((it, _))) if deletes_documents(&it.spec, &self.words()) => {
-                self.ask(Task::Delete(pieces.first().map(|it| Batch {
-                    limit: DROPPED_BATCH as u64,
-                    subject: it.subject,
-                })));
+                self.begin_deletion(&pieces);
             }
             (Task::Delete(Some(batch)), _) if bodies.clone().next().is_some() => {
                 let left = bodies.try_fold(0, |sum: u64, it| {
@@ -284,6 +284,20 @@ impl Coordinator {
             },
         }
         Ok(())
+    }
+
+    /// Starts a deletion. An alias is resolved only once, even if the command restarts, so that all
+    /// rounds act on the same index.
+    fn begin_deletion(&mut self, checks: &[ShardResponse]) {
+        if self.emptied.is_none() {
+            self.emptied = checks.first().map(|it| it.subject);
+            if let Some(named) = checks.iter().find(|it| !it.body.is_empty()) {
+                self.argv[1].clone_from(&named.body);
+            }
+        }
+        let limit = DROPPED_BATCH as u64;
+        let batch = self.emptied.map(|subject| Batch { limit, subject });
+        self.ask(Task::Delete(batch));
     }
 
     /// Starts the next round of a deletion, after the shards have reported `left` documents.

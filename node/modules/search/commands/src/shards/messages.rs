@@ -15,13 +15,16 @@ const FORMAT: u8 = 1;
 pub(super) enum Task {
     /// Execute the shard's part of a query, using the coordinating node's default dialect.
     Read(u64),
-    /// Only run the checks that precede a change.
+    /// Only run the checks that precede a change. For a command that deletes documents, the
+    /// response body is the index's own name. It is empty on older nodes.
     Check,
     /// Delete the documents of the index, or one batch of them. If some may remain, the response
     /// body is the size of the index. Otherwise it is empty.
     Delete(Option<Batch>),
     /// Execute the change with this id, if the shard owns slot 0 and has at least this version.
-    Change(Version, u64),
+    /// After a deletion, the last field is the [`ShardResponse::subject`] that the index must still
+    /// have. It is encoded at the end of the note, where older nodes ignore it.
+    Change(Version, u64, Option<u64>),
     /// Send the shard's definitions if they have at least this version. With the default (lowest)
     /// version, shards without slots are queried too.
     Fetch(Version),
@@ -71,7 +74,7 @@ impl Note {
             }
             Task::Check => out.byte(1),
             Task::Delete(_) => out.byte(2),
-            Task::Change(version, change) => {
+            Task::Change(version, change, _) => {
                 out.byte(3);
                 version.write(&mut out);
                 out.number(*change);
@@ -91,6 +94,8 @@ impl Note {
         if let Task::Delete(Some(batch)) = task {
             out.number(batch.limit);
             out.number(batch.subject);
+        } else if let Task::Change(_, _, Some(subject)) = task {
+            out.number(*subject);
         }
         out.0
     }
@@ -101,7 +106,7 @@ impl Note {
             [FORMAT, 0] => Task::Read(from.number()?),
             [FORMAT, 1] => Task::Check,
             [FORMAT, 2] => Task::Delete(None),
-            [FORMAT, 3] => Task::Change(Version::read(from)?, from.number()?),
+            [FORMAT, 3] => Task::Change(Version::read(from)?, from.number()?, None),
             [FORMAT, 4] => Task::Fetch(Version::read(from)?),
             [FORMAT, 5] => Task::Install(from.bytes()?.to_vec(), from.flag()?),
             _ => return Err(UNREADABLE.into()),
@@ -112,6 +117,10 @@ impl Note {
         {
             let (limit, subject) = (from.number()?, from.number()?);
             *batch = Some(Batch { limit, subject });
+        } else if let Task::Change(_, _, subject) = &mut task
+            && !from.rest().is_empty()
+        {
+            *subject = Some(from.number()?);
         }
         Ok(Note {
             task,

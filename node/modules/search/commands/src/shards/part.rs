@@ -178,15 +178,14 @@ fn carry_out(
             let index = Definitions::of(engine, call.db).resolve(call.arg(1));
             match (index.filter(|_| deletes), task) {
                 (Some(index), Task::Delete(batch)) => delete(engine, call, &index, batch),
-                (Some(index), _) => {
-                    indexes::documents_of(engine, call, &index, 0).map(|_| Vec::new())
-                }
+                (Some(index), _) => indexes::documents_of(engine, call, &index, 0).map(|_| index),
+                // `Task::Change` reports a missing index.
                 (None, _) => Ok(Vec::new()),
             }
         }
-        (Task::Change(version, number), Some(Class::Change)) => {
+        (Task::Change(version, number, emptied), Some(Class::Change)) => {
             match decides && Version::of(engine, call.db) >= version {
-                true => change(engine, call, command, number),
+                true => change(engine, call, command, number, emptied),
                 false => Ok(Vec::new()),
             }
         }
@@ -255,12 +254,13 @@ fn reply_of(
 }
 
 /// Executes a definition change. The returned body contains the client's reply, followed by the new
-/// definitions.
+/// definitions. `emptied` is the subject of the index whose documents have been deleted, if any.
 fn change(
     engine: &mut Engine,
     call: &mut Call<'_>,
     command: &Command,
     number: u64,
+    emptied: Option<u64>,
 ) -> Result<Vec<u8>, CmdError> {
     require_own_database(&command.spec, call)?;
     let (history, argv) = (History::of(engine, call.db), call.argv);
@@ -268,6 +268,9 @@ fn change(
     // recorded reply.
     let reply = if let Some(reply) = history.reply_to(number) {
         reply.to_vec()
+    } else if emptied.is_some_and(|it| ![it, 0].contains(&subject(engine, call))) {
+        // A subject of 0 means that the index is gone, which the command itself handles.
+        return Err(REDEFINED);
     } else if deletes_documents(&command.spec, argv) {
         reply_of(
             engine,
