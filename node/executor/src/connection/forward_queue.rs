@@ -54,6 +54,8 @@ pub(crate) struct Command {
     pub(crate) is_silent: bool,
     /// The client caches the result and expects invalidations (`CLIENT TRACKING`).
     pub(crate) is_cached: bool,
+    /// The hashes of the cached scripts to send ahead of the command.
+    pub(crate) scripts: Box<[[u8; 20]]>,
     /// The database that becomes selected if the command succeeds.
     pub(crate) selects: Option<u16>,
     /// The slot of the command's keys. `None` sends the command to the primary of this node's

@@ -10,8 +10,9 @@
 //! 2. On a new link, a node sends all its scripts before any command. The new primary thus has them
 //!    before the next `EVALSHA`, even if it has just started.
 //!
-//! Cluster nodes exchange no scripts. Instead, a node caches the scripts that it forwards, and
-//! forwards an `EVALSHA` of a cached script as `EVAL`.
+//! Cluster nodes do not sync their caches. Instead, a node caches the scripts that it forwards, and
+//! forwards an `EVALSHA` of a cached script as `EVAL`, which every version understands. If the
+//! client cannot call `EVAL`, the command stays as it is, and a script frame precedes it.
 //!
 //! The payload of a script frame:
 //!
@@ -21,7 +22,8 @@
 
 use super::frames::{self, Invalid, Kind, NO_CLIENT};
 use super::links::Forwarding;
-use crate::connection::forwarded_client::LinkId;
+use crate::connection::forwarded_client::{LinkId, Session};
+use crate::core::Core;
 use crate::scripts::{Cache, Change, Scripts, sha_of};
 use crate::table::Entry;
 use holdfast_script::sha1;
@@ -37,11 +39,12 @@ pub(super) enum Sharing {
     Current,
 }
 
-fn put_script(out: &mut Vec<u8>, cache: &Cache, sha: &[u8; 20]) {
+/// Writes a script frame. A script that is sent for a client's command is never pinned.
+pub(super) fn put_script(out: &mut Vec<u8>, session: Session, cache: &Cache, sha: &[u8; 20]) {
     // The script may have been evicted or flushed in the same turn.
     if let Some(body) = cache.body(sha) {
-        frames::put(out, Kind::Script, NO_CLIENT, |out| {
-            out.push(cache.is_pinned(sha).into());
+        frames::put(out, Kind::Script, session, |out| {
+            out.push((session == NO_CLIENT && cache.is_pinned(sha)).into());
             out.extend_from_slice(sha);
             out.extend_from_slice(body);
         });
@@ -61,13 +64,15 @@ impl Forwarding {
                     port.scripts = Sharing::Current;
                     frames::put_number(&mut port.out, Kind::ShareScripts, NO_CLIENT, 0);
                     for sha in cache.by_last_use() {
-                        put_script(&mut port.out, cache, &sha);
+                        put_script(&mut port.out, NO_CLIENT, cache, &sha);
                     }
                 }
                 Sharing::Current => {
                     for change in &changes {
                         match (change, link) {
-                            (Change::Script(sha), _) => put_script(&mut port.out, cache, sha),
+                            (Change::Script(sha), _) => {
+                                put_script(&mut port.out, NO_CLIENT, cache, sha)
+                            }
                             (Change::Flush, LinkId::Accepted(_)) => {
                                 frames::put_number(&mut port.out, Kind::FlushScripts, NO_CLIENT, 0);
                             }
@@ -94,17 +99,26 @@ impl Forwarding {
     /// Caches the script of a forwarded `EVAL` or `SCRIPT LOAD`, so that the client's `EVALSHA`
     /// still works after a failover or slot move. Only needed if the primary does not share its
     /// scripts, because it is a cluster node or runs an older version.
-    pub(crate) fn keep_forwarded_script(&self, cache: &mut Cache, entry: &Entry, argv: &[&[u8]]) {
-        if self.primary_shares_scripts {
+    pub(crate) fn keep_forwarded_script(
+        &self,
+        core: &mut Core,
+        scripts: &mut Scripts,
+        entry: &Entry,
+        argv: &[&[u8]],
+    ) {
+        // A paused script holds the interpreter.
+        if self.primary_shares_scripts || scripts.is_paused() {
             return;
         }
+        // A script that does not compile is not cached. The executing node reports the error.
+        let mut keep = |body: &[u8], pinned| drop(scripts.known(core, sha1(body), body, pinned));
         match (&entry.full_name[..], argv) {
-            ("eval" | "eval_ro", [_, body, ..]) => cache.store(sha1(body), body, false, false),
-            ("script|load", [_, _, body]) => cache.store(sha1(body), body, true, false),
+            ("eval" | "eval_ro", [_, body, ..]) => keep(body, false),
+            ("script|load", [_, _, body]) => keep(body, true),
             // Mark the script as used, so that it is not evicted.
             ("evalsha" | "evalsha_ro", [_, sha, ..]) => {
                 if let Some(sha) = sha_of(sha) {
-                    cache.find(&sha);
+                    scripts.cache.find(&sha);
                 }
             }
             _ => {}

@@ -5,6 +5,7 @@ use super::frames::{Choices, Kind};
 use super::links::{Forwarding, next_destination};
 use super::placement::{advances_cursor, may_write, waits_at_stream_end};
 use super::relay::forget_answers;
+use super::scripts::put_script;
 use crate::connection::forward_queue::{Chosen, Command, ForwardQueue, LOST, Opened};
 use crate::connection::forwarded_client::{End, Session};
 use crate::connection::side::Side;
@@ -24,32 +25,41 @@ use smallvec::SmallVec;
 /// of the connection. A client that half-closes right after the command still gets its reply.
 const ABANDONED_MS: u64 = 100;
 
-/// Encodes a command for forwarding. `EVALSHA` becomes `EVAL` if the script is in `scripts`, since
-/// the other node may not have it.
-fn write_command(out: &mut Vec<u8>, argv: &[&[u8]], scripts: Option<&Cache>) {
-    let is_named = |name: &[u8]| argv[0].eq_ignore_ascii_case(name);
-    let name = match argv {
-        [_, _, ..] if is_named(b"evalsha") => Some(&b"EVAL"[..]),
-        [_, _, ..] if is_named(b"evalsha_ro") => Some(&b"EVAL_RO"[..]),
+/// Encodes a command for forwarding. In a cluster, the other node may not have the script of an
+/// `EVALSHA`, so the command becomes `EVAL`. If the client cannot call that, returns the hash of
+/// the script to send ahead instead.
+fn write_command(
+    out: &mut Vec<u8>,
+    core: &Core,
+    (scripts, access): (&Scripts, &Access),
+    id: ConnId,
+    (entry, argv): (Option<&Entry>, &[&[u8]]),
+) -> Option<[u8; 20]> {
+    let name = match entry.map(|it| it.spec.name) {
+        _ if core.settings.mode.is_durable_server() => None,
+        Some("evalsha") => Some("eval"),
+        Some("evalsha_ro") => Some("eval_ro"),
         _ => None,
     };
-    let body = name.and_then(|_| scripts?.body(&sha_of(argv[1])?));
-    match name.zip(body) {
-        Some((name, body)) => {
-            let argv: SmallVec<[&[u8]; 16]> = [name, body]
-                .into_iter()
-                .chain(argv[2..].iter().copied())
-                .collect();
-            write::command(out, &argv);
+    let sha = name.and_then(|_| sha_of(argv.get(1)?));
+    if let Some((name, body)) = name.zip(sha.and_then(|it| scripts.cache.body(&it))) {
+        let mut eval = SmallVec::<[&[u8]; 16]>::from_slice(argv);
+        (eval[0], eval[1]) = (name.as_bytes(), body);
+        let entry = core.table.find(&eval).filter(|it| it.spec.name == name);
+        if entry.is_some_and(|it| access.would_permit(core, id, it, &eval)) {
+            write::command(out, &eval);
+            return None;
         }
-        None => write::command(out, argv),
     }
+    write::command(out, argv);
+    sha
 }
 
 /// Writes the frames for the first `upto` commands of a client's queue, except those already sent.
 fn write_commands(
     out: &mut Vec<u8>,
     passed: &mut ForwardQueue,
+    cache: &Cache,
     upto: usize,
     (to, session): (Option<NodeId>, Session),
     durability: DurabilityChoice,
@@ -57,6 +67,7 @@ fn write_commands(
 ) {
     let mut from = passed.start + passed.sent_bytes;
     let mut at = from;
+    let mut last_scripts: &[[u8; 20]] = &[];
     for command in passed.queue.range(passed.sent..upto) {
         if command.writes {
             let is_async = durability == DurabilityChoice::Async;
@@ -65,6 +76,14 @@ fn write_commands(
             // suppressed. In that case `CLIENT REPLY ON` must still report the loss.
             if *last_write == LOST && !command.is_silent {
                 *last_write = JournalPos(0);
+            }
+        }
+        if !command.scripts.is_empty() && *command.scripts != *last_scripts {
+            frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
+            from = at;
+            last_scripts = &command.scripts;
+            for sha in last_scripts {
+                put_script(out, session, cache, sha);
             }
         }
         if command.is_exec {
@@ -106,7 +125,7 @@ impl Forwarding {
     pub(crate) fn keep_command(
         &mut self,
         core: &mut Core,
-        scripts: &Scripts,
+        (scripts, access): (&Scripts, &Access),
         id: ConnId,
         (entry, argv): (&'static Entry, &[&[u8]]),
         slot: Option<u16>,
@@ -154,15 +173,20 @@ impl Forwarding {
         };
         passed.publishes_at_primary |= says || runs_script;
         let before = passed.bytes.len();
-        // In a cluster, the other node may not have the script, so pass the local cache to turn
-        // `EVALSHA` into `EVAL`. The nodes of a durable server share their scripts and do not need
-        // this.
-        let scripts = (!core.settings.mode.is_durable_server()).then_some(&scripts.cache);
+        let (mut bytes, mut ahead) = (std::mem::take(&mut passed.bytes), Vec::new());
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-            write_command(&mut passed.bytes, &argv, scripts);
+            let command = (core.table.find(&argv), &argv[..]);
+            let sha = write_command(&mut bytes, core, (scripts, access), id, command);
+            ahead.extend(sha);
         }
-        write_command(&mut passed.bytes, argv, scripts);
+        let sha = write_command(&mut bytes, core, (scripts, access), id, (Some(entry), argv));
+        ahead.extend(sha);
+        ahead.dedup();
+        let Some(passed) = core.conns[id].forward_queue_mut() else {
+            return;
+        };
+        passed.bytes = bytes;
         if passed.sent == passed.queue.len() {
             passed.unsent_since_ms = now_ms;
         }
@@ -179,6 +203,7 @@ impl Forwarding {
             losses: 0,
             is_silent,
             is_cached: is_tracking && (is_exec || runs_script || !writes || !read.is_empty()),
+            scripts: ahead.into(),
             selects: queue.map(|multi| multi.db).filter(|next| *next != db),
             slot,
             behind: None,
@@ -206,6 +231,7 @@ impl Forwarding {
     pub(crate) fn send_forwarded(
         &mut self,
         core: &mut Core,
+        cache: &Cache,
         access: &Access,
         migrate: &ExecMigrations,
         id: ConnId,
@@ -309,6 +335,7 @@ impl Forwarding {
         write_commands(
             out,
             passed,
+            cache,
             upto,
             (to, session),
             chosen.durability,

@@ -394,7 +394,7 @@ impl Executor {
 
     fn note_forwarded_script(&mut self, entry: &Entry, argv: &[&[u8]]) {
         if entry.spec.group == Group::Scripting {
-            (self.forwarding).keep_forwarded_script(&mut self.scripts.cache, entry, argv);
+            (self.forwarding).keep_forwarded_script(&mut self.core, &mut self.scripts, entry, argv);
         }
     }
 
@@ -427,7 +427,7 @@ impl Executor {
         self.note_forwarded_script(entry, argv);
         self.forwarding.keep_command(
             &mut self.core,
-            &self.scripts,
+            (&self.scripts, &self.access),
             id,
             (entry, argv),
             slot,

@@ -49,8 +49,13 @@ impl Executor {
         let asks = self.core.forwards_commands() && self.listeners.channels.may_match_events();
         self.forwarding.ask_for_events(asks);
         for id in self.forwarding.take_listed() {
-            self.forwarding
-                .send_forwarded(&mut self.core, &self.access, &self.migrate, id);
+            self.forwarding.send_forwarded(
+                &mut self.core,
+                &self.scripts.cache,
+                &self.access,
+                &self.migrate,
+                id,
+            );
         }
         self.forwarding.send();
     }
@@ -210,6 +215,7 @@ impl Executor {
                         frames::number(rest) == 1,
                     );
                 }
+                (Some(Kind::Script), Some(_)) => on_script(&mut self.scripts, link, rest)?,
                 // The remaining frame kinds apply only to a durable server. In a cluster, each node
                 // has its own scripts, subscribers and clients.
                 _ if !self.core.settings.mode.is_durable_server() => {}

@@ -273,6 +273,34 @@ fn a_script_sent_once_runs_on_every_primary_of_a_cluster() {
     }
 }
 
+#[test]
+fn a_forwarded_evalsha_does_not_need_eval() {
+    let mut cluster = Cluster::new()
+        .common("cluster-pass-on yes")
+        .common("rename-command eval_ro hidden");
+    let (shards, witness) = cluster.add_durable_shards(1);
+    let mut c = cluster.client(witness);
+    assert!(c.error("EVAL ( 1 b").contains("Error compiling"));
+    assert_eq!(
+        words(&c.run("SCRIPT EXISTS 28ed3a797da3c48c309a4ef792147f3c56cfec40")),
+        "0"
+    );
+
+    let [one, two, three] = [1, 2, 3].map(|n| c.ask(&format!("SCRIPT LOAD return({n})")));
+    for node in shards[0].into_iter().chain([witness]) {
+        cluster
+            .client(node)
+            .ok("ACL SETUSER app on >p ~* +@all -eval");
+    }
+    c.ok("AUTH app p");
+    assert_eq!(c.ask(&format!("EVALSHA {one} 1 b")), "1");
+    assert_eq!(c.ask(&format!("EVALSHA_RO {two} 1 b")), "2");
+    c.ok("MULTI");
+    c.run(&format!("EVALSHA {three} 1 b"));
+    assert_eq!(words(&c.run("EXEC")), "3");
+    assert!(c.error("EVAL return(1) 1 b").starts_with("NOPERM"));
+}
+
 /// With forwarding, every node must serve keys of every shard. Key `b` hashes to slot 3300 and `a`
 /// to slot 15495.
 #[test]
