@@ -3,11 +3,11 @@
 //! An executor that is indexing never sleeps. If no core is idle, a thread that it wakes, such as
 //! the control thread or a local client, can then wait for the next scheduler tick.
 
-/// A longer yield shows that a CPU-bound thread has taken the core for a whole time slice.
-const BRIEF_US_MAX: u64 = 1000;
-/// After such a yield, there is none for this multiple of its duration. Otherwise the executor
-/// would get only one turn per time slice of that thread.
-const BACKOFF_FACTOR: u64 = 8;
+/// Yields take at most one part in this many of the elapsed time. Without a limit, the executor
+/// would get only one turn per time slice of the other threads.
+const SHARE_DIVISOR: u64 = 20;
+/// The unused share of this much time is saved up, so that brief yields can follow each other.
+const SAVED_US_MAX: u64 = 20_000;
 
 #[derive(Default)]
 pub(super) struct Yielding {
@@ -15,15 +15,16 @@ pub(super) struct Yielding {
 }
 
 impl Yielding {
-    /// Lets other runnable threads go first, unless that has recently taken long.
+    /// Lets other runnable threads go first, unless yields have used up their share of the time.
     pub fn offer_core(&mut self, mut mono_us: impl FnMut() -> u64) {
         let began_us = mono_us();
         if began_us >= self.not_before_us {
             std::thread::yield_now();
             let took_us = mono_us().saturating_sub(began_us);
-            if took_us > BRIEF_US_MAX {
-                self.not_before_us = began_us + took_us * (1 + BACKOFF_FACTOR);
-            }
+            let from_us = self
+                .not_before_us
+                .max(began_us.saturating_sub(SAVED_US_MAX));
+            self.not_before_us = from_us + took_us * SHARE_DIVISOR;
         }
     }
 }
@@ -33,15 +34,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_yield_suspends_yielding() {
-        let mut yielding = Yielding::default();
-        let mut yields = |began_us, ended_us| {
-            let mut times = vec![ended_us, began_us];
-            yielding.offer_core(|| times.pop().unwrap());
-            times.is_empty()
-        };
-        assert!(yields(0, 500) && yields(1000, 5000));
-        assert!(!yields(30_000, 30_001));
-        assert!(yields(40_000, 40_001));
+    fn yields_of_any_length_take_a_small_share_of_the_time() {
+        for yield_us in [50, 900, 4000, 50_000] {
+            let mut yielding = Yielding::default();
+            let (mut now_us, mut lost_us) = (60_000_000, 0);
+            while now_us < 70_000_000 {
+                let mut times = vec![now_us + yield_us, now_us];
+                yielding.offer_core(|| times.pop().unwrap());
+                let took_us = if times.is_empty() { yield_us } else { 0 };
+                lost_us += took_us;
+                now_us += took_us + 500;
+            }
+            assert!(
+                (400_000..600_000).contains(&lost_us),
+                "{yield_us}: {lost_us}"
+            );
+        }
     }
 }
