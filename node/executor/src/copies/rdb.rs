@@ -135,13 +135,13 @@ impl Executor {
             return Err(crate::texts::LOADING.into());
         }
         self.flush_effects();
-        let for_followers = request.send.is_some();
+        let (for_followers, is_log_base) = (request.send.is_some(), request.is_log_base);
         let out = self
             .core
             .host
             .create_rdb(request)
             .map_err(|e| e.to_string())?;
-        let writer = self.begin_rdb(version, keys == Keys::None, for_followers);
+        let writer = self.begin_rdb(version, keys == Keys::None, for_followers, is_log_base);
         Ok(self.persist.begin_saving(&mut self.core, out, writer, keys))
     }
 
@@ -151,6 +151,7 @@ impl Executor {
         version: RdbVersion,
         without_keys: bool,
         for_followers: bool,
+        is_log_base: bool,
     ) -> RdbWriter {
         let compress = self.core.config.yes("rdbcompression");
         let mut writer = RdbWriter::with_compression(version, compress);
@@ -158,7 +159,7 @@ impl Executor {
         number("redis-bits", u64::from(usize::BITS));
         number("ctime", self.core.now.unix_us / 1_000_000);
         number("used-mem", self.core.host.memory().0);
-        number("aof-base", 0);
+        number("aof-base", is_log_base.into());
         writer.aux("valkey-ver", crate::COMPATIBLE_VALKEY_VERSION.as_bytes());
         if !without_keys {
             write_provenance(&self.core, &mut writer);

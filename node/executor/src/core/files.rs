@@ -21,6 +21,8 @@ pub struct SaveRequest {
     pub checksum: bool,
     /// Whether to sync while writing, which keeps the final sync short.
     pub incremental_sync: bool,
+    /// Whether the file is the base of an append-only file.
+    pub is_log_base: bool,
     /// Write commands that recreate the data, instead of the RDB format.
     pub as_commands: bool,
     /// Start the commands with a timestamp.

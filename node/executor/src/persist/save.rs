@@ -284,6 +284,7 @@ impl Persistence {
         SaveRequest {
             temporary,
             path,
+            is_log_base: false,
             as_commands: false,
             notes_time: false,
             send: None,

@@ -104,6 +104,7 @@ impl Followers {
             temporary,
             checksum: core.config.yes("rdbchecksum"),
             incremental_sync: false,
+            is_log_base: false,
             as_commands: false,
             notes_time: false,
             send: Some(framing),

@@ -616,6 +616,7 @@ mod tests {
             temporary: dir.path().join("temp.rdb"),
             checksum: true,
             incremental_sync: true,
+            is_log_base: false,
             as_commands: false,
             notes_time: false,
             send: None,

@@ -167,10 +167,14 @@ fn restore_refuses_an_rdb_file_that_lacks_logged_writes() {
     succeeds(named, &["Warning", "may lack writes"]);
     assert_eq!(target.ask("GET balance"), "10");
 
-    // `valkey-cli --rdb -` cannot remove the EOF marker from its output.
+    // `valkey-cli --rdb -` cannot remove the EOF marker from its output. The header identifies a
+    // base file under any name.
     let piped = cluster.dir().join("piped.rdb");
     fs::write(&piped, [&parts[0][..], &[b'a'; 40]].concat()).expect("written");
-    succeeds(restore(port, &[&piped], &["--replace"]), &["restored: 1 "]);
+    succeeds(
+        restore(port, &[&piped], &["--replace"]),
+        &["restored: 1 ", "only the base"],
+    );
 }
 
 #[test]

@@ -333,6 +333,7 @@ pub(crate) fn base_request(
         checksum: core.config.yes("rdbchecksum"),
         incremental_sync: core.config.yes("aof-rewrite-incremental-fsync"),
         send: None,
+        is_log_base: true,
         as_commands: !is_rdb,
         notes_time: core.settings.log_notes_time,
     }
