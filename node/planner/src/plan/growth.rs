@@ -54,15 +54,15 @@ fn join(matched: &Matched<'_>, wanted: &Wanted<'_>) -> Result<Next, String> {
     let cluster = matched.cluster;
     let member = |node: &Node| wanted.home.and_then(|home| home.member(node.id()));
     let is_missing = |node: &Node| {
-        // A witness that has lost the shard's log is still listed as a member.
-        let report = node
-            .report
-            .as_ref()
-            .filter(|it| !it.is_derived && it.condition == "disk_error");
-        let has_lost_log = report
-            .zip(wanted.home)
-            .is_some_and(|(it, home)| it.log(&home.id).is_none());
-        member(node).is_none() || node.peer.is_witness && has_lost_log
+        let (Some(home), Some(member)) = (wanted.home, member(node)) else {
+            return true;
+        };
+        // The shard still lists a node that crashed before it received its first entry, and a
+        // witness that has lost the log.
+        node.report.as_ref().is_some_and(|it| {
+            let has_failed = node.peer.is_witness && it.condition == "disk_error";
+            !it.is_derived && it.log(&home.id).is_none() && (!member.is_voter || has_failed)
+        })
     };
     let mut nodes = wanted.nodes.iter();
     let absent = nodes.find(|node| is_missing(node) && !node.answers());

@@ -91,7 +91,7 @@ impl<'a> Wanted<'a> {
     }
 
     /// Like [`Wanted::primary`], but also requires all listed nodes to be ready voters. With
-    /// `may_be_down`, members that do not answer are exempt.
+    /// `may_be_down`, voters that do not answer are exempt.
     pub fn complete(
         &self,
         cluster: &'a Cluster,
@@ -104,7 +104,7 @@ impl<'a> Wanted<'a> {
         for node in &self.nodes {
             let (id, name) = (node.id(), &node.name);
             match (node.answers(), home.member(id)) {
-                (false, Some(_)) if may_be_down => {}
+                (false, Some(member)) if may_be_down && member.is_voter => {}
                 (false, _) => return Err(cluster.silence(name)),
                 (true, None) => return Err(format!("{name} has not joined its shard")),
                 // A node that is alone in a shard without slots reports that it is joining.

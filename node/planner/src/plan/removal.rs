@@ -183,11 +183,14 @@ fn stray(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
             Ok(Next::Done)
         };
     };
-    // Without `is_removed`, the shard may have been lost, and this log may be its last copy.
+    // A witness can miss the end of its shard. Unless other shards serve all slots, however, the
+    // shard may have been lost, and this log may be its last copy.
+    let is_dissolved =
+        |shard: &str| cluster.shard(shard).is_none() && super::slots::all_served(matched).is_ok();
     let stale = report
         .logs
         .iter()
-        .find(|log| log.is_removed && node.peer.is_witness);
+        .find(|log| node.peer.is_witness && (log.is_removed || is_dissolved(&log.shard)));
     if let Some(log) = stale {
         return Ok(Next::Do(Step::Leave {
             witness: id,

@@ -138,6 +138,37 @@ fn a_node_is_removed_after_its_replacement_votes() {
 }
 
 #[test]
+fn a_join_that_only_the_shard_remembers_is_repeated() {
+    let copying = World::cluster(&TWO).with("a1", |it| it.logs[0].members[1].is_voter = false);
+    let next = |world: &World| next_step(&declared(&TWO), &world.observe());
+    assert!(matches!(next(&copying), Next::Wait(_)));
+    let restarted = copying.with("b1", |it| it.logs.clear());
+    let (node, primary) = ("b1".into(), "a1".into());
+    assert_eq!(next(&restarted), Next::Do(Step::Join { node, primary }));
+}
+
+#[test]
+fn an_orphaned_witness_log_is_deleted_only_if_all_slots_are_served() {
+    let orphan = World::cluster(&TWO).observe().shards[1].log.clone();
+    let world = World::cluster(&TWO[..1]).with("w1", |it| {
+        it.logs.push(orphan);
+        it.logs[1].is_serving = false;
+    });
+    let lines = |world: &World| plan(&declared(&TWO[..1]), &world.observe());
+    assert_eq!(lines(&world), ["remove the witness w1 from shard s-a2"]);
+    let lost = world.with("a1", |it| it.logs[0].slots = vec![(0, 8191)]);
+    assert_eq!(lines(&lost), ["wait: 8192 slots have no owner"]);
+}
+
+#[test]
+fn a_silent_learner_does_not_replace_a_voter() {
+    let world = World::cluster(&["a1 b1 b2 w1"]).without("b1 b2");
+    let world = world.with("a1", |it| it.logs[0].members[2].is_voter = false);
+    let next = next_step(&declared(&["a1 b2 w1"]), &world.observe());
+    assert!(matches!(next, Next::Wait(_)), "{next:?}");
+}
+
+#[test]
 fn unsafe_shapes_change_nothing() {
     let two = || World::cluster(&TWO).with_empty("a3 b3 a4");
     let filled = two().with("a2", |it| {
