@@ -17,10 +17,11 @@ Usage: cargo sim [OPTION]...
   --from N           first seed to run (default 1)
   --soak TIME        run seeds for this duration (90s, 30m, 8h)
   --subject WHAT     log: one replicated log; node: the whole server (default: one seed in three is of the log)
-                     members: a longer server run with shard membership changes (one in ten)
+                     members: a longer server run with shard membership changes (one in 21)
                      plain: the server under durability async, with elections, files and migrations (one in seven)
                      following: a durable shard that replicates and then replaces an external server (one in 17)
                      server: a durable server, with clients that are not cluster-aware (one in seven)
+                     shapes: the planner founds a cluster and takes it through random shapes (one in 21)
   --jobs N           seeds to run in parallel (default: the number of CPUs)
   --planted          inject each known bug in turn, and count the seeds that catch it
   --sample N         inject N of the known bugs in turn, and stop at the first seed that catches each
@@ -86,6 +87,7 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("index_misses_entry", Subject::Server),
     ("query_reads_new_values", Subject::Server),
     ("query_before_commit", Subject::Server),
+    ("silent_nodes_omitted", Subject::Shapes),
 ];
 
 struct Options {
@@ -141,6 +143,7 @@ fn subject(text: &str) -> Option<Subject> {
         "plain" => Some(Subject::Plain),
         "following" => Some(Subject::Following),
         "server" => Some(Subject::Server),
+        "shapes" => Some(Subject::Shapes),
         _ => None,
     }
 }
@@ -235,7 +238,7 @@ pub fn main() -> ExitCode {
     }
     let mut runs: Vec<Run> = options.seeds().map(run_of).collect();
     // Start the long runs first, so that no core is idle at the end.
-    runs.sort_by_key(|run| run.subject != Subject::Members);
+    runs.sort_by_key(|run| !matches!(run.subject, Subject::Members | Subject::Shapes));
     many(runs.into_iter(), options.jobs)
 }
 
@@ -247,6 +250,7 @@ fn name_of(subject: Subject) -> &'static str {
         Subject::Plain => "plain",
         Subject::Following => "following",
         Subject::Server => "server",
+        Subject::Shapes => "shapes",
     }
 }
 

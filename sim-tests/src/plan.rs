@@ -16,6 +16,7 @@ pub use rot::{Rot, Target, When};
 use crate::disk::Faults;
 use crate::rng::Rng;
 use std::fmt;
+use std::ops::Range;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
@@ -31,6 +32,8 @@ pub enum Subject {
     Following,
     /// A durable server whose clients treat it as a standalone server.
     Server,
+    /// A cluster that the planner founds and takes through random shapes.
+    Shapes,
 }
 
 /// How long no other fault is injected before a data node goes down in the disk loss scenario, in
@@ -49,6 +52,7 @@ pub struct Plan {
     /// Duration of the faults and workload in µs, after which all faults are healed.
     pub chaos_us: u64,
     /// Number of shards (1 for [`Subject::Log`], [`Subject::Following`] and [`Subject::Server`]).
+    /// For [`Subject::Shapes`], this and the next two fields only size the pool of machines.
     pub shards: usize,
     /// Whether the third voter of each shard is a witness instead of a data node.
     pub witness: bool,
@@ -94,16 +98,31 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns the number of processes in the cluster. A single witness serves all shards and has
-    /// the last index.
+    /// Returns the number of processes in the cluster.
     pub fn nodes(&self) -> usize {
-        self.shards * self.data_nodes + usize::from(self.witness)
+        self.witness_machines().end
+    }
+
+    pub fn data_machines(&self) -> Range<usize> {
+        0..self.shards * self.data_nodes
+    }
+
+    /// Returns the witnesses' machines. In most subjects, a single witness serves all shards.
+    pub fn witness_machines(&self) -> Range<usize> {
+        let first = self.data_machines().end;
+        match self.subject {
+            Subject::Shapes => first..first + 3,
+            _ => first..first + usize::from(self.witness),
+        }
     }
 
     /// Returns whether cluster nodes forward client commands, so that clients can use any node
     /// (`cluster-pass-on`).
     pub fn forwards_commands(&self) -> bool {
-        let is_cluster = matches!(self.subject, Subject::Node | Subject::Members);
+        let is_cluster = matches!(
+            self.subject,
+            Subject::Node | Subject::Members | Subject::Shapes
+        );
         is_cluster && Rng::new(self.seed).derive("passes on", 0).chance(0.3)
     }
 
@@ -115,7 +134,7 @@ impl Plan {
             Subject::Members | Subject::Server => {
                 Rng::new(self.seed).derive("searches", 0).chance(0.6)
             }
-            Subject::Log | Subject::Plain | Subject::Following => false,
+            Subject::Log | Subject::Plain | Subject::Following | Subject::Shapes => false,
         }
     }
 
@@ -131,6 +150,7 @@ impl Plan {
             Subject::Server if rng.chance(0.25) => (1, false, 3),
             Subject::Server => (1, true, 2),
             Subject::Node | Subject::Members => (2, true, 2),
+            Subject::Shapes => (4, true, 2),
             // An election needs at least three primaries.
             Subject::Plain => (3, false, 3),
         };
@@ -143,6 +163,7 @@ impl Plan {
             Subject::Plain => rng.range(10, 25) * 1_000_000,
             Subject::Following => rng.range(15, 25) * 1_000_000,
             Subject::Server => rng.range(10, 20) * 1_000_000,
+            Subject::Shapes => rng.range(25, 45) * 1_000_000,
         };
         let mut plan = Plan {
             seed,
@@ -183,7 +204,7 @@ impl Plan {
         }
         if matches!(
             subject,
-            Subject::Node | Subject::Following | Subject::Server
+            Subject::Node | Subject::Following | Subject::Server | Subject::Shapes
         ) {
             plan.draw_stops(&mut root.derive("stops", 0));
         }
@@ -336,6 +357,7 @@ impl Plan {
             Subject::Log => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 14, 15],
             Subject::Following => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 13, 14, 15],
             Subject::Server => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 14, 15, 18],
+            Subject::Shapes => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 13, 14, 15],
             _ => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15],
         };
         let drawn = kinds.iter().filter(|_| rng.chance(0.45));
@@ -361,6 +383,7 @@ impl Plan {
             known.push(0);
         }
         let gap_us = match self.changes.is_empty() {
+            true if self.subject == Subject::Shapes => rng.range(1_500, 6_000) * 1000,
             true => rng.range(200, 1_500) * 1000,
             // Membership changes need fault-free periods, or the first one would never complete.
             false => rng.range(1_500, 15_000) * 1000,
@@ -375,6 +398,7 @@ impl Plan {
         // A membership change may already destroy one disk. Losing a second would lose a majority.
         let losses = match self.subject {
             Subject::Log if self.witness => 0.8,
+            Subject::Shapes => 0.0,
             _ => 0.25,
         };
         if self.changes.is_empty() && rng.chance(losses) {
@@ -712,6 +736,7 @@ mod tests {
                 Subject::Plain,
                 Subject::Following,
                 Subject::Server,
+                Subject::Shapes,
             ] {
                 let plan = Plan::of(seed, subject);
                 assert!(!plan.faults.is_empty() && plan.faults.is_sorted_by_key(|f| f.0));

@@ -7,6 +7,8 @@ use crate::plan::Subject;
 pub fn subject_of(seed: u64) -> Subject {
     if seed.is_multiple_of(3) {
         Subject::Log
+    } else if seed.is_multiple_of(14) {
+        Subject::Shapes
     } else if seed.is_multiple_of(7) {
         Subject::Members
     } else if seed.is_multiple_of(10) {
@@ -36,8 +38,8 @@ mod tests {
 
     #[test]
     fn twenty_seeds_cover_every_subject() {
-        use Subject::{Following, Log, Members, Node, Plain, Server};
-        for subject in [Log, Node, Members, Plain, Following, Server] {
+        use Subject::{Following, Log, Members, Node, Plain, Server, Shapes};
+        for subject in [Log, Node, Members, Plain, Following, Server, Shapes] {
             assert!(
                 (1..=20).map(subject_of).any(|s| s == subject),
                 "{subject:?}"

@@ -53,7 +53,10 @@ impl Plan {
     pub(super) fn draw_rot(&mut self, rng: &mut Rng) {
         let loses_disk =
             |(_, fault): &(u64, Fault)| matches!(fault, Fault::Lose { .. } | Fault::Replace { .. });
-        let has_log = !matches!(self.subject, Subject::Plain | Subject::Members);
+        let has_log = !matches!(
+            self.subject,
+            Subject::Plain | Subject::Members | Subject::Shapes
+        );
         // Skip runs with a rolling upgrade. Scheduling corruption can remove other faults from the
         // plan, and an upgrade needs all of its restarts.
         let is_exempt = !has_log || self.is_upgraded || self.faults.iter().any(loses_disk);

@@ -161,7 +161,7 @@ pub async fn standalone(machine: Machine) -> io::Result<()> {
 }
 
 fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
-    let witness = plan.witness && machine.index + 1 == plan.nodes();
+    let witness = plan.witness_machines().contains(&machine.index);
     let ip = machine.ip().to_string();
     let mut rng = Rng::new(plan.seed).derive("sizes", 1);
     let segment_bytes = rng.range(4, 32) * 1024;
@@ -320,8 +320,11 @@ fn may_end(plan: &Plan) -> bool {
         Fault::Rot(rot) => rot.target == Target::SmallFile,
         _ => false,
     };
-    let members_stay = matches!(plan.subject, Subject::Node | Subject::Server);
-    !members_stay || plan.faults.iter().any(fails)
+    let keeps_running = matches!(
+        plan.subject,
+        Subject::Node | Subject::Server | Subject::Shapes
+    );
+    !keeps_running || plan.faults.iter().any(fails)
 }
 
 fn note_end(

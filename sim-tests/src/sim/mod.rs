@@ -22,6 +22,7 @@ mod rot;
 pub mod run;
 mod search;
 mod server_subject;
+mod shapes;
 mod unchecked;
 mod watch;
 pub mod workload;

@@ -8,7 +8,7 @@ use super::search::{Access, Search};
 use super::watch::Watch;
 use super::workload;
 use super::world::World;
-use super::{by_hand, expiries, formation, members, operator, server_subject, unchecked};
+use super::{by_hand, expiries, formation, members, operator, server_subject, shapes, unchecked};
 use crate::plan::{Plan, Subject};
 use crate::record::Recorder;
 use crate::rng::Rng;
@@ -77,6 +77,9 @@ async fn play(world: World, root: Rng) {
     let clients = Clients::new(world.clone(), root.derive("clients", 0));
     if world.plan.subject == Subject::Server {
         return server_subject::play(world, clients, root).await;
+    }
+    if world.plan.subject == Subject::Shapes {
+        return shapes::play(world, clients, root).await;
     }
     let Some(layout) = formation::form(&world, &clients).await else {
         return;

@@ -38,7 +38,11 @@ pub fn run(plan: Plan) -> Report {
                 let start = Instant::now();
                 match plan.subject {
                     Subject::Log => log_subject::run(plan, recorder).await,
-                    Subject::Node | Subject::Members | Subject::Following | Subject::Server => {
+                    Subject::Node
+                    | Subject::Members
+                    | Subject::Following
+                    | Subject::Server
+                    | Subject::Shapes => {
                         node_subject::run(plan, recorder).await;
                     }
                     Subject::Plain => plain_subject::run(plan, recorder).await,

@@ -1,0 +1,159 @@
+//! Random shapes, in terms of machine indexes.
+
+use crate::plan::Plan;
+use crate::rng::Rng;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::Range;
+
+/// The number of voters in every shard: two data nodes, and a witness or a third data node.
+pub const VOTERS: usize = 3;
+
+#[derive(Clone, Default, PartialEq)]
+pub struct Desired {
+    pub shards: Vec<DesiredShard>,
+}
+
+#[derive(Clone, Default, PartialEq)]
+pub struct DesiredShard {
+    pub nodes: Vec<usize>,
+    pub witness: Option<usize>,
+    pub primary: Option<usize>,
+}
+
+impl DesiredShard {
+    pub fn machines(&self) -> impl Iterator<Item = usize> {
+        self.nodes.iter().copied().chain(self.witness)
+    }
+}
+
+fn pick(machines: Range<usize>, except: &BTreeSet<usize>, rng: &mut Rng) -> Option<usize> {
+    let candidates: Vec<usize> = machines.filter(|it| !except.contains(it)).collect();
+    candidates.get(rng.index(candidates.len())).copied()
+}
+
+impl Desired {
+    /// Draws the shape of a new cluster.
+    pub fn draw(plan: &Plan, rng: &mut Rng) -> Desired {
+        let mut desired = Desired::default();
+        for _ in 0..rng.range(1, 3) {
+            desired.add_shard(plan, &Desired::default(), rng);
+        }
+        desired
+    }
+
+    pub fn machines(&self) -> BTreeSet<usize> {
+        self.shards
+            .iter()
+            .flat_map(DesiredShard::machines)
+            .collect()
+    }
+
+    /// Returns this shape with one random change. `reached` is the cluster's last verified shape.
+    /// At least one of the `stable` machines stays, or the result would describe another cluster.
+    pub fn edited(
+        &self,
+        plan: &Plan,
+        reached: &Desired,
+        stable: &BTreeSet<usize>,
+        rng: &mut Rng,
+    ) -> Desired {
+        loop {
+            let mut next = self.clone();
+            if next.edit(plan, reached, rng).is_some()
+                && next != *self
+                && (stable.is_empty() || !next.machines().is_disjoint(stable))
+            {
+                return next;
+            }
+        }
+    }
+
+    fn edit(&mut self, plan: &Plan, reached: &Desired, rng: &mut Rng) -> Option<()> {
+        let index = rng.index(self.shards.len());
+        let node = *rng.pick(&self.shards[index].nodes);
+        match rng.below(12) {
+            0..=2 => self.add_shard(plan, reached, rng)?,
+            3..=5 if self.shards.len() > 1 => drop(self.shards.remove(index)),
+            6 | 7 => self.replace(plan, reached, node, rng)?,
+            8 => self.replace(plan, reached, self.shards[index].witness?, rng)?,
+            9 | 10 => {
+                let mut shard = self.shards[index].clone();
+                shard.nodes.truncate(VOTERS - 1);
+                (shard.witness, shard.primary) = (None, None);
+                self.shards[index] = self.completed(plan, reached, shard, rng)?;
+            }
+            11 => self.shards[index].primary = Some(node),
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn add_shard(&mut self, plan: &Plan, reached: &Desired, rng: &mut Rng) -> Option<()> {
+        let shard = self.completed(plan, reached, DesiredShard::default(), rng)?;
+        self.shards.insert(rng.index(self.shards.len() + 1), shard);
+        Some(())
+    }
+
+    /// Fills a shard with unused data nodes, and usually with a witness that others may share.
+    fn completed(
+        &self,
+        plan: &Plan,
+        reached: &Desired,
+        mut shard: DesiredShard,
+        rng: &mut Rng,
+    ) -> Option<DesiredShard> {
+        let mut taken = &self.machines() | &reached.machines();
+        if rng.chance(0.8) {
+            let leaving = &reached.machines() - &self.machines();
+            shard.witness = pick(plan.witness_machines(), &leaving, rng);
+        }
+        while shard.machines().count() < VOTERS {
+            let node = pick(plan.data_machines(), &taken, rng)?;
+            taken.insert(node);
+            shard.nodes.push(node);
+        }
+        Some(shard)
+    }
+
+    /// Replaces `old` in all its shards with an unused machine. Returns `None` if there is none.
+    pub fn replace(
+        &mut self,
+        plan: &Plan,
+        reached: &Desired,
+        old: usize,
+        rng: &mut Rng,
+    ) -> Option<()> {
+        let pool = match plan.data_machines().contains(&old) {
+            true => plan.data_machines(),
+            false => plan.witness_machines(),
+        };
+        let new = pick(pool, &(&self.machines() | &reached.machines()), rng)?;
+        for shard in &mut self.shards {
+            let places = shard
+                .nodes
+                .iter_mut()
+                .chain(&mut shard.witness)
+                .chain(&mut shard.primary);
+            places.filter(|it| **it == old).for_each(|it| *it = new);
+        }
+        Some(())
+    }
+}
+
+/// Formats a shape as `[n0* n1 n8][n2 n3 n8]`, where the star marks a required primary.
+impl fmt::Display for Desired {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.shards.iter().try_for_each(|shard| {
+            let star = |machine| {
+                if shard.primary == Some(machine) {
+                    "*"
+                } else {
+                    ""
+                }
+            };
+            let names = shard.machines().map(|it| format!("n{it}{}", star(it)));
+            write!(f, "[{}]", names.collect::<Vec<_>>().join(" "))
+        })
+    }
+}
