@@ -203,7 +203,7 @@ fn standalone_primary_stays_paused_after_a_refused_failover() {
 }
 
 /// A cluster can be restored by having each shard replicate from a server loaded with the file of
-/// the old shard that owned its slots (docs/clusters.md, "Restore").
+/// the old shard that owned its slots (docs/backups.md).
 #[test]
 fn a_cluster_is_restored_from_the_files_of_another_one() {
     const LIBRARY: &[u8] =
