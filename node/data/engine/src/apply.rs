@@ -240,6 +240,8 @@ impl Engine {
     fn prefetch_batch(&self, db: u16, batch: &Batch<'_>) {
         if batch.commands.len() > 2 {
             let keys = batch.iter().filter_map(|argv| argv.get(1).copied());
+            // A long argument, such as a chunk of migrated keys, is not worth hashing.
+            let keys = keys.filter(|key| key.len() <= 1024);
             let mut keys = self.prefetch_keys(db, keys);
             self.prefetch_entries(&mut keys);
             self.prefetch_values(&keys);
