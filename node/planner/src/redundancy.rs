@@ -7,7 +7,7 @@ use crate::report::Peer;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Domain {
     Zone,
-    /// Hosts are told apart by IP address.
+    /// Hosts are identified by IP address.
     Host,
 }
 

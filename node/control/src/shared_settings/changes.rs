@@ -138,7 +138,7 @@ impl Replicator {
         // Write this node's file while the others write theirs.
         let this = self.clone();
         spawn(async move { this.save().await });
-        // The second round passes on the keys that nodes have registered in the first.
+        // The second round distributes the keys that nodes have registered in the first.
         for _ in 0..2 {
             let exchanges =
                 Exchanges::start(limit, sessions.into_iter().map(|it| self.clone().push(it)));

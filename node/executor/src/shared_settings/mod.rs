@@ -46,7 +46,7 @@ pub struct Outcome {
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Standing {
     pub me: NodeId,
-    /// Whether the node has joined a system, or is one by itself.
+    /// Whether the node belongs to a server or cluster, possibly as its only member.
     pub is_attached: bool,
     /// All other nodes that it knows.
     pub others: BTreeSet<NodeId>,

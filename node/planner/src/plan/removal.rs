@@ -173,7 +173,7 @@ fn stray(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
     let (cluster, id) = (matched.cluster, node.peer.id.clone());
     let is_omitted = !matched.kept.contains(&*id);
     let Some(report) = &node.report else {
-        // A node that nobody has heard from since a restart is not known to be durable.
+        // After a restart, the cluster bus does not know whether a silent node is durable.
         let is_member = cluster
             .shards_of(&id)
             .any(|it| it.is_durable || it.primary.is_some());

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 /// How long a refusal must last to be final. Nodes contradict each other during a failover.
 const REFUSAL_DELAY: Duration = Duration::from_secs(10);
-/// How long a step has to take effect, and a replica to find its new primary by itself.
+/// How long a step has to take effect, and a replica to find its new primary automatically.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Each attempt at a switch can pause writes.
 const ATTEMPTS_MAX: u32 = 5;
