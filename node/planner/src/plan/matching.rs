@@ -289,9 +289,22 @@ impl<'a> Matched<'a> {
         let unled = self
             .existing()
             .find(|it| it.primary.is_none() && self.cluster.has_data(it));
-        unled.map_or(Ok(()), |it| {
-            Err(format!("shard {} has no primary", it.name()))
-        })
+        unled.map_or(Ok(()), |it| Err(self.no_primary(it)))
+    }
+
+    /// Describes a shard without a primary. A node that was down while its shard was dissolved keeps
+    /// a log that can never elect one. It may also be the last copy of a lost shard, so only the
+    /// operator can discard it.
+    pub fn no_primary(&self, shard: &Shard) -> String {
+        let mut nodes = shard.data_members().map(|it| &self.cluster.nodes[&it.id]);
+        match nodes.find(|node| node.answers() && shard.slots.is_empty()) {
+            Some(Node { name, .. }) => format!(
+                "shard {} has no primary and no slots. If it was removed while {name} was down, \
+                 stop that node and move its directory away",
+                shard.name()
+            ),
+            None => format!("shard {} has no primary", shard.name()),
+        }
     }
 
     /// Returns whether any node has data, or knows of an assigned slot.

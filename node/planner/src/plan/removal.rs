@@ -127,7 +127,7 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
         .map(|it| &cluster.nodes[&it.id])
         .collect();
     if shard.primary.is_none() && nodes.iter().any(|node| node.answers()) {
-        return Err(format!("shard {name} has no primary"));
+        return Err(matched.no_primary(shard));
     }
     // A shard of two voters needs both. Remove what is down while there is still a majority.
     let witnesses = shard

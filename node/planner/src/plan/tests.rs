@@ -303,3 +303,26 @@ fn a_pinned_shape_follows_a_node_to_its_new_address() {
         ["a1:6379", "moved:6379"]
     );
 }
+
+#[test]
+fn a_running_member_stays_until_its_replacement_is_ready() {
+    let world = World::cluster(&["a1 b1 b9 w1"]);
+    let next = |world: &World| next_step(&declared(&["a1 b9 w1"]), &world.observe());
+    assert_eq!(next(&world), Next::Do(Step::Reset { node: "b1".into() }));
+    let behind = world.with("b9", |it| it.condition = "behind".into());
+    assert_eq!(
+        next(&behind),
+        Next::Wait("b9:6379 is not ready (behind)".into())
+    );
+}
+
+#[test]
+fn a_node_that_has_outlived_its_shard_is_named_but_not_emptied() {
+    let world = World::cluster(&TWO).without("a2");
+    let world = world.with("a1", |it| it.logs[0].slots = vec![(0, 16383)]);
+    let lines = plan(&declared(&TWO[..1]), &world.observe());
+    assert!(
+        lines[0].starts_with("wait: ") && lines[0].contains("while b2 was down"),
+        "{lines:?}"
+    );
+}

@@ -1,6 +1,6 @@
 //! Chooses the metrics ports, on which the nodes serve the status page.
 //!
-//! A port is chosen at each start of a node and passed on its command line, so that a busy port
+//! A port is chosen at each start of a node and given as an argument, so that a busy port
 //! never keeps a node from starting. A `metrics-port` in the node's file takes precedence.
 
 use super::plan::NodePlan;
