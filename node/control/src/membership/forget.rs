@@ -153,10 +153,12 @@ impl Control {
         };
         let own: Vec<ShardId> = self.groups().iter().map(Group::shard).collect();
         let bus = &host.node.bus;
+        // The bus can learn a new replica's primary before its shard ID.
+        let followed = view.primary.and_then(|id| Some(bus.node(&id)?.shard));
         let mut shards = BTreeMap::<ShardId, Vec<Peer>>::new();
         for peer in Directory::of(bus, host.node.now()).into_peers() {
             let id = peer.node;
-            let may_have = view.witness || view.shard == peer.shard;
+            let may_have = view.witness || view.shard == peer.shard || followed == Some(peer.shard);
             // A node that was met recently may not have reported yet that it is durable.
             let is_asked = may_have && peer.has_log != Some(false) && !own.contains(&peer.shard);
             if is_asked && id != *node && bus.node(&id).as_ref().is_some_and(forming::answers) {
