@@ -5,7 +5,8 @@
 //! rate, and verifies their checksums. The scrub restores small files itself. It only marks a
 //! damaged segment or snapshot, and `crate::drive` replaces it: a data node writes a new snapshot
 //! from memory and compacts the log, and a witness restarts its group for a
-//! [repair](crate::repair).
+//! [repair](crate::repair). A file that cannot be opened counts as damaged, because the member could
+//! not restart with it.
 
 use std::io;
 use std::path::Path;
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::checksummed::{self, Condition};
-use crate::disk::{Disk, OpenMode};
+use crate::disk::{self, Disk, OpenMode};
 use crate::error::StartError;
 use crate::group::Core;
 use crate::log::{Extent, IDENTITY_FILE, Identity, Verifier, Watermark};
@@ -90,10 +91,12 @@ pub async fn mend_small_files(disk: &dyn Disk, dir: &Path, is_idle: bool, counte
             Ok(Condition::Lost) => tracing::error!(
                 "{file} and its copy are damaged. This node cannot start with them: replace it"
             ),
-            Err(error) => {
+            // The file can be missing while another task replaces or removes it.
+            Err(error) if disk::is_full(&error) || error.kind() == io::ErrorKind::NotFound => {
                 tracing::debug!("{file} was not verified: {error}");
                 continue;
             }
+            Err(error) => tracing::error!("{file} cannot be verified or restored: {error}"),
         }
         counters.count_damage();
     }
@@ -240,7 +243,12 @@ impl Core {
         };
         let proceed = |bytes| async move { self.throttle(bytes).await && is_current() };
         match file.verify(&*self.context.disk, true, proceed).await {
-            Err(StartError::Disk(error)) => Err(error),
+            Err(StartError::Disk(error)) if disk::is_full(&error) => Err(error),
+            Err(StartError::Disk(error)) => {
+                tracing::error!("the snapshot cannot be read: {error}");
+                file.mark_damaged();
+                Ok(())
+            }
             // `verify` has marked the file if it is damaged.
             _ => Ok(()),
         }
@@ -256,6 +264,7 @@ impl Core {
         };
         let file = match self.context.disk.open(&extent.path, OpenMode::Read).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return damaged("it is gone"),
+            Err(error) if !disk::is_full(&error) => return damaged(&error.to_string()),
             file => file?,
         };
         file.evict(extent.len).await?;

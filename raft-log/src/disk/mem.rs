@@ -46,6 +46,8 @@ struct State {
     sync_time: Duration,
     capacity: Option<u64>,
     refuse_opening: bool,
+    /// Inodes that cannot be opened.
+    denied: Vec<u64>,
     /// Incremented on each crash to invalidate older handles.
     generation: u64,
 }
@@ -251,6 +253,13 @@ impl MemDisk {
         self.lock_state().capacity = bytes;
     }
 
+    /// Makes opening a file fail until it is replaced, as if its permissions were removed.
+    pub fn deny(&self, path: &Path) {
+        let mut state = self.lock_state();
+        let inode = state.names.get(path).copied();
+        state.denied.extend(inode);
+    }
+
     /// Sets whether opening a file fails, as if file descriptors were exhausted.
     pub fn refuse_opening(&self, refuse: bool) {
         self.lock_state().refuse_opening = refuse;
@@ -437,6 +446,9 @@ impl Disk for MemDisk {
         let generation = state.generation;
         let known = state.names.get(path).copied();
         let result = match (mode, known) {
+            (_, Some(id)) if state.denied.contains(&id) => {
+                Err(io::ErrorKind::PermissionDenied.into())
+            }
             (OpenMode::Read | OpenMode::ReadWrite | OpenMode::Create, Some(id)) => Ok(id),
             (OpenMode::CreateNew, Some(_)) => Err(io::Error::from(io::ErrorKind::AlreadyExists)),
             (OpenMode::Read | OpenMode::ReadWrite, None) => Err(not_found(path)),

@@ -56,6 +56,14 @@ where
     })
 }
 
+/// Maps the errors with which devices and file systems report corruption to `InvalidData`.
+fn read_error(error: io::Error) -> io::Error {
+    match error.raw_os_error() {
+        Some(libc::EIO | libc::EBADMSG) => io::Error::new(io::ErrorKind::InvalidData, error),
+        _ => error,
+    }
+}
+
 /// Adds `path` to the error, because OS error messages do not name the file. Running out of file
 /// descriptors is mapped to `QuotaExceeded`, since it is transient like a full disk.
 fn at<T>(path: &Path, result: io::Result<T>) -> io::Result<T> {
@@ -97,10 +105,7 @@ impl DiskFile for StdFile {
                     Ok(0) => break,
                     Ok(_) => {}
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                    Err(e) if e.raw_os_error() == Some(libc::EIO) => {
-                        return Err(io::Error::new(io::ErrorKind::InvalidData, e));
-                    }
-                    Err(e) => return Err(e),
+                    Err(e) => return Err(read_error(e)),
                 }
             }
             buf.truncate(len);

@@ -64,6 +64,10 @@ impl File {
         self.conclude(read.await)
     }
 
+    pub(crate) fn mark_damaged(&self) {
+        self.damaged.store(true, Ordering::Relaxed);
+    }
+
     /// Marks the file as damaged unless `read` found it intact or failed for another reason.
     fn conclude(&self, read: io::Result<bool>) -> Result<(), StartError> {
         let what = match read {
@@ -73,7 +77,7 @@ impl File {
             Err(error) if disk::is_unreadable(&error) => error.to_string(),
             Err(error) => return Err(error.into()),
         };
-        self.damaged.store(true, Ordering::Relaxed);
+        self.mark_damaged();
         Err(StartError::Corrupt {
             file: self.path.clone(),
             offset: 0,

@@ -266,6 +266,10 @@ fn the_scrub_replaces_damaged_files_of_a_running_data_node() {
             flip_at(disk, &Path::new("/node0").join(name), 30);
         }
         until_replaced(5).await;
+        disk.deny(&a.group.latest_snapshot().unwrap().path);
+        until_replaced(6).await;
+        disk.deny(files(disk, 0, "log").iter().max().unwrap());
+        until_replaced(7).await;
         assert_eq!(a.leadership(), leadership);
         assert!(a.group.status().scrub.bytes > 0);
         a.stop().await;
