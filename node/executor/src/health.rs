@@ -58,7 +58,12 @@ impl Executor {
             true => Condition::Behind,
             false => Condition::Ready,
         };
-        local.max(in_shard).max(catches_up)
+        let is_server = self.core.settings.mode.is_durable_server();
+        match local.max(in_shard).max(catches_up) {
+            // A new member can vote before it knows where to forward commands.
+            Condition::Ready if is_server && !self.forwarding.knows_primary() => Condition::Joining,
+            condition => condition,
+        }
     }
 
     fn is_witness(&self) -> bool {
