@@ -117,7 +117,7 @@ pub(super) async fn cut(core: Arc<Core>) {
 /// A witness has no state from which to recreate a file. Its group fails instead, and is repaired
 /// from the other members on restart.
 async fn report_damage(core: &Core, known: Option<String>) -> Option<String> {
-    let damage = core.damage()?;
+    let damage = core.log.take_new_damage().or_else(|| core.damage())?;
     if known.as_ref() == Some(&damage) {
         return known;
     }

@@ -85,6 +85,8 @@ pub struct Mem {
     stalled: Option<String>,
     /// The newest segment found to be damaged, with a description of the damage.
     damage: Option<(u64, String)>,
+    /// The same description until it has been reported, even if the segment is gone by then.
+    unreported_damage: Option<String>,
 }
 
 struct Cached {
@@ -357,6 +359,7 @@ impl LogStore {
                 failed: None,
                 stalled: None,
                 damage: None,
+                unreported_damage: None,
             }),
             last,
             flushed,
@@ -718,6 +721,7 @@ impl LogStore {
             if is_known || !mem.segments.contains_key(&number) {
                 return;
             }
+            mem.unreported_damage = Some(what.clone());
             mem.damage = Some((number, what));
         }
         // Wake an idle writer. An error is harmless, because a stopped writer appends nothing.
@@ -735,6 +739,12 @@ impl LogStore {
     pub fn damage(&self) -> Option<String> {
         let mem = self.shared.lock();
         mem.damage.as_ref().map(|(_, what)| what.clone())
+    }
+
+    /// Returns a description of the damage found since the last call. The writer replaces a segment
+    /// without entries at once, so [`LogStore::damage`] can miss it.
+    pub fn take_new_damage(&self) -> Option<String> {
+        self.shared.lock().unreported_damage.take()
     }
 
     /// Returns the index up to which the log must be compacted to remove all damaged segments.
