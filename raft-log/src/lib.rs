@@ -201,6 +201,7 @@ pub use links::{
     Admission, Carried, Credentials, Dialing, Duplex, Links, PasswordHash, Place, password_hash,
 };
 pub use log::{identity_of, remove_log, role_of};
+pub use members::JoinsSuspended;
 pub use rebuild::{Amendments, Survivor, inspect, rebuild, unconfirmed};
 pub use repair::{find_damage, salvage};
 pub use rt::spawn;

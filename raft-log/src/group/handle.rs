@@ -197,6 +197,12 @@ impl Group {
         self.core.join(via).await
     }
 
+    /// Stops admitting new members, and waits for admissions in progress. The last data node must
+    /// hold the guard while it dissolves the shard: a late member could never reach a quorum.
+    pub async fn suspend_joins(&self) -> crate::JoinsSuspended {
+        crate::JoinsSuspended::new(self.core.clone()).await
+    }
+
     /// Asks the other members to remove this node. Afterwards, the group can be stopped and its
     /// files deleted.
     ///

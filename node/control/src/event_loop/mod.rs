@@ -2,7 +2,7 @@
 //! Raft log or slot migrations.
 //!
 //! The loop owns the bus, this node's Raft groups and all operations in progress. Slow operations
-//! run as tasks, which report back to the loop with a [`Completion`](quorum::Completion).
+//! run as tasks, which report back to the loop with a [`Completion`](crate::requests::quorum::Completion).
 //!
 //! The loop is in this file. Its parts:
 //!
@@ -25,6 +25,7 @@ use crate::cluster::{AsyncShard, ClusterHost, HostEvent};
 use crate::durable::changes::News;
 use crate::leadership::handover::Handover;
 use crate::leadership::role::OwnRole;
+use crate::leadership::transfer;
 use crate::leadership::watchdog::{self, Watchdog};
 use crate::membership::forming::DurableServer;
 use crate::membership::id_files;
@@ -34,7 +35,7 @@ use crate::migration;
 use crate::migration::directory::{Directory, SharedDirectory};
 use crate::migration::jobs::Migration;
 use crate::requests::Requests;
-use crate::requests::quorum::{self, QuorumShard};
+use crate::requests::quorum::QuorumShard;
 use crate::startup::readiness;
 use crate::sync_files::SyncFiles;
 use committed_slots::{CommittedSlots, ShardReport};
@@ -384,7 +385,7 @@ impl Control {
         {
             let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
             tokio::spawn(async move {
-                match quorum::hand_over(&executor, &turn, &group, replica).await {
+                match transfer::hand_over(&executor, &turn, &group, replica).await {
                     Ok(()) => info!("Handed the shard over to {replica}"),
                     Err(error) => warn!("Failed to hand the shard over to {replica}: {error}"),
                 }

@@ -3,7 +3,7 @@
 use super::zone::ZonePreference;
 use crate::event_loop::messages::reply;
 use crate::event_loop::{Control, HANDOVER_LIMIT};
-use crate::requests::quorum::{self, INDEX_LIMIT};
+use crate::leadership::transfer::{self, INDEX_LIMIT};
 use holdfast_executor::mailbox::DeferredToken;
 use holdfast_executor::requests::EndHandOver;
 use holdfast_ids::NodeId;
@@ -75,7 +75,7 @@ impl Control {
             let handing_over = async {
                 let group = group?;
                 match until_replica_can_serve(&group).await {
-                    Ok(()) => quorum::hand_over_to_successor(&executor, &turn, &group).await,
+                    Ok(()) => transfer::hand_over_to_successor(&executor, &turn, &group).await,
                     Err((node, condition)) => {
                         let why = format!("node {node} {condition}");
                         Some((node, Err(ChangeError::Busy(why))))
@@ -103,7 +103,7 @@ impl Control {
         let is_claimed = self.handover.is_claimed_by_successor.clone();
         tokio::spawn(async move {
             let mut handing_over =
-                pin!(async { quorum::hand_over_to_successor(&executor, &turn, &group?).await });
+                pin!(async { transfer::hand_over_to_successor(&executor, &turn, &group?).await });
             let outcome = timeout(HANDOVER_LIMIT, handing_over.as_mut()).await;
             let is_late = outcome.is_err();
             match outcome {

@@ -11,5 +11,6 @@ pub(crate) mod handover;
 pub(crate) mod role;
 mod slow;
 pub(crate) mod takeover;
+pub(crate) mod transfer;
 pub(crate) mod watchdog;
 mod zone;

@@ -2,7 +2,7 @@
 //! makes the decision.
 
 use crate::event_loop::Control;
-use crate::requests::quorum;
+use crate::leadership::transfer;
 use tracing::{info, warn};
 
 impl Control {
@@ -21,7 +21,7 @@ impl Control {
         );
         let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
         tokio::spawn(async move {
-            match quorum::hand_over(&executor, &turn, &group, next).await {
+            match transfer::hand_over(&executor, &turn, &group, next).await {
                 Ok(()) => info!("Handed the shard over to {next}"),
                 Err(error) => warn!("Failed to hand the shard over to {next}: {error}"),
             }

@@ -5,7 +5,7 @@
 //! relieve a slow leader, which excludes a node that is slow or has recently stepped down as slow.
 
 use crate::event_loop::Control;
-use crate::requests::quorum;
+use crate::leadership::transfer;
 use holdfast_executor::executor::Executor;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{Group, spawn};
@@ -105,7 +105,7 @@ impl Control {
                 return;
             }
             has_attempted.store(true, Ordering::Relaxed);
-            match quorum::hand_over(&executor, &turn, &group, next).await {
+            match transfer::hand_over(&executor, &turn, &group, next).await {
                 Ok(()) => info!("Handed the shard over to {next}, which is in the preferred zone"),
                 Err(error) => warn!("Failed to hand the shard over to {next}: {error}"),
             }

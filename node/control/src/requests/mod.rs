@@ -7,7 +7,7 @@ pub mod quorum;
 
 use crate::cluster::{ShardError, ShardRequest, Token};
 use crate::event_loop::Control;
-use crate::leadership::takeover;
+use crate::leadership::{takeover, transfer};
 use crate::membership::member::Context;
 use holdfast_cluster_bus::{Bus, NodeView};
 use holdfast_ids::NodeId;
@@ -406,10 +406,10 @@ impl Control {
 
     /// Makes this node the leader: by a transfer, or with `force` by an election.
     fn take_leadership(&mut self, token: Token, force: bool) {
-        if !force && let Some(group) = self.own_group().filter(|it| quorum::is_indexing(it)) {
+        if !force && let Some(group) = self.own_group().filter(|it| transfer::is_indexing(it)) {
             return self
                 .requests
-                .spawn(quorum::until_indexed(group.clone(), token));
+                .spawn(transfer::until_indexed(group.clone(), token));
         }
         let asked = self
             .host
@@ -420,8 +420,8 @@ impl Control {
             Some(group) => {
                 self.requests.spawn(async move {
                     let result = match force {
-                        true => quorum::campaign(&group).await,
-                        false => quorum::until_leading(&group).await,
+                        true => transfer::campaign(&group).await,
+                        false => transfer::until_leading(&group).await,
                     };
                     Completion::plain(token, result)
                 });

@@ -5,38 +5,29 @@ use crate::cluster::{ShardControl, ShardError, ShardRequest, Token};
 use crate::durable::exec::Proposed;
 use crate::durable::waiters::Waiters;
 use crate::event_loop::close_in_time;
-use crate::membership::member::{Context, Member, join, until_elected};
+use crate::leadership::transfer::until_leading;
+use crate::membership::member::{Context, Member, join};
 use crate::membership::witness_records;
 use crate::migration::exec::{PauseId, ShardStillNeeded};
 use holdfast_executor::mailbox::ExecutorHandle;
-use holdfast_executor::requests::{EndShard, PauseSlots, ProposeByCommand, ResumeSlots};
+use holdfast_executor::requests::{EndShard, ProposeByCommand, ResumeSlots};
 use holdfast_ids::{NodeId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log as raft;
-use holdfast_raft_log::{ChangeError, Condition, Group, Leadership, MemberStatus};
+use holdfast_raft_log::{ChangeError, Group, MemberStatus};
 use holdfast_shard::replica::RecordId;
 use holdfast_slot_migration::SlotRecord;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
-use tokio::sync::{Mutex, MutexGuard, TryLockError};
 use tracing::{info, warn};
 
-/// Maximum number of entries that a successor may lag before writes are paused for a handover.
-const SUCCESSOR_LAG_MAX: u64 = 1000;
-/// How long to wait for the executor to pause writes before transferring leadership.
-const PAUSE_LIMIT: Duration = Duration::from_millis(500);
-/// Poll interval while waiting for all writes to commit before a handover.
-const COMMIT_POLL: Duration = Duration::from_millis(1);
 /// How long a command waits for its record to be committed.
 pub const COMMIT_LIMIT: Duration = Duration::from_secs(5);
 /// How long a command waits for the shard to elect a leader.
 const ELECTION_LIMIT: Duration = Duration::from_secs(3);
 /// Poll interval while waiting for a leader or another change of the shard's state.
-const ELECTION_POLL: Duration = Duration::from_millis(20);
+pub const ELECTION_POLL: Duration = Duration::from_millis(20);
 /// How long `CLUSTER FORGET` and `CLUSTER RESET` wait for the shard to remove a member.
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
-/// How long a failover command waits for the successor's search indexes. With the transfer,
-/// this must fit in the timeout of `SENTINEL FAILOVER`.
-pub const INDEX_LIMIT: Duration = Duration::from_secs(20);
 /// How long `CLUSTER REPLICATE` waits for the shard to admit this node.
 const JOIN_LIMIT: Duration = Duration::from_secs(30);
 
@@ -115,7 +106,7 @@ impl Completion {
     }
 }
 
-fn refused(error: impl ToString) -> ShardError {
+pub fn refused(error: impl ToString) -> ShardError {
     ShardError::Refused(error.to_string())
 }
 
@@ -261,6 +252,7 @@ pub async fn join_shard(
     }
     let is_other = |member: &MemberStatus| member.node != old.group.me();
     let had_others = old.group.is_being_admitted() || status.members.iter().any(is_other);
+    let joins = old.group.suspend_joins().await;
     if before == target || status.removed {
         // No shard depends on this node's data, so it can simply start over.
     } else {
@@ -286,6 +278,7 @@ pub async fn join_shard(
         // so the node restarts with its old log.
         return ended(Err(refused("the log cannot be closed")), None);
     }
+    drop(joins);
     if before == target {
         info!("Rejoining shard {target} with an empty log");
         remove(&context, target).await;
@@ -499,7 +492,7 @@ pub(super) async fn leave(group: &Group) -> Result<(), ShardError> {
 }
 
 /// Leaves this node's shard. If this is the last data node, the shard is dissolved, and
-/// `with_slots` permits that even if it still owns slots.
+/// `with_slots` permits that even if it still owns slots. The caller must have suspended joins.
 async fn part(
     context: &Context,
     group: &Group,
@@ -577,6 +570,7 @@ pub async fn leave_and_reset(
     token: Token,
 ) -> Completion {
     let before = old.group.shard();
+    let joins = old.group.suspend_joins().await;
     if let Err(error) = part(&context, &old.group, witnesses, true).await {
         return Completion {
             member: Some(old),
@@ -591,6 +585,7 @@ pub async fn leave_and_reset(
         };
     }
     close_in_time(old.stop()).await;
+    drop(joins);
     context.name = node;
     let member = match context.start_member(target, false).await {
         Ok(member) => member,
@@ -672,159 +667,6 @@ pub async fn witness_leaves(
     }
 }
 
-/// Transfers leadership to a replica that requested it. If several did, the first to be ready wins.
-///
-/// # Errors
-/// Fails if the replica does not take over.
-pub async fn hand_over(
-    executor: &ExecutorHandle,
-    turn: &Mutex<()>,
-    group: &Group,
-    to: NodeId,
-) -> Result<(), ChangeError> {
-    until_ready(group, to).await?;
-    with_writes_paused(executor, turn.try_lock(), group.transfer_to(to)).await
-}
-
-/// Transfers leadership to the best successor. Returns the successor and the result, or `None` if
-/// there is no candidate.
-///
-/// Waits for any transfer that is already in progress. Stopping this node's group during a transfer
-/// would leave the shard leaderless until the next election.
-pub async fn hand_over_to_successor(
-    executor: &ExecutorHandle,
-    turn: &Mutex<()>,
-    group: &Group,
-) -> Option<(NodeId, Result<(), ChangeError>)> {
-    let turn = turn.lock().await;
-    let outcome = async {
-        let next = group.next_leader().await?;
-        let done = match until_ready(group, next).await {
-            Ok(()) => with_writes_paused(executor, Ok(turn), group.transfer_to(next)).await,
-            not_ready => not_ready,
-        };
-        Some((next, done))
-    };
-    let outcome = outcome.await;
-    let status = group.status();
-    let leader = status.leader.filter(|leader| *leader != group.me());
-    let leader = status.members.iter().find(|m| Some(m.node) == leader);
-    leader.map(|m| (m.member.name, Ok(()))).or(outcome)
-}
-
-/// Waits until the replica has nearly caught up. Writes continue in the meantime.
-async fn until_ready(group: &Group, to: NodeId) -> Result<(), ChangeError> {
-    let is_near = || {
-        let status = group.status();
-        let successor = status.members.iter().find(|m| m.member.name == to);
-        let matched = successor.and_then(|m| m.matched);
-        // On a non-leader, proceed and let the transfer report the error.
-        !matches!(status.leadership, Leadership::Leader(_))
-            || matched.is_some_and(|matched| {
-                matched + SUCCESSOR_LAG_MAX >= status.appended.unwrap_or_default()
-            })
-    };
-    let began = Instant::now();
-    while !is_near() {
-        // Give up rather than pause writes for a replica that may never catch up.
-        if began.elapsed() > COMMIT_LIMIT {
-            return Err(ChangeError::Busy(
-                "the successor's log has not caught up".into(),
-            ));
-        }
-        tokio::time::sleep(ELECTION_POLL).await;
-    }
-    // The replica may have only just become a voter. Wait for that too before pausing writes.
-    let left = COMMIT_LIMIT.saturating_sub(began.elapsed());
-    group.until_ready(to, left).await
-}
-
-/// Runs a leadership transfer with writes paused. A write that was executed but not logged would
-/// have an uncertain outcome, and would force this node to rebuild its keyspace.
-///
-/// `turn` is the result of trying to take the lock that allows only one transfer at a time.
-/// Concurrent transfers would share the same write pause, and the first to fail would end it for
-/// both.
-///
-/// # Errors
-/// Fails if another transfer is in progress, or if this one fails.
-async fn with_writes_paused(
-    executor: &ExecutorHandle,
-    turn: Result<MutexGuard<'_, ()>, TryLockError>,
-    transfer: impl Future<Output = Result<(), ChangeError>>,
-) -> Result<(), ChangeError> {
-    let Ok(_turn) = turn else {
-        return Err(ChangeError::Busy(
-            "another leadership transfer is in progress".into(),
-        ));
-    };
-    let pause = PauseSlots(PauseId::HandOver, SlotRanges::all());
-    // Continue if a busy executor does not confirm the pause in time. Writes cannot stay paused as
-    // a result, because the executor handles this request before the resume request below.
-    let _ = tokio::time::timeout(PAUSE_LIMIT, executor.run(pause)).await;
-    // Let earlier writes commit, so that their clients get a reply from this node.
-    let all_committed = async {
-        while let Ok(true) = executor
-            .read_now(|executor| executor.core.awaits_commit())
-            .await
-        {
-            tokio::time::sleep(COMMIT_POLL).await;
-        }
-    };
-    let _ = tokio::time::timeout(PAUSE_LIMIT, all_committed).await;
-    let result = transfer.await;
-    // If the executor has stopped, there are no writes to resume.
-    let _ = executor.run(ResumeSlots(PauseId::HandOver)).await;
-    result
-}
-
-/// Returns whether this node is ready except for its search indexes.
-pub fn is_indexing(group: &Group) -> bool {
-    group.status().condition == Condition::Indexing
-}
-
-/// Delays `CLUSTER FAILOVER` until this node's search indexes are complete.
-pub async fn until_indexed(group: Group, token: Token) -> Completion {
-    info!("Waiting before taking the shard over: this node is building an index");
-    let began = Instant::now();
-    while is_indexing(&group) {
-        if began.elapsed() > INDEX_LIMIT {
-            let why =
-                "This node is building an index. Try again later, or use CLUSTER FAILOVER FORCE";
-            return Completion::plain(token, Err(refused(why)));
-        }
-        tokio::time::sleep(ELECTION_POLL).await;
-    }
-    Completion {
-        retry: Some(ShardRequest::TakeLeadership { force: false }),
-        ..Completion::plain(token, Ok(()))
-    }
-}
-
-/// Waits until this node leads its shard, after it has requested leadership.
-///
-/// # Errors
-/// Fails on timeout. The node may still become the leader afterwards.
-pub async fn until_leading(group: &Group) -> Result<(), ShardError> {
-    tokio::time::timeout(COMMIT_LIMIT, until_elected(group))
-        .await
-        .map_err(|_| refused("leadership was not transferred to this node in time"))
-}
-
-/// `FAILOVER FORCE`: starts an election without the leader's consent.
-///
-/// A majority is still required, and voters that are in contact with a live leader refuse to vote.
-/// The caller therefore also asks a reachable leader for a transfer.
-///
-/// # Errors
-/// Fails like [`until_leading`], or if this node is not eligible to lead.
-pub async fn campaign(group: &Group) -> Result<(), ShardError> {
-    // Voters do not vote while they honor the old leader's lease, which can last for an election
-    // timeout. Allow time for that in addition to the election itself.
-    let limit = group.election_timeout() * 2 + COMMIT_LIMIT;
-    group.campaign(limit).await.map_err(refused)
-}
-
 /// Asks the leader to remove `node` from the shard, for `FORGET`. Can be called on any member.
 /// Succeeds immediately if `node` is not a member.
 ///
@@ -862,7 +704,6 @@ mod tests {
     use crate::membership::node_links::NodeLinks;
     use holdfast_ids::MemberId;
     use holdfast_raft_log::disk::MemDisk;
-    use std::pin::pin;
     use std::sync::Arc;
 
     const SHARD: ShardId = ShardId([1; 20]);
@@ -890,26 +731,6 @@ mod tests {
         assert!(matches!(late, ShardError::Uncertain(_)), "{late:?}");
         let refused = join_error(SHARD, ChangeError::Refused("a password".into()));
         assert!(matches!(refused, ShardError::Refused(_)), "{refused:?}");
-    }
-
-    /// Only one leadership transfer runs at a time. Otherwise the first transfer to fail would
-    /// resume writes while the other is still in progress.
-    #[tokio::test]
-    async fn a_shard_is_handed_over_to_one_replica_at_a_time() {
-        let (executor, inbox) =
-            holdfast_executor::mailbox::executor_queue(holdfast_executor::mailbox::Wake::Channel);
-        // With the inbox dropped, requests to the executor fail immediately.
-        drop(inbox);
-        let turn = Mutex::new(());
-        let refused = tokio::select! {
-            biased;
-            _ = with_writes_paused(&executor, turn.try_lock(), std::future::pending()) => None,
-            second = with_writes_paused(&executor, turn.try_lock(), async { Ok(()) }) => Some(second),
-        };
-        let is_busy = matches!(refused, Some(Err(ChangeError::Busy(_))));
-        assert!(is_busy, "{refused:?}");
-        let next = with_writes_paused(&executor, turn.try_lock(), async { Ok(()) }).await;
-        assert!(next.is_ok(), "{next:?}");
     }
 
     /// A witness that is down must be removed before a live one. Otherwise the two remaining
@@ -1008,22 +829,5 @@ mod tests {
             }
             remove(&context, SHARD).await;
         }
-    }
-
-    #[tokio::test]
-    async fn shutdown_waits_for_a_handover_in_progress() {
-        let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
-        let context = Context::alone(&MemDisk::new(), &server);
-        let group = context.start_witness(SHARD, false).await;
-        let group = group.expect("an empty log");
-        let turn = Mutex::new(());
-        let replica = turn.lock().await;
-        let mut ending = pin!(hand_over_to_successor(&context.executor, &turn, &group));
-        let moment = Duration::from_millis(50);
-        let is_over = tokio::time::timeout(moment, ending.as_mut()).await;
-        assert!(is_over.is_err());
-        drop(replica);
-        assert_eq!(ending.await, None, "nobody could lead");
-        group.stop().await;
     }
 }

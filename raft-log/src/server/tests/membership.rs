@@ -2,6 +2,38 @@
 
 use super::*;
 
+#[tokio::test]
+async fn no_member_is_admitted_while_joins_are_suspended() {
+    let server = RaftServer::new(Arc::new(Nowhere));
+    let [me, new] = [2, 3].map(|n| MemberId([n; 20]));
+    let [name, other] = [5, 6].map(|n| NodeId([n; 20]));
+    let config = GroupConfig::new(ShardId([1; 20]), name, me, Role::Data, "/group".into());
+    let (group, core) = start(config, MemDisk::new(), &server).await;
+    group.initialize().await.expect("a new shard");
+    let member = Member {
+        name: other,
+        role: Role::Data,
+        level: 1,
+    };
+    let until_answer = async |expected| {
+        let retry = async {
+            while core.step_add(new, member.clone(), false).await != expected {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let answered = tokio::time::timeout(Duration::from_secs(10), retry).await;
+        answered.expect("the expected answer");
+    };
+    let suspended = group.suspend_joins().await;
+    let busy = crate::ChangeError::Busy("the leader is leaving the shard".into());
+    until_answer(Err(busy)).await;
+    assert!(!group.has_member(other));
+    drop(suspended);
+    until_answer(Ok(false)).await;
+    group.stop().await;
+    server.stop().await;
+}
+
 /// A removal request that a network failure has delayed until after the node rejoined must not
 /// remove the node.
 #[tokio::test]

@@ -7,7 +7,7 @@
 
 use super::Forming;
 use crate::event_loop::Control;
-use crate::requests::quorum;
+use crate::leadership::transfer;
 use holdfast_cluster_bus::NodeView;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::MemberStatus;
@@ -60,7 +60,7 @@ impl Control {
         };
         let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
         tokio::spawn(async move {
-            match quorum::hand_over_to_successor(&executor, &turn, &group).await {
+            match transfer::hand_over_to_successor(&executor, &turn, &group).await {
                 Some((next, Ok(()))) => {
                     info!("Handed the shard over to {next}: this node is not in 'durable-nodes'");
                 }
