@@ -7,7 +7,7 @@ use crate::Observation;
 use crate::lock::Operation;
 use crate::report::{DOWN, LogReport, Member, NodeReport, Peer, READY};
 use crate::report::{join_address, listed_address, split_address};
-use holdfast_ids::SlotSet;
+use holdfast_ids::{SLOTS, SlotSet};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The length of an abbreviated node or shard ID.
@@ -24,6 +24,9 @@ pub struct Cluster {
     pub addresses: BTreeMap<String, String>,
     /// Why an address did not answer.
     pub errors: BTreeMap<String, String>,
+    /// The addresses of nodes that were down while their shard was removed, and still have its log.
+    /// They are treated as if they did not answer.
+    pub orphans: BTreeSet<String>,
     /// The addresses that the operator has named.
     pub seeds: Vec<String>,
     /// The estimated memory of each slot, if the driver has measured it. Otherwise empty.
@@ -89,11 +92,47 @@ impl Shard {
 
 impl Cluster {
     pub fn new(observation: &Observation) -> Cluster {
+        let all = Cluster::merge(observation, &BTreeSet::new());
+        let orphans = all.orphan_ids();
+        match orphans.is_empty() {
+            true => all,
+            false => Cluster::merge(observation, &orphans),
+        }
+    }
+
+    /// Returns the data nodes that the cluster has forgotten together with their shard. No member
+    /// is left that could tell them so.
+    fn orphan_ids(&self) -> BTreeSet<&str> {
+        let serving = self.shards.iter().filter(|it| !it.slots.is_empty());
+        let primaries: Vec<_> = serving
+            .filter_map(|it| self.report(it.primary.as_ref()?))
+            .collect();
+        let is_forgotten = |id: &str| primaries.iter().all(|it| it.peer(id).is_none());
+        let is_orphaned = |shard: &&Shard| {
+            shard.is_durable
+                && shard.primary.is_none()
+                && shard.log.members.len() > 1
+                && shard.data_members().all(|it| is_forgotten(&it.id))
+                && self.served_slots().len() == usize::from(SLOTS)
+        };
+        let shards: Vec<_> = self.shards.iter().filter(is_orphaned).collect();
+        self.reports()
+            .filter(|it| {
+                !it.me.is_witness && shards.iter().any(|shard| it.log(&shard.id).is_some())
+            })
+            .filter(|it| it.is_cluster && is_forgotten(&it.me.id))
+            // A node that knows no member belongs to another cluster.
+            .filter(|it| it.peers.iter().any(|peer| !is_forgotten(&peer.id)))
+            .map(|it| it.me.id.as_str())
+            .collect()
+    }
+
+    fn merge(observation: &Observation, orphans: &BTreeSet<&str>) -> Cluster {
         let mut cluster = Cluster {
             seeds: observation.seeds.clone(),
             ..Cluster::default()
         };
-        cluster.add_nodes(observation);
+        cluster.add_nodes(observation, orphans);
         cluster.add_logged_shards();
         cluster.add_gossiped_shards();
         cluster.add_gossiped_slots();
@@ -102,10 +141,15 @@ impl Cluster {
         cluster
     }
 
-    fn add_nodes(&mut self, observation: &Observation) {
-        let reports = observation.reports();
+    fn add_nodes(&mut self, observation: &Observation, orphans: &BTreeSet<&str>) {
+        let mut reports = observation.reports();
+        reports.retain(|(_, report)| !orphans.contains(&*report.me.id));
         for (address, probe) in &observation.probes {
             match &probe.report {
+                Ok(report) if orphans.contains(&*report.me.id) => {
+                    self.orphans.insert(address.clone());
+                    continue;
+                }
                 Ok(report) => self.addresses.insert(address.clone(), report.me.id.clone()),
                 Err(error) => self.errors.insert(address.clone(), error.clone()),
             };
@@ -399,6 +443,12 @@ impl Cluster {
 
     /// Returns a message that says why the node called `name` has no report.
     pub fn silence(&self, name: &str) -> String {
+        if self.orphans.contains(name) {
+            return format!(
+                "{name} has the log of a shard that is not in this cluster. If that shard was \
+                 removed while the node was down, stop the node and move its directory away"
+            );
+        }
         match self.errors.get(name) {
             Some(error) => format!("{name} does not answer: {error}"),
             None => format!("{name} does not answer"),

@@ -101,7 +101,11 @@ impl Run {
     }
 
     async fn ask(&self, machine: usize, words: &[&str]) -> Result<String, String> {
-        let reply = self.clients.tell(self.addr(machine), words).await;
+        let mut reply = self.clients.tell(self.addr(machine), words).await;
+        if reply.is_none() {
+            // The pooled connection may date from before a restart.
+            reply = self.clients.tell(self.addr(machine), words).await;
+        }
         reply.ok_or_else(|| format!("n{machine} does not answer"))
     }
 

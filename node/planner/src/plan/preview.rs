@@ -291,10 +291,14 @@ fn expel(cluster: &mut Cluster, node: &str, is_selected: impl Fn(&Shard) -> bool
                 .find(|it| cluster.nodes[&it.id].answers());
             shard.primary = successor.map(|member| member.id.clone());
         }
-        if shard.data_members().next().is_none() {
-            let nodes = cluster.nodes.values_mut();
-            for report in nodes.filter_map(|it| it.report.as_mut()) {
-                report.logs.retain(|log| log.shard != shard.id);
+        let is_dissolved = shard.data_members().next().is_none();
+        let nodes = cluster.nodes.values_mut();
+        for report in nodes.filter_map(|it| it.report.as_mut()) {
+            report
+                .logs
+                .retain(|log| !is_dissolved || log.shard != shard.id);
+            for log in report.logs.iter_mut().filter(|log| log.shard == shard.id) {
+                log.members.clone_from(&shard.log.members);
             }
         }
     }

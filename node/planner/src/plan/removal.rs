@@ -6,7 +6,7 @@ use super::Next;
 use super::matching::{Matched, Wanted};
 use crate::Step;
 use crate::cluster::{Node, Shard};
-use crate::report::DOWN;
+use crate::report::{DOWN, LogReport};
 
 /// Removes unlisted members from the shards that stay.
 pub(super) fn surplus_members(matched: &Matched<'_>) -> Next {
@@ -148,6 +148,9 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
                 .map(|it| forget(matched, it).unwrap_or_else(Next::Wait)),
         ));
     }
+    if nodes.len() == 1 {
+        all_notified(matched, shard)?;
+    }
     // The primary goes last, and removes the witnesses as it leaves.
     let next = nodes
         .iter()
@@ -157,6 +160,26 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
             node: node.peer.id.clone(),
         })
     }))
+}
+
+/// Checks that no node still needs the shard's primary to learn of a removal.
+fn all_notified(matched: &Matched<'_>, shard: &Shard) -> Result<(), String> {
+    let is_behind = |node: &&Node| match &node.report {
+        Some(report) => report.log(&shard.id).is_some_and(has_replicas),
+        None => !node.peer.is_witness && node.peer.shard == shard.id,
+    };
+    let nodes = matched.cluster.nodes.values();
+    let mut nodes = nodes.filter(|it| matched.joined.contains(it.id()));
+    nodes.find(is_behind).map_or(Ok(()), |node| {
+        let (node, shard) = (&node.name, shard.name());
+        Err(format!(
+            "{node} has not confirmed a removal from shard {shard}"
+        ))
+    })
+}
+
+fn has_replicas(log: &LogReport) -> bool {
+    log.members.iter().filter(|it| !it.is_witness).count() > 1
 }
 
 /// Deletes witnesses' logs of former shards, and removes omitted nodes that are in no shard.
@@ -192,6 +215,14 @@ fn stray(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
         .iter()
         .find(|log| node.peer.is_witness && (log.is_removed || is_dissolved(&log.shard)));
     if let Some(log) = stale {
+        // A shard that is dissolved loses its replicas first.
+        if !log.is_removed && has_replicas(log) && !matched.shape.force {
+            return Ok(Next::Refuse(format!(
+                "{} may have the last copy of a lost shard. To delete it, pass --force or send that \
+                 node HOLDFAST LEAVE {}",
+                node.name, log.shard
+            )));
+        }
         return Ok(Next::Do(Step::Leave {
             witness: id,
             shard: log.shard.clone(),

@@ -153,6 +153,7 @@ fn an_orphaned_witness_log_is_deleted_only_if_all_slots_are_served() {
     let world = World::cluster(&TWO[..1]).with("w1", |it| {
         it.logs.push(orphan);
         it.logs[1].is_serving = false;
+        it.logs[1].members.retain(|member| member.id != "b2");
     });
     let lines = |world: &World| plan(&declared(&TWO[..1]), &world.observe());
     assert_eq!(lines(&world), ["remove the witness w1 from shard s-a2"]);
@@ -324,5 +325,46 @@ fn a_node_that_has_outlived_its_shard_is_named_but_not_emptied() {
     assert!(
         lines[0].starts_with("wait: ") && lines[0].contains("while b2 was down"),
         "{lines:?}"
+    );
+}
+
+/// Returns a cluster whose second shard was removed without the knowledge of `b2`.
+fn with_orphan() -> World {
+    let mut world = World::cluster(&TWO[..1]);
+    let before = World::cluster(&TWO).0.probes;
+    world
+        .0
+        .probes
+        .insert(address("b2"), before["b2:6379"].clone());
+    world.0.seeds.push(address("b2"));
+    world.with("b2", |it| it.usage.keys = 5)
+}
+
+#[test]
+fn a_forgotten_node_of_a_removed_shard_blocks_nothing_and_keeps_its_data() {
+    let cluster = with_orphan().with_empty("a3 b3").observe();
+    let grown = preview(&declared(&[TWO[0], THREE[2]]), &cluster);
+    assert_eq!(grown.end, Next::Done);
+    assert!(!format!("{:?}", grown.steps).contains("b2"));
+    let listed = plan(&declared(&["a1 b1 b2 w1"]), &cluster);
+    assert!(
+        listed[0].contains("b2 has the log of a shard"),
+        "{listed:?}"
+    );
+}
+
+#[test]
+fn deleting_the_last_copy_of_a_lost_shard_needs_force() {
+    let before = World::cluster(&TWO).observe();
+    let logs = before.report("w1").unwrap().logs.clone();
+    let cluster = World::cluster(&TWO[..1])
+        .with("w1", |it| it.logs = logs)
+        .observe();
+    let mut shape = declared(&TWO[..1]);
+    assert!(plan(&shape, &cluster)[0].starts_with("refuse: w1 may have the last copy"));
+    shape.force = true;
+    assert_eq!(
+        plan(&shape, &cluster),
+        ["remove the witness w1 from shard s-a2"]
     );
 }

@@ -1,7 +1,7 @@
 //! The planner's driver. Like the one in the `holdfast` tool, it uses only the nodes' client ports.
 
-use super::Run;
 use super::desired::{Desired, DesiredShard};
+use super::{Medium, Run};
 use crate::plan::Fault;
 use crate::rng::Rng;
 use crate::sim::cluster_client::Clients;
@@ -62,6 +62,7 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
     loop {
         let was_founded = run.is_founded.get();
         let cluster = observe(run, shape, unreachable).await;
+        empty_orphans(run, &cluster).await;
         let next = match injected("silent_nodes_omitted") {
             true => next_step(&without_silent(shape, &cluster), &cluster),
             false => next_step(shape, &cluster),
@@ -92,6 +93,24 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
                 sleep(Duration::from_millis(rng.range(1, 150))).await;
             }
             Next::Do(_) | Next::Wait(_) | Next::Refuse(_) => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Does what the planner asks of the operator when a shape lists a node that was forgotten while its
+/// shard was removed.
+async fn empty_orphans(run: &Run, cluster: &Cluster) {
+    let listed = cluster
+        .orphans
+        .iter()
+        .filter(|it| cluster.seeds.contains(it));
+    for machine in listed.filter_map(|it| run.machine_at(it.parse().ok()?)) {
+        let id = run.ask(machine, &["CLUSTER", "MYID"]).await;
+        if id.is_ok_and(|id| run.forgotten.borrow().contains(&id)) {
+            let world = run.world.clone();
+            world.note(format_args!("the operator empties n{machine}"));
+            // A task of its own, so that killing the driver does not leave the machine down.
+            let _ = spawn(async move { world.bounce(machine, true, Medium::Empty, 0).await }).await;
         }
     }
 }
