@@ -101,6 +101,43 @@ fn a_large_index_is_dropped_with_its_documents_over_several_turns() {
 }
 
 #[test]
+fn a_drop_in_batches_overtakes_a_faster_writer() {
+    let (mut t, [id, writer, _]) = with_index("TAG");
+    fill(&mut t, id, "");
+    t.send(id, "FT.DROPINDEX i DD\n");
+    let write = "for n = 1, 300 do redis.call('HSET', ARGV[1] .. n, 'v', n) end";
+    let reply = (0..100).find_map(|round| {
+        ask(
+            &mut t,
+            writer,
+            &format!("EVAL \"{write}\" 1 other d{round}:\n"),
+        );
+        Some(t.read(id)).filter(|it| !it.is_empty())
+    });
+    assert_eq!(reply.as_deref(), Some("+OK\n"));
+}
+
+#[test]
+fn an_expiring_index_is_not_queried_and_takes_no_new_document_with_it() {
+    let mut t = Test::new(false);
+    let [id, reader, writer] = [(); 3].map(|()| t.connect());
+    ask(
+        &mut t,
+        id,
+        "FT.CREATE i PREFIX 1 d TEMPORARY 1 SCHEMA v TAG\n",
+    );
+    fill(&mut t, id, "");
+    while t.ex.core.engine.dbsize(0) == 3000 {
+        t.pass(100);
+    }
+    assert!(t.ex.core.engine.dbsize(0) > 1000);
+    t.send(reader, COUNT);
+    assert_eq!(ask(&mut t, writer, "HSET d3000 v new\n").0, ":1\n");
+    assert_eq!(ask(&mut t, reader, "").0, "-i: no such index\n");
+    assert_eq!(t.ex.core.engine.dbsize(0), 1);
+}
+
+#[test]
 fn a_drop_in_batches_does_not_follow_its_alias_to_another_index() {
     let (mut t, [id, other, _]) = with_index("TAG");
     ask(

@@ -322,3 +322,13 @@ fn the_deepest_query_fits_on_the_stack_of_a_task() {
     let deepest = replies.find(|it| !it.contains("nested more than 256 levels"));
     assert_eq!(deepest.as_deref(), Some("*1\n:9\n"));
 }
+
+#[test]
+fn a_spelling_check_pauses_and_uses_its_dictionary() {
+    let (mut t, reader, other) = indexed(false);
+    let words: String = (0..300).map(|n| format!(" term{n}")).collect();
+    t.ask(other, &format!("FT.DICTADD known ward{words}\n"));
+    t.pause(reader, "FT.SPELLCHECK i word TERMS INCLUDE known\n");
+    let reply = t.answer(reader);
+    assert!(reply.contains("word6") && reply.contains("ward"), "{reply}");
+}

@@ -2,7 +2,8 @@
 //! are deleted.
 //!
 //! Each node has its own timer, but only the primary's runs. Replicas receive the resulting
-//! deletions.
+//! deletions. Queries and writes of documents wait until the index is gone, so that they neither see
+//! a part of it nor are deleted with it.
 
 /// A longer gap between two checks restarts the timer: the node may have been a replica in the
 /// meantime, and so missed the queries.
@@ -36,10 +37,23 @@ impl Lifetime {
             .map_or(self.span_ms, |it| it.saturating_sub(now_ms))
     }
 
+    pub fn expire(&mut self, now_ms: u64) {
+        (self.is_over, self.checked_ms) = (true, now_ms);
+    }
+
+    /// Restarts the timer if it has not been checked recently. The index then lives on, as it does
+    /// on a new primary.
+    pub fn restart_if_unchecked(&mut self, now_ms: u64) {
+        if now_ms.abs_diff(self.checked_ms) > PAUSE_MAX_MS {
+            (self.end_ms, self.is_over) = (None, false);
+        }
+    }
+
     /// Advances the timer. Returns whether the index has expired.
     pub fn check(&mut self, now_ms: u64) -> bool {
-        let pause_ms = now_ms.abs_diff(std::mem::replace(&mut self.checked_ms, now_ms));
-        if self.is_paused || pause_ms > PAUSE_MAX_MS {
+        self.restart_if_unchecked(now_ms);
+        self.checked_ms = now_ms;
+        if self.is_paused {
             self.renew();
         }
         let end_ms = *self

@@ -14,6 +14,7 @@ use holdfast_index::{
 };
 
 use crate::backlog::{Expiring, Key, Pending};
+use crate::commands::indexes::DropBatches;
 use crate::lifetime::Lifetime;
 use crate::pace::Pace;
 use crate::reader::Reader;
@@ -94,6 +95,7 @@ pub(crate) struct Live {
     /// A bit set of the query dialects that have been used.
     pub dialects: Cell<u8>,
     pub lifetime: Option<Lifetime>,
+    pub drop_batches: DropBatches,
 }
 
 fn has_graph(kind: &Kind) -> bool {
@@ -124,6 +126,7 @@ impl Live {
             db,
             reader: Reader::new(&schema).ok()?,
             lifetime: schema.temporary.map(Lifetime::new),
+            drop_batches: DropBatches::default(),
             dialects: Cell::default(),
             index: Arc::new(Index::new(schema, seed)),
             pending: Pending::default(),
@@ -290,11 +293,16 @@ impl Live {
         self.dialects.get() >> dialect & 1 == 1
     }
 
+    /// Returns whether this is a temporary index whose documents are being deleted.
+    pub fn is_expiring(&self) -> bool {
+        self.lifetime.is_some_and(|it| it.is_over)
+    }
+
     /// If a temporary index has expired, returns the command that deletes its next document or,
     /// when none is left, drops the index.
     pub fn expired(&mut self, name: &[u8], engine: &Engine, now_ms: u64) -> Option<Vec<Vec<u8>>> {
         // In a cluster, a single shard cannot decide that the index has expired.
-        if !self.lifetime.as_mut()?.check(now_ms) || engine.config().cluster {
+        if engine.config().cluster || !self.lifetime.as_mut()?.check(now_ms) {
             return None;
         }
         if self.index.is_empty() {
@@ -333,14 +341,17 @@ impl Live {
     pub fn holds_write(&mut self, key: Option<&[u8]>) -> bool {
         key.is_none_or(|key| self.index.schema().covers(key))
             && match self.is_frozen() {
+                _ if self.is_expiring() => true,
                 true => !self.pace.admits_frozen(self.pending.len()),
                 false => !self.pace.admit(self.pending.len()),
             }
     }
 
-    /// Returns whether the index has been built, but has since fallen far behind the writes.
+    /// Returns whether the index has been built, but has since fallen far behind the writes or
+    /// keeps a query waiting.
     pub fn lags(&self) -> bool {
-        self.backfill.is_none() && self.pace.is_behind(self.pending.len())
+        let delays_query = self.pace.is_awaited && self.is_full();
+        self.backfill.is_none() && (delays_query || self.pace.is_behind(self.pending.len()))
     }
 
     /// Returns whether the backlog is too large even for a query that cannot wait.

@@ -34,6 +34,9 @@ pub(crate) struct Pace {
     queried_us: usize,
     /// Whether writes must wait until those queries have finished.
     is_closed: bool,
+    /// Whether a query waits for the backlog. Scripts then wait too, because they can write keys
+    /// that they do not declare, and would starve the query.
+    pub is_awaited: bool,
 }
 
 impl Pace {
@@ -75,7 +78,7 @@ impl Pace {
     }
 
     pub fn on_drained(&mut self) {
-        self.ceiling = None;
+        (self.ceiling, self.is_awaited) = (None, false);
     }
 
     pub fn on_step(&mut self) {

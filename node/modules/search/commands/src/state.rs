@@ -220,7 +220,12 @@ impl Derived for State {
         if !self.retired.is_empty() {
             engine.free_elsewhere(std::mem::take(&mut self.retired));
         }
-        self.indexes.of(None).for_each(|it| it.pace.on_step());
+        for live in self.indexes.of(None) {
+            live.pace.on_step();
+            if let Some(lifetime) = &mut live.lifetime {
+                lifetime.restart_if_unchecked(now_ms);
+            }
+        }
         let (first, mut budget_us) = (self.next, STEP_US);
         let mut advance = |(_, live): &mut (usize, &mut Live)| {
             // Unless the index is behind, do not reindex hashes with expired fields here. The next
@@ -293,9 +298,10 @@ impl Derived for State {
         let name = argv.get(1).and_then(|name| definitions.resolve(name));
         let live = name.and_then(|name| self.indexes.get(db, &name));
         live.is_some_and(|live| {
-            if live.awaits_queries(now_ms) {
+            if live.awaits_queries(now_ms) || live.is_expiring() {
                 return true;
             }
+            live.pace.is_awaited = live.is_full();
             // `FT.INFO` reports the progress of a build, but otherwise counts all earlier writes.
             if is_info {
                 return live.is_full() && !live.is_behind(now_ms);

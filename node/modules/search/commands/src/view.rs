@@ -8,7 +8,7 @@ use holdfast_engine::{Call, CmdError, Engine, Mode};
 use holdfast_index::{DocId, Hashes, Index, Scratch};
 
 use crate::aggregate::{Cursor, Cursors, open_cursor};
-use crate::definitions::{Definitions, Name};
+use crate::definitions::Definitions;
 use crate::lifetime::Lifetime;
 use crate::live::Live;
 use crate::query::profile::Profile;
@@ -173,12 +173,6 @@ impl<'a> View<'a> {
         self.engine.expect("a command that does not pause")
     }
 
-    /// Returns the words of a dictionary, or `None` if it is empty or does not exist.
-    pub fn dictionary(&self, name: &[u8]) -> Option<Vec<&'a [u8]>> {
-        let words = Definitions::of(self.engine(), self.keys.db).list(&Name::words(name));
-        Some(words.map(|(word, _)| word).collect::<Vec<_>>()).filter(|words| !words.is_empty())
-    }
-
     /// Requires access to every indexed key. Used by commands that involve all documents, such as
     /// those that reveal the index's terms.
     ///
@@ -221,7 +215,11 @@ fn catch_up(live: &mut Live, engine: &Engine, call: &Call<'_>) -> bool {
 /// Returns the name of the index with this name or alias.
 pub(crate) fn resolve(engine: &Engine, call: &Call<'_>, name: &[u8]) -> Result<Vec<u8>, CmdError> {
     let resolved = Definitions::of(engine, call.db).resolve(name);
-    resolved.ok_or_else(|| CmdError::text([name, b": no such index"].concat()))
+    resolved.ok_or_else(|| no_such_index(name))
+}
+
+fn no_such_index(name: &[u8]) -> CmdError {
+    CmdError::text([name, b": no such index"].concat())
 }
 
 /// Brings an index up to date for a query. It stays frozen until the result is dropped.
@@ -237,7 +235,10 @@ pub(crate) fn prepare(
 ) -> Result<Arc<Index>, CmdError> {
     let (db, now_ms) = (call.db, call.now_ms);
     let live = live(&mut state.indexes, db, name)?;
-    // This applies only to commands that cannot wait, such as those of a script.
+    // These two checks apply only to commands that cannot wait, such as those of a script.
+    if live.is_expiring() && call.mode != Mode::Apply {
+        return Err(no_such_index(name));
+    }
     if live.awaits_queries(now_ms) {
         state.paused.finish(engine, db, name);
     }

@@ -1,6 +1,6 @@
 //! Spelling suggestions for query words that occur in no document.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::pattern::{self, LONGEST, Likeness, Shape, Speller};
 use crate::query::{Expr, Form};
@@ -14,6 +14,9 @@ const UNKNOWN_WORDS_MAX: usize = 256;
 /// Maximum total number of suggestions for a query.
 const SUGGESTIONS_MAX: usize = 100_000;
 
+/// Number of words that are handled between two polls of the timeout.
+const POLL_WORDS: usize = 64;
+
 /// A query word that occurs in no document.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Misspelled {
@@ -25,7 +28,7 @@ pub struct Misspelled {
 impl Index {
     /// Returns the query words that occur in no document, each with suggestions within `distance`
     /// edits. Words in `include` may also be suggested, and words in `exclude` count as correct.
-    /// `timed_out` is polled after each unknown word.
+    /// `timed_out` is polled regularly.
     pub fn spellcheck(
         &self,
         query: &Query,
@@ -34,17 +37,28 @@ impl Index {
         exclude: &[&[u8]],
         timed_out: &dyn Fn() -> bool,
     ) -> Result<Vec<Misspelled>, Error> {
-        let lower = |word: &[u8]| self.schema.language.lower(word);
-        let mut exclude: Vec<_> = exclude.iter().map(|word| lower(word)).collect();
-        exclude.sort_unstable();
-        let include: Vec<_> = include.iter().map(|word| (lower(word), *word)).collect();
+        let mut handled = 0;
+        let mut poll = || {
+            handled += 1;
+            match handled % POLL_WORDS == 1 && timed_out() {
+                true => Err(Error::new("Timeout limit was reached")),
+                false => Ok(()),
+            }
+        };
+        let mut lower = |word: &[u8]| poll().map(|()| self.schema.language.lower(word));
+        let exclude: BTreeSet<_> = exclude
+            .iter()
+            .map(|word| lower(word))
+            .collect::<Result<_, _>>()?;
+        let include = include.iter().map(|word| Ok((lower(word)?, *word)));
+        let include: Vec<_> = include.collect::<Result<_, Error>>()?;
         let mut pending: Vec<&Expr> = query.filter.iter().collect();
         let (mut misspelled, mut suggested) = (Vec::new(), 0);
         while let Some(expr) = pending.pop() {
             pending.extend(expr.children().iter().rev());
             if let Form::Word { word, .. } = &expr.form
                 && self.text.words.find(word).is_none()
-                && exclude.binary_search(word).is_err()
+                && !exclude.contains(word)
             {
                 if misspelled.len() == UNKNOWN_WORDS_MAX {
                     return Err(Error(format!(
@@ -53,7 +67,7 @@ impl Index {
                 }
                 let is_short = word.len() <= LONGEST;
                 let suggestions = if is_short {
-                    self.suggest(word, expr.fields, distance, &include)
+                    self.suggest(word, expr.fields, distance, &include, &mut poll)?
                 } else {
                     Vec::new()
                 };
@@ -62,8 +76,6 @@ impl Index {
                     return Err(Error(format!(
                         "There are more than {SUGGESTIONS_MAX} suggestions"
                     )));
-                } else if timed_out() {
-                    return Err(Error::new("Timeout limit was reached"));
                 }
                 misspelled.push(Misspelled {
                     word: word.clone(),
@@ -82,7 +94,8 @@ impl Index {
         fields: Mask,
         distance: usize,
         include: &[(Vec<u8>, &[u8])],
-    ) -> Vec<(f64, Vec<u8>)> {
+        poll: &mut impl FnMut() -> Result<(), Error>,
+    ) -> Result<Vec<(f64, Vec<u8>)>, Error> {
         let words = &self.text.words;
         let share = |id: u32| {
             let postings = words.postings(id);
@@ -93,20 +106,20 @@ impl Index {
         let edits = u8::try_from(distance).unwrap_or(u8::MAX);
         let mut speller = Speller::new(word, edits.into());
         for (lowered, written) in include {
+            poll()?;
             if matches!(speller.compare(lowered), Likeness::Similar) {
                 found.insert(*written, 0.0);
             }
         }
-        // The visitor never fails.
-        _ = pattern::search(words, Shape::Fuzzy(edits), word, |_, id: Option<u32>| {
+        pattern::search(words, Shape::Fuzzy(edits), word, |_, id: Option<u32>| {
             found.extend(id.and_then(|id| Some((words.name(id), share(id)?))));
-            Ok(())
-        });
+            poll()
+        })?;
         let mut suggestions: Vec<_> = found
             .into_iter()
             .map(|(word, share)| (share, word.to_vec()))
             .collect();
         suggestions.sort_by(|a, b| b.0.total_cmp(&a.0));
-        suggestions
+        Ok(suggestions)
     }
 }

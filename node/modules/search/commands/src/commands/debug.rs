@@ -26,7 +26,7 @@ const SUBCOMMANDS: &[(&str, Subcommand)] = &[
         DONE
     }),
     ("TTL_EXPIRE", |live, call| {
-        lifetime(live)?.is_over = true;
+        lifetime(live)?.expire(call.now_ms);
         call.reply_ok();
         DONE
     }),

@@ -20,10 +20,34 @@ const INDEXES_MAX: usize = 1000;
 /// Work budget for the synchronous first backfill step of a new index. It is enough to finish the
 /// index in a small database.
 const FIRST_STEP_US: usize = 500;
-/// Maximum number of documents that are deleted in the same step in which their index is dropped.
-const DROPPED_AT_ONCE_MAX: usize = 256;
-/// Number of documents per batch that is deleted ahead of that step.
+/// Number of documents per batch that is deleted ahead of dropping their index. The drop itself
+/// deletes up to two batches.
 pub(crate) const DROPPED_BATCH: usize = 128;
+/// After this long without a batch, a drop is taken to be abandoned.
+const DROP_GAP_MS: u64 = 30_000;
+
+/// The progress of a drop, whose batches grow while clients add documents faster.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct DropBatches {
+    size: usize,
+    fewest_documents: usize,
+    valid_until_ms: u64,
+}
+
+impl DropBatches {
+    /// Returns the size of the next batch for an index that has `documents` left.
+    fn next(&mut self, documents: usize, now_ms: u64) -> usize {
+        if now_ms >= self.valid_until_ms {
+            (self.size, self.fewest_documents) = (DROPPED_BATCH, documents);
+        } else if documents < self.fewest_documents {
+            self.fewest_documents = documents;
+        } else {
+            self.size = self.size.saturating_mul(2);
+        }
+        self.valid_until_ms = now_ms + DROP_GAP_MS;
+        self.size
+    }
+}
 
 fn ok(call: &mut Call<'_>) -> CmdResult {
     call.reply_ok();
@@ -225,19 +249,20 @@ pub(crate) fn early_deletions(
     };
     let live = indexes.get(db, &Definitions::of(engine, db).resolve(name)?)?;
     let (schema, may_use) = (live.index.schema(), |key: &[u8]| engine.user_may_use(key));
-    let is_due = live.index.len() > DROPPED_AT_ONCE_MAX
+    let is_due = live.index.len() > 2 * DROPPED_BATCH
         && !schema.skip_initial_scan
         && schema.prefixes.iter().all(|it| allows_prefix(it, may_use))
         && !live.is_behind(now_ms)
         && live.advance(engine, 0, &mut { usize::MAX })
         && !live.is_over_limit();
-    is_due.then(|| {
+    let batch = is_due.then(|| live.drop_batches.next(live.index.len(), now_ms))?;
+    (live.index.len() > batch.saturating_mul(2)).then(|| {
         // A hash with an expired field may no longer match the index's filter.
         let is_certain = |key: &[u8]| !live.due(now_ms).any(|it| **it == *key);
         let keys = live
             .index
             .docs(DocId(0))
-            .take(DROPPED_BATCH)
+            .take(batch)
             .map(|doc| live.index.key(doc));
         let keys = keys.filter(|key| engine.may_show(key) && is_certain(key));
         keys.map(<[u8]>::to_vec).collect()

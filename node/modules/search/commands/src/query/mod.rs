@@ -9,7 +9,7 @@ pub(crate) mod reader;
 pub(crate) mod reply;
 mod request;
 mod search;
-mod spellcheck;
+pub(crate) mod spellcheck;
 mod trees;
 
 use holdfast_aggregate::{Args, Result, shown};
@@ -124,14 +124,9 @@ fn explaincli(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     })
 }
 
-/// `FT.SPELLCHECK`. Requires access to all indexed keys, because suggestions can come from any
-/// document.
 fn spellcheck(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    with_index(engine, call, call.arg(1), |view, call| {
-        view.require_all_keys()?;
-        let all = spellcheck::misspelled(view, call).map_err(CmdError::text)?;
-        spellcheck::reply(call, &all);
-        DONE
+    sliced::run_with(engine, call, |engine, call| {
+        spellcheck::start(engine, call, |_, call, all| spellcheck::reply(call, all))
     })
 }
 

@@ -122,20 +122,17 @@ pub(crate) fn merge_hits(
     Ok(())
 }
 
-pub(crate) fn write_misspelled(
-    view: &mut View<'_>,
-    call: &mut Call<'_>,
-    out: &mut Writer,
-) -> Result<()> {
+pub(crate) fn write_misspelled(view: &View<'_>, call: &mut Call<'_>, all: &[Misspelled]) {
+    let mut out = Writer::default();
     out.count(view.index.len());
-    out.list(&spellcheck::misspelled(view, call)?, |out, it| {
+    out.list(all, |out, it| {
         out.bytes(&it.word);
         out.list(&it.suggestions, |out, (share, word)| {
             out.float(*share);
             out.bytes(word);
         });
     });
-    Ok(())
+    call.reply.extend(out.0);
 }
 
 /// Suggested words, each with the number of documents that contain it.

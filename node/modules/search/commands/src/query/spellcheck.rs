@@ -1,20 +1,48 @@
 //! `FT.SPELLCHECK`: argument parsing and reply formatting.
 
 use holdfast_aggregate::{Args, Result, shown};
-use holdfast_engine::Call;
+use holdfast_engine::{Call, CmdError, Engine};
 use holdfast_index::Misspelled;
 use holdfast_resp::Proto;
 
 use super::options::{Options, dialect};
-use crate::view::View;
+use crate::definitions::{Definitions, Name};
+use crate::sliced;
+use crate::view::{View, with_index};
 
-pub(super) fn misspelled(view: &View<'_>, call: &Call<'_>) -> Result<Vec<Misspelled>> {
+/// The arguments after the query. A paused query cannot read dictionaries, so they are copied.
+struct Request {
+    dialect: Option<u8>,
+    distance: usize,
+    included: Result<Vec<Vec<u8>>>,
+    excluded: Result<Vec<Vec<u8>>>,
+}
+
+/// Starts the command like [`sliced::start`]. It requires access to all indexed keys, because
+/// suggestions can come from any document.
+pub(crate) fn start(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    write: fn(&View<'_>, &mut Call<'_>, &[Misspelled]),
+) -> std::result::Result<Vec<u8>, CmdError> {
+    if engine.restricts_keys() {
+        with_index(engine, call, call.arg(1), |view, _| view.require_all_keys())?;
+    }
+    let request = parse(engine, call);
+    sliced::start(engine, call, move |view, call| {
+        let all = misspelled(view, call, request?)?;
+        write(view, call, &all);
+        Ok(())
+    })
+}
+
+fn parse(engine: &Engine, call: &Call<'_>) -> Result<Request> {
     let mut args = Args::new(&call.argv[3..]);
-    let (mut options, mut distance) = (Options::default(), 1);
+    let (mut chosen_dialect, mut distance) = (None, 1);
     let (mut included, mut excluded) = (Vec::new(), Vec::new());
     while !args.is_done() {
         if args.take("DIALECT") {
-            options.dialect = Some(dialect(&mut args)?);
+            chosen_dialect = Some(dialect(&mut args)?);
         } else if args.take("DISTANCE") {
             if args.is_done() {
                 return Err("DISTANCE arg is given but no DISTANCE comes after".into());
@@ -34,22 +62,40 @@ pub(super) fn misspelled(view: &View<'_>, call: &Call<'_>) -> Result<Vec<Misspel
             return Err(args.unknown("FT.SPELLCHECK"));
         }
     }
+    Ok(Request {
+        dialect: chosen_dialect,
+        distance,
+        included: words(engine, call.db, included),
+        excluded: words(engine, call.db, excluded),
+    })
+}
+
+fn misspelled(view: &View<'_>, call: &Call<'_>, request: Request) -> Result<Vec<Misspelled>> {
+    let mut options = Options::default();
+    options.dialect = request.dialect;
     let deadline = options.deadline(view);
     let query = options.query(view, call.arg(2))?;
-    let (included, excluded) = (words(view, included)?, words(view, excluded)?);
+    let (lists, distance) = ([request.included?, request.excluded?], request.distance);
+    let [included, excluded] = lists
+        .each_ref()
+        .map(|it| Vec::from_iter(it.iter().map(Vec::as_slice)));
     let has_passed = || deadline.check().is_err();
     let found = (view.index).spellcheck(&query, distance, &included, &excluded, &has_passed);
     found.map_err(|it| it.0)
 }
 
 /// Returns the words of all the named dictionaries.
-fn words<'a>(view: &View<'a>, mut names: Vec<&[u8]>) -> Result<Vec<&'a [u8]>> {
+fn words(engine: &Engine, db: u16, mut names: Vec<&[u8]>) -> Result<Vec<Vec<u8>>> {
     names.sort_unstable();
     names.dedup();
     let mut words = Vec::new();
     for name in names {
-        let unknown = || format!("Dict does not exist: {}", shown(name));
-        words.extend(view.dictionary(name).ok_or_else(unknown)?);
+        let before = words.len();
+        let listed = Definitions::of(engine, db).list(&Name::words(name));
+        words.extend(listed.map(|(word, _)| word.to_vec()));
+        if words.len() == before {
+            return Err(format!("Dict does not exist: {}", shown(name)));
+        }
     }
     Ok(words)
 }

@@ -19,7 +19,6 @@ use crate::commands::{documents, indexes};
 use crate::definitions::{Definitions, Name};
 use crate::rows::{DROP, QUERY, row};
 use crate::state::State;
-use crate::view::with_index;
 use crate::{aggregate, query, sliced};
 
 /// An error that makes the coordinating node retry.
@@ -305,11 +304,7 @@ fn read(
     let write = match class {
         Class::Search => query::parts::write_hits,
         Class::Spellcheck => {
-            with_index(engine, call, argv[1], |view, call| {
-                view.require_all_keys()?;
-                query::parts::write_misspelled(view, call, &mut out).map_err(CmdError::text)
-            })?;
-            return Ok(out.0);
+            return query::spellcheck::start(engine, call, query::parts::write_misspelled);
         }
         Class::Aggregate => aggregate::parts::write_rows,
         Class::Hybrid => aggregate::hybrid::write_rankings,

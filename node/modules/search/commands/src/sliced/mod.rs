@@ -44,9 +44,18 @@ struct Answer {
 /// Runs a query on the index that the first argument names. If the query pauses, no reply is
 /// written until the executor calls the command again.
 pub(crate) fn run(engine: &mut Engine, call: &mut Call<'_>, body: impl Body) -> CmdResult {
+    run_with(engine, call, |engine, call| start(engine, call, body))
+}
+
+/// Like [`run`], for a command that has work to do before it calls [`start`].
+pub(crate) fn run_with(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    start: impl FnOnce(&mut Engine, &mut Call<'_>) -> Reply,
+) -> CmdResult {
     let reply = match take_finished(engine, call) {
         Some((_, reply)) => reply?,
-        None => start(engine, call, body)?,
+        None => start(engine, call)?,
     };
     write_reply(call, reply);
     DONE
