@@ -154,7 +154,10 @@ pub struct NotServing;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
     /// An entry does not start at the position where the previous one ended.
-    #[error("log entry {index} begins at position {start}, but this node is at {at}")]
+    #[error(
+        "log entry {index} begins at position {start}, but this node is at {at}. Keep this \
+         directory: if other members run from old copies, only it has the latest writes"
+    )]
     Gap {
         index: u64,
         /// The start position stored in the entry.
