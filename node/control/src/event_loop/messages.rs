@@ -33,6 +33,14 @@ impl Control {
             self.leave_shard(*token, shard);
             return Ok(());
         }
+        if let ToControl::Command { token, argv, .. } = &message
+            && let [name, subcommand, host, port] = &argv[..]
+            && name.eq_ignore_ascii_case(b"holdfast")
+            && subcommand.eq_ignore_ascii_case(b"tlscheck")
+        {
+            self.check_tls(*token, host, port);
+            return Ok(());
+        }
         let message = match message {
             ToControl::Command {
                 token,
@@ -89,6 +97,22 @@ impl Control {
         };
         self.on_cluster_message(message);
         Ok(())
+    }
+
+    /// Executes `HOLDFAST TLSCHECK` in the background.
+    fn check_tls(&self, token: DeferredToken, host: &[u8], port: &[u8]) {
+        let Ok(port) = String::from_utf8_lossy(port).parse() else {
+            return reply(&self.executor, token, b"-ERR Invalid port\r\n".to_vec());
+        };
+        let host = String::from_utf8_lossy(host).into_owned();
+        let (executor, tls) = (self.executor.clone(), self.settings.credentials.tls.clone());
+        spawn(async move {
+            let text = match tls.check(&host, port).await {
+                Ok(()) => "+OK\r\n".into(),
+                Err(error) => format!("-ERR {error}\r\n"),
+            };
+            reply(&executor, token, text.into_bytes());
+        });
     }
 
     /// Handles the messages that concern the cluster components.

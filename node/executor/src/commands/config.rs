@@ -91,6 +91,7 @@ pub(super) fn set_directives(
             ex.core.config = new;
             ex.apply_config();
             ex.access.take_settings(&ex.core, &names);
+            ex.note_set_passwords(&names);
             ex.take_log_settings(&names);
             ex.core.host.configure_log(&ex.core.config);
             for text in names.iter().filter_map(|n| ex.core.config.idle_warning(n)) {
@@ -239,9 +240,14 @@ pub(super) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
         .core
         .config
         .rewritten(&old, all, &ex.access.user_lines(&ex.core));
+    let new = ex.keep_credentials(&old, new);
+    let before = ex
+        .replicates_settings()
+        .then(|| ex.read_file_values())
+        .flatten();
     ex.core.host.replace_file(path, new.as_bytes())?;
     ex.core.config.note_file();
-    ex.note_rewritten_file();
+    ex.note_rewritten_file(before.as_ref());
     Ok(())
 }
 

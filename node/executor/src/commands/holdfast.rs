@@ -49,6 +49,10 @@ fn leave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     ex.core.reply_error(id, error);
 }
 
+fn tls_check(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    ex.core.defer(id, argv);
+}
+
 fn slot_sizes(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let core = &mut ex.core;
     if !core.settings.mode.is_cluster() {
@@ -153,6 +157,16 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             ..SUBCOMMAND
         },
         slot_sizes as ServerFn,
+    ),
+    Command::new(
+        CommandSpec {
+            name: "tlscheck",
+            arity: 4,
+            summary: "Tests the connection from this node to the TLS port of another.",
+            args: "host port:int",
+            ..SUBCOMMAND
+        },
+        tls_check as ServerFn,
     ),
     Command::new(
         CommandSpec {

@@ -30,6 +30,7 @@ mod report;
 pub(crate) mod rows;
 mod scripting;
 mod settings_changes;
+mod settings_rewrite;
 mod settings_sources;
 mod slot_stats;
 mod transactions;

@@ -196,7 +196,7 @@ impl Executor {
 
     /// Returns the values that a restart would read. Returns `None` if there are no files, or if
     /// one is invalid or cannot be read twice, such as a pipe.
-    fn read_file_values(&self) -> Option<Map> {
+    pub(super) fn read_file_values(&self) -> Option<Map> {
         let config = &self.core.config;
         let args = config.command_line();
         let main = args.first().filter(|it| !it.starts_with("--"));
@@ -227,7 +227,9 @@ impl Executor {
 
     /// Records what `CONFIG REWRITE` has written, so that the next start does not take it for an
     /// edit. The configuration is read again, because arguments and includes override the file.
-    pub(super) fn note_rewritten_file(&mut self) {
+    /// `before` holds the files' values before the rewrite.
+    pub(super) fn note_rewritten_file(&mut self, before: Option<&Map>) {
+        self.shared_settings.unsaved_passwords.clear();
         if self.shared_settings.feed.is_some()
             && let Ok(config) = crate::config::from_args(self.core.config.command_line())
             && let Ok(access) = Access::of(&config, self.core.table)
@@ -237,7 +239,10 @@ impl Executor {
             let current = values_of(&self.core.config, &self.access.users);
             self.note_file_values(&written, |key| {
                 (has_users || Subject::of(key) == Subject::Directive)
-                    && written.value(key) == current.value(key)
+                    && match before {
+                        Some(before) => before.value(key) != written.value(key),
+                        None => written.value(key) == current.value(key),
+                    }
             });
             self.publish_settings();
         }

@@ -14,7 +14,7 @@ pub use state::{Snapshot, State};
 use crate::connection::OwnedArgv;
 use crate::core::control::DeferredToken;
 use holdfast_ids::NodeId;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
@@ -93,6 +93,9 @@ pub(crate) struct SharedSettings {
     pub feed: Option<Arc<Feed>>,
     pub state: State,
     pub standing: Standing,
+    /// The password directives that `CONFIG SET` has changed since the last `CONFIG REWRITE`, with
+    /// the lines that the configuration file had for them at that time.
+    pub unsaved_passwords: BTreeMap<&'static str, Vec<String>>,
 }
 
 impl SharedSettings {

@@ -252,8 +252,12 @@ mod handle {
         /// Returns the configuration for outgoing connections to other nodes, or `None` for plain
         /// TCP.
         pub(super) fn connecting(&self, link: Link) -> Option<Arc<ClientConfig>> {
-            self.is_for(link)
-                .then(|| self.with(|s| s.contexts.as_ref().and_then(|c| c.outgoing.clone())))?
+            self.is_for(link).then(|| self.outgoing())?
+        }
+
+        /// Like `connecting`, but also while no link uses TLS.
+        pub(super) fn outgoing(&self) -> Option<Arc<ClientConfig>> {
+            self.with(|s| s.contexts.as_ref().and_then(|c| c.outgoing.clone()))
         }
 
         /// Returns the data for `INFO tls`.

@@ -119,6 +119,26 @@ impl Tls {
         Err(failed)
     }
 
+    /// Tests the TLS port of another node, with the certificates that links would use.
+    ///
+    /// # Errors
+    /// Fails if the port is unreachable, or if either node rejects the other's certificate.
+    pub async fn check(&self, host: &str, port: u16) -> io::Result<()> {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let connector =
+            tokio_rustls::TlsConnector::from(self.outgoing().ok_or_else(not_configured)?);
+        within_limit(async {
+            let stream = self.reach(host, port).await?;
+            let name = rustls::pki_types::ServerName::from(stream.peer_addr()?.ip());
+            let mut stream = connector.connect(name, Carried::Tcp(stream)).await?;
+            // With TLS 1.3, only a reply proves that the peer has accepted this node's certificate.
+            stream.write_all(b"PING\r\n").await?;
+            stream.flush().await?;
+            stream.read_u8().await.map(drop)
+        })
+        .await
+    }
+
     /// Performs the client handshake on an outgoing connection, if `link` uses TLS.
     ///
     /// # Errors
@@ -168,6 +188,12 @@ async fn within_limit<T>(handshake: impl Future<Output = io::Result<T>>) -> io::
 
 #[cfg(madsim)]
 impl Tls {
+    /// # Errors
+    /// Always fails, because the simulator has no TLS.
+    pub async fn check(&self, _host: &str, _port: u16) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns the stream as plain TCP.
     ///
     /// # Errors

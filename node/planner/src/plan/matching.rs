@@ -235,6 +235,17 @@ impl<'a> Matched<'a> {
                     report.cluster_name, ours.cluster_name
                 ));
             }
+            for directive in ["tls-cluster", "tls-replication"] {
+                if let Some(new) = report.settings.get(directive)
+                    && let Some(old) = ours.settings.get(directive).filter(|it| *it != new)
+                    // A witness takes no part in replication or slot migration.
+                    && (directive == "tls-cluster" || !report.me.is_witness && !ours.me.is_witness)
+                {
+                    return Err(format!(
+                        "'{directive}' is '{new}' on {name}, but '{old}' on {anchor}"
+                    ));
+                }
+            }
             if !report.me.is_witness && !ours.me.is_witness && report.databases < ours.databases {
                 return Err(format!(
                     "'cluster-databases' is {} on {name}, but {} on {anchor}",

@@ -210,6 +210,19 @@ fn availability(view: &View<'_>, node: &NodeStatus) -> Option<Problem> {
             view.cluster.silence(name),
             "Its primary still counts on it. It has just failed, or is not reachable from here.",
         ),
+        UNUSED
+            if view
+                .cluster
+                .report(&node.id)
+                .is_some_and(|it| !it.me.is_durable)
+                && view.cluster.reports().any(|it| it.me.is_durable) =>
+        {
+            Note.problem(
+                "node_unused",
+                format!("{name} is not durable, and belongs to no shard"),
+                "If it is an old node of a migration, holdfast migrate --finish removes it.",
+            )
+        }
         UNUSED => Note.problem(
             "node_unused",
             format!("{name} belongs to no shard"),

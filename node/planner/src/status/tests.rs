@@ -39,6 +39,17 @@ fn check(world: World, verdict: Verdict, kinds: &str) -> Status {
 }
 
 #[test]
+fn an_old_node_of_a_migration_is_not_offered_as_a_member() {
+    let mut cluster = World::cluster(&["a1 b1 w1 c1"]).observe();
+    cluster.shards[0].log.members.retain(|it| it.id != "c1");
+    let old = cluster.nodes.get_mut("c1").unwrap();
+    old.report.as_mut().unwrap().me.is_durable = false;
+    let problems = Status::of(&cluster).problems;
+    let note = problems.iter().find(|it| it.kind == "node_unused").unwrap();
+    assert!(note.remedy.contains("migrate --finish"));
+}
+
+#[test]
 fn lost_nodes() {
     let spare = |status: Status| {
         Vec::from_iter(

@@ -114,6 +114,64 @@ fn load(cluster: &Cluster) -> Load {
 }
 
 #[test]
+fn enable_tls_skips_a_dead_node_only_if_it_has_no_vote() {
+    let (mut cluster, [.., witness]) = Cluster::one_durable_shard();
+    let line = format!(
+        "enable-tls --node #0 --tls-port {} --tls-cert-file a --tls-key-file b \
+         --tls-ca-cert-file c --dry-run",
+        cluster.tls_port(NodeRef(0))
+    );
+    let spare = cluster.add_node(&["durability quorum"]);
+    cluster.start(spare);
+    cluster.meet_all();
+    cluster.kill(spare);
+    cluster.wait("the node to be skipped", |cluster| {
+        let output = holdfast(cluster, &line).output().unwrap();
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("skipped")
+    });
+    cluster.kill(witness);
+    check(&cluster, &line, 1, "does not answer");
+}
+
+#[test]
+fn migrate_names_a_sentinel_port() {
+    let mut cluster = Cluster::new().common("sentinel-port {sentinel-port}");
+    let [a, ..] = cluster.add_durable_server();
+    let port = cluster.sentinel_port(a);
+    let line = format!("migrate --from #0 --to 127.0.0.1:{port} --yes");
+    check(&cluster, &line, 1, "this is a Sentinel port");
+}
+
+#[test]
+fn wrong_tls_settings_and_passwords_are_named() {
+    let authority = crate::tls::certificates::Authority::new();
+    let mut cluster = Cluster::new();
+    let [a, b] = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
+    for (name, file) in [
+        ("cert", "node.crt"),
+        ("key", "node.key"),
+        ("ca-cert", "ca.crt"),
+    ] {
+        let path = authority.path(file);
+        cluster.configure(b, &format!("tls-{name}-file {path:?}"));
+    }
+    cluster.start_all();
+    cluster.add_slots(a, 0, 16383);
+    let port = cluster.tls_port(b);
+    cluster
+        .client(b)
+        .ok(&format!("CONFIG SET tls-port {port} tls-cluster yes"));
+    check(
+        &cluster,
+        "shard add #1 --node #0 --force --yes",
+        1,
+        "'tls-cluster' is 'yes' on #1",
+    );
+    cluster.client(a).ok("CONFIG SET requirepass secret");
+    check(&cluster, "rebalance --node #0 -a typo", 1, "disabled. ");
+}
+
+#[test]
 fn a_shard_is_added_and_another_removed_although_the_command_is_killed() {
     let mut cluster = one_shard_and_spares();
     let load = load(&cluster);

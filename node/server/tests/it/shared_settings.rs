@@ -304,6 +304,53 @@ fn shards_keep_working_together_after_the_password_was_rotated() {
 }
 
 #[test]
+fn a_rewrite_keeps_updated_passwords_and_omits_replicated_users() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["durability quorum", "requirepass pw-1", "primaryauth pw-1"]);
+    cluster.spawn(node);
+    wait(
+        &mut cluster,
+        &[node],
+        "AUTH pw-1; CLUSTER ADDSLOTSRANGE 0 16383",
+        "OK",
+    );
+    wait(&mut cluster, &[node], "AUTH pw-1; SET k v", "OK");
+    let path = config_file(&cluster, node);
+    let text = || fs::read_to_string(&path).unwrap();
+    let rotate = "AUTH pw-1; ACL SETUSER shop on >secret; ACL SETUSER default >pw-2 <pw-1";
+    check(&cluster, &[node], rotate, "OK");
+    fs::write(&path, text().replace("pw-1", "pw-2")).unwrap();
+    check(&cluster, &[node], "AUTH pw-2; CONFIG REWRITE", "OK");
+    assert_eq!(text().matches("pw-2").count(), 2, "{}", text());
+    assert!(!text().contains("pw-1") && !text().contains("user shop"));
+
+    // The later of `CONFIG SET` and an edit wins.
+    check(
+        &cluster,
+        &[node],
+        "AUTH pw-2; CONFIG SET primaryauth pw-3; CONFIG REWRITE",
+        "OK",
+    );
+    check(
+        &cluster,
+        &[node],
+        "AUTH pw-2; CONFIG SET primaryauth pw-4",
+        "OK",
+    );
+    fs::write(&path, text().replace("pw-3", "pw-5")).unwrap();
+    check(&cluster, &[node], "AUTH pw-2; CONFIG REWRITE", "OK");
+    assert!(text().contains("pw-5") && !text().contains("pw-4"));
+
+    // The test kit restores the original file at each start.
+    restart(&mut cluster, &[node]);
+    wait(&mut cluster, &[node], "AUTH shop secret", "OK");
+    check(&cluster, &[node], "AUTH pw-1", "WRONGPASS");
+    cluster.configure(node, "requirepass pw-6");
+    restart(&mut cluster, &[node]);
+    wait(&mut cluster, &[node], "AUTH pw-6", "OK");
+}
+
+#[test]
 fn passwords_come_from_a_file_and_stay_there() {
     let mut cluster = Cluster::new();
     let file = cluster.dir().join("password");
@@ -367,18 +414,31 @@ fn forwarding_resumes_after_a_refusal() {
 #[test]
 fn one_command_turns_on_tls() {
     let authority = Authority::new();
+    fs::copy(Authority::new().path("ca.crt"), authority.path("other.crt")).unwrap();
     for start in [Cluster::durable_server, Cluster::one_durable_shard] {
         let (mut cluster, all @ [a, ..]) = start();
-        for (key, is_on) in [("missing.key", "no"), ("node.key", "yes")] {
+        for (key, ca, error) in [
+            ("missing.key", "ca.crt", "Unable to update TLS"),
+            ("node.key", "other.crt", "invalid peer certificate"),
+            ("node.key", "ca.crt", ""),
+        ] {
+            let is_on = if error.is_empty() { "yes" } else { "no" };
+            check(&cluster, &all, "CONFIG GET tls-port", "tls-port 0");
             let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
             command.args(["enable-tls", "-p", &cluster.port(a).to_string()]);
             command.args(["--tls-port", &cluster.tls_port(a).to_string()]);
-            for (name, file) in [("cert", "node.crt"), ("key", key), ("ca-cert", "ca.crt")] {
+            for (name, file) in [("cert", "node.crt"), ("key", key), ("ca-cert", ca)] {
                 command
                     .arg(format!("--tls-{name}-file"))
                     .arg(authority.path(file));
             }
-            let output = command.output().unwrap();
+            let output = command.args(["--tls-auth-clients", "no"]).output().unwrap();
+            assert!(
+                String::from_utf8_lossy(&output.stderr).contains(error),
+                "{output:?}"
+            );
+            let mode = if error.is_empty() { "no" } else { "yes" };
+            check(&cluster, &all, "CONFIG GET tls-auth-clients", mode);
             assert_eq!(output.status.success(), is_on == "yes", "{output:?}");
             check(&cluster, &all, "CONFIG GET tls-cluster", is_on);
         }

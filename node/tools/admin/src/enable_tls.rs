@@ -1,18 +1,19 @@
 //! `holdfast enable-tls`: turns on TLS on all nodes of a running durable server or cluster.
 //!
 //! Nodes with different `tls-cluster` values cannot connect to each other. So no node switches
-//! until every node has loaded its certificate and rewritten its file.
+//! until every node has loaded its certificate, reached all nodes over TLS, and rewritten its file.
 
 use crate::common::command_line::environment;
 use crate::common::observer::{self, DEFAULT_SEED, Observer};
 use holdfast_args::{ArgMatches, Command, flag, option, value, value_parser};
-use holdfast_client::{Address, Connection};
+use holdfast_client::{Address, Connection, Place, Reply};
 use holdfast_planner::cluster::Cluster;
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer than the time limit of `HOLDFAST TLSCHECK`.
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 const DETAILS: &str = "\
 The files must exist at the same paths on every node, and each node's certificate must be signed by \
@@ -72,15 +73,44 @@ struct Node {
     connection: Connection,
     tls_port: u16,
     bus_port: u16,
+    /// The address at which the other nodes reach it.
+    host: String,
+    /// The original values of the directives that [`prepare`] has changed.
+    previous: Vec<(&'static str, String)>,
 }
 
 impl Node {
+    fn get(&mut self, name: &str) -> Result<String, String> {
+        let reply = self.connection.query(&["CONFIG", "GET", name]);
+        if let Reply::Array(pair) = reply.map_err(|error| format!("{}: {error}", self.name))?
+            && let [_, Reply::Bulk(value)] = &pair[..]
+        {
+            return Ok(String::from_utf8_lossy(value).into_owned());
+        }
+        Err(format!("{} does not report '{name}'", self.name))
+    }
+
+    fn set(&mut self, values: &[(&str, String)]) -> Result<(), String> {
+        let mut words = vec!["SET"];
+        words.extend(values.iter().flat_map(|(name, value)| [*name, value]));
+        self.config(&words)
+    }
+
     fn config(&mut self, words: &[&str]) -> Result<(), String> {
         let reply = self.connection.query(&[&["CONFIG"], words].concat());
         reply
             .map(drop)
             .map_err(|error| format!("{}: {error}", self.name))
     }
+}
+
+/// Returns whether the system has lost contact with a node, and no shard depends on it.
+fn is_replaced(cluster: &Cluster, id: &str) -> bool {
+    !cluster.nodes[id].peer.is_connected
+        && cluster.shards_of(id).all(|shard| match shard.primary {
+            Some(_) => shard.voters().all(|it| it.id != id),
+            None => !cluster.is_server() && shard.slots.is_empty(),
+        })
 }
 
 /// Connects to every node, and chooses its TLS port.
@@ -95,6 +125,10 @@ fn connect(
     let mut nodes = Vec::new();
     for node in cluster.nodes.values() {
         let name = node.name.clone();
+        if !node.answers() && is_replaced(cluster, node.id()) {
+            println!("{name}: skipped, because it is down and has no vote");
+            continue;
+        }
         let report = node.report.as_ref().ok_or_else(|| cluster.silence(&name))?;
         if report.is_derived || !report.me.is_durable {
             return Err(format!(
@@ -111,7 +145,13 @@ fn connect(
             .at(Address::parse(&name)?)
             .connect_within(TIMEOUT);
         let connection = connection.map_err(|error| format!("{name}: {error}"))?;
+        let host = match Place::parse(&name) {
+            Some(place) if node.peer.ip.is_empty() => place.host,
+            _ => node.peer.ip.clone(),
+        };
         nodes.push(Node {
+            host,
+            previous: Vec::new(),
             name,
             connection,
             tls_port,
@@ -119,6 +159,68 @@ fn connect(
         });
     }
     Ok(nodes)
+}
+
+/// Opens the TLS ports, and checks that each node can connect to all of them.
+fn prepare(nodes: &mut [Node], given: &[(&'static str, String)]) -> Result<(), String> {
+    const AUTH: &str = "tls-auth-clients";
+    let mut modes = Vec::new();
+    for node in &mut *nodes {
+        let mut values = given.to_vec();
+        let mode = match values.iter().position(|it| it.0 == AUTH) {
+            Some(index) => values.remove(index).1,
+            None => node.get(AUTH)?,
+        };
+        // The cluster port always verifies the caller's certificate, so the check must do so too.
+        values.push((
+            AUTH,
+            if mode == "no" {
+                "optional".into()
+            } else {
+                mode.clone()
+            },
+        ));
+        values.push(("tls-port", node.tls_port.to_string()));
+        let previous = values.iter().map(|it| Ok((it.0, node.get(it.0)?)));
+        node.previous = previous.collect::<Result<_, String>>()?;
+        node.set(&values)?;
+        modes.push(mode);
+    }
+    let targets = nodes
+        .iter()
+        .map(|it| (it.host.clone(), it.tls_port.to_string()));
+    for (host, port) in targets.collect::<Vec<_>>() {
+        for node in &mut *nodes {
+            if let Err(error) = node
+                .connection
+                .query(&["HOLDFAST", "TLSCHECK", &host, &port])
+            {
+                return Err(format!(
+                    "{} cannot connect to {host}:{port} over TLS: {error}. The port must be \
+                     reachable, and the CA must have signed the certificates of both nodes",
+                    node.name
+                ));
+            }
+        }
+    }
+    let mut all = nodes.iter_mut().zip(modes);
+    all.try_for_each(|(node, mode)| node.set(&[(AUTH, mode)]))
+}
+
+/// Undoes [`prepare`], and adds the outcome to its error.
+fn roll_back(nodes: &mut [Node], error: &str) -> String {
+    let changed = nodes.iter_mut().filter(|it| !it.previous.is_empty());
+    let failures: Vec<_> = changed
+        .filter_map(|it| it.set(&it.previous.clone()).err())
+        .collect();
+    let error = error.trim_end_matches('.');
+    match failures.is_empty() {
+        true => format!("{error}. Nothing was changed."),
+        false => format!(
+            "{error}. Cannot restore the TLS settings of {}",
+            failures.join("; ")
+        ),
+    }
 }
 
 fn enable(mut observer: Observer, matches: &ArgMatches) -> Result<(), String> {
@@ -137,12 +239,9 @@ fn enable(mut observer: Observer, matches: &ArgMatches) -> Result<(), String> {
         .filter_map(|name| Some((name, value(matches, name)?)))
         .collect();
     let rewrites = !matches.get_flag("no-rewrite");
-    for node in &mut nodes {
-        let port = node.tls_port.to_string();
-        let mut words = vec!["SET", "tls-port", &port];
-        words.extend(given.iter().flat_map(|(name, value)| [*name, value]));
-        node.config(&words)?;
-        if rewrites {
+    prepare(&mut nodes, &given).map_err(|error| roll_back(&mut nodes, &error))?;
+    if rewrites {
+        for node in &mut nodes {
             let hint = |error| format!("{error}. To edit the files yourself, use --no-rewrite");
             node.config(&["REWRITE"]).map_err(hint)?;
         }

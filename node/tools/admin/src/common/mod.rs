@@ -1,6 +1,7 @@
 //! Code that several commands share. A command imports from here, and never from another command.
 
 pub mod age;
+mod catch_up;
 pub mod command_line;
 pub mod data_files;
 pub mod facts;

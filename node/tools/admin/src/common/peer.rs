@@ -352,6 +352,10 @@ impl Peer {
 
     fn ask_facts(&mut self) -> Result<Facts, PeerError> {
         let mut info = self.info(&["INFO"])?;
+        if info.get("server_mode").or(info.get("redis_mode")) == Some("sentinel") {
+            let text = "this is a Sentinel port. Use the client port of a data node";
+            return Err(PeerError::Refused(text.into()));
+        }
         let is_clustered = info.number("cluster_enabled") == Some(1);
         if is_clustered {
             match self.info(&["CLUSTER", "INFO"]) {

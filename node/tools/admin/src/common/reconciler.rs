@@ -1,5 +1,6 @@
 //! Executes the planner's steps, and decides when to repeat one and when to give up.
 
+use super::catch_up::CatchUp;
 use super::hook::Hook;
 use super::lease::Lease;
 use super::observer::Observer;
@@ -36,8 +37,9 @@ pub struct Reconciler {
     planned: usize,
     started: usize,
     last: Option<Attempt>,
-    /// When a step was last started, or a migration last advanced.
+    /// When a step was last started, or a migration or a joining node last advanced.
     advanced: Instant,
+    catch_up: CatchUp,
     keys_sent: u64,
     /// When slots last moved to another primary.
     redirected: Option<Instant>,
@@ -80,6 +82,7 @@ impl Reconciler {
             started: 0,
             last: None,
             advanced: Instant::now(),
+            catch_up: CatchUp::default(),
             keys_sent: 0,
             redirected: None,
             refused: None,
@@ -139,6 +142,9 @@ impl Reconciler {
                 reason
             }
         };
+        if self.catch_up.observe(cluster) {
+            self.advanced = Instant::now();
+        }
         self.show_progress(&activity, cluster);
         match self.advanced.elapsed() > self.timeout {
             true => Err(format!(

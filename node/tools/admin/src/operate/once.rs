@@ -24,7 +24,8 @@ struct Plan {
 }
 
 pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
-    let unchanged = |reason: String| format!("{reason}. Nothing was changed.");
+    let unchanged =
+        |reason: String| format!("{}. Nothing was changed.", reason.trim_end_matches('.'));
     let mut screen = Screen::new();
     let Plan {
         shape,
@@ -68,8 +69,12 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
             reconciler.hook = Some(hook.clone());
         }
         let after = reconciler.run(&mut options.observer, &lease, &shape);
-        let after =
-            after.map_err(|reason| format!("{reason}. Run the command again to resume."))?;
+        let after = after.map_err(|reason| {
+            format!(
+                "{}. Run the command again to resume.",
+                reason.trim_end_matches('.')
+            )
+        })?;
         seeds = shape.follow(&after).addresses();
         save_node_list(&mut screen, &options, &shape, &after);
         lease.finish();

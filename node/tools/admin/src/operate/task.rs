@@ -118,7 +118,10 @@ pub fn seeds(seed: Option<&str>, members: &[String], newcomers: &[String]) -> Ve
 pub fn check_subjects(cluster: &Cluster, entry: &str, members: &[String]) -> Result<(), String> {
     const REMEDY: &str = "Name a running member with --node";
     let Some(report) = cluster.find(entry).and_then(|node| node.report.as_ref()) else {
-        return Err(format!("{}. {REMEDY}", cluster.silence(entry)));
+        return Err(format!(
+            "{}. {REMEDY}",
+            cluster.silence(entry).trim_end_matches('.')
+        ));
     };
     if report.is_cluster && report.peers.is_empty() && report.me.slots.is_empty() {
         return Err(format!("{entry} is not in a cluster. {REMEDY}"));

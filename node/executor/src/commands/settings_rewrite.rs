@@ -1,0 +1,81 @@
+//! The lines that `CONFIG REWRITE` leaves alone on a node with replicated settings.
+//!
+//! Replicated users are already saved. If they were also written to the file, restoring the
+//! previous file would look like an edit, and revert them on all nodes. The password directives
+//! keep their startup values during a rotation, so the file may be more recent than they are.
+
+use crate::executor::Executor;
+use holdfast_config::{DIRECTIVES, lookup, split_args};
+
+const PASSWORDS: [&str; 2] = ["requirepass", "primaryauth"];
+
+/// Returns what a line configures, if that is `user NAME` or one of [`PASSWORDS`].
+fn subject(line: &str) -> Option<String> {
+    match &split_args(line.trim_start_matches('\u{feff}').trim())?[..] {
+        [first, name, ..] if first.eq_ignore_ascii_case("user") => Some(format!("user {name}")),
+        [first, ..] => {
+            let name = DIRECTIVES[lookup(first)?].name.trim_end_matches("-file");
+            PASSWORDS.contains(&name).then(|| name.into())
+        }
+        [] => None,
+    }
+}
+
+fn lines_about(text: &str, name: &str) -> Vec<String> {
+    let lines = text
+        .lines()
+        .filter(|it| subject(it).as_deref() == Some(name));
+    lines.map(String::from).collect()
+}
+
+impl Executor {
+    /// Records the passwords among the directives that `CONFIG SET` has just changed.
+    pub(super) fn note_set_passwords(&mut self, names: &[&'static str]) {
+        if self.shared_settings.feed.is_none() {
+            return;
+        }
+        for name in names.iter().filter(|it| PASSWORDS.contains(it)) {
+            // A pipe cannot be read again.
+            let path = self.core.config.file().filter(|it| it.is_file());
+            let text = path.and_then(|it| self.core.host.read_file(it).ok());
+            let lines = lines_about(&String::from_utf8_lossy(&text.unwrap_or_default()), name);
+            self.shared_settings.unsaved_passwords.insert(name, lines);
+        }
+    }
+
+    /// Returns the rewritten file `new`, with the credentials of `old` that must not change.
+    pub(super) fn keep_credentials(&self, old: &str, new: String) -> String {
+        // A file that has been deleted is written in full.
+        if !self.replicates_settings() || old.is_empty() {
+            return new;
+        }
+        let shared = &self.shared_settings;
+        let args = self.core.config.command_line().iter();
+        let given: Vec<_> = args
+            .filter_map(|it| subject(it.strip_prefix("--")?))
+            .collect();
+        let is_kept = |line: &str| match subject(line) {
+            Some(name) if PASSWORDS.contains(&&*name) => match shared.unsaved_passwords.get(&*name)
+            {
+                Some(lines) => *lines != lines_about(old, &name),
+                None => !given.contains(&name),
+            },
+            Some(user) => shared.state.map.get(user.as_bytes()).is_some(),
+            None => false,
+        };
+        let mut kept = old
+            .trim_start_matches('\u{feff}')
+            .lines()
+            .filter(|it| is_kept(it));
+        let restore = |line| {
+            if is_kept(line) {
+                kept.next()
+            } else {
+                Some(line)
+            }
+        };
+        let mut lines: Vec<_> = new.lines().filter_map(restore).collect();
+        lines.extend(kept);
+        lines.join("\n") + "\n"
+    }
+}
