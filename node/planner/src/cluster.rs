@@ -100,8 +100,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the data nodes that the cluster has forgotten together with their shard. No member
-    /// is left that could tell them so.
+    /// Returns the data nodes of shards that have no slots and can never elect a primary, because
+    /// too many voters have left. No member remains that could tell these nodes of their removal.
     fn orphan_ids(&self) -> BTreeSet<&str> {
         let serving = self.shards.iter().filter(|it| !it.slots.is_empty());
         let primaries: Vec<_> = serving
@@ -109,10 +109,16 @@ impl Cluster {
             .collect();
         let is_forgotten = |id: &str| primaries.iter().all(|it| it.peer(id).is_none());
         let is_orphaned = |shard: &&Shard| {
+            let has_left = |it: &&Member| {
+                let is_elsewhere = |node: &NodeReport| {
+                    node.condition != "loading" && node.log(&shard.id).is_none()
+                };
+                is_forgotten(&it.id) || self.report(&it.id).is_some_and(is_elsewhere)
+            };
             shard.is_durable
                 && shard.primary.is_none()
                 && shard.log.members.len() > 1
-                && shard.data_members().all(|it| is_forgotten(&it.id))
+                && shard.voters().filter(has_left).count() * 2 >= shard.voters().count()
                 && self.served_slots().len() == usize::from(SLOTS)
         };
         let shards: Vec<_> = self.shards.iter().filter(is_orphaned).collect();
@@ -120,7 +126,7 @@ impl Cluster {
             .filter(|it| {
                 !it.me.is_witness && shards.iter().any(|shard| it.log(&shard.id).is_some())
             })
-            .filter(|it| it.is_cluster && is_forgotten(&it.me.id))
+            .filter(|it| it.is_cluster)
             // A node that knows no member belongs to another cluster.
             .filter(|it| it.peers.iter().any(|peer| !is_forgotten(&peer.id)))
             .map(|it| it.me.id.as_str())

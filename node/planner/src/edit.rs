@@ -202,6 +202,10 @@ pub fn replace_node(cluster: &Cluster, old: &str, new: &str) -> Result<Shape, St
     let (successor, report) = running(cluster, new)?;
     let is_member = |node: &Node| shape.members().any(|name| *name == node.name);
     let old = match known(cluster, old)? {
+        // An abandoned replacement has taken over the address of the lost voter.
+        node if cluster.is_server() && node.id() != successor.id() && !votes(cluster, node) => {
+            predecessor(cluster, node)?.unwrap_or(node)
+        }
         node if node.id() != successor.id() => node,
         _ => match predecessor(cluster, successor)? {
             Some(node) => node,
@@ -230,6 +234,12 @@ pub fn replace_node(cluster: &Cluster, old: &str, new: &str) -> Result<Shape, St
             .shards
             .retain(|it| it.members().any(|name| *name == old.name));
         shape.durable_nodes = new_node_list(cluster, old, successor, report)?;
+        // The server itself removes members that have no vote and are not listed.
+        let is_surplus =
+            |it: &&Node| ![old.id(), successor.id()].contains(&it.id()) && !votes(cluster, it);
+        for node in cluster.nodes.values().filter(is_surplus) {
+            remove(&mut shape, node);
+        }
     }
     for list in shape
         .shards
@@ -244,6 +254,11 @@ pub fn replace_node(cluster: &Cluster, old: &str, new: &str) -> Result<Shape, St
     Ok(shape)
 }
 
+fn votes(cluster: &Cluster, node: &Node) -> bool {
+    let mut voters = cluster.shards_of(node.id()).flat_map(Shard::voters);
+    voters.any(|it| it.id == node.id())
+}
+
 /// Returns the lost member whose address `node` has taken over. The cluster bus discards the address
 /// of such a member, so it is identified as the only one without an address.
 fn predecessor<'a>(cluster: &'a Cluster, node: &Node) -> Result<Option<&'a Node>, String> {
@@ -256,6 +271,9 @@ fn predecessor<'a>(cluster: &'a Cluster, node: &Node) -> Result<Option<&'a Node>
                 || (&it.peer.ip, it.peer.port) == (&node.peer.ip, node.peer.port))
     };
     let mut lost: Vec<&Node> = cluster.nodes.values().filter(may_be).collect();
+    if lost.iter().any(|it| votes(cluster, it)) {
+        lost.retain(|it| votes(cluster, it));
+    }
     if lost.len() > 1 {
         lost.retain(|it| it.peer.is_witness == node.peer.is_witness);
     }
@@ -296,6 +314,9 @@ fn new_node_list(
             .iter()
             .map(|id| cluster.nodes[*id].name.as_str())
             .collect();
+        if let Some(lost) = names.iter().find(|it| split_address(it).is_none()) {
+            return Err(format!("node {lost} is lost, and must be replaced first"));
+        }
         return Err(format!(
             "start {} with 'durable-nodes {}'",
             new.name,

@@ -142,8 +142,11 @@ fn flaw(shard: &Voters<'_>, all: &Voters<'_>) -> Option<String> {
     })
 }
 
-/// Assumes that running migrations succeed, and that joining members catch up.
+/// Assumes that running migrations succeed, joining members catch up, and silent nodes stay away.
 fn finish_work_in_progress(cluster: &mut Cluster) {
+    for node in cluster.nodes.values_mut() {
+        node.peer.silent_ms = None;
+    }
     let mut moves = Vec::new();
     let is_server = cluster.is_server();
     for shard in &mut cluster.shards {

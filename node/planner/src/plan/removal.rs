@@ -6,7 +6,11 @@ use super::Next;
 use super::matching::{Matched, Wanted};
 use crate::Step;
 use crate::cluster::{Node, Shard};
-use crate::report::{DOWN, LogReport};
+use crate::report::{DOWN, LogReport, split_address};
+
+/// How long the dissolution of a shard waits for a silent member, which may be restarting. A node
+/// that misses the end of its shard keeps its log until the operator deletes it.
+const RESTART_GRACE_MS: u64 = 10_000;
 
 /// Removes unlisted members from the shards that stay.
 pub(super) fn surplus_members(matched: &Matched<'_>) -> Next {
@@ -52,7 +56,7 @@ fn remove_member(matched: &Matched<'_>, wanted: &Wanted<'_>, node: &Node) -> Res
 /// to do without it.
 fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
     let (cluster, id) = (matched.cluster, node.id());
-    if matched.kept.contains(id) {
+    if matched.kept.contains(id) || cluster.orphans.contains(&node.name) {
         return Err(cluster.silence(&node.name));
     }
     let runs = || {
@@ -141,6 +145,9 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
             .filter(|it| !it.answers()),
     );
     let silent: Vec<_> = nodes.iter().filter(|node| !node.answers()).collect();
+    if let Some(node) = silent.iter().find(|it| may_be_restarting(it)) {
+        return Err(cluster.silence(&node.name));
+    }
     if !silent.is_empty() {
         return Ok(Next::first(
             silent
@@ -160,6 +167,12 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
             node: node.peer.id.clone(),
         })
     }))
+}
+
+/// A node whose address belongs to another one does not come back.
+fn may_be_restarting(node: &Node) -> bool {
+    let silent_ms = node.peer.silent_ms;
+    split_address(&node.name).is_some() && silent_ms.is_some_and(|ms| ms < RESTART_GRACE_MS)
 }
 
 /// Checks that no node still needs the shard's primary to learn of a removal.

@@ -368,3 +368,33 @@ fn deleting_the_last_copy_of_a_lost_shard_needs_force() {
         ["remove the witness w1 from shard s-a2"]
     );
 }
+
+#[test]
+fn an_abandoned_replacement_does_not_block_the_next_one_in_a_server() {
+    // `b8` took the address of `b1`, and stopped before it had a vote.
+    let mut world = World::cluster(&["a1 b1 w1 b8"])
+        .without("b1 b8")
+        .with_empty("b9");
+    for node in ["a1", "w1", "b9"] {
+        world = world.with(node, |it| {
+            it.is_cluster = false;
+            it.peers
+                .iter_mut()
+                .filter(|it| it.id == "b1")
+                .for_each(|it| it.ip.clear());
+            it.logs[0]
+                .members
+                .iter_mut()
+                .for_each(|it| it.is_voter = it.id != "b8");
+        });
+    }
+    let list = ["a1", "b9", "w1"].map(address);
+    let cluster = world
+        .with("b9", |it| it.durable_nodes = list.to_vec())
+        .observe();
+    for old in ["b1", "b8:6379"] {
+        let shape = edit::replace_node(&cluster, old, "b9:6379").unwrap();
+        assert!(shape.members().eq(&list), "{shape:?}");
+        assert_eq!(preview(&shape, &cluster).end, Next::Done);
+    }
+}

@@ -152,8 +152,8 @@ pub(super) fn explain(state: &str) -> (&'static str, &'static str) {
         ),
         "joining" => (
             "has not finished joining",
-            "Copying the data takes time. If there is no progress, check its server log, and that \
-             cluster-name, password and TLS are the same on all nodes.",
+            "Copying the data takes time. If there is no progress, its server log says why. Check \
+             its role, and that cluster-name, password and TLS are the same on all nodes.",
         ),
         "damaged" | "repairing" => (
             "is repairing a damaged file",

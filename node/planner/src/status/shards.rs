@@ -117,8 +117,9 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     let Some(primary) = cluster.primary(shard).and_then(|node| node.report.as_ref()) else {
         let remedy = match (shard.is_durable, view.is_cluster) {
             (true, _) => {
-                "An election takes a few seconds, and needs a data node that has loaded its data. \
-                 If this lasts, check the server logs and the network between the nodes."
+                "An election takes a few seconds, and needs a data node that has all writes. If \
+                 this lasts, start the members that are down, and check the server logs and the \
+                 network between the nodes."
             }
             (false, true) => "Start its primary, or run CLUSTER FAILOVER FORCE on a replica.",
             (false, false) => {

@@ -97,14 +97,14 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
     }
 }
 
-/// Does what the planner asks of the operator when a shape lists a node that was forgotten while its
-/// shard was removed.
+/// Does what the planner asks of the operator for a node that was forgotten while its shard was
+/// removed, and has come back.
 async fn empty_orphans(run: &Run, cluster: &Cluster) {
-    let listed = cluster
+    for machine in cluster
         .orphans
         .iter()
-        .filter(|it| cluster.seeds.contains(it));
-    for machine in listed.filter_map(|it| run.machine_at(it.parse().ok()?)) {
+        .filter_map(|it| run.machine_at(it.parse().ok()?))
+    {
         let id = run.ask(machine, &["CLUSTER", "MYID"]).await;
         if id.is_ok_and(|id| run.forgotten.borrow().contains(&id)) {
             let world = run.world.clone();

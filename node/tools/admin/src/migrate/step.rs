@@ -87,7 +87,7 @@ pub enum Obstacle {
     )]
     BothChanged { from: Place, to: Place },
     #[error(
-        "{from} was a replica of {to} and is detached: the move to {to} is final, unless a move back (--back) was interrupted"
+        "{from} was a replica of {to} and is detached: the move to {to} is final, unless {from} has restarted or a move back (--back) was interrupted"
     )]
     Final { from: Place, to: Place },
     #[error(
