@@ -199,7 +199,7 @@ mod tests {
         let mut file = file.expect("created");
         let before = disk.changes();
         for _ in 0..3 {
-            let piece = Bytes::from(vec![0; 2 << 20]);
+            let piece = Bytes::from(vec![0; 512 << 10]);
             file.append(piece).await.expect("written");
         }
         assert_eq!(disk.changes() - before, 3 + 1, "one part is complete");

@@ -8,8 +8,8 @@ use std::ops::Range;
 #[cfg(not(madsim))]
 use std::os::fd::AsRawFd;
 
-/// Number of bytes written between writeback requests.
-const PART_BYTES: u64 = 4 << 20;
+/// Number of bytes written between writeback requests. A sync of the log can queue behind two parts.
+const PART_BYTES: u64 = 1 << 20;
 
 /// The byte range for which to start writeback, and the previous range, whose writeback to wait
 /// for.

@@ -18,6 +18,8 @@ const REPLAY_PER_SNAPSHOT_MAX: u32 = 40;
 /// The node counts as idle if writes took less than `IDLE_WORK_MAX` in the last `IDLE_WINDOW`.
 const IDLE_WINDOW: Duration = Duration::from_secs(1);
 const IDLE_WORK_MAX: Duration = Duration::from_millis(10);
+/// The delay after a slot migration, because resharding consists of several in a row.
+const MIGRATION_GAP: Duration = Duration::from_secs(5);
 
 /// Estimates the time to load or write a snapshot.
 pub(crate) fn load_time(keys: usize, memory_bytes: u64) -> Duration {
@@ -42,6 +44,7 @@ pub(crate) struct ReplayCost {
     /// The start of the current idle window, and the value of `total` at that time.
     window: (Duration, Duration),
     was_idle: bool,
+    not_before: Duration,
 }
 
 impl ReplayCost {
@@ -60,6 +63,10 @@ impl ReplayCost {
     pub fn set_command_time(&mut self, total_ns: u64) {
         let before = std::mem::replace(&mut self.commands_ns, total_ns);
         self.add_replay(total_ns.checked_sub(before).unwrap_or(total_ns));
+    }
+
+    pub fn on_migration(&mut self, now: Duration) {
+        self.not_before = now + MIGRATION_GAP;
     }
 
     pub fn on_snapshot_begun(&mut self) {
@@ -91,7 +98,9 @@ impl ReplayCost {
         let (replay, cost) = (self.replay(), self.snapshot_time.max(load));
         let last = self.last_snapshot.get_or_insert(now);
         let is_affordable = now >= *last + cost * factor || replay > cost * REPLAY_PER_SNAPSHOT_MAX;
-        let is_due = is_affordable && replay > accepted.max(load / LOAD_PER_REPLAY);
+        let is_due = now >= self.not_before
+            && is_affordable
+            && replay > accepted.max(load / LOAD_PER_REPLAY);
         if is_due {
             *last = now;
         }

@@ -166,8 +166,10 @@ impl Snapshots {
         let migrates = core.shard.journal.slots().is_some_and(|slots| {
             !slots.exports().is_empty() || slots.stagings().values().any(|it| it.staged.is_none())
         });
+        if migrates {
+            self.cost.on_migration(now);
+        }
         if self.running.is_none()
-            && !migrates
             && !accepted.is_zero()
             && core.shard.journal.is_whole()
             && self.cost.poll_snapshot(now, estimated_load(core), accepted)

@@ -153,7 +153,8 @@ impl Shards {
 
     /// Waits until the nodes are nearly idle, so that earlier work does not slow a measurement.
     pub fn settle(&mut self) {
-        const INTERVAL: Duration = Duration::from_millis(300);
+        // An idle node starts the snapshot that follows a bulk load within this time.
+        const INTERVAL: Duration = Duration::from_secs(3);
         self.cluster.wait("the nodes to become idle", |cluster| {
             let used = || cluster.nodes().map(|node| cpu_time(cluster.pid(node)));
             let before: Duration = used().sum();
@@ -162,7 +163,7 @@ impl Shards {
                 let info = cluster.client(node).ask("INFO persistence");
                 info.contains("aof_rewrite_in_progress:1")
             };
-            used().sum::<Duration>() - before < INTERVAL / 5 && !cluster.nodes().any(rewrites)
+            used().sum::<Duration>() - before < INTERVAL / 8 && !cluster.nodes().any(rewrites)
         });
     }
 
