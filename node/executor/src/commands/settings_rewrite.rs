@@ -1,18 +1,16 @@
 //! The lines that `CONFIG REWRITE` leaves alone on a node with replicated settings.
 //!
-//! Replicated users are already saved. If they were also written to the file, restoring the
-//! previous file would look like an edit, and revert them on all nodes. The password directives
-//! keep their startup values during a rotation, so the file may be more recent than they are.
+//! The password directives keep their startup values while `ACL SETUSER` rotates the password, so
+//! the file may be more recent than they are.
 
 use crate::executor::Executor;
 use holdfast_config::{DIRECTIVES, lookup, split_args};
 
 const PASSWORDS: [&str; 2] = ["requirepass", "primaryauth"];
 
-/// Returns what a line configures, if that is `user NAME` or one of [`PASSWORDS`].
+/// Returns what a line configures, if that is one of [`PASSWORDS`].
 fn subject(line: &str) -> Option<String> {
     match &split_args(line.trim_start_matches('\u{feff}').trim())?[..] {
-        [first, name, ..] if first.eq_ignore_ascii_case("user") => Some(format!("user {name}")),
         [first, ..] => {
             let name = DIRECTIVES[lookup(first)?].name.trim_end_matches("-file");
             PASSWORDS.contains(&name).then(|| name.into())
@@ -55,12 +53,10 @@ impl Executor {
             .filter_map(|it| subject(it.strip_prefix("--")?))
             .collect();
         let is_kept = |line: &str| match subject(line) {
-            Some(name) if PASSWORDS.contains(&&*name) => match shared.unsaved_passwords.get(&*name)
-            {
+            Some(name) => match shared.unsaved_passwords.get(&*name) {
                 Some(lines) => *lines != lines_about(old, &name),
                 None => !given.contains(&name),
             },
-            Some(user) => shared.state.map.get(user.as_bytes()).is_some(),
             None => false,
         };
         let mut kept = old
