@@ -126,6 +126,10 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
         super::slots::all_served(matched)?;
         super::slots::all_routed(matched)?;
     }
+    let mut members = shard.data_members();
+    if matched.shape.keeps_drained && members.any(|it| cluster.report(&it.id).is_some()) {
+        return Ok(Next::Done);
+    }
     let mut nodes: Vec<_> = shard
         .data_members()
         .map(|it| &cluster.nodes[&it.id])
@@ -219,6 +223,9 @@ fn stray(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
             Ok(Next::Done)
         };
     };
+    if is_omitted && matched.shape.keeps_drained {
+        return Ok(Next::Done);
+    }
     // A witness can miss the end of its shard. Unless other shards serve all slots, however, the
     // shard may have been lost, and this log may be its last copy.
     let is_dissolved =

@@ -231,6 +231,49 @@ fn a_watched_file_repairs_a_lost_disk_and_replaces_nodes() {
 }
 
 #[test]
+fn a_drain_pauses_the_watcher_of_the_old_file() {
+    let mut cluster = one_shard_and_spares();
+    let load = load(&cluster);
+    let [old, new] = ["cluster.toml", "new.toml"].map(|name| cluster.dir().join(name));
+    fs::copy(&old, &new).unwrap();
+    let added = "[[shard]]\nnodes = ['#3', '#4']\nwitnesses = ['#5']";
+    declare(
+        &cluster,
+        &format!("{}\n{added}", fs::read_to_string(&old).unwrap()),
+    );
+    let watch = "apply cluster.toml --watch --keep-drained";
+    let mut watch = Running::start(&mut holdfast(&cluster, watch));
+    watch.read_until("matches the file");
+
+    let drain = "apply new.toml --drain-from cluster.toml";
+    let misnamed = format!("{drain} --cluster-name other --timeout 0");
+    check(&cluster, &misnamed, 1, "#1 does not answer");
+    check(
+        &cluster,
+        "apply new.toml --drain-from none",
+        0,
+        "nothing is drained",
+    );
+    check(&cluster, drain, 0, "move 8192 slots");
+    watch.read_until("drained for a new file");
+
+    let cancel = "apply cluster.toml --drain-from cluster.toml";
+    check(&cluster, cancel, 0, "No shard is removed");
+    watch.read_until("matches the file");
+    check(&cluster, drain, 0, "move 8192 slots");
+    watch.read_until("drained for a new file");
+    fs::rename(new, old).unwrap();
+    watch.read_until("matches the file");
+    assert_eq!(known_nodes(&cluster, 3), 6);
+
+    let report = load.finish();
+    for node in 3..=5 {
+        cluster.kill(NodeRef(node));
+    }
+    report.assert_nothing_lost(&mut cluster.router());
+}
+
+#[test]
 fn a_durable_server_is_restarted_and_gets_a_new_node() {
     let (mut cluster, nodes) = Cluster::durable_server();
     let load = load(&cluster);

@@ -157,8 +157,13 @@ impl Lease {
 
     /// Releases the lock and records that there is nothing to resume.
     pub fn finish(self) {
+        self.finish_with(None);
+    }
+
+    /// Like [`Lease::finish`], but leaves `goal` in the record for other drivers to read.
+    pub fn finish_with(self, goal: Option<Shape>) {
         let operation = &mut lock(&self.state).operation;
-        (operation.is_finished, operation.goal, operation.nodes) = (true, None, Vec::new());
+        (operation.is_finished, operation.goal, operation.nodes) = (true, goal, Vec::new());
     }
 }
 

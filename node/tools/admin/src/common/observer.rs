@@ -15,6 +15,7 @@ use holdfast_client::{Address, Place, Target, options};
 use holdfast_planner::{Cluster, NodeReport, Observation, Probe};
 use link::Link;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -45,7 +46,9 @@ pub fn args() -> impl Iterator<Item = Arg> {
         _ => arg,
     });
     let node = std::iter::once(node.help_heading(options::HEADING));
-    node.chain(address).chain(login)
+    let help = "Ignore nodes with another 'cluster-name' [env: HOLDFAST_CLUSTER_NAME]";
+    let name = option("cluster-name", "NAME", help).help_heading(options::HEADING);
+    node.chain(address).chain([name]).chain(login)
 }
 
 /// Returns the address from [`args`] or the environment, as `host:port`.
@@ -99,6 +102,7 @@ struct Answer {
 /// Keeps connections open between rounds.
 pub struct Observer {
     login: Target,
+    cluster_name: Option<String>,
     timeout: Duration,
     links: BTreeMap<String, Link>,
     queries: BTreeMap<String, Query>,
@@ -113,6 +117,7 @@ impl Observer {
         let (sender, answers) = channel();
         Observer {
             login,
+            cluster_name: None,
             timeout: ROUND_TIMEOUT,
             links: BTreeMap::new(),
             queries: BTreeMap::new(),
@@ -139,7 +144,10 @@ impl Observer {
         if login.user.is_some() && login.password.is_none() {
             return Err("a user needs --password or HOLDFAST_PASSWORD".into());
         }
-        Ok(Observer::new(login))
+        Ok(Observer {
+            cluster_name: given(value(matches, "cluster-name"), &["HOLDFAST_CLUSTER_NAME"]),
+            ..Observer::new(login)
+        })
     }
 
     pub fn login(&self) -> &Target {
@@ -240,13 +248,37 @@ impl Observer {
             .map_err(|error| format!("cannot start a thread: {error}"))
     }
 
+    /// With `--cluster-name`, rejects a node that was reached through an outdated DNS entry. The
+    /// caller drops the connection, so that the name is resolved again.
+    fn check_identity(
+        &self,
+        address: &str,
+        report: &NodeReport,
+        seeds: &[String],
+    ) -> Result<(), String> {
+        let Some(expected) = &self.cluster_name else {
+            return Ok(());
+        };
+        if report.cluster_name != *expected {
+            let found = &report.cluster_name;
+            return Err(format!("the node there has 'cluster-name' '{found}'"));
+        }
+        let place = parse_place(address)?;
+        let own = format!("{}:{}", report.me.hostname, place.port);
+        match own != address && seeds.contains(&own) && place.host.parse::<IpAddr>().is_err() {
+            true => Err(format!("the name leads to {own}")),
+            false => Ok(()),
+        }
+    }
+
     fn on_answer(&mut self, Answer { address, result }: Answer, round: &mut Observation) {
         let query = self.queries.remove(&address).expect("one answer per query");
-        let report = result.map(|(link, report)| {
+        let report = result.and_then(|(link, report)| {
+            self.check_identity(&address, &report, &round.seeds)?;
             if self.links.len() < IDLE_LINKS_MAX {
                 self.links.insert(address.clone(), link);
             }
-            report
+            Ok(report)
         });
         if !query.is_late {
             round.probes.insert(address, query.probe(report));

@@ -2,8 +2,9 @@
 //! `restart`.
 //!
 //! Each is a [`Task`], which only determines the desired shape. `once` plans, confirms and executes
-//! it, and `watch` does that continuously for a file.
+//! it, and `watch` does that continuously for a file. `drain` prepares a change of that file.
 
+mod drain;
 mod once;
 mod options;
 mod proposal;
@@ -29,6 +30,7 @@ pub fn run(command: Command, args: impl IntoIterator<Item = OsString>) -> ExitCo
         Err(error) => return holdfast_args::report(&error),
         Ok((Request::Change(task), options)) => once::run(&task, options),
         Ok((Request::Watch(path), options)) => watch::run(&path, options),
+        Ok((Request::Drain { new, old }, options)) => drain::run(&new, &old, options),
         Ok((Request::OkToStop(names), options)) => ok_to_stop(&names, options),
     };
     holdfast_args::finish(&name, outcome)

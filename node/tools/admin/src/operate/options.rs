@@ -16,6 +16,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 pub enum Request {
     Change(Task),
     Watch(PathBuf),
+    Drain { new: PathBuf, old: PathBuf },
     OkToStop(Vec<String>),
 }
 
@@ -26,6 +27,7 @@ pub struct Options {
     pub dry_run: bool,
     pub yes: bool,
     pub force: bool,
+    pub keep_drained: bool,
     pub timeout: Duration,
 }
 
@@ -104,6 +106,18 @@ removes all others, and balances the slots. An example file:
             "Keep running, and follow the file and the nodes without asking",
         )
         .conflicts_with("dry-run"),
+        flag(
+            "keep-drained",
+            "With --watch: remove a drained shard only after its nodes have stopped",
+        )
+        .requires("watch"),
+        option(
+            "drain-from",
+            "OLD_FILE",
+            "Drain the shards that only OLD_FILE lists, without asking, and pause its watcher",
+        )
+        .value_hint(ValueHint::FilePath)
+        .conflicts_with_all(["dry-run", "watch"]),
     ])
 }
 
@@ -207,6 +221,7 @@ pub fn parse(
             dry_run: changes && matches.get_flag("dry-run"),
             yes: changes && matches.get_flag("yes"),
             force: changes && matches.get_flag("force"),
+            keep_drained: name == "apply" && matches.get_flag("keep-drained"),
             timeout: timeout.unwrap_or(DEFAULT_TIMEOUT),
         };
         Ok((request, options))
@@ -218,6 +233,10 @@ fn request(command: &str, subcommand: &str, matches: &ArgMatches) -> Request {
     let subject = || required("subject");
     Request::Change(match (command, subcommand) {
         ("apply", _) if matches.get_flag("watch") => return Request::Watch(subject().into()),
+        ("apply", _) if matches.contains_id("drain-from") => {
+            let (new, old) = (subject().into(), required("drain-from").into());
+            return Request::Drain { new, old };
+        }
         ("apply", _) => Task::Apply(subject().into()),
         ("shard", "add") => Task::AddShard(values(matches, "subject")),
         ("shard", "remove") => Task::RemoveShard(subject()),

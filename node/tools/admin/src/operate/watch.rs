@@ -4,7 +4,7 @@
 //! and never gives up. It holds the operator lock only while it has work to do.
 
 use super::options::Options;
-use super::proposal;
+use super::{drain, proposal};
 use crate::common::lease::Lease;
 use crate::common::reconciler::{POLL_INTERVAL, Reconciler};
 use crate::common::screen::Screen;
@@ -22,6 +22,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const FILE_SETTLE: Duration = Duration::from_millis(900);
 /// How long measured slot sizes are used.
 const SIZES_AGE_MAX: Duration = Duration::from_secs(60);
+/// How long to wait for the file for which the cluster was drained. Its deployment may have failed.
+const PAUSE_MAX: Duration = Duration::from_secs(600);
 
 struct Watcher<'a> {
     path: &'a Path,
@@ -34,6 +36,8 @@ struct Watcher<'a> {
     sizes: (Vec<u64>, Instant),
     /// The shards whose unfinished membership changes have been checked.
     accepted: Vec<ShardShape>,
+    /// The serial number of the latest drain for another file, and when it was first seen.
+    paused: Option<(u64, Instant)>,
     work: Option<Work>,
 }
 
@@ -54,6 +58,7 @@ pub fn run(path: &Path, options: Options) -> Result<(), String> {
         has_seen_cluster: false,
         sizes: (Vec::new(), Instant::now()),
         accepted: Vec::new(),
+        paused: None,
         work: None,
     };
     let mut shown = None;
@@ -88,6 +93,11 @@ impl Watcher<'_> {
         seeds.extend(self.options.seed.clone());
         let mut cluster = self.options.observer.observe(&seeds);
         shape.force = self.options.force;
+        shape.keeps_drained = self.options.keep_drained;
+        if self.is_paused(&shape, &cluster) {
+            self.work = None;
+            return Ok(Some("Waiting: shards were drained for a new file.".into()));
+        }
         let is_empty = cluster.shards.iter().all(|shard| shard.slots.is_empty());
         if self.has_seen_cluster && is_empty {
             return Err("none of the listed nodes answers as a member of the cluster".into());
@@ -113,6 +123,17 @@ impl Watcher<'_> {
             }
         }
         Ok(None)
+    }
+
+    /// Returns whether the file is about to be replaced. See [`drain`].
+    fn is_paused(&mut self, shape: &Shape, cluster: &Cluster) -> bool {
+        if drain::prepared(cluster).is_none_or(|goal| goal.shards == shape.shards) {
+            return false;
+        }
+        let serial = cluster.operation().map_or(0, |it| it.serial);
+        self.paused.take_if(|(seen, _)| *seen != serial);
+        let (_, since) = self.paused.get_or_insert((serial, Instant::now()));
+        since.elapsed() < PAUSE_MAX
     }
 
     /// Checks the plan and takes the lock, or returns why there is nothing to do.
@@ -143,8 +164,10 @@ impl Watcher<'_> {
         let was_interrupted = cluster
             .operation()
             .is_some_and(|it| !it.is_finished && it.task == task);
+        // Taking the lock replaces the record of an interrupted run or a drain.
+        let has_record = was_interrupted || drain::prepared(cluster).is_some();
         let idle = match next_step(shape, cluster) {
-            Next::Done if !was_interrupted => Some("The cluster matches the file.".into()),
+            Next::Done if !has_record => Some("The cluster matches the file.".into()),
             Next::Wait(reason) | Next::Refuse(reason) if !is_checked => {
                 Some(format!("Waiting: {reason}."))
             }
