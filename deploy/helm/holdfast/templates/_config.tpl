@@ -1,0 +1,63 @@
+{{/* holdfast.conf. It does not depend on the number of shards, so scaling restarts no server. */}}
+{{- define "holdfast.conf" -}}
+dir /data
+durability quorum
+cluster-name {{ include "holdfast.clusterName" . }}
+cluster-port 16379
+metrics-port 9121
+requirepass-file /etc/holdfast/password
+primaryauth-file /etc/holdfast/password
+{{- if .Values.auth.users }}
+include /etc/holdfast/users.conf
+{{- end }}
+{{- if .Values.auth.existingUsersSecret }}
+include /etc/holdfast/existing-users.conf
+{{- end }}
+{{- if eq .Values.mode "cluster" }}
+cluster-enabled yes
+cluster-pass-on yes
+{{- else }}
+durable-nodes {{ (include "holdfast.shards" . | fromYamlArray | first).nodes | join " " }}
+{{- end }}
+{{- if .Values.sentinel.enabled }}
+sentinel-port 26379
+sentinel-names {{ .Values.sentinel.name }}
+{{- end }}
+{{- if .Values.tls.enabled }}
+port 0
+tls-port 6379
+tls-cluster yes
+tls-replication yes
+tls-cert-file /tls/tls.crt
+tls-key-file /tls/tls.key
+tls-ca-cert-file /tls/ca.crt
+tls-auth-clients {{ ternary "yes" "no" .Values.tls.authClients }}
+tls-auto-reload-interval {{ int .Values.tls.reloadInterval }}
+{{- end }}
+metrics-bind * -::*
+{{- range $name, $value := .Values.config }}
+{{- range ternary $value (list $value) (kindIs "slice" $value) }}
+{{- /* YAML reads `yes` as a boolean, and templates print large numbers with an exponent. */}}
+{{ $name }} {{ if kindIs "bool" . }}{{ ternary "yes" "no" . }}{{ else if and . (kindIs "string" .) }}{{ . }}{{ else }}{{ toJson . }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "holdfast.users" -}}
+{{- range $name, $rules := .Values.auth.users -}}
+user {{ $name }} {{ $rules }}
+{{ end }}
+{{- end }}
+
+{{/* The file of `holdfast apply`. */}}
+{{- define "holdfast.shape" -}}
+{{- range include "holdfast.shards" . | fromYamlArray -}}
+[[shard]]
+{{- if $.Values.witness }}
+nodes = {{ initial .nodes | toJson }}
+witnesses = [{{ last .nodes | quote }}]
+{{- else }}
+nodes = {{ toJson .nodes }}
+{{- end }}
+{{ end }}
+{{- end }}

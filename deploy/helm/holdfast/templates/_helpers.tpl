@@ -1,0 +1,131 @@
+{{- define "holdfast.fullname" -}}
+{{- $name := ternary .Release.Name (print .Release.Name "-holdfast") (contains "holdfast" .Release.Name) }}
+{{- .Values.fullnameOverride | default $name }}
+{{- end }}
+
+{{/* The `cluster-name`, which keeps releases apart when they reuse each other's IP addresses. */}}
+{{- define "holdfast.clusterName" -}}
+{{ include "holdfast.fullname" . }}.{{ .Release.Namespace }}
+{{- end }}
+
+{{/* The host name of the client Service. */}}
+{{- define "holdfast.host" -}}
+{{ include "holdfast.fullname" . }}.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{/* The DNS domain of the server pods. */}}
+{{- define "holdfast.domain" -}}
+{{ include "holdfast.fullname" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{- define "holdfast.selector" -}}
+app.kubernetes.io/name: {{ .Chart.Name }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* Without version labels, so that a new chart version alone restarts nothing. */}}
+{{- define "holdfast.podLabels" -}}
+{{ merge (include "holdfast.selector" . | fromYaml) .Values.podLabels .Values.commonLabels | toYaml }}
+{{- end }}
+
+{{/* Name, namespace and labels. Takes a list: the context, a name suffix and optional labels. */}}
+{{- define "holdfast.metadata" -}}
+{{- $root := first . }}
+{{- $labels := dict "app.kubernetes.io/version" $root.Chart.AppVersion "app.kubernetes.io/managed-by" $root.Release.Service }}
+{{- $_ := set $labels "helm.sh/chart" (print $root.Chart.Name "-" $root.Chart.Version | replace "+" "_") }}
+{{- $extra := index (append . dict) 2 | default dict -}}
+name: {{ include "holdfast.fullname" $root }}{{ index . 1 }}
+namespace: {{ $root.Release.Namespace | quote }}
+labels: {{- merge $labels (include "holdfast.selector" $root | fromYaml) $extra $root.Values.commonLabels | toYaml | nindent 2 }}
+{{- end }}
+
+{{/* A YAML list with one entry per StatefulSet: its name suffix and the addresses of its pods. */}}
+{{- define "holdfast.shards" -}}
+{{- $isCluster := eq .Values.mode "cluster" }}
+{{- range until (ternary (.Values.shards | default 3 | int) 1 $isCluster) }}
+{{- $suffix := ternary (printf "-shard%d" .) "" $isCluster }}
+- suffix: {{ quote $suffix }}
+  nodes:
+    {{- range until (int $.Values.replicas) }}
+    - {{ include "holdfast.fullname" $ }}{{ $suffix }}-{{ . }}.{{ include "holdfast.domain" $ }}:6379
+    {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The Secret and key of the password. */}}
+{{- define "holdfast.password" -}}
+name: {{ .Values.auth.existingSecret | default (include "holdfast.fullname" .) | quote }}
+key: {{ ternary "password" .Values.auth.existingSecretKey (empty .Values.auth.existingSecret) | quote }}
+{{- end }}
+
+{{/* The fields that all pods share. */}}
+{{- define "holdfast.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- /* Node names are fully qualified, so the search domains need not be tried first. */}}
+dnsConfig:
+  options: [{name: ndots, value: "3"}]
+{{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" "serviceAccountName" }}
+{{- if $value }}
+{{ dict $key $value | toYaml }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The fields that all containers share. */}}
+{{- define "holdfast.container" -}}
+{{- with .Values.image -}}
+image: "{{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}"
+imagePullPolicy: {{ .pullPolicy }}
+{{- end }}
+securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* The TLS options of `holdfast` commands and valkey-cli. */}}
+{{- define "holdfast.tlsOptions" -}}
+{{- if .Values.tls.enabled }} --tls --cacert /tls/ca.crt --cert /tls/tls.crt --key /tls/tls.key --sni {{ include "holdfast.host" . }}{{ end }}
+{{- end }}
+
+{{/*
+The spec of a pod that runs a `holdfast` command. Takes `root`, `args`, `files` (the sources of
+/etc/holdfast) and `optional` (whether the pod may start before the password exists).
+*/}}
+{{- define "holdfast.toolPod" -}}
+{{- $values := .root.Values -}}
+{{ include "holdfast.pod" .root }}
+{{- /* The commands can be killed at any point. */}}
+terminationGracePeriodSeconds: 1
+{{- with $values.affinity.nodeAffinity }}
+affinity:
+  nodeAffinity: {{- toYaml . | nindent 4 }}
+{{- end }}
+containers:
+  - name: holdfast
+    {{- include "holdfast.container" .root | nindent 4 }}
+    command: [/usr/local/bin/holdfast]
+    args: {{ print .args (include "holdfast.tlsOptions" .root) | splitList " " | toJson }}
+    env:
+      - name: HOLDFAST_CLUSTER_NAME
+        value: {{ include "holdfast.clusterName" .root }}
+      - name: HOLDFAST_PASSWORD
+        valueFrom:
+          secretKeyRef:
+            {{- include "holdfast.password" .root | nindent 12 }}
+            optional: {{ .optional | default false }}
+    resources: {{- toYaml $values.tools.resources | nindent 6 }}
+    volumeMounts:
+      - {name: config, mountPath: /etc/holdfast, readOnly: true}
+      {{- if $values.tls.enabled }}
+      - {name: tls, mountPath: /tls, readOnly: true}
+      {{- end }}
+volumes:
+  - name: config
+    projected:
+      sources: {{- .files | default list | toYaml | nindent 8 }}
+  {{- if $values.tls.enabled }}
+  - name: tls
+    secret: {secretName: {{ quote $values.tls.existingSecret }}}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,174 @@
+# See docs/kubernetes.md. Values marked "fixed" cannot be changed after the installation.
+
+# Fixed. `server`: one durable server, for any client. `cluster`: keys are spread over shards.
+mode: server
+# The number of shards in cluster mode, 3 if unset. Changing it moves the slots.
+shards: null
+# Fixed. The pods of the server or of each shard: 3, 5 or 7.
+replicas: 3
+# Fixed. Whether the last of these pods is a witness, which keeps no data in memory.
+witness: true
+
+image:
+  repository: holdfast
+  # Defaults to the chart's appVersion.
+  tag: ""
+  # sha256:... Takes precedence over the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+# For example: [{name: registry-login}]
+imagePullSecrets: []
+
+# Fixed. The prefix of all object names. Defaults to RELEASE-holdfast.
+fullnameOverride: ""
+# Fixed.
+clusterDomain: cluster.local
+# Added to all objects except volume claims.
+commonLabels: {}
+
+auth:
+  # The password of the default user. If it is empty, one is generated and kept across upgrades.
+  password: ""
+  # A Secret with the password, without a trailing newline. Use it with Argo CD and
+  # `helm template`, which would generate a new password each time.
+  existingSecret: ""
+  existingSecretKey: password
+  # Further users and their ACL rules. `#SHA256` can replace `>PASSWORD`. For example:
+  #   shop: "on >a-long-secret ~shop:* &* +@all -@dangerous"
+  users: {}
+  # A Secret whose key `users.conf` has lines of the form `user NAME RULES`.
+  existingUsersSecret: ""
+
+# Directives of holdfast.conf. A list repeats the directive. Changes restart the pods in turn.
+config:
+  # A size, or a share of resources.limits.memory.
+  maxmemory: 75%
+  durability-min-voters: 3
+
+# For each pod, including witnesses. A CPU limit adds latency.
+resources:
+  requests:
+    cpu: 100m
+    # The memory request defaults to the limit.
+  limits:
+    memory: 1Gi
+
+# Fixed. Each pod has a volume, which is kept when its shard or the release is removed.
+persistence:
+  # See docs/sizing.md.
+  size: 10Gi
+  # Defaults to the default StorageClass.
+  storageClass: ""
+  annotations: {}
+
+tls:
+  # Fixed. Requires TLS from clients and between nodes, on the same ports.
+  enabled: false
+  # A Secret with tls.crt, tls.key and ca.crt. The certificate must allow server and client
+  # authentication, and name FULLNAME.NAMESPACE.svc.
+  existingSecret: ""
+  # Whether clients need a certificate.
+  authClients: false
+  # Seconds between checks for a renewed certificate.
+  reloadInterval: 60
+
+service:
+  type: ClusterIP
+  port: 6379
+  annotations: {}
+  loadBalancerSourceRanges: []
+
+# Answers Sentinel clients on port 26379. Only in server mode.
+sentinel:
+  enabled: false
+  name: mymaster
+
+# Every pod serves /metrics and the status page on port 9121.
+metrics:
+  # This and prometheusRule need the Prometheus Operator.
+  serviceMonitor:
+    enabled: false
+    interval: 15s
+    labels: {}
+  # The rules cover all Holdfast nodes that Prometheus scrapes, so enable them in one release only.
+  prometheusRule:
+    enabled: false
+    labels: {}
+  # A ConfigMap for Grafana's dashboard sidecar.
+  dashboard:
+    enabled: false
+    labels:
+      grafana_dashboard: "1"
+
+# Closes the cluster bus, which has no password, to other pods.
+networkPolicy:
+  enabled: false
+  # The NetworkPolicy peers that may use the client ports and the metrics port. An empty list
+  # allows all. For example: [{podSelector: {matchLabels: {app: shop}}}]
+  clients: []
+  monitoring: []
+
+# Allows one eviction at a time in each shard.
+podDisruptionBudget:
+  enabled: true
+
+# `hard`: the pods of a shard need different nodes. `soft`: they may share a node, whose loss then
+# stops the shard. affinity.podAntiAffinity replaces this rule.
+podAntiAffinity: hard
+affinity: {}
+# A constraint without a labelSelector applies to the pods of each shard.
+topologySpreadConstraints:
+  - topologyKey: topology.kubernetes.io/zone
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+# An existing ServiceAccount. No pod uses the Kubernetes API or mounts a token.
+serviceAccountName: ""
+podLabels: {}
+podAnnotations: {}
+
+# These defaults meet the "restricted" Pod Security Standard. Any user ID works. On OpenShift, set
+# the three IDs to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 999
+  runAsGroup: 999
+  fsGroup: 999
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+
+# The startup and liveness probes use /livez, which does not depend on the quorum.
+startupProbe: {periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 600}
+livenessProbe: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+readinessProbe: {periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 2}
+# How long a terminating pod keeps serving, while the Service stops sending it connections.
+preStopSeconds: 3
+terminationGracePeriodSeconds: 30
+
+# Additions to the server pods.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+extraContainers: []
+initContainers: []
+
+# The pods that run `holdfast apply` in cluster mode, and `helm test`.
+tools:
+  podAnnotations: {}
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+    limits: {memory: 256Mi}
+
+# For offline tools: a pod that you delete comes back with its volume, but without the server.
+maintenance:
+  enabled: false
+  # In cluster mode, the numbers of the affected shards. An empty list means all.
+  shards: []

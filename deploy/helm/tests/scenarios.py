@@ -1,0 +1,279 @@
+#!/usr/bin/env python3
+"""Tests the chart on a Kubernetes cluster, in a new namespace that is deleted afterwards.
+
+Clients write during each scenario. It fails if an acknowledged key is lost, or if the release does
+not become healthy again. Pauses and client errors are only reported. Needs kubectl and helm.
+"""
+
+import argparse
+import re
+import secrets
+import shlex
+import signal
+import sys
+import time
+
+from release import (
+    Failure,
+    Namespace,
+    Release,
+    check,
+    image_values,
+    is_ready,
+    run,
+    wait,
+)
+
+
+def failover(release):
+    """Delete the primary's pod, then run `helm test`."""
+    release.delete(release.primary())
+    release.helm("test", release.name, "--logs")
+
+
+def upgrade(release):
+    """Change a setting, and the image if --next-image is given."""
+    before, options = release.password(), release.options
+    image = image_values(options.next_image or options.image)
+    release.upgrade({"config.slowlog-max-len": 2000000, **image})
+    check(release.password() == before, "the password has changed")
+    for pod in release.pods():
+        value = release.cli(pod, "config", "get", "slowlog-max-len")
+        check(value.endswith("2000000"), f"{pod} has {value}")
+
+
+def volumes(release):
+    """Replace the volumes of primaries, replicas and witnesses in turn, awaiting only readiness."""
+    # In the first shard, the replica goes first, so that the other data node is still the primary.
+    primary = int(release.primary()[-1])
+    for ordinal in (1 - primary, primary, 2):
+        release.delete(*(it for it in release.pods() if it.endswith(f"-{ordinal}")), volumes=True)
+
+
+def scale(release):
+    """Go from three shards to five and back."""
+    release.upgrade({"shards": 5})
+    release.wait_healthy()
+    release.upgrade({"shards": 3})
+
+
+def rollback(release):
+    """Add a shard, fail to remove it, and remove it with `helm rollback`."""
+    revision = re.search(r"REVISION: (\d+)", release.helm("status", release.name))[1]
+    release.upgrade({"shards": 4})
+    release.wait_healthy()
+    # Shards with too few voters are given no slots.
+    pod = release.first_shard()[0]
+    release.cli(pod, "config", "set", "durability-min-voters", "5")
+    try:
+        release.upgrade({"shards": 3}, "--atomic")
+    except Failure as failure:
+        check("pre-upgrade hooks failed" in str(failure), failure)
+    check(sum(map(is_ready, release.pods().values())) == 12, "an undrained shard was deleted")
+    release.cli(pod, "config", "set", "durability-min-voters", "3")
+    release.helm("rollback", release.name, revision, "--wait")
+    release.values["shards"] = 3
+
+
+def password(release):
+    """Add a password, move the clients to it, and make it the only one."""
+    old, new = release.password(), secrets.token_hex(16)
+    reply = release.cli(release.primary(), "acl", "setuser", "default", f">{new}")
+    check(reply == "OK", reply)
+    print(new, file=release.writer.stdin, flush=True)
+    release.upgrade({"auth.password": new})
+    for pod in release.pods():
+        check("WRONGPASS" in release.cli(pod, "auth", old), f"{pod} accepts the old password")
+
+
+def delete_all(release):
+    """Delete all pods at once."""
+    release.kubectl("delete", "pods", release.selector)
+
+
+def reused_ips(release):
+    """Install a release with the same password, whose host names first lead to this one's pods."""
+    namespace = release.namespace
+    other = Release(namespace, f"new-{release.name}", release.mode, release.options)
+    other.values["auth.password"] = release.password()
+    if release.mode == "cluster":
+        # If it mistook this cluster for its own, it would drain two shards.
+        other.values["shards"] = 1
+    manifest = other.helm("template", "--no-hooks", *other.helm_args({}))
+    # Kubernetes cannot be told to reuse addresses, so the outdated DNS records are made here.
+    stale, count = re.subn(r"(Addresses: true\n)  selector:\n(    .*\n)+", r"\1", manifest)
+    check(count == 1, "the headless Service was not found")
+    ips = {f"new-{name}": pod["status"]["podIP"] for name, pod in release.pods().items()}
+    namespace.create(
+        "discovery.k8s.io/v1",
+        "EndpointSlice",
+        {"name": other.name, "labels": {"kubernetes.io/service-name": f"{other.name}-headless"}},
+        addressType="IPv6" if ":" in min(ips.values()) else "IPv4",
+        ports=[{"name": "tcp-client", "port": 6379}],
+        endpoints=[{"hostname": name, "addresses": [ip]} for name, ip in ips.items()],
+    )
+    other.kubectl("apply", "--filename=-", stdin=stale)
+    wait("the new pods", lambda: all(other.cli(it, "info") for it in other.first_shard()))
+    time.sleep(10)
+    check(not any(map(is_ready, other.pods().values())), "a pod has joined the wrong release")
+    if release.mode == "cluster":
+        log = other.kubectl("logs", f"deployment/{other.name}-apply")
+        check("Plan:" not in log, f"the wrong cluster was changed:\n{log}")
+    other.kubectl("apply", "--filename=-", stdin=manifest)
+    other.kubectl("delete", "endpointslice", other.name)
+    other.wait_healthy()
+    check(other.cli(other.primary(), "dbsize") == "0", "the new release has keys")
+    other.uninstall()
+
+
+def drain(release):
+    """On request: cordon each node in turn, and evict this test's pods from it."""
+    selector = f"--pod-selector=holdfast-test={release.namespace.name}"
+    for node in sorted({it["spec"]["nodeName"] for it in release.pods().values()}):
+        was_cordoned = release.namespace.get("node", node)["spec"].get("unschedulable")
+        try:
+            release.kubectl("drain", node, selector, "--timeout=5m")
+        finally:
+            if not was_cordoned:
+                release.kubectl("uncordon", node)
+        release.wait_ready()
+
+
+def power_cut(release):
+    """On request: cut the power of a primary's node, until Kubernetes notices."""
+    spared = release.namespace.get("pod", "writer")["spec"]["nodeName"]
+    if release.pods()[release.primary()]["spec"]["nodeName"] == spared:
+        release.delete(release.primary())
+    pod = release.primary()
+    node = release.pods()[pod]["spec"]["nodeName"]
+    check(node != spared, "the primary and the writer run on the same node")
+    try:
+        run("sh", "-c", release.options.power_off.replace("{node}", shlex.quote(node)))
+        wait("the pod to be unready", lambda: not is_ready(release.namespace.get("pod", pod)))
+    finally:
+        run("sh", "-c", release.options.power_on.replace("{node}", shlex.quote(node)))
+
+
+DEFAULT = [failover, upgrade, volumes, scale, rollback, password, delete_all, reused_ips]
+SCENARIOS = {it.__name__.replace("_", "-"): it for it in [*DEFAULT, drain, power_cut]}
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog="scenarios:\n" + "\n".join(f"  {k:11}{v.__doc__}" for k, v in SCENARIOS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("scenarios", nargs="*", help="names, or 'all' to include those that disrupt nodes")
+    add("--context", required=True, help="the kubectl context")
+    add("--image", required=True, help="the Holdfast image, as REPOSITORY:TAG")
+    add("--next-image", help="the image to upgrade to")
+    add("--writer-image", default="python:3-slim", help="an image with python3")
+    add("--mode", choices=["server", "cluster"], help="default: both")
+    add("--set", action="append", default=[], metavar="KEY=VALUE", help="a chart value")
+    add("--power-off", metavar="COMMAND", help="a shell command that cuts the power of {node}")
+    add("--power-on", metavar="COMMAND", help="a shell command that starts {node}")
+    add("--keep", action="store_true", help="keep the namespace and its releases")
+    options = parser.parse_args()
+    if options.scenarios == ["all"]:
+        options.scenarios = list(SCENARIOS)
+    options.scenarios = options.scenarios or [k for k, v in SCENARIOS.items() if v in DEFAULT]
+    if unknown := set(options.scenarios) - set(SCENARIOS):
+        parser.error(f"unknown scenario: {', '.join(unknown)}")
+    if "power-cut" in options.scenarios and not (options.power_off and options.power_on):
+        parser.error("power-cut needs --power-off and --power-on")
+    if not all(re.search(r":[^/]+$", it) for it in (options.image, options.next_image) if it):
+        parser.error("an image needs a tag")
+    return options
+
+
+def create_writer_pod(namespace, image):
+    container = {
+        "name": "writer",
+        "image": image,
+        "command": ["sleep", "infinity"],
+        "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}],
+        "resources": {"requests": {"cpu": "100m"}},
+        "securityContext": {
+            "runAsNonRoot": True,
+            "runAsUser": 1000,
+            "allowPrivilegeEscalation": False,
+            "capabilities": {"drop": ["ALL"]},
+            "seccompProfile": {"type": "RuntimeDefault"},
+        },
+    }
+    spec = {
+        "containers": [container],
+        "volumes": [{"name": "scratch", "emptyDir": {}}],
+        "terminationGracePeriodSeconds": 1,
+    }
+    wait("the service account", lambda: namespace.get("serviceaccount", "default"))
+    namespace.create("v1", "Pod", {"name": "writer"}, spec=spec)
+
+
+def run_scenarios(release, names):
+    release.upgrade({})
+    release.wait_healthy()
+    release.kubectl("wait", "pod/writer", "--for=condition=Ready", "--timeout=5m")
+    for name in names:
+        began = time.monotonic()
+        release.start_writer()
+        try:
+            SCENARIOS[name](release)
+            release.wait_healthy()
+            result = release.stop_writer()
+        except Failure as failure:
+            raise Failure(f"{release.mode}, {name}: {failure}") from failure
+        finally:
+            release.writer.kill()
+        errors = ", ".join(f"{count} {kind}" for kind, count in result["errors"].items()) or 0
+        print(
+            f"| {release.mode} | {name} | {result['pause']:.2f} s | {errors} "
+            f"| {result['reconnects']} | {result['writes']} | {result['lost']} "
+            f"| {time.monotonic() - began:.0f} s |",
+            flush=True,
+        )
+        check(result["lost"] == 0, "acknowledged keys were lost")
+
+
+def print_diagnostics(namespace):
+    logs = "logs --selector=holdfast-test --prefix --tail=15 --ignore-errors"
+    for command in ("get pods --output=wide", logs):
+        try:
+            print(namespace.kubectl(*command.split()), file=sys.stderr)
+        except Failure as failure:
+            print(failure, file=sys.stderr)
+
+
+def main():
+    options = parse_options()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    namespace = Namespace(options.context, f"holdfast-test-{secrets.token_hex(3)}")
+    labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+    namespace.create("v1", "Namespace", {"name": namespace.name, "labels": labels})
+    print(f"Namespace: {namespace.name}", file=sys.stderr)
+    print("| mode | scenario | longest pause | client errors | reconnects | writes | lost | time |")
+    print("|---" * 8 + "|", flush=True)
+    try:
+        create_writer_pod(namespace, options.writer_image)
+        for mode in [options.mode] if options.mode else ["server", "cluster"]:
+            skipped = ("scale", "rollback") if mode == "server" else ()
+            if names := [it for it in options.scenarios if it not in skipped]:
+                release = Release(namespace, mode, mode, options)
+                run_scenarios(release, names)
+                if not options.keep:
+                    release.uninstall()
+    except Failure:
+        print_diagnostics(namespace)
+        raise
+    finally:
+        if not options.keep:
+            namespace.kubectl("delete", "namespace", namespace.name, "--wait=false")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (Failure, FileNotFoundError) as error:
+        sys.exit(f"FAILED: {error}")
