@@ -13,6 +13,7 @@ pub mod forwarding;
 mod leadership;
 pub mod membership;
 pub mod migration;
+mod names;
 pub mod rdb_reader;
 mod replica_link;
 mod report;

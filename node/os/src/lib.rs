@@ -2,10 +2,12 @@
 //! allocator.
 
 pub mod affinity;
+mod cgroup;
 pub mod collation;
 pub mod errors;
 pub mod file_limit;
 pub mod locks;
+pub mod machine;
 pub mod memory;
 pub mod oom_score;
 pub mod proc_title;

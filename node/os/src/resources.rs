@@ -1,6 +1,4 @@
-//! Scheduling priority, allocator tuning, and the CPU time and memory limit of the process.
-
-use std::path::Path;
+//! Scheduling priority, allocator tuning, and the CPU time of the process.
 
 /// Raises the scheduling priority of the calling thread and the threads that it spawns, if
 /// permitted (`CAP_SYS_NICE`, or systemd's `LimitNICE`).
@@ -80,12 +78,4 @@ pub fn cpu_seconds(whose: libc::c_int) -> (f64, f64) {
     };
     let seconds = |t: libc::timeval| t.tv_sec as f64 + t.tv_usec as f64 / 1e6;
     (seconds(usage.ru_stime), seconds(usage.ru_utime))
-}
-
-/// Returns the memory limit of this process's cgroup, such as that of a container or service.
-pub fn memory_limit_of_group() -> Option<u64> {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let file = Path::new("/sys/fs/cgroup").join(group).join("memory.max");
-    std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }

@@ -14,7 +14,7 @@ use holdfast_executor::ticks::Ticks;
 use holdfast_net::tls::Tls;
 use holdfast_os::errors::os_error_message;
 use holdfast_os::oom_score::OomScore;
-use holdfast_os::resources::{cpu_seconds, memory_limit_of_group, thread_cpu_us};
+use holdfast_os::resources::{cpu_seconds, thread_cpu_us};
 use holdfast_os::supervised::Manager;
 use holdfast_os::{collation, file_limit};
 use holdfast_raft_log::disk;
@@ -75,8 +75,7 @@ impl Host for StdHost {
     }
 
     fn memory_limit(&self) -> u64 {
-        let (_, machine) = self.machine();
-        memory_limit_of_group().map_or(machine, |limit| limit.min(machine))
+        holdfast_os::machine::available_memory()
     }
 
     fn machine(&self) -> (String, u64) {

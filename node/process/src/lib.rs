@@ -19,3 +19,5 @@ mod logging;
 mod metrics;
 pub mod run;
 mod signals;
+
+pub use signals::exit_on_signals_as_init;

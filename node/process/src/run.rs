@@ -165,6 +165,25 @@ fn log_startup(config: &Config) {
     }
 }
 
+/// Evaluates the directives that depend on the machine, and logs the results.
+fn adapt_to_machine(config: &mut Config) {
+    let machine = holdfast_os::machine::describe();
+    config.adapt_to(&machine);
+    if config.get("maxmemory").ends_with('%') {
+        tracing::info!(
+            "maxmemory is {} bytes: {} of the {} bytes available to this process",
+            config.maxmemory_bytes(),
+            config.get("maxmemory"),
+            machine.memory_bytes
+        );
+    }
+    match (config.get("witness-nodes"), config.yes("witness")) {
+        ("", _) => {}
+        (_, true) => tracing::info!("This node is a witness"),
+        (_, false) => tracing::info!("This node is a data node: 'witness-nodes' does not name it"),
+    }
+}
+
 /// Runs the server. Returns the delay before re-executing, if a restart was requested.
 fn start(
     mut config: Config,
@@ -175,6 +194,7 @@ fn start(
     // Must run before any other thread is spawned.
     let title = proc_title(&config, program);
     log_startup(&config);
+    adapt_to_machine(&mut config);
     affinity::prepare(&config);
     affinity::join(Part::Beside);
     file_limit::raise(&mut config);

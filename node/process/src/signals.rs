@@ -1,17 +1,30 @@
-//! Turns SIGINT and SIGTERM into a shutdown request for the executor.
+//! Turns SIGINT and SIGTERM into a shutdown request for the executor, or into the exit of a tool.
 
 use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
+use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGTERM};
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A second SIGINT within this time exits immediately.
 const FORCE_EXIT_WINDOW: Duration = Duration::from_secs(10);
 
+/// Lets SIGINT and SIGTERM end the first process of a container. The kernel discards signals for
+/// process 1 unless it has a handler. The exit code is the one that a shell reports for the signal.
+pub fn exit_on_signals_as_init() -> io::Result<()> {
+    if std::process::id() == 1 {
+        for signal in [SIGINT, SIGTERM] {
+            let always = Arc::new(true.into());
+            signal_hook::flag::register_conditional_shutdown(signal, 128 + signal, always)?;
+        }
+    }
+    Ok(())
+}
+
 /// Spawns the signal handling thread. SIGINT and SIGTERM start a graceful shutdown, and a second
 /// SIGINT soon after the first exits immediately. SIGHUP, sent when a terminal closes, is ignored.
 /// SIGALRM, which makes Valkey print stack traces, is only logged.
 pub fn watch_signals(handle: ExecutorHandle) -> io::Result<()> {
-    use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGTERM};
     let mut signals = signal_hook::iterator::Signals::new([SIGALRM, SIGHUP, SIGINT, SIGTERM])?;
     std::thread::Builder::new()
         .name("signals".into())

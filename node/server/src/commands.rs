@@ -30,13 +30,23 @@ const fn tool(
     }
 }
 
+/// Runs `apply`, which is often the main process of a container.
+fn apply(args: ArgsOs) -> ExitCode {
+    match holdfast_process::exit_on_signals_as_init() {
+        Ok(()) => operate::run(operate::apply_command(), args),
+        Err(error) => {
+            holdfast_args::finish("apply", Err(format!("cannot handle signals: {error}")))
+        }
+    }
+}
+
 #[rustfmt::skip]
 static TOOLS: &[Tool] = &[
     tool("server", server, |program, args| crate::server(&format!("{program} server"), args)),
     tool("local-server", local_cluster::server_command, |_, args| local_cluster::run_server(args)),
     tool("local-cluster", local_cluster::command, |_, args| local_cluster::run(args)),
     tool("status", status::command, |_, args| status::run(args)),
-    tool("apply", operate::apply_command, |_, args| operate::run(operate::apply_command(), args)),
+    tool("apply", operate::apply_command, |_, args| apply(args)),
     tool("shard", operate::shard_command, |_, args| operate::run(operate::shard_command(), args)),
     tool("node", operate::node_command, |_, args| operate::run(operate::node_command(), args)),
     tool("rebalance", operate::rebalance_command, |_, args| operate::run(operate::rebalance_command(), args)),

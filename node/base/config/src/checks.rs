@@ -56,6 +56,7 @@ pub(super) fn check(name: &str, value: &str) -> Result<(), String> {
                 "shutdown options SAVE and NOSAVE can't be used simultaneously",
             )
         }
+        "witness-nodes" => super::machine::check_witness_nodes(value),
         _ => match boxed::CHECKS.iter().find(|(known, _)| *known == name) {
             Some((_, check)) => check(value),
             None => Ok(()),

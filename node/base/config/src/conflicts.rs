@@ -37,6 +37,9 @@ impl Config {
         if self.yes("witness") && !self.has_bus() {
             return fail("witness yes needs cluster-enabled yes or durable-nodes");
         }
+        if !self.get("witness-nodes").is_empty() && !self.has_bus() {
+            return fail("witness-nodes needs cluster-enabled yes or durable-nodes");
+        }
         if !self.get("durable-nodes").is_empty() && self.get("durability") != "quorum" {
             return fail("durable-nodes needs durability quorum");
         }

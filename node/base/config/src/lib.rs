@@ -7,6 +7,7 @@
 mod checks;
 mod conflicts;
 pub mod durable_nodes;
+mod machine;
 mod mode;
 mod password_files;
 mod plain_text;
@@ -20,6 +21,7 @@ mod title;
 mod values;
 
 pub use checks::is_plain;
+pub use machine::{Machine, is_host_name};
 pub use mode::NodeMode;
 pub use plain_text::plain_text;
 pub use read::{Commands, ConfigError, NO_MODULES};
@@ -61,6 +63,10 @@ pub struct Config {
     file_passwords: Vec<String>,
     /// The command line from which this configuration was read.
     command_line: Vec<String>,
+    /// The base of a percentage in `maxmemory`.
+    available_memory_bytes: u64,
+    /// Whether `witness` is set only because `witness-nodes` names this node.
+    is_witness_by_list: bool,
 }
 
 impl Default for Config {
@@ -78,6 +84,8 @@ impl Default for Config {
             warnings: Vec::new(),
             file_passwords: Vec::new(),
             command_line: Vec::new(),
+            available_memory_bytes: 0,
+            is_witness_by_list: false,
         }
     }
 }

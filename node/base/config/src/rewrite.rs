@@ -62,6 +62,8 @@ impl Config {
                 // A password from a file stays out of the configuration file.
                 "requirepass" if !self.get("requirepass-file").is_empty() => d.default,
                 "primaryauth" if !self.get("primaryauth-file").is_empty() => d.default,
+                // Data nodes may share this file.
+                "witness" if self.is_witness_by_list => d.default,
                 "dir" => &dir,
                 "cluster-config-file" => &cluster_file,
                 "aclfile" => &users_file,

@@ -162,6 +162,7 @@ impl Config {
         let value = &self.values[id];
         match (&DIRECTIVES[id].kind, EventClass::parse(value)) {
             (Kind::EventClasses, Some(classes)) => classes.to_string(),
+            (Kind::MemoryLimit, _) => self.maxmemory_bytes().to_string(),
             _ => value.clone(),
         }
     }

@@ -213,7 +213,7 @@ const CLIENT_BYTES_MIN: usize = 128 * 1024;
 fn client_bytes_max(c: &Config) -> usize {
     let bytes = match c.get("maxmemory-clients").strip_suffix('%') {
         None => c.size("maxmemory-clients"),
-        Some(percent) => c.size("maxmemory") / 100 * percent.parse().unwrap_or(0),
+        Some(percent) => c.maxmemory_bytes() as usize / 100 * percent.parse().unwrap_or(0),
     };
     if bytes == 0 {
         0
@@ -326,7 +326,7 @@ impl Settings {
             tracked_keys_max: c.size("tracking-table-max-keys"),
             observed: Observed::of(c),
             events: EventClass::parse(c.get("notify-keyspace-events")).unwrap_or_default(),
-            memory_bytes_max: c.size("maxmemory") as u64,
+            memory_bytes_max: c.maxmemory_bytes(),
             client_bytes_max: client_bytes_max(c),
             defrag: DefragLimits::of(c),
             eviction_tenacity: c.size("maxmemory-eviction-tenacity") as u32,

@@ -1,6 +1,6 @@
 //! The directives that belong to a whole durable server or cluster, rather than to one node.
 
-use super::{Config, DIRECTIVES, NodeMode};
+use super::{Config, DIRECTIVES, Kind, NodeMode};
 
 /// Directives that decide what a command does to the data, and so must survive a failover.
 const REPLICATED: &[&str] = &[
@@ -71,7 +71,11 @@ impl Config {
     pub fn comparable(&self) -> impl Iterator<Item = (&'static str, String)> {
         let all = DIRECTIVES.iter().enumerate();
         all.filter(|(_, it)| is_replicated(it.name) || UNIFORM.contains(&it.name))
-            .map(|(id, it)| (it.name, self.shown(id)))
+            .map(|(id, it)| match it.kind {
+                // The same percentage yields different sizes on different machines.
+                Kind::MemoryLimit => (it.name, self.values[id].clone()),
+                _ => (it.name, self.shown(id)),
+            })
     }
 }
 

@@ -32,6 +32,8 @@ pub enum Kind {
     },
     /// A number of bytes, or a percentage of `maxmemory`.
     MemoryOrPercent,
+    /// A number of bytes, or a percentage of the memory that the process may use.
+    MemoryLimit,
     /// A list of arguments of any length.
     Words,
     /// Save points: pairs of seconds and number of changes.
@@ -280,7 +282,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "max-new-connections-per-cycle": int(1, 1000) => "10";
     acts  "max-new-tls-connections-per-cycle": int(1, 1000) => "1";
     acts  "maxclients": int(1, 4294967295) => "10000";
-    acts  "maxmemory": memory(0, u64::MAX) => "0";
+    acts  "maxmemory": Kind::MemoryLimit => "0";
     acts  "maxmemory-clients": MemoryOrPercent => "0";
     acts  "maxmemory-eviction-tenacity": int(0, 100) => "10";
     acts  "maxmemory-policy": Enum(&["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl", "allkeys-lru", "allkeys-lfu", "allkeys-random", "noeviction"]) => "noeviction";
@@ -421,6 +423,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     moot  "use-exit-on-panic": Bool => "no", HIDDEN;
     idle("the software watchdog is not supported") "watchdog-period": int(0, 2147483647) => "0", HIDDEN;
     acts  "witness": Bool => "no", IMMUTABLE | OWN;
+    acts  "witness-nodes": Words => "", IMMUTABLE | MULTI | OWN;
     acts  "zset-max-listpack-entries" or "zset-max-ziplist-entries": int(0, MAX) => "128";
     acts  "zset-max-listpack-value" or "zset-max-ziplist-value": memory(0, BYTES) => "64";
 };

@@ -252,6 +252,7 @@ fn by_kind(d: &Directive, words: &[&str], old: &str) -> Result<String, String> {
             let v = v.ok_or_else(|| "argument must be a memory value".to_string())?;
             Ok(in_range(v, min.into(), max.into())?.to_string())
         }
+        Kind::MemoryLimit => memory_limit(single()?),
         Kind::MemoryOrPercent => {
             let w = single()?;
             let neither = || "argument must be a memory or percent value".to_string();
@@ -291,6 +292,15 @@ fn by_kind(d: &Directive, words: &[&str], old: &str) -> Result<String, String> {
         Kind::EventClasses => EventClass::parse(single()?)
             .map(|classes| classes.spelled_out())
             .ok_or_else(|| "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".into()),
+    }
+}
+
+fn memory_limit(word: &str) -> Result<String, String> {
+    match (word.strip_suffix('%').map(parse_int), parse_memory(word)) {
+        (Some(Some(percent @ 1..=100)), _) => Ok(format!("{percent}%")),
+        (Some(_), _) => Err("percentage argument must be an integer between 1 and 100".into()),
+        (None, Some(bytes)) => Ok(bytes.to_string()),
+        (None, None) => Err("argument must be a memory value".into()),
     }
 }
 

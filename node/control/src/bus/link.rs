@@ -139,6 +139,9 @@ impl LinkTask {
                     let other = (id, trusted, LongMessagePermits::default());
                     serve(other, stream, &[], sends, queued, &events).await
                 }
+                Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
+                    BusEvent::Unresolved(id, host.clone())
+                }
                 Ok(Err(error)) => end_of(id, &error),
                 Err(_) => BusEvent::Closed(id),
             };
@@ -207,10 +210,11 @@ impl LinkTask {
 }
 
 /// Resolves `host` and connects to it. IPv6 addresses are tried first if `by_ipv6` is set, and IPv4
-/// addresses otherwise.
+/// addresses otherwise. Fails with `NotFound` if the name does not resolve.
 #[cfg(not(madsim))]
 async fn reach(tls: &Tls, host: &str, port: u16, by_ipv6: bool) -> io::Result<TcpStream> {
-    let places = lookup_host((host, port)).await?;
+    let places = lookup_host((host, port)).await;
+    let places = places.map_err(|error| io::Error::new(io::ErrorKind::NotFound, error))?;
     tls.reach_any(&in_order(places, by_ipv6)).await
 }
 

@@ -19,6 +19,7 @@
 //! queue, so a flood of messages applies backpressure only to the senders. Outgoing messages wait
 //! in a per-link queue, bounded by `cluster-link-sendbuf-limit` and [`queue_max`].
 
+mod addresses;
 mod conf_file;
 mod link;
 
@@ -99,6 +100,8 @@ pub enum BusEvent {
     Closed(LinkId),
     /// An outbound connection failed with a TLS error. Holds the peer's address and the cause.
     Distrusted(LinkId, String),
+    /// An outbound connection failed because this host name does not resolve.
+    Unresolved(LinkId, String),
 }
 
 /// An inbound connection that was dispatched to the bus.
@@ -209,6 +212,7 @@ pub struct BusNode {
     drops: BTreeMap<DropReason, (Instant, u64)>,
     /// When a TLS failure with another node was last logged.
     distrusted: Option<Instant>,
+    unresolved: addresses::UnresolvedNames,
     tls: Tls,
     dispatcher: Dispatcher,
     permits: LongMessagePermits,
@@ -266,8 +270,11 @@ impl BusNode {
             info!("No cluster configuration found, I'm {id}");
             Bus::new(cfg, id, ShardId(random()), random(), now)
         } else {
-            let conf = NodesConf::parse(&text)
+            let mut conf = NodesConf::parse(&text)
                 .map_err(|error| BusStartError::Conf(conf_path.clone(), error))?;
+            if cfg.announce_ip.is_empty() {
+                addresses::forget_lost_address(&mut conf, bind);
+            }
             let bus = Bus::restore(cfg, &conf, random(), now);
             info!("Node configuration loaded, I'm {}", bus.my_id());
             bus
@@ -294,6 +301,7 @@ impl BusNode {
             started,
             drops: BTreeMap::new(),
             distrusted: None,
+            unresolved: addresses::UnresolvedNames::default(),
             dispatcher: Dispatcher::new(tls.clone(), node_events),
             permits: LongMessagePermits::default(),
             tls,
@@ -461,6 +469,11 @@ impl BusNode {
                 self.bus.on_disconnected(id, now);
             }
             BusEvent::Closed(id) => {
+                self.end_link(id);
+                self.bus.on_disconnected(id, now);
+            }
+            BusEvent::Unresolved(id, host) => {
+                self.unresolved.log(host, Instant::now());
                 self.end_link(id);
                 self.bus.on_disconnected(id, now);
             }

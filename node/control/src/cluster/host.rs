@@ -27,9 +27,10 @@ use super::{
 use crate::bus::{BusEvent, BusNode, BusOutput, BusStartError};
 use crate::migration::exec::PauseId;
 use crate::migration::plain::{Claim, PlainMigration};
+use crate::names::Resolver;
 use bytes::Bytes;
 use holdfast_cluster_bus::{Bus, BusConfig, Now};
-use holdfast_executor::config::{Config, is_plain};
+use holdfast_executor::config::{Config, is_host_name, is_plain};
 use holdfast_executor::mailbox::{
     ClientInfo, DeferredToken, ExecutorGone, ExecutorHandle, ToExecutor,
 };
@@ -73,7 +74,7 @@ pub struct LookedUp {
 #[derive(Debug)]
 pub enum HostEvent {
     Bus(BusEvent),
-    /// The executor has supplied the state that a command needs.
+    /// The keyspace state or the IP address that a command needs has been looked up.
     LookedUp(LookedUp),
     /// Writes are paused for a takeover. Holds the pause ID and the final replication offset.
     Paused(u64, u64),
@@ -112,6 +113,7 @@ pub struct ClusterHost {
     stream: StreamNews,
     paused: mpsc::UnboundedReceiver<(u64, u64)>,
     paused_in: mpsc::UnboundedSender<(u64, u64)>,
+    resolver: Resolver,
 }
 
 /// Replication state published by the executor, and when it last showed activity from the primary.
@@ -141,6 +143,16 @@ impl StreamNews {
         let silent_ms = self.heard_at_ms.map(|at| now.mono_ms.saturating_sub(at));
         bus.set_replica_state(offset, silent_ms, now);
     }
+}
+
+/// Returns the address in a `CLUSTER MEET` command, if it is a host name.
+fn host_to_meet(argv: &[Bytes]) -> Option<String> {
+    let [_, subcommand, host, _port, ..] = argv else {
+        return None;
+    };
+    let is_meet = subcommand.eq_ignore_ascii_case(b"meet");
+    let host = std::str::from_utf8(host).ok()?;
+    (is_meet && is_host_name(host)).then(|| host.to_owned())
 }
 
 fn port_of(config: &Config, name: &str) -> u16 {
@@ -275,6 +287,7 @@ impl ClusterHost {
             stream: StreamNews::default(),
             paused,
             paused_in,
+            resolver: Resolver::new(),
         }
     }
 
@@ -353,6 +366,9 @@ impl ClusterHost {
             client,
             replicated: None,
         };
+        if let Some(host) = host_to_meet(&command.argv) {
+            return self.resolve_for_meet(host, command);
+        }
         let looks = ["flushslots", "replicate", "reset"];
         let named = command.argv.get(1).is_some_and(|name| {
             looks
@@ -371,6 +387,20 @@ impl ClusterHost {
                 // The receiver is only dropped when the process exits.
                 let _ = back.send(command);
             }
+        });
+    }
+
+    /// Resumes `CLUSTER MEET` with an IP address in place of `host`. A name that does not resolve
+    /// stays in the command, which rejects it like any other invalid address.
+    fn resolve_for_meet(&self, host: String, mut command: LookedUp) {
+        let (resolver, back) = (self.resolver.clone(), self.looked_up_in.clone());
+        let prefers_ipv6 = self.node.bus.myself().ip.contains(':');
+        tokio::task::spawn(async move {
+            if let Some(ip) = resolver.resolve(host, prefers_ipv6).await {
+                command.argv[2] = ip.to_string().into();
+            }
+            // The receiver is only dropped when the process exits.
+            let _ = back.send(command);
         });
     }
 

@@ -17,6 +17,7 @@ mod replacing;
 use crate::cluster::{ShardRequest, Token, own_slots};
 use crate::event_loop::Control;
 use crate::forwarding::Forwarding;
+use crate::names::addresses_of;
 use crate::sentinel::Sentinel;
 use conflict::{Census, Verdict};
 use holdfast_cluster_bus::{Bus, Membership, NodeView};
@@ -160,16 +161,14 @@ async fn look_up(places: Vec<NodePlace>) -> Found {
     found
 }
 
-#[cfg(not(madsim))]
-async fn addresses_of(host: &str) -> Vec<IpAddr> {
-    let found = tokio::net::lookup_host((host, 0)).await;
-    found.map_or_else(|_| Vec::new(), |all| all.map(|it| it.ip()).collect())
-}
-
-/// The simulator has no DNS, so hosts must be IP addresses.
-#[cfg(madsim)]
-async fn addresses_of(host: &str) -> Vec<IpAddr> {
-    host.parse().into_iter().collect()
+/// Returns a sentence to append to a message if some hosts have no address, or else an empty string.
+fn unresolved(found: &Found) -> String {
+    let failed = found.iter().filter(|(_, addresses)| addresses.is_empty());
+    let hosts: Vec<&str> = failed.map(|(place, _)| place.host.as_str()).collect();
+    match hosts.is_empty() {
+        true => String::new(),
+        false => format!(". These names do not resolve: {}", hosts.join(", ")),
+    }
 }
 
 /// This node's progress in forming or joining its server.
@@ -514,6 +513,10 @@ impl Control {
                 Err(oneshot::error::TryRecvError::Closed) => Vec::new(),
             };
             forming.looking = None;
+            let names = unresolved(&found);
+            if !names.is_empty() && names != unresolved(&forming.found) {
+                info!("Looking for the nodes in 'durable-nodes'{names}");
+            }
             forming.found.clone_from(&found);
             forming.attempt += 1;
             forming.census.on_greeted(now.mono_ms);
@@ -573,8 +576,9 @@ fn awaited(view: &View, step: &Step, bus: &Bus, forming: &Forming) -> Option<Str
     match (view.standing, step) {
         (Standing::Starting, _) => None,
         (Standing::Member, _) if answering * 2 <= view.wanted => Some(format!(
-            "Waiting for the durable server: {answering} of its {} nodes respond",
-            view.wanted
+            "Waiting for the durable server: {answering} of its {} nodes respond{}",
+            view.wanted,
+            unresolved(&forming.found)
         )),
         (Standing::Member, _) if is_formed => None,
         (Standing::Member, _) if !view.has_vote => Some(
@@ -620,9 +624,10 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
         return format!(
             "Waiting for the durable server: {answering} of its {} nodes respond, have the same \
              'durable-nodes' and 'cluster-name', and are not part of another server or a cluster. \
-             Missing: {}",
+             Missing: {}{}",
             view.wanted,
-            missing.join(", ")
+            missing.join(", "),
+            unresolved(&forming.found)
         );
     }
     let member = view.others.iter().find(|it| !is_free(it.membership));

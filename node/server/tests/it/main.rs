@@ -14,6 +14,7 @@ mod bus_interop;
 mod cli;
 mod clients;
 mod config;
+mod containers;
 mod damage;
 mod data_tools;
 mod differences;

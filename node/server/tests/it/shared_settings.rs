@@ -8,7 +8,7 @@ use std::fs;
 use std::process::Command;
 
 /// Runs commands, separated by `; `, on a new connection. Returns the last reply.
-fn reply(cluster: &Cluster, node: NodeRef, commands: &str) -> String {
+pub fn reply(cluster: &Cluster, node: NodeRef, commands: &str) -> String {
     let Ok(mut client) = Client::connect(cluster.port(node)) else {
         return String::new();
     };
@@ -23,7 +23,7 @@ fn reply(cluster: &Cluster, node: NodeRef, commands: &str) -> String {
 }
 
 #[track_caller]
-fn check(cluster: &Cluster, nodes: &[NodeRef], commands: &str, expected: &str) {
+pub fn check(cluster: &Cluster, nodes: &[NodeRef], commands: &str, expected: &str) {
     for node in nodes {
         let reply = reply(cluster, *node, commands);
         assert!(reply.contains(expected), "{commands}: {reply}");
@@ -31,7 +31,7 @@ fn check(cluster: &Cluster, nodes: &[NodeRef], commands: &str, expected: &str) {
 }
 
 #[track_caller]
-fn wait(cluster: &mut Cluster, nodes: &[NodeRef], commands: &str, expected: &str) {
+pub fn wait(cluster: &mut Cluster, nodes: &[NodeRef], commands: &str, expected: &str) {
     cluster.wait(&format!("{commands} to answer {expected}"), |cluster| {
         nodes
             .iter()

@@ -90,13 +90,18 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         "async",
         "--durable-nodes",
         "",
+        "--witness-nodes",
+        "",
         "--sentinel-port",
         "0",
     ];
     let args: Vec<String> = args.into_iter().chain(before.map(str::to_owned)).collect();
     let done = config::from_args(&args)
         .map_err(|error| error.to_string())
-        .and_then(|config| make(&config));
+        .and_then(|mut config| {
+            config.adapt_to(&holdfast_os::machine::describe());
+            make(&config)
+        });
     holdfast_args::finish("make-durable", done)
 }
 
@@ -274,7 +279,7 @@ fn check_databases(loaded: &Facts) -> Result<(), String> {
 /// # Errors
 /// Fails if the durable server would evict keys as soon as it starts.
 fn check_memory(config: &Config, loaded: &Facts) -> Result<(), String> {
-    let limit = config.size("maxmemory") as u64;
+    let limit = config.maxmemory_bytes();
     let evicts = config.get("maxmemory-policy") != "noeviction";
     match evicts && limit > 0 && loaded.memory.used > limit {
         true => Err(format!(

@@ -1,7 +1,7 @@
 //! The address, login and TLS options that every tool accepts. They are named as in `valkey-cli`.
 
 use crate::tls::{Tls, TlsOptions};
-use crate::{Address, Target};
+use crate::{Address, PasswordFile, Target};
 use holdfast_args::{Arg, ArgMatches, flag, option, value};
 
 /// The heading of these options in a command's help.
@@ -34,12 +34,15 @@ pub fn has_address(matches: &ArgMatches) -> bool {
 }
 
 /// The options for logging in and for TLS.
-pub fn login_args() -> [Arg; 8] {
+pub fn login_args() -> [Arg; 9] {
     [
         option("user", "NAME", "The ACL user to log in as"),
         option("password", "PASSWORD", "The password to log in with")
             .short('a')
             .visible_alias("pass"),
+        option("password-file", "FILE", "Read the password from a file")
+            .value_parser(PasswordFile::open)
+            .conflicts_with("password"),
         flag("tls", "Connect with TLS. Needs --cacert or --insecure"),
         option("cacert", "FILE", "Trusted CA certificates"),
         option(
@@ -56,6 +59,13 @@ pub fn login_args() -> [Arg; 8] {
         flag("insecure", "Do not verify the server's certificate"),
     ]
     .map(|arg| arg.help_heading(HEADING))
+}
+
+/// The password from [`login_args`].
+pub fn password(matches: &ArgMatches) -> Option<String> {
+    let file = value::<PasswordFile>(matches, "password-file");
+    file.map(|it| it.first())
+        .or_else(|| value(matches, "password"))
 }
 
 /// Loads the TLS files from [`login_args`], if any connection `is_secure`.
@@ -90,7 +100,8 @@ pub fn tls(matches: &ArgMatches, is_secure: bool) -> Result<Option<Tls>, String>
 pub fn target(matches: &ArgMatches, address: Address) -> Result<Target, String> {
     Ok(Target {
         user: value(matches, "user"),
-        password: value(matches, "password"),
+        password: password(matches),
+        password_file: value(matches, "password-file"),
         tls: tls(matches, matches.get_flag("tls"))?,
         ..Target::plain(address)
     })

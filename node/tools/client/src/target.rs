@@ -1,7 +1,7 @@
 //! Opening a connection and logging in.
 
 use crate::tls::Tls;
-use crate::{Address, ClientError, Connection, Reply, Stream};
+use crate::{Address, ClientError, Connection, PasswordFile, Reply, Stream};
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
@@ -20,6 +20,8 @@ pub struct Target {
     pub user: Option<String>,
     /// The password for `AUTH`.
     pub password: Option<String>,
+    /// Overrides `password`, and is read again for each connection.
+    pub password_file: Option<PasswordFile>,
     /// The database number. `SELECT` is sent unless it is 0.
     pub database: u32,
     /// Whether to use RESP3.
@@ -35,6 +37,7 @@ impl Target {
             address,
             user: None,
             password: None,
+            password_file: None,
             database: 0,
             resp3: false,
             tls: None,
@@ -75,16 +78,26 @@ impl Target {
             _ => Ok(()),
         };
         let user = self.user.as_deref();
-        match &self.password {
-            Some(password) if self.resp3 => {
-                introduce(&["HELLO", "3", "AUTH", user.unwrap_or("default"), password])?
+        let passwords = match &self.password_file {
+            Some(file) => file.candidates(),
+            None => Vec::from_iter(self.password.clone()),
+        };
+        let mut login = Ok(());
+        for password in &passwords {
+            login = match user {
+                _ if self.resp3 => {
+                    introduce(&["HELLO", "3", "AUTH", user.unwrap_or("default"), password])
+                }
+                Some(user) => introduce(&["AUTH", user, password]),
+                None => introduce(&["AUTH", password]),
+            };
+            if !matches!(login, Err(ClientError::Refused(_))) {
+                break;
             }
-            Some(password) => match user {
-                Some(user) => introduce(&["AUTH", user, password])?,
-                None => introduce(&["AUTH", password])?,
-            },
-            None if self.resp3 => introduce(&["HELLO", "3"])?,
-            None => {}
+        }
+        login?;
+        if passwords.is_empty() && self.resp3 {
+            introduce(&["HELLO", "3"])?;
         }
         if self.database != 0 {
             introduce(&["SELECT", &self.database.to_string()])?;

@@ -53,6 +53,7 @@ fn values(kind: Kind) -> String {
             (_, false) => format!("size, {} to {}", size(min.into()), size(max.into())),
         },
         Kind::MemoryOrPercent => "size, or a percentage of `maxmemory`".to_owned(),
+        Kind::MemoryLimit => "size, or a percentage of the available memory".to_owned(),
         Kind::Words => "space-separated list".to_owned(),
         Kind::Save => "`seconds changes`, repeated".to_owned(),
         Kind::OutputLimits => "`class hard soft seconds`, repeated".to_owned(),

@@ -115,15 +115,15 @@ impl ServerOptions {
         tls: Option<&Tls>,
         env: Environment,
     ) -> Server {
-        let given = |own, common| {
-            let found = value(matches, own).or_else(|| value(matches, common));
+        let given = |own, common: Option<String>| {
+            let found = value(matches, own).or(common);
             found
                 .or_else(|| env(&variable(own)))
                 .filter(|text| !text.is_empty())
         };
         let target = Target {
-            user: given(self.user, "user"),
-            password: given(self.password, "password"),
+            user: given(self.user, value(matches, "user")),
+            password: given(self.password, options::password(matches)),
             tls: tls.filter(|_| self.is_secure(matches)).cloned(),
             ..Target::plain(place.clone().into())
         };

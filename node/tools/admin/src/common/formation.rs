@@ -202,7 +202,7 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
 
     for index in 1..nodes.len() {
         let place = nodes[index].peer.place.clone();
-        // `CLUSTER MEET` does not accept host names.
+        // In Valkey and earlier releases, `CLUSTER MEET` does not accept host names.
         let addresses = (place.host.as_str(), place.port).to_socket_addrs();
         let address = addresses.ok().and_then(|mut all| all.next());
         let address = address.ok_or_else(|| format!("cannot resolve the name {}", place.host));
