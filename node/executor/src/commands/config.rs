@@ -236,15 +236,12 @@ pub(super) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
         Err(e) => return Err(e),
     };
-    let new = ex
-        .core
-        .config
-        .rewritten(&old, all, &ex.access.user_lines(&ex.core));
-    let new = ex.keep_credentials(&old, new);
     let before = ex
         .replicates_settings()
         .then(|| ex.read_file_values())
         .flatten();
+    let users = ex.users_to_write(&old, before.as_ref());
+    let new = ex.keep_credentials(&old, ex.core.config.rewritten(&old, all, &users));
     ex.core.host.replace_file(path, new.as_bytes())?;
     ex.core.config.note_file();
     ex.note_rewritten_file(before.as_ref());

@@ -4,6 +4,7 @@
 //! the file may be more recent than they are.
 
 use crate::executor::Executor;
+use crate::shared_settings::{Map, values_of};
 use holdfast_config::{DIRECTIVES, lookup, split_args};
 
 const PASSWORDS: [&str; 2] = ["requirepass", "primaryauth"];
@@ -26,6 +27,11 @@ fn lines_about(text: &str, name: &str) -> Vec<String> {
     lines.map(String::from).collect()
 }
 
+fn declares_default_user(line: &str) -> bool {
+    let words = split_args(line.trim_start_matches('\u{feff}').trim()).unwrap_or_default();
+    matches!(&words[..], [first, name, ..] if first.eq_ignore_ascii_case("user") && name == "default")
+}
+
 impl Executor {
     /// Records the passwords among the directives that `CONFIG SET` has just changed.
     pub(super) fn note_set_passwords(&mut self, names: &[&'static str]) {
@@ -41,24 +47,38 @@ impl Executor {
         }
     }
 
+    /// Returns the `user` lines for a rewrite of the file `old`. The default user gets none if
+    /// `files` already describe it, because the line would override later edits of the password.
+    pub(super) fn users_to_write(&self, old: &str, files: Option<&Map>) -> Vec<String> {
+        const KEY: &[u8] = b"user default";
+        let mut lines = self.access.user_lines(&self.core);
+        let current = values_of(&self.core.config, &self.access.users);
+        if files.is_some_and(|files| files.value(KEY) == current.value(KEY))
+            && !old.lines().any(declares_default_user)
+            && !self.writes_password(old, "requirepass")
+        {
+            lines.retain(|line| !declares_default_user(line));
+        }
+        lines
+    }
+
+    /// Returns whether the password directive `name` is more recent in memory than in `old`.
+    fn writes_password(&self, old: &str, name: &str) -> bool {
+        let args = self.core.config.command_line().iter();
+        let mut given = args.filter_map(|it| subject(it.strip_prefix("--")?));
+        match self.shared_settings.unsaved_passwords.get(name) {
+            Some(lines) => *lines == lines_about(old, name),
+            None => given.any(|it| it == name),
+        }
+    }
+
     /// Returns the rewritten file `new`, with the credentials of `old` that must not change.
     pub(super) fn keep_credentials(&self, old: &str, new: String) -> String {
         // A file that has been deleted is written in full.
         if !self.replicates_settings() || old.is_empty() {
             return new;
         }
-        let shared = &self.shared_settings;
-        let args = self.core.config.command_line().iter();
-        let given: Vec<_> = args
-            .filter_map(|it| subject(it.strip_prefix("--")?))
-            .collect();
-        let is_kept = |line: &str| match subject(line) {
-            Some(name) => match shared.unsaved_passwords.get(&*name) {
-                Some(lines) => *lines != lines_about(old, &name),
-                None => !given.contains(&name),
-            },
-            None => false,
-        };
+        let is_kept = |line: &str| subject(line).is_some_and(|it| !self.writes_password(old, &it));
         let mut kept = old
             .trim_start_matches('\u{feff}')
             .lines()

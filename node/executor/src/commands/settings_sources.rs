@@ -35,6 +35,20 @@ impl Executor {
             state.node_key = seeds.concat();
         }
         let files = values_of(&self.core.config, &self.access.users);
+        let passwords = self.core.config.default_passwords();
+        let is_refused = |it: &&str| {
+            !it.is_empty()
+                && self
+                    .access
+                    .users
+                    .authenticate(b"default", it.as_bytes())
+                    .is_none()
+        };
+        if passwords.iter().any(is_refused) {
+            warn!(
+                "'requirepass' does not admit clients, because a 'user default' line overrides it"
+            );
+        }
         if self.replicates_settings() {
             let is_witness = self.core.config.yes("witness");
             take_edits(&mut state, &files, is_witness, self.core.now.unix_ms());

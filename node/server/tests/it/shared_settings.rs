@@ -323,6 +323,8 @@ fn a_rewrite_keeps_updated_passwords_and_writes_users() {
     check(&cluster, &[node], "AUTH pw-2; CONFIG REWRITE", "OK");
     assert_eq!(text().matches("pw-2").count(), 2, "{}", text());
     assert!(!text().contains("pw-1") && text().contains("user shop"));
+    // Such a line would override the next edit of `requirepass`.
+    assert!(!text().contains("user default"), "{}", text());
 
     // The later of `CONFIG SET` and an edit wins.
     check(

@@ -242,7 +242,11 @@ fn enable(mut observer: Observer, matches: &ArgMatches) -> Result<(), String> {
     prepare(&mut nodes, &given).map_err(|error| roll_back(&mut nodes, &error))?;
     if rewrites {
         for node in &mut nodes {
-            let hint = |error| format!("{error}. To edit the files yourself, use --no-rewrite");
+            let hint = |error| {
+                format!(
+                    "{error}. The TLS ports stay open. Run this command again with --no-rewrite"
+                )
+            };
             node.config(&["REWRITE"]).map_err(hint)?;
         }
     }
