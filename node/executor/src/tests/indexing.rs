@@ -120,7 +120,7 @@ fn a_drop_in_batches_overtakes_a_faster_writer() {
 #[test]
 fn an_expiring_index_is_not_queried_and_takes_no_new_document_with_it() {
     let mut t = Test::new(false);
-    let [id, reader, writer] = [(); 3].map(|()| t.connect());
+    let [id, reader, writer, script] = [(); 4].map(|()| t.connect());
     ask(
         &mut t,
         id,
@@ -132,9 +132,13 @@ fn an_expiring_index_is_not_queried_and_takes_no_new_document_with_it() {
     }
     assert!(t.ex.core.engine.dbsize(0) > 1000);
     t.send(reader, COUNT);
+    t.send(
+        script,
+        "EVAL \"redis.call('HSET', 'd0', 'v', 0)\" 1 other\n",
+    );
     assert_eq!(ask(&mut t, writer, "HSET d3000 v new\n").0, ":1\n");
     assert_eq!(ask(&mut t, reader, "").0, "-i: no such index\n");
-    assert_eq!(t.ex.core.engine.dbsize(0), 1);
+    assert_eq!(t.ex.core.engine.dbsize(0), 2);
 }
 
 #[test]

@@ -258,7 +258,9 @@ impl Derived for State {
     }
 
     fn holds_script(&mut self, db: u16) -> bool {
-        self.indexes.of(Some(db)).any(|it| it.lags())
+        self.indexes
+            .of(Some(db))
+            .any(|it| it.lags() || it.is_expiring())
     }
 
     fn target(&self, engine: &Engine, (_, argv): Request<'_>, db: u16) -> Option<Vec<u8>> {
