@@ -92,7 +92,11 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
                 last = Some((step, Instant::now()));
                 sleep(Duration::from_millis(rng.range(1, 150))).await;
             }
-            Next::Do(_) | Next::Wait(_) | Next::Refuse(_) => sleep(POLL_INTERVAL).await,
+            Next::Refuse(_) => {
+                release_witness(run, shape, &cluster, rng).await;
+                sleep(POLL_INTERVAL).await;
+            }
+            Next::Do(_) | Next::Wait(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -112,6 +116,20 @@ async fn empty_orphans(run: &Run, cluster: &Cluster) {
             // A task of its own, so that killing the driver does not leave the machine down.
             let _ = spawn(async move { world.bounce(machine, true, Medium::Empty, 0).await }).await;
         }
+    }
+}
+
+/// Confirms that a forgotten witness may delete the log of a shard that was removed without it. The
+/// planner cannot tell that log from the last copy of a lost shard.
+async fn release_witness(run: &Run, shape: &Shape, cluster: &Cluster, rng: &mut Rng) {
+    let forced = Shape {
+        force: true,
+        ..shape.clone()
+    };
+    if let Next::Do(step) = next_step(&forced, cluster)
+        && matches!(&step, Step::Leave { witness, .. } if run.forgotten.borrow().contains(witness))
+    {
+        execute(run, &step, cluster, rng).await;
     }
 }
 
