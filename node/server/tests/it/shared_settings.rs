@@ -419,7 +419,7 @@ fn one_command_turns_on_tls() {
             let is_on = if error.is_empty() { "yes" } else { "no" };
             check(&cluster, &all, "CONFIG GET tls-port", "tls-port 0");
             let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
-            command.args(["enable-tls", "-p", &cluster.port(a).to_string()]);
+            command.args(["enable-tls", "-y", "-p", &cluster.port(a).to_string()]);
             command.args(["--tls-port", &cluster.tls_port(a).to_string()]);
             for (name, file) in [("cert", "node.crt"), ("key", key), ("ca-cert", ca)] {
                 command

@@ -5,6 +5,7 @@
 
 use crate::common::command_line::environment;
 use crate::common::observer::{self, DEFAULT_SEED, Observer};
+use crate::common::screen::Screen;
 use holdfast_args::{ArgMatches, Command, flag, option, value, value_parser};
 use holdfast_client::{Address, Connection, Place, Reply};
 use holdfast_planner::cluster::Cluster;
@@ -50,6 +51,7 @@ pub fn command() -> Command {
                 "Do not run CONFIG REWRITE, but print the lines for each node's file",
             ),
             flag("dry-run", "Show the ports without changing anything"),
+            flag("yes", "Do not ask for confirmation").short('y'),
         ])
         .args(observer::args())
 }
@@ -93,7 +95,16 @@ impl Node {
     fn set(&mut self, values: &[(&str, String)]) -> Result<(), String> {
         let mut words = vec!["SET"];
         words.extend(values.iter().flat_map(|(name, value)| [*name, value]));
+        // The server blames the first TLS directive, whichever one is wrong.
         self.config(&words)
+            .map_err(|error| match error.find("Unable to update TLS") {
+                Some(at) => format!(
+                    "{}: {} They name the unusable file",
+                    self.name,
+                    &error[at..]
+                ),
+                None => error,
+            })
     }
 
     fn config(&mut self, words: &[&str]) -> Result<(), String> {
@@ -233,6 +244,10 @@ fn enable(mut observer: Observer, matches: &ArgMatches) -> Result<(), String> {
     }
     if matches.get_flag("dry-run") {
         return Ok(());
+    }
+    let answer = || Screen::new().ask("Proceed? [y/N]");
+    if !matches.get_flag("yes") && !matches!(answer().as_deref(), Some("y" | "yes")) {
+        return Err("the plan was not confirmed. In scripts, pass --yes".into());
     }
     let names = FILES.iter().map(|it| it.0).chain(["tls-auth-clients"]);
     let given: Vec<(&str, String)> = names
