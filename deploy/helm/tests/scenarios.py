@@ -119,6 +119,7 @@ def reused_ips(release):
     if release.mode == "cluster":
         log = other.kubectl("logs", f"deployment/{other.name}-apply")
         check("Plan:" not in log, f"the wrong cluster was changed:\n{log}")
+    other.kubectl("delete", "service", f"{other.name}-headless")
     other.kubectl("apply", "--filename=-", stdin=manifest)
     other.kubectl("delete", "endpointslice", other.name)
     other.wait_healthy()

@@ -129,3 +129,23 @@ fn the_members_of_an_earlier_release_are_identified() {
         assert_eq!(earlier_server(extra).shards[0].can_lose, Some(0), "{extra}");
     }
 }
+
+#[test]
+fn a_name_that_leads_to_another_node_is_rejected() {
+    let address = Address::parse("a:1").unwrap();
+    let mut observer = Observer::new(Target::plain(address));
+    observer.cluster_name = Some("shop".into());
+    let seeds = ["a:1", "b:1"].map(String::from);
+    for (address, cluster_name, hostname, is_accepted) in [
+        ("a:1", "shop", "a", true),
+        ("a:1", "blog", "a", false),
+        ("a:1", "shop", "b", false),
+        ("a:1", "shop", "a.example", true),
+        ("10.0.0.2:1", "shop", "b", true),
+    ] {
+        let mut report = NodeReport::default();
+        (report.cluster_name, report.me.hostname) = (cluster_name.into(), hostname.into());
+        let result = observer.check_identity(address, &report, &seeds);
+        assert_eq!(result.is_ok(), is_accepted, "{cluster_name} {hostname}");
+    }
+}
