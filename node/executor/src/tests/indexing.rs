@@ -131,6 +131,10 @@ fn an_expiring_index_is_not_queried_and_takes_no_new_document_with_it() {
         t.pass(100);
     }
     assert!(t.ex.core.engine.dbsize(0) > 1000);
+    t.send(
+        id,
+        "SELECT 1\nHSET dx v 1\nMOVE dx 0\nHSET k v 1\nCOPY k d2999 DB 0 REPLACE\n",
+    );
     t.send(reader, COUNT);
     t.send(
         script,
@@ -138,7 +142,7 @@ fn an_expiring_index_is_not_queried_and_takes_no_new_document_with_it() {
     );
     assert_eq!(ask(&mut t, writer, "HSET d3000 v new\n").0, ":1\n");
     assert_eq!(ask(&mut t, reader, "").0, "-i: no such index\n");
-    assert_eq!(t.ex.core.engine.dbsize(0), 2);
+    assert_eq!(t.ex.core.engine.dbsize(0), 4);
 }
 
 #[test]

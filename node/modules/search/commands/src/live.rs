@@ -282,7 +282,7 @@ impl Live {
         if let Some(overflow) = &mut self.overflow {
             overflow.may_fit = true;
         }
-        self.lifetime.iter_mut().for_each(Lifetime::renew);
+        self.lifetime.iter_mut().for_each(|it| it.on_key(key));
         if self.pending.push(key) {
             self.pace.on_pending(self.is_frozen());
         }
@@ -295,12 +295,25 @@ impl Live {
 
     /// Returns whether this is a temporary index whose documents are being deleted.
     pub fn is_expiring(&self) -> bool {
-        self.lifetime.is_some_and(|it| it.is_over)
+        self.lifetime.as_ref().is_some_and(|it| it.is_over)
+    }
+
+    /// See [`Lifetime::restart_if_unchecked`].
+    pub fn restart_unchecked_lifetime(&mut self, now_ms: u64) {
+        let spared = self
+            .lifetime
+            .as_mut()
+            .map(|it| it.restart_if_unchecked(now_ms));
+        spared
+            .into_iter()
+            .flatten()
+            .for_each(|key| self.on_key(&key));
     }
 
     /// If a temporary index has expired, returns the command that deletes its next document or,
     /// when none is left, drops the index.
     pub fn expired(&mut self, name: &[u8], engine: &Engine, now_ms: u64) -> Option<Vec<Vec<u8>>> {
+        self.restart_unchecked_lifetime(now_ms);
         // In a cluster, a single shard cannot decide that the index has expired.
         if engine.config().cluster || !self.lifetime.as_mut()?.check(now_ms) {
             return None;
@@ -314,12 +327,13 @@ impl Live {
         // After a rebuild, the index may contain pre-existing keys that `SKIPINITIALSCAN` was meant
         // to exclude, so keep all keys.
         let keeps_keys = self.index.schema().skip_initial_scan;
-        Some(
-            match self.index.docs(DocId(0)).next().filter(|_| !keeps_keys) {
-                Some(doc) => vec![b"UNLINK".to_vec(), self.index.key(doc).to_vec()],
-                None => vec![b"FT.DROPINDEX".to_vec(), name.to_vec()],
-            },
-        )
+        let next = self.index.docs(DocId(0)).next().filter(|_| !keeps_keys);
+        let next = next.map(|doc| self.index.key(doc).to_vec());
+        self.lifetime.as_mut()?.deleting.clone_from(&next);
+        Some(match next {
+            Some(key) => vec![b"UNLINK".to_vec(), key],
+            None => vec![b"FT.DROPINDEX".to_vec(), name.to_vec()],
+        })
     }
 
     /// Invalidates the index because any key may have changed.
@@ -463,7 +477,8 @@ impl Live {
 
     /// Reindexes one key. Returns the estimated work in microseconds.
     fn read(&mut self, engine: &Engine, key: &Key, now_ms: u64) -> usize {
-        let stored = engine.stored(self.db, key);
+        let is_spared = self.lifetime.as_ref().is_some_and(|it| it.spares(key));
+        let stored = engine.stored(self.db, key).filter(|_| !is_spared);
         let source = stored.and_then(|(value, _)| Source::of(value, now_ms));
         // A hash whose fields have all expired is about to be deleted.
         let source =

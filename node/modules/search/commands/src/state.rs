@@ -222,8 +222,9 @@ impl Derived for State {
         }
         for live in self.indexes.of(None) {
             live.pace.on_step();
-            if let Some(lifetime) = &mut live.lifetime {
-                lifetime.restart_if_unchecked(now_ms);
+            live.restart_unchecked_lifetime(now_ms);
+            if live.is_lost() {
+                self.synced = None;
             }
         }
         let (first, mut budget_us) = (self.next, STEP_US);
