@@ -8,6 +8,7 @@
 //! validates every change against its log.
 
 use crate::Shape;
+use crate::shape::ShardShape;
 use serde::{Deserialize, Serialize};
 
 /// The duration of a lease, and thus how long a killed driver blocks the next one.
@@ -32,8 +33,18 @@ pub struct Operation {
     /// The IDs of the nodes that the goal accounts for. It is outdated if others have joined.
     pub nodes: Vec<String>,
     pub is_finished: bool,
+    /// Each operation inherits this from the previous one, until a file is applied.
+    pub drain: Option<Drain>,
     /// The remaining time of the lease. Sending 0 releases it.
     pub lease_ms: u64,
+}
+
+/// Records that the cluster was drained for a file that is about to be deployed.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Drain {
+    /// The serial number of the operation that drained it.
+    pub serial: u64,
+    pub shards: Vec<ShardShape>,
 }
 
 impl Operation {

@@ -83,12 +83,16 @@ pub fn next_step(shape: &Shape, cluster: &Cluster) -> Next {
     Next::first(stages.iter().map(|stage| stage(&matched)))
 }
 
-/// Returns whether the shards that `shape` omits can be stopped: they have no data, and the listed
-/// nodes route every slot to a serving primary.
+/// Returns whether the shards that `shape` omits can be stopped: they have no data and no listed
+/// witness, and the listed nodes route every slot to a serving primary.
 pub fn is_drained(shape: &Shape, cluster: &Cluster) -> bool {
     Matched::new(shape, cluster).is_ok_and(|matched| {
         let mut with_data = matched.existing().filter(|it| cluster.has_data(it));
         with_data.all(|it| matched.wanted(it).is_some())
+            && matched.all_known().is_ok()
+            && matched
+                .omitted()
+                .all(|it| removal::shared_witness(&matched, it).is_none())
             && slots::all_served(&matched).is_ok()
             && slots::all_routed(&matched).is_ok()
     })

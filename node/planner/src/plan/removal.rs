@@ -128,7 +128,16 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
     }
     let mut members = shard.data_members();
     if matched.shape.keeps_drained && members.any(|it| cluster.report(&it.id).is_some()) {
-        return Ok(Next::Done);
+        // The witness could not leave once the data nodes have stopped.
+        return Ok(match shared_witness(matched, shard) {
+            None => Next::Done,
+            Some(_) if shard.primary.is_none() => Next::Wait(matched.no_primary(shard)),
+            Some(node) if !node.answers() => Next::Wait(cluster.silence(&node.name)),
+            Some(node) => Next::Do(Step::Leave {
+                witness: node.peer.id.clone(),
+                shard: shard.id.clone(),
+            }),
+        });
     }
     let mut nodes: Vec<_> = shard
         .data_members()
@@ -171,6 +180,12 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
             node: node.peer.id.clone(),
         })
     }))
+}
+
+/// Returns a witness of an omitted shard that the shape still uses.
+pub(super) fn shared_witness<'a>(matched: &Matched<'a>, shard: &Shard) -> Option<&'a Node> {
+    let mut witnesses = matched.listed().filter(|it| it.peer.is_witness);
+    witnesses.find(|it| shard.member(it.id()).is_some())
 }
 
 /// A node whose address belongs to another one does not come back.
@@ -237,11 +252,15 @@ fn stray(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
     if let Some(log) = stale {
         // A shard that is dissolved loses its replicas first.
         if !log.is_removed && has_replicas(log) && !matched.shape.force {
-            return Ok(Next::Refuse(format!(
+            // `status` reports the log of a witness that stays.
+            if !is_omitted {
+                return Ok(Next::Done);
+            }
+            return Err(format!(
                 "{} may have the last copy of a lost shard. To delete it, pass --force or send that \
                  node HOLDFAST LEAVE {}",
                 node.name, log.shard
-            )));
+            ));
         }
         return Ok(Next::Do(Step::Leave {
             witness: id,

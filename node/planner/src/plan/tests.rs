@@ -359,9 +359,18 @@ fn deleting_the_last_copy_of_a_lost_shard_needs_force() {
     let logs = before.report("w1").unwrap().logs.clone();
     let cluster = World::cluster(&TWO[..1])
         .with("w1", |it| it.logs = logs)
+        .with_empty("w2")
         .observe();
     let mut shape = declared(&TWO[..1]);
-    assert!(plan(&shape, &cluster)[0].starts_with("refuse: w1 may have the last copy"));
+    assert_eq!(next_step(&shape, &cluster), Next::Done);
+    let replaced = plan(&declared(&["a1 b1 w2"]), &cluster);
+    assert!(
+        replaced
+            .last()
+            .unwrap()
+            .starts_with("wait: w1 may have the last copy"),
+        "{replaced:?}"
+    );
     shape.force = true;
     assert_eq!(
         plan(&shape, &cluster),
@@ -397,4 +406,19 @@ fn an_abandoned_replacement_does_not_block_the_next_one_in_a_server() {
         assert!(shape.members().eq(&list), "{shape:?}");
         assert_eq!(preview(&shape, &cluster).end, Next::Done);
     }
+}
+
+#[test]
+fn a_shard_that_stays_after_its_drain_releases_a_shared_witness() {
+    let mut shape = declared(&TWO[..1]);
+    shape.keeps_drained = true;
+    let mut cluster = World::cluster(&TWO).observe();
+    let steps = preview(&shape, &cluster).steps;
+    assert!(matches!(steps[..], [Step::Move { .. }, Step::Leave { .. }]));
+    for step in &steps {
+        assert!(!is_drained(&shape, &cluster));
+        preview::apply(&mut cluster, step);
+    }
+    assert!(is_drained(&shape, &cluster));
+    assert!(!is_drained(&declared(&["a1 b7 w1"]), &cluster));
 }

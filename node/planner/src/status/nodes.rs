@@ -199,6 +199,21 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
 
 fn availability(view: &View<'_>, node: &NodeStatus) -> Option<Problem> {
     let name = &node.name;
+    let witness = view.cluster.report(&node.id).filter(|it| it.me.is_witness);
+    let mut logs = witness.into_iter().flat_map(|it| &it.logs);
+    if view.is_cluster
+        && node.state == "no_quorum"
+        && let Some(log) = logs.find(|it| !it.is_removed && view.cluster.shard(&it.shard).is_none())
+    {
+        return Some(Warning.problem(
+            "node_not_ready",
+            format!("{name} keeps the log of a shard that was removed or lost"),
+            format!(
+                "It may be the last copy. To delete it, send the node HOLDFAST LEAVE {}",
+                log.shard
+            ),
+        ));
+    }
     Some(match node.state.as_str() {
         UP => return None,
         // The problem of the whole cluster or shard already explains these states.

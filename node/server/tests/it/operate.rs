@@ -257,6 +257,15 @@ fn a_drain_pauses_the_watcher_of_the_old_file() {
     check(&cluster, drain, 0, "move 8192 slots");
     watch.read_until("drained for a new file");
 
+    // Another operation takes the lock and fails, but the watcher stays paused.
+    check(&cluster, "restart --node #0 --exec false --yes", 1, "false");
+    assert!(
+        cluster
+            .client(NodeRef(0))
+            .ask("HOLDFAST REPORT")
+            .contains(r#""drain":{"#)
+    );
+
     let cancel = "apply cluster.toml --drain-from cluster.toml";
     check(&cluster, cancel, 0, "No shard is removed");
     watch.read_until("matches the file");

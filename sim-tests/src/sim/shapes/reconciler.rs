@@ -82,6 +82,9 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
             last.as_ref()
                 .is_some_and(|(sent, at)| sent == step && at.elapsed() < RETRY_DELAY)
         };
+        if matches!(next, Next::Done | Next::Wait(_)) {
+            release_witness(run, shape, &cluster, rng).await;
+        }
         match next {
             Next::Done => return,
             Next::Do(step) if !is_recent(&step) => {
@@ -92,11 +95,7 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
                 last = Some((step, Instant::now()));
                 sleep(Duration::from_millis(rng.range(1, 150))).await;
             }
-            Next::Refuse(_) => {
-                release_witness(run, shape, &cluster, rng).await;
-                sleep(POLL_INTERVAL).await;
-            }
-            Next::Do(_) | Next::Wait(_) => sleep(POLL_INTERVAL).await,
+            Next::Do(_) | Next::Wait(_) | Next::Refuse(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -127,7 +126,8 @@ async fn release_witness(run: &Run, shape: &Shape, cluster: &Cluster, rng: &mut 
         ..shape.clone()
     };
     if let Next::Do(step) = next_step(&forced, cluster)
-        && matches!(&step, Step::Leave { witness, .. } if run.forgotten.borrow().contains(witness))
+        && matches!(&step, Step::Leave { witness, shard }
+            if cluster.shard(shard).is_none() && run.forgotten.borrow().contains(witness))
     {
         execute(run, &step, cluster, rng).await;
     }

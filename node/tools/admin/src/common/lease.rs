@@ -1,7 +1,7 @@
 //! The client side of the operator lock. See [`holdfast_planner::lock`].
 
 use holdfast_client::{Address, ClientError, Target};
-use holdfast_planner::lock::{LEASE_MS, Operation};
+use holdfast_planner::lock::{Drain, LEASE_MS, Operation};
 use holdfast_planner::{Cluster, Shape};
 use std::collections::BTreeSet;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -109,6 +109,7 @@ impl Lease {
             goal: goal.cloned(),
             nodes: cluster.nodes.keys().cloned().collect(),
             is_finished: false,
+            drain: cluster.operation().and_then(|it| it.drain.clone()),
             lease_ms: LEASE_MS,
         };
         let state = State {
@@ -157,13 +158,17 @@ impl Lease {
 
     /// Releases the lock and records that there is nothing to resume.
     pub fn finish(self) {
-        self.finish_with(None);
+        let operation = &mut lock(&self.state).operation;
+        (operation.is_finished, operation.goal, operation.nodes) = (true, None, Vec::new());
     }
 
-    /// Like [`Lease::finish`], but leaves `goal` in the record for other drivers to read.
-    pub fn finish_with(self, goal: Option<Shape>) {
+    /// Records the shape for which the cluster has been drained, or that there is none.
+    pub fn set_drain(&self, shape: Option<&Shape>) {
         let operation = &mut lock(&self.state).operation;
-        (operation.is_finished, operation.goal, operation.nodes) = (true, goal, Vec::new());
+        operation.drain = shape.map(|shape| Drain {
+            serial: operation.serial,
+            shards: shape.shards.clone(),
+        });
     }
 }
 

@@ -10,8 +10,9 @@ use crate::common::lease::Lease;
 use crate::common::reconciler::{POLL_INTERVAL, Reconciler};
 use crate::common::screen::Screen;
 use crate::common::shape_file;
+use holdfast_planner::Cluster;
+use holdfast_planner::lock::Drain;
 use holdfast_planner::plan::is_drained;
-use holdfast_planner::{Cluster, Shape};
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -19,11 +20,9 @@ use std::time::{Duration, Instant};
 const TASK: &str = "apply --drain-from";
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Returns the shape for which the cluster was drained, if that was the latest operation.
-pub fn prepared(cluster: &Cluster) -> Option<&Shape> {
-    let operation = cluster.operation()?;
-    let goal = operation.goal.as_ref();
-    goal.filter(|_| operation.is_finished && operation.task == TASK)
+/// Returns the drain whose file has not been applied yet.
+pub fn prepared(cluster: &Cluster) -> Option<&Drain> {
+    cluster.operation()?.drain.as_ref()
 }
 
 pub fn run(new: &Path, old: &Path, mut options: Options) -> Result<(), String> {
@@ -41,7 +40,9 @@ pub fn run(new: &Path, old: &Path, mut options: Options) -> Result<(), String> {
         // repair. It also cancels an earlier drain.
         let cluster = options.observer.observe(&seeds);
         if prepared(&cluster).is_some() {
-            Lease::acquire(options.observer.login(), &cluster, TASK, None)?.finish();
+            let lease = lock(&seeds, &mut options, &mut screen)?;
+            lease.set_drain(None);
+            lease.finish();
         }
         screen.line("No shard is removed.");
         return Ok(());
@@ -68,7 +69,8 @@ pub fn run(new: &Path, old: &Path, mut options: Options) -> Result<(), String> {
         }
     }
     lease.confirm(&cluster)?;
-    lease.finish_with(Some(shape));
+    lease.set_drain(Some(&shape));
+    lease.finish();
     screen.line("The omitted shards have no slots or keys, and can be stopped.");
     Ok(())
 }

@@ -127,10 +127,10 @@ impl Watcher<'_> {
 
     /// Returns whether the file is about to be replaced. See [`drain`].
     fn is_paused(&mut self, shape: &Shape, cluster: &Cluster) -> bool {
-        if drain::prepared(cluster).is_none_or(|goal| goal.shards == shape.shards) {
+        let other = drain::prepared(cluster).filter(|it| it.shards != shape.shards);
+        let Some(serial) = other.map(|it| it.serial) else {
             return false;
-        }
-        let serial = cluster.operation().map_or(0, |it| it.serial);
+        };
         self.paused.take_if(|(seen, _)| *seen != serial);
         let (_, since) = self.paused.get_or_insert((serial, Instant::now()));
         since.elapsed() < PAUSE_MAX
@@ -179,6 +179,7 @@ impl Watcher<'_> {
             (Some(work), None) => self.work = Some(Work { is_checked, ..work }),
             (None, None) => {
                 let lease = Lease::acquire(login, cluster, &task, is_checked.then_some(shape))?;
+                lease.set_drain(None);
                 proposal::show(&mut self.screen, &plan.steps, cluster);
                 let reconciler = Reconciler::new(login, &plan.steps, self.options.timeout);
                 self.work = Some(Work {
