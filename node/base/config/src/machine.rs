@@ -84,6 +84,13 @@ impl Config {
     }
 
     fn has_port(&self, port: u16) -> bool {
+        // `enable-tls` keeps the cluster port, and the list stays valid after `port 0`.
+        if self.int("port") == 0
+            && self.int("cluster-announce-bus-port") == 0
+            && self.int("cluster-port") == i64::from(port) + 10_000
+        {
+            return true;
+        }
         // Nodes behind one translated address differ only in their announced ports.
         ["port", "tls-port"].into_iter().any(|name| {
             match self.int(&format!("cluster-announce-{name}")) {

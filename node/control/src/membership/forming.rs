@@ -638,6 +638,9 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
              docs/recovery.md",
             node.id, node.ip, node.port
         ),
+        None if me.witness && view.others.iter().all(|it| it.witness) => {
+            "Waiting for the durable server: all its nodes are witnesses".into()
+        }
         None => "Waiting for the durable server: another node is about to bootstrap it".into(),
     }
 }
