@@ -100,7 +100,14 @@ impl Bus {
                 }
             }
         }
-        if (node.has(flags::FAIL | flags::PFAIL) || node.has_no_address())
+        // Two nodes that restart at new addresses together cannot notify each other. Until the node
+        // has been reached, prefer the address of a sender whose pings it answers to the saved one.
+        let link = node.conn.link.and_then(|id| self.links.get(&id));
+        let may_have_moved = !node.heard
+            && link.is_none_or(|it| !it.up)
+            && entry.ping_sent_s == 0
+            && entry.pong_received_s != 0;
+        if (node.has(flags::FAIL | flags::PFAIL) || node.has_no_address() || may_have_moved)
             && !down
             && entry.flags & flags::NOADDR == 0
             && !entry.address.is_empty()

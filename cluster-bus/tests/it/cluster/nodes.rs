@@ -496,6 +496,27 @@ fn stale_address_does_not_cause_failure_broadcast() {
     }
 }
 
+/// This happens when a Kubernetes node is drained. Waiting for the node timeout would stall the
+/// commands that one of the two forwards to the other.
+#[test]
+fn nodes_that_move_together_find_each_other_before_the_node_timeout() {
+    let mut world = World::settled(5, |n| BusConfig {
+        node_timeout_ms: 15_000,
+        ..config(n)
+    });
+    for n in [0, 1, 4] {
+        world.kill(n);
+    }
+    // Each has saved an address for the other at which nothing listens.
+    world.disks[0] = world.disks[0].replace("7001@17001", "7004@17004");
+    world.disks[1] = world.disks[1].replace("7000@17000", "7004@17004");
+    world.restart(0);
+    world.restart(1);
+    world.run(3000);
+    assert!(world.buses[0].node(&name(1)).unwrap().connected);
+    assert!(world.buses[1].node(&name(0)).unwrap().connected);
+}
+
 /// A node that restarts at a new address must learn that address. Otherwise clients that ask the
 /// node for the topology would get its old address.
 #[test]
