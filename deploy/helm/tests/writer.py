@@ -96,7 +96,11 @@ class Client(threading.Thread):
             # 256 hash tags reach every shard, and allow reading back with MGET.
             key, began = f"{{{os.urandom(1).hex()}}}{os.urandom(8).hex()}", time.monotonic()
             assert self.retry("SET", key, key) == "OK"
-            self.pause = max(self.pause, time.monotonic() - began)
+            pause = time.monotonic() - began
+            if pause > max(self.pause, 1):
+                when = time.strftime("%T")
+                print(f"{when}: a {self.kind} client has waited {pause:.1f} s", file=sys.stderr)
+            self.pause = max(self.pause, pause)
             self.keys.append(key)
         self.finished = True
 
