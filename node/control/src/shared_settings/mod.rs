@@ -46,6 +46,7 @@ pub(crate) struct View {
 struct Progress {
     /// Whether this node's logs are open, so that their members are known.
     is_started: bool,
+    has_caught_up: bool,
     /// The digest of each node's map at the last exchange with it.
     digests: BTreeMap<NodeId, [u8; 20]>,
 }
@@ -102,6 +103,8 @@ impl Replicator {
         self.progress().is_started = true;
         spawn(self.clone().accept(self.server.settings()));
         self.clone().catch_up().await;
+        self.progress().has_caught_up = true;
+        self.update_standing().await;
         spawn(self.repair());
     }
 
@@ -159,6 +162,7 @@ impl Replicator {
         let standing = Standing {
             me: view.me,
             is_attached,
+            has_caught_up: self.progress().has_caught_up,
             others,
         };
         if *told != standing {

@@ -4,6 +4,7 @@
 use super::rows::*;
 use crate::connection::{Close, ConnId, ReplyMode};
 use crate::executor::Executor;
+use holdfast_acl::PasswordHash;
 use holdfast_resp::{Proto, parse_i64, write};
 
 fn ping(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -53,6 +54,7 @@ fn select(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
+const FETCHING_USERS: &str = "LOADING This node has not received the current users yet";
 const WRONG_PASS: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
 /// Authenticates the client. On failure, logs the attempt, replies with an error and returns
@@ -66,13 +68,24 @@ fn authenticate(
 ) -> bool {
     match ex.access.authenticate(&ex.core, user, password) {
         Some(user) => {
+            let login = || Box::new((PasswordHash::of(password), ex.core.now.unix_ms()));
+            let login = ex.replicates_settings().then(login);
             let c = &mut ex.core.conns[id];
             c.auth.log_in(user);
+            c.auth.login = login;
             true
         }
         None => {
             super::acl::log_password(ex, id, user, command);
-            ex.core.reply_error(id, WRONG_PASS);
+            let may_be_new = ex.replicates_settings() && ex.shared_settings.may_be_outdated();
+            ex.core.reply_error(
+                id,
+                if may_be_new {
+                    FETCHING_USERS
+                } else {
+                    WRONG_PASS
+                },
+            );
             false
         }
     }

@@ -1,6 +1,6 @@
 //! The user that a connection acts as.
 
-use holdfast_acl::UserId;
+use holdfast_acl::{PasswordHash, UserId};
 
 /// A connection's authentication state. It starts unauthenticated, as the default user.
 #[derive(Debug)]
@@ -10,6 +10,8 @@ pub struct Auth {
     authenticated: bool,
     /// Whether the client has ever been authenticated.
     was_authenticated: bool,
+    /// With replicated users, the password of the login and its Unix time in milliseconds.
+    pub(crate) login: Option<Box<(PasswordHash, u64)>>,
 }
 
 impl Default for Auth {
@@ -18,6 +20,7 @@ impl Default for Auth {
             user: UserId::DEFAULT,
             authenticated: false,
             was_authenticated: false,
+            login: None,
         }
     }
 }
@@ -42,11 +45,13 @@ impl Auth {
 
     pub(crate) fn log_in(&mut self, user: UserId) {
         (self.user, self.authenticated, self.was_authenticated) = (user, true, true);
+        self.login = None;
     }
 
     /// Returns to the default user, and stays authenticated only if `authenticated` is set.
     pub(crate) fn reset(&mut self, authenticated: bool) {
         (self.user, self.authenticated) = (UserId::DEFAULT, authenticated);
+        self.login = None;
     }
 
     /// Changes the user without authentication. For connections that execute commands on behalf of

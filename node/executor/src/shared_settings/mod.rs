@@ -48,6 +48,8 @@ pub struct Standing {
     pub me: NodeId,
     /// Whether the node belongs to a server or cluster, possibly as its only member.
     pub is_attached: bool,
+    /// Whether the node has fetched the changes from before its start, or found no node to ask.
+    pub has_caught_up: bool,
     /// All other nodes that it knows.
     pub others: BTreeSet<NodeId>,
 }
@@ -99,6 +101,11 @@ pub(crate) struct SharedSettings {
 }
 
 impl SharedSettings {
+    /// Returns whether this node has restarted, and has yet to ask for the changes that it missed.
+    pub fn may_be_outdated(&self) -> bool {
+        !self.standing.has_caught_up && !self.state.map.is_empty()
+    }
+
     /// Hands the state to the control thread, if it has changed.
     pub fn publish(&mut self) {
         let Some(feed) = &self.feed else { return };

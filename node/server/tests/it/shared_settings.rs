@@ -304,6 +304,36 @@ fn shards_keep_working_together_after_the_password_was_rotated() {
 }
 
 #[test]
+fn a_login_with_a_revoked_password_ends_when_the_node_learns_of_it() {
+    let (mut cluster, [a, b, witness]) = Cluster::durable_server();
+    check(
+        &cluster,
+        &[a],
+        "ACL SETUSER shop on >old >kept ~* +@all",
+        "OK",
+    );
+    let log_in = |cluster: &Cluster, node, password: &str| {
+        let mut client = cluster.client(node);
+        client.ok(&format!("AUTH shop {password}"));
+        client
+    };
+    let mut earlier = log_in(&cluster, b, "old");
+    cluster.kill(witness);
+    check(&cluster, &[a], "ACL SETUSER shop <old >new", "OK");
+    assert_eq!(earlier.ask("ACL WHOAMI"), "shop");
+
+    cluster.kill(a);
+    cluster.kill(b);
+    cluster.spawn(witness);
+    wait(&mut cluster, &[witness], "AUTH shop old", "OK");
+    let [mut late, mut valid] = ["old", "kept"].map(|it| log_in(&cluster, witness, it));
+    cluster.spawn(a);
+    wait(&mut cluster, &[witness], "AUTH shop new", "OK");
+    assert!(late.try_run("ACL WHOAMI").is_err());
+    valid.ok("AUTH shop kept");
+}
+
+#[test]
 fn a_rewrite_keeps_updated_passwords_and_writes_users() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["durability quorum", "requirepass pw-1", "primaryauth pw-1"]);
