@@ -97,7 +97,7 @@ impl Control {
                 topology.add_to(&mut report);
             }
             report.logs.extend(witness_logs);
-            report.usage.disk_bytes = disk.size_bytes;
+            report.usage.disk_bytes = disk.size_bytes.saturating_sub(disk.reserved_bytes);
             report.usage.disk_available_bytes = disk.available_bytes;
             let mut bytes = Vec::new();
             match to {

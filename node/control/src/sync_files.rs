@@ -67,4 +67,6 @@ pub struct DiskSpace {
     pub size_bytes: u64,
     /// Excludes the blocks that are reserved for the superuser.
     pub available_bytes: u64,
+    /// Free space that only the superuser can use.
+    pub reserved_bytes: u64,
 }

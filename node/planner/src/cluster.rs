@@ -5,9 +5,10 @@
 
 use crate::Observation;
 use crate::lock::Operation;
+use crate::remnants::Remnants;
 use crate::report::{DOWN, LogReport, Member, NodeReport, Peer, READY};
 use crate::report::{join_address, listed_address, split_address};
-use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_ids::SlotSet;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The length of an abbreviated node or shard ID.
@@ -25,7 +26,7 @@ pub struct Cluster {
     /// Why an address did not answer.
     pub errors: BTreeMap<String, String>,
     /// The addresses of nodes that were down while their shard was removed, and still have its log.
-    /// They are treated as if they did not answer.
+    /// Their reports are ignored, and `nodes` omits them and the former members of their shard.
     pub orphans: BTreeSet<String>,
     /// The addresses that the operator has named.
     pub seeds: Vec<String>,
@@ -58,6 +59,11 @@ pub fn short_id(id: &str) -> &str {
     id.get(..SHORT_ID_LEN).unwrap_or(id)
 }
 
+/// Returns the ID of the plain shard that has taken its slots back from the durable shard `id`.
+pub(crate) fn plain_shard_id(id: &str) -> String {
+    format!("p{id}")
+}
+
 fn is_abbreviation(text: &str, id: &str) -> bool {
     text == id || text.len() >= SHORT_ID_LEN && id.starts_with(text)
 }
@@ -65,6 +71,11 @@ fn is_abbreviation(text: &str, id: &str) -> bool {
 impl Node {
     pub fn id(&self) -> &str {
         &self.peer.id
+    }
+
+    /// Returns `false` if the node's address is unknown or used by another node.
+    pub fn has_address(&self) -> bool {
+        split_address(&self.name).is_some()
     }
 
     pub fn answers(&self) -> bool {
@@ -92,53 +103,20 @@ impl Shard {
 
 impl Cluster {
     pub fn new(observation: &Observation) -> Cluster {
-        let all = Cluster::merge(observation, &BTreeSet::new());
-        let orphans = all.orphan_ids();
-        match orphans.is_empty() {
+        let all = Cluster::merge(observation, &Remnants::default());
+        let remnants = Remnants::of(&all);
+        match remnants.orphans.is_empty() {
             true => all,
-            false => Cluster::merge(observation, &orphans),
+            false => Cluster::merge(observation, &remnants),
         }
     }
 
-    /// Returns the data nodes of shards that have no slots and can never elect a primary, because
-    /// too many voters have left. No member remains that could tell these nodes of their removal.
-    fn orphan_ids(&self) -> BTreeSet<&str> {
-        let serving = self.shards.iter().filter(|it| !it.slots.is_empty());
-        let primaries: Vec<_> = serving
-            .filter_map(|it| self.report(it.primary.as_ref()?))
-            .collect();
-        let is_forgotten = |id: &str| primaries.iter().all(|it| it.peer(id).is_none());
-        let is_orphaned = |shard: &&Shard| {
-            let has_left = |it: &&Member| {
-                let is_elsewhere = |node: &NodeReport| {
-                    node.condition != "loading" && node.log(&shard.id).is_none()
-                };
-                is_forgotten(&it.id) || self.report(&it.id).is_some_and(is_elsewhere)
-            };
-            shard.is_durable
-                && shard.primary.is_none()
-                && shard.log.members.len() > 1
-                && shard.voters().filter(has_left).count() * 2 >= shard.voters().count()
-                && self.served_slots().len() == usize::from(SLOTS)
-        };
-        let shards: Vec<_> = self.shards.iter().filter(is_orphaned).collect();
-        self.reports()
-            .filter(|it| {
-                !it.me.is_witness && shards.iter().any(|shard| it.log(&shard.id).is_some())
-            })
-            .filter(|it| it.is_cluster)
-            // A node that knows no member belongs to another cluster.
-            .filter(|it| it.peers.iter().any(|peer| !is_forgotten(&peer.id)))
-            .map(|it| it.me.id.as_str())
-            .collect()
-    }
-
-    fn merge(observation: &Observation, orphans: &BTreeSet<&str>) -> Cluster {
+    fn merge(observation: &Observation, remnants: &Remnants<'_>) -> Cluster {
         let mut cluster = Cluster {
             seeds: observation.seeds.clone(),
             ..Cluster::default()
         };
-        cluster.add_nodes(observation, orphans);
+        cluster.add_nodes(observation, remnants);
         cluster.add_logged_shards();
         cluster.add_gossiped_shards();
         cluster.add_gossiped_slots();
@@ -147,7 +125,8 @@ impl Cluster {
         cluster
     }
 
-    fn add_nodes(&mut self, observation: &Observation, orphans: &BTreeSet<&str>) {
+    fn add_nodes(&mut self, observation: &Observation, remnants: &Remnants<'_>) {
+        let Remnants { orphans, hidden } = remnants;
         let mut reports = observation.reports();
         reports.retain(|(_, report)| !orphans.contains(&*report.me.id));
         for (address, probe) in &observation.probes {
@@ -172,6 +151,7 @@ impl Cluster {
             self.add_node(Some(address), peer, Some(report), observation.is_tls);
         }
         let peers = reports.iter().flat_map(|(_, report)| &report.peers);
+        let peers = peers.filter(|it| !hidden.contains(&*it.id));
         let mut silent: Vec<_> = peers.filter(|it| self.report(&it.id).is_none()).collect();
         silent.sort_by_key(|it| {
             (
@@ -274,7 +254,7 @@ impl Cluster {
             let id = match self.shard(&peer.shard) {
                 None => peer.shard.clone(),
                 Some(_) if !peer.is_durable && self.reports().any(is_plain_owner) => {
-                    format!("p{}", peer.shard)
+                    plain_shard_id(&peer.shard)
                 }
                 Some(_) => continue,
             };

@@ -15,7 +15,10 @@ use std::cmp::Reverse;
 /// No node has this address or ID.
 pub fn known<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Node, String> {
     let node = cluster.find(name);
-    node.ok_or_else(|| format!("{name} is not one of the nodes that 'holdfast status' lists"))
+    node.ok_or_else(|| match cluster.orphans.contains(name) {
+        true => cluster.silence(name),
+        false => format!("{name} is not one of the nodes that 'holdfast status' lists"),
+    })
 }
 
 fn running<'a>(cluster: &'a Cluster, name: &str) -> Result<(&'a Node, &'a NodeReport), String> {

@@ -33,6 +33,25 @@ impl World {
         world
     }
 
+    /// Creates the cluster `a1 b1 w1`, whose second shard was removed while `b2` was down. The bus
+    /// has readmitted `b2`, and has learned of the nodes in `gossiped` from it.
+    pub fn readmitted(removed: &str, gossiped: &[&str]) -> World {
+        let mut before = World::cluster(&["a1 b1 w1", removed]);
+        let mut world = World::cluster(&["a1 b1 w1"]);
+        for report in world.reports() {
+            report.usage.uptime_s = 70;
+            report.peers.push(before.report("b2").me.clone());
+            report.peers.extend(gossiped.iter().map(|id| Peer {
+                is_connected: false,
+                slots: Vec::new(),
+                ..before.report(id).me.clone()
+            }));
+        }
+        let probe = before.0.probes[&address("b2")].clone();
+        world.0.probes.insert(address("b2"), probe);
+        world.with("b2", |it| it.usage.keys = 5)
+    }
+
     /// Starts empty nodes.
     pub fn with_empty(mut self, nodes: &str) -> World {
         for node in nodes.split(' ') {

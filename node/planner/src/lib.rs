@@ -19,6 +19,7 @@ pub mod lock;
 pub mod observation;
 pub mod plan;
 pub mod redundancy;
+mod remnants;
 pub mod report;
 pub mod shape;
 pub mod status;

@@ -147,7 +147,7 @@ pub struct Usage {
     pub dataset_bytes: u64,
     pub maxmemory_bytes: u64,
     pub system_memory_bytes: u64,
-    /// The file system of the node's data. Both are 0 if unknown.
+    /// The file system of the node's data, without reserved blocks. Both are 0 if unknown.
     pub disk_bytes: u64,
     pub disk_available_bytes: u64,
     pub clients: u64,

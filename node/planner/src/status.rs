@@ -9,6 +9,7 @@ mod shards;
 mod system;
 #[cfg(test)]
 mod tests;
+mod unlisted;
 
 use crate::cluster::{Cluster, Shard};
 use crate::report::{Ranges, Usage};
@@ -275,6 +276,14 @@ impl<'a> View<'a> {
             .iter()
             .copied()
             .filter(move |it| it.member(id).is_some())
+    }
+
+    /// Returns whether the shard has no primary while other shards serve all slots.
+    fn may_be_removed(&self, shard: &Shard) -> bool {
+        self.is_cluster
+            && shard.is_durable
+            && shard.primary.is_none()
+            && self.cluster.served_slots().len() == usize::from(SLOTS)
     }
 
     /// Returns how messages refer to a shard.

@@ -87,7 +87,10 @@ impl<'a> Wanted<'a> {
         let found = self
             .home
             .and_then(|home| Some((home, cluster.primary(home)?)));
-        found.ok_or_else(|| format!("{} has no primary", self.name()))
+        found.ok_or_else(|| {
+            let advice = self.home.map_or("", |home| recovery(cluster, home));
+            format!("{} has no primary{advice}", self.name())
+        })
     }
 
     /// Like [`Wanted::primary`], but also requires all listed nodes to be ready voters. With
@@ -314,7 +317,11 @@ impl<'a> Matched<'a> {
                  stop that node and move its directory away",
                 shard.name()
             ),
-            None => format!("shard {} has no primary", shard.name()),
+            None => format!(
+                "shard {} has no primary{}",
+                shard.name(),
+                recovery(self.cluster, shard)
+            ),
         }
     }
 
@@ -322,6 +329,22 @@ impl<'a> Matched<'a> {
     pub fn is_founded(&self) -> bool {
         let cluster = self.cluster;
         cluster.reports().any(knows_slots) || cluster.shards.iter().any(|it| cluster.has_data(it))
+    }
+}
+
+/// Returns the advice to append to a message about a shard without a primary. It is empty if an
+/// election may succeed, or no data is affected.
+fn recovery(cluster: &Cluster, shard: &Shard) -> &'static str {
+    let answers = |id: &str| cluster.report(id).is_some();
+    let answering = shard.voters().filter(|it| answers(&it.id)).count();
+    if !cluster.has_data(shard) {
+        ""
+    } else if !shard.data_members().any(|it| answers(&it.id)) {
+        ". Start its nodes. If their disks are lost, see \"A shard is lost\" in docs/recovery.md"
+    } else if shard.is_durable && answering * 2 <= shard.voters().count() {
+        ". Start its nodes. If their disks are lost, see \"A majority is lost\" in docs/recovery.md"
+    } else {
+        ""
     }
 }
 

@@ -6,7 +6,7 @@ use super::Next;
 use super::matching::{Matched, Wanted};
 use crate::Step;
 use crate::cluster::{Node, Shard};
-use crate::report::{DOWN, LogReport, split_address};
+use crate::report::{DOWN, LogReport};
 
 /// How long the dissolution of a shard waits for a silent member, which may be restarting. A node
 /// that misses the end of its shard keeps its log until the operator deletes it.
@@ -83,11 +83,7 @@ fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
         if node.peer.is_connected {
             return Err(runs());
         }
-        matched.all_known()?;
-        // No primary vouches that the node has no data, so all slots must be accounted for.
-        if matched.is_founded() {
-            super::slots::all_served(matched)?;
-        }
+        check_unneeded(matched, node)?;
         let knowing = cluster.reports().filter(|report| report.peer(id).is_some());
         at.extend(knowing.map(|report| report.me.id.clone()));
     }
@@ -98,6 +94,33 @@ fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
             at,
         })),
     }
+}
+
+/// Checks that a silent node that no primary counts as a member can be forgotten.
+fn check_unneeded(matched: &Matched<'_>, node: &Node) -> Result<(), String> {
+    let (cluster, id) = (matched.cluster, node.id());
+    let is_in_no_shard = cluster.shards_of(id).next().is_none();
+    let mut views = cluster.reports().filter_map(|it| it.peer(id));
+    let former = cluster
+        .shard(&node.peer.shard)
+        .and_then(|it| matched.wanted(it));
+    // A data node whose former shard is complete without it does not concern the other shards.
+    if is_in_no_shard
+        && !node.peer.is_witness
+        && views.all(|it| it.slots.is_empty())
+        && former.is_some_and(|it| it.complete(cluster, true).is_ok())
+    {
+        return Ok(());
+    }
+    let is_unused_witness = node.peer.is_witness && is_in_no_shard;
+    if !matched.is_founded() || node.has_address() && !is_unused_witness {
+        matched.all_known()?;
+    }
+    // No primary vouches that the node has no data, so all slots must be accounted for.
+    if matched.is_founded() {
+        super::slots::all_served(matched)?;
+    }
+    Ok(())
 }
 
 /// Dissolves the omitted shards whose slots have moved.
@@ -191,7 +214,7 @@ pub(super) fn shared_witness<'a>(matched: &Matched<'a>, shard: &Shard) -> Option
 /// A node whose address belongs to another one does not come back.
 fn may_be_restarting(node: &Node) -> bool {
     let silent_ms = node.peer.silent_ms;
-    split_address(&node.name).is_some() && silent_ms.is_some_and(|ms| ms < RESTART_GRACE_MS)
+    node.has_address() && silent_ms.is_some_and(|ms| ms < RESTART_GRACE_MS)
 }
 
 /// Checks that no node still needs the shard's primary to learn of a removal.
@@ -228,9 +251,13 @@ fn stray(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
     let (cluster, id) = (matched.cluster, node.peer.id.clone());
     let is_omitted = !matched.kept.contains(&*id);
     let Some(report) = &node.report else {
+        // The bus can list the previous ID of an emptied node as a shard of its own.
+        let is_real =
+            |it: &&Shard| node.has_address() || it.log.members.len() > 1 || cluster.has_data(it);
         // After a restart, the cluster bus does not know whether a silent node is durable.
         let is_member = cluster
             .shards_of(&id)
+            .filter(is_real)
             .any(|it| it.is_durable || it.primary.is_some());
         return if is_omitted && !is_member {
             forget(matched, node)

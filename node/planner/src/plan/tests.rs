@@ -422,3 +422,56 @@ fn a_shard_that_stays_after_its_drain_releases_a_shared_witness() {
     assert!(is_drained(&shape, &cluster));
     assert!(!is_drained(&declared(&["a1 b7 w1"]), &cluster));
 }
+
+#[test]
+fn a_readmitted_node_of_a_removed_shard_blocks_nothing() {
+    for gossiped in [&[][..], &["a2"]] {
+        let world = World::readmitted(TWO[1], gossiped);
+        assert_eq!(
+            next_step(&declared(&TWO[..1]), &world.observe()),
+            Next::Done
+        );
+        let cluster = world.clone().with_empty("a3 b3").observe();
+        let grown = edit::add_shard(&cluster, &["a3", "b3"].map(address)).unwrap();
+        assert_eq!(preview(&grown, &cluster).end, Next::Done);
+        let refusal = edit::remove_node(&cluster, "b2:6379").unwrap_err();
+        assert!(refusal.contains("stop the node"));
+        let stopped = world.without("b2").observe();
+        let after = preview(&edit::remove_shard(&stopped, "s-a2").unwrap(), &stopped);
+        assert_eq!((after.end, after.cluster.nodes.len()), (Next::Done, 3));
+    }
+}
+
+#[test]
+fn a_replaced_id_is_forgotten_while_another_shard_is_unreachable() {
+    let forgets = |world: World, shard: &str, ip: &str| {
+        let old = crate::report::Peer {
+            id: "old".into(),
+            shard: shard.into(),
+            ip: ip.into(),
+            port: 6379,
+            is_durable: true,
+            ..Default::default()
+        };
+        let cluster = world.with("w1", |it| it.peers.push(old)).observe();
+        let (node, at) = ("old".into(), vec!["w1".into()]);
+        next_step(&declared(&[TWO[0], "a7 b7 w1"]), &cluster) == Next::Do(Step::Forget { node, at })
+    };
+    let two = || World::cluster(&TWO);
+    assert!(forgets(two(), "s-a1", "b1"));
+    assert!(forgets(two(), "s-old", ""));
+    assert!(forgets(two().without("a2 b2"), "s-a1", "b9"));
+    // These may be a listed node under another name, or have the data of the shard that is down.
+    assert!(!forgets(two(), "s-a2", "b9"));
+    assert!(!forgets(two().without("a2 b2"), "s-a2", ""));
+}
+
+#[test]
+fn lost_disks_lead_to_the_recovery_guide() {
+    for (other, section) in [("b2", "A shard is lost"), ("w2", "A majority is lost")] {
+        let shards = [TWO[0], "a2 b2 w2"];
+        let world = World::cluster(&shards).wiped("a2").wiped(other);
+        let lines = plan(&declared(&shards), &world.observe());
+        assert!(lines[0].contains(section), "{lines:?}");
+    }
+}

@@ -1,6 +1,7 @@
 //! The state of each node, and what to do about it.
 
 use super::Severity::{self, Note, Warning};
+use super::unlisted::Unlisted;
 use super::{NodeStatus, Problem, Role, View, percent};
 use crate::cluster::{Node, Shard};
 use crate::report::{DOWN, NodeReport, READY, split_address};
@@ -8,6 +9,7 @@ use crate::report::{DOWN, NodeReport, READY, split_address};
 const UP: &str = "up";
 const UNUSED: &str = "unused";
 const UNREACHABLE: &str = "unreachable";
+const UNLISTED: &str = "unlisted";
 const DENIED: &str = "denied";
 
 /// The usage at which memory or a disk counts as nearly full.
@@ -115,6 +117,7 @@ fn state<'a>(view: &View<'a>, node: &'a Node, shards: &[&'a Shard]) -> &'a str {
         };
     };
     match report.condition.as_str() {
+        _ if Unlisted::of(view, id).is_some_and(|it| it.is_surplus) => UNLISTED,
         READY | "joining" if shards.is_empty() && view.is_cluster => UNUSED,
         READY if shards.is_empty() => "joining",
         READY => match led
@@ -164,7 +167,7 @@ pub(super) fn explain(state: &str) -> (&'static str, &'static str) {
             "cannot write to its disk",
             "Fix the cause that its server log names, or replace the node.",
         ),
-        "unlisted" => (
+        UNLISTED => (
             "is missing from its own durable-nodes",
             "Stop it if it has been replaced. Otherwise correct that directive.",
         ),
@@ -181,7 +184,9 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
     let resources = report
         .into_iter()
         .flat_map(|it| [memory(view, node, it), disk(node, it)]);
-    let found = [availability(view, node)]
+    let unlisted = Unlisted::of(view, &node.id).map(|it| it.problem(&node.name));
+    let is_explained = unlisted.is_some() && node.state == UNLISTED;
+    let found = [unlisted, availability(view, node).filter(|_| !is_explained)]
         .into_iter()
         .chain(resources)
         .flatten();
@@ -268,12 +273,14 @@ fn down(view: &View<'_>, node: &NodeStatus) -> Problem {
             "It has no vote. Start it unless it was replaced.",
         );
     }
-    let remedy = if shards.iter().any(|it| it.primary.is_none()) {
+    let remedy = if !shards.is_empty() && shards.iter().all(|it| view.may_be_removed(it)) {
+        "Start it, unless its shard was removed.".into()
+    } else if shards.iter().any(|it| it.primary.is_none()) {
         "Start it, and keep its directory: it may have the only copy of some writes.".into()
     } else if shards.iter().any(|shard| shard.is_durable) {
         format!("Start it. If it is lost: holdfast node replace {name} --with NEW")
     } else {
-        format!("Start it. If it is lost: holdfast node remove {name}")
+        format!("Start it. If it is lost or no longer needed: holdfast node remove {name}")
     };
     Warning.problem("node_down", text, remedy)
 }

@@ -2,7 +2,7 @@
 
 use super::Severity::{self, Critical, Note, Warning};
 use super::{Problem, ShardStatus, Verdict, View, list};
-use crate::cluster::Shard;
+use crate::cluster::{Shard, plain_shard_id};
 use crate::redundancy::{Domain, Voters};
 use crate::report::{DOWN, Member};
 use holdfast_ids::SlotSet;
@@ -86,6 +86,14 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         Critical
     };
     let found = |kind, text: &str, remedy: &str| {
+        let remedy = match view.may_be_removed(shard) {
+            true => format!(
+                "Other shards serve all slots. If this one is needed, start its nodes. If it was \
+                 removed, stop them and run holdfast shard remove {}",
+                shard.name()
+            ),
+            false => remedy.into(),
+        };
         Some(severity.problem(kind, format!("{} {text}", view.subject(shard)), remedy))
     };
     let recovery = |section| {
@@ -225,15 +233,23 @@ fn unfinished_work(view: &View<'_>, shard: &Shard) -> Vec<Problem> {
         .map_or("PRIMARY", |node| &node.name);
     let mut problems = Vec::new();
     if log.held_keys > 0 {
+        let is_moved_back =
+            shard.slots.is_empty() && view.cluster.shard(&plain_shard_id(&shard.id)).is_some();
+        let remedy = match is_moved_back {
+            true => "The old nodes have taken its slots back. To remove the new nodes and their \
+                     copy, run holdfast migrate with --back --finish."
+                .into(),
+            false => format!(
+                "Run CLUSTER GETHELDSLOTS on {primary}. See \"Held keys\" in docs/recovery.md."
+            ),
+        };
         problems.push(Warning.problem(
             "held_keys",
             format!(
                 "{subject} holds keys that clients cannot see ({})",
                 log.held_keys
             ),
-            format!(
-                "Run CLUSTER GETHELDSLOTS on {primary}. See \"Held keys\" in docs/recovery.md."
-            ),
+            remedy,
         ));
     }
     if !log.open_slots.is_empty() {

@@ -2,6 +2,7 @@
 
 use super::Severity::{self, Critical, Note, Warning};
 use super::nodes::{LOGIN_REMEDY, explain, is_denial};
+use super::unlisted::Unlisted;
 use super::{MigrationStatus, OperationStatus, Problem, View, list, percent};
 use crate::cluster::{Cluster, Node, Shard, short_id};
 use crate::differences::{Difference, differences};
@@ -81,6 +82,7 @@ pub(super) fn formation(view: &View<'_>) -> Vec<Problem> {
 pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> Vec<Problem> {
     let mut problems = Vec::new();
     if view.is_cluster {
+        problems.extend(view.cluster.orphans.iter().map(|name| orphan(name)));
         problems.extend(routing(view));
         problems.extend(links(view));
     }
@@ -93,17 +95,49 @@ pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> 
             "Run the same command again to resume it.",
         )
     }));
+    problems.extend(preferred_zone(view));
     problems.extend(notes(view));
     problems
 }
 
-/// Returns the answering nodes that belong to a shard.
+fn orphan(name: &str) -> Problem {
+    let problem = Warning.problem(
+        "node_orphaned",
+        format!("{name} runs with the log of a shard that is no longer in the cluster"),
+        "If the shard was removed while the node was down, stop the node and move its directory \
+         away. Then holdfast status shows how to remove what is still listed. Otherwise start the \
+         shard's other nodes.",
+    );
+    Problem {
+        node: Some(name.into()),
+        ..problem
+    }
+}
+
+fn preferred_zone(view: &View<'_>) -> Option<Problem> {
+    let may_exist = |zone: &str| {
+        let data = view.shards.iter().flat_map(|it| it.data_members());
+        data.map(|it| &view.cluster.nodes[&it.id])
+            .any(|it| it.peer.zone == zone || it.peer.zone.is_empty() && !it.answers())
+    };
+    let mut zones = members(view).map(|(_, it)| &it.preferred_zone);
+    zones.any(|it| !it.is_empty() && !may_exist(it)).then(|| {
+        Note.problem(
+            "preferred_zone_unknown",
+            "durability-preferred-zone matches no data node, and has no effect",
+            "Set it to the availability-zone of a data node.",
+        )
+    })
+}
+
+/// Returns the answering nodes that belong to a shard, and have not been replaced.
 fn members<'a>(view: &View<'a>) -> impl Iterator<Item = (&'a Node, &'a NodeReport)> {
     let mut nodes: Vec<_> = view.cluster.nodes.values().collect();
     nodes.sort_by_key(|&node| &node.name);
     let members = nodes
         .into_iter()
-        .filter(|node| view.shards_of(node.id()).next().is_some());
+        .filter(|node| view.shards_of(node.id()).next().is_some())
+        .filter(|node| Unlisted::of(view, node.id()).is_none_or(|it| !it.is_surplus));
     members.filter_map(|node| Some((node, node.report.as_ref()?)))
 }
 
@@ -237,7 +271,8 @@ fn server(view: &View<'_>) -> Vec<Problem> {
             "Start every node that durable-nodes lists.",
         ));
     }
-    let lists = members(view).map(|(_, it)| BTreeSet::from_iter(&it.durable_nodes));
+    let listed = members(view).filter(|(node, _)| Unlisted::of(view, node.id()).is_none());
+    let lists = listed.map(|(_, it)| BTreeSet::from_iter(&it.durable_nodes));
     if lists.collect::<BTreeSet<_>>().len() > 1 {
         problems.push(Warning.problem(
             "node_lists_differ",
@@ -276,7 +311,12 @@ fn settings(view: &View<'_>) -> Option<Problem> {
 
 fn notes(view: &View<'_>) -> Vec<Problem> {
     let (cluster, mut notes) = (view.cluster, Vec::new());
-    let versions = cluster.reports().map(|it| (&it.version, it.is_derived));
+    // The old nodes of a migration are removed, not upgraded.
+    let has_durable = cluster.reports().any(|it| it.me.is_durable);
+    let staying = cluster
+        .reports()
+        .filter(|it| it.me.is_durable == has_durable);
+    let versions = staying.map(|it| (&it.version, it.is_derived));
     if versions.collect::<BTreeSet<_>>().len() > 1 {
         notes.push(Note.problem(
             "mixed_versions",

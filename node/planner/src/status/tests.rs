@@ -276,3 +276,77 @@ fn no_user_names_or_values_are_shown() {
         assert!(!status.to_json().contains("secret"), "{status:?}");
     }
 }
+
+#[test]
+fn a_node_that_returns_after_the_removal_of_its_shard_is_the_only_problem() {
+    for (removed, gossiped) in [
+        ("a2 b2 w1", &[][..]),
+        ("a2 b2 w1", &["a2"]),
+        ("a2 b2 w2", &["a2", "w2"]),
+    ] {
+        let status = check(
+            World::readmitted(removed, gossiped),
+            AtRisk,
+            "node_orphaned",
+        );
+        assert_eq!((status.shards.len(), status.nodes.len()), (1, 3));
+    }
+    let world = || World::readmitted("a2 b2 w1", &["a2"]);
+    let stopped = check(world().without("b2"), AtRisk, "shard_down node_down");
+    assert!(stopped.problems[0].remedy.ends_with("shard remove s-a2"));
+    assert!(!stopped.to_json().contains("only copy"));
+    // In these cases, `a2` may merely be down.
+    let doubts: [fn(&mut NodeReport); 3] = [
+        |it| it.peers.last_mut().unwrap().silent_ms = Some(5000),
+        |it| it.usage.uptime_s = 1,
+        |it| it.logs[0].slots = vec![(0, 8191)],
+    ];
+    for doubt in doubts {
+        assert!(world().with("a1", doubt).observe().orphans.is_empty());
+    }
+}
+
+#[test]
+fn a_replaced_node_of_a_server_is_to_be_stopped_once_the_listed_nodes_vote() {
+    let world = |learner: &str| {
+        server(World::cluster(&["a1 b1 b2 w1"]), "a1 b2 w1")
+            .with("a1", |it| {
+                for member in &mut it.logs[0].members {
+                    member.is_voter = member.id != learner;
+                }
+            })
+            .with(learner, |it| it.condition = "joining".into())
+    };
+    let old_list = |it: &mut NodeReport| it.durable_nodes[1] = address("b1");
+    let running = world("b1").with("b1", |it| it.condition = "unlisted".into());
+    for world in [running, world("b1").with("b1", old_list)] {
+        let problem = &check(world, Healthy, "node_unlisted").problems[0];
+        assert!(problem.message.starts_with("b1:6379 was replaced"));
+        assert!(problem.remedy.starts_with("Stop it."));
+    }
+    let standing_in = world("b2").with("b1", old_list).without("b2");
+    let status = check(standing_in, AtRisk, "node_unlisted node_down");
+    assert!(status.problems[0].remedy.starts_with("Stop it once"));
+    check(server(World::cluster(&["a1 b1 w1"]), "x y z"), Healthy, "");
+}
+
+#[test]
+fn a_reverted_migration_is_to_be_finished_without_an_upgrade() {
+    let world = World::cluster(&["a1 b1 w1", "c1"])
+        .with("a1", |it| {
+            (it.logs[0].slots, it.logs[0].held_keys) = (Vec::new(), 5)
+        })
+        .with("c1", |it| {
+            (it.me.is_durable, it.me.shard) = (false, "s-a1".into());
+            (it.version, it.logs) = ("Valkey".into(), Vec::new());
+        });
+    let json = Status::of(&world.observe()).to_json();
+    assert!(json.contains("--back --finish") && !json.contains("mixed_versions"));
+}
+
+#[test]
+fn a_preferred_zone_needs_a_data_node() {
+    let prefer = |zone: &str| cluster().with("a1", |it| it.preferred_zone = zone.into());
+    check(prefer("b"), Healthy, "");
+    check(prefer("w"), Healthy, "preferred_zone_unknown");
+}

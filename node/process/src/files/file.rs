@@ -439,9 +439,11 @@ pub struct StdFiles;
 impl SyncFiles for StdFiles {
     fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
         let disk = rustix::fs::statvfs(dir)?;
+        let reserved_blocks = disk.f_bfree.saturating_sub(disk.f_bavail);
         Ok(DiskSpace {
             size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
             available_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+            reserved_bytes: reserved_blocks.saturating_mul(disk.f_frsize),
         })
     }
 

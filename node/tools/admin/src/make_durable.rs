@@ -83,6 +83,12 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         return holdfast_args::report(&help);
     }
     holdfast_os::umask::restrict_new_files();
+    let done = plain_config(&args).and_then(|config| make(&config));
+    holdfast_args::finish("make-durable", done)
+}
+
+/// Reads the configuration, and rejects that of a witness.
+fn plain_config(args: &[String]) -> Result<Config, String> {
     // Force the settings of a plain server, since the configuration file may already have been
     // edited for the durable server.
     let before = [
@@ -95,19 +101,21 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         "--sentinel-port",
         "0",
     ];
-    let args: Vec<String> = args.into_iter().chain(before.map(str::to_owned)).collect();
-    let done = config::from_args(&args)
-        .map_err(|error| error.to_string())
-        .and_then(|mut config| {
-            config.adapt_to(&holdfast_os::machine::describe());
-            make(&config)
-        });
-    holdfast_args::finish("make-durable", done)
+    let parse = |args: &[String]| {
+        let mut config = config::from_args(args).map_err(|error| error.to_string())?;
+        config.adapt_to(&holdfast_os::machine::describe());
+        Ok::<_, String>(config)
+    };
+    let plain = parse(&[args, &before.map(str::to_owned)].concat());
+    match parse(args).is_ok_and(|it| it.yes("witness")) {
+        true => Err("this node is a witness, which has no data. Convert the primary".into()),
+        false => plain,
+    }
 }
 
 fn make(config: &Config) -> Result<(), String> {
     let at = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
-    if config.yes("cluster-enabled") || config.yes("witness") {
+    if config.yes("cluster-enabled") {
         return Err("this command is for servers without a cluster that have data".into());
     }
     if !config.get("replicaof").is_empty() {
@@ -324,4 +332,22 @@ fn compare(old: &mut Helper, new: &mut Helper) -> Result<Option<u64>, String> {
         sleep(POLL);
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_witness_is_rejected_however_it_is_configured() {
+        let error = |role: &str| {
+            let args = format!(
+                "--durability quorum --durable-nodes a:6379 b:6379 w:6379 \
+                 --cluster-announce-hostname w {role}"
+            );
+            super::plain_config(&Vec::from_iter(args.split(' ').map(str::to_owned))).err()
+        };
+        for role in ["--witness yes", "--witness-nodes w"] {
+            assert!(error(role).unwrap().contains("is a witness"));
+        }
+        assert_eq!(error("--witness-nodes w:1"), None);
+    }
 }

@@ -86,7 +86,7 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
             release_witness(run, shape, &cluster, rng).await;
         }
         match next {
-            Next::Done => return,
+            Next::Done if cluster.orphans.is_empty() => return,
             Next::Do(step) if !is_recent(&step) => {
                 if was_founded && matches!(step, Step::Found { .. }) {
                     run.problem("the planner founds a second cluster".into());
@@ -95,7 +95,9 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
                 last = Some((step, Instant::now()));
                 sleep(Duration::from_millis(rng.range(1, 150))).await;
             }
-            Next::Do(_) | Next::Wait(_) | Next::Refuse(_) => sleep(POLL_INTERVAL).await,
+            Next::Done | Next::Do(_) | Next::Wait(_) | Next::Refuse(_) => {
+                sleep(POLL_INTERVAL).await
+            }
         }
     }
 }
