@@ -491,7 +491,7 @@ fn memory(ex: &Executor, out: &mut String) {
         "rss_overhead_bytes" = 0,
         "mem_fragmentation_ratio" = format!("{:.2}", m.fragmentation()),
         "mem_fragmentation_bytes" = spread,
-        "mem_not_counted_for_evict" = ex.bytes_for_others(),
+        "mem_not_counted_for_evict" = ex.bytes_for_others() + ex.memory.index_allowance.bytes(),
         "mem_replication_backlog" = m.backlog,
         "mem_total_replication_buffers" = m.backlog + m.pending + m.ahead,
         "mem_replicas_repl_buffer" = m.ahead,

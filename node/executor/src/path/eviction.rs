@@ -7,6 +7,9 @@ use crate::upkeep::memory::bytes_for_quorum;
 /// millisecond, as in Valkey.
 pub(crate) const EVICT_KEYS: u32 = 128;
 
+/// Keys evicted between updates of the allowance for indexes.
+const REFRESH_KEYS: u32 = 16;
+
 /// Budget for freeing flushed data before anything is evicted, as (steps, keys or elements per
 /// step). Takes about 100 µs.
 const FREE_FIRST: (usize, usize) = (16, 64);
@@ -50,6 +53,13 @@ impl Executor {
     /// large eviction continues at the end of later turns.
     pub(crate) fn make_room(&mut self) -> bool {
         let max = self.core.settings.memory_bytes_max;
+        if max != self.memory.index_allowance.limit() {
+            let used = self
+                .core
+                .used_memory()
+                .saturating_sub(self.bytes_for_others());
+            self.memory.index_allowance.on_limit(max, used);
+        }
         if max == 0 || self.core.used_memory() <= max || self.has_room() {
             self.memory.set_evicts_more(false);
             self.core.stats.note_full(false, self.core.now.mono_us);
@@ -64,12 +74,13 @@ impl Executor {
     }
 
     /// Returns the effective memory limit: `maxmemory` plus the data queued for replicas, disks,
-    /// the quorum and migration targets, and the pending notifications about evicted keys.
+    /// the quorum and migration targets, the pending notifications about evicted keys, and the
+    /// allowance for indexes.
     fn memory_limit(&self) -> u64 {
         let waiting = self.migrate.figures().bytes_underway + self.bytes_for_others();
         let notes = self.memory.eviction_bytes(self.core.now.mono_ms());
         let max = self.core.settings.memory_bytes_max;
-        max.saturating_add(waiting + notes)
+        max.saturating_add(waiting + notes + self.memory.index_allowance.bytes())
     }
 
     fn has_room(&self) -> bool {
@@ -104,6 +115,7 @@ impl Executor {
         if self.queries.is_busy() {
             self.core.engine.finish_tasks();
         }
+        self.memory.index_allowance.refresh(&self.core.engine);
         // Free already deleted data before evicting anything.
         self.free_down_to(self.memory_limit(), FREE_FIRST);
         let begun = self.core.used_memory();
@@ -111,7 +123,7 @@ impl Executor {
         let mut freed = 0;
         let mut room = false;
         let mut found = true;
-        for _ in 0..keys.max(1) {
+        for evicted in 1..=keys.max(1) {
             // Stop when memory is within the limit. The limit must be recomputed each time, because
             // data queued for replicas and disks is added to it, and each eviction may queue more.
             //
@@ -130,6 +142,9 @@ impl Executor {
                 break;
             };
             freed += bytes;
+            if evicted.is_multiple_of(REFRESH_KEYS) {
+                self.memory.index_allowance.refresh(&self.core.engine);
+            }
         }
         self.note_background_writes();
         if freed > 0 {

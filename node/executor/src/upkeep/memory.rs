@@ -1,5 +1,6 @@
 //! Tracks memory usage, including the temporary overhead of eviction.
 
+use super::index_allowance::IndexAllowance;
 use crate::core::Core;
 use tracing::warn;
 
@@ -30,6 +31,7 @@ pub struct MemoryUse {
     /// Whether usage exceeds `maxmemory` and evictable keys remain.
     evicts_more: bool,
     notes: EvictionNotes,
+    pub(crate) index_allowance: IndexAllowance,
 }
 
 impl MemoryUse {
@@ -79,6 +81,7 @@ impl MemoryUse {
     pub(crate) fn watch(&mut self, core: &Core) {
         let used = core.used_memory();
         self.peak = self.peak.max(used);
+        self.index_allowance.refresh(&core.engine);
         let host = &core.host;
         let watch = self
             .watch

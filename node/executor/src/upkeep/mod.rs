@@ -5,6 +5,7 @@ pub(crate) mod deriving;
 pub(crate) mod graph_file;
 pub(crate) mod group_commit;
 pub(crate) mod huge_values;
+pub(crate) mod index_allowance;
 pub(crate) mod memory;
 pub(crate) mod queries;
 pub(crate) mod shutdown;

@@ -48,6 +48,47 @@ fn fill(c: &mut Client, count: usize) {
 }
 
 #[test]
+fn a_lower_maxmemory_keeps_the_documents_that_fit() {
+    const LOAD: &str = "for n = 1, 2000 do \
+        local words = string.gsub('a# b# c# d# e# f#', '#', n) \
+        redis.call('HSET', n, 't', words, 'g', words, 'n', n, 'v', struct.pack('f', n)) end";
+    let number = |c: &mut Client, field: &str| -> u64 {
+        let value = c.info("memory", field).expect("the field exists");
+        value.parse().expect("a number")
+    };
+    for (algorithm, tenacity) in [("HNSW 8 EF_CONSTRUCTION 16", 10), ("FLAT 6", 100)] {
+        let (mut cluster, [node]) = alone(&["maxmemory-policy allkeys-random"]);
+        let mut c = cluster.client(node);
+        c.ok(&format!(
+            "FT.CREATE i SCHEMA t TEXT g TAG SORTABLE n NUMERIC \
+             v VECTOR {algorithm} TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
+        ));
+        c.run("EVAL return 0");
+        let empty = number(&mut c, "used_memory");
+        c.try_call(&[b"EVAL", LOAD.as_bytes(), b"0"])
+            .expect("an answer");
+        assert_eq!(words(&c.run("FT.SEARCH i * LIMIT 0 0")), "2000");
+        let limit = empty.midpoint(number(&mut c, "used_memory"));
+        c.ok(&format!(
+            "CONFIG SET maxmemory-eviction-tenacity {tenacity} maxmemory {limit}"
+        ));
+        let mut keys = 0;
+        cluster.wait("eviction to end", |_| {
+            let found = words(&c.run("FT.SEARCH i * LIMIT 0 0"));
+            let found: u32 = found.parse().expect("a count");
+            std::mem::replace(&mut keys, found) == found
+        });
+        assert!((500..1300).contains(&keys), "{algorithm}: {keys} keys");
+        assert!(number(&mut c, "mem_not_counted_for_evict") > 0);
+
+        // A limit that the node was within when it was set applies to all index memory.
+        c.ok("CONFIG SET maxmemory 16mb");
+        c.run("SETRANGE large 20000000 x");
+        assert_eq!(number(&mut c, "mem_not_counted_for_evict"), 0);
+    }
+}
+
+#[test]
 fn valkey_glide_gets_flat_replies_under_resp3() {
     let (cluster, [node]) = alone(&[]);
     let mut c = cluster.client(node);

@@ -63,6 +63,8 @@ fn fields(all: &[&Live]) -> String {
 /// Returns the title and body of each non-empty section.
 pub(crate) fn sections(all: &[&Live]) -> Vec<(&'static str, String)> {
     let memory: usize = all.iter().map(|live| live.index.memory()).sum();
+    // The executor also reads this field, to decide how much to evict.
+    let reusable: usize = all.iter().map(|live| live.reusable_memory()).sum();
     let dialects = (1..=4).map(|dialect| {
         let is_used = all.iter().any(|live| live.has_used(dialect));
         format!("search_dialect_{dialect}:{}\r\n", u8::from(is_used))
@@ -75,7 +77,10 @@ pub(crate) fn sections(all: &[&Live]) -> Vec<(&'static str, String)> {
         ("search_fields_statistics", fields(all)),
         (
             "search_memory",
-            format!("search_used_memory_indexes:{memory}\r\n"),
+            format!(
+                "search_used_memory_indexes:{memory}\r\n\
+                 search_reusable_memory_indexes:{reusable}\r\n"
+            ),
         ),
         ("search_dialect_statistics", dialects.collect()),
     ];

@@ -248,6 +248,15 @@ impl Live {
         !self.exceeds_limit()
     }
 
+    /// Estimates the memory held for documents that were deleted or replaced. Each pending key
+    /// counts as a document of average size.
+    pub fn reusable_memory(&self) -> usize {
+        let (index, docs) = (&self.index, self.index.len());
+        let vacant = index.stats().vacant_size + index.reusable_memory();
+        let per_doc = index.memory().saturating_sub(vacant) / docs.max(1);
+        vacant + per_doc * self.pending.len().min(docs)
+    }
+
     fn exceeds_limit(&self) -> bool {
         let limit = self.index.schema().max_memory;
         limit.is_some_and(|bytes| {

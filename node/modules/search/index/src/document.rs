@@ -87,6 +87,8 @@ pub struct Stats {
     pub positions_size: usize,
     pub vector_size: usize,
     pub shapes_size: usize,
+    /// The part of the other sizes that vacant slots occupy, excluding graph nodes.
+    pub vacant_size: usize,
     pub doc_table_size: usize,
     pub key_table_size: usize,
     pub sortable_size: usize,

@@ -159,6 +159,7 @@ impl Index {
             puts: self.puts,
             doc_table_size: metas,
             key_table_size: self.docs.memory() - metas,
+            vacant_size: self.docs.vacant_memory(),
             ..Stats::default()
         };
         self.text.count(&mut stats);

@@ -212,6 +212,7 @@ impl Store {
     }
 
     pub(crate) fn count(&self, stats: &mut Stats) {
+        stats.vacant_size += self.texts.vacant_memory();
         stats.sortable_size += self.texts.memory() + self.texts_size;
         stats.inverted_size += self.missing.memory();
         match &self.values {
@@ -219,7 +220,10 @@ impl Store {
             Values::Tags(tags) => tags.count(stats),
             Values::Numbers(numbers) | Values::Places(numbers) => numbers.count(stats),
             Values::Shapes(shapes) => shapes.count(stats),
-            Values::Vectors(vectors) => stats.vector_size += vectors.memory(),
+            Values::Vectors(vectors) => {
+                stats.vector_size += vectors.memory();
+                stats.vacant_size += vectors.vacant_memory();
+            }
         }
     }
 }

@@ -80,6 +80,7 @@ impl Numbers {
     }
 
     pub(crate) fn count(&self, stats: &mut Stats) {
+        stats.vacant_size += self.of_docs.vacant_memory();
         stats.records += self.of_docs.items();
         stats.inverted_size += self.sorted.memory() + self.of_docs.memory();
     }

@@ -73,6 +73,7 @@ impl Tags {
     }
 
     pub(crate) fn count(&self, stats: &mut Stats) {
+        stats.vacant_size += self.terms.vacant_memory() + self.of_docs.vacant_memory();
         stats.records += self.terms.records();
         stats.inverted_size += self.terms.memory() + self.of_docs.memory();
     }

@@ -319,6 +319,8 @@ impl Text {
     }
 
     pub(crate) fn count(&self, stats: &mut Stats) {
+        stats.vacant_size +=
+            self.words.vacant_memory() + self.stems.vacant_memory() + self.tokens.vacant_memory();
         stats.terms += self.words.len() + self.stems.len();
         stats.records += self.words.records() + self.stems.records();
         stats.positions += self.positions;

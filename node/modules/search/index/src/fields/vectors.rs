@@ -355,6 +355,14 @@ impl Vectors {
         Some(linked.docs_of(&found, accept))
     }
 
+    /// Returns the bytes of the allocated slots that are vacant, excluding graph nodes.
+    pub(crate) fn vacant_memory(&self) -> usize {
+        let of_graph = |it: &Linked| {
+            it.places.vacant_memory() + it.owners.vacant_memory() + it.insertion_of.vacant_memory()
+        };
+        self.written.vacant_memory() + self.linked.as_ref().map_or(0, of_graph)
+    }
+
     pub(crate) fn memory(&self) -> usize {
         self.written.memory() + self.written_size + self.linked.as_ref().map_or(0, Linked::memory)
     }

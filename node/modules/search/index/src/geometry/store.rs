@@ -95,6 +95,7 @@ impl Shapes {
     }
 
     pub(crate) fn count(&self, stats: &mut Stats) {
+        stats.vacant_size += self.shapes.vacant_memory();
         self.keys.count(stats);
         stats.shapes_size += self.shapes.memory() + self.size;
     }

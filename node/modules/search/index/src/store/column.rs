@@ -100,6 +100,11 @@ impl<T: Default> Column<T> {
         Some((page * PAGE + at * 64) as u32 + word.trailing_ones())
     }
 
+    /// Returns the bytes of the allocated slots that are vacant.
+    pub(crate) fn vacant_memory(&self) -> usize {
+        (self.slots - self.len) * size_of::<T>()
+    }
+
     /// Returns the memory usage in bytes, excluding allocations owned by the values.
     pub(crate) fn memory(&self) -> usize {
         self.present.memory()
@@ -136,6 +141,11 @@ impl<T: Copy + Default> Lists<T> {
     /// Returns the total number of items in all lists.
     pub(crate) fn items(&self) -> usize {
         self.items
+    }
+
+    /// Returns the bytes of the allocated slots that are vacant.
+    pub(crate) fn vacant_memory(&self) -> usize {
+        self.single.vacant_memory() + self.longer.vacant_memory()
     }
 
     pub(crate) fn memory(&self) -> usize {

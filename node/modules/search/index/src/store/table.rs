@@ -226,6 +226,11 @@ impl<T: Default> Table<T> {
         }
     }
 
+    /// Returns the bytes of the allocated slots that are vacant.
+    pub(crate) fn vacant_memory(&self) -> usize {
+        self.entries.vacant_memory()
+    }
+
     /// Returns the memory usage in bytes, excluding allocations owned by the values.
     pub(crate) fn memory(&self) -> usize {
         self.entries.memory() + self.heads.memory() + self.names_size

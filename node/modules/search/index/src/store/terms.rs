@@ -112,6 +112,11 @@ impl<T: Default> Terms<T> {
         ids.into_iter().flatten().map(|id| (*id, self.name(*id)))
     }
 
+    /// Returns the bytes of the allocated slots that are vacant.
+    pub(crate) fn vacant_memory(&self) -> usize {
+        self.table.vacant_memory()
+    }
+
     pub(crate) fn memory(&self) -> usize {
         self.table.memory() + self.order.as_ref().map_or(0, Sorted::memory) + self.postings_size
     }

@@ -1,0 +1,58 @@
+//! Exempts the memory that indexes hold for deleted documents from a lowered `maxmemory`.
+//!
+//! An index removes a document some time after its key is deleted, and then keeps part of the
+//! memory for new documents. Evicting more keys does not free that part. If it counted against a
+//! limit that is far below the index's former size, every key would be evicted.
+//!
+//! The allowance never exceeds the amount by which usage was over the limit when the limit was set.
+//! It therefore lets a node keep memory, but not grow, and is zero if the data fit at that time.
+
+use holdfast_engine::Engine;
+
+/// The `INFO` field in which the search module reports its memory for deleted documents.
+const FIELD: &str = "search_reusable_memory_indexes:";
+
+/// The index memory that does not count against `maxmemory`.
+#[derive(Debug, Default)]
+pub(crate) struct IndexAllowance {
+    /// The value of `maxmemory` that `bytes_max` was computed for.
+    limit: u64,
+    bytes_max: u64,
+    bytes: u64,
+}
+
+impl IndexAllowance {
+    /// Returns the allowance as of the last [`refresh`](Self::refresh).
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the value of `maxmemory` that the allowance applies to.
+    pub fn limit(&self) -> u64 {
+        self.limit
+    }
+
+    /// Records a new value of `maxmemory`, and the bytes in use at that time.
+    pub fn on_limit(&mut self, limit: u64, used: u64) {
+        (self.limit, self.bytes) = (limit, 0);
+        self.bytes_max = match limit {
+            0 => 0,
+            _ => used.saturating_sub(limit),
+        };
+    }
+
+    /// Recomputes the allowance, in time linear in the number of indexed fields.
+    pub fn refresh(&mut self, engine: &Engine) {
+        self.bytes = match self.bytes_max > 0 && engine.derives() {
+            true => reusable_bytes(engine).unwrap_or(0).min(self.bytes_max),
+            false => 0,
+        };
+    }
+}
+
+fn reusable_bytes(engine: &Engine) -> Option<u64> {
+    engine.derived_sections().find_map(|(_, section)| {
+        let value = section.lines().find_map(|it| it.strip_prefix(FIELD))?;
+        value.parse().ok()
+    })
+}
