@@ -93,6 +93,9 @@ pub trait Derived: Any + Send {
     /// Returns the titles and contents of this state's `INFO` sections.
     fn sections(&self) -> Vec<(&'static str, String)>;
 
+    /// Estimates the memory that this state holds for deleted keys.
+    fn reusable_bytes(&self) -> usize;
+
     /// Returns the initial state for the engine that replaces the current one.
     fn successor(&self) -> Box<dyn Derived>;
 }
@@ -290,6 +293,12 @@ impl Engine {
     /// Returns the [`Derived::sections`] of all states.
     pub fn derived_sections(&self) -> impl Iterator<Item = (&'static str, String)> {
         self.feed.derived.all.iter().flat_map(|it| it.sections())
+    }
+
+    /// Returns the sum of [`Derived::reusable_bytes`].
+    pub fn derived_reusable_bytes(&self) -> usize {
+        let all = self.feed.derived.all.iter();
+        all.map(|it| it.reusable_bytes()).sum()
     }
 
     /// Returns whether [`Derived::is_building`] is true for any state.

@@ -9,9 +9,6 @@
 
 use holdfast_engine::Engine;
 
-/// The `INFO` field in which the search module reports its memory for deleted documents.
-const FIELD: &str = "search_reusable_memory_indexes:";
-
 /// The index memory that does not count against `maxmemory`.
 #[derive(Debug, Default)]
 pub(crate) struct IndexAllowance {
@@ -44,15 +41,8 @@ impl IndexAllowance {
     /// Recomputes the allowance, in time linear in the number of indexed fields.
     pub fn refresh(&mut self, engine: &Engine) {
         self.bytes = match self.bytes_max > 0 && engine.derives() {
-            true => reusable_bytes(engine).unwrap_or(0).min(self.bytes_max),
+            true => (engine.derived_reusable_bytes() as u64).min(self.bytes_max),
             false => 0,
         };
     }
-}
-
-fn reusable_bytes(engine: &Engine) -> Option<u64> {
-    engine.derived_sections().find_map(|(_, section)| {
-        let value = section.lines().find_map(|it| it.strip_prefix(FIELD))?;
-        value.parse().ok()
-    })
 }

@@ -63,7 +63,6 @@ fn fields(all: &[&Live]) -> String {
 /// Returns the title and body of each non-empty section.
 pub(crate) fn sections(all: &[&Live]) -> Vec<(&'static str, String)> {
     let memory: usize = all.iter().map(|live| live.index.memory()).sum();
-    // The executor also reads this field, to decide how much to evict.
     let reusable: usize = all.iter().map(|live| live.reusable_memory()).sum();
     let dialects = (1..=4).map(|dialect| {
         let is_used = all.iter().any(|live| live.has_used(dialect));

@@ -339,6 +339,11 @@ impl Derived for State {
         crate::figures::sections(&all.map(|it| &it.live).collect::<Vec<_>>())
     }
 
+    fn reusable_bytes(&self) -> usize {
+        let all = self.indexes.0.values().flat_map(BTreeMap::values);
+        all.map(|it| it.live.reusable_memory()).sum()
+    }
+
     fn successor(&self) -> Box<dyn Derived> {
         Box::new(State {
             saving: self.saving.successor(),
