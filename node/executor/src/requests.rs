@@ -345,6 +345,12 @@ requests! { ex:
         let step = ex.of_group(&group)?.advance_repair(patch.map(|patch| *patch));
         Some((step, ex.snapshot.reload_time(&ex.core)))
     }
+    /// Returns the estimated duration of a reload, or zero if memory holds only committed writes.
+    ReloadTimeAtRisk(group: GroupCell) -> Option<Duration> {
+        let has_pending = ex.of_group(&group)?.replica()?.pending_len() > 0;
+        let is_at_risk = has_pending || !ex.core.shard.journal.is_trusted();
+        Some(if is_at_risk { ex.snapshot.reload_time(&ex.core) } else { Duration::ZERO })
+    }
     /// Captures keys for another member's repair.
     BeginPatch(group: GroupCell, names: KeyNames, applied: u64) -> Option<Result<SnapshotId, &'static str>> {
         ex.of_group(&group)?.flush_turn();

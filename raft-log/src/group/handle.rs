@@ -308,6 +308,13 @@ impl Group {
         self.core.campaign(limit).await
     }
 
+    /// Keeps this node from starting an election on its own, from the next tick until the returned
+    /// guard is dropped. It still votes, and accepts a leadership transfer.
+    #[must_use]
+    pub fn defer_candidacy(&self) -> impl Send + '_ {
+        self.core.candidacy.defer()
+    }
+
     /// Queues `payload` for appending to the log, provided that `leadership` is still current. Does
     /// not block. Proposals of one leadership enter the log in call order and without gaps: if one
     /// is dropped, so are all later ones.

@@ -32,6 +32,8 @@ pub(crate) struct Candidacy {
     starvations: AtomicU64,
     /// Whether this data node may stand for election when it is not starved.
     may_stand: AtomicBool,
+    /// Number of live [`Deferral`] guards.
+    deferrals: AtomicU64,
     /// Until this time, the node neither votes nor stands for election, because before its restart
     /// it may have promised a leader not to.
     pub mute_until: Option<Promised>,
@@ -52,6 +54,7 @@ impl Candidacy {
             starved: AtomicBool::new(false),
             starvations: AtomicU64::new(0),
             may_stand: AtomicBool::new(false),
+            deferrals: AtomicU64::new(0),
             mute_until,
             successor: Mutex::default(),
             left: Notify::new(),
@@ -70,7 +73,12 @@ impl Candidacy {
 
     /// Whether this node may stand for election when it is not starved.
     pub fn may_stand(&self) -> bool {
-        self.may_stand.load(Ordering::Relaxed)
+        self.may_stand.load(Ordering::Relaxed) && self.deferrals.load(Ordering::Relaxed) == 0
+    }
+
+    pub(super) fn defer(&self) -> Deferral<'_> {
+        self.deferrals.fetch_add(1, Ordering::Relaxed);
+        Deferral(self)
     }
 
     /// Allows this node to stand for election from now on.
@@ -81,6 +89,15 @@ impl Candidacy {
     #[cfg(all(test, not(madsim)))]
     pub fn set_starved(&self, starved: bool) {
         self.starved.store(starved, Ordering::Relaxed);
+    }
+}
+
+/// Keeps this node from starting an election until it is dropped.
+pub(super) struct Deferral<'a>(&'a Candidacy);
+
+impl Drop for Deferral<'_> {
+    fn drop(&mut self) {
+        self.0.deferrals.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

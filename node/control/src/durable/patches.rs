@@ -8,8 +8,8 @@ use bytes::Bytes;
 use holdfast_engine::SnapshotId;
 use holdfast_executor::durable::patch::{Patch, PatchReader};
 use holdfast_executor::mailbox::ExecutorHandle;
-use holdfast_executor::requests::{BeginPatch, EndPatch, StepPatch};
-use holdfast_raft_log::{Group, KeyRequest, KeySource, MemberStatus, Role};
+use holdfast_executor::requests::{BeginPatch, EndPatch, ReloadTimeAtRisk, StepPatch};
+use holdfast_raft_log::{Group, KeyRequest, KeySource, Leadership, MemberStatus, Role};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +57,39 @@ pub(super) async fn fetch(
         sleep(POLL).await;
     }
     Err(why)
+}
+
+impl Shard {
+    /// Keeps this former primary from standing for election while it may need a patch, for at most
+    /// as long as a reload would take. Returns `false` and does nothing if it has no successor yet.
+    ///
+    /// The successor may only be paused. Deposing it would leave it with uncommitted writes too, so
+    /// that neither node could supply a patch and both would reload.
+    pub(crate) fn defer_to_successor(&self, group: &Group, leadership: Leadership) -> bool {
+        // The group's status omits a leader that this node knows of only through other members.
+        let Leadership::Follower { leader, .. } = leadership else {
+            return false;
+        };
+        let is_successor = |it: &MemberStatus| {
+            Some(it.member.name) == leader && it.node != self.me && it.member.role == Role::Data
+        };
+        if !group.status().members.iter().any(is_successor) {
+            return false;
+        }
+        let (shard, group, began) = (self.clone(), group.clone(), Instant::now());
+        holdfast_raft_log::spawn(async move {
+            let _deferral = group.defer_candidacy();
+            let wait = async {
+                while let Ok(limit) = shard.run(ReloadTimeAtRisk).await
+                    && began.elapsed() < limit
+                {
+                    sleep(POLL).await;
+                }
+            };
+            let _ = timeout(WAIT_MAX, wait).await;
+        });
+        true
+    }
 }
 
 /// Limits how long a node waits for a silent member.

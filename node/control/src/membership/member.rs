@@ -663,6 +663,7 @@ async fn has_handed_over(state: &Shard, group: &Group, leadership: Leadership) -
 async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<MemberEvent>) {
     let mut leaderships = group.leadership();
     let mut leadership = leaderships.get();
+    let mut awaits_successor = false;
     loop {
         // The executor may be busy for a long time, so the order of notifications matters. A loss
         // of leadership goes to the control loop first, so that it is not delayed. A gain goes to
@@ -676,6 +677,9 @@ async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<Membe
         if ended.await.is_err() {
             return;
         }
+        // Defer only once per leadership, so that the delay stays bounded.
+        awaits_successor =
+            leads || (awaits_successor && !state.defer_to_successor(&group, leadership));
         let taken = state.run(|group| TakeLeadership(group, leadership));
         match taken.await {
             Ok(false) => {}

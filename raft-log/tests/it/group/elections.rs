@@ -27,6 +27,25 @@ fn a_leader_is_replaced_though_the_witness_is_far_away() {
     });
 }
 
+#[test]
+fn a_deferred_candidate_stands_only_after_the_deferral() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        let deferral = b.group.defer_candidacy();
+        assert!(a.write("x").await);
+        until("b follows", LONG, || b.items() == ["x"]).await;
+        a.stop().await;
+        tokio::time::sleep(b.group.election_timeout() * 4).await;
+        assert!(b.leadership().is_none());
+        drop(deferral);
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        assert!(b.write("y").await);
+        b.stop().await;
+        c.stop().await;
+    });
+}
+
 /// A member on a high-latency link must be able to participate again after a restart, although
 /// connecting takes several round trips. Operators set the election timeout to match their
 /// network's latency, so all other timeouts must scale with it.
