@@ -258,7 +258,12 @@ fn a_drain_pauses_the_watcher_of_the_old_file() {
     watch.read_until("drained for a new file");
 
     // Another operation takes the lock and fails, but the watcher stays paused.
-    check(&cluster, "restart --node #0 --exec false&&{port} --yes", 1, "false");
+    check(
+        &cluster,
+        "restart --node #0 --exec false&&{port} --yes",
+        1,
+        "exit status: 1",
+    );
     assert!(
         cluster
             .client(NodeRef(0))
