@@ -41,7 +41,7 @@ auth:
 
 # Directives of holdfast.conf. A list repeats the directive. Changes restart the pods in turn.
 config:
-  # A size, or a share of resources.limits.memory.
+  # A share of resources.limits.memory, or a size such as 512mb. From 16mb to 90% of the limit.
   maxmemory: 75%
   durability-min-voters: 3
 
@@ -53,11 +53,11 @@ resources:
   limits:
     memory: 1Gi
 
-# Fixed. Each pod has a volume, which is kept when its shard or the release is removed.
+# Each pod has a volume, which is kept when its shard or the release is removed.
 persistence:
-  # See docs/sizing.md.
+  # See docs/sizing.md. To change it, follow "Grow the volumes" in docs/kubernetes.md.
   size: 10Gi
-  # Defaults to the default StorageClass.
+  # Fixed, like the annotations. Defaults to the default StorageClass.
   storageClass: ""
   annotations: {}
 
@@ -65,7 +65,7 @@ tls:
   # Fixed. Requires TLS from clients and between nodes, on the same ports.
   enabled: false
   # A Secret with tls.crt, tls.key and ca.crt. The certificate must allow server and client
-  # authentication, and name FULLNAME.NAMESPACE.svc.
+  # authentication, and have the names under "Use TLS" in docs/kubernetes.md.
   existingSecret: ""
   # Whether clients need a certificate.
   authClients: false
@@ -78,7 +78,7 @@ service:
   annotations: {}
   loadBalancerSourceRanges: []
 
-# Answers Sentinel clients on port 26379. Only in server mode.
+# Answers Sentinel clients at FULLNAME-sentinel:26379, inside Kubernetes. Only in server mode.
 sentinel:
   enabled: false
   name: mymaster

@@ -28,6 +28,8 @@ port 0
 tls-port 6379
 tls-cluster yes
 tls-replication yes
+{{- /* A certificate cannot list the addresses of pods. */}}
+cluster-preferred-endpoint-type hostname
 tls-cert-file /tls/tls.crt
 tls-key-file /tls/tls.key
 tls-ca-cert-file /tls/ca.crt
@@ -36,6 +38,7 @@ tls-auto-reload-interval {{ int .Values.tls.reloadInterval }}
 {{- end }}
 metrics-bind * -::*
 {{- range $name, $value := .Values.config }}
+{{- if and (eq $name "save") (not $value) }}{{ $value = "" }}{{ end }}
 {{- range ternary $value (list $value) (kindIs "slice" $value) }}
 {{- /* YAML reads `yes` as a boolean, and templates print large numbers with an exponent. */}}
 {{ $name }} {{ if kindIs "bool" . }}{{ ternary "yes" "no" . }}{{ else if and . (kindIs "string" .) }}{{ . }}{{ else }}{{ toJson . }}{{ end }}
@@ -43,9 +46,16 @@ metrics-bind * -::*
 {{- end }}
 {{- end }}
 
+{{/* Quotes each rule that is not quoted yet, because a password can contain quotation marks. */}}
 {{- define "holdfast.users" -}}
 {{- range $name, $rules := .Values.auth.users -}}
-user {{ $name }} {{ $rules }}
+{{- $quoted := `("(\\.|[^"\\])*"|'(\\'|[^'])*')(\s|$)` -}}
+user {{ $name }}
+{{- range regexFindAll (print $quoted `|\S+`) $rules -1 }}
+{{- if regexMatch (print "^" $quoted) . }} {{ trim . }}
+{{- else }} "{{ replace `\` `\\` . | replace `"` `\"` }}"
+{{- end }}
+{{- end }}
 {{ end }}
 {{- end }}
 

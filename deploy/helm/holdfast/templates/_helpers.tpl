@@ -25,7 +25,8 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 
 {{/* Without version labels, so that a new chart version alone restarts nothing. */}}
 {{- define "holdfast.podLabels" -}}
-{{ merge (include "holdfast.selector" . | fromYaml) .Values.podLabels .Values.commonLabels | toYaml }}
+{{- $labels := merge (include "holdfast.selector" . | fromYaml) (.Values.podLabels | default dict) (.Values.commonLabels | default dict) }}
+{{- toYaml $labels }}
 {{- end }}
 
 {{/* Name, namespace and labels. Takes a list: the context, a name suffix and optional labels. */}}
@@ -36,7 +37,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- $extra := index (append . dict) 2 | default dict -}}
 name: {{ include "holdfast.fullname" $root }}{{ index . 1 }}
 namespace: {{ $root.Release.Namespace | quote }}
-labels: {{- merge $labels (include "holdfast.selector" $root | fromYaml) $extra $root.Values.commonLabels | toYaml | nindent 2 }}
+labels: {{- merge $labels (include "holdfast.selector" $root | fromYaml) $extra ($root.Values.commonLabels | default dict) | toYaml | nindent 2 }}
 {{- end }}
 
 {{/* A YAML list with one entry per StatefulSet: its name suffix and the addresses of its pods. */}}
@@ -50,6 +51,16 @@ labels: {{- merge $labels (include "holdfast.selector" $root | fromYaml) $extra 
     - {{ include "holdfast.fullname" $ }}{{ $suffix }}-{{ . }}.{{ include "holdfast.domain" $ }}:6379
     {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* The bytes in a size with a unit of Kubernetes (Mi, M) or of the server (mb, m). */}}
+{{- define "holdfast.bytes" -}}
+{{- $unit := regexFind "[a-z]*$" (lower .) }}
+{{- $bytes := regexFind "^[0-9.]+" . | float64 }}
+{{- range until (get (dict "k" 1 "m" 2 "g" 3 "t" 4) (trunc 1 $unit) | int) }}
+{{- $bytes = mulf $bytes (ternary 1024 1000 (eq (len $unit) 2)) }}
+{{- end }}
+{{- int64 $bytes }}
 {{- end }}
 
 {{/* The Secret and key of the password. */}}
@@ -97,7 +108,7 @@ The spec of a pod that runs a `holdfast` command. Takes `root`, `args`, `files` 
 {{ include "holdfast.pod" .root }}
 {{- /* The commands can be killed at any point. */}}
 terminationGracePeriodSeconds: 1
-{{- with $values.affinity.nodeAffinity }}
+{{- with ($values.affinity).nodeAffinity }}
 affinity:
   nodeAffinity: {{- toYaml . | nindent 4 }}
 {{- end }}

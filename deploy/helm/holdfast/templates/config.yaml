@@ -14,7 +14,7 @@ metadata:
     # Kept like the volumes, so that a reinstalled release has the same password.
     helm.sh/resource-policy: keep
 data:
-  password: {{ coalesce (b64enc .Values.auth.password) $stored (randAlphaNum 32 | b64enc) | quote }}
+  password: {{ coalesce (.Values.auth.password | default "" | b64enc) $stored (randAlphaNum 32 | b64enc) | quote }}
 {{- end }}
 {{- if .Values.auth.users }}
 ---

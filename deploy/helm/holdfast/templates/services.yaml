@@ -16,9 +16,19 @@ spec:
     app.kubernetes.io/component: server
   ports:
     - {name: tcp-client, port: {{ .Values.service.port }}, targetPort: tcp-client}
-    {{- if .Values.sentinel.enabled }}
+{{- if .Values.sentinel.enabled }}
+---
+# Always internal, because Sentinel replies contain the addresses of pods.
+apiVersion: v1
+kind: Service
+metadata: {{- include "holdfast.metadata" (list . "-sentinel") | nindent 2 }}
+spec:
+  selector:
+    {{- include "holdfast.selector" . | nindent 4 }}
+    app.kubernetes.io/component: server
+  ports:
     - {name: tcp-sentinel, port: 26379, targetPort: tcp-sentinel}
-    {{- end }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service

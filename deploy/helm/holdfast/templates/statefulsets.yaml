@@ -28,7 +28,7 @@ spec:
       terminationGracePeriodSeconds: {{ ternary 1 .terminationGracePeriodSeconds $maintenance }}
       affinity:
         {{- with .affinity }}{{ toYaml . | nindent 8 }}{{ end }}
-        {{- if not (hasKey .affinity "podAntiAffinity") }}
+        {{- if not (hasKey (.affinity | default dict) "podAntiAffinity") }}
         {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector }}
         podAntiAffinity:
           {{- if eq .podAntiAffinity "hard" }}

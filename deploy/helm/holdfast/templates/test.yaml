@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  {{- include "holdfast.metadata" (list . "-test" (merge (dict "app.kubernetes.io/component" "test") .Values.podLabels)) | nindent 2 }}
+  {{- include "holdfast.metadata" (list . "-test" (merge (dict "app.kubernetes.io/component" "test") (.Values.podLabels | default dict))) | nindent 2 }}
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation

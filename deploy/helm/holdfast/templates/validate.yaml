@@ -14,7 +14,7 @@
   {{- fail "tls.existingSecret needs tls.enabled=true" }}
 {{- else if and .auth.password .auth.existingSecret }}
   {{- fail "set auth.password or auth.existingSecret, but not both" }}
-{{- else if hasKey .auth.users "default" }}
+{{- else if hasKey (.auth.users | default dict) "default" }}
   {{- fail "auth.users cannot change the default user, which the nodes use: set auth.password" }}
 {{- else if gt (get .config "durability-min-voters" | int) (int .replicas) }}
   {{- fail "config.durability-min-voters cannot exceed replicas" }}
@@ -23,19 +23,27 @@
 {{- end }}
 {{- end }}
 
-{{- $managed := list
-  "dir|daemonize|durability|durable-nodes|witness(-nodes)?|(replica|slave)of|user|aclfile"
-  "((cluster|metrics|sentinel|tls)-)?port|cluster-(enabled|name|announce-(ip|hostname))"
-  "(requirepass|(primary|master)(auth|user))(-file)?|tls-(cluster|replication|(cert|key|ca-cert)-file)"
-}}
-{{- range keys .Values.config }}
-{{- if regexMatch (printf "^(%s)$" (join "|" $managed)) . }}
-  {{- fail (printf "config.%s is managed by the chart: see values.yaml for the supported settings" .) }}
+{{- $shards := include "holdfast.shards" . | fromYamlArray | len }}
+{{- range .Values.maintenance.shards }}
+{{- if and $.Values.maintenance.enabled (ge (int .) $shards) }}
+  {{- fail (printf "maintenance.shards has %v, but the shards are numbered from 0 to %d" . (sub $shards 1)) }}
 {{- end }}
 {{- end }}
 
+{{- range $value, $labels := pick .Values "podLabels" "commonLabels" }}
+{{- range $label, $_ := pick ($labels | default dict) "app.kubernetes.io/component" "holdfast/shard" }}
+  {{- fail (printf "%s cannot set %s, which the chart's selectors use" $value $label) }}
+{{- end }}
+{{- end }}
+
+{{- include "holdfast.checkDirectives" . }}
+{{- include "holdfast.checkMaxmemory" .Values }}
+
 {{- $fixed := set (pick .Values "mode" "replicas" "witness" "clusterDomain") "tls.enabled" .Values.tls.enabled }}
-{{- range $key, $old := (lookup "v1" "ConfigMap" .Release.Namespace (print $name "-fixed")).data }}
+{{- $_ := set $fixed "fullnameOverride" $name }}
+{{- /* No value is part of this name, so that every upgrade finds the ConfigMap. */}}
+{{- $guard := printf "%s-%s-fixed" .Release.Name (kebabcase .Chart.Name) }}
+{{- range $key, $old := (lookup "v1" "ConfigMap" .Release.Namespace $guard).data }}
 {{- if ne $old (get $fixed $key | toString) }}
   {{- fail (printf "%s is %s and cannot be changed. If you omitted it, pass your values again. Otherwise install a new release and move the data" $key $old) }}
 {{- end }}
@@ -44,7 +52,7 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- include "holdfast.metadata" (list . "-fixed") | nindent 2 }}
+  {{- set (include "holdfast.metadata" (list . "") | fromYaml) "name" $guard | toYaml | nindent 2 }}
   annotations:
     argocd.argoproj.io/sync-wave: "-1"
 immutable: true

@@ -1,0 +1,52 @@
+{{/*
+Rejects unknown and managed directives, and unknown keywords as their values. The server's tests
+generate offered.txt, which has a line `directive NAME: KEYWORD...` for each directive and alias.
+*/}}
+{{- define "holdfast.checkDirectives" -}}
+{{- $managed := list
+  "dir|daemonize|durability|durable-nodes|witness(-nodes)?|(replica|slave)of|user|aclfile"
+  "((cluster|metrics|raft|sentinel|tls)-)?port|(metrics-)?bind|cluster-(enabled|name)|(cluster|raft)-announce-.*"
+  "(requirepass|(primary|master)(auth|user))(-file)?|tls-(cluster|replication|(cert|key|ca-cert)-file)"
+}}
+{{- $offered := .Files.Get "files/offered.txt" }}
+{{- range $name, $value := .Values.config }}
+{{- $line := regexFind (printf "(?m)^directive %s:.*" (regexQuoteMeta $name)) $offered }}
+{{- $isStatement := has $name (list "include" "loadmodule" "rename-command") }}
+{{- if regexMatch (printf "^(%s)$" (join "|" $managed)) $name }}
+  {{- fail (printf "config.%s is managed by the chart: see values.yaml for the supported settings" $name) }}
+{{- else if not (or $line $isStatement) }}
+  {{- fail (printf "config.%s is not a directive: see docs/reference/directives.md" $name) }}
+{{- else if and (eq $name "unixsocketperm") (not (kindIs "string" $value)) }}
+  {{- fail `config.unixsocketperm must be a string such as "770", because YAML converts octal numbers` }}
+{{- else if and (eq (toJson $value) "[]") (ne $name "save") (not $isStatement) }}
+  {{- fail (printf `config.%s is an empty list: use "" to clear it, or omit it for the default` $name) }}
+{{- end }}
+{{- with $keywords := splitList ":" $line | last | lower | trim | splitList " " | compact }}
+{{- range ternary $value (list $value) (kindIs "slice" $value) }}
+{{- $text := toString . | lower }}
+{{- if kindIs "bool" . }}{{ $text = ternary "yes" "no" . }}{{ end }}
+{{- range ternary (splitList " " $text) (list $text) (hasPrefix "shutdown-on-" $name) }}
+{{- if not (has . $keywords) }}
+  {{- fail (printf "config.%s is %q, but must be one of: %s" $name . (join ", " $keywords)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes the values. */}}
+{{- define "holdfast.checkMaxmemory" -}}
+{{- $size := toJson .config.maxmemory | trimAll `"` }}
+{{- if not (regexMatch "^[1-9][0-9]*(%|[kmg]?b?)$" (lower $size)) }}
+  {{- fail (printf "config.maxmemory is %s, but must be a share such as 75%% or a size such as 512mb or 2gb" $size) }}
+{{- end }}
+{{- $limit := include "holdfast.bytes" .resources.limits.memory }}
+{{- $bytes := include "holdfast.bytes" $size | int64 }}
+{{- if hasSuffix "%" $size }}{{ $bytes = div (mul $limit (trimSuffix "%" $size)) 100 }}{{ end }}
+{{- if lt $bytes (mul 16 1024 1024) }}
+  {{- fail (printf "config.maxmemory is %d bytes, but must be at least 16mb: check its unit, as in 75%% or 512mb, and resources.limits.memory" $bytes) }}
+{{- else if gt $bytes (div (mul $limit 90) 100) }}
+  {{- fail (printf "config.maxmemory is %s, but cannot exceed 90%% of resources.limits.memory (%s)" $size .resources.limits.memory) }}
+{{- end }}
+{{- end }}
