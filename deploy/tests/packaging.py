@@ -95,6 +95,11 @@ class Package(unittest.TestCase):
             config.write('port 2\ntls-port "3"\n# port 4\n')
             self.assertEqual(self.free_port(2, "missing.conf", config.name), 4)
 
+    def test_file_without_a_port_takes_the_default_port(self):
+        with tempfile.NamedTemporaryFile("w", buffering=1) as config:
+            config.write("# port 2\ntls-port 3\n")
+            self.assertGreater(self.free_port(6379, config.name), 6379)
+
     def test_upgrade_cannot_replace_the_configuration(self):
         manifest = (DEPLOY.parent / "node/server/Cargo.toml").read_text()
         self.assertNotIn("etc/holdfast", manifest)
