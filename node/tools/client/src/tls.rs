@@ -3,8 +3,9 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_certificates::{Authorities, HostNames, Peers};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -27,11 +28,32 @@ pub struct TlsOptions {
     pub insecure: bool,
 }
 
-/// The TLS client configuration.
+/// A file's inode, size, and change time in seconds and nanoseconds.
+type FileVersion = (u64, u64, i64, i64);
+
+impl TlsOptions {
+    /// Returns `None` if a file is missing or cannot be read twice, like a pipe.
+    fn file_versions(&self) -> Option<Vec<FileVersion>> {
+        let own = self.own.iter().flat_map(|(chain, key)| [chain, key]);
+        let versions = self.ca.iter().chain(own).map(|path| {
+            let file = path.metadata().ok().filter(std::fs::Metadata::is_file)?;
+            Some((file.ino(), file.size(), file.ctime(), file.ctime_nsec()))
+        });
+        versions.collect()
+    }
+}
+
+/// The TLS client configuration. A new connection reloads the files if they have changed.
 #[derive(Clone, Debug)]
 pub struct Tls {
+    options: Arc<TlsOptions>,
+    loaded: Arc<Mutex<Loaded>>,
+}
+
+#[derive(Debug)]
+struct Loaded {
+    versions: Option<Vec<FileVersion>>,
     config: Arc<ClientConfig>,
-    name: Option<String>,
 }
 
 impl Tls {
@@ -40,6 +62,28 @@ impl Tls {
     /// # Errors
     /// Returns a message for the user if a file is missing or invalid.
     pub fn new(options: &TlsOptions) -> Result<Tls, String> {
+        let versions = options.file_versions();
+        let config = Tls::load(options)?;
+        Ok(Tls {
+            options: Arc::new(options.clone()),
+            loaded: Arc::new(Mutex::new(Loaded { versions, config })),
+        })
+    }
+
+    /// Returns the latest valid configuration. The files can be invalid during a renewal.
+    fn config(&self) -> Arc<ClientConfig> {
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let versions = self.options.file_versions();
+        if versions.is_some()
+            && versions != loaded.versions
+            && let Ok(config) = Tls::load(&self.options)
+        {
+            *loaded = Loaded { versions, config };
+        }
+        Arc::clone(&loaded.config)
+    }
+
+    fn load(options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {
         let provider = Arc::new(holdfast_certificates::provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
@@ -80,18 +124,14 @@ impl Tls {
                 builder.with_client_cert_resolver(own)
             }
         };
-        Ok(Tls {
-            config: Arc::new(config),
-            name: options.name.clone(),
-        })
+        Ok(Arc::new(config))
     }
 
     /// Performs the handshake on a socket that is still in blocking mode.
     pub(crate) fn connect(&self, host: &str, stream: TcpStream) -> io::Result<TlsStream> {
-        let name = self.name.as_deref().unwrap_or(host).to_owned();
+        let name = self.options.name.as_deref().unwrap_or(host).to_owned();
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
-        let connection =
-            ClientConnection::new(Arc::clone(&self.config), name).map_err(io::Error::other)?;
+        let connection = ClientConnection::new(self.config(), name).map_err(io::Error::other)?;
         let mut tls = TlsStream {
             connection,
             socket: Socket {
@@ -272,5 +312,31 @@ impl ServerCertVerifier for AnyCertificate {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changed_files_are_reloaded_once_they_are_valid() {
+        let ca = include_str!("../../../server/tests/it/tls/redis/ca.crt");
+        let path = std::env::temp_dir().join(format!("holdfast-ca-{}", std::process::id()));
+        std::fs::write(&path, ca).unwrap();
+        let options = TlsOptions {
+            ca: Some(path.clone()),
+            ..TlsOptions::default()
+        };
+        let tls = Tls::new(&options).unwrap();
+        let first = tls.config();
+        std::fs::write(&path, &ca[..100]).unwrap();
+        assert!(Arc::ptr_eq(&first, &tls.config()));
+        std::fs::write(&path, ca.repeat(2)).unwrap();
+        let second = tls.config();
+        assert!(!Arc::ptr_eq(&first, &second));
+        assert!(Arc::ptr_eq(&second, &tls.config()));
+        std::fs::remove_file(&path).unwrap();
+        assert!(Arc::ptr_eq(&second, &tls.config()));
     }
 }

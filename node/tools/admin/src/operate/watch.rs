@@ -79,6 +79,15 @@ pub fn run(path: &Path, options: Options) -> Result<(), String> {
     }
 }
 
+/// Appends the error of the first listed node that did not answer, unless `reason` contains it.
+fn with_connection_error(reason: &str, cluster: &Cluster) -> String {
+    let mut seeds = cluster.seeds.iter();
+    match seeds.find_map(|seed| cluster.errors.get_key_value(seed)) {
+        Some((seed, error)) if !reason.contains(error) => format!("{reason} ({seed}: {error})"),
+        _ => reason.to_owned(),
+    }
+}
+
 impl Watcher<'_> {
     /// Takes at most one step. Returns a description of the state if there is nothing to do.
     fn poll(&mut self) -> Result<Option<String>, String> {
@@ -100,7 +109,8 @@ impl Watcher<'_> {
         }
         let is_empty = cluster.shards.iter().all(|shard| shard.slots.is_empty());
         if self.has_seen_cluster && is_empty {
-            return Err("none of the listed nodes answers as a member of the cluster".into());
+            let reason = "none of the listed nodes answers as a member of the cluster";
+            return Err(with_connection_error(reason, &cluster));
         }
         self.has_seen_cluster |=
             !cluster.is_server() && cluster.served_slots().len() == usize::from(SLOTS);
@@ -169,6 +179,7 @@ impl Watcher<'_> {
         let idle = match next_step(shape, cluster) {
             Next::Done if !has_record => Some("The cluster matches the file.".into()),
             Next::Wait(reason) | Next::Refuse(reason) if !is_checked => {
+                let reason = with_connection_error(&reason, cluster);
                 Some(format!("Waiting: {reason}."))
             }
             _ => None,
