@@ -82,6 +82,9 @@ impl Executor {
             // Retry now, before newly arriving writes can refill the backlog.
             self.retry_parked();
         }
+        if self.core.engine.derives() && self.core.settings.memory_bytes_max > 0 {
+            self.note_inherited_usage(is_replaying);
+        }
     }
 
     /// Parks the client if the command that has just executed continues in later slices.

@@ -48,17 +48,28 @@ impl Executor {
             + snapshots
     }
 
+    fn note_usage_for_indexes(&mut self) {
+        let (max, used) = (self.core.settings.memory_bytes_max, self.core.used_memory());
+        let used = used.saturating_sub(self.bytes_for_others());
+        self.memory.index_allowance.on_usage(max, used);
+    }
+
+    /// Extends the allowance for indexes to data that this node could not refuse.
+    pub(super) fn note_inherited_usage(&mut self, is_replaying: bool) {
+        let is_receiving = is_replaying || self.following.may_be_copy(&self.core);
+        if is_receiving || self.memory.index_allowance.is_inheriting {
+            self.memory.index_allowance.is_inheriting = is_receiving || self.deriving.is_building();
+            self.note_usage_for_indexes();
+        }
+    }
+
     /// Evicts keys while memory exceeds `maxmemory`. Returns `false` if memory stays over the limit
     /// because nothing can be evicted, in which case commands that need memory must be refused. A
     /// large eviction continues at the end of later turns.
     pub(crate) fn make_room(&mut self) -> bool {
         let max = self.core.settings.memory_bytes_max;
         if max != self.memory.index_allowance.limit() {
-            let used = self
-                .core
-                .used_memory()
-                .saturating_sub(self.bytes_for_others());
-            self.memory.index_allowance.on_limit(max, used);
+            self.note_usage_for_indexes();
         }
         if max == 0 || self.core.used_memory() <= max || self.has_room() {
             self.memory.set_evicts_more(false);

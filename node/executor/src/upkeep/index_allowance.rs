@@ -4,8 +4,9 @@
 //! memory for new documents. Evicting more keys does not free that part. If it counted against a
 //! limit that is far below the index's former size, every key would be evicted.
 //!
-//! The allowance never exceeds the amount by which usage was over the limit when the limit was set.
-//! It therefore lets a node keep memory, but not grow, and is zero if the data fit at that time.
+//! The allowance never exceeds the amount by which usage was over the limit when the limit was set,
+//! or when the data was loaded or replicated. It therefore lets a node keep memory, but not grow,
+//! and is zero if the data fit at that time.
 
 use holdfast_engine::Engine;
 
@@ -16,6 +17,8 @@ pub(crate) struct IndexAllowance {
     limit: u64,
     bytes_max: u64,
     bytes: u64,
+    /// Whether keys are being loaded or replicated, or the indexes of such keys are being built.
+    pub is_inheriting: bool,
 }
 
 impl IndexAllowance {
@@ -29,13 +32,14 @@ impl IndexAllowance {
         self.limit
     }
 
-    /// Records a new value of `maxmemory`, and the bytes in use at that time.
-    pub fn on_limit(&mut self, limit: u64, used: u64) {
-        (self.limit, self.bytes) = (limit, 0);
-        self.bytes_max = match limit {
-            0 => 0,
-            _ => used.saturating_sub(limit),
-        };
+    /// Records the bytes in use when `maxmemory` has changed, or while data is inherited.
+    pub fn on_usage(&mut self, limit: u64, used: u64) {
+        if limit != self.limit {
+            (self.limit, self.bytes, self.bytes_max) = (limit, 0, 0);
+        }
+        if limit > 0 {
+            self.bytes_max = self.bytes_max.max(used.saturating_sub(limit));
+        }
     }
 
     /// Recomputes the allowance, in time linear in the number of indexed fields.
