@@ -276,6 +276,10 @@ fn a_drain_pauses_the_watcher_of_the_old_file() {
     watch.read_until("matches the file");
     check(&cluster, drain, 0, "move 8192 slots");
     watch.read_until("drained for a new file");
+    check(&cluster, "apply cluster.toml --yes", 0, "move 8192 slots");
+    watch.read_until("matches the file");
+    check(&cluster, drain, 0, "move 8192 slots");
+    watch.read_until("drained for a new file");
     fs::rename(new, old).unwrap();
     watch.read_until("matches the file");
     assert_eq!(known_nodes(&cluster, 3), 6);

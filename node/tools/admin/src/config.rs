@@ -6,7 +6,9 @@ use crate::common::observer::Observer;
 use crate::common::screen::{Screen, counted};
 use holdfast_args::Command;
 use holdfast_planner::Cluster;
+use holdfast_planner::cluster::Node;
 use holdfast_planner::differences::differences;
+use holdfast_planner::report::split_address;
 use holdfast_planner::status::list;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -38,7 +40,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     };
     let (mut screen, findings) = (Screen::new(), findings(&cluster));
     if findings.is_empty() {
-        let nodes = counted(cluster.nodes.len() as u64, "node");
+        let nodes = counted(cluster.reports().count() as u64, "node");
         screen.line(&format!("No differences in settings or users on {nodes}."));
         return ExitCode::SUCCESS;
     }
@@ -46,6 +48,12 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         .iter()
         .for_each(|line| screen.line(&printable(line)));
     ExitCode::FAILURE
+}
+
+/// Returns whether a silent node has lost both its address and its vote.
+fn is_replaced(cluster: &Cluster, node: &Node) -> bool {
+    let mut voters = cluster.shards_of(node.id()).flat_map(|it| it.voters());
+    split_address(&node.name).is_none() && !voters.any(|it| it.id == node.id())
 }
 
 fn findings(cluster: &Cluster) -> Vec<String> {
@@ -74,6 +82,7 @@ fn findings(cluster: &Cluster) -> Vec<String> {
         .nodes
         .values()
         .filter_map(|node| match &node.report {
+            None if is_replaced(cluster, node) => None,
             None => Some(cluster.silence(&node.name)),
             Some(report) if report.settings.is_empty() => {
                 Some(format!("{} does not report its settings", node.name))

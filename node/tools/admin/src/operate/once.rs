@@ -1,7 +1,7 @@
 //! Runs a task: plans it, asks for confirmation, executes it, and reports the resulting health.
 
 use super::options::Options;
-use super::{Task, proposal};
+use super::{Task, drain, proposal};
 use crate::common::lease::Lease;
 use crate::common::reconciler::{POLL_INTERVAL, REFUSAL_DELAY, Reconciler, connect};
 use crate::common::screen::Screen;
@@ -59,10 +59,14 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
         ));
     }
     let mut seeds = shape.addresses();
-    if !is_done || unfinished.is_some() {
+    let ends_drain = matches!(task, Task::Apply(_)) && drain::prepared(&cluster).is_some();
+    if !is_done || unfinished.is_some() || ends_drain {
         let login = options.observer.login();
         let lease =
             Lease::acquire(login, &cluster, &task.to_string(), Some(&shape)).map_err(unchanged)?;
+        if ends_drain {
+            lease.set_drain(None);
+        }
         let mut reconciler = Reconciler::new(login, &steps, options.timeout);
         reconciler.slot_bytes.clone_from(&cluster.slot_bytes);
         if let Task::Restart(hook) = task {
