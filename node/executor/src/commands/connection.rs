@@ -62,22 +62,32 @@ const WRONG_PASS: &str = "WRONGPASS invalid username-password pair or user is di
 fn authenticate(
     ex: &mut Executor,
     id: ConnId,
-    user: &[u8],
+    name: &[u8],
     password: &[u8],
     command: &[u8],
 ) -> bool {
-    match ex.access.authenticate(&ex.core, user, password) {
+    match ex.access.authenticate(&ex.core, name, password) {
         Some(user) => {
             let login = || Box::new((PasswordHash::of(password), ex.core.now.unix_ms()));
-            let login = ex.replicates_settings().then(login);
+            // Other nodes log in with their keys, which are not passwords of the user.
+            let is_client = ex
+                .access
+                .users
+                .get(user)
+                .is_some_and(|it| it.name() == name);
+            let login = (is_client && ex.replicates_settings()).then(login);
             let c = &mut ex.core.conns[id];
             c.auth.log_in(user);
             c.auth.login = login;
             true
         }
         None => {
-            super::acl::log_password(ex, id, user, command);
-            let may_be_new = ex.replicates_settings() && ex.shared_settings.may_be_outdated();
+            super::acl::log_password(ex, id, name, command);
+            let is_joining = ex.core.settings.mode.is_durable_server()
+                && !ex.shared_settings.standing.is_attached;
+            let may_be_new = ex.replicates_settings()
+                && (ex.shared_settings.may_be_outdated()
+                    || is_joining && ex.access.users.find(name).is_none());
             ex.core.reply_error(
                 id,
                 if may_be_new {

@@ -153,9 +153,8 @@ impl Executor {
             all.gone.extend(users.delete(name));
             return Ok(());
         };
-        let passwords = users
-            .find(name)
-            .map_or_else(Vec::new, |(_, it)| it.passwords().to_vec());
+        let passwords = users.default_user().passwords().to_vec();
+        let is_new = users.find(name).is_none();
         let consequences = users.replace(table, name, rules);
         let consequences =
             consequences.map_err(|error| String::from_utf8_lossy(&error).into_owned())?;
@@ -165,32 +164,27 @@ impl Executor {
             if !entry.has_grace || age_ms >= GRACE_MS {
                 self.access.end_grace();
             } else if passwords != users.default_user().passwords() {
-                self.access.begin_grace(
-                    passwords.clone(),
-                    self.core.now.mono_ms() + GRACE_MS - age_ms,
-                );
+                self.access
+                    .begin_grace(passwords, self.core.now.mono_ms() + GRACE_MS - age_ms);
             }
         }
         let grace_ms = if entry.has_grace { GRACE_MS } else { 0 };
-        self.close_late_logins(name, &passwords, entry.version.saturating_add(grace_ms));
+        if !is_new {
+            self.close_late_logins(name, entry.version.saturating_add(grace_ms));
+        }
         Ok(())
     }
 
     /// Closes the connections that could log in only because this node had missed a change of the
-    /// user at `changed_ms`. `former` are the user's passwords before that change.
-    fn close_late_logins(&mut self, name: &[u8], former: &[PasswordHash], changed_ms: u64) {
+    /// user at `changed_ms`.
+    fn close_late_logins(&mut self, name: &[u8], changed_ms: u64) {
         let Some((id, user)) = self.access.users.find(name) else {
             return;
         };
-        let is_valid = |hash| {
+        let is_valid = |hash: &PasswordHash| {
             user.is_enabled() && (user.needs_no_password() || user.passwords().contains(hash))
         };
-        let revoked: Vec<_> = former.iter().filter(|hash| !is_valid(hash)).collect();
-        if revoked.is_empty() {
-            return;
-        }
-        let is_late =
-            |(hash, at_ms): &(PasswordHash, u64)| *at_ms > changed_ms && revoked.contains(&hash);
+        let is_late = |(hash, at_ms): &(PasswordHash, u64)| *at_ms > changed_ms && !is_valid(hash);
         let clients = self.core.conns.iter().filter(|c| c.auth.user() == id);
         let late = clients.filter(|c| c.auth.login.as_deref().is_some_and(is_late));
         for client in late.map(|c| c.conn).collect::<Vec<_>>() {
