@@ -292,6 +292,26 @@ fn a_drain_pauses_the_watcher_of_the_old_file() {
 }
 
 #[test]
+fn applying_the_file_of_a_drain_keeps_older_watchers_paused() {
+    let cluster = one_shard_and_spares();
+    let kept = fs::read_to_string(cluster.dir().join("cluster.toml")).unwrap();
+    fs::write(cluster.dir().join("new.toml"), &kept).unwrap();
+    declare(
+        &cluster,
+        &format!("{kept}\n[[shard]]\nnodes = ['#3', '#4', '#5']"),
+    );
+    check(
+        &cluster,
+        "apply new.toml --drain-from cluster.toml",
+        0,
+        "can be stopped",
+    );
+    check(&cluster, "apply new.toml --yes", 0, "nothing to change");
+    let mut watch = Running::start(&mut holdfast(&cluster, "apply cluster.toml --watch"));
+    watch.read_until("drained for a new file");
+}
+
+#[test]
 fn a_durable_server_is_restarted_and_gets_a_new_node() {
     let (mut cluster, nodes) = Cluster::durable_server();
     let load = load(&cluster);

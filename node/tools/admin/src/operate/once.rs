@@ -59,7 +59,9 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
         ));
     }
     let mut seeds = shape.addresses();
-    let ends_drain = matches!(task, Task::Apply(_)) && drain::prepared(&cluster).is_some();
+    // Applying the drain's own file must not resume a watcher that still has the old one.
+    let ends_drain = matches!(task, Task::Apply(_))
+        && drain::prepared(&cluster).is_some_and(|it| it.shards != shape.shards);
     if !is_done || unfinished.is_some() || ends_drain {
         let login = options.observer.login();
         let lease =
