@@ -57,6 +57,10 @@ impl Executor {
     /// Extends the allowance for indexes to data that this node could not refuse.
     pub(super) fn note_inherited_usage(&mut self, is_replaying: bool) {
         let is_receiving = is_replaying || self.following.may_be_copy(&self.core);
+        if is_receiving {
+            // A past peak may have been a client's buffer.
+            self.memory.index_allowance.forget_peak();
+        }
         if is_receiving || self.memory.index_allowance.is_inheriting {
             self.memory.index_allowance.is_inheriting = is_receiving || self.deriving.is_building();
             self.note_usage_for_indexes();

@@ -42,6 +42,10 @@ impl IndexAllowance {
         }
     }
 
+    pub fn forget_peak(&mut self) {
+        self.bytes_max = 0;
+    }
+
     /// Recomputes the allowance, in time linear in the number of indexed fields.
     pub fn refresh(&mut self, engine: &Engine) {
         self.bytes = match self.bytes_max > 0 && engine.derives() {
