@@ -40,6 +40,7 @@ auth:
   existingUsersSecret: ""
 
 # Directives of holdfast.conf. A list repeats the directive. Changes restart the pods in turn.
+# The chart checks names, keywords and maxmemory. A pod with another invalid value does not start.
 config:
   # A share of resources.limits.memory, or a size such as 512mb. From 16mb to 90% of the limit.
   maxmemory: 75%
