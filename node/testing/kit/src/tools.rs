@@ -32,6 +32,17 @@ pub fn valkey_server() -> PathBuf {
     }
 }
 
+/// Returns the Redis 8.8 binary that `.ci/tools` installs. Reports the test as skipped and returns
+/// `None` if it is missing.
+pub fn redis8_server() -> Option<PathBuf> {
+    let installed = tools_dir().join("redis8/bin/redis-server");
+    if !installed.is_file() {
+        skipped("Redis 8.8", "it is not installed; run .ci/tools");
+        return None;
+    }
+    Some(installed)
+}
+
 /// Reports a skipped test, bypassing the test runner's output capture. Fails the test instead if
 /// `CI` is set.
 pub fn skipped(what: &str, why: &str) {

@@ -32,7 +32,20 @@ impl Valkey {
     /// defaults. Reports the test as skipped and returns `None` if version 9.1 or later is not
     /// available.
     pub fn start(options: &[(&str, &str)]) -> Option<Valkey> {
-        let binary = tools::valkey_server();
+        let mut valkey = Valkey::start_program(tools::valkey_server(), options)?;
+        if valkey.version() < [9, 1, 0] {
+            tools::skipped("a comparison", "this valkey-server is older than 9.1");
+            return None;
+        }
+        Some(valkey)
+    }
+
+    /// Like [`Valkey::start`], but runs Redis 8.8.
+    pub fn start_redis8(options: &[(&str, &str)]) -> Option<Valkey> {
+        Valkey::start_program(tools::redis8_server()?, options)
+    }
+
+    fn start_program(binary: PathBuf, options: &[(&str, &str)]) -> Option<Valkey> {
         let port = ports::free_port(&[]);
         let number = port.to_string();
         let name = format!("valkey-{}-{port}", std::process::id());
@@ -61,17 +74,12 @@ impl Valkey {
         let mut child = child;
         for _ in 0..200 {
             if let Some(link) = Link::to(port) {
-                let mut valkey = Valkey {
+                return Some(Valkey {
                     child,
                     port,
                     dir: directory,
                     link,
-                };
-                if valkey.version() < [9, 1, 0] {
-                    tools::skipped("a comparison", "this valkey-server is older than 9.1");
-                    return None;
-                }
-                return Some(valkey);
+                });
             }
             std::thread::sleep(Duration::from_millis(50));
         }
