@@ -5,13 +5,14 @@
 //! once the given number of bytes is available. Allocations are proportional to the received input,
 //! whatever lengths it declares.
 
+use crate::field_expiry::{self, Expiries};
 use crate::format::{container, kind};
 use crate::long::{Collector, LongString};
 use crate::module::{self, ModuleDecoder};
 use crate::stream::StreamDecoder;
 use crate::ziplist;
 use holdfast_engine::lzf;
-use holdfast_engine::types::hash_value::{ALL_FIELDS, FieldSet, FieldTtl, NO_EXPIRY};
+use holdfast_engine::types::hash_value::{ALL_FIELDS, FieldSet};
 use holdfast_engine::types::list_node::Node;
 use holdfast_engine::types::list_value::End;
 use holdfast_engine::types::listpack::Listpack;
@@ -21,7 +22,7 @@ use holdfast_engine::{StrValue, Value};
 use holdfast_resp::number::IntText;
 use holdfast_resp::{format_i64, parse_i64};
 
-const DUPLICATE_FIELD: &str = "Duplicate hash fields detected";
+pub(crate) const DUPLICATE_FIELD: &str = "Duplicate hash fields detected";
 
 /// The reason why an item could not be decoded.
 #[derive(Debug)]
@@ -242,7 +243,7 @@ pub(crate) enum Decoder {
     },
     Hash {
         left: u64,
-        with_expiry: bool,
+        expiries: Expiries,
         hash: HashValue,
     },
     Zset {
@@ -284,10 +285,10 @@ impl LongPart {
             }
             Decoder::Hash {
                 left,
-                with_expiry,
+                expiries,
                 hash,
             } => {
-                let ttl = field_ttl(*with_expiry, input)?;
+                let ttl = expiries.end_field(input)?;
                 if !hash.load_long(collector.take(), collector.prefix_len(), ttl, limits) {
                     return Err(DUPLICATE_FIELD.into());
                 }
@@ -306,7 +307,8 @@ pub(crate) fn refuse(kind: u8) -> Option<&'static str> {
         kind::HASH_LISTPACK | kind::ZSET_LISTPACK | kind::LIST_QUICKLIST_2 | kind::SET_LISTPACK => {
             None
         }
-        kind::HASH_2 => None,
+        kind::HASH_2 | kind::HASH_METADATA | kind::HASH_LISTPACK_EX => None,
+        kind::STREAM_LISTPACKS_4 | kind::STREAM_LISTPACKS_5 => None,
         kind::STREAM_LISTPACKS | kind::STREAM_LISTPACKS_2 | kind::STREAM_LISTPACKS_3 => None,
         kind::MODULE_2 => None,
         kind::MODULE_PRE_GA => Some("module values of this kind are not supported"),
@@ -390,16 +392,17 @@ impl Decoder {
             }
             Decoder::Hash {
                 left,
-                with_expiry,
+                expiries,
                 hash,
             } => {
+                expiries.begin_field(input)?;
                 let field = input.element(&mut scratch)?;
                 if let Some(string) = LongString::begin(input)? {
                     self.suspend(Collector::new(field, string), false);
                     return Ok(None);
                 }
                 let value = input.element(&mut other)?;
-                let ttl = field_ttl(*with_expiry, input)?;
+                let ttl = expiries.end_field(input)?;
                 if hash.put(field, value, ttl, ALL_FIELDS, limits) != FieldSet::Added {
                     return Err(DUPLICATE_FIELD.into());
                 }
@@ -435,15 +438,6 @@ impl Decoder {
 /// `container`.
 pub(crate) fn broken(container: &'static str) -> impl Fn(&'static str) -> Stop {
     move |reason| Stop::Bad(format!("{container} integrity check failed. ({reason})"))
-}
-
-/// Reads the expiry that follows a hash field's value if `with_expiry` is set.
-fn field_ttl(with_expiry: bool, input: &mut Input<'_>) -> Result<FieldTtl, Stop> {
-    match with_expiry.then(|| input.u64_le()).transpose()? {
-        None | Some(NO_EXPIRY) => Ok(FieldTtl::Clear),
-        Some(at) if i64::try_from(at).is_ok() => Ok(FieldTtl::At(at)),
-        Some(_) => Err("hash field with a negative expiry".into()),
-    }
 }
 
 /// Reads a quicklist node's header. Returns whether the node is a single, unpacked element.
@@ -504,6 +498,14 @@ fn start(
     if let Some(reason) = refuse(kind) {
         return Err(Stop::Bad(format!("{reason} (type {kind})")));
     }
+    let expiries = match kind {
+        kind::HASH_2 => Expiries::AfterValue,
+        kind::HASH_METADATA | kind::HASH_LISTPACK_EX => Expiries::BeforeField {
+            base: input.u64_le()?,
+            offset: 0,
+        },
+        _ => Expiries::None,
+    };
     match kind {
         kind::LIST
         | kind::SET
@@ -511,6 +513,7 @@ fn start(
         | kind::HASH
         | kind::ZSET_2
         | kind::HASH_2
+        | kind::HASH_METADATA
         | kind::LIST_QUICKLIST
         | kind::LIST_QUICKLIST_2 => {
             let left = input.length()?;
@@ -527,14 +530,14 @@ fn start(
                     // intsets.
                     set: SetValue::new_for(b"", count, limits),
                 }),
-                (kind::HASH | kind::HASH_2, _) => {
+                (kind::HASH | kind::HASH_2 | kind::HASH_METADATA, _) => {
                     let mut hash = HashValue::new();
-                    if kind == kind::HASH_2 || count > limits.hash_entries {
+                    if kind != kind::HASH || count > limits.hash_entries {
                         hash.make_table(count);
                     }
                     Err(Decoder::Hash {
                         left,
-                        with_expiry: kind == kind::HASH_2,
+                        expiries,
                         hash,
                     })
                 }
@@ -552,7 +555,12 @@ fn start(
         }
         _ => {}
     }
-    if let kind::STREAM_LISTPACKS | kind::STREAM_LISTPACKS_2 | kind::STREAM_LISTPACKS_3 = kind {
+    if let kind::STREAM_LISTPACKS
+    | kind::STREAM_LISTPACKS_2
+    | kind::STREAM_LISTPACKS_3
+    | kind::STREAM_LISTPACKS_4
+    | kind::STREAM_LISTPACKS_5 = kind
+    {
         let decoder = StreamDecoder::new(kind, input.length()?);
         return Ok(Err(Decoder::Stream(Box::new(decoder))));
     }
@@ -577,6 +585,7 @@ pub(crate) fn decode_whole(kind: u8, bytes: Vec<u8>, limits: &TypeLimits) -> Res
             let string = parse_i64(&bytes).map_or(StrValue::Bytes(bytes), StrValue::Int);
             (false, Value::Str(string))
         }
+        kind::HASH_LISTPACK_EX => return field_expiry::decode_triples(bytes, limits),
         kind::SET_INTSET => {
             let ints = IntSet::from_bytes(bytes).map_err(broken("Intset"))?;
             (

@@ -7,8 +7,12 @@
 use crate::decode::{Decoded, Decoder, Input, Stop};
 use crate::draft::{Draft, Packer};
 use crate::encode;
-use crate::format::{RdbVersion, crc64, kind, op, readable};
+use crate::format::{
+    DIVERGED_TYPES, REDIS_VERSIONS, RdbVersion, crc64, is_decodable, kind, op, readable,
+    unsupported_type,
+};
 use crate::reader::STRING_BYTES_MAX;
+use crate::skip::Skipper;
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{BadPayload, LoadBatch, Value, ValueCodec, ValueRef};
 
@@ -17,8 +21,8 @@ use holdfast_engine::{BadPayload, LoadBatch, Value, ValueCodec, ValueRef};
 pub struct DumpCodec {
     /// The limits that select the in-memory encoding of restored values.
     pub limits: TypeLimits,
-    /// The RDB version used for streams. Other types use the oldest version that can represent
-    /// them.
+    /// The RDB version used for streams. `V12` and `V14` also select Redis's format for expiring
+    /// hash fields. Other types use the oldest version that can represent them.
     pub version: RdbVersion,
     /// Whether to compress long strings.
     pub compress: bool,
@@ -36,6 +40,34 @@ fn add_footer(out: &mut Vec<u8>, version: RdbVersion) {
     out.extend_from_slice(&sum.to_le_bytes());
 }
 
+/// Returns the version in the payload's footer, or 0 if there is no footer.
+fn version_of(payload: &[u8]) -> u32 {
+    let footer = payload.last_chunk::<FOOTER_BYTES>();
+    footer.map_or(0, |it| u16::from_le_bytes([it[0], it[1]]).into())
+}
+
+/// Reads the type byte, after any metadata of the key.
+fn read_kind(input: &mut Input<'_>, version: u32) -> Result<u8, Stop> {
+    let mut kind = input.byte().map_err(|_| "empty payload")?;
+    if kind == op::KEY_METADATA && REDIS_VERSIONS.contains(&version) {
+        let mut skipper = Skipper::key_metadata(input)?;
+        while !skipper.step(input)? {}
+        if skipper.is_required {
+            return Err("key metadata of an unknown module".into());
+        }
+        kind = input.byte()?;
+    }
+    // Valkey accepts its own type in payloads that declare a version from before the divergence.
+    let is_valkeys = kind == kind::HASH_2 && version < *REDIS_VERSIONS.start();
+    if !DIVERGED_TYPES.contains(&kind) || is_valkeys || is_decodable(kind, version) {
+        return Ok(kind);
+    }
+    Err(Stop::Bad(match unsupported_type(kind, version) {
+        Some(name) => format!("unsupported type {name}"),
+        None => format!("unknown value type (type {kind})"),
+    }))
+}
+
 impl DumpCodec {
     /// Encodes a value in the oldest RDB version that can represent it.
     ///
@@ -45,6 +77,8 @@ impl DumpCodec {
         let version = match encode::kind_of(v, self.version) {
             // Older versions have no hash field expiry.
             kind::HASH_2 => RdbVersion::V80,
+            kind::HASH_METADATA => RdbVersion::V12,
+            kind::STREAM_LISTPACKS_5 => RdbVersion::V14,
             // Older versions do not store the active time of consumers.
             kind::STREAM_LISTPACKS_3 => RdbVersion::V11,
             _ => RdbVersion::V10,
@@ -61,6 +95,15 @@ impl DumpCodec {
     /// not validated.
     pub fn is_of_module(payload: &[u8]) -> bool {
         payload.first() == Some(&kind::MODULE_2)
+    }
+
+    /// Returns `true` if the payload may use a format that Redis introduced in 7.4 or later, which
+    /// earlier releases of Holdfast cannot read. The payload is not validated.
+    pub fn is_of_newer_redis(payload: &[u8]) -> bool {
+        match payload.first() {
+            Some(&kind::MODULE_2) => version_of(payload) > 12,
+            first => first.is_some_and(|kind| *kind > kind::HASH_2),
+        }
     }
 
     /// Encodes the source code of function libraries as a `FUNCTION DUMP` payload.
@@ -109,7 +152,7 @@ impl DumpCodec {
             .checked_sub(FOOTER_BYTES)
             .ok_or(BadPayload::VersionOrChecksum)?;
         let (body, footer) = payload.split_at(footer_at);
-        let version = u32::from(u16::from_le_bytes([footer[0], footer[1]]));
+        let version = version_of(payload);
         let sum = || crc64(&payload[..footer_at + 2]);
         if !readable(version, self.relaxed)
             || (!self.ignore_checksum && footer[2..] != sum().to_le_bytes())
@@ -137,24 +180,27 @@ impl DumpCodec {
         let body = self.without_footer(payload)?;
         let bad =
             |at: usize, reason: &str| BadPayload::Malformed(format!("{reason} (at offset {at})"));
-        let (kind, value) = body.split_first().ok_or_else(|| bad(0, "empty payload"))?;
+        let stopped = |at: usize, stop: Stop| match stop {
+            Stop::More(_) => bad(at, "payload too short"),
+            Stop::Bad(reason) => bad(at, &reason),
+        };
         let mut input = Input {
-            bytes: value,
+            bytes: body,
             at: 0,
             string_max: STRING_BYTES_MAX,
         };
-        let mut decoder = Decoder::Start(*kind);
+        let kind = read_kind(&mut input, version_of(payload)).map_err(|stop| stopped(0, stop))?;
+        let mut decoder = Decoder::Start(kind);
         loop {
-            let at = input.at + 1;
+            let at = input.at;
             match decoder.step(&mut input, &self.limits) {
                 Ok(None) => {}
-                Ok(Some(Decoded::Value(v))) if input.at == value.len() => return Ok(v),
+                Ok(Some(Decoded::Value(v))) if input.at == body.len() => return Ok(v),
                 Ok(Some(Decoded::Value(_))) => {
-                    return Err(bad(input.at + 1, "trailing bytes after the value"));
+                    return Err(bad(input.at, "trailing bytes after the value"));
                 }
                 Ok(Some(Decoded::Empty)) => return Err(bad(at, "collection without elements")),
-                Err(Stop::More(_)) => return Err(bad(at, "payload too short")),
-                Err(Stop::Bad(reason)) => return Err(bad(at, &reason)),
+                Err(stop) => return Err(stopped(at, stop)),
             }
         }
     }

@@ -2,6 +2,7 @@
 //! uses the formats of Redis 7.0.
 
 use crate::draft::Draft;
+use crate::field_expiry::redis_offset;
 use crate::format::{RdbVersion, container, kind};
 use crate::module;
 use crate::stream;
@@ -77,7 +78,10 @@ pub(crate) fn kind_of(v: ValueRef<'_>, version: RdbVersion) -> u8 {
         ValueRef::Str(_) => kind::STRING,
         ValueRef::List(_) => kind::LIST_QUICKLIST_2,
         ValueRef::Hash(HashValue::Pack(_)) => kind::HASH_LISTPACK,
-        ValueRef::Hash(HashValue::Table(t)) if t.expiring_len() > 0 => kind::HASH_2,
+        ValueRef::Hash(HashValue::Table(t)) if t.expiring_len() > 0 => match version {
+            RdbVersion::V12 | RdbVersion::V14 => kind::HASH_METADATA,
+            _ => kind::HASH_2,
+        },
         ValueRef::Hash(HashValue::Table(_)) => kind::HASH,
         ValueRef::Set(SetValue::Ints(_)) => kind::SET_INTSET,
         ValueRef::Set(SetValue::Pack(_)) if is_old => kind::SET,
@@ -85,6 +89,7 @@ pub(crate) fn kind_of(v: ValueRef<'_>, version: RdbVersion) -> u8 {
         ValueRef::Set(SetValue::Table(_)) => kind::SET,
         ValueRef::Zset(ZsetValue::Pack(_)) => kind::ZSET_LISTPACK,
         ValueRef::Zset(ZsetValue::Ordered(_)) => kind::ZSET_2,
+        ValueRef::Stream(_) if version == RdbVersion::V14 => kind::STREAM_LISTPACKS_5,
         ValueRef::Stream(_) if is_old => kind::STREAM_LISTPACKS_2,
         ValueRef::Stream(_) => kind::STREAM_LISTPACKS_3,
         ValueRef::Boxed(_) => kind::MODULE_2,
@@ -159,17 +164,23 @@ pub(crate) fn piece(
         | ValueRef::Zset(ZsetValue::Pack(lp)) => raw_string(out, lp.as_bytes()),
         ValueRef::Set(SetValue::Ints(ints)) => raw_string(out, ints.as_bytes()),
         ValueRef::Hash(HashValue::Table(t)) => {
-            let with_expiry = t.expiring_len() > 0;
+            let kind = kind_of(v, version);
             if from == 0 {
+                if kind == kind::HASH_METADATA {
+                    out.extend_from_slice(&0u64.to_le_bytes());
+                }
                 length(out, t.len() as u64);
             }
             let start = out.len();
             let mut fields = t.iter_from(from);
             for _ in 0..PIECE_ELEMENTS {
                 let field = fields.next()?;
+                if kind == kind::HASH_METADATA {
+                    length(out, redis_offset(field.expire_at_ms));
+                }
                 string(out, field.key);
                 string(out, field.value);
-                if with_expiry {
+                if kind == kind::HASH_2 {
                     // In milliseconds. All ones (-1) means no expiry, as in memory.
                     out.extend_from_slice(&field.expire_at_ms.to_le_bytes());
                 }

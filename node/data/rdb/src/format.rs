@@ -10,6 +10,8 @@ pub(crate) const AUX_SEARCH: &str = "holdfast-search";
 /// Opcodes, which can appear in place of a value's type byte.
 pub(crate) mod op {
     pub const SLOT_IMPORT: u8 = 243;
+    /// The meaning of 243 in Redis's versions: module metadata of the next key.
+    pub const KEY_METADATA: u8 = 243;
     pub const SLOT_INFO: u8 = 244;
     pub const FUNCTION2: u8 = 245;
     pub const FUNCTION_PRE_GA: u8 = 246;
@@ -47,6 +49,12 @@ pub(crate) mod kind {
     pub const SET_LISTPACK: u8 = 20;
     pub const STREAM_LISTPACKS_3: u8 = 21;
     pub const HASH_2: u8 = 22;
+    pub const PATH_HASH: u8 = 23;
+    pub const HASH_METADATA: u8 = 24;
+    pub const HASH_LISTPACK_EX: u8 = 25;
+    pub const STREAM_LISTPACKS_4: u8 = 26;
+    pub const STREAM_LISTPACKS_5: u8 = 27;
+    pub const ARRAY: u8 = 28;
 }
 
 /// The container types of a `LIST_QUICKLIST_2` node.
@@ -96,6 +104,11 @@ pub enum RdbVersion {
     /// Version 11, with magic `REDIS`. Readable by Redis 7.2 and by Valkey 7.2 and later.
     #[default]
     V11,
+    /// Version 12, with magic `REDIS`. Readable by Redis 7.4 and later, but not by Valkey. Stores
+    /// expiring hash fields in Redis's format.
+    V12,
+    /// Version 14, with magic `REDIS`. Readable by Redis 8.8 and later. Adds its format for streams.
+    V14,
     /// Version 80, with magic `VALKEY`. Readable by Valkey 9.0 and later.
     V80,
 }
@@ -105,6 +118,8 @@ impl RdbVersion {
         match self {
             RdbVersion::V10 => 10,
             RdbVersion::V11 => 11,
+            RdbVersion::V12 => 12,
+            RdbVersion::V14 => 14,
             RdbVersion::V80 => 80,
         }
     }
@@ -114,24 +129,60 @@ impl RdbVersion {
         match self {
             RdbVersion::V10 => b"REDIS0010",
             RdbVersion::V11 => b"REDIS0011",
+            RdbVersion::V12 => b"REDIS0012",
+            RdbVersion::V14 => b"REDIS0014",
             RdbVersion::V80 => b"VALKEY080",
         }
     }
 }
 
-/// Version numbers that belong to other, incompatible RDB formats.
-pub(crate) const FOREIGN_VERSIONS: RangeInclusive<u32> = 12..=79;
+/// The version numbers that belong to Redis since it diverged from Valkey.
+pub(crate) const REDIS_VERSIONS: RangeInclusive<u32> = 12..=79;
+
+/// The newest supported version of Redis, which Redis 8.8 writes.
+const NEWEST_REDIS_VERSION: u32 = 14;
 
 /// The newest supported version.
 pub(crate) const NEWEST_VERSION: u32 = 80;
 
-/// Types and opcodes that have a different meaning in files with the `REDIS` magic.
-pub(crate) const FOREIGN_TYPES: RangeInclusive<u8> = 22..=243;
+/// Types and opcodes whose meaning differs between Redis and Valkey.
+pub(crate) const DIVERGED_TYPES: RangeInclusive<u8> = 22..=243;
+
+/// Returns `true` if files and payloads of `version` load without `rdb-version-check relaxed`.
+pub fn is_known_version(version: u32) -> bool {
+    matches!(version, 1..=NEWEST_REDIS_VERSION | NEWEST_VERSION)
+}
 
 /// Returns `true` if `version` can be read. With `relaxed`, unknown versions are attempted and fail
 /// only on unknown content.
 pub(crate) fn readable(version: u32, relaxed: bool) -> bool {
-    version >= 1 && (relaxed || version <= NEWEST_VERSION && !FOREIGN_VERSIONS.contains(&version))
+    is_known_version(version) || relaxed && version >= 1
+}
+
+/// Returns `true` if `kind` has the same meaning in `version` as in the decoder.
+pub(crate) fn is_decodable(kind: u8, version: u32) -> bool {
+    match kind {
+        0..=7 | 9..=21 => true,
+        kind::HASH_2 => version >= NEWEST_VERSION,
+        kind::HASH_METADATA | kind::HASH_LISTPACK_EX => REDIS_VERSIONS.contains(&version),
+        kind::STREAM_LISTPACKS_4 | kind::STREAM_LISTPACKS_5 => {
+            version >= 13 && REDIS_VERSIONS.contains(&version)
+        }
+        _ => false,
+    }
+}
+
+/// Describes a type that is not decodable. Returns `None` if `kind` may be an opcode or damage.
+pub(crate) fn unsupported_type(kind: u8, version: u32) -> Option<String> {
+    let name = match (kind, version) {
+        (22 | 23, 12..=79) => "hash of a Redis 7.4 release candidate",
+        (kind::ARRAY, 14..=79) => "array",
+        (29..=32, 15..=79) => "hash with a template",
+        (kind::PATH_HASH, 81..) => "path hash",
+        (22..64, 15..=79 | 81..) => return Some(format!("{kind} of RDB version {version}")),
+        _ => return None,
+    };
+    Some(name.into())
 }
 
 #[cfg(test)]

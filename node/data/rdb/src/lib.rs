@@ -2,10 +2,11 @@
 //!
 //! - [`RdbWriter`] writes a file key by key into a buffer that the caller drains.
 //! - [`RdbReader`] accepts input in chunks of any size and yields [`Event`]s. It reads versions 1
-//!   to 11 (`REDIS`) and 80 (`VALKEY`), with all encodings of strings, lists, sets, sorted sets,
+//!   to 14 (`REDIS`) and 80 (`VALKEY`), with all encodings of strings, lists, sets, sorted sets,
 //!   hashes and streams. Unreadable input yields an [`RdbError`] with an offset and a reason. No
 //!   input causes a panic or a disproportionate allocation.
 //! - [`DumpCodec`] encodes and decodes the payloads of `DUMP` and `RESTORE`.
+//! - [`AuxReader`] translates the search definitions of other servers' modules.
 //! - [`RdbSink`] writes an engine snapshot as RDB.
 //! - [`KeyChunk`] encodes keys without file framing, for transfer to another node.
 //!
@@ -17,12 +18,15 @@ mod decode;
 mod draft;
 mod dump;
 mod encode;
+mod field_expiry;
 mod format;
 mod keys;
 mod long;
 mod module;
+mod module_aux;
 mod reader;
 mod sink;
+mod skip;
 mod spool;
 mod stream;
 mod writer;
@@ -30,8 +34,11 @@ mod ziplist;
 
 pub use draft::{Draft, Packer};
 pub use dump::DumpCodec;
-pub use format::{RdbVersion, crc64};
+pub use format::{RdbVersion, crc64, is_known_version};
 pub use keys::KeyChunk;
-pub use reader::{BatchSize, Event, Fault, RdbError, RdbReader, ReadOptions, STRING_BYTES_MAX};
+pub use module_aux::{AUX_FORMATS, AuxFormat, AuxReader, Translated};
+pub use reader::{
+    BatchSize, Event, Fault, RdbError, RdbReader, ReadOptions, STRING_BYTES_MAX, Unsupported,
+};
 pub use sink::RdbSink;
 pub use writer::RdbWriter;

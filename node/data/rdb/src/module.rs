@@ -16,7 +16,7 @@ use holdfast_engine::Value;
 use holdfast_engine::boxed::{self, BoxedValue, Item, LoadItems, NAME_LETTERS, SaveItems, TypeRow};
 use std::borrow::Cow;
 
-mod op {
+pub(crate) mod op {
     pub const EOF: u64 = 0;
     pub const SINT: u64 = 1;
     pub const UINT: u64 = 2;
@@ -32,6 +32,10 @@ const ITEM_MAX: usize = SHORT_MAX + 32;
 pub(crate) fn type_name(id: u64) -> String {
     let letter = |n: u32| NAME_LETTERS[(id >> (VERSION_BITS + 6 * n) & 63) as usize];
     (0..9).rev().map(|n| char::from(letter(n))).collect()
+}
+
+pub(crate) fn type_version(id: u64) -> u16 {
+    (id & ((1 << VERSION_BITS) - 1)) as u16
 }
 
 fn type_id(name: &str, version: u16) -> u64 {
@@ -96,15 +100,8 @@ pub(crate) enum Skipped {
     End,
 }
 
-/// Skips one item or the end marker.
-pub(crate) fn skip_item(input: &mut Input<'_>) -> Result<Skipped, Stop> {
-    let (item, len) = item_header(input)?;
-    input.take(len)?;
-    Ok(item)
-}
-
 /// Reads the start of an item. Returns its kind and the number of its remaining bytes.
-fn item_header(input: &mut Input<'_>) -> Result<(Skipped, usize), Stop> {
+pub(crate) fn item_header(input: &mut Input<'_>) -> Result<(Skipped, usize), Stop> {
     Ok(match input.length()? {
         op::EOF => (Skipped::End, 0),
         op::SINT | op::UINT if input.length()? == 0 => (Skipped::Zero, 0),
@@ -146,10 +143,14 @@ impl ModuleDecoder {
         let row = boxed::types().find(|row| row.name == name)?;
         Some(ModuleDecoder {
             row,
-            version: (id & ((1 << VERSION_BITS) - 1)) as u16,
+            version: type_version(id),
             items: Spool::default(),
             missing: 0,
         })
+    }
+
+    pub fn type_name(&self) -> &'static str {
+        self.row.name
     }
 
     /// Consumes the items in `input`. Returns the value once the end marker is reached.
@@ -248,7 +249,10 @@ impl Gathered<'_> {
     }
 }
 
-fn short_item<'a>(input: &mut Input<'a>, unpacked: &'a mut Vec<u8>) -> Result<Item<'a>, Stop> {
+pub(crate) fn short_item<'a>(
+    input: &mut Input<'a>,
+    unpacked: &'a mut Vec<u8>,
+) -> Result<Item<'a>, Stop> {
     Ok(match input.length()? {
         op::FLOAT => Item::Float(f32::from_le_bytes(input.array()?)),
         op::DOUBLE => Item::Double(f64::from_le_bytes(input.array()?)),

@@ -4,9 +4,12 @@ mod batch;
 
 use crate::decode::{Decoded, Decoder, Input, Stop, refuse};
 use crate::format::{
-    Checksum, FOREIGN_TYPES, FOREIGN_VERSIONS, NEWEST_VERSION, kind, op, readable,
+    Checksum, DIVERGED_TYPES, NEWEST_VERSION, REDIS_VERSIONS, is_decodable, kind, op, readable,
+    unsupported_type,
 };
-use crate::module::{self, ModuleDecoder, Skipped};
+use crate::module::{self, ModuleDecoder};
+use crate::module_aux::AuxDecoder;
+use crate::skip::Skipper;
 use holdfast_engine::Value;
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::types::TypeLimits;
@@ -34,7 +37,8 @@ pub struct ReadOptions {
     pub relaxed: bool,
     /// Whether to verify the checksum.
     pub checksum: bool,
-    /// Whether to skip data of unknown modules instead of failing.
+    /// Whether to report data that Holdfast cannot store as [`Event::Unsupported`] instead of
+    /// failing. A type whose layout is unknown always fails.
     pub skip_modules: bool,
 }
 
@@ -60,6 +64,8 @@ pub enum Fault {
     /// A type or opcode from a foreign or newer format. The fields are the type byte and the file's
     /// version.
     UnknownType(u8, u32),
+    /// The file has data that Holdfast cannot store. See [`Unsupported`].
+    Unsupported,
     /// The checksum does not match.
     Checksum,
     Short,
@@ -83,7 +89,7 @@ impl RdbError {
         let at = self.offset;
         match self.fault {
             Fault::Checksum => vec![self.reason.clone(), format!("RDB CRC error at offset {at}")],
-            Fault::Signature | Fault::Version(_) | Fault::UnknownType(..) => {
+            Fault::Signature | Fault::Version(_) | Fault::UnknownType(..) | Fault::Unsupported => {
                 vec![format!("{} (offset {at})", self.reason)]
             }
             Fault::Short | Fault::Malformed => vec![
@@ -95,6 +101,37 @@ impl RdbError {
             ],
         }
     }
+}
+
+/// Data that Holdfast cannot store, such as an array or a value of an unknown module.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unsupported {
+    pub db: u32,
+    /// The key, or `None` for data outside the keyspace.
+    pub key: Option<Vec<u8>>,
+    /// The key's type, or else a description of the data.
+    pub what: String,
+}
+
+impl std::fmt::Display for Unsupported {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.key {
+            Some(key) => write!(
+                f,
+                "{} has the unsupported type {}",
+                shown_key(self.db, key),
+                self.what
+            ),
+            None => write!(f, "unsupported {}", self.what),
+        }
+    }
+}
+
+/// Names a key in an error message, on one line and with a bounded length.
+fn shown_key(db: u32, key: &[u8]) -> String {
+    let (start, rest) = key.split_at(key.len().min(128));
+    let dots = if rest.is_empty() { "" } else { "..." };
+    format!("key '{}{dots}' of database {db}", start.escape_ascii())
 }
 
 /// An item read from an RDB file. Events are produced in file order.
@@ -151,8 +188,8 @@ pub enum Event {
     EmptyKey(Vec<u8>),
     /// The batch is full. Produced only by [`RdbReader::poll_batch`].
     Batch,
-    /// Data of the named module was skipped.
-    Module(String),
+    /// Data that is skipped because of [`ReadOptions::skip_modules`].
+    Unsupported(Unsupported),
     /// The file is complete and its checksum is valid or absent (before version 5, or if the writer
     /// disabled it).
     End,
@@ -168,11 +205,9 @@ enum State {
         kind: u8,
         decoder: Box<Decoder>,
     },
-    /// Skipping a value of the named module type.
-    Module(String),
-    /// Skipping the named module's auxiliary data. The flag records whether any item other than
-    /// zero was seen.
-    ModuleAux(String, bool),
+    /// Skipping an unsupported value, or a key's metadata.
+    Skip(Skipper),
+    ModuleAux(Box<AuxDecoder>),
     Footer,
     Done,
 }
@@ -440,7 +475,7 @@ impl Draft<'_> {
                     .filter(|d| d.bytes().all(|b| b.is_ascii_digit()))
                     .and_then(|d| d.parse().ok())
                     .unwrap_or(0);
-                let newer = version > *FOREIGN_VERSIONS.end();
+                let newer = version > *REDIS_VERSIONS.end();
                 if !readable(version, self.options.relaxed) || valkey != newer {
                     *self.fault = Fault::Version(version);
                     return Err(Stop::Bad(format!(
@@ -454,7 +489,12 @@ impl Draft<'_> {
             State::Record => self.record(state, input),
             State::Value { key, decoder, .. } => {
                 *self.doing = "read-object-value";
-                let Some(decoded) = decoder.step(input, &self.options.limits)? else {
+                let step = decoder.step(input, &self.options.limits);
+                if let (Err(Stop::Bad(reason)), Decoder::Module(module)) = (&step, &**decoder) {
+                    let (key, name) = (shown_key(*self.db, key), module.type_name());
+                    return Err(Stop::Bad(format!("{key}, of type {name}: {reason}")));
+                }
+                let Some(decoded) = step? else {
                     return Ok(None);
                 };
                 let key = std::mem::take(key);
@@ -472,32 +512,31 @@ impl Draft<'_> {
                     }),
                 })
             }
-            State::Module(skip) => {
-                if module::skip_item(input)? != Skipped::End {
+            State::Skip(skipper) => {
+                if !skipper.step(input)? {
                     return Ok(None);
                 }
-                let name = std::mem::take(skip);
-                *state = State::Record;
-                Ok(Some(Event::Module(name)))
-            }
-            State::ModuleAux(name, has_any) => {
-                *self.doing = "read-module-aux";
-                match module::skip_item(input)? {
-                    Skipped::Zero => {}
-                    Skipped::Item if !self.options.skip_modules => {
-                        return Err(Stop::Bad(format!(
-                            "The RDB file contains AUX module data I can't load: no matching module '{name}'"
-                        )));
-                    }
-                    Skipped::Item => *has_any = true,
-                    Skipped::End => {
-                        let event = has_any.then(|| Event::Module(std::mem::take(name)));
-                        *state = State::Record;
-                        return Ok(event);
-                    }
+                let mut event = None;
+                if skipper.is_required {
+                    // Look ahead for the key that the metadata belongs to.
+                    let at = input.at;
+                    let (kind, key) = (input.byte()?, input.string()?);
+                    input.at = at;
+                    let what = format!("{kind} with metadata of an unknown module");
+                    event = Some(self.unsupported(Some(key), what)?);
                 }
-                Ok(None)
+                *state = State::Record;
+                Ok(event)
             }
+            State::ModuleAux(decoder) => match decoder.translated.pop_front() {
+                Some(Ok(text)) => Ok(Some(Event::Definition(Kind::Search, text))),
+                Some(Err(what)) => self.unsupported(None, what).map(Some),
+                None if decoder.is_complete => {
+                    *state = State::Record;
+                    Ok(None)
+                }
+                None => decoder.step(input).map(|()| None),
+            },
             State::Footer => {
                 *self.doing = "check-sum";
                 if *self.version >= 5 {
@@ -521,13 +560,6 @@ impl Draft<'_> {
     fn record(&mut self, state: &mut State, input: &mut Input<'_>) -> Result<Option<Event>, Stop> {
         *self.doing = "read-type";
         let record = input.byte()?;
-        if *self.version < NEWEST_VERSION && FOREIGN_TYPES.contains(&record) {
-            *self.fault = Fault::UnknownType(record, *self.version);
-            return Err(Stop::Bad(format!(
-                "Can't handle foreign type or opcode {record} in RDB with version {}",
-                self.version
-            )));
-        }
         let event = match record {
             op::AUX => {
                 *self.doing = "read-aux";
@@ -553,7 +585,11 @@ impl Draft<'_> {
                 keys: input.length()?,
                 expires: input.length()?,
             },
-            op::SLOT_IMPORT => slot_import(input)?,
+            op::SLOT_IMPORT if *self.version >= NEWEST_VERSION => slot_import(input)?,
+            op::KEY_METADATA if REDIS_VERSIONS.contains(self.version) => {
+                *state = State::Skip(Skipper::key_metadata(input)?);
+                return Ok(None);
+            }
             op::FUNCTION2 => {
                 *self.doing = "read-functions";
                 Event::Definition(Kind::Library, input.string()?)
@@ -563,11 +599,11 @@ impl Draft<'_> {
             }
             op::MODULE_AUX => {
                 *self.doing = "read-module-aux";
-                let name = module::type_name(input.length()?);
+                let id = input.length()?;
                 if !module::skip_integer(input)? {
                     return Err("bad when_opcode".into());
                 }
-                *state = State::ModuleAux(name, false);
+                *state = State::ModuleAux(Box::new(AuxDecoder::new(id)));
                 return Ok(None);
             }
             op::IDLE => {
@@ -592,57 +628,85 @@ impl Draft<'_> {
                 *state = State::Footer;
                 return Ok(None);
             }
-            kind::MODULE_2 => {
-                *self.doing = "read-key";
-                let key = input.string()?;
-                *self.doing = "read-object-value";
-                let id = input.length()?;
-                if let Some(decoder) = ModuleDecoder::new(id) {
-                    *state = State::Value {
-                        key,
-                        kind: record,
-                        decoder: Box::new(Decoder::Module(decoder)),
-                    };
-                    return Ok(None);
-                }
-                let name = module::type_name(id);
-                if !self.options.skip_modules {
-                    return Err(Stop::Bad(format!(
-                        "The RDB file contains module data I can't load: no matching module type '{name}'"
-                    )));
-                }
-                *self.attributes = Attributes::default();
-                *state = State::Module(name);
-                return Ok(None);
-            }
-            kind => {
-                if !is_value(kind) {
-                    *self.fault = Fault::UnknownType(kind, *self.version);
-                    return Err(
-                        "Unknown type or opcode when loading DB. Unrecoverable error, aborting now."
-                            .into(),
-                    );
-                }
-                if let Some(reason) = refuse(kind) {
-                    return Err(Stop::Bad(format!("{reason} (type {kind})")));
-                }
-                *self.doing = "read-key";
-                let key = input.string()?;
-                *state = State::Value {
-                    key,
-                    kind,
-                    decoder: Box::new(Decoder::Start(kind)),
-                };
-                return Ok(None);
-            }
+            kind => return self.begin_key(kind, state, input),
         };
         Ok(Some(event))
     }
-}
 
-/// Returns `true` if `kind` is a defined value type, supported or not.
-fn is_value(kind: u8) -> bool {
-    matches!(kind, 0..=7 | 9..=22)
+    /// Reads a key's name, and prepares to decode or skip its value.
+    fn begin_key(
+        &mut self,
+        kind: u8,
+        state: &mut State,
+        input: &mut Input<'_>,
+    ) -> Result<Option<Event>, Stop> {
+        if !is_decodable(kind, *self.version) {
+            return self.undecodable(kind, state, input).map(Some);
+        }
+        if let Some(reason) = refuse(kind) {
+            return Err(Stop::Bad(format!("{reason} (type {kind})")));
+        }
+        *self.doing = "read-key";
+        let key = input.string()?;
+        let mut decoder = Decoder::Start(kind);
+        if kind == kind::MODULE_2 {
+            *self.doing = "read-object-value";
+            let id = input.length()?;
+            let Some(module) = ModuleDecoder::new(id) else {
+                *self.attributes = Attributes::default();
+                *state = State::Skip(Skipper::module_items());
+                return self.unsupported(Some(key), module::type_name(id)).map(Some);
+            };
+            decoder = Decoder::Module(module);
+        }
+        let decoder = Box::new(decoder);
+        *state = State::Value { key, kind, decoder };
+        Ok(None)
+    }
+
+    /// Handles a record that has no decoder. Only arrays and path hashes can be skipped.
+    fn undecodable(
+        &mut self,
+        kind: u8,
+        state: &mut State,
+        input: &mut Input<'_>,
+    ) -> Result<Event, Stop> {
+        let (db, version) = (*self.db, *self.version);
+        let reason = match unsupported_type(kind, version) {
+            Some(what) => {
+                let key = Some(input.string()?);
+                *state = State::Skip(match (kind, REDIS_VERSIONS.contains(&version)) {
+                    (kind::ARRAY, true) => Skipper::array(input)?,
+                    (kind::PATH_HASH, false) => Skipper::path_hash(input)?,
+                    _ => {
+                        *self.fault = Fault::Unsupported;
+                        return Err(Stop::Bad(Unsupported { db, key, what }.to_string()));
+                    }
+                });
+                *self.attributes = Attributes::default();
+                return self.unsupported(key, what);
+            }
+            None if version < NEWEST_VERSION && DIVERGED_TYPES.contains(&kind) => {
+                format!("Can't handle foreign type or opcode {kind} in RDB with version {version}")
+            }
+            None => {
+                "Unknown type or opcode when loading DB. Unrecoverable error, aborting now.".into()
+            }
+        };
+        *self.fault = Fault::UnknownType(kind, version);
+        Err(Stop::Bad(reason))
+    }
+
+    /// Reports unsupported data as an event if it may be skipped, and as an error otherwise.
+    fn unsupported(&mut self, key: Option<Vec<u8>>, what: String) -> Result<Event, Stop> {
+        let db = *self.db;
+        let data = Unsupported { db, key, what };
+        if self.options.skip_modules {
+            return Ok(Event::Unsupported(data));
+        }
+        *self.fault = Fault::Unsupported;
+        Err(Stop::Bad(data.to_string()))
+    }
 }
 
 fn slot_import(input: &mut Input<'_>) -> Result<Event, Stop> {

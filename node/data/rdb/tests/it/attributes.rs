@@ -295,8 +295,8 @@ fn empty_module_aux_data_is_ignored() {
         reader.feed(&file);
         let mut missed = Vec::new();
         while let Some(event) = reader.poll()? {
-            if let Event::Module(name) = event {
-                missed.push(name);
+            if let Event::Unsupported(data) = event {
+                missed.push(data.what);
             }
         }
         Ok::<_, RdbError>(missed)
@@ -304,7 +304,10 @@ fn empty_module_aux_data_is_ignored() {
     for skip_modules in [false, true] {
         assert!(read(0, skip_modules).expect("a good file").is_empty());
     }
-    assert_eq!(read(1, true).expect("it is passed over"), ["scdtype00"]);
+    assert_eq!(
+        read(1, true).expect("it is passed over"),
+        ["AUX module data of version 1: no matching module 'scdtype00'"]
+    );
     let refused = read(1, false).expect_err("it has one").to_string();
     assert!(
         refused.contains("no matching module 'scdtype00'"),

@@ -6,7 +6,7 @@
 mod stats;
 
 use holdfast_engine::catalog::Kind;
-use holdfast_rdb::{Event, Fault, RdbError, RdbReader, ReadOptions};
+use holdfast_rdb::{Event, Fault, RdbError, RdbReader, ReadOptions, is_known_version};
 use stats::Stats;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -24,7 +24,7 @@ const FOREIGN: std::ops::RangeInclusive<u32> = 12..=79;
 const NAMES: [&str; 2] = ["valkey-check-rdb", "redis-check-rdb"];
 
 /// Display names of the RDB value types, indexed by type code.
-const KINDS: [&str; 23] = [
+const KINDS: [&str; 28] = [
     "string",
     "list-linked",
     "set-hashtable",
@@ -48,6 +48,11 @@ const KINDS: [&str; 23] = [
     "set-listpack",
     "stream-v3",
     "hash-volatile-items",
+    "",
+    "hash-hashtable-md",
+    "hash-listpack-md",
+    "stream-v4",
+    "stream-v5",
 ];
 
 /// Output format of the statistics.
@@ -161,6 +166,7 @@ struct Seen {
     expired: u64,
     functions: u64,
     scripts: u64,
+    unsupported: u64,
     db: u32,
     databases: u32,
     stats: Stats,
@@ -194,10 +200,19 @@ fn check(options: &Options, out: &mut dyn Write) -> io::Result<bool> {
     )?;
     if result.is_ok() {
         let version = reader.version();
-        if FOREIGN.contains(&version) || version > NEWEST {
+        if seen.unsupported > 0 {
             writeln!(
                 out,
-                "[offset {at}] \\o/ RDB looks OK, but loading requires config 'rdb-version-check relaxed'"
+                "[offset {at}] RDB is intact, but its unsupported data prevents loading"
+            )?;
+        } else if FOREIGN.contains(&version) || version > NEWEST {
+            let scope = match is_known_version(version) {
+                true => " in Valkey. Holdfast needs no setting.",
+                false => "",
+            };
+            writeln!(
+                out,
+                "[offset {at}] \\o/ RDB looks OK, but loading requires config 'rdb-version-check relaxed'{scope}"
             )?;
         } else {
             writeln!(out, "[offset {at}] \\o/ RDB looks OK! \\o/")?;
@@ -258,7 +273,10 @@ fn read(
                     writeln!(out, "[offset {at}] Selecting DB ID {db}")?;
                 }
                 Event::Definition(Kind::Library, _) => seen.functions += 1,
-                Event::Module(name) => writeln!(out, "[offset {at}] MODULE DATA of: {name}")?,
+                Event::Unsupported(data) => {
+                    seen.unsupported += 1;
+                    writeln!(out, "[offset {at}] {data}")?;
+                }
                 Event::Key {
                     key,
                     expire_at_ms,
@@ -307,7 +325,7 @@ fn describe(error: &RdbError, reader: &RdbReader, out: &mut dyn Write) -> io::Re
         Fault::UnknownType(kind, _) => (1, format!("Invalid object type: {kind}")),
         Fault::Checksum => (8, "RDB CRC error".to_string()),
         Fault::Short => (0, "Unexpected EOF reading RDB file".to_string()),
-        Fault::Malformed => (0, error.reason.clone()),
+        Fault::Malformed | Fault::Unsupported => (0, error.reason.clone()),
     };
     writeln!(out, "--- RDB ERROR DETECTED ---")?;
     writeln!(out, "[offset {}] {text}", error.offset + skip)?;

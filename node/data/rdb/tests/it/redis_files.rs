@@ -1,0 +1,191 @@
+//! Tests of the formats of Redis 7.4 and later, and of values that Holdfast cannot store.
+
+use holdfast_engine::Value;
+use holdfast_engine::types::hash_value::NO_EXPIRY;
+use holdfast_rdb::{DumpCodec, Event, Fault, RdbError, RdbReader, RdbVersion, ReadOptions, crc64};
+
+/// Saved by Redis 8.8.0 after these commands:
+///
+/// ```text
+/// HSET small a 1 b 2
+/// HSET large a 1 b <70 times x> c 3
+/// HPEXPIREAT small|large 4102444800000 FIELDS 1 a
+/// HPEXPIREAT large 4102444800005 FIELDS 1 c
+/// ARSET array 5 text 7 1.5 <70 times x>
+/// ARINSERT ring a b
+/// VADD vectors VALUES 2 1 0 a
+/// PEXPIREAT array|ring|vectors 4102444800000
+/// ```
+const FILE: &[u8] = include_bytes!("../data/redis-8.8.0.rdb");
+const FAR: u64 = 4_102_444_800_000;
+
+type Content = (Vec<(Vec<u8>, Option<u64>, Value)>, Vec<String>);
+
+/// Returns the keys and the descriptions of unsupported data, both sorted.
+fn read(file: &[u8], chunk: usize, skip_modules: bool) -> Result<Content, RdbError> {
+    let relaxed = file.starts_with(b"VALKEY081");
+    let mut reader = RdbReader::with_options(ReadOptions {
+        skip_modules,
+        relaxed,
+        ..ReadOptions::default()
+    });
+    let (mut keys, mut unsupported) = Content::default();
+    for bytes in file.chunks(chunk) {
+        reader.feed(bytes);
+        while let Some(event) = reader.poll()? {
+            match event {
+                Event::Key {
+                    key,
+                    expire_at_ms,
+                    value,
+                    ..
+                } => keys.push((key, expire_at_ms, value)),
+                Event::Unsupported(data) => unsupported.push(data.to_string()),
+                _ => {}
+            }
+        }
+    }
+    keys.sort_by(|a, b| a.0.cmp(&b.0));
+    unsupported.sort();
+    reader.end_of_input().map(|()| (keys, unsupported))
+}
+
+fn file(parts: &[&[u8]]) -> Vec<u8> {
+    [&parts.concat()[..], b"\xff", &[0; 8]].concat()
+}
+
+fn payload(body: &[u8], version: u8) -> Vec<u8> {
+    let mut bytes = [body, &[version, 0]].concat();
+    bytes.extend(crc64(&bytes).to_le_bytes());
+    bytes
+}
+
+fn expiries(value: &Value) -> [Option<u64>; 3] {
+    let Value::Hash(hash) = value else {
+        panic!("{value:?}")
+    };
+    [b"a", b"b", b"c"].map(|field| hash.expiry(field, 1))
+}
+
+#[test]
+fn expiring_fields_are_read_and_written() {
+    let codec = DumpCodec {
+        version: RdbVersion::V12,
+        ..DumpCodec::default()
+    };
+    for chunk in [1, 7, FILE.len()] {
+        let (keys, _) = read(FILE, chunk, true).unwrap();
+        assert_eq!(keys.len(), 2);
+        for ((_, key_expiry, value), last) in keys.iter().zip([Some(FAR + 5), None]) {
+            assert_eq!(*key_expiry, None, "the expiry of a skipped key");
+            assert_eq!(expiries(value), [Some(FAR), Some(NO_EXPIRY), last]);
+            let dump = codec.encode(value.as_ref());
+            assert_eq!((dump[0], dump[dump.len() - 10]), (24, 12));
+            assert_eq!(expiries(&codec.decode(&dump).unwrap()), expiries(value));
+        }
+    }
+}
+
+#[test]
+fn a_long_field_keeps_the_expiry_that_precedes_it() {
+    let head = b"REDIS0012\x18\x01h\x09\0\0\0\0\0\0\0\x02\x03\x01a\x80\0\x02\0\0";
+    let file = file(&[head, &vec![b'x'; 2 << 16], b"\0\x01b\x01v"]);
+    let (keys, _) = read(&file, 1000, false).unwrap();
+    assert_eq!(expiries(&keys[0].2), [Some(11), Some(NO_EXPIRY), None]);
+}
+
+#[test]
+fn the_version_decides_what_a_type_means() {
+    let valkeys = b"\x16\x01\x01a\x01v\x09\0\0\0\0\0\0\0";
+    let rediss = b"\x18\0\0\0\0\0\0\0\0\x01\x09\x01a\x01v";
+    let loads = |body: &[u8]| {
+        [12, 14, 80].map(|version| DumpCodec::default().decode(&payload(body, version)).is_ok())
+    };
+    assert_eq!(loads(valkeys), [false, false, true]);
+    assert_eq!(loads(rediss), [true, true, false]);
+}
+
+const PATH_HASH: &[u8] = b"VALKEY081\xfe\x03\x17\x01p\x02\x01a\x01\x01f\xc0\x01\x01b\0\0\x01k\x01v";
+
+#[test]
+fn unsupported_keys_are_all_listed_or_refused() {
+    let line =
+        |key, db, name| format!("key '{key}' of database {db} has the unsupported type {name}");
+    let of_redis = vec![
+        line("array", 0, "array"),
+        line("ring", 0, "array"),
+        line("vectors", 0, "vectorset"),
+    ];
+    for (file, lines) in [
+        (FILE, of_redis),
+        (&file(&[PATH_HASH]), vec![line("p", 3, "path hash")]),
+    ] {
+        assert_eq!(read(file, 1, true).unwrap().1, lines);
+        let error = read(file, 1, false).unwrap_err();
+        assert_eq!(error.fault, Fault::Unsupported);
+        assert!(lines.contains(&error.reason), "{error}");
+    }
+}
+
+fn metadata(flags: u8) -> Vec<u8> {
+    [&[243, 1, flags][..], b"\x10\x20\x30\x02\x07\x05\x02ab\0"].concat()
+}
+
+#[test]
+fn key_metadata_is_ignored_only_if_it_allows_that() {
+    let with = |flags| {
+        file(&[
+            b"REDIS0013\xfc\x09\0\0\0\0\0\0\0",
+            &metadata(flags),
+            b"\0\x01k\x01v",
+        ])
+    };
+    assert_eq!(read(&with(1), 1, false).unwrap().0[0].1, Some(9));
+    assert!(
+        read(&with(0), 1, false)
+            .unwrap_err()
+            .reason
+            .starts_with("key 'k'")
+    );
+    for flags in [0, 1] {
+        let dump = payload(&[&metadata(flags)[..], b"\0\x01v"].concat(), 13);
+        assert_eq!(DumpCodec::default().decode(&dump).is_ok(), flags == 1);
+    }
+}
+
+#[test]
+fn skipped_strings_are_not_buffered() {
+    let (array, module, aux) = (
+        b"\x1c\x01k\x01\0\0\0",
+        b"\x07\x01k\x01\x05",
+        b"\xf7\x01\x02\x01\x05",
+    );
+    for head in [&array[..], module, aux] {
+        let mut reader = RdbReader::with_options(ReadOptions {
+            skip_modules: true,
+            ..ReadOptions::default()
+        });
+        let bytes = [b"REDIS0014", head, b"\x80\x40\0\0\0the start of a gigabyte"].concat();
+        reader.feed(&bytes);
+        while reader.poll().unwrap().is_some() {}
+        assert_eq!(reader.offset(), bytes.len() as u64);
+    }
+}
+
+#[test]
+fn damage_has_the_same_outcome_for_any_chunk_size() {
+    for good in [
+        FILE,
+        &file(&[PATH_HASH]),
+        &file(&[b"REDIS0013", &metadata(0), b"\0\x01k\x01v"]),
+    ] {
+        for at in 0..good.len() - 8 {
+            for byte in [0, 1, 0x3f, 0x80, 0x81, 0xc3, 0xf3, 0xff, good[at] ^ 1] {
+                let mut bytes = [&good[..good.len() - 8], &[0; 8]].concat();
+                bytes[at] = byte;
+                let outcome = |chunk| read(&bytes, chunk, true).ok().map(|it| (it.0.len(), it.1));
+                assert_eq!(outcome(3), outcome(bytes.len()), "{byte} at {at}");
+            }
+        }
+    }
+}
