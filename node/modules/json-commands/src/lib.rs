@@ -16,8 +16,8 @@ use holdfast_engine::{
 };
 use holdfast_json::rdb::{self, FileItem, FileItems};
 use holdfast_json::{
-    Budget, Change, Command, Context, Dialect, Document, Effect, Fault, Node, Outcome, Reply,
-    ToSet, Value, apply, check_args, get_for_many, is_effect, run,
+    Budget, Change, Command, Context, Dialect, Document, Effect, Fault, Node, Outcome, Precision,
+    Reply, ToSet, Value, apply, check_args, get_for_many, is_effect, run,
 };
 use holdfast_resp::{Proto, write};
 
@@ -323,6 +323,25 @@ fn change_by<'a>(
     call.notify(class, event, key);
     call.modified(key, 1);
     Ok(outcome.reply)
+}
+
+/// `JSON.SET`. With `FPHA`, the value is rounded first, so replicas receive the rounded value.
+fn set(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let argv = call.argv;
+    let rounded;
+    let mut args = Cow::Borrowed(&argv[2..]);
+    if let Some(at) = (4..argv.len()).find(|at| call.arg_is(*at, "FPHA")) {
+        let precision = Precision::parse(call.arg(at + 1));
+        let precision = precision.ok_or(CmdError::Static("ERR invalid FPHA type"))?;
+        let text = precision.round_arrays(&context(engine, call), argv[3]);
+        rounded = text.map_err(|fault| failed(call, &fault))?;
+        args = [&[argv[2], &rounded[..]], &argv[4..at], &argv[at + 2..]]
+            .concat()
+            .into();
+    }
+    let reply = change(engine, call, (Command::Set, "json.set"), argv[1], &args)?;
+    answer(call, &reply);
+    DONE
 }
 
 fn mget(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {

@@ -7,7 +7,7 @@ use holdfast_engine::{
 };
 use holdfast_json::Command;
 
-use crate::{Json, answer, change, debug, figures, help, measure, mget, mset, read};
+use crate::{Json, answer, change, debug, figures, help, measure, mget, mset, read, set};
 
 const READ: Flags = Flags::READONLY.and(Flags::FAST);
 const WRITE: Flags = Flags::WRITE.and(Flags::FAST);
@@ -98,7 +98,6 @@ writes! {
     numincrby NumIncrBy "json.numincrby"
     nummultby NumMultBy "json.nummultby"
     numpowby NumPowBy "json.numpowby"
-    set Set "json.set"
     strappend StrAppend "json.strappend"
     toggle Toggle "json.toggle"
 }
@@ -280,7 +279,7 @@ const COMMANDS: &[Row] = &[
     row(
         ("json.set", -4),
         (SLOW_GROW, UPDATED),
-        "key:key path value [(NX | XX)<condition>]",
+        "key:key path value [(NX | XX)<condition>] [FPHA=(BF16 | FP16 | FP32 | FP64)<float-type>]",
         "Sets values.",
         set,
     ),

@@ -45,6 +45,8 @@ kinds! {
     VarP "var.p" "VAR.P" 11;
     VarS "var.s" "VAR.S" 12;
     Twa "twa" "TWA" 13;
+    CountNan "countnan" "COUNTNAN" 14;
+    CountAll "countall" "COUNTALL" 15;
 }
 
 impl Kind {
@@ -57,11 +59,29 @@ impl Kind {
         Self::ALL.iter().copied().find(|it| it.number() == number)
     }
 
+    /// Returns whether the function considers a sample with this value. A bucket without such
+    /// samples is empty. Callers must not add other samples to a [`Fold`].
+    #[inline]
+    pub fn accepts(self, value: f64) -> bool {
+        self == Kind::CountAll || value.is_nan() == (self == Kind::CountNan)
+    }
+
+    /// Removes the samples that the function does not accept.
+    pub fn filter(self, samples: &mut Vec<Sample>) {
+        // This scan has no branches, so it is much faster than `retain`.
+        let has_nan = samples
+            .iter()
+            .fold(false, |any, it| any | it.value.is_nan());
+        if has_nan || self == Kind::CountNan {
+            samples.retain(|it| self.accepts(it.value));
+        }
+    }
+
     /// Returns the value of an empty bucket, for the `EMPTY` option. `last` is the previous
     /// bucket's value.
     pub fn of_nothing(self, last: f64) -> f64 {
         match self {
-            Kind::Sum | Kind::Count => 0.0,
+            Kind::Sum | Kind::Count | Kind::CountNan | Kind::CountAll => 0.0,
             Kind::Last => last,
             _ => f64::NAN,
         }
@@ -82,7 +102,7 @@ enum State {
         min: f64,
         max: f64,
     },
-    /// State of `sum`, `count` and `last`.
+    /// State of `sum`, `last` and the counts.
     One(f64),
     First(Option<f64>),
     Avg {
@@ -106,7 +126,9 @@ impl Fold {
                 min: f64::MAX,
                 max: f64::MIN,
             },
-            Kind::Sum | Kind::Count | Kind::Last => State::One(0.0),
+            Kind::Sum | Kind::Count | Kind::CountNan | Kind::CountAll | Kind::Last => {
+                State::One(0.0)
+            }
             Kind::First => State::First(None),
             Kind::Avg => State::Avg {
                 value: 0.0,
@@ -154,7 +176,7 @@ impl Fold {
                 }
             }
             State::One(value) => match self.kind {
-                Kind::Count => *value += samples.len() as f64,
+                Kind::Count | Kind::CountNan | Kind::CountAll => *value += samples.len() as f64,
                 Kind::Sum => *value = values.fold(*value, |a, b| a + b),
                 _ => *value = samples.last().map_or(*value, |last| last.value),
             },

@@ -20,6 +20,9 @@ const TOO_OLD: CmdError = CmdError::Static("ERR TSDB: Timestamp is older than re
 const BLOCKED: CmdError = CmdError::Static(
     "ERR TSDB: Error at upsert, update is not supported when DUPLICATE_POLICY is set to BLOCK mode",
 );
+const MIXES_NAN: CmdError = CmdError::Static(
+    "ERR TSDB: Error at upsert, the MIN, MAX and SUM policies cannot combine NaN with a number",
+);
 
 /// Returns the configured default settings for a new series.
 fn defaults(engine: &Engine) -> Settings {
@@ -294,7 +297,10 @@ fn put(
         true => None,
         false => series.at(sample.time),
     };
+    let combines =
+        !is_applied && matches!(policy, Duplicates::Min | Duplicates::Max | Duplicates::Sum);
     let value = match old {
+        Some(old) if combines && old.is_nan() != sample.value.is_nan() => return Err(MIXES_NAN),
         Some(old) => policy.choose(old, sample.value).ok_or(BLOCKED)?,
         None => sample.value,
     };
@@ -536,7 +542,7 @@ pub fn del(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
              retention period is not possible",
         ));
     }
-    let last = series.last().map_or(0, |last| last.time);
+    let last = series.last().unwrap_or_default();
     let series = engine.write::<Series>(call, key)?.ok_or(NO_KEY)?;
     let count = series.remove(from, to);
     if count > 0 {

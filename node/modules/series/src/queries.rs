@@ -254,13 +254,13 @@ fn reduce(
             reduced.pop_front();
         }
         let mut fold = Fold::new(reducer);
-        let mut is_empty = true;
+        let mut is_empty = reducer != Kind::CountNan;
         while let Some(mut first) = heads.peek_mut()
             && first.0.0 == time
         {
             let (_, at, value) = first.0;
             let value = f64::from_bits(value);
-            if !value.is_nan() {
+            if reducer.accepts(value) {
                 fold.add(Sample { time, value });
                 is_empty = false;
             }
@@ -358,7 +358,10 @@ pub fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let series = seen(engine, call, key)?;
     let settings = &series.settings;
     let too_old = series.len_too_old();
-    let first = series.at_or_after(0).map_or(0, |first| first.time);
+    let first = series
+        .iter(0, u64::MAX)
+        .next()
+        .map_or(0, |first| first.time);
     let last = series.last().map_or(0, |last| last.time);
     let rules = rules::alive(engine, call, series);
 

@@ -56,6 +56,9 @@ impl Query {
         if let Some(times) = &self.times {
             samples.retain(|it| times.binary_search(&it.time).is_ok());
         }
+        if let Some(aggregation) = &self.aggregation {
+            aggregation.kind.filter(samples);
+        }
         if let Some((min, max)) = self.values {
             samples.retain(|it| it.value >= min && it.value <= max);
         }

@@ -1,5 +1,5 @@
 //! Serialization of series for RDB files and `DUMP`, in RedisTimeSeries' format. Writes what
-//! version 1.12 writes, and reads everything that it reads.
+//! version 1.12 writes, and reads all encodings up to 9, which Redis 8.6 introduced.
 
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
 use holdfast_engine::{Call, Engine};
@@ -32,7 +32,7 @@ impl BoxedType for Series {
     }
 
     fn load(version: u16, items: &mut dyn LoadItems) -> Result<Self, String> {
-        if version > Self::VERSION {
+        if version > 9 {
             return Err(format!("a time series of version {version}"));
         }
         load(version, items)
@@ -246,7 +246,8 @@ fn load_rule(version: u16, items: &mut dyn LoadItems) -> Result<Rule, String> {
     }
     let start = Some(items.integer()?).filter(|start| i64::try_from(*start).is_ok());
     let mut rule = Rule::new(&to, kind, Buckets { duration, align });
-    rule.start = start;
+    let has_samples = version < 9 || items.integer()? != 0;
+    rule.start = start.filter(|_| has_samples);
     rule.fold = Fold::load(kind, version, items)?;
     Ok(rule)
 }
@@ -376,6 +377,24 @@ mod tests {
         let times: Vec<_> = (0..100_000).collect();
         let series = plain(&times, 1_600_000).expect("a large chunk");
         assert_eq!((series.len(), series.chunks().len()), (100_000, 391));
+    }
+
+    #[test]
+    fn loads_version_9_rules() {
+        for (has_samples, start) in [(1, Some(20)), (0, None)] {
+            let items = vec![
+                name(),
+                int(10),
+                int(0),
+                int(14),
+                int(20),
+                int(has_samples),
+                Item::Double(has_samples as f64),
+            ];
+            let rule = load_rule(9, &mut Items(items.into_iter())).expect("a rule");
+            assert_eq!((rule.fold.kind(), rule.start), (Kind::CountNan, start));
+            assert_eq!(rule.fold.value(), Some(has_samples as f64));
+        }
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub struct Rule {
     /// The destination key.
     pub to: Box<[u8]>,
     pub buckets: Buckets,
-    /// The start of the open bucket, or `None` if no sample has arrived since the rule was created.
+    /// The start of the open bucket, or `None` if the rule has not accepted a sample for it.
     pub start: Option<u64>,
     pub fold: Fold,
 }
@@ -68,11 +68,13 @@ impl Rule {
     fn add(&mut self, sample: Sample) -> Option<Sample> {
         let begin = self.buckets.begin(sample.time);
         let end = shown(self.buckets.next(begin));
-        let mut complete = None;
+        let (mut complete, is_accepted) = (None, self.fold.kind().accepts(sample.value));
         match self.start {
             Some(start) if shown(begin) > start => {
                 let before = self.fold.twa().map(|twa| {
-                    twa.set_after(sample);
+                    if is_accepted {
+                        twa.set_after(sample);
+                    }
                     twa.last()
                 });
                 let value = self.fold.value();
@@ -82,17 +84,19 @@ impl Rule {
                     twa.set_bucket(shown(begin), end, false);
                     twa.set_before(before);
                 }
-                self.start = Some(shown(begin));
+                self.start = is_accepted.then_some(shown(begin));
             }
-            Some(_) => {}
-            None => {
+            None if is_accepted => {
                 if let Some(twa) = self.fold.twa() {
                     twa.set_bucket(shown(begin), end, false);
                 }
                 self.start = Some(shown(begin));
             }
+            _ => {}
         }
-        self.fold.add(sample);
+        if is_accepted {
+            self.fold.add(sample);
+        }
         complete
     }
 
@@ -109,8 +113,9 @@ impl Rule {
         }
         let mut is_empty = true;
         series.read(from, end.saturating_sub(1), false, &mut |samples| {
+            fold.kind().filter(samples);
             fold.add_all(samples);
-            is_empty = false;
+            is_empty &= samples.is_empty();
             true
         });
         if is_empty {
@@ -149,10 +154,20 @@ impl Series {
         let last = self.last().map_or(0, |last| last.time);
         for (at, rule) in rules.iter_mut().enumerate() {
             let (begin, current) = (rule.buckets.begin(time), rule.buckets.begin(last));
+            // A number that replaces the only NaN of a bucket leaves nothing to count.
+            let may_empty = rule.fold.kind() == Kind::CountNan;
             if begin < current {
-                changes.extend(rule.value_again(self, begin).map(|change| (at, change)));
+                let (from, to) = (shown(begin), shown(begin));
+                let removal = may_empty.then_some(Change::Remove { from, to });
+                changes.extend(
+                    rule.value_again(self, begin)
+                        .or(removal)
+                        .map(|change| (at, change)),
+                );
             } else if let Some(fold) = rule.fold_again(self, current) {
                 (rule.fold, rule.start) = (fold, Some(shown(current)));
+            } else if may_empty {
+                (rule.fold, rule.start) = (Fold::new(Kind::CountNan), None);
             }
         }
         self.rules = rules;
@@ -160,14 +175,14 @@ impl Series {
     }
 
     /// Recomputes the affected buckets after the samples in `from..=to` were removed. `last` is the
-    /// series' last timestamp before the removal.
-    pub fn compact_without(&mut self, from: u64, to: u64, last: u64) -> Changes {
+    /// series' last sample before the removal.
+    pub fn compact_without(&mut self, from: u64, to: u64, last: Sample) -> Changes {
         let mut changes = Changes::new();
         let mut rules = std::mem::take(&mut self.rules);
         for (at, rule) in rules.iter_mut().enumerate() {
             let buckets = rule.buckets;
-            let (first, end) = (buckets.begin(from), buckets.begin(to.min(last)));
-            let current = buckets.begin(last);
+            let (first, end) = (buckets.begin(from), buckets.begin(to.min(last.time)));
+            let current = buckets.begin(last.time);
             if first < current {
                 // The buckets strictly between the first and the last affected one are now empty.
                 let (mut low, mut high) = (first, end);
@@ -188,17 +203,18 @@ impl Series {
                     changes.push((at, Change::Remove { from, to }));
                 }
             }
-            if end < current || rule.start.is_none() {
+            let is_unused = rule.start.is_none() && rule.fold.kind().accepts(last.value);
+            if end < current || is_unused {
                 continue;
             }
             if let Some(fold) = rule.fold_again(self, current) {
-                rule.fold = fold;
+                (rule.fold, rule.start) = (fold, Some(shown(current)));
                 continue;
             }
             // The open bucket is now empty, so reopen the bucket of the last remaining sample.
             let last = self.last().map(|last| buckets.begin(last.time));
-            rule.start = last.map(shown);
             let fold = last.and_then(|begin| rule.fold_again(self, begin));
+            rule.start = last.filter(|_| fold.is_some()).map(shown);
             rule.fold = fold.unwrap_or_else(|| Fold::new(rule.fold.kind()));
             if let Some(time) = rule.start {
                 let (from, to) = (time, time);

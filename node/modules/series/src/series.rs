@@ -183,7 +183,7 @@ impl Series {
     pub fn at(&self, time: u64) -> Option<f64> {
         match self.last()? {
             last if last.time == time => Some(last.value),
-            _ => self.first_read(time, time, false).map(|it| it.value),
+            _ => self.iter(time, time).next().map(|it| it.value),
         }
     }
 
@@ -258,23 +258,23 @@ impl Series {
         samples.take_while(move |it| it.time <= to)
     }
 
-    fn first_read(&self, from: u64, to: u64, is_reverse: bool) -> Option<Sample> {
+    fn first_number(&self, from: u64, to: u64, is_reverse: bool) -> Option<Sample> {
         let mut found = None;
         self.read(from, to, is_reverse, &mut |samples| {
-            found = samples.first().copied();
-            false
+            found = samples.iter().copied().find(|it| !it.value.is_nan());
+            found.is_none()
         });
         found
     }
 
-    /// Returns the last sample before `time`.
+    /// Returns the last sample before `time` that is not NaN.
     pub fn before(&self, time: u64) -> Option<Sample> {
-        self.first_read(0, time.checked_sub(1)?, true)
+        self.first_number(0, time.checked_sub(1)?, true)
     }
 
-    /// Returns the first sample at or after `time`.
+    /// Returns the first sample at or after `time` that is not NaN.
     pub fn at_or_after(&self, time: u64) -> Option<Sample> {
-        self.first_read(time, u64::MAX, false)
+        self.first_number(time, u64::MAX, false)
     }
 
     /// Returns the number of samples that are outside the retention period but have not been

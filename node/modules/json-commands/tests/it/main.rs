@@ -227,3 +227,20 @@ fn path_limits_grow_with_the_document() {
         TOO_MANY
     );
 }
+
+#[test]
+fn fpha_rounds_numeric_arrays() {
+    let mut node = node();
+    node.script(
+        r#"JSON.SET d . '{"a":[[0.1,3.14159265,2049,1e-9]],"b":[3.14159265,null]}' FPHA fp16 => OK
+        JSON.GET d => "{\"a\":[[0.1,3.14,2048.0,0.0]],\"b\":[3.14159265,null]}"
+        JSON.SET d . [3.14159265358] FPHA FP32 XX => OK
+        JSON.SET d . [1] NX FPHA FP64 => nil
+        JSON.SET d . [65520] FPHA FP16 => (error) ERR value out of range for F16
+        JSON.SET d . [1] FPHA => (error) ERR invalid FPHA type
+        JSON.GET d => "[3.1415927]"
+        JSON.SET d . [-257,0.3] FPHA BF16 => OK"#,
+    );
+    let effect = node.effects().pop().expect("an effect");
+    assert!(effect.ends_with("[-256.0,0.3]"), "{effect}");
+}

@@ -71,6 +71,14 @@ impl Context {
 
     /// Parses a client-supplied value, and returns it with its nesting depth.
     fn parse<'a>(&self, text: &'a [u8]) -> Result<(Given<'a>, usize), Fault> {
+        let (value, depth) = self.parse_document(text)?;
+        Ok(match self.dialect {
+            Dialect::Valkey => (Given::with_text(value, text), depth),
+            Dialect::Redis => (value.into(), depth),
+        })
+    }
+
+    pub(crate) fn parse_document(&self, text: &[u8]) -> Result<(Document, usize), Fault> {
         let rules = Rules {
             source: match self.dialect {
                 Dialect::Redis => Source::Redis,
@@ -80,8 +88,7 @@ impl Context {
             depth: self.depth(),
         };
         match (parse(text, rules), self.dialect) {
-            (Ok((value, depth)), Dialect::Valkey) => Ok((Given::with_text(value, text), depth)),
-            (Ok((value, depth)), Dialect::Redis) => Ok((value.into(), depth)),
+            (Ok(parsed), _) => Ok(parsed),
             (Err(error), Dialect::Valkey) if error.kind == ParseErrorKind::Depth => {
                 Err(Fault::TooDeep)
             }

@@ -75,6 +75,10 @@ impl Name {
         Name::word(dictionary, b"")
     }
 
+    pub fn dictionaries() -> Name {
+        Name(vec![WORD])
+    }
+
     pub fn version() -> Name {
         Name(vec![VERSION])
     }

@@ -17,6 +17,7 @@
 //! | `view.rs` | an up-to-date index for a query |
 //! | `sliced` | queries that pause, so that other commands can run |
 //! | `commands`, `query`, `aggregate` | the commands |
+//! | `foreign` | exchange of definitions with RediSearch and valkey-search |
 //! | `shards` | distributed execution in a cluster with several shards |
 
 #![forbid(unsafe_code)]
@@ -26,6 +27,7 @@ mod backlog;
 mod commands;
 mod definitions;
 mod figures;
+mod foreign;
 mod lifetime;
 mod live;
 mod pace;
@@ -59,6 +61,7 @@ register_module!(Module {
         commands::add::COMMANDS,
         commands::debug::COMMANDS,
         commands::words::COMMANDS,
+        foreign::commands::COMMANDS,
         settings::COMMANDS,
         query::COMMANDS,
         aggregate::COMMANDS,

@@ -341,6 +341,7 @@ impl Derived for State {
 
     fn reusable_bytes(&self) -> usize {
         let all = self.indexes.0.values().flat_map(BTreeMap::values);
+        let all = all.chain(&self.retired);
         all.map(|it| it.live.reusable_memory()).sum()
     }
 

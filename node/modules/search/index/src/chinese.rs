@@ -3,8 +3,8 @@
 
 use std::ops::Range;
 
-use crate::Language;
 use crate::words::split;
+use crate::{Language, Schema};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Class {
@@ -66,8 +66,9 @@ impl Language {
 
     /// Tokenizes `text` and returns the byte range of each word.
     #[inline]
-    pub(crate) fn split(self, text: &[u8]) -> impl Iterator<Item = Range<usize>> {
-        let (is_chinese, mut words, mut rest) = (self.is_chinese(), split(text), 0..0);
+    pub(crate) fn split(self, text: &[u8], schema: &Schema) -> impl Iterator<Item = Range<usize>> {
+        let mut words = split(text, schema.punctuation.as_ref());
+        let (is_chinese, mut rest) = (self.is_chinese(), 0..0);
         std::iter::from_fn(move || {
             if !is_chinese {
                 return words.next();

@@ -96,7 +96,7 @@ impl Highlighter {
             return Vec::new();
         };
         let (mut matches, mut buffer, mut position) = (Vec::new(), Vec::new(), 0);
-        for bytes in self.language.split(text) {
+        for bytes in self.language.split(text, &self.schema) {
             let word = normalize(&text[bytes.clone()], self.schema.language, &mut buffer);
             if word.is_empty() || self.schema.is_stopword(word) {
                 continue;

@@ -8,7 +8,7 @@ use frostem::{Algorithm, Stemmer};
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Language(u8);
 
-const LANGUAGES: [(&str, Option<Algorithm>); 29] = [
+const LANGUAGES: [(&str, Option<Algorithm>); 31] = [
     ("english", Some(Algorithm::English)),
     ("arabic", Some(Algorithm::Arabic)),
     ("armenian", Some(Algorithm::Armenian)),
@@ -38,6 +38,9 @@ const LANGUAGES: [(&str, Option<Algorithm>); 29] = [
     ("tamil", Some(Algorithm::Tamil)),
     ("turkish", Some(Algorithm::Turkish)),
     ("yiddish", Some(Algorithm::Yiddish)),
+    ("tagalog", None),
+    // Malay and Indonesian share their affixes.
+    ("malay", Some(Algorithm::Indonesian)),
 ];
 
 /// Maximum length of a word to be stemmed, in bytes, because some stemmers take quadratic time. A

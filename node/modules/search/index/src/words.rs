@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
 
-use crate::Language;
+use crate::{Language, Punctuation};
 
 /// Maximum number of bytes of an argument to quote in an error message.
 const SHOWN_BYTES_MAX: usize = 256;
@@ -67,8 +67,16 @@ pub(crate) fn has_unicode_separator(text: &[u8]) -> bool {
 }
 
 /// Tokenizes `text` and returns the byte range of each word.
-pub(crate) fn split(text: &[u8]) -> impl Iterator<Item = Range<usize>> {
-    split_at(text, separator)
+pub(crate) fn split(
+    text: &[u8],
+    punctuation: Option<&Punctuation>,
+) -> impl Iterator<Item = Range<usize>> {
+    let mut usual = split_at(text, separator);
+    let mut custom = punctuation.map(|it| split_at(text, |rest| it.separator(rest)));
+    std::iter::from_fn(move || match &mut custom {
+        Some(custom) => custom.next(),
+        None => usual.next(),
+    })
 }
 
 /// Splits a query term at non-ASCII separators, and returns the byte range of each piece.

@@ -119,7 +119,7 @@ fn samples() {
         TS.ADD a x 1 => (error) ERR TSDB: invalid timestamp
         TS.ADD a -1 1 => (error) ERR TSDB: invalid timestamp, must be a nonnegative integer
         TS.ADD a 9223372036854775808 1 => (error) ERR TSDB: invalid timestamp
-        TS.ADD a 6 nan => (error) ERR TSDB: invalid value
+        TS.ADD a 6 inf => (error) ERR TSDB: invalid value
         TS.ADD a 6 1e400 => (error) ERR TSDB: invalid value
         TS.ADD a 6 1x => (error) ERR TSDB: invalid value
         TS.INCRBY a 1 TIMESTAMP 4 => (error) TSDB: timestamp must be equal to or higher than the maximum existing timestamp
@@ -444,5 +444,40 @@ fn replicated_samples_are_never_rejected() {
         TS.ADD a 100001 1x => 100001
         TS.ADD a 100002 nan => 100002
         TS.INCRBY a 1 TIMESTAMP 7 => 7",
+    );
+}
+
+#[test]
+fn only_countnan_and_countall_consider_nan() {
+    node().script(
+        "TS.ADD a 0 2 => 0
+        TS.MADD a 1 NaN a 2 4 a 11 -nan a 20 4 => [1 2 11 20]
+        TS.RANGE a 1 2 => [[1 NaN] [2 4]]
+        TS.RANGE a - + AGGREGATION avg 10 => [[0 3] [20 4]]
+        TS.RANGE a - + AGGREGATION count 10 EMPTY => [[0 2] [10 0] [20 1]]
+        TS.RANGE a 2 9 AGGREGATION twa 10 => [[0 4]]
+        TS.RANGE a - + AGGREGATION countnan 10 => [[0 1] [10 1]]
+        TS.REVRANGE a - + AGGREGATION countall 10 => [[20 1] [10 1] [0 3]]
+        TS.ADD a 1 5 ON_DUPLICATE SUM => (error) ERR TSDB: Error at upsert, the MIN, MAX and SUM policies cannot combine NaN with a number",
+    );
+}
+
+#[test]
+fn rules_skip_buckets_without_samples_that_count() {
+    node().script(
+        "TS.CREATE a => OK
+        TS.CREATE sum => OK
+        TS.CREATE nans => OK
+        TS.CREATERULE a sum AGGREGATION sum 10 => OK
+        TS.CREATERULE a nans AGGREGATION countnan 10 => OK
+        TS.MADD a 0 2 a 1 nan a 11 nan => [0 1 11]
+        TS.RANGE sum - + LATEST => [[0 2]]
+        TS.RANGE nans - + LATEST => [[0 1] [10 1]]
+        TS.DEL a 11 11 => 1
+        TS.MADD a 2 3 a 11 nan a 20 1 => [2 11 20]
+        TS.RANGE sum - + LATEST => [[0 5] [20 1]]
+        TS.ADD a 11 7 ON_DUPLICATE LAST => 11
+        TS.RANGE sum - + => [[0 5] [10 7]]
+        TS.RANGE nans - + LATEST => [[0 1]]",
     );
 }

@@ -41,6 +41,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("cluster", "Cluster"),
     ("json.", "JSON"),
     ("ft.", "Search"),
+    ("_ft.", "Search"),
     ("v", "Vector sets"),
     ("ts.", "Time series"),
     ("timeseries.", "Time series"),

@@ -187,7 +187,7 @@ fn alter_with(engine: &mut Engine, call: &mut Call<'_>, if_absent: bool) -> CmdR
 }
 
 /// Removes an index with its aliases and synonyms.
-fn remove(engine: &mut Engine, call: &mut Call<'_>, name: &[u8]) {
+pub(crate) fn remove(engine: &mut Engine, call: &mut Call<'_>, name: &[u8]) {
     let definitions = Definitions::of(engine, call.db);
     let (aliases, synonyms) = (Name::aliases(), Name::synonyms(name));
     let own = definitions.list(&aliases).filter(|it| it.1 == name);
@@ -376,13 +376,14 @@ fn apply_definition(
     Ok(())
 }
 
-const CREATE_ARGS: &str = "index [ON=(HASH | JSON)<data-type>] [PREFIX={numprefixes:int prefix...}<prefixes>] \
+pub(crate) const CREATE_ARGS: &str = "index [ON=(HASH | JSON)<data-type>] [PREFIX={numprefixes:int prefix...}<prefixes>] \
      [FILTER=expression] [LANGUAGE=default-language] [LANGUAGE_FIELD=language-field] [SCORE=default-score:double] \
      [SCORE_FIELD=score-field] [PAYLOAD_FIELD=payload-field] [MAXTEXTFIELDS] [NOOFFSETS] [NOHL] [NOFIELDS] [NOFREQS] \
      [STOPWORDS={numstopwords:int stopword...}<stopwords>] [SKIPINITIALSCAN] [TEMPORARY=seconds:int] [MAXMEMORY=bytes:int] \
+     [INDEXALL=(ENABLE | DISABLE)<index-all>] [PUNCTUATION=characters] [MINSTEMSIZE=length:int] \
      SCHEMA={field [AS=alias] (TEXT | TAG | NUMERIC | GEO | GEOSHAPE | VECTOR={(FLAT | HNSW)<algorithm> numoptions:int option...}<vector>)<field-type> \
      [SORTABLE] [NOINDEX]}<fields>...";
-const ALTER_ARGS: &str = "index (MAXMEMORY=bytes:int | {[SKIPINITIALSCAN] SCHEMA ADD field \
+pub(crate) const ALTER_ARGS: &str = "index (MAXMEMORY=bytes:int | {[SKIPINITIALSCAN] SCHEMA ADD field \
      (TEXT | TAG | NUMERIC | GEO | GEOSHAPE | VECTOR)<field-type> [option...]}<fields>)<change>";
 const PER_DOCUMENT: &str = "O(N) in the number of deleted documents";
 

@@ -106,6 +106,14 @@ fn definition<'a>(schema: &'a Schema) -> Part<'a> {
         ("score_field", given(&schema.score_field)),
         ("payload_field", given(&schema.payload_field)),
         ("max_memory", schema.max_memory.map(Count)),
+        (
+            "punctuation",
+            schema.punctuation.as_ref().map(|it| Text(it.as_bytes())),
+        ),
+        (
+            "min_stem_size",
+            schema.min_stem_size.map(|it| Count(it as u64)),
+        ),
     ];
     let all = all.into_iter();
     Map(all.filter_map(|(name, it)| Some((name, it?))).collect())

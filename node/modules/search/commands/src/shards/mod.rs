@@ -62,9 +62,9 @@ impl Class {
             "ft.info" => Class::Info,
             "ft.tagvals" => Class::Tags,
             "ft.get" | "ft.mget" => Class::Documents,
-            "ft._list" | "ft.syndump" | "ft.dictdump" | "ft.explain" | "ft.explaincli" => {
-                Class::Definitions
-            }
+            "ft._list" | "ft._export" | "ft.syndump" | "ft.dictdump" | "ft.explain"
+            | "ft.explaincli" => Class::Definitions,
+            name if crate::foreign::commands::is_replicated_only(name) => return None,
             _ if spec.flags.has(Flags::WRITE) => Class::Change,
             _ => return None,
         })

@@ -204,7 +204,8 @@ impl Content for Suggestions {
 }
 
 /// Uses RediSearch's RDB format: the entry count, then each entry's text, score and payload.
-/// Strings are NUL-terminated. Version 0 has no payloads.
+/// Strings are NUL-terminated. Version 0 has no payloads. Version 2 adds an integer to each entry,
+/// which does not affect suggestions.
 impl BoxedType for Suggestions {
     const NAME: &'static str = "trietype0";
     const VERSION: u16 = 1;
@@ -222,7 +223,7 @@ impl BoxedType for Suggestions {
     }
 
     fn load(version: u16, items: &mut dyn LoadItems) -> Result<Self, String> {
-        if version > Self::VERSION {
+        if version > 2 {
             return Err(format!("suggestions of version {version}"));
         }
         let string = |items: &mut dyn LoadItems| match items.string()?.split_last() {
@@ -236,6 +237,9 @@ impl BoxedType for Suggestions {
                 0 => Vec::new(),
                 _ => string(items)?,
             };
+            if version >= 2 {
+                items.integer()?;
+            }
             if score.is_nan() {
                 return Err("a suggestion whose score is not a number".into());
             }

@@ -1,5 +1,6 @@
 //! Integration tests of the search commands.
 
+mod foreign;
 mod graphs;
 mod life;
 mod matching;

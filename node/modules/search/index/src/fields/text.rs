@@ -19,7 +19,7 @@ const FIRST_TOKEN: u64 = 2;
 /// Position gap between consecutive strings of a JSON array, so that phrases do not span them.
 const GAP_LEN: u32 = 99;
 
-/// Minimum length of a word to be stemmed, in bytes.
+/// Default minimum length of a word to be stemmed, in bytes.
 const SHORTEST_STEMMED: usize = 4;
 
 /// A word or stem id, shifted left by one, with the low bit set for stems. A stem shares the
@@ -206,7 +206,7 @@ impl Text {
                         FIRST_TOKEN + Token::word(self.words.intern(b"")).0,
                     );
                 }
-                for range in language.split(text) {
+                for range in language.split(text, schema) {
                     let word = normalize(&text[range], schema.language, &mut buffer);
                     if word.is_empty() || schema.is_stopword(word) {
                         continue;
@@ -214,6 +214,7 @@ impl Text {
                     let id = self.words.intern(word);
                     varint::write(&mut tokens, FIRST_TOKEN + Token::word(id).0);
                     if is_stemmed
+                        && word.len() >= schema.min_stem_size.unwrap_or(SHORTEST_STEMMED)
                         && let Some(stem) =
                             self.stem(id, word, language, language == schema.language)
                     {
@@ -232,9 +233,6 @@ impl Text {
 
     /// Returns the token of a word's stem, or `None` if the stem equals the word.
     fn stem(&mut self, id: u32, word: &[u8], language: Language, is_usual: bool) -> Option<Token> {
-        if word.len() < SHORTEST_STEMMED {
-            return None;
-        }
         let hint = self.words.note(id);
         let stem = match *hint {
             StemHint::Prefix(len) if is_usual => word[..usize::from(len)].into(),

@@ -1,9 +1,9 @@
 //! Query lexer. Punctuation that has no meaning in the query language separates tokens like
 //! whitespace.
 
-use crate::Error;
 use crate::pattern::Shape;
 use crate::words::{is_escapable, is_space};
+use crate::{Error, Punctuation};
 
 /// Maximum number of tokens in a query.
 pub(super) const TOKENS_MAX: usize = 1 << 17;
@@ -49,7 +49,11 @@ pub(super) struct Token<'a> {
 type Lexed<'a> = (Kind, Option<&'a [u8]>, usize);
 
 /// Tokenizes a query. The last token is always [`Kind::End`].
-pub(super) fn tokens(query: &[u8], is_modern: bool) -> Result<Vec<Token<'_>>, Error> {
+pub(super) fn tokens<'a>(
+    query: &'a [u8],
+    is_modern: bool,
+    punctuation: Option<&Punctuation>,
+) -> Result<Vec<Token<'a>>, Error> {
     let mut tokens = Vec::with_capacity(16);
     let mut last = Token {
         kind: Kind::End,
@@ -59,6 +63,7 @@ pub(super) fn tokens(query: &[u8], is_modern: bool) -> Result<Vec<Token<'_>>, Er
     let mut lexer = Lexer {
         is_modern,
         unclosed: [false; 2],
+        punctuation,
     };
     let mut offset = 0;
     while offset < query.len() {
@@ -70,6 +75,12 @@ pub(super) fn tokens(query: &[u8], is_modern: bool) -> Result<Vec<Token<'_>>, Er
             return Err(Error(format!(
                 "The query has more than {TOKENS_MAX} tokens"
             )));
+        }
+        match kind {
+            Kind::Mark(b'{' | b'[') | Kind::Compare(_) => lexer.punctuation = None,
+            Kind::Mark(b'}' | b']') => lexer.punctuation = punctuation,
+            _ if matches!(last.kind, Kind::Compare(_)) => lexer.punctuation = punctuation,
+            _ => {}
         }
         last = Token {
             kind,
@@ -86,7 +97,9 @@ pub(super) fn tokens(query: &[u8], is_modern: bool) -> Result<Vec<Token<'_>>, Er
     Ok(tokens)
 }
 
-struct Lexer {
+struct Lexer<'p> {
+    /// The index's custom separators, except within tags, ranges, attributes and comparisons.
+    punctuation: Option<&'p Punctuation>,
     /// Whether the dialect is 2 or later.
     is_modern: bool,
     /// Whether an unterminated single or double quote has been seen, to avoid scanning for the
@@ -94,7 +107,7 @@ struct Lexer {
     unclosed: [bool; 2],
 }
 
-impl Lexer {
+impl Lexer<'_> {
     fn next<'a>(&mut self, rest: &'a [u8], last: Kind) -> Option<Lexed<'a>> {
         if self.is_modern
             && last == Kind::Field
@@ -139,13 +152,20 @@ impl Lexer {
         match rest {
             [b'"' | b'\'', ..] if self.is_modern => self.quoted(rest),
             [b'$', name @ ..] if self.is_modern => named(Kind::Param, name),
-            _ => match (number_len(rest), word_len(rest)) {
+            _ => match (number_len(rest), self.word_len(rest)) {
                 (0, 0) => None,
                 (number, word) if number >= word => {
                     Some((Kind::Number, Some(&rest[..number]), number))
                 }
                 (_, word) => Some((Kind::Word, Some(&rest[..word]), word)),
             },
+        }
+    }
+
+    fn word_len(&self, rest: &[u8]) -> usize {
+        match self.punctuation {
+            Some(punctuation) => punctuation.word_len(rest),
+            None => word_len(rest),
         }
     }
 

@@ -7,7 +7,7 @@ use super::lexer::{Kind, Token, tokens};
 use super::{Expr, Form, Syntax, VectorQuery};
 use crate::pattern::{LONGEST, Shape};
 use crate::schema::Mask;
-use crate::words::{has_unicode_separator, is_separator, number, pieces, shown, unescape};
+use crate::words::{has_unicode_separator, is_separator, number, pieces, shown, split, unescape};
 use crate::{Error, Schema};
 
 /// Maximum nesting depth.
@@ -97,7 +97,7 @@ pub(super) fn parse(
         is_modern,
         strengths: if is_modern { &DIALECT_2 } else { &DIALECT_1 },
         text,
-        tokens: tokens(text, is_modern)?,
+        tokens: tokens(text, is_modern, schema.punctuation.as_ref())?,
         at: 0,
         depth: 0,
         substituted: 0,
@@ -288,7 +288,10 @@ impl<'a> Parser<'a> {
             Kind::Word | Kind::Number | Kind::Param => return self.word(),
             Kind::Quoted => {
                 self.at += 1;
-                return self.phrase(phrase_words(text));
+                return match self.schema.punctuation.as_ref() {
+                    None => self.phrase(phrase_words(text)),
+                    custom => self.phrase(split(text, custom).map(|word| unescape(&text[word]))),
+                };
             }
             Kind::Mark(b'"') if !self.is_modern => return self.old_phrase(),
             Kind::Mark(b'%') => self.fuzzy()?,
@@ -298,12 +301,16 @@ impl<'a> Parser<'a> {
             }
         };
         if let Form::Pattern(shape, text) = &form
-            && has_unicode_separator(text)
+            && self.has_pieces(text)
             && let Some(split) = self.split_term(Some(*shape), text)?
         {
             return Ok(Some(split));
         }
         Ok(Some(form.into()))
+    }
+
+    fn has_pieces(&self, term: &[u8]) -> bool {
+        self.schema.punctuation.is_none() && has_unicode_separator(term)
     }
 
     pub(super) fn is_stopword(&self, word: &[u8]) -> bool {
@@ -313,7 +320,7 @@ impl<'a> Parser<'a> {
     fn word(&mut self) -> Result<Option<Expr>, Error> {
         let is_param = self.peek(0) == Kind::Param;
         let word = self.schema.language.lower(&self.value()?);
-        if has_unicode_separator(&word) && !self.is_stopword(&word) {
+        if self.has_pieces(&word) && !self.is_stopword(&word) {
             // A parameter always restricts the result, even if it has only stop words.
             let nothing = is_param.then(|| Form::Nothing.into());
             return Ok(self.split_term(None, &word)?.or(nothing));
@@ -347,7 +354,10 @@ impl<'a> Parser<'a> {
     /// Builds a phrase. Stop words are dropped because they are not indexed.
     fn phrase(&self, words: impl IntoIterator<Item = Vec<u8>>) -> Result<Option<Expr>, Error> {
         let split = |word: Vec<u8>| -> Vec<_> {
+            let is_whole = self.schema.punctuation.is_some();
             pieces(&word)
+                .take_while(|_| !is_whole)
+                .chain(is_whole.then_some(0..word.len()))
                 .map(|piece| self.schema.language.lower(&word[piece]))
                 .filter(|piece| !self.is_stopword(piece))
                 .take(LONGEST_PHRASE + 1)

@@ -101,6 +101,13 @@ impl VectorQuery {
                 b"EF_RUNTIME" if is_graph && !is_range => {
                     width.replace(count()? as usize).is_some()
                 }
+                // The options of `SVS-VAMANA` fields, which are HNSW graphs here.
+                b"SEARCH_WINDOW_SIZE" if is_graph => width.replace(count()? as usize).is_some(),
+                b"SEARCH_BUFFER_CAPACITY" if is_graph => count().map(|_| false)?,
+                b"USE_SEARCH_HISTORY" if is_graph => match &value.to_ascii_uppercase()[..] {
+                    b"ON" | b"OFF" | b"AUTO" => false,
+                    _ => return Err(BAD_VALUE),
+                },
                 b"EPSILON" if is_graph && !is_range => {
                     return Err("range query attributes were sent for a non-range query");
                 }

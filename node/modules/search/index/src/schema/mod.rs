@@ -5,7 +5,7 @@ mod write;
 
 use holdfast_vector::Metric;
 
-use crate::Language;
+use crate::{Language, Punctuation};
 
 /// The type of key that an index covers.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -31,6 +31,9 @@ pub struct Schema {
     pub payload_field: Option<Vec<u8>>,
     /// The stop words, sorted and lowercased. `None` selects the default list.
     pub stopwords: Option<Vec<Vec<u8>>>,
+    pub punctuation: Option<Punctuation>,
+    /// `MINSTEMSIZE`: shorter words of a document, in bytes, are not stemmed.
+    pub min_stem_size: Option<usize>,
     /// The `TEMPORARY` timeout in seconds.
     pub temporary: Option<u64>,
     /// The `MAXMEMORY` limit in bytes, enforced by the caller.
@@ -130,6 +133,11 @@ pub struct VectorOptions {
 }
 
 impl VectorOptions {
+    /// Limit on `M`.
+    pub const LINKS_MAX: u64 = 512;
+    /// Limit on `EF_CONSTRUCTION`, which bounds the time of one graph insertion.
+    pub const EF_CONSTRUCTION_MAX: u64 = 4096;
+
     /// Returns the metric's keyword in `FT.CREATE`.
     pub fn metric_name(&self) -> &'static str {
         match self.metric {

@@ -4,14 +4,21 @@ use holdfast_vector::Metric;
 
 use super::{Algorithm, Coordinates, Element, Field, Kind, Mask, Schema, Source, VectorOptions};
 use crate::words::{number, shown};
-use crate::{Error, Language};
+use crate::{Error, Language, Punctuation};
 
 const FIELDS_MAX: usize = 1024;
 const STOPWORDS_MAX: usize = 1024;
 const DIMS_MAX: u64 = 32_768;
-const LINKS_MAX: u64 = 512;
-/// Limit on `EF_CONSTRUCTION`, which bounds the time of one graph insertion.
-const EF_CONSTRUCTION_MAX: u64 = 4096;
+
+/// The values of `COMPRESSION` for `SVS-VAMANA`.
+const COMPRESSIONS: [&str; 6] = [
+    "LVQ4",
+    "LVQ8",
+    "LVQ4x4",
+    "LVQ4x8",
+    "LeanVec4x8",
+    "LeanVec8x8",
+];
 
 const MISSING: &str = "Expected an argument, but none provided";
 const MALFORMED: &str = "Could not convert argument to expected type";
@@ -75,6 +82,11 @@ impl<'a> Args<'a> {
     fn list(&mut self, what: &str) -> Result<&'a [&'a [u8]], Error> {
         let count = self.integer(what, 0, u64::MAX)? as usize;
         self.0.split_off(..count).ok_or_else(|| bad(what, MISSING))
+    }
+
+    /// Validates the value of an option that has no effect.
+    fn one_of<const N: usize>(&mut self, what: &str, names: [&str; N]) -> Result<(), Error> {
+        self.choice(what, &names.map(|name| (name, ())))
     }
 
     fn choice<T: Copy>(&mut self, what: &str, choices: &[(&str, T)]) -> Result<T, Error> {
@@ -184,7 +196,16 @@ impl Schema {
             "NOFIELDS" => self.no_fields = true,
             "NOFREQS" => self.no_freqs = true,
             "SKIPINITIALSCAN" => self.skip_initial_scan = true,
-            // These two options come from valkey-search.
+            // Every index has the list of all documents that this option adds in RediSearch.
+            "INDEXALL" => args.one_of(&name, ["ENABLE", "DISABLE"])?,
+            // These four options come from valkey-search.
+            "PUNCTUATION" => match args.value(&name)? {
+                [] => return Err(Error::new("PUNCTUATION string cannot be empty")),
+                bytes => self.punctuation = Some(Punctuation::new(bytes)),
+            },
+            "MINSTEMSIZE" => {
+                self.min_stem_size = Some(args.integer(&name, 1, u32::MAX.into())? as usize)
+            }
             "NOSTOPWORDS" => self.stopwords = Some(Vec::new()),
             "WITHOFFSETS" => self.no_offsets = false,
             // Obsolete options that old clients still send.
@@ -354,8 +375,19 @@ fn read_vector(args: &mut Args<'_>) -> Result<VectorOptions, Error> {
         ("COSINE", Metric::Cosine),
     ];
 
-    let algorithm = args.choice("vector similarity algorithm", &algorithms)?;
-    let (name, is_graph) = (algorithm.name(), algorithm == Algorithm::Hnsw);
+    // An HNSW graph with equivalent parameters serves a field that requests a Vamana graph.
+    let is_vamana = args.take("SVS-VAMANA");
+    let algorithm = match is_vamana {
+        true => Algorithm::Hnsw,
+        false => args.choice("vector similarity algorithm", &algorithms)?,
+    };
+    let name = if is_vamana {
+        "SVS-VAMANA"
+    } else {
+        algorithm.name()
+    };
+    let is_graph = algorithm == Algorithm::Hnsw;
+    let (links_max, window_max) = (VectorOptions::LINKS_MAX, VectorOptions::EF_CONSTRUCTION_MAX);
     let count = args.integer("vector similarity number of parameters", 0, u64::MAX)?;
     if count % 2 == 1 {
         return Err(Error(format!(
@@ -376,13 +408,29 @@ fn read_vector(args: &mut Args<'_>) -> Result<VectorOptions, Error> {
             // `INITIAL_CAP` and `BLOCK_SIZE` are ignored, because memory is allocated on demand.
             b"INITIAL_CAP" => _ = args.integer(&what("initial cap"), 0, u64::MAX)?,
             b"BLOCK_SIZE" if !is_graph => _ = args.integer(&what("blocksize"), 1, u64::MAX)?,
-            b"M" if is_graph => links = args.integer(&what("m"), 1, LINKS_MAX)?,
+            b"M" if is_graph => links = args.integer(&what("m"), 1, links_max)?,
             b"EF_CONSTRUCTION" if is_graph => {
-                ef_construction = args.integer(&what("efConstruction"), 1, EF_CONSTRUCTION_MAX)?;
+                ef_construction = args.integer(&what("efConstruction"), 1, window_max)?;
             }
             b"EF_RUNTIME" if is_graph => {
                 ef_runtime = args.integer(&what("efRuntime"), 1, u64::MAX)?
             }
+            // The lowest level of an HNSW graph has twice `M` links per node.
+            b"GRAPH_MAX_DEGREE" if is_vamana => {
+                links = args.integer(&what("degree"), 1, 2 * links_max)?.div_ceil(2);
+            }
+            b"CONSTRUCTION_WINDOW_SIZE" if is_vamana => {
+                ef_construction = args.integer(&what("construction window"), 1, window_max)?;
+            }
+            b"SEARCH_WINDOW_SIZE" if is_vamana => {
+                ef_runtime = args.integer(&what("search window"), 1, u64::MAX)?;
+            }
+            // The graph chooses its own compression, so these options have no effect.
+            b"COMPRESSION" if is_vamana => args.one_of(&what("compression"), COMPRESSIONS)?,
+            b"TRAINING_THRESHOLD" | b"REDUCE" if is_vamana => {
+                args.integer(&what(&shown(option)), 1, u64::MAX)?;
+            }
+            b"RERANK" if is_graph => args.one_of(&what("rerank"), ["TRUE", "FALSE"])?,
             b"EPSILON" if is_graph => {
                 epsilon = args.float(&what("epsilon"))?;
                 if epsilon < 0.0 {

@@ -104,6 +104,11 @@ impl Schema {
             self.temporary.map(|seconds| seconds.to_string()),
         );
         args.option("MAXMEMORY", self.max_memory.map(|it| it.to_string()));
+        args.option(
+            "PUNCTUATION",
+            self.punctuation.as_ref().map(|it| it.as_bytes()),
+        );
+        args.option("MINSTEMSIZE", self.min_stem_size.map(|it| it.to_string()));
         if let Some(words) = &self.stopwords {
             args.list("STOPWORDS", words);
         }
