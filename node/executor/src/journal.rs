@@ -142,6 +142,12 @@ pub trait Journal: Send {
         true
     }
 
+    /// Whether effects may contain state that Redis 8 introduced, which requires that every member
+    /// supports it.
+    fn logs_redis8(&self) -> bool {
+        true
+    }
+
     /// The shard's committed state other than keys and slots. `None` without a shard log.
     fn shard_state(&self) -> Option<&ShardState> {
         None

@@ -67,8 +67,11 @@ impl Level {
     pub const PASSWORDS: Level = Level(6);
     /// Effects may include values of module types: JSON documents, sketches and time series.
     pub const MODULES: Level = Level(7);
+    /// Effects may include state that Redis 8 introduced, such as the idempotency records of
+    /// streams. `node/executor/src/durable/redis8.rs` lists it.
+    pub const REDIS_8: Level = Level(8);
     /// The newest level that this version supports.
-    pub const NEWEST: Level = Level::MODULES;
+    pub const NEWEST: Level = Level::REDIS_8;
 }
 
 impl std::fmt::Display for Level {

@@ -1,14 +1,26 @@
-//! The RDB encoding of streams, in all three versions.
+//! The RDB encoding of streams, in all five versions.
 //!
 //! ```text
 //! | nodes | (first id: 16 bytes as a string, listpack as a string) … | length | last id |
 //! | first id | greatest deleted id | entries added |                                           from version 2 on
 //! | groups | (name | last id | entries read, from version 2 on
 //!          | pending | (id: 16 bytes | time | deliveries) …
-//!          | consumers | (name | seen | active, from version 3 on | pending | (id: 16 bytes) …) …) … |
+//!          | consumers | (name | seen | active, from version 3 on | pending | (id: 16 bytes) …) …
+//!          | released, from version 5 on | (id: 16 bytes) …) … |
+//! | idempotency records |                                                                      from version 4 on
 //! ```
 //!
 //! Numbers use the RDB length encoding, except for times, which are 8-byte Unix milliseconds.
+//!
+//! Valkey reads only versions 1 to 3, so version 5 is written only for Redis 8.8. The older versions
+//! carry the same state by means of *marked* counts, which use the 64-bit length encoding although
+//! they are small. Other servers read them as ordinary counts.
+//!
+//! - A marked count of groups means that auxiliary fields follow the value; see [`idempotency`].
+//! - A marked count of consumers means that the first consumer is a placeholder. Its pending entries
+//!   are the released ones, in order of release.
+
+mod idempotency;
 
 use crate::decode::{Input, Stop, broken};
 use crate::draft::Draft;
@@ -18,7 +30,26 @@ use holdfast_engine::types::StreamValue;
 use holdfast_engine::types::stream_entries::StreamCounters;
 use holdfast_engine::types::stream_group::{ConsumerId, StreamGroup};
 use holdfast_engine::types::stream_id::StreamId;
+use holdfast_engine::types::stream_idempotency::{Idempotency, Retention};
 use holdfast_engine::types::stream_node::Node;
+use idempotency::RecordDecoder;
+
+/// The first byte of a 64-bit length.
+const LENGTH_64: u8 = 0x81;
+
+fn put_count(out: &mut Draft, count: usize, is_marked: bool) {
+    if !is_marked {
+        return length(out, count as u64);
+    }
+    out.push(LENGTH_64);
+    out.extend_from_slice(&(count as u64).to_be_bytes());
+}
+
+/// Reads a count, and whether it is marked.
+fn count(input: &mut Input<'_>) -> Result<(u64, bool), Stop> {
+    let is_marked = input.bytes.get(input.at) == Some(&LENGTH_64);
+    Ok((input.length()?, is_marked))
+}
 
 fn put_id(out: &mut Draft, id: StreamId) {
     length(out, id.ms);
@@ -90,18 +121,19 @@ pub(crate) fn piece(
         from,
         number: nodes,
     };
-    let says_active = version != RdbVersion::V10;
-    write_metadata(&mut parts, stream, says_active)
+    write_metadata(&mut parts, stream, version)
         .err()
         .map(|Pause(at)| at)
 }
 
-/// Writes the counters and consumer groups. `says_active` includes each consumer's active time.
+/// Writes the counters, the consumer groups and the idempotency records.
 fn write_metadata(
     parts: &mut Parts<'_>,
     stream: &StreamValue,
-    says_active: bool,
+    version: RdbVersion,
 ) -> Result<(), Pause> {
+    let is_native = version == RdbVersion::V14;
+    let has_fields = !is_native && stream.has_redis8_state();
     let counters = stream.entries.counters();
     parts.part(|out| {
         length(out, counters.len);
@@ -109,7 +141,7 @@ fn write_metadata(
         put_id(out, counters.first_id.unwrap_or_default());
         put_id(out, counters.max_deleted_id);
         length(out, counters.entries_added);
-        length(out, stream.groups.len() as u64);
+        put_count(out, stream.groups.len(), has_fields);
     })?;
     for (name, group) in stream.groups.iter() {
         let pending = group.pending();
@@ -127,31 +159,74 @@ fn write_metadata(
                 length(out, p.deliveries);
             }
         })?;
-        parts.part(|out| length(out, group.consumers_len() as u64))?;
-        for consumer in group.consumers() {
-            let own = &consumer.pending;
-            parts.part(|out| {
-                string(out, &consumer.name);
-                out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
-                if says_active {
-                    out.extend_from_slice(&consumer.active_ms.to_le_bytes());
-                }
-                length(out, own.len() as u64);
-            })?;
-            parts.elements(own.len(), |out, first| {
-                for (id, ()) in own.iter_from(own.nth(first)).take(PIECE_ELEMENTS) {
-                    out.extend_from_slice(&id.to_bytes());
-                }
-            })?;
+        write_consumers(parts, group, version)?;
+    }
+    match &stream.idempotency {
+        Some(state) => idempotency::write(parts, state, !is_native),
+        None if is_native => {
+            idempotency::write(parts, &Idempotency::new(Retention::DEFAULT), false)
         }
+        None if has_fields => parts.part(idempotency::write_empty),
+        None => Ok(()),
+    }
+}
+
+/// Writes a group's consumers and its released entries.
+fn write_consumers(
+    parts: &mut Parts<'_>,
+    group: &StreamGroup,
+    version: RdbVersion,
+) -> Result<(), Pause> {
+    let put_consumer = |out: &mut Draft, name: &[u8], seen_ms: i64, active_ms: i64| {
+        string(out, name);
+        out.extend_from_slice(&seen_ms.to_le_bytes());
+        if version != RdbVersion::V10 {
+            out.extend_from_slice(&active_ms.to_le_bytes());
+        }
+    };
+    let has_placeholder = version != RdbVersion::V14 && group.released_len() > 0;
+    let consumers = group.consumers_len() + usize::from(has_placeholder);
+    parts.part(|out| put_count(out, consumers, has_placeholder))?;
+    if has_placeholder {
+        let mut name = Vec::new();
+        while group.find(&name).is_some() {
+            name.push(b'-');
+        }
+        parts.part(|out| put_consumer(out, &name, 0, -1))?;
+        write_released(parts, group)?;
+    }
+    for consumer in group.consumers() {
+        let own = &consumer.pending;
+        parts.part(|out| {
+            put_consumer(out, &consumer.name, consumer.seen_ms, consumer.active_ms);
+            length(out, own.len() as u64);
+        })?;
+        parts.elements(own.len(), |out, first| {
+            for (id, ()) in own.iter_from(own.nth(first)).take(PIECE_ELEMENTS) {
+                out.extend_from_slice(&id.to_bytes());
+            }
+        })?;
+    }
+    if version == RdbVersion::V14 {
+        write_released(parts, group)?;
     }
     Ok(())
+}
+
+fn write_released(parts: &mut Parts<'_>, group: &StreamGroup) -> Result<(), Pause> {
+    parts.part(|out| length(out, group.released_len() as u64))?;
+    parts.elements(group.released_len(), |out, first| {
+        for id in group.released_from(first).take(PIECE_ELEMENTS) {
+            out.extend_from_slice(&id.to_bytes());
+        }
+    })
 }
 
 enum Stage {
     Nodes { left: u64 },
     Counters,
     Groups { left: u64 },
+    Records(RecordDecoder),
 }
 
 /// The state of a partially decoded consumer group.
@@ -160,13 +235,20 @@ struct GroupDecoder {
     group: StreamGroup,
     pending_left: u64,
     consumers_left: Option<u64>,
-    /// The current consumer and the number of its pending entries left to read.
-    consumer: (ConsumerId, u64),
+    /// The current consumer and the number of its pending entries left to read. Released entries
+    /// have no consumer.
+    consumer: (Option<ConsumerId>, u64),
+    /// Whether the next consumer is the placeholder for released entries.
+    expects_placeholder: bool,
+    /// Whether the count of released entries has yet to be read.
+    expects_released: bool,
 }
 
 /// The state of a partially decoded stream.
 pub(crate) struct StreamDecoder {
     version: u8,
+    /// Whether idempotency records follow the value in auxiliary fields.
+    has_fields: bool,
     stage: Stage,
     group: Option<Box<GroupDecoder>>,
     stream: StreamValue,
@@ -191,8 +273,11 @@ impl StreamDecoder {
             version: match kind {
                 kind::STREAM_LISTPACKS => 1,
                 kind::STREAM_LISTPACKS_2 => 2,
+                kind::STREAM_LISTPACKS_4 => 4,
+                kind::STREAM_LISTPACKS_5 => 5,
                 _ => 3,
             },
+            has_fields: false,
             stage: match nodes {
                 0 => Stage::Counters,
                 left => Stage::Nodes { left },
@@ -232,6 +317,23 @@ impl StreamDecoder {
                 }
                 Ok(None)
             }
+            Stage::Records(decoder) => {
+                let is_whole = match self.has_fields {
+                    true => decoder.field(input)?,
+                    false => decoder.item(input)?,
+                };
+                if !is_whole {
+                    return Ok(None);
+                }
+                // Redis writes this part for every stream, even one that has never used it.
+                self.stream.idempotency = decoder.state.take().filter(|state| {
+                    let counts = (state.records_len(), state.added, state.duplicates);
+                    self.has_fields
+                        || state.retention() != Retention::DEFAULT
+                        || counts != (0, 0, 0)
+                });
+                Ok(Some(std::mem::take(&mut self.stream)))
+            }
             Stage::Counters => {
                 let mut counters = StreamCounters {
                     len: input.length()?,
@@ -244,7 +346,8 @@ impl StreamDecoder {
                     counters.max_deleted_id = id(input)?;
                     counters.entries_added = input.length()?;
                 }
-                let left = input.length()?;
+                let (left, is_marked) = count(input)?;
+                self.has_fields = is_marked && self.version < 4;
                 self.stream.entries.load_counters(&counters)?;
                 self.stage = Stage::Groups { left };
                 self.finish_if_whole()
@@ -263,7 +366,9 @@ impl StreamDecoder {
                     group: StreamGroup::new(last_id, entries_read),
                     pending_left,
                     consumers_left: None,
-                    consumer: (0, 0),
+                    consumer: (None, 0),
+                    expects_placeholder: false,
+                    expects_released: self.version >= 5,
                 }));
                 Ok(None)
             }
@@ -275,6 +380,10 @@ impl StreamDecoder {
             return Ok(None);
         }
         self.stream.groups.end_load()?;
+        if self.has_fields || self.version >= 4 {
+            self.stage = Stage::Records(RecordDecoder::default());
+            return Ok(None);
+        }
         Ok(Some(std::mem::take(&mut self.stream)))
     }
 }
@@ -290,24 +399,32 @@ impl GroupDecoder {
             return Ok(false);
         }
         let Some(consumers_left) = &mut self.consumers_left else {
-            let left = input.length()?;
+            let (left, is_marked) = count(input)?;
+            self.expects_placeholder = is_marked;
             self.consumers_left = Some(left);
-            return Ok(left == 0);
+            return Ok(left == 0 && !self.expects_released);
         };
         let (consumer, own_left) = &mut self.consumer;
         if *own_left > 0 {
             let id = raw_id(input)?;
-            self.group.load_owner(id, *consumer)?;
+            match consumer {
+                Some(consumer) => self.group.load_owner(id, *consumer)?,
+                None => self.group.load_released(id)?,
+            }
             *own_left -= 1;
+        } else if *consumers_left == 0 {
+            self.consumer = (None, input.length()?);
+            self.expects_released = false;
         } else {
             let name = input.string()?;
             let seen_ms = time(input)?;
             let active_ms = if version >= 3 { time(input)? } else { seen_ms };
             let left = input.length()?;
-            let number = self.group.load_consumer(&name, seen_ms, active_ms);
+            let is_real = !std::mem::take(&mut self.expects_placeholder);
+            let number = is_real.then(|| self.group.load_consumer(&name, seen_ms, active_ms));
             self.consumer = (number, left);
             *consumers_left -= 1;
         }
-        Ok(*consumers_left == 0 && self.consumer.1 == 0)
+        Ok(*consumers_left == 0 && self.consumer.1 == 0 && !self.expects_released)
     }
 }

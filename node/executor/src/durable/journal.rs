@@ -364,6 +364,11 @@ impl Journal for QuorumJournal {
         replica.level() >= Level::MODULES || replica.next_level() >= Level::MODULES
     }
 
+    fn logs_redis8(&self) -> bool {
+        let replica = &self.replica;
+        replica.level() >= Level::REDIS_8 || replica.next_level() >= Level::REDIS_8
+    }
+
     fn shard_state(&self) -> Option<&ShardState> {
         Some(self.replica.state())
     }

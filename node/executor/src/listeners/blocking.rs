@@ -25,6 +25,8 @@ const COPIES_POLL_MS: u64 = 2;
 const COPIES_EVERY_TURN_MAX: usize = 64;
 /// Maximum number of waiting clients checked per poll, which keeps a poll under a millisecond.
 const COPIES_AT_ONCE: usize = 1024;
+/// Maximum delay of a timed re-execution. It bounds the error if the wall clock is set forward.
+const RETRY_MS_MAX: u64 = 60_000;
 
 /// The condition of a `WAIT` or `WAITAOF`: `count` replicas have everything up to `upto`.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +59,10 @@ pub(crate) struct Waiting {
     holds_others: bool,
     /// Deadlines in monotonic milliseconds.
     deadlines: BTreeSet<(u64, ConnId)>,
+    /// When to re-execute commands that the passing of time can satisfy, in monotonic milliseconds.
+    retries: BTreeSet<(u64, ConnId)>,
+    /// The inverse of `retries`.
+    retry_times: BTreeMap<ConnId, u64>,
     copies: BTreeMap<ConnId, CopiesWanted>,
     next_copies_ms: u64,
     /// Where to continue polling `copies`, if the last poll stopped at its limit: the last client
@@ -123,7 +129,42 @@ impl Waiting {
     pub fn next_deadline_ms(&self) -> Option<u64> {
         let copies = (!self.copies.is_empty()).then_some(self.next_copies_ms);
         let first = self.deadlines.first().map(|(at, _)| *at);
-        first.into_iter().chain(copies).min()
+        let retry = self.retries.first().map(|(at, _)| *at);
+        first.into_iter().chain(copies).chain(retry).min()
+    }
+
+    /// Schedules the timed re-execution that `wakes` asks for, if any, in place of an earlier one.
+    pub(crate) fn schedule_retry(&mut self, core: &Core, id: ConnId, wakes: Wakes) {
+        self.cancel_retry(id);
+        if let Wakes::OnAnyChangeOrAfter(ms) = wakes {
+            let at = core.now.mono_ms() + ms.clamp(1, RETRY_MS_MAX);
+            self.retries.insert((at, id));
+            self.retry_times.insert(id, at);
+        }
+    }
+
+    fn cancel_retry(&mut self, id: ConnId) {
+        if let Some(at) = self.retry_times.remove(&id) {
+            self.retries.remove(&(at, id));
+        }
+    }
+
+    /// Signals the keys of the clients whose retry is due. Returns whether there were any.
+    pub(crate) fn signal_retries(&mut self, core: &mut Core) -> bool {
+        let before = self.retries.len();
+        while let Some(&(at, id)) = self.retries.first()
+            && at <= core.now.mono_ms()
+        {
+            self.cancel_retry(id);
+            if let Some(c) = core.conns.get(id)
+                && let State::Blocked(blocked) = &c.state
+            {
+                for key in &blocked.keys {
+                    core.fx.signal_ready(c.db, key);
+                }
+            }
+        }
+        self.retries.len() < before
     }
 
     fn note_interest(&self, core: &mut Core) {
@@ -275,7 +316,8 @@ impl Waiting {
             self.deadlines.insert((at, id));
         }
         self.clients += 1;
-        if blocked.wakes == Wakes::OnAnyChange {
+        self.schedule_retry(core, id, blocked.wakes);
+        if blocked.wakes != Wakes::OnValue {
             self.add_any_change(db, &blocked.keys);
         }
         if let Some(c) = core.conns.get_mut(id) {
@@ -344,7 +386,8 @@ impl Waiting {
         }
         self.copies.remove(&id);
         self.clients -= 1;
-        if blocked.wakes == Wakes::OnAnyChange {
+        self.cancel_retry(id);
+        if blocked.wakes != Wakes::OnValue {
             self.remove_any_change(db, &blocked.keys);
         }
         self.note_interest(core);

@@ -354,6 +354,7 @@ impl ExecMigrations {
             fx: &mut core.fx,
             now_ms: core.now.unix_ms(),
             takes_modules: core.shard.journal.logs_modules(),
+            takes_redis8: core.shard.journal.logs_redis8(),
         };
         if let Some(offer) = offer_in(argv) {
             return target.define(offer, has_slots);

@@ -25,7 +25,7 @@
 //! Between durable shards, the stream ends with one `PING LIBRARY piece...` per function library.
 
 use super::exec::Flow;
-use crate::durable::modules;
+use crate::durable::{modules, redis8};
 use crate::table::{Entry, Run, Table};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::fanout::{Offer, SPREAD};
@@ -366,6 +366,8 @@ pub struct Target<'a> {
     pub now_ms: u64,
     /// Whether all consumers of the effects support values of module types.
     pub takes_modules: bool,
+    /// Whether they all support the state that Redis 8 introduced.
+    pub takes_redis8: bool,
 }
 
 impl Target<'_> {
@@ -391,11 +393,13 @@ impl Target<'_> {
             Some(KeyForm::Chunks) | None => None,
         };
         let takes_modules = self.takes_modules;
+        let refuses_streams = !self.takes_redis8 && DumpCodec::may_have_stream_state(chunk);
         let judge = |slot: u16, ty: Type| match ty {
             _ if !slots.contains(slot) => {
                 Err(format!("a key of slot {slot}, which is not being imported"))
             }
             Type::Boxed(_) if !takes_modules => Err(modules::NOT_YET.into()),
+            Type::Stream if refuses_streams => Err(redis8::NOT_YET.into()),
             _ => Ok(()),
         };
         let now_ms = self.now_ms;
@@ -419,6 +423,9 @@ impl Target<'_> {
         let spec = &command.resolve(argv).spec;
         if !self.takes_modules && modules::brings_any(spec, argv) {
             return Err(modules::NOT_YET.into());
+        }
+        if !self.takes_redis8 && redis8::brings_any(spec, argv) {
+            return Err(redis8::NOT_YET.into());
         }
         // Refuse a database beyond `databases`. The engine would create it, but no client could
         // select it, and a file containing it could not be loaded.
@@ -745,6 +752,7 @@ mod tests {
                     fx: &mut target.fx,
                     now_ms,
                     takes_modules: true,
+                    takes_redis8: true,
                 };
                 let line = argv.join(&b' ').escape_ascii().to_string();
                 let done = match argv[0] == KEYS_EFFECT {
@@ -827,6 +835,7 @@ mod tests {
             fx: &mut it.fx,
             now_ms: 1,
             takes_modules: true,
+            takes_redis8: true,
         };
         let refused = target.load(0, &slots, chunk.as_bytes(), Some(KeyForm::Chunks));
         assert!(refused.is_err());
@@ -847,6 +856,7 @@ mod tests {
                 fx: &mut it.fx,
                 now_ms: 1,
                 takes_modules: true,
+                takes_redis8: true,
             };
             target.execute(0, &slots, &argv)
         };

@@ -178,7 +178,12 @@ impl Executor {
         };
         let outcome = self.core.engine.execute(command, &mut call);
         match outcome {
-            Outcome::Block(_) => return self.core.gate_expired(before),
+            Outcome::Block(block) => {
+                self.listeners
+                    .waiting
+                    .schedule_retry(&self.core, id, block.wakes);
+                return self.core.gate_expired(before);
+            }
             Outcome::Done => {}
             Outcome::Failed => self.core.stats.fail(entry.id, &c.out.buf[start..]),
         }
@@ -276,8 +281,11 @@ impl Executor {
         }
     }
 
-    /// Unblocks the clients that have timed out.
+    /// Re-executes the commands whose retry is due, and unblocks the clients that have timed out.
     pub(crate) fn expire_waiting(&mut self) {
+        if !self.scripts.is_paused() && self.listeners.waiting.signal_retries(&mut self.core) {
+            self.serve_ready();
+        }
         let now = self.core.now.mono_ms();
         while let Some((at, id)) = self.listeners.waiting.first_due(now) {
             if !self.unblock_as_timeout(id) {

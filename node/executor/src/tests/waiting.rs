@@ -433,3 +433,32 @@ fn blocked_clients_are_redirected_or_closed_on_demotion() {
     let closed = [plain, moves, reads].map(|id| t.ex.core.conns[id].close != Close::Open);
     assert_eq!(closed, [true, false, false]);
 }
+
+/// A reader blocked with `CLAIM` must wake when an entry becomes claimable, even if nothing was
+/// pending when it blocked.
+#[test]
+fn a_claiming_reader_wakes_for_idle_and_released_entries() {
+    let mut t = Test::new(false);
+    let (reader, other) = (t.connect(), t.connect());
+    let claim = "XREADGROUP GROUP g x BLOCK 0 CLAIM 500 STREAMS s >\n";
+    t.send(other, "XGROUP CREATE s g $ MKSTREAM\n");
+    t.send(reader, claim);
+    t.send(
+        other,
+        "MULTI\nXADD s 1-1 f v\nXREADGROUP GROUP g y STREAMS s >\nEXEC\n",
+    );
+    t.pass(490);
+    assert_eq!(t.read(reader), "");
+    t.pass(20);
+    assert!(t.read(reader).contains("1-1"));
+    for wake in [
+        "XNACK s g FAIL IDS 1 1-1\n",
+        "XCLAIM s g y 0 1-1 IDLE 600\n",
+    ] {
+        t.send(reader, claim);
+        assert_eq!(t.read(reader), "");
+        t.send(other, wake);
+        assert!(t.read(reader).contains("1-1"), "{wake}");
+        assert_eq!(t.ex.listeners.waiting.next_deadline_ms(), None);
+    }
+}

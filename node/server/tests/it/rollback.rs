@@ -84,6 +84,30 @@ fn a_former_primary_fetches_only_the_keys_of_its_lost_writes() {
 }
 
 #[test]
+fn a_former_primary_forgets_only_uncommitted_idempotency_records() {
+    let (mut cluster, old, new) = server();
+    let add = |cluster: &Cluster, node, token| {
+        cluster
+            .client(node)
+            .ask(&format!("XADD s IDMP p {token} * f v"))
+    };
+    let first = add(&cluster, old, "first");
+    let lost = "redis.call('XADD', 's', 'IDMP', 'p', 'lost', '*', 'f', 'v')";
+    lose_writes(&mut cluster, old, new, lost);
+    assert_eq!(add(&cluster, new, "first"), first);
+    let retried = add(&cluster, new, "lost");
+    cluster.pause(old, false);
+    wait_for_equal_data(&mut cluster, [old, new]);
+    assert_eq!(repairs_and_reloads(&cluster, old), ["1", "0"]);
+
+    cluster.kill(new);
+    cluster.wait("a takeover", |it| figure(it, old, "role") == "leader");
+    assert_eq!(add(&cluster, old, "first"), first);
+    assert_eq!(add(&cluster, old, "lost"), retried);
+    assert_eq!(cluster.client(old).ask("XLEN s"), "2");
+}
+
+#[test]
 fn a_repair_invalidates_a_key_that_was_cached_as_missing() {
     let (mut cluster, old, new) = server();
     let mut caching = cluster.client(old);

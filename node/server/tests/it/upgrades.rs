@@ -12,7 +12,7 @@ use crate::migration::flat;
 const OLDER: &str = "debug-format-level 1";
 const NEWEST: &str = "debug-format-level 0";
 /// The log level that `INFO durability` reports once all members run the newest version.
-const NEWEST_LEVEL: &str = "7";
+const NEWEST_LEVEL: &str = "8";
 /// A value size that exceeds the entry size limit of level 1.
 const LARGE: usize = 40 << 20;
 
@@ -83,6 +83,36 @@ fn a_shard_is_upgraded_node_by_node_under_load() {
     patient(&cluster, primary).ok("JSON.SET {t}document . 1");
     load.wait_for(100, TIME_LIMIT);
     load.finish().assert_nothing_lost(&mut cluster.router());
+    wait_for_equal_data(&mut cluster, [a, b]);
+}
+
+#[test]
+fn stream_state_of_redis_8_waits_for_all_members() {
+    let mut cluster = Cluster::new().common("debug-format-level 7");
+    let nodes @ [a, b, _] = cluster.add_durable_shard();
+    let gated = [
+        "XADD s MAXLEN ~ 9 IDMP p a * f v",
+        "XCFGSET s IDMP-MAXSIZE 5",
+        "XIDMPRECORD s p b 1",
+        "XNACK s g FAIL IDS 1 1 FORCE",
+    ];
+    let primary = cluster.primary_of(0);
+    let mut client = patient(&cluster, primary);
+    client.ask("XADD s ACKED MAXLEN 9 1 IDMP v");
+    client.ok("XGROUP CREATE s g 0");
+    for line in gated {
+        assert!(client.error(line).contains("older version"), "{line}");
+    }
+    for node in nodes {
+        cluster.kill(node);
+        cluster.configure(node, NEWEST);
+    }
+    cluster.start_all();
+    wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
+    for line in gated {
+        let reply = cluster.router().run(line);
+        assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
+    }
     wait_for_equal_data(&mut cluster, [a, b]);
 }
 

@@ -1,7 +1,7 @@
-//! Size limits for the compact encodings of collections, set by the `*-max-*` directives.
+//! Size limits for the compact encodings of collections, set by the `*-max-*` directives, and the
+//! other directives of streams.
 
-/// Thresholds between the compact and large encodings. Each field corresponds to a Valkey
-/// directive.
+/// Thresholds between the compact and large encodings. Each field corresponds to a directive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TypeLimits {
     /// `hash-max-listpack-entries`: maximum number of fields in a listpack hash.
@@ -28,6 +28,12 @@ pub struct TypeLimits {
     pub stream_node_bytes: usize,
     /// `stream-node-max-entries`: maximum number of entries per stream node, or 0 for no limit.
     pub stream_node_entries: usize,
+    /// `stream-idmp-duration`: default lifetime of a stream's idempotency records.
+    pub stream_idmp_seconds: u32,
+    /// `stream-idmp-maxsize`: default maximum number of idempotency records per producer.
+    pub stream_idmp_records: u32,
+    /// `stream-redis-replication`: whether effects may use the stream commands of Redis 8.8.
+    pub stream_redis_effects: bool,
 }
 
 impl Default for TypeLimits {
@@ -44,6 +50,9 @@ impl Default for TypeLimits {
             list_compress_depth: 0,
             stream_node_bytes: 4096,
             stream_node_entries: 100,
+            stream_idmp_seconds: 100,
+            stream_idmp_records: 100,
+            stream_redis_effects: false,
         }
     }
 }

@@ -1,12 +1,16 @@
 //! Non-blocking stream commands that add, remove and read entries without consumer groups.
 
 use super::StreamValue;
+use super::stream_delete_commands::{self as deletion, References, xdelex};
 use super::stream_entries::{Trim, TrimBy, entry_fits};
 use super::stream_id::{NewId, StreamId, parse_end, parse_new, parse_start, parse_strict};
+use super::stream_idempotency_commands::{self as idempotency, Idmp, xcfgset, xidmprecord};
+use super::stream_release_commands::is_release;
 use super::stream_reply as reply;
 use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Mode, TypeLimits};
 use holdfast_resp::format_i64;
+use smallvec::SmallVec;
 
 pub const COMMANDS: &[Command] = &[
     Command::new(
@@ -20,11 +24,27 @@ pub const COMMANDS: &[Command] = &[
             since: "5.0.0",
             complexity: "O(1)",
             summary: "Appends an entry to a stream.",
-            args: "key:key [NOMKSTREAM@6.2.0] [{(MAXLEN | MINID@6.2.0)<strategy> [(\"=\"<equal> | \"~\"<approximately>)<operator>] threshold [LIMIT=count:int@6.2.0]}<trim>] (\"*\"<auto-id> | id)<id-selector> {field value}<data>...",
+            args: "key:key [NOMKSTREAM@6.2.0] [(KEEPREF | DELREF | ACKED)<condition>] [(IDMPAUTO=pid | IDMP={pid iid}<idmp>)<idempotency>] [{(MAXLEN | MINID@6.2.0)<strategy> [(\"=\"<equal> | \"~\"<approximately>)<operator>] threshold [LIMIT=count:int@6.2.0]}<trim>] (\"*\"<auto-id> | id)<id-selector> {field value}<data>...",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
         },
         xadd,
+    ),
+    Command::new(
+        CommandSpec {
+            name: "xcfgset",
+            arity: -2,
+            flags: Flags::WRITE.and(Flags::FAST),
+            categories: Acl::STREAM,
+            keys: &[KeySpec::range(Key::RW.and(Key::UPDATE), 1, 0, 1)],
+            group: Group::Stream,
+            since: "8.6.0",
+            complexity: "O(1)",
+            summary: "Sets the limits of the idempotency records of a stream.",
+            args: "key:key [IDMP-DURATION=duration:int] [IDMP-MAXSIZE=maxsize:int]",
+            ..CommandSpec::EMPTY
+        },
+        xcfgset,
     ),
     Command::new(
         CommandSpec {
@@ -41,6 +61,38 @@ pub const COMMANDS: &[Command] = &[
             ..CommandSpec::EMPTY
         },
         xdel,
+    ),
+    Command::new(
+        CommandSpec {
+            name: "xdelex",
+            arity: -5,
+            flags: Flags::WRITE.and(Flags::FAST),
+            categories: Acl::STREAM,
+            keys: &[KeySpec::range(Key::RW.and(Key::DELETE), 1, 0, 1)],
+            group: Group::Stream,
+            since: "8.2.0",
+            complexity: "O(N)",
+            summary: "Deletes entries of a stream, taking its consumer groups into account.",
+            args: "key:key [(KEEPREF | DELREF | ACKED)<condition>] IDS={numids:int id...}<ids>",
+            ..CommandSpec::EMPTY
+        },
+        xdelex,
+    ),
+    Command::new(
+        CommandSpec {
+            name: "xidmprecord",
+            arity: 5,
+            flags: Flags::WRITE.and(Flags::DENYOOM).and(Flags::FAST),
+            categories: Acl::STREAM,
+            keys: &[KeySpec::range(Key::RW.and(Key::UPDATE), 1, 0, 1)],
+            group: Group::Stream,
+            since: "8.6.0",
+            complexity: "O(1)",
+            summary: "Adds an idempotency record for an existing stream entry.",
+            args: "key:key pid iid id",
+            ..CommandSpec::EMPTY
+        },
+        xidmprecord,
     ),
     Command::new(
         CommandSpec {
@@ -117,7 +169,7 @@ pub const COMMANDS: &[Command] = &[
             since: "5.0.0",
             complexity: "O(N)",
             summary: "Deletes the oldest entries of a stream.",
-            args: "key:key {(MAXLEN | MINID@6.2.0)<strategy> [(\"=\"<equal> | \"~\"<approximately>)<operator>] threshold [LIMIT=count:int@6.2.0]}<trim>",
+            args: "key:key {(MAXLEN | MINID@6.2.0)<strategy> [(\"=\"<equal> | \"~\"<approximately>)<operator>] threshold [LIMIT=count:int@6.2.0]}<trim> [(KEEPREF | DELREF | ACKED)<condition>]",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
         },
@@ -125,9 +177,38 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
+/// Returns whether the command or effect `name` may change idempotency records or release pending
+/// entries.
+pub fn uses_redis8_state(name: &str, argv: &[&[u8]]) -> bool {
+    match name {
+        "xcfgset" | "xidmprecord" | "xnack" => true,
+        "xack" => idempotency::is_note(argv),
+        "xclaim" => is_release(argv),
+        "xadd" => has_idmp_option(argv),
+        _ => false,
+    }
+}
+
+fn has_idmp_option(argv: &[&[u8]]) -> bool {
+    let mut i = 2;
+    while let Some(word) = argv.get(i) {
+        let is = |text: &str| word.eq_ignore_ascii_case(text.as_bytes());
+        i += match () {
+            () if is("MAXLEN") || is("MINID") || is("LIMIT") => {
+                2 + usize::from(matches!(argv.get(i + 1).copied(), Some(b"~" | b"=")))
+            }
+            () if is("NOMKSTREAM") || References::parse(word).is_some() => 1,
+            () => return is("IDMP") || is("IDMPAUTO"),
+        };
+    }
+    false
+}
+
 /// Parsed options of `XADD` and `XTRIM`.
-struct AddOrTrim {
+struct AddOrTrim<'a> {
     trim: Option<Trim>,
+    references: Option<References>,
+    idmp: Option<Idmp<'a>>,
     /// Index of the `MAXLEN` or `MINID` threshold argument.
     threshold_at: usize,
     create: bool,
@@ -136,10 +217,12 @@ struct AddOrTrim {
     id_at: usize,
 }
 
-impl AddOrTrim {
-    fn parse(call: &Call<'_>, adds: bool, limits: &TypeLimits) -> Result<Self, CmdError> {
+impl<'a> AddOrTrim<'a> {
+    fn parse(call: &Call<'a>, adds: bool, limits: &TypeLimits) -> Result<Self, CmdError> {
         let mut parsed = AddOrTrim {
             trim: None,
+            references: None,
+            idmp: None,
             threshold_at: 0,
             create: true,
             id: NewId::Auto,
@@ -186,8 +269,22 @@ impl AddOrTrim {
                 );
             } else if adds && call.arg_is(i, "NOMKSTREAM") {
                 parsed.create = false;
+            } else if let (None, Some(mode)) = (parsed.references, References::parse(call.arg(i))) {
+                parsed.references = Some(mode);
+            } else if adds && let Some(idmp) = Idmp::parse(call, i)? {
+                if parsed.idmp.replace(idmp).is_some() {
+                    return Err(CmdError::Static(
+                        "ERR syntax error, IDMP/IDMPAUTO specified multiple times",
+                    ));
+                }
+                i += 1 + usize::from(idmp.token.is_some());
             } else if adds {
                 parsed.id = parse_new(call.arg(i))?;
+                if parsed.idmp.is_some() && call.mode != Mode::Apply {
+                    return Err(CmdError::Static(
+                        "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs",
+                    ));
+                }
                 parsed.id_at = i;
                 break;
             } else {
@@ -284,6 +381,9 @@ fn xadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return Err(CmdError::Static("ERR Elements are too large to be stored"));
     }
     let stream = engine.write_or_create(call, key, StreamValue::new)?;
+    if args.idmp.is_some() || args.references.is_some() {
+        return add_in_steps(call, stream, &args, &limits);
+    }
     // `next_id` cannot fail for a newly created stream, so an error leaves no empty stream behind.
     let id = next_id(args.id, stream.entries.last_id, call.now_ms)?;
     stream.entries.append(id, pairs, &limits);
@@ -313,6 +413,63 @@ fn xadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         ]),
         None => call.rewrite_args(&[(args.id_at, own_id)]),
     }
+    if let Some(state) = &mut stream.idempotency
+        && call.mode != Mode::Apply
+    {
+        idempotency::expire(call, state);
+    }
+    DONE
+}
+
+/// Executes an `XADD` with options that Valkey lacks. The entry, its idempotency record and the trim
+/// are propagated separately.
+#[inline(never)]
+fn add_in_steps(
+    call: &mut Call<'_>,
+    stream: &mut StreamValue,
+    args: &AddOrTrim<'_>,
+    limits: &TypeLimits,
+) -> CmdResult {
+    let (key, pairs) = (call.arg(1), &call.argv[args.id_at + 1..]);
+    let message = args.idmp.map(|idmp| (idmp.producer, idmp.token(pairs)));
+    if let Some((producer, token)) = &message
+        && args.id == NewId::Auto
+    {
+        let state = stream.idempotency.as_ref();
+        let known = state.and_then(|state| state.find(producer, token, call.now_ms));
+        // Redis propagates a duplicate with `*`, and any other call with the new ID. Trust that,
+        // because the record may have expired here.
+        if known.is_some() || call.mode == Mode::Apply {
+            idempotency::count_duplicate(call, stream);
+            reply::id(call.reply, known.unwrap_or_default());
+            return DONE;
+        }
+    }
+    let id = next_id(args.id, stream.entries.last_id, call.now_ms)?;
+    stream.entries.append(id, pairs, limits);
+    let text = id.text();
+    if call.fx.enabled() {
+        let mut argv = SmallVec::<[&[u8]; 16]>::from_slice(&[b"XADD", key, text.as_ref()]);
+        argv.extend_from_slice(pairs);
+        call.rewrite(&argv);
+    }
+    call.notify(EventClass::STREAM, "xadd", key);
+    // The record precedes the trim, because Redis accepts it only while its entry exists.
+    if let Some(message) = message {
+        idempotency::record(call, stream, message, id, limits);
+    }
+    // This form of `XADD` is never logged, so it may read the clock in any mode.
+    if let Some(state) = &mut stream.idempotency {
+        idempotency::expire(call, state);
+    }
+    if let Some(trim) = &args.trim
+        && deletion::trim(call, stream, trim, args.references.unwrap_or_default()) > 0
+    {
+        call.notify(EventClass::STREAM, "xtrim", key);
+    }
+    call.reply_bulk(text.as_ref());
+    call.modified(key, 1);
+    call.signal_ready(key);
     DONE
 }
 
@@ -324,8 +481,13 @@ fn xtrim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_int(0);
         return DONE;
     };
-    let gone = stream.entries.trim(&trim);
-    let threshold = trim.approximately.then(|| exact_threshold(stream, trim.by));
+    let (gone, threshold) = match args.references {
+        Some(references) => (deletion::trim(call, stream, &trim, references), None),
+        None => (
+            stream.entries.trim(&trim),
+            trim.approximately.then(|| exact_threshold(stream, trim.by)),
+        ),
+    };
     if gone > 0 {
         call.notify(EventClass::STREAM, "xtrim", key);
         call.modified(key, gone);

@@ -2,6 +2,7 @@
 //! acknowledged.
 
 use super::id_map::IdMap;
+use super::stream_claim_order::ClaimOrder;
 use super::stream_id::StreamId;
 
 /// Value of `entries_read` when the count is unknown.
@@ -10,7 +11,7 @@ pub const UNKNOWN_READ: i64 = -1;
 /// Index of a consumer within its group.
 pub type ConsumerId = u32;
 
-/// Placeholder owner of a pending entry while a group is being loaded.
+/// The owner of a pending entry that has been released, or whose owner has not been loaded yet.
 const NO_CONSUMER: ConsumerId = ConsumerId::MAX;
 
 /// An entry that was delivered but not yet acknowledged.
@@ -24,6 +25,16 @@ pub struct Pending {
 }
 
 impl Pending {
+    /// Returns whether `XNACK` has left the entry without an owner.
+    pub fn is_released(&self) -> bool {
+        self.consumer == NO_CONSUMER
+    }
+
+    /// Returns whether the entry passes a filter on the idle time. A released entry always does.
+    pub(super) fn is_idle_for(&self, min_idle_ms: i64, now_ms: i64) -> bool {
+        self.is_released() || now_ms.saturating_sub(self.delivered_ms) >= min_idle_ms
+    }
+
     /// Increments the delivery count. Saturates at `i64::MAX`, because the count is replicated as a
     /// signed integer.
     pub fn count(&mut self) {
@@ -54,6 +65,8 @@ pub struct StreamGroup {
     consumers: Vec<Option<Box<Consumer>>>,
     /// Consumer IDs, sorted by consumer name.
     by_name: Vec<ConsumerId>,
+    /// `None` until the first `XNACK` or `XREADGROUP CLAIM`.
+    order: Option<Box<ClaimOrder>>,
 }
 
 impl StreamGroup {
@@ -65,6 +78,7 @@ impl StreamGroup {
             pending: IdMap::new(),
             consumers: Vec::new(),
             by_name: Vec::new(),
+            order: None,
         }
     }
 
@@ -72,9 +86,65 @@ impl StreamGroup {
         &self.pending
     }
 
-    /// Returns the pending entry for `id`, to update its delivery metadata.
-    pub fn pending_mut(&mut self, id: StreamId) -> Option<&mut Pending> {
-        self.pending.get_mut(id)
+    /// Records another delivery of a pending entry to its owner.
+    pub(super) fn redeliver(&mut self, id: StreamId, now_ms: i64) {
+        let Some(pending) = self.pending.get_mut(id) else {
+            return;
+        };
+        let before = *pending;
+        pending.delivered_ms = now_ms;
+        pending.count();
+        if let Some(order) = &mut self.order {
+            order.remove(id, &before);
+            order.insert(id, pending);
+        }
+    }
+
+    pub fn released_len(&self) -> usize {
+        self.order.as_ref().map_or(0, |order| order.released.len())
+    }
+
+    /// Iterates over the released entries in order of release, starting at `index`.
+    pub fn released_from(&self, index: usize) -> impl Iterator<Item = StreamId> {
+        let lists = self.order.iter().map(|order| &order.released);
+        lists
+            .flat_map(move |list| list.iter_from(list.nth(index)))
+            .map(|(_, id)| *id)
+    }
+
+    /// Makes an entry pending without an owner, after all entries released so far.
+    pub(super) fn release(&mut self, id: StreamId, deliveries: u64) {
+        self.order.get_or_insert_default();
+        let pending = Pending {
+            delivered_ms: 0,
+            deliveries,
+            consumer: NO_CONSUMER,
+        };
+        self.assign(id, pending);
+    }
+
+    /// Removes and returns the first entry in claim order if it was delivered by `latest_ms`. The
+    /// entry stays pending, and [`StreamGroup::assign`] queues it again.
+    pub(super) fn pop_claimable(&mut self, latest_ms: i64) -> Option<(StreamId, Pending)> {
+        self.order
+            .get_or_insert_default()
+            .build_queue(&self.pending);
+        self.first_queued_ms().filter(|ms| *ms <= latest_ms)?;
+        let (_, id) = self.order.as_mut()?.queue.as_mut()?.pop_first()?;
+        Some((id, *self.pending.get(id)?))
+    }
+
+    /// Returns the delivery time of the first entry in claim order.
+    pub(super) fn first_queued_ms(&self) -> Option<i64> {
+        let (rank, _) = self.order.as_ref()?.queue.as_ref()?.first()?;
+        Some((*rank).max(0))
+    }
+
+    /// Returns whether clients may be blocked in `XREADGROUP CLAIM` on this group.
+    pub(super) fn has_claim_queue(&self) -> bool {
+        self.order
+            .as_ref()
+            .is_some_and(|order| order.queue.is_some())
     }
 
     pub fn consumers_len(&self) -> usize {
@@ -148,19 +218,24 @@ impl StreamGroup {
         let number = self.by_name.remove(at);
         let consumer = self.consumers.get_mut(number as usize)?.take()?;
         for (id, ()) in consumer.pending.iter() {
-            self.pending.remove(id);
+            self.acknowledge(id);
         }
         Some(consumer.pending.len())
     }
 
     /// Marks an entry as pending for `pending.consumer`, taking it from any previous owner.
     pub fn assign(&mut self, id: StreamId, pending: Pending) {
-        let before = self.pending.get_mut(id).map(|p| {
-            let before = p.consumer;
-            *p = pending;
-            before
-        });
-        match before {
+        let before = self
+            .pending
+            .get_mut(id)
+            .map(|p| std::mem::replace(p, pending));
+        if let Some(order) = &mut self.order {
+            if let Some(before) = &before {
+                order.remove(id, before);
+            }
+            order.insert(id, &pending);
+        }
+        match before.map(|p| p.consumer) {
             Some(before) if before == pending.consumer => return,
             Some(before) => {
                 if let Some(consumer) = self.consumer_mut(before) {
@@ -181,6 +256,9 @@ impl StreamGroup {
         let Some(pending) = self.pending.remove(id) else {
             return false;
         };
+        if let Some(order) = &mut self.order {
+            order.remove(id, &pending);
+        }
         if let Some(consumer) = self.consumer_mut(pending.consumer) {
             consumer.pending.remove(id);
         }
@@ -231,7 +309,12 @@ impl StreamGroup {
         let pending = self.pending.get_mut(id);
         let pending =
             pending.ok_or("stream consumer with a pending entry that its group does not have")?;
-        if pending.consumer != NO_CONSUMER {
+        if pending.consumer != NO_CONSUMER
+            || self
+                .order
+                .as_ref()
+                .is_some_and(|order| order.is_released(id))
+        {
             return Err("Duplicated consumer PEL entry");
         }
         pending.consumer = consumer;
@@ -241,10 +324,25 @@ impl StreamGroup {
         Ok(())
     }
 
+    /// Marks a loaded pending entry as released.
+    ///
+    /// # Errors
+    /// Fails if the entry is not pending, has an owner, or is already released.
+    pub fn load_released(&mut self, id: StreamId) -> Result<(), &'static str> {
+        let order = self.order.get_or_insert_default();
+        match self.pending.get(id) {
+            Some(pending) if pending.is_released() && !order.is_released(id) => {
+                order.insert(id, pending);
+                Ok(())
+            }
+            _ => Err("stream group with an invalid released entry"),
+        }
+    }
+
     /// Finishes loading the group.
     ///
     /// # Errors
-    /// Fails if two consumers have the same name or a pending entry has no owner.
+    /// Fails if two consumers have the same name or a pending entry is neither owned nor released.
     pub fn end_load(&mut self) -> Result<(), &'static str> {
         let consumers = &self.consumers;
         let name = |number: &ConsumerId| {
@@ -255,7 +353,8 @@ impl StreamGroup {
         if !self.by_name.is_sorted_by(|a, b| name(a) < name(b)) {
             return Err("Duplicate stream consumer detected");
         }
-        match self.pending.iter().all(|(_, p)| p.consumer != NO_CONSUMER) {
+        let ownerless = self.pending.iter().filter(|(_, p)| p.is_released());
+        match ownerless.count() == self.released_len() {
             true => Ok(()),
             false => Err("stream group with a pending entry that has no consumer"),
         }
@@ -264,6 +363,9 @@ impl StreamGroup {
     /// Frees up to `elements` pending entries and consumers. Returns `true` if more remain.
     pub(super) fn discard(&mut self, elements: usize) -> bool {
         self.by_name.clear();
+        if self.order.as_mut().is_some_and(|it| it.discard(elements)) {
+            return true;
+        }
         let mut left = elements;
         while left > 0 && !self.pending.is_empty() {
             let before = self.pending.len();
@@ -300,6 +402,7 @@ impl StreamGroup {
         let consumers = self.consumers.iter().flatten();
         size_of::<Self>()
             + self.pending.own_bytes()
+            + self.order.as_ref().map_or(0, |order| order.memory())
             + self.consumers.capacity() * 12
             + consumers
                 .map(|c| size_of::<Consumer>() + c.name.len() + c.pending.own_bytes())

@@ -2,9 +2,12 @@
 //! `XAUTOCLAIM`.
 
 use super::StreamValue;
+use super::stream_delete_commands::xackdel;
 use super::stream_group::{Pending, StreamGroup, UNKNOWN_READ};
 use super::stream_group_specs as rows;
 use super::stream_id::{StreamId, parse, parse_end, parse_start, parse_strict};
+use super::stream_idempotency_commands::{apply_note, is_note};
+use super::stream_release_commands::{apply_release, is_release, xnack};
 use super::stream_reply as reply;
 use crate::spec::Command;
 use crate::value::DataType;
@@ -14,6 +17,7 @@ use holdfast_resp::{format_i64, write};
 /// The command table, pairing each specification with its handler.
 pub const COMMANDS: &[Command] = &[
     Command::new(rows::XACK, xack),
+    Command::new(rows::XACKDEL, xackdel),
     Command::new(rows::XAUTOCLAIM, xautoclaim),
     Command::new(rows::XCLAIM, xclaim),
     Command::container(
@@ -28,6 +32,7 @@ pub const COMMANDS: &[Command] = &[
             Command::new(rows::XGROUP_SETID, set_id),
         ],
     ),
+    Command::new(rows::XNACK, xnack),
     Command::new(rows::XPENDING, xpending),
 ];
 
@@ -43,7 +48,7 @@ fn subcommand_syntax(call: &Call<'_>) -> CmdError {
 }
 
 /// Builds the `NOGROUP` error for a missing key or group. The names are inserted verbatim.
-fn no_group(key: &[u8], group: &[u8], behind: &str) -> CmdError {
+pub(super) fn no_group(key: &[u8], group: &[u8], behind: &str) -> CmdError {
     let mut text = b"NOGROUP No such key '".to_vec();
     text.extend_from_slice(key);
     text.extend_from_slice(b"' or consumer group '");
@@ -119,6 +124,25 @@ fn group_options(call: &Call<'_>, creates: bool) -> Result<(bool, i64), CmdError
     Ok((make_stream, entries_read))
 }
 
+/// With `extended-redis-compatibility`, lowers the `ENTRIESREAD` that a client has just set to the
+/// number of entries ever added.
+fn limit_entries_read(engine: &mut Engine, call: &mut Call<'_>) -> Result<(), CmdError> {
+    if !engine.config().names_redis || call.mode == Mode::Apply {
+        return Ok(());
+    }
+    let (key, name) = (call.arg(2), call.arg(3));
+    let stream = existing(engine, call)?;
+    let added = i64::try_from(stream.entries.entries_added).unwrap_or(i64::MAX);
+    if let Some(group) = stream.groups.get_mut(name)
+        && group.entries_read > added
+    {
+        group.entries_read = added;
+        call.rewrite(call.argv);
+        propagate_group_id(call, (key, name), group);
+    }
+    Ok(())
+}
+
 fn create(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (make_stream, entries_read) = group_options(call, true)?;
     let (key, name, id) = (call.arg(2), call.arg(3), call.arg(4));
@@ -143,6 +167,7 @@ fn create(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             "BUSYGROUP Consumer Group name already exists",
         ));
     }
+    limit_entries_read(engine, call)?;
     call.notify(EventClass::STREAM, "xgroup-create", key);
     match last {
         None => call.modified(key, 1),
@@ -164,6 +189,7 @@ fn set_id(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         id => parse(id, 0)?,
     };
     group.entries_read = entries_read;
+    limit_entries_read(engine, call)?;
     call.notify(EventClass::STREAM, "xgroup-setid", key);
     call.modified_within(key, 1);
     call.reply_ok();
@@ -215,6 +241,9 @@ fn delete_consumer(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn xack(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    if call.mode == Mode::Apply && is_note(call.argv) {
+        return apply_note(engine, call);
+    }
     let (key, name) = (call.arg(1), call.arg(2));
     engine.touch_key(call, key);
     let stream = engine.write::<StreamValue>(call, key)?;
@@ -274,14 +303,15 @@ fn xpending(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     let (start, end) = ids.into_inner();
     let wanted = |(id, pending): &(StreamId, Pending)| {
-        *id <= end && (idle == 0 || now_ms.saturating_sub(pending.delivered_ms) >= idle)
+        *id <= end && (idle == 0 || pending.is_idle_for(idle, now_ms))
     };
     reply::counted(call.reply, 0, |out| {
         let write = |(id, pending): (StreamId, Pending)| {
             write::array(out, 4);
             reply::id(out, id);
             write::bulk(out, group.owner(&pending));
-            write::int(out, now_ms.saturating_sub(pending.delivered_ms).max(0));
+            let idle = now_ms.saturating_sub(pending.delivered_ms).max(0);
+            write::int(out, if pending.is_released() { -1 } else { idle });
             write::int(out, pending.deliveries as i64);
         };
         match own {
@@ -342,6 +372,10 @@ pub(super) fn propagate_claim(
 ) {
     if !call.fx.enabled() {
         return;
+    }
+    if pending.is_released() {
+        // The entry was deleted from the stream, and there is no consumer to name.
+        return call.rewrite(&[b"XACK", key, name, id]);
     }
     call.rewrite(&[
         b"XCLAIM",
@@ -438,6 +472,9 @@ impl Claim {
 }
 
 fn xclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    if call.mode == Mode::Apply && is_release(call.argv) {
+        return apply_release(engine, call);
+    }
     let (key, name, consumer) = (call.arg(1), call.arg(2), call.arg(3));
     let now_ms = call.now_ms as i64;
     engine.touch_key(call, key);
@@ -472,15 +509,14 @@ fn xclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let Some(entry) = entries.get(id) else {
             if let Some(pending) = before {
                 propagate_claim(call, (key, name), group, id_text, &pending);
-                moved_on = false;
+                moved_on &= pending.is_released();
                 group.acknowledge(id);
                 call.modified_within(key, 1);
             }
             continue;
         };
-        let idle = |p: &Pending| now_ms.saturating_sub(p.delivered_ms);
         let deliveries = match &before {
-            Some(pending) if min_idle > 0 && idle(pending) < min_idle => continue,
+            Some(pending) if min_idle > 0 && !pending.is_idle_for(min_idle, now_ms) => continue,
             Some(pending) => pending.deliveries,
             None if claim.force => 1,
             None => continue,
@@ -510,6 +546,10 @@ fn xclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if moved_on {
         propagate_group_id(call, (key, name), group);
         call.modified_within(key, 1);
+    }
+    if claimed > 0 && group.has_claim_queue() {
+        // An entry may now become claimable earlier than blocked clients expect.
+        call.signal_ready(key);
     }
     reply::insert_array(call.reply, header, claimed);
     DONE
@@ -575,7 +615,7 @@ fn xautoclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             count -= 1;
             continue;
         };
-        if min_idle > 0 && now_ms.saturating_sub(pending.delivered_ms) < min_idle {
+        if min_idle > 0 && !pending.is_idle_for(min_idle, now_ms) {
             continue;
         }
         pending.delivered_ms = now_ms;

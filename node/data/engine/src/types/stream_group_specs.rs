@@ -17,6 +17,25 @@ pub(super) const XACK: CommandSpec = CommandSpec {
     ..CommandSpec::EMPTY
 };
 
+pub(super) const XACKDEL: CommandSpec = CommandSpec {
+    name: "xackdel",
+    arity: -6,
+    flags: Flags::WRITE.and(Flags::FAST),
+    categories: Acl::STREAM,
+    keys: &[KeySpec::range(
+        Key::RW.and(Key::UPDATE).and(Key::DELETE),
+        1,
+        0,
+        1,
+    )],
+    group: Group::Stream,
+    since: "8.2.0",
+    complexity: "O(N)",
+    summary: "Acknowledges and deletes entries.",
+    args: "key:key group [(KEEPREF | DELREF | ACKED)<condition>] IDS={numids:int id...}<ids>",
+    ..CommandSpec::EMPTY
+};
+
 pub(super) const XAUTOCLAIM: CommandSpec = CommandSpec {
     name: "xautoclaim",
     arity: -6,
@@ -135,6 +154,20 @@ pub(super) const XGROUP_SETID: CommandSpec = CommandSpec {
     complexity: "O(1)",
     summary: "Sets the last delivered ID of a consumer group.",
     args: "key:key group (id | \"$\"<new-id>)<id-selector> [ENTRIESREAD=entriesread:int~entries-read]",
+    ..CommandSpec::EMPTY
+};
+
+pub(super) const XNACK: CommandSpec = CommandSpec {
+    name: "xnack",
+    arity: -7,
+    flags: Flags::WRITE.and(Flags::FAST),
+    categories: Acl::STREAM,
+    keys: &[KeySpec::range(Key::RW.and(Key::UPDATE), 1, 0, 1)],
+    group: Group::Stream,
+    since: "8.8.0",
+    complexity: "O(N)",
+    summary: "Releases pending entries, so that other consumers can claim them at once.",
+    args: "key:key group (SILENT | FAIL | FATAL)<mode> IDS={numids:int id...}<ids> [RETRYCOUNT=count:int] [FORCE]",
     ..CommandSpec::EMPTY
 };
 

@@ -5,6 +5,7 @@ use super::stream_entries::StreamEntries;
 use super::stream_group::{StreamGroup, UNKNOWN_READ};
 use super::stream_group_commands::no_such_group;
 use super::stream_id::StreamId;
+use super::stream_idempotency::{Idempotency, Retention};
 use super::stream_reply as reply;
 use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use crate::{Call, CmdError, CmdResult, DONE, Engine};
@@ -135,6 +136,7 @@ fn consumers(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn groups(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let as_redis = engine.config().names_redis;
     let stream = existing(engine, call)?;
     call.reply_array(stream.groups.len());
     for (name, group) in stream.groups.iter() {
@@ -143,13 +145,13 @@ fn groups(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         int(call, "consumers", group.consumers_len() as i64);
         int(call, "pending", group.pending().len() as i64);
         id(call, "last-delivered-id", group.last_id);
-        progress(call, &stream.entries, group);
+        progress(call, &stream.entries, group, as_redis);
     }
     DONE
 }
 
 /// Writes a group's `entries-read` and `lag` fields.
-fn progress(call: &mut Call<'_>, entries: &StreamEntries, group: &StreamGroup) {
+fn progress(call: &mut Call<'_>, entries: &StreamEntries, group: &StreamGroup, as_redis: bool) {
     call.reply_bulk(b"entries-read");
     match group.entries_read {
         UNKNOWN_READ => call.reply_null(),
@@ -158,8 +160,12 @@ fn progress(call: &mut Call<'_>, entries: &StreamEntries, group: &StreamGroup) {
     call.reply_bulk(b"lag");
     let added = entries.entries_added as i64;
     let known = group.entries_read != UNKNOWN_READ && !entries.has_gaps_from(group.last_id);
+    let is_before_all =
+        entries.is_empty() || group.last_id.max(entries.max_deleted_id) < entries.first_id();
     let read = match () {
         () if entries.entries_added == 0 => 0,
+        // Redis does not count entries that were trimmed before the group read them.
+        () if as_redis && is_before_all => added.wrapping_sub(entries.len() as i64),
         () if known => group.entries_read,
         () => entries.entries_up_to(group.last_id),
     };
@@ -173,6 +179,8 @@ fn progress(call: &mut Call<'_>, entries: &StreamEntries, group: &StreamGroup) {
 const FULL_COUNT: i64 = 10;
 
 fn stream(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let as_redis = engine.config().names_redis;
+    let unused = Idempotency::new(Retention::configured(&engine.limits()));
     let stream = existing(engine, call)?;
     let full = match call.argv.len() {
         3 => None,
@@ -184,7 +192,7 @@ fn stream(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         _ => return Err(subcommand_syntax(call, "XINFO")),
     };
     let entries = &stream.entries;
-    call.reply_map(if full.is_some() { 9 } else { 10 });
+    call.reply_map(9 + usize::from(full.is_none()) + if as_redis { 6 } else { 0 });
     int(call, "length", entries.len() as i64);
     int(call, "radix-tree-keys", entries.nodes_len() as i64);
     // Holdfast's streams have no radix tree. Report a lower bound on the number of nodes in
@@ -195,6 +203,9 @@ fn stream(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     id(call, "max-deleted-entry-id", entries.max_deleted_id);
     int(call, "entries-added", entries.entries_added as i64);
     id(call, "recorded-first-entry-id", entries.first_id());
+    if as_redis {
+        idempotency(call, stream.idempotency.as_deref().unwrap_or(&unused));
+    }
     match full {
         None => {
             int(call, "groups", stream.groups.len() as i64);
@@ -221,11 +232,21 @@ fn stream(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             call.reply_bulk(b"groups");
             call.reply_array(stream.groups.len());
             for (name, group) in stream.groups.iter() {
-                full_group(call, entries, name, group, count);
+                full_group(call, entries, name, group, count, as_redis);
             }
         }
     }
     DONE
+}
+
+fn idempotency(call: &mut Call<'_>, state: &Idempotency) {
+    let (producers, records) = state.tracked(call.now_ms);
+    int(call, "idmp-duration", state.retention().seconds.into());
+    int(call, "idmp-maxsize", state.retention().records.into());
+    int(call, "pids-tracked", producers as i64);
+    int(call, "iids-tracked", records as i64);
+    int(call, "iids-added", state.added as i64);
+    int(call, "iids-duplicates", state.duplicates as i64);
 }
 
 fn full_group(
@@ -234,13 +255,17 @@ fn full_group(
     name: &[u8],
     group: &StreamGroup,
     count: usize,
+    as_redis: bool,
 ) {
-    call.reply_map(7);
+    call.reply_map(7 + usize::from(as_redis));
     text(call, "name", name);
     id(call, "last-delivered-id", group.last_id);
-    progress(call, entries, group);
+    progress(call, entries, group, as_redis);
     let pending = group.pending();
     int(call, "pel-count", pending.len() as i64);
+    if as_redis {
+        int(call, "nacked-count", group.released_len() as i64);
+    }
     call.reply_bulk(b"pending");
     call.reply_array(pending.len().min(count));
     for (id, p) in pending.iter().take(count) {

@@ -7,6 +7,7 @@ use super::stream_group_commands::{
     no_group_to_read, note_consumer_created, propagate_claim, propagate_group_id,
 };
 use super::stream_id::{StreamId, parse_strict};
+use super::stream_node::Entry;
 use super::stream_reply as reply;
 use crate::spec::{Acl, Begin, Command, CommandSpec, Find, Flags, Group, Key, KeySpec};
 use crate::{Block, Call, CmdError, CmdResult, DONE, Engine, Outcome, Type, Wakes};
@@ -62,7 +63,7 @@ pub const COMMANDS: &[Command] = &[
             since: "5.0.0",
             complexity: "O(M)",
             summary: "Reads stream entries as a consumer of a group, optionally blocking.",
-            args: "GROUP={group consumer}<group-block> [COUNT=count:int] [BLOCK=milliseconds:int] [NOACK] STREAMS={key:key... id...}<streams>",
+            args: "GROUP={group consumer}<group-block> [COUNT=count:int] [BLOCK=milliseconds:int] [CLAIM=min-idle-time:int@8.4.0] [NOACK] STREAMS={key:key... id...}<streams>",
             find_keys: Some(keys_in_group),
             ..CommandSpec::EMPTY
         },
@@ -79,7 +80,7 @@ fn keys_in_group(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
         i += match () {
             () if is("STREAMS") => break,
             () if is("GROUP") => 3,
-            () if is("BLOCK") || is("COUNT") => 2,
+            () if is("BLOCK") || is("COUNT") || is("CLAIM") => 2,
             () => 1,
         };
     }
@@ -96,6 +97,8 @@ struct Read<'a> {
     block: Option<Option<Duration>>,
     count: usize,
     no_ack: bool,
+    /// The `CLAIM` option: pending entries that have been idle this long are delivered first.
+    min_idle_ms: Option<i64>,
     /// Group and consumer names. Set only for `XREADGROUP`.
     group: Option<(&'a [u8], &'a [u8])>,
     keys: &'a [&'a [u8]],
@@ -115,12 +118,21 @@ fn block_time(call: &Call<'_>, index: usize) -> Result<Option<Duration>, CmdErro
     Ok((ms > 0).then(|| Duration::from_millis(ms)))
 }
 
+fn min_idle_time(call: &Call<'_>, index: usize) -> Result<i64, CmdError> {
+    Err(CmdError::Static(match call.int_arg(index) {
+        Ok(ms @ 0..) => return Ok(ms),
+        Ok(_) => "ERR min-idle-time must be a positive integer",
+        Err(_) => "ERR min-idle-time is not an integer or out of range",
+    }))
+}
+
 impl<'a> Read<'a> {
-    fn parse(call: &Call<'a>, in_group: bool) -> Result<Self, CmdError> {
+    fn parse(call: &Call<'a>, in_group: bool, as_redis: bool) -> Result<Self, CmdError> {
         let mut read = Read {
             block: None,
             count: 0,
             no_ack: false,
+            min_idle_ms: None,
             group: None,
             keys: &[],
             ids: &[],
@@ -139,13 +151,13 @@ impl<'a> Read<'a> {
             } else if call.arg_is(i, "STREAMS") && more > 0 {
                 let both = argv.get(i + 1..).unwrap_or_default();
                 if !both.len().is_multiple_of(2) {
-                    let (name, id) = if in_group {
-                        ("xreadgroup", '>')
-                    } else {
-                        ("xread", '$')
+                    let (name, id) = match (in_group, as_redis) {
+                        (true, _) => ("xreadgroup", " or '>'"),
+                        (false, true) => ("xread", ", '+', or '$'"),
+                        (false, false) => ("xread", " or '$'"),
                     };
                     return Err(CmdError::text(format!(
-                        "ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{id}' must be specified."
+                        "ERR Unbalanced '{name}' list of streams: for each stream key an ID{id} must be specified."
                     )));
                 }
                 (read.keys, read.ids) = both.split_at(both.len() / 2);
@@ -159,6 +171,14 @@ impl<'a> Read<'a> {
                 }
                 read.group = Some((call.arg(i + 1), call.arg(i + 2)));
                 i += 2;
+            } else if call.arg_is(i, "CLAIM") && more > 0 {
+                if !in_group {
+                    return Err(CmdError::Static(
+                        "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.",
+                    ));
+                }
+                i += 1;
+                read.min_idle_ms = Some(min_idle_time(call, i)?);
             } else if call.arg_is(i, "NOACK") {
                 if !in_group {
                     return Err(CmdError::Static(
@@ -209,7 +229,8 @@ impl<'a> Read<'a> {
 }
 
 fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let read = Read::parse(call, false)?;
+    let as_redis = engine.config().names_redis;
+    let read = Read::parse(call, false, as_redis)?;
     let mut after = Vec::with_capacity(read.ids.len());
     let mut replaced = Vec::new();
     for (i, (key, id)) in read.keys.iter().zip(read.ids).enumerate() {
@@ -224,8 +245,8 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                 last
             }
             b"+" => match entries.filter(|e| !e.is_empty()) {
-                Some(entries) => entries
-                    .last_id
+                // If the newest entry was deleted, Redis returns the one before it.
+Some(entries) => entries.last_entry_id().filter(|_| as_redis).unwrap_or(entries.last_id)
                     .prev()
                     .ok_or(CmdError::Static("ERR the stream last element ID is 0-0"))?,
                 None => StreamId::MIN,
@@ -331,7 +352,8 @@ enum Wanted {
 }
 
 fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let read = Read::parse(call, true)?;
+    let as_redis = engine.config().names_redis;
+    let read = Read::parse(call, true, as_redis)?;
     let (name, consumer) = read
         .group
         .ok_or(CmdError::Static("ERR Missing GROUP option for XREADGROUP"))?;
@@ -356,6 +378,8 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     // Do not replicate the command itself. Each state change is replicated as its own effect.
     call.rewrite_as_nothing();
+    // The time until the next pending entry can be claimed.
+    let mut retry_ms = None;
     let mut served = Served::none(call, read.keys.len());
     for (key, wanted) in read.keys.iter().zip(wanted) {
         let Some(stream) = engine.write::<StreamValue>(call, key)? else {
@@ -376,18 +400,36 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         if let Some(consumer) = group.consumer_mut(reader) {
             consumer.seen_ms = now_ms;
         }
+        let mut claimed = Vec::new();
+        if let Some(min_idle_ms) = read.min_idle_ms
+            && wanted == Wanted::New
+        {
+            let latest_ms = now_ms - min_idle_ms;
+            while claimed.len() < read.most()
+                && let Some((id, pending)) = group.pop_claimable(latest_ms)
+            {
+                claimed.extend(entries.get(id).map(|entry| (entry, pending)));
+            }
+            let next_ms = group.first_queued_ms().map(|ms| ms.abs_diff(latest_ms));
+            retry_ms = retry_ms.into_iter().chain(next_ms).min();
+        }
         let serve = match wanted {
+            Wanted::New if !claimed.is_empty() => true,
             Wanted::New => entries
                 .last_entry_id()
                 .is_some_and(|last| last > group.last_id),
             Wanted::History(_) => true,
         };
+        if created && as_redis && !read.no_ack && !(serve && wanted == Wanted::New) {
+            // No `XCLAIM` will create the consumer on replicas.
+            call.rewrite(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer]);
+        }
         if !serve {
             continue;
         }
         served.next(call, key);
         match wanted {
-            Wanted::New => deliver(call, (key, name), entries, group, reader, &read),
+            Wanted::New => deliver(call, (key, name), entries, group, reader, &read, claimed),
             Wanted::History(after) => {
                 // The maximum ID has no successor.
                 let from = after.next().unwrap_or(StreamId::MAX);
@@ -397,13 +439,14 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.modified_within(key, 1);
     }
     if served.count == 0 {
-        return read.wait(call, Vec::new(), Wakes::OnAnyChange);
+        let wakes = retry_ms.map_or(Wakes::OnAnyChange, Wakes::OnAnyChangeOrAfter);
+        return read.wait(call, Vec::new(), wakes);
     }
     served.finish(call);
     DONE
 }
 
-/// Delivers new entries to a consumer.
+/// Delivers the `claimed` entries and then new ones to a consumer.
 fn deliver(
     call: &mut Call<'_>,
     named: (&[u8], &[u8]),
@@ -411,17 +454,29 @@ fn deliver(
     group: &mut StreamGroup,
     reader: u32,
     read: &Read<'_>,
+    claimed: Vec<(Entry<'_>, Pending)>,
 ) {
     let now_ms = call.now_ms as i64;
-    let Some(from) = group.last_id.next() else {
-        return call.reply_array(0);
-    };
     let header = call.reply.len();
     write::array(call.reply, 1);
     let behind_header = call.reply.len();
-    let mut delivered = 0;
-    let mut range = entries.range(from, StreamId::MAX);
+    let mut delivered = claimed.len();
+    for (entry, mut pending) in claimed {
+        let idle_ms = now_ms.saturating_sub(pending.delivered_ms);
+        reply::claimed_entry(call.reply, &entry, idle_ms, pending.deliveries);
+        (pending.delivered_ms, pending.consumer) = (now_ms, reader);
+        pending.count();
+        hand_over(call, named, group, entry.id, pending);
+    }
+    if !read.no_ack && group.has_claim_queue() && group.first_queued_ms().is_none() {
+        // Clients blocked with `CLAIM` have had no pending entry to set their timers by.
+        call.signal_ready(named.0);
+    }
+    let last_id = group.last_id;
+    let from = last_id.next().filter(|_| delivered < read.most());
+    let mut range = from.map(|from| entries.range(from, StreamId::MAX));
     while delivered < read.most()
+        && let Some(range) = &mut range
         && let Some(entry) = range.next()
     {
         let id = entry.id;
@@ -434,7 +489,10 @@ fn deliver(
             group.entries_read = entries.entries_up_to(id);
         }
         group.last_id = id;
-        let fields = reply::entry(call.reply, &entry);
+        let fields = match read.min_idle_ms {
+            Some(_) => reply::claimed_entry(call.reply, &entry, 0, 0),
+            None => reply::entry(call.reply, &entry),
+        };
         range.resume_after(fields);
         delivered += 1;
         if read.no_ack {
@@ -445,19 +503,31 @@ fn deliver(
             deliveries: 1,
             consumer: reader,
         };
-        group.assign(id, pending);
-        if let Some(consumer) = group.consumer_mut(reader) {
-            consumer.active_ms = now_ms;
-        }
-        propagate_claim(call, named, group, id.text().as_ref(), &pending);
+        hand_over(call, named, group, id, pending);
     }
-    if delivered > 0 {
+    if group.last_id != last_id {
         propagate_group_id(call, named, group);
     }
     if delivered != 1 {
         call.reply.drain(header..behind_header);
         reply::insert_array(call.reply, header, delivered);
     }
+}
+
+/// Makes a delivered entry pending for its consumer, and propagates that.
+#[inline]
+fn hand_over(
+    call: &mut Call<'_>,
+    named: (&[u8], &[u8]),
+    group: &mut StreamGroup,
+    id: StreamId,
+    pending: Pending,
+) {
+    group.assign(id, pending);
+    if let Some(consumer) = group.consumer_mut(pending.consumer) {
+        consumer.active_ms = pending.delivered_ms;
+    }
+    propagate_claim(call, named, group, id.text().as_ref(), &pending);
 }
 
 /// Redelivers a consumer's pending entries. As in Valkey, this is not replicated.
@@ -480,10 +550,7 @@ fn history(
         match entries.get(id) {
             Some(entry) => {
                 reply::entry(call.reply, &entry);
-                if let Some(pending) = group.pending_mut(id) {
-                    pending.delivered_ms = now_ms;
-                    pending.count();
-                }
+                group.redeliver(id, now_ms);
             }
             None => {
                 call.reply_array(2);

@@ -14,8 +14,27 @@ pub(super) fn id(out: &mut Vec<u8>, id: StreamId) {
 /// marks the end of the entry.
 #[inline]
 pub(super) fn entry<'a>(out: &mut Vec<u8>, entry: &Entry<'a>) -> Fields<'a> {
-    let mut fields = entry.fields();
     write::array(out, 2);
+    id_and_fields(out, entry)
+}
+
+/// Like [`entry`], but adds the idle time and the number of earlier deliveries.
+pub(super) fn claimed_entry<'a>(
+    out: &mut Vec<u8>,
+    entry: &Entry<'a>,
+    idle_ms: i64,
+    deliveries: u64,
+) -> Fields<'a> {
+    write::array(out, 4);
+    let fields = id_and_fields(out, entry);
+    write::int(out, idle_ms);
+    write::int(out, deliveries as i64);
+    fields
+}
+
+#[inline]
+fn id_and_fields<'a>(out: &mut Vec<u8>, entry: &Entry<'a>) -> Fields<'a> {
+    let mut fields = entry.fields();
     id(out, entry.id);
     write::array(out, fields.len() * 2);
     for (name, value) in fields.by_ref() {

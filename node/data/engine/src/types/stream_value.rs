@@ -1,8 +1,9 @@
-//! The value of a stream key: its entries and consumer groups.
+//! The value of a stream key: its entries, consumer groups and idempotency records.
 
 use super::content::Content;
 use super::stream_entries::StreamEntries;
 use super::stream_group::StreamGroup;
+use super::stream_idempotency::Idempotency;
 use crate::digest::ValueDigest;
 
 /// The value of a stream key. Unlike other collections, a stream may be empty.
@@ -10,6 +11,8 @@ use crate::digest::ValueDigest;
 pub struct StreamValue {
     pub entries: StreamEntries,
     pub groups: StreamGroups,
+    /// `None` until the first `XADD IDMP` or `XCFGSET`.
+    pub idempotency: Option<Box<Idempotency>>,
 }
 
 /// The consumer groups of a stream, sorted by name.
@@ -28,6 +31,12 @@ impl StreamGroups {
     /// Iterates over the groups in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &StreamGroup)> {
         self.0.iter().map(|(name, group)| (&name[..], &**group))
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&[u8], &mut StreamGroup)> {
+        self.0
+            .iter_mut()
+            .map(|(name, group)| (&name[..], &mut **group))
     }
 
     fn position(&self, name: &[u8]) -> Result<usize, usize> {
@@ -90,13 +99,20 @@ impl StreamValue {
         StreamValue {
             entries: StreamEntries::default(),
             groups: StreamGroups(vec![(Box::default(), group)]),
+            idempotency: None,
         }
+    }
+
+    /// Returns whether the stream has idempotency state or released entries, which Valkey lacks.
+    pub fn has_redis8_state(&self) -> bool {
+        self.idempotency.is_some() || self.groups.iter().any(|(_, it)| it.released_len() > 0)
     }
 
     /// Estimates the number of allocations to free.
     pub fn weight(&self) -> usize {
         let groups = self.groups.0.iter().map(|(_, g)| g.weight());
-        self.entries.nodes_len() + groups.sum::<usize>()
+        let records = self.idempotency.as_ref().map_or(0, |it| it.records_len());
+        self.entries.nodes_len() + groups.sum::<usize>() + records
     }
 
     /// Returns the approximate memory usage in bytes.
@@ -104,6 +120,7 @@ impl StreamValue {
         let groups = self.groups.0.iter();
         size_of::<Self>()
             + self.entries.memory()
+            + self.idempotency.as_ref().map_or(0, |it| it.memory())
             + groups
                 .map(|(name, g)| name.len() + g.memory())
                 .sum::<usize>()
@@ -124,6 +141,11 @@ impl Content for StreamValue {
     }
 
     fn discard(&mut self, elements: usize) -> bool {
+        if let Some(state) = &mut self.idempotency
+            && state.discard(elements.max(1))
+        {
+            return true;
+        }
         let mut left = elements;
         while let Some((_, group)) = self.groups.0.last_mut() {
             if left == 0 || group.discard(left) {
@@ -138,6 +160,9 @@ impl Content for StreamValue {
 
     /// As in Valkey, consumer groups are not part of the digest.
     fn digest(&self, digest: &mut ValueDigest) {
+        if let Some(state) = &self.idempotency {
+            state.digest(digest);
+        }
         let (mut name_digits, mut value_digits) = (None, None);
         for entry in self.entries.all() {
             digest.mix(format!("{}.{}", entry.id.ms, entry.id.seq).as_bytes());

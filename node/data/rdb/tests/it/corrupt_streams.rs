@@ -2,7 +2,7 @@
 //! all commands work. It must never cause a panic or a disproportionate allocation.
 
 use holdfast_engine::{BadPayload, Call, Effects, Engine, EngineConfig, Mode, Rng};
-use holdfast_rdb::{DumpCodec, crc64};
+use holdfast_rdb::{DumpCodec, RdbVersion, crc64};
 use holdfast_resp::Proto;
 
 struct Node {
@@ -59,6 +59,25 @@ impl Node {
 /// Returns the payload of a stream with several nodes, deleted entries, and groups with pending
 /// entries.
 fn sample(rng: &mut Rng) -> Vec<u8> {
+    dump(&mut sample_node(rng))
+}
+
+/// Like [`sample`], with idempotency records and released entries.
+fn redis8_sample(rng: &mut Rng, version: RdbVersion) -> Vec<u8> {
+    let mut node = sample_node(rng);
+    let codec = DumpCodec {
+        version,
+        ..DumpCodec::default()
+    };
+    node.engine.set_codec(Box::new(codec));
+    node.run("XNACK s g FAIL IDS 4 7-1 3-0 1-1 20-2 FORCE");
+    for n in 0..20 {
+        node.run(&format!("XADD s IDMP p{} t{n} * f 1", n % 6));
+    }
+    dump(&mut node)
+}
+
+fn sample_node(rng: &mut Rng) -> Node {
     let mut node = Node::new();
     node.engine.config_mut().limits.stream_node_entries = 6;
     node.run("XGROUP CREATE s g 0 MKSTREAM");
@@ -75,6 +94,10 @@ fn sample(rng: &mut Rng) -> Vec<u8> {
     for id in ["3-0", "4-1", "18-0"] {
         node.run(&format!("XDEL s {id}"));
     }
+    node
+}
+
+fn dump(node: &mut Node) -> Vec<u8> {
     let reply = node.run("DUMP s");
     let start = reply.iter().position(|b| *b == b'\n').unwrap() + 1;
     reply[start..reply.len() - 2].to_vec()
@@ -83,7 +106,7 @@ fn sample(rng: &mut Rng) -> Vec<u8> {
 /// Appends a valid version and checksum to `body`.
 fn sealed(body: &[u8]) -> Vec<u8> {
     let mut payload = body.to_vec();
-    payload.extend_from_slice(&11u16.to_le_bytes());
+    payload.extend_from_slice(&14u16.to_le_bytes());
     let sum = crc64(&payload);
     payload.extend_from_slice(&sum.to_le_bytes());
     payload
@@ -102,6 +125,11 @@ fn exercise_stream(node: &mut Node, rng: &mut Rng) {
         format!("XREVRANGE s {id} - COUNT 3"),
         "XREADGROUP GROUP g dora COUNT 3 STREAMS s >".into(),
         "XREADGROUP GROUP g alice STREAMS s 0".into(),
+        format!("XNACK s g SILENT IDS 2 {id} 1-1 FORCE"),
+        "XREADGROUP GROUP g dora CLAIM 0 COUNT 2 STREAMS s >".into(),
+        format!("XACKDEL s h DELREF IDS 1 {id}"),
+        "XADD s IDMP p1 t1 * f 1".into(),
+        "XADD s IDMP p2 new ACKED MAXLEN 25 * f 1".into(),
         "XPENDING s g".into(),
         "XPENDING s g - + 10".into(),
         format!("XCLAIM s g erin 0 {id} 5-2 FORCE"),
@@ -136,8 +164,12 @@ fn exercise_stream(node: &mut Node, rng: &mut Rng) {
 fn damaged_payloads_are_errors_or_streams() {
     let mut rng = Rng::new(2);
     let (mut refused, mut accepted) = (0, 0);
-    for round in 0..30 {
-        let whole = sample(&mut rng);
+    for round in 0..60 {
+        let whole = match round % 4 {
+            0 => redis8_sample(&mut rng, RdbVersion::V11),
+            1 => redis8_sample(&mut rng, RdbVersion::V14),
+            _ => sample(&mut rng),
+        };
         let body = &whole[..whole.len() - 10];
         let mut node = Node::new();
         assert!(node.restore(&whole));
