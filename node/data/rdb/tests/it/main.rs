@@ -8,6 +8,7 @@ mod long_strings;
 mod models;
 mod old_forms;
 mod pieces;
+mod redis8_streams;
 mod redis_files;
 mod round_trip;
 mod streams_against_valkey;
