@@ -4,6 +4,7 @@
 //!
 //! For read-only access, [`ExecutorHandle`](crate::mailbox::ExecutorHandle) also accepts closures.
 
+use crate::connection::ConnId;
 use crate::core::control::OwnReport;
 use crate::core::control::{DeferredToken, LinkBytes};
 use crate::core::files::{Loaded, RdbIn};
@@ -368,6 +369,9 @@ requests! { ex:
     MergeSettings(map: shared_settings::Map) -> () { ex.merge_settings(map) }
     ExecuteChange(change: Change) -> Outcome { ex.execute_change(&change) }
     FinishChange(token: DeferredToken, outcome: Outcome) -> () { ex.finish_change(token, &outcome) }
+
+    /// Reports that the LDAP directory has answered a client's login.
+    ResumeLogin(client: ConnId) -> () { ex.resume_login(client) }
 
     // Client forwarding and health reporting.
 

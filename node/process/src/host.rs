@@ -5,6 +5,7 @@ use crate::run::{Build, re_exec};
 use holdfast_engine::derived::CacheLoader;
 use holdfast_engine::{Collate, Reaper};
 use holdfast_executor::config::Config;
+use holdfast_executor::core::directory::Directory;
 use holdfast_executor::executor::{Host, TlsInfo};
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::persist::{
@@ -230,6 +231,10 @@ impl Host for StdHost {
     fn use_tls(&self, config: &Config) -> Result<(), String> {
         self.tls.put(Tls::prepare(config)?);
         Ok(())
+    }
+
+    fn open_directory(&self, config: &Config) -> Result<Option<Box<dyn Directory>>, String> {
+        (self.executor.as_ref()).map_or(Ok(None), |executor| crate::ldap::open(config, executor))
     }
 
     fn reload_tls(&self, config: &Config, now_ms: u64) {

@@ -14,6 +14,7 @@ mod data_dir;
 mod driver;
 mod files;
 mod host;
+mod ldap;
 mod leftovers;
 mod logging;
 mod metrics;

@@ -248,6 +248,8 @@ fn start(
     };
     let mut executor = executor(config.clone(), control, clock, host)?;
     executor.core.engine.config_mut().collate = collation::current();
+    let directory = crate::ldap::open(&config, &handle).map_err(io::Error::other)?;
+    executor.access.set_directory(directory);
     let mut began = Ok(());
     if config.get("durability") != "quorum" && !config.yes("witness") {
         began = executor.begin_persistence();

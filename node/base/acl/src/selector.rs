@@ -384,7 +384,8 @@ impl Selector {
             };
         }
         let data = Acl::KEYSPACE.and(Acl::READ).and(Acl::WRITE);
-        let looks = spec.acl_categories().has_any(data) || spec.has_keys();
+        let looks = spec.acl_categories().has_any(data) // `EXEC` has keys only if it has arguments.
+            || spec.has_keys() && request.argv.len() > 1;
         if looks && !here {
             return Err(refusal(0));
         }

@@ -49,6 +49,10 @@ pub(super) fn check(name: &str, value: &str) -> Result<(), String> {
             is_title_template(value),
             "template format is invalid or contains unknown variables",
         ),
+        "reported-redis-version" => require(
+            is_version(value),
+            "argument must be three numbers from 0 to 255, such as 8.8.0",
+        ),
         "shutdown-on-sigint" | "shutdown-on-sigterm" => {
             let has = |word| value.split(' ').any(|w| w == word);
             require(
@@ -72,6 +76,11 @@ fn require(holds: bool, otherwise: &str) -> Result<(), String> {
 fn share(value: &str, otherwise: &str) -> Result<(), String> {
     let number: f64 = value.parse().map_err(|_| "Invalid floating-point value")?;
     require(number > 0.0 && number < 1.0, otherwise)
+}
+
+fn is_version(value: &str) -> bool {
+    let is_number = |part: &str| part.parse::<u8>().is_ok_and(|n| n.to_string() == part);
+    value.split('.').count() == 3 && value.split('.').all(is_number)
 }
 
 fn named(name: &str, value: &str) -> Result<(), String> {
@@ -152,6 +161,9 @@ mod tests {
             ("bf-error-rate", "0.5", true),
             ("bf-error-rate", "1", false),
             ("bf-error-rate", "nan", false),
+            ("reported-redis-version", "8.10.0", true),
+            ("reported-redis-version", "8.8", false),
+            ("reported-redis-version", "8.8.0\r\n", false),
             ("dbfilename", "", false),
             ("dbfilename", "a/b", false),
             ("appendonly", "", true),

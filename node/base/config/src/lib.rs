@@ -9,6 +9,7 @@ mod conflicts;
 pub mod durable_nodes;
 mod machine;
 mod mode;
+mod modules;
 mod password_files;
 mod plain_text;
 mod read;
@@ -23,8 +24,9 @@ mod values;
 pub use checks::is_plain;
 pub use machine::{Machine, is_host_name};
 pub use mode::NodeMode;
+pub use modules::{NO_MODULES, is_built_in};
 pub use plain_text::plain_text;
-pub use read::{Commands, ConfigError, NO_MODULES};
+pub use read::{Commands, ConfigError};
 pub use set::SetError;
 pub use settings::{
     Allowed, DefragLimits, LogLimits, Observed, OutputLimit, Settings, bloom, cuckoo, series,

@@ -1,21 +1,17 @@
 //! Reads the configuration from the command line, the configuration file and included files.
 
 use super::conflicts::idle_warning;
+use super::modules::is_module_tuning;
 use super::{
     Config, DIRECTIVES, Kind, MULTI, absolute, has_wildcard, lookup, plain_text, quote, split_args,
     split_bytes, table, values,
 };
-use holdfast_engine::boxed;
 use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 /// The maximum nesting depth of `include`.
 const INCLUDE_DEPTH_MAX: usize = 16;
-
-/// The error for `loadmodule` and `MODULE LOAD`.
-pub const NO_MODULES: &str = "Holdfast loads no modules: third-party code could stall the process \
-     and break its durability guarantees";
 
 /// Validates the directives that refer to commands, since this crate does not know the command
 /// table.
@@ -285,50 +281,15 @@ impl Config {
                 // Check immediately, so that the error reports this line.
                 commands.check_renames(&self.renames)
             }
-            // Reject modules that are not built in instead of silently running without them.
-            ("loadmodule", 2..) => match boxed::module_in(&words[1]) {
-                Some(module) => self.arguments(module, &words[2..], line),
-                None => Err(NO_MODULES.into()),
-            },
+            ("loadmodule", 2..) => self.load_module(&words[1], &words[2..], line),
+            (name, 2..) if is_module_tuning(name) && lookup(name).is_none() => {
+                self.warnings.push(format!(
+                    "The directive '{name}' has no effect: the built-in module has no such setting."
+                ));
+                Ok(())
+            }
             _ => self.directive(words, line),
         }
-    }
-
-    /// Applies the arguments of a `loadmodule` line as directives. For the module with the `TS.`
-    /// commands, both `COMPACTION_POLICY` and `ts-compaction-policy` set `ts-compaction-policy`. As
-    /// in the original modules, a name without a value is ignored.
-    fn arguments(
-        &mut self,
-        module: &boxed::Module,
-        words: &[String],
-        line: usize,
-    ) -> Result<(), String> {
-        for argument in words.chunks_exact(2) {
-            let name = match &*argument[0].to_ascii_lowercase().replace('_', "-") {
-                // A legacy name.
-                "chunk-type" => "encoding".to_string(),
-                name => name.to_string(),
-            };
-            let commands = module.commands.iter().copied().flatten();
-            let directive = commands
-                .filter_map(|command| command.spec.name.split_once('.'))
-                .map(|(family, _)| {
-                    let family = family.to_ascii_lowercase() + "-";
-                    let name = name.strip_prefix(&family).unwrap_or(&name);
-                    family + name
-                })
-                .find(|directive| lookup(directive).is_some());
-            match directive {
-                Some(directive) => {
-                    self.directive(&[&[directive], &argument[1..]].concat(), line)?;
-                }
-                None => self.warnings.push(format!(
-                    "{} of a loadmodule line has no effect: there is no such directive",
-                    argument[0]
-                )),
-            }
-        }
-        Ok(())
     }
 
     pub(super) fn directive(&mut self, words: &[String], line: usize) -> Result<(), String> {
@@ -346,7 +307,7 @@ impl Config {
             split = split_args(values[0]).ok_or("Unbalanced quotes in configuration line")?;
             values = split.iter().map(String::as_str).collect();
         }
-        if d.flags & MULTI == 0 && values.len() != 1 {
+        if d.flags & MULTI == 0 && values.len() != 1 && values::synonym(d, &values).is_none() {
             return Err("wrong number of arguments".into());
         }
         let mut value = values::canonical(d, &values, &self.values[id])?;

@@ -29,6 +29,8 @@ pub struct LogLimits {
 pub struct Observed {
     /// `commandlog-…`: slow commands, large requests and large replies.
     pub logs: [LogLimits; 3],
+    /// The most arguments in a log entry, and the most bytes per argument.
+    pub entry_limits: (usize, usize),
     /// `latency-monitor-threshold`, in milliseconds. 0 disables the monitor.
     pub latency_ms: u64,
     /// Whether `latency-tracking` is enabled.
@@ -64,6 +66,10 @@ impl Observed {
                     "commandlog-large-reply-max-len",
                 ),
             ],
+            entry_limits: (
+                c.size("slowlog-entry-max-argc"),
+                c.size("slowlog-entry-max-string-len"),
+            ),
             latency_ms: c.size("latency-monitor-threshold") as u64,
             tracking: c.yes("latency-tracking"),
             slots: c.yes("cluster-enabled") && c.yes("cluster-slot-stats-enabled"),
@@ -295,7 +301,10 @@ impl Settings {
                 soft_bytes: raised(replica.soft_bytes),
                 soft_seconds: replica.soft_seconds,
             },
-            ahead_bytes_max: replica.hard_bytes,
+            ahead_bytes_max: match c.size("replica-full-sync-buffer-limit") {
+                0 => replica.hard_bytes,
+                bytes => bytes,
+            },
             backlog_bytes,
             protected_mode: c.yes("protected-mode"),
             accepts_per_turn_max: c.size("max-new-connections-per-cycle").max(1),

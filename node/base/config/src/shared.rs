@@ -21,6 +21,7 @@ const REPLICATED: &[&str] = &[
     "maxmemory-samples",
     "notify-keyspace-events",
     "proto-max-bulk-len",
+    "reported-redis-version",
 ];
 
 /// Prefixes of further replicated directives.
@@ -37,7 +38,7 @@ const REPLICATED_PREFIXES: &[&str] = &[
     "min-replicas-",
     "search-",
     "set-max-",
-    "stream-node-",
+    "stream-",
     "ts-",
     "zset-max-",
 ];
@@ -48,6 +49,18 @@ const UNIFORM: &[&str] = &[
     "cluster-name",
     "cluster-node-timeout",
     "databases",
+    // LDAP depends on a password and on files, which cannot be replicated. Replicating the other
+    // directives would leave nodes with half a configuration.
+    "ldap.auth_mode",
+    "ldap.bind_dn_prefix",
+    "ldap.bind_dn_suffix",
+    "ldap.search_attribute",
+    "ldap.search_base",
+    "ldap.search_dn_attribute",
+    "ldap.search_filter",
+    "ldap.search_scope",
+    "ldap.servers",
+    "ldap.use_starttls",
     "locale-collate",
     "raft-election-timeout",
     "replicate-settings",

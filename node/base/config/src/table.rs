@@ -1,4 +1,5 @@
-//! The table of all directives: those of Valkey 9.1 and Holdfast's own.
+//! The table of all directives: those of Valkey 9.1, Redis 8.8 and their modules, and
+//! Holdfast's own.
 //!
 //! Each row gives a directive's name, value type and default, and whether this server implements
 //! it. If it does not and users could notice, the row includes the warning to log.
@@ -127,9 +128,7 @@ pub const DEPRECATED: &[&str] = &[
     "list-max-ziplist-value",
     "lua-replicate-commands",
     "io-threads-do-reads",
-    "dynamic-hz",
     "events-per-io-thread",
-    "sanitize-dump-payload",
 ];
 
 /// The directives, sorted by name.
@@ -149,6 +148,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     moot  "activerehashing": Bool => "yes";
     moot  "always-show-logo": Bool => "no", IMMUTABLE;
     acts  "aof-disable-auto-gc": Bool => "no", HIDDEN;
+    idle("a damaged append-only file prevents startup until 'holdfast check-aof --fix' repairs it") "aof-load-corrupt-tail-max-size": int(0, MAX) => "0";
     acts  "aof-load-truncated": Bool => "yes";
     idle("append-only file rewrites run on the threads configured by 'bgsave-cpulist'") "aof-rewrite-cpulist" or "aof_rewrite_cpulist": Str => "", IMMUTABLE;
     acts  "aof-rewrite-incremental-fsync": Bool => "yes";
@@ -158,6 +158,9 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "appendfilename": Str => "appendonly.aof", IMMUTABLE;
     acts  "appendfsync": Enum(&["everysec", "always", "no"]) => "everysec";
     acts  "appendonly": Bool => "no";
+    moot  "array-slice-size": int(256, 65536) => "4096";
+    moot  "array-sparse-kmax": int(0, 256) => "10";
+    moot  "array-sparse-kmin": int(0, 256) => "5";
     acts  "auto-aof-rewrite-min-size": memory(0, BYTES) => "67108864";
     acts  "auto-aof-rewrite-percentage": int(0, 2147483647) => "100";
     acts  "availability-zone": Str => "";
@@ -197,6 +200,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "cluster-announce-port": int(0, 65535) => "0";
     acts  "cluster-announce-tls-port": int(0, 65535) => "0";
     acts  "cluster-blacklist-ttl": int(0, MAX) => "60";
+    idle("commands are not sampled for cluster compatibility") "cluster-compatibility-sample-ratio": int(0, 100) => "0";
     acts  "cluster-config-file": Str => "nodes.conf", IMMUTABLE;
     acts  "cluster-config-save-behavior": Enum(&["sync", "best-effort"]) => "sync";
     acts  "cluster-databases": int(1, 2147483647) => "1", IMMUTABLE;
@@ -214,7 +218,9 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "cluster-replica-no-failover" or "cluster-slave-no-failover": Bool => "no";
     acts  "cluster-replica-validity-factor" or "cluster-slave-validity-factor": int(0, 2147483647) => "10";
     acts  "cluster-require-full-coverage": Bool => "yes";
+    idle("use 'slot-migration-max-failover-repl-bytes'") "cluster-slot-migration-handoff-max-lag-bytes": memory(0, BYTES) => "1048576";
     acts  "cluster-slot-migration-log-max-len": int(0, MAX) => "1000";
+    idle("it applies only to Redis's CLUSTER MIGRATION") "cluster-slot-migration-write-pause-timeout": int(0, MAX) => "10000";
     acts  "cluster-slot-stats-enabled": Bool => "no";
     acts  "commandlog-execution-slower-than" or "slowlog-log-slower-than": int(-1, MAX) => "10000";
     acts  "commandlog-large-reply-max-len": int(0, MAX) => "128";
@@ -241,6 +247,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "durability-reads": Enum(&["lease", "quorum"]) => "lease", OWN;
     acts  "durability-timeout": int(1, 3600000) => "4000", OWN;
     acts  "durable-nodes": Words => "", MULTI | OWN;
+    moot  "dynamic-hz": Str => "yes";
     moot  "enable-debug-assert": Bool => "no", IMMUTABLE | HIDDEN;
     acts  "enable-debug-command": Enum(&["no", "yes", "local"]) => "no", IMMUTABLE;
     acts  "enable-module-command": Enum(&["no", "yes", "local"]) => "no", IMMUTABLE;
@@ -260,6 +267,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "json.max-document-size": memory(0, BYTES) => "0";
     acts  "json.max-path-limit": int(0, 2147483647) => "128";
     acts  "key-load-delay": int(-2147483648, 2147483647) => "0", HIDDEN;
+    idle("INFO has no histograms of key sizes") "key-memory-histograms": Bool => "no";
     acts  "latency-monitor-threshold": int(0, MAX) => "0";
     acts  "latency-tracking": Bool => "yes";
     acts  "latency-tracking-info-percentiles": Percentiles => "50 99 99.9", MULTI;
@@ -268,6 +276,25 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "lazyfree-lazy-server-del": Bool => "yes";
     acts  "lazyfree-lazy-user-del": Bool => "yes";
     moot  "lazyfree-lazy-user-flush": Bool => "yes";
+    acts  "ldap.auth_mode": Enum(&["bind", "search+bind"]) => "bind";
+    acts  "ldap.bind_dn_prefix": Str => "cn=";
+    acts  "ldap.bind_dn_suffix": Str => "";
+    acts  "ldap.connection_pool_size": int(1, 8192) => "2";
+    acts  "ldap.failure_detector_interval": int(0, MAX) => "1";
+    acts  "ldap.search_attribute": Str => "uid";
+    acts  "ldap.search_base": Str => "";
+    acts  "ldap.search_bind_dn": Str => "";
+    acts  "ldap.search_bind_passwd": Str => "", SENSITIVE | HIDDEN;
+    acts  "ldap.search_dn_attribute": Str => "entryDN";
+    acts  "ldap.search_filter": Str => "objectClass=*";
+    acts  "ldap.search_scope": Enum(&["base", "one", "sub"]) => "sub";
+    acts  "ldap.servers": Str => "";
+    acts  "ldap.timeout_connection": int(1, MAX) => "10";
+    acts  "ldap.timeout_ldap_operation": int(1, MAX) => "10";
+    acts  "ldap.tls_ca_cert_path": Str => "";
+    acts  "ldap.tls_cert_path": Str => "";
+    acts  "ldap.tls_key_path": Str => "";
+    acts  "ldap.use_starttls": Bool => "no";
     acts  "lfu-decay-time": int(0, 2147483647) => "1";
     acts  "lfu-log-factor": int(0, 2147483647) => "10";
     acts  "list-compress-depth": int(0, 2147483647) => "0";
@@ -278,6 +305,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "log-timestamp-format": Enum(&["legacy", "iso8601", "milliseconds"]) => "legacy";
     acts  "logfile": Str => "", IMMUTABLE;
     acts  "loglevel": Enum(&["debug", "verbose", "notice", "warning", "nothing"]) => "notice";
+    moot  "lookahead": int(1, 2147483647) => "16";
     acts  "lua-enable-insecure-api" or "lua-enable-deprecated-api": Bool => "no", HIDDEN | PROTECTED;
     acts  "max-new-connections-per-cycle": int(1, 1000) => "10";
     acts  "max-new-tls-connections-per-cycle": int(1, 1000) => "1";
@@ -340,10 +368,12 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "repl-diskless-sync-max-replicas": int(0, 2147483647) => "0";
     idle("connections use plain TCP") "repl-mptcp": Bool => "no", IMMUTABLE;
     acts  "repl-ping-replica-period" or "repl-ping-slave-period": int(1, 2147483647) => "10";
+    moot  "repl-rdb-channel": Bool => "yes", HIDDEN;
     acts  "repl-timeout": int(1, 2147483647) => "60";
     acts  "replica-announce-ip" or "slave-announce-ip": Str => "";
     acts  "replica-announce-port" or "slave-announce-port": int(0, 65535) => "0";
     acts  "replica-announced": Bool => "yes";
+    acts  "replica-full-sync-buffer-limit": memory(0, BYTES) => "0";
     idle("while disk writes fail, a replica with 'appendfsync always' waits, and other replicas \
          continue") "replica-ignore-disk-write-errors": Bool => "no";
     idle("replicas delete only the keys that their primary deletes") "replica-ignore-maxmemory" or "slave-ignore-maxmemory": Bool => "yes";
@@ -353,8 +383,10 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "replica-serve-stale-data" or "slave-serve-stale-data": Bool => "yes";
     acts  "replicaof" or "slaveof": Words => "", IMMUTABLE | MULTI;
     acts  "replicate-settings": Bool => "yes", OWN;
+    acts  "reported-redis-version": Str => "7.2.4", OWN;
     acts  "requirepass": Str => "", SENSITIVE;
     acts  "requirepass-file": Str => "", IMMUTABLE | OWN;
+    moot  "sanitize-dump-payload": Str => "no";
     acts  "save": Save => "3600 1 300 100 60 10000", MULTI;
     acts  "search-cursor-max-idle" or "ft-cursor-max-idle": int(1, 4294967295) => "300000";
     acts  "search-default-dialect" or "ft-default-dialect": int(0, 4) => "0";
@@ -375,10 +407,15 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "shutdown-on-sigterm": Flags(&["default", "save", "nosave", "now", "force", "safe", "failover"]) => "default", MULTI;
     acts  "shutdown-timeout": int(0, 2147483647) => "10";
     acts  "slot-migration-max-failover-repl-bytes": memory(-1, BYTES) => "0";
+    acts  "slowlog-entry-max-argc": int(2, 2147483647) => "32";
+    acts  "slowlog-entry-max-string-len": int(1, MAX) => "128";
     idle("socket marking is not supported") "socket-mark-id": int(0, 4294967295) => "0", IMMUTABLE;
     acts  "stop-writes-on-bgsave-error": Bool => "yes";
+    acts  "stream-idmp-duration": int(1, 86400) => "100";
+    acts  "stream-idmp-maxsize": int(1, 10000) => "100";
     acts  "stream-node-max-bytes": memory(0, BYTES) => "4096";
     acts  "stream-node-max-entries": int(0, MAX) => "100";
+    acts  "stream-redis-replication": Bool => "no", OWN;
     acts  "supervised": Enum(&["upstart", "systemd", "auto", "no"]) => "no", IMMUTABLE;
     acts  "syslog-enabled": Bool => "no", IMMUTABLE;
     acts  "syslog-facility": Enum(&["user", "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7"]) => "local0", IMMUTABLE;
@@ -421,6 +458,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "unixsocketgroup": Str => "", IMMUTABLE;
     acts  "unixsocketperm": Octal { max: 511 } => "0", IMMUTABLE;
     moot  "use-exit-on-panic": Bool => "no", HIDDEN;
+    moot  "vset-force-single-threaded-execution": Bool => "no";
     idle("the software watchdog is not supported") "watchdog-period": int(0, 2147483647) => "0", HIDDEN;
     acts  "witness": Bool => "no", IMMUTABLE | OWN;
     acts  "witness-nodes": Words => "", IMMUTABLE | MULTI | OWN;

@@ -190,9 +190,24 @@ pub fn canonical(d: &Directive, words: &[&str], old: &str) -> Result<String, Str
     {
         return Err("the value is not valid UTF-8".into());
     }
+    if let Some(value) = synonym(d, words) {
+        return Ok(value.into());
+    }
     let value = by_kind(d, words, old)?;
     super::checks::check(d.name, &value)?;
     Ok(value)
+}
+
+/// Translates a value that only Redis has to its Valkey equivalent.
+pub(super) fn synonym(d: &Directive, words: &[&str]) -> Option<&'static str> {
+    let (names, value): (&[&str], _) = match d.name {
+        "repl-diskless-load" => (&["flushdb"], "flush-before-load"),
+        "cluster-slot-stats-enabled" => (&["cpu", "net", "mem"], "yes"),
+        _ => return None,
+    };
+    let is_known = |word| one_of(names, word).is_ok();
+    let mut all = words.iter().flat_map(|it| it.split(' '));
+    (!words.is_empty() && all.all(is_known)).then_some(value)
 }
 
 fn by_kind(d: &Directive, words: &[&str], old: &str) -> Result<String, String> {

@@ -287,7 +287,7 @@ fn lolwut(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         text.push('\n');
     }
     let (name, version) = match ex.core.config.yes("extended-redis-compatibility") {
-        true => ("Redis", crate::COMPATIBLE_REDIS_VERSION),
+        true => ("Redis", ex.core.config.get("reported-redis-version")),
         false => ("Valkey", crate::COMPATIBLE_VALKEY_VERSION),
     };
     let holdfast = crate::VERSION;

@@ -120,7 +120,7 @@ pub(super) fn set_directives(
 /// Applies `pairs` to `new` and checks that the host can run with the result. Returns the names of
 /// the directives that were set.
 fn set_checked(
-    ex: &Executor,
+    ex: &mut Executor,
     new: &mut Config,
     pairs: &[(&str, &str)],
     protected: bool,
@@ -182,6 +182,14 @@ fn set_checked(
         }
         Ok(names)
     });
+    let mut directory = None;
+    let set = set.and_then(|names| {
+        if let Some(name) = names.iter().find(|name| name.starts_with("ldap.")) {
+            let (name, opened) = (name.to_string(), ex.core.host.open_directory(new));
+            directory = Some(opened.map_err(|reason| SetError::Refused { name, reason })?);
+        }
+        Ok(names)
+    });
     // The remaining steps come last because they take effect immediately.
     let set = set.and_then(|names| {
         if let Some(name) = names.iter().find(|name| name.starts_with("oom-score-adj")) {
@@ -204,6 +212,9 @@ fn set_checked(
                     reason: "Unable to update TLS configuration. Check server logs.".into(),
                 }
             })?;
+        }
+        if let Some(directory) = directory {
+            ex.access.set_directory(directory);
         }
         Ok(names)
     })

@@ -3,6 +3,7 @@
 
 use super::rows::*;
 use crate::connection::{Close, ConnId, ReplyMode};
+use crate::core::directory::{Inquiry, Verdict};
 use crate::executor::Executor;
 use holdfast_acl::PasswordHash;
 use holdfast_resp::{Proto, parse_i64, write};
@@ -55,20 +56,28 @@ fn select(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 const FETCHING_USERS: &str = "LOADING This node has not received the current users yet";
+const NO_DIRECTORY: &str = "ERR LDAP authentication is unavailable, try again later";
 const WRONG_PASS: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
 /// Authenticates the client. On failure, logs the attempt, replies with an error and returns
-/// `false`. `command` is the command name as the client sent it.
+/// `false`. `command` is the command name as the client sent it. `inquiry` has the LDAP directory's
+/// verdict, which is valid for this command only.
 fn authenticate(
     ex: &mut Executor,
     id: ConnId,
     name: &[u8],
     password: &[u8],
     command: &[u8],
+    inquiry: Option<Box<Inquiry>>,
 ) -> bool {
-    match ex.access.authenticate(&ex.core, name, password) {
+    let local = ex.access.authenticate(&ex.core, name, password);
+    let remote = ex.access.directory_user(&ex.core, name);
+    let inquiry = inquiry.filter(|it| remote.is_some_and(|user| it.is_for(user, password)));
+    let verdict = inquiry.and_then(|mut it| it.poll());
+    match local.or(remote.filter(|_| verdict == Some(Verdict::Accepted))) {
         Some(user) => {
-            let login = || Box::new((PasswordHash::of(password), ex.core.now.unix_ms()));
+            let hash = || local.map(|_| PasswordHash::of(password));
+            let login = || Box::new((hash(), ex.core.now.unix_ms()));
             // Other nodes log in with their keys, which are not passwords of the user.
             let is_client = ex
                 .access
@@ -90,7 +99,9 @@ fn authenticate(
                     || is_joining && ex.access.users.find(name).is_none());
             ex.core.reply_error(
                 id,
-                if may_be_new {
+                if verdict == Some(Verdict::Unavailable) {
+                    NO_DIRECTORY
+                } else if may_be_new {
                     FETCHING_USERS
                 } else {
                     WRONG_PASS
@@ -102,6 +113,7 @@ fn authenticate(
 }
 
 fn auth(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let inquiry = ex.core.conns[id].auth.inquiry.take();
     let ok = match argv {
         [_, _] if ex.access.has_no_password() => {
             return ex.core.reply_error(
@@ -109,8 +121,8 @@ fn auth(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
             );
         }
-        [command, password] => authenticate(ex, id, b"default", password, command),
-        [command, user, password] => authenticate(ex, id, user, password, command),
+        [command, password] => authenticate(ex, id, b"default", password, command, None),
+        [command, user, password] => authenticate(ex, id, user, password, command, inquiry),
         _ => return ex.core.reply_error(id, "ERR syntax error"),
     };
     if ok {
@@ -119,6 +131,7 @@ fn auth(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let inquiry = ex.core.conns[id].auth.inquiry.take();
     let mut proto = None;
     let mut name = None;
     let mut credentials = None;
@@ -158,7 +171,7 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
     }
     if let Some((user, password)) = credentials
-        && !authenticate(ex, id, user, password, argv[0])
+        && !authenticate(ex, id, user, password, argv[0], inquiry)
     {
         return;
     }
@@ -171,7 +184,7 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let cluster = ex.core.settings.mode.is_cluster();
     let zone = ex.core.config.get("availability-zone").to_string();
     let (server, version) = match ex.core.config.yes("extended-redis-compatibility") {
-        true => ("redis", crate::COMPATIBLE_REDIS_VERSION),
+        true => ("redis", ex.core.config.get("reported-redis-version")),
         false => ("valkey", crate::COMPATIBLE_VALKEY_VERSION),
     };
     let role = crate::path::leadership::role_name(ex);

@@ -4,7 +4,7 @@
 use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
-use holdfast_config::NO_MODULES;
+use holdfast_config::{NO_MODULES, is_built_in};
 use holdfast_engine::boxed;
 use holdfast_resp::{Proto, write};
 
@@ -40,7 +40,7 @@ fn module_list(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn module_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if boxed::module_in(&String::from_utf8_lossy(argv[2])).is_some() {
+    if is_built_in(&String::from_utf8_lossy(argv[2])) {
         return write::ok(ex.core.out(id));
     }
     tracing::warn!("{NO_MODULES}");

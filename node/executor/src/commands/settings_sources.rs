@@ -181,10 +181,11 @@ impl Executor {
         let Some((id, user)) = self.access.users.find(name) else {
             return;
         };
-        let is_valid = |hash: &PasswordHash| {
-            user.is_enabled() && (user.needs_no_password() || user.passwords().contains(hash))
+        let is_valid = |hash: &Option<PasswordHash>| {
+            let is_current = hash.as_ref().is_none_or(|it| user.passwords().contains(it));
+            user.is_enabled() && (user.needs_no_password() || is_current)
         };
-        let is_late = |(hash, at_ms): &(PasswordHash, u64)| *at_ms > changed_ms && !is_valid(hash);
+        let is_late = |(hash, at_ms): &(_, u64)| *at_ms > changed_ms && !is_valid(hash);
         let clients = self.core.conns.iter().filter(|c| c.auth.user() == id);
         let late = clients.filter(|c| c.auth.login.as_deref().is_some_and(is_late));
         for client in late.map(|c| c.conn).collect::<Vec<_>>() {

@@ -1,5 +1,6 @@
 //! The user that a connection acts as.
 
+use crate::core::directory::Inquiry;
 use holdfast_acl::{PasswordHash, UserId};
 
 /// A connection's authentication state. It starts unauthenticated, as the default user.
@@ -11,7 +12,10 @@ pub struct Auth {
     /// Whether the client has ever been authenticated.
     was_authenticated: bool,
     /// With replicated users, the password of the login and its Unix time in milliseconds.
-    pub(crate) login: Option<Box<(PasswordHash, u64)>>,
+    /// An LDAP login has no password here.
+    pub(crate) login: Option<Box<(Option<PasswordHash>, u64)>>,
+    /// The LDAP login in progress.
+    pub(crate) inquiry: Option<Box<Inquiry>>,
 }
 
 impl Default for Auth {
@@ -21,6 +25,7 @@ impl Default for Auth {
             authenticated: false,
             was_authenticated: false,
             login: None,
+            inquiry: None,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The executor's interface to its environment: files, memory, time and other threads.
 
+use super::directory::Directory;
 use super::files::{
     GraphsIn, GraphsOut, LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
@@ -268,6 +269,15 @@ pub trait Host: Send {
     /// Returns a reason for the server log. The previous configuration stays in effect.
     fn use_tls(&self, _config: &Config) -> Result<(), String> {
         Ok(())
+    }
+
+    /// Returns the directory that the `ldap.*` directives describe, or `None` if LDAP is disabled.
+    /// Does not wait for its servers.
+    ///
+    /// # Errors
+    /// Returns a message that names the invalid directive.
+    fn open_directory(&self, _config: &Config) -> Result<Option<Box<dyn Directory>>, String> {
+        Ok(None)
     }
 
     /// When due, checks whether the TLS files have changed and warns about certificates that are

@@ -4,6 +4,7 @@ pub(crate) mod commits;
 pub(crate) mod control;
 pub(crate) mod current;
 pub(crate) mod dependence;
+pub mod directory;
 pub(crate) mod engine;
 pub(crate) mod files;
 pub(crate) mod holding;

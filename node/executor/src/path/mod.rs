@@ -15,6 +15,7 @@ mod imports;
 pub(crate) mod input;
 mod large_writes;
 pub(crate) mod leadership;
+mod login;
 mod observe;
 mod pause;
 mod replace;

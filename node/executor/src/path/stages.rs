@@ -27,7 +27,8 @@
 //!    wait for a pause first.
 //! 8. **Check subscriber mode** (`check_subscriber`). After 7 and before 9, for the same reason.
 //! 9. **Wait for a pause** (`check_pause`), or for the base of the append-only file. Before 10,
-//!    because a pause also delays the queueing of a write, as in Valkey.
+//!    because a pause also delays the queueing of a write, as in Valkey. A login then waits for the
+//!    LDAP directory, if it needs to (`wait_for_directory`).
 //! 10. **Queue** the command if a transaction is open. After every stage that can reject, because
 //!     an error at this point must abort the transaction. `EXEC` passes all stages itself, with the
 //!     flags and keys of its queue.
@@ -107,6 +108,9 @@ impl Executor {
         self.check_server(attempt, flags)?;
         self.check_subscriber(attempt)?;
         self.check_pause(attempt)?;
+        if flags.has(Flags::NO_AUTH) {
+            self.wait_for_directory(id, entry, argv)?;
+        }
         if client.in_multi && matches!(entry.special, Special::None | Special::Subscriber) {
             self.core.queue(id, entry, argv);
             return Break(());

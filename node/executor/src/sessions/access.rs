@@ -4,6 +4,7 @@
 use super::describe::client_line;
 use crate::connection::{Close, ConnId, Connection};
 use crate::core::Core;
+use crate::core::directory::Directory;
 use crate::core::logins::{Login, Logins, SharedLogins};
 use crate::table::{Entry, Table};
 use holdfast_acl::{
@@ -21,6 +22,8 @@ pub struct Access {
     pub users: Users,
     /// The entries that `ACL LOG` reports.
     pub log: Log,
+    /// The LDAP directory, if one is configured.
+    pub(crate) directory: Option<Box<dyn Directory>>,
     /// The credentials that allow a node to join, shared with other threads.
     logins: SharedLogins,
     /// The hashes of the keys with which other nodes log in, by login name.
@@ -59,6 +62,7 @@ impl Access {
         Ok(Access {
             users,
             log: Log::default(),
+            directory: None,
             logins: SharedLogins::default(),
             node_keys: BTreeMap::new(),
             grace: None,
@@ -96,6 +100,26 @@ impl Access {
             && core.now.mono_ms() < *until_ms
             && former.iter().any(|it| it.matches(&hash));
         is_valid.then_some(UserId::DEFAULT)
+    }
+
+    /// Returns the user `name` if it may log in through the LDAP directory. The users with which
+    /// nodes log in may not, so that their passwords are never sent there.
+    pub(crate) fn directory_user(&self, core: &Core, name: &[u8]) -> Option<UserId> {
+        self.directory.as_ref()?;
+        let (id, user) = self.users.find(name)?;
+        let is_for_nodes =
+            id == UserId::DEFAULT || name == core.config.get("primaryuser").as_bytes();
+        (user.is_enabled() && !is_for_nodes).then_some(id)
+    }
+
+    /// Sets the LDAP directory for future logins.
+    pub fn set_directory(&mut self, directory: Option<Box<dyn Directory>>) {
+        self.directory = directory;
+    }
+
+    /// Returns the lines of `INFO ldap`, or `None` if LDAP is disabled.
+    pub fn directory_info(&self) -> Option<String> {
+        self.directory.as_ref().map(|it| it.info())
     }
 
     /// Accepts a `CONFIG SET` that contains the default user's password in place of `AUTH`, shortly

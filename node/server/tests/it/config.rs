@@ -8,7 +8,9 @@ use std::time::Duration;
 use crate::harness::client::{Reply, words};
 use crate::harness::cluster::{TIME_LIMIT, server_program};
 use crate::harness::{Cluster, text};
+use crate::shared_settings::check;
 use crate::tools;
+use holdfast_testkit::valkey::Valkey;
 
 /// Starts the server with a configuration that it must reject, and returns its output.
 fn refusal(config: &str) -> String {
@@ -24,6 +26,77 @@ fn refusal(config: &str) -> String {
     assert!(!success, "started with {config:?}:\n{output}");
     assert!(!output.contains("panicked"), "{output}");
     output
+}
+
+#[test]
+fn the_directives_and_the_stock_file_of_redis_8_are_accepted() {
+    let Some(program) = holdfast_testkit::tools::redis8_server() else {
+        return;
+    };
+    let stock = program.with_file_name("../etc/redis.conf");
+    let mut config = holdfast_executor::config::from_args(&[stock.to_str().unwrap()]).unwrap();
+    assert_eq!(config.warnings(), [""; 0]);
+    let mut redis = Valkey::start_redis8(&[]).unwrap();
+    let Reply::Array(all) = redis.call(&["CONFIG", "GET", "*"]) else {
+        panic!("not an array")
+    };
+    for pair in all.chunks(2) {
+        let name = words(&pair[0]);
+        assert_eq!(config.force(&name, &words(&pair[1])), Ok(()), "{name}");
+    }
+}
+
+#[test]
+fn lines_of_redis_8_redis_stack_and_valkey_bundle_take_effect_or_are_logged() {
+    let lines = "\
+        loadmodule lib/rediscompat.so
+        loadmodule lib/redisearch.so NOGC MAXSEARCHRESULTS 77 WORKERS 4
+        loadmodule lib/redistimeseries.so
+        loadmodule lib/rejson.so
+        loadmodule lib/redisbloom.so
+        loadmodule lib/redisgears.so v8-plugin-path lib/libredisgears_v8_plugin.so
+        loadmodule lib/libjson.so
+        loadmodule lib/libsearch.so --use-coordinator --reader-threads 8
+        loadmodule lib/libvalkey_bloom.so
+        loadmodule lib/libvalkey_ldap.so
+        search-on-timeout return
+        search.writer-threads 4
+        cluster-slot-stats-enabled cpu net
+        repl-diskless-load flushdb
+        slowlog-log-slower-than 0
+        slowlog-entry-max-argc 3
+        slowlog-entry-max-string-len 4";
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["cluster-enabled no", lines]);
+    cluster.start(node);
+    for (commands, expected) in [
+        ("CONFIG GET search-max-search-results", "77"),
+        ("CONFIG GET cluster-slot-stats-enabled", "yes"),
+        ("CONFIG GET repl-diskless-load", "flush-before-load"),
+        (
+            "DEL abcde f g; SLOWLOG GET 1",
+            "abcd... (1 more bytes) ... (2 more arguments)",
+        ),
+        ("INFO server", "redis_version:7.2.4"),
+        (
+            "CONFIG SET reported-redis-version 8.8.0; INFO",
+            "redis_version:8.8.0",
+        ),
+        (
+            "CONFIG SET extended-redis-compatibility yes; HELLO",
+            "version 8.8.0",
+        ),
+    ] {
+        check(&cluster, &[node], commands, expected);
+    }
+    for name in [
+        "redisgears",
+        "WORKERS",
+        "search-on-timeout",
+        "search.writer-threads",
+    ] {
+        assert!(cluster.log(node).contains(name), "{name}");
+    }
 }
 
 #[test]

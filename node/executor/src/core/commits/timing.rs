@@ -3,7 +3,7 @@
 use super::{EXPIRED_BYTES_MAX, IN_FLIGHT_BYTES_MAX, SLOW_US, Timed};
 use crate::connection::ConnId;
 use crate::core::Core;
-use crate::core::observer::commandlog::{LogEntry, LogKind, shortened};
+use crate::core::observer::commandlog::{LogEntry, LogKind, shortened_to};
 use crate::core::observer::secret_arguments;
 use crate::journal::JournalPos;
 use crate::table::Entry;
@@ -30,7 +30,11 @@ impl Core {
                 behind,
                 begun_us: self.now.mono_us,
                 client,
-                argv: shortened(argv, &secret_arguments(entry, argv)),
+                argv: shortened_to(
+                    argv,
+                    &secret_arguments(entry, argv),
+                    self.settings.observed.entry_limits,
+                ),
             });
         }
     }

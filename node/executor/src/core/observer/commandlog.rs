@@ -6,11 +6,6 @@
 use holdfast_config::LogLimits;
 use std::collections::VecDeque;
 
-/// Maximum number of arguments stored per entry. If there are more, the last one says how many were
-/// omitted.
-const ARGUMENTS_MAX: usize = 32;
-/// Maximum number of bytes stored per argument.
-const ARGUMENT_BYTES_MAX: usize = 128;
 /// Placeholder for secret arguments.
 pub const REDACTED: &[u8] = b"(redacted)";
 
@@ -92,8 +87,12 @@ impl CommandLog {
 
 /// Copies a command for logging. Limits the number and length of the arguments, and redacts those
 /// at the `secret` indices.
-pub fn shortened(argv: &[&[u8]], secret: &[usize]) -> Vec<Box<[u8]>> {
-    let kept = argv.len().min(ARGUMENTS_MAX);
+pub fn shortened_to(
+    argv: &[&[u8]],
+    secret: &[usize],
+    (count_max, bytes_max): (usize, usize),
+) -> Vec<Box<[u8]>> {
+    let kept = argv.len().min(count_max);
     let mut out: Vec<Box<[u8]>> = Vec::with_capacity(kept);
     for (i, arg) in argv[..kept].iter().enumerate() {
         if i + 1 == kept && argv.len() > kept {
@@ -101,13 +100,9 @@ pub fn shortened(argv: &[&[u8]], secret: &[usize]) -> Vec<Box<[u8]>> {
             out.push(more.into_bytes().into());
         } else if secret.contains(&i) {
             out.push(REDACTED.into());
-        } else if arg.len() > ARGUMENT_BYTES_MAX {
-            let more = format!("... ({} more bytes)", arg.len() - ARGUMENT_BYTES_MAX);
-            out.push(
-                [&arg[..ARGUMENT_BYTES_MAX], more.as_bytes()]
-                    .concat()
-                    .into(),
-            );
+        } else if arg.len() > bytes_max {
+            let more = format!("... ({} more bytes)", arg.len() - bytes_max);
+            out.push([&arg[..bytes_max], more.as_bytes()].concat().into());
         } else {
             out.push((*arg).into());
         }
@@ -166,6 +161,10 @@ mod tests {
 
     fn words(line: &str) -> Vec<&[u8]> {
         line.split(' ').map(str::as_bytes).collect()
+    }
+
+    fn shortened(argv: &[&[u8]], secret: &[usize]) -> Vec<Box<[u8]>> {
+        shortened_to(argv, secret, (32, 128))
     }
 
     fn hidden(name: &str, line: &str) -> String {

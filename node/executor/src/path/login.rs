@@ -1,0 +1,97 @@
+//! Parks `AUTH` and `HELLO` while the LDAP directory verifies their password.
+//!
+//! When the verdict arrives, the command starts again, and so sees the users as they are then.
+//! Local passwords are tried first, so that nodes and local users never wait for the directory.
+
+use crate::connection::{ConnId, State};
+use crate::core::directory::Inquiry;
+use crate::executor::Executor;
+use crate::table::Entry;
+use std::ops::ControlFlow::{self, Break, Continue};
+
+/// Longer passwords are refused without asking the directory.
+const PASSWORD_BYTES_MAX: usize = 4096;
+/// `EXEC` is atomic, and cannot wait for the directory.
+const IN_TRANSACTION: &str = "ERR LDAP authentication is not allowed inside a transaction";
+
+/// Returns the user name and password in a command, if it has both.
+fn credentials<'a>(entry: &Entry, argv: &[&'a [u8]]) -> Option<(&'a [u8], &'a [u8])> {
+    let mut options = match (entry.spec.name, argv) {
+        ("auth", [_, name, password]) => return Some((name, password)),
+        ("hello", [_, _, options @ ..]) => options,
+        _ => return None,
+    };
+    let mut found = None;
+    loop {
+        options = match options {
+            [word, name, password, rest @ ..] if word.eq_ignore_ascii_case(b"auth") => {
+                found = Some((*name, *password));
+                rest
+            }
+            [word, _, rest @ ..] if word.eq_ignore_ascii_case(b"setname") => rest,
+            _ => return found.filter(|_| options.is_empty()),
+        };
+    }
+}
+
+impl Executor {
+    /// Parks or rejects a login that needs a verdict from the directory and has none yet.
+    #[cold]
+    pub(super) fn wait_for_directory(
+        &mut self,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+    ) -> ControlFlow<()> {
+        if let Some(directory) = &self.access.directory
+            && let Some((name, password)) = credentials(entry, argv)
+            && password.len() <= PASSWORD_BYTES_MAX
+            && let Some(user) = self.access.directory_user(&self.core, name)
+            && self
+                .access
+                .authenticate(&self.core, name, password)
+                .is_none()
+        {
+            let c = &mut self.core.conns[id];
+            if c.transaction.is_open() {
+                // The reply reveals that the password is not a local one, so record the attempt.
+                let (why, context) = (holdfast_acl::Why::Password, holdfast_acl::Context::Multi);
+                self.access.log_refusal(
+                    &mut self.core,
+                    id,
+                    why,
+                    context,
+                    name.into(),
+                    argv[0].into(),
+                );
+                self.reject(id, entry, IN_TRANSACTION);
+                return Break(());
+            }
+            c.auth.inquiry.take_if(|it| !it.is_for(user, password));
+            let inquiry = c.auth.inquiry.get_or_insert_with(|| {
+                Box::new(Inquiry::new(
+                    user,
+                    password,
+                    directory.verify(id, name, password),
+                ))
+            });
+            if inquiry.poll().is_none() {
+                c.state = State::Parked(argv.iter().map(|a| Box::from(*a)).collect());
+                return Break(());
+            }
+        }
+        Continue(())
+    }
+
+    /// Retries a login whose verdict has arrived.
+    pub(crate) fn resume_login(&mut self, id: ConnId) {
+        if self
+            .core
+            .conns
+            .get(id)
+            .is_some_and(|c| c.auth.inquiry.is_some())
+        {
+            self.core.retry_later(id);
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! One connection to an LDAP server, with one request at a time. After an error or a cancelled
+//! request, it must be dropped.
+
+use crate::message::{self, BIND_DONE, EXTENDED_DONE, Entry, Response, SEARCH_DONE, SEQUENCE};
+use crate::settings::{Address, Mode, Search, Transport};
+use ldap3::asn1::StructureTag;
+use std::io;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+/// A response holds at most one name and one attribute.
+const RESPONSE_BYTES_MAX: u32 = 64 << 10;
+
+// Result codes, from appendix A of RFC 4511.
+const SUCCESS: u32 = 0;
+const SIZE_LIMIT_EXCEEDED: u32 = 4;
+const BUSY: u32 = 51;
+const UNAVAILABLE: u32 = 52;
+/// The codes with which servers refuse a wrong password, or an unknown or locked account. All
+/// others indicate a problem of the server or the configuration.
+const REFUSALS: [u32; 7] = [19, 32, 34, 48, 49, 50, 53];
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+fn failed(what: &str, code: u32) -> io::Error {
+    io::Error::other(format!("{what} failed with LDAP result code {code}"))
+}
+
+fn invalid() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "unexpected response")
+}
+
+pub struct Connection {
+    /// Unbuffered, so that no plaintext received before StartTLS can be read after it.
+    stream: Box<dyn Stream>,
+    last_id: u8,
+}
+
+impl Connection {
+    pub async fn open(address: &Address, tls: Option<&TlsConnector>) -> io::Result<Connection> {
+        let socket = TcpStream::connect((&*address.host.to_str(), address.port)).await?;
+        socket.set_nodelay(true)?;
+        let mut this = Connection {
+            stream: Box::new(socket),
+            last_id: 0,
+        };
+        if address.transport == Transport::StartTls {
+            let (code, _) = this.request(message::start_tls(), EXTENDED_DONE).await?;
+            if code != SUCCESS {
+                return Err(failed("StartTLS", code));
+            }
+        }
+        if address.needs_tls() {
+            let tls = tls.expect("TLS is configured if any server needs it");
+            this.stream = Box::new(tls.connect(address.host.clone(), this.stream).await?);
+        }
+        Ok(this)
+    }
+
+    /// Checks that the server answers. It need not permit anonymous reads.
+    pub async fn ping(&mut self) -> io::Result<()> {
+        match self.request(message::ping(), SEARCH_DONE).await?.0 {
+            code @ (BUSY | UNAVAILABLE) => Err(failed("the health check", code)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the server accepts the user's password.
+    pub async fn verify(&mut self, mode: &Mode, name: &str, password: &[u8]) -> io::Result<bool> {
+        let dn = match mode {
+            Mode::Bind { prefix, suffix } => {
+                format!("{prefix}{}{suffix}", ldap3::dn_escape(name)).into_bytes()
+            }
+            Mode::Search(how) => match self.find(how, name).await? {
+                Some(dn) => dn,
+                None => return Ok(false),
+            },
+        };
+        match self.bind(&dn, password).await? {
+            SUCCESS => Ok(true),
+            code if REFUSALS.contains(&code) => Ok(false),
+            code => Err(failed("the bind", code)),
+        }
+    }
+
+    async fn bind(&mut self, dn: &[u8], password: &[u8]) -> io::Result<u32> {
+        Ok(self
+            .request(message::bind(dn, password), BIND_DONE)
+            .await?
+            .0)
+    }
+
+    /// Returns the user's distinguished name, if exactly one entry matches.
+    async fn find(&mut self, how: &Search, name: &str) -> io::Result<Option<Vec<u8>>> {
+        // An anonymous search also binds, to drop the identity of the previous login.
+        let (account, password) = &how.account;
+        let code = self.bind(account.as_bytes(), password.as_bytes()).await?;
+        if code != SUCCESS {
+            return Err(failed("the bind as ldap.search_bind_dn", code));
+        }
+        let (code, entries) = self
+            .request(message::find_user(how, name), SEARCH_DONE)
+            .await?;
+        match (code, <[Entry; 1]>::try_from(entries)) {
+            (SUCCESS, Ok([entry])) => {
+                let dn = match how.dn_attribute.eq_ignore_ascii_case("entryDN") {
+                    true => Some(entry.dn),
+                    false => entry.value,
+                };
+                Ok(dn.filter(|dn| !dn.is_empty()))
+            }
+            (SUCCESS | SIZE_LIMIT_EXCEEDED, _) => Ok(None),
+            _ => Err(failed("the search", code)),
+        }
+    }
+
+    /// Sends a request. Returns its result code and the first two entries that it found.
+    async fn request(&mut self, request: StructureTag, done: u8) -> io::Result<(u32, Vec<Entry>)> {
+        self.last_id = self.last_id % 127 + 1;
+        let bytes = message::encode(self.last_id, request)?;
+        self.stream.write_all(&bytes).await?;
+        self.stream.flush().await?;
+        let mut entries = Vec::new();
+        loop {
+            let response = self.receive().await?;
+            match message::decode(&response, self.last_id, done).ok_or_else(invalid)? {
+                Response::Done(code) => return Ok((code, entries)),
+                Response::Entry(entry) if entries.len() < 2 => entries.push(entry),
+                Response::Entry(_) | Response::Reference => {}
+            }
+        }
+    }
+
+    /// Reads the contents of the next message.
+    async fn receive(&mut self) -> io::Result<Vec<u8>> {
+        let len = match self.read(2).await?[..] {
+            [SEQUENCE, len @ 0..=127] => Some(len.into()),
+            [SEQUENCE, long @ 129..=132] => {
+                message::unsigned(&self.read(u32::from(long) - 128).await?)
+            }
+            _ => None,
+        };
+        let len = len.filter(|len| *len <= RESPONSE_BYTES_MAX);
+        self.read(len.ok_or_else(invalid)?).await
+    }
+
+    async fn read(&mut self, len: u32) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; len as usize];
+        self.stream.read_exact(&mut bytes).await?;
+        Ok(bytes)
+    }
+}

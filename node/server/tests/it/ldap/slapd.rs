@@ -1,0 +1,102 @@
+//! A real OpenLDAP server on a loopback port.
+
+use crate::harness::Cluster;
+use crate::harness::cluster::free_port;
+use crate::tls::certificates::Authority;
+use std::fs;
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, Command};
+
+const PROGRAM: &str = "/usr/sbin/slapd";
+
+/// Each person's escaped `cn`, and `uid`. All have the password `secret`.
+const PEOPLE: [(&str, &str); 6] = [
+    ("service", "service"),
+    ("ann", "ann.uid"),
+    ("doe\\2cj", "doe(j)"),
+    ("twin1", "twin"),
+    ("twin2", "twin"),
+    ("default", "default"),
+];
+
+pub struct Slapd {
+    pub port: u16,
+    pub tls_port: u16,
+    dir: tempfile::TempDir,
+    child: Option<Child>,
+}
+
+impl Slapd {
+    /// Creates a directory that permits no anonymous searches, and needs client certificates with
+    /// TLS. Returns `None` if `slapd` is not installed.
+    pub fn new(authority: &Authority) -> Option<Slapd> {
+        if !Path::new(PROGRAM).exists() {
+            holdfast_testkit::tools::skipped("LDAP", "slapd is not installed");
+            return None;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let [ca, certificate, key] =
+            ["ca.crt", "node.crt", "node.key"].map(|it| authority.path(it));
+        let config = format!(
+            "include /etc/ldap/schema/core.schema\n\
+             TLSCACertificateFile {ca:?}\nTLSCertificateFile {certificate:?}\n\
+             TLSCertificateKeyFile {key:?}\nTLSVerifyClient demand\n\
+             database ldif\nsuffix o=test\ndirectory .\n\
+             access to * by users read by anonymous auth\n"
+        );
+        let mut entries = "dn: o=test\nobjectClass: organization\no: test\n".to_owned();
+        for (cn, uid) in PEOPLE {
+            entries += &format!(
+                "\ndn: cn={cn},o=test\nobjectClass: person\nobjectClass: uidObject\nsn: x\n\
+                 uid: {uid}\nuserPassword: secret\nseeAlso: cn={cn},o=test\n"
+            );
+        }
+        fs::write(dir.path().join("slapd.conf"), config).unwrap();
+        fs::write(dir.path().join("entries"), entries).unwrap();
+        let added = Command::new(PROGRAM)
+            .args(["-T", "add", "-f", "slapd.conf", "-l", "entries"])
+            .current_dir(&dir)
+            .output()
+            .unwrap();
+        assert!(added.status.success(), "{added:?}");
+        Some(Slapd {
+            port: free_port(),
+            tls_port: free_port(),
+            dir,
+            child: None,
+        })
+    }
+
+    /// Starts the server. It also listens on 127.0.0.2, which its certificate does not name.
+    pub fn start(&mut self, cluster: &mut Cluster) {
+        let Slapd { port, tls_port, .. } = *self;
+        let urls = format!(
+            "ldaps://127.0.0.1:{tls_port} ldaps://127.0.0.2:{tls_port} {}",
+            self.url()
+        );
+        let child = Command::new(PROGRAM)
+            .args(["-d", "0", "-f", "slapd.conf", "-h", &urls])
+            .current_dir(&self.dir)
+            .spawn();
+        self.child = Some(child.unwrap());
+        cluster.wait("slapd", |_| TcpStream::connect(("127.0.0.1", port)).is_ok());
+    }
+
+    pub fn url(&self) -> String {
+        format!("ldap://127.0.0.1:{}", self.port)
+    }
+
+    pub fn kill(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+impl Drop for Slapd {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
