@@ -100,6 +100,38 @@ pub(crate) const READ_ONLY: &str = "READONLY You can't write against a read only
 /// Error for a client unblocked by `CLIENT UNBLOCK … ERROR`.
 pub(crate) const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 
+/// Redis's errors for `MULTI` and `WATCH` in a transaction. Unlike other refusals, they do not
+/// abort it.
+pub(crate) const NESTED_MULTI: &str = "ERR MULTI calls can not be nested";
+pub(crate) const NESTED_WATCH: &str = "ERR WATCH inside MULTI is not allowed";
+
+/// The data types that Holdfast does not implement, each with its commands.
+const UNSUPPORTED_TYPES: [(&str, &str); 2] = [
+    (
+        "Redis arrays",
+        "ARCOUNT ARDEL ARDELRANGE ARGET ARGETRANGE ARGREP ARINFO ARINSERT ARLASTITEMS ARLEN \
+         ARMGET ARMSET ARNEXT AROP ARRING ARSCAN ARSEEK ARSET",
+    ),
+    (
+        "Valkey path hashes",
+        "PHCARD PHDEL PHDELPREFIX PHEXISTS PHGET PHGETALL PHLONGEST PHMGET PHMSET PHPREFIXES \
+         PHSCAN PHSET",
+    ),
+];
+
+/// Returns the error for a command of a data type that Holdfast does not implement. It starts like
+/// that of any unknown command, because clients detect features by that text.
+pub(crate) fn unsupported_command(name: &[u8]) -> Option<String> {
+    UNSUPPORTED_TYPES.iter().find_map(|(ty, commands)| {
+        let name = commands
+            .split(' ')
+            .find(|it| name.eq_ignore_ascii_case(it.as_bytes()))?;
+        Some(format!(
+            "ERR unknown command '{name}': Holdfast does not support {ty}"
+        ))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

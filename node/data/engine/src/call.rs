@@ -107,6 +107,8 @@ pub enum Wakes {
     /// Like `OnValue`, but also when one of the keys is deleted or is no longer a stream, in which
     /// case the command fails.
     OnAnyChange,
+    /// Like `OnAnyChange`, but also after this many milliseconds.
+    OnAnyChangeOrAfter(u64),
 }
 
 impl<'a> Call<'a> {
@@ -166,6 +168,29 @@ impl<'a> Call<'a> {
     #[inline]
     pub fn notify(&mut self, class: EventClass, event: &'static str, key: &[u8]) {
         self.fx.notify(class, event, self.db, key);
+    }
+
+    /// Emits a keyspace event that affects some fields of a hash.
+    #[inline]
+    pub(crate) fn notify_fields<F: AsRef<[u8]>>(
+        &mut self,
+        event: &'static str,
+        key: &[u8],
+        fields: impl IntoIterator<Item = F>,
+    ) {
+        self.fx
+            .notify_fields((EventClass::HASH, event), self.db, key, fields);
+    }
+
+    /// Emits the keyspace events for storing a value of type `new`, if it replaces one of type
+    /// `old`.
+    #[inline]
+    pub(crate) fn notify_overwritten(&mut self, key: &[u8], old: Option<Type>, new: Type) {
+        let Some(old) = old else { return };
+        self.notify(EventClass::OVERWRITTEN, "overwritten", key);
+        if old != new {
+            self.notify(EventClass::TYPE_CHANGED, "type_changed", key);
+        }
     }
 
     /// Emits the `del` keyspace event for a key in the selected database.

@@ -48,7 +48,7 @@ pub struct EngineConfig {
     pub limits: TypeLimits,
     /// The eviction policy, which also determines how accesses are tracked.
     pub eviction: Eviction,
-    /// Whether to follow the Redis module where the Redis and Valkey modules differ
+    /// Whether to follow Redis where Redis and Valkey, or their modules, differ
     /// (`extended-redis-compatibility`).
     pub names_redis: bool,
     /// Maximum in-memory size of a JSON document (`json.max-document-size`); 0 means unlimited.

@@ -1,8 +1,11 @@
-//! Floating-point addition for `INCRBYFLOAT` and `HINCRBYFLOAT`.
+//! Floating-point addition for `INCRBYFLOAT`, `HINCRBYFLOAT` and `INCREX`.
 //!
 //! Valkey computes in the x87 80-bit format (64-bit significand) and prints 17 decimal places. To
 //! produce the same text on every platform, this module emulates that with integers: it parses to
 //! the nearest representable number, adds, rounds to nearest (ties to even), and prints exactly.
+
+use holdfast_resp::format_i64;
+use std::cmp::Ordering;
 
 /// Error returned when two numbers cannot be added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,8 +22,8 @@ pub enum DecimalError {
 
 /// Number of decimal places printed.
 const DIGITS: usize = 17;
-/// Maximum input length, which bounds the parsing time. Valkey accepts up to 5 KiB.
-const TEXT_MAX: usize = 1024;
+/// Maximum input length, which bounds the parsing time. The largest number has 4,933 digits.
+const TEXT_MAX: usize = 5 * 1024 - 1;
 /// Largest decimal exponent of the 80-bit format. Beyond it, numbers overflow or underflow.
 const EXPONENT_MAX: i64 = 4932;
 
@@ -137,7 +140,7 @@ impl Natural {
 
     fn at_least(&self, other: &Natural) -> bool {
         match self.0.len().cmp(&other.0.len()) {
-            std::cmp::Ordering::Equal => self.0.iter().rev().ge(other.0.iter().rev()),
+            Ordering::Equal => self.0.iter().rev().ge(other.0.iter().rev()),
             unequal => unequal.is_gt(),
         }
     }
@@ -149,18 +152,6 @@ impl Natural {
             let v = i64::from(*limb) - i64::from(other.0.get(i).copied().unwrap_or(0)) + borrow;
             *limb = v as u32;
             borrow = v >> 32;
-        }
-        self.trim();
-    }
-
-    fn plus(&mut self, other: &Natural) {
-        let len = self.0.len().max(other.0.len()) + 1;
-        self.0.resize(len, 0);
-        let mut carry = 0u64;
-        for (i, limb) in self.0.iter_mut().enumerate() {
-            carry += u64::from(*limb) + u64::from(other.0.get(i).copied().unwrap_or(0));
-            *limb = carry as u32;
-            carry >>= 32;
         }
         self.trim();
     }
@@ -178,40 +169,110 @@ impl Natural {
     }
 }
 
-/// An extended-precision number: `±significand × 2^exponent`, with a significand of at most 64
-/// bits.
-#[derive(Clone, Debug)]
-enum Extended {
-    Finite {
-        negative: bool,
-        significand: Natural,
-        exponent: i64,
-    },
-    Infinite {
-        negative: bool,
-    },
+/// An extended-precision number: `±significand × 2^exponent`. The significand's top bit is set,
+/// except in [`Extended::ZERO`]. An exponent above that of [`Extended::MAX`] means infinity.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Extended {
+    negative: bool,
+    significand: u64,
+    exponent: i64,
+}
+
+impl PartialOrd for Extended {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        let order = self.magnitude().cmp(&other.magnitude());
+        let order = if self.negative {
+            order.reverse()
+        } else {
+            order
+        };
+        Some(other.negative.cmp(&self.negative).then(order))
+    }
 }
 
 impl Extended {
-    /// Rounds `n × 2^exponent` to the nearest representable number. `sticky` means that the exact
-    /// value is slightly greater.
-    fn round(negative: bool, n: Natural, exponent: i64, sticky: bool) -> Self {
-        let excess = n.bits().saturating_sub(64);
-        let significand = n.shr_rounded(excess, sticky);
-        let exponent = exponent + excess as i64;
-        // Rounding up may yield 65 bits, but then the value is a power of two and is still
-        // representable.
-        if significand.bits() as i64 + exponent > 16384 {
-            return Extended::Infinite { negative };
-        }
-        Extended::Finite {
-            negative,
-            significand,
-            exponent,
+    pub const ZERO: Extended = Extended {
+        negative: false,
+        significand: 0,
+        exponent: 0,
+    };
+    /// The largest finite number.
+    pub const MAX: Extended = Extended {
+        negative: false,
+        significand: u64::MAX,
+        exponent: 16384 - 64,
+    };
+
+    pub const fn negated(self) -> Self {
+        Extended {
+            negative: !self.negative && self.significand != 0,
+            ..self
         }
     }
 
-    fn parse(text: &[u8]) -> Option<Self> {
+    fn is_finite(self) -> bool {
+        self.exponent <= Self::MAX.exponent
+    }
+
+    /// Returns a key that orders numbers by absolute value.
+    fn magnitude(self) -> (bool, i64, u64) {
+        (self.significand != 0, self.exponent, self.significand)
+    }
+
+    /// Rounds `n × 2^exponent` to the nearest representable number.
+    fn nearest(negative: bool, n: u128, exponent: i64) -> Self {
+        if n == 0 {
+            return Self::ZERO;
+        }
+        let shift = n.leading_zeros();
+        let rounded = shr_rounded(n << shift, 64);
+        // Rounding up may yield 65 bits, but then the value is a power of two.
+        let carry = (rounded >> 64) as i64;
+        Extended {
+            negative,
+            significand: (rounded >> carry) as u64,
+            exponent: exponent + 64 + carry - i64::from(shift),
+        }
+    }
+
+    /// Like `nearest`, for any size of `n`. `sticky` means that the exact value is slightly
+    /// greater.
+    fn round(negative: bool, n: Natural, exponent: i64, sticky: bool) -> Self {
+        let excess = n.bits().saturating_sub(64);
+        let limbs = n.shr_rounded(excess, sticky).0;
+        let n = limbs.iter().rfold(0, |n, it| n << 32 | u128::from(*it));
+        Self::nearest(negative, n, exponent + excess as i64)
+    }
+
+    /// Parses a short number without an exponent, and does not allocate. Returns `None` for any
+    /// other text.
+    fn parse_short(negative: bool, text: &[u8]) -> Option<Self> {
+        let (whole, fraction) = match text.iter().position(|c| *c == b'.') {
+            Some(at) => (&text[..at], &text[at + 1..]),
+            None => (text, &[][..]),
+        };
+        // 10^38 fits in 128 bits, and a division by 5^26 leaves at least 67 of them.
+        if whole.is_empty() || text.len() > 38 || fraction.len() > 26 {
+            return None;
+        }
+        let append = |n: u128, c: &u8| c.is_ascii_digit().then(|| n * 10 + u128::from(c - b'0'));
+        let n = whole.iter().chain(fraction).try_fold(0, append)?;
+        if n == 0 || fraction.is_empty() {
+            return Some(Self::nearest(negative, n, 0));
+        }
+        let (shift, scale) = (n.leading_zeros(), fraction.len() as u32);
+        let (n, divisor) = (n << shift, u128::from(5u64.pow(scale)));
+        let quotient = n / divisor;
+        let sticky = u128::from(quotient * divisor != n);
+        Some(Self::nearest(
+            negative,
+            quotient | sticky,
+            -i64::from(shift + scale),
+        ))
+    }
+
+    /// Parses a number in decimal or scientific notation, or an infinity.
+    pub fn parse(text: &[u8]) -> Option<Self> {
         if text.len() > TEXT_MAX {
             return None;
         }
@@ -221,7 +282,10 @@ impl Extended {
             _ => (false, text),
         };
         if rest.eq_ignore_ascii_case(b"inf") || rest.eq_ignore_ascii_case(b"infinity") {
-            return Some(Extended::Infinite { negative });
+            return Some(Self::nearest(negative, 1, 16384));
+        }
+        if let Some(short) = Self::parse_short(negative, rest) {
+            return Some(short);
         }
         let mut n = Natural(Vec::new());
         let (mut scale, mut point, mut any) = (0i64, false, false);
@@ -252,18 +316,20 @@ impl Extended {
             return Some(Extended::round(negative, n, 0, false));
         }
         let power = power.checked_sub(scale)?;
-        if power.abs() > EXPONENT_MAX + TEXT_MAX as i64 {
+        if power.saturating_abs() > EXPONENT_MAX + text.len().max(1024) as i64 {
             return None;
         }
         let tens = u32::try_from(power.abs()).ok()?;
         if power >= 0 {
             let parsed = Extended::round(negative, n.times_power_of_ten(tens), 0, false);
-            return matches!(parsed, Extended::Finite { .. }).then_some(parsed);
+            return parsed.is_finite().then_some(parsed);
         }
         // Long division to a quotient of more than 64 bits. A nonzero remainder becomes the sticky
         // bit.
         let divisor = Natural::from_u64(1).times_power_of_ten(tens);
-        let shift = (divisor.bits() + 66).saturating_sub(n.bits());
+        let excess = n.bits().saturating_sub(divisor.bits() + 66);
+        let divisor = divisor.shl(excess);
+        let shift = divisor.bits() + 66 - n.bits();
         let mut rest = n.shl(shift);
         let mut quotient = Natural(Vec::new());
         let mut at = rest.bits() - divisor.bits();
@@ -286,81 +352,62 @@ impl Extended {
         Some(Extended::round(
             negative,
             quotient,
-            -(shift as i64),
+            excess as i64 - shift as i64,
             !rest.is_zero(),
         ))
     }
 
-    fn plus(self, other: Extended) -> Extended {
-        use Extended::{Finite, Infinite};
-        let (mut a, mut b) = match (self, other) {
-            (
-                Finite {
-                    negative: an,
-                    significand: a,
-                    exponent: ae,
-                },
-                Finite {
-                    negative: bn,
-                    significand: b,
-                    exponent: be,
-                },
-            ) => ((an, a, ae), (bn, b, be)),
-            (Infinite { negative }, _) | (_, Infinite { negative }) => {
-                return Infinite { negative };
-            }
+    /// Returns the sum, or `None` if it or an operand is infinite.
+    pub fn plus(self, other: Extended) -> Option<Extended> {
+        let (large, small) = match self.magnitude() < other.magnitude() {
+            true => (other, self),
+            false => (self, other),
         };
-        if a.1.is_zero() {
-            return Extended::round(b.0, b.1, b.2, false);
-        }
-        if b.1.is_zero() {
-            return Extended::round(a.0, a.1, a.2, false);
-        }
-        let exponent = a.2.min(b.2);
-        a.1 = a.1.shl(a.2.abs_diff(exponent));
-        b.1 = b.1.shl(b.2.abs_diff(exponent));
-        if a.0 == b.0 {
-            a.1.plus(&b.1);
-        } else {
-            if !a.1.at_least(&b.1) {
-                std::mem::swap(&mut a, &mut b);
-            }
-            a.1.minus(&b.1);
-        }
-        Extended::round(a.0, a.1, exponent, false)
+        let distance = large.exponent.abs_diff(small.exponent).min(127);
+        let [a, exact] = [large, small].map(|it| u128::from(it.significand) << 63);
+        // Bits that the alignment drops only affect rounding, so one sticky bit replaces them.
+        let b = exact >> distance;
+        let b = b | u128::from(b << distance != exact);
+        let n = match large.negative == small.negative {
+            true => a + b,
+            false => a - b,
+        };
+        let sum = Self::nearest(large.negative, n, large.exponent - 63);
+        (large.is_finite() && sum.is_finite()).then_some(sum)
     }
 
-    fn print(self) -> Option<String> {
-        let Extended::Finite {
-            negative,
-            significand,
-            exponent,
-        } = self
-        else {
-            return None;
-        };
-        let by = exponent.unsigned_abs();
-        let text = if exponent >= 0 {
-            significand.shl(by).digits()
-        } else {
-            let scaled = significand.times_power_of_ten(DIGITS as u32);
-            let digits = format!(
-                "{:0>width$}",
-                scaled.shr_rounded(by, false).digits(),
-                width = DIGITS + 1
-            );
-            let (whole, fraction) = digits.split_at(digits.len() - DIGITS);
-            let fraction = fraction.trim_end_matches('0');
-            match fraction {
-                "" => whole.to_string(),
-                _ => format!("{whole}.{fraction}"),
-            }
-        };
-        Some(match negative && text != "0" {
-            true => format!("-{text}"),
-            false => text,
-        })
+    /// Formats a finite number without an exponent or trailing zeros.
+    pub fn print(self) -> String {
+        const UNIT: u128 = 10u128.pow(DIGITS as u32);
+        let sign = if self.negative { "-" } else { "" };
+        let by = self.exponent.unsigned_abs();
+        if self.exponent >= 0 && self != Self::ZERO {
+            return sign.to_owned() + &Natural::from_u64(self.significand).shl(by).digits();
+        }
+        let scaled = shr_rounded(u128::from(self.significand) * UNIT, by.clamp(1, 127));
+        if scaled == 0 {
+            return "0".into();
+        }
+        let whole = scaled / UNIT;
+        let mut text = String::with_capacity(40);
+        text.push_str(sign);
+        let chars = |digit: &u8| char::from(*digit);
+        text.extend(format_i64(whole as i64).as_bytes().iter().map(chars));
+        // Adding `UNIT` preserves the fraction's leading zeros.
+        let fraction = format_i64((scaled - whole * UNIT + UNIT) as i64);
+        let fraction = &fraction.as_bytes()[1..];
+        if let Some(last) = fraction.iter().rposition(|digit| *digit != b'0') {
+            text.push('.');
+            text.extend(fraction[..=last].iter().map(chars));
+        }
+        text
     }
+}
+
+/// Returns `n / 2^by`, rounded to nearest with ties to even. `by` must be in `1..128`.
+fn shr_rounded(n: u128, by: u64) -> u128 {
+    let (kept, dropped, half) = (n >> by, n << (128 - by), 1 << 127);
+    kept + u128::from(dropped > half || dropped == half && kept & 1 == 1)
 }
 
 /// Checks that `increment` is a finite number.
@@ -371,8 +418,8 @@ impl Extended {
 pub fn check_increment(increment: &[u8]) -> Result<(), DecimalError> {
     match Extended::parse(increment) {
         None => Err(DecimalError::BadIncrement),
-        Some(Extended::Infinite { .. }) => Err(DecimalError::InfiniteIncrement),
-        Some(Extended::Finite { .. }) => Ok(()),
+        Some(number) if number.is_finite() => Ok(()),
+        Some(_) => Err(DecimalError::InfiniteIncrement),
     }
 }
 
@@ -385,12 +432,27 @@ pub fn add(value: &[u8], increment: &[u8]) -> Result<String, DecimalError> {
     check_increment(increment)?;
     let b = Extended::parse(increment).ok_or(DecimalError::BadIncrement)?;
     let a = Extended::parse(value).ok_or(DecimalError::BadValue)?;
-    a.plus(b).print().ok_or(DecimalError::InfiniteSum)
+    a.plus(b)
+        .map(Extended::print)
+        .ok_or(DecimalError::InfiniteSum)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn short_numbers_parse_like_long_ones() {
+        let mut rng = crate::Rng::new(1);
+        for _ in 0..1000 {
+            let [whole, fraction] = [(); 2].map(|()| rng.next_u64() >> rng.index(64));
+            let text = format!("{whole}.{fraction:0width$}", width = rng.index(28));
+            let long = Extended::parse(format!("{text}e0").as_bytes());
+            assert_eq!(Extended::parse(text.as_bytes()), long, "{text}");
+        }
+        let largest = Extended::MAX.print();
+        assert_eq!(Extended::parse(largest.as_bytes()), Some(Extended::MAX));
+    }
 
     /// Decimal sums must match the replies of `valkey-server` 8.0.1 on x86-64.
     #[test]

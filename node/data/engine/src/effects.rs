@@ -255,6 +255,24 @@ impl Effects {
         }
     }
 
+    /// Like [`notify`](Self::notify), for an event that affects some fields of a hash.
+    #[inline]
+    pub(crate) fn notify_fields<F: AsRef<[u8]>>(
+        &mut self,
+        (class, event): (EventClass, &'static str),
+        db: u16,
+        key: &[u8],
+        fields: impl IntoIterator<Item = F>,
+    ) {
+        if self.wanted_events.meets(class) {
+            self.events.push(db, event, key);
+            if self.wanted_events.meets(EventClass::FIELD_DESTINATIONS) {
+                let fields = fields.into_iter().map(|field| field.as_ref().into());
+                self.events.attach_fields(fields.collect());
+            }
+        }
+    }
+
     /// Returns the replication stream bytes encoded since the last
     /// [`clear_turn`](Self::clear_turn), excluding [`omitted`](Self::omitted) arguments.
     pub fn bytes(&self) -> &[u8] {

@@ -26,7 +26,7 @@ use crate::retained::Retained;
 use crate::snapshot::Snapshots;
 use crate::spec::{Command, Flags};
 use crate::types::{TypeLimits, ZsetValue};
-use crate::value::{DataType, StrRef, Value, ValueRef};
+use crate::value::{DataType, StrRef, Type, Value, ValueRef};
 
 /// Converts values to and from `DUMP` payloads. Implemented by `holdfast-rdb`.
 pub trait ValueCodec: Send {
@@ -772,6 +772,7 @@ impl Engine {
         };
         match self.live_for_change(call, place, key) {
             Some(mut entry) => {
+                call.notify_overwritten(key, Some(entry.value().ty()), value.ty());
                 let noted = field_index::noted(&entry);
                 let terms = terms_of(hasher, entry.value());
                 let new_terms = terms_of(hasher, value.as_ref());
@@ -793,6 +794,17 @@ impl Engine {
         self.set_ttl(call, place, key, ttl);
         if let Some(placed) = row.and_then(|row| row.placed) {
             placed(self, call, key);
+        }
+    }
+
+    /// Returns the type of the value at `key` for [`Call::notify_overwritten`]. Skips the lookup
+    /// and returns `None` if nobody subscribes to those events.
+    #[inline]
+    pub(crate) fn overwritten_type(&self, call: &Call<'_>, key: &[u8]) -> Option<Type> {
+        let classes = EventClass::OVERWRITTEN.and(EventClass::TYPE_CHANGED);
+        match call.fx.wanted_events().meets(classes) {
+            true => self.peek_value(call, key).map(|value| value.ty()),
+            false => None,
         }
     }
 

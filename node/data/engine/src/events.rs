@@ -8,10 +8,10 @@ use std::fmt;
 
 /// A set of event classes, as configured by `notify-keyspace-events`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EventClass(u16);
+pub struct EventClass(u32);
 
 /// The letter of each class, in the order in which the configuration displays them.
-const LETTERS: [(u8, EventClass); 14] = [
+const LETTERS: [(u8, EventClass); 21] = [
     (b'g', EventClass::GENERIC),
     (b'$', EventClass::STRING),
     (b'l', EventClass::LIST),
@@ -22,10 +22,17 @@ const LETTERS: [(u8, EventClass); 14] = [
     (b'e', EventClass::EVICTED),
     (b't', EventClass::STREAM),
     (b'd', EventClass::MODULE),
+    (b'a', EventClass::ARRAY),
     (b'n', EventClass::NEW),
+    (b'o', EventClass::OVERWRITTEN),
+    (b'c', EventClass::TYPE_CHANGED),
     (b'K', EventClass::KEYSPACE),
     (b'E', EventClass::KEYEVENT),
     (b'm', EventClass::KEY_MISS),
+    (b'S', EventClass::SUBKEYSPACE),
+    (b'T', EventClass::SUBKEYEVENT),
+    (b'I', EventClass::SUBKEYSPACE_ITEM),
+    (b'V', EventClass::SUBKEYSPACE_EVENT),
 ];
 
 impl EventClass {
@@ -58,7 +65,30 @@ impl EventClass {
     pub const MODULE: EventClass = EventClass(1 << 13);
     /// `n`: a key was created. Not part of `A`.
     pub const NEW: EventClass = EventClass(1 << 14);
-    /// `A`: all classes except `n` and `m`.
+    /// `a`: Redis's arrays. The letter is accepted, but no event has this class.
+    const ARRAY: EventClass = EventClass(1 << 15);
+    /// `o`: a value was replaced as a whole. Not part of `A`.
+    pub const OVERWRITTEN: EventClass = EventClass(1 << 16);
+    /// `c`: a value was replaced by one of another type. Not part of `A`.
+    pub const TYPE_CHANGED: EventClass = EventClass(1 << 17);
+    /// `S`: publish the affected hash fields to a channel per key.
+    pub const SUBKEYSPACE: EventClass = EventClass(1 << 18);
+    /// `T`: publish the affected hash fields to a channel per event.
+    pub const SUBKEYEVENT: EventClass = EventClass(1 << 19);
+    /// `I`: publish to a channel per hash field.
+    pub const SUBKEYSPACE_ITEM: EventClass = EventClass(1 << 20);
+    /// `V`: publish the affected hash fields to a channel per event and key.
+    pub const SUBKEYSPACE_EVENT: EventClass = EventClass(1 << 21);
+    /// The destinations that name hash fields.
+    pub const FIELD_DESTINATIONS: EventClass = Self::SUBKEYSPACE
+        .and(Self::SUBKEYEVENT)
+        .and(Self::SUBKEYSPACE_ITEM)
+        .and(Self::SUBKEYSPACE_EVENT);
+    /// All destinations. Without one, no event is published.
+    pub const DESTINATIONS: EventClass = Self::KEYSPACE
+        .and(Self::KEYEVENT)
+        .and(Self::FIELD_DESTINATIONS);
+    /// `A`: all classes except `n`, `m`, `o` and `c`.
     pub const ALL: EventClass = EventClass(
         Self::GENERIC.0
             | Self::STRING.0
@@ -110,7 +140,7 @@ impl fmt::Display for EventClass {
         if all {
             f.write_str("A")?;
         }
-        let hidden = Self::ALL.and(Self::NEW);
+        let hidden = Self::ALL.and(Self::NEW).and(Self::ARRAY);
         for (letter, class) in LETTERS {
             if self.meets(class) && !(all && hidden.meets(class)) {
                 write!(f, "{}", char::from(letter))?;
@@ -125,6 +155,8 @@ impl fmt::Display for EventClass {
 pub struct EventList {
     keys: Vec<u8>,
     list: Vec<(u16, &'static str, usize)>,
+    /// The hash fields of the events that have any, by ascending index in `list`.
+    fields: Vec<(usize, Vec<Box<[u8]>>)>,
 }
 
 impl EventList {
@@ -132,6 +164,17 @@ impl EventList {
     pub fn push(&mut self, db: u16, name: &'static str, key: &[u8]) {
         self.keys.extend_from_slice(key);
         self.list.push((db, name, self.keys.len()));
+    }
+
+    /// Attaches hash fields to the most recent event.
+    pub(crate) fn attach_fields(&mut self, fields: Vec<Box<[u8]>>) {
+        self.fields.push((self.list.len() - 1, fields));
+    }
+
+    /// Returns the hash fields of the event at `index`, if they were recorded.
+    pub fn fields(&self, index: usize) -> Option<&[Box<[u8]>]> {
+        let at = self.fields.binary_search_by_key(&index, |it| it.0).ok()?;
+        Some(&self.fields[at].1)
     }
 
     /// Iterates over the events in order, as `(database, event, key)`.
@@ -166,6 +209,7 @@ mod tests {
         check("g$lshzxetdKEm", "AKEm");
         check("mnKg", "gnKm");
         check("AnK", "AK");
+        check("VITScoA", "AocSTIV");
         check("$lE", "$lE");
         assert_eq!(EventClass::parse("Kq"), None);
     }

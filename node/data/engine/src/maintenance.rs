@@ -148,7 +148,7 @@ impl Engine {
                 // The slot's next hash may be due at the same time.
                 from = from.min((at, place.slot));
                 let take = |hash: &mut HashValue| hash.take_expired(now_ms, left);
-                let gone = self.expire_some_fields(db as u16, place, &key, take, fx);
+                let gone = self.expire_some_fields(db as u16, place, &key, take, true, fx);
                 left = left.saturating_sub(gone.max(1));
             }
         }
@@ -166,7 +166,42 @@ impl Engine {
         db: u16,
         key: &[u8],
         named: Option<&[&[u8]]>,
+        due: (u64, usize),
+        fx: &mut Effects,
+    ) {
+        self.expire_accessed_fields((db, key), named, due, true, fx);
+    }
+
+    /// Deletes the expired fields that Redis deletes when it executes the hash command `name`.
+    pub fn expire_fields_as_redis(
+        &mut self,
+        db: u16,
+        (name, argv): (&str, &[&[u8]]),
+        due: (u64, usize),
+        fx: &mut Effects,
+    ) {
+        let [_, key, words @ ..] = argv else { return };
+        let has_fxx = || words.iter().any(|it| it.eq_ignore_ascii_case(b"FXX"));
+        let (named, announces_last) = match name {
+            "hget" | "hexists" | "hstrlen" | "hsetnx" | "hincrby" | "hincrbyfloat" => {
+                (words.get(..1), false)
+            }
+            "hmget" => (Some(words), false),
+            "hgetdel" | "hgetex" => (Some(words), true),
+            "hsetex" if has_fxx() => (Some(words), true),
+            "hrandfield" => (None, true),
+            _ => return,
+        };
+        self.expire_accessed_fields((db, key), named, due, announces_last, fx);
+    }
+
+    /// Unless `announces_last` is set, a hash that becomes empty emits `del` without `hexpired`.
+    fn expire_accessed_fields(
+        &mut self,
+        (db, key): (u16, &[u8]),
+        named: Option<&[&[u8]]>,
         (now_ms, budget): (u64, usize),
+        announces_last: bool,
         fx: &mut Effects,
     ) {
         let place = place(self.hasher, self.config.cluster, None, key);
@@ -195,7 +230,7 @@ impl Engine {
                 gone.retain(|field| hash.remove(field, ALL_FIELDS));
                 gone
             };
-            self.expire_some_fields(db, place, key, take, fx);
+            self.expire_some_fields(db, place, key, take, announces_last, fx);
         }
     }
 
@@ -217,6 +252,7 @@ impl Engine {
         place: Place,
         key: &[u8],
         take: impl FnOnce(&mut HashValue) -> Vec<Box<[u8]>>,
+        announces_last: bool,
         fx: &mut Effects,
     ) -> usize {
         let Some(space) = self.dbs.get_mut(usize::from(db)) else {
@@ -231,7 +267,11 @@ impl Engine {
         let ValueMut::Hash(hash) = entry.value_mut() else {
             return 0;
         };
-        let gone = take(hash);
+        let mut gone = take(hash);
+        if fx.wanted_events().meets(EventClass::FIELD_DESTINATIONS) {
+            // Keep the event independent of this node's hash seed.
+            gone.sort_unstable();
+        }
         let is_empty = hash.is_empty();
         space.note_fields(place, key);
         if !gone.is_empty() {
@@ -239,12 +279,19 @@ impl Engine {
                 // If the hash is empty, removing the key records the change instead.
                 self.feed.changed(db, key);
             }
+            if announces_last || !is_empty {
+                let class = match self.config.names_redis {
+                    true => EventClass::EXPIRED.and(EventClass::HASH),
+                    false => EventClass::EXPIRED,
+                };
+                fx.notify_fields((class, "hexpired"), db, key, &gone);
+            }
             self.report_expired_fields(db, place, key, &gone, is_empty, fx);
         }
         gone.len()
     }
 
-    /// Emits the effects and events for expired fields, and deletes the key if the hash is empty.
+    /// Emits the effects for expired fields, and deletes the key if the hash is empty.
     fn report_expired_fields(
         &mut self,
         db: u16,
@@ -259,7 +306,6 @@ impl Engine {
         let mut argv: Vec<&[u8]> = vec![b"HDEL", key];
         argv.extend(gone.iter().map(|field| &**field));
         fx.propagate_deletion(db, &argv);
-        fx.notify(EventClass::EXPIRED, "hexpired", db, key);
         if is_empty {
             self.remove(db, place, key);
             fx.propagate_deletion(db, &[self.expiry_delete_command(), key]);
@@ -279,7 +325,8 @@ impl Engine {
     /// whether work remains.
     pub fn free_step(&mut self, budget: usize) -> bool {
         let more_pages = self.slabs.give_back_some(PAGES_AT_ONCE);
-        self.free_garbage(budget) || more_pages
+        let more_evicted = self.free_evicted(budget.max(1));
+        self.free_garbage(budget) || more_evicted || more_pages
     }
 
     fn free_garbage(&mut self, budget: usize) -> bool {
@@ -330,6 +377,7 @@ impl Engine {
     pub fn pending_free(&self) -> usize {
         let reaper = self.garbage.reaper.as_ref();
         self.garbage.values.len()
+            + usize::from(self.garbage.evicted.is_some())
             + self.snapshots.flushed_keys()
             + reaper.map_or(0, |reaper| reaper.pending())
     }

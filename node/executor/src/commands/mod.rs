@@ -17,6 +17,7 @@ mod config;
 mod connection;
 mod debug;
 mod holdfast;
+mod hotkeys;
 mod info;
 mod info_stats;
 mod latency;
@@ -81,6 +82,7 @@ fn server_tables() -> &'static [&'static [ServerCommand]] {
         info::COMMANDS,
         commandlog::COMMANDS,
         latency::COMMANDS,
+        hotkeys::COMMANDS,
         admin::COMMANDS,
         memory::COMMANDS,
         persistence::COMMANDS,

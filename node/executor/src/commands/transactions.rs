@@ -3,11 +3,13 @@
 use super::rows::*;
 use crate::connection::{ConnId, Multi};
 use crate::executor::Executor;
+use crate::texts::{NESTED_MULTI, NESTED_WATCH};
+use holdfast_engine::commands::conditions::CHECK_EXEC;
 use holdfast_resp::write;
 
 fn multi(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if ex.core.conns[id].transaction.is_open() {
-        return ex.core.reply_error(id, "ERR MULTI calls can not be nested");
+        return ex.core.reply_error(id, NESTED_MULTI);
     }
     let c = &mut ex.core.conns[id];
     let multi = Multi {
@@ -18,8 +20,8 @@ fn multi(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     write::ok(ex.core.out(id));
 }
 
-fn exec(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    ex.exec(id);
+fn exec(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    ex.exec(id, argv);
 }
 
 fn discard(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -32,9 +34,7 @@ fn discard(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if ex.core.conns[id].transaction.is_open() {
-        return ex
-            .core
-            .reply_error(id, "ERR WATCH inside MULTI is not allowed");
+        return ex.core.reply_error(id, NESTED_WATCH);
     }
     ex.core.conns[id].transaction.on_watch_command();
     // If a watched key has already changed, `EXEC` will fail anyway, so skip the new keys.
@@ -78,17 +78,21 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {
             name: "exec",
-            arity: 1,
+            arity: -1,
             flags: flags([
                 Flags::NOSCRIPT,
                 Flags::LOADING,
                 Flags::STALE,
                 Flags::SKIP_COMMANDLOG,
+                Flags::NO_MANDATORY_KEYS,
             ]),
             categories: Acl::TRANSACTION,
             group: Group::Transactions,
             since: "1.2.0",
-            summary: "Executes the transaction.",
+            summary: "Executes the transaction if all conditions hold.",
+            args: "[(IFEQ={key:key value}<ifeq> | IFNE={key:key#1 value}<ifne> | NX=nx-key:key#2 | XX=xx-key:key#3)<condition>...@9.2.0]",
+            keys: CHECK_EXEC.spec.keys,
+            find_keys: CHECK_EXEC.spec.find_keys,
             ..CommandSpec::EMPTY
         },
         exec as ServerFn,

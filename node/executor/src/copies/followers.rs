@@ -49,6 +49,11 @@ impl Executor {
 
     /// Ensures a nonzero replication offset when a replica starts receiving the stream.
     fn leave_offset_zero(&mut self) {
+        // Redis sends no such `PING`, and only elections depend on it.
+        let mode = self.core.settings.mode;
+        if self.core.settings.names_redis && !mode.is_cluster() && !mode.is_durable() {
+            return;
+        }
         if self.core.shard.journal.position().0 == 0 && !self.core.follows() {
             // An offset of zero would mean that nothing was ever written.
             self.append_to_stream(&[b"PING"]);

@@ -27,9 +27,8 @@ impl Core {
             true => self.leads() && (here || interest.remote_subscribers),
             false => here,
         };
-        let to = EventClass::KEYSPACE.and(EventClass::KEYEVENT);
         let events = match self.settings.events {
-            wanted if heard && wanted.meets(to) => wanted,
+            wanted if heard && wanted.meets(EventClass::DESTINATIONS) => wanted,
             _ => EventClass::NONE,
         };
         self.fx.set_wanted_events(events);

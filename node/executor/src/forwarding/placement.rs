@@ -46,7 +46,9 @@ fn needs_primary(table: &Table, entry: &Entry) -> bool {
         || spec.keys.iter().any(|keys| is_key(keys.flags))
         || matches!(
             (container, spec.name),
-            (None, "wait" | "waitaof") | (Some("client"), "pause" | "unpause")
+            (None, "wait" | "waitaof")
+                | (Some("client"), "pause" | "unpause")
+                | (Some("hotkeys"), _)
         )
 }
 
@@ -185,9 +187,10 @@ pub(crate) fn goes_to_primary(
         return false;
     };
     let watches = matches!(c.forwarding.as_deref(), Some(Side::Client(it)) if it.watches());
+    let has_conditions = argv.len() > 1;
     !multi.aborted
         && !c.transaction.is_watch_broken()
-        && (watches || any_must_go(core, scripts, id, multi))
+        && (watches || has_conditions || any_must_go(core, scripts, id, multi))
 }
 
 fn any_must_go(core: &Core, scripts: &Scripts, id: ConnId, multi: &Multi) -> bool {
@@ -270,6 +273,7 @@ mod tests {
             "migrate",
             "sort_ro",
             "client pause",
+            "hotkeys get",
         ] {
             assert!(goes(words), "{words}");
         }

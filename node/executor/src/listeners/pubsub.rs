@@ -74,10 +74,12 @@ pub struct Channels {
 impl Channels {
     /// Whether any subscription could match a keyspace event. Every pattern is assumed to match.
     pub(crate) fn may_match_events(&self) -> bool {
-        let events: &[u8] = b"__key";
-        let from = (Bound::Included(events), Bound::Unbounded);
-        let next = self.channels.range::<[u8], _>(from).next();
-        !self.patterns.is_empty() || next.is_some_and(|(name, _)| name.starts_with(events))
+        let has_channel = |prefix: &[u8]| {
+            let from = (Bound::Included(prefix), Bound::Unbounded);
+            let next = self.channels.range::<[u8], _>(from).next();
+            next.is_some_and(|(name, _)| name.starts_with(prefix))
+        };
+        !self.patterns.is_empty() || has_channel(b"__key") || has_channel(b"__subkey")
     }
 
     /// Returns the subscribers of each channel or pattern of the given kind.
@@ -388,21 +390,50 @@ impl Channels {
         let wanted = core.settings.events;
         let is_sent = forwarding.sends_events();
         let mut channel = Vec::new();
-        for (db, event, key) in events.iter() {
-            for (to, word, name, message) in [
-                (EventClass::KEYSPACE, "keyspace", key, event.as_bytes()),
-                (EventClass::KEYEVENT, "keyevent", event.as_bytes(), key),
-            ] {
-                if wanted.meets(to) {
-                    channel.clear();
-                    channel.extend_from_slice(format!("__{word}@{db}__:").as_bytes());
-                    channel.extend_from_slice(name);
-                    self.deliver(core, &channel, message, false, behind);
-                    if is_sent {
-                        self.send_event_to_nodes(core, forwarding, &channel, message, behind.0);
-                    }
+        for (index, (db, event, key)) in events.iter().enumerate() {
+            let event = event.as_bytes();
+            let mut publish = |to, word: &str, name: &[&[u8]], message: &[u8]| {
+                if !wanted.meets(to) {
+                    return;
+                }
+                channel.clear();
+                channel.extend_from_slice(format!("__{word}@{db}__:").as_bytes());
+                name.iter().for_each(|part| channel.extend_from_slice(part));
+                self.deliver(core, &channel, message, false, behind);
+                if is_sent {
+                    self.send_event_to_nodes(core, forwarding, &channel, message, behind.0);
+                }
+            };
+            publish(EventClass::KEYSPACE, "keyspace", &[key], event);
+            publish(EventClass::KEYEVENT, "keyevent", &[event], key);
+            let Some(fields) = events.fields(index) else {
+                continue;
+            };
+            // Fields are listed as `length:name`, separated by commas.
+            let sized = |name: &[u8]| [format!("{}:", name.len()).as_bytes(), name].concat();
+            let list: Vec<_> = fields.iter().map(|field| sized(field)).collect();
+            let list = list.join(&b',');
+            let message = [event, b"|", &list].concat();
+            publish(EventClass::SUBKEYSPACE, "subkeyspace", &[key], &message);
+            let message = [&sized(key)[..], b"|", &list].concat();
+            publish(EventClass::SUBKEYEVENT, "subkeyevent", &[event], &message);
+            // A newline in the key would make the channel's name ambiguous.
+            if !key.contains(&b'\n') {
+                for field in fields {
+                    publish(
+                        EventClass::SUBKEYSPACE_ITEM,
+                        "subkeyspaceitem",
+                        &[key, b"\n", field],
+                        event,
+                    );
                 }
             }
+            publish(
+                EventClass::SUBKEYSPACE_EVENT,
+                "subkeyspaceevent",
+                &[event, b"|", key],
+                &list,
+            );
         }
     }
 

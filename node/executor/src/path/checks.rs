@@ -10,7 +10,9 @@ use crate::routing::Route;
 use crate::scripts::Run;
 use crate::sessions::access::Forbidden;
 use crate::table::Entry;
-use crate::texts::{MASTER_DOWN, NO_REPLICAS, OUT_OF_MEMORY, READ_ONLY};
+use crate::texts::{
+    MASTER_DOWN, NESTED_MULTI, NESTED_WATCH, NO_REPLICAS, OUT_OF_MEMORY, READ_ONLY,
+};
 use holdfast_acl::{Context, Denied};
 use holdfast_engine::Flags;
 
@@ -90,7 +92,12 @@ impl Executor {
         }
         let read_only = match caller {
             Caller::Transaction if flags.has(Flags::NO_MULTI) => {
-                return Err(Box::new(Refusal::NotInTransaction(&entry.full_name)));
+                let is_redis = self.core.settings.names_redis;
+                return Err(Box::new(match entry.spec.name {
+                    "multi" if is_redis => Refusal::State(NESTED_MULTI),
+                    "watch" if is_redis => Refusal::State(NESTED_WATCH),
+                    _ => Refusal::NotInTransaction(&entry.full_name),
+                }));
             }
             Caller::Script(_) if flags.has(Flags::NOSCRIPT) && !self.scripts.call_anything => {
                 return Err(Box::new(Refusal::NotFromScript));

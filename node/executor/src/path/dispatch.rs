@@ -9,7 +9,10 @@ use crate::migrate::exec::PauseId;
 use crate::migrate::stream::is_flush;
 use crate::sessions::invalidation::end_caching_choice;
 use crate::table::{Entry, Run, Special};
-use crate::texts::{LOADING, NO_LINK, NO_PRIMARY, NO_VOTE};
+use crate::texts::{
+    LOADING, NESTED_MULTI, NESTED_WATCH, NO_LINK, NO_PRIMARY, NO_VOTE, unsupported_command,
+};
+use holdfast_engine::spec::Channels;
 use holdfast_engine::{Call, Command, Flags, Group, Mode, Outcome};
 use holdfast_resp::Proto;
 use smallvec::SmallVec;
@@ -259,6 +262,16 @@ impl Executor {
         {
             return true;
         }
+        // Redis refuses new subscriptions above `maxmemory`.
+        if flags.has(Flags::DENYOOM)
+            && self.core.settings.names_redis
+            && matches!(
+                entry.spec.channels,
+                Channels::Subscribed | Channels::Patterns
+            )
+        {
+            return true;
+        }
         let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
         entry.special == Special::Exec
             && queue.is_some_and(|m| {
@@ -282,6 +295,8 @@ impl Executor {
         let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
         let queue = queue.filter(|_| entry.special == Special::Exec);
         self.scripts.flags_of(&self.core, entry, argv).has(flag)
+            // The conditions of `EXEC` read keys, so they need the dataset.
+            && (queue.is_none() || argv.len() == 1)
             && queue.is_none_or(|m| {
                 m.queue.iter().all(|argv| {
                     let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
@@ -418,24 +433,22 @@ impl Executor {
         };
         let start = c.out.buf.len();
         let now_ms = self.core.now.unix_ms();
-        if self.core.shard.gated
+        if command.spec.group == Group::Hash
             && mode == Mode::Primary
-            && command.spec.group == Group::Hash
+            && (self.core.shard.gated || self.core.settings.names_redis)
             && let Some(key) = argv.get(1)
         {
+            let (engine, fx) = (&mut self.core.engine, &mut self.core.fx);
+            let (name, due) = (command.spec.name, (now_ms, EXPIRED_FIELDS_MAX));
+            if self.core.settings.names_redis {
+                engine.expire_fields_as_redis(c.db, (name, argv), due, fx);
+            }
             // Delete the hash's expired fields now, so that the deletion is logged. Otherwise a
             // field that this client sees as expired could reappear after a failover to a node
             // whose clock is behind.
-            let shows_any = matches!(command.spec.name, "hrandfield" | "hscan");
-            // Treat all arguments after the key as field names, although some are values. If a
-            // value happens to equal the name of an expired field, that field is deleted too, which
-            // is harmless.
-            let named = argv
-                .get(2..)
-                .filter(|words| !words.is_empty() && !shows_any);
-            let due = (now_ms, EXPIRED_FIELDS_MAX);
-            let fx = &mut self.core.fx;
-            self.core.engine.expire_fields_of(c.db, key, named, due, fx);
+            if self.core.shard.gated {
+                engine.expire_fields_of(c.db, key, named_fields(name, argv), due, fx);
+            }
         }
         // Use the original command name, because other members do not know this node's
         // `rename-command` aliases.
@@ -523,7 +536,9 @@ impl Executor {
         let waits = [LOADING, NO_LINK, NO_PRIMARY, NO_VOTE].contains(&text);
         let awaited = self.forwarding.awaited().filter(|_| waits);
         let text = awaited.as_deref().unwrap_or(text);
-        self.core.mark_transaction_failed(id);
+        if ![NESTED_MULTI, NESTED_WATCH].contains(&text) {
+            self.core.mark_transaction_failed(id);
+        }
         self.core.stats.reject(entry.id);
         if entry.special == Special::Exec {
             // A rejected `EXEC` discards the transaction and reports the reason.
@@ -555,6 +570,9 @@ impl Executor {
             return self.core.reply_error(id, NO_AUTH);
         }
         self.core.stats.unknown_commands += 1;
+        if let Some(text) = unsupported_command(argv[0]) {
+            return self.core.reply_error(id, &text);
+        }
         let name = String::from_utf8_lossy(argv[0].get(..128).unwrap_or(argv[0]));
         let mut args = String::new();
         for a in &argv[1..] {
@@ -590,6 +608,16 @@ impl Executor {
             end_caching_choice(&mut self.core, id);
         }
     }
+}
+
+/// Returns the fields that the hash command `name` may show, or `None` if it may show any.
+///
+/// All arguments after the key count as fields, although some are values. If a value happens to
+/// equal the name of an expired field, that field is deleted too, which is harmless.
+fn named_fields<'a>(name: &str, argv: &'a [&'a [u8]]) -> Option<&'a [&'a [u8]]> {
+    let shows_any = matches!(name, "hrandfield" | "hscan");
+    argv.get(2..)
+        .filter(|words| !words.is_empty() && !shows_any)
 }
 
 /// Replies with the error for an unknown subcommand.

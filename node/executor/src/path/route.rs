@@ -3,7 +3,7 @@
 
 use crate::connection::ConnId;
 use crate::connection::forwarded_client::EndReason;
-use crate::durable::modules;
+use crate::durable::{modules, redis8};
 use crate::executor::Executor;
 use crate::forwarding::placement::{Place, Step, watched_slot};
 use crate::journal::JournalPos;
@@ -302,6 +302,9 @@ impl Executor {
             if wanted.modules && !self.core.shard.journal.logs_modules() {
                 return Err(Elsewhere::Refused(modules::NOT_YET));
             }
+            if wanted.redis8 && !self.core.shard.journal.logs_redis8() {
+                return Err(Elsewhere::Refused(redis8::NOT_YET));
+            }
         }
         if self.following.has_primary()
             && let Some(elsewhere) = self.refuses_as_replica(id, entry, argv, &wanted)
@@ -525,9 +528,15 @@ impl Executor {
     /// Collects the requirements of a command, or of the transaction that it ends.
     fn wants(&self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Wanted {
         let mut wanted = Wanted::default();
-        wanted.add(entry, self.scripts.flags_of(&self.core, entry, argv), argv);
-        if entry.special == Special::Exec {
-            let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
+        if entry.special != Special::Exec {
+            wanted.add(entry, self.scripts.flags_of(&self.core, entry, argv), argv);
+        } else if let Some(c) = self.core.conns.get(id) {
+            let queue = c.transaction.multi();
+            if argv.len() > 1 && queue.is_some() && !c.transaction.is_doomed() {
+                // The conditions of `EXEC` will be evaluated, which reads their keys.
+                (wanted.data, wanted.kept) = (true, true);
+                wanted.keys.add(entry, argv);
+            }
             for owned in queue.into_iter().flat_map(|m| &m.queue) {
                 let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
                 if let Some(entry) = self.core.table.find(&queued) {
@@ -614,8 +623,8 @@ impl Executor {
         let Some(c) = self.core.conns.get(id) else {
             return named;
         };
+        named.add(entry, argv, c.db);
         if entry.special != Special::Exec {
-            named.add(entry, argv, c.db);
             return named;
         }
         let mut db = c.db;
@@ -681,6 +690,8 @@ struct Wanted {
     flushes: bool,
     /// Whether it may create a value of a module type.
     modules: bool,
+    /// Whether it uses a Redis 8 feature that older members cannot apply.
+    redis8: bool,
     /// Estimated size of its effects.
     bytes: usize,
 }
@@ -703,6 +714,7 @@ impl Wanted {
         self.kept |= write || entry.runs_scripts || of_data && !of_node;
         self.flushes |= matches!(entry.spec.name, "flushall" | "flushdb");
         if write {
+            self.redis8 |= redis8::brings_any(entry.spec, argv);
             self.modules |= modules::brings_any(entry.spec, argv);
             self.bytes += bytes_of(argv.iter().copied());
         }

@@ -6,6 +6,7 @@ use crate::executor::Executor;
 use crate::scripts::running::write_lines;
 use crate::scripts::{Run, Scripts};
 use crate::table::Entry;
+use crate::texts::unsupported_command;
 use holdfast_engine::{Flags, Sinks};
 use holdfast_resp::{Limits, Parse, Proto, RequestParser};
 use holdfast_script::{Called, Interrupt, LogLevel, Server};
@@ -76,7 +77,12 @@ impl Server for Access<'_> {
                 Ok(()) => Ok(entry),
                 Err(refusal) => Err(self.ex.core.worded(&refusal.for_script()).into_owned()),
             },
-            None => Err("Unknown command called from script".into()),
+            None => Err(
+                match argv.first().and_then(|name| unsupported_command(name)) {
+                    Some(text) => format!("-{text}"),
+                    None => "Unknown command called from script".into(),
+                },
+            ),
         };
         let ex = &mut *self.ex;
         let entry = judged.inspect_err(|text| {

@@ -9,6 +9,7 @@ use crate::executor::Executor;
 use crate::listeners::watchers::watched_key_expired;
 use crate::table::{Entry, Run};
 use holdfast_engine::Flags;
+use holdfast_engine::commands::conditions::CHECK_EXEC;
 use holdfast_resp::write;
 use smallvec::SmallVec;
 use std::collections::{BTreeSet, VecDeque};
@@ -39,7 +40,7 @@ impl Executor {
     }
 
     /// Executes the queued commands. Their writes are logged and replicated atomically.
-    pub(crate) fn exec(&mut self, id: ConnId) {
+    pub(crate) fn exec(&mut self, id: ConnId, argv: &[&[u8]]) {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
@@ -62,6 +63,15 @@ impl Executor {
         }
         if broken {
             return write::null_array(self.core.out(id), proto);
+        }
+        if argv.len() > 1 && !self.conditions_hold(id, argv) {
+            self.core.fx.set_logged(Vec::new());
+            // The check may have deleted an expired key. A large write's entry is encoded against
+            // the queue that was logged in advance.
+            if let Some(logged) = self.large_writes.executing() {
+                logged.queue = multi.queue;
+            }
+            return;
         }
         write::array(self.core.out(id), multi.queue.len());
         // A transaction with `CLUSTER` commands may have to wait for the control thread between
@@ -99,6 +109,31 @@ impl Executor {
         if let Some(logged) = self.large_writes.executing() {
             logged.queue = queue;
         }
+    }
+
+    /// Evaluates the conditions of `EXEC`, and writes its reply unless they all hold. They run as a
+    /// data command, so that expiry and the wait for uncommitted writes apply as to any read.
+    fn conditions_hold(&mut self, id: ConnId, argv: &[&[u8]]) -> bool {
+        let entry = self
+            .core
+            .table
+            .find_logged(argv)
+            .expect("EXEC is being executed");
+        // The earlier ACL check applied to the database that a queued `SELECT` names, but the
+        // conditions read the current one.
+        if let Err(refusal) = self.permits(Caller::Exec, id, entry, argv) {
+            self.reject(id, entry, &refusal.for_client());
+            return false;
+        }
+        let start = self.core.out(id).len();
+        self.run_data(id, entry, CHECK_EXEC, argv, false);
+        let Some(reply) = self.core.conns[id].out.buf.get(start..) else {
+            return false;
+        };
+        if reply.starts_with(b"-") {
+            self.core.stats.note_error(reply);
+        }
+        reply.is_empty()
     }
 
     /// Executes a transaction's commands, and then closes the group in which their writes are

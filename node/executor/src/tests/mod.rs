@@ -30,6 +30,7 @@ mod output;
 mod plain_import;
 mod queries;
 mod quorum;
+mod redis8;
 mod refusals;
 mod replay;
 mod replication;

@@ -286,6 +286,7 @@ impl Executor {
     }
 
     fn cron(&mut self) {
+        self.core.expire_hot_keys();
         let now = self.core.now.mono_ms();
         self.core.stats.sample(now);
         if self.core.shard.gated {
@@ -363,9 +364,13 @@ impl Executor {
         let before = self.core.fx.len();
         let now_ms = self.core.now.unix_ms();
         let (engine, fx) = (&mut self.core.engine, &mut self.core.fx);
+        let earlier = engine.stats();
         if engine.active_expire_step(now_ms, EXPIRE_STEP_KEYS, fx) {
             self.upkeep.go_on_expiring();
         }
+        let (keys, fields) = &mut self.core.stats.actively_expired;
+        *keys += engine.stats().expired_keys - earlier.expired_keys;
+        *fields += engine.stats().expired_fields - earlier.expired_fields;
         let due_ms = self.core.engine.next_field_expiry_ms();
         self.upkeep.plan_field_expiry(due_ms, self.core.now);
         self.core.note_expired(before);

@@ -67,7 +67,7 @@ fn cluster_scan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             "ERR This instance has cluster support disabled",
         ));
     }
-    let options = ScanOptions::parse(call, true)?;
+    let options = ScanOptions::parse(engine, call, true)?;
     let matched = options.pattern_slot();
     let nothing = matches!((options.slot, matched), (Some(a), Some(b)) if a != b);
     if call.arg(1) == b"0" {

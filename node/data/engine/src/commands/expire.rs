@@ -26,7 +26,10 @@ pub(super) fn delete_as_expired(
     let verb = engine.expiry_delete_command();
     call.rewrite(&[verb, key]);
     call.modified(key, 1);
-    call.notify(EventClass::EXPIRED, "expired", key);
+    match engine.config().names_redis {
+        true => call.notify_del(key),
+        false => call.notify(EventClass::EXPIRED, "expired", key),
+    }
 }
 
 /// The conditions (`NX`, `XX`, `GT`, `LT`) for setting a new expiry.
@@ -48,10 +51,13 @@ impl ExpireIf {
     }
 }
 
-/// Parses the conditions in arguments `3..end`.
-pub(crate) fn expire_options(call: &Call<'_>, end: usize) -> Result<ExpireIf, CmdError> {
+/// Parses the conditions in the arguments at `indexes`.
+pub(crate) fn expire_options(
+    call: &Call<'_>,
+    indexes: impl Iterator<Item = usize>,
+) -> Result<ExpireIf, CmdError> {
     let mut found = ExpireIf::default();
-    for i in 3..end {
+    for i in indexes {
         let option = match () {
             () if call.arg_is(i, "NX") => &mut found.nx,
             () if call.arg_is(i, "XX") => &mut found.xx,
@@ -81,7 +87,7 @@ pub(crate) fn expire_options(call: &Call<'_>, end: usize) -> Result<ExpireIf, Cm
 /// Implements the `EXPIRE` family. `base_ms` is added to the time argument.
 fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bool) -> CmdResult {
     let key = call.arg(1);
-    let wanted = expire_options(call, call.argv.len())?;
+    let wanted = expire_options(call, 3..call.argv.len())?;
     let value = call.int_arg(2)?;
     let at = if seconds {
         value.checked_mul(1000)

@@ -61,6 +61,7 @@ fn rename_key(engine: &mut Engine, call: &mut Call<'_>, absent_only: bool) -> Cm
     }
     let free = from != to && !(engine.exists(call, to) && absent_only);
     if free {
+        let [old, new] = [to, from].map(|key| engine.overwritten_type(call, key));
         engine.delete(call, to);
         if let Some((value, ttl)) = engine.take(call.db, place, from) {
             engine.set_value(call, to, value, ttl);
@@ -69,6 +70,9 @@ fn rename_key(engine: &mut Engine, call: &mut Call<'_>, absent_only: bool) -> Cm
         call.modified(to, 1);
         call.notify(EventClass::GENERIC, "rename_from", from);
         call.notify(EventClass::GENERIC, "rename_to", to);
+        if let Some(new) = new {
+            call.notify_overwritten(to, old, new);
+        }
     } else {
         engine.look_any(call, from);
         engine.look_any(call, to);
@@ -144,11 +148,13 @@ fn copy(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let ttl = engine.expiry(call, from).map_or(Ttl::Clear, Ttl::At);
     if let Some(value) = engine.peek_value(call, from).map(ValueRef::for_others) {
         in_db(call, db, |call| {
+            let (old, new) = (engine.overwritten_type(call, to), value.ty());
             // Delete the destination first, so that replacing it emits the `new` keyspace event.
             engine.delete(call, to);
             engine.set_value(call, to, value, ttl);
             call.modified(to, 1);
             call.notify(EventClass::GENERIC, "copy_to", to);
+            call.notify_overwritten(to, old, new);
         });
     }
     call.reply_int(1);
@@ -444,6 +450,7 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_ok();
         return DONE;
     }
+    let (old, new) = (engine.overwritten_type(call, key), value.ty());
     if replace {
         engine.delete(call, key);
     }
@@ -458,6 +465,7 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     call.modified(key, 1);
     call.notify(EventClass::GENERIC, "restore", key);
+    call.notify_overwritten(key, old, new);
     // Propagate the command verbatim only if it has at most one option and no relative TTL.
     let is_exact = call.argv.len() <= 5 && (absolute || at.is_none());
     if call.fx.enabled() && !is_exact {

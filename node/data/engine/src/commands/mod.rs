@@ -2,8 +2,10 @@
 //! to their representations.
 
 mod cluster_scan;
+pub mod conditions;
 mod counters;
 pub(crate) mod expire;
+mod increx;
 mod keys;
 mod ranges;
 mod scan;
@@ -16,7 +18,9 @@ use crate::types;
 /// All built-in command tables.
 pub(crate) const TABLES: &[&[Command]] = &[
     strings::COMMANDS,
+    conditions::COMMANDS,
     counters::COMMANDS,
+    increx::COMMANDS,
     ranges::COMMANDS,
     keys::COMMANDS,
     expire::COMMANDS,

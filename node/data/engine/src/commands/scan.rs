@@ -38,14 +38,15 @@ pub(super) fn pattern_slot(pattern: &[u8]) -> Option<u16> {
 pub(super) struct ScanOptions<'a> {
     count: u64,
     pattern: Option<&'a [u8]>,
-    ty: Option<Type>,
+    /// The `TYPE` option. An unknown type is `Some(None)`, and matches no key.
+    ty: Option<Option<Type>>,
     /// The `SLOT` option of `CLUSTERSCAN`.
     pub slot: Option<u16>,
 }
 
 impl<'a> ScanOptions<'a> {
     /// Parses the options, starting at argument 2.
-    pub fn parse(call: &Call<'a>, with_slot: bool) -> Result<Self, CmdError> {
+    pub fn parse(engine: &Engine, call: &Call<'a>, with_slot: bool) -> Result<Self, CmdError> {
         let mut options = ScanOptions {
             count: 10,
             pattern: None,
@@ -63,11 +64,12 @@ impl<'a> ScanOptions<'a> {
             } else if call.arg_is(i, "MATCH") && more {
                 options.pattern = Some(call.arg(i + 1)).filter(|p| *p != b"*");
             } else if call.arg_is(i, "TYPE") && more {
-                let unknown = || {
-                    let name = String::from_utf8_lossy(call.arg(i + 1)).into_owned();
-                    CmdError::text(format!("ERR unknown type name '{name}'"))
-                };
-                options.ty = Some(Type::named(call.arg(i + 1)).ok_or_else(unknown)?);
+                let ty = Type::named(call.arg(i + 1));
+                if ty.is_none() && !engine.config().names_redis {
+                    let name = String::from_utf8_lossy(call.arg(i + 1));
+                    return Err(CmdError::text(format!("ERR unknown type name '{name}'")));
+                }
+                options.ty = Some(ty);
             } else if call.arg_is(i, "NOVALUES") {
                 return Err(CmdError::Static(
                     "ERR NOVALUES option can only be used in HSCAN",
@@ -103,7 +105,7 @@ impl<'a> ScanOptions<'a> {
 
 fn scan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let cursor = args::scan_cursor(call, 1)?;
-    let options = ScanOptions::parse(call, false)?;
+    let options = ScanOptions::parse(engine, call, false)?;
     let only = options.pattern_slot().filter(|_| engine.config().cluster);
     let slots = only.map_or(0..=SLOTS - 1, |slot| slot..=slot);
     let found = walk(engine, call, cursor, slots, &options);
@@ -163,7 +165,7 @@ pub(super) fn walk(
             next = table.scan(at, &mut |entry| {
                 looked_at += 1;
                 let key = entry.key();
-                if options.ty.is_some_and(|ty| entry.value().ty() != ty)
+                if options.ty.is_some_and(|ty| Some(entry.value().ty()) != ty)
                     || options.pattern.is_some_and(|p| !glob::matches(p, key))
                 {
                     return;

@@ -1,12 +1,14 @@
 //! Commands on strings.
 
+use super::conditions::{Comparison, Condition};
 use super::expire::{delete_as_expired, has_passed};
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
 use crate::engine::{Engine, Ttl};
 use crate::events::EventClass;
+use crate::keyspace::Place;
 use crate::keyspace::entry::STR_BYTES_MAX;
 use crate::spec::{Acl, Begin, Command, CommandSpec, Find, Flags, Group, Key, KeySpec};
-use crate::value::ValueRef;
+use crate::value::{Type, ValueRef};
 use holdfast_resp::{format_i64, parse_i64};
 
 pub(super) const TOO_LONG: CmdError = CmdError::TOO_LONG;
@@ -17,15 +19,6 @@ enum Family {
     Set,
     Get,
     Mset,
-}
-
-/// A precondition on the key's existence or value (`NX`, `XX`, `IFEQ`).
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Condition<'a> {
-    Always,
-    Absent,
-    Present,
-    Equal(&'a [u8]),
 }
 
 /// The expiry change requested by the options.
@@ -48,7 +41,12 @@ struct Options<'a> {
 }
 
 /// Parses the options of `SET`, `GETEX` and `MSETEX` from argument `start` on.
-fn options<'a>(call: &Call<'a>, start: usize, family: Family) -> Result<Options<'a>, CmdError> {
+fn options<'a>(
+    engine: &Engine,
+    call: &Call<'a>,
+    start: usize,
+    family: Family,
+) -> Result<Options<'a>, CmdError> {
     let mut found = Options {
         condition: Condition::Always,
         expiry: Expiry::None,
@@ -70,6 +68,11 @@ fn options<'a>(call: &Call<'a>, start: usize, family: Family) -> Result<Options<
             && matches!(found.condition, Condition::Always | Condition::Present)
         {
             found.condition = Condition::Present;
+        } else if call.mode == Mode::Apply
+            && matches!(found.condition, Condition::Compare(..))
+            && (call.arg_is(i, "NX") || call.arg_is(i, "XX"))
+        {
+            // Redis accepts these after a comparison, and replicates the command if both held.
         } else if family == Family::Set && call.arg_is(i, "GET") {
             found.get = true;
         } else if sets && call.arg_is(i, "KEEPTTL") && time.is_none() {
@@ -78,10 +81,16 @@ fn options<'a>(call: &Call<'a>, start: usize, family: Family) -> Result<Options<
             found.expiry = Expiry::Persist;
         } else if let Some(next) = next {
             if family == Family::Set
-                && call.arg_is(i, "IFEQ")
-                && found.condition == Condition::Always
+                && let Some(comparison) = Comparison::named(call.arg(i))
             {
-                found.condition = Condition::Equal(next);
+                // Redis lets a comparison be repeated, and the last one wins.
+                let is_repeated =
+                    matches!(found.condition, Condition::Compare(it, _) if it == comparison);
+                let may_repeat = engine.config().names_redis || call.mode == Mode::Apply;
+                if found.condition != Condition::Always && !(is_repeated && may_repeat) {
+                    return Err(CmdError::SYNTAX);
+                }
+                found.condition = Condition::Compare(comparison, next);
             } else {
                 let (seconds, absolute) = match () {
                     () if call.arg_is(i, "EX") => (true, false),
@@ -111,7 +120,7 @@ fn options<'a>(call: &Call<'a>, start: usize, family: Family) -> Result<Options<
 }
 
 /// Converts an expiry argument to Unix milliseconds.
-fn expire_time(
+pub(super) fn expire_time(
     call: &Call<'_>,
     text: &[u8],
     seconds: bool,
@@ -143,6 +152,22 @@ pub(super) fn check_len(engine: &Engine, call: &Call<'_>, len: usize) -> Result<
     if len > max { Err(TOO_LONG) } else { Ok(()) }
 }
 
+/// Replaces the value of `key` with a string, and reports the change.
+#[inline(always)]
+fn store(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    place: Place,
+    key: &[u8],
+    value: &[u8],
+    ttl: Ttl,
+) {
+    call.notify_overwritten(key, engine.overwritten_type(call, key), Type::Str);
+    engine.set_string(call, place, key, value, ttl);
+    call.modified(key, 1);
+    call.notify(EventClass::STRING, "set", key);
+}
+
 fn get(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     engine.reply_str(call, call.arg(1))?;
     DONE
@@ -156,13 +181,11 @@ fn set(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             return Err(TOO_LONG);
         }
         let place = engine.place(call, key);
-        engine.set_string(call, place, key, value, Ttl::Clear);
-        call.modified(key, 1);
-        call.notify(EventClass::STRING, "set", key);
+        store(engine, call, place, key, value, Ttl::Clear);
         call.reply_ok();
         return DONE;
     }
-    let options = options(call, 3, Family::Set)?;
+    let options = options(engine, call, 3, Family::Set)?;
     set_with(engine, call, key, value, options, SetReply::Set)
 }
 
@@ -191,17 +214,7 @@ fn set_with(
     }
     let existing = engine.live(call, place, key);
     let found = existing.is_some();
-    let holds = match options.condition {
-        Condition::Always => true,
-        Condition::Absent => !found,
-        Condition::Present => found,
-        Condition::Equal(text) => match existing.map(|e| e.value()) {
-            None => false,
-            Some(ValueRef::Str(s)) => *s.text() == *text,
-            Some(_) => return Err(CmdError::WRONG_TYPE),
-        },
-    };
-    if !holds {
+    if !options.condition.holds(existing.map(|e| e.value()))? {
         engine.look_any(call, key);
         if !options.get {
             match reply {
@@ -217,6 +230,8 @@ fn set_with(
         Expiry::At { ms, .. } if has_passed(call, ms) => {
             if found {
                 delete_as_expired(engine, call, place, key);
+            } else if engine.config().names_redis {
+                engine.stats.expired_keys += 1;
             }
             if !options.get {
                 call.reply_ok();
@@ -225,9 +240,7 @@ fn set_with(
         }
         Expiry::At { ms, .. } => Ttl::At(ms),
     };
-    engine.set_string(call, place, key, value, ttl);
-    call.modified(key, 1);
-    call.notify(EventClass::STRING, "set", key);
+    store(engine, call, place, key, value, ttl);
     if let Expiry::At { .. } = options.expiry {
         call.notify(EventClass::GENERIC, "expire", key);
     }
@@ -308,9 +321,7 @@ fn getset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     check_len(engine, call, value.len())?;
     engine.reply_str(call, key)?;
     let place = engine.place(call, key);
-    engine.set_string(call, place, key, value, Ttl::Clear);
-    call.modified(key, 1);
-    call.notify(EventClass::STRING, "set", key);
+    store(engine, call, place, key, value, Ttl::Clear);
     call.rewrite(&[b"SET", key, value]);
     DONE
 }
@@ -325,7 +336,7 @@ fn getdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 fn getex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
-    let options = options(call, 2, Family::Get)?;
+    let options = options(engine, call, 2, Family::Get)?;
     if !engine.reply_str(call, key)? {
         return DONE;
     }
@@ -402,9 +413,7 @@ fn mset_pairs(engine: &mut Engine, call: &mut Call<'_>, absent_only: bool) -> Cm
     for pair in pairs.as_chunks::<2>().0 {
         let [key, value] = pair;
         let place = engine.place(call, key);
-        engine.set_string(call, place, key, value, Ttl::Clear);
-        call.modified(key, 1);
-        call.notify(EventClass::STRING, "set", key);
+        store(engine, call, place, key, value, Ttl::Clear);
     }
     if absent_only {
         call.reply_int(1);
@@ -423,13 +432,23 @@ fn msetnx(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn msetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let bad_count = CmdError::Static("ERR invalid numkeys value or out of range");
+    let [bad_count, too_few] = match engine.config().names_redis {
+        true => [
+            "ERR invalid numkeys value",
+            "ERR wrong number of key-value pairs",
+        ],
+        false => [
+            "ERR invalid numkeys value or out of range",
+            "ERR syntax error",
+        ],
+    }
+    .map(CmdError::Static);
     let count = parse_i64(call.arg(1))
         .filter(|n| (1..=i64::from(i32::MAX)).contains(n))
         .ok_or(bad_count)? as usize;
     let options_at = 2 + count * 2;
-    let pairs = call.argv.get(2..options_at).ok_or(CmdError::SYNTAX)?;
-    let options = options(call, options_at, Family::Mset)?;
+    let pairs = call.argv.get(2..options_at).ok_or(too_few)?;
+    let options = options(engine, call, options_at, Family::Mset)?;
     if pairs.iter().any(|a| a.len() > STR_BYTES_MAX) {
         return Err(TOO_LONG);
     }
@@ -450,9 +469,7 @@ fn msetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     for [key, value] in pairs.as_chunks::<2>().0 {
         let place = engine.place(call, key);
-        engine.set_string(call, place, key, value, ttl);
-        call.modified(key, 1);
-        call.notify(EventClass::STRING, "set", key);
+        store(engine, call, place, key, value, ttl);
         if matches!(ttl, Ttl::At(_)) {
             call.notify(EventClass::GENERIC, "expire", key);
         }
@@ -706,7 +723,7 @@ pub const COMMANDS: &[Command] = &[
             since: "1.0.0",
             complexity: "O(1)",
             summary: "Sets a string.",
-            args: "key:key value [(NX@2.6.12 | XX@2.6.12 | IFEQ=comparison-value@8.1.0'Sets the key's value only if the current value matches the specified comparison value.')<condition>] [GET@6.2.0] [(EX=seconds:int@2.6.12 | PX=milliseconds:int@2.6.12 | EXAT=unix-time-seconds:time@6.2.0 | PXAT=unix-time-milliseconds:time@6.2.0 | KEEPTTL@6.0.0)<expiration>]",
+            args: "key:key value [(NX@2.6.12 | XX@2.6.12 | IFEQ=comparison-value@8.1.0'Sets the key's value only if the current value matches the specified comparison value.' | IFNE=ifne-value@8.4.0 | IFDEQ=ifdeq-digest@8.4.0 | IFDNE=ifdne-digest@8.4.0)<condition>] [GET@6.2.0] [(EX=seconds:int@2.6.12 | PX=milliseconds:int@2.6.12 | EXAT=unix-time-seconds:time@6.2.0 | PXAT=unix-time-milliseconds:time@6.2.0 | KEEPTTL@6.0.0)<expiration>]",
             find_keys: Some(set_keys),
             ..CommandSpec::EMPTY
         },

@@ -1,6 +1,6 @@
 //! Bitmap commands: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS` and `BITOP`.
 
-use super::bits::{self, Op};
+use super::bits::{self, Op, Selection};
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
 use crate::engine::{Engine, Ttl};
 use crate::events::EventClass;
@@ -8,6 +8,7 @@ use crate::keyspace::entry::STR_BYTES_MAX;
 use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use crate::value::{StrRef, StrValue, Value, ValueRef};
 use holdfast_resp::parse_i64;
+use smallvec::SmallVec;
 use std::ops::Range;
 
 const BAD_OFFSET: CmdError = CmdError::Static("ERR bit offset is not an integer or out of range");
@@ -197,24 +198,70 @@ fn bitpos(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-fn bitop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let op = match () {
-        () if call.arg_is(1, "AND") => Op::And,
-        () if call.arg_is(1, "OR") => Op::Or,
-        () if call.arg_is(1, "XOR") => Op::Xor,
-        () if call.arg_is(1, "NOT") => Op::Not,
-        () => return Err(CmdError::SYNTAX),
+/// The first argument of `BITOP`.
+#[derive(Clone, Copy)]
+enum Operation {
+    Combine(Op),
+    Select(Selection),
+}
+
+/// The operations by name, each with its minimum number of sources.
+const OPERATIONS: [(&str, Operation, usize); 8] = [
+    ("AND", Operation::Combine(Op::And), 1),
+    ("OR", Operation::Combine(Op::Or), 1),
+    ("XOR", Operation::Combine(Op::Xor), 1),
+    ("NOT", Operation::Combine(Op::Not), 1),
+    ("DIFF", Operation::Select(Selection::Diff), 2),
+    ("DIFF1", Operation::Select(Selection::Diff1), 2),
+    ("ANDOR", Operation::Select(Selection::AndOr), 2),
+    ("ONE", Operation::Select(Selection::One), 1),
+];
+
+/// A result up to this size is cheaper to propagate than to recompute.
+const SMALL_RESULT_BYTES: usize = 1024;
+
+/// Propagates a selection with commands that Valkey and older releases know: as a sequence of basic
+/// operations if the result is large and such a sequence exists, and as the result otherwise.
+fn propagate_selection(call: &mut Call<'_>, selection: Selection, result: &[u8]) {
+    let (destination, keys) = (call.arg(2), &call.argv[3..]);
+    let (others, with_first) = (&keys[1..], &[destination, keys[0]][..]);
+    let steps: &[(&str, &[&[u8]])] = match selection {
+        Selection::One if keys.len() <= 2 => &[("XOR", keys)],
+        // The sequences read the first source after they have overwritten the destination.
+        _ if result.len() <= SMALL_RESULT_BYTES || destination == keys[0] => &[],
+        Selection::Diff => &[("OR", others), ("AND", with_first), ("XOR", with_first)],
+        Selection::Diff1 => &[("OR", keys), ("XOR", with_first)],
+        Selection::AndOr => &[("OR", others), ("AND", with_first)],
+        Selection::One => &[],
     };
+    for (op, sources) in steps {
+        call.rewrite(&[&[b"BITOP", op.as_bytes(), destination], *sources].concat());
+    }
+    match (steps, result) {
+        ([], []) => call.rewrite(&[b"DEL", destination]),
+        ([], _) => call.rewrite(&[b"SET", destination, result]),
+        _ => {}
+    }
+}
+
+fn bitop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let named = OPERATIONS.iter().find(|it| call.arg_is(1, it.0));
+    let (name, operation, sources_min) = *named.ok_or(CmdError::SYNTAX)?;
     let (destination, keys) = (call.arg(2), call.argv.get(3..).unwrap_or_default());
-    if op == Op::Not && keys.len() != 1 {
+    if matches!(operation, Operation::Combine(Op::Not)) && keys.len() != 1 {
         return Err(CmdError::Static(
             "ERR BITOP NOT must be called with a single source key.",
         ));
     }
+    if keys.len() < sources_min {
+        return Err(CmdError::text(format!(
+            "ERR BITOP {name} must be called with at least two source keys."
+        )));
+    }
     for key in keys {
         engine.read_str(call, key)?;
     }
-    let mut texts = Vec::with_capacity(keys.len());
+    let mut texts = SmallVec::<[_; 4]>::with_capacity(keys.len());
     for key in keys {
         texts.push(match engine.peek_value(call, key) {
             None => StrRef::Bytes(b"").text(),
@@ -222,9 +269,21 @@ fn bitop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             Some(_) => return Err(CmdError::WRONG_TYPE),
         });
     }
-    let views: Vec<&[u8]> = texts.iter().map(|t| &**t).collect();
-    let result = bits::combine(op, &views);
+    let views: SmallVec<[&[u8]; 4]> = texts.iter().map(|t| &**t).collect();
+    let result = match operation {
+        Operation::Combine(op) => bits::combine(op, &views),
+        Operation::Select(selection) => bits::select(selection, &views),
+    };
+    drop(views);
+    drop(texts);
     let len = result.len();
+    // `exists` deletes an expired destination, which replicas must do before they store the result.
+    if let Operation::Select(selection) = operation
+        && call.fx.enabled()
+        && (engine.exists(call, destination) || len > 0)
+    {
+        propagate_selection(call, selection, &result);
+    }
     if len > 0 {
         let value = Value::Str(StrValue::Bytes(result));
         engine.set_value(call, destination, value, Ttl::Clear);
@@ -321,7 +380,7 @@ pub const COMMANDS: &[Command] = &[
             since: "2.6.0",
             complexity: "O(N)",
             summary: "Performs a bitwise operation on strings and stores the result.",
-            args: "(AND | OR | XOR | NOT)<operation> destkey:key key:key#1...",
+            args: "(AND | OR | XOR | NOT | DIFF@8.2.0 | DIFF1@8.2.0 | ANDOR@8.2.0 | ONE@8.2.0)<operation> destkey:key key:key#1...",
             ..CommandSpec::EMPTY
         },
         bitop,

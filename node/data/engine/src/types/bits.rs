@@ -175,6 +175,81 @@ pub fn combine(op: Op, sources: &[&[u8]]) -> Vec<u8> {
     result
 }
 
+/// A `BITOP` operation that selects bits by the sources in which they are set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Selection {
+    /// In the first source, and in no other.
+    Diff,
+    /// In another source, but not in the first.
+    Diff1,
+    /// In the first source, and in another.
+    AndOr,
+    /// In exactly one source.
+    One,
+}
+
+/// Computes a selection. Shorter sources are zero-padded to the length of the longest.
+pub fn select(selection: Selection, sources: &[&[u8]]) -> Vec<u8> {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") {
+        #[target_feature(enable = "avx2")]
+        fn with_avx2(selection: Selection, sources: &[&[u8]]) -> Vec<u8> {
+            select_stripes(selection, sources)
+        }
+        // SAFETY: the CPU supports AVX2.
+        return unsafe { with_avx2(selection, sources) };
+    }
+    select_stripes(selection, sources)
+}
+
+// Inlined so that its loops are vectorized with the caller's CPU features.
+#[inline(always)]
+fn select_stripes(selection: Selection, sources: &[&[u8]]) -> Vec<u8> {
+    let len = sources.iter().map(|s| s.len()).max().unwrap_or(0);
+    let [first, second, others @ ..] = sources else {
+        return sources.concat();
+    };
+    let mut result = Vec::with_capacity(len);
+    // The bits of the current stripe that are set in several sources after the first.
+    let mut repeated = Vec::new();
+    for i in 0..len.div_ceil(STRIPE) {
+        result.extend_from_slice(stripe(second, i));
+        result.resize(len.min((i + 1) * STRIPE), 0);
+        let any = &mut result[i * STRIPE..];
+        if selection == Selection::One {
+            repeated.clear();
+            repeated.resize(any.len(), 0);
+        }
+        for source in others {
+            let each = any.iter_mut().zip(stripe(source, i));
+            match selection {
+                Selection::One => {
+                    for ((any, bits), repeated) in each.zip(&mut repeated) {
+                        *repeated |= *any & bits;
+                        *any |= bits;
+                    }
+                }
+                _ => each.for_each(|(any, bits)| *any |= bits),
+            }
+        }
+        let first = stripe(first, i);
+        if matches!(selection, Selection::Diff | Selection::AndOr) {
+            any[first.len()..].fill(0);
+        }
+        let each = any.iter_mut().zip(first);
+        match selection {
+            Selection::Diff => each.for_each(|(any, first)| *any = first & !*any),
+            Selection::Diff1 => each.for_each(|(any, first)| *any &= !first),
+            Selection::AndOr => each.for_each(|(any, first)| *any &= first),
+            Selection::One => {
+                each.for_each(|(any, first)| *any ^= first);
+                any.iter_mut().zip(&repeated).for_each(|(a, b)| *a &= !b);
+            }
+        }
+    }
+    result
+}
+
 /// Returns a bit. Bits past the end are clear.
 pub fn get(bytes: &[u8], bit: u64) -> bool {
     let byte = usize::try_from(bit / 8).ok().and_then(|i| bytes.get(i));

@@ -1,5 +1,7 @@
 //! Hash commands, except those that deal with field expiry.
 
+pub(super) mod field_list;
+
 use std::collections::BTreeSet;
 
 use super::HashValue;
@@ -7,7 +9,6 @@ use super::hash_value::{ALL_FIELDS, Field, FieldSet, FieldTtl, NO_EXPIRY};
 use super::listpack::Elem;
 use crate::args::{self, ScanArgs};
 use crate::decimal::{self, DecimalError};
-use crate::events::EventClass;
 use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use crate::{Call, CmdError, CmdResult, DONE, Engine};
 use holdfast_resp::{Proto, format_i64, parse_i64, write};
@@ -333,11 +334,11 @@ pub(super) fn report_overwritten(
     engine: &mut Engine,
     call: &mut Call<'_>,
     key: &[u8],
-    expired: usize,
+    expired: &[&[u8]],
 ) {
-    if expired > 0 {
-        engine.stats.expired_fields += expired as u64;
-        call.notify(EventClass::HASH, "hexpired", key);
+    if !expired.is_empty() {
+        engine.stats.expired_fields += expired.len() as u64;
+        call.notify_fields("hexpired", key, expired);
     }
 }
 
@@ -362,17 +363,19 @@ fn set_pairs(engine: &mut Engine, call: &mut Call<'_>, name: &str) -> Result<usi
     let (limits, now) = (engine.limits(), fields_now(call));
     let hash = engine.write_or_create(call, key, HashValue::new)?;
     hash.prepare(pairs.iter().copied(), &limits);
-    let (mut created, mut expired) = (0, 0);
+    let (mut created, mut expired) = (0, Vec::new());
     for pair in pairs.chunks_exact(2) {
         let set = hash.put(pair[0], pair[1], FieldTtl::Clear, now, &limits);
         created += usize::from(set != FieldSet::Replaced);
-        expired += usize::from(set == FieldSet::ReplacedExpired);
+        if set == FieldSet::ReplacedExpired {
+            expired.push(pair[0]);
+        }
     }
     let wanted = hash.needs_expiry_index_update();
     update_expiry_index_if(engine, call, key, wanted);
     call.modified(key, pairs.len() as u64 / 2);
-    report_overwritten(engine, call, key, expired);
-    call.notify(EventClass::HASH, "hset", key);
+    report_overwritten(engine, call, key, &expired);
+    call.notify_fields("hset", key, pairs.iter().step_by(2));
     Ok(created)
 }
 
@@ -389,13 +392,10 @@ fn hsetnx(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let wanted = hash.needs_expiry_index_update();
         update_expiry_index_if(engine, call, key, wanted);
         call.modified(key, 1);
-        report_overwritten(
-            engine,
-            call,
-            key,
-            usize::from(set == FieldSet::ReplacedExpired),
-        );
-        call.notify(EventClass::HASH, "hset", key);
+        if set == FieldSet::ReplacedExpired {
+            report_overwritten(engine, call, key, &[field]);
+        }
+        call.notify_fields("hset", key, [field]);
         if expires {
             // Replicate as `HSET`: a replica may still hold the expired field and would ignore
             // `HSETNX`.
@@ -521,13 +521,7 @@ fn report_removed(
         argv.extend(removed);
         call.rewrite(&argv);
     }
-    engine.removed_from(
-        call,
-        key,
-        (EventClass::HASH, "hdel"),
-        is_empty,
-        removed.len() as u64,
-    );
+    finish_removal(engine, call, "hdel", removed, is_empty);
 }
 
 fn hdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -552,7 +546,7 @@ fn hdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 fn hgetdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
-    let fields = fields_at(call, 2)?;
+    let fields = field_list::only_fields(engine, call)?;
     let now = fields_now(call);
     let mut hash = engine.write::<HashValue>(call, key)?;
     let mut removed: Vec<&[u8]> = Vec::new();
@@ -571,26 +565,22 @@ fn hgetdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Parses `FIELDS numfields field...` at index `at`. The fields must be the last arguments.
-///
-/// # Errors
-/// Returns a syntax error if the `FIELDS` keyword is missing, and `WRONG_NUMFIELDS` if the count is
-/// wrong.
-pub(super) fn fields_at<'a>(call: &Call<'a>, at: usize) -> Result<&'a [&'a [u8]], CmdError> {
-    if !call.arg_is(at, "FIELDS") {
-        return Err(CmdError::SYNTAX);
+/// Reports that fields were removed, and deletes the key if the hash is now empty.
+pub(super) fn finish_removal(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    event: &'static str,
+    fields: &[&[u8]],
+    is_empty: bool,
+) {
+    let key = call.arg(1);
+    call.notify_fields(event, key, fields);
+    if is_empty {
+        engine.delete(call, key);
+        call.notify_del(key);
     }
-    let fields = call.argv.get(at + 2..).unwrap_or_default();
-    match call.int_arg(at + 1)? {
-        n if n > 0 && n == fields.len() as i64 => Ok(fields),
-        _ => Err(WRONG_NUMFIELDS),
-    }
+    call.modified(key, fields.len() as u64);
 }
-
-/// The error for a `numfields` that does not match the number of arguments.
-pub(super) const WRONG_NUMFIELDS: CmdError = CmdError::Static(
-    "ERR numfields should be greater than 0 and match the provided number of fields",
-);
 
 /// The state of a field before an increment.
 struct Old {
@@ -635,13 +625,10 @@ fn write_new(
     let wanted = hash.needs_expiry_index_update();
     update_expiry_index_if(engine, call, key, wanted);
     call.modified(key, 1);
-    report_overwritten(
-        engine,
-        call,
-        key,
-        usize::from(set == FieldSet::ReplacedExpired),
-    );
-    call.notify(EventClass::HASH, event, key);
+    if set == FieldSet::ReplacedExpired {
+        report_overwritten(engine, call, key, &[field]);
+    }
+    call.notify_fields(event, key, [field]);
     if let FieldTtl::At(at) = ttl {
         let at = format_i64(at as i64);
         call.rewrite(&[

@@ -1,10 +1,10 @@
 //! Hash field expiry commands: the `HEXPIRE` and `HTTL` families, and `HPERSIST`.
 
 use super::HashValue;
-use super::hash_commands::{WRONG_NUMFIELDS, fields_at, fields_now, update_expiry_index_if};
+use super::hash_commands::field_list::{self, Family, WRONG_NUMFIELDS};
+use super::hash_commands::{fields_now, finish_removal, update_expiry_index_if};
 use super::hash_value::NO_EXPIRY;
 use crate::commands::expire::{ExpireIf, expire_options, has_passed, time_left};
-use crate::events::EventClass;
 use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use crate::{Call, CmdError, CmdResult, DONE, Engine};
 use holdfast_resp::format_i64;
@@ -189,11 +189,6 @@ pub(super) fn instant(
         .ok_or_else(|| CmdError::invalid_expire(call.arg(0)))
 }
 
-/// Returns the index of the first `FIELDS` keyword at or after `from`, ignoring the last argument.
-pub(super) fn find_fields(call: &Call<'_>, from: usize) -> Option<usize> {
-    (from..call.argv.len().saturating_sub(1)).find(|i| call.arg_is(*i, "FIELDS"))
-}
-
 /// Sets the expiry of one field and returns its reply code.
 fn expire_field(
     hash: &mut HashValue,
@@ -220,9 +215,12 @@ fn expire_field(
 /// Implements the `HEXPIRE` family. `base_ms` is added to the time argument.
 fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bool) -> CmdResult {
     let key = call.arg(1);
-    let word = find_fields(call, 3).ok_or(WRONG_NUMFIELDS)?;
-    let wanted = expire_options(call, word)?;
-    let fields = fields_at(call, word)?;
+    if field_list::checks_as_redis(engine, call) {
+        field_list::check_redis_time(call, 2, base_ms, seconds)?;
+    }
+    let list = field_list::locate(engine, call, Family::Expire)?;
+    let wanted = expire_options(call, (3..list.start).chain(list.end..call.argv.len()))?;
+    let fields = field_list::items(call, &list, Family::Expire)?;
     let at = instant(call, 2, base_ms, seconds)?;
     let (now, past) = (fields_now(call), has_passed(call, at));
     let Some(hash) = engine.write::<HashValue>(call, key)? else {
@@ -250,7 +248,7 @@ fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bo
     }
     let text = format_i64(at as i64);
     propagate_fields(call, &[b"HPEXPIREAT", key, text.as_bytes()], &changed);
-    call.notify(EventClass::HASH, "hexpire", key);
+    call.notify_fields("hexpire", key, &changed);
     call.modified(key, changed.len() as u64);
     DONE
 }
@@ -281,13 +279,11 @@ pub(super) fn report_deleted(
     let mut argv: Vec<&[u8]> = vec![b"HDEL", key];
     argv.extend(fields);
     call.rewrite(&argv);
-    engine.removed_from(
-        call,
-        key,
-        (EventClass::HASH, "hexpired"),
-        is_empty,
-        fields.len() as u64,
-    );
+    let event = match engine.config().names_redis {
+        true => "hdel",
+        false => "hexpired",
+    };
+    finish_removal(engine, call, event, fields, is_empty);
 }
 
 fn hexpire(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -308,17 +304,21 @@ fn hpexpireat(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 /// Implements the `HTTL` family.
 fn reply_ttl(engine: &mut Engine, call: &mut Call<'_>, seconds: bool, absolute: bool) -> CmdResult {
-    let fields = match fields_at(call, 2) {
+    let fields = match field_list::only_fields(engine, call) {
         Err(WRONG_NUMFIELDS) => return Err(CmdError::SYNTAX),
         fields => fields?,
     };
     let now = fields_now(call);
+    let rounds_up = seconds && engine.config().names_redis;
     let hash = engine.read::<HashValue>(call, call.arg(1))?;
     call.reply_array(fields.len());
     for field in fields {
         let answer = match hash.and_then(|hash| hash.expiry(field, now)) {
             None => ABSENT,
             Some(NO_EXPIRY) => NONE,
+            Some(at) if rounds_up => {
+                time_left(call, at, false, absolute).saturating_add(999) / 1000
+            }
             Some(at) => time_left(call, at, seconds, absolute),
         };
         call.reply_int(answer);
@@ -356,7 +356,7 @@ pub(super) fn persist_field(hash: &mut HashValue, field: &[u8], now: u64) -> i64
 
 fn hpersist(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
-    let fields = fields_at(call, 2)?;
+    let fields = field_list::only_fields(engine, call)?;
     let now = fields_now(call);
     let mut hash = engine.write::<HashValue>(call, key)?;
     let mut changed: Vec<&[u8]> = Vec::new();
@@ -374,7 +374,7 @@ fn hpersist(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     update_expiry_index_if(engine, call, key, noted);
     if !changed.is_empty() {
         propagate_fields(call, &[b"HPERSIST", key], &changed);
-        call.notify(EventClass::HASH, "hpersist", key);
+        call.notify_fields("hpersist", key, &changed);
         call.modified(key, changed.len() as u64);
     }
     DONE

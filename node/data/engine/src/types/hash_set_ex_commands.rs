@@ -1,18 +1,16 @@
 //! `HGETEX` and `HSETEX`, which read or write fields and set their expiry in one command.
 
 use super::HashValue;
-use super::hash_commands::{
-    WRONG_NUMFIELDS, fields_at, fields_now, reply_field, report_overwritten, update_expiry_index_if,
-};
-use super::hash_expiry_commands::{
-    find_fields, instant, persist_field, propagate_fields, report_deleted,
-};
+use super::hash_commands::field_list::{self, Family};
+use super::hash_commands::{fields_now, reply_field, report_overwritten, update_expiry_index_if};
+use super::hash_expiry_commands::{instant, persist_field, propagate_fields, report_deleted};
 use super::hash_value::{ALL_FIELDS, FieldSet, FieldTtl};
 use crate::commands::expire::has_passed;
 use crate::events::EventClass;
 use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use crate::{Call, CmdError, CmdResult, DONE, Engine};
 use holdfast_resp::format_i64;
+use std::ops::Range;
 
 pub const COMMANDS: &[Command] = &[
     Command::new(
@@ -69,7 +67,7 @@ enum Expiry {
     },
 }
 
-/// The options that precede `FIELDS`.
+/// The options of `HGETEX` and `HSETEX`.
 #[derive(Clone, Copy)]
 struct Options {
     nx: bool,
@@ -79,9 +77,9 @@ struct Options {
     expiry: Expiry,
 }
 
-/// Parses the options in arguments `2..end`: those of `HSETEX` if `setting` is true, otherwise
+/// Parses the options around the field list: those of `HSETEX` if `setting` is true, otherwise
 /// those of `HGETEX`.
-fn options(call: &Call<'_>, end: usize, setting: bool) -> Result<Options, CmdError> {
+fn options(call: &Call<'_>, list: &Range<usize>, setting: bool) -> Result<Options, CmdError> {
     let mut o = Options {
         nx: false,
         xx: false,
@@ -90,13 +88,17 @@ fn options(call: &Call<'_>, end: usize, setting: bool) -> Result<Options, CmdErr
         expiry: Expiry::Unspecified,
     };
     let mut i = 2;
-    while i < end {
+    while i < call.argv.len() {
+        if i == list.start {
+            i = list.end;
+            continue;
+        }
         let given = |seconds, absolute| Expiry::Given {
             index: i + 1,
             seconds,
             absolute,
         };
-        let timed = i + 1 < end;
+        let timed = i + 1 != list.start && i + 1 < call.argv.len();
         // An option may be repeated, but conflicting options are a syntax error.
         let expiry = match () {
             () if setting && call.arg_is(i, "NX") && !o.xx => {
@@ -167,9 +169,9 @@ impl Expiry {
 
 fn hgetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
-    let word = find_fields(call, 2).ok_or(WRONG_NUMFIELDS)?;
-    let options = options(call, word, false)?;
-    let fields = fields_at(call, word)?;
+    let list = field_list::locate(engine, call, Family::Get)?;
+    let options = options(call, &list, false)?;
+    let fields = field_list::items(call, &list, Family::Get)?;
     if options.expiry == Expiry::Unspecified {
         let hash = engine.read::<HashValue>(call, key)?;
         call.reply_array(fields.len());
@@ -221,29 +223,20 @@ fn hgetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if let Some(at) = at {
         let at = format_i64(at as i64);
         propagate_fields(call, &[b"HPEXPIREAT", key, at.as_bytes()], &changed);
-        call.notify(EventClass::HASH, "hexpire", key);
+        call.notify_fields("hexpire", key, &changed);
     } else {
         propagate_fields(call, &[b"HPERSIST", key], &changed);
-        call.notify(EventClass::HASH, "hpersist", key);
+        call.notify_fields("hpersist", key, &changed);
     }
     call.modified(key, changed.len() as u64);
     DONE
 }
 
-/// Parses the field-value pairs that follow the `FIELDS` keyword at index `word`.
-fn pairs_at<'a>(call: &Call<'a>, word: usize) -> Result<&'a [&'a [u8]], CmdError> {
-    let pairs = call.argv.get(word + 2..).unwrap_or_default();
-    match call.int_arg(word + 1)? {
-        n if n > 0 && n.checked_mul(2) == Some(pairs.len() as i64) => Ok(pairs),
-        _ => Err(WRONG_NUMFIELDS),
-    }
-}
-
 fn hsetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
-    let word = find_fields(call, 2).ok_or(WRONG_NUMFIELDS)?;
-    let options = options(call, word, true)?;
-    let pairs = pairs_at(call, word)?;
+    let list = field_list::locate(engine, call, Family::Set)?;
+    let options = options(call, &list, true)?;
+    let pairs = field_list::items(call, &list, Family::Set)?;
     let now = fields_now(call);
     let hash = engine.look::<HashValue>(call, key)?;
     let there = hash.is_some();
@@ -280,12 +273,12 @@ fn hsetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let noted = hash.needs_expiry_index_update();
     update_expiry_index_if(engine, call, key, noted);
-    report_overwritten(engine, call, key, expired.len());
-    propagate_set(call, word, at, options, &expired);
+    report_overwritten(engine, call, key, &expired);
+    propagate_set(call, list, at, options, &expired);
     call.modified(key, pairs.len() as u64 / 2);
-    call.notify(EventClass::HASH, "hset", key);
+    call.notify_fields("hset", key, pairs.iter().step_by(2));
     if at.is_some() {
-        call.notify(EventClass::HASH, "hexpire", key);
+        call.notify_fields("hexpire", key, pairs.iter().step_by(2));
     }
     call.reply_int(1);
     DONE
@@ -294,7 +287,7 @@ fn hsetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 /// Replicates `HSETEX` without its conditions and with an absolute expiry time.
 fn propagate_set(
     call: &mut Call<'_>,
-    word: usize,
+    list: Range<usize>,
     at: Option<u64>,
     options: Options,
     expired: &[&[u8]],
@@ -315,7 +308,7 @@ fn propagate_set(
     } else if options.expiry == Expiry::Keep {
         argv.push(b"KEEPTTL");
     }
-    argv.extend(&call.argv[word..]);
+    argv.extend(&call.argv[list]);
     call.rewrite(&argv);
 }
 
@@ -346,8 +339,12 @@ fn delete_in_place(
         call.rewrite(&argv);
         call.modified(key, removed.len() as u64);
     }
-    for event in ["hset", "hexpire", "hexpired"] {
-        call.notify(EventClass::HASH, event, key);
+    let events: &[_] = match engine.config().names_redis {
+        true => &["hset", "hdel"],
+        false => &["hset", "hexpire", "hexpired"],
+    };
+    for event in events {
+        call.notify_fields(event, key, pairs.iter().step_by(2));
     }
     if is_empty {
         engine.delete(call, key);

@@ -1,13 +1,16 @@
 //! Union, intersection and difference of sorted sets. Plain sets are accepted as inputs too.
 
 use super::listpack::Elem;
+use super::packed::PackedBox;
+use super::zset_members::Members;
 use super::zset_range_commands::store_result;
+use super::zset_value::{Ordered, kept};
 use super::{SetValue, ZsetValue};
 use crate::args;
 use crate::logged_result::Examines;
 use crate::spec::{Acl, Begin, Command, CommandSpec, Find, Flags, Group, Key, KeySpec};
-use crate::{Call, CmdError, CmdResult, DONE, Engine, Value, ValueRef};
-use holdfast_resp::Proto;
+use crate::{Call, CmdError, CmdResult, DONE, Engine, Mode, Value, ValueRef};
+use holdfast_resp::{Proto, format_double};
 
 pub const COMMANDS: &[Command] = &[
     Command::new(
@@ -80,7 +83,7 @@ pub const COMMANDS: &[Command] = &[
             since: "6.2.0",
             complexity: "O(N*K) + O(M*log(M))",
             summary: "Returns the intersection of sorted sets.",
-            args: "numkeys:int key:key... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX)<aggregate>] [WITHSCORES]",
+            args: "numkeys:int key:key... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX | COUNT@8.8.0)<aggregate>] [WITHSCORES]",
             ..CommandSpec::EMPTY
         },
         zinter,
@@ -131,7 +134,7 @@ pub const COMMANDS: &[Command] = &[
             since: "2.0.0",
             complexity: "O(N*K) + O(M*log(M))",
             summary: "Stores the intersection of sorted sets.",
-            args: "destination:key numkeys:int key:key#1... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX)<aggregate>]",
+            args: "destination:key numkeys:int key:key#1... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX | COUNT@8.8.0)<aggregate>]",
             ..CommandSpec::EMPTY
         },
         zinterstore,
@@ -155,7 +158,7 @@ pub const COMMANDS: &[Command] = &[
             since: "6.2.0",
             complexity: "O(N) + O(M*log(M))",
             summary: "Returns the union of sorted sets.",
-            args: "numkeys:int key:key... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX)<aggregate>] [WITHSCORES]",
+            args: "numkeys:int key:key... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX | COUNT@8.8.0)<aggregate>] [WITHSCORES]",
             ..CommandSpec::EMPTY
         },
         zunion,
@@ -182,7 +185,7 @@ pub const COMMANDS: &[Command] = &[
             since: "2.0.0",
             complexity: "O(N) + O(M*log(M))",
             summary: "Stores the union of sorted sets.",
-            args: "destination:key numkeys:int key:key#1... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX)<aggregate>]",
+            args: "destination:key numkeys:int key:key#1... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX | COUNT@8.8.0)<aggregate>]",
             ..CommandSpec::EMPTY
         },
         zunionstore,
@@ -219,6 +222,18 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// Builds a hash index of a listpack, if that is cheaper than `lookups` linear searches.
+    fn index_for(self, lookups: usize) -> Option<Members> {
+        if lookups < 32 || !matches!(self, Source::Zset(ZsetValue::Pack(_))) {
+            return None;
+        }
+        let mut index = Members::with_capacity(self.len());
+        for (member, score) in self.iter() {
+            index.add(member.bytes(&mut None), score);
+        }
+        Some(index)
+    }
+
     fn iter(self) -> Box<dyn Iterator<Item = (Elem<'a>, f64)> + 'a> {
         match self {
             Source::Zset(z) => Box::new(z.iter()),
@@ -233,13 +248,23 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights of the inputs that contain the member.
+    Count,
 }
 
 impl Aggregate {
+    /// Returns what one input contributes to a member's score.
+    fn weigh(self, score: f64, weight: f64) -> f64 {
+        match self {
+            Aggregate::Count => weight,
+            Aggregate::Sum | Aggregate::Min | Aggregate::Max => weight * score,
+        }
+    }
+
     fn join(self, a: f64, b: f64) -> f64 {
         match self {
             // By convention, the sum of opposite infinities is 0.
-            Aggregate::Sum => not_nan(a + b),
+            Aggregate::Sum | Aggregate::Count => not_nan(a + b),
             Aggregate::Min if b < a => b,
             Aggregate::Max if b > a => b,
             Aggregate::Min | Aggregate::Max => a,
@@ -263,6 +288,8 @@ struct Combine<'a> {
     keys: &'a [&'a [u8]],
     weights: Vec<f64>,
     aggregate: Aggregate,
+    /// Whether `AGGREGATE COUNT` was given, even if a later option overrides it.
+    names_count: bool,
     with_scores: bool,
 }
 
@@ -280,6 +307,7 @@ impl<'a> Combine<'a> {
             keys,
             weights: vec![1.0; keys.len()],
             aggregate: Aggregate::Sum,
+            names_count: false,
             with_scores: false,
         };
         let mut i = at + 1 + keys.len();
@@ -298,8 +326,10 @@ impl<'a> Combine<'a> {
                     () if call.arg_is(i, "SUM") => Aggregate::Sum,
                     () if call.arg_is(i, "MIN") => Aggregate::Min,
                     () if call.arg_is(i, "MAX") => Aggregate::Max,
+                    () if call.arg_is(i, "COUNT") => Aggregate::Count,
                     () => return Err(CmdError::SYNTAX),
                 };
+                combine.names_count |= matches!(combine.aggregate, Aggregate::Count);
             } else if !store && call.arg_is(i, "WITHSCORES") {
                 combine.with_scores = true;
             } else {
@@ -308,6 +338,40 @@ impl<'a> Combine<'a> {
             i += 1;
         }
         Ok(combine)
+    }
+
+    /// Computes a union. Members are ordered only once their scores are final.
+    fn union(
+        &self,
+        sources: &[(Option<Source<'_>>, f64)],
+        bytes_max: usize,
+    ) -> Result<ZsetValue, CmdError> {
+        let largest = sources
+            .iter()
+            .map(|it| it.0.map_or(0, Source::len))
+            .max()
+            .unwrap_or(0);
+        let (mut set, mut ids) = (Ordered::default(), Vec::with_capacity(largest));
+        let mut members = Members::with_capacity(largest);
+        for (source, weight) in sources {
+            for (member, score) in source.iter().flat_map(|s| s.iter()) {
+                let mut buf = None;
+                let member = member.bytes(&mut buf);
+                let score = not_nan(self.aggregate.weigh(score, *weight));
+                match members.find(member) {
+                    Some(id) => {
+                        members.set_score(id, kept(self.aggregate.join(members.score(id), score)))
+                    }
+                    None => ids.push(members.add(member, kept(score))),
+                }
+                if members.bytes() > bytes_max {
+                    return Err(CmdError::ZSET_TOO_LARGE);
+                }
+            }
+        }
+        set.members = members;
+        ids.into_iter().for_each(|id| set.link(id));
+        Ok(ZsetValue::Ordered(PackedBox::new(set)))
     }
 
     /// Computes the result, in the large encoding.
@@ -331,13 +395,7 @@ impl<'a> Combine<'a> {
             let source = engine.peek_value(call, key).map(Source::of).transpose()?;
             sources.push((source, *weight));
         }
-        let lens = sources
-            .iter()
-            .map(|(source, _)| source.map_or(0, Source::len));
-        let mut result = ZsetValue::large(match operation {
-            Operation::Union => lens.max().unwrap_or(0),
-            Operation::Inter | Operation::Diff => 0,
-        });
+        let mut result = ZsetValue::large(0);
         if operation != Operation::Diff {
             // Summation order affects rounding, so start with the smallest set, as Valkey does.
             sources.sort_by_key(|(s, _)| s.map_or(0, Source::len));
@@ -346,29 +404,24 @@ impl<'a> Combine<'a> {
             return Ok(result);
         };
         match operation {
-            Operation::Union => {
-                for (source, weight) in &sources {
-                    for (member, score) in source.iter().flat_map(|s| s.iter()) {
-                        let mut buf = None;
-                        let member = member.bytes(&mut buf);
-                        let score = not_nan(score * weight);
-                        let score = match result.score(member) {
-                            Some(old) => self.aggregate.join(old, score),
-                            None => score,
-                        };
-                        put(&mut result, member, score)?;
-                    }
-                }
-            }
+            Operation::Union => return self.union(&sources, bytes_max),
             Operation::Inter => {
+                let lookups = first.map_or(0, Source::len);
+                let indexes: Vec<_> = others.iter().map(|it| it.0?.index_for(lookups)).collect();
                 for (member, score) in first.iter().flat_map(|s| s.iter()) {
                     let mut buf = None;
                     let member = member.bytes(&mut buf);
-                    let joined = others.iter().try_fold(
-                        not_nan(score * weight),
-                        |joined, (other, weight)| {
-                            let score = (*other)?.score(member)?;
-                            Some(self.aggregate.join(joined, score * weight))
+                    let joined = others.iter().zip(&indexes).try_fold(
+                        not_nan(self.aggregate.weigh(score, *weight)),
+                        |joined, ((other, weight), index)| {
+                            let score = match index {
+                                Some(index) => index.score(index.find(member)?),
+                                None => (*other)?.score(member)?,
+                            };
+                            Some(
+                                self.aggregate
+                                    .join(joined, self.aggregate.weigh(score, *weight)),
+                            )
                         },
                     );
                     if let Some(score) = joined {
@@ -436,6 +489,45 @@ fn answer(engine: &mut Engine, call: &mut Call<'_>, operation: Operation) -> Cmd
     DONE
 }
 
+/// Members per propagated `ZADD`.
+const ZADD_MEMBERS_MAX: usize = 1024;
+/// Maximum memory size of a result that is propagated member by member, in one log entry.
+const PROPAGATED_BYTES_MAX: usize = 512 << 20;
+
+/// Propagates a result as `DEL` and `ZADD`, because Valkey and older releases do not know
+/// `AGGREGATE COUNT`. Call this before storing the result.
+fn propagate_members(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    result: &ZsetValue,
+) -> Result<(), CmdError> {
+    if !call.fx.enabled() {
+        return Ok(());
+    }
+    if result.memory() > PROPAGATED_BYTES_MAX && call.mode != Mode::Apply {
+        return Err(CmdError::Static(
+            "ERR the result of AGGREGATE COUNT is too large to replicate",
+        ));
+    }
+    let destination = call.arg(1);
+    if engine.exists(call, destination) {
+        call.rewrite(&[engine.config().server_del(), destination]);
+    }
+    let mut members = result.iter();
+    for _ in 0..result.len().div_ceil(ZADD_MEMBERS_MAX) {
+        let batch = members.by_ref().take(ZADD_MEMBERS_MAX);
+        let mut batch: Vec<_> = batch
+            .map(|(member, score)| (format_double(score), member, None))
+            .collect();
+        let mut argv: Vec<&[u8]> = vec![b"ZADD", destination];
+        for (score, member, buf) in &mut batch {
+            argv.extend([score.as_bytes(), member.bytes(buf)]);
+        }
+        call.rewrite(&argv);
+    }
+    Ok(())
+}
+
 fn store(engine: &mut Engine, call: &mut Call<'_>, operation: Operation) -> CmdResult {
     let combine = Combine::parse(engine, call, 2, operation, true)?;
     let mut result = match call.fx.logged_result.take().map(|logged| logged.0) {
@@ -450,7 +542,10 @@ fn store(engine: &mut Engine, call: &mut Call<'_>, operation: Operation) -> CmdR
         Operation::Diff => ("zdiffstore", Examines::First),
     };
     let (destination, inputs) = (call.arg(1), (combine.keys, examines));
-    engine.log_result(call, destination, inputs, ValueRef::Zset(&result));
+    match combine.names_count {
+        true => propagate_members(engine, call, &result)?,
+        false => engine.log_result(call, destination, inputs, ValueRef::Zset(&result)),
+    }
     store_result(engine, call, result, event)
 }
 

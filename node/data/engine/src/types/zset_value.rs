@@ -458,7 +458,7 @@ impl ZsetValue {
         }
         let mut lp = Listpack::new();
         for (m, s) in self.iter() {
-            lp.push_back(&m.to_vec());
+            lp.push_back(m.bytes(&mut None));
             lp.push_back(format_double(s).as_bytes());
         }
         *self = ZsetValue::Pack(lp);

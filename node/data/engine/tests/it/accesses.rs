@@ -71,6 +71,16 @@ const CALLS: &str = "
     msetex 2 s 1 w 2 ex 100
     delifeq s 11
     delifeq s 10
+    delex s ifeq 11
+    digest s
+    increx s
+    increx s nx
+    increx s ubound 5
+    xcfgset x idmp-maxsize 5
+    xdelex x ids 1 1-1
+    xidmprecord x p i 1-1
+    xackdel x g ids 1 1-1
+    xnack x g fail ids 1 1-1
     lcs s w
     setbit w 1 1
     getbit w 1

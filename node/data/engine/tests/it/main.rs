@@ -10,6 +10,7 @@ mod fuzz_commands;
 mod keys;
 mod loading;
 mod notices;
+mod redis8_against_valkey;
 mod repair;
 mod shared_cursors;
 mod shared_strings;

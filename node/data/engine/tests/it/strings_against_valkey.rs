@@ -190,7 +190,7 @@ fn same_replies_and_digest_as_valkey() {
 }
 
 /// `COMMAND INFO` and `COMMAND DOCS` match Valkey's for all non-module commands, except for
-/// descriptive text.
+/// descriptive text, and for the commands and arguments that come from Redis 8.
 #[test]
 fn command_info_is_valkeys() {
     let Some(mut valkey) = Valkey::start(&[]) else {
@@ -200,7 +200,7 @@ fn command_info_is_valkeys() {
     let parsed = |ours: &[u8]| reply::parse(ours).expect("a reply").expect("whole").0;
     for command in holdfast_engine::Engine::commands() {
         let name = command.spec.name;
-        if command.spec.module_category.is_some() {
+        if command.spec.module_category.is_some() || is_of_redis_8(command.spec.since.as_bytes()) {
             continue;
         }
         let (mut info, mut docs) = (Vec::new(), Vec::new());
@@ -222,7 +222,19 @@ fn command_info_is_valkeys() {
     }
 }
 
-/// Removes the human-readable fields from a reply.
+/// Whether only Redis has a release with this number.
+fn is_of_redis_8(version: &[u8]) -> bool {
+    matches!(version, [b'8', b'.', b'2'..=b'9', ..])
+}
+
+fn is_redis_8_argument(reply: &Reply) -> bool {
+    let is_since = |pair: &[Reply]| {
+        pair[0].as_bytes() == Some(b"since") && pair[1].as_bytes().is_some_and(is_of_redis_8)
+    };
+    matches!(reply, Reply::Array(parts) if parts.windows(2).any(is_since))
+}
+
+/// Removes the human-readable fields and Redis 8's arguments from a reply.
 fn without_texts(reply: Reply) -> Reply {
     const TEXTS: [&[u8]; 4] = [b"summary", b"complexity", b"history", b"notes"];
     let Reply::Array(parts) = reply else {
@@ -233,7 +245,7 @@ fn without_texts(reply: Reply) -> Reply {
     while let Some(part) = parts.next() {
         if matches!(&part, Reply::Bulk(key) if TEXTS.contains(&&key[..])) {
             parts.next();
-        } else {
+        } else if !is_redis_8_argument(&part) {
             kept.push(without_texts(part));
         }
     }

@@ -1,6 +1,6 @@
 //! Measures commands and turns as they execute.
 
-use super::commandlog::{LogEntry, LogKind, shortened};
+use super::commandlog::{LogEntry, LogKind, shortened_to};
 use super::{Cost, GROUP_MAX, SMALL_BYTES, SlotTraffic, bytes_on_wire, secret_arguments};
 use crate::connection::ConnId;
 use crate::core::Core;
@@ -69,8 +69,8 @@ impl Core {
     }
 
     /// Counts a command that was timed individually. Returns whether the caller must also pass it
-    /// to `note_command`, because it was slow or large, or because `MONITOR` or slot statistics are
-    /// active.
+    /// to `note_command`, because it was slow or large, or because `MONITOR`, `HOTKEYS` or slot
+    /// statistics are active.
     #[inline]
     pub(crate) fn count_command(&mut self, entry: &Entry, cost: Cost) -> bool {
         let tracking = self.observer.settings.tracking;
@@ -171,6 +171,12 @@ impl Core {
             false => "command",
         };
         self.note_latency(event, took_ns);
+        self.note_hot_keys(
+            id,
+            entry,
+            argv,
+            [took_ns, (request_bytes + reply_bytes) as u64],
+        );
         if self.observer.slots.is_some() && self.is_executing_transaction() {
             let parts = &mut self.observer.parts;
             parts.keys = parts.keys.and(entry, argv);
@@ -200,7 +206,11 @@ impl Core {
                     id: 0,
                     at_s: self.now.unix_us / 1_000_000,
                     value,
-                    argv: shortened(argv, &secret_arguments(entry, argv)),
+                    argv: shortened_to(
+                        argv,
+                        &secret_arguments(entry, argv),
+                        self.settings.observed.entry_limits,
+                    ),
                     peer: c.map(|c| c.info.peer_name()).unwrap_or_default(),
                     name: c.map(|c| c.identity.name().into()).unwrap_or_default(),
                 };

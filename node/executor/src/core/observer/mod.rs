@@ -10,6 +10,7 @@
 
 pub(crate) mod commandlog;
 pub(crate) mod histogram;
+pub(crate) mod hot_keys;
 pub(crate) mod latency;
 pub(crate) mod measuring;
 pub(crate) mod monitor;
@@ -107,7 +108,7 @@ pub struct Observer {
     slow_ns: u64,
     request_bytes_noted: usize,
     reply_bytes_noted: usize,
-    /// Every command takes the slow logging path, because `MONITOR` or slot statistics are active.
+    /// Every command takes the slow logging path, for `MONITOR`, `HOTKEYS` or slot statistics.
     all_noted: bool,
     settings: Observed,
     monitors: Vec<ConnId>,
@@ -122,6 +123,8 @@ pub struct Observer {
     /// The data for `LATENCY`.
     pub latency: LatencyMonitor,
     slots: Option<Box<[SlotTraffic]>>,
+    /// The current or last `HOTKEYS` session.
+    pub(crate) hot_keys: Option<Box<hot_keys::Session>>,
     parts: Parts,
     /// Length of the effects and their selected database at the start of the current command.
     effects: (usize, Option<u16>),
@@ -153,6 +156,7 @@ impl Observer {
             log: CommandLog::default(),
             latency: LatencyMonitor::default(),
             slots: None,
+            hot_keys: None,
             parts: Parts::default(),
             effects: (0, None),
         };
@@ -183,7 +187,13 @@ impl Observer {
 
     pub(crate) fn update(&mut self) {
         self.in_whole_us = self.slots.is_some();
-        self.all_noted = self.is_monitored() || self.in_whole_us;
+        self.all_noted = self.is_monitored() || self.in_whole_us || self.tracks_hot_keys();
+        // The rest of the current batch must be noted too.
+        self.in_batch &= !self.all_noted;
+    }
+
+    pub(crate) fn tracks_hot_keys(&self) -> bool {
+        self.hot_keys.as_ref().is_some_and(|it| it.end.is_none())
     }
 
     /// Returns the name of the measurement clock.

@@ -79,6 +79,8 @@ pub struct Stats {
     pub longest_step_cpu_us: u64,
     /// Number of unknown commands received.
     pub unknown_commands: u64,
+    /// Keys and hash fields that expired in the background, rather than on access.
+    pub actively_expired: (u64, u64),
     /// Scripts evicted from the full script cache.
     pub evicted_scripts: u64,
     /// Clients disconnected for exceeding the query buffer limit.
