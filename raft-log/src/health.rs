@@ -39,6 +39,8 @@ pub enum Condition {
     Unlisted = 35,
     /// The node is missing committed entries, or has not applied them.
     Behind = 40,
+    /// The node could not apply a write from an external primary or an append-only file.
+    Incomplete = 45,
     /// The node is blocked by a command or script.
     Busy = 50,
     /// The node has had no contact with a quorum for longer than an election takes.
@@ -61,7 +63,7 @@ pub enum Condition {
 
 impl Condition {
     /// All conditions, with their names and descriptions.
-    const ALL: [(Condition, &str, &str); 16] = [
+    const ALL: [(Condition, &str, &str); 17] = [
         (Self::Ready, "ready", "is ready"),
         (Self::Damaged, "damaged", "has a damaged file"),
         (Self::Indexing, "indexing", "is building an index"),
@@ -77,6 +79,11 @@ impl Condition {
             "is not listed in 'durable-nodes' and has no vote",
         ),
         (Self::Behind, "behind", "is catching up with its shard"),
+        (
+            Self::Incomplete,
+            "incomplete",
+            "lacks writes that it could not apply",
+        ),
         (Self::Busy, "busy", "is busy with a command or script"),
         (Self::NoQuorum, "no_quorum", "cannot reach a quorum"),
         (Self::Loading, "loading", "is loading its data"),

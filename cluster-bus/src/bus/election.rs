@@ -77,6 +77,9 @@ impl Bus {
             let why = "This node was stalled and must wait for the other nodes to respond.";
             return self.log_no_failover(why, now);
         }
+        if !by_hand && self.source.is_incomplete {
+            return self.log_no_failover("This replica lacks writes that it could not apply.", now);
+        }
         if self.source.is_loading {
             return self.log_no_failover("The primary's RDB file is still being loaded.", now);
         }

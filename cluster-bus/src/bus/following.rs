@@ -36,6 +36,7 @@ pub(super) struct Source {
     pub heard_at: Option<u64>,
     pub is_loading: bool,
     pub is_linked: bool,
+    pub is_incomplete: bool,
 }
 
 impl Source {
@@ -109,6 +110,16 @@ impl Bus {
     /// data. Valkey does not fail over while loading either.
     pub fn set_loading(&mut self, is_loading: bool) {
         self.source.is_loading = is_loading;
+    }
+
+    /// Sets whether this node lacks writes that it could not apply. Such a replica takes over only
+    /// by force, and announces `NOFAILOVER` so that the other replicas do not wait for it.
+    pub fn set_incomplete(&mut self, is_incomplete: bool) {
+        self.source.is_incomplete = is_incomplete;
+        let abstains = self.cfg.no_failover || is_incomplete;
+        self.table
+            .node_mut(self.me)
+            .set(flags::NOFAILOVER, abstains);
     }
 
     /// Sets whether the replica is receiving its primary's replication stream. A manual failover

@@ -39,7 +39,7 @@ pub enum Failover {
     Takeover,
 }
 
-/// Error returned by `CLUSTER FAILOVER`. The messages match Valkey's.
+/// Error returned by `CLUSTER FAILOVER`. The messages match Valkey's, where it has them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FailoverError {
     /// This node is a primary.
@@ -51,6 +51,9 @@ pub enum FailoverError {
     /// This node's primary is unreachable.
     #[error("Master is down or failed, please use CLUSTER FAILOVER FORCE")]
     PrimaryDown,
+    /// This node could not apply some of its primary's writes.
+    #[error("This replica lacks writes that it could not apply. CLUSTER FAILOVER FORCE loses them")]
+    Incomplete,
 }
 
 /// State of a manual failover.
@@ -96,6 +99,9 @@ impl Bus {
         let node = self.table.node(primary);
         if how == Failover::Agreed && (node.has(flags::FAIL) || !self.is_linked(node)) {
             return Err(FailoverError::PrimaryDown);
+        }
+        if how == Failover::Agreed && self.source.is_incomplete {
+            return Err(FailoverError::Incomplete);
         }
         self.end_manual_failover();
         self.manual.until = Some(now.mono_ms + self.cfg.manual_failover_timeout_ms);

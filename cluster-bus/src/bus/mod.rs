@@ -297,7 +297,10 @@ impl Bus {
             flags::EXTENSIONS | flags::LIGHT_PUBLISH | flags::LIGHT_MODULE,
             true,
         );
-        me.set(flags::NOFAILOVER, cfg.no_failover);
+        me.set(
+            flags::NOFAILOVER,
+            cfg.no_failover || self.source.is_incomplete,
+        );
         me.addr.hostname.clone_from(&cfg.hostname);
         me.announced.human_nodename.clone_from(&cfg.human_nodename);
         me.announced

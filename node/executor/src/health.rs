@@ -58,8 +58,14 @@ impl Executor {
             true => Condition::Behind,
             false => Condition::Ready,
         };
+        // This is not reported to the log: all members lack the same writes, and must still be able
+        // to replace each other.
+        let data = match self.following.unapplied(&self.core) {
+            0 => Condition::Ready,
+            _ => Condition::Incomplete,
+        };
         let is_server = self.core.settings.mode.is_durable_server();
-        match local.max(in_shard).max(catches_up) {
+        match local.max(in_shard).max(catches_up).max(data) {
             // A new member can vote before it knows where to forward commands.
             Condition::Ready if is_server && !self.forwarding.knows_primary() => Condition::Joining,
             condition => condition,

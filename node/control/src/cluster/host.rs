@@ -128,6 +128,7 @@ impl StreamNews {
     /// Reports the replication state to the bus. Called several times per second.
     fn tell(&mut self, bus: &mut Bus, now: Now) {
         let (offset, heard) = (self.facts.offset(), self.facts.heard());
+        bus.set_incomplete(self.facts.is_incomplete());
         if bus.config().quorum || !bus.myself().replica {
             // In a durable shard the Raft log decides failovers, so the bus needs only the offset.
             return bus.set_offset(offset);

@@ -152,6 +152,13 @@ fn parts(ex: &Executor, wanted: &[String]) -> (String, Option<usize>) {
             let _ = write!(out, "{gap}# {title}\r\n{}", lines());
         }
     }
+    let names_ldap = |w: &String| ["modules", "ldap", "ldap_status"].contains(&&**w);
+    if (all || wanted.iter().any(names_ldap))
+        && let Some(lines) = ex.access.directory_info()
+    {
+        let gap = if out.is_empty() { "" } else { "\r\n" };
+        let _ = write!(out, "{gap}# ldap_status\r\n{lines}");
+    }
     let is_wanted = |title: &str| {
         all || wanted
             .iter()
@@ -226,7 +233,7 @@ fn server(ex: &Executor, out: &mut String) {
     let (commit, date) = ex.core.host.commit().unwrap_or(("00000000", ""));
     lines!(
         out,
-        "redis_version" = crate::COMPATIBLE_REDIS_VERSION,
+        "redis_version" = ex.core.config.get("reported-redis-version"),
         "server_name" = "valkey",
         "valkey_version" = crate::COMPATIBLE_VALKEY_VERSION,
         "valkey_release_stage" = "ga",
@@ -705,11 +712,11 @@ fn witness_logs(ex: &Executor, out: &mut String) {
     }
 }
 
-/// Returns the replica priority that Sentinel uses to choose a new primary. A durable node reports
-/// 0, which Sentinel never promotes: the node would refuse the promotion and leave Sentinel
-/// waiting.
+/// Returns the replica priority that Sentinel uses to choose a new primary. A durable or incomplete
+/// node reports 0, which Sentinel never promotes: the node would refuse the promotion and leave
+/// Sentinel waiting.
 fn priority(ex: &Executor) -> &str {
-    match ex.core.settings.mode.is_durable() {
+    match ex.core.settings.mode.is_durable() || ex.following.unapplied(&ex.core) > 0 {
         true => "0",
         false => ex.core.config.get("replica-priority"),
     }
@@ -821,6 +828,11 @@ fn replication(ex: &Executor, out: &mut String) {
             );
         }
     }
+    let unapplied = ex.following.unapplied(&ex.core);
+    lines!(out, "unapplied_writes" = unapplied,);
+    if let Some(error) = ex.following.first_unapplied().filter(|_| unapplied > 0) {
+        lines!(out, "unapplied_first_error" = error,);
+    }
     let (first, len) = ex.followers.backlog().unwrap_or_default();
     let before = ex.followers.before();
     lines!(
@@ -855,11 +867,15 @@ fn keyspace(ex: &Executor, out: &mut String) {
         if keys > 0 {
             let expires = ex.core.engine.expiries_len(db);
             let ttl_ms = ex.core.engine.average_ttl_ms(db, ex.core.now.unix_ms());
+            let hashes = ex.core.engine.expiring_hashes_len(db);
             let _ = write!(
                 out,
-                "db{db}:keys={keys},expires={expires},avg_ttl={ttl_ms},keys_with_volatile_items={}\r\n",
-                ex.core.engine.expiring_hashes_len(db)
+                "db{db}:keys={keys},expires={expires},avg_ttl={ttl_ms},keys_with_volatile_items={hashes}"
             );
+            if ex.core.settings.names_redis {
+                let _ = write!(out, ",subexpiry={hashes}");
+            }
+            out.push_str("\r\n");
         }
     }
 }

@@ -113,6 +113,8 @@ fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
         "ERR PSYNC FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER command instead."
     } else if !name.eq_ignore_ascii_case(ex.followers.id()) {
         "ERR PSYNC FAILOVER replid must match my replid."
+    } else if ex.following.unapplied(&ex.core) > 0 {
+        "ERR PSYNC FAILOVER can't be sent to a replica that could not apply some writes."
     } else if ex.following.has_old_file_only(&ex.core, next) {
         // This replica has restarted from a file that lacks recent writes. If it took over, the old
         // primary would resynchronize from it and lose those writes.
@@ -205,6 +207,8 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Some("ERR FAILOVER is not possible while the server shuts down.")
     } else if ex.following.has_primary() {
         Some("ERR FAILOVER is not valid when server is a replica.")
+    } else if ex.following.unapplied(&ex.core) > 0 {
+        Some("ERR FAILOVER is not possible while the data is incomplete.")
     } else if ex.followers.len() == 0 {
         Some("ERR FAILOVER requires connected replicas.")
     } else if is_forced && (timeout.is_none() || target.is_none()) {
@@ -354,6 +358,15 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let says = |words: [&[u8]; 2]| {
+        argv[1].eq_ignore_ascii_case(words[0]) && argv[2].eq_ignore_ascii_case(words[1])
+    };
+    let is_forced = says([b"no-one", b"force"]);
+    // A primary is incomplete if it has started from incomplete files.
+    if is_forced && !ex.core.settings.mode.is_durable() && !ex.following.is_copy(&ex.core) {
+        ex.accept_unapplied();
+        return write::ok(ex.core.out(id));
+    }
     if ex.core.settings.mode == NodeMode::Cluster {
         return ex
             .core
@@ -365,10 +378,6 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .reply_error(id, "ERR REPLICAOF not allowed while failing over.");
     }
     let client = client_for_log(&ex.core, &ex.access.users, id);
-    let says = |words: [&[u8]; 2]| {
-        argv[1].eq_ignore_ascii_case(words[0]) && argv[2].eq_ignore_ascii_case(words[1])
-    };
-    let is_forced = ex.core.settings.mode.is_durable() && says([b"no-one", b"force"]);
     let ends = is_forced || says([b"no", b"one"]);
     let host = String::from_utf8_lossy(argv[1]).into_owned();
     if ex.core.settings.mode.is_durable()

@@ -9,6 +9,7 @@ use crate::persist::aof::files::{log_dir, log_path};
 use crate::persist::aof::rewrite::{Incr, base_request};
 use crate::persist::save::Keys;
 use crate::sinks::Piece;
+use crate::upstream::UNAPPLIED_NOTE;
 use holdfast_rdb::RdbVersion;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -41,7 +42,26 @@ impl Executor {
         self.flush_effects();
         self.aof.attach(&self.core, out);
         self.encode_effects();
+        self.begin_log_file();
+    }
+
+    /// Writes the state that a new file of commands must start with.
+    fn begin_log_file(&mut self) {
+        if self.following.unapplied(&self.core) > 0 {
+            self.log_unapplied();
+        }
         self.select_in_log();
+    }
+
+    /// Records in the append-only file how many writes this node could not apply.
+    pub(crate) fn log_unapplied(&mut self) {
+        if self.aof.wants_effects() {
+            let line = format!(
+                "{UNAPPLIED_NOTE}{}\r\n",
+                self.following.unapplied(&self.core)
+            );
+            self.write_to_sinks(Piece::of_file(line.as_bytes()));
+        }
     }
 
     /// On a replica, writes a `SELECT` to the append-only file for the database that the primary's
@@ -84,7 +104,7 @@ impl Executor {
         self.flush_effects();
         match self.aof.begin_incr(&self.core, &self.persist)? {
             Incr::None => {}
-            Incr::Switched => self.select_in_log(),
+            Incr::Switched => self.begin_log_file(),
             Incr::First(out) => self.begin_logging(out),
         }
         let is_rdb = self.core.config.yes("aof-use-rdb-preamble");

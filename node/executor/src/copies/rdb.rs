@@ -7,8 +7,8 @@ use crate::persist::aof::LOG_END_FIELD;
 use crate::persist::provenance::write_provenance;
 use crate::persist::save::{Keys, Saving, end_snapshot, is_full, write_sizes};
 use crate::persist::{SaveRequest, delay_us};
-use crate::upstream::SCRIPT_FIELD;
 use crate::upstream::cluster::open_slots_text;
+use crate::upstream::{SCRIPT_FIELD, UNAPPLIED_FIELD};
 use holdfast_raft_log::Condition;
 use holdfast_rdb::{RdbVersion, RdbWriter};
 use std::path::PathBuf;
@@ -160,6 +160,9 @@ impl Executor {
         number("ctime", self.core.now.unix_us / 1_000_000);
         number("used-mem", self.core.host.memory().0);
         number("aof-base", is_log_base.into());
+        if let count @ 1.. = self.following.unapplied(&self.core) {
+            number(UNAPPLIED_FIELD, count);
+        }
         writer.aux("valkey-ver", crate::COMPATIBLE_VALKEY_VERSION.as_bytes());
         if !without_keys {
             write_provenance(&self.core, &mut writer);

@@ -5,7 +5,7 @@ use super::Persistence;
 use super::aof::{AppendOnly, LOG_END_FIELD, LogLoad};
 use crate::core::Core;
 use crate::core::files::{LoadRequest, Loaded, RdbIn};
-use crate::upstream::{Following, SCRIPT_FIELD, StreamStart};
+use crate::upstream::{Following, SCRIPT_FIELD, StreamStart, UNAPPLIED_FIELD, parse_unapplied};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::{Engine, LoadBatch, LoadError, LoadMode};
 use holdfast_ids::SlotSet;
@@ -66,6 +66,8 @@ pub struct SyncLoad {
     open_slots: Vec<u8>,
     /// Why the file cannot be loaded.
     pub(crate) failure: Option<String>,
+    /// The number of writes that the primary itself could not apply.
+    pub(crate) unapplied: u64,
     done: Option<OnSynced>,
 }
 
@@ -91,6 +93,7 @@ impl SyncLoad {
             db: None,
             open_slots: Vec::new(),
             failure: None,
+            unapplied: 0,
             done: Some(done),
         }
     }
@@ -244,6 +247,8 @@ pub(crate) enum Step {
     Import(Vec<u8>, Vec<(u16, u16)>),
     /// A script that the stream after the file may call.
     Script(Vec<u8>),
+    /// The file's writer could not apply this many writes.
+    Unapplied(u64),
     Keys(LoadBatch),
 }
 
@@ -415,6 +420,13 @@ impl Persistence {
                 }
             }
             Loaded::EmptyKey(key) => self.skip_empty(&key),
+            Loaded::Aux(name, count) if name == UNAPPLIED_FIELD.as_bytes() => {
+                let count = parse_unapplied(&count);
+                match &mut loading.purpose {
+                    Purpose::Sync(load) => load.unapplied = count,
+                    Purpose::Start | Purpose::Log(_) => return Step::Unapplied(count),
+                }
+            }
             Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
                 // Keep the script only if this node may be a replica, because its primary's stream
                 // may call the script by hash. That includes any cluster node, which may learn only

@@ -70,6 +70,11 @@ impl Followers {
                 (true, 0) if has_expiring_fields && !f.is_replica() && !f.without_keys => {
                     RdbVersion::V80
                 }
+                (true, 0) if !f.rdb_only && core.config.yes("stream-redis-replication") => {
+                    RdbVersion::V14
+                }
+                // Of the servers that report no version, only Redis 7.4 and later have field expiry.
+                (true, 0) if !f.rdb_only && has_expiring_fields => RdbVersion::V12,
                 // Neither Redis nor Valkey 7.2 reports its version, so assume Redis 7.0.
                 (true, 0) if !f.rdb_only => RdbVersion::V10,
                 (true, said) if said < 9 << 16 => RdbVersion::V11,

@@ -43,7 +43,10 @@ impl Executor {
             false if self.core.is_cut_off() => 0,
             false => self.core.shard.journal.advertised_offset(),
         };
-        let can_take_over = self.following.is_linked() && !self.aof.awaits_base(&self.core);
+        let is_incomplete = self.core.follows() && self.following.unapplied(&self.core) > 0;
+        facts.show_incomplete(is_incomplete);
+        let can_take_over =
+            self.following.is_linked() && !is_incomplete && !self.aof.awaits_base(&self.core);
         let is_loading = self.persist.is_loading_kept_file();
         facts.show(offset, has_data, can_take_over, is_loading);
     }

@@ -144,6 +144,7 @@ impl Executor {
                     self.migrate
                         .on_import_in_file(&mut self.core, &job, &ranges)
                 }
+                Step::Unapplied(count) => self.following.set_unapplied(count),
                 Step::Script(body) => self.keep_script_of_file(&body),
                 Step::Keys(batch) => {
                     self.resume_replication_history();
@@ -221,6 +222,7 @@ impl Executor {
             old
         });
         take_open_slots(&mut self.core, load.open_slots());
+        self.following.set_unapplied(load.unapplied);
         self.on_synced(load.start.clone(), load.db(), load.kept.as_deref());
         self.core.warn_of_unseen_database();
         load.tell(SyncEnd::Loaded, old);

@@ -11,7 +11,9 @@ use crate::routing::NOT_LEADING;
 use crate::upstream::logged::{
     PausedPrimary, Taken, end_long_key, has_room_in_log, is_moving_clients, log_long_key,
 };
-use crate::upstream::{SCRIPT_FIELD, StreamAt, StreamStart, Upstream};
+use crate::upstream::{
+    SCRIPT_FIELD, StreamAt, StreamStart, UNAPPLIED_FIELD, Upstream, parse_unapplied,
+};
 use holdfast_engine::catalog::Kind;
 use holdfast_ids::SlotRanges;
 use holdfast_raft_log::Clock;
@@ -267,6 +269,9 @@ impl Executor {
                 let db = std::str::from_utf8(&value).ok();
                 self.following
                     .select_streamed_db(db.and_then(|n| n.parse().ok()).unwrap_or(0));
+            }
+            Loaded::Aux(name, count) if name == UNAPPLIED_FIELD.as_bytes() => {
+                self.following.set_unapplied(parse_unapplied(&count));
             }
             Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
                 self.keep_script_of_file(&body);

@@ -13,3 +13,5 @@ mod repair;
 mod script;
 mod shard;
 mod stream;
+mod trim_slots;
+mod unapplied;

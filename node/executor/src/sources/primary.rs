@@ -62,6 +62,7 @@ impl Executor {
             .set_without_log(ShardRole::Primary);
         self.following.show_upstream(&mut self.core);
         self.followers.begin_history(&mut self.core);
+        self.accept_unapplied();
         self.encode_effects();
         self.core.fx.reset_stream();
         self.resume_log();

@@ -19,7 +19,7 @@
 use super::stream::is;
 use crate::connection::ConnId;
 use crate::core::host::Now;
-use crate::durable::modules;
+use crate::durable::{modules, redis8};
 use crate::executor::Executor;
 use crate::scripts;
 use crate::scripts::{Kind, Program, Scripts, sha_of};
@@ -194,7 +194,7 @@ impl Executor {
             return self.end_streamed(bytes, db);
         }
         if let Err(error) = result {
-            self.complain(&[b"eval"], &error);
+            self.complain(false, &[b"eval"], &error);
         }
         // The link is unchanged, because link changes wait for the script to end.
         let Some((bytes, db)) = self.following.take_replayed() else {
@@ -289,6 +289,11 @@ impl Server for Replay<'_> {
             let refused = &mut self.state.refused;
             refused.get_or_insert_with(|| modules::NOT_YET.into());
             return Err(modules::NOT_YET.into());
+        }
+        if !ex.core.shard.journal.logs_redis8() && redis8::brings_any(entry.spec, argv) {
+            let refused = &mut self.state.refused;
+            refused.get_or_insert_with(|| redis8::NOT_YET.into());
+            return Err(redis8::NOT_YET.into());
         }
         if !entry.spec.arity_ok(argv.len()) {
             return Err("Wrong number of args calling command from script".into());

@@ -1,23 +1,18 @@
 //! Executes a primary's replication stream, or the commands of an append-only file.
 
-use crate::core::Ending;
 use crate::core::files::Databases;
 use crate::core::observer::SlotTraffic;
-use crate::durable::{MIB, modules};
+use crate::durable::{MIB, modules, redis8};
 use crate::executor::Executor;
 use crate::persist::aof::unsynced_bytes;
 use crate::table::{Entry, Run};
 use crate::upstream::cluster::{hand_to_cluster, owned};
 use crate::upstream::logged::has_room_in_log;
 use crate::upstream::stream::{FileEnd, FileStream, Incoming, Stop};
-use crate::upstream::{Stage, StreamAt};
+use crate::upstream::{Stage, StreamAt, UNAPPLIED_NOTE, parse_unapplied};
 use holdfast_engine::{Flags, Foreign, Group, Outcome};
 use holdfast_resp::{Limits, Parse, Proto, RequestParser, parse_i64};
 use smallvec::SmallVec;
-
-/// Fatal error for a replica that is configured to exit rather than diverge from its primary.
-const OTHER_DATA: &str = "This replica failed to execute a command from its primary, and is \
-     exiting as configured by 'propagation-error-behavior'.";
 
 /// Parser limits for the stream. They are effectively unlimited, because the primary has already
 /// accepted the commands.
@@ -271,6 +266,9 @@ impl Executor {
             if !stream.is_file || rest.first() != Some(&b'#') {
                 return Err(Stop::Garbled("a command without its length".into()));
             }
+            if let Some(count) = parser.arg(rest, 0).strip_prefix(UNAPPLIED_NOTE.as_bytes()) {
+                self.following.set_unapplied(parse_unapplied(count));
+            }
             if let Some(bytes) = unsynced_bytes(parser.arg(rest, 0)) {
                 stream.unsynced = Some((at, bytes));
             }
@@ -367,6 +365,9 @@ impl Executor {
         if modules::brings_any(entry.spec, argv) && !self.core.shard.journal.logs_modules() {
             return Some(modules::NOT_YET.into());
         }
+        if !self.core.shard.journal.logs_redis8() && redis8::brings_any(entry.spec, argv) {
+            return Some(redis8::NOT_YET.into());
+        }
         // Inside a transaction, ignore the stream's current database, because the transaction may
         // select another one before this command.
         let is_selected = matches!(entry.run, Run::Data(_)) && !stream.in_transaction;
@@ -448,11 +449,12 @@ impl Executor {
         let name = argv.first().copied().unwrap_or_default();
         let entry = match self.find_streamed(argv) {
             Ok(entry) => entry,
+            Err(_) if is(name, "trimslots") => return self.trim_slots(stream.is_file, argv),
             Err(error) if stream.is_file => {
                 stream.refused.get_or_insert(error);
                 return;
             }
-            Err(error) => return self.complain(argv, &error),
+            Err(error) => return self.complain(stream.is_file, argv, &error),
         };
         self.core.stats.commands += 1;
         match entry.run {
@@ -473,7 +475,11 @@ impl Executor {
                 };
                 if self.core.engine.execute_foreign(command, foreign) == Outcome::Failed {
                     let error = String::from_utf8_lossy(&stream.reply).into_owned();
-                    self.complain(argv, error.trim_start_matches('-').trim_end());
+                    self.complain(
+                        stream.is_file,
+                        argv,
+                        error.trim_start_matches('-').trim_end(),
+                    );
                 }
                 self.following.forget_flushed(command);
             }
@@ -484,7 +490,7 @@ impl Executor {
                         self.core.engine.make_database(db);
                         stream.db = db;
                     }
-                    None => self.complain(argv, "ERR DB index is out of range"),
+                    None => self.complain(stream.is_file, argv, "ERR DB index is out of range"),
                 }
             }
             Run::Server(_) if is(name, "ping") => {}
@@ -497,7 +503,8 @@ impl Executor {
                 }
             }
             Run::Server(_) if &*entry.full_name == "cluster|failover" => {
-                if !stream.is_file && !self.core.settings.mode.is_durable() {
+                let is_complete = self.following.unapplied(&self.core) == 0;
+                if !stream.is_file && !self.core.settings.mode.is_durable() && is_complete {
                     stream.will = owned(argv);
                 }
             }
@@ -511,7 +518,7 @@ impl Executor {
                     && !self.core.settings.mode.is_cluster() =>
             {
                 if let Err(error) = self.flush_slot_like_primary(argv) {
-                    self.complain(argv, error);
+                    self.complain(stream.is_file, argv, error);
                 }
             }
             Run::Server(_) if is(name, "replconf") => {
@@ -523,13 +530,13 @@ impl Executor {
                     if stream.is_file {
                         stream.refused.get_or_insert(error);
                     } else {
-                        self.complain(argv, &error);
+                        self.complain(stream.is_file, argv, &error);
                     }
                 }
             }
             Run::Server(_) if &*entry.full_name == "script|load" => {
                 if let Some(Err(error)) = argv.get(2).map(|it| self.keep_streamed_script(it)) {
-                    self.complain(argv, &error);
+                    self.complain(stream.is_file, argv, &error);
                 }
             }
             Run::Server(_) if &*entry.full_name == "script|flush" => {
@@ -540,7 +547,7 @@ impl Executor {
             Run::Server(_) if !changes(entry) || stream.is_file && is_message(entry) => {}
             Run::Server(f) => {
                 if let Some(error) = self.run_without_client(stream.db, self.functions[f], argv) {
-                    self.complain(argv, &error);
+                    self.complain(stream.is_file, argv, &error);
                 }
             }
         }
@@ -556,7 +563,10 @@ impl Executor {
     fn find_streamed(&self, argv: &[&[u8]]) -> Result<&'static Entry, String> {
         let name = |at: usize| String::from_utf8_lossy(argv.get(at).copied().unwrap_or_default());
         let Some(entry) = self.core.table.find_logged(argv) else {
-            return Err(format!("unknown command '{}'", name(0)));
+            let of_type = argv
+                .first()
+                .and_then(|name| crate::texts::unsupported_command(name));
+            return Err(of_type.unwrap_or_else(|| format!("unknown command '{}'", name(0))));
         };
         if !entry.spec.arity_ok(argv.len()) || !entry.subs.is_empty() && argv.len() == 1 {
             let name = &entry.full_name;
@@ -583,22 +593,5 @@ impl Executor {
         bytes: &[u8],
     ) -> Result<(), FileEnd> {
         file.execute(bytes, |stream, data| self.execute_stream(stream, data))
-    }
-
-    /// Reports that a command from the primary failed on this node, and applies
-    /// `propagation-error-behavior`.
-    pub(super) fn complain(&mut self, argv: &[&[u8]], error: &str) {
-        self.core.stats.unexpected_errors += 1;
-        self.following.note_refused();
-        let name = String::from_utf8_lossy(argv.first().copied().unwrap_or_default());
-        tracing::error!(
-            "== CRITICAL == This replica is sending an error to its primary: '{error}' after processing the command \
-             '{}'",
-            name.to_ascii_lowercase()
-        );
-        if self.core.config.get("propagation-error-behavior") != "ignore" {
-            self.persist.fail(OTHER_DATA);
-            self.core.set_ending(Ending::Done);
-        }
     }
 }

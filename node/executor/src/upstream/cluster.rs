@@ -19,6 +19,7 @@ pub struct StreamFacts {
     has_data: AtomicBool,
     can_take_over: AtomicBool,
     is_loading: AtomicBool,
+    is_incomplete: AtomicBool,
 }
 
 impl StreamFacts {
@@ -52,12 +53,21 @@ impl StreamFacts {
         self.is_loading.load(Ordering::Acquire)
     }
 
+    /// Returns whether this node lacks writes that it could not apply.
+    pub fn is_incomplete(&self) -> bool {
+        self.is_incomplete.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn show_incomplete(&self, is_incomplete: bool) {
+        self.is_incomplete.store(is_incomplete, Ordering::Release);
+    }
+
     pub(crate) fn show(&self, offset: u64, has_data: bool, can_take_over: bool, is_loading: bool) {
-        self.offset.store(offset, Ordering::Release);
         self.has_data.store(has_data, Ordering::Release);
         self.can_take_over.store(can_take_over, Ordering::Release);
-
         self.is_loading.store(is_loading, Ordering::Release);
+        // A reader that observes this offset also observes the flags that apply at it.
+        self.offset.store(offset, Ordering::Release);
     }
 }
 

@@ -19,16 +19,21 @@ struct State {
     failed_loads: u32,
 }
 
+/// Shortens a text for `INFO`. It can contain key names, so control characters are replaced.
+pub(super) fn printable(text: &str) -> String {
+    let chars = text.chars().take(REASON_CHARS_MAX);
+    chars
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect()
+}
+
 impl LinkFailure {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the reason. It can contain key names, so control characters are replaced.
     pub fn set_reason(&self, reason: &str) {
-        let printable = |c: char| if c.is_control() { ' ' } else { c };
-        let chars = reason.chars().take(REASON_CHARS_MAX);
-        self.state().reason = chars.map(printable).collect();
+        self.state().reason = printable(reason);
     }
 
     /// Counts a file that could not be loaded. Returns the number of consecutive ones.

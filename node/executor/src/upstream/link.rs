@@ -186,6 +186,8 @@ impl Following {
         let next = core.shard.journal.position().0 as i64 + 1;
 
         let is_logged = core.settings.mode.is_durable();
+        // Only a full sync can supply writes that were skipped.
+        let is_incomplete = !is_logged && self.unapplied(core) > 0;
         // The external primary of a durable shard is not part of this node's cluster, so send no
         // node IDs.
         let routing = core.shard.routing.as_deref().filter(|_| !is_logged);
@@ -194,7 +196,7 @@ impl Following {
         up.client = client;
         up.heard_ms = now_ms;
         let (stream, next) = match &up.reached {
-            _ if up.lacks_script || up.is_garbled => (String::from("?"), -1),
+            _ if up.lacks_script || up.is_garbled || is_incomplete => (String::from("?"), -1),
             Reached::Place { stream, offset, .. } => (stream.clone(), *offset as i64 + 1),
             Reached::Nothing | Reached::Part => match own_stream {
                 Some(id) if !is_logged => (id, next),

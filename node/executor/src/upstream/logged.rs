@@ -21,7 +21,7 @@ use crate::connection::ConnId;
 use crate::core::Core;
 use crate::core::files::Loaded;
 use crate::durable::journal::PART_BYTES;
-use crate::durable::{MIB, modules};
+use crate::durable::{MIB, modules, redis8};
 use crate::journal::JournalPos;
 use crate::persist::load::SyncEnd;
 use crate::routing::{NOT_LEADING, is_local};
@@ -65,6 +65,9 @@ const NOT_COPIED: &str = "ERR This shard does not have its primary's data yet. A
 const NOT_EQUAL: &str = "ERR This shard has refused some of its primary's commands (see the \
      server log). A server that followed it now would lose those writes. Run REPLICAOF NO-ONE \
      FORCE to continue without them";
+/// Like [`NOT_EQUAL`], under `durability async`.
+const INCOMPLETE: &str = "ERR This replica lacks writes that it could not apply (see the server \
+     log). Run REPLICAOF NO-ONE FORCE to continue without them";
 /// Error for `REPLICAOF NO ONE` if the shard has replicated keys in slots that it does not own.
 const NOT_SHOWN: &str = "ERR This shard has keys from its primary in slots that it does not own. \
      Clients would not find them, and a server that followed the shard now would lose them. Run \
@@ -216,21 +219,22 @@ impl Following {
     }
 
     /// Returns the error text if `REPLICAOF NO ONE` must be refused unless forced, because this
-    /// shard lacks some of its primary's data or cannot serve it.
+    /// node lacks some of its primary's data or cannot serve it.
     ///
     /// Clients would not find that data. Worse, an operator usually makes the old primary a replica
     /// of this shard next, which would destroy the only complete copy.
     pub(crate) fn promotion_refusal(&self, core: &Core) -> Option<&'static str> {
-        let up = self
-            .upstream
-            .as_deref()
-            .filter(|_| core.settings.mode.is_durable())?;
+        let up = self.primary()?;
+        let is_incomplete = self.unapplied(core) > 0;
+        if !core.settings.mode.is_durable() {
+            return is_incomplete.then_some(INCOMPLETE);
+        }
         match up.reached {
             Reached::Nothing | Reached::Part => Some(NOT_COPIED),
             // The data is from another replication history, or the primary has not yet confirmed
             // the history.
             _ if up.is_unrelated || up.stage == Stage::Handshake => Some(NOT_COPIED),
-            Reached::Place { refused: 1.., .. } => Some(NOT_EQUAL),
+            Reached::Place { .. } if is_incomplete => Some(NOT_EQUAL),
             Reached::Place { .. } => has_keys_of_others(core).then_some(NOT_SHOWN),
         }
     }
@@ -362,17 +366,7 @@ impl Following {
         {
             *offset += bytes as u64;
             *db = selected;
-        }
-    }
-
-    /// Records that a command from the external primary failed here. The count is stored in the
-    /// Raft log, so that a later leader also knows that the data is incomplete and does not take
-    /// over from the primary.
-    pub(crate) fn note_refused(&mut self) {
-        if let Some(up) = self.upstream.as_deref_mut()
-            && let Reached::Place { refused, .. } = &mut up.reached
-        {
-            *refused += 1;
+            up.is_blocked = false;
         }
     }
 
@@ -438,6 +432,7 @@ impl Following {
 
     /// Marks the data as a partially loaded RDB file.
     pub(crate) fn begin_logged_file(&mut self) {
+        self.set_unapplied(0);
         if let Some(up) = self.upstream.as_deref_mut() {
             up.stream = Incoming::default();
             up.reached = Reached::Part;
@@ -446,12 +441,13 @@ impl Following {
 
     /// Marks the RDB file as fully loaded. The stream continues at `start`.
     pub(crate) fn end_logged_file(&mut self, start: &StreamStart) {
+        let refused = self.unapplied_in_file();
         if let Some(up) = self.upstream.as_deref_mut() {
             up.reached = Reached::Place {
                 stream: start.id.clone(),
                 offset: start.offset,
                 db: up.stream.db,
-                refused: 0,
+                refused,
             };
             up.stage = Stage::Connected;
             up.down_since_ms = None;
@@ -478,13 +474,18 @@ impl Following {
         let codec = DumpCodec::default();
         let mut long = Vec::new();
         let takes_modules = core.shard.journal.logs_modules();
-        let mut takes_all = true;
+        let takes_redis8 = core.shard.journal.logs_redis8();
+        let mut refusal = None;
         let fx = &mut core.fx;
         let loaded = core
             .engine
             .load_shown(batch, |db, key, expire_at_ms, value| {
                 if !takes_modules && matches!(value, ValueRef::Boxed(_)) {
-                    takes_all = false;
+                    refusal = Some(modules::NOT_YET);
+                    return false;
+                }
+                if !takes_redis8 && redis8::is_in(value) {
+                    refusal = Some(redis8::NOT_YET);
                     return false;
                 }
                 let expiry = i64::try_from(expire_at_ms.unwrap_or(0)).unwrap_or(i64::MAX);
@@ -506,8 +507,8 @@ impl Following {
             });
         core.fx
             .add_dirty(loaded.map_err(|error| format!("{error:?}"))?);
-        if !takes_all {
-            return Err(modules::NOT_YET.into());
+        if let Some(text) = refusal {
+            return Err(text.into());
         }
         if let Some(up) = self.upstream.as_deref_mut() {
             up.long.extend(long);

@@ -22,6 +22,7 @@ pub(crate) mod logged;
 mod own;
 pub(crate) mod script;
 pub(crate) mod stream;
+mod unapplied;
 
 pub use ahead::Ahead;
 pub use cluster::StreamFacts;
@@ -30,6 +31,8 @@ pub use link::{FileCount, LinkPlan, LoadMode};
 pub use logged::{PausedPrimary, Taken};
 pub(crate) use script::{Replayed, SCRIPT_FIELD};
 pub(crate) use stream::{FileEnd, FileStream};
+pub use unapplied::UNAPPLIED_FIELD;
+pub(crate) use unapplied::{UNAPPLIED_NOTE, parse_unapplied};
 
 use crate::connection::Connection;
 use crate::core::host::Now;
@@ -48,6 +51,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use stream::Incoming;
+use unapplied::Unapplied;
 
 /// The state of a replication link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,6 +97,7 @@ pub struct Following {
     link_timeout_ms: Arc<AtomicU64>,
     /// Number of links created so far, which is also the number of the latest link.
     links: u64,
+    unapplied: Unapplied,
 }
 
 impl Following {
@@ -330,6 +335,8 @@ pub(crate) struct Upstream {
     garbled_at: Option<u64>,
     /// Parsing failed twice at the same offset, so a full sync is requested.
     is_garbled: bool,
+    /// The durable shard cannot accept the stream's next command, and keeps retrying.
+    is_blocked: bool,
     /// Until this journal position is durable, the offset in the log may refer to the stream of a
     /// previous primary.
     named_from: JournalPos,
@@ -373,6 +380,7 @@ impl Upstream {
             has_renewed: false,
             garbled_at: None,
             is_garbled: false,
+            is_blocked: false,
             named_from: JournalPos::default(),
             is_unrelated: false,
             asked: None,
@@ -385,7 +393,7 @@ impl Upstream {
     fn note_file(&mut self) {
         self.has_renewed |= std::mem::take(&mut self.lacks_script);
         (self.garbled_at, self.is_garbled) = (None, false);
-        self.is_unrelated = false;
+        (self.is_unrelated, self.is_blocked) = (false, false);
     }
 
     /// Records a parse failure at offset `at`. A single failure may be corruption in transit, so

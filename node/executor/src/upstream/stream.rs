@@ -233,6 +233,7 @@ impl Following {
             }
             Stop::NotForShard(reason) => {
                 tracing::error!("{reason}");
+                self.note_blocked(link, &reason);
             }
         }
     }

@@ -149,6 +149,10 @@ pub(super) fn explain(state: &str) -> (&'static str, &'static str) {
             "is behind its primary",
             "If it does not catch up, check its disk and network.",
         ),
+        "incomplete" => (
+            "lacks writes that it could not apply",
+            "Its server log names them. See \"Writes that cannot be applied\" in docs/moving-in.md.",
+        ),
         "busy" => (
             "is blocked by a command or script",
             "Wait, or run SCRIPT KILL on it.",

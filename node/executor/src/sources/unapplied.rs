@@ -1,0 +1,58 @@
+//! Handles writes that this node cannot apply. `upstream/unapplied.rs` has the state.
+
+use crate::core::Ending;
+use crate::executor::Executor;
+
+/// Fatal error for a replica that is configured to exit rather than diverge from its primary.
+const OTHER_DATA: &str = "This replica failed to execute a command from its primary, and is \
+     exiting as configured by 'propagation-error-behavior'.";
+
+impl Executor {
+    /// Reports that a command from the primary or the append-only file failed on this node, and
+    /// applies `propagation-error-behavior`.
+    pub(super) fn complain(&mut self, is_file: bool, argv: &[&[u8]], error: &str) {
+        self.core.stats.unexpected_errors += 1;
+        let name = String::from_utf8_lossy(argv.first().copied().unwrap_or_default());
+        let event = match is_file {
+            true => "This server is sending an error to its AOF-loading-client",
+            false => "This replica is sending an error to its primary",
+        };
+        tracing::error!(
+            "== CRITICAL == {event}: '{error}' after processing the command '{}'",
+            name.to_ascii_lowercase()
+        );
+        if self.following.note_unapplied(argv, error, is_file) {
+            tracing::error!(
+                "The data is incomplete. This node is not ready until a full synchronization, or \
+                 until REPLICAOF NO-ONE FORCE accepts the loss"
+            );
+            if !is_file {
+                // The note precedes all later writes, so no crash can keep those without it.
+                self.log_unapplied();
+            }
+        }
+        if self.core.config.get("propagation-error-behavior") != "ignore" {
+            self.persist.fail(OTHER_DATA);
+            self.core.set_ending(Ending::Done);
+        }
+    }
+
+    /// Declares a plain primary's data complete, after an operator has accepted the loss.
+    pub(crate) fn accept_unapplied(&mut self) {
+        let count = self.following.unapplied(&self.core);
+        if count == 0 || self.core.settings.mode.is_durable() {
+            return;
+        }
+        tracing::warn!("Continuing without the writes that could not be applied ({count})");
+        self.following.set_unapplied(0);
+        self.log_unapplied();
+        // The RDB file may still have the count.
+        self.core.fx.add_dirty(1);
+        if self.persist.has_points() {
+            self.persist.schedule();
+        }
+        // Other servers have different data at the same offset, so they need a full sync.
+        self.followers.renew_id(&mut self.core);
+        self.followers.drop_followers(&mut self.core);
+    }
+}
