@@ -62,14 +62,14 @@ fn refused_late(mut child: Child) -> String {
 }
 
 /// Like [`migrate`], but asserts success.
-fn migrated(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str]) -> String {
+pub fn migrated(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str]) -> String {
     let (success, output) = migrate(cluster, nodes, options);
     assert!(success, "migrate {}:\n{output}", options.join(" "));
     output
 }
 
 /// Like [`migrate`], but asserts failure.
-fn refused(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str]) -> String {
+pub fn refused(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str]) -> String {
     let (success, output) = migrate(cluster, nodes, options);
     assert!(!success, "migrate {}:\n{output}", options.join(" "));
     output
@@ -83,14 +83,14 @@ fn roles(cluster: &Cluster, nodes: [NodeRef; 2]) -> [String; 2] {
 }
 
 /// Clients that each increment their own counter on whichever of two servers accepts writes.
-struct Counters {
+pub struct Counters {
     is_over: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
     writers: Vec<JoinHandle<u64>>,
 }
 
 impl Counters {
-    fn start(ports: [u16; 2], writers: usize) -> Counters {
+    pub fn start(ports: [u16; 2], writers: usize) -> Counters {
         let is_over = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let writer = |n: usize| {
@@ -121,7 +121,7 @@ impl Counters {
     }
 
     /// Waits until another 100 increments are acknowledged.
-    fn wait(&self) {
+    pub fn wait(&self) {
         let deadline = Instant::now() + TIME_LIMIT;
         let goal = self.acknowledged.load(Ordering::Relaxed) + 100;
         while self.acknowledged.load(Ordering::Relaxed) < goal {
@@ -131,7 +131,7 @@ impl Counters {
     }
 
     /// Stops the clients and returns each one's number of acknowledged increments.
-    fn finish(mut self) -> Vec<u64> {
+    pub fn finish(mut self) -> Vec<u64> {
         self.is_over.store(true, Ordering::Relaxed);
         let writers = std::mem::take(&mut self.writers);
         writers
@@ -475,8 +475,28 @@ fn clients_do_not_move_to_a_copy_that_has_refused_commands() {
     assert!(output.contains("has refused 1 commands"), "{output}");
     assert_eq!(roles(&cluster, both), ["master", "slave"]);
     client.ok("CONFIG RESETSTAT");
-    let output = migrated(&cluster, both, &["--yes"]);
+    refused(&cluster, both, &["--yes"]);
+    client.ok("REPLICAOF NO-ONE FORCE");
+    let output = migrated(&cluster, both, &["--replace", "--yes"]);
     assert!(output.contains("Equal: the number of keys"), "{output}");
+}
+
+/// Each server may accept another line, which the other server then needs for replication.
+#[test]
+fn all_passwords_of_a_file_are_tried() {
+    let (cluster, both) = two(&[]);
+    for (node, password) in both.into_iter().zip(["second", "third"]) {
+        cluster
+            .client(node)
+            .ok(&format!("CONFIG SET requirepass {password}"));
+    }
+    let file = cluster.dir().join("passwords");
+    fs::write(&file, "first\nsecond\nthird\n").unwrap();
+    migrated(
+        &cluster,
+        both,
+        &["--yes", "--password-file", file.to_str().unwrap()],
+    );
 }
 
 #[test]

@@ -156,6 +156,13 @@ fn a_redis_cluster_moves_in_and_back() {
     }
 }
 
+#[test]
+fn a_redis_8_cluster_moves_in_and_back() {
+    if let Some(redis) = tools::redis8_server() {
+        moves_in_and_back(redis);
+    }
+}
+
 /// A shard that replicates a plain primary must follow that primary's promoted replica, and keep
 /// every write that the replica has.
 #[test]

@@ -105,6 +105,26 @@ impl Target {
         Ok(link)
     }
 
+    /// Returns this target with its password file replaced by the password that the server accepts.
+    ///
+    /// # Errors
+    /// Those of [`Target::connect`], if there is a password file.
+    pub fn with_accepted_password(&self) -> Result<Target, ClientError> {
+        let mut result = Ok(self.clone());
+        for password in self.password_file.iter().flat_map(PasswordFile::candidates) {
+            let target = Target {
+                password: Some(password),
+                password_file: None,
+                ..self.clone()
+            };
+            result = target.connect().map(|_| target);
+            if !matches!(result, Err(ClientError::Refused(_))) {
+                break;
+            }
+        }
+        result
+    }
+
     fn open(&self, timeout: Duration) -> io::Result<Stream> {
         match &self.address {
             Address::Unix(path) => {

@@ -124,6 +124,8 @@ impl ServerOptions {
         let target = Target {
             user: given(self.user, value(matches, "user")),
             password: given(self.password, options::password(matches)),
+            password_file: value(matches, "password-file")
+                .filter(|_| value::<String>(matches, self.password).is_none()),
             tls: tls.filter(|_| self.is_secure(matches)).cloned(),
             ..Target::plain(place.clone().into())
         };

@@ -98,8 +98,10 @@ pub struct Facts {
     pub progress: Progress,
     /// Total number of client connections accepted.
     pub connections: u64,
-    /// Number of replicated commands that failed since `CONFIG RESETSTAT`.
+    /// Number of replicated commands that failed. Redis and Valkey count since `CONFIG RESETSTAT`.
     pub refused: u64,
+    /// Whether this is Redis with expiring hash fields, which it digests differently from Valkey.
+    pub has_redis_field_expiry: bool,
 }
 
 impl Facts {
@@ -194,7 +196,13 @@ impl Facts {
             memory: Memory::read(info),
             progress: Progress::read(info),
             connections: number("total_connections_received").unwrap_or(0),
-            refused: number("unexpected_error_replies").unwrap_or(0),
+            refused: number("unapplied_writes")
+                .or(number("unexpected_error_replies"))
+                .unwrap_or(0),
+            has_redis_field_expiry: software == Software::Redis
+                && info
+                    .records("db")
+                    .any(|(_, it)| it.get("subexpiry").is_some_and(|count| *count != "0")),
         })
     }
 
@@ -205,6 +213,26 @@ impl Facts {
         pairs
             .into_iter()
             .any(|(one, another)| one.is_some() && one == another)
+    }
+
+    /// Fails if this Holdfast server could not apply some writes.
+    pub fn check_complete(&self) -> Result<(), String> {
+        let Progress {
+            unapplied,
+            unapplied_error,
+            link_error,
+            ..
+        } = &self.progress;
+        let reason = unapplied_error.as_deref().or(link_error.as_deref());
+        match unapplied {
+            0 => Ok(()),
+            count => Err(format!(
+                "{} has refused {count} commands of its primary, so its copy is incomplete ({}). \
+                 Remove the cause, run REPLICAOF NO-ONE FORCE there, and copy again with --replace",
+                self.place,
+                reason.unwrap_or("see the server logs")
+            )),
+        }
     }
 
     /// Returns the total key count across all databases.
@@ -320,6 +348,7 @@ mod tests {
                 progress: Progress::default(),
                 connections: 3,
                 refused: 4,
+                has_redis_field_expiry: false,
             }
         );
         assert_eq!((facts.keys_total(), facts.release()), (7, (8, 0)));

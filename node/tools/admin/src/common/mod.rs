@@ -16,4 +16,5 @@ pub mod process;
 pub mod reconciler;
 pub mod screen;
 pub mod shape_file;
+pub mod unsupported;
 pub mod waits;

@@ -3,7 +3,7 @@
 //! Every call has a timeout. A broken connection is reopened for the next command, so that the
 //! server's state can be queried after any failure.
 
-use super::facts::{Divergence, Facts, Role, Software};
+use super::facts::{Divergence, Facts, Role};
 use super::screen::Screen;
 use holdfast_client::{Address, ClientError, Connection, Info, NodeLine, Place, Reply, Target};
 use std::thread::sleep;
@@ -67,8 +67,6 @@ pub struct Peer {
     databases: Option<Option<u32>>,
     /// Whether the server has reported `durability quorum`.
     has_quorum: bool,
-    /// Whether the server is a Redis version whose RDB format Valkey does not support.
-    has_foreign_files: bool,
     left: Option<Left>,
 }
 
@@ -81,7 +79,6 @@ impl Peer {
             name: String::new(),
             databases: None,
             has_quorum: false,
-            has_foreign_files: false,
             left: None,
         }
     }
@@ -153,7 +150,8 @@ impl Peer {
         connection.call(args)
     }
 
-    fn connect(&self) -> Result<Connection, ClientError> {
+    /// Opens a separate connection.
+    pub fn connect(&self) -> Result<Connection, ClientError> {
         let mut connection = self.target.connect()?;
         if !self.name.is_empty() {
             connection.call(&["CLIENT", "SETNAME", self.name.as_str()])?;
@@ -245,7 +243,6 @@ impl Peer {
             facts = self.ask_facts()?;
         }
         self.has_quorum = facts.has_quorum;
-        self.has_foreign_files = facts.software == Software::Redis && facts.release() >= (7, 4);
         if let Some(left) = self.left.as_ref().filter(|_| facts.role == Role::Primary) {
             facts.offset = left.parted.offset + facts.offset.saturating_sub(left.offset);
             facts.parted = Some(left.parted.clone());
@@ -396,25 +393,27 @@ impl Peer {
     /// # Errors
     /// Any [`PeerError`]. Some directives may already have been changed.
     pub fn prepare_to_follow(&mut self, primary: &Peer) -> Result<(), PeerError> {
-        self.prepare_all_for(&primary.target, primary.has_foreign_files)
+        self.prepare_all_for(&primary.target)
     }
 
     /// Configures the server and, if it is durable, its other nodes, since any of them may become
     /// leader and take over the replication.
-    fn prepare_all_for(&mut self, primary: &Target, foreign: bool) -> Result<(), PeerError> {
-        self.prepare_for(primary, foreign)?;
+    fn prepare_all_for(&mut self, primary: &Target) -> Result<(), PeerError> {
+        let accepted = primary.with_accepted_password();
+        let primary = &accepted.map_err(|error| PeerError::Silent(error.to_string()))?;
+        self.prepare_for(primary)?;
         if !self.has_quorum {
             return Ok(());
         }
         for place in self.info(&["INFO", "replication"])?.replicas() {
             // Best effort: an unreachable node will not become leader soon.
-            let _ = Peer::new(Server::at(place, &self.target)).prepare_for(primary, foreign);
+            let _ = Peer::new(Server::at(place, &self.target)).prepare_for(primary);
         }
         Ok(())
     }
 
-    /// Configures one node. `foreign` means that the primary's RDB version is rejected by default.
-    fn prepare_for(&mut self, primary: &Target, foreign: bool) -> Result<(), PeerError> {
+    /// Configures one node.
+    fn prepare_for(&mut self, primary: &Target) -> Result<(), PeerError> {
         let shown = [&primary.user, &primary.password];
         let [user, password] = shown.map(|word| word.as_deref().unwrap_or_default());
         // Use `masterauth` and `masteruser`, because all Redis and Valkey versions accept these
@@ -430,11 +429,6 @@ impl Peer {
         let now = self.directive("tls-replication")?;
         if now.as_deref().unwrap_or("no") != wanted {
             self.call(&["CONFIG", "SET", "tls-replication", wanted])?;
-        }
-        if foreign {
-            // Accept the newer RDB version. Contents that the server does not know are still
-            // rejected.
-            self.call(&["CONFIG", "SET", "rdb-version-check", "relaxed"])?;
         }
         // Clients that are still connected must not write to the server once it is a replica.
         if self.directive("replica-read-only")?.as_deref() == Some("no") {
@@ -507,7 +501,7 @@ impl Peer {
     /// # Errors
     /// Any [`PeerError`].
     pub fn abandon_copy(&mut self) -> Result<(), PeerError> {
-        match self.has_quorum {
+        match self.has_quorum || self.facts()?.progress.unapplied > 0 {
             true => self.call(&["REPLICAOF", "NO-ONE", "FORCE"]).map(drop),
             false => self.lead(),
         }
@@ -529,7 +523,7 @@ impl Peer {
     /// Any [`PeerError`].
     pub fn keep_leading(&mut self) -> Result<bool, PeerError> {
         let own = self.target.clone();
-        self.prepare_all_for(&own, false)?;
+        self.prepare_all_for(&own)?;
         let mut place = self.starts_as_replica()?;
         if !matches!(place.as_deref(), Some("no" | "command-line")) {
             match self.call(&["CONFIG", "REWRITE"]) {

@@ -36,6 +36,10 @@ pub struct Progress {
     pub link_error: Option<String>,
     /// Whether loading the primary's RDB file failed. Only Holdfast reports this.
     pub load_has_failed: bool,
+    /// The number of writes that could not be applied. Only Holdfast reports this.
+    pub unapplied: u64,
+    /// The first of those writes and its error, if known.
+    pub unapplied_error: Option<String>,
 }
 
 impl Progress {
@@ -48,6 +52,8 @@ impl Progress {
             bytes_read: number("master_sync_read_bytes") + number("loading_loaded_bytes"),
             link_error: info.get("master_link_last_error").map(str::to_owned),
             load_has_failed: number("master_sync_failed_loads") > 0,
+            unapplied: number("unapplied_writes"),
+            unapplied_error: info.get("unapplied_first_error").map(str::to_owned),
         }
     }
 }

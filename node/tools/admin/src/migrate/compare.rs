@@ -66,6 +66,7 @@ pub fn compare_totals(
     let is_small = of_a.keys_total() <= DIGEST_KEYS_MAX
         && of_a.memory_bytes.max(of_b.memory_bytes) <= DIGEST_BYTES_MAX;
     if is_small
+        && !facts.iter().any(|it| it.has_redis_field_expiry)
         && let Some(first) = digest(a)?
         && let Some(second) = digest(b)?
     {

@@ -1,6 +1,7 @@
 //! Preflight check for state that replication does not transfer: modules, users, settings and
 //! cached scripts.
 
+use super::unsupported::missing_commands;
 use crate::common::peer::{Peer, PeerError};
 use holdfast_client::Reply;
 use holdfast_executor::config::{DEPRECATED, DIRECTIVES, SENSITIVE, Support, lookup};
@@ -36,6 +37,8 @@ pub struct Preflight {
     pub places: [String; 2],
     /// Modules of the source that the target lacks.
     pub modules: Vec<String>,
+    /// Commands that the source has executed and the target lacks.
+    pub commands: Vec<String>,
     /// Each server's `CONFIG GET *`.
     pub directives: [Vec<(String, String)>; 2],
     /// Each server's `ACL USERS`.
@@ -63,6 +66,7 @@ impl Preflight {
         Ok(Preflight {
             places: [from.place.to_string(), to.place.to_string()],
             modules,
+            commands: told(missing_commands(from, to))?,
             directives: [from.directives("*")?, to.directives("*")?],
             users: [
                 told(from.words(&["ACL", "USERS"]))?,
@@ -83,6 +87,10 @@ impl Preflight {
         line(
             "modules; keys of their types make the copy fail",
             self.modules.clone(),
+        );
+        line(
+            "commands that clients have used and the target lacks",
+            self.commands.clone(),
         );
         let [users, users_there] = &self.users;
         let missing = users.iter().filter(|u| !users_there.contains(u));
@@ -220,6 +228,7 @@ mod tests {
         let modules = [module(b"lua"), module(b"ReJSON")];
         let baggage = Preflight {
             places: Default::default(),
+            commands: Vec::new(),
             modules: modules.iter().filter_map(module_name).collect(),
             directives: [
                 pairs(&[

@@ -3,6 +3,7 @@
 use super::Move;
 use super::config_check::Preflight;
 use super::step::{Step, Wait};
+use super::unsupported::check_values;
 use crate::common::facts::{Facts, Role};
 use crate::common::screen::{bytes, counted};
 
@@ -21,6 +22,7 @@ impl Move {
         self.check_sentinels(&step, to.has_quorum)?;
         if matches!(step, Step::Attach { .. } | Step::Wait(_)) {
             self.say_watched();
+            check_values(&mut self.from, from, self.timeout, &mut self.screen)?;
         }
         self.preflight(&step, from, to)?;
         self.preflight_nodes(&step, from, to)?;

@@ -40,7 +40,13 @@ impl Move {
         if !self.ignores_clients {
             self.disconnect_clients()?;
         }
-        let detached = self.from.lead();
+        let detached = self
+            .from
+            .facts()
+            .and_then(|it| match it.progress.unapplied {
+                0 => self.from.lead(),
+                _ => self.from.abandon_copy(),
+            });
         detached.map_err(|e| format!("{}: {e}", self.from.place))?;
         self.screen.line(&format!(
             "{} is detached, and its writes are no longer replicated. Stop it.",

@@ -91,6 +91,8 @@ mod preflight;
 mod step;
 mod successor;
 mod switch;
+mod unsupported;
+mod way_back;
 
 use crate::common::command_line::environment;
 use crate::common::facts::Facts;

@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const DETAILS: &str = "\
-Moves the data and the clients of a running Redis (6.2 to 7.4) or Valkey (7.2 to 9.1) server to a \
+Moves the data and the clients of a running Redis (6.2 to 8.8) or Valkey (7.2 to 9.1) server to a \
 running Holdfast server, while clients write. It asks before the switch. The old server then follows \
 the new one, so that going back loses nothing. Run the same command again to resume an interrupted \
 move. The servers reach each other at the given addresses.
 
-With --to-file, moves a whole Valkey, Redis (7.0 or 7.2) or plain Holdfast cluster to durable shards. \
+With --to-file, moves a whole Valkey, Redis (7.0 to 8.8) or plain Holdfast cluster to durable shards. \
 The file lists one shard of empty nodes per old primary, as for 'holdfast apply'.";
 
 /// The definition of the command line.
@@ -59,7 +59,7 @@ pub fn command() -> Command {
         .conflicts_with("to"),
         flag(
             "dry-run",
-            "Show the next step and what is not copied, and change nothing",
+            "Show the next step and what is not copied or not supported, and change nothing",
         ),
         flag("replace", "Delete the data of the new server"),
         flag("yes", "Do not ask for confirmation").short('y'),

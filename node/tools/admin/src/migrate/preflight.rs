@@ -6,7 +6,7 @@
 //! actual size. [`super::eviction`] covers servers that evict.
 
 use super::Move;
-use super::step::Step;
+use super::step::{Step, Wait};
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError};
 use crate::common::screen::counted;
@@ -125,6 +125,15 @@ impl Move {
         to: &Facts,
     ) -> Result<(), String> {
         self.demand_log(step, from, to)?;
+        // A durable server refuses the promotion even with `--no-compare`.
+        let is_copy = matches!(
+            step,
+            Step::Switch { .. } | Step::Join | Step::Wait(Wait::Link)
+        );
+        let copies_again = matches!(step, Step::Wait(_)) && !to.has_quorum;
+        if is_copy && !copies_again && (self.compares || to.has_quorum) {
+            to.check_complete()?;
+        }
         match step {
             Step::Attach { .. } => self.keep_definitions(to)?,
             Step::Switch { .. } | Step::Join => self.demand_written_log(to)?,

@@ -55,7 +55,7 @@ pub enum Obstacle {
     #[error("one of the two servers has to be Holdfast")]
     NoHoldfast,
     #[error(
-        "{place} is {software} {version}; supported versions are Redis 6.2 to 7.4 and Valkey 7.2 \
+        "{place} is {software} {version}; supported versions are Redis 6.2 to 8.8 and Valkey 7.2 \
          to 9.1"
     )]
     Version {
@@ -188,7 +188,7 @@ pub fn unfit(from: &Facts, to: &Facts) -> Option<Obstacle> {
         }
         // Older versions lack `CLIENT PAUSE WRITE`. Newer Redis versions use incompatible formats.
         let fits = match server.software {
-            Software::Redis => ((6, 2)..=(7, 4)).contains(&server.release()),
+            Software::Redis => ((6, 2)..=(8, 8)).contains(&server.release()),
             Software::Valkey => server.release() >= (7, 2),
             Software::Holdfast => true,
         };
@@ -329,6 +329,7 @@ mod tests {
             progress: Default::default(),
             connections: 1,
             refused: 0,
+            has_redis_field_expiry: false,
         }
     }
 
@@ -530,7 +531,7 @@ mod tests {
         };
         check(one_of_many, "no durable shard has all slots");
         check(|from, _| from.version = "6.0.9".into(), "6.0.9");
-        check(|from, _| from.version = "8.0.0".into(), "8.0.0");
+        check(|from, _| from.version = "8.10.0".into(), "8.10.0");
         check(|_, to| to.software = Software::Redis, "0.1.0");
         check(
             |_, to| (to.software, to.version) = (Software::Valkey, "9.1.0".into()),

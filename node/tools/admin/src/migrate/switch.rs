@@ -2,10 +2,10 @@
 
 use super::compare::{self, Verdict};
 use super::step::{self, Step};
-use super::{Move, TRIES, clients};
+use super::{Move, TRIES, clients, way_back};
 use crate::common::facts::{Facts, Role};
 use crate::common::peer::{PeerError, TIME_LIMIT};
-use crate::common::screen::bytes;
+use crate::common::screen::{bytes, counted};
 use holdfast_raft_log::Clock;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -77,6 +77,10 @@ impl Move {
         let prepared = self.from.prepare_to_follow(&self.to);
         let prepared = prepared.and_then(|()| self.from.lead());
         prepared.map_err(|e| format!("{} cannot be made a replica: {e}", self.from.place))?;
+        let note = way_back::keep_stream_state(&mut self.from, &mut self.to);
+        if let Some(note) = note.map_err(|e| format!("cannot prepare the way back: {e}"))? {
+            self.screen.line(&note);
+        }
         // A leftover pause would keep `to` from catching up. If lifting it fails, it expires on its
         // own.
         if promotes {
@@ -137,7 +141,16 @@ impl Move {
         })?;
         // Record the offset from which `to`'s own writes are counted.
         let position = self.to.position();
-        match self.to.lead() {
+        let promoted = match facts[1].progress.unapplied {
+            0 => self.to.lead(),
+            count => {
+                let lost = counted(count, "write");
+                self.screen
+                    .line(&format!("Warning: --no-compare switches without {lost}."));
+                self.to.abandon_copy()
+            }
+        };
+        match promoted {
             Ok(()) => {}
             Err(PeerError::Refused(reason)) => {
                 return Err(format!(
@@ -207,6 +220,11 @@ impl Move {
 
     /// Makes `from` a replica of the promoted `to`.
     fn join(&mut self) -> Result<(), String> {
+        // A full sync of `from` would delete the only copy of its search definitions.
+        let recreated = way_back::Indexes::read(&mut self.from, &mut self.to)
+            .and_then(|it| it.recreate(&mut self.to));
+        let notes = recreated.map_err(|e| format!("cannot recreate the search indexes: {e}"))?;
+        notes.iter().for_each(|note| self.screen.line(note));
         let mut silence = None;
         for _ in 0..TRIES {
             match self.try_to_join() {

@@ -10,8 +10,10 @@ use super::tally::{SlotBytes, show_key};
 use super::{completeness, is_due};
 use crate::common::age::ago;
 use crate::common::screen::{Screen, counted};
+use crate::common::unsupported::UnsupportedList;
 use holdfast_client::cluster::slot_of;
 use holdfast_engine::catalog::{Kind, Scoped};
+use holdfast_executor::upstream::UNAPPLIED_FIELD;
 use holdfast_ids::{SLOTS, SlotSet};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -40,7 +42,7 @@ pub struct Inventory {
     /// Slots that a node was still importing when it wrote its file. That file's keys in these
     /// slots are not restored.
     arriving: SlotSet,
-    modules: BTreeMap<String, u64>,
+    unsupported: UnsupportedList,
 }
 
 impl Inventory {
@@ -124,7 +126,11 @@ impl Inventory {
                     let db = Scoped::parse(&text).map(|it| u32::from(it.db));
                     self.databases.extend(db);
                 }
-                Item::Module(module) => *self.modules.entry(module).or_default() += 1,
+                Item::Unsupported(it) => self.unsupported.add(&it),
+                Item::Field(field, _) if field == UNAPPLIED_FIELD.as_bytes() => {
+                    self.missing
+                        .push(format!("writes that the server of {name} could not apply"));
+                }
                 Item::Definition(Kind::Library, _) | Item::Field(..) => {}
             }
             if is_due(&mut shown) {
@@ -150,10 +156,7 @@ impl Inventory {
     }
 
     fn note_gaps(&mut self, selection: &Selection) {
-        for (module, count) in &self.modules {
-            let text = format!("{} of the module {module}", counted(*count, "value"));
-            self.missing.push(text);
-        }
+        self.missing.extend(self.unsupported.lines());
         let mut orphaned = self.arriving.clone();
         orphaned.subtract(&self.slots());
         if !orphaned.is_empty() {

@@ -256,7 +256,7 @@ impl Restore {
                     queue.count(|tally| tally.arriving += 1);
                     continue;
                 }
-                Ok(Some(Item::Module(_) | Item::Field(..))) => continue,
+                Ok(Some(Item::Unsupported(_) | Item::Field(..))) => continue,
                 Ok(None) => break,
                 Err(_) if self.options.damaged => break,
                 Err(damage) => return Err(damage),
@@ -414,6 +414,8 @@ fn codec_for(facts: &Facts) -> Result<DumpCodec, String> {
             ));
         }
         Software::Redis if facts.release() < (7, 2) => RdbVersion::V10,
+        Software::Redis if facts.release() >= (8, 8) => RdbVersion::V14,
+        Software::Redis if facts.release() >= (7, 4) => RdbVersion::V12,
         _ => RdbVersion::V11,
     };
     Ok(DumpCodec {

@@ -9,7 +9,7 @@ use holdfast_engine::{AccessNote, Value, ValueRef};
 use holdfast_executor::persist::aof::LOG_END_FIELD;
 use holdfast_executor::persist::provenance::{SHARD_FIELD, SLOTS_FIELD};
 use holdfast_ids::{SLOTS, SlotSet};
-use holdfast_rdb::{Event, RdbReader, ReadOptions};
+use holdfast_rdb::{Event, RdbReader, ReadOptions, Unsupported};
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek};
 use std::os::unix::fs::FileExt;
@@ -90,8 +90,8 @@ fn parse_slots(text: &str) -> Option<SlotSet> {
 pub enum Item {
     /// A function library or a search definition.
     Definition(Kind, Vec<u8>),
-    /// Opaque data of the named module.
-    Module(String),
+    /// A value or definition that Holdfast cannot hold.
+    Unsupported(Unsupported),
     /// A key that is not restored, because the server was still importing its slot when it wrote
     /// the file. The migration's source node still had all keys of that slot. Holds the slot
     /// number.
@@ -280,7 +280,7 @@ impl Items<'_> {
                 Some(Event::Definition(kind, text)) => {
                     return Ok(Some(Item::Definition(kind, text)));
                 }
-                Some(Event::Module(name)) => return Ok(Some(Item::Module(name))),
+                Some(Event::Unsupported(it)) => return Ok(Some(Item::Unsupported(it))),
                 Some(Event::SlotImport { ranges, .. }) => {
                     let valid = ranges.into_iter().filter(|(a, b)| a <= b && *b < SLOTS);
                     self.arriving.extend(&SlotSet::from_ranges(valid));

@@ -9,6 +9,7 @@ use crate::common::lease::Lease;
 use crate::common::peer::{Peer, PeerError};
 use crate::migrate::compare::{Verdict, compare, compare_totals};
 use crate::migrate::options::Options;
+use crate::migrate::way_back::{Indexes, keep_stream_state};
 use holdfast_ids::SlotSet;
 use holdfast_planner::cluster::short_id;
 use std::thread::sleep;
@@ -154,6 +155,10 @@ impl Actions<'_> {
             check_memory(self.survey, shard, primary, self.options).map_err(Failure::Fatal)?;
         }
         let (mut from, mut to) = (self.connect(old)?, self.connect(new)?);
+        own_facts(&mut to)?
+            .check_complete()
+            .map_err(Failure::Fatal)?;
+        let note = keep_stream_state(&mut from, &mut to)?;
         let compared = self.pause_and_compare(&mut from, &mut to)?;
         self.confirm_lease()?;
         let nodes = self
@@ -172,7 +177,7 @@ impl Actions<'_> {
                 .for_each(|node| drop(self.bar(&node.id, false)));
         }
         reply?;
-        Ok(compared)
+        Ok(with_notes(compared, note))
     }
 
     fn hand_back(&self, new: &str, old: &str) -> Result<String, Failure> {
@@ -186,6 +191,7 @@ impl Actions<'_> {
                 .map_err(Failure::Fatal)?;
         }
         to.call(&["READONLY"])?;
+        let indexes = Indexes::read(&mut from, &mut to)?;
         let compared = self.pause_and_compare(&mut from, &mut to)?;
         self.confirm_lease()?;
         change_slots(&mut from, "DELSLOTSRANGE", slots)?;
@@ -203,13 +209,20 @@ impl Actions<'_> {
         }
         self.confirm_lease()?;
         to.call(&["CLUSTER", "FAILOVER", "TAKEOVER"])?;
+        let notes = indexes.recreate(&mut to);
         // Release the waiting clients once they can be redirected.
         let began = Instant::now();
         while slots_of(&mut from, old)? != *slots && began.elapsed() < CATCH_UP_TIMEOUT {
             sleep(CATCH_UP_POLL);
         }
         from.call(&["CLIENT", "UNPAUSE"])?;
-        Ok(compared)
+        let notes = notes.map_err(|error| {
+            Failure::Fatal(format!(
+                "cannot recreate the search indexes on {}: {error}. FT._EXPORT on {} lists them",
+                to.place, from.place
+            ))
+        })?;
+        Ok(with_notes(compared, notes))
     }
 
     fn flush(&self, new: &str) -> Result<(), Failure> {
@@ -284,6 +297,12 @@ impl Actions<'_> {
             }
         }
     }
+}
+
+fn with_notes(text: String, notes: impl IntoIterator<Item = String>) -> String {
+    notes
+        .into_iter()
+        .fold(text, |text, note| text + "\n" + &note)
 }
 
 fn pause(primary: &mut Peer, duration: Duration) -> Result<(), PeerError> {

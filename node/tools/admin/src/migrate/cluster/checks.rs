@@ -195,9 +195,9 @@ fn check_version(node: &Facts) -> Result<(), String> {
     match (node.software, node.release()) {
         (Software::Holdfast, _)
         | (Software::Valkey, (7..=9, _))
-        | (Software::Redis, (7, 0..=2)) => Ok(()),
+        | (Software::Redis, (7, _) | (8, 0..=8)) => Ok(()),
         (software, _) => Err(format!(
-            "{} runs {software} {}, but a cluster must run Valkey 7.2 to 9, or Redis 7.0 or 7.2. \
+            "{} runs {software} {}, but a cluster must run Valkey 7.2 to 9, or Redis 7.0 to 8.8. \
              Use 'holdfast restore' instead",
             node.place, node.version
         )),
@@ -291,6 +291,7 @@ fn check_replication_login(
     };
     directive(NO_FAILOVER)?.ok_or_else(|| format!("{place} does not allow CONFIG GET"))?;
     let mut server = Server::at(primary.place.clone(), &options.from.target);
+    server.target.password_file = None;
     server.target.password = directive("masterauth")?;
     server.target.user = directive("masteruser")?.filter(|_| server.target.password.is_some());
     match Peer::new(server).call(&["PING"]) {
@@ -343,7 +344,8 @@ mod tests {
         for (version, is_accepted) in [
             ("redis_version:6.2.14", false),
             ("redis_version:7.0.15", true),
-            ("redis_version:7.4.0", false),
+            ("redis_version:8.8.0", true),
+            ("redis_version:8.10.0", false),
             ("valkey_version:9.1.0", true),
         ] {
             let place = holdfast_client::Place::parse("a:1").unwrap();

@@ -77,7 +77,10 @@ pub fn run(file: &Path, options: &Options, signals: &Signals) -> Result<(), Stri
     }
     plan.notes.iter().for_each(|note| screen.line(note));
     if options.dry_run {
-        return Ok(());
+        return match goal {
+            Goal::MoveIn => plan.check_values(options, &mut screen),
+            _ => Ok(()),
+        };
     }
     if has_steps
         && !options.yes

@@ -5,8 +5,9 @@ use super::checks::{check_pairs, check_shape, check_sides};
 use super::next::{Goal, Next, Step, next_step};
 use super::survey::Survey;
 use super::view::{Presence, View};
-use crate::common::screen::counted;
+use crate::common::screen::{Screen, counted};
 use crate::migrate::options::Options;
+use crate::migrate::unsupported::check_values;
 use holdfast_planner::plan::preview;
 use holdfast_planner::{self as planner, Shape};
 
@@ -75,6 +76,22 @@ impl Plan {
             plan.lines.push(first);
         }
         Ok(plan)
+    }
+
+    /// Lists the data of all old primaries that Holdfast cannot hold, and fails if there is any.
+    pub fn check_values(&self, options: &Options, screen: &mut Screen) -> Result<(), String> {
+        let mut result = Ok(());
+        for node in self.survey.view(&self.shape).answering() {
+            if let Some(facts) = self
+                .survey
+                .facts(&node.id)
+                .filter(|_| !node.slots.is_empty())
+            {
+                let mut peer = self.survey.peer(&node.id);
+                result = result.and(check_values(&mut peer, facts, options.timeout, screen));
+            }
+        }
+        result
     }
 
     /// Plans the empty shards, and returns the view once they exist.

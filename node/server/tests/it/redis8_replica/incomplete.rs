@@ -1,0 +1,129 @@
+//! A node that cannot apply a write must say so, and must not be promoted as if it were complete.
+
+use super::*;
+use std::fs;
+
+const UNKNOWN_WRITE: &str = "DEBUG REPLICATE ARSET array 0 x";
+
+#[track_caller]
+pub fn assert_incomplete(cluster: &mut Cluster, node: NodeRef) {
+    wait_info(cluster, node, "durability_health", "incomplete");
+    assert_eq!(info(cluster, node, "durability_ready"), "0");
+    assert_eq!(info(cluster, node, "unapplied_writes"), "1");
+}
+
+#[test]
+fn replica_is_not_promoted_until_a_full_sync() {
+    let mut cluster = Cluster::new();
+    let [primary, replica, chained] = [(); 3].map(|()| start_holdfast(&mut cluster, &[]));
+    follow(&mut cluster, replica, primary);
+    cluster.client(primary).ok(UNKNOWN_WRITE);
+    assert_incomplete(&mut cluster, replica);
+    assert!(info(&cluster, replica, "unapplied_first_error").starts_with("ARSET array: "));
+    assert_eq!(info(&cluster, replica, "slave_priority"), "0");
+    let mut client = cluster.client(replica);
+    client.ok("CONFIG RESETSTAT");
+    assert!(client.error("REPLICAOF NO ONE").contains("could not apply"));
+    let failover = format!(
+        "PSYNC {} 1 FAILOVER",
+        info(&cluster, primary, "master_replid")
+    );
+    assert!(client.error(&failover).contains("could not apply"));
+    follow(&mut cluster, chained, replica);
+    assert_incomplete(&mut cluster, chained);
+
+    client.ask("CLIENT KILL TYPE master");
+    for node in [replica, chained] {
+        wait_info(&mut cluster, node, "durability_health", "ready");
+    }
+    client.ok("REPLICAOF NO ONE");
+}
+
+#[test]
+fn restart_does_not_hide_the_loss_until_it_is_accepted() {
+    for (config, save) in [
+        (&["appendonly no"][..], "SAVE"),
+        (&["appendonly yes"], "PING"),
+        (
+            &["appendonly yes", "aof-use-rdb-preamble no"],
+            "BGREWRITEAOF",
+        ),
+    ] {
+        let mut cluster = Cluster::new();
+        let primary = start_holdfast(&mut cluster, &[]);
+        let replica = start_holdfast(&mut cluster, config);
+        let restart = |cluster: &mut Cluster| {
+            let is_idle = |it: &mut Cluster| {
+                let text = it.client(replica).ask("INFO persistence");
+                !text.contains("in_progress:1") && !text.contains("scheduled:1")
+            };
+            cluster.wait("the base file", is_idle);
+            cluster.client(replica).ask(save);
+            cluster.wait("the rewrite", is_idle);
+            cluster.kill(replica);
+            cluster.start(replica);
+        };
+        follow(&mut cluster, replica, primary);
+        cluster.client(primary).ok(UNKNOWN_WRITE);
+        assert_incomplete(&mut cluster, replica);
+        restart(&mut cluster);
+        assert_incomplete(&mut cluster, replica);
+        cluster.client(replica).ok("REPLICAOF NO-ONE FORCE");
+        restart(&mut cluster);
+        assert_eq!(
+            info(&cluster, replica, "durability_health"),
+            "ready",
+            "{config:?}"
+        );
+    }
+}
+
+#[test]
+fn failing_command_in_an_append_only_file_is_reported() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["cluster-enabled no", "appendonly yes"]);
+    let mut file = Vec::new();
+    holdfast_resp::write::command(&mut file, &["SET", "key", "1", "FUTURE-OPTION"]);
+    fs::create_dir_all(cluster.node_dir(node)).unwrap();
+    fs::write(cluster.node_dir(node).join("appendonly.aof"), file).unwrap();
+    cluster.start(node);
+    assert_incomplete(&mut cluster, node);
+    assert_eq!(
+        info(&cluster, node, "unapplied_first_error"),
+        "SET key: ERR syntax error"
+    );
+    cluster.client(node).ok("REPLICAOF NO-ONE FORCE");
+    cluster.kill(node);
+    cluster.start(node);
+    assert_eq!(info(&cluster, node, "durability_health"), "ready");
+}
+
+#[test]
+fn cluster_replica_takes_over_only_by_force() {
+    let mut cluster = Cluster::new().common("cluster-node-timeout 1000");
+    let nodes = [(); 4].map(|()| cluster.add_node(&ALONE[1..]));
+    let [primary, .., replica] = nodes;
+    cluster.start_all();
+    for (node, (first, last)) in nodes.into_iter().zip([(2, 16383), (0, 0), (1, 1)]) {
+        cluster
+            .client(node)
+            .ok(&format!("CLUSTER SET-CONFIG-EPOCH {}", first + 1));
+        cluster.add_slots(node, first, last);
+    }
+    cluster.meet_all();
+    cluster.replicate(replica, primary);
+    catch_up(&mut cluster, replica, primary);
+    cluster.client(primary).ok(UNKNOWN_WRITE);
+    assert_incomplete(&mut cluster, replica);
+    let mut client = cluster.client(replica);
+    cluster.wait("the flag", |_| {
+        client.ask("CLUSTER NODES").contains("nofailover")
+    });
+    assert!(client.error("CLUSTER FAILOVER").contains("FORCE"));
+    cluster.kill(primary);
+    cluster.wait("a refused election", |it| {
+        it.log(replica).contains("This replica lacks writes")
+    });
+    client.ok("CLUSTER FAILOVER TAKEOVER");
+    wait_info(&mut cluster, replica, "durability_health", "ready");
+}
