@@ -24,7 +24,7 @@ pub const COMMANDS: &[Command] = &[
             since: "5.0.0",
             complexity: "O(1)",
             summary: "Appends an entry to a stream.",
-            args: "key:key [NOMKSTREAM@6.2.0] [(KEEPREF | DELREF | ACKED)<condition>] [(IDMPAUTO=pid | IDMP={pid iid}<idmp>)<idempotency>] [{(MAXLEN | MINID@6.2.0)<strategy> [(\"=\"<equal> | \"~\"<approximately>)<operator>] threshold [LIMIT=count:int@6.2.0]}<trim>] (\"*\"<auto-id> | id)<id-selector> {field value}<data>...",
+            args: "key:key [NOMKSTREAM@6.2.0] [(KEEPREF | DELREF | ACKED)<condition>@8.2.0] [(IDMPAUTO=pid | IDMP={pid iid}<idmp>)<idempotency>@8.6.0] [{(MAXLEN | MINID@6.2.0)<strategy> [(\"=\"<equal> | \"~\"<approximately>)<operator>] threshold [LIMIT=count:int@6.2.0]}<trim>] (\"*\"<auto-id> | id)<id-selector> {field value}<data>...",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
         },
@@ -169,7 +169,7 @@ pub const COMMANDS: &[Command] = &[
             since: "5.0.0",
             complexity: "O(N)",
             summary: "Deletes the oldest entries of a stream.",
-            args: "key:key {(MAXLEN | MINID@6.2.0)<strategy> [(\"=\"<equal> | \"~\"<approximately>)<operator>] threshold [LIMIT=count:int@6.2.0]}<trim> [(KEEPREF | DELREF | ACKED)<condition>]",
+            args: "key:key {(MAXLEN | MINID@6.2.0)<strategy> [(\"=\"<equal> | \"~\"<approximately>)<operator>] threshold [LIMIT=count:int@6.2.0]}<trim> [(KEEPREF | DELREF | ACKED)<condition>@8.2.0]",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
         },
@@ -233,6 +233,8 @@ impl<'a> AddOrTrim<'a> {
         while i < call.argv.len() {
             let more = call.argv.len() - 1 - i;
             if adds && call.arg(i) == b"*" {
+                // A duplicate that Redis has propagated must not create the stream.
+                parsed.create &= parsed.idmp.is_none() || call.mode != Mode::Apply;
                 parsed.id_at = i;
                 break;
             } else if more > 0 && (call.arg_is(i, "MAXLEN") || call.arg_is(i, "MINID")) {

@@ -224,11 +224,13 @@ fn select(
     let mut range = entries.range(StreamId::MIN, end.unwrap_or(StreamId::MAX));
     let (mut gone, mut has_kept) = (0, false);
     let (mut others, mut to_acknowledge) = (Ids::new(), Ids::new());
-    // As in a plain trim, the limit applies to whole nodes.
+    // As in a plain trim, the limit applies to whole nodes, and the first node that is not entirely
+    // surplus is the last one examined. A replica of Redis must stop where its primary did.
     'nodes: for (_, node) in entries.nodes() {
         if trim.limit > 0 && gone + node.live() as u64 > trim.limit {
             break;
         }
+        let without_node = len - gone - node.live() as u64;
         for _ in 0..node.live() {
             let next = range
                 .next()
@@ -251,6 +253,9 @@ fn select(
                 others.push(id);
             }
             gone += 1;
+        }
+        if matches!(trim.by, TrimBy::Length(most) if without_node < most) {
+            break;
         }
     }
     acknowledge_in_all(call, groups, &to_acknowledge);

@@ -436,7 +436,8 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                 history(call, entries, group, reader, from, read.most());
             }
         }
-        call.modified_within(key, 1);
+        // Redis does not count rereading pending entries as a change.
+        call.modified_within(key, u64::from(wanted == Wanted::New || !as_redis));
     }
     if served.count == 0 {
         let wakes = retry_ms.map_or(Wakes::OnAnyChange, Wakes::OnAnyChangeOrAfter);
