@@ -147,7 +147,15 @@ impl Engine {
                 let key = Box::<[u8]>::from(entry.key());
                 // The slot's next hash may be due at the same time.
                 from = from.min((at, place.slot));
-                let take = |hash: &mut HashValue| hash.take_expired(now_ms, left);
+                let names_fields = fx.wanted_events().meets(EventClass::FIELD_DESTINATIONS);
+                let take = |hash: &mut HashValue| {
+                    let mut gone = hash.take_expired(now_ms, left);
+                    if names_fields {
+                        // Keep the event independent of this node's hash seed.
+                        gone.sort_unstable();
+                    }
+                    gone
+                };
                 let gone = self.expire_some_fields(db as u16, place, &key, take, true, fx);
                 left = left.saturating_sub(gone.max(1));
             }
@@ -195,7 +203,7 @@ impl Engine {
         self.expire_accessed_fields((db, key), named, due, announces_last, fx);
     }
 
-    /// Unless `announces_last` is set, a hash that becomes empty emits `del` without `hexpired`.
+    /// Unless `announces_last` is set, `hexpired` omits the field whose deletion empties the hash.
     fn expire_accessed_fields(
         &mut self,
         (db, key): (u16, &[u8]),
@@ -267,11 +275,7 @@ impl Engine {
         let ValueMut::Hash(hash) = entry.value_mut() else {
             return 0;
         };
-        let mut gone = take(hash);
-        if fx.wanted_events().meets(EventClass::FIELD_DESTINATIONS) {
-            // Keep the event independent of this node's hash seed.
-            gone.sort_unstable();
-        }
+        let gone = take(hash);
         let is_empty = hash.is_empty();
         space.note_fields(place, key);
         if !gone.is_empty() {
@@ -279,12 +283,13 @@ impl Engine {
                 // If the hash is empty, removing the key records the change instead.
                 self.feed.changed(db, key);
             }
-            if announces_last || !is_empty {
+            let announced = &gone[..gone.len() - usize::from(is_empty && !announces_last)];
+            if !announced.is_empty() {
                 let class = match self.config.names_redis {
                     true => EventClass::EXPIRED.and(EventClass::HASH),
                     false => EventClass::EXPIRED,
                 };
-                fx.notify_fields((class, "hexpired"), db, key, &gone);
+                fx.notify_fields((class, "hexpired"), db, key, announced);
             }
             self.report_expired_fields(db, place, key, &gone, is_empty, fx);
         }
