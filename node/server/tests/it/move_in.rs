@@ -475,7 +475,8 @@ fn clients_do_not_move_to_a_copy_that_has_refused_commands() {
     assert!(output.contains("has refused 1 commands"), "{output}");
     assert_eq!(roles(&cluster, both), ["master", "slave"]);
     client.ok("CONFIG RESETSTAT");
-    refused(&cluster, both, &["--yes"]);
+    refused(&cluster, both, &["--yes", "--no-compare"]);
+    assert_eq!(roles(&cluster, both), ["master", "slave"]);
     client.ok("REPLICAOF NO-ONE FORCE");
     let output = migrated(&cluster, both, &["--replace", "--yes"]);
     assert!(output.contains("Equal: the number of keys"), "{output}");

@@ -1,6 +1,7 @@
 //! Tests for converting a cluster of plain primaries to durable shards, one at a time, while
 //! clients write.
 
+use crate::harness::client::Reply;
 use crate::harness::cluster::{TIME_LIMIT, server_program};
 use crate::harness::{Cluster, Load, NodeRef};
 use crate::tools;
@@ -121,6 +122,12 @@ fn a_valkey_cluster_moves_in_although_the_command_and_a_new_primary_are_killed()
 
 fn moves_in_and_back(program: PathBuf) {
     let (mut cluster, old, new) = old_and_new(program);
+    // Only Redis 8.8 has arrays.
+    if cluster.client(old[1]).run("ARSET a 0 x") == Reply::Int(1) {
+        check(&cluster, "--dry-run", 1, "key 'a' of database 0");
+        check(&cluster, "--yes", 1, "key 'a' of database 0");
+        cluster.client(old[1]).ask("DEL a");
+    }
     let load = start_load(&cluster, old);
     check(&cluster, "--yes", 0, "durable shards serve all slots");
     load.wait_for(50, TIME_LIMIT);

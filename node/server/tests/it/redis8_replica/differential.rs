@@ -94,6 +94,10 @@ fn run_seed(seed: u64) -> Option<()> {
     let plain = start_holdfast(&mut cluster, &logs);
     let durable = start_holdfast(&mut cluster, &["durability quorum", LIKE_REDIS]);
     let (mut writes, mut client) = (Writes::new(seed), cluster.client(primary));
+    if !limits.is_empty() {
+        // Redis can end this trim early at a node boundary, which Holdfast does not share.
+        writes.exclude("ACKED MAXLEN");
+    }
     let mut references = Vec::new();
     for round in 0..ROUNDS {
         let sent = write_round(&mut writes, &mut client, round);

@@ -125,13 +125,9 @@ impl Move {
         to: &Facts,
     ) -> Result<(), String> {
         self.demand_log(step, from, to)?;
-        // A durable server refuses the promotion even with `--no-compare`.
-        let is_copy = matches!(
-            step,
-            Step::Switch { .. } | Step::Join | Step::Wait(Wait::Link)
-        );
-        let copies_again = matches!(step, Step::Wait(_)) && !to.has_quorum;
-        if is_copy && !copies_again && (self.compares || to.has_quorum) {
+        // A plain replica that reconnects repairs itself with a full sync.
+        let resumes = *step == Step::Wait(Wait::Link) && to.has_quorum;
+        if resumes || matches!(step, Step::Switch { .. } | Step::Join) {
             to.check_complete()?;
         }
         match step {

@@ -5,7 +5,7 @@ use super::step::{self, Step};
 use super::{Move, TRIES, clients, way_back};
 use crate::common::facts::{Facts, Role};
 use crate::common::peer::{PeerError, TIME_LIMIT};
-use crate::common::screen::{bytes, counted};
+use crate::common::screen::bytes;
 use holdfast_raft_log::Clock;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -141,16 +141,7 @@ impl Move {
         })?;
         // Record the offset from which `to`'s own writes are counted.
         let position = self.to.position();
-        let promoted = match facts[1].progress.unapplied {
-            0 => self.to.lead(),
-            count => {
-                let lost = counted(count, "write");
-                self.screen
-                    .line(&format!("Warning: --no-compare switches without {lost}."));
-                self.to.abandon_copy()
-            }
-        };
-        match promoted {
+        match self.to.lead() {
             Ok(()) => {}
             Err(PeerError::Refused(reason)) => {
                 return Err(format!(
