@@ -14,13 +14,12 @@ use std::time::Duration;
 const ROUNDS: usize = 12;
 const WRITES_PER_ROUND: usize = 150;
 
-/// Makes small values use the large encodings, and streams have several nodes.
-const SMALL_LIMITS: [&str; 5] = [
+/// Makes small values use the large encodings.
+const SMALL_LIMITS: [&str; 4] = [
     "hash-max-listpack-entries 3",
     "set-max-listpack-entries 3",
     "zset-max-listpack-entries 3",
     "list-max-listpack-size 3",
-    "stream-node-max-entries 3",
 ];
 
 /// Asserts that each key of `node` is as in one of `references`.
@@ -81,7 +80,8 @@ fn write_round(writes: &mut Writes, client: &mut Client, round: usize) -> Vec<St
 }
 
 fn run_seed(seed: u64) -> Option<()> {
-    let mut cluster = Cluster::new();
+    // Trimming with `ACKED` depends on the node size, so all servers need the same.
+    let mut cluster = Cluster::new().common(&format!("stream-node-max-entries {}", 3 + seed % 5));
     let limits = if seed % 2 == 1 {
         &SMALL_LIMITS[..]
     } else {
@@ -94,10 +94,6 @@ fn run_seed(seed: u64) -> Option<()> {
     let plain = start_holdfast(&mut cluster, &logs);
     let durable = start_holdfast(&mut cluster, &["durability quorum", LIKE_REDIS]);
     let (mut writes, mut client) = (Writes::new(seed), cluster.client(primary));
-    if !limits.is_empty() {
-        // Redis can end this trim early at a node boundary, which Holdfast does not share.
-        writes.exclude("ACKED MAXLEN");
-    }
     let mut references = Vec::new();
     for round in 0..ROUNDS {
         let sent = write_round(&mut writes, &mut client, round);

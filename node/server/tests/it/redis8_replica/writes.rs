@@ -22,13 +22,6 @@ impl Writes {
         Writes { rules, state: seed }
     }
 
-    /// Removes the lines of the grammar that contain `text`.
-    pub fn exclude(&mut self, text: &str) {
-        for lines in self.rules.values_mut() {
-            lines.retain(|line| !line.contains(text));
-        }
-    }
-
     /// Returns one command, or those of one transaction.
     pub fn generate(&mut self) -> Vec<String> {
         self.expand("<start>")

@@ -23,6 +23,10 @@ const COMPARED_DIRECTIVES: &[&str] = &[
     "proto-max-bulk-len",
     "requirepass",
     "save",
+    "stream-idmp-duration",
+    "stream-idmp-maxsize",
+    "stream-node-max-bytes",
+    "stream-node-max-entries",
     "timeout",
     "tls-auth-clients",
 ];
