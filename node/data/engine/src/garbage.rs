@@ -24,6 +24,9 @@ pub(crate) struct Garbage {
     /// The field expiry indexes of flushed slots.
     pub fields: Vec<SlotFields>,
     pub values: Vec<Value>,
+    /// The remainder of a large evicted value. It never goes to the reaper, because eviction would
+    /// delete further keys until that thread has run.
+    pub evicted: Option<Value>,
     /// Whether garbage was added since the last call to `Engine::has_more_to_free`.
     pub has_more: bool,
 }

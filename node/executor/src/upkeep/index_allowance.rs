@@ -48,9 +48,12 @@ impl IndexAllowance {
 
     /// Recomputes the allowance, in time linear in the number of indexed fields.
     pub fn refresh(&mut self, engine: &Engine) {
-        self.bytes = match self.bytes_max > 0 && engine.derives() {
-            true => (engine.derived_reusable_bytes() as u64).min(self.bytes_max),
+        let reusable = match self.bytes_max > 0 && engine.derives() {
+            true => engine.derived_reusable_bytes() as u64,
             false => 0,
         };
+        // A dropped index occupies its memory until it has been freed in the background.
+        let is_freeing = reusable < self.bytes && engine.pending_free() > 0;
+        self.bytes = if is_freeing { self.bytes } else { reusable }.min(self.bytes_max);
     }
 }

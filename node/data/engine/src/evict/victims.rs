@@ -8,6 +8,9 @@ use crate::keyspace::entry::NEVER;
 use crate::keyspace::{Db, place};
 use crate::rng::Rng;
 
+/// Elements of a large victim that one call of [`Engine::evict_one`] frees.
+const FREE_PER_EVICTION: usize = 256;
+
 impl Engine {
     /// Sets a key's access data from `RESTORE` options or a file. If `note` does not match the
     /// current policy, the key is treated as new.
@@ -36,6 +39,8 @@ impl Engine {
     /// Evicts the best victim under the current policy and propagates the deletion. Returns the
     /// number of bytes freed, or `None` if no key is eligible.
     ///
+    /// A large victim is freed over several calls, which evict no other key.
+    ///
     /// `allocated` returns the process's current allocator usage. Memory used to record the
     /// eviction is not counted, since it is released soon afterwards.
     pub fn evict_one(
@@ -45,6 +50,12 @@ impl Engine {
         fx: &mut Effects,
         allocated: impl Fn() -> u64,
     ) -> Option<u64> {
+        let used = |engine: &Engine| allocated() + engine.entry_bytes() as u64;
+        if self.garbage.evicted.is_some() {
+            let before = used(self);
+            self.free_evicted(FREE_PER_EVICTION);
+            return Some(before.saturating_sub(used(self)));
+        }
         let how = self.config.eviction;
         let victim = match how.rank {
             None => None,
@@ -54,9 +65,12 @@ impl Engine {
         let Candidate { db, slot, key, .. } = victim?;
         let place = place(self.hasher, self.config.cluster, Some(slot), &key);
         fx.begin_unit();
-        let used = |engine: &Engine| allocated() + engine.entry_bytes() as u64;
-        let before = used(self);
+        let (before, queued) = (used(self), self.garbage.values.len());
         self.remove(db, place, &key);
+        if self.garbage.values.len() > queued {
+            self.garbage.evicted = self.garbage.values.pop();
+            self.free_evicted(FREE_PER_EVICTION);
+        }
         let freed = before.saturating_sub(used(self));
         self.stats.evicted_keys += 1;
         fx.touch(db, &key);
@@ -65,6 +79,15 @@ impl Engine {
         fx.propagate_deletion(db, &[verb, &key]);
         fx.end_unit();
         Some(freed)
+    }
+
+    /// Frees about `elements` elements of the last large victim. Returns whether more remain.
+    pub(crate) fn free_evicted(&mut self, elements: usize) -> bool {
+        let evicted = &mut self.garbage.evicted;
+        if evicted.take_if(|it| !it.discard(elements)).is_some() {
+            self.stats.lazy_freed += 1;
+        }
+        evicted.is_some()
     }
 
     fn is_evictable(&self, how: &Eviction, candidate: &Candidate) -> bool {

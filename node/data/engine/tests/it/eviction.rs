@@ -38,6 +38,30 @@ fn eviction_reports_freed_memory() {
     }
 }
 
+#[test]
+fn a_large_victim_is_freed_before_another_key_is_evicted() {
+    let mut node = node("allkeys-lru");
+    let long = "x".repeat(2000);
+    for n in 0..2 {
+        node.run(&format!("SETRANGE k{n} 100000 x"));
+    }
+    evict(&mut node, 2);
+    assert_eq!(node.engine.pending_free(), 0);
+
+    for n in 0..400 {
+        node.run(&format!("RPUSH k{} {long}", n % 2));
+    }
+    evict(&mut node, 1);
+    assert_eq!(node.engine.pending_free(), 1);
+    while node.engine.pending_free() > 0 {
+        evict(&mut node, 1);
+        assert_eq!(left(&mut node).len(), 1);
+    }
+    evict(&mut node, 1);
+    while node.engine.free_step(64) {}
+    assert_eq!((left(&mut node).len(), node.engine.pending_free()), (0, 0));
+}
+
 /// Returns the numbers of the remaining `k…` keys, without counting as an access.
 fn left(node: &mut Node) -> BTreeSet<usize> {
     let keys = node.run("KEYS k*");
