@@ -297,9 +297,11 @@ fn propagate_set(
     }
     if options.expiry == Expiry::Keep && !expired.is_empty() {
         // A replica does not treat these fields as expired, so `KEEPTTL` would keep their old
-        // expiry. Clear it with `HPERSIST` rather than `HDEL`, which could delete the key and lose
-        // the key's own expiry.
-        propagate_fields(call, &[b"HPERSIST", call.arg(1)], expired);
+        // expiry. Clear it by overwriting them. Redis ignores `HPERSIST` for an expired field, and
+        // `HDEL` could delete the key and lose the key's own expiry.
+        let mut clear: Vec<&[u8]> = vec![b"HSET", call.arg(1)];
+        clear.extend(expired.iter().flat_map(|field| [*field, &[]]));
+        call.rewrite(&clear);
     }
     let text = at.map(|at| format_i64(at as i64));
     let mut argv: Vec<&[u8]> = vec![b"HSETEX", call.arg(1)];
