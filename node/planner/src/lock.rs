@@ -45,6 +45,9 @@ pub struct Drain {
     /// The serial number of the operation that drained it.
     pub serial: u64,
     pub shards: Vec<ShardShape>,
+    /// The addresses that only the previous file lists.
+    #[serde(default)]
+    pub omitted: Vec<String>,
 }
 
 impl Operation {

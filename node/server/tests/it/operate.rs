@@ -312,6 +312,20 @@ fn applying_the_file_of_a_drain_keeps_older_watchers_paused() {
 }
 
 #[test]
+fn a_drain_refuses_the_file_of_another_cluster() {
+    let cluster = one_shard_and_spares();
+    let dir = cluster.dir();
+    fs::rename(dir.join("cluster.toml"), dir.join("old.toml")).unwrap();
+    declare(
+        &cluster,
+        "[[shard]]\nnodes = ['#3', '#4']\nwitnesses = ['#5']",
+    );
+    check(&cluster, "apply cluster.toml --yes", 0, "16384 slots");
+    let drain = "apply cluster.toml --drain-from old.toml";
+    check(&cluster, drain, 1, "describe different clusters");
+}
+
+#[test]
 fn a_durable_server_is_restarted_and_gets_a_new_node() {
     let (mut cluster, nodes) = Cluster::durable_server();
     let load = load(&cluster);

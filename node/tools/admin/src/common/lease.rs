@@ -162,12 +162,14 @@ impl Lease {
         (operation.is_finished, operation.goal, operation.nodes) = (true, None, Vec::new());
     }
 
-    /// Records the shape for which the cluster has been drained, or that there is none.
-    pub fn set_drain(&self, shape: Option<&Shape>) {
+    /// Records the shape for which the cluster has been drained and the addresses that it omits, or
+    /// that there is none.
+    pub fn set_drain(&self, drain: Option<(&Shape, Vec<String>)>) {
         let operation = &mut lock(&self.state).operation;
-        operation.drain = shape.map(|shape| Drain {
+        operation.drain = drain.map(|(shape, omitted)| Drain {
             serial: operation.serial,
             shards: shape.shards.clone(),
+            omitted,
         });
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A deployment tool runs this before it replaces the file and deletes nodes. A watcher that still
 //! follows the old file would move the slots back in between. The finished operation therefore keeps
-//! its goal in the lock record, and watchers with other shards pause while it is there.
+//! its goal in the lock record, and watchers that list an omitted node pause while it is there.
 
 use super::options::Options;
 use super::proposal;
@@ -35,7 +35,9 @@ pub fn run(new: &Path, old: &Path, mut options: Options) -> Result<(), String> {
         return Ok(());
     }
     let (mut seeds, listed) = (shape_file::read(old)?.addresses(), shape.addresses());
-    if seeds.iter().all(|it| listed.contains(it)) {
+    let mut omitted = seeds.clone();
+    omitted.retain(|it| !listed.contains(it));
+    if omitted.is_empty() {
         // This case must succeed while the cluster is down, because the deployment may be its
         // repair. It also cancels an earlier drain.
         let cluster = options.observer.observe(&seeds);
@@ -52,7 +54,16 @@ pub fn run(new: &Path, old: &Path, mut options: Options) -> Result<(), String> {
     seeds.extend(options.seed.clone());
 
     let lease = lock(&seeds, &mut options, &mut screen)?;
+    let previous = options.observer.observe(&omitted);
     let mut cluster = options.observer.observe(&seeds);
+    let is_known = |id: &String| cluster.nodes.contains_key(id);
+    if previous.shards.iter().any(|it| previous.has_data(it))
+        && !previous.nodes.keys().any(is_known)
+    {
+        lease.finish();
+        let (new, old) = (new.display(), old.display());
+        return Err(format!("{new} and {old} describe different clusters"));
+    }
     if !is_drained(&shape, &cluster) {
         let login = options.observer.login();
         let plan = proposal::propose(login, &shape, &mut cluster, &[])?;
@@ -69,7 +80,7 @@ pub fn run(new: &Path, old: &Path, mut options: Options) -> Result<(), String> {
         }
     }
     lease.confirm(&cluster)?;
-    lease.set_drain(Some(&shape));
+    lease.set_drain(Some((&shape, omitted)));
     lease.finish();
     screen.line("The omitted shards have no slots or keys, and can be stopped.");
     Ok(())

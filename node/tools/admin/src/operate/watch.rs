@@ -137,7 +137,9 @@ impl Watcher<'_> {
 
     /// Returns whether the file is about to be replaced. See [`drain`].
     fn is_paused(&mut self, shape: &Shape, cluster: &Cluster) -> bool {
-        let other = drain::prepared(cluster).filter(|it| it.shards != shape.shards);
+        let listed = shape.addresses();
+        let other = drain::prepared(cluster)
+            .filter(|it| it.omitted.iter().any(|node| listed.contains(node)));
         let Some(serial) = other.map(|it| it.serial) else {
             return false;
         };
