@@ -70,6 +70,9 @@ tls:
   existingSecret: ""
   # Whether clients need a certificate.
   authClients: false
+  # How long DNS can return a pod's old address. In cluster mode and with the Sentinel port, a new
+  # pod is not ready before then.
+  dnsCacheSeconds: 35
   # Seconds between checks for a renewed certificate.
   reloadInterval: 60
 

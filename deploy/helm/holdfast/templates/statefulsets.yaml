@@ -76,7 +76,12 @@ spec:
           {{- end }}
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
-            {{- with .readinessProbe }}{{ toYaml . | nindent 12 }}{{ end }}
+            {{- $probe := deepCopy (.readinessProbe | default dict) }}
+            {{- if and .tls.enabled (or .sentinel.enabled (eq .mode "cluster")) }}
+            {{- /* Clients are given host names, and reach a new pod only when its old record expires. */}}
+            {{- $_ := set $probe "initialDelaySeconds" (max .tls.dnsCacheSeconds $probe.initialDelaySeconds) }}
+            {{- end }}
+            {{- with $probe }}{{ toYaml . | nindent 12 }}{{ end }}
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
