@@ -124,6 +124,9 @@ pub struct Routing {
     /// Whether other nodes have had time since startup to announce which slots they own. No clients
     /// are served before that, because this shard may have lost slots while the node was down.
     pub introduced: bool,
+    /// The last table of the cluster that this durable node has left, while it has no slots and knows
+    /// no other node. Some clients reload their slot map only after a redirection.
+    pub former: Option<Arc<Routing>>,
     /// Every node that may be named in a redirection.
     endpoints: Vec<Endpoint>,
     /// For every slot, an index into `endpoints`, or `NO_OWNER`.
@@ -302,6 +305,7 @@ impl Routing {
             importing: BTreeMap::new(),
             claims: SlotClaims::default(),
             introduced: true,
+            former: None,
             endpoints,
             owners,
         }
@@ -373,6 +377,15 @@ impl Routing {
             let owner = self.owner(slot).filter(|owner| !owner.is_nowhere())?;
             Some(Route::Moved(slot, owner))
         })
+    }
+
+    /// Returns the redirection to a slot's owner in the cluster that this node has left.
+    pub(crate) fn former_route(&self, slot: u16) -> Option<Route<'_>> {
+        let former = self.former.as_deref()?;
+        let owner = former.owner(slot).filter(|owner| !owner.is_nowhere())?;
+        former
+            .is_elsewhere(slot)
+            .then_some(Route::Moved(slot, owner))
     }
 
     /// Returns the number of slots that have an owner.

@@ -28,7 +28,7 @@ impl Executor {
             && self.needs_others(id, entry, may_wait)
     }
 
-    fn concerns_all(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+    pub(super) fn concerns_all(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let is_client = self.core.conns.get(id).is_some_and(|c| c.part().is_none());
         is_client && (SPREAD.first()).is_some_and(|it| (it.concerns_all)(entry.spec, argv))
     }
@@ -37,6 +37,9 @@ impl Executor {
         let Some(routing) = &self.core.shard.routing else {
             return false;
         };
+        if routing.former_route(0).is_some() {
+            return false;
+        }
         // A witness has no data, so it normally redirects the client to a shard with slots. If
         // there is no such shard, it must ask the other nodes, since it has no search index
         // definitions of its own.

@@ -142,6 +142,7 @@ impl Executor {
         // Decide whether to forward the command within a cluster. A durable server skips this,
         // because it has made that decision earlier.
         if !self.core.settings.mode.is_durable_server()
+            && routing.as_ref().is_none_or(|it| it.former.is_none())
             && (self.core.settings.forwards_commands || self.forwarding.is_active())
         {
             let place = placed
@@ -250,6 +251,14 @@ impl Executor {
             if let Some(text) = self.refuses_ping(is_health_check) {
                 return Err(Elsewhere::Refused(text));
             }
+        }
+        if let Some(routing) = routing.filter(|it| it.former.is_some())
+            && (wanted.keys.slot.is_some()
+                || entry.spec.group == holdfast_engine::Group::Module
+                    && self.concerns_all(id, entry, argv))
+            && let Some(route) = routing.former_route(wanted.keys.slot.unwrap_or(0))
+        {
+            return Err(Elsewhere::Route(route));
         }
         if wanted.kept
             && wanted.keys.slot.is_none()

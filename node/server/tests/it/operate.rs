@@ -190,6 +190,10 @@ fn a_shard_is_added_and_another_removed_although_the_command_is_killed() {
     check(&cluster, remove, 0, "Resuming");
     check(&cluster, "shard remove #2 --yes", 1, "is not in a cluster");
     assert_eq!((known_nodes(&cluster, 1), known_nodes(&cluster, 3)), (1, 3));
+    for command in ["GET a", "FT.SEARCH index *"] {
+        let reply = cluster.client(NodeRef(1)).ask(command);
+        assert!(reply.contains("MOVED"), "{command}: {reply}");
+    }
     assert_eq!(field(&cluster, 0, "durability_witness_shards"), "1");
     let report = load.finish();
     cluster.kill(NodeRef(1));
