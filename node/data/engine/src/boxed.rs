@@ -59,6 +59,12 @@ pub trait BoxedType: Content + Clone + Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the value holds state that Redis 8 introduced, which older members of a
+    /// shard do not support. It may scan the whole value.
+    fn has_redis8_state(&self) -> bool {
+        false
+    }
+
     /// Called after a value of this type is stored at a key by `RENAME`, `MOVE`, `COPY` or
     /// `RESTORE`.
     fn placed(_engine: &mut Engine, _call: &mut Call<'_>, _key: &[u8]) {}
@@ -152,6 +158,10 @@ impl<T: BoxedType> BoxedValue for T {
 
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         self.save(from, out)
+    }
+
+    fn needs_redis8(&self) -> bool {
+        self.has_redis8_state()
     }
 
     fn links_keys(&self) -> bool {

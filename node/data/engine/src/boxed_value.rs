@@ -24,6 +24,11 @@ pub trait BoxedValue: Content + Any + Debug + Send + Sync {
         false
     }
 
+    /// See [`BoxedType::has_redis8_state`](crate::boxed::BoxedType::has_redis8_state).
+    fn needs_redis8(&self) -> bool {
+        false
+    }
+
     /// See [`BoxedType::terms`](crate::boxed::BoxedType::terms).
     fn each_term(&self, _: &mut dyn FnMut(&[u8])) {}
 

@@ -37,6 +37,7 @@ use holdfast_ids::SlotSet;
 use holdfast_rdb::{DumpCodec, KeyChunk};
 use holdfast_resp::{Limits, Parse, Proto, RequestParser, format_i64, write};
 use std::any::Any;
+use std::cell::LazyCell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -394,11 +395,13 @@ impl Target<'_> {
         };
         let takes_modules = self.takes_modules;
         let refuses_streams = !self.takes_redis8 && DumpCodec::may_have_stream_state(chunk);
+        let refuses_boxed = LazyCell::new(|| !self.takes_redis8 && redis8::is_in_chunk(chunk));
         let judge = |slot: u16, ty: Type| match ty {
             _ if !slots.contains(slot) => {
                 Err(format!("a key of slot {slot}, which is not being imported"))
             }
             Type::Boxed(_) if !takes_modules => Err(modules::NOT_YET.into()),
+            Type::Boxed(_) if *refuses_boxed => Err(redis8::NOT_YET.into()),
             Type::Stream if refuses_streams => Err(redis8::NOT_YET.into()),
             _ => Ok(()),
         };
@@ -424,7 +427,7 @@ impl Target<'_> {
         if !self.takes_modules && modules::brings_any(spec, argv) {
             return Err(modules::NOT_YET.into());
         }
-        if !self.takes_redis8 && redis8::brings_any(spec, argv) {
+        if !self.takes_redis8 && redis8::brings_any(spec, argv, self.engine.config()) {
             return Err(redis8::NOT_YET.into());
         }
         // Refuse a database beyond `databases`. The engine would create it, but no client could
@@ -820,6 +823,70 @@ mod tests {
         let chunks = commands.iter().filter(|argv| argv[0] == KEYS_EFFECT);
         let about = chunks.map(|argv| (argv[1].len() * 2 + 1) / CHUNK_BYTES);
         assert_eq!(about.collect::<Vec<_>>(), [2, 0, 6, 0]);
+    }
+
+    fn target_of(it: &mut Node, takes_redis8: bool) -> Target<'_> {
+        Target {
+            engine: &mut it.engine,
+            rng: &mut it.rng,
+            fx: &mut it.fx,
+            now_ms: 1,
+            takes_modules: true,
+            takes_redis8,
+        }
+    }
+
+    /// Returns a node that has executed commands, separated by commas, on the slot of `t`.
+    fn node_after(lines: &str) -> Node {
+        let (mut it, slots) = (node(1), SlotSet::from_iter([key_slot(b"t")]));
+        for line in lines.split(',') {
+            let argv: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+            target_of(&mut it, true).execute(0, &slots, &argv).unwrap();
+        }
+        it
+    }
+
+    #[test]
+    fn series_with_redis8_state_are_gated() {
+        let slots = SlotSet::from_iter([key_slot(b"t")]);
+        let rule = "TS.CREATE t,TS.CREATE {t}b,TS.CREATERULE t {t}b AGGREGATION countall 10";
+        for (lines, form, is_gated) in [
+            ("TS.ADD t 1 1", KeyForm::Chunks, false),
+            ("TS.ADD t 1 1", KeyForm::Single, false),
+            ("TS.ADD t 1 nan", KeyForm::Chunks, true),
+            ("TS.ADD t 1 nan", KeyForm::Single, true),
+            (rule, KeyForm::Chunks, true),
+        ] {
+            let (mut source, stream) = (node_after(lines).engine, Stream::default());
+            let sink = Box::new(KeySink::new(stream.clone(), form, Arc::default()));
+            let id = source.snapshot_begin(SlotFilter::All, sink);
+            while source.snapshot_step(id, 1000) != SnapshotProgress::Done {}
+            source.snapshot_finish(id);
+            let mut it = node(2);
+            let mut target = target_of(&mut it, false);
+            let refusal = words(&stream.take()).iter().find_map(|command| {
+                let argv: Vec<&[u8]> = command.iter().map(|w| &w[..]).collect();
+                match argv[0] {
+                    b"SELECT" => None,
+                    b"RESTORE" => target.execute(0, &slots, &argv).err(),
+                    _ => target.load(0, &slots, argv[1], None).err(),
+                }
+            });
+            assert_eq!(
+                refusal.as_deref(),
+                is_gated.then_some(redis8::NOT_YET),
+                "{lines}"
+            );
+        }
+    }
+
+    #[test]
+    fn foreign_xsetid_lowers_the_greatest_deleted_id_first() {
+        let mut it = node_after("XADD t 1 a b,XADD t 2 a b,XDEL t 2,XSETID t 1");
+        let effects = words(&it.fx.take_bytes());
+        let sets = effects.iter().filter(|argv| argv[0] == b"XSETID");
+        let sets: Vec<_> = sets.map(|argv| argv.join(&b' ')).collect();
+        assert_eq!(sets, [&b"XSETID t 2-0 MAXDELETEDID 1-0"[..], b"XSETID t 1"]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::journal::JournalPos;
 use crate::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::table::{Entry, Run, Special};
 use crate::texts::{LOADING, MASTER_DOWN, READ_ONLY, TOO_LARGE, TOO_LARGE_YET};
-use holdfast_engine::{Flags, Group, Key, Mode, key_slot};
+use holdfast_engine::{EngineConfig, Flags, Group, Key, Mode, key_slot};
 use holdfast_ids::ShardRole;
 use smallvec::SmallVec;
 
@@ -253,12 +253,9 @@ impl Executor {
             }
         }
         if let Some(routing) = routing.filter(|it| it.former.is_some())
-            && (wanted.keys.slot.is_some()
-                || entry.spec.group == holdfast_engine::Group::Module
-                    && self.concerns_all(id, entry, argv))
-            && let Some(route) = routing.former_route(wanted.keys.slot.unwrap_or(0))
+            && let Some(reply) = self.after_departure(routing, wanted.keys.slot, id, entry, argv)
         {
-            return Err(Elsewhere::Route(route));
+            return Err(reply);
         }
         if wanted.kept
             && wanted.keys.slot.is_none()
@@ -311,7 +308,7 @@ impl Executor {
             if wanted.modules && !self.core.shard.journal.logs_modules() {
                 return Err(Elsewhere::Refused(modules::NOT_YET));
             }
-            if wanted.redis8 && !self.core.shard.journal.logs_redis8() {
+            if wanted.redis8 {
                 return Err(Elsewhere::Refused(redis8::NOT_YET));
             }
         }
@@ -537,8 +534,15 @@ impl Executor {
     /// Collects the requirements of a command, or of the transaction that it ends.
     fn wants(&self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Wanted {
         let mut wanted = Wanted::default();
+        let is_mixed = self.core.shard.gated && !self.core.shard.journal.logs_redis8();
+        let mixed = is_mixed.then(|| self.core.engine.config());
         if entry.special != Special::Exec {
-            wanted.add(entry, self.scripts.flags_of(&self.core, entry, argv), argv);
+            wanted.add(
+                mixed,
+                entry,
+                self.scripts.flags_of(&self.core, entry, argv),
+                argv,
+            );
         } else if let Some(c) = self.core.conns.get(id) {
             let queue = c.transaction.multi();
             if argv.len() > 1 && queue.is_some() && !c.transaction.is_doomed() {
@@ -550,6 +554,7 @@ impl Executor {
                 let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
                 if let Some(entry) = self.core.table.find(&queued) {
                     wanted.add(
+                        mixed,
                         entry,
                         self.scripts.flags_of(&self.core, entry, &queued),
                         &queued,
@@ -706,7 +711,8 @@ struct Wanted {
 }
 
 impl Wanted {
-    fn add(&mut self, entry: &Entry, flags: Flags, argv: &[&[u8]]) {
+    /// `mixed` is the engine's configuration if a member does not support Redis 8's state.
+    fn add(&mut self, mixed: Option<&EngineConfig>, entry: &Entry, flags: Flags, argv: &[&[u8]]) {
         let write = flags.has(Flags::WRITE);
         self.write |= write;
         self.may_write |= write || entry.runs_scripts && flags.has(Flags::MAY_REPLICATE);
@@ -723,7 +729,7 @@ impl Wanted {
         self.kept |= write || entry.runs_scripts || of_data && !of_node;
         self.flushes |= matches!(entry.spec.name, "flushall" | "flushdb");
         if write {
-            self.redis8 |= redis8::brings_any(entry.spec, argv);
+            self.redis8 |= mixed.is_some_and(|it| redis8::brings_any(entry.spec, argv, it));
             self.modules |= modules::brings_any(entry.spec, argv);
             self.bytes += bytes_of(argv.iter().copied());
         }

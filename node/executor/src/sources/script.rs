@@ -290,7 +290,9 @@ impl Server for Replay<'_> {
             refused.get_or_insert_with(|| modules::NOT_YET.into());
             return Err(modules::NOT_YET.into());
         }
-        if !ex.core.shard.journal.logs_redis8() && redis8::brings_any(entry.spec, argv) {
+        if !ex.core.shard.journal.logs_redis8()
+            && redis8::brings_any(entry.spec, argv, ex.core.engine.config())
+        {
             let refused = &mut self.state.refused;
             refused.get_or_insert_with(|| redis8::NOT_YET.into());
             return Err(redis8::NOT_YET.into());

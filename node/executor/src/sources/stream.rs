@@ -365,7 +365,9 @@ impl Executor {
         if modules::brings_any(entry.spec, argv) && !self.core.shard.journal.logs_modules() {
             return Some(modules::NOT_YET.into());
         }
-        if !self.core.shard.journal.logs_redis8() && redis8::brings_any(entry.spec, argv) {
+        if !self.core.shard.journal.logs_redis8()
+            && redis8::brings_any(entry.spec, argv, self.core.engine.config())
+        {
             return Some(redis8::NOT_YET.into());
         }
         // Inside a transaction, ignore the stream's current database, because the transaction may

@@ -52,6 +52,13 @@ impl BoxedType for Series {
         Some(own)
     }
 
+    fn has_redis8_state(&self) -> bool {
+        let mut kinds = self.rules.iter().map(|rule| rule.fold.kind());
+        let mut samples = self.chunks().iter().flat_map(|chunk| chunk.iter());
+        kinds.any(|kind| matches!(kind, Kind::CountNan | Kind::CountAll))
+            || samples.any(|sample| sample.value.is_nan())
+    }
+
     fn placed(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
         rules::renamed(engine, call, key);
     }

@@ -608,7 +608,9 @@ fn xsetid(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let stream = engine.write::<StreamValue>(call, key)?;
     let entries = &mut stream.ok_or(CmdError::NO_SUCH_KEY)?.entries;
-    if id < entries.max_deleted_id {
+    // An `ACKED` trim can raise the greatest deleted ID here without raising it on a Redis primary.
+    let deleted = entries.max_deleted_id;
+    if id < deleted && (call.mode != crate::Mode::Apply || id.is_zero()) {
         return Err(CmdError::Static(
             "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
         ));
@@ -627,6 +629,13 @@ fn xsetid(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     entries.set_last_id(id);
     entries.entries_added = added.unwrap_or(entries.entries_added);
+    if id < deleted {
+        entries.max_deleted_id = id;
+        // Older versions accept the command only after the greatest deleted ID has been lowered.
+        let [old, new] = [deleted, id].map(|it| format!("{}-{}", it.ms, it.seq).into_bytes());
+        call.rewrite(&[b"XSETID", key, &old, b"MAXDELETEDID", &new]);
+        call.rewrite(call.argv);
+    }
     if !max_deleted.is_zero() {
         entries.max_deleted_id = max_deleted;
     }
