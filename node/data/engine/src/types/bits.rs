@@ -209,28 +209,17 @@ fn select_stripes(selection: Selection, sources: &[&[u8]]) -> Vec<u8> {
     let [first, second, others @ ..] = sources else {
         return sources.concat();
     };
+    if selection == Selection::One && !others.is_empty() {
+        return exactly_one(sources, len);
+    }
     let mut result = Vec::with_capacity(len);
-    // The bits of the current stripe that are set in several sources after the first.
-    let mut repeated = Vec::new();
     for i in 0..len.div_ceil(STRIPE) {
         result.extend_from_slice(stripe(second, i));
         result.resize(len.min((i + 1) * STRIPE), 0);
         let any = &mut result[i * STRIPE..];
-        if selection == Selection::One {
-            repeated.clear();
-            repeated.resize(any.len(), 0);
-        }
         for source in others {
             let each = any.iter_mut().zip(stripe(source, i));
-            match selection {
-                Selection::One => {
-                    for ((any, bits), repeated) in each.zip(&mut repeated) {
-                        *repeated |= *any & bits;
-                        *any |= bits;
-                    }
-                }
-                _ => each.for_each(|(any, bits)| *any |= bits),
-            }
+            each.for_each(|(any, bits)| *any |= bits);
         }
         let first = stripe(first, i);
         if matches!(selection, Selection::Diff | Selection::AndOr) {
@@ -241,9 +230,39 @@ fn select_stripes(selection: Selection, sources: &[&[u8]]) -> Vec<u8> {
             Selection::Diff => each.for_each(|(any, first)| *any = first & !*any),
             Selection::Diff1 => each.for_each(|(any, first)| *any &= !first),
             Selection::AndOr => each.for_each(|(any, first)| *any &= first),
-            Selection::One => {
-                each.for_each(|(any, first)| *any ^= first);
-                any.iter_mut().zip(&repeated).for_each(|(a, b)| *a &= !b);
+            Selection::One => each.for_each(|(any, first)| *any ^= first),
+        }
+    }
+    result
+}
+
+/// Computes [`Selection::One`] of at least three sources.
+#[inline(always)]
+fn exactly_one(sources: &[&[u8]], len: usize) -> Vec<u8> {
+    let mut result = Vec::with_capacity(len);
+    // The bits of the current stripe that are set in several sources.
+    let mut repeated = Vec::new();
+    for i in 0..len.div_ceil(STRIPE) {
+        let size = STRIPE.min(len - i * STRIPE);
+        // The first three sources take a single pass.
+        let [a, b, c] = [0, 1, 2].map(|n| {
+            let mut bytes = std::borrow::Cow::from(stripe(sources[n], i));
+            if bytes.len() < size {
+                bytes.to_mut().resize(size, 0);
+            }
+            bytes
+        });
+        let triples = || a.iter().zip(&*b).zip(&*c);
+        result.extend(triples().map(|((a, b), c)| (a ^ b ^ c) & !(a & b)));
+        repeated.clear();
+        for source in &sources[3..] {
+            if repeated.is_empty() {
+                repeated.extend(triples().map(|((a, b), c)| (a & b) | ((a | b) & c)));
+            }
+            let each = result[i * STRIPE..].iter_mut().zip(&mut repeated);
+            for ((once, repeated), bits) in each.zip(stripe(source, i)) {
+                *repeated |= *once & bits;
+                *once = (*once ^ bits) & !*repeated;
             }
         }
     }
@@ -406,6 +425,21 @@ mod tests {
             set(&mut bytes, bit, on);
             expect[bit as usize] = on;
             assert_eq!(model(&bytes), expect);
+        }
+    }
+
+    #[test]
+    fn one_selects_the_bits_of_a_single_source() {
+        let mut rng = crate::rng::Rng::new(1);
+        let sources = [STRIPE + 5, 3, 2 * STRIPE, 2 * STRIPE + 9, STRIPE]
+            .map(|len| Vec::from_iter((0..len).map(|_| (rng.unit() * 256.0) as u8)));
+        let sources = sources.each_ref().map(Vec::as_slice);
+        for count in 1..=sources.len() {
+            let result = select(Selection::One, &sources[..count]);
+            for bit in 0..3 * 8 * STRIPE as u64 {
+                let set = sources[..count].iter().filter(|it| get(it, bit)).count();
+                assert_eq!(get(&result, bit), set == 1, "{count} sources, bit {bit}");
+            }
         }
     }
 }
