@@ -96,6 +96,9 @@ pub trait Derived: Any + Send {
     /// Estimates the memory that this state holds for deleted keys.
     fn reusable_bytes(&self) -> usize;
 
+    /// Estimates the memory that this state holds for an existing key.
+    fn key_bytes(&self, db: u16, key: &[u8]) -> usize;
+
     /// Returns the initial state for the engine that replaces the current one.
     fn successor(&self) -> Box<dyn Derived>;
 }
@@ -299,6 +302,12 @@ impl Engine {
     pub fn derived_reusable_bytes(&self) -> usize {
         let all = self.feed.derived.all.iter();
         all.map(|it| it.reusable_bytes()).sum()
+    }
+
+    /// Returns the sum of [`Derived::key_bytes`] over all states.
+    pub fn derived_key_bytes(&self, db: u16, key: &[u8]) -> usize {
+        let all = self.feed.derived.all.iter();
+        all.map(|it| it.key_bytes(db, key)).sum()
     }
 
     /// Returns whether [`Derived::is_building`] is true for any state.

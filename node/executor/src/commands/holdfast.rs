@@ -81,14 +81,17 @@ fn slot_sizes(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// Estimates the memory of a slot's visible keys in one database.
+/// Estimates the memory of a slot's visible keys in one database, including their share of indexes.
 fn estimate(core: &mut Core, db: u16, slot: u16, samples: usize) -> usize {
     let keys = core.engine.slot_keys(db, slot, samples);
     let infos = keys
         .iter()
         .filter_map(|key| core.key_info(db, key, Mode::Replica));
     let bytes: usize = infos.map(|it| it.entry_bytes + it.value_bytes).sum();
-    bytes * core.engine.slot_count_in(db, slot) / keys.len().max(1)
+    let indexed = keys
+        .iter()
+        .map(|key| core.engine.derived_key_bytes(db, key));
+    (bytes + indexed.sum::<usize>()) * core.engine.slot_count_in(db, slot) / keys.len().max(1)
 }
 
 const SUBCOMMAND: CommandSpec = CommandSpec {

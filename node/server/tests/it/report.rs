@@ -137,6 +137,19 @@ fn a_migration_is_listed_until_it_ends_and_a_witness_leaves_single_shards() {
     let size: u64 = client.ask("MEMORY USAGE {b}00").parse().expect("a size");
     let sizes = crate::harness::client::words(&client.run("HOLDFAST SLOTSIZES 3299 3300"));
     assert_eq!(sizes, format!("0 {}", size * 40));
+    client.run("HSET {user1000}doc text words");
+    let measure = |client: &mut Client| -> u64 {
+        let reply = client.run("HOLDFAST SLOTSIZES 3443 3443");
+        crate::harness::client::words(&reply)
+            .parse()
+            .expect("a size")
+    };
+    let unindexed = measure(&mut client);
+    client.ok("FT.CREATE index SCHEMA text TEXT");
+    client.run("FT.SEARCH index words");
+    assert!(measure(&mut client) > unindexed);
+    client.ok("FT.DROPINDEX index");
+    client.run("DEL {user1000}doc");
     for range in ["0 256", "5 4", "16383 16384", "a b"] {
         assert!(
             client

@@ -257,6 +257,16 @@ impl Live {
         vacant + per_doc * self.pending.len().min(docs)
     }
 
+    /// Returns the mean memory per document if `key` is indexed, and 0 otherwise.
+    pub fn memory_of(&self, key: &[u8]) -> usize {
+        let index = &self.index;
+        if index.find(key).is_none() {
+            return 0;
+        }
+        let vacant = index.stats().vacant_size + index.reusable_memory();
+        index.memory().saturating_sub(vacant) / index.len()
+    }
+
     fn exceeds_limit(&self) -> bool {
         let limit = self.index.schema().max_memory;
         limit.is_some_and(|bytes| {

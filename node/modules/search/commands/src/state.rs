@@ -345,6 +345,16 @@ impl Derived for State {
         all.map(|it| it.live.reusable_memory()).sum()
     }
 
+    fn key_bytes(&self, db: u16, key: &[u8]) -> usize {
+        let all = self
+            .indexes
+            .0
+            .get(&db)
+            .into_iter()
+            .flat_map(BTreeMap::values);
+        all.map(|it| it.live.memory_of(key)).sum()
+    }
+
     fn successor(&self) -> Box<dyn Derived> {
         Box::new(State {
             saving: self.saving.successor(),
