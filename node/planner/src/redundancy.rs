@@ -35,15 +35,28 @@ impl Domain {
 pub struct Voters<'a> {
     total: usize,
     available: Vec<&'a Peer>,
+    /// The effective `min-replicas-to-write`.
+    replicas_min: usize,
+}
+
+fn replicas_min(node: &Node) -> Option<usize> {
+    let settings = &node.report.as_ref()?.settings;
+    let number = |name| settings.get(name)?.parse().ok();
+    number("min-replicas-to-write").filter(|_| number("min-replicas-max-lag") != Some(0))
 }
 
 impl<'a> Voters<'a> {
     /// Treats all `nodes` as healthy voters.
     pub fn of(nodes: impl IntoIterator<Item = &'a Node>) -> Voters<'a> {
-        let available: Vec<_> = nodes.into_iter().map(|node| &node.peer).collect();
+        let nodes: Vec<_> = nodes.into_iter().collect();
         Voters {
-            total: available.len(),
-            available,
+            total: nodes.len(),
+            available: nodes.iter().map(|node| &node.peer).collect(),
+            replicas_min: nodes
+                .into_iter()
+                .filter_map(replicas_min)
+                .max()
+                .unwrap_or(0),
         }
     }
 
@@ -72,6 +85,12 @@ impl<'a> Voters<'a> {
     pub fn can_lose(&self) -> Option<usize> {
         let spare = self.available.len().checked_sub(self.total / 2 + 1)?;
         Some(spare.min(self.data_nodes().checked_sub(1)?))
+    }
+
+    /// Like [`can_lose`](Self::can_lose), but `min-replicas-to-write` must remain satisfied too.
+    pub fn can_lose_and_write(&self) -> Option<usize> {
+        let spare = self.data_nodes().checked_sub(1 + self.replicas_min)?;
+        Some(spare.min(self.can_lose()?))
     }
 
     /// Returns a zone or host whose loss would stop the shard. Nodes without one count as being in
@@ -104,6 +123,9 @@ impl<'a> Voters<'a> {
         }
         if self.data_nodes() < before.data_nodes().min(2) {
             return Some("have only one data node".into());
+        }
+        if self.data_nodes() < before.data_nodes().min(1 + before.replicas_min) {
+            return Some("have too few data nodes for 'min-replicas-to-write'".into());
         }
         Domain::ALL.into_iter().find_map(|domain| {
             // A lost node's host may be unknown, and must not count as a host of its own.
@@ -148,12 +170,15 @@ pub fn ok_to_stop(cluster: &Cluster, nodes: &[&Node]) -> Result<(), String> {
                 "shard {name} is not durable, and can lose writes if a node stops"
             ));
         }
-        if Voters::current(cluster, shard)
-            .without(|it| stops(&it.id))
-            .can_lose()
-            .is_some()
-        {
+        let left = Voters::current(cluster, shard).without(|it| stops(&it.id));
+        if left.can_lose_and_write().is_some() {
             continue;
+        }
+        if left.can_lose().is_some() {
+            return Err(format!(
+                "shard {name} would reject writes, because 'min-replicas-to-write' is {}",
+                left.replicas_min
+            ));
         }
         let mut others = shard.voters().filter(|member| !stops(&member.id));
         let cause = match others.find(|member| !cluster.is_ready_voter(shard, &member.id)) {

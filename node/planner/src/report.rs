@@ -39,6 +39,8 @@ pub struct NodeReport {
     pub databases: u32,
     /// The value of `durability_health`.
     pub condition: String,
+    /// The error with which the node rejects writes for lack of memory, replicas or a working disk.
+    pub write_error: Option<String>,
     /// In a cluster, whether the node reports `cluster_state:ok`.
     pub is_routing: bool,
     /// The other nodes on the cluster bus, except those whose handshake is incomplete.

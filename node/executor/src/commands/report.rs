@@ -55,6 +55,7 @@ impl Executor {
             min_voters: config.size("durability-min-voters"),
             databases: u32::from(self.core.settings.databases),
             condition: self.condition().name().to_owned(),
+            write_error: self.cannot_take(true, |_| true).map(str::to_owned),
             is_routing: mode.is_cluster() && routing.is_some_and(|it| it.is_healthy),
             peers: Vec::new(),
             logs: log.into_iter().collect(),

@@ -51,7 +51,8 @@ pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> 
         slots: slots.len(),
         ranges: slots.ranges().collect(),
         keys: has_count.then(|| cluster.keys(shard)),
-        can_lose: (is_serving && shard.is_durable).then(|| voters.can_lose().unwrap_or(0)),
+        can_lose: (is_serving && shard.is_durable)
+            .then(|| voters.can_lose_and_write().unwrap_or(0)),
         survives_zone_loss: has_zones.then(|| {
             is_serving && voters.can_lose().is_some() && voters.critical(Domain::Zone).is_none()
         }),
@@ -157,7 +158,17 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
             "Recover the other shards, and check the network.",
         );
     }
-    None
+    let code = primary.write_error.as_ref()?.split(' ').next()?;
+    let remedy = match code {
+        "OOM" => "Raise maxmemory, change maxmemory-policy, or delete keys.",
+        "NOREPLICAS" => "Start or add data nodes, or lower min-replicas-to-write.",
+        _ => "Check the primary's disk and its server log.",
+    };
+    found(
+        "writes_rejected",
+        &format!("rejects writes with {code}"),
+        remedy,
+    )
 }
 
 fn add_voters(view: &View<'_>, shard: &Shard) -> String {
@@ -271,7 +282,7 @@ fn unfinished_work(view: &View<'_>, shard: &Shard) -> Vec<Problem> {
         problems.push(Note.problem(
             "replicating",
             format!("{subject} replicates from another server, and is read-only"),
-            "To finish moving in, run holdfast migrate again.",
+            "To move in, run holdfast migrate again. After going back, end it with --back --finish.",
         ));
     }
     if view.is_cluster && shard.primary.is_some() && !view.cluster.has_data(shard) {

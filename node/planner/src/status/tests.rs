@@ -220,6 +220,25 @@ fn placement_and_resources() {
 }
 
 #[test]
+fn rejected_writes_are_an_outage() {
+    let rejecting = |node| cluster().with(node, |it| it.write_error = Some("OOM full".into()));
+    check(rejecting("a1"), NotServing, "writes_rejected");
+    check(rejecting("b1"), Healthy, "");
+}
+
+#[test]
+fn a_replica_that_writes_need_must_not_stop() {
+    let world = cluster().with("a1", |it| {
+        it.settings
+            .insert("min-replicas-to-write".into(), "1".into());
+    });
+    let cluster = world.observe();
+    let stop = |id: &str| crate::redundancy::ok_to_stop(&cluster, &[&cluster.nodes[id]]);
+    assert!(stop("b1").unwrap_err().contains("min-replicas-to-write"));
+    assert_eq!(stop("w1"), Ok(()));
+}
+
+#[test]
 fn servers() {
     let all = "a1 b1 w1";
     check(server(World::cluster(&[all]), all), Healthy, "");
