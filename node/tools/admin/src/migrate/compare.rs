@@ -6,7 +6,7 @@
 //! that the replica has not rejected any command from its primary.
 
 use super::config_check::modules;
-use crate::common::facts::Facts;
+use crate::common::facts::{Facts, Software};
 use crate::common::peer::{Peer, PeerError};
 use crate::common::screen::counted;
 use holdfast_client::Reply;
@@ -23,6 +23,9 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of keys to sample, and the time limit for sampling.
 const SAMPLES: usize = 100;
 const SAMPLING_MAX: Duration = Duration::from_secs(1);
+
+/// Time limit for finding the streams of one database.
+const STREAM_SCAN_MAX: Duration = Duration::from_millis(100);
 
 /// Limits on how much of a value is compared: string bytes, list elements and set members. Larger
 /// sets and hashes are compared by size only.
@@ -106,7 +109,19 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
         let db = db.to_string();
         a.call(&["SELECT", db.as_str()])?;
         b.call(&["SELECT", db.as_str()])?;
-        for key in sample(a, SAMPLES.div_ceil(of_a.keys.len()), deadline)? {
+        let count = SAMPLES.div_ceil(of_a.keys.len());
+        let mut keys = sample(a, &[], count, deadline)?;
+        // Redis replicates some of the trims that version 8.2 added incorrectly.
+        if of_a.software == Software::Redis && of_a.release() >= (8, 2) {
+            let until = deadline.min(Instant::now() + STREAM_SCAN_MAX);
+            keys.extend(sample(
+                a,
+                &[b"TYPE", b"stream", b"COUNT", b"1000"],
+                count,
+                until,
+            )?);
+        }
+        for key in keys {
             let there = value(a, &key)?;
             // Re-read the key, so that one that expires during the comparison is not reported.
             if there != value(b, &key)? && there.is_some() && there == value(a, &key)? {
@@ -131,13 +146,15 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
 /// repeated run mostly gets the same ones.
 fn sample(
     peer: &mut Peer,
+    options: &[&[u8]],
     count: usize,
     deadline: Instant,
 ) -> Result<BTreeSet<Vec<u8>>, PeerError> {
     let (mut keys, mut cursor) = (BTreeSet::new(), b"0".to_vec());
     loop {
         let mut words = Vec::new();
-        texts(&peer.call(&[b"SCAN".as_slice(), &cursor])?, &mut words);
+        let scan = [&[b"SCAN".as_slice(), &cursor][..], options].concat();
+        texts(&peer.call(&scan)?, &mut words);
         let mut words = words.into_iter();
         cursor = words.next().unwrap_or_default();
         keys.extend(words);
