@@ -4,6 +4,7 @@
 mod blocking;
 pub(crate) mod checks;
 pub(crate) mod clients;
+mod departed;
 mod derived;
 pub(crate) mod dispatch;
 mod effects;

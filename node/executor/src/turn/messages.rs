@@ -39,6 +39,7 @@ impl Executor {
                     self.break_watches_in(|slot| has_moved(slot) && !is_mine(slot));
                 }
                 let role = role_name(self);
+                self.close_stranded_subscribers(&table);
                 self.core.shard.routing = Some(table);
                 own_slots(&mut self.core);
                 if self.core.settings.mode.is_cluster() {

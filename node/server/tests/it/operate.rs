@@ -185,14 +185,21 @@ fn a_shard_is_added_and_another_removed_although_the_command_is_killed() {
     assert_eq!(field(&cluster, 3, "durability_voters"), "3");
     check(&cluster, &format!("{add} --yes"), 0, "nothing to change");
 
+    let mut subscriber = cluster.client(NodeRef(1));
+    subscriber.run("SUBSCRIBE news");
     let remove = "shard remove #2 --node #0 --yes";
     Running::start(&mut holdfast(&cluster, remove)).read_until(" s  move");
     check(&cluster, remove, 0, "Resuming");
     check(&cluster, "shard remove #2 --yes", 1, "is not in a cluster");
     assert_eq!((known_nodes(&cluster, 1), known_nodes(&cluster, 3)), (1, 3));
-    for command in ["GET a", "FT.SEARCH index *"] {
-        let reply = cluster.client(NodeRef(1)).ask(command);
-        assert!(reply.contains("MOVED"), "{command}: {reply}");
+    subscriber.try_run("PING").expect_err("a closed connection");
+    for (library, keyless) in [("redis-py", "CLUSTERDOWN"), ("GlidePy", "MOVED")] {
+        let mut client = cluster.client(NodeRef(1));
+        client.ok(&format!("CLIENT SETINFO lib-name {library}"));
+        assert!(client.error("GET a").contains("MOVED"));
+        for command in ["FT.SEARCH index *", "PUBLISH news a", "SUBSCRIBE news"] {
+            assert!(client.error(command).contains(keyless), "{command}");
+        }
     }
     assert_eq!(field(&cluster, 0, "durability_witness_shards"), "1");
     let report = load.finish();

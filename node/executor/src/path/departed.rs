@@ -1,0 +1,48 @@
+//! Sends clients away from a node that has left its cluster. See [`Routing::former`].
+
+use super::route::Elsewhere;
+use crate::connection::{Close, ConnId};
+use crate::executor::Executor;
+use crate::routing::Routing;
+use crate::table::Entry;
+use holdfast_engine::Group;
+
+const DEPARTED: &str = "CLUSTERDOWN This node was removed from its cluster";
+
+impl Executor {
+    /// Returns the reply to a command that needs the cluster which this node has left.
+    #[cold]
+    pub(super) fn after_departure<'r>(
+        &self,
+        routing: &'r Routing,
+        slot: Option<u16>,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+    ) -> Option<Elsewhere<'r>> {
+        let moved = Elsewhere::Route(routing.former_route(slot.unwrap_or(0))?);
+        if slot.is_some() {
+            return Some(moved);
+        }
+        let needs_cluster = matches!(entry.spec.name, "publish" | "subscribe" | "psubscribe")
+            || entry.spec.group == Group::Module && self.concerns_all(id, entry, argv);
+        // GLIDE reloads its slot map only after a redirection. redis-py does so after
+        // `CLUSTERDOWN`, and cannot redirect a command without keys.
+        let is_glide = self.core.conns.get(id)?.options.wants_flat_search();
+        needs_cluster.then_some(match is_glide {
+            true => moved,
+            false => Elsewhere::Refused(DEPARTED),
+        })
+    }
+
+    /// Disconnects the subscribers if this node has left, because they would miss all messages.
+    pub(crate) fn close_stranded_subscribers(&mut self, routing: &Routing) {
+        if routing.former_route(0).is_none() {
+            return;
+        }
+        let subscribers = self.core.conns.iter().filter(|c| c.is_subscriber());
+        for client in subscribers.map(|c| c.conn).collect::<Vec<_>>() {
+            self.core.close_client(client, Close::AfterReplies);
+        }
+    }
+}
