@@ -33,6 +33,23 @@ fn rendered(node: &mut Node, arguments: &str) -> String {
 }
 
 #[test]
+fn synonyms_can_contain_unicode_punctuation() {
+    let texts = ["col·lecció", "recull", "l’aplec", "col", "lecció"];
+    let node = &mut indexed("SCHEMA t TEXT u TEXT", &texts);
+    let update = ["FT.SYNUPDATE", "i", "1", texts[0], texts[1], texts[2]];
+    node.raw(&update.map(str::as_bytes));
+    let cases: &[(_, &[_])] = &[
+        ("recull", &[0, 1, 2]),
+        ("@t:col·lecció", &[0, 1, 2]),
+        ("@u:recull", &[]),
+        ("col", &[0, 3]),
+    ];
+    finds(node, "DIALECT 1", cases);
+    finds(node, "DIALECT 2", cases);
+    finds(node, "VERBATIM", &[("recull", &[1]), ("col·lecció", &[0])]);
+}
+
+#[test]
 fn words_end_at_unicode_punctuation_and_spaces() {
     let texts = [
         "a “harbour” view",

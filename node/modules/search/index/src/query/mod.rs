@@ -59,6 +59,8 @@ pub(crate) struct Expr {
     pub(crate) in_order: bool,
     /// Whether words also match phonetically.
     pub(crate) is_phonetic: Option<bool>,
+    /// The term of which this word is a piece. Each piece also matches the term's synonyms.
+    pub(crate) whole: Option<std::sync::Arc<[u8]>>,
 }
 
 /// The type and operands of an expression. Words are lowercased, while tags keep their case. Fields
@@ -149,6 +151,7 @@ impl From<Form> for Expr {
             slop: None,
             in_order: false,
             is_phonetic: None,
+            whole: None,
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::phonetic::sound;
 use crate::query::{Expr, Form, ShapeQuery, Tag};
 use crate::schema::Mask;
 use crate::store::{END, Postings, Terms};
-use crate::words::shown;
+use crate::words::{has_unicode_separator, pieces, shown};
 
 /// A union with more operands than this is materialized as a set, to avoid probing every operand
 /// for every document.
@@ -109,6 +109,45 @@ impl<'a> Run<'a> {
         Ok(node)
     }
 
+    /// Iterates over the synonyms of a query word, and of the term of which it is a piece.
+    fn synonyms<'s>(&'s self, word: &'s [u8], expr: &'s Expr) -> impl Iterator<Item = &'s [u8]> {
+        let terms = std::iter::once(word).chain(expr.whole.as_deref());
+        terms.flat_map(|term| self.index.synonyms.of(term))
+    }
+
+    /// Returns an intersection for each synonym that documents split into pieces.
+    fn split_synonyms(&self, word: &[u8], expr: &Expr, expands: bool) -> Vec<Expr> {
+        let schema = self.index.schema();
+        if !expands || schema.punctuation.is_some() {
+            return Vec::new();
+        }
+        let operand = |piece: &[u8]| Expr {
+            fields: expr.fields,
+            ..Expr::from(Form::Word {
+                word: piece.to_vec(),
+                is_verbatim: true,
+            })
+        };
+        let split = |term: &[u8]| {
+            let words = pieces(term).map(|range| &term[range]);
+            let mut words: Vec<_> = words
+                .filter(|it| !schema.is_stopword(it))
+                .map(operand)
+                .collect();
+            match words.len() {
+                0 | 1 => words.pop(),
+                _ => Some(Form::And(words).into()),
+            }
+        };
+        let others = self
+            .synonyms(word, expr)
+            .filter(|it| Some(*it) != expr.whole.as_deref());
+        others
+            .filter(|it| has_unicode_separator(it))
+            .filter_map(split)
+            .collect()
+    }
+
     /// Looks up the words and stems that a query word expands to. The first entry is the word
     /// itself.
     fn variants(&self, word: &[u8], expr: &Expr, expands: bool) -> Vec<Option<Token>> {
@@ -122,9 +161,7 @@ impl<'a> Run<'a> {
                 tokens.push(sound(word).and_then(|it| text.stems.find(&it).map(Token::stem)));
             }
             let mut others: Vec<_> = self
-                .index
-                .synonyms
-                .of(word)
+                .synonyms(word, expr)
                 .chain([&*stem])
                 .filter(|other| *other != word)
                 .collect();
@@ -149,6 +186,9 @@ impl<'a> Run<'a> {
             .map(|token| self.tokens(token.as_slice(), fields));
         let mut operands = operands.collect::<Result<Vec<_>, _>>()?;
         operands[0].weight = expr.weight;
+        for synonym in self.split_synonyms(word, expr, expands) {
+            operands.push(self.plan(&synonym, false)?);
+        }
         self.union(operands)
     }
 
@@ -161,6 +201,9 @@ impl<'a> Run<'a> {
     ) -> Result<(), Error> {
         match &expr.form {
             Form::Word { word, is_verbatim } => {
+                for synonym in self.split_synonyms(word, expr, expands && !is_verbatim) {
+                    self.visit_tokens(&synonym, false, visit)?;
+                }
                 self.variants(word, expr, expands && !is_verbatim)
                     .into_iter()
                     .flatten()
