@@ -13,7 +13,7 @@ impl Executor {
     /// Returns the reply to a command that needs the cluster which this node has left.
     #[cold]
     pub(super) fn after_departure<'r>(
-        &self,
+        &mut self,
         routing: &'r Routing,
         slot: Option<u16>,
         id: ConnId,
@@ -29,6 +29,10 @@ impl Executor {
         // GLIDE reloads its slot map only after a redirection. redis-py does so after
         // `CLUSTERDOWN`, and cannot redirect a command without keys.
         let is_glide = self.core.conns.get(id)?.options.wants_flat_search();
+        // ioredis subscribes at another node only when its connection closes.
+        if needs_cluster && !is_glide && entry.spec.name.ends_with("subscribe") {
+            self.core.close_client(id, Close::AfterReplies);
+        }
         needs_cluster.then_some(match is_glide {
             true => moved,
             false => Elsewhere::Refused(DEPARTED),
