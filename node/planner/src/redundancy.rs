@@ -93,6 +93,15 @@ impl<'a> Voters<'a> {
         Some(spare.min(self.can_lose()?))
     }
 
+    /// Returns whether the shard takes writes after the loss of any one zone or host.
+    pub fn writes_without_any(&self, domain: Domain) -> bool {
+        let survives = |lost: &&Peer| {
+            let left = self.clone().without(|it| domain.of(it) == domain.of(lost));
+            left.can_lose_and_write().is_some()
+        };
+        !self.available.is_empty() && self.available.iter().all(survives)
+    }
+
     /// Returns a zone or host whose loss would stop the shard. Nodes without one count as being in
     /// the same one, whose name is empty.
     pub fn critical(&self, domain: Domain) -> Option<&'a str> {
@@ -124,7 +133,7 @@ impl<'a> Voters<'a> {
         if self.data_nodes() < before.data_nodes().min(2) {
             return Some("have only one data node".into());
         }
-        if self.data_nodes() < before.data_nodes().min(1 + before.replicas_min) {
+        if before.replicas_min > 0 && self.can_lose_and_write() < before.can_lose_and_write() {
             return Some("have too few data nodes for 'min-replicas-to-write'".into());
         }
         Domain::ALL.into_iter().find_map(|domain| {

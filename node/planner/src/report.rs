@@ -41,6 +41,10 @@ pub struct NodeReport {
     pub condition: String,
     /// The error with which the node rejects writes for lack of memory, replicas or a working disk.
     pub write_error: Option<String>,
+    /// The remaining time of a pause of writes, or 0.
+    pub pause_ms: u64,
+    /// Whether LDAP is configured, and all its servers have failed.
+    pub lacks_directory: bool,
     /// In a cluster, whether the node reports `cluster_state:ok`.
     pub is_routing: bool,
     /// The other nodes on the cluster bus, except those whose handshake is incomplete.

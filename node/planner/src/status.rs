@@ -210,6 +210,9 @@ impl Status {
     }
 }
 
+/// The kind of problem of a shard that serves only reads.
+pub const WRITES_REJECTED: &str = "writes_rejected";
+
 impl Verdict {
     fn of<'a>(problems: impl Iterator<Item = &'a Problem>) -> Verdict {
         match problems.map(|problem| problem.severity).max() {

@@ -56,6 +56,12 @@ impl Executor {
             databases: u32::from(self.core.settings.databases),
             condition: self.condition().name().to_owned(),
             write_error: self.cannot_take(true, |_| true).map(str::to_owned),
+            // A pause without an end belongs to a failover or a shutdown.
+            pause_ms: (self.core.pause().filter(|it| it.until_ms < u64::MAX))
+                .map_or(0, |it| it.until_ms - self.core.now.mono_ms()),
+            lacks_directory: self.access.directory_info().is_some_and(|info| {
+                !info.is_empty() && info.lines().all(|it| it.contains("status=unhealthy"))
+            }),
             is_routing: mode.is_cluster() && routing.is_some_and(|it| it.is_healthy),
             peers: Vec::new(),
             logs: log.into_iter().collect(),

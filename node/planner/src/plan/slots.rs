@@ -148,7 +148,7 @@ fn overflow(cluster: &Cluster, target: &Wanted<'_>, bytes: u64) -> Option<String
         (limit > 0 && bytes > 0 && needed > limit).then(|| {
             let (needed, limit) = (needed.div_ceil(1 << 20), limit >> 20);
             format!(
-                "{} would need at least {needed} MiB, but {what} {limit} MiB",
+                "{} would need at least {needed} MiB, but {what} {limit} MiB. Give it more memory for the move",
                 node.name
             )
         })

@@ -187,7 +187,7 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
     let report = view.cluster.report(&node.id);
     let resources = report
         .into_iter()
-        .flat_map(|it| [memory(view, node, it), disk(node, it)]);
+        .flat_map(|it| [memory(view, node, it), disk(node, it), directory(node, it)]);
     let unlisted = Unlisted::of(view, &node.id).map(|it| it.problem(&node.name));
     let is_explained = unlisted.is_some() && node.state == UNLISTED;
     let found = [unlisted, availability(view, node).filter(|_| !is_explained)]
@@ -315,6 +315,17 @@ fn memory(view: &View<'_>, node: &NodeStatus, report: &NodeReport) -> Option<Pro
     };
     let text = format!("{} uses {used}% of {limit}", node.name);
     Some(severity.problem("low_memory", text, format!("{remedy}, {other}")))
+}
+
+fn directory(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
+    report.lacks_directory.then(|| {
+        let text = format!("LDAP users cannot log in at {}", node.name);
+        Warning.problem(
+            "ldap_unavailable",
+            text,
+            "INFO ldap on that node shows the cause.",
+        )
+    })
 }
 
 fn disk(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {

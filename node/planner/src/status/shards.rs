@@ -18,9 +18,12 @@ const BLOCKING: [&str; 6] = [
     "repairing",
 ];
 
+/// Failovers and migrations set shorter pauses, and usually end them early.
+const PAUSE_MS_MAX: u64 = 60_000;
+
 pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> ShardStatus {
     let cluster = view.cluster;
-    let is_serving = outage(view, shard).is_none();
+    let is_serving = outage(view, shard).is_none_or(|it| it.kind == super::WRITES_REJECTED);
     let slots = if view.is_cluster {
         shard.slots.clone()
     } else {
@@ -53,9 +56,8 @@ pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> 
         keys: has_count.then(|| cluster.keys(shard)),
         can_lose: (is_serving && shard.is_durable)
             .then(|| voters.can_lose_and_write().unwrap_or(0)),
-        survives_zone_loss: has_zones.then(|| {
-            is_serving && voters.can_lose().is_some() && voters.critical(Domain::Zone).is_none()
-        }),
+        survives_zone_loss: has_zones
+            .then(|| is_serving && voters.writes_without_any(Domain::Zone)),
     }
 }
 
@@ -158,6 +160,11 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
             "Recover the other shards, and check the network.",
         );
     }
+    if primary.pause_ms > PAUSE_MS_MAX {
+        let text = format!("pauses writes for {} more seconds", primary.pause_ms / 1000);
+        let remedy = "If no migration needs the pause, send CLIENT UNPAUSE to the primary.";
+        return found("writes_paused", &text, remedy);
+    }
     let code = primary.write_error.as_ref()?.split(' ').next()?;
     let remedy = match code {
         "OOM" => "Raise maxmemory, change maxmemory-policy, or delete keys.",
@@ -165,7 +172,7 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         _ => "Check the primary's disk and its server log.",
     };
     found(
-        "writes_rejected",
+        super::WRITES_REJECTED,
         &format!("rejects writes with {code}"),
         remedy,
     )

@@ -224,6 +224,12 @@ fn rejected_writes_are_an_outage() {
     let rejecting = |node| cluster().with(node, |it| it.write_error = Some("OOM full".into()));
     check(rejecting("a1"), NotServing, "writes_rejected");
     check(rejecting("b1"), Healthy, "");
+    assert_eq!(Status::of(&rejecting("a1").observe()).slots_served, 16384);
+    check(
+        cluster().with("a1", |it| it.pause_ms = 600_000),
+        NotServing,
+        "writes_paused",
+    );
 }
 
 #[test]
@@ -236,6 +242,15 @@ fn a_replica_that_writes_need_must_not_stop() {
     let stop = |id: &str| crate::redundancy::ok_to_stop(&cluster, &[&cluster.nodes[id]]);
     assert!(stop("b1").unwrap_err().contains("min-replicas-to-write"));
     assert_eq!(stop("w1"), Ok(()));
+}
+
+#[test]
+fn an_unavailable_directory_is_a_risk() {
+    check(
+        cluster().with("b1", |it| it.lacks_directory = true),
+        AtRisk,
+        "ldap_unavailable",
+    );
 }
 
 #[test]

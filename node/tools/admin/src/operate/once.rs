@@ -6,7 +6,7 @@ use crate::common::lease::Lease;
 use crate::common::reconciler::{POLL_INTERVAL, REFUSAL_DELAY, Reconciler, connect};
 use crate::common::screen::Screen;
 use holdfast_planner::lock::LEASE_MS;
-use holdfast_planner::status::{Status, Verdict};
+use holdfast_planner::status::{Severity, Status, Verdict, WRITES_REJECTED};
 use holdfast_planner::{Cluster, Next, Shape, Step, next_step};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -192,8 +192,15 @@ fn report_health(
     let began = Instant::now();
     loop {
         let Status {
-            verdict, headline, ..
+            verdict,
+            headline,
+            problems,
+            ..
         } = Status::of(&options.observer.observe(seeds));
+        let mut critical = problems
+            .iter()
+            .filter(|it| it.severity == Severity::Critical);
+        let serves_reads = critical.all(|it| it.kind == WRITES_REJECTED);
         match verdict {
             Verdict::Healthy => screen.line(&format!("Healthy: {headline}.")),
             _ if began.elapsed() < SETTLE_TIMEOUT => {
@@ -201,6 +208,9 @@ fn report_health(
                 continue;
             }
             Verdict::AtRisk => screen.line(&format!("At risk: {headline}. See 'holdfast status'.")),
+            Verdict::NotServing if serves_reads => {
+                screen.line(&format!("Warning: {headline}. See 'holdfast status'."))
+            }
             Verdict::NotServing => {
                 return Err(format!(
                     "no step remains, but {headline}. See 'holdfast status'."
