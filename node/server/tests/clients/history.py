@@ -46,9 +46,9 @@ def _entries(segment: bytes) -> Iterator[tuple[int, int, bytes]]:
     while segment[at : at + 4] == MAGIC:
         (length,) = struct.unpack_from("<I", segment, at + 4)
         body = segment[at + HEADER : at + HEADER + length]
-        if segment[at + 16] == ENTRY and body[36] == NORMAL:
+        if segment[at + 16] == ENTRY:
             term, index = struct.unpack_from("<Q20xQ", body)
-            yield index, term, dict(_fields(body[37:])).get(2, b"")
+            yield index, term, dict(_fields(body[37:])).get(2, b"") if body[36] == NORMAL else b""
         at += -(-(HEADER + length) // ALIGN) * ALIGN
 
 
