@@ -134,7 +134,15 @@ fn moves_in_and_back(program: PathBuf) {
     // The state that `--back` leaves if it is killed at the worst moment.
     let primary = cluster.primary_of(0);
     cluster.client(primary).ok("CLUSTER DELSLOTSRANGE 0 8191");
+    let barrier = || {
+        let reply = cluster
+            .client(old[1])
+            .run("CONFIG GET cluster-migration-barrier");
+        crate::harness::client::words(&reply)
+    };
+    assert_eq!(barrier(), "cluster-migration-barrier 1000001");
     check(&cluster, "--back --yes", 0, "old nodes serve all slots");
+    assert_eq!(barrier(), "cluster-migration-barrier 1");
     check(&cluster, "--back --finish --yes", 0, "new nodes have left");
     assert_eq!(known_nodes(&cluster, old[1]), 2);
     for node in new.into_iter().flatten() {

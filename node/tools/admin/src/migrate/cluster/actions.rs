@@ -133,6 +133,19 @@ impl Actions<'_> {
     }
 
     fn bar(&self, id: &str, is_barred: bool) -> Result<(), Failure> {
+        // Replica migration would move a shard's only old node to another primary. An offset
+        // prevents that, and preserves the operator's value.
+        const BARRIER: &str = "cluster-migration-barrier";
+        const OFFSET: u32 = 1_000_000;
+        let barrier = self.connect(id)?.directive(BARRIER)?;
+        let changed = match barrier.and_then(|it| it.parse::<u32>().ok()) {
+            Some(own @ ..OFFSET) if is_barred => Some(own + OFFSET),
+            Some(raised @ OFFSET..) if !is_barred => Some(raised - OFFSET),
+            _ => None,
+        };
+        if let Some(barrier) = changed {
+            self.send(id, &["CONFIG", "SET", BARRIER, &barrier.to_string()])?;
+        }
         self.send(
             id,
             &[
