@@ -33,8 +33,24 @@ fn rendered(node: &mut Node, arguments: &str) -> String {
 }
 
 #[test]
+fn the_pieces_of_a_term_use_no_slop() {
+    let texts = ["read John’s book", "read John’s new book"];
+    let node = &mut indexed("SCHEMA t TEXT", &texts);
+    let cases: &[(_, &[_])] = &[("read John’s book", &[0]), ("read *ohn’s book", &[0])];
+    finds(node, "SLOP 0 INORDER DIALECT 1", cases);
+    finds(node, "SLOP 0 DIALECT 2", cases);
+}
+
+#[test]
 fn synonyms_can_contain_unicode_punctuation() {
-    let texts = ["col·lecció", "recull", "l’aplec", "col", "lecció"];
+    let texts = [
+        "col·lecció",
+        "recull",
+        "l’aplec",
+        "col",
+        "lecció",
+        "aplec l",
+    ];
     let node = &mut indexed("SCHEMA t TEXT u TEXT", &texts);
     let update = ["FT.SYNUPDATE", "i", "1", texts[0], texts[1], texts[2]];
     node.raw(&update.map(str::as_bytes));

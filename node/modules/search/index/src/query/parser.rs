@@ -549,6 +549,16 @@ pub(super) fn join(left: Option<Expr>, right: Option<Expr>, is_and: bool) -> Opt
         (Some(left), Some(right)) => (left, right),
         (left, right) => return left.or(right),
     };
+    // The pieces of a term become separate operands, because `SLOP` allows one position for each.
+    let is_split = right.is_plain() && right.children().iter().all(|it| it.whole.is_some());
+    if is_and
+        && is_split
+        && let Form::And(pieces) = right.form
+    {
+        return pieces
+            .into_iter()
+            .try_fold(left, |all, piece| join(Some(all), Some(piece), true));
+    }
     match (left.is_plain(), &mut left.form, is_and) {
         (true, Form::And(operands), true) | (true, Form::Or(operands), false) => {
             operands.push(right)

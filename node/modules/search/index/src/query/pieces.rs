@@ -20,7 +20,7 @@ impl Parser<'_> {
         term: &[u8],
     ) -> Result<Option<Expr>, Error> {
         let (mut all, has_many) = (None, pieces(term).nth(1).is_some());
-        let whole = shape.is_none().then(|| std::sync::Arc::<[u8]>::from(term));
+        let whole = Some(std::sync::Arc::<[u8]>::from(term));
         for range in pieces(term) {
             self.pieces += 1;
             if self.pieces > TOKENS_MAX {

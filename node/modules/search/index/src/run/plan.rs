@@ -115,7 +115,7 @@ impl<'a> Run<'a> {
         terms.flat_map(|term| self.index.synonyms.of(term))
     }
 
-    /// Returns an intersection for each synonym that documents split into pieces.
+    /// Returns a sequence of words for each synonym that documents split into pieces.
     fn split_synonyms(&self, word: &[u8], expr: &Expr, expands: bool) -> Vec<Expr> {
         let schema = self.index.schema();
         if !expands || schema.punctuation.is_some() {
@@ -136,7 +136,11 @@ impl<'a> Run<'a> {
                 .collect();
             match words.len() {
                 0 | 1 => words.pop(),
-                _ => Some(Form::And(words).into()),
+                _ => Some(Expr {
+                    slop: Some(0),
+                    in_order: true,
+                    ..Form::And(words).into()
+                }),
             }
         };
         let others = self
