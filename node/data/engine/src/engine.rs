@@ -798,7 +798,7 @@ impl Engine {
     }
 
     /// Returns the type of the value at `key` for [`Call::notify_overwritten`]. Skips the lookup
-    /// and returns `None` if nobody subscribes to those events.
+    /// and returns `None` if those events have no subscribers.
     #[inline]
     pub(crate) fn overwritten_type(&self, call: &Call<'_>, key: &[u8]) -> Option<Type> {
         let classes = EventClass::OVERWRITTEN.and(EventClass::TYPE_CHANGED);

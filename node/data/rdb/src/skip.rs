@@ -1,4 +1,4 @@
-//! Passes over data that Holdfast does not store, without buffering its strings.
+//! Skips data that Holdfast does not store, without buffering its strings.
 //!
 //! ```text
 //! module value  | item … | EOF |
