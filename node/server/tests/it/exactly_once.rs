@@ -1,0 +1,1 @@
+//! Forwarded commands take effect exactly once across failovers.
