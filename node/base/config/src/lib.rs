@@ -25,6 +25,7 @@ pub use checks::is_plain;
 pub use machine::{Machine, is_host_name};
 pub use mode::NodeMode;
 pub use modules::{NO_MODULES, is_built_in};
+pub use password_files::read_passwords;
 pub use plain_text::plain_text;
 pub use read::{Commands, ConfigError};
 pub use set::SetError;

@@ -8,7 +8,10 @@ const FILE_BYTES_MAX: usize = 65_535;
 
 /// Returns the non-empty lines of a file. There is at least one, so that an empty file cannot turn
 /// authentication off.
-fn read_passwords(path: &str) -> Result<Vec<String>, String> {
+///
+/// # Errors
+/// Returns why the file is unusable.
+pub fn read_passwords(path: &str) -> Result<Vec<String>, String> {
     let mut bytes = Vec::new();
     let limit = FILE_BYTES_MAX as u64 + 1;
     let read = std::fs::File::open(path).and_then(|it| it.take(limit).read_to_end(&mut bytes));

@@ -118,6 +118,10 @@ pub struct Settings {
     pub mode: NodeMode,
     /// Whether this node forwards commands. See [`Config::forwards_commands`].
     pub forwards_commands: bool,
+    /// Whether this process is `holdfast proxy`. Its `mode` is then that of the nodes.
+    pub is_proxy: bool,
+    /// Whether a proxy splits `MGET` and similar commands across slots (`--split-commands`).
+    pub splits_commands: bool,
     /// The failure detection timeout (`cluster-node-timeout`).
     pub node_timeout_ms: u64,
     /// Whether `appendfsync` is `always`.
@@ -312,6 +316,8 @@ impl Settings {
             databases: u16::try_from(c.int(databases)).unwrap_or(u16::MAX).max(1),
             mode,
             forwards_commands: c.forwards_commands(),
+            is_proxy: false,
+            splits_commands: false,
             node_timeout_ms: c.size("cluster-node-timeout") as u64,
             syncs_always: c.get("appendfsync") == "always",
             log_notes_time: c.yes("aof-timestamp-enabled"),
