@@ -5,4 +5,5 @@
 mod cron;
 mod links;
 mod messages;
+mod proxy;
 mod script;
