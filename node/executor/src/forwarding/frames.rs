@@ -90,6 +90,8 @@ pub enum Kind {
     UndeclaredRead = 23,
     /// Down: like `UndeclaredRead`, for more keys than are reported individually.
     UndeclaredReads = 24,
+    /// Both directions: a message between a proxy and a node. Its first byte is the type.
+    Proxy = 64,
 }
 
 impl Kind {
@@ -120,6 +122,7 @@ impl Kind {
             Published,
             UndeclaredRead,
             UndeclaredReads,
+            Proxy,
         ];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }
