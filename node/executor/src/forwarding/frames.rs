@@ -10,6 +10,10 @@
 //! The node that dials a link forwards commands over it. The node that accepts the link executes
 //! them.
 
+mod recovery;
+
+pub use recovery::{Offer, PROBE, Recover, Recovered, Ticket};
+
 use crate::connection::DurabilityChoice;
 use crate::connection::forwarded_client::{End, Session};
 use holdfast_ids::NodeId;
@@ -90,6 +94,20 @@ pub enum Kind {
     UndeclaredRead = 23,
     /// Down: like `UndeclaredRead`, for more keys than are reported individually.
     UndeclaredReads = 24,
+    /// Sent to the executing node, outside any session: asks for its current and future offers.
+    WantTicket = 25,
+    /// Sent by the executing node, outside any session. The payload is an [`Offer`].
+    Offer = 26,
+    /// Sent to the executing node: the number of the session's commands whose replies have arrived
+    /// completely. Those replies can no longer be recovered.
+    Answered = 27,
+    /// Sent to a primary. The payload is a [`Recover`].
+    Recover = 28,
+    /// The response to `Recover`. The payload is a [`Recovered`].
+    Recovered = 29,
+    /// Sent by the executing node: the form in which a blocked command must be sent again. The
+    /// payload is the command's number in the session (8 bytes), and the command in RESP.
+    Rewritten = 30,
     /// Both directions: a message between a proxy and a node. Its first byte is the type.
     Proxy = 64,
 }
@@ -122,6 +140,12 @@ impl Kind {
             Published,
             UndeclaredRead,
             UndeclaredReads,
+            WantTicket,
+            Offer,
+            Answered,
+            Recover,
+            Recovered,
+            Rewritten,
             Proxy,
         ];
         all.into_iter().find(|kind| *kind as u8 == byte)
@@ -236,6 +260,8 @@ pub struct Choices {
     pub tracks_reads: bool,
     /// The `databases` setting of the client's own node, or 0 if it is unknown.
     pub databases: u16,
+    /// The [`Ticket::nonce`] under which a new session is recorded, or 0 for none.
+    pub ticket: u64,
 }
 
 impl Choices {
@@ -272,6 +298,7 @@ impl Choices {
             out.extend_from_slice(text);
         }
         out.extend_from_slice(&self.databases.to_le_bytes());
+        out.extend_from_slice(&self.ticket.to_le_bytes());
     }
 
     /// Decodes the payload of an `Open` frame.
@@ -330,6 +357,7 @@ impl Choices {
             is_internal: flags & 128 != 0,
             tracks_reads: tracks != 0,
             databases: rest.first_chunk().copied().map_or(0, u16::from_le_bytes),
+            ticket: rest.get(2..).map_or(0, number),
         })
     }
 }
@@ -384,6 +412,7 @@ mod tests {
             is_internal: true,
             tracks_reads: true,
             databases: 16,
+            ticket: 5,
         };
         let mut bytes = Vec::new();
         put(&mut bytes, Kind::Open, Session(1 << 40), |out| {
@@ -409,13 +438,14 @@ mod tests {
         let (kind, session, rest) = read();
         assert_eq!((kind, session), (Some(Kind::Open), 1 << 40));
         assert_eq!(Choices::decode(rest).as_ref(), Ok(&choices));
-        let without_note = &rest[..rest.len() - 6];
+        let without_note = &rest[..rest.len() - 14];
         let earlier = Choices {
             databases: 0,
+            ticket: 0,
             ..choices
         };
         assert_eq!(Choices::decode(without_note), Ok(earlier));
-        assert_eq!(Choices::decode(&rest[..rest.len() - 7]), Err(Invalid));
+        assert_eq!(Choices::decode(&rest[..rest.len() - 15]), Err(Invalid));
         let (kind, session, rest) = read();
         assert_eq!((kind, session, number(rest)), (Some(Kind::Ended), 2, 7));
         assert_eq!((read().2.len(), read().2.len()), (PIECE_BYTES, 1));
