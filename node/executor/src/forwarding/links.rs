@@ -130,7 +130,7 @@ impl fmt::Debug for ShardView {
 #[derive(Debug, Default)]
 pub(crate) struct Forwarding {
     /// Whether this node belongs to a durable server.
-    is_on: bool,
+    pub(super) is_on: bool,
     pub(super) links: Option<Links>,
     pub asking: Asking,
     pub peers: Peers,
@@ -176,6 +176,7 @@ impl Forwarding {
     pub fn is_active(&self) -> bool {
         self.is_on
             || !self.ports.is_empty()
+            || self.has_feed_links()
             || !self.lines.is_empty()
             || !self.listed.is_empty()
             || !self.barred.is_empty()

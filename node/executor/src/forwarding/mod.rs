@@ -17,6 +17,7 @@
 //! - [`peers`]: links between all nodes of a durable server, for [`published`] messages, for
 //!   [`subscribers`] and for commands that [`gather`] results from each node.
 //! - [`asking`]: the per-shard parts of commands that span all shards of a cluster.
+//! - [`proxy`]: the same forwarding in a process without data.
 //! - [`frames`]: the wire format.
 //!
 //! A client's session settings stay on its own node, which sends them to the primary. Transactions
@@ -36,6 +37,7 @@ pub(crate) mod links;
 pub(crate) mod messages;
 pub(crate) mod peers;
 pub(crate) mod placement;
+pub mod proxy;
 pub(crate) mod published;
 pub(crate) mod relay;
 pub(crate) mod scripts;

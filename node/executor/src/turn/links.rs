@@ -26,6 +26,7 @@ impl Executor {
     /// Sends the replies for forwarded clients and the commands of local clients. Called at the end
     /// of a turn.
     pub(crate) fn send_over_links(&mut self) {
+        self.tend_feed_links();
         if self.core.settings.mode.is_durable_server() {
             self.share_state();
         }
@@ -151,6 +152,7 @@ impl Executor {
             at = frame.rest.end;
             let rest = &bytes[frame.rest.clone()];
             match frame.kind {
+                Some(Kind::Proxy) => self.on_feed_message(link, rest)?,
                 Some(Kind::Event) => self.on_event(rest)?,
                 Some(Kind::ShareScripts) => self.forwarding.on_share_scripts(link),
                 Some(Kind::Script) => on_script(&mut self.scripts, link, rest)?,
@@ -208,6 +210,9 @@ impl Executor {
                 }
                 (Some(Kind::Close), Some(id)) => self.drop_forwarded_client(id),
                 (Some(Kind::Room), Some(id)) => on_room(&mut self.core, id, frames::number(rest)),
+                (Some(Kind::Proxy), _) => {
+                    self.forwarding.on_proxy_message(&self.core, link, rest)?;
+                }
                 (Some(Kind::WantEvents), _) => {
                     self.forwarding.on_asked_for_events(
                         &mut self.core,
