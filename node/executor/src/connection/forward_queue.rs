@@ -1,16 +1,33 @@
-//! State of a client whose commands this node forwards to another node. Commands are kept until
-//! their replies arrive.
+//! State of a client whose commands this node forwards to other nodes.
+//!
+//! ```text
+//!             ┌─► lane 0 ═► primary of one shard ═════► inbox 0 ─┐
+//! commands ───┤                                                  ├─► replies, as in `order`
+//!             └─► lane 1 ═► primary of another shard ═► inbox 1 ─┘
+//! ```
+//!
+//! The lanes run concurrently, under two rules. A command that would break one waits until all
+//! earlier commands are answered.
+//!
+//! 1. All unanswered commands for one slot are in one lane. They thus keep their order through
+//!    redirections, slot migrations and failovers.
+//! 2. A [barrier](Awaited::is_barrier) does not overlap with commands in other lanes.
+//!
+//! The client of a durable server has only one lane.
+
+pub(crate) mod inbox;
+pub(crate) mod lane;
 
 use super::OwnedArgv;
-use super::choices::DurabilityChoice;
-use super::forwarded_client::Session;
+use super::output::Output;
 use super::replies::Replies;
 use crate::journal::JournalPos;
-use holdfast_acl::UserId;
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
-use holdfast_resp::skip::Skip;
+use inbox::Broken;
+use lane::{Command, Lane};
 use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
 
 /// Maximum number of unanswered commands per client. At the limit, the client's input is not read.
 pub(crate) const COMMANDS_MAX: usize = 1000;
@@ -19,8 +36,11 @@ pub(crate) const COMMANDS_MAX: usize = 1000;
 /// forwarded.
 pub(crate) const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
-/// Maximum capacity of a command buffer that is kept for reuse.
+/// Maximum capacity of a command or reply buffer that is kept for reuse.
 pub(crate) const KEEP_BYTES: usize = 16 * 1024;
+
+/// Maximum total size of the replies to the parts of one command.
+const PARTS_BYTES_MAX: usize = 1 << 30;
 
 /// Maximum number of changed keys to remember for a caching client while its forwarded reads are in
 /// flight. If more keys change, the client's whole cache is invalidated.
@@ -30,40 +50,60 @@ pub(crate) const STALE_KEYS_MAX: usize = 100;
 /// been lost. `WAIT` does not wait for such a write. See `Executor::fail_held_writes`.
 pub(crate) const LOST: JournalPos = JournalPos(u64::MAX);
 
-/// A forwarded command that is awaiting its reply.
-#[derive(Debug)]
-pub(crate) struct Command {
-    /// Encoded length in bytes.
-    pub(crate) len: usize,
-    pub(crate) since_ms: u64,
-    pub(crate) writes: bool,
-    /// The command may write or publish, so it must not be retried once it may have started.
-    pub(crate) is_once: bool,
-    /// The command reads from a position that its first execution fixes or advances, so it must not
-    /// be retried once it may have started.
-    pub(crate) is_positional: bool,
-    /// The command may block on a key.
-    pub(crate) blocks: bool,
-    pub(crate) is_exec: bool,
-    pub(crate) is_watch: bool,
-    /// The command is an `EXEC` with watched keys.
-    pub(crate) has_watches: bool,
-    /// Number of link failures while the command was in flight.
-    pub(crate) losses: u8,
+/// Writes the reply to a command, given the encoded replies to its parts.
+pub(crate) type Merge = Box<dyn FnOnce(&[Vec<u8>], Proto, &mut Vec<u8>) + Send>;
+
+/// Where a reply is delivered.
+pub(crate) enum Target {
+    Client,
     /// The reply is suppressed (`CLIENT REPLY`).
-    pub(crate) is_silent: bool,
+    Nowhere,
+    /// The reply is the primary's part of a [`Split`] transaction.
+    Split,
+    /// The reply is for one part of a command. The last part has the function that merges them.
+    Part(Option<Merge>),
+}
+
+impl fmt::Debug for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Target::Client => "Client",
+            Target::Nowhere => "Nowhere",
+            Target::Split => "Split",
+            Target::Part(_) => "Part",
+        })
+    }
+}
+
+/// A reply that has not been delivered.
+#[derive(Debug)]
+pub(crate) struct Awaited {
+    pub lane: usize,
+    /// Encoded length of the command.
+    pub len: usize,
+    pub target: Target,
+    /// The command is ordered relative to those for other shards, because it blocks, has no keys,
+    /// or changes the connection's state.
+    pub is_barrier: bool,
+    pub is_watch: bool,
     /// The client caches the result and expects invalidations (`CLIENT TRACKING`).
-    pub(crate) is_cached: bool,
-    /// The hashes of the cached scripts to send ahead of the command.
-    pub(crate) scripts: Box<[[u8; 20]]>,
+    pub is_cached: bool,
     /// The database that becomes selected if the command succeeds.
-    pub(crate) selects: Option<u16>,
-    /// The slot of the command's keys. `None` sends the command to the primary of this node's
-    /// shard.
-    pub(crate) slot: Option<u16>,
+    pub selects: Option<u16>,
     /// Output that this node has produced for the client, such as an error. To preserve the order,
-    /// it is sent after this command's reply.
-    pub(crate) behind: Option<Box<Replies>>,
+    /// it is sent after this reply.
+    pub behind: Option<Box<Replies>>,
+}
+
+/// The properties of a command that determine its lane.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Heading {
+    pub slot: Option<u16>,
+    /// The primary that serves the slot, if known. `Some(None)` is this node.
+    pub to: Option<Option<NodeId>>,
+    pub is_barrier: bool,
+    /// The command is `WAIT` or `WAITAOF`, and needs the session of the last write.
+    pub follows_write: bool,
 }
 
 /// A transaction in which some commands execute on this node and the others are forwarded to the
@@ -87,84 +127,44 @@ pub(crate) enum SplitCommand {
     Denied(String),
 }
 
-/// A client's open session on the executing node, with the client options last sent there.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Opened {
-    /// The executing node, or `None` for this node.
-    pub(crate) to: Option<NodeId>,
-    pub(crate) session: Session,
-    pub(crate) chosen: Chosen,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Chosen {
-    pub(crate) db: u16,
-    pub(crate) proto: Proto,
-    pub(crate) durability: DurabilityChoice,
-    pub(crate) no_touch: bool,
-    pub(crate) wants_flat_search: bool,
-    pub(crate) import_source: bool,
-    pub(crate) tracks_reads: bool,
-    /// The next command needs `ASKING`.
-    pub(crate) asks: bool,
-    pub(crate) user: UserId,
+/// The replies so far to the parts of one command.
+#[derive(Debug, Default)]
+struct Parts {
+    complete: Vec<Vec<u8>>,
+    complete_bytes: usize,
+    current: Vec<u8>,
 }
 
 /// Forwarding state of a client.
-///
-/// Only one node at a time executes the client's commands. A command for a different node waits
-/// until all earlier ones are answered.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardQueue {
-    pub(crate) queue: VecDeque<Command>,
-    /// The encoded commands of `queue`, beginning at offset `start`.
-    pub(crate) bytes: Vec<u8>,
-    pub(crate) start: usize,
-    /// Number of commands in `queue` that have been sent.
-    pub(crate) sent: usize,
-    pub(crate) sent_bytes: usize,
-    /// Number of commands answered in this session.
-    pub(crate) answered: u64,
-    /// Parser state of the reply being received.
-    pub(crate) reply: Skip,
-    /// The open session, or `None` if no node has one for this client.
-    pub(crate) session: Option<Opened>,
-    /// The node named by an `ASK` redirection of the first queued command. The command's slot is
-    /// being migrated, and its keys are already on that node. Only this one command is sent there.
-    pub(crate) asked: Option<Option<NodeId>>,
-    /// A node that has rejected commands, and the earliest time at which to retry it.
-    pub(crate) again: Option<(Option<NodeId>, u64)>,
+    pub(crate) lanes: Vec<Lane>,
+    /// The undelivered replies, in the order of their commands.
+    order: VecDeque<Awaited>,
+    /// Total length of the commands in `order`.
+    command_bytes: usize,
+    /// Number of barriers in `order`.
+    barriers: usize,
+    parts: Option<Box<Parts>>,
     /// Number of `WATCH` commands forwarded since the last `EXEC`, excluding failed ones.
-    pub(crate) watches: usize,
+    watches: usize,
     /// The watched keys and their databases. In a cluster, all of the keys are in `watched_slot`.
     pub(crate) watched: BTreeSet<(u16, Box<[u8]>)>,
-    pub(crate) watched_slot: Option<u16>,
-    /// The slot of the client's last forwarded write. `None` if there was no such write, and
-    /// `Some(None)` if it was not routed by slot.
-    pub(crate) wrote: Option<Option<u16>>,
-    /// The node that executed the last write, if its reply did not wait for the quorum
-    /// (`CLIENT DURABILITY async`).
-    pub(crate) async_write_at: Option<Option<NodeId>>,
-    /// The client's next command executes on this node, but must first wait for the replies to all
-    /// forwarded commands.
+    watched_slot: Option<u16>,
+    /// The lane and the slot of the client's last forwarded write.
+    wrote: Option<(usize, Option<u16>)>,
+    /// The client's next command must first wait for the replies to all forwarded commands.
     pub(crate) is_waiting: bool,
     /// The client is in the list of clients with commands to send.
     pub(crate) is_listed: bool,
-    /// The primary has been notified that the client will send no more input.
-    pub(crate) is_over_told: bool,
-    /// When the unsent commands started waiting.
-    pub(crate) unsent_since_ms: u64,
-    /// When the number of in-flight commands last became nonzero.
-    pub(crate) sent_since_ms: u64,
-    /// Reply bytes received but not yet acknowledged to the primary.
-    pub(crate) unconfirmed: u64,
+    /// The client is in the list of clients whose reply bytes have yet to be acknowledged.
     pub(crate) is_owing: bool,
     /// Keys that changed while a forwarded read of this caching client (`CLIENT TRACKING`) was in
     /// flight. The reply to that read may already be stale. An empty set means all keys.
-    pub(crate) stale: Option<BTreeSet<Box<[u8]>>>,
+    stale: Option<BTreeSet<Box<[u8]>>>,
     /// A reply has been relayed since `stale` was set. No commands are accepted until the keys are
     /// invalidated, since a continuous pipeline would postpone that indefinitely.
-    pub(crate) is_stale_overdue: bool,
+    is_stale_overdue: bool,
     /// This node has published a message for the client that may not have reached all nodes yet.
     pub(crate) has_published_here: bool,
     /// Whether this client's `PUBLISH` commands must be forwarded to the primary. Set once the
@@ -178,7 +178,137 @@ pub(crate) struct ForwardQueue {
 impl ForwardQueue {
     /// Returns whether any command is awaiting its reply.
     pub fn awaits_answers(&self) -> bool {
-        !self.queue.is_empty()
+        !self.order.is_empty()
+    }
+
+    /// Returns the existing lane in which a command belongs.
+    fn find_lane(&self, heading: Heading) -> Option<usize> {
+        match self.wrote {
+            Some((lane, _)) if heading.follows_write => Some(lane),
+            _ if self.watches() && heading.slot == self.watched_slot => {
+                self.lanes.iter().position(|it| it.holds_watches)
+            }
+            _ => self.lanes.iter().position(|it| it.home == heading.to),
+        }
+    }
+
+    /// Returns whether a command may be queued now, under the rules in the module documentation.
+    pub(crate) fn admits(&self, heading: Heading) -> bool {
+        let own = self.find_lane(heading);
+        let is_exclusive = heading.is_barrier || self.barriers > 0;
+        let conflicts = |lane: &Lane| {
+            lane.is_busy() && (is_exclusive || heading.slot.is_none_or(|it| lane.has_slot(it)))
+        };
+        (self.lanes.iter().enumerate()).all(|(at, lane)| Some(at) == own || !conflicts(lane))
+    }
+
+    /// Returns the lane for a command, and creates it if necessary. Commands of a durable server
+    /// need no heading.
+    pub(crate) fn lane_for(&mut self, heading: Option<Heading>) -> usize {
+        let found = match heading {
+            Some(heading) => self.find_lane(heading),
+            None => (!self.lanes.is_empty()).then_some(0),
+        };
+        found.unwrap_or_else(|| self.add_lane(heading.and_then(|it| it.to)))
+    }
+
+    fn add_lane(&mut self, home: Option<Option<NodeId>>) -> usize {
+        let is_spare = |at: &usize| {
+            let lane = &self.lanes[*at];
+            let is_duplicate = || self.lanes[..*at].iter().any(|it| it.home == lane.home);
+            !lane.is_busy() && !lane.holds_watches && (lane.session.is_none() || is_duplicate())
+        };
+        let at = (0..self.lanes.len()).find(is_spare).unwrap_or_else(|| {
+            self.lanes.reserve_exact(1);
+            self.lanes.push(Lane::default());
+            self.lanes.len() - 1
+        });
+        self.lanes[at].home = home;
+        at
+    }
+
+    /// Queues a command whose encoding has been appended to its lane's buffer.
+    pub(crate) fn push(&mut self, command: Command, awaited: Awaited, now_ms: u64) {
+        if command.writes() {
+            self.wrote = Some((awaited.lane, command.slot));
+        }
+        self.command_bytes += awaited.len;
+        self.barriers += usize::from(awaited.is_barrier);
+        self.lanes[awaited.lane].push(command, now_ms);
+        self.order.push_back(awaited);
+    }
+
+    /// Diverts the reply to the command queued last, unless it is suppressed.
+    pub(crate) fn divert_last(&mut self, target: Target) {
+        // The local commands of a split transaction depend on its reply in any case.
+        let is_needed = matches!(target, Target::Split);
+        if let Some(last) = self.order.back_mut()
+            && (is_needed || matches!(last.target, Target::Client))
+        {
+            last.target = target;
+        }
+    }
+
+    /// Moves the replies whose turn has come to the client's output. Updates the selected database.
+    pub(crate) fn deliver(
+        &mut self,
+        out: &mut Output,
+        proto: Proto,
+        db: &mut u16,
+    ) -> Result<(), Broken> {
+        while let Some(first) = self.order.front() {
+            let buffer = match first.target {
+                Target::Client => Some(&mut out.buf),
+                Target::Nowhere => None,
+                Target::Split => self.split.as_mut().map(|it| &mut it.reply),
+                Target::Part(_) => {
+                    let parts = self.parts.get_or_insert_default();
+                    if parts.complete_bytes + parts.current.len() > PARTS_BYTES_MAX {
+                        return Err(Broken::TooLarge);
+                    }
+                    Some(&mut parts.current)
+                }
+            };
+            let head = self.lanes[first.lane].inbox.deliver(buffer);
+            let Some((head, done)) = head.and_then(|it| Some((it, self.order.pop_front()?))) else {
+                break;
+            };
+            self.command_bytes -= done.len;
+            self.barriers -= usize::from(done.is_barrier);
+            if done.is_watch && head.kind == b'-' {
+                self.forget_watch();
+            }
+            if let Some(selected) = done
+                .selects
+                .filter(|_| head.kind == b'*' && head.number >= 0)
+            {
+                *db = selected;
+                // The primary has executed the same `SELECT`.
+                if let Some(opened) = &mut self.lanes[done.lane].session {
+                    opened.chosen.db = selected;
+                }
+            }
+            if let Target::Part(merge) = done.target
+                && let Some(mut parts) = self.parts.take()
+            {
+                parts.complete_bytes += parts.current.len();
+                parts.complete.push(std::mem::take(&mut parts.current));
+                match merge {
+                    Some(merge) => merge(&parts.complete, proto, &mut out.buf),
+                    None => self.parts = Some(parts),
+                }
+            }
+            if let Some(behind) = done.behind {
+                out.put_back(*behind);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the lane of the next reply, if its command may block.
+    pub(crate) fn blocking_lane(&self) -> Option<&Lane> {
+        let lane = &self.lanes[self.order.front()?.lane];
+        lane.commands.front()?.blocks.then_some(lane)
     }
 
     /// Returns whether keys are watched on the primary.
@@ -186,34 +316,37 @@ impl ForwardQueue {
         self.watches > 0
     }
 
-    /// Returns whether the client has received a successful reply to a forwarded `WATCH`. An
+    /// Returns whether the client has received a successful reply to a `WATCH` in this lane. An
     /// unanswered `WATCH` does not count, since it can be resent.
-    pub(crate) fn has_watched(&self) -> bool {
-        let unanswered = self.queue.iter().filter(|command| command.is_watch);
-        self.watches > unanswered.count()
+    pub(crate) fn has_watched(&self, lane: usize) -> bool {
+        let unanswered = self.order.iter().filter(|it| it.is_watch);
+        self.lanes[lane].holds_watches && self.watches > unanswered.count()
     }
 
-    /// Called when a forwarded command fails. If it was a `WATCH`, stops counting it, so that it
-    /// does not force later commands to go to the same node.
-    pub(crate) fn forget_watch(&mut self, failed: &Command) {
-        self.watches = self.watches.saturating_sub(usize::from(failed.is_watch));
+    /// Stops counting a failed `WATCH`, so that it does not bind later commands to its node.
+    fn forget_watch(&mut self) {
+        self.watches = self.watches.saturating_sub(1);
         if !self.watches() {
-            self.watched.clear();
+            self.unwatch();
         }
     }
 
-    /// Clears all watches. Returns whether there were any.
-    pub(crate) fn unwatch(&mut self) -> bool {
+    /// Clears all watches.
+    pub(crate) fn unwatch(&mut self) {
         self.watched.clear();
-        std::mem::take(&mut self.watches) > 0
+        self.watches = 0;
+        for lane in &mut self.lanes {
+            lane.holds_watches = false;
+        }
     }
 
     /// Records a forwarded `WATCH`.
-    pub(crate) fn watch(&mut self, db: u16, keys: &[&[u8]], slot: Option<u16>) {
+    pub(crate) fn watch(&mut self, lane: usize, db: u16, keys: &[&[u8]], slot: Option<u16>) {
         self.watched
             .extend(keys.iter().map(|key| (db, Box::from(*key))));
         self.watched_slot = slot;
         self.watches += 1;
+        self.lanes[lane].holds_watches = true;
     }
 
     /// Returns the slot of the remotely watched keys.
@@ -221,21 +354,19 @@ impl ForwardQueue {
         self.watched_slot.filter(|_| self.watches())
     }
 
-    /// Returns the number of commands answered in this session.
-    pub fn answered(&self) -> u64 {
-        self.answered
-    }
-
     /// Returns the slot of the last forwarded write, or `None` if there is none or the client has
-    /// written locally since.
+    /// written locally since. `Some(None)` is a write that was not routed by slot.
     pub fn wrote(&self) -> Option<Option<u16>> {
-        self.wrote
+        self.wrote.map(|(_, slot)| slot)
     }
 
     /// Clears the record of the last forwarded write. Called when this node executes the client's
     /// writes itself.
     pub fn forget_write(&mut self) {
-        (self.wrote, self.async_write_at) = (None, None);
+        self.wrote = None;
+        for lane in &mut self.lanes {
+            lane.async_write_at = None;
+        }
     }
 
     /// Returns whether the next command must go to the same node as the previous ones.
@@ -247,20 +378,20 @@ impl ForwardQueue {
     /// reached its count or size limit. It is also the case if this node has rejected a command and
     /// the error is still queued behind forwarded replies.
     pub fn is_full(&self) -> bool {
-        self.queue.len() >= COMMANDS_MAX
+        self.order.len() >= COMMANDS_MAX
             || self.is_stale_overdue
-            || self.bytes.len() - self.start >= COMMAND_BYTES_MAX
-            || self.queue.back().is_some_and(|last| last.behind.is_some())
+            || self.command_bytes >= COMMAND_BYTES_MAX
+            || self.order.back().is_some_and(|last| last.behind.is_some())
     }
 
     /// Returns whether the client has received only part of a reply.
     pub(crate) fn is_within_reply(&self) -> bool {
-        self.reply.is_within()
+        (self.order.front()).is_some_and(|it| self.lanes[it.lane].inbox.is_streaming())
     }
 
     /// Queues local output to follow all outstanding replies.
     pub(crate) fn tell_behind(&mut self, said: Replies) {
-        if let Some(last) = self.queue.back_mut() {
+        if let Some(last) = self.order.back_mut() {
             last.behind.get_or_insert_default().append(said);
         }
     }
@@ -268,7 +399,7 @@ impl ForwardQueue {
     /// Queues local output to follow the reply that is currently being relayed. Returns the total
     /// bytes queued there.
     pub(crate) fn tell_next(&mut self, said: Replies) -> usize {
-        self.queue.front_mut().map_or(0, |first| {
+        self.order.front_mut().map_or(0, |first| {
             let behind = first.behind.get_or_insert_default();
             behind.append(said);
             behind.len()
@@ -276,7 +407,7 @@ impl ForwardQueue {
     }
 
     pub(crate) fn awaits_cached(&self) -> bool {
-        self.queue.iter().any(|command| command.is_cached)
+        self.order.iter().any(|command| command.is_cached)
     }
 
     /// Returns the keys to invalidate after replies were relayed. Normally that waits for the last
@@ -285,7 +416,7 @@ impl ForwardQueue {
         self.is_stale_overdue = self.stale.is_some() && self.awaits_cached();
         match self.is_stale_overdue {
             false => self.stale.take(),
-            true if self.queue.front()?.blocks => self.stale.clone(),
+            true if self.blocking_lane().is_some() => self.stale.clone(),
             true => None,
         }
     }
@@ -303,34 +434,5 @@ impl ForwardQueue {
             }
             _ => self.stale = Some(BTreeSet::new()),
         }
-    }
-
-    pub(crate) fn pop(&mut self) -> Option<Command> {
-        let command = self.queue.pop_front()?;
-        self.asked = None;
-        self.start += command.len;
-        if self.sent > 0 {
-            self.sent -= 1;
-            self.sent_bytes -= command.len;
-        }
-        if self.queue.is_empty() {
-            self.start = 0;
-            match self.bytes.capacity() > KEEP_BYTES {
-                true => self.bytes = Vec::new(),
-                false => self.bytes.clear(),
-            }
-        } else if self.start >= COMMAND_BYTES_MAX {
-            self.bytes.drain(..self.start);
-            self.start = 0;
-        }
-        Some(command)
-    }
-
-    /// Ends the session and returns its node and ID. All queued commands are marked as unsent.
-    pub(crate) fn leave(&mut self) -> Option<(Option<NodeId>, Session)> {
-        let session = self.session.take().map(|it| (it.to, it.session));
-        (self.sent, self.sent_bytes, self.answered) = (0, 0, 0);
-        (self.reply, self.is_over_told, self.unconfirmed) = (Skip::default(), false, 0);
-        session
     }
 }

@@ -35,8 +35,8 @@ impl Connection {
 
     /// Returns whether another node is executing a blocking command for this client.
     pub(crate) fn waits_elsewhere(&self) -> bool {
-        let passed = self.passed().filter(|it| it.sent > 0);
-        passed.is_some_and(|it| it.queue.front().is_some_and(|it| it.blocks))
+        let lane = self.passed().and_then(ForwardQueue::blocking_lane);
+        lane.is_some_and(|it| it.sent > 0)
     }
 
     /// Returns whether any forwarded command is awaiting the primary's reply.
@@ -85,8 +85,8 @@ impl Connection {
         let Some(passed) = self.forward_queue_mut() else {
             return;
         };
-        let has_written = passed.wrote.is_some();
-        let is_in_doubt = passed.async_write_at.is_some();
+        let has_written = passed.wrote().is_some();
+        let is_in_doubt = passed.lanes.iter().any(|it| it.async_write_at.is_some());
         passed.forget_write();
         if is_in_doubt {
             self.last_write = LOST;

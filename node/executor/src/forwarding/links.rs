@@ -4,9 +4,10 @@
 use super::asking::{self, Asking};
 use super::messages::{Links, ToLinks};
 use super::peers::{Peers, Watcher};
+use super::relay::LaneId;
 use super::scripts::Sharing;
 use crate::connection::ConnId;
-use crate::connection::forward_queue::ForwardQueue;
+use crate::connection::forward_queue::lane::Lane;
 use crate::connection::forwarded_client::{LinkId, Session};
 use crate::core::Core;
 use crate::core::control::LinkBytes;
@@ -20,7 +21,8 @@ use std::sync::Arc;
 
 /// ID of the loopback link, over which this node forwards commands to itself. It is used when this
 /// node becomes the primary while a client still has forwarded commands outstanding. The client
-/// keeps using it until all of them are answered.
+/// keeps using it until all of them are answered. In a cluster, it also carries commands for this
+/// node's slots that are pipelined after commands for other shards.
 const OWN: u64 = 0;
 /// The two ends of the loopback link.
 pub(crate) const OWN_ENDS: [LinkId; 2] = [LinkId::Dialled(OWN), LinkId::Accepted(OWN)];
@@ -148,8 +150,8 @@ pub(crate) struct Forwarding {
     pub(super) awaited: Option<Arc<str>>,
     /// Clients that have something to send.
     pub(super) listed: Vec<ConnId>,
-    /// Local clients with an open session, by destination and session number.
-    pub(super) sessions: BTreeMap<(Option<NodeId>, Session), ConnId>,
+    /// The lanes with an open session, by destination and session number.
+    pub(super) sessions: BTreeMap<(Option<NodeId>, Session), LaneId>,
     /// Number of sessions opened so far.
     pub(super) sessions_begun: u64,
     /// Clients that have not read their replies yet. For flow control, reply bytes are acknowledged
@@ -560,17 +562,17 @@ pub(crate) fn primary_of(
     Some((node != routing.me).then_some(node))
 }
 
-/// Returns the destination of a client's next command, if known.
+/// Returns the destination of a lane's next command, if known.
 pub(crate) fn next_destination(
     core: &Core,
     migrate: &ExecMigrations,
-    passed: &ForwardQueue,
+    lane: &Lane,
 ) -> Option<Option<NodeId>> {
-    match passed.session {
-        Some(opened) if passed.sent > 0 => Some(opened.to),
+    match lane.session {
+        Some(opened) if lane.sent > 0 => Some(opened.to),
         _ => {
-            let primary = || primary_of(core, migrate, passed.queue.front()?.slot);
-            passed.asked.or_else(primary)
+            let primary = || primary_of(core, migrate, lane.commands.front()?.slot);
+            lane.asked.or_else(primary)
         }
     }
 }

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! - [`placement`]: which commands the primary executes.
-//! - [`relay`]: unanswered commands, their replies, and what happens to them when the primary
-//!   changes.
+//! - [`sending`] and [`relay`]: a client's commands and their replies.
+//! - [`outcomes`]: what happens to unanswered commands when the primary changes.
 //! - [`forwarded_clients`]: forwarded clients on the primary, which are connections without a
 //!   socket.
 //! - [`links`]: the links and their destinations.
@@ -35,6 +35,7 @@ pub(crate) mod frames;
 pub(crate) mod gather;
 pub(crate) mod links;
 pub(crate) mod messages;
+pub(crate) mod outcomes;
 pub(crate) mod peers;
 pub(crate) mod placement;
 pub mod proxy;

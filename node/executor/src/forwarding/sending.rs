@@ -2,12 +2,14 @@
 
 use super::frames;
 use super::frames::{Choices, Kind};
-use super::links::{Forwarding, next_destination};
+use super::links::{Forwarding, next_destination, primary_of};
+use super::outcomes::Outcome;
 use super::placement::{advances_cursor, may_write, waits_at_stream_end};
-use super::relay::forget_answers;
+use super::relay::{LaneId, break_watches, lanes_of, queue_of};
 use super::scripts::put_script;
-use crate::connection::forward_queue::{Chosen, Command, ForwardQueue, LOST, Opened};
-use crate::connection::forwarded_client::{End, Session};
+use crate::connection::forward_queue::lane::{Chosen, Command, Effect, Lane, Opened};
+use crate::connection::forward_queue::{Awaited, ForwardQueue, Heading, LOST, Target};
+use crate::connection::forwarded_client::Session;
 use crate::connection::side::Side;
 use crate::connection::{Close, ConnId, Connection, DurabilityChoice, ReplyMode};
 use crate::core::Core;
@@ -55,23 +57,27 @@ fn write_command(
     sha
 }
 
-/// Writes the frames for the first `upto` commands of a client's queue, except those already sent.
+/// Writes the frames for the first `upto` commands of a lane, except those already sent.
 fn write_commands(
     out: &mut Vec<u8>,
-    passed: &mut ForwardQueue,
+    lane: &mut Lane,
     cache: &Cache,
     upto: usize,
-    (to, session): (Option<NodeId>, Session),
-    durability: DurabilityChoice,
+    Opened {
+        to,
+        session,
+        chosen,
+        ..
+    }: Opened,
     last_write: &mut JournalPos,
 ) {
-    let mut from = passed.start + passed.sent_bytes;
+    let mut from = lane.start + lane.sent_bytes;
     let mut at = from;
     let mut last_scripts: &[[u8; 20]] = &[];
-    for command in passed.queue.range(passed.sent..upto) {
-        if command.writes {
-            let is_async = durability == DurabilityChoice::Async;
-            passed.async_write_at = is_async.then_some(to);
+    for command in lane.commands.range(lane.sent..upto) {
+        if command.writes() {
+            let is_async = chosen.durability == DurabilityChoice::Async;
+            lane.async_write_at = is_async.then_some(to);
             // A new write clears the marker of an earlier lost write, unless its reply is
             // suppressed. In that case `CLIENT REPLY ON` must still report the loss.
             if *last_write == LOST && !command.is_silent {
@@ -79,7 +85,7 @@ fn write_commands(
             }
         }
         if !command.scripts.is_empty() && *command.scripts != *last_scripts {
-            frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
+            frames::put_stream(out, Kind::Commands, session, &lane.bytes[from..at]);
             from = at;
             last_scripts = &command.scripts;
             for sha in last_scripts {
@@ -87,8 +93,8 @@ fn write_commands(
             }
         }
         if command.is_exec {
-            frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
-            let rest = &passed.bytes[at..at + command.len];
+            frames::put_stream(out, Kind::Commands, session, &lane.bytes[from..at]);
+            let rest = &lane.bytes[at..at + command.len];
             frames::put(out, Kind::Transaction, session, |out| {
                 out.extend_from_slice(rest)
             });
@@ -96,8 +102,8 @@ fn write_commands(
         }
         at += command.len;
     }
-    frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
-    (passed.sent, passed.sent_bytes) = (upto, at - passed.start);
+    frames::put_stream(out, Kind::Commands, session, &lane.bytes[from..at]);
+    (lane.sent, lane.sent_bytes) = (upto, at - lane.start);
 }
 
 impl Chosen {
@@ -117,8 +123,8 @@ impl Chosen {
 }
 
 impl Forwarding {
-    /// Queues a command for the primary of `slot`. It is sent at the end of this event loop
-    /// iteration, and kept until it is answered so that it can be resent.
+    /// Queues a command for the primary that `heading` names, or for that of a durable server. It
+    /// is sent at the end of this turn, and kept until it is answered so that it can be resent.
     ///
     /// `read` lists keys that must be invalidated in the client's cache (`CLIENT TRACKING`) after
     /// the reply.
@@ -128,9 +134,10 @@ impl Forwarding {
         (scripts, access): (&Scripts, &Access),
         id: ConnId,
         (entry, argv): (&'static Entry, &[&[u8]]),
-        slot: Option<u16>,
+        heading: Option<Heading>,
         read: &[Box<[u8]>],
     ) {
+        let slot = heading.and_then(|it| it.slot);
         let now_ms = core.now.mono_ms();
         let is_exec = entry.special == Special::Exec;
         let is_watch = entry.spec.name == "watch";
@@ -172,8 +179,9 @@ impl Forwarding {
             return;
         };
         passed.publishes_at_primary |= says || runs_script;
-        let before = passed.bytes.len();
-        let (mut bytes, mut ahead) = (std::mem::take(&mut passed.bytes), Vec::new());
+        let lane = passed.lane_for(heading);
+        let before = passed.lanes[lane].bytes.len();
+        let (mut bytes, mut ahead) = (std::mem::take(&mut passed.lanes[lane].bytes), Vec::new());
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             let command = (core.table.find(&argv), &argv[..]);
@@ -186,48 +194,50 @@ impl Forwarding {
         let Some(passed) = core.conns[id].forward_queue_mut() else {
             return;
         };
-        passed.bytes = bytes;
-        if passed.sent == passed.queue.len() {
-            passed.unsent_since_ms = now_ms;
-        }
-        passed.queue.push_back(Command {
-            len: passed.bytes.len() - before,
+        let len = bytes.len() - before;
+        passed.lanes[lane].bytes = bytes;
+        let command = Command {
+            len,
             since_ms,
-            writes,
-            is_once: writes || says,
-            is_positional,
+            effect: match (writes, says, is_positional) {
+                (true, ..) => Effect::Writes,
+                (_, true, _) => Effect::Publishes,
+                (.., true) => Effect::Positions,
+                _ => Effect::Reads,
+            },
             blocks: entry.spec.flags.has(Flags::BLOCKING),
             is_exec,
-            is_watch,
             has_watches: is_exec && passed.watches(),
             losses: 0,
             is_silent,
-            is_cached: is_tracking && (is_exec || runs_script || !writes || !read.is_empty()),
             scripts: ahead.into(),
-            selects: queue.map(|multi| multi.db).filter(|next| *next != db),
             slot,
+        };
+        let awaited = Awaited {
+            lane,
+            len,
+            target: if is_silent {
+                Target::Nowhere
+            } else {
+                Target::Client
+            },
+            is_barrier: heading.is_some_and(|it| it.is_barrier),
+            is_watch,
+            is_cached: is_tracking && (is_exec || runs_script || !writes || !read.is_empty()),
+            selects: queue.map(|multi| multi.db).filter(|next| *next != db),
             behind: None,
-        });
+        };
+        passed.push(command, awaited, now_ms);
         read.iter().for_each(|key| passed.note_stale(Some(key)));
-        if writes {
-            passed.wrote = Some(slot);
-        }
         if is_watch {
-            passed.watch(db, &argv[1..], slot);
+            passed.watch(lane, db, &argv[1..], slot);
         } else if is_exec {
             passed.unwatch();
         }
         self.list_sender(core, id);
     }
 
-    /// Closes a client without sending its queued commands.
-    fn abandon(&mut self, core: &mut Core, id: ConnId) {
-        self.leave_primary(core, id);
-        forget_answers(core, id);
-        core.close_client(id, Close::AfterReplies);
-    }
-
-    /// Sends a client's queued commands to their destination, unless they have to wait.
+    /// Sends a client's queued commands to their destinations, unless they have to wait.
     pub(crate) fn send_forwarded(
         &mut self,
         core: &mut Core,
@@ -236,124 +246,176 @@ impl Forwarding {
         migrate: &ExecMigrations,
         id: ConnId,
     ) {
-        let now_ms = core.now.mono_ms();
-        if let Some(passed) = core.conns.get_mut(id).and_then(|c| c.forward_queue_mut()) {
+        if let Some(passed) = queue_of(core, id) {
             passed.is_listed = false;
         }
-        let Some(passed) = core.conns.get(id).and_then(Connection::passed) else {
-            return;
-        };
-        let Some(first) = passed.queue.front() else {
-            return;
-        };
-        let (is_idle, has_watches) = (passed.sent == 0, first.has_watches);
-        if is_idle && is_abandoned(&core.conns[id], passed, now_ms) {
-            return self.abandon(core, id);
-        }
-        let (opened, again) = (passed.session, passed.again.filter(|_| is_idle));
-        let waits = |to| again.is_some_and(|(node, until_ms)| node == to && now_ms < until_ms);
-        let to = next_destination(core, migrate, passed).filter(|to| !waits(*to));
-        let Some(to) = to.filter(|to| self.reaches(*to)) else {
-            return self.list_sender(core, id);
-        };
-        if opened.is_none_or(|it| it.to != to) {
-            self.leave_others(core, id, to);
-            if has_watches {
-                // The transaction's keys were watched on another node, so it must abort.
-                return self.on_session_over(core, id, End::default());
+        for at in lanes_of(core, id) {
+            if let Some((to, upto)) = self.prepare_lane(core, migrate, at) {
+                self.update_session(core, access, at, to, upto);
+                self.send_lane(core, cache, at, upto);
             }
         }
-        let leads = core.leads();
-        let Some(c) = core.conns.get_mut(id) else {
+    }
+
+    /// Returns where a lane's commands can go now, and how many of them, including those already
+    /// sent. Closes the lane's session if it is with another node.
+    fn prepare_lane(
+        &mut self,
+        core: &mut Core,
+        migrate: &ExecMigrations,
+        at: LaneId,
+    ) -> Option<(Option<NodeId>, usize)> {
+        let now_ms = core.now.mono_ms();
+        let lane = at.get(core)?;
+        let has_watches = lane.commands.front()?.has_watches;
+        if lane.sent == 0 && is_abandoned(&core.conns[at.client], lane, now_ms) {
+            self.disconnect(core, at.client, Close::AfterReplies);
+            return None;
+        }
+        let to = next_destination(core, migrate, lane);
+        let stays = lane
+            .session
+            .is_some_and(|it| to.is_none_or(|to| it.to == to));
+        if has_watches && !stays {
+            // The transaction's keys were watched in another session.
+            let lane = at.get_mut(core)?;
+            self.close_session(lane);
+            self.settle(core, at, vec![Outcome::Aborted]);
+            return None;
+        }
+        let Some(to) = to.filter(|to| !lane.avoids(*to, now_ms) && self.reaches(*to)) else {
+            self.list_sender(core, at.client);
+            return None;
+        };
+        let is_for_node = |it: &&Command| primary_of(core, migrate, it.slot) == Some(to);
+        let upto = match lane.asked {
+            Some(_) => 1,
+            None => {
+                lane.sent
+                    + lane
+                        .commands
+                        .range(lane.sent..)
+                        .take_while(is_for_node)
+                        .count()
+            }
+        };
+        if !stays {
+            break_watches(core, at);
+            self.close_session(at.get_mut(core)?);
+        }
+        Some((to, upto))
+    }
+
+    /// Opens the lane's session, or sends the client's settings if they have changed.
+    fn update_session(
+        &mut self,
+        core: &mut Core,
+        access: &Access,
+        at: LaneId,
+        to: Option<NodeId>,
+        upto: usize,
+    ) {
+        let Some(lane) = at.get(core).filter(|it| it.sent < upto) else {
             return;
         };
-        let asks = c.passed().is_some_and(|passed| passed.asked.is_some());
-        let (chosen, peer) = (Chosen::of(c, asks), c.info.peer);
-        let (name, input_over) = (c.identity.name(), c.input.is_over());
-        let Some(Side::Client(passed)) = c.forwarding.as_deref_mut() else {
-            return;
-        };
-        let upto = if asks { 1 } else { passed.queue.len() };
-        let known = passed.session;
-        let session = known.map_or_else(
-            || {
+        let c = &core.conns[at.client];
+        let chosen = Chosen::of(c, lane.asked.is_some());
+        let session = match lane.session {
+            Some(opened) if opened.chosen == chosen => return,
+            Some(opened) => opened.session,
+            None => {
                 self.sessions_begun += 1;
-                let session = Session(self.sessions_begun);
-                self.sessions.insert((to, session), id);
-                session
-            },
-            |it| it.session,
-        );
-        let Some(out) = self.line_out(to) else {
-            return;
+                self.sessions.insert((to, Session(self.sessions_begun)), at);
+                Session(self.sessions_begun)
+            }
         };
-        if passed.sent < upto && known.is_none_or(|it| it.chosen != chosen) {
-            let user = access.users.get(chosen.user);
-            let is_written_elsewhere = passed.async_write_at.is_some_and(|at| at != to);
-            // The client's last write may have been executed while this node was the primary. If it
-            // is still uncommitted and this node no longer leads, treat it as lost.
-            let is_lost =
-                c.last_write == LOST || !leads && c.last_write > core.shard.journal.durable();
-            let first = passed
-                .queue
-                .front()
-                .filter(|it| it.blocks && known.is_none());
-            let choices = Choices {
-                db: chosen.db,
-                proto: chosen.proto,
-                durability: chosen.durability,
-                no_touch: chosen.no_touch,
-                wants_flat_search: chosen.wants_flat_search,
-                import_source: chosen.import_source,
-                tracks_reads: chosen.tracks_reads,
-                databases: core.settings.databases,
-                has_written: passed.wrote.is_some() || c.last_write > JournalPos(0),
-                has_lost: is_written_elsewhere || is_lost,
-                is_new: known.is_none(),
-                is_free: user.is_some_and(|user| user.needs_no_password()),
-                is_asking: asks,
-                waited_ms: first.map_or(0, |it| now_ms.saturating_sub(it.since_ms)),
-                user: user.map(|user| user.name().into()).unwrap_or_default(),
-                name: name.into(),
-                peer: peer
-                    .map(|peer| peer.to_string().into_bytes().into())
-                    .unwrap_or_default(),
-                ..Choices::default()
-            };
+        let choices = choices_of(core, access, c, lane, to, chosen);
+        if let Some((out, lane)) = self.line_out(to).zip(at.get_mut(core)) {
             frames::put(out, Kind::Open, session, |out| choices.encode(out));
+            if !chosen.asks && upto == lane.commands.len() {
+                lane.home = Some(to);
+            }
             // `ASKING` applies to only one command.
             let chosen = Chosen {
                 asks: false,
                 ..chosen
             };
-            passed.session = Some(Opened {
+            lane.session = Some(Opened {
                 to,
                 session,
                 chosen,
             });
         }
-        write_commands(
-            out,
-            passed,
-            cache,
-            upto,
-            (to, session),
-            chosen.durability,
-            &mut c.last_write,
-        );
-        if is_idle {
-            passed.sent_since_ms = now_ms;
+    }
+
+    fn send_lane(&mut self, core: &mut Core, cache: &Cache, at: LaneId, upto: usize) {
+        let c = &mut core.conns[at.client];
+        let Some(Side::Client(passed)) = c.forwarding.as_deref_mut() else {
+            return;
+        };
+        let lane = &mut passed.lanes[at.index];
+        let Some(opened) = lane.session else {
+            return;
+        };
+        let Some(out) = self.line_out(opened.to) else {
+            return;
+        };
+        if lane.sent == 0 {
+            lane.sent_since_ms = core.now.mono_ms();
         }
-        if input_over && !std::mem::replace(&mut passed.is_over_told, true) {
-            frames::put_number(out, Kind::InputOver, session, 0);
+        write_commands(out, lane, cache, upto, opened, &mut c.last_write);
+        if c.input.is_over() && !std::mem::replace(&mut lane.is_over_told, true) {
+            frames::put_number(out, Kind::InputOver, opened.session, 0);
         }
     }
 }
 
+/// Returns the state that node `to` needs to execute a lane's commands as the client's own.
+fn choices_of(
+    core: &Core,
+    access: &Access,
+    c: &Connection,
+    lane: &Lane,
+    to: Option<NodeId>,
+    chosen: Chosen,
+) -> Choices {
+    let user = access.users.get(chosen.user);
+    let is_written_elsewhere = lane.async_write_at.is_some_and(|at| at != to);
+    // The client's last write may have been executed while this node was the primary. If it is
+    // still uncommitted and this node no longer leads, treat it as lost.
+    let is_lost =
+        c.last_write == LOST || !core.leads() && c.last_write > core.shard.journal.durable();
+    let is_new = lane.session.is_none();
+    let blocked = lane.commands.front().filter(|it| it.blocks && is_new);
+    let peer = c.info.peer.map(|peer| peer.to_string().into_bytes());
+    Choices {
+        db: chosen.db,
+        proto: chosen.proto,
+        durability: chosen.durability,
+        no_touch: chosen.no_touch,
+        wants_flat_search: chosen.wants_flat_search,
+        import_source: chosen.import_source,
+        tracks_reads: chosen.tracks_reads,
+        databases: core.settings.databases,
+        has_written: c.passed().is_some_and(|it| it.wrote().is_some())
+            || c.last_write > JournalPos(0),
+        has_lost: is_written_elsewhere || is_lost,
+        is_new,
+        is_free: user.is_some_and(|user| user.needs_no_password()),
+        is_asking: chosen.asks,
+        waited_ms: blocked.map_or(0, |it| core.now.mono_ms().saturating_sub(it.since_ms)),
+        user: user.map(|user| user.name().into()).unwrap_or_default(),
+        name: c.identity.name().into(),
+        peer: peer.unwrap_or_default().into(),
+        ..Choices::default()
+    }
+}
+
 /// Returns whether a queued command would pop an element that no client receives.
-fn is_abandoned(c: &Connection, passed: &ForwardQueue, now_ms: u64) -> bool {
-    let is_old_pop = |it: &Command| it.blocks && it.writes && now_ms >= it.since_ms + ABANDONED_MS;
-    c.input.is_over() && passed.queue.iter().any(is_old_pop)
+fn is_abandoned(c: &Connection, lane: &Lane, now_ms: u64) -> bool {
+    let is_old_pop =
+        |it: &Command| it.blocks && it.writes() && now_ms >= it.since_ms + ABANDONED_MS;
+    c.input.is_over() && lane.commands.iter().any(is_old_pop)
 }
 
 /// Returns whether a command may change data on the shard that owns `slot`. For `FCALL` on another

@@ -1,12 +1,12 @@
 //! Decides whether a command is forwarded to another node or executed locally. See
 //! [`crate::forwarding`].
 
-use crate::connection::forward_queue::ForwardQueue;
+use crate::connection::forward_queue::{ForwardQueue, Heading};
 use crate::connection::forwarded_client::{End, EndReason};
 use crate::connection::side::Side;
 use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::executor::Executor;
-use crate::forwarding::links::{next_destination, primary_of};
+use crate::forwarding::links::primary_of;
 use crate::forwarding::placement::{
     Place, Step, ends_watches, forwards_for, goes_to_primary, is_queued, may_be_delayed,
     may_forward_in_transaction, may_publish, may_write, redirection_of,
@@ -20,6 +20,14 @@ use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::{parse_i64, write};
 use smallvec::SmallVec;
 use std::borrow::Cow;
+
+/// Returns whether a command must keep its order relative to the commands for other shards.
+fn is_barrier(entry: &Entry) -> bool {
+    entry.spec.keys.is_empty()
+        || entry.spec.flags.has_any(Flags::BLOCKING.and(Flags::PUBSUB))
+        || entry.special == Special::Exec
+        || entry.spec.name == "watch"
+}
 
 impl Executor {
     /// Forwards a command if necessary. Runs right after the permission checks. On a cluster node,
@@ -251,11 +259,9 @@ impl Executor {
             self.discard(id);
             return Step::Done;
         }
-        let to = primary_of(&self.core, &self.migrate, slot);
-        let waits = awaits
-            && passed
-                .is_some_and(|passed| next_destination(&self.core, &self.migrate, passed) != to);
-        let node = to.flatten();
+        let heading = self.heading(entry, slot);
+        let waits = awaits && passed.is_some_and(|passed| !passed.admits(heading));
+        let node = heading.to.flatten();
         if node.is_some_and(|node| self.forwarding.is_refused_by(&node)) {
             return Step::Here;
         }
@@ -264,12 +270,34 @@ impl Executor {
         } else if let Some(text) = self.forwarding_refusal(id, entry) {
             self.reject(id, entry, &text);
         } else {
-            if let Some(to) = to.filter(|_| !awaits && !is_exec) {
-                self.forwarding.leave_others(&mut self.core, id, to);
-            }
-            self.forward_command(id, entry, argv, slot);
+            self.forward_command(id, entry, argv, Some(heading));
         }
         Step::Done
+    }
+
+    /// Describes a command for the primary of `slot` in a cluster.
+    pub(super) fn heading(&self, entry: &Entry, slot: Option<u16>) -> Heading {
+        let spec = entry.spec;
+        Heading {
+            slot,
+            to: primary_of(&self.core, &self.migrate, slot),
+            is_barrier: slot.is_none() || is_barrier(entry),
+            follows_write: matches!(spec.name, "wait" | "waitaof"),
+        }
+    }
+
+    /// Returns whether a command that this cluster node could execute should take the loopback link
+    /// instead, so that it need not wait for the replies of other shards.
+    pub(super) fn joins_pipeline(&self, id: ConnId, entry: &Entry) -> bool {
+        let c = &self.core.conns[id];
+        c.awaits_primary()
+            && self.core.leads()
+            && forwards_for(&self.core, c)
+            && matches!(entry.run, Run::Data(_))
+            && !is_barrier(entry)
+            && !entry.spec.flags.has(Flags::ASKING)
+            && c.watched_keys() == 0
+            && c.tracking.is_none()
     }
 
     /// Updates the forwarding state before this node executes a command, or refuses a transaction,
@@ -362,7 +390,7 @@ impl Executor {
             || !matches!(entry.run, Run::Data(_)) && !entry.runs_scripts
         {
             // Nothing to track.
-        } else if is_of_shard(&self.core, slot) {
+        } else if self.core.settings.is_proxy || is_of_shard(&self.core, slot) {
             if may_write(entry, self.scripts.flags_of(&self.core, entry, argv)) {
                 // This node applies the write only some time after the reply. Until then, the
                 // client would read the old value from its cache.
@@ -398,14 +426,15 @@ impl Executor {
         }
     }
 
-    /// Forwards a command to the primary of `slot`.
-    fn forward_command(
+    /// Forwards a command to the primary that `heading` names, or to that of a durable server.
+    pub(super) fn forward_command(
         &mut self,
         id: ConnId,
         entry: &'static Entry,
         argv: &[&[u8]],
-        slot: Option<u16>,
+        heading: Option<Heading>,
     ) {
+        let slot = heading.and_then(|it| it.slot);
         let mut read = Vec::new();
         if entry.special == Special::Exec
             && let Some(multi) = self
@@ -430,7 +459,7 @@ impl Executor {
             (&self.scripts, &self.access),
             id,
             (entry, argv),
-            slot,
+            heading,
             &read,
         );
     }

@@ -145,9 +145,17 @@ impl Executor {
             && routing.as_ref().is_none_or(|it| it.former.is_none())
             && (self.core.settings.forwards_commands || self.forwarding.is_active())
         {
-            let place = placed
-                .as_ref()
-                .map_or_else(Elsewhere::place, |_| Place::Here);
+            if self.core.settings.splits_commands
+                && matches!(placed, Err(Elsewhere::Route(Route::CrossSlot)))
+                && self.split_by_slot(id, entry, argv)
+            {
+                return Err(());
+            }
+            let place = match &placed {
+                Ok(Some(slot)) if self.joins_pipeline(id, entry) => Place::Primary(Some(*slot)),
+                Ok(_) => Place::Here,
+                Err(elsewhere) => elsewhere.place(),
+            };
             match self.forward_in_cluster(id, entry, argv, place) {
                 Step::Here => {}
                 Step::Queue => {

@@ -5,7 +5,9 @@
 //! this node executes the other commands and merges both into one reply, in the order of the queue.
 //! Commands that the user may no longer execute are also kept here, and answered with an error.
 
-use crate::connection::forward_queue::{Split, SplitCommand};
+mod parts;
+
+use crate::connection::forward_queue::{Split, SplitCommand, Target};
 use crate::connection::{ConnId, Connection};
 use crate::executor::Executor;
 use crate::forwarding::placement::may_forward_in_transaction;
@@ -57,6 +59,7 @@ impl Executor {
             .and_then(Connection::forward_queue_mut)
         {
             passed.split = Some(split);
+            passed.divert_last(Target::Split);
             wait_for_answers(&mut self.core, id, argv);
         }
     }
@@ -75,8 +78,7 @@ impl Executor {
             return;
         };
         let Some(mut elements) = elements_of(&split.reply) else {
-            // The reply is an error, or null because a watched key changed. If no primary answered,
-            // it is empty and the client already has its error.
+            // The reply is an error, or null because a watched key changed.
             return self.core.out(id).extend_from_slice(&split.reply);
         };
         let count = split.queue.len();

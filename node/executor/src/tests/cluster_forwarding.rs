@@ -442,3 +442,105 @@ fn replica_rejects_writes_if_its_primary_refuses_forwarding() {
         refused.repeat(2)
     );
 }
+
+fn has_key(cluster: &mut Server, node: usize, key: &str) -> bool {
+    cluster.nodes[node].t.ex.core.key_exists(0, key.as_bytes())
+}
+
+#[test]
+fn a_pipeline_runs_on_all_shards_at_once() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    cluster.commits = false;
+    cluster.ask(client, "INCRBY k 1\nINCRBY a 2\nINCRBY b 3\nINCRBY a 2\n");
+    for (node, key) in [(0, "b"), (2, "a"), (1, "k")] {
+        assert!(has_key(&mut cluster, node, key));
+        assert_eq!(cluster.read(client), "");
+        cluster.nodes[node].t.commit_all();
+        cluster.run();
+    }
+    assert_eq!(cluster.read(client), ":1\n:2\n:3\n:4\n");
+}
+
+#[test]
+fn no_command_overtakes_a_blocking_one() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    cluster.ask(client, "BLPOP k 1\nSET a 1\n");
+    assert!(!has_key(&mut cluster, 2, "a"));
+    cluster.pass(1100);
+    assert_eq!(cluster.read(client), "*-1\n+OK\n");
+}
+
+#[test]
+fn replies_that_wait_for_a_slow_shard_are_bounded() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    cluster.ask(client, "SETRANGE a 399999 x\n");
+    cluster.commits = false;
+    let lines = format!("INCR k\n{}", "GET a\n".repeat(10));
+    assert_eq!(cluster.ask(client, &lines), "");
+    let c = &cluster.nodes[0].t.ex.core.conns[client.1];
+    let lanes = &c.passed().expect("a queue").lanes;
+    assert_eq!(
+        lanes.iter().map(|it| it.inbox.len()).sum::<usize>(),
+        1 << 20
+    );
+    cluster.commits = true;
+    let mut len = 0;
+    for _ in 0..20 {
+        cluster.pass(2);
+        len += cluster.read(client).len();
+    }
+    assert_eq!(len, ":1\n".len() + 10 * (400_000 + "$400000\n\n".len()));
+}
+
+#[test]
+fn commands_for_a_key_keep_their_order_when_its_slot_moves() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    cluster.ask(client, "GET a\n");
+    // The slot of `c` stays on the second node, which rejects everything until the move.
+    cluster.nodes[1].t.ex.on_role(ShardRole::Replica, 2);
+    assert_eq!(cluster.ask(client, "INCR c\nINCR k\nINCR c\nINCR k\n"), "");
+    let owner = |slot| third_of(slot) + usize::from(slot == SLOT_OF_K);
+    show_owners(&mut cluster, 2, owner, |_| {});
+    assert_eq!(cluster.ask(client, "INCR k\n"), "");
+    cluster.nodes[1].t.ex.on_role(ShardRole::Primary, 3);
+    cluster.pass(30);
+    assert_eq!(cluster.read(client), ":1\n:1\n:2\n:2\n:3\n");
+}
+
+#[test]
+fn multi_key_commands_are_split_by_slot() {
+    let mut cluster = cluster();
+    cluster.nodes[0].t.ex.core.settings.splits_commands = true;
+    let client = cluster.connect(0);
+    for (lines, told) in [
+        ("MSET a 0 k 2 b 3 a 1\nGET a", "+OK\n$1\n1\n"),
+        ("MGET k a c b k", "*5\n$1\n2\n$1\n1\n$-1\n$1\n3\n$1\n2\n"),
+        ("EXISTS a a c k\nTOUCH a c\nPING", ":3\n:1\n+PONG\n"),
+        ("CLIENT REPLY SKIP\nDEL a c\nUNLINK a b k", ":2\n"),
+        (
+            "MSET a 1 k 2 b",
+            "-ERR wrong number of arguments for 'mset' command\n",
+        ),
+        ("MSETNX a 1 k 2", CROSSSLOT),
+        ("MULTI\nDEL a k\nDISCARD", &format!("+OK\n{CROSSSLOT}+OK\n")),
+        (
+            "WATCH a\nDEL a k\nUNWATCH",
+            &format!("+OK\n{CROSSSLOT}+OK\n"),
+        ),
+    ] {
+        assert_eq!(cluster.ask(client, &format!("{lines}\n")), told, "{lines}");
+    }
+    // If one part fails, the client gets its error, and the other parts still take effect.
+    cluster.kill(1);
+    cluster.ask(client, "MSET a 5 k 5\nGET a\n");
+    cluster.pass(1100);
+    let told = cluster.read(client);
+    assert!(
+        told.starts_with("-LOADING ") && told.ends_with("executed\n$1\n5\n"),
+        "{told}"
+    );
+}

@@ -1,0 +1,193 @@
+//! The unanswered commands of one client for one shard.
+
+use super::inbox::{Broken, Inbox, consume};
+use crate::connection::choices::DurabilityChoice;
+use crate::connection::forwarded_client::Session;
+use holdfast_acl::UserId;
+use holdfast_ids::NodeId;
+use holdfast_resp::Proto;
+use std::collections::VecDeque;
+
+/// Whether a command may run again if it is unknown how far it got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Effect {
+    /// It may.
+    Reads,
+    /// It reads from a position that its first execution fixes or advances, and could skip data.
+    Positions,
+    Publishes,
+    Writes,
+}
+
+/// A forwarded command whose reply has not arrived.
+#[derive(Debug)]
+pub(crate) struct Command {
+    /// Encoded length in bytes.
+    pub len: usize,
+    pub since_ms: u64,
+    pub effect: Effect,
+    /// The command may block on a key.
+    pub blocks: bool,
+    pub is_exec: bool,
+    /// The command is an `EXEC` with watched keys.
+    pub has_watches: bool,
+    /// Number of link failures while the command was in flight.
+    pub losses: u8,
+    /// The reply is suppressed (`CLIENT REPLY`).
+    pub is_silent: bool,
+    /// The hashes of the cached scripts to send ahead of the command.
+    pub scripts: Box<[[u8; 20]]>,
+    /// The slot of the command's keys. `None` sends the command to the primary of this node's
+    /// shard.
+    pub slot: Option<u16>,
+}
+
+impl Command {
+    pub fn writes(&self) -> bool {
+        self.effect == Effect::Writes
+    }
+
+    /// Returns whether other clients would notice a second execution.
+    pub fn is_once(&self) -> bool {
+        self.effect >= Effect::Publishes
+    }
+}
+
+/// A client's open session on the executing node, with the client options last sent there.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Opened {
+    /// The executing node, or `None` for this node.
+    pub to: Option<NodeId>,
+    pub session: Session,
+    pub chosen: Chosen,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Chosen {
+    pub db: u16,
+    pub proto: Proto,
+    pub durability: DurabilityChoice,
+    pub no_touch: bool,
+    pub wants_flat_search: bool,
+    pub import_source: bool,
+    pub tracks_reads: bool,
+    /// The next command needs `ASKING`.
+    pub asks: bool,
+    pub user: UserId,
+}
+
+/// A sequence of commands that execute in order, on one node at a time.
+///
+/// A command never changes its lane. If its slot moves, it is sent to the new owner when the lane's
+/// earlier commands have been answered.
+#[derive(Debug, Default)]
+pub(crate) struct Lane {
+    /// The node whose commands join this lane. `None` collects those without a known primary.
+    pub home: Option<Option<NodeId>>,
+    pub commands: VecDeque<Command>,
+    /// The slots of `commands`, stored densely for fast searches.
+    slots: VecDeque<u16>,
+    /// The encoded commands, beginning at offset `start`.
+    pub bytes: Vec<u8>,
+    pub start: usize,
+    /// Number of `commands` that have been sent.
+    pub sent: usize,
+    pub sent_bytes: usize,
+    /// Number of commands answered in this session.
+    pub answered: u64,
+    pub inbox: Inbox,
+    pub session: Option<Opened>,
+    /// The node named by an `ASK` redirection of the first command. The command's slot is being
+    /// migrated, and its keys are already on that node. Only this one command is sent there.
+    pub asked: Option<Option<NodeId>>,
+    /// A node that has rejected commands, and the earliest time at which to retry it.
+    pub again: Option<(Option<NodeId>, u64)>,
+    /// The client's `WATCH` commands were sent in this lane.
+    pub holds_watches: bool,
+    /// The node that executed the last write, if its reply did not wait for the quorum
+    /// (`CLIENT DURABILITY async`).
+    pub async_write_at: Option<Option<NodeId>>,
+    /// The primary has been notified that the client will send no more input.
+    pub is_over_told: bool,
+    /// When the unsent commands started waiting.
+    pub unsent_since_ms: u64,
+    /// When the number of in-flight commands last became nonzero.
+    pub sent_since_ms: u64,
+    /// Reply bytes received in this session but not yet acknowledged.
+    pub unconfirmed: u64,
+}
+
+impl Lane {
+    pub fn is_busy(&self) -> bool {
+        !self.commands.is_empty()
+    }
+
+    /// Returns whether there are commands, of which none is in flight.
+    pub fn is_unsent(&self) -> bool {
+        self.sent == 0 && self.is_busy()
+    }
+
+    /// Returns whether it is too early to retry a node that has rejected the lane's commands.
+    pub fn avoids(&self, to: Option<NodeId>, now_ms: u64) -> bool {
+        self.sent == 0
+            && self
+                .again
+                .is_some_and(|(node, until_ms)| node == to && now_ms < until_ms)
+    }
+
+    pub fn has_slot(&self, slot: u16) -> bool {
+        self.slots.contains(&slot)
+    }
+
+    /// Appends a command whose encoding has been appended to `bytes`.
+    pub fn push(&mut self, command: Command, now_ms: u64) {
+        if self.sent == self.commands.len() {
+            self.unsent_since_ms = now_ms;
+        }
+        if let Some(slot) = command.slot {
+            self.slots.push_back(slot);
+        }
+        self.commands.push_back(command);
+    }
+
+    /// Accepts reply bytes for the first commands, and drops the commands that they answer.
+    pub fn receive(&mut self, mut bytes: &[u8], now_ms: u64) -> Result<(), Broken> {
+        while !bytes.is_empty() {
+            if !self.is_busy() {
+                return Err(Broken::Invalid);
+            }
+            if self.inbox.receive(&mut bytes)? {
+                self.pop(now_ms);
+            }
+        }
+        Ok(())
+    }
+
+    fn pop(&mut self, now_ms: u64) {
+        let Some(command) = self.commands.pop_front() else {
+            return;
+        };
+        if command.slot.is_some() {
+            self.slots.pop_front();
+        }
+        self.asked = None;
+        if self.sent > 0 {
+            self.sent -= 1;
+            self.sent_bytes -= command.len;
+            self.answered += 1;
+        }
+        consume(&mut self.bytes, &mut self.start, command.len);
+        // The next command's blocking timeout starts only now.
+        if let Some(next) = self.commands.front_mut().filter(|next| next.blocks) {
+            next.since_ms = now_ms;
+        }
+    }
+
+    /// Ends the session and returns it. All commands are marked as unsent.
+    pub fn leave(&mut self) -> Option<Opened> {
+        (self.sent, self.sent_bytes, self.answered) = (0, 0, 0);
+        (self.is_over_told, self.unconfirmed) = (false, 0);
+        self.inbox.interrupt();
+        self.session.take()
+    }
+}

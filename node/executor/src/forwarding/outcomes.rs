@@ -1,0 +1,250 @@
+//! Decides what becomes of the commands that a session has left unanswered, and of those that no
+//! primary accepts.
+
+use super::links::{Forwarding, next_destination};
+use super::relay::{LaneId, break_watches, lanes_of};
+use crate::connection::forward_queue::LOST;
+use crate::connection::forward_queue::lane::{Command, Effect, Lane};
+use crate::connection::forwarded_client::End;
+use crate::connection::side::Side;
+use crate::connection::{Close, DurabilityChoice};
+use crate::core::Core;
+use crate::migrate::exec::ExecMigrations;
+use crate::routing::{Endpoint, Route};
+use crate::texts::{READ_ONLY, Unserved, WRITE_LOST};
+use holdfast_ids::NodeId;
+use holdfast_raft_log::injected_bugs::injected;
+use holdfast_resp::write;
+
+/// Delay before commands are resent to a node that rejected them. During a slot migration, two
+/// nodes may each have some of a command's keys, and would pass it back and forth in a tight loop.
+pub(super) const RESEND_DELAY_MS: u64 = 20;
+
+/// Maximum number of link failures that a read may be in flight for. At this count it fails instead
+/// of being resent, because it could be what crashes one primary after another.
+const LOSSES_MAX: u8 = 2;
+
+/// The reply to a command that no primary accepted in time. Client libraries know `LOADING` and
+/// retry.
+const NO_PRIMARY: &[u8] =
+    b"-LOADING No primary answers at present. The command was not executed\r\n";
+
+/// The reply to a [positional](Effect::Positions) read that was interrupted. Client libraries do
+/// not retry it.
+const POSITION_LOST: &[u8] = b"-ERR The primary changed or was disconnected during this read. \
+    Repeating the command could skip data\r\n";
+
+/// The end of a command that is not sent again.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// It was not executed, and gets this error.
+    Refused(Vec<u8>),
+    /// It is a transaction whose watches were lost.
+    Aborted,
+    /// It is a read that could see a later write of its client, or has been resent too often.
+    ReadLost,
+    PositionLost,
+    /// It may have taken effect.
+    Uncertain,
+    /// It may have taken effect, and the connection is closed. Client libraries handle that, whereas
+    /// an unfamiliar error can terminate a worker process.
+    Disconnect,
+}
+
+impl Outcome {
+    /// Returns the outcome of a command that may have been executed and has no reply.
+    pub fn in_doubt(command: &Command, takes_error: bool) -> Outcome {
+        match command.effect {
+            Effect::Reads => Outcome::ReadLost,
+            Effect::Positions => Outcome::PositionLost,
+            // An element must never be popped for a client that receives an error.
+            _ if command.blocks || !takes_error => Outcome::Disconnect,
+            Effect::Publishes | Effect::Writes => Outcome::Uncertain,
+        }
+    }
+}
+
+/// Returns the outcomes if nothing is known except that the lane's first `begun` commands may have
+/// started. They end with the last command that must not run again.
+pub(super) fn outcomes_in_doubt(lane: &Lane, begun: usize, takes_error: bool) -> Vec<Outcome> {
+    let fails = |it: &Command| it.effect != Effect::Reads || it.losses >= LOSSES_MAX && !it.blocks;
+    let last = lane.commands.iter().take(begun).rposition(fails);
+    let failed = lane.commands.iter().take(last.map_or(0, |last| last + 1));
+    failed
+        .map(|it| Outcome::in_doubt(it, takes_error))
+        .collect()
+}
+
+impl Forwarding {
+    /// Answers the first commands of a lane that has none in flight. The others are sent again.
+    pub(super) fn settle(&mut self, core: &mut Core, at: LaneId, outcomes: Vec<Outcome>) {
+        let now_ms = core.now.mono_ms();
+        let Some(c) = core.conns.get_mut(at.client) else {
+            return;
+        };
+        let Some(Side::Client(passed)) = c.forwarding.as_deref_mut() else {
+            return;
+        };
+        let lane = &mut passed.lanes[at.index];
+        let mut replies = Vec::new();
+        for (outcome, command) in outcomes.iter().zip(&lane.commands) {
+            match outcome {
+                Outcome::Refused(reply) => replies.extend(reply),
+                Outcome::Aborted => write::null_array(&mut replies, c.proto),
+                Outcome::ReadLost => replies.extend(Unserved::IN_SERVER.read_lost),
+                Outcome::PositionLost => replies.extend(POSITION_LOST),
+                Outcome::Uncertain => replies.extend(WRITE_LOST),
+                Outcome::Disconnect => return self.disconnect(core, at.client, Close::Now),
+            }
+            let is_lost = matches!(outcome, Outcome::Refused(_) | Outcome::Uncertain);
+            if is_lost && command.is_silent && command.is_once() {
+                // The next `CLIENT REPLY ON` reports the loss.
+                c.last_write = LOST;
+            }
+        }
+        let received = lane.receive(&replies, now_ms);
+        if lane.is_busy() {
+            self.list_sender(core, at.client);
+        }
+        self.deliver(core, at.client, received);
+    }
+
+    /// Handles the report of node `from` that it has ended a lane's session.
+    pub(super) fn on_ended(&mut self, core: &mut Core, at: LaneId, from: Option<NodeId>, end: End) {
+        // `end.asked` redirects the rejected command, so it applies only if that command is first.
+        let is_next = at.get(core).is_some_and(|it| it.answered == end.begun);
+        self.on_session_over(core, at, Some(end));
+        let me = core.shard.routing.as_deref().map(|routing| routing.me);
+        let again_ms = core.now.mono_ms() + RESEND_DELAY_MS;
+        if let Some(lane) = at.get_mut(core) {
+            match end.asked.filter(|_| is_next && lane.is_busy()) {
+                Some(node) => lane.asked = Some((Some(node) != me).then_some(node)),
+                None => lane.again = Some((from, again_ms)),
+            }
+        }
+    }
+
+    /// Ends all sessions with a node that will send no more replies.
+    pub(crate) fn end_sessions(&mut self, core: &mut Core, to: Option<NodeId>) {
+        let lost = self.sessions.extract_if(.., |(node, _), _| *node == to);
+        for (_, at) in lost.collect::<Vec<_>>() {
+            self.on_session_over(core, at, None);
+        }
+    }
+
+    /// Handles the end of a lane's session. `end` is `None` if the link was lost.
+    fn on_session_over(&mut self, core: &mut Core, at: LaneId, end: Option<End>) {
+        let now_ms = core.now.mono_ms();
+        let Some(lane) = at.get_mut(core) else {
+            return;
+        };
+        let begun = end.map_or(u64::MAX, |end| end.begun.saturating_sub(lane.answered));
+        let begun = match injected("passed_twice") {
+            true => 0,
+            false => begun.min(lane.sent as u64) as usize,
+        };
+        let Some(opened) = lane.leave() else {
+            return;
+        };
+        self.sessions.remove(&(opened.to, opened.session));
+        lane.asked = None;
+        if end.is_none() {
+            let sent = lane.commands.iter_mut().take(begun);
+            sent.for_each(|command| command.losses = command.losses.saturating_add(1));
+        }
+        if !end.is_some_and(|end| end.is_refused) {
+            lane.unsent_since_ms = now_ms;
+        } else if lane.commands.front().is_some_and(|it| it.blocks) {
+            // Do not count the time spent blocked on the other node against the timeout for finding
+            // a primary.
+            let sent_ms = now_ms.saturating_sub(lane.sent_since_ms);
+            lane.unsent_since_ms = now_ms.min(lane.unsent_since_ms + sent_ms);
+        }
+        // A client that has sent `CLIENT DURABILITY quorum` expects `UNCERTAIN`.
+        let takes_error = opened.chosen.durability == DurabilityChoice::Quorum;
+        let outcomes = outcomes_in_doubt(lane, begun, takes_error);
+        let has_async_write = lane.async_write_at.take_if(|it| *it == opened.to).is_some();
+        if has_async_write && !end.is_some_and(|end| end.is_committed) {
+            core.conns[at.client].last_write = LOST;
+        }
+        break_watches(core, at);
+        self.settle(core, at, outcomes);
+    }
+
+    /// In a cluster, returns the destination of a lane's next command if that node refuses
+    /// forwarded commands, for example because it runs an earlier version.
+    fn refusing_node<'a>(
+        &self,
+        core: &'a Core,
+        migrate: &ExecMigrations,
+        lane: &Lane,
+    ) -> Option<&'a Endpoint> {
+        if core.settings.mode.is_durable_server() {
+            return None;
+        }
+        let node = next_destination(core, migrate, lane)??;
+        let endpoint = core.shard.routing.as_deref()?.endpoint(&node);
+        endpoint.filter(|_| self.is_refused_by(&node))
+    }
+
+    /// Fails the commands that no primary has accepted in time.
+    pub(crate) fn expire_unsent(&mut self, core: &mut Core, migrate: &ExecMigrations) {
+        let (now_ms, limit_ms) = (core.now.mono_ms(), core.settings.durability_timeout_ms);
+        // A node that is loading a large data set finds no primary for a long time. Fail at once
+        // instead of letting each command time out.
+        let since_start_ms = now_ms.saturating_sub(core.started().mono_ms());
+        let is_starting = core.settings.mode.is_durable_server() && !self.knows_primary();
+        let limit_ms = match is_starting && since_start_ms >= limit_ms {
+            true => 0,
+            false => limit_ms,
+        };
+        self.listed.retain(|id| core.conns.get(*id).is_some());
+        for id in self.listed.clone() {
+            for at in lanes_of(core, id) {
+                self.expire_lane(core, migrate, at, limit_ms);
+            }
+        }
+    }
+
+    fn expire_lane(
+        &mut self,
+        core: &mut Core,
+        migrate: &ExecMigrations,
+        at: LaneId,
+        limit_ms: u64,
+    ) {
+        let now_ms = core.now.mono_ms();
+        let Some(lane) = at.get(core).filter(|it| it.is_unsent()) else {
+            return;
+        };
+        let is_late = now_ms.saturating_sub(lane.unsent_since_ms) >= limit_ms;
+        let refusing = self.refusing_node(core, migrate, lane);
+        if !is_late && refusing.is_none() {
+            return;
+        }
+        let reach = core.conns[at.client].info.reach();
+        let asks = refusing.is_some() && lane.asked.is_some();
+        let refuse = |command: &Command| {
+            let mut error = Vec::new();
+            match (refusing, command.slot, &self.awaited) {
+                (Some(to), Some(slot), _) if asks => {
+                    Route::Ask(slot, to).write_error(reach, &mut error)
+                }
+                (Some(to), Some(slot), _) => Route::Moved(slot, to).write_error(reach, &mut error),
+                (Some(_), ..) if command.is_once() => {
+                    write::error(&mut error, READ_ONLY.as_bytes())
+                }
+                (.., Some(awaited)) => write::error(&mut error, awaited.as_bytes()),
+                (.., None) => error.extend(NO_PRIMARY),
+            }
+            Outcome::Refused(error)
+        };
+        // An `ASK` redirection applies only to the first command.
+        let count = if asks { 1 } else { lane.commands.len() };
+        let outcomes = lane.commands.iter().take(count).map(refuse).collect();
+        if let Some(lane) = at.get_mut(core) {
+            lane.unsent_since_ms = now_ms;
+        }
+        self.settle(core, at, outcomes);
+    }
+}
