@@ -156,6 +156,7 @@ fn add_jobs(log: &mut LogReport, jobs: Option<Jobs>) {
         return;
     };
     log.migration_error = jobs.error;
+    log.import_error = jobs.import_error;
     for job in jobs.running {
         let mut logged = log.migrations.iter_mut();
         match logged.find(|it| it.is_export == job.is_export && it.slots == job.slots) {

@@ -7,10 +7,13 @@ use holdfast_planner::NodeReport;
 use holdfast_planner::lock::Lock;
 use holdfast_planner::report::{LogReport, Member, Peer};
 use holdfast_raft_log::{Condition, GroupStatus, MemberStatus, Role};
+use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub(crate) struct Reporting {
     pub lock: Lock,
+    /// The value that each directive had before its first unsaved `CONFIG SET`.
+    pub saved_values: BTreeMap<&'static str, String>,
     /// Set while the control thread opens the logs. It handles no messages then, so the executor
     /// reports on its own.
     pub starting: Option<Box<Starting>>,

@@ -64,6 +64,13 @@ pub(crate) fn plain_shard_id(id: &str) -> String {
     format!("p{id}")
 }
 
+/// Returns whether `error` is a rejected login. Such an error can contain a user name.
+pub(crate) fn is_denial(error: &str) -> bool {
+    ["NOAUTH", "WRONGPASS", "NOPERM", "ERR AUTH"]
+        .iter()
+        .any(|code| error.contains(code))
+}
+
 fn is_abbreviation(text: &str, id: &str) -> bool {
     text == id || text.len() >= SHORT_ID_LEN && id.starts_with(text)
 }
@@ -118,6 +125,7 @@ impl Cluster {
         };
         cluster.add_nodes(observation, remnants);
         cluster.add_logged_shards();
+        cluster.drop_superseded_nodes();
         cluster.add_gossiped_shards();
         cluster.add_gossiped_slots();
         let first_slot = |shard: &Shard| shard.slots.iter().next().unwrap_or(u16::MAX);
@@ -239,6 +247,29 @@ impl Cluster {
             }
         }
         self.shards = shards;
+    }
+
+    /// Drops the former nodes of a durable server whose address or host name belongs to a running
+    /// node. The bus still lists them after a rebuild, but they are not members and cannot return.
+    fn drop_superseded_nodes(&mut self) {
+        if !self.is_server() || self.shards.iter().all(|it| it.primary.is_none()) {
+            return;
+        }
+        let is_taken = |old: &Peer| {
+            let place = (&old.hostname, old.port, old.tls_port);
+            let mut running = self.reports().map(|it| &it.me);
+            !old.hostname.is_empty()
+                && running.any(|it| (&it.hostname, it.port, it.tls_port) == place)
+        };
+        let superseded: Vec<String> = self
+            .nodes
+            .values()
+            .filter(|it| !it.answers() && self.shards_of(it.id()).next().is_none())
+            .filter(|it| !it.has_address() || is_taken(&it.peer))
+            .map(|it| it.peer.id.clone())
+            .collect();
+        self.nodes.retain(|id, _| !superseded.contains(id));
+        self.addresses.retain(|_, id| !superseded.contains(id));
     }
 
     /// Adds plain shards, and durable shards of which no member has answered.
@@ -427,6 +458,11 @@ impl Cluster {
         operations.max_by_key(|it| (it.serial, it.is_finished, it.lease_ms))
     }
 
+    /// Returns whether the node called `name` runs, but has rejected the login.
+    pub fn is_denied(&self, name: &str) -> bool {
+        self.errors.get(name).is_some_and(|error| is_denial(error))
+    }
+
     /// Returns a message that says why the node called `name` has no report.
     pub fn silence(&self, name: &str) -> String {
         if self.orphans.contains(name) {
@@ -436,6 +472,7 @@ impl Cluster {
             );
         }
         match self.errors.get(name) {
+            Some(error) if is_denial(error) => format!("{name} rejects the login: {error}"),
             Some(error) => format!("{name} does not answer: {error}"),
             None => format!("{name} does not answer"),
         }

@@ -114,7 +114,8 @@ fn find_shard<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Shard, String>
         Some(shard) if shard.is_durable => Ok(shard),
         Some(_) => Err(format!("the shard of {name} is not durable")),
         None => Err(format!(
-            "{name} is neither a shard's ID nor a data node's address in 'holdfast status'"
+            "{name} is neither a shard's ID nor a data node's address in 'holdfast status'. It may \
+             have been removed already"
         )),
     }
 }

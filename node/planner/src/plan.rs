@@ -4,13 +4,14 @@
 //!
 //! 1. `growth` introduces new nodes and adds them to their shards.
 //! 2. `removal::surplus_members` removes a member once its shard is complete without it.
-//! 3. `slots` founds the cluster and moves slots, but only to complete shards.
+//! 3. `slots` creates the cluster and moves slots, but only to complete shards.
 //! 4. `removal` dissolves drained shards, and forgets nodes that belong to no shard.
 //! 5. `roles` restarts nodes and moves primaries.
 //!
 //! Each stage checks its own preconditions. A shard that must wait therefore does not keep another
 //! from being repaired.
 
+mod capacity;
 mod growth;
 mod matching;
 mod preview;

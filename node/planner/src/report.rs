@@ -12,6 +12,9 @@ pub const READY: &str = "ready";
 /// The condition of a member that does not respond.
 pub const DOWN: &str = "down";
 
+/// Part of the error of an import that has reached `maxmemory`.
+const OUT_OF_MEMORY: &str = "(OOM)";
+
 /// Inclusive slot ranges in ascending order.
 pub type Ranges = Vec<(u16, u16)>;
 
@@ -55,6 +58,8 @@ pub struct NodeReport {
     /// The settings that should be equal on all nodes: directives by name, and users as
     /// `user NAME`. Values that contain secrets are replaced with a short digest.
     pub settings: BTreeMap<String, String>,
+    /// The directives that `CONFIG SET` has changed on this node, and that it has not saved.
+    pub unsaved: Vec<String>,
     /// The latest operation that has locked this node.
     pub operation: Option<Operation>,
 }
@@ -107,6 +112,8 @@ pub struct LogReport {
     pub migrations: Vec<Migration>,
     /// Why the latest migration from this shard failed, if it did.
     pub migration_error: Option<String>,
+    /// Why the latest migration to this shard failed, if it did. Its source sees only a closed link.
+    pub import_error: Option<String>,
     /// Slots that `CLUSTER SETSLOT` has marked as migrating or importing.
     pub open_slots: Vec<u16>,
     /// The number of keys that `CLUSTER GETHELDSLOTS` lists.
@@ -153,6 +160,10 @@ pub struct Usage {
     pub dataset_bytes: u64,
     pub maxmemory_bytes: u64,
     pub system_memory_bytes: u64,
+    /// The part of `memory_bytes` that does not count against `maxmemory`, such as log buffers.
+    pub uncounted_bytes: u64,
+    /// An estimate of what `maxmemory-policy` allows the node to evict. `None` if it is unknown.
+    pub evictable_bytes: Option<u64>,
     /// The file system of the node's data, without reserved blocks. Both are 0 if unknown.
     pub disk_bytes: u64,
     pub disk_available_bytes: u64,
@@ -164,7 +175,35 @@ pub struct Usage {
     pub commit_us: u64,
 }
 
+impl Usage {
+    /// Returns the memory that counts against `maxmemory`.
+    pub fn counted_bytes(&self) -> u64 {
+        self.memory_bytes.saturating_sub(self.uncounted_bytes)
+    }
+
+    /// Returns the memory that would still count after all possible evictions.
+    pub fn unevictable_bytes(&self) -> u64 {
+        self.counted_bytes()
+            .saturating_sub(self.evictable_bytes.unwrap_or(0))
+    }
+}
+
+impl LogReport {
+    /// Returns whether the latest migration to this shard failed at `maxmemory`.
+    pub fn import_lacked_memory(&self) -> bool {
+        self.import_error
+            .as_ref()
+            .is_some_and(|it| it.contains(OUT_OF_MEMORY))
+    }
+}
+
 impl NodeReport {
+    /// Returns whether the node is known to evict keys when it reaches `maxmemory`.
+    pub fn is_cache(&self) -> bool {
+        let policy = self.settings.get("maxmemory-policy");
+        self.usage.maxmemory_bytes > 0 && policy.is_some_and(|it| it != "noeviction")
+    }
+
     pub fn encode(&self) -> String {
         serde_json::to_string(self).expect("a report has only string keys")
     }

@@ -110,6 +110,8 @@ pub struct NodeStatus {
     pub id: String,
     /// The address, or else the abbreviated ID.
     pub name: String,
+    /// `cluster-announce-hostname`, or empty.
+    pub hostname: String,
     /// The names of its shards. Only a witness has several.
     pub shards: Vec<String>,
     pub role: Role,
@@ -122,7 +124,7 @@ pub struct NodeStatus {
     pub down_ms: Option<u64>,
     /// The number of committed entries that it lacks.
     pub lag: Option<u64>,
-    /// Used memory, relative to `maxmemory` or the machine's memory, whichever is less.
+    /// The used share of `maxmemory` as eviction counts it, or of the machine's memory if greater.
     pub memory_percent: Option<u64>,
     pub disk_percent: Option<u64>,
     /// Empty if it does not answer.
@@ -163,6 +165,10 @@ impl Status {
             problems.extend(shards::problems(&view));
             problems.extend(nodes.iter().flat_map(|node| nodes::problems(&view, node)));
             problems.extend(system::problems(&view, operation.as_ref()));
+        }
+        if operation.as_ref().is_some_and(|it| it.is_running) {
+            // The operation is about to use or remove these, and their remedies would undo it.
+            problems.retain(|it| !["no_slots", "node_unused"].contains(&it.kind));
         }
         problems.sort_by_key(|problem| Reverse(problem.severity));
         let shards = view

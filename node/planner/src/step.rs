@@ -121,7 +121,7 @@ impl Step {
             Step::Join { node, primary } => {
                 format!("add {} to the shard of {}", name(node), name(primary))
             }
-            Step::Found { primary } => format!("found a new cluster at {}", name(primary)),
+            Step::Found { primary } => format!("create a new cluster at {}", name(primary)),
             Step::Move { from, to, slots } => {
                 let count = slot_count(slots);
                 let plural = if count == 1 { "" } else { "s" };

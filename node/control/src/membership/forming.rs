@@ -621,12 +621,16 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
         };
         let missing = forming.found.iter().filter(|it| !is_there(it));
         let missing: Vec<String> = missing.map(|(place, _)| place.to_string()).collect();
+        // The list is empty until the names are resolved and this node knows its own address.
+        let missing = match missing.is_empty() {
+            true => String::new(),
+            false => format!(". Missing: {}", missing.join(", ")),
+        };
         return format!(
             "Waiting for the durable server: {answering} of its {} nodes respond, have the same \
-             'durable-nodes' and 'cluster-name', and are not part of another server or a cluster. \
-             Missing: {}{}",
+             'durable-nodes' and 'cluster-name', and are not part of another server or a cluster\
+             {missing}{}",
             view.wanted,
-            missing.join(", "),
             unresolved(&forming.found)
         );
     }
@@ -744,6 +748,15 @@ mod tests {
         found.push(place("c", [10, 0, 0, 1]));
         let names = named_twice(&found).map(|(a, b)| format!("{a} {b}"));
         assert_eq!(names.as_deref(), Some("a:7 c:7"));
+    }
+
+    #[test]
+    fn missing_nodes_are_listed_only_if_they_are_known() {
+        let mut forming = Forming::new("a:7 b:7 c:7").expect("a list");
+        let alone = view(1, Standing::Free, Vec::new());
+        assert!(waits_for(&alone, &free(1), &forming).ends_with("or a cluster"));
+        forming.found = vec![(forming.places[1].clone(), vec![ip(2)])];
+        assert!(waits_for(&alone, &free(1), &forming).contains("cluster. Missing: b:7"));
     }
 
     /// An unresponsive node must not count towards the server's size unless its address is in

@@ -71,8 +71,17 @@ pub(super) fn set_for_client(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> R
     if ex.is_loading() && names_fixed(argv) {
         return Err(LOADING.into());
     }
-    let local = ex.core.conns[id].info.is_local();
+    // A loopback client of a proxy is not on this machine.
+    let local = ex.core.conns[id].info.is_local() && !ex.core.conns[id].is_forwarded_client();
     let protected = ex.core.settings.protected_configs.permits(local);
+    for id in pairs
+        .iter()
+        .filter_map(|(name, _)| holdfast_config::lookup(name))
+    {
+        let name = holdfast_config::DIRECTIVES[id].name;
+        let saved = ex.reporting.saved_values.entry(name);
+        saved.or_insert_with(|| ex.core.config.get(name).to_owned());
+    }
     set_directives(ex, &pairs, protected)
 }
 
@@ -255,6 +264,12 @@ pub(super) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
     let new = ex.keep_credentials(&old, ex.core.config.rewritten(&old, all, &users));
     ex.core.host.replace_file(path, new.as_bytes())?;
     ex.core.config.note_file();
+    // The command line overrides the file at the next start.
+    ex.reporting.saved_values.retain(|name, _| {
+        let args = ex.core.config.command_line().iter();
+        args.filter_map(|it| holdfast_config::lookup(it.strip_prefix("--")?))
+            .any(|id| holdfast_config::DIRECTIVES[id].name == *name)
+    });
     ex.note_rewritten_file(before.as_ref());
     Ok(())
 }

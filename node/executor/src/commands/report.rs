@@ -67,6 +67,7 @@ impl Executor {
             logs: log.into_iter().collect(),
             usage: usage(self),
             settings: self.comparable_settings(),
+            unsaved: unsaved(self),
             operation: self.reporting.lock.operation(self.core.now.mono_ms()),
         }
     }
@@ -183,6 +184,18 @@ fn open_slots(log: &ShardSlots) -> Vec<u16> {
     open.map(|(slot, _)| slot).collect()
 }
 
+fn unsaved(ex: &Executor) -> Vec<String> {
+    // Replicated settings are saved in the data directory.
+    let is_saved = |name: &str| {
+        ex.replicates_settings() && (holdfast_config::is_replicated(name) || name == "requirepass")
+    };
+    let values = ex.reporting.saved_values.iter();
+    values
+        .filter(|(name, value)| !is_saved(name) && ex.core.config.get(name) != *value)
+        .map(|(name, _)| (*name).to_owned())
+        .collect()
+}
+
 fn usage(ex: &Executor) -> Usage {
     let (core, memory) = (&ex.core, Overview::of(ex));
     let databases = (0..=u16::MAX).take(core.engine.databases_len());
@@ -190,14 +203,32 @@ fn usage(ex: &Executor) -> Usage {
     let clients = core.conns.iter();
     let clients = clients.filter(|c| !c.role.is_replica() && !c.is_forwarded_client());
     let commits = &core.shard.commits.waited;
+    let keys: u64 = databases
+        .clone()
+        .map(|db| core.engine.dbsize(db) as u64)
+        .sum();
+    let evictable_keys = match core.config.get("maxmemory-policy") {
+        "noeviction" => 0,
+        policy if policy.starts_with("allkeys") => keys,
+        _ => databases
+            .map(|db| core.engine.expiries_len(db) as u64)
+            .sum(),
+    };
+    let evictable_share = evictable_keys.min(keys) as f64 / keys.max(1) as f64;
+    let uncounted_bytes = ex.memory_limit() - core.settings.memory_bytes_max;
+    let data_bytes = memory
+        .dataset()
+        .min(memory.used.saturating_sub(uncounted_bytes));
     Usage {
         uptime_s: (core.now.mono_us - core.started().mono_us) / 1_000_000,
-        keys: databases.map(|db| core.engine.dbsize(db) as u64).sum(),
+        keys,
         definitions: definitions.iter().sum::<usize>() as u64,
         memory_bytes: memory.used,
         dataset_bytes: memory.dataset(),
         maxmemory_bytes: core.settings.memory_bytes_max,
         system_memory_bytes: core.host.machine().1,
+        uncounted_bytes,
+        evictable_bytes: Some((data_bytes as f64 * evictable_share) as u64),
         disk_bytes: 0,
         disk_available_bytes: 0,
         clients: clients.count() as u64,

@@ -91,7 +91,7 @@ impl Executor {
     /// Returns the effective memory limit: `maxmemory` plus the data queued for replicas, disks,
     /// the quorum and migration targets, the pending notifications about evicted keys, and the
     /// allowance for indexes.
-    fn memory_limit(&self) -> u64 {
+    pub(crate) fn memory_limit(&self) -> u64 {
         let waiting = self.migrate.figures().bytes_underway + self.bytes_for_others();
         let notes = self.memory.eviction_bytes(self.core.now.mono_ms());
         let max = self.core.settings.memory_bytes_max;

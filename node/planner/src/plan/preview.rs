@@ -25,6 +25,21 @@ pub struct Preview {
 }
 
 pub fn preview(shape: &Shape, cluster: &Cluster) -> Preview {
+    let plan = predict(shape, cluster);
+    if matches!(plan.end, Next::Refuse(_)) && !shape.may_evict {
+        // Do not recommend eviction if a later step would be refused despite it.
+        let shape = Shape {
+            may_evict: true,
+            ..shape.clone()
+        };
+        if let end @ Next::Refuse(_) = predict(&shape, cluster).end {
+            return Preview { end, ..plan };
+        }
+    }
+    plan
+}
+
+fn predict(shape: &Shape, cluster: &Cluster) -> Preview {
     let (mut cluster, mut steps) = (cluster.clone(), Vec::new());
     finish_work_in_progress(&mut cluster);
     follow_node_list(shape, &mut cluster);
@@ -312,19 +327,21 @@ fn expel(cluster: &mut Cluster, node: &str, is_selected: impl Fn(&Shard) -> bool
 
 /// Moves slots, and the memory that they use, to the shard `target`.
 fn assign(cluster: &mut Cluster, target: &str, slots: &SlotSet) {
-    let mut total = 0;
+    let (mut total, mut total_evictable) = (0, 0);
     let mut order: Vec<usize> = (0..cluster.shards.len()).collect();
     order.sort_by_key(|&index| cluster.shards[index].id == target);
     for index in order {
         let shard = &cluster.shards[index];
-        let change = if shard.id == target {
+        let (change, evictable) = if shard.id == target {
             cluster.shards[index].slots.extend(slots);
-            total
+            (total, total_evictable)
         } else if shard.slots.intersects(slots) {
             let bytes = slots::bytes_of(cluster, shard, slots) as i64;
+            let evictable = (bytes as f64 * evictable_share(cluster, shard)) as i64;
             cluster.shards[index].slots.subtract(slots);
             total += bytes;
-            -bytes
+            total_evictable += evictable;
+            (-bytes, -evictable)
         } else {
             continue;
         };
@@ -334,7 +351,11 @@ fn assign(cluster: &mut Cluster, target: &str, slots: &SlotSet) {
                 .nodes
                 .get_mut(&member.id)
                 .and_then(|it| it.report.as_mut());
-            if let Some(NodeReport { usage, .. }) = report {
+            if let Some(report) = report {
+                let (is_cache, usage) = (report.is_cache(), &mut report.usage);
+                if let Some(bytes) = usage.evictable_bytes.as_mut().filter(|_| is_cache) {
+                    *bytes = bytes.saturating_add_signed(evictable);
+                }
                 usage.memory_bytes = usage.memory_bytes.saturating_add_signed(change);
                 usage.dataset_bytes = usage.dataset_bytes.saturating_add_signed(change);
                 if shard.slots.is_empty() {
@@ -343,6 +364,15 @@ fn assign(cluster: &mut Cluster, target: &str, slots: &SlotSet) {
             }
         }
     }
+}
+
+/// Returns the fraction of the shard's data that can be evicted.
+fn evictable_share(cluster: &Cluster, shard: &Shard) -> f64 {
+    let report = cluster.primary(shard).and_then(|it| it.report.as_ref());
+    report.map_or(0.0, |NodeReport { usage, .. }| {
+        let data = usage.dataset_bytes.min(usage.counted_bytes()).max(1);
+        usage.evictable_bytes.unwrap_or(0).min(data) as f64 / data as f64
+    })
 }
 
 /// Tells all nodes the slots of the primaries that they know.

@@ -5,6 +5,7 @@
 //! ends.
 
 use super::Next;
+use super::capacity::{batch_bytes, overflow};
 use super::matching::{Matched, Wanted};
 use crate::Step;
 use crate::cluster::{Cluster, Shard};
@@ -12,9 +13,6 @@ use crate::shape::Balance;
 use holdfast_ids::{SLOTS, SlotSet};
 use std::cmp::Reverse;
 
-/// The approximate size limit of one migration. It bounds the work that a failure discards, and the
-/// time for which other steps wait.
-const BATCH_BYTES: u64 = 256 << 20;
 /// With [`Balance::Memory`], the accepted deviation from the mean. Sizes are only estimates.
 const MEMORY_TOLERANCE_PERCENT: u64 = 5;
 /// The weight of an empty slot, so that a nearly empty cluster is balanced by slots.
@@ -103,7 +101,7 @@ fn rebalance(matched: &Matched<'_>) -> Result<Next, String> {
     if to.report.as_ref().is_some_and(|it| !it.is_routing) {
         return Err(format!("{} reports cluster_state:fail", to.name));
     }
-    if let Some(reason) = overflow(cluster, target, bytes_of(cluster, source, &slots)) {
+    if let Some(reason) = overflow(matched, source, target, bytes_of(cluster, source, &slots)) {
         return Ok(Next::Refuse(reason));
     }
     let from = source
@@ -133,26 +131,6 @@ fn obstacle(shard: &Shard) -> Option<String> {
         "slot {slot} is being moved manually in shard {name}. If that was interrupted, run \
          'valkey-cli --cluster fix'"
     ))
-}
-
-/// Returns a message if a node of `target` has no room for `bytes` more. It would evict keys or
-/// refuse writes.
-fn overflow(cluster: &Cluster, target: &Wanted<'_>, bytes: u64) -> Option<String> {
-    target.data_nodes().find_map(|node| {
-        let usage = &cluster.report(node.id())?.usage;
-        let (limit, what) = match usage.maxmemory_bytes {
-            0 => (usage.system_memory_bytes, "its machine has"),
-            limit => (limit, "its 'maxmemory' is"),
-        };
-        let needed = usage.memory_bytes + bytes;
-        (limit > 0 && bytes > 0 && needed > limit).then(|| {
-            let (needed, limit) = (needed.div_ceil(1 << 20), limit >> 20);
-            format!(
-                "{} would need at least {needed} MiB, but {what} {limit} MiB. Give it more memory for the move",
-                node.name
-            )
-        })
-    })
 }
 
 /// Returns a function that estimates the memory of one of the shard's slots.
@@ -226,7 +204,13 @@ fn choose<'a, 'm>(matched: &'m Matched<'a>) -> Option<(&'a Shard, &'m Wanted<'a>
             .rev()
             .filter(|it| surplus.max(it.1) > tolerance)
         {
-            let slots = take(cluster, source, surplus.min(deficit), weight);
+            let slots = take(
+                cluster,
+                source,
+                surplus.min(deficit),
+                batch_bytes(target),
+                weight,
+            );
             if !slots.is_empty() {
                 return Some((source, target, slots));
             }
@@ -245,11 +229,12 @@ fn take(
     cluster: &Cluster,
     source: &Shard,
     mut amount: u64,
+    bytes_max: u64,
     weight: impl Fn(u16) -> u64,
 ) -> SlotSet {
     let (size, mut bytes, mut taken) = (sizes(cluster, source), 0, SlotSet::new());
     for slot in (0..SLOTS).rev().filter(|slot| source.slots.contains(*slot)) {
-        if amount == 0 || bytes >= BATCH_BYTES {
+        if amount == 0 || bytes >= bytes_max {
             break;
         }
         if let Some(rest) = amount.checked_sub(weight(slot)) {

@@ -51,7 +51,7 @@ fn a_cluster_is_founded_only_after_its_shards_are_complete() {
         "add w1 to the shard of a1",
         "add b2 to the shard of a2",
         "add w1 to the shard of a2",
-        "found a new cluster at a1",
+        "create a new cluster at a1",
         "move 8192 slots from a1 to a2",
     ];
     assert_eq!(plan(&declared(&TWO), &cluster), expected);
@@ -234,6 +234,53 @@ fn unsafe_shapes_change_nothing() {
     for (world, shards, expected) in cases {
         let lines = plan(&declared(shards), &world.observe());
         assert!(lines[0].contains(expected), "{expected}: {lines:?}");
+    }
+}
+
+/// Fills the data nodes of two shards to their `maxmemory` of 80 MiB, plus 30 MiB of buffers.
+fn full(mut world: World, policy: &str, evictable_mib: u64) -> Cluster {
+    for report in world.0.probes.values_mut().flat_map(|it| &mut it.report) {
+        report
+            .settings
+            .insert("maxmemory-policy".into(), policy.into());
+        let (keys, usage) = (u64::from(!report.peers.is_empty()), &mut report.usage);
+        (usage.keys, usage.dataset_bytes) = (keys, keys * (80 << 20));
+        (usage.maxmemory_bytes, usage.uncounted_bytes) = (80 << 20, 30 << 20);
+        usage.memory_bytes = usage.dataset_bytes + usage.uncounted_bytes;
+        usage.evictable_bytes = Some(keys * (evictable_mib << 20));
+    }
+    world.observe()
+}
+
+#[test]
+fn buffers_do_not_keep_a_full_cluster_from_growing() {
+    let cluster = full(World::cluster(&TWO).with_empty("a3 b3"), "noeviction", 0);
+    assert_eq!(preview(&declared(&THREE), &cluster).end, Next::Done);
+}
+
+#[test]
+fn a_full_cache_is_rebalanced_but_shrinks_only_on_request() {
+    let uneven = World::cluster(&TWO)
+        .with("a1", |it| it.logs[0].slots = vec![(0, 999)])
+        .with("a2", |it| it.logs[0].slots = vec![(1000, 16383)]);
+    for (policy, evictable_mib, shards, may_evict, expected) in [
+        ("allkeys-lru", 80, 2, false, "move 7192 slots"),
+        ("allkeys-lru", 80, 1, false, "pass --allow-eviction"),
+        ("allkeys-lru", 80, 1, true, "move 15384 slots"),
+        ("volatile-lru", 20, 1, true, "Raise 'maxmemory'"),
+        ("volatile-lru", 20, 1, false, "Raise 'maxmemory'"),
+        ("volatile-lru", 0, 2, false, "Raise 'maxmemory'"),
+        ("noeviction", 0, 1, true, "Raise 'maxmemory'"),
+    ] {
+        let shape = Shape {
+            may_evict,
+            ..declared(&TWO[..shards])
+        };
+        let lines = plan(&shape, &full(uneven.clone(), policy, evictable_mib));
+        assert!(
+            lines[0].contains(expected),
+            "{policy}, {expected}: {lines:?}"
+        );
     }
 }
 

@@ -3,7 +3,7 @@
 use super::Severity::{self, Note, Warning};
 use super::unlisted::Unlisted;
 use super::{NodeStatus, Problem, Role, View, percent};
-use crate::cluster::{Node, Shard};
+use crate::cluster::{Node, Shard, is_denial};
 use crate::report::{DOWN, NodeReport, READY, split_address};
 
 const UP: &str = "up";
@@ -19,13 +19,6 @@ const DISK_RESERVE_BYTES: u64 = 2 << 30;
 
 pub(super) const LOGIN_REMEDY: &str = "Check --user and --password, or HOLDFAST_PASSWORD. The user must be allowed to run HOLDFAST \
      REPORT on every node.";
-
-/// Returns whether `error` is a rejected login. Such an error can contain a user name.
-pub(super) fn is_denial(error: &str) -> bool {
-    ["NOAUTH", "WRONGPASS", "NOPERM", "ERR AUTH"]
-        .iter()
-        .any(|code| error.contains(code))
-}
 
 pub(super) fn describe(view: &View<'_>) -> Vec<NodeStatus> {
     let mut nodes: Vec<_> = view
@@ -69,6 +62,7 @@ fn describe_one(view: &View<'_>, node: &Node) -> NodeStatus {
     NodeStatus {
         id: id.into(),
         name: node.name.clone(),
+        hostname: node.peer.hostname.clone(),
         shards: shards.iter().map(|shard| shard.name().into()).collect(),
         role,
         zone: node.peer.zone.clone(),
@@ -80,10 +74,8 @@ fn describe_one(view: &View<'_>, node: &Node) -> NodeStatus {
             .filter_map(|shard| shard.member(id)?.lag)
             .max(),
         memory_percent: usage.filter(|_| role != Role::Witness).and_then(|it| {
-            let limits = [it.maxmemory_bytes, it.system_memory_bytes].into_iter();
-            limits
-                .filter_map(|limit| percent(it.memory_bytes, limit))
-                .max()
+            percent(it.counted_bytes(), it.maxmemory_bytes)
+                .max(percent(it.memory_bytes, it.system_memory_bytes))
         }),
         disk_percent: usage.and_then(|it| {
             percent(
@@ -277,9 +269,12 @@ fn down(view: &View<'_>, node: &NodeStatus) -> Problem {
             "It has no vote. Start it unless it was replaced.",
         );
     }
+    // If no member of a shard answers, its witness appears to belong to no shard.
+    let is_unknown = |it: &&Shard| it.is_durable && it.log.shard.is_empty() && !it.slots.is_empty();
+    let may_be_needed = shards.is_empty() && view.shards.iter().any(is_unknown);
     let remedy = if !shards.is_empty() && shards.iter().all(|it| view.may_be_removed(it)) {
         "Start it, unless its shard was removed.".into()
-    } else if shards.iter().any(|it| it.primary.is_none()) {
+    } else if may_be_needed || shards.iter().any(|it| it.primary.is_none()) {
         "Start it, and keep its directory: it may have the only copy of some writes.".into()
     } else if shards.iter().any(|shard| shard.is_durable) {
         format!("Start it. If it is lost: holdfast node replace {name} --with NEW")
@@ -291,19 +286,21 @@ fn down(view: &View<'_>, node: &NodeStatus) -> Problem {
 
 fn memory(view: &View<'_>, node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
     let usage = &report.usage;
-    let used = |limit| percent(usage.memory_bytes, limit).filter(|it| *it >= FULL_PERCENT);
-    let policy = report.settings.get("maxmemory-policy");
-    let (severity, used, limit, remedy) = match used(usage.system_memory_bytes) {
+    let used = |bytes, limit| percent(bytes, limit).filter(|it| *it >= FULL_PERCENT);
+    let (severity, used, limit, remedy) = match used(usage.memory_bytes, usage.system_memory_bytes)
+    {
         Some(used) => (Warning, used, "the machine's memory", "Add memory"),
-        // A cache is meant to be full.
-        None if node.role == Role::Witness || policy.is_some_and(|it| it != "noeviction") => {
+        // A cache is meant to be full, so only what it cannot evict is a risk.
+        None if node.role == Role::Witness
+            || report.is_cache() && usage.evictable_bytes.is_none() =>
+        {
             return None;
         }
         None => {
             let severity = Severity::warning_if(!report.is_derived);
             (
                 severity,
-                used(usage.maxmemory_bytes)?,
+                used(usage.unevictable_bytes(), usage.maxmemory_bytes)?,
                 "maxmemory",
                 "Raise maxmemory",
             )

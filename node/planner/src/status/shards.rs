@@ -108,6 +108,12 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         format!("Start its nodes. If their disks are lost, see \"{section}\" in docs/recovery.md.")
     };
     let answers = |member: &Member| cluster.report(&member.id).is_some();
+    let is_denied = |it: &Member| cluster.is_denied(&cluster.nodes[&it.id].name);
+    if shard.primary.is_none() && shard.data_members().any(is_denied) {
+        let text = "cannot be checked, because a data node rejects the login";
+        let text = format!("{} {text}", view.subject(shard));
+        return Some(severity.problem("login_rejected", text, super::nodes::LOGIN_REMEDY));
+    }
     if !shard.data_members().any(answers) {
         return found(
             "shard_down",
@@ -188,10 +194,20 @@ fn add_voters(view: &View<'_>, shard: &Shard) -> String {
 
 fn redundancy(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     let (cluster, subject) = (view.cluster, view.subject(shard));
-    if !shard.is_durable || Voters::current(cluster, shard).can_lose() > Some(0) {
+    let current = Voters::current(cluster, shard);
+    if !shard.is_durable || current.can_lose_and_write() > Some(0) {
         return None;
     }
-    if Voters::configured(cluster, shard).can_lose() > Some(0) {
+    let configured = Voters::configured(cluster, shard);
+    if current.can_lose() > Some(0) && configured.can_lose_and_write() <= Some(0) {
+        return Some(Warning.problem(
+            "no_spare_replica",
+            format!("{subject} rejects writes if it loses a data node"),
+            "Add a data node, or lower min-replicas-to-write. A quorum already has every \
+             acknowledged write.",
+        ));
+    }
+    if configured.can_lose() > Some(0) {
         let unready = shard
             .voters()
             .filter(|it| !cluster.is_ready_voter(shard, &it.id));
@@ -282,7 +298,14 @@ fn unfinished_work(view: &View<'_>, shard: &Shard) -> Vec<Problem> {
         problems.push(Note.problem(
             "migration_failed",
             format!("the latest migration from {subject} failed"),
-            format!("CLUSTER GETSLOTMIGRATIONS on {primary} shows why."),
+            format!("CLUSTER GETSLOTMIGRATIONS on {primary} and on the target shows why."),
+        ));
+    }
+    if log.import_lacked_memory() && log.migrations.is_empty() {
+        problems.push(Note.problem(
+            "migration_failed",
+            format!("the latest migration to {subject} failed, because it reached maxmemory"),
+            "Raise maxmemory or delete keys before you try again.",
         ));
     }
     if log.upstream.is_some() {
@@ -293,14 +316,17 @@ fn unfinished_work(view: &View<'_>, shard: &Shard) -> Vec<Problem> {
         ));
     }
     if view.is_cluster && shard.primary.is_some() && !view.cluster.has_data(shard) {
-        problems.push(Note.problem(
-            "no_slots",
-            format!("{subject} has no slots"),
-            format!(
+        let operation = view.cluster.operation();
+        let remedy = match operation.is_some_and(|it| it.task.starts_with("apply")) {
+            true => {
+                "holdfast apply gives it slots if the file lists it, and else removes it.".into()
+            }
+            false => format!(
                 "Run holdfast rebalance, or holdfast shard remove {}",
                 shard.name()
             ),
-        ));
+        };
+        problems.push(Note.problem("no_slots", format!("{subject} has no slots"), remedy));
     }
     problems
 }

@@ -1,10 +1,10 @@
 //! Findings that involve several shards or nodes.
 
 use super::Severity::{self, Critical, Note, Warning};
-use super::nodes::{LOGIN_REMEDY, explain, is_denial};
+use super::nodes::{LOGIN_REMEDY, explain};
 use super::unlisted::Unlisted;
 use super::{MigrationStatus, OperationStatus, Problem, View, list, percent};
-use crate::cluster::{Cluster, Node, Shard, short_id};
+use crate::cluster::{Cluster, Node, Shard, is_denial, short_id};
 use crate::differences::{Difference, differences};
 use crate::report::NodeReport;
 use holdfast_ids::SlotSet;
@@ -89,11 +89,11 @@ pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> 
     problems.extend(settings(view));
     problems.extend(operation.filter(|it| !it.is_running).map(|it| {
         let text = format!("'holdfast {}' was interrupted", it.task);
-        Note.problem(
-            "interrupted",
-            text,
-            "Run the same command again to resume it.",
-        )
+        let remedy = match it.task.starts_with("restart") {
+            true => "Run it again: the same --exec resumes it, and a corrected one starts over.",
+            false => "Run the same command again to resume it.",
+        };
+        Note.problem("interrupted", text, remedy)
     }));
     problems.extend(preferred_zone(view));
     problems.extend(notes(view));

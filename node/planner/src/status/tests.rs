@@ -242,6 +242,13 @@ fn a_replica_that_writes_need_must_not_stop() {
     let stop = |id: &str| crate::redundancy::ok_to_stop(&cluster, &[&cluster.nodes[id]]);
     assert!(stop("b1").unwrap_err().contains("min-replicas-to-write"));
     assert_eq!(stop("w1"), Ok(()));
+    check(world, AtRisk, "no_spare_replica");
+    let three = World::cluster(&["a1 b1 c1 w1 w2"]).with("a1", |it| {
+        it.settings
+            .insert("min-replicas-to-write".into(), "1".into());
+    });
+    check(three.clone(), Healthy, "");
+    check(three.without("c1"), AtRisk, "no_spare_voter node_down");
 }
 
 #[test]
@@ -383,4 +390,71 @@ fn a_preferred_zone_needs_a_data_node() {
     let prefer = |zone: &str| cluster().with("a1", |it| it.preferred_zone = zone.into());
     check(prefer("b"), Healthy, "");
     check(prefer("w"), Healthy, "preferred_zone_unknown");
+}
+
+#[test]
+fn a_cache_is_at_risk_only_if_it_cannot_evict() {
+    let cache = |evictable| {
+        cluster().with("a1", |it| {
+            it.settings
+                .insert("maxmemory-policy".into(), "volatile-lru".into());
+            (it.usage.memory_bytes, it.usage.uncounted_bytes) = (130, 31);
+            (it.usage.maxmemory_bytes, it.usage.evictable_bytes) = (100, Some(evictable));
+        })
+    };
+    assert_eq!(
+        check(cache(80), Healthy, "").nodes[0].memory_percent,
+        Some(99)
+    );
+    check(cache(2), AtRisk, "low_memory");
+}
+
+#[test]
+fn a_shard_that_rejects_the_login_is_not_reported_as_lost() {
+    let world = failing(failing(cluster(), "a1", "WRONGPASS"), "b1", "WRONGPASS");
+    check(world, NotServing, "login_rejected node_not_ready");
+}
+
+#[test]
+fn the_witness_of_a_stopped_shard_is_not_offered_for_removal() {
+    let world = World::cluster(&["a1 b1 w1", "a2 b2 w2"]).without("a2 b2 w2");
+    assert!(
+        !Status::of(&world.observe())
+            .to_json()
+            .contains("node remove")
+    );
+}
+
+#[test]
+fn a_shard_that_awaits_its_slots_is_not_offered_for_removal() {
+    for (task, lease_ms, is_offered) in [
+        ("shard add", 1, false),
+        ("apply f", 0, false),
+        ("restart", 0, true),
+    ] {
+        let operation = Operation {
+            task: task.into(),
+            lease_ms,
+            ..Operation::default()
+        };
+        let world = cluster()
+            .with("a1", |it| it.logs[0].slots = vec![(0, 16383)])
+            .with("b2", |it| it.logs[0].slots.clear())
+            .with("w1", |it| it.operation = Some(operation));
+        let json = Status::of(&world.observe()).to_json();
+        assert_eq!(json.contains("shard remove"), is_offered, "{task}");
+    }
+}
+
+#[test]
+fn a_rebuilt_server_omits_the_previous_ids_of_its_nodes() {
+    for ip in ["b1", "previous"] {
+        let world = World::cluster(&["a1 b1 w1"]).with("a1", |it| {
+            let mut old = it.peer("b1").unwrap().clone();
+            (old.id, old.ip, old.hostname) = ("old".into(), ip.into(), "pod".into());
+            it.peers.push(old);
+        });
+        let world = world.with("b1", |it| it.me.hostname = "pod".into());
+        assert_eq!(check(server(world, "a1 b1 w1"), Healthy, "").nodes.len(), 3);
+    }
 }

@@ -1,7 +1,7 @@
 //! Tests for the commands that change a cluster through the planner. Each runs under a write load.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 
 use crate::harness::load::Load;
@@ -99,7 +99,7 @@ fn one_shard_and_spares() -> Cluster {
         &cluster,
         "apply cluster.toml --yes",
         0,
-        "found a new cluster",
+        "create a new cluster",
     );
     cluster
 }
@@ -168,7 +168,12 @@ fn wrong_tls_settings_and_passwords_are_named() {
         "'tls-cluster' is 'yes' on #1",
     );
     cluster.client(a).ok("CONFIG SET requirepass secret");
-    check(&cluster, "rebalance --node #0 -a typo", 1, "disabled. ");
+    check(
+        &cluster,
+        "rebalance --node #0 -a typo",
+        1,
+        "disabled. Check --user",
+    );
 }
 
 #[test]
@@ -190,6 +195,7 @@ fn a_shard_is_added_and_another_removed_although_the_command_is_killed() {
     let remove = "shard remove #2 --node #0 --yes";
     Running::start(&mut holdfast(&cluster, remove)).read_until(" s  move");
     check(&cluster, remove, 0, "Resuming");
+    check(&cluster, remove, 0, "#2 has been removed already");
     check(&cluster, "shard remove #2 --yes", 1, "is not in a cluster");
     assert_eq!((known_nodes(&cluster, 1), known_nodes(&cluster, 3)), (1, 3));
     subscriber.try_run("PING").expect_err("a closed connection");
@@ -340,6 +346,22 @@ fn a_drain_refuses_the_file_of_another_cluster() {
 fn a_durable_server_is_restarted_and_gets_a_new_node() {
     let (mut cluster, nodes) = Cluster::durable_server();
     let load = load(&cluster);
+    let mistyped = "restart --node #2 --yes --exec ./missing-{port}";
+    let dry_run = format!("{mistyped} --dry-run");
+    cluster.client(nodes[0]).ok("CONFIG SET acllog-max-len 7");
+    cluster
+        .client(nodes[0])
+        .ok("CONFIG SET maxmemory-samples 7");
+    check(
+        &cluster,
+        &dry_run,
+        0,
+        "#0 loses its CONFIG SET of acllog-max-len, unless",
+    );
+    cluster.client(nodes[0]).ok("CONFIG REWRITE");
+    let output = holdfast(&cluster, &dry_run).output().unwrap();
+    assert!(!String::from_utf8_lossy(&output.stdout).contains("loses"));
+    check(&cluster, mistyped, 1, "a corrected one starts over");
     let mut command = holdfast(&cluster, "restart --node #2 --yes --timeout 60 --exec");
     let mut restart = Running::start(command.arg("echo hook={port}"));
     let mut restarted = Vec::new();
@@ -397,4 +419,42 @@ fn a_durable_server_is_restarted_and_gets_a_new_node() {
     cluster.kill(nodes[1]);
     assert_eq!(cluster.primary(), new);
     report.assert_nothing_lost(&mut cluster.router());
+}
+
+#[test]
+fn a_full_target_is_named_and_a_cache_evicts_on_request() {
+    let mut cluster = Cluster::new();
+    let nodes = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
+    cluster.start_all();
+    declare(
+        &cluster,
+        "[[shard]]\nnodes = ['#0']\n[[shard]]\nnodes = ['#1']",
+    );
+    check(&cluster, "apply cluster.toml --yes --force", 0, "done");
+    let mut clients = nodes.map(|node| cluster.client(node));
+    clients[0].ok("CONFIG SET maxmemory 24mb");
+
+    // The keys arrive after the slots were measured, so only the target notices that it is full.
+    let mut command = holdfast(&cluster, "shard remove #1 --node #0");
+    let mut remove = Running::start(command.stdin(Stdio::piped()).stderr(Stdio::piped()));
+    remove.read_until("move 8192 slots");
+    for key in 0..120 {
+        // The node that does not own the key redirects the command.
+        for client in &mut clients {
+            client.run(&format!("SETRANGE {key} 250000 x"));
+        }
+    }
+    writeln!(remove.0.stdin.as_mut().unwrap(), "y").unwrap();
+    let error = std::io::read_to_string(remove.0.stderr.take().unwrap()).unwrap();
+    assert!(
+        error.contains("the target reports: Ran out of memory"),
+        "{error}"
+    );
+    assert!(error.contains("Raise 'maxmemory'"), "{error}");
+
+    clients[0].ok("CONFIG SET maxmemory-policy allkeys-lru");
+    let remove = "shard remove #1 --node #0 --yes";
+    check(&cluster, remove, 1, "pass --allow-eviction");
+    check(&cluster, &format!("{remove} --allow-eviction"), 0, "done");
+    assert_ne!(field(&cluster, 0, "evicted_keys"), "0");
 }

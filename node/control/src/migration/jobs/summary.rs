@@ -9,6 +9,8 @@ pub struct Jobs {
     pub running: Vec<Migration>,
     /// Why the latest export that has ended did not succeed.
     pub error: Option<String>,
+    /// The same for the latest import.
+    pub import_error: Option<String>,
 }
 
 fn has_ended(job: &JobView) -> bool {
@@ -36,16 +38,20 @@ impl Task {
         let running = views
             .iter()
             .filter(|it| !has_ended(it) && !it.slots.is_empty());
-        let latest = views
-            .iter()
-            .find(|it| has_ended(it) && it.operation == Operation::Export);
-        let failed = latest.filter(|it| it.state != Ending::Success.as_str());
-        Jobs {
-            running: running.map(migration).collect(),
-            error: failed.map(|it| match it.message.is_empty() {
+        let error = |operation| {
+            let latest = views
+                .iter()
+                .find(|it| has_ended(it) && it.operation == operation);
+            let failed = latest.filter(|it| it.state != Ending::Success.as_str());
+            failed.map(|it| match it.message.is_empty() {
                 true => it.state.to_owned(),
                 false => it.message.clone(),
-            }),
+            })
+        };
+        Jobs {
+            running: running.map(migration).collect(),
+            error: error(Operation::Export),
+            import_error: error(Operation::Import),
         }
     }
 }

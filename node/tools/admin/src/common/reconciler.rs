@@ -2,10 +2,12 @@
 
 use super::catch_up::CatchUp;
 use super::hook::Hook;
+use super::inspection::printable;
 use super::lease::Lease;
 use super::observer::Observer;
 use super::screen::Screen;
 use holdfast_client::{Address, ClientError, Connection, Target};
+use holdfast_planner::report::LogReport;
 use holdfast_planner::step::{Call, slot_count};
 use holdfast_planner::{Cluster, Next, Shape, Step, next_step};
 use std::thread::sleep;
@@ -19,6 +21,8 @@ pub const REFUSAL_DELAY: Duration = Duration::from_secs(2);
 /// How long a step has to take effect before it is sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ATTEMPTS_MAX: u32 = 10;
+/// The limit for a migration that fills its target, which rejects writes during each attempt.
+const FULL_ATTEMPTS_MAX: u32 = 2;
 /// How long a former primary keeps redirecting clients before it is removed or restarted.
 const REDIRECT_PERIOD: Duration = Duration::from_secs(2);
 /// A command that takes longer continues on the node.
@@ -167,17 +171,29 @@ impl Reconciler {
         let disconnects = is_restart || matches!(step, Step::Reset { .. });
         let count = match self.last.as_ref().filter(|last| last.step == step) {
             Some(_) if is_restart => {
-                return Ok(format!("{text}: the old process is still running"));
+                return Ok(format!(
+                    "{text}: --exec succeeded, but the old process is still running"
+                ));
             }
             Some(last) if last.sent.elapsed() < RETRY_DELAY => return Ok(text),
-            Some(last) if last.count >= ATTEMPTS_MAX => {
-                let cause = last
-                    .error
-                    .clone()
-                    .unwrap_or_else(|| silent_failure(&step, cluster));
-                return Err(format!("cannot {text}: {cause}"));
+            Some(last) => {
+                let (count, error) = (last.count, last.error.clone());
+                let is_full = error.is_none()
+                    && failed_target(&step, cluster).is_some_and(LogReport::import_lacked_memory);
+                let cause = error.unwrap_or_else(|| silent_failure(&step, cluster));
+                if is_full && count >= FULL_ATTEMPTS_MAX {
+                    return Err(format!(
+                        "cannot {text}: {cause}. Raise 'maxmemory', or delete keys"
+                    ));
+                }
+                if count >= ATTEMPTS_MAX {
+                    return Err(format!("cannot {text}: {cause}"));
+                }
+                if matches!(step, Step::Move { .. }) {
+                    self.log(&format!("trying again: {}", printable(&cause)));
+                }
+                count + 1
             }
-            Some(last) => last.count + 1,
             None if disconnects
                 && self
                     .redirected
@@ -261,8 +277,21 @@ impl Reconciler {
     }
 }
 
+/// Returns the log of a migration's target, if the source only knows that the link was closed.
+fn failed_target<'a>(step: &'a Step, cluster: &'a Cluster) -> Option<&'a LogReport> {
+    let Step::Move { from, to, .. } = step else {
+        return None;
+    };
+    let log = |id| cluster.shards_of(id).next().map(|shard| &shard.log);
+    let error = log(from)?.migration_error.as_ref()?;
+    log(to).filter(|_| error.starts_with("Connection lost to target. Check"))
+}
+
 /// Explains why a step had no effect although its command was accepted.
 fn silent_failure(step: &Step, cluster: &Cluster) -> String {
+    if let Some(error) = failed_target(step, cluster).and_then(|it| it.import_error.as_ref()) {
+        return format!("the target reports: {error}");
+    }
     let known = match step {
         Step::Meet { .. } => {
             Some("they cannot reach each other's cluster port, or differ in 'tls-cluster'".into())

@@ -29,6 +29,7 @@ pub fn run(new: &Path, old: &Path, mut options: Options) -> Result<(), String> {
     let mut screen = Screen::new();
     let mut shape = shape_file::read(new)?;
     (shape.force, shape.keeps_drained, shape.may_found) = (options.force, true, false);
+    shape.may_evict = options.allow_eviction;
     if old.try_exists().is_ok_and(|exists| !exists) {
         let old = old.display();
         screen.line(&format!("{old} does not exist, so nothing is drained."));

@@ -27,12 +27,23 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
     let unchanged =
         |reason: String| format!("{}. Nothing was changed.", reason.trim_end_matches('.'));
     let mut screen = Screen::new();
+    let seeds = task.seeds(options.seed.as_deref()).map_err(unchanged)?;
+    let cluster = options.observer.observe(&seeds);
+    if let Some(name) = task.already_removed(&cluster, &seeds[0]) {
+        screen.line(&format!(
+            "{name} has been removed already. There is nothing to change."
+        ));
+        return match options.dry_run {
+            true => Ok(()),
+            false => report_health(&mut screen, &mut options, &seeds[..1]),
+        };
+    }
     let Plan {
         shape,
         cluster,
         steps,
         is_resumed,
-    } = plan(task, &mut options).map_err(unchanged)?;
+    } = plan(task, &mut options, &seeds, cluster).map_err(unchanged)?;
     let unfinished = cluster.operation().filter(|it| !it.is_finished);
     match unfinished {
         Some(_) if is_resumed => screen.line("Resuming an interrupted run."),
@@ -46,6 +57,9 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
     match is_done {
         true => screen.line("There is nothing to change."),
         false => proposal::show(&mut screen, &steps, &cluster),
+    }
+    if matches!(task, Task::Restart(_)) {
+        proposal::warn_of_restart(&mut screen, &shape, &cluster);
     }
     if options.dry_run {
         return Ok(());
@@ -75,12 +89,8 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
             reconciler.hook = Some(hook.clone());
         }
         let after = reconciler.run(&mut options.observer, &lease, &shape);
-        let after = after.map_err(|reason| {
-            format!(
-                "{}. Run the command again to resume.",
-                reason.trim_end_matches('.')
-            )
-        })?;
+        let after = after
+            .map_err(|reason| format!("{}. {}", reason.trim_end_matches('.'), advice(task)))?;
         seeds = shape.follow(&after).addresses();
         save_node_list(&mut screen, &options, &shape, &after);
         lease.finish();
@@ -101,12 +111,26 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
     report_health(&mut screen, &mut options, &seeds)
 }
 
+/// Returns how to continue after a failed run.
+fn advice(task: &Task) -> &'static str {
+    match task {
+        Task::Restart(_) => {
+            "Check --exec, and start any node that it has left stopped. The same --exec then \
+             resumes the restart, and a corrected one starts over."
+        }
+        _ => "Run the command again to resume.",
+    }
+}
+
 /// Plans until the result is usable, or the obstacle has outlasted an election or a stale lease.
-fn plan(task: &Task, options: &mut Options) -> Result<Plan, String> {
-    let seeds = task.seeds(options.seed.as_deref())?;
+fn plan(
+    task: &Task,
+    options: &mut Options,
+    seeds: &[String],
+    mut cluster: Cluster,
+) -> Result<Plan, String> {
     let began = Instant::now();
     loop {
-        let cluster = options.observer.observe(&seeds);
         let (reason, timeout) = match cluster.operation().filter(|it| it.is_running()) {
             Some(it) => (
                 format!("'holdfast {}' is running ({})", it.task, it.owner),
@@ -121,6 +145,7 @@ fn plan(task: &Task, options: &mut Options) -> Result<Plan, String> {
             return Err(reason);
         }
         sleep(POLL_INTERVAL * 3);
+        cluster = options.observer.observe(seeds);
     }
 }
 
@@ -150,6 +175,7 @@ fn plan_once(
         None => task.shape(&cluster, entry)?.pinned(&cluster),
     };
     shape.force = options.force;
+    shape.may_evict = options.allow_eviction;
     if let Task::Restart(hook) = task {
         let nodes = shape
             .restarts

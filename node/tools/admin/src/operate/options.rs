@@ -27,6 +27,7 @@ pub struct Options {
     pub dry_run: bool,
     pub yes: bool,
     pub force: bool,
+    pub allow_eviction: bool,
     pub keep_drained: bool,
     pub timeout: Duration,
 }
@@ -47,6 +48,13 @@ fn change(name: &'static str, summary: &'static str, details: &'static str) -> C
         ])
         .args(observer::args())
         .after_help("If the command is interrupted, run it again to resume.")
+}
+
+fn allow_eviction() -> Arg {
+    flag(
+        "allow-eviction",
+        "Let a cache evict keys if those of a removed shard do not fit",
+    )
 }
 
 fn group(name: &'static str, summary: &'static str) -> Command {
@@ -84,7 +92,7 @@ fn name(help: &'static str) -> Arg {
 
 pub fn apply_command() -> Command {
     let details = "\
-Founds the cluster if all nodes are empty. Otherwise adds the listed shards and nodes, drains and \
+Creates the cluster if all nodes are empty. Otherwise adds the listed shards and nodes, drains and \
 removes all others, and balances the slots. An example file:
 
   witnesses = [\"10.0.3.1:6379\"]
@@ -101,6 +109,7 @@ removes all others, and balances the slots. An example file:
             .value_hint(ValueHint::FilePath)
             .help("The TOML file")
             .required(true),
+        allow_eviction(),
         flag(
             "watch",
             "Keep running, and follow the file and the nodes without asking",
@@ -134,6 +143,7 @@ pub fn shard_command() -> Command {
             "Move a shard's slots to the others and remove it",
             remove,
         )
+        .arg(allow_eviction())
         .arg(name(
             "One of the shard's data nodes, or its ID from 'holdfast status'",
         )),
@@ -215,12 +225,14 @@ pub fn parse(
         let request = request(&name, subcommand, matches);
         let changes = !matches!(request, Request::OkToStop(_));
         let timeout = changes.then(|| value(matches, "timeout")).flatten();
+        let removes_shards = name == "apply" || (&*name, subcommand) == ("shard", "remove");
         let options = Options {
             observer: Observer::from_matches(matches, env)?,
             seed: observer::seed(matches, env),
             dry_run: changes && matches.get_flag("dry-run"),
             yes: changes && matches.get_flag("yes"),
             force: changes && matches.get_flag("force"),
+            allow_eviction: removes_shards && matches.get_flag("allow-eviction"),
             keep_drained: name == "apply" && matches.get_flag("keep-drained"),
             timeout: timeout.unwrap_or(DEFAULT_TIMEOUT),
         };

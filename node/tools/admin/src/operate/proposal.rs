@@ -1,5 +1,6 @@
 //! Predicts, checks and prints the plan for a shape.
 
+use crate::common::inspection::printable;
 use crate::common::reconciler::connect;
 use crate::common::screen::{Screen, bytes};
 use holdfast_client::{ClientError, Reply, Target};
@@ -141,5 +142,30 @@ pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
             }
         }
         screen.line(&format!("{:3}. {text}", index + 1));
+    }
+    let fills_cache = |step: &&Step| match step {
+        Step::Move { to, .. } => cluster.report(to).is_some_and(|it| it.is_cache()),
+        _ => false,
+    };
+    if steps.iter().any(fills_cache) {
+        screen.line("A shard that reaches 'maxmemory' evicts keys, as 'maxmemory-policy' allows.");
+    }
+}
+
+/// Warns of the nodes that a restart skips, and of the settings that it reverts.
+pub fn warn_of_restart(screen: &mut Screen, shape: &Shape, cluster: &Cluster) {
+    for node in cluster.nodes.values() {
+        let run = shape.restarts.iter().find(|(id, _)| id == node.id());
+        let name = &node.name;
+        let warning = match (run, &node.report) {
+            (None, _) => format!("{name} is skipped, because it was down or is not durable"),
+            (Some((_, run)), Some(it)) if *run == it.run_id && !it.unsaved.is_empty() => format!(
+                "{name} loses its CONFIG SET of {}, unless you put that in its configuration \
+                 file or command line",
+                it.unsaved.join(", ")
+            ),
+            _ => continue,
+        };
+        screen.line(&format!("Warning: {}.", printable(&warning)));
     }
 }

@@ -78,6 +78,26 @@ impl Task {
         Ok(seeds(seed, members, newcomers))
     }
 
+    /// Returns the node or shard that the task removes, if the latest operation in the cluster of
+    /// `entry` has done that. Without that record, an unknown name may be a typing error.
+    pub fn already_removed(&self, cluster: &Cluster, entry: &str) -> Option<&str> {
+        let (Task::RemoveShard(name)
+        | Task::RemoveNode(name)
+        | Task::ReplaceNode { old: name, .. }) = self
+        else {
+            return None;
+        };
+        check_subjects(cluster, entry, &[]).ok()?;
+        let member = cluster.find(entry)?.report.as_ref()?;
+        let operation = member.operation.as_ref()?;
+        let joined = cluster.component(&member.me.id);
+        let is_gone = cluster.shard(name).is_none()
+            && cluster
+                .find(name)
+                .is_none_or(|it| !joined.contains(it.id()));
+        (is_gone && operation.is_finished && operation.task == self.to_string()).then_some(name)
+    }
+
     /// Returns the desired shape. `entry` is the first of [`Task::seeds`].
     pub fn shape(&self, cluster: &Cluster, entry: &str) -> Result<Shape, String> {
         if !matches!(self, Task::Apply(_)) {
@@ -118,13 +138,19 @@ pub fn seeds(seed: Option<&str>, members: &[String], newcomers: &[String]) -> Ve
 pub fn check_subjects(cluster: &Cluster, entry: &str, members: &[String]) -> Result<(), String> {
     const REMEDY: &str = "Name a running member with --node";
     let Some(report) = cluster.find(entry).and_then(|node| node.report.as_ref()) else {
+        let remedy = match cluster.is_denied(entry) {
+            true => "Check --user and --password, or HOLDFAST_PASSWORD",
+            false => REMEDY,
+        };
         return Err(format!(
-            "{}. {REMEDY}",
+            "{}. {remedy}",
             cluster.silence(entry).trim_end_matches('.')
         ));
     };
     if report.is_cluster && report.peers.is_empty() && report.me.slots.is_empty() {
-        return Err(format!("{entry} is not in a cluster. {REMEDY}"));
+        return Err(format!(
+            "{entry} is not in a cluster: it is new, or has been removed. {REMEDY}"
+        ));
     }
     let joined = cluster.component(&report.me.id);
     let is_stranger = |name: &&String| {
@@ -134,7 +160,7 @@ pub fn check_subjects(cluster: &Cluster, entry: &str, members: &[String]) -> Res
     };
     match members.iter().find(is_stranger) {
         Some(name) => Err(format!(
-            "the node at {name} is not in the cluster of {entry}"
+            "the node at {name} is not in the cluster of {entry}. It may have been removed already"
         )),
         None => Ok(()),
     }

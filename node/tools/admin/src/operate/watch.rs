@@ -102,6 +102,7 @@ impl Watcher<'_> {
         seeds.extend(self.options.seed.clone());
         let mut cluster = self.options.observer.observe(&seeds);
         shape.force = self.options.force;
+        shape.may_evict = self.options.allow_eviction;
         shape.keeps_drained = self.options.keep_drained;
         if self.is_paused(&shape, &cluster) {
             self.work = None;

@@ -12,9 +12,9 @@ const PROBLEMS_MAX: usize = 8;
 const TEXT_WIDTH: usize = 98;
 
 #[rustfmt::skip]
-const HEADINGS: [&str; 13] = [
+const HEADINGS: [&str; 14] = [
     "SHARD", "SLOTS", "KEYS", "CAN LOSE", "ZONE-SAFE",
-    "NODE", "ROLE", "ZONE", "STATE", "LAG", "MEMORY", "DISK", "VERSION",
+    "NODE", "HOST", "ROLE", "ZONE", "STATE", "LAG", "MEMORY", "DISK", "VERSION",
 ];
 
 /// The parameters of an ANSI graphics sequence.
@@ -152,7 +152,7 @@ fn shard_cells(status: &Status, shard: &ShardStatus) -> [Cell; 5] {
     ]
 }
 
-fn node_cells(node: &NodeStatus) -> [Cell; 8] {
+fn node_cells(node: &NodeStatus) -> [Cell; 9] {
     let role = match node.role {
         Role::Primary => "primary",
         Role::Replica => "replica",
@@ -167,6 +167,7 @@ fn node_cells(node: &NodeStatus) -> [Cell; 8] {
     };
     [
         cell(Some(&node.name)),
+        cell(node.hostname.split('.').next()),
         cell(Some(role)),
         cell(Some(&node.zone)),
         state,
@@ -265,6 +266,13 @@ mod tests {
                 "s      1.2M  n:1   primary  a[2J  up     1",
             ]
         );
+    }
+
+    #[test]
+    fn a_pod_is_identified_by_its_short_host_name() {
+        let mut status = standalone("");
+        status.nodes[0].hostname = "db-shard0-1.db-headless.default.svc".into();
+        assert!(table(&status, Style::default())[1].contains("n:1   db-shard0-1  primary"));
     }
 
     #[test]

@@ -173,6 +173,7 @@ impl Replies {
             dataset_bytes: self.number("used_memory_dataset"),
             maxmemory_bytes: self.number("maxmemory"),
             system_memory_bytes: self.number("total_system_memory"),
+            uncounted_bytes: self.number("mem_not_counted_for_evict"),
             clients: self.number("connected_clients"),
             commands: self.number("total_commands_processed"),
             ..Usage::default()
