@@ -4,6 +4,8 @@
 mode: server
 # The number of shards in cluster mode, 3 if unset. Changing it moves the slots.
 shards: null
+# Whether a cache may evict keys if those of removed shards do not fit into the remaining ones.
+allowEviction: false
 # Fixed. The pods of the server or of each shard: 3, 5 or 7.
 replicas: 3
 # Fixed. Whether the last of these pods is a witness, which keeps no data in memory.
@@ -111,6 +113,8 @@ networkPolicy:
   # allows all. For example: [{podSelector: {matchLabels: {app: shop}}}]
   clients: []
   monitoring: []
+  # The peers that run a Holdfast proxy, which also needs the cluster port. Empty allows none.
+  proxies: []
 
 # Allows one eviction at a time in each shard.
 podDisruptionBudget:

@@ -50,3 +50,44 @@ generate offered.txt, which has a line `directive NAME: KEYWORD...` for each dir
   {{- fail (printf "config.maxmemory is %s, but cannot exceed 90%% of resources.limits.memory (%s)" $size .resources.limits.memory) }}
 {{- end }}
 {{- end }}
+
+{{/*
+Explains the changes to a StatefulSet's claim template that the API server would reject. Takes a
+list: the context and the existing template.
+*/}}
+{{- define "holdfast.checkClaimTemplate" -}}
+{{- $new := (first .).Values.persistence }}
+{{- $old := last . }}
+{{- $size := toString $old.spec.resources.requests.storage }}
+{{- $class := $old.spec.storageClassName | default "" }}
+{{- $annotations := $old.metadata.annotations | default dict | toJson }}
+{{- $again := "If you omitted it, pass your values again" }}
+{{- /* The API server normalizes sizes, and writes a fractional number of bytes in thousandths. */}}
+{{- $bytes := ternary (div (trimSuffix "m" $size) 1000 | toString) (include "holdfast.bytes" $size) (hasSuffix "m" $size) }}
+{{- if ne $class ($new.storageClass | default "") }}
+  {{- fail (printf "persistence.storageClass is %q and cannot be changed. %s. Otherwise install a new release and move the data" $class $again) }}
+{{- else if ne $bytes (include "holdfast.bytes" $new.size) }}
+  {{- fail (printf `persistence.size is %s, and an upgrade alone cannot change it. %s. Otherwise see "Grow the volumes" in docs/kubernetes.md` $size $again) }}
+{{- else if ne $annotations ($new.annotations | default dict | toJson) }}
+  {{- fail (printf "persistence.annotations is %s and cannot be changed. %s" $annotations $again) }}
+{{- end }}
+{{- end }}
+
+{{/*
+Rejects an installation that would not start all shards whose volumes were kept. Takes a list: the
+context and the namespace's claims.
+*/}}
+{{- define "holdfast.checkKeptVolumes" -}}
+{{- $root := first . }}
+{{- $pattern := printf "^data-%s-shard([0-9]+)-[0-9]+$" (include "holdfast.fullname" $root) }}
+{{- $kept := 0 }}
+{{- range last . }}
+{{- if and (regexMatch $pattern .metadata.name) (not .metadata.deletionTimestamp) }}
+{{- $kept = regexReplaceAll $pattern .metadata.name "${1}" | add1 | max $kept }}
+{{- end }}
+{{- end }}
+{{- $shards := ternary (include "holdfast.shards" $root | fromYamlArray | len) 0 (eq $root.Values.mode "cluster") }}
+{{- if gt $kept $shards }}
+  {{- fail (printf `the volumes of %d shards were kept, and may have data. Install with mode=cluster,shards=%d, and then lower shards with an upgrade. See "Uninstall" in docs/kubernetes.md` $kept $kept) }}
+{{- end }}
+{{- end }}

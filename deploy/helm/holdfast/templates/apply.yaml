@@ -29,5 +29,6 @@ spec:
         {{- with .Values.tools.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       {{- $args := "apply /etc/holdfast/cluster.toml --watch --keep-drained" }}
+      {{- if .Values.allowEviction }}{{ $args = print $args " --allow-eviction" }}{{ end }}
       {{- include "holdfast.toolPod" (dict "root" . "args" $args "files" $files) | nindent 6 }}
 {{- end }}

@@ -31,6 +31,7 @@ spec:
     spec:
       restartPolicy: Never
       {{- $args := "apply /etc/holdfast/new.toml --drain-from /etc/holdfast/cluster.toml" }}
+      {{- if .Values.allowEviction }}{{ $args = print $args " --allow-eviction" }}{{ end }}
       {{- $files := include "holdfast.drainFiles" . | fromYamlArray }}
       {{- include "holdfast.toolPod" (dict "root" . "args" $args "files" $files "optional" true) | nindent 6 }}
 {{- end }}

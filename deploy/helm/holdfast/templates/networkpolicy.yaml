@@ -15,6 +15,10 @@ spec:
       {{- with .Values.networkPolicy.clients }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
+    {{- with .Values.networkPolicy.proxies }}
+    - ports: [{port: 6379}, {port: 16379}]
+      from: {{- toYaml . | nindent 8 }}
+    {{- end }}
     - ports: [{port: 9121}]
       {{- with .Values.networkPolicy.monitoring }}
       from: {{- toYaml . | nindent 8 }}

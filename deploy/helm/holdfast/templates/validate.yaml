@@ -18,6 +18,8 @@
   {{- fail "auth.users cannot change the default user, which the nodes use: set auth.password" }}
 {{- else if gt (get .config "durability-min-voters" | int) (int .replicas) }}
   {{- fail "config.durability-min-voters cannot exceed replicas" }}
+{{- else if gt (get .config "min-replicas-to-write" | int) (sub .replicas (ternary 3 2 .witness)) }}
+  {{- fail "config.min-replicas-to-write would stop writes whenever a data node restarts: lower it" }}
 {{- else if lt (sub .terminationGracePeriodSeconds .preStopSeconds) 5 }}
   {{- fail "terminationGracePeriodSeconds must exceed preStopSeconds by 5, so that a primary can hand over" }}
 {{- end }}
@@ -38,6 +40,15 @@
 
 {{- include "holdfast.checkDirectives" . }}
 {{- include "holdfast.checkMaxmemory" .Values }}
+
+{{- range include "holdfast.shards" . | fromYamlArray }}
+{{- range lookup "apps/v1" "StatefulSet" $.Release.Namespace (print $name .suffix) | dig "spec" "volumeClaimTemplates" list }}
+{{- include "holdfast.checkClaimTemplate" (list $ .) }}
+{{- end }}
+{{- end }}
+{{- if .Release.IsInstall }}
+{{- include "holdfast.checkKeptVolumes" (list . (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "" | dig "items" list)) }}
+{{- end }}
 
 {{- $fixed := set (pick .Values "mode" "replicas" "witness" "clusterDomain") "tls.enabled" .Values.tls.enabled }}
 {{- $_ := set $fixed "fullnameOverride" $name }}
