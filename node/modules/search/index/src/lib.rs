@@ -51,7 +51,9 @@ pub use parts::Part;
 pub use punctuation::Punctuation;
 pub use query::{Query, Syntax};
 pub use run::{Found, Hashes, Hit, Order, Reason, Scorer, Scratch, Search};
-pub use schema::{Algorithm, Coordinates, Element, Field, Kind, Schema, Source, VectorOptions};
+pub use schema::{
+    Algorithm, Args, Coordinates, Element, Field, Kind, Schema, Source, VectorOptions,
+};
 pub use spelling::Misspelled;
 
 /// An invalid schema or query. Holds the message of the error reply, without an error code prefix.

@@ -15,7 +15,7 @@ mod redisearch;
 mod valkey;
 
 use holdfast_engine::linkme;
-use holdfast_index::{Schema, VectorOptions};
+use holdfast_index::{Args, Schema};
 use holdfast_rdb::{AUX_FORMATS, AuxFormat};
 
 use crate::definitions::body_of;
@@ -31,55 +31,6 @@ static FORMATS: AuxFormat = |name, version| match (name, version) {
 };
 
 const UNEXPECTED: &str = "an item is missing or has an unexpected type";
-
-/// The arguments for the options of an index, or for one of its fields.
-#[derive(Default)]
-struct Args(Vec<Vec<u8>>);
-
-impl Args {
-    fn push(&mut self, arg: impl AsRef<[u8]>) {
-        self.0.push(arg.as_ref().to_vec());
-    }
-
-    fn flag(&mut self, name: &str, is_set: bool) {
-        if is_set {
-            self.push(name);
-        }
-    }
-
-    fn pair(&mut self, name: &str, value: impl AsRef<[u8]>) {
-        self.push(name);
-        self.push(value);
-    }
-
-    fn number(&mut self, name: &str, value: impl ToString) {
-        self.pair(name, value.to_string());
-    }
-
-    fn list(&mut self, name: &str, values: Vec<Vec<u8>>) {
-        self.number(name, values.len());
-        self.0.extend(values);
-    }
-
-    /// Adds an option whose value is stored as an index into `names`. An unknown value is kept as a
-    /// number, so that validation rejects this index instead of the whole record.
-    fn choice(&mut self, name: &str, value: u64, names: &[&str]) {
-        match usize::try_from(value).ok().and_then(|at| names.get(at)) {
-            Some(value) => self.pair(name, value),
-            None => self.number(name, value),
-        }
-    }
-
-    /// Adds the parameters of an HNSW graph, reduced to Holdfast's limits.
-    fn graph(&mut self, links: u64, ef_construction: u64, ef_runtime: u64) {
-        self.number("M", links.min(VectorOptions::LINKS_MAX));
-        self.number(
-            "EF_CONSTRUCTION",
-            ef_construction.min(VectorOptions::EF_CONSTRUCTION_MAX),
-        );
-        self.number("EF_RUNTIME", ef_runtime);
-    }
-}
 
 /// Validates a translated index, and returns the body of its definition.
 fn index_body(name: &[u8], mut options: Args, fields: Vec<Args>) -> Result<Vec<u8>, String> {

@@ -155,7 +155,7 @@ impl Indexes {
             options.flag(option, flags & flag != 0);
         }
         if flags & HAS_STOPWORDS != 0 {
-            options.list("STOPWORDS", self.list(|it| Ok(it.string()?.into_owned()))?);
+            options.list("STOPWORDS", &self.list(|it| Ok(it.string()?.into_owned()))?);
         }
         let mut dependents = Vec::new();
         if flags & HAS_SYNONYMS != 0 {
@@ -186,7 +186,7 @@ impl Indexes {
     fn rule(&mut self) -> Result<Args, String> {
         let mut args = Args::default();
         args.pair("ON", self.text()?);
-        args.list("PREFIX", self.list(Self::text)?);
+        args.list("PREFIX", &self.list(Self::text)?);
         for option in ["FILTER", "LANGUAGE_FIELD", "SCORE_FIELD", "PAYLOAD_FIELD"] {
             if let Some(value) = self.optional_text()? {
                 args.pair(option, value);
@@ -277,7 +277,7 @@ impl Indexes {
         }
         self.skip_if(algorithm == algorithm::HNSW && version >= 27)?; // RERANK
         field.push("VECTOR");
-        field.list(if is_graph { "HNSW" } else { "FLAT" }, args.0);
+        field.list(if is_graph { "HNSW" } else { "FLAT" }, &args.0);
         Ok(())
     }
 }

@@ -155,7 +155,7 @@ impl Index {
     fn into_body(self) -> Result<Vec<u8>, String> {
         let mut args = Args::default();
         args.choice("ON", self.on, &["HASH", "HASH", "JSON"]);
-        args.list("PREFIX", self.prefixes);
+        args.list("PREFIX", &self.prefixes);
         args.choice("LANGUAGE", self.language, &["english", "english"]);
         args.number("SCORE", self.score.unwrap_or(1.0));
         if let Some(field) = self.score_field {
@@ -166,7 +166,7 @@ impl Index {
         let mut kinds = self.attributes.iter().flat_map(|it| &it.kind);
         if kinds.any(|kind| kind.text.is_some()) {
             args.flag("NOOFFSETS", !self.with_offsets);
-            args.list("STOPWORDS", self.stopwords);
+            args.list("STOPWORDS", &self.stopwords);
             if !matches!(&self.punctuation[..], [] | DEFAULT_PUNCTUATION) {
                 args.pair("PUNCTUATION", self.punctuation);
             }
@@ -199,7 +199,7 @@ fn field(attribute: Attribute) -> Args {
             options.graph(graph.links, graph.ef_construction, graph.ef_runtime);
         }
         args.push("VECTOR");
-        args.list(vector.graph.map_or("FLAT", |_| "HNSW"), options.0);
+        args.list(vector.graph.map_or("FLAT", |_| "HNSW"), &options.0);
     } else if let Some(tag) = kind.tag {
         args.push("TAG");
         args.pair("SEPARATOR", tag.separator);

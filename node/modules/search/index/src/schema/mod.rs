@@ -1,11 +1,14 @@
 //! The index schema, as defined by `FT.CREATE` and `FT.ALTER`.
 
+mod args;
 mod parse;
 mod write;
 
 use holdfast_vector::Metric;
 
 use crate::{Language, Punctuation};
+
+pub use args::Args;
 
 /// The type of key that an index covers.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]

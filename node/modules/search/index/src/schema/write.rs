@@ -1,37 +1,8 @@
 //! Serializes a schema as the arguments of `FT.CREATE` and `FT.ALTER`.
 
-use super::{Algorithm, Field, Kind, Schema, Source, VectorOptions};
-
-#[derive(Default)]
-struct Args(Vec<Vec<u8>>);
+use super::{Algorithm, Args, Field, Kind, Schema, Source, VectorOptions};
 
 impl Args {
-    fn push(&mut self, arg: impl AsRef<[u8]>) {
-        self.0.push(arg.as_ref().to_vec());
-    }
-
-    fn flag(&mut self, name: &str, is_set: bool) {
-        if is_set {
-            self.push(name);
-        }
-    }
-
-    fn pair(&mut self, name: &str, value: impl AsRef<[u8]>) {
-        self.push(name);
-        self.push(value);
-    }
-
-    fn option(&mut self, name: &str, value: Option<impl AsRef<[u8]>>) {
-        if let Some(value) = value {
-            self.pair(name, value);
-        }
-    }
-
-    fn list(&mut self, name: &str, values: &[Vec<u8>]) {
-        self.pair(name, values.len().to_string());
-        self.0.extend_from_slice(values);
-    }
-
     fn field(&mut self, field: &Field) {
         self.push(&field.path);
         self.pair("AS", &field.name);
