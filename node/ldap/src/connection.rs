@@ -24,8 +24,33 @@ const REFUSALS: [u32; 7] = [19, 32, 34, 48, 49, 50, 53];
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
+/// Explains a result code. The text has no commas or colons, which `INFO` would drop.
+fn meaning(code: u32) -> &'static str {
+    match code {
+        1 => "operations error; the server may require ldap.search_bind_dn",
+        2 => "protocol error; the server may not support this request",
+        3 | 4 | 11 => "a limit of the server was exceeded",
+        7 | 48 => "this kind of login is not allowed",
+        8 | 13 => "encryption is required; use ldaps or ldap.use_starttls",
+        10 => "referral to another server; check ldap.servers and ldap.search_base",
+        16..=18 | 21 => "invalid attribute; check ldap.search_attribute and ldap.search_filter",
+        19 => "constraint violation; the account may be locked",
+        32 => "no such entry; check the configured DN and the right to read it",
+        34 => "invalid DN syntax",
+        49 => "invalid credentials; the DN or password is wrong",
+        50 => "insufficient access rights",
+        BUSY => "the server is busy",
+        UNAVAILABLE => "the server is unavailable",
+        53 => "the server is unwilling to perform the request",
+        _ => "see the LDAP server's log",
+    }
+}
+
 fn failed(what: &str, code: u32) -> io::Error {
-    io::Error::other(format!("{what} failed with LDAP result code {code}"))
+    let meaning = meaning(code);
+    io::Error::other(format!(
+        "{what} failed with LDAP result code {code} ({meaning})"
+    ))
 }
 
 fn invalid() -> io::Error {
@@ -80,7 +105,13 @@ impl Connection {
         };
         match self.bind(&dn, password).await? {
             SUCCESS => Ok(true),
-            code if REFUSALS.contains(&code) => Ok(false),
+            code if REFUSALS.contains(&code) => {
+                tracing::debug!(
+                    "{}",
+                    failed(&format!("The bind as '{}'", dn.escape_ascii()), code)
+                );
+                Ok(false)
+            }
             code => Err(failed("the bind", code)),
         }
     }
@@ -112,7 +143,7 @@ impl Connection {
                 Ok(dn.filter(|dn| !dn.is_empty()))
             }
             (SUCCESS | SIZE_LIMIT_EXCEEDED, _) => Ok(None),
-            _ => Err(failed("the search", code)),
+            _ => Err(failed("the search in ldap.search_base", code)),
         }
     }
 

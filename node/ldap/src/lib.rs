@@ -26,6 +26,11 @@ impl Servers {
     pub fn new(config: &Config) -> Result<Option<Servers>, String> {
         let settings = Arc::new(Settings::of(config)?);
         let addresses = settings::addresses(config)?;
+        if !addresses.is_empty()
+            && let Some(mistake) = settings::likely_mistake(config)
+        {
+            tracing::warn!("{mistake}");
+        }
         let needs_tls = addresses.iter().any(|it| it.needs_tls());
         let tls = needs_tls.then(|| tls::connector(config)).transpose()?;
         let server = |address| Arc::new(Server::new(address, settings.clone(), tls.clone()));

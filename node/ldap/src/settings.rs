@@ -150,9 +150,46 @@ impl Settings {
     }
 }
 
+/// Returns whether a suffix starts with a DN component, which would become part of the user name.
+fn lacks_comma(suffix: &str) -> bool {
+    suffix
+        .split([',', '+', ';'])
+        .next()
+        .is_some_and(|first| first.contains('='))
+}
+
+/// Describes a configuration that is valid, but under which logins probably fail.
+pub fn likely_mistake(config: &Config) -> Option<&'static str> {
+    if config.get("ldap.auth_mode") == "bind" {
+        return lacks_comma(config.get("ldap.bind_dn_suffix")).then_some(
+            "ldap.bind_dn_suffix is appended directly to the user name, so it probably needs a \
+             leading comma",
+        );
+    }
+    let is_set = |name| !config.get(name).is_empty();
+    (is_set("ldap.search_bind_dn") != is_set("ldap.search_bind_passwd")).then_some(
+        "LDAP searches are anonymous until both ldap.search_bind_dn and ldap.search_bind_passwd \
+         are set",
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_suffix_that_starts_with_a_component_lacks_a_comma() {
+        assert!(lacks_comma("ou=people,o=test"));
+        for suffix in [
+            "",
+            ",o=test",
+            "@example.com",
+            "@example.com,o=test",
+            "+l=x,o=test",
+        ] {
+            assert!(!lacks_comma(suffix), "{suffix}");
+        }
+    }
 
     #[test]
     fn urls_are_parsed() {

@@ -89,12 +89,16 @@ fn both_modes_work_with_openldap() {
             UNAVAILABLE,
         ),
         ("", "AUTH admin; INFO ldap", "unhealthy,error=the bind as"),
+        ("", "AUTH admin; INFO ldap", "49 (invalid credentials"),
     ] {
         if !directives.is_empty() {
             admin.ok(&format!("CONFIG SET {directives}"));
         }
         check(&cluster, &[node], commands, expected);
     }
+    admin.ok("CONFIG SET ldap.auth_mode bind ldap.bind_dn_suffix o=test");
+    cluster.wait("the hint", |it| it.log(node).contains("leading comma"));
+    admin.ok("CONFIG SET ldap.auth_mode search+bind ldap.bind_dn_suffix ,o=test");
     for command in ["CONFIG GET *", "SLOWLOG GET -1", "ACL LOG", "INFO all"] {
         assert!(!words(&admin.run(command)).contains("secret"), "{command}");
     }
