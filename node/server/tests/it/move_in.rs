@@ -454,6 +454,26 @@ fn a_copy_that_differs_is_not_taken_for_a_switch() {
     assert_eq!(cluster.client(old).ask("GET a"), "2");
 }
 
+#[test]
+fn replace_repairs_a_copy_that_differs() {
+    for is_promoted in [false, true] {
+        let (mut cluster, both @ [old, new]) =
+            two(&["enable-debug-command no", "repl-ping-replica-period 3600"]);
+        cluster.client(old).run("ZADD z 1 m");
+        copy(&mut cluster, both);
+        let mut client = cluster.client(new);
+        client.ok("CONFIG SET replica-read-only no");
+        client.run("ZADD z 2 m");
+        if is_promoted {
+            client.ok("REPLICAOF NO ONE");
+        }
+        let output = refused(&cluster, both, &["--yes"]);
+        assert!(output.contains("--replace to discard"), "{output}");
+        migrated(&cluster, both, &["--replace", "--yes"]);
+        assert_eq!(cluster.client(new).ask("ZSCORE z m"), "1");
+    }
+}
+
 /// `holdfast migrate` must refuse to switch to a copy that has rejected replicated commands,
 /// because the lost data is unlikely to be among the sampled keys.
 #[test]

@@ -216,7 +216,7 @@ fn value(peer: &mut Peer, key: &[u8]) -> Result<Option<Vec<Vec<u8>>>, PeerError>
         b"none" => return Ok(None),
         b"string" => (b"STRLEN", &["GETRANGE", "0", BYTES]),
         b"list" => (b"LLEN", &["LRANGE", "0", ELEMENTS]),
-        b"zset" => (b"ZCARD", &["ZRANGE", "0", ELEMENTS]),
+        b"zset" => (b"ZCARD", &["ZRANGE", "0", ELEMENTS, "WITHSCORES"]),
         b"stream" => (b"XLEN", &["XRANGE", "-", "+", "COUNT", ELEMENTS]),
         b"set" => (b"SCARD", &["SMEMBERS"]),
         b"hash" => (b"HLEN", &["HGETALL"]),
@@ -241,11 +241,27 @@ fn value(peer: &mut Peer, key: &[u8]) -> Result<Option<Vec<Vec<u8>>>, PeerError>
         args.extend(rest.iter().map(|word| word.as_bytes()));
         let begin = found.len();
         texts(&peer.call(&args)?, &mut found);
-        if rest.is_empty() {
-            found[begin..].sort_unstable();
-        }
+        normalize(command, &mut found[begin..]);
     }
     Ok(Some(found))
+}
+
+/// Removes the differences between servers from the reply to `command`: the order of members and
+/// fields, and the notation and last digits of scores.
+fn normalize(command: &str, words: &mut [Vec<u8>]) {
+    match command {
+        "SMEMBERS" => words.sort_unstable(),
+        "HGETALL" => words.as_chunks_mut::<2>().0.sort_unstable(),
+        "ZRANGE" => {
+            for [_, score] in words.as_chunks_mut().0 {
+                if let Ok(value) = String::from_utf8_lossy(score).parse::<f64>() {
+                    // Adding zero turns -0 into 0.
+                    *score = format!("{:.12e}", value + 0.0).into_bytes();
+                }
+            }
+        }
+        _ => {}
+    }
 }
 
 /// Removes long numbers from JSON text, because RedisJSON parses 16- and 17-digit numbers
@@ -289,6 +305,23 @@ mod tests {
             counts(&a, &b),
             "database 3 has 9 keys at 10.0.0.1:1 and 0 at 10.0.0.1:2"
         );
+    }
+
+    #[test]
+    fn values_and_scores_are_compared_with_their_names() {
+        for (command, replies, is_equal) in [
+            ("HGETALL", ["a 1 b 2", "b 2 a 1"], true),
+            ("HGETALL", ["a 1 b 2", "a 2 b 1"], false),
+            ("ZRANGE", ["a -0 b 0.1", "a 0 b 0.10000000000000001"], true),
+            ("ZRANGE", ["a 1", "a 2"], false),
+        ] {
+            let [a, b] = replies.map(|reply| {
+                let mut words: Vec<_> = reply.split(' ').map(Vec::from).collect();
+                normalize(command, &mut words);
+                words
+            });
+            assert_eq!(a == b, is_equal, "{replies:?}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::dialog::{Choice, describe, explain};
 use super::step::{self, Obstacle, Step, Wait};
-use super::switch::PAUSE;
+use super::switch::{COPIES_DIFFER, PAUSE};
 use super::{Move, TRIES, clients};
 use crate::common::facts::{Facts, Role};
 use crate::common::peer::TIME_LIMIT;
@@ -78,6 +78,10 @@ impl Move {
         for server in [&from, &to] {
             self.screen.line(&describe(server));
         }
+        // A copy that was promoted by force no longer reports the writes that it lacks.
+        let was_promoted = step::next(&from, &to, false) == Step::Join && !to.has_diverged();
+        self.copies_again =
+            self.replaces && !self.is_back && (was_promoted || to.progress.unapplied > 0);
         if self.is_dry {
             return self.print_dry_run(&from, &to);
         }
@@ -267,6 +271,15 @@ impl Move {
                 self.screen.line(&format!("Not switched: {reason}."));
                 sleep(POLL);
             }
+            Err(reason) if reason.starts_with(COPIES_DIFFER) => {
+                if !self.replaces || !to.reads_copies() {
+                    return Err(format!("{reason}. {}", remedy(from, to)));
+                }
+                self.screen.line(&format!("Not switched: {reason}."));
+                (self.copies_again, state.tries, state.may_spread) = (true, 0, false);
+                // Copying takes time, so the user chooses the moment of the switch again.
+                state.is_approved = self.says_yes;
+            }
             Err(reason) => return Err(reason),
         }
         Ok(Flow::Continue)
@@ -330,6 +343,7 @@ impl Move {
         (self.is_back, self.replaces, self.evicted_before) = (!self.is_back, false, None);
         (state.is_approved, state.is_noted, state.may_spread) = (true, false, false);
         (state.tries, state.attachments) = (0, 0);
+        self.copies_again = false;
         state.copy = CopyWatch::new(self.timeout);
     }
 
@@ -339,7 +353,16 @@ impl Move {
     /// necessary. Otherwise nothing is flushed, so a durable `to` refuses if it has received keys
     /// since it was last checked.
     fn attach(&mut self, has_keys: bool) -> Result<(), String> {
-        let prepared = self.to.prepare_to_follow(&self.from);
+        let mut prepared = self.to.prepare_to_follow(&self.from);
+        if std::mem::take(&mut self.copies_again) {
+            // Promotion changes the replication ID, which forces a full sync.
+            prepared = prepared.and_then(|()| self.to.abandon_copy());
+            // Commands that the discarded copy rejected would fail the next comparison. If the
+            // reset is refused, that comparison asks the user for it.
+            if prepared.is_ok() && self.to.facts().is_ok_and(|to| to.refused > 0) {
+                let _ = self.to.call(&["CONFIG", "RESETSTAT"]);
+            }
+        }
         let attached = prepared.and_then(|()| match has_keys {
             true => self.to.follow_without_keys(&self.from.place),
             false => self.to.follow(&self.from.place),
@@ -384,6 +407,21 @@ impl Move {
             false => Err(no_way_back(from, to, from.progress.link_error.as_deref())),
         }
     }
+}
+
+/// Returns the advice for a copy on `to` that differs from `from`.
+fn remedy(from: &Facts, to: &Facts) -> String {
+    let again = match to.reads_copies() {
+        true => format!(
+            "--replace to discard the data of {} and copy again, or ",
+            to.place
+        ),
+        false => String::new(),
+    };
+    format!(
+        "Clients still use {}. Repeat the command with {again}--no-compare to accept the difference",
+        from.place
+    )
 }
 
 /// Returns the error message for a switch after which the old server `from` does not replicate from

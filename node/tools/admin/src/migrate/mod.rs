@@ -135,6 +135,8 @@ struct Move {
     is_back: bool,
     is_dry: bool,
     replaces: bool,
+    /// Whether `--replace` applies to a copy that `to` already has, because it may be faulty.
+    copies_again: bool,
     /// `--yes`: confirms all prompts.
     says_yes: bool,
     finishes: bool,
@@ -172,6 +174,7 @@ impl Move {
             is_back: options.back,
             is_dry: options.dry_run,
             replaces: options.replace,
+            copies_again: false,
             says_yes: options.yes,
             finishes: options.finish,
             ignores_clients: options.ignore_clients,
@@ -198,11 +201,20 @@ impl Move {
             false => step::next(from, to, self.replaces),
         };
         if !self.finishes {
-            return Ok(step);
+            let is_copy = matches!(step, Step::Switch { .. } | Step::Wait(step::Wait::Link))
+                || step == Step::Join && !to.has_diverged();
+            return Ok(match self.copies_again && is_copy {
+                true => Step::Attach {
+                    loses: to.keys_total(),
+                },
+                false => step,
+            });
         }
         let (old, new) = (&from.place, &to.place);
         match step {
-            Step::Stop(Obstacle::NotEmpty { .. } | Obstacle::BothChanged { .. }) => Err(format!(
+            Step::Stop(
+                Obstacle::NotEmpty { .. } | Obstacle::Swapped { .. } | Obstacle::BothChanged { .. },
+            ) => Err(format!(
                 "there is nothing to finish: {old} does not follow {new}, and each may have data \
                  that the other lacks. If clients have not moved yet, run the command without \
                  --finish"

@@ -81,6 +81,12 @@ pub enum Obstacle {
     )]
     NotEmpty { place: Place, keys: u64 },
     #[error(
+        "{place} has {} of its own, which the move would delete. Are --from and --to swapped? \
+         --from is the server that clients use now. If the direction is right, empty {place} first",
+        counted(*.keys, "key")
+    )]
+    Swapped { place: Place, keys: u64 },
+    #[error(
         "{from} and {to} have both changed since they were in sync. Key expirations count as \
          changes. --replace overwrites {to} with the data of {from}, and data that only {to} has \
          is lost"
@@ -161,12 +167,12 @@ pub fn next_back(new: &Facts, old: &Facts, replace: bool) -> Step {
     }
     match step {
         Step::Attach { .. }
-        | Step::Stop(Obstacle::NotEmpty { .. } | Obstacle::CannotCopy { .. }) => {
-            Step::Stop(Obstacle::NeverMoved {
-                old: old.place.clone(),
-                new: new.place.clone(),
-            })
-        }
+        | Step::Stop(
+            Obstacle::NotEmpty { .. } | Obstacle::Swapped { .. } | Obstacle::CannotCopy { .. },
+        ) => Step::Stop(Obstacle::NeverMoved {
+            old: old.place.clone(),
+            new: new.place.clone(),
+        }),
         step => step,
     }
 }
@@ -264,7 +270,17 @@ fn apart(from: &Facts, to: &Facts, replace: bool) -> Step {
         let (from, to) = places();
         return Step::Stop(Obstacle::Final { from, to });
     }
+    // Either sign of swapped addresses changes the advice. Together, they override `--replace`.
+    let (is_empty, moves_out) = (from.keys_total() == 0, to.software != Software::Holdfast);
+    let is_swapped = match replace {
+        true => is_empty && moves_out,
+        false => is_empty || moves_out,
+    };
     match to.keys_total() {
+        keys @ 1.. if is_swapped => Step::Stop(Obstacle::Swapped {
+            place: to.place.clone(),
+            keys,
+        }),
         keys @ 1.. if !replace => Step::Stop(Obstacle::NotEmpty {
             place: to.place.clone(),
             keys,
@@ -515,6 +531,22 @@ mod tests {
         };
         assert!(stops(next(&from, &to, false)).contains("10.0.0.1:9"));
         assert_eq!(next(&from, &to, true), Step::Attach { loses: 7 });
+    }
+
+    #[test]
+    fn swapped_addresses_do_not_delete_the_old_server() {
+        let (mut old, mut new) = both();
+        old.version = "8.8.0".into();
+        for replace in [false, true] {
+            let text = stops(next(&new, &old, replace));
+            assert!(
+                text.contains("swapped") && !text.contains("--replace"),
+                "{text}"
+            );
+        }
+        new.keys = old.keys.clone();
+        assert!(stops(next(&new, &old, false)).contains("swapped"));
+        assert_eq!(next(&new, &old, true), Step::Attach { loses: 1 });
     }
 
     #[test]

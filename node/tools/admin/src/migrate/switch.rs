@@ -10,6 +10,9 @@ use holdfast_raft_log::Clock;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+/// The start of the error for a failed comparison.
+pub(super) const COPIES_DIFFER: &str = "the copies differ";
+
 /// Maximum duration of the write pause. Longer than three reply timeouts ([`TIME_LIMIT`]).
 pub(super) const PAUSE: Duration = Duration::from_secs(20);
 
@@ -170,7 +173,7 @@ impl Move {
         let verdict = compare::compare([&mut self.from, &mut self.to], [from, to]);
         match verdict.map_err(|e| format!("comparing failed: {e}"))? {
             Verdict::Equal(what) => self.screen.line(&format!("Equal: {what}.")),
-            Verdict::Differs(what) => return Err(format!("the copies differ: {what}")),
+            Verdict::Differs(what) => return Err(format!("{COPIES_DIFFER}: {what}")),
         }
         Ok(())
     }

@@ -306,7 +306,15 @@ impl Actions<'_> {
                 // A failover during the comparison also causes differences.
                 catch_up(primary, replica)?;
                 primary.call(&["CLIENT", "UNPAUSE"])?;
-                Err(Failure::Fatal(format!("the copy differs: {difference}")))
+                let place = &replica.place;
+                let again = match facts[1].has_quorum {
+                    true => format!("run REPLICAOF NO-ONE FORCE on {place} and add --replace"),
+                    false => format!("restart {place} without its RDB and append-only files"),
+                };
+                Err(Failure::Fatal(format!(
+                    "the copy differs: {difference}. To copy again, {again}. --no-compare accepts \
+                     the difference"
+                )))
             }
         }
     }
