@@ -303,6 +303,10 @@ impl Selector {
         name: &[u8],
         allow: bool,
     ) -> Result<(), RuleError> {
+        // Redis has this category for a data type whose commands do not exist here.
+        if name.eq_ignore_ascii_case(b"array") {
+            return Ok(());
+        }
         let found = Acl::known()
             .iter()
             .find(|(_, known)| known.as_bytes().eq_ignore_ascii_case(name));

@@ -51,6 +51,8 @@ pub struct EngineConfig {
     /// Whether to follow Redis where Redis and Valkey, or their modules, differ
     /// (`extended-redis-compatibility`).
     pub names_redis: bool,
+    /// Whether the commands being applied come from a Redis primary.
+    pub follows_redis: bool,
     /// Maximum in-memory size of a JSON document (`json.max-document-size`); 0 means unlimited.
     pub json_bytes_max: usize,
     /// Maximum nesting depth of a JSON document (`json.max-path-limit`).
@@ -151,6 +153,7 @@ impl Default for EngineConfig {
             limits: TypeLimits::default(),
             eviction: Eviction::default(),
             names_redis: false,
+            follows_redis: false,
             json_bytes_max: 0,
             json_depth_max: 128,
             bloom: BloomConfig::default(),

@@ -528,7 +528,7 @@ impl Engine {
         // keyspace.
         let entry = unsafe { self.entry_at(at) };
         if note {
-            evict::accessed(&how, call, entry);
+            evict::read(&how, call, entry);
         }
         Some(entry)
     }
@@ -649,7 +649,7 @@ impl Engine {
         // SAFETY: the keyspace has not been used since `live_at` returned `at`.
         let entry = unsafe { self.entry_at(at) };
         if note {
-            evict::accessed(&how, call, entry);
+            evict::read(&how, call, entry);
         }
         Some(entry.value())
     }

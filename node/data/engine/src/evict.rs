@@ -20,6 +20,8 @@ use crate::keyspace::entry::{Entry, NEVER};
 pub enum EvictionRank {
     /// Least recently used first.
     Lru,
+    /// Least recently modified first: like `Lru`, but reads do not count as accesses.
+    Lrm,
     /// Least frequently used first.
     Lfu,
     /// Earliest expiry first.
@@ -82,6 +84,7 @@ impl Eviction {
         };
         let rank = match rank {
             "lru" => EvictionRank::Lru,
+            "lrm" => EvictionRank::Lrm,
             "lfu" => EvictionRank::Lfu,
             "ttl" => EvictionRank::Ttl,
             "random" => EvictionRank::Random,
@@ -100,11 +103,11 @@ impl Eviction {
         self.rank == Some(EvictionRank::Lfu)
     }
 
-    /// Decodes an entry's access data under an LRU or LFU policy. Returns `None` under other
+    /// Decodes an entry's access data under an LRU, LRM or LFU policy. Returns `None` under other
     /// policies.
     pub fn note(&self, access: u32, now_ms: u64) -> Option<AccessNote> {
         match self.rank {
-            Some(EvictionRank::Lru) => {
+            Some(EvictionRank::Lru | EvictionRank::Lrm) => {
                 let idle = ((now_ms / 1000) as u32).wrapping_sub(access) & ACCESS_MASK;
                 // An idle time above half the range has wrapped around: the access happened after
                 // `now_ms`.
@@ -126,7 +129,7 @@ impl Eviction {
     /// Returns the entry's eviction score. Entries with higher scores are evicted first.
     fn score(&self, entry: &Entry, now_ms: u64) -> u64 {
         match self.rank {
-            Some(EvictionRank::Lru) => u64::from(entry.idle_s(now_ms)),
+            Some(EvictionRank::Lru | EvictionRank::Lrm) => u64::from(entry.idle_s(now_ms)),
             Some(EvictionRank::Lfu) => 255 - u64::from(self.frequency(entry.access(), now_ms)),
             Some(EvictionRank::Ttl) => NEVER - entry.expire_at_ms(),
             Some(EvictionRank::Random) | None => 0,
@@ -140,6 +143,14 @@ fn minutes(now_ms: u64) -> u16 {
 
 fn counted(frequency: u8, now_ms: u64) -> u32 {
     u32::from(minutes(now_ms)) << 8 | u32::from(frequency)
+}
+
+/// Records an access that does not modify the key.
+#[inline]
+pub(crate) fn read(how: &Eviction, call: &mut Call<'_>, entry: &mut Entry) {
+    if how.rank != Some(EvictionRank::Lrm) {
+        accessed(how, call, entry);
+    }
 }
 
 /// Records an access to a key.

@@ -136,6 +136,14 @@ fn stop(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     write::ok(core.out(id));
 }
 
+/// Writes `INFO hotkeys`, which is empty without a session.
+pub(super) fn info(ex: &Executor, out: &mut String) {
+    if let Some(session) = &ex.core.observer.hot_keys {
+        let is_active = u8::from(session.end.is_none());
+        *out += &format!("hotkeys-tracking-active:{is_active}\r\n");
+    }
+}
+
 fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let core = &mut ex.core;
     core.expire_hot_keys();

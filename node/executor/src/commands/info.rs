@@ -76,6 +76,7 @@ const SECTIONS: &[Section] = &[
     section("stats", "Stats", Shown::Always, info_stats::stats),
     section("replication", "Replication", Shown::Always, replication),
     section("cpu", "CPU", Shown::Always, info_stats::cpu),
+    section("hotkeys", "Hotkeys", Shown::WhenNamed, super::hotkeys::info),
     section("modules", "Modules", Shown::Always, |_, out| {
         for (name, version) in super::modules::modules() {
             let _ = write!(

@@ -30,6 +30,7 @@ pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> En
             ..Eviction::named(c.get("maxmemory-policy")).unwrap_or_default()
         },
         names_redis: settings.names_redis,
+        follows_redis: false,
         json_bytes_max: c.size("json.max-document-size"),
         json_depth_max: c.size("json.max-path-limit"),
         bloom: bloom(c),

@@ -155,6 +155,7 @@ impl Executor {
             // Holdfast primary sends forms that mean the same in both, unless it is itself relaying
             // a Redis stream.
             self.core.engine.config_mut().names_redis |= up.is_redis();
+            self.core.engine.config_mut().follows_redis = up.is_redis();
         }
         let mut pass = Pass {
             data,
@@ -178,6 +179,7 @@ impl Executor {
                 .set_enabled(self.core.shard.journal.wants_effects());
         }
         self.core.engine.config_mut().names_redis = names_redis;
+        self.core.engine.config_mut().follows_redis = false;
         stream.parser = parser;
         result.map(|()| pass.done)
     }
@@ -397,6 +399,13 @@ impl Executor {
             Ok(entry) if entry.spec.group == Group::Module => Logged::Effects,
             Ok(entry) => match &*entry.full_name {
                 "cluster|setslot" | "cluster|failover" => Logged::Nothing,
+                // The same applies to `ENTRIESREAD`, which only Redis limits.
+                "xgroup|create" | "xgroup|setid"
+                    if self.core.engine.config().follows_redis
+                        && argv.iter().any(|word| is(word, "entriesread")) =>
+                {
+                    Logged::Effects
+                }
                 _ => Logged::Whole,
             },
             Err(_) => Logged::Effects,

@@ -114,8 +114,10 @@ fn hot_keys_are_counted_until_the_duration_ends() {
         format!("{get}HOTKEYS START METRICS 1 NET DURATION 1\r\n{get}{get}").as_bytes(),
     );
     assert!(ask(&mut t, id, "HOTKEYS RESET").contains("in progress"));
+    assert!(ask(&mut t, id, "INFO hotkeys").contains("hotkeys-tracking-active:1"));
     t.pass(1500);
     assert!(!t.ex.core.observer.tracks_hot_keys());
+    assert!(ask(&mut t, id, "INFO hotkeys").contains("hotkeys-tracking-active:0"));
     let seen = ask(&mut t, id, "GET b\nHOTKEYS GET");
     assert!(seen.ends_with("by-net-bytes\n*2\n$1\na\n:50\n"), "{seen}");
     assert_eq!(ask(&mut t, id, "HOTKEYS RESET\nHOTKEYS GET"), "+OK\n$-1\n");

@@ -326,3 +326,13 @@ proptest! {
         assert_round_trips(&rules);
     }
 }
+
+#[test]
+fn the_array_category_of_redis_is_ignored() {
+    let table = Table::new();
+    let mut users = Users::new(&table, false);
+    set(&mut users, &table, "on +get ~k").expect("rules");
+    let before = shown(&users);
+    set(&mut users, &table, "-@array +@array").expect("rules");
+    assert_eq!(shown(&users), before);
+}

@@ -608,7 +608,7 @@ fn xsetid(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let stream = engine.write::<StreamValue>(call, key)?;
     let entries = &mut stream.ok_or(CmdError::NO_SUCH_KEY)?.entries;
-    // An `ACKED` trim can raise the greatest deleted ID here without raising it on a Redis primary.
+    // After an `ACKED` trim by an older version, the greatest deleted ID can exceed the primary's.
     let deleted = entries.max_deleted_id;
     if id < deleted && (call.mode != crate::Mode::Apply || id.is_zero()) {
         return Err(CmdError::Static(

@@ -201,11 +201,28 @@ pub(super) fn trim(
         let len = format_i64(stream.entries.len() as i64);
         call.rewrite(&[b"XTRIM", key, b"MAXLEN", len.as_bytes()]);
     }
-    for &id in &others {
-        stream.entries.delete(id);
+    if !others.is_empty() {
+        delete_read_entries(call, stream, &others);
     }
-    propagate(call, &[b"XDEL", key], &others);
     from_front + others.len() as u64
+}
+
+/// Deletes entries that every group has read, without recording the gaps, which would make the
+/// groups' lag unknown.
+fn delete_read_entries(call: &mut Call<'_>, stream: &mut StreamValue, ids: &Ids) {
+    let (key, entries) = (call.arg(1), &mut stream.entries);
+    // `XDEL` records the gaps on replicas. `XSETID` undoes that, but it ignores the ID 0-0.
+    let max_deleted = entries.max_deleted_id.max(StreamId { ms: 0, seq: 1 });
+    for &id in ids {
+        entries.delete(id);
+    }
+    propagate(call, &[b"XDEL", key], ids);
+    if max_deleted < entries.max_deleted_id {
+        entries.max_deleted_id = max_deleted;
+        let [last, deleted] =
+            [entries.last_id, max_deleted].map(|it| format!("{}-{}", it.ms, it.seq).into_bytes());
+        call.rewrite(&[b"XSETID", key, &last, b"MAXDELETEDID", &deleted]);
+    }
 }
 
 /// Selects the entries that a `DELREF` or `ACKED` trim removes, and for `DELREF` acknowledges them.

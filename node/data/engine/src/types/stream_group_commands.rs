@@ -124,10 +124,12 @@ fn group_options(call: &Call<'_>, creates: bool) -> Result<(bool, i64), CmdError
     Ok((make_stream, entries_read))
 }
 
-/// With `extended-redis-compatibility`, lowers the `ENTRIESREAD` that a client has just set to the
-/// number of entries ever added.
+/// Lowers the `ENTRIESREAD` that has just been set to the number of entries ever added, as Redis
+/// does. A Redis primary replicates the value that its client sent, not the lowered one.
 fn limit_entries_read(engine: &mut Engine, call: &mut Call<'_>) -> Result<(), CmdError> {
-    if !engine.config().names_redis || call.mode == Mode::Apply {
+    let config = engine.config();
+    // Logged effects must apply in the same way under any `extended-redis-compatibility`.
+    if !(config.follows_redis || config.names_redis && call.mode != Mode::Apply) {
         return Ok(());
     }
     let (key, name) = (call.arg(2), call.arg(3));

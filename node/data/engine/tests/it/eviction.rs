@@ -71,6 +71,22 @@ fn left(node: &mut Node) -> BTreeSet<usize> {
 }
 
 #[test]
+fn lrm_counts_writes_but_not_reads() {
+    for policy in ["allkeys-lrm", "volatile-lrm"] {
+        for write in ["APPEND k0 v", "SET k0 w KEEPTTL", "EXPIRE k0 999"] {
+            let mut node = node(policy);
+            node.engine.config_mut().eviction.samples = 64;
+            for line in ["SET k0 v EX 99", "SET k1 v EX 99", write, "GET k1"] {
+                node.now_ms += 2000;
+                node.run(line);
+            }
+            assert_eq!(evict(&mut node, 1), 1);
+            assert_eq!(left(&mut node), BTreeSet::from([0]), "{policy}: {write}");
+        }
+    }
+}
+
+#[test]
 fn lru_evicts_least_recently_used_keys() {
     const ROUNDS: usize = 10;
     let (mut old_gone, mut fresh_gone) = (0, 0);

@@ -17,9 +17,9 @@ const LOCAL_FIELDS: [&str; 5] = [
     "iids-duplicates",
 ];
 
-/// Unlike Redis, Holdfast records the gaps that trimming with `ACKED` leaves. These fields depend on
-/// that, and are not compared for the key `acked`.
-const GAP_FIELDS: [&str; 3] = ["max-deleted-entry-id", "entries-read", "lag"];
+/// Trimming with `ACKED` can raise this field from 0-0 to 0-1, unlike in Redis, so it is not
+/// compared for the key `acked`.
+const GAP_FIELD: &str = "max-deleted-entry-id";
 
 /// Holdfast must run with `extended-redis-compatibility yes`, so that it reports Redis's fields.
 pub fn contents(mut client: Client) -> Contents {
@@ -66,7 +66,7 @@ fn value(client: &mut Client, key: &str) -> Option<String> {
         other => panic!("{key} has the type {other}"),
     };
     let is_ignored =
-        |name: &str| LOCAL_FIELDS.contains(&name) || key == "acked" && GAP_FIELDS.contains(&name);
+        |name: &str| LOCAL_FIELDS.contains(&name) || key == "acked" && name == GAP_FIELD;
     Some(format!("{kind} {}", canonical(&reply, &is_ignored)))
 }
 
