@@ -1,6 +1,7 @@
-//! Process statistics read from `/proc`.
+//! Process statistics read from `/proc`, and the cleanup of child processes.
 
 use std::collections::BTreeMap;
+use std::process::Command;
 use std::time::Duration;
 
 /// Parses the user and system CPU times from the contents of a `stat` file.
@@ -89,4 +90,25 @@ pub fn proportional_bytes(pid: u32) -> u64 {
 /// Returns the resident set size in bytes.
 pub fn resident_bytes(pid: u32) -> u64 {
     holdfast_bench::server::resident_bytes(pid).expect("the process runs")
+}
+
+/// Makes a panic kill this program's child processes and exit. Release builds abort on a panic, so
+/// no destructor would stop the servers.
+pub fn kill_all_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        let parent = format!("\nPPid:\t{}\n", std::process::id());
+        let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let children = processes.filter(|it| {
+            std::fs::read_to_string(it.path().join("status")).is_ok_and(|it| it.contains(&parent))
+        });
+        let pids: Vec<_> = children.map(|it| it.file_name()).collect();
+        if !pids.is_empty()
+            && let Err(error) = Command::new("kill").arg("-9").args(&pids).status()
+        {
+            eprintln!("cannot kill the servers {pids:?}: {error}");
+        }
+        std::process::exit(1);
+    }));
 }

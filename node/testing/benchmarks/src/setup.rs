@@ -55,7 +55,12 @@ pub fn print(names: &[&str], programs: &[PathBuf]) {
 fn short_version(program: &Path) -> String {
     let line = version(program);
     let is_hash = |word: &&str| word.starts_with("sha=") || word.starts_with("build=");
-    let words: Vec<&str> = line.split_whitespace().filter(|w| !is_hash(w)).collect();
+    let words: Vec<&str> = line
+        .lines()
+        .take(1)
+        .flat_map(str::split_whitespace)
+        .filter(|w| !is_hash(w))
+        .collect();
     words.join(" ")
 }
 

@@ -55,7 +55,7 @@ fn main() -> ExitCode {
     let (keys, documents) = (keys::count(), corpus::count());
     println!("\n| {keys} keys, {documents} documents | result | target |\n|---|---|---|");
     let begin = Instant::now();
-    server::kill_all_on_panic();
+    holdfast_benchmarks::process::kill_all_on_panic();
     for (parts, measure) in GROUPS {
         if parts.iter().any(|part| is_wanted(part)) {
             measure(&programs);

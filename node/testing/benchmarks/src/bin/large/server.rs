@@ -4,34 +4,12 @@
 use std::io::Write;
 use std::ops::Range;
 use std::path::Path;
-use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use holdfast_benchmarks::harness::client::Reply;
 use holdfast_benchmarks::harness::{Client, Cluster, NodeRef, text};
 use holdfast_benchmarks::{output_dir, setting};
-
-/// Makes a panic kill this program's child processes and exit. Release builds abort on a panic, so
-/// no destructor would stop the servers.
-pub fn kill_all_on_panic() {
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
-        let parent = format!("\nPPid:\t{}\n", std::process::id());
-        let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        let children = processes.filter(|it| {
-            std::fs::read_to_string(it.path().join("status")).is_ok_and(|it| it.contains(&parent))
-        });
-        let pids: Vec<_> = children.map(|it| it.file_name()).collect();
-        if !pids.is_empty()
-            && let Err(error) = Command::new("kill").arg("-9").args(&pids).status()
-        {
-            eprintln!("cannot kill the servers {pids:?}: {error}");
-        }
-        std::process::exit(1);
-    }));
-}
 
 pub fn limit() -> Duration {
     Duration::from_secs(setting("LIMIT", 300))
