@@ -70,8 +70,10 @@ impl Level {
     /// Effects may include state that Redis 8 introduced, such as the idempotency records of
     /// streams. `node/executor/src/durable/redis8.rs` lists it.
     pub const REDIS_8: Level = Level(8);
+    /// Entries and snapshots hold the replies of forwarded commands ([`crate::receipts`]).
+    pub const RECEIPTS: Level = Level(9);
     /// The newest level that this version supports.
-    pub const NEWEST: Level = Level::REDIS_8;
+    pub const NEWEST: Level = Level::RECEIPTS;
 }
 
 impl std::fmt::Display for Level {
@@ -306,7 +308,10 @@ mod tests {
         for body in all_kinds() {
             for origin in [None, Some(None), Some(Some(followed.clone()))] {
                 let entry = Entry {
-                    metadata: Metadata { origin },
+                    metadata: Metadata {
+                        origin,
+                        ..Metadata::default()
+                    },
                     ..Entry::new(1 << 40, body.clone())
                 };
                 let bytes = entry.encode(Level::NEWEST).unwrap();
@@ -350,7 +355,10 @@ mod tests {
     #[test]
     fn origin_requires_its_format_level() {
         let entry = Entry {
-            metadata: Metadata { origin: Some(None) },
+            metadata: Metadata {
+                origin: Some(None),
+                ..Metadata::default()
+            },
             ..Entry::new(5, Body::Effects(Bytes::from_static(b"abc")))
         };
         let level = Level::FUNCTIONS;

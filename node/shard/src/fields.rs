@@ -49,14 +49,11 @@ pub fn ranges_from_text(text: &[u8]) -> Option<SlotRanges> {
 
 /// Encodes bytes as hexadecimal digits.
 pub fn to_hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes
-        .iter()
-        .fold(String::with_capacity(bytes.len() * 2), |mut out, byte| {
-            // Writing to a `String` cannot fail.
-            let _ = write!(out, "{byte:02x}");
-            out
-        })
+    let mut out = String::with_capacity(bytes.len() * 2);
+    for digit in bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]) {
+        out.push(b"0123456789abcdef"[usize::from(digit)].into());
+    }
+    out
 }
 
 /// Decodes the output of [`to_hex`].

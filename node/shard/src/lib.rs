@@ -8,6 +8,7 @@
 //! - [`unit`] splits effects that are too large for one entry.
 //! - [`fields`] defines the auxiliary fields of a snapshot.
 //! - [`state`] holds replicated state other than keys and slots, and the metadata of entries.
+//! - [`receipts`] holds the replies of forwarded commands.
 //! - [`origin`] records the external primary that the shard replicates from.
 //!
 //! Each entry selects its own database, so it can be applied without the preceding entries.
@@ -17,6 +18,7 @@ pub mod entry;
 pub mod fields;
 pub mod origin;
 mod position;
+pub mod receipts;
 mod records;
 pub mod replica;
 #[cfg(test)]

@@ -776,7 +776,10 @@ impl Replica {
             _ => None,
         };
         let before = self.last.replace(entry.id());
-        self.state.apply(metadata);
+        self.state.apply(metadata).map_err(|error| {
+            let error = EntryError::Encoding(error.to_string());
+            Broken::Entry { index, error }
+        })?;
         if let Some(mine) = mine {
             self.settled += 1;
             self.pending_bytes -= mine.bytes as u64;

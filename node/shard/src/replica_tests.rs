@@ -554,6 +554,7 @@ fn origin_offset_commits_with_the_effects() {
     }
     let restored = replica().with_state(ShardState {
         origin: Some(at(10)),
+        ..ShardState::default()
     });
     assert_eq!(restored.state().origin.as_ref(), Some(&at(10)));
     // An entry without an origin leaves it unchanged.
@@ -587,6 +588,7 @@ fn slot_takeover_and_end_of_replication_are_atomic() {
     let following = |replica: Replica| {
         replica.with_state(ShardState {
             origin: Some(followed.clone()),
+            ..ShardState::default()
         })
     };
     let mut leader = following(leader(Level::NEWEST));

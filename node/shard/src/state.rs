@@ -19,12 +19,16 @@
 use crate::entry::Level;
 use crate::fields::{from_hex, to_hex};
 use crate::origin::Origin;
+use crate::receipts::{self, Malformed, Table};
+use bytes::Bytes;
 use holdfast_proto::journal as pb;
 use std::fmt;
 
 /// The auxiliary field with the external primary that the shard replicates from, in hexadecimal
 /// ([`Origin::encode`](super::origin::Origin::encode)).
 const AUX_ORIGIN: &str = "holdfast-origin";
+/// The auxiliary field with the table of receipts, in hexadecimal.
+const AUX_RECEIPTS: &str = "holdfast-receipts";
 
 /// What a log entry carries in addition to its body. An absent field takes no bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,33 +37,43 @@ pub struct Metadata {
     /// replication, and `None` means no change. Set only on entries with effects or a slot record,
     /// and takes effect atomically with them.
     pub origin: Option<Option<Origin>>,
+    /// Encoded [`receipts::Changes`]. Set only on entries with effects.
+    pub receipts: Bytes,
 }
 
 impl Metadata {
     /// The format level that a reader needs for the fields that are present.
     pub(crate) fn level(&self) -> Level {
-        let Metadata { origin } = self;
+        let Metadata { origin, receipts } = self;
+        if !receipts.is_empty() {
+            return Level::RECEIPTS;
+        }
         origin.as_ref().map_or(Level::FIRST, |_| Level::ORIGINS)
     }
 
     /// Writes the fields into an entry's message.
     pub(crate) fn encode(&self, entry: &mut pb::JournalEntry) {
-        let Metadata { origin } = self;
+        let Metadata { origin, receipts } = self;
         entry.origin = origin.as_ref().map(|it| Origin::to_proto(it.as_ref()));
+        entry.receipts = receipts.clone();
     }
 
     /// Takes the fields out of an entry's message.
     pub(crate) fn decode(entry: &mut pb::JournalEntry) -> Metadata {
         Metadata {
             origin: entry.origin.take().map(Origin::from_proto),
+            receipts: std::mem::take(&mut entry.receipts),
         }
     }
 }
 
-/// One line for each field that is present, for operators.
+/// Describes the fields that are present, for operators.
 impl fmt::Display for Metadata {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Metadata { origin } = self;
+        let Metadata { origin, receipts } = self;
+        if !receipts.is_empty() {
+            receipts::describe(receipts, f)?;
+        }
         match origin {
             None => Ok(()),
             Some(None) => writeln!(f, "From here on the shard follows nobody."),
@@ -84,23 +98,28 @@ impl fmt::Display for Metadata {
 pub struct ShardState {
     /// The external primary and the replication progress, as committed.
     pub origin: Option<Origin>,
+    /// The replies that forwarding nodes may still ask for.
+    pub receipts: Table,
 }
 
 impl ShardState {
     /// Applies the metadata of a committed entry.
-    pub(crate) fn apply(&mut self, metadata: Metadata) {
-        let Metadata { origin } = metadata;
+    pub(crate) fn apply(&mut self, metadata: Metadata) -> Result<(), Malformed> {
+        let Metadata { origin, receipts } = metadata;
         if let Some(origin) = origin {
             self.origin = origin;
         }
+        self.receipts.apply(&receipts)
     }
 
     /// The names and values of the auxiliary fields that store this state in a snapshot. Default
     /// values are omitted.
     pub fn snapshot_fields(&self) -> Vec<(&'static str, String)> {
-        let ShardState { origin } = self;
+        let ShardState { origin, receipts } = self;
         let origin = origin.as_ref().map(|it| (AUX_ORIGIN, to_hex(&it.encode())));
-        origin.into_iter().collect()
+        let receipts = receipts.encode();
+        let receipts = (!receipts.is_empty()).then(|| (AUX_RECEIPTS, to_hex(&receipts)));
+        origin.into_iter().chain(receipts).collect()
     }
 
     /// Restores one of [`ShardState::snapshot_fields`]. Other auxiliary fields are ignored.
@@ -108,10 +127,13 @@ impl ShardState {
     /// # Errors
     /// The value is corrupt. The error names the state that it should hold.
     pub fn load_field(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
-        let ShardState { origin } = self;
+        let ShardState { origin, receipts } = self;
         if name == AUX_ORIGIN.as_bytes() {
             let decoded = from_hex(value).and_then(|bytes| Origin::decode(&bytes));
             *origin = Some(decoded.ok_or("invalid record of the primary that the shard follows")?);
+        } else if name == AUX_RECEIPTS.as_bytes() {
+            let applied = from_hex(value).and_then(|bytes| receipts.apply(&bytes).ok());
+            applied.ok_or("invalid receipts of forwarded commands")?;
         }
         Ok(())
     }
@@ -122,7 +144,6 @@ mod tests {
     use super::*;
     use crate::entry::{Body, Entry};
     use crate::origin::Reached;
-    use bytes::Bytes;
 
     fn origin() -> Origin {
         Origin {

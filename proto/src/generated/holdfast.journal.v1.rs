@@ -15,6 +15,10 @@ pub struct JournalEntry {
     /// this entry on. Absent means unchanged.
     #[prost(message, optional, tag = "9")]
     pub origin: ::core::option::Option<Origin>,
+    /// Level 9, in addition to effects: the replies of forwarded commands, and other changes to their
+    /// table. node/shard/src/receipts/changes.rs defines the encoding.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub receipts: ::prost::bytes::Bytes,
     #[prost(oneof = "journal_entry::Body", tags = "2, 3, 5, 6, 7, 8")]
     pub body: ::core::option::Option<journal_entry::Body>,
 }

@@ -9,6 +9,7 @@ use crate::executor::Executor;
 use crate::listeners::pubsub::Kind;
 use holdfast_engine::glob;
 use holdfast_resp::write;
+use holdfast_shard::receipts::Message;
 use std::collections::BTreeSet;
 
 /// Writes the confirmation of a subscribe or unsubscribe: the message type `word`, the channel or
@@ -101,6 +102,12 @@ pub(crate) fn sunsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
+    let message = Message {
+        channel: argv[1],
+        text: argv[2],
+        sharded,
+    };
+    ex.core.keep_published(id, message);
     let elsewhere = ex.forwarding.receivers(argv[1], sharded);
     let receivers =
         ex.listeners

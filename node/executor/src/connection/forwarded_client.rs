@@ -3,6 +3,7 @@
 
 use super::script_reads::ScriptReads;
 use holdfast_ids::NodeId;
+use holdfast_shard::receipts::{Run, SessionId};
 
 /// Identifies an inter-node link on this node. Numbers are never reused within a variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,6 +71,36 @@ pub(crate) struct ForwardedClient {
     pub(crate) databases: u16,
     /// Set if the client tracks the keys that it reads.
     pub(crate) script_reads: Option<Box<ScriptReads>>,
+    /// Set if the forwarding node can recover the session's replies.
+    pub(crate) recording: Option<Recording>,
+    /// The session is over, and the connection remains only until its script ends.
+    pub(crate) is_detached: bool,
+}
+
+/// The state of a session whose replies are logged with its writes.
+#[derive(Debug)]
+pub(crate) struct Recording {
+    pub(crate) id: SessionId,
+    /// The replies since the last write that the forwarding node has not acknowledged.
+    pub(crate) kept: Run,
+    /// The encoded messages that the current command has published.
+    pub(crate) published: Vec<u8>,
+    /// The number of commands up to and including the last write.
+    pub(crate) logged: u64,
+    /// The number of acknowledged replies, as last written to the log.
+    pub(crate) answered: u64,
+}
+
+impl Recording {
+    pub(crate) fn new(id: SessionId) -> Recording {
+        Recording {
+            id,
+            kept: Run::default(),
+            published: Vec::new(),
+            logged: 0,
+            answered: 0,
+        }
+    }
 }
 
 /// Metadata of a request that is sent to every shard so that their results can be merged. See

@@ -6,7 +6,6 @@ use super::output::Output;
 
 /// A connection's role in command forwarding.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "it is boxed as a whole")]
 pub(crate) enum Side {
     /// A local client whose commands are forwarded to the primary.
     Client(ForwardQueue),

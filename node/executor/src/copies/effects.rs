@@ -136,6 +136,9 @@ impl Executor {
         if self.core.settings.mode.is_durable() && self.following.has_primary() {
             self.following.note_origin(&mut self.core);
         }
+        if self.core.shard.gated {
+            self.core.attach_receipts(self.scripts.is_paused());
+        }
         let mut fx = std::mem::take(&mut self.core.fx);
         let file = match self.aof.wants_effects() {
             true => fx.for_file(),

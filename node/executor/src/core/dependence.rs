@@ -29,7 +29,11 @@ impl Core {
         } else {
             d.needs
         };
+        let is_recorded = d.wrote && c.forwarding.is_some();
         self.hold_reply(id, start, needs, kind);
+        if is_recorded {
+            self.shard.recorder.record_write(&mut self.conns[id]);
+        }
     }
 
     /// Records which writes must commit before the current reply can be sent. If the command just

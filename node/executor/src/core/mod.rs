@@ -15,6 +15,7 @@ pub(crate) mod logins;
 pub(crate) mod observer;
 pub(crate) mod pausing;
 pub(crate) mod postponed;
+pub(crate) mod recorder;
 pub(crate) mod replies;
 pub(crate) mod role;
 pub(crate) mod rounds;

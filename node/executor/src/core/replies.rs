@@ -173,6 +173,9 @@ impl Core {
         let Some(c) = self.conns.get_mut(id) else {
             return;
         };
+        if c.forwarding.is_some() {
+            super::recorder::keep_reply(c, start);
+        }
         c.out.hold(start, needs, kind, now, round);
         if c.out.held_len() > 0 {
             self.holding.add(c);

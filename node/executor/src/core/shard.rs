@@ -2,6 +2,7 @@
 
 use super::commits::Commits;
 use super::leadership::Leadership;
+use super::recorder::Recorder;
 use super::served::Served;
 use crate::gate::Gate;
 use crate::health::HealthState;
@@ -32,6 +33,8 @@ pub struct Shard {
     pub served: Served,
     /// Commit latency and write throttling.
     pub commits: Commits,
+    /// Logs the replies of forwarded commands.
+    pub(crate) recorder: Recorder,
     /// This node has restarted and has yet to catch up with what the shard committed in its
     /// absence.
     pub catches_up: bool,
@@ -58,6 +61,7 @@ impl Shard {
             routing,
             served: Served::default(),
             commits: Default::default(),
+            recorder: Recorder::default(),
             catches_up: false,
             health: HealthState::default(),
             readers: 0,

@@ -3,6 +3,7 @@
 
 #[cfg(test)]
 use super::mock_group::Group;
+use super::recoveries::Recoveries;
 use super::{MIB, status};
 use crate::journal::{Journal, JournalPos, ReplicaView};
 use crate::texts::LOADING;
@@ -81,6 +82,7 @@ pub struct QuorumJournal {
     round: Option<(LeadershipId, Moment)>,
     /// The executor health last reported to the group.
     reported: Option<Condition>,
+    pub(crate) recoveries: Recoveries,
 }
 
 impl QuorumJournal {
@@ -93,6 +95,7 @@ impl QuorumJournal {
             banished: false,
             loading: false,
             is_formed: None,
+            recoveries: Recoveries::default(),
             round: None,
             reported: None,
         }
@@ -108,6 +111,7 @@ impl QuorumJournal {
             banished: self.banished,
             loading: self.loading,
             is_formed: self.is_formed.clone(),
+            recoveries: self.recoveries,
             round: None,
             reported: None,
         }
@@ -633,6 +637,7 @@ impl Journal for QuorumJournal {
                 self.replica.level(),
                 self.replica.unit_bytes()
             );
+            self.recoveries.info(&self.replica.state().receipts, out);
         }
     }
 

@@ -23,6 +23,7 @@ pub mod journal;
 pub(crate) mod mock_group;
 pub mod modules;
 pub mod patch;
+mod recoveries;
 pub mod redis8;
 pub mod repair;
 pub(crate) mod replay_cost;

@@ -3,24 +3,33 @@
 //! A forwarded client (`ForwardedClient`) is a connection without a socket. Its replies are sent
 //! over the link at the end of a turn, when other clients' replies are written. When this node
 //! stops being the primary, it reports how many commands of each forwarded client it has started,
-//! and drops the client. From that count the forwarding node knows which commands it may resend to
-//! the next primary.
+//! and drops the client. The forwarding node asks the next primary for the outcome of those
+//! commands (see [`crate::core::recorder`]), and resends the others.
 
 use super::frames;
-use super::frames::{Choices, Invalid, Kind};
+use super::frames::{Choices, Invalid, Kind, PROBE};
 use super::links::Forwarding;
 use crate::connection::forward_queue::LOST;
-use crate::connection::forwarded_client::{Asked, ForwardedClient, LinkId, Session, WINDOW_BYTES};
+use crate::connection::forwarded_client::{
+    Asked, End, ForwardedClient, LinkId, Recording, Session, WINDOW_BYTES,
+};
 use crate::connection::side::Side;
 use crate::connection::{AcceptInfo, Close, ConnId, Connection};
 use crate::core::Core;
 use crate::sessions::access::Access;
 use holdfast_acl::UserId;
+use holdfast_shard::receipts::SessionId;
 
 impl Forwarding {
     /// Returns the connection that represents a forwarded client.
     pub fn forwarded_client(&self, link: LinkId, session: Session) -> Option<ConnId> {
         self.forwarded_clients.get(&(link, session)).copied()
+    }
+
+    /// Returns the output buffer of a link over which another node may forward commands.
+    pub(crate) fn forwarder_out(&mut self, link: LinkId) -> Option<&mut Vec<u8>> {
+        let port = self.ports.get_mut(&link).filter(|it| it.takes_clients)?;
+        Some(&mut port.out)
     }
 
     pub fn all_forwarded_clients(&self) -> Vec<ConnId> {
@@ -38,12 +47,20 @@ impl Forwarding {
     /// Unregisters a forwarded client. Returns whether `id` was one, in which case the caller must
     /// close its connection.
     pub fn forget_forwarded_client(&mut self, core: &mut Core, id: ConnId) -> bool {
-        let side = core.conns.get_mut(id).and_then(|c| c.forwarding.take());
-        let Some(Side::ForwardedClient(forwarded_client)) = side.as_deref() else {
+        let client = core
+            .conns
+            .get_mut(id)
+            .and_then(Connection::forwarded_client_mut);
+        let Some(client) = client.filter(|it| !it.is_detached) else {
             return false;
         };
         self.forwarded_clients
-            .remove(&(forwarded_client.link, forwarded_client.session));
+            .remove(&(client.link, client.session));
+        client.is_detached = true;
+        // A running script may still write, which must be recorded.
+        if !core.is_scripting(id) {
+            core.conns[id].forwarding = None;
+        }
         true
     }
 
@@ -64,7 +81,16 @@ impl Forwarding {
         let known = self.forwarded_clients.get(&(link, session)).copied();
         let id = match known {
             Some(id) => id,
-            None if choices.is_new => self.new_forwarded_client(core, link, session, &choices.peer),
+            None if choices.is_new && session != PROBE => {
+                let ticket = core.shard.recorder.ticket_of(link);
+                let ticket = ticket.filter(|it| it.nonce == choices.ticket);
+                if ticket.is_none() && choices.ticket != 0 {
+                    return self.refuse_session(link, session);
+                }
+                let number = session.0;
+                let recording = ticket.map(|ticket| Recording::new(SessionId { ticket, number }));
+                self.new_forwarded_client(core, link, session, &choices.peer, recording)
+            }
             // The frame refers to a session that this node has already ended. Ignore it, like any
             // commands that follow for that session.
             None => return Ok(()),
@@ -89,6 +115,12 @@ impl Forwarding {
             c.last_write = LOST;
         }
         if let Some(forwarded_client) = c.forwarded_client_mut() {
+            if forwarded_client.user.0 != choices.user
+                && let Some(recording) = &mut forwarded_client.recording
+            {
+                // These replies must not be logged in the name of the new user.
+                recording.kept.restart(forwarded_client.begun);
+            }
             forwarded_client.user = (choices.user, choices.is_free);
             forwarded_client.waited_ms = choices.waited_ms;
             forwarded_client.databases = choices.databases;
@@ -101,12 +133,24 @@ impl Forwarding {
         Ok(())
     }
 
+    /// Ends a session that was opened with a revoked ticket, before it executes anything.
+    fn refuse_session(&mut self, link: LinkId, session: Session) -> Result<(), Invalid> {
+        let end = End {
+            is_refused: true,
+            ..End::default()
+        };
+        let out = self.forwarder_out(link).ok_or(Invalid)?;
+        frames::put(out, Kind::Ended, session, |out| end.encode(out));
+        Ok(())
+    }
+
     fn new_forwarded_client(
         &mut self,
         core: &mut Core,
         link: LinkId,
         session: Session,
         peer: &[u8],
+        recording: Option<Recording>,
     ) -> ConnId {
         let client = core.new_client_id();
         let (unix_ms, mono_ms) = (core.now.unix_ms(), core.now.mono_ms());
@@ -136,6 +180,8 @@ impl Forwarding {
                 positioned: None,
                 databases: 0,
                 script_reads: None,
+                recording,
+                is_detached: false,
             })));
             c
         });
@@ -152,6 +198,9 @@ impl Forwarding {
         let Some(Side::ForwardedClient(forwarded_client)) = c.forwarding.as_deref_mut() else {
             return false;
         };
+        if forwarded_client.is_detached {
+            return false;
+        }
         let (link, session, end) = (
             forwarded_client.link,
             forwarded_client.session,

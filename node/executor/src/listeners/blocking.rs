@@ -5,6 +5,7 @@ use crate::connection::output::HeldKind;
 use crate::connection::{Blocked, Close, ConnId, Connection, OwnedArgv, ReplyMode, State};
 use crate::core::Core;
 use crate::core::observer::Cost;
+use crate::core::recorder::Positioned;
 use crate::forwarding::placement::waits_at_stream_end;
 use crate::journal::JournalPos;
 use crate::routing::Route;
@@ -265,6 +266,14 @@ impl Waiting {
                 && waits_at_stream_end(argv)
             {
                 client.positioned = Some(client.begun);
+                if client.recording.is_some() {
+                    let positioned = Positioned {
+                        conn: id,
+                        begun: client.begun,
+                        needs: core.executed_position(),
+                    };
+                    core.shard.recorder.positioned.push(positioned);
+                }
             }
         }
         let deadline_ms = block.timeout.map(|t| {

@@ -108,7 +108,7 @@ impl Executor {
     /// event loop iteration does not produce one huge entry.
     fn bound_turn(&mut self) {
         if self.core.shard.gated
-            && self.core.fx.len() > TURN_BYTES_MAX
+            && (self.core.fx.len() > TURN_BYTES_MAX || self.core.shard.recorder.is_full())
             && self.large_writes.executing().is_none()
         {
             self.core.settle_group();

@@ -9,6 +9,7 @@ mod imports;
 mod load;
 mod logged;
 mod primary;
+mod recovery;
 mod repair;
 mod script;
 mod shard;

@@ -400,6 +400,7 @@ impl Executor {
             // turned into errors below. Those nodes can then resend the commands to the next
             // primary.
             self.end_forwarded_clients();
+            self.core.shard.recorder.on_lead_lost();
             if self.core.settings.mode.is_durable_server() {
                 // End the client pause, because `CLIENT UNPAUSE` is now forwarded to the new
                 // primary and could not end it on this node.

@@ -69,6 +69,7 @@ fn next_leader(origin: Origin) -> Test {
     let journal = QuorumJournal::new(
         replica.with_state(ShardState {
             origin: Some(origin),
+            ..ShardState::default()
         }),
         Default::default(),
     );
@@ -654,7 +655,10 @@ fn a_shard_follows_once_its_log_says_so() {
     for (origin, follows) in [(None, false), (Some(origin), true)] {
         let shard = ShardSlots::new(ShardId([9; 20]));
         let replica = Replica::restored(MemberId([1; 20]), shard, upto, None);
-        let replica = replica.with_state(ShardState { origin });
+        let replica = replica.with_state(ShardState {
+            origin,
+            ..ShardState::default()
+        });
         let journal = QuorumJournal::new(replica, Default::default());
         t.ex.set_journal(Box::new(journal));
         assert_eq!(t.ex.is_logged_to_follow("primary", 6379, upto), follows);

@@ -12,7 +12,7 @@ use crate::migration::flat;
 const OLDER: &str = "debug-format-level 1";
 const NEWEST: &str = "debug-format-level 0";
 /// The log level that `INFO durability` reports once all members run the newest version.
-const NEWEST_LEVEL: &str = "8";
+const NEWEST_LEVEL: &str = "9";
 /// A value size that exceeds the entry size limit of level 1.
 const LARGE: usize = 40 << 20;
 

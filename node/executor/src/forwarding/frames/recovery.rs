@@ -4,6 +4,7 @@
 use super::{Choices, Invalid, Kind, NO_CLIENT, put, put_number, put_stream};
 use crate::connection::forwarded_client::Session;
 use holdfast_ids::ShardId;
+use holdfast_shard::receipts::TicketId;
 
 /// The session that detects earlier versions. This version ignores it.
 pub const PROBE: Session = Session(u64::MAX);
@@ -26,6 +27,12 @@ pub struct Ticket {
 }
 
 impl Ticket {
+    /// Returns the ticket's key in its shard's table.
+    pub fn id(&self) -> TicketId {
+        let Ticket { index, nonce, .. } = *self;
+        TicketId { index, nonce }
+    }
+
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.shard.0);
         out.extend_from_slice(&self.index.to_le_bytes());
