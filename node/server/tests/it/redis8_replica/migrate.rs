@@ -165,3 +165,36 @@ fn replicas_follow_an_atomic_slot_migration() {
     cluster.start(alone);
     assert!(has_keys(&cluster, alone, 1));
 }
+
+#[test]
+fn consumer_groups_keep_the_lag_that_redis_reports() {
+    let mut cluster = Cluster::new();
+    let Some(old) = start_redis(&mut cluster, &[]) else {
+        return;
+    };
+    let copies =
+        ["appendonly yes", "durability quorum"].map(|it| start_holdfast(&mut cluster, &[it]));
+    for new in copies {
+        follow(&mut cluster, new, old);
+    }
+    let mut client = cluster.client(old);
+    let lines = "XADD s 1 f v; XADD s 2 f v; XADD s 3 f v; XGROUP CREATE s g 0; \
+        XGROUP CREATE s h $ ENTRIESREAD 99; XADD s 4 f v; \
+        XREADGROUP GROUP g c COUNT 2 STREAMS s >; XACK s g 2; XTRIM s MAXLEN 0 ACKED";
+    for line in lines.split("; ") {
+        client.run(line);
+    }
+    let expected = client.run("XINFO GROUPS s");
+    for new in copies {
+        catch_up(&mut cluster, new, old);
+        assert_eq!(cluster.client(new).run("XINFO GROUPS s"), expected);
+    }
+    cluster.kill(old);
+    for new in copies {
+        cluster.stop(new);
+        cluster.start(new);
+        cluster.wait("the groups", |it| {
+            it.client(new).run("XINFO GROUPS s") == expected
+        });
+    }
+}
