@@ -73,6 +73,9 @@ pub(crate) struct ForwardedClient {
     pub(crate) script_reads: Option<Box<ScriptReads>>,
     /// Set if the forwarding node can recover the session's replies.
     pub(crate) recording: Option<Recording>,
+    /// The session is recorded, and its node waits longer for a quorum than this one. It is ended
+    /// at this node's timeout, instead of getting an error.
+    pub(crate) waits_longer: bool,
     /// The session is over, and the connection remains only until its script ends.
     pub(crate) is_detached: bool,
 }
@@ -114,7 +117,7 @@ pub(crate) struct Asked {
 /// The reason why a node ends a forwarded client's session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum EndReason {
-    /// This node is no longer the primary.
+    /// This node is no longer the primary, or the session must be recovered for another reason.
     Deposed,
     /// This node is not the primary, or cannot be sure that it is, and rejects the current command.
     Refused,

@@ -124,6 +124,8 @@ impl Forwarding {
             forwarded_client.user = (choices.user, choices.is_free);
             forwarded_client.waited_ms = choices.waited_ms;
             forwarded_client.databases = choices.databases;
+            forwarded_client.waits_longer = forwarded_client.recording.is_some()
+                && choices.timeout_ms > core.settings.durability_timeout_ms;
             let reads = forwarded_client.script_reads.take();
             forwarded_client.script_reads = choices.tracks_reads.then(|| reads.unwrap_or_default());
             let (note, is_internal) = (choices.note, choices.is_internal);
@@ -181,6 +183,7 @@ impl Forwarding {
                 databases: 0,
                 script_reads: None,
                 recording,
+                waits_longer: false,
                 is_detached: false,
             })));
             c

@@ -262,6 +262,8 @@ pub struct Choices {
     pub databases: u16,
     /// The [`Ticket::nonce`] under which a new session is recorded, or 0 for none.
     pub ticket: u64,
+    /// How long the client's own node waits for a primary, or 0 if that is unknown.
+    pub timeout_ms: u64,
 }
 
 impl Choices {
@@ -299,6 +301,7 @@ impl Choices {
         }
         out.extend_from_slice(&self.databases.to_le_bytes());
         out.extend_from_slice(&self.ticket.to_le_bytes());
+        out.extend_from_slice(&self.timeout_ms.to_le_bytes());
     }
 
     /// Decodes the payload of an `Open` frame.
@@ -358,6 +361,7 @@ impl Choices {
             tracks_reads: tracks != 0,
             databases: rest.first_chunk().copied().map_or(0, u16::from_le_bytes),
             ticket: rest.get(2..).map_or(0, number),
+            timeout_ms: rest.get(10..).map_or(0, number),
         })
     }
 }
@@ -413,6 +417,7 @@ mod tests {
             tracks_reads: true,
             databases: 16,
             ticket: 5,
+            timeout_ms: 30_000,
         };
         let mut bytes = Vec::new();
         put(&mut bytes, Kind::Open, Session(1 << 40), |out| {
@@ -438,14 +443,15 @@ mod tests {
         let (kind, session, rest) = read();
         assert_eq!((kind, session), (Some(Kind::Open), 1 << 40));
         assert_eq!(Choices::decode(rest).as_ref(), Ok(&choices));
-        let without_note = &rest[..rest.len() - 14];
+        let without_note = &rest[..rest.len() - 22];
         let earlier = Choices {
             databases: 0,
             ticket: 0,
+            timeout_ms: 0,
             ..choices
         };
         assert_eq!(Choices::decode(without_note), Ok(earlier));
-        assert_eq!(Choices::decode(&rest[..rest.len() - 15]), Err(Invalid));
+        assert_eq!(Choices::decode(&rest[..rest.len() - 23]), Err(Invalid));
         let (kind, session, rest) = read();
         assert_eq!((kind, session, number(rest)), (Some(Kind::Ended), 2, 7));
         assert_eq!((read().2.len(), read().2.len()), (PIECE_BYTES, 1));

@@ -5,7 +5,7 @@
 
 use crate::connection::forwarded_client::EndReason;
 use crate::connection::output::{HeldKind, UNIT_END};
-use crate::connection::{Close, ConnId, OwnedArgv, State};
+use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::texts::WRITE_LOST;
@@ -171,6 +171,9 @@ impl Executor {
         self.listeners
             .channels
             .drop_lost(|needs, since| needs > durable && is_lost(needs, since));
+        let holding = self.core.holding.clients(&self.core.conns);
+        let expired = holding.filter(|c| c.out.held_since_ms().is_some_and(late));
+        self.return_to_forwarders(expired.map(|c| c.conn).collect());
         let mut any = false;
         let unanswered = self.core.unserved().no_quorum_read;
         self.core.holding.fail(&mut self.core.conns, |out| {
@@ -192,6 +195,17 @@ impl Executor {
         }
     }
 
+    /// Of the clients that are about to time out, ends the forwarded ones whose own node waits
+    /// longer. That node then recovers their commands, here or at the next primary.
+    fn return_to_forwarders(&mut self, clients: Vec<ConnId>) {
+        for id in clients {
+            let client = self.core.conns[id].forwarded_client_mut();
+            if client.is_some_and(|it| it.waits_longer) {
+                self.end_forwarded_client(id, EndReason::Deposed);
+            }
+        }
+    }
+
     /// Checks whether this primary has lost contact with its quorum. Such a primary does not step
     /// down automatically, although another node may have taken over. So after
     /// `durability-timeout`, it fails the clients that are blocked on a key or waiting for a slot.
@@ -210,6 +224,10 @@ impl Executor {
         // quorum is unreachable, because the pending entries will commit once it returns.
         self.core.shard.commits.rest(now_ms);
         if self.core.quorum_is_silent() {
+            let mut blocked = self.forwarding.all_forwarded_clients();
+            let is_blocked = |c: &Connection| matches!(c.state, State::Blocked(_));
+            blocked.retain(|id| self.core.conns.get(*id).is_some_and(is_blocked));
+            self.return_to_forwarders(blocked);
             let error = self.core.unserved().no_quorum_read;
             self.listeners.waiting.unblock_all(&mut self.core, error);
             self.retry_parked();

@@ -1,6 +1,8 @@
 //! A durable server for tests. Its nodes run in one process, and the test delivers their messages
 //! in chunks of any size.
 
+mod recovery;
+
 use super::Test;
 use crate::connection::ConnId;
 use crate::connection::forwarded_client::LinkId;

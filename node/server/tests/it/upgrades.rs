@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use crate::exactly_once::{LONG_TIMEOUT, Workers, durability};
 use crate::harness::client::Reply;
 use crate::harness::cluster::{TIME_LIMIT, tail};
 use crate::harness::*;
@@ -114,6 +115,37 @@ fn stream_state_of_redis_8_waits_for_all_members() {
         assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
     }
     wait_for_equal_data(&mut cluster, [a, b]);
+}
+
+/// Clients that connected before the upgrade are covered once it is complete.
+#[test]
+fn forwarded_replies_are_recorded_once_all_members_are_upgraded() {
+    let mut cluster = Cluster::new().common(LONG_TIMEOUT);
+    let [a, b, witness] = cluster.plan_durable_server();
+    for node in [a, b, witness] {
+        cluster.configure(node, "debug-format-level 8");
+    }
+    cluster.start_all();
+    for node in [a, b] {
+        cluster.wait_complete(3);
+        restart_with(&mut cluster, node, NEWEST);
+    }
+    cluster.wait_complete(3);
+    let primary = cluster.primary();
+    let replica = if primary == a { b } else { a };
+    let mut client = patient(&cluster, replica);
+    assert_eq!(client.ask("INCR n"), "1");
+    assert_eq!(durability(&cluster, primary, "receipt_tickets"), 0);
+    restart_with(&mut cluster, witness, NEWEST);
+    cluster.wait("the client's writes to be recorded", |cluster| {
+        client.ask("INCR n");
+        durability(cluster, primary, "receipt_sessions") > 0
+    });
+    cluster.wait_complete(3);
+    let workers = Workers::start(&cluster, replica, 1);
+    workers.wait_for_progress(&mut cluster);
+    cluster.kill(primary);
+    workers.finish(&mut cluster);
 }
 
 /// The log format level must rise when all nodes are upgraded at once, although the shard has no
