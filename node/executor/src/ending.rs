@@ -1,10 +1,12 @@
 //! Graceful shutdown: gives replicas time to catch up, then writes the RDB file. The leader of a
-//! durable shard first transfers its leadership.
+//! durable shard first transfers its leadership, and a node of a durable server asks its clients to
+//! reconnect.
 
 use crate::connection::ConnId;
 use crate::core::control::ToControl;
 use crate::core::{Ending, Pause};
 use crate::executor::Executor;
+use crate::listeners::maintenance::MOVING_MS;
 use crate::persist::aof::LogState;
 use crate::replica_feed::listing::replicas;
 use crate::upkeep::shutdown::{
@@ -23,12 +25,16 @@ impl Executor {
         }
         if let Some(pending) = &mut self.shutdown {
             pending.add_client(client);
-            if pending.awaits_indexes() && (options.now || options.force) {
+            let may_skip = matches!(
+                pending.awaited(),
+                Awaited::Indexes | Awaited::Clients { .. }
+            );
+            if may_skip && (options.now || options.force) {
                 pending.end_now(&self.core);
             }
             return wait_for_end(&mut self.core, client);
         }
-        let timeout_ms = self.core.config.size("shutdown-timeout") as u64 * 1000;
+        let timeout_ms = self.shutdown_timeout_ms();
         // Replicas must also get this turn's writes.
         self.flush_effects();
         let awaited = match !options.now && timeout_ms > 0 {
@@ -75,6 +81,34 @@ impl Executor {
             self.core.control.send(ToControl::HandOver);
             return Some(Awaited::Successor);
         }
+        self.await_clients(options, false)
+            .or_else(|| self.await_followers(options))
+    }
+
+    fn shutdown_timeout_ms(&self) -> u64 {
+        self.core.config.size("shutdown-timeout") as u64 * 1000
+    }
+
+    /// Asks clients to reconnect if another node can serve them. Cluster clients are not asked,
+    /// because each of their connections is meant for one node.
+    fn await_clients(&mut self, options: ShutdownOptions, has_led: bool) -> Option<Awaited> {
+        let can_move = self.listeners.maintenance.is_used()
+            && self.core.settings.mode.is_durable_server()
+            && !self.core.leads()
+            && self.forwarding.reaches_primary(&self.core);
+        if !can_move || options.force || self.shutdown_timeout_ms() < MOVING_MS {
+            return None;
+        }
+        self.listeners.maintenance.announce_shutdown(&mut self.core);
+        if !self.listeners.maintenance.awaits_clients(&self.core) {
+            return None;
+        }
+        tracing::info!("Waiting for clients to reconnect before shutting down.");
+        Some(Awaited::Clients { has_led })
+    }
+
+    /// Pauses writes and asks the replicas to acknowledge them, unless they have caught up.
+    fn await_followers(&mut self, options: ShutdownOptions) -> Option<Awaited> {
         if self.may_end(options) {
             return None;
         }
@@ -164,15 +198,28 @@ impl Executor {
             return;
         };
         let (options, is_late) = (pending.options(), self.shutdown_in_ms() == Some(0));
-        if pending.awaits_indexes() {
-            return self.poll_successor_indexes(is_late);
-        }
-        if pending.awaits_successor() && !is_late {
-            return;
-        }
+        let next = match *pending.awaited() {
+            Awaited::Indexes => return self.poll_successor_indexes(is_late),
+            Awaited::Successor if !is_late => return,
+            Awaited::Successor => self.await_clients(options, true),
+            Awaited::Clients { has_led } => {
+                if !is_late && self.listeners.maintenance.awaits_clients(&self.core) {
+                    return;
+                }
+                (!has_led).then(|| self.await_followers(options)).flatten()
+            }
+            Awaited::Followers { .. } => {
+                self.flush_effects();
+                if !self.may_end(options) && !is_late {
+                    return;
+                }
+                None
+            }
+        };
         self.flush_effects();
-        if !self.may_end(options) && !is_late {
-            return;
+        let timeout_ms = self.shutdown_timeout_ms();
+        if let (Some(next), Some(pending)) = (next, &mut self.shutdown) {
+            return pending.await_next(&self.core, next, timeout_ms);
         }
         if let Some(pending) = self.shutdown.take()
             && !self.finish_shutdown(options)

@@ -24,6 +24,13 @@ pub(super) fn check(name: &str, value: &str) -> Result<(), String> {
         }
         "appenddirname" => named(name, value).and_then(|()| local(name, value, "dirname")),
         "cluster-announce-hostname" => hostname(value),
+        "moving-endpoint" if !value.is_empty() => match value.split_once(':') {
+            // Some client libraries cannot parse an IPv6 address here.
+            Some((host, port)) if !host.is_empty() && port.parse().is_ok_and(|it: u16| it > 0) => {
+                hostname(host)
+            }
+            _ => Err("expected HOST:PORT, with a host name or an IPv4 address".into()),
+        },
         "cluster-announce-human-nodename" => plain(
             value,
             "Announced human node name contained invalid character",

@@ -9,11 +9,12 @@ use super::client_filter::Filter;
 use super::client_tracking;
 use super::connection::{NAME_ERROR, valid_name};
 use super::rows::*;
+use crate::connection::options::Notifications;
 use crate::connection::{Close, ConnId, DurabilityChoice, ReplyMode};
 use crate::executor::Executor;
 use crate::sessions::describe::describe;
 use crate::texts::UNBLOCKED;
-use holdfast_resp::{parse_i64, write};
+use holdfast_resp::{Proto, parse_i64, write};
 
 fn client_id(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let n = ex.core.conns[id].id;
@@ -346,6 +347,37 @@ fn client_capa(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     write::ok(ex.core.out(id));
 }
 
+fn client_maint_notifications(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let Some(on) = switch(ex, id, argv[2]) else {
+        return;
+    };
+    let wanted = match &argv[3..] {
+        [] => Notifications::WithAddress,
+        [option, kind] if option.eq_ignore_ascii_case(b"moving-endpoint-type") => {
+            match kind.to_ascii_lowercase().as_slice() {
+                b"internal-ip" | b"internal-fqdn" | b"external-ip" | b"external-fqdn" => {
+                    Notifications::WithAddress
+                }
+                b"none" => Notifications::WithoutAddress,
+                _ => return ex.core.reply_error(id, "ERR unknown moving-endpoint-type"),
+            }
+        }
+        _ => return ex.core.reply_error(id, "ERR syntax error"),
+    };
+    let c = &mut ex.core.conns[id];
+    if !on {
+        c.options.set_notifications(Notifications::Off);
+    } else if c.proto == Proto::Resp3 {
+        c.options.set_notifications(wanted);
+        ex.listeners.maintenance.enable();
+    } else {
+        return ex
+            .core
+            .reply_error(id, "ERR maintenance notifications require RESP3");
+    }
+    write::ok(ex.core.out(id));
+}
+
 /// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
@@ -599,6 +631,21 @@ args: "(ON | OFF)<enabled>",
                 ..CommandSpec::EMPTY
             },
             client_capa as ServerFn,
+        ),
+        Command::new(
+            CommandSpec {
+                name: "maint_notifications",
+                arity: -3,
+                flags: flags([Flags::ALLOW_BUSY, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE]),
+                categories: Acl::CONNECTION,
+                group: Group::Connection,
+                since: "9.1.0",
+                complexity: "O(1)",
+                summary: "Controls whether this connection is notified of failovers, slot migrations and shutdowns.",
+                args: "(ON | OFF)<enabled> [MOVING-ENDPOINT-TYPE=type]",
+                ..CommandSpec::EMPTY
+            },
+            client_maint_notifications as ServerFn,
         ),
         Command::new(
             CommandSpec {

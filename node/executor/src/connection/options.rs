@@ -25,6 +25,19 @@ pub struct Options {
     import_source: bool,
     /// Set by `CLIENT CAPA redirect`.
     capa_redirect: bool,
+    /// Set by `CLIENT MAINT_NOTIFICATIONS`.
+    notifications: Notifications,
+    /// How many bytes the client had sent when it was last notified of a change.
+    notified_at_bytes: u64,
+}
+
+/// Whether a client receives maintenance notifications, and whether it wants an address in `MOVING`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Notifications {
+    #[default]
+    Off,
+    WithAddress,
+    WithoutAddress,
 }
 
 impl Options {
@@ -128,6 +141,22 @@ impl Options {
 
     pub(crate) fn set_import_source(&mut self, import_source: bool) {
         self.import_source = import_source;
+    }
+
+    pub(crate) fn notifications(&self) -> Notifications {
+        self.notifications
+    }
+
+    pub(crate) fn set_notifications(&mut self, notifications: Notifications) {
+        self.notifications = notifications;
+    }
+
+    pub(crate) fn notified_at_bytes(&self) -> u64 {
+        self.notified_at_bytes
+    }
+
+    pub(crate) fn set_notified_at_bytes(&mut self, bytes: u64) {
+        self.notified_at_bytes = bytes;
     }
 }
 

@@ -7,6 +7,7 @@
 pub(crate) mod blocking;
 pub(crate) mod caching;
 pub(crate) mod caching_table;
+pub(crate) mod maintenance;
 pub(crate) mod pubsub;
 pub(crate) mod watchers;
 
@@ -15,6 +16,7 @@ use crate::core::Core;
 use blocking::Waiting;
 use caching::Caching;
 use holdfast_engine::Command;
+use maintenance::Maintenance;
 use pubsub::Channels;
 use watchers::Watchers;
 
@@ -27,6 +29,7 @@ pub(crate) struct Listeners {
     /// Client-side cache tracking.
     pub(crate) caching: Caching,
     pub(crate) waiting: Waiting,
+    pub(crate) maintenance: Maintenance,
 }
 
 impl Listeners {

@@ -3,6 +3,8 @@
 use crate::connection::{Connection, State};
 use crate::core::Ending;
 use crate::executor::Executor;
+use crate::listeners::maintenance::Change;
+use crate::migrate::exec::PauseId;
 use crate::path::clients::CLIENTS_AT_ONCE_MIN;
 
 /// Number of keys and fields deleted per step of active expiry before clients run again. Keeps a
@@ -220,6 +222,7 @@ impl Executor {
             return self.end_turn_of_script();
         }
         self.followers_turn();
+        self.announce_maintenance();
         self.shutdown_turn();
         let is_shard_behind = self
             .snapshot
@@ -261,6 +264,7 @@ impl Executor {
     /// Ends an event loop iteration while a long script is suspended. Runs only work that does not
     /// access the data.
     fn end_turn_of_script(&mut self) {
+        self.announce_maintenance();
         self.end_wait_for_load();
         if self.core.postponed.has_retries()
             && (self.scripts.busy_text().is_some() || self.is_loading())
@@ -283,6 +287,37 @@ impl Executor {
             self.release_held();
         }
         self.upkeep.relieve(&mut self.core.control);
+    }
+
+    /// Notifies clients when a failover or the handover of migrated slots starts or ends.
+    fn announce_maintenance(&mut self) {
+        if self.listeners.maintenance.is_used() {
+            let change = self.change_in_progress();
+            self.listeners
+                .maintenance
+                .set_change(&mut self.core, change);
+        }
+    }
+
+    fn change_in_progress(&self) -> Option<Change> {
+        let leadership = &self.core.shard.leadership;
+        let awaits_leader = leadership.follows_log()
+            && leadership.other_leader().is_none()
+            && leadership.expects_leader_soon(self.core.now.mono_ms());
+        if awaits_leader || self.migrate.is_paused_for(PauseId::HandOver) {
+            return Some(Change::Failover);
+        }
+        let paused = self.core.shard.served.paused();
+        let is_delayed =
+            |slot| paused.is_some_and(|it| it.contains(slot)) || self.migrate.is_leaving(slot);
+        let slot = match self.listeners.maintenance.change() {
+            Some(Change::Migration { slot }) if is_delayed(slot) => slot,
+            _ => paused
+                .filter(|_| self.migrate.exports_slots())?
+                .iter()
+                .next()?,
+        };
+        Some(Change::Migration { slot })
     }
 
     fn cron(&mut self) {

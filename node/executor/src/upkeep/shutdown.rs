@@ -2,6 +2,7 @@
 
 use crate::connection::{ConnId, State};
 use crate::core::{Core, Pause};
+use crate::listeners::maintenance::MOVING_MS;
 
 /// Maximum time for which a leader waits for its successor. The transfer takes longer only if the
 /// control thread is blocked on a disk. Some service managers kill a process after 10 s.
@@ -68,6 +69,24 @@ pub(crate) enum Awaited {
     /// Waiting for a replica to complete its search indexes, before leadership is transferred. This
     /// node serves as usual in the meantime.
     Indexes,
+    /// Waiting for the clients that have received `MOVING` to disconnect. Their commands are
+    /// forwarded in the meantime.
+    Clients {
+        /// This node has transferred its leadership, so it does not wait for replicas afterwards.
+        has_led: bool,
+    },
+}
+
+impl Awaited {
+    /// Returns the longest wait, given the value of `shutdown-timeout`.
+    fn limit_ms(&self, timeout_ms: u64) -> u64 {
+        match self {
+            Awaited::Followers { .. } => timeout_ms,
+            Awaited::Successor => timeout_ms.min(SUCCESSOR_MS),
+            Awaited::Indexes => timeout_ms.saturating_sub(TRANSFER_MS),
+            Awaited::Clients { .. } => MOVING_MS,
+        }
+    }
 }
 
 impl Pending {
@@ -75,7 +94,7 @@ impl Pending {
     pub(crate) fn pause_of_clients(&mut self) -> Option<&mut Option<Pause>> {
         match &mut self.awaited {
             Awaited::Followers { pause } => Some(pause),
-            Awaited::Successor | Awaited::Indexes => None,
+            Awaited::Successor | Awaited::Indexes | Awaited::Clients { .. } => None,
         }
     }
 
@@ -87,15 +106,10 @@ impl Pending {
         timeout_ms: u64,
         client: Option<ConnId>,
     ) -> Pending {
-        let limit_ms = match awaited {
-            Awaited::Followers { .. } => timeout_ms,
-            Awaited::Successor => timeout_ms.min(SUCCESSOR_MS),
-            Awaited::Indexes => timeout_ms.saturating_sub(TRANSFER_MS),
-        };
         Pending {
+            until_ms: core.now.mono_ms() + awaited.limit_ms(timeout_ms),
             awaited,
             options,
-            until_ms: core.now.mono_ms() + limit_ms,
             clients: client.into_iter().collect(),
         }
     }
@@ -114,6 +128,16 @@ impl Pending {
 
     pub(crate) fn awaits_indexes(&self) -> bool {
         matches!(self.awaited, Awaited::Indexes)
+    }
+
+    pub(crate) fn awaited(&self) -> &Awaited {
+        &self.awaited
+    }
+
+    /// Starts the next wait. `timeout_ms` is the value of `shutdown-timeout`.
+    pub(crate) fn await_next(&mut self, core: &Core, awaited: Awaited, timeout_ms: u64) {
+        self.until_ms = core.now.mono_ms() + awaited.limit_ms(timeout_ms);
+        self.awaited = awaited;
     }
 
     /// Ends the wait for indexes, and starts the wait for the leadership transfer.
