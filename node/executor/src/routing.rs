@@ -8,7 +8,7 @@
 //! that in as [`Query::standing`], and the table only supplies redirection targets.
 
 use holdfast_cluster_bus::{NO_OWNER, Reach, SlotClaims};
-use holdfast_ids::{NodeId, SLOTS, ShardRole, SlotSet};
+use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole, SlotSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::net::IpAddr;
@@ -101,6 +101,9 @@ pub struct Routing {
     pub witnesses: Vec<Endpoint>,
     /// The primary of each replica, where known.
     pub primaries: BTreeMap<NodeId, NodeId>,
+    /// The nodes that are listed as primaries, with or without slots. A shard has several until its
+    /// former primary is known to have stepped down.
+    pub shard_primaries: Vec<(ShardId, NodeId)>,
     /// Other nodes that have failed.
     pub failed: BTreeSet<NodeId>,
     /// Whether the cluster state allows serving clients.
@@ -295,6 +298,7 @@ impl Routing {
             nodes: endpoints.len(),
             witnesses: Vec::new(),
             primaries: BTreeMap::new(),
+            shard_primaries: Vec::new(),
             failed: BTreeSet::new(),
             state_ok: false,
             is_healthy: false,

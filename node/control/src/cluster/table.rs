@@ -83,6 +83,8 @@ fn table(
     let replicas = nodes.iter().filter(|node| node.replica && !node.witness);
     let replicas = replicas.filter_map(|node| Some((node.id, node.primary?)));
     routing.primaries = replicas.collect();
+    let primaries = nodes.iter().filter(|node| !node.replica && !node.witness);
+    routing.shard_primaries = primaries.map(|node| (node.shard, node.id)).collect();
     let failed = nodes.iter().filter(|node| node.failed && !node.myself);
     routing.failed = failed.map(|node| node.id).collect();
     routing.state_ok = bus.serves();

@@ -2,6 +2,7 @@
 //! gets a client's commands.
 
 use super::asking::{self, Asking};
+use super::frames::Offer;
 use super::messages::{Links, ToLinks};
 use super::peers::{Peers, Watcher};
 use super::relay::LaneId;
@@ -53,6 +54,7 @@ pub(super) struct Dropped {
 pub(super) struct Line {
     link: LinkId,
     is_open: bool,
+    offer: Offer,
     /// Version of the routing table that was last checked for the node's slots.
     table: Option<u64>,
     /// Whether the other node has owned slots at any time since the link was opened.
@@ -150,8 +152,10 @@ pub(crate) struct Forwarding {
     pub(super) awaited: Option<Arc<str>>,
     /// Clients that have something to send.
     pub(super) listed: Vec<ConnId>,
-    /// The lanes with an open session, by destination and session number.
+    /// The lanes with an open session or a recovery request, by destination and session number.
     pub(super) sessions: BTreeMap<(Option<NodeId>, Session), LaneId>,
+    /// When the replies of idle sessions are next acknowledged.
+    pub(super) next_acknowledgement_ms: u64,
     /// Number of sessions opened so far.
     pub(super) sessions_begun: u64,
     /// Clients that have not read their replies yet. For flow control, reply bytes are acknowledged
@@ -236,10 +240,31 @@ impl Forwarding {
         port.is_some_and(Port::has_room)
     }
 
+    /// Returns how a node treats new sessions, or `Wait` if nothing can be sent to it now. Dials the
+    /// node if necessary.
+    pub(super) fn offer_of(&mut self, to: Option<NodeId>) -> Offer {
+        match self.reaches(to) {
+            true => self.lines[&to].offer,
+            false => Offer::Wait,
+        }
+    }
+
+    pub(super) fn on_offer(&mut self, from: Option<NodeId>, offer: Offer) {
+        if let Some(line) = self.lines.get_mut(&from) {
+            line.offer = offer;
+        }
+    }
+
+    /// Whether the loopback link may be closed. A primary keeps it, and with it its ticket.
+    pub(crate) fn is_loopback_unused(&self, core: &Core) -> bool {
+        !core.leads() && self.listed.is_empty() && !self.has_sessions(None)
+    }
+
     fn dial(&mut self, to: Option<NodeId>) -> Option<Line> {
         let line = |link, is_open| Line {
             link,
             is_open,
+            offer: Offer::Wait,
             table: None,
             had_slots: false,
             has_slots: false,
@@ -247,7 +272,7 @@ impl Forwarding {
         };
         let Some(node) = to else {
             self.open(LinkId::Accepted(OWN), true);
-            self.ports.insert(LinkId::Dialled(OWN), Port::default());
+            Offer::request(&mut self.ports.entry(LinkId::Dialled(OWN)).or_default().out);
             return Some(line(LinkId::Dialled(OWN), true));
         };
         self.dialled += 1;
@@ -371,6 +396,9 @@ impl Forwarding {
                 takes_clients,
                 ..Port::default()
             };
+            if is_wanted {
+                Offer::request(&mut port.out);
+            }
             if is_wanted && self.is_on {
                 (port.scripts, self.primary_shares_scripts) = (Sharing::Behind, false);
             }

@@ -9,6 +9,7 @@
 //! - [`placement`]: which commands the primary executes.
 //! - [`sending`] and [`relay`]: a client's commands and their replies.
 //! - [`outcomes`]: what happens to unanswered commands when the primary changes.
+//! - [`recovery`]: asks the next primary which of them were committed.
 //! - [`forwarded_clients`]: forwarded clients on the primary, which are connections without a
 //!   socket.
 //! - [`links`]: the links and their destinations.
@@ -40,6 +41,7 @@ pub(crate) mod peers;
 pub(crate) mod placement;
 pub mod proxy;
 pub(crate) mod published;
+pub(crate) mod recovery;
 pub(crate) mod relay;
 pub(crate) mod scripts;
 pub(crate) mod sending;

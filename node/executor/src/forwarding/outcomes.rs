@@ -4,17 +4,19 @@
 use super::links::{Forwarding, next_destination};
 use super::relay::{LaneId, break_watches, lanes_of};
 use crate::connection::forward_queue::LOST;
-use crate::connection::forward_queue::lane::{Command, Effect, Lane};
+use crate::connection::forward_queue::lane::{Command, Effect, Lane, Recovery};
 use crate::connection::forwarded_client::End;
 use crate::connection::side::Side;
 use crate::connection::{Close, DurabilityChoice};
 use crate::core::Core;
 use crate::migrate::exec::ExecMigrations;
 use crate::routing::{Endpoint, Route};
+use crate::sessions::invalidation::{forget_stale, note_stale};
 use crate::texts::{READ_ONLY, Unserved, WRITE_LOST};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::write;
+use std::collections::BTreeSet;
 
 /// Delay before commands are resent to a node that rejected them. During a slot migration, two
 /// nodes may each have some of a command's keys, and would pass it back and forth in a tight loop.
@@ -23,6 +25,8 @@ pub(super) const RESEND_DELAY_MS: u64 = 20;
 /// Maximum number of link failures that a read may be in flight for. At this count it fails instead
 /// of being resent, because it could be what crashes one primary after another.
 const LOSSES_MAX: u8 = 2;
+/// The same limit for any command of a recorded session.
+const RECORDED_LOSSES_MAX: u8 = 5;
 
 /// The reply to a command that no primary accepted in time. Client libraries know `LOADING` and
 /// retry.
@@ -37,6 +41,8 @@ const POSITION_LOST: &[u8] = b"-ERR The primary changed or was disconnected duri
 /// The end of a command that is not sent again.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
+    /// It was committed with this reply.
+    Executed(Vec<u8>),
     /// It was not executed, and gets this error.
     Refused(Vec<u8>),
     /// It is a transaction whose watches were lost.
@@ -75,6 +81,27 @@ pub(super) fn outcomes_in_doubt(lane: &Lane, begun: usize, takes_error: bool) ->
         .collect()
 }
 
+/// Returns the outcomes if the lane's first `begun` commands may have started, and the log has only
+/// those with `replies`. An empty reply was too large to be kept.
+pub(super) fn outcomes_of_recovery(lane: &Lane, begun: usize, replies: &[&[u8]]) -> Vec<Outcome> {
+    let fails = |it: &Command| it.is_unlogged || it.losses >= RECORDED_LOSSES_MAX && !it.blocks;
+    let last = lane.commands.iter().take(begun).rposition(fails);
+    let count = last.map_or(0, |last| last + 1).max(replies.len());
+    let outcome = |(at, command): (usize, &Command)| match replies.get(at) {
+        Some(reply) if !reply.is_empty() => Outcome::Executed(reply.to_vec()),
+        None if !command.is_unlogged && command.effect != Effect::Publishes => {
+            Outcome::Refused(NO_PRIMARY.to_vec())
+        }
+        _ => Outcome::in_doubt(command, true),
+    };
+    lane.commands
+        .iter()
+        .take(count)
+        .enumerate()
+        .map(outcome)
+        .collect()
+}
+
 impl Forwarding {
     /// Answers the first commands of a lane that has none in flight. The others are sent again.
     pub(super) fn settle(&mut self, core: &mut Core, at: LaneId, outcomes: Vec<Outcome>) {
@@ -89,7 +116,7 @@ impl Forwarding {
         let mut replies = Vec::new();
         for (outcome, command) in outcomes.iter().zip(&lane.commands) {
             match outcome {
-                Outcome::Refused(reply) => replies.extend(reply),
+                Outcome::Executed(reply) | Outcome::Refused(reply) => replies.extend(reply),
                 Outcome::Aborted => write::null_array(&mut replies, c.proto),
                 Outcome::ReadLost => replies.extend(Unserved::IN_SERVER.read_lost),
                 Outcome::PositionLost => replies.extend(POSITION_LOST),
@@ -138,7 +165,11 @@ impl Forwarding {
         let Some(lane) = at.get_mut(core) else {
             return;
         };
-        let begun = end.map_or(u64::MAX, |end| end.begun.saturating_sub(lane.answered));
+        if let Some(recovery) = &mut lane.recovery {
+            return self.withdraw_request(recovery);
+        }
+        let answered = lane.answered;
+        let begun = end.map_or(u64::MAX, |end| end.begun.saturating_sub(answered));
         let begun = match injected("passed_twice") {
             true => 0,
             false => begun.min(lane.sent as u64) as usize,
@@ -160,14 +191,39 @@ impl Forwarding {
             let sent_ms = now_ms.saturating_sub(lane.sent_since_ms);
             lane.unsent_since_ms = now_ms.min(lane.unsent_since_ms + sent_ms);
         }
-        // A client that has sent `CLIENT DURABILITY quorum` expects `UNCERTAIN`.
-        let takes_error = opened.chosen.durability == DurabilityChoice::Quorum;
-        let outcomes = outcomes_in_doubt(lane, begun, takes_error);
+        let outcomes = match opened.ticket {
+            Some(ticket) if lane.commands.iter().take(begun).any(Command::is_once) => {
+                lane.recovery = Some(Box::new(Recovery {
+                    lost: opened,
+                    ticket,
+                    answered,
+                    begun,
+                    asked: None,
+                }));
+                lane.unsent_since_ms = now_ms;
+                Vec::new()
+            }
+            Some(_) => outcomes_of_recovery(lane, begun, &[]),
+            // A client that has sent `CLIENT DURABILITY quorum` expects `UNCERTAIN`.
+            None => outcomes_in_doubt(
+                lane,
+                begun,
+                opened.chosen.durability == DurabilityChoice::Quorum,
+            ),
+        };
+        if lane.recovery.is_none() {
+            self.release(opened);
+        }
         let has_async_write = lane.async_write_at.take_if(|it| *it == opened.to).is_some();
         if has_async_write && !end.is_some_and(|end| end.is_committed) {
             core.conns[at.client].last_write = LOST;
         }
         break_watches(core, at);
+        if end.is_none() {
+            // Flush the client's cache, because reports of the keys that it has read may be lost.
+            note_stale(core, at.client, None);
+            forget_stale(core, at.client, &BTreeSet::new());
+        }
         self.settle(core, at, outcomes);
     }
 
@@ -187,7 +243,7 @@ impl Forwarding {
         endpoint.filter(|_| self.is_refused_by(&node))
     }
 
-    /// Fails the commands that no primary has accepted in time.
+    /// Fails the commands that no primary has accepted or recovered in time. Called periodically.
     pub(crate) fn expire_unsent(&mut self, core: &mut Core, migrate: &ExecMigrations) {
         let (now_ms, limit_ms) = (core.now.mono_ms(), core.settings.durability_timeout_ms);
         // A node that is loading a large data set finds no primary for a long time. Fail at once
@@ -198,6 +254,7 @@ impl Forwarding {
             true => 0,
             false => limit_ms,
         };
+        self.acknowledge_idle(core);
         self.listed.retain(|id| core.conns.get(*id).is_some());
         for id in self.listed.clone() {
             for at in lanes_of(core, id) {
@@ -218,6 +275,12 @@ impl Forwarding {
             return;
         };
         let is_late = now_ms.saturating_sub(lane.unsent_since_ms) >= limit_ms;
+        if lane.recovery.is_some() {
+            if is_late {
+                self.abandon_recovery(core, at);
+            }
+            return;
+        }
         let refusing = self.refusing_node(core, migrate, lane);
         if !is_late && refusing.is_none() {
             return;
@@ -246,5 +309,78 @@ impl Forwarding {
             lane.unsent_since_ms = now_ms;
         }
         self.settle(core, at, outcomes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Outcome::*;
+    use super::*;
+
+    /// Returns a lane with one command per letter: a read, a write, a blocking pop, an `XREAD` from
+    /// `$`, a `MIGRATE`, or a write that was in flight for too many link failures.
+    fn lane(letters: &str) -> Lane {
+        let mut lane = Lane::default();
+        for letter in letters.bytes() {
+            lane.bytes.push(letter);
+            let command = Command {
+                len: 1,
+                since_ms: 0,
+                effect: match letter {
+                    b'r' => Effect::Reads,
+                    b'x' => Effect::Positions,
+                    _ => Effect::Writes,
+                },
+                is_unlogged: letter == b'm',
+                blocks: b"bx".contains(&letter),
+                is_exec: false,
+                has_watches: false,
+                losses: if letter == b'!' {
+                    RECORDED_LOSSES_MAX
+                } else {
+                    1
+                },
+                is_silent: false,
+                scripts: Box::default(),
+                slot: None,
+            };
+            lane.push(command, 0);
+        }
+        (lane.sent, lane.sent_bytes) = (letters.len(), letters.len());
+        lane
+    }
+
+    #[test]
+    fn only_commands_that_certainly_had_no_effect_are_resent() {
+        let check = |letters: &str, replies: &[&[u8]], expected: &[Outcome]| {
+            assert_eq!(
+                outcomes_of_recovery(&lane(letters), letters.len(), replies),
+                expected
+            );
+        };
+        let refused = || Refused(NO_PRIMARY.to_vec());
+        check("rwbx", &[], &[]);
+        check(
+            "rww",
+            &[b"1", b"2"],
+            &[Executed(b"1".into()), Executed(b"2".into())],
+        );
+        check("rwbw", &[b"", b"", b""], &[ReadLost, Uncertain, Disconnect]);
+        check("wmw", &[], &[refused(), Uncertain]);
+        check("!w", &[], &[refused()]);
+        assert_eq!(
+            outcomes_in_doubt(&lane("rwrw"), 3, true),
+            [ReadLost, Uncertain]
+        );
+    }
+
+    #[test]
+    fn a_rewritten_stream_read_is_resent_in_its_new_form() {
+        let mut lane = lane("rrxr");
+        assert_eq!(lane.receive(b":1\r\n", 0), Ok(()));
+        assert_eq!(outcomes_in_doubt(&lane, 3, true), [ReadLost, PositionLost]);
+        (0..5).for_each(|number| lane.rewrite(number, b"x 1-0"));
+        assert!(lane.encoded().eq([&b"r"[..], b"x 1-0", b"r"]));
+        assert_eq!(outcomes_in_doubt(&lane, 3, true), []);
     }
 }

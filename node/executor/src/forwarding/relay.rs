@@ -1,17 +1,19 @@
 //! The client's side of forwarding: relays the replies of other nodes, with flow control, and closes
 //! sessions that are no longer needed. [`super::outcomes`] handles sessions that end unexpectedly.
 
-use super::frames::{self, Kind};
+use super::frames::{self, Kind, Offer, PROBE};
 use super::links::Forwarding;
+use super::recovery::acknowledge;
 use crate::connection::forward_queue::ForwardQueue;
 use crate::connection::forward_queue::inbox::Broken;
-use crate::connection::forward_queue::lane::Lane;
+use crate::connection::forward_queue::lane::{Lane, Opened};
 use crate::connection::forwarded_client::{End, LinkId, WINDOW_BYTES};
 use crate::connection::output::HeldKind;
 use crate::connection::side::Side;
 use crate::connection::{Close, ConnId, Connection, State};
 use crate::core::Core;
 use crate::journal::JournalPos;
+use crate::scripts::Cache;
 use crate::sessions::invalidation::{forget_stale, note_stale};
 use holdfast_raft_log::injected_bugs::injected;
 
@@ -76,12 +78,21 @@ impl Forwarding {
         }
     }
 
-    /// Closes a lane's session, which drops its state on the other node.
+    /// Closes a lane's session, or ends its recovery.
     pub(super) fn close_session(&mut self, lane: &mut Lane) {
-        if let Some(opened) = lane.leave()
-            && self.sessions.remove(&(opened.to, opened.session)).is_some()
-            && let Some(out) = self.line_out(opened.to)
-        {
+        if let Some(opened) = lane.leave() {
+            self.sessions.remove(&(opened.to, opened.session));
+            self.release(opened);
+        }
+        if let Some(mut recovery) = lane.recovery.take() {
+            self.withdraw_request(&mut recovery);
+            self.release(recovery.lost);
+        }
+    }
+
+    /// Lets the other node drop a session's state. The session can then no longer be recovered.
+    pub(super) fn release(&mut self, opened: Opened) {
+        if let Some(out) = self.line_out(opened.to) {
             frames::put_number(out, Kind::Close, opened.session, 0);
         }
     }
@@ -202,6 +213,7 @@ impl Forwarding {
             }
             lane.unconfirmed -= bytes;
             if let Some(out) = self.line_out(opened.to) {
+                acknowledge(out, lane);
                 frames::put_number(out, Kind::Room, opened.session, bytes);
             }
         }
@@ -236,6 +248,7 @@ impl Forwarding {
     pub(crate) fn on_answer(
         &mut self,
         core: &mut Core,
+        cache: &mut Cache,
         link: LinkId,
         frame: &frames::Frame,
         rest: &[u8],
@@ -243,6 +256,12 @@ impl Forwarding {
         let Some(to) = self.end_of(link) else {
             return;
         };
+        if frame.session == PROBE {
+            return self.on_offer(to, Offer::Unrecorded);
+        }
+        if frame.kind == Some(Kind::Offer) {
+            return self.on_offer(to, Offer::decode(rest).unwrap_or(Offer::Unrecorded));
+        }
         let mut lane = self.sessions.get(&(to, frame.session)).copied();
         if lane.is_none() && injected("reply_to_neighbour") {
             // Injected bug: the session's client is gone, so the reply goes to another waiting
@@ -254,14 +273,20 @@ impl Forwarding {
             return;
         };
         match frame.kind {
+            Some(Kind::Recovered) => self.on_recovered(core, cache, at, rest),
+            _ if at.get(core).is_none_or(|it| it.session.is_none()) => {}
+            Some(Kind::Rewritten) => {
+                if let Some((lane, (number, command))) =
+                    at.get_mut(core).zip(rest.split_first_chunk())
+                {
+                    lane.rewrite(u64::from_le_bytes(*number), command);
+                }
+            }
             Some(Kind::Replies) => self.on_forwarded_replies(core, at, rest),
             Some(Kind::UndeclaredRead) => note_stale(core, at.client, Some(rest)),
             Some(Kind::UndeclaredReads) => note_stale(core, at.client, None),
             Some(Kind::Ended) => self.on_ended(core, at, to, End::decode(rest)),
-            Some(Kind::Closed) => {
-                self.sessions.remove(&(to, frame.session));
-                self.disconnect(core, at.client, Close::AfterReplies);
-            }
+            Some(Kind::Closed) => self.disconnect(core, at.client, Close::AfterReplies),
             _ => {}
         }
     }

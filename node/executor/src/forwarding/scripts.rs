@@ -25,7 +25,8 @@ use super::links::Forwarding;
 use crate::connection::forwarded_client::{LinkId, Session};
 use crate::core::Core;
 use crate::scripts::{Cache, Change, Scripts, sha_of};
-use crate::table::Entry;
+use crate::table::{Entry, Table};
+use holdfast_resp::{Limits, Parse, RequestParser};
 use holdfast_script::sha1;
 
 /// What the other end of a link has received of this node's scripts.
@@ -133,4 +134,31 @@ pub(crate) fn on_script(scripts: &mut Scripts, link: LinkId, rest: &[u8]) -> Res
     let relays = matches!(link, LinkId::Accepted(_));
     scripts.cache.store(*sha, body, *is_pinned == 1, relays);
     Ok(())
+}
+
+/// Caches the scripts in an encoded command or transaction whose reply was recovered. The primary
+/// that accepted them may have failed before it shared them.
+pub(super) fn keep_recovered_scripts(
+    table: &Table,
+    cache: &mut Cache,
+    mut encoded: &[u8],
+    reply: &[u8],
+) {
+    if reply.starts_with(b"-ERR Error compiling") {
+        return;
+    }
+    let limits = Limits {
+        bulk_bytes_max: usize::MAX,
+        authenticated: true,
+    };
+    let mut parser = RequestParser::new();
+    while let Ok(Parse::Command { consumed }) = parser.parse(encoded, &limits) {
+        let argv: Vec<&[u8]> = parser.args(encoded).collect();
+        match (table.find(&argv).map(|it| &it.full_name[..]), &argv[..]) {
+            (Some("eval" | "eval_ro"), [_, body, ..]) => cache.store(sha1(body), body, false, true),
+            (Some("script|load"), [_, _, body]) => cache.store(sha1(body), body, true, true),
+            _ => {}
+        }
+        encoded = &encoded[consumed..];
+    }
 }

@@ -1,10 +1,11 @@
 //! Encodes client commands and sends them to the node that executes them.
 
 use super::frames;
-use super::frames::{Choices, Kind};
+use super::frames::{Choices, Kind, Offer};
 use super::links::{Forwarding, next_destination, primary_of};
 use super::outcomes::Outcome;
 use super::placement::{advances_cursor, may_write, waits_at_stream_end};
+use super::recovery::acknowledge;
 use super::relay::{LaneId, break_watches, lanes_of, queue_of};
 use super::scripts::put_script;
 use crate::connection::forward_queue::lane::{Chosen, Command, Effect, Lane, Opened};
@@ -18,7 +19,8 @@ use crate::migrate::exec::ExecMigrations;
 use crate::scripts::{Cache, Scripts, sha_of};
 use crate::sessions::access::Access;
 use crate::table::{Entry, Special};
-use holdfast_engine::Flags;
+use holdfast_engine::fanout::SPREAD;
+use holdfast_engine::{Flags, Group};
 use holdfast_ids::NodeId;
 use holdfast_resp::write;
 use smallvec::SmallVec;
@@ -106,6 +108,42 @@ fn write_commands(
     (lane.sent, lane.sent_bytes) = (upto, at - lane.start);
 }
 
+/// What a command, or any command of a transaction, may do.
+#[derive(Default)]
+struct Traits {
+    effect: Effect,
+    is_unlogged: bool,
+    may_publish: bool,
+}
+
+impl Traits {
+    fn add(
+        &mut self,
+        core: &Core,
+        scripts: &Scripts,
+        (entry, argv): (&Entry, &[&[u8]]),
+        slot: Option<u16>,
+    ) {
+        let spec = entry.spec;
+        let effect = if may_write_there(core, scripts, entry, argv, slot) {
+            Effect::Writes
+        } else if spec.flags.has(Flags::PUBSUB) {
+            Effect::Publishes
+        } else if advances_cursor(entry) || waits_at_stream_end(argv) {
+            Effect::Positions
+        } else {
+            Effect::Reads
+        };
+        let writes_everywhere = spec.group == Group::Module
+            && effect == Effect::Writes
+            && core.settings.mode.is_cluster()
+            && SPREAD.iter().any(|it| (it.concerns_all)(spec, argv));
+        self.effect = self.effect.max(effect);
+        self.is_unlogged |= writes_everywhere || advances_cursor(entry) || spec.name == "migrate";
+        self.may_publish |= entry.runs_scripts || spec.flags.has(Flags::PUBSUB);
+    }
+}
+
 impl Chosen {
     fn of(c: &Connection, asks: bool) -> Chosen {
         Chosen {
@@ -141,11 +179,8 @@ impl Forwarding {
         let now_ms = core.now.mono_ms();
         let is_exec = entry.special == Special::Exec;
         let is_watch = entry.spec.name == "watch";
-        let mut writes = may_write_there(core, scripts, entry, argv, slot);
-        // Like a write, a published message must not be sent twice.
-        let mut says = entry.spec.flags.has(Flags::PUBSUB);
-        let mut runs_script = entry.runs_scripts;
-        let mut is_positional = advances_cursor(entry) || waits_at_stream_end(argv);
+        let mut traits = Traits::default();
+        traits.add(core, scripts, (entry, argv), slot);
         let queue = match is_exec {
             true => core.conns.get_mut(id).and_then(|c| c.transaction.take()),
             false => None,
@@ -154,10 +189,7 @@ impl Forwarding {
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             if let Some(entry) = core.table.find(&argv) {
-                writes |= may_write_there(core, scripts, entry, &argv, slot);
-                says |= entry.spec.flags.has(Flags::PUBSUB);
-                runs_script |= entry.runs_scripts;
-                is_positional |= advances_cursor(entry);
+                traits.add(core, scripts, (entry, &argv), slot);
             }
         }
 
@@ -178,7 +210,7 @@ impl Forwarding {
         let Side::Client(passed) = &mut **side else {
             return;
         };
-        passed.publishes_at_primary |= says || runs_script;
+        passed.publishes_at_primary |= traits.may_publish;
         let lane = passed.lane_for(heading);
         let before = passed.lanes[lane].bytes.len();
         let (mut bytes, mut ahead) = (std::mem::take(&mut passed.lanes[lane].bytes), Vec::new());
@@ -199,12 +231,8 @@ impl Forwarding {
         let command = Command {
             len,
             since_ms,
-            effect: match (writes, says, is_positional) {
-                (true, ..) => Effect::Writes,
-                (_, true, _) => Effect::Publishes,
-                (.., true) => Effect::Positions,
-                _ => Effect::Reads,
-            },
+            effect: traits.effect,
+            is_unlogged: traits.is_unlogged,
             blocks: entry.spec.flags.has(Flags::BLOCKING),
             is_exec,
             has_watches: is_exec && passed.watches(),
@@ -223,7 +251,8 @@ impl Forwarding {
             },
             is_barrier: heading.is_some_and(|it| it.is_barrier),
             is_watch,
-            is_cached: is_tracking && (is_exec || runs_script || !writes || !read.is_empty()),
+            is_cached: is_tracking
+                && (is_exec || entry.runs_scripts || !command.writes() || !read.is_empty()),
             selects: queue.map(|multi| multi.db).filter(|next| *next != db),
             behind: None,
         };
@@ -250,7 +279,9 @@ impl Forwarding {
             passed.is_listed = false;
         }
         for at in lanes_of(core, id) {
-            if let Some((to, upto)) = self.prepare_lane(core, migrate, at) {
+            if !self.continue_recovery(core, access, migrate, at)
+                && let Some((to, upto)) = self.prepare_lane(core, migrate, at)
+            {
                 self.update_session(core, access, at, to, upto);
                 self.send_lane(core, cache, at, upto);
             }
@@ -283,7 +314,9 @@ impl Forwarding {
             self.settle(core, at, vec![Outcome::Aborted]);
             return None;
         }
-        let Some(to) = to.filter(|to| !lane.avoids(*to, now_ms) && self.reaches(*to)) else {
+        let to = to.filter(|to| !lane.avoids(*to, now_ms));
+        let offer = to.map_or(Offer::Wait, |to| self.offer_of(to));
+        let Some(to) = to.filter(|_| offer != Offer::Wait) else {
             self.list_sender(core, at.client);
             return None;
         };
@@ -299,7 +332,13 @@ impl Forwarding {
                         .count()
             }
         };
-        if !stays {
+        // After an upgrade, replace an unrecorded session as soon as that loses nothing.
+        let is_outdated = matches!(offer, Offer::Ticket(_))
+            && lane.session.is_some_and(|it| it.ticket.is_none())
+            && lane.sent == 0
+            && !lane.holds_watches
+            && !has_watches;
+        if !stays || is_outdated {
             break_watches(core, at);
             self.close_session(at.get_mut(core)?);
         }
@@ -320,17 +359,25 @@ impl Forwarding {
         };
         let c = &core.conns[at.client];
         let chosen = Chosen::of(c, lane.asked.is_some());
-        let session = match lane.session {
+        let (session, ticket) = match lane.session {
             Some(opened) if opened.chosen == chosen => return,
-            Some(opened) => opened.session,
+            Some(opened) => (opened.session, opened.ticket),
             None => {
                 self.sessions_begun += 1;
                 self.sessions.insert((to, Session(self.sessions_begun)), at);
-                Session(self.sessions_begun)
+                let ticket = match self.offer_of(to) {
+                    Offer::Ticket(ticket) => Some(ticket),
+                    Offer::Wait | Offer::Unrecorded => None,
+                };
+                (Session(self.sessions_begun), ticket)
             }
         };
-        let choices = choices_of(core, access, c, lane, to, chosen);
+        let choices = Choices {
+            ticket: ticket.map_or(0, |it| it.nonce),
+            ..choices_of(core, access, c, lane, to, chosen)
+        };
         if let Some((out, lane)) = self.line_out(to).zip(at.get_mut(core)) {
+            acknowledge(out, lane);
             frames::put(out, Kind::Open, session, |out| choices.encode(out));
             if !chosen.asks && upto == lane.commands.len() {
                 lane.home = Some(to);
@@ -344,6 +391,7 @@ impl Forwarding {
                 to,
                 session,
                 chosen,
+                ticket,
             });
         }
     }
@@ -363,6 +411,7 @@ impl Forwarding {
         if lane.sent == 0 {
             lane.sent_since_ms = core.now.mono_ms();
         }
+        acknowledge(out, lane);
         write_commands(out, lane, cache, upto, opened, &mut c.last_write);
         if c.input.is_over() && !std::mem::replace(&mut lane.is_over_told, true) {
             frames::put_number(out, Kind::InputOver, opened.session, 0);
@@ -397,6 +446,7 @@ fn choices_of(
         import_source: chosen.import_source,
         tracks_reads: chosen.tracks_reads,
         databases: core.settings.databases,
+        timeout_ms: core.settings.durability_timeout_ms,
         has_written: c.passed().is_some_and(|it| it.wrote().is_some())
             || c.last_write > JournalPos(0),
         has_lost: is_written_elsewhere || is_lost,

@@ -482,10 +482,8 @@ fn replies_that_wait_for_a_slow_shard_are_bounded() {
     assert_eq!(cluster.ask(client, &lines), "");
     let c = &cluster.nodes[0].t.ex.core.conns[client.1];
     let lanes = &c.passed().expect("a queue").lanes;
-    assert_eq!(
-        lanes.iter().map(|it| it.inbox.len()).sum::<usize>(),
-        1 << 20
-    );
+    let buffered: usize = lanes.iter().map(|it| it.inbox.len()).sum();
+    assert!((1..=1 << 20).contains(&buffered), "{buffered}");
     cluster.commits = true;
     let mut len = 0;
     for _ in 0..20 {

@@ -1,4 +1,7 @@
 //! Tests of command forwarding between the nodes of a durable server.
+//!
+//! These nodes have no replicated log, so their sessions are unrecorded, like those with an earlier
+//! version. The server's end-to-end tests cover recovery.
 
 use super::durable_server::Server;
 use crate::connection::ConnId;
@@ -798,4 +801,41 @@ fn deleting_a_user_closes_its_blocked_client_at_every_node() {
         assert_eq!(server.ask(admin, "RPUSH list a\n"), ":1\n");
         assert_eq!(server.ask(admin, "LLEN list\n"), ":1\n");
     }
+}
+
+#[test]
+fn a_partly_relayed_reply_is_continued_if_it_has_not_changed() {
+    for first in ["a", "b"] {
+        let mut server = Server::new();
+        let len = 2 << 20;
+        for (node, first) in [(2, first), (0, "a")] {
+            server.elect(node);
+            let direct = server.connect(node);
+            server.ask(
+                direct,
+                &format!("SET k {first}\nSETRANGE k {} x\n", len - 1),
+            );
+        }
+        let a = server.connect(1);
+        let mut told = server.ask(a, "GET k\n");
+        assert!((1..len).contains(&told.len()));
+        server.kill(0);
+        server.elect(2);
+        for _ in 0..5 {
+            server.pass(20);
+            told += &server.read(a);
+        }
+        assert_eq!(server.is_closed(a), first == "b");
+        assert_eq!(told.len() == len + "$2097152\n\n".len(), first == "a");
+    }
+}
+
+#[test]
+fn a_lost_link_flushes_the_clients_cache() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "HELLO 3\nCLIENT TRACKING ON\nGET k\n");
+    server.kill(0);
+    server.run();
+    assert_eq!(server.read(a), ">2\n$10\ninvalidate\n_\n");
 }

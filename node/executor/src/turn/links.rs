@@ -26,6 +26,7 @@ impl Executor {
     /// Sends the replies for forwarded clients and the commands of local clients. Called at the end
     /// of a turn.
     pub(crate) fn send_over_links(&mut self) {
+        self.tend_recovery();
         self.tend_feed_links();
         if self.core.settings.mode.is_durable_server() {
             self.share_state();
@@ -79,7 +80,7 @@ impl Executor {
         let primary = known_primary(&self.core);
         self.forwarding
             .reach_primary(primary, self.core.now.mono_ms());
-        if !self.forwarding.has_sessions(None) {
+        if self.forwarding.is_loopback_unused(&self.core) {
             self.close_line(None);
         }
         for (to, is_late) in self.forwarding.replaced_lines(&self.core, primary) {
@@ -161,9 +162,13 @@ impl Executor {
                     (self.forwarding.peers).on_frame(&mut self.core, link, &frame, rest)?;
                 }
                 _ if link.is_for_asking() => self.forwarding.on_asked_answer(link, &frame, rest),
-                _ => self
-                    .forwarding
-                    .on_answer(&mut self.core, link, &frame, rest),
+                _ => self.forwarding.on_answer(
+                    &mut self.core,
+                    &mut self.scripts.cache,
+                    link,
+                    &frame,
+                    rest,
+                ),
             }
         }
         Ok(at)
@@ -178,6 +183,11 @@ impl Executor {
             at = frame.rest.end;
             let forwarded_client = self.forwarding.forwarded_client(link, frame.session);
             if let Some(id) = forwarded_client {
+                if frame.kind == Some(Kind::Answered) {
+                    let answered = frames::number(&bytes[frame.rest]);
+                    self.core.on_answered(id, answered);
+                    continue;
+                }
                 admit_again(&mut self.core, &self.access, id);
             }
             if let (Some(Kind::Commands), Some(conn)) = (frame.kind, forwarded_client) {
@@ -208,7 +218,12 @@ impl Executor {
                 (Some(Kind::Unblock), Some(id)) => {
                     self.unblock_forwarded_client(id, frames::number(rest) == 1)
                 }
-                (Some(Kind::Close), Some(id)) => self.drop_forwarded_client(id),
+                (Some(Kind::Close), id) => {
+                    self.core.discard_receipts(link, frame.session, id);
+                    id.into_iter().for_each(|id| self.drop_forwarded_client(id));
+                }
+                (Some(Kind::WantTicket), _) => self.on_want_ticket(link),
+                (Some(Kind::Recover), _) => self.on_recover(link, frame.session, rest)?,
                 (Some(Kind::Room), Some(id)) => on_room(&mut self.core, id, frames::number(rest)),
                 (Some(Kind::Proxy), _) => {
                     self.forwarding.on_proxy_message(&self.core, link, rest)?;
@@ -300,6 +315,7 @@ impl Executor {
 
     /// Closes all forwarded clients of a link.
     pub(crate) fn drop_forwarded_clients(&mut self, link: LinkId) {
+        self.core.shard.recorder.on_link_closed(link);
         for id in self.forwarding.forwarded_clients_of(link) {
             self.drop_forwarded_client(id);
         }

@@ -1,6 +1,8 @@
 //! Tests command forwarding. In a durable server, nodes other than the primary forward their
 //! clients' commands. Cluster nodes do the same with `cluster-pass-on`.
 
+mod failover;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;

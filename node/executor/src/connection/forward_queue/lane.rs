@@ -3,15 +3,17 @@
 use super::inbox::{Broken, Inbox, consume};
 use crate::connection::choices::DurabilityChoice;
 use crate::connection::forwarded_client::Session;
+use crate::forwarding::frames::Ticket;
 use holdfast_acl::UserId;
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
 use std::collections::VecDeque;
 
 /// Whether a command may run again if it is unknown how far it got.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Effect {
-    /// It may.
+    /// It changes nothing, and may run again.
+    #[default]
     Reads,
     /// It reads from a position that its first execution fixes or advances, and could skip data.
     Positions,
@@ -26,6 +28,8 @@ pub(crate) struct Command {
     pub len: usize,
     pub since_ms: u64,
     pub effect: Effect,
+    /// The command changes state outside the shard's log, so the log cannot show that it did not run.
+    pub is_unlogged: bool,
     /// The command may block on a key.
     pub blocks: bool,
     pub is_exec: bool,
@@ -60,6 +64,21 @@ pub(crate) struct Opened {
     pub to: Option<NodeId>,
     pub session: Session,
     pub chosen: Chosen,
+    /// Set if the shard's log records the session's replies.
+    pub ticket: Option<Ticket>,
+}
+
+/// An interrupted session whose outcome is not known yet. Until it is, the lane sends no commands.
+#[derive(Debug)]
+pub(crate) struct Recovery {
+    pub lost: Opened,
+    pub ticket: Ticket,
+    /// Number of commands that the session had answered.
+    pub answered: u64,
+    /// Number of the lane's commands that may have started.
+    pub begun: usize,
+    /// The node whose answer is awaited.
+    pub asked: Option<Option<NodeId>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,8 +114,11 @@ pub(crate) struct Lane {
     pub sent_bytes: usize,
     /// Number of commands answered in this session.
     pub answered: u64,
+    /// The value of `answered` that the primary knows.
+    pub acknowledged: u64,
     pub inbox: Inbox,
     pub session: Option<Opened>,
+    pub recovery: Option<Box<Recovery>>,
     /// The node named by an `ASK` redirection of the first command. The command's slot is being
     /// migrated, and its keys are already on that node. Only this one command is sent there.
     pub asked: Option<Option<NodeId>>,
@@ -150,6 +172,33 @@ impl Lane {
         self.commands.push_back(command);
     }
 
+    /// Returns the encoding of each command.
+    pub fn encoded(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = &self.bytes[self.start..];
+        self.commands
+            .iter()
+            .map_while(move |it| rest.split_off(..it.len))
+    }
+
+    /// Replaces the session's command `number`, a read from the end of a stream, with a form that
+    /// names its position.
+    pub fn rewrite(&mut self, number: u64, encoded: &[u8]) {
+        let index = number
+            .checked_sub(self.answered)
+            .filter(|it| *it < self.sent as u64);
+        let Some(index) = index.map(|it| it as usize) else {
+            return;
+        };
+        let from = self.start + self.encoded().take(index).map(<[u8]>::len).sum::<usize>();
+        let command = &mut self.commands[index];
+        if command.effect == Effect::Positions {
+            self.bytes
+                .splice(from..from + command.len, encoded.iter().copied());
+            self.sent_bytes = self.sent_bytes - command.len + encoded.len();
+            (command.len, command.effect) = (encoded.len(), Effect::Reads);
+        }
+    }
+
     /// Accepts reply bytes for the first commands, and drops the commands that they answer.
     pub fn receive(&mut self, mut bytes: &[u8], now_ms: u64) -> Result<(), Broken> {
         while !bytes.is_empty() {
@@ -186,7 +235,7 @@ impl Lane {
     /// Ends the session and returns it. All commands are marked as unsent.
     pub fn leave(&mut self) -> Option<Opened> {
         (self.sent, self.sent_bytes, self.answered) = (0, 0, 0);
-        (self.is_over_told, self.unconfirmed) = (false, 0);
+        (self.is_over_told, self.unconfirmed, self.acknowledged) = (false, 0, 0);
         self.inbox.interrupt();
         self.session.take()
     }
