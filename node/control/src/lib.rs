@@ -14,6 +14,7 @@ mod leadership;
 pub mod membership;
 pub mod migration;
 mod names;
+pub mod proxy;
 pub mod rdb_reader;
 mod replica_link;
 mod report;

@@ -31,7 +31,7 @@ pub struct HealthState {
     /// has not been reopened yet.
     pub(crate) failed_logs: BTreeSet<ShardId>,
     /// While the nodes of a new durable server are still finding each other: a message that says
-    /// what this node is waiting for.
+    /// what this node is waiting for. In a proxy: why it reaches no primary.
     pub(crate) forming: Option<String>,
     /// The explanation given to clients when no primary is available for their commands.
     explanation: Option<String>,
@@ -43,6 +43,13 @@ impl Executor {
     /// Returns this node's health. A witness of several shards reports the worst of its per-shard
     /// conditions.
     pub fn condition(&self) -> Condition {
+        if let Some(proxy) = self.forwarding.proxy() {
+            return match proxy.is_ready(&self.core) {
+                _ if proxy.exit_at_ms.is_some() => Condition::Stopping,
+                true => Condition::Ready,
+                false => Condition::NoQuorum,
+            };
+        }
         let local = self.local_condition();
         let in_shard = if self.is_witness() {
             let conditions = self.witness_logs().into_iter().map(|log| log.condition);
@@ -239,6 +246,11 @@ impl Executor {
         is_outage
     }
 
+    /// Returns the current reason why commands cannot reach a primary, if there is one.
+    pub fn outage_reason(&self) -> Option<String> {
+        self.core.shard.health.explanation.clone()
+    }
+
     /// Whether this node counts as a voter of its durable server.
     fn votes(&self) -> bool {
         let keeps_log = self.is_witness() || self.core.shard.journal.quorum().is_some();
@@ -254,6 +266,9 @@ impl Executor {
     ///
     /// `Executor::reject` replaces the text with the current explanation, if there is one.
     pub(crate) fn refuses_ping(&mut self, is_health_check: bool) -> Option<&'static str> {
+        if let Some(proxy) = self.forwarding.proxy() {
+            return (!proxy.is_ready(&self.core)).then_some(NO_PRIMARY);
+        }
         let (shard, settings) = (&self.core.shard, &self.core.settings);
         if settings.mode.is_durable_server() && !self.forwarding.knows_primary() {
             return Some(NO_PRIMARY);

@@ -7,6 +7,7 @@
 use crate::connection::ConnId;
 use crate::core::control::OwnReport;
 use crate::core::control::{DeferredToken, LinkBytes};
+use crate::core::directory::Directory;
 use crate::core::files::{Loaded, RdbIn};
 use crate::durable::exec::AppliedBatch;
 use crate::durable::exec::Proposed;
@@ -17,6 +18,7 @@ use crate::durable::snapshot::SnapshotStep;
 use crate::executor::Executor;
 use crate::forwarding::ShardView;
 use crate::forwarding::messages::Links;
+use crate::forwarding::proxy::KnownNode;
 use crate::health::LogsView;
 use crate::journal::JournalPos;
 use crate::mailbox::ToExecutor;
@@ -376,6 +378,14 @@ requests! { ex:
     // Client forwarding and health reporting.
 
     SetLinks(links: Links) -> () { ex.set_links(links) }
+    SetKnownNodes(nodes: Vec<KnownNode>) -> () { ex.forwarding.set_known_nodes(nodes) }
+    /// Sets the reason why a proxy cannot reach some or all nodes.
+    SetProxyProblem(problem: Option<String>) -> () {
+        if let Some(proxy) = ex.forwarding.proxy_mut() {
+            proxy.problem = problem;
+        }
+    }
+    SetDirectory(ldap: Option<Box<dyn Directory>>) -> () { ex.access.set_directory(ldap) }
     SetShardView(view: ShardView) -> () { ex.forwarding.set_shard_view(view) }
     SetLogsView(view: LogsView) -> () { ex.core.shard.health.logs = Some(view); }
     /// Sets what the node reports while the control thread opens the logs, or ends that phase.

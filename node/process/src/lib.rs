@@ -18,6 +18,7 @@ mod ldap;
 mod leftovers;
 mod logging;
 mod metrics;
+pub mod proxy;
 pub mod run;
 mod signals;
 

@@ -1,6 +1,6 @@
 //! The table of commands. Dispatch, help, shell completions and manual pages derive from it.
 
-use crate::generate;
+use crate::{generate, proxy};
 use holdfast_admin::{
     config, enable_tls, form, local_cluster, make_cluster, make_durable, migrate, operate, restore,
     status,
@@ -43,6 +43,7 @@ fn apply(args: ArgsOs) -> ExitCode {
 #[rustfmt::skip]
 static TOOLS: &[Tool] = &[
     tool("server", server, |program, args| crate::server(&format!("{program} server"), args)),
+    tool("proxy", proxy::command, |_, args| proxy::run(args)),
     tool("local-server", local_cluster::server_command, |_, args| local_cluster::run_server(args)),
     tool("local-cluster", local_cluster::command, |_, args| local_cluster::run(args)),
     tool("status", status::command, |_, args| status::run(args)),
@@ -70,6 +71,7 @@ static TOOLS: &[Tool] = &[
 const SYNOPSIS: &str = "\
 Common forms:
   holdfast server [file.conf] [--directive value ...]
+  holdfast proxy HOST:PORT...
   holdfast status HOST:PORT
   holdfast migrate --from HOST:PORT --to HOST:PORT
   holdfast restore FILE... --to HOST:PORT

@@ -2,6 +2,7 @@
 
 mod commands;
 mod generate;
+mod proxy;
 
 use holdfast_process::run::{self, Build};
 use std::ffi::{OsStr, OsString};

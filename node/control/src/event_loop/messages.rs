@@ -41,6 +41,14 @@ impl Control {
             self.check_tls(*token, host, port);
             return Ok(());
         }
+        if let ToControl::Command { token, argv, .. } = &message
+            && let [name, subcommand] = &argv[..]
+            && name.eq_ignore_ascii_case(b"holdfast")
+            && subcommand.eq_ignore_ascii_case(b"nodes")
+        {
+            self.list_nodes(*token);
+            return Ok(());
+        }
         let message = match message {
             ToControl::Command {
                 token,

@@ -1,7 +1,6 @@
 //! Establishes links between nodes and hands them over to the executor's driver.
 
-use super::{Forwarding, Nodes};
-use crate::membership::NodeLinks;
+use super::{Addresses, Forwarding, Nodes};
 use holdfast_executor::forwarding::LinkId;
 use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
 use holdfast_ids::NodeId;
@@ -26,16 +25,16 @@ pub struct Ends {
 
 impl Forwarding {
     /// Spawns the task that dials requested links and hands over those that `server` accepts.
-    pub fn start(
+    pub(crate) fn start(
         executor: ExecutorHandle,
         server: RaftServer,
-        links: NodeLinks,
+        links: impl Into<Addresses>,
         ends: Ends,
     ) -> Forwarding {
         let Ends { wanted, made } = ends;
         let driver = Driver { made, executor };
         let clients = server.clients();
-        let nodes = Nodes::new(server, links);
+        let nodes = Nodes::new(server, links.into());
         tokio::spawn(make(driver, nodes.clone(), clients, wanted));
         Forwarding { nodes }
     }

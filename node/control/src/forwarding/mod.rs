@@ -10,6 +10,7 @@ mod simulated;
 pub use connect::{Ends, Made};
 
 use crate::membership::NodeLinks;
+use crate::proxy::Dialer;
 use holdfast_executor::config::Config;
 use holdfast_executor::forwarding::{LinkId, ShardView};
 use holdfast_executor::mailbox::ExecutorHandle;
@@ -31,16 +32,35 @@ impl SharedGroup {
     }
 }
 
+/// Where the addresses of other nodes come from.
+#[derive(Clone)]
+pub(crate) enum Addresses {
+    Bus(NodeLinks),
+    Proxy(Dialer),
+}
+
+impl From<NodeLinks> for Addresses {
+    fn from(links: NodeLinks) -> Addresses {
+        Addresses::Bus(links)
+    }
+}
+
+impl From<Dialer> for Addresses {
+    fn from(dialer: Dialer) -> Addresses {
+        Addresses::Proxy(dialer)
+    }
+}
+
 /// Opens connections to other nodes.
 #[derive(Clone)]
 struct Nodes {
     group: SharedGroup,
     server: RaftServer,
-    links: NodeLinks,
+    links: Addresses,
 }
 
 impl Nodes {
-    fn new(server: RaftServer, links: NodeLinks) -> Nodes {
+    fn new(server: RaftServer, links: Addresses) -> Nodes {
         Nodes {
             group: SharedGroup::default(),
             server,
@@ -60,6 +80,10 @@ impl Nodes {
     }
 
     async fn connect(&self, link: LinkId, node: NodeId) -> io::Result<Carried> {
+        let links = match &self.links {
+            Addresses::Bus(links) => links,
+            Addresses::Proxy(dialer) => return dialer.link(&self.server, node).await,
+        };
         if link.is_for_asking() {
             return self.server.connect(RaftServer::CLUSTER, node).await;
         }
@@ -68,7 +92,7 @@ impl Nodes {
         if let Some(group) = self.group.get() {
             return group.connect(node).await;
         }
-        let shard = self.links.shard_of(&node).ok_or_else(is_plain)?;
+        let shard = links.shard_of(&node).ok_or_else(is_plain)?;
         self.server.connect(shard, node).await
     }
 }

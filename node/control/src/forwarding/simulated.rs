@@ -7,8 +7,7 @@
 //!
 //! A frame of length 0 is a heartbeat.
 
-use super::{Forwarding, Nodes};
-use crate::membership::NodeLinks;
+use super::{Addresses, Forwarding, Nodes};
 use holdfast_executor::forwarding::{FromLinks, LinkId, ToLinks};
 use holdfast_executor::mailbox::{CountedBytes, ExecutorGone, ExecutorHandle, ToExecutor};
 use holdfast_executor::requests::SetLinks;
@@ -41,9 +40,13 @@ const PART_MAX: usize = 1 << 30;
 
 impl Forwarding {
     /// Gives the executor a queue to the links, and accepts incoming links from `server`.
-    pub fn start(executor: ExecutorHandle, server: RaftServer, links: NodeLinks) -> Forwarding {
+    pub(crate) fn start(
+        executor: ExecutorHandle,
+        server: RaftServer,
+        links: impl Into<Addresses>,
+    ) -> Forwarding {
         let clients = server.clients();
-        let nodes = Nodes::new(server, links);
+        let nodes = Nodes::new(server, links.into());
         let driver = Driver {
             executor,
             nodes: nodes.clone(),

@@ -252,12 +252,12 @@ impl NodeLinks {
 }
 
 #[cfg(not(madsim))]
-fn port_of(bus_port: u16) -> u16 {
+pub(crate) fn port_of(bus_port: u16) -> u16 {
     bus_port
 }
 
 #[cfg(madsim)]
-fn port_of(bus_port: u16) -> u16 {
+pub(crate) fn port_of(bus_port: u16) -> u16 {
     bus_port + SIMULATED_OFFSET
 }
 

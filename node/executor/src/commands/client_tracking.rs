@@ -132,7 +132,7 @@ fn client_tracking(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Err(text) => return ex.core.reply_error(id, text),
     };
     if argv[2].eq_ignore_ascii_case(b"on") {
-        if cannot_track_keys(ex) {
+        if cannot_track_keys(ex) && !ex.core.settings.is_proxy {
             let text = "ERR A witness does not see key changes. Connect to a data node";
             return ex.core.reply_error(id, text);
         }

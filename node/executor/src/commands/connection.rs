@@ -181,7 +181,8 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
         );
     }
-    let cluster = ex.core.settings.mode.is_cluster();
+    let is_proxy = ex.core.settings.is_proxy;
+    let cluster = ex.core.settings.mode.is_cluster() && !is_proxy;
     let zone = ex.core.config.get("availability-zone").to_string();
     let (server, version) = match ex.core.config.yes("extended-redis-compatibility") {
         true => ("redis", ex.core.config.get("reported-redis-version")),
@@ -211,7 +212,7 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     write::bulk(out, b"role");
     write::bulk(
         out,
-        if role == "slave" {
+        if role == "slave" && !is_proxy {
             b"replica"
         } else {
             b"master"

@@ -49,6 +49,22 @@ fn leave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     ex.core.reply_error(id, error);
 }
 
+fn nodes(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let (mode, logins) = (ex.core.settings.mode, ex.access.shared_logins());
+    let user = ex.access.users.get(ex.core.conns[id].auth.user());
+    let is_forming = !ex.forwarding.knows_primary() || ex.leads_provisionally();
+    let error = if !mode.is_durable() || !mode.has_bus() {
+        "ERR A proxy needs 'durability quorum' with 'durable-nodes' or 'cluster-enabled yes'"
+    } else if user.is_none_or(|user| logins.of(user.name()).is_none()) {
+        "NOPERM A proxy's user also needs permission for PSYNC"
+    } else if mode.is_durable_server() && is_forming {
+        "LOADING This node knows no primary yet"
+    } else {
+        return ex.core.defer(id, argv);
+    };
+    ex.core.reply_error(id, error);
+}
+
 fn tls_check(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     ex.core.defer(id, argv);
 }
@@ -128,6 +144,17 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             ..SUBCOMMAND
         },
         report as ServerFn,
+    ),
+    Command::new(
+        CommandSpec {
+            name: "nodes",
+            arity: 2,
+            flags: ANY_TIME,
+            summary: "Lists the addresses of all nodes for a proxy.",
+            tips: &["nondeterministic_output"],
+            ..SUBCOMMAND
+        },
+        nodes as ServerFn,
     ),
     Command::new(
         CommandSpec {

@@ -25,7 +25,8 @@ impl Core {
             // subscribers on all nodes. Replicas lack the information: for example, they see a
             // deletion but not that the key expired.
             true => self.leads() && (here || interest.remote_subscribers),
-            false => here,
+            // In a cluster, the remote subscribers are those of proxies.
+            false => here || interest.remote_subscribers && self.leads(),
         };
         let events = match self.settings.events {
             wanted if heard && wanted.meets(EventClass::DESTINATIONS) => wanted,

@@ -6,6 +6,7 @@
 use super::frames;
 use super::frames::{Kind, NO_CLIENT};
 use super::links::{Dropped, Forwarding, LINK_BYTES_MAX, Port};
+use super::published::Published;
 use crate::connection::forwarded_client::LinkId;
 use crate::core::Core;
 
@@ -25,6 +26,16 @@ impl Event {
         Event([&len, channel, message].concat())
     }
 
+    fn as_published(&self) -> Option<Published<'_>> {
+        let (len, rest) = self.0.split_first_chunk()?;
+        let (channel, message) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        Some(Published {
+            channel,
+            message,
+            sharded: false,
+        })
+    }
+
     pub fn bytes(&self) -> usize {
         self.0.len()
     }
@@ -36,13 +47,18 @@ fn is_wanted((link, port): (&LinkId, &Port)) -> bool {
 }
 
 impl Forwarding {
-    /// Whether any other node has requested events.
+    /// Whether any other node or a proxy has requested events.
     pub fn sends_events(&self) -> bool {
-        self.ports.iter().any(is_wanted)
+        self.ports.iter().any(is_wanted) || self.peers.proxies.want_events()
     }
 
     /// Sends an event to all nodes that have requested events.
     pub fn send_event(&mut self, event: &Event, now_ms: u64) {
+        if self.peers.proxies.want_events()
+            && let Some(published) = event.as_published()
+        {
+            self.publish_to_proxies(&published);
+        }
         let mut is_dropped = false;
         for (link, port) in &mut self.ports {
             if !is_wanted((link, port)) {
@@ -85,6 +101,8 @@ impl Forwarding {
 
     /// Tells the primary whether subscribers here may want events.
     pub(crate) fn ask_for_events(&mut self, asks: bool) {
+        // A proxy receives events over its feed links.
+        let asks = asks && self.proxy().is_none();
         for (link, port) in &mut self.ports {
             if link.is_for_forwarding() && port.has_asked != asks {
                 port.has_asked = asks;

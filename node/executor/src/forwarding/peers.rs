@@ -13,6 +13,8 @@ use super::frames::{self, Frame, Invalid, Kind, NO_CLIENT};
 use super::gather::Gathers;
 use super::links::{Forwarding, LINK_BYTES_MAX, Port, known_primary};
 use super::messages::{FIRST_PEER_LINK, ToLinks};
+use super::proxy::attached::Proxies;
+use super::proxy::feeds::Proxy;
 use super::subscribers::{Counts, Feed};
 use crate::connection::forwarded_client::LinkId;
 use crate::core::Core;
@@ -69,12 +71,17 @@ pub(crate) struct Peers {
     pub(super) gathers: Gathers,
     /// Earliest time of the next warning about dropped messages.
     pub(super) next_warning_ms: u64,
+    /// The proxies that use this node, in a cluster too.
+    pub proxies: Proxies,
+    /// Set if this executor is a proxy, whose feed links take the place of peer links.
+    pub proxy: Option<Box<Proxy>>,
 }
 
 impl Peers {
-    /// The subscriber counts of each other node.
+    /// The subscriber counts of each other node and each proxy.
     pub fn counts(&self) -> impl Iterator<Item = &Counts> {
-        self.nodes.values().map(|peer| &peer.counts)
+        let nodes = self.nodes.values().map(|peer| &peer.counts);
+        nodes.chain(self.proxies.counts())
     }
 
     /// Returns the primary's `INFO keyspace` lines, if they are known and this node is a witness. A
@@ -100,11 +107,13 @@ impl Peers {
     /// Whether `link` is a peer link that is connecting or open.
     pub(super) fn has_link(&self, link: LinkId) -> bool {
         self.nodes.values().any(|peer| peer.link == Some(link))
+            || self.proxy.as_ref().is_some_and(|it| it.has_link(link))
     }
 
     /// Discards everything that was received over a link.
     pub(super) fn on_lost(&mut self, link: LinkId, now_ms: u64) {
         self.gathers.stop_awaiting(link);
+        self.proxy.iter_mut().for_each(|it| it.on_lost(link));
         if let Some(peer) = self.by_link(link) {
             let redial_ms = (peer.redial_ms * 2).clamp(REDIAL_MS_MIN, REDIAL_MS_MAX);
             *peer = Peer {
@@ -150,7 +159,7 @@ fn members(routing: &Routing) -> impl Iterator<Item = NodeId> {
 impl Forwarding {
     /// Keeps a link to each other node of the server.
     pub(crate) fn tend_peers(&mut self, core: &Core) {
-        let Some(routing) = core.shard.routing.as_deref() else {
+        let (Some(routing), None) = (core.shard.routing.as_deref(), self.proxy()) else {
             return;
         };
         let now_ms = core.now.mono_ms();
@@ -215,6 +224,9 @@ impl Forwarding {
         channels: &mut Channels,
         keyspace: Option<&str>,
     ) {
+        if core.settings.is_proxy {
+            return;
+        }
         let watchers = || self.ports.values().filter_map(|it| it.watcher.as_ref());
         let changed = channels.take_changed(watchers().next().is_some());
         let lines = (core.observer).take_monitor_lines(watchers().any(|it| it.wants_monitor));
@@ -265,6 +277,7 @@ impl Forwarding {
     pub(super) fn peers_deadline_ms(&self) -> Option<u64> {
         let unlinked = self.peers.nodes.values().filter(|it| it.link.is_none());
         let dials = unlinked.map(|peer| peer.dial_at_ms);
+        let dials = dials.chain(self.proxy().map(Proxy::deadline_ms));
         dials.chain(self.peers.gathers.deadline_ms()).min()
     }
 }

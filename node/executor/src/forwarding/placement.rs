@@ -1,6 +1,7 @@
 //! Decides which client commands are forwarded and which are executed locally.
 
 use super::links::primary_of_clients;
+use super::proxy::scope::{Scope, scope_of};
 use crate::connection::forward_queue::ForwardQueue;
 use crate::connection::side::Side;
 use crate::connection::{ConnId, Connection, Multi};
@@ -139,7 +140,7 @@ pub(crate) fn is_queued(entry: &Entry) -> bool {
 /// slot map, understands clusters and is redirected.
 pub(crate) fn forwards_for(core: &Core, c: &Connection) -> bool {
     core.settings.forwards_commands
-        && !c.options.readonly()
+        && (!c.options.readonly() || core.settings.is_proxy)
         && !c.options.asking()
         && !c.options.knows_slots()
         && !c.is_forwarded_client()
@@ -164,7 +165,7 @@ pub(crate) fn watched_slot(core: &Core, id: ConnId) -> Option<u16> {
 /// Returns the primary's address if the client can be redirected there (`CLIENT CAPA redirect`).
 pub(crate) fn redirection_of(core: &Core, id: ConnId) -> Option<(String, u16)> {
     let c = core.conns.get(id)?;
-    let may_go = c.options.capa_redirect() && !c.awaits_primary();
+    let may_go = c.options.capa_redirect() && !c.awaits_primary() && !core.settings.is_proxy;
     let primary = may_go.then(|| primary_of_clients(core))??;
     let (host, port) = primary.place_for(c.info.reach());
     Some((host.to_owned(), port))
@@ -228,6 +229,9 @@ pub(crate) fn must_go(
     entry: &Entry,
     argv: &[&[u8]],
 ) -> bool {
+    if core.settings.is_proxy {
+        return scope_of(core.table, entry) == Scope::Primary;
+    }
     let reads_here = || {
         let has_data = core.shard.journal.slots().is_some();
         let reads = matches!(entry.run, Run::Data(_)) || entry.runs_scripts;

@@ -26,7 +26,7 @@ pub(crate) struct Published<'a> {
 }
 
 impl<'a> Published<'a> {
-    fn encode(&self, out: &mut Vec<u8>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.sharded.into());
         out.extend_from_slice(&(self.channel.len() as u32).to_le_bytes());
         out.extend_from_slice(self.channel);
@@ -54,6 +54,7 @@ impl Forwarding {
     /// Sends a message over the peer links. Returns `None` if they lead to all other nodes.
     /// Otherwise the message must also go to the cluster bus, which skips the returned nodes.
     pub(crate) fn publish(&mut self, published: &Published, now_ms: u64) -> Option<Vec<NodeId>> {
+        self.publish_to_proxies(published);
         let nodes = &self.peers.nodes;
         let mut is_dropped = false;
         for peer in nodes.values().filter(|peer| peer.takes_messages) {
@@ -75,13 +76,16 @@ impl Forwarding {
         (!is_complete).then(|| linked.map(|(node, _)| *node).collect())
     }
 
-    /// Returns how many subscribers on other nodes a message that is published now will reach.
+    /// Returns how many subscribers on other nodes and proxies a new message will reach.
     pub(crate) fn receivers(&self, channel: &[u8], sharded: bool) -> usize {
         let is_reachable = |peer: &&Peer| {
             let port = peer.link.and_then(|link| self.ports.get(&link));
             port.is_some_and(|port| !is_congested(port))
         };
         let peers = self.peers.nodes.values().filter(is_reachable);
-        peers.map(|it| it.counts.receivers(channel, sharded)).sum()
+        let counts = peers
+            .map(|it| &it.counts)
+            .chain(self.peers.proxies.counts());
+        counts.map(|it| it.receivers(channel, sharded)).sum()
     }
 }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// The kinds of subscription. The index is the code on the wire.
-const KINDS: [Kind; 3] = [Kind::Channel, Kind::Pattern, Kind::Shard];
+pub(super) const KINDS: [Kind; 3] = [Kind::Channel, Kind::Pattern, Kind::Shard];
 /// Sending the initial copy of all subscriber counts pauses while the link has this many bytes
 /// queued. This bounds the work per event loop iteration.
 const COPY_BYTES_MAX: u64 = 64 << 10;
@@ -48,6 +48,13 @@ impl Counts {
         let patterns = self.of(Kind::Pattern).iter();
         let matching = patterns.filter(|(pattern, _)| glob::matches(pattern, channel));
         self.subscribers(Kind::Channel, channel) + matching.map(|(_, n)| n).sum::<usize>()
+    }
+
+    /// Whether any subscription could match a keyspace event. Every pattern is assumed to match.
+    pub fn may_match_events(&self) -> bool {
+        let from = (Bound::Included(&b"__"[..]), Bound::Unbounded);
+        let next = self.of(Kind::Channel).range::<[u8], _>(from).next();
+        !self.of(Kind::Pattern).is_empty() || next.is_some_and(|it| it.0.starts_with(b"__"))
     }
 
     /// Applies the payload of a frame.
@@ -107,8 +114,12 @@ impl Feed {
 
 fn put(out: &mut Vec<u8>, kind: Kind, name: &[u8], count: usize) {
     frames::put(out, frames::Kind::Subscribers, NO_CLIENT, |out| {
-        out.push(code_of(kind) as u8);
-        out.extend_from_slice(&(count as u64).to_le_bytes());
-        out.extend_from_slice(name);
+        encode_count(out, kind, name, count);
     });
+}
+
+pub(super) fn encode_count(out: &mut Vec<u8>, kind: Kind, name: &[u8], count: usize) {
+    out.push(code_of(kind) as u8);
+    out.extend_from_slice(&(count as u64).to_le_bytes());
+    out.extend_from_slice(name);
 }

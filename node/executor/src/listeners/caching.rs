@@ -37,6 +37,33 @@ struct Leaving {
     after: Option<Box<[u8]>>,
 }
 
+/// Limit on the changed keys that are reported to proxies in one turn.
+const CHANGED_KEYS_MAX: usize = 10_000;
+
+/// The keys that have changed, for the tracking clients of proxies.
+#[derive(Debug)]
+pub(crate) enum ChangedKeys {
+    Some(Vec<Box<[u8]>>),
+    All,
+}
+
+impl ChangedKeys {
+    fn add(&mut self, changes: &Changes) {
+        let ChangedKeys::Some(keys) = self else {
+            return;
+        };
+        let room = CHANGED_KEYS_MAX - keys.len();
+        keys.extend(changes.keys().take(room).map(|(_, key)| Box::from(key)));
+        if keys.len() == CHANGED_KEYS_MAX
+            || !changes.databases().is_empty()
+            || changes.is_replaced()
+            || changes.slots().is_some()
+        {
+            *self = ChangedKeys::All;
+        }
+    }
+}
+
 /// Tracking state for client-side caches.
 #[derive(Debug, Default)]
 pub(crate) struct Caching {
@@ -49,6 +76,8 @@ pub(crate) struct Caching {
     freeing: bool,
     /// Whether this node has lost contact with its shard and has already invalidated all caches.
     is_out_of_touch: bool,
+    /// `Some` while a proxy has tracking clients.
+    for_proxies: Option<ChangedKeys>,
 }
 
 impl Caching {
@@ -108,7 +137,7 @@ impl Caching {
             self.freeing = true;
             self.leaving = None;
             self.still_full = 0;
-            core.interest.caches = false;
+            core.interest.caches = self.for_proxies.is_some();
             core.update_tracking();
         }
     }
@@ -175,6 +204,7 @@ impl Caching {
         changes: &Changes,
         by: Option<ConnId>,
     ) {
+        self.for_proxies.iter_mut().for_each(|it| it.add(changes));
         if !self.is_active() {
             return;
         }
@@ -195,6 +225,26 @@ impl Caching {
                 self.prefixes.on_change(key, None);
             }
         }
+    }
+
+    /// Returns the keys that have changed since the last call. `records` says whether to keep
+    /// recording until the next call.
+    pub(crate) fn take_changed_keys(
+        &mut self,
+        core: &mut Core,
+        records: bool,
+    ) -> Option<ChangedKeys> {
+        if records != self.for_proxies.is_some() {
+            core.interest.caches = records || self.is_active();
+            core.update_tracking();
+        }
+        let next = records.then(|| ChangedKeys::Some(Vec::new()));
+        std::mem::replace(&mut self.for_proxies, next)
+    }
+
+    /// In a proxy, invalidates a key that has changed on a primary.
+    pub(crate) fn invalidate_remote(&mut self, core: &mut Core, key: &[u8]) {
+        self.invalidate(core, key, None, (JournalPos(0), HeldKind::Free));
     }
 
     fn invalidate(

@@ -19,6 +19,7 @@ pub(crate) mod leadership;
 mod login;
 mod observe;
 mod pause;
+mod proxy;
 mod replace;
 mod route;
 mod script;

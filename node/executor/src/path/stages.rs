@@ -6,7 +6,8 @@
 //!
 //! 1. **Prepare the connection** (`prepare`). Log in by certificate, so that stage 2 sees the
 //!    user. Drop the queue of an `EXEC` that is certain to fail, so that later stages do not
-//!    redirect or delay it because of commands that will never run.
+//!    redirect or delay it because of commands that will never run. A proxy first waits until it
+//!    knows the users.
 //! 2. **Check the client** (`check_client`): replicas and monitors may not touch keys; then
 //!    authentication; then the subcommand, arity and ACL. Authentication precedes the other two so
 //!    that an unauthenticated client learns nothing about the command table. All later stages read
@@ -124,7 +125,11 @@ impl Executor {
     /// Stage 1: logs the client in by certificate, drops the queue of an `EXEC` that is certain to
     /// fail, and reads the connection's state for the later stages.
     #[inline(always)]
-    fn prepare(&mut self, Attempt { id, entry, .. }: Attempt<'_>) -> ControlFlow<(), Client> {
+    fn prepare(&mut self, Attempt { id, entry, argv }: Attempt<'_>) -> ControlFlow<(), Client> {
+        let is_proxy = self.core.settings.is_proxy;
+        if is_proxy && !self.has_proxy_started(id, entry, argv) {
+            return Break(());
+        }
         if self.core.settings.client_certificates_authenticate_users {
             self.access.log_in_by_certificate(&mut self.core, id);
         }
@@ -139,7 +144,9 @@ impl Executor {
             is_fed: c.role.is_monitor() || c.reply == ReplyMode::Off && c.role.is_replica(),
             is_authenticated: c.auth.is_authenticated(),
             in_multi: c.transaction.is_open(),
-            is_forwarding: self.core.settings.mode.is_durable_server() || c.forwarding.is_some(),
+            is_forwarding: self.core.settings.mode.is_durable_server()
+                || c.forwarding.is_some()
+                || is_proxy,
         })
     }
 
@@ -185,7 +192,12 @@ impl Executor {
         if !client.is_forwarding {
             return Continue(Step::Here);
         }
-        match self.pass(attempt.id, attempt.entry, attempt.argv) {
+        let Attempt { id, entry, argv } = attempt;
+        let step = match self.core.settings.is_proxy {
+            true => self.pass_as_proxy(id, entry, argv),
+            false => self.pass(id, entry, argv),
+        };
+        match step {
             Step::Done => Break(()),
             step => Continue(step),
         }

@@ -32,6 +32,7 @@ pub struct Access {
     grace: Option<(Vec<PasswordHash>, u64)>,
     /// Caches [`Access::user_digests`] until the users change.
     digests: OnceCell<BTreeMap<String, String>>,
+    version: u64,
 }
 
 const NO_FILE: &str = "This instance is not configured to use an ACL file. You may want to specify users via the ACL \
@@ -67,6 +68,7 @@ impl Access {
             node_keys: BTreeMap::new(),
             grace: None,
             digests: OnceCell::new(),
+            version: 0,
         })
     }
 
@@ -372,7 +374,13 @@ impl Access {
     /// Publishes the credentials for joining nodes to the control thread.
     pub(crate) fn tell_logins(&mut self, core: &Core) {
         self.digests.take();
+        self.version += 1;
         self.logins.replace(self.logins(core));
+    }
+
+    /// Returns a number that changes whenever the users do.
+    pub(crate) fn version(&self) -> u64 {
+        self.version
     }
 
     /// Returns a digest of each user's rules and password hashes, under the key `user NAME`.

@@ -89,6 +89,7 @@ impl Executor {
                 visit(self);
             }
             ToExecutor::Forwarding(news) => self.on_forwarding(news),
+            ToExecutor::Shutdown { .. } if self.core.settings.is_proxy => self.stop_proxy(),
             ToExecutor::Shutdown { interrupted } => {
                 let words = self.core.config.get(match interrupted {
                     true => "shutdown-on-sigint",

@@ -63,7 +63,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 /// The sources of the responses.
 struct Sources {
     executor: ExecutorHandle,
-    status: Gatherer,
+    /// `None` in a proxy, which has no status page.
+    status: Option<Gatherer>,
 }
 
 /// Starts the metrics server if `metrics-port` is set.
@@ -71,6 +72,17 @@ struct Sources {
 /// # Errors
 /// Fails if an address cannot be bound or the thread cannot be spawned.
 pub fn start(config: &Config, executor: ExecutorHandle, tls: Tls) -> io::Result<()> {
+    let status = Some(Gatherer::new(executor.clone(), tls));
+    listen(config, Sources { executor, status })
+}
+
+/// Like [`start`], with the metrics and health checks of a proxy.
+pub fn start_for_proxy(config: &Config, executor: ExecutorHandle) -> io::Result<()> {
+    let status = None;
+    listen(config, Sources { executor, status })
+}
+
+fn listen(config: &Config, sources: Sources) -> io::Result<()> {
     let port = u16::try_from(config.int("metrics-port")).unwrap_or(0);
     let hosts = config.get("metrics-bind");
     let hosts = if port == 0 { "" } else { hosts };
@@ -81,8 +93,7 @@ pub fn start(config: &Config, executor: ExecutorHandle, tls: Tls) -> io::Result<
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let status = Gatherer::new(executor.clone(), tls);
-    let sources = Arc::new(Sources { executor, status });
+    let sources = Arc::new(sources);
     std::thread::Builder::new()
         .name("metrics".into())
         .spawn(move || runtime.block_on(serve(listeners, sources)))?;
@@ -136,6 +147,10 @@ async fn accept(listener: tokio::net::TcpListener, sources: Arc<Sources>, room: 
 
 /// Returns the status, content type and body for a path.
 async fn respond(path: &str, sources: &Sources) -> (&'static str, &'static str, String) {
+    let Some(gatherer) = &sources.status else {
+        let (status, body) = respond_as_proxy(path, &sources.executor).await;
+        return (status, TEXT, body);
+    };
     if let Some((_, kind, contents)) = PAGE.into_iter().find(|file| file.0 == path) {
         return (OK, kind, contents.to_string());
     }
@@ -147,7 +162,7 @@ async fn respond(path: &str, sources: &Sources) -> (&'static str, &'static str, 
                 Ok(Err(_)) | Err(_) => (UNAVAILABLE, "busy\n".to_string()),
             }
         }
-        "/status.json" => match sources.status.json().await {
+        "/status.json" => match gatherer.json().await {
             Some(json) => return (OK, "application/json", json),
             None => (UNAVAILABLE, "busy\n".to_string()),
         },
@@ -161,6 +176,26 @@ async fn respond(path: &str, sources: &Sources) -> (&'static str, &'static str, 
         ),
     };
     (status, TEXT, body)
+}
+
+async fn respond_as_proxy(path: &str, executor: &ExecutorHandle) -> (&'static str, String) {
+    let read: fn(&Executor) -> (&'static str, String) = match path {
+        "/livez" => return (OK, "ok\n".into()),
+        "/metrics" => |ex| (OK, text::render_info(&ex.proxy_info())),
+        "/readyz" => |ex| match (ex.condition(), ex.outage_reason()) {
+            (Condition::Ready, _) => (OK, "ok\n".into()),
+            (Condition::NoQuorum, Some(reason)) => (UNAVAILABLE, reason + "\n"),
+            (condition, _) => (UNAVAILABLE, format!("{}\n", condition.name())),
+        },
+        _ => {
+            let paths = "Available paths: /metrics, /livez and /readyz.\n";
+            return ("404 Not Found", paths.into());
+        }
+    };
+    match tokio::time::timeout(READY_TIMEOUT, executor.read_now(read)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(_)) | Err(_) => (UNAVAILABLE, "busy\n".into()),
+    }
 }
 
 async fn answer(mut stream: TcpStream, sources: &Sources) -> io::Result<()> {

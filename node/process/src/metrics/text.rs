@@ -145,6 +145,13 @@ fn escaped(label: &str) -> String {
         .replace('\n', "\\n")
 }
 
+/// Renders only the numeric fields of an `INFO` text.
+pub(super) fn render_info(text: &str) -> String {
+    let mut out = Text(String::new());
+    info(&mut out, text);
+    out.0
+}
+
 pub(super) fn render(notes: &Notes) -> String {
     let mut out = Text(String::with_capacity(64 * 1024));
     out.kind("info", "gauge");

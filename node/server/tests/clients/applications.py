@@ -14,6 +14,8 @@ connection.
 A worker can lose a job: it has taken it from a list, and its connection is lost before the answer
 arrives, or before it has noted that it has the job. What the libraries have received, and the logs of the nodes, tell
 whether a job was lost in any other way.
+
+The way `proxy` allows none of this: no job may be refused, lost or repeated, and no worker may exit.
 """
 
 from __future__ import annotations
@@ -249,6 +251,7 @@ def report(apps: list[Application], nodes: Path) -> bool:
             if jobs:
                 print(f"    {text}: {jobs}")
         is_well &= not app.workers_ended or LIBRARIES[app.name].ends
+        is_well &= app.way != "proxy" or not (lost or twice or app.workers_ended or app.lines("refused"))
         is_well &= not app.holds or app.is_within_bounds(lost, twice)
         is_well &= (app.dir / "all_put").exists() and not set(no_result) - set(lost)
     return is_well
@@ -274,6 +277,7 @@ def main() -> int:
         place = {
             "APP_PORT": ports.split(",")[0],
             "APP_SENTINELS": ports if "," in ports else "",
+            "APP_DEFAULTS": "yes" if way == "proxy" else "",
             "APP_DB": str(number),
             "APP_DIR": str(args.dir / f"{name}-{way}"),
             "NODE_PATH": f"{tools}/node_modules",

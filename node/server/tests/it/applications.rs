@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::clients::{python_with, script};
 use crate::harness::cluster::free_port;
 use crate::harness::{Cluster, NodeRef};
+use crate::proxy::Proxy;
 use crate::tools;
 
 /// With `option redis-check`, a node counts as up while it responds to `PING`.
@@ -192,6 +193,56 @@ fn rq_is_behind_a_load_balancer() {
 #[test]
 fn bullmq_has_one_address() {
     run_application("bullmq:witness", "bullmq");
+}
+
+/// With their default settings, no library refuses, loses or repeats a job, and no worker exits.
+#[test]
+fn job_queues_behind_a_proxy_do_not_notice_fifty_kills() {
+    let has_all = ["node_modules/bullmq", "arq"].map(|it| tools::tools_dir().join(it).is_dir());
+    let python = match python_with("celery, rq, dramatiq, huey") {
+        Ok(python) if has_all == [true; 2] => python,
+        _ => return tools::skipped("job queues", "a library is missing (see .ci/tools)"),
+    };
+    let mut cluster = Cluster::in_dir(&std::env::temp_dir());
+    let nodes = cluster.add_durable_server();
+    let proxy = Proxy::start(&cluster, nodes[0], "");
+    let names = [
+        "celery:proxy",
+        "rq:proxy",
+        "arq:proxy",
+        "dramatiq:proxy",
+        "huey:proxy",
+        "bullmq:proxy",
+    ];
+    let ways = [("proxy", proxy.port.to_string())];
+    let mut applications = Applications::start(&python, cluster.dir(), &ways, &names);
+    for kill in 1..=50 {
+        let primary = cluster.primary();
+        let others: Vec<NodeRef> = nodes.into_iter().filter(|it| *it != primary).collect();
+        let victim = if kill % 10 == 0 {
+            others[kill / 10 % 2]
+        } else {
+            primary
+        };
+        if kill % 2 == 1 {
+            // Delay commits, so that the primary dies with writes that it has replicated but not
+            // acknowledged.
+            others.iter().for_each(|it| cluster.pause(*it, true));
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        cluster.kill(victim);
+        others
+            .iter()
+            .filter(|it| **it != victim)
+            .for_each(|it| cluster.pause(*it, false));
+        cluster.primary();
+        cluster.start(victim);
+        cluster.wait_complete(3);
+        if kill % 5 == 0 {
+            applications.run("progress");
+        }
+    }
+    applications.finish();
 }
 
 /// Every library must keep working through twenty kills, over every connection method. A job may be

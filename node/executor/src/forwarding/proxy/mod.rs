@@ -1,1 +1,30 @@
-//! `holdfast proxy`.
+//! `holdfast proxy`: an executor without data or a log, which forwards commands as a witness does.
+//!
+//! A proxy is not on the cluster bus. Instead, it keeps a *feed link* to every node, in addition to
+//! the links that carry commands:
+//!
+//! ```text
+//! proxy ── subscriber counts, whether clients track keys, sync requests ──► node
+//!       ◄── leadership and slots, users, messages, changed keys, sync replies ──
+//! ```
+//!
+//! Every node thus knows the proxy's subscriptions before it becomes the primary, and reports its
+//! election without being asked. A message is sent by the node on which it was published, so it
+//! arrives at most once.
+//!
+//! - [`wire`]: the messages.
+//! - [`attached`]: a node's side of the feed links.
+//! - [`feeds`]: the proxy's side, and the commands that wait for a round trip.
+//! - [`owners`]: derives the routing table from the nodes' reports.
+//! - [`scope`]: where each command is executed.
+//! - [`merge`]: combines the replies of a cluster's shards.
+
+pub(crate) mod attached;
+pub(crate) mod feeds;
+pub(crate) mod merge;
+mod owners;
+pub(crate) mod scope;
+pub(crate) mod wire;
+
+pub use feeds::KnownNode;
+pub use wire::greeting;

@@ -19,6 +19,8 @@ settings = RedisSettings(
     retry=Retry(ExponentialBackoff(cap=1, base=0.05), 20),
     retry_on_error=[ConnectionError, TimeoutError],
 )
+if place.DEFAULTS:
+    settings = RedisSettings.from_dsn(place.URL)
 
 
 async def work(_: dict[str, object], job: int) -> int:
@@ -30,7 +32,8 @@ class WorkerSettings:
     functions = [work]
     redis_settings = settings
     # A job whose worker has ended is begun again ten seconds after this time.
-    job_timeout = 5
+    if not place.DEFAULTS:
+        job_timeout = 5
 
 
 loop = asyncio.new_event_loop()

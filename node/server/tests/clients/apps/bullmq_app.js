@@ -27,12 +27,13 @@ async function runJob(job) {
 }
 
 function work() {
-  const worker = new Worker("work", runJob, {
+  const tuned = {
     connection: { ...connection, maxRetriesPerRequest: null },
     // A job whose worker is away for so long is begun again.
     lockDuration: 5000,
     stalledInterval: 5000,
-  });
+  };
+  const worker = new Worker("work", runJob, env.APP_DEFAULTS ? { connection } : tuned);
   worker.on("error", (error) => console.error(now(), String(error)));
   worker.on("stalled", (id) => console.error(now(), `job ${id} has stalled`));
 }

@@ -10,11 +10,12 @@ else:
     url, options = place.URL, {}
 
 app = Celery("celery_app", broker=url, backend=url)
-app.conf.result_backend_transport_options = options
-# A worker tries again to store a result if it loses its connection meanwhile.
-app.conf.result_backend_always_retry = True
-# A worker that loses its connection can leave jobs behind. They are delivered again after this time.
-app.conf.broker_transport_options = options | {"visibility_timeout": 30, "unacked_restore_throttle": 1}
+if not place.DEFAULTS:
+    app.conf.result_backend_transport_options = options
+    # A worker tries again to store a result if it loses its connection meanwhile.
+    app.conf.result_backend_always_retry = True
+    # A worker that loses its connection can leave jobs behind. They are delivered again after this time.
+    app.conf.broker_transport_options = options | {"visibility_timeout": 30, "unacked_restore_throttle": 1}
 
 
 @app.task

@@ -14,6 +14,8 @@ PORT = int(os.environ["APP_PORT"])
 DB = int(os.environ["APP_DB"])
 SENTINELS = [(HOST, int(port)) for port in os.environ["APP_SENTINELS"].split(",") if port]
 URL = f"redis://{HOST}:{PORT}/{DB}"
+#: Through `holdfast proxy`, every library runs with its default settings.
+DEFAULTS = bool(os.environ["APP_DEFAULTS"])
 
 _DIR = Path(os.environ["APP_DIR"])
 
@@ -27,7 +29,8 @@ def note(name: str, line: object) -> None:
         os.close(file)
 
 
-traced.trace(note)
+if not DEFAULTS:
+    traced.trace(note)
 
 
 def run_job(job: int) -> None:

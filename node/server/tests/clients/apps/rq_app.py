@@ -13,6 +13,8 @@ from rq import Queue
 options: dict[str, Any] = {"retry": Retry(ExponentialBackoff(cap=1, base=0.01), 10)}
 if place.SENTINELS:
     SENTINEL = {"INSTANCES": place.SENTINELS, "MASTER_NAME": "mymaster", "DB": place.DB, "CONNECTION_KWARGS": options}
+elif place.DEFAULTS:
+    REDIS_URL = place.URL
 else:
     REDIS_HOST, REDIS_PORT, REDIS_DB = place.HOST, place.PORT, place.DB
 
@@ -25,6 +27,8 @@ def work(job: int) -> int:
 def client() -> Redis:
     if place.SENTINELS:
         return Sentinel(place.SENTINELS, db=place.DB, **options).master_for("mymaster")
+    if place.DEFAULTS:
+        return Redis.from_url(place.URL)
     return Redis(place.HOST, place.PORT, place.DB)
 
 

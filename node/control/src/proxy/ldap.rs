@@ -1,0 +1,90 @@
+//! Verifies the passwords of LDAP users by logging in to a node, which asks the directory.
+
+use super::dialer::Dialer;
+use super::discovery::call;
+use holdfast_executor::core::directory::{Directory, Verdict};
+use holdfast_executor::executor::ConnId;
+use holdfast_executor::mailbox::ExecutorHandle;
+use holdfast_executor::requests::ResumeLogin;
+use holdfast_raft_log::spawn;
+use holdfast_resp::reply::Reply;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::timeout;
+
+/// Limits on the logins that are being verified, and on those that wait for their turn.
+const RUNNING_MAX: usize = 16;
+const WAITING_MAX: usize = 1024;
+/// The number of nodes that are tried, and the timeout for each.
+const ATTEMPTS_MAX: usize = 3;
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+struct Request {
+    client: ConnId,
+    name: Vec<u8>,
+    password: Vec<u8>,
+    verdict: oneshot::Sender<Verdict>,
+}
+
+#[derive(Debug)]
+struct ViaNodes(mpsc::Sender<Request>);
+
+impl Directory for ViaNodes {
+    fn verify(&self, client: ConnId, name: &[u8], password: &[u8]) -> oneshot::Receiver<Verdict> {
+        let (verdict, receiver) = oneshot::channel();
+        // If the queue is full, the closed receiver reports the overload.
+        let _ = self.0.try_send(Request {
+            client,
+            name: name.into(),
+            password: password.into(),
+            verdict,
+        });
+        receiver
+    }
+
+    fn info(&self) -> String {
+        String::new()
+    }
+}
+
+/// Spawns a task that verifies passwords until the returned directory is dropped.
+pub(super) fn start(dialer: &Dialer, executor: &ExecutorHandle) -> Box<dyn Directory> {
+    let (sender, mut requests) = mpsc::channel::<Request>(WAITING_MAX);
+    let (dialer, executor) = (dialer.clone(), executor.clone());
+    let permits = Arc::new(Semaphore::new(RUNNING_MAX));
+    spawn(async move {
+        while let Some(request) = requests.recv().await {
+            let permit = permits.clone().acquire_owned().await;
+            let (dialer, executor) = (dialer.clone(), executor.clone());
+            spawn(async move {
+                let verdict = log_in(&dialer, &request).await;
+                drop(permit);
+                if request.verdict.send(verdict).is_ok() {
+                    // Fails only if the executor has exited.
+                    let _ = executor.run_now(ResumeLogin(request.client)).await;
+                }
+            });
+        }
+    });
+    Box::new(ViaNodes(sender))
+}
+
+async fn log_in(dialer: &Dialer, request: &Request) -> Verdict {
+    let nodes = dialer.reachable().into_iter().take(ATTEMPTS_MAX);
+    for (host, port) in nodes {
+        if request.verdict.is_closed() {
+            break;
+        }
+        let attempt = async {
+            let mut stream = dialer.open(&host, port, dialer.is_tls()).await?;
+            call(&mut stream, &[b"AUTH", &request.name, &request.password]).await
+        };
+        match timeout(TIMEOUT, attempt).await {
+            Ok(Ok(reply)) if reply.is_ok() => return Verdict::Accepted,
+            Ok(Ok(Reply::Error(it))) if it.starts_with(b"WRONGPASS") => return Verdict::Refused,
+            _ => {}
+        }
+    }
+    Verdict::Unavailable
+}

@@ -1,0 +1,129 @@
+//! The reply to `HOLDFAST NODES`, from which a proxy learns the nodes' addresses.
+//!
+//! ```text
+//! 1) flags, separated by spaces: `cluster`, `tls-cluster`, `ldap`
+//! 2) ID SHARD IP HOSTNAME PORT TLS-PORT CLUSTER-PORT     the node that replies
+//! 3) …                                                   each other node
+//! ```
+//!
+//! An unknown IP address or host name is empty. Later versions may append flags and fields.
+
+use crate::event_loop::Control;
+use crate::event_loop::messages::reply;
+use holdfast_cluster_bus::NodeView;
+use holdfast_executor::executor::Executor;
+use holdfast_executor::mailbox::DeferredToken;
+use holdfast_executor::routing::is_local;
+use holdfast_ids::{NodeId, ShardId};
+use holdfast_resp::reply::Reply;
+use holdfast_resp::write;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Listed {
+    pub id: NodeId,
+    pub shard: ShardId,
+    /// The node's IP address and host name. At least one is present.
+    pub hosts: Vec<String>,
+    /// The client port for the transport that the proxy uses, or 0.
+    pub port: u16,
+    pub bus_port: u16,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Listing {
+    pub is_cluster: bool,
+    /// Whether the cluster ports use TLS.
+    pub has_tls_links: bool,
+    pub has_ldap: bool,
+    /// Ordered by ID.
+    pub nodes: Vec<Listed>,
+}
+
+impl Listing {
+    /// Parses the reply of a node that was reached at `host`.
+    pub fn parse(reply: &Reply, host: &str, is_tls: bool) -> Option<Listing> {
+        let Reply::Array(lines) = reply else {
+            return None;
+        };
+        let mut lines = (lines.iter()).map(|it| std::str::from_utf8(it.as_bytes()?).ok());
+        let flags: Vec<&str> = lines.next()??.split(' ').collect();
+        let node = |line: Option<&str>| {
+            let fields: Vec<&str> = line?.split(' ').collect();
+            let [id, shard, ip, name, port, tls_port, bus_port, ..] = fields[..] else {
+                return None;
+            };
+            // A loopback address refers to the machine of the node that replied.
+            let is_usable = !ip.is_empty() && (!is_local(ip) || is_local(host));
+            let hosts = [if is_usable { ip } else { host }, name].map(str::to_owned);
+            Some(Listed {
+                id: NodeId::parse(id.as_bytes())?,
+                shard: ShardId::parse(shard.as_bytes())?,
+                hosts: hosts.into_iter().filter(|it| !it.is_empty()).collect(),
+                port: if is_tls { tls_port } else { port }.parse().ok()?,
+                bus_port: bus_port.parse().ok()?,
+            })
+        };
+        let mut nodes: Vec<Listed> = lines.map(node).collect::<Option<_>>()?;
+        nodes.sort_by_key(|it| it.id);
+        Some(Listing {
+            is_cluster: flags.contains(&"cluster"),
+            has_tls_links: flags.contains(&"tls-cluster"),
+            has_ldap: flags.contains(&"ldap"),
+            nodes,
+        })
+    }
+
+    pub fn node(&self, id: &NodeId) -> Option<&Listed> {
+        self.nodes.iter().find(|it| it.id == *id)
+    }
+
+    /// Whether both listings describe the same server or cluster.
+    pub fn overlaps(&self, other: &Listing) -> bool {
+        self.nodes.iter().any(|it| other.node(&it.id).is_some())
+    }
+}
+
+fn flags(ex: &Executor) -> String {
+    let flags = [
+        ex.core.settings.mode.is_cluster().then_some("cluster"),
+        ex.core.config.yes("tls-cluster").then_some("tls-cluster"),
+        ex.access.directory_info().map(|_| "ldap"),
+    ];
+    flags.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+impl Control {
+    /// Executes `HOLDFAST NODES`.
+    pub(crate) fn list_nodes(&self, token: DeferredToken) {
+        let buses = self.host.iter().map(|host| &host.node.bus);
+        let mut nodes: Vec<NodeView> = buses.flat_map(|bus| bus.nodes()).collect();
+        nodes.retain(|it| !it.handshake && it.bus_port != 0);
+        nodes.sort_by_key(|it| !it.myself);
+        let executor = self.executor.clone();
+        holdfast_raft_log::spawn(async move {
+            let Ok((flags, is_cluster)) = executor
+                .read_now(|ex| (flags(ex), ex.core.settings.mode.is_cluster()))
+                .await
+            else {
+                return;
+            };
+            let Some(owner) = nodes.iter().find(|it| !it.slots.is_empty()) else {
+                let error = b"-LOADING This node knows no primary yet\r\n";
+                return reply(&executor, token, error.to_vec());
+            };
+            let mut out = Vec::new();
+            write::array(&mut out, 1 + nodes.len());
+            write::bulk(&mut out, flags.as_bytes());
+            for it in &nodes {
+                // The cluster bus does not list a durable server's witness in the server's shard.
+                let shard = if is_cluster { it.shard } else { owner.shard };
+                let line = format!(
+                    "{} {shard} {} {} {} {} {}",
+                    it.id, it.ip, it.hostname, it.port, it.tls_port, it.bus_port
+                );
+                write::bulk(&mut out, line.as_bytes());
+            }
+            reply(&executor, token, out);
+        });
+    }
+}

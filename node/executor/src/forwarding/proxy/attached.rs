@@ -1,0 +1,201 @@
+//! A node's side of the feed links: what it knows of each proxy, and what it sends there.
+
+use super::wire::{self, Lead, MIRRORED, Type};
+use crate::connection::forwarded_client::LinkId;
+use crate::core::Core;
+use crate::forwarding::frames::{self, Invalid};
+use crate::forwarding::links::{Forwarding, Port};
+use crate::forwarding::published::Published;
+use crate::forwarding::subscribers::Counts;
+use crate::listeners::caching::{Caching, ChangedKeys};
+use crate::sessions::access::Access;
+use std::collections::BTreeMap;
+
+/// A feed link with this backlog is closed. The proxy then reconnects, and flushes its clients'
+/// caches.
+const BACKLOG_BYTES_MAX: u64 = 32 << 20;
+
+#[derive(Debug, Default)]
+struct Attached {
+    counts: Counts,
+    tracks_keys: bool,
+    /// The number of a sync request that has not been answered yet.
+    sync: Option<u64>,
+    /// Whether the proxy has received the state in [`Proxies`].
+    is_current: bool,
+}
+
+/// The proxies that are attached to this node, and the state that was last sent to them.
+#[derive(Debug, Default)]
+pub(crate) struct Proxies {
+    links: BTreeMap<LinkId, Attached>,
+    lead: Option<Lead>,
+    users_version: u64,
+    directives: String,
+    /// Whether a subscription may match keyspace events. `None` if it must be determined again.
+    wants_events: Option<bool>,
+}
+
+impl Proxies {
+    pub fn is_empty(&self) -> bool {
+        self.links.is_empty()
+    }
+
+    /// The subscriber counts of each proxy.
+    pub fn counts(&self) -> impl Iterator<Item = &Counts> {
+        self.links.values().map(|it| &it.counts)
+    }
+
+    /// Whether this node must send keyspace events to a proxy.
+    pub fn want_events(&self) -> bool {
+        self.lead.is_some() && self.wants_events != Some(false)
+    }
+
+    /// Records whether this node is a primary that can serve. Returns whether the report changed.
+    fn update_lead(&mut self, core: &Core, serves: bool) -> bool {
+        let slots = core.shard.served.owned().filter(|_| serves);
+        let current = core.shard.leadership.term().zip(slots);
+        if current == self.lead.as_ref().map(|it| (it.term, &it.slots)) {
+            return false;
+        }
+        self.lead = current.map(|(term, slots)| Lead {
+            term,
+            databases: core.settings.databases,
+            is_cluster: core.settings.mode.is_cluster(),
+            slots: slots.clone(),
+        });
+        true
+    }
+
+    /// Returns whether the users or the mirrored directives have changed since the last call. The
+    /// directives are compared only when a proxy asks, which it does periodically.
+    fn update_settings(&mut self, core: &Core, access: &Access) -> bool {
+        let mut has_changed = self.users_version != access.version();
+        self.users_version = access.version();
+        if (self.links.values()).any(|it| it.sync.is_some() || !it.is_current) {
+            let lines = MIRRORED.map(|name| format!("{name} {}", core.config.get(name)));
+            let directives = lines.join("\n");
+            has_changed |= directives != self.directives;
+            self.directives = directives;
+        }
+        has_changed
+    }
+}
+
+fn is_overrun(port: &Port) -> bool {
+    port.queued.get() > BACKLOG_BYTES_MAX
+}
+
+impl Forwarding {
+    /// Handles a message from a proxy.
+    pub(crate) fn on_proxy_message(
+        &mut self,
+        core: &Core,
+        link: LinkId,
+        payload: &[u8],
+    ) -> Result<(), Invalid> {
+        let port = self.ports.get_mut(&link);
+        let (Some((of, body)), Some(port)) = (wire::open(payload), port) else {
+            return Ok(());
+        };
+        // On a node without a log, the login for a link does not permit acting as other users.
+        if !core.settings.mode.is_durable() {
+            return Err(Invalid);
+        }
+        let proxies = &mut self.peers.proxies;
+        match (of, proxies.links.get_mut(&link)) {
+            (Type::Greeting, _) => {
+                // This node may have taken over the address of another.
+                let routing = core.shard.routing.as_deref();
+                if !routing.is_some_and(|it| body.starts_with(&it.me.0)) {
+                    return Err(Invalid);
+                }
+                port.takes_clients = true;
+            }
+            (Type::Attach, _) => {
+                proxies.links.entry(link).or_default().tracks_keys = body.first() == Some(&1);
+            }
+            (Type::Subscribers, Some(proxy)) => {
+                proxy.counts.apply(body)?;
+                proxies.wants_events = None;
+            }
+            (Type::Sync, Some(proxy)) => proxy.sync = Some(frames::number(body)),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Sends a message to the proxies that have subscribers for it.
+    pub(crate) fn publish_to_proxies(&mut self, it: &Published) {
+        for (link, proxy) in &self.peers.proxies.links {
+            if proxy.counts.receivers(it.channel, it.sharded) > 0
+                && let Some(port) = self.ports.get_mut(link)
+            {
+                wire::put_with(&mut port.out, Type::Published, |out| it.encode(out));
+            }
+        }
+    }
+
+    /// Sends this turn's changes to the proxies, and answers their sync requests. `serves` says
+    /// whether this node is a primary that can execute commands.
+    pub(crate) fn feed_proxies(
+        &mut self,
+        core: &mut Core,
+        (access, caching): (&Access, &mut Caching),
+        serves: bool,
+    ) {
+        self.detach_lost_proxies();
+        let proxies = &mut self.peers.proxies;
+        let is_new_lead = proxies.update_lead(core, serves);
+        let has_changed = proxies.update_settings(core, access) || is_new_lead;
+        let tracks = serves && proxies.links.values().any(|it| it.tracks_keys);
+        let changed = caching.take_changed_keys(core, tracks);
+        let mut users = None;
+        for (link, proxy) in &mut proxies.links {
+            let Some(Port { out, .. }) = self.ports.get_mut(link) else {
+                continue;
+            };
+            if !std::mem::replace(&mut proxy.is_current, true) || has_changed {
+                // A proxy acts on `Lead`, so it comes last.
+                if proxies.lead.is_some() {
+                    let users = users.get_or_insert_with(|| access.users.describe());
+                    wire::put(out, Type::Users, users);
+                    wire::put(out, Type::Directives, proxies.directives.as_bytes());
+                }
+                wire::put_with(out, Type::Lead, |out| {
+                    proxies.lead.iter().for_each(|it| it.encode(out));
+                });
+            }
+            match changed.as_ref().filter(|_| proxy.tracks_keys) {
+                Some(ChangedKeys::Some(keys)) => {
+                    (keys.iter()).for_each(|key| wire::put(out, Type::Changed, key));
+                }
+                Some(ChangedKeys::All) => wire::put(out, Type::AllChanged, &[]),
+                None => {}
+            }
+            if let Some(number) = proxy.sync.take() {
+                wire::put(out, Type::Sync, &number.to_le_bytes());
+            }
+        }
+        if is_new_lead || proxies.wants_events.is_none() {
+            let wants_events = proxies.counts().any(Counts::may_match_events);
+            proxies.wants_events = Some(wants_events);
+            self.note_interest(core);
+            core.update_tracking();
+        }
+    }
+
+    /// Forgets the proxies whose links are closed, and disconnects those that do not keep up.
+    fn detach_lost_proxies(&mut self) {
+        let is_lost = |link: &&LinkId| self.ports.get(*link).is_none_or(is_overrun);
+        let lost = self.peers.proxies.links.keys().filter(is_lost);
+        for link in lost.copied().collect::<Vec<_>>() {
+            if self.ports.contains_key(&link) {
+                tracing::warn!("Disconnecting a proxy that does not keep up with its messages");
+                self.hang_up(link);
+            }
+            self.peers.proxies.links.remove(&link);
+            self.peers.proxies.wants_events = None;
+        }
+    }
+}

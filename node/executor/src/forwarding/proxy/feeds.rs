@@ -1,0 +1,522 @@
+//! A proxy's side of the feed links: what it knows of each node, and the commands that wait until
+//! the nodes have answered a sync request.
+
+use super::owners::{self, Claim};
+use super::wire::{self, Lead, Type};
+use crate::connection::forwarded_client::LinkId;
+use crate::connection::{ConnId, State};
+use crate::core::Core;
+use crate::forwarding::frames::{self, Invalid};
+use crate::forwarding::links::Forwarding;
+use crate::forwarding::messages::{FIRST_PEER_LINK, ToLinks};
+use crate::forwarding::subscribers::{KINDS, encode_count};
+use crate::listeners::pubsub::{Channels, Kind};
+use crate::routing::{Endpoint, Routing};
+use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole, SlotSet};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Interval at which links are redialled and timeouts are checked.
+const TICK_MS: u64 = 100;
+/// Interval between sync requests while no command needs one.
+const HEARTBEAT_MS: u64 = 500;
+/// A node counts as unresponsive if a sync request has been unanswered for this long.
+const SILENCE_MS: u64 = 1000;
+
+/// A channel or pattern.
+pub(crate) type Name = (Kind, Box<[u8]>);
+
+/// A node of the server or cluster, as the proxy's control task has discovered it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KnownNode {
+    pub id: NodeId,
+    pub shard: ShardId,
+    pub host: String,
+    /// The port for clients.
+    pub port: u16,
+}
+
+/// The state of one feed link. It is discarded with the link.
+#[derive(Debug, Default)]
+struct Feed {
+    link: Option<LinkId>,
+    /// The flag of the last `Attach` message, if one was sent.
+    tracks_keys: Option<bool>,
+    /// The numbers of the last sync request and of the last reply.
+    asked: u64,
+    answered: u64,
+    /// Since when a reply has been outstanding without any message from the node.
+    silent_since_ms: Option<u64>,
+    /// The node's report, and its position in the order of arrival.
+    lead: Option<(Lead, u64)>,
+    settings: NodeSettings,
+}
+
+impl Feed {
+    fn responds(&self, now_ms: u64) -> bool {
+        self.answered > 0 && (self.silent_since_ms).is_none_or(|at| now_ms < at + SILENCE_MS)
+    }
+}
+
+/// The users and directives of a primary, in wire format.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NodeSettings {
+    pub users: Vec<u8>,
+    pub directives: String,
+    pub databases: u16,
+    pub is_cluster: bool,
+}
+
+/// What a parked command waits for.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// The first contact with a primary.
+    Start,
+    /// The primary's current users.
+    Users,
+    /// A known primary for every slot.
+    AllShards,
+    /// That the nodes report changed keys.
+    Tracking,
+    /// That the nodes send the messages for these subscriptions.
+    Subscriptions(BTreeSet<Box<[u8]>>, Kind),
+}
+
+#[derive(Debug)]
+struct Waiter {
+    need: Need,
+    /// The sync request whose replies end the wait.
+    sync: u64,
+    since_ms: u64,
+    /// Whether the need was met, once the wait is over.
+    is_met: Option<bool>,
+}
+
+/// The state of an executor that is a proxy.
+#[derive(Debug, Default)]
+pub(crate) struct Proxy {
+    nodes: BTreeMap<NodeId, (KnownNode, Feed)>,
+    dialled: u64,
+    arrivals: u64,
+    /// The number of the latest sync request.
+    sync: u64,
+    next_tick_ms: u64,
+    next_heartbeat_ms: u64,
+    /// Whether a node's report has arrived or was lost since the routing table was built.
+    has_news: bool,
+    /// The current primaries, by their first slot.
+    primaries: BTreeMap<u16, NodeId>,
+    /// Whether `primaries` have claimed all slots.
+    covers_slots: bool,
+    /// The primary that supplies the users and executes keyless commands, with its first slot.
+    home: Option<(u16, NodeId)>,
+    /// When a primary was last known to respond, or else when the proxy started.
+    last_contact_ms: u64,
+    /// The settings in effect. `None` until the first contact with a primary.
+    settings: Option<NodeSettings>,
+    waiters: BTreeMap<ConnId, Waiter>,
+    /// The names whose counts have changed because of `waiters`.
+    recount: Vec<Name>,
+    /// The control task's explanation of why it cannot reach nodes.
+    pub problem: Option<String>,
+    /// During a shutdown, when to stop waiting for replies.
+    pub exit_at_ms: Option<u64>,
+}
+
+impl Proxy {
+    pub fn new(now_ms: u64) -> Proxy {
+        Proxy {
+            last_contact_ms: now_ms,
+            ..Proxy::default()
+        }
+    }
+
+    /// Whether the users and the routing table are known.
+    pub fn has_started(&self) -> bool {
+        self.settings.is_some()
+    }
+
+    /// Whether a primary responds, or did so recently that commands still wait for the next one.
+    pub fn is_ready(&self, core: &Core) -> bool {
+        self.has_started() && !is_late(core, self.last_contact_ms)
+    }
+
+    /// Whether every slot has a primary that responds.
+    pub fn reaches_all(&self, now_ms: u64) -> bool {
+        self.covers_slots && self.responsive_primaries(now_ms).count() == self.primaries.len()
+    }
+
+    /// The slot by which keyless commands are routed in a cluster.
+    pub fn home_slot(&self) -> u16 {
+        self.home.map_or(0, |(slot, _)| slot)
+    }
+
+    /// Returns one slot of each shard, or `None` if a shard has no known primary.
+    pub fn shard_slots(&self) -> Option<Vec<u16>> {
+        (self.covers_slots).then(|| self.primaries.keys().copied().collect())
+    }
+
+    pub fn deadline_ms(&self) -> u64 {
+        self.next_tick_ms
+    }
+
+    /// Returns whether periodic work is due, and schedules the next tick if so.
+    pub fn tick(&mut self, now_ms: u64) -> bool {
+        let is_due = now_ms >= self.next_tick_ms;
+        if is_due {
+            self.next_tick_ms = now_ms + TICK_MS;
+        }
+        is_due
+    }
+
+    fn feeds(&self) -> impl Iterator<Item = &Feed> {
+        self.nodes.values().map(|(_, feed)| feed)
+    }
+
+    fn feed_of(&mut self, link: LinkId) -> Option<&mut Feed> {
+        let mut feeds = self.nodes.values_mut().map(|(_, feed)| feed);
+        feeds.find(|it| it.link == Some(link))
+    }
+
+    fn responsive_primaries(&self, now_ms: u64) -> impl Iterator<Item = (u16, NodeId)> {
+        let all = self.primaries.iter().map(|(slot, node)| (*slot, *node));
+        all.filter(move |(_, node)| self.nodes.get(node).is_some_and(|it| it.1.responds(now_ms)))
+    }
+
+    pub fn has_link(&self, link: LinkId) -> bool {
+        self.feeds().any(|it| it.link == Some(link))
+    }
+
+    pub fn on_lost(&mut self, link: LinkId) {
+        if let Some(feed) = self.feed_of(link) {
+            self.has_news |= std::mem::take(feed).lead.is_some();
+        }
+    }
+
+    /// Records a message from a node.
+    pub fn on_message(&mut self, link: LinkId, of: Type, body: &[u8]) -> Result<(), Invalid> {
+        self.arrivals += 1;
+        let arrival = self.arrivals;
+        let Some(feed) = self.feed_of(link) else {
+            return Ok(());
+        };
+        feed.silent_since_ms = None;
+        match of {
+            Type::Sync => feed.answered = frames::number(body),
+            Type::Users => feed.settings.users = body.into(),
+            Type::Directives => feed.settings.directives = String::from_utf8_lossy(body).into(),
+            Type::Lead if body.is_empty() => self.has_news |= feed.lead.take().is_some(),
+            Type::Lead => {
+                let lead = Lead::decode(body)?;
+                feed.settings.databases = lead.databases;
+                feed.settings.is_cluster = lead.is_cluster;
+                feed.lead = Some((lead, arrival));
+                self.has_news = true;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Rebuilds the routing table if the nodes' reports have changed. Returns whether they have.
+    pub fn update_routing(&mut self, core: &mut Core) -> bool {
+        if !std::mem::take(&mut self.has_news) {
+            return false;
+        }
+        let claims = owners::current(self.nodes.values().filter_map(|(node, feed)| {
+            feed.lead.as_ref().map(|(lead, arrival)| Claim {
+                node: node.id,
+                shard: node.shard,
+                arrival: *arrival,
+                lead,
+            })
+        }));
+        let mut claimed = SlotSet::new();
+        (claims.iter()).for_each(|it| claimed.extend(&it.lead.slots));
+        self.covers_slots = claimed.len() == usize::from(SLOTS);
+        let former = std::mem::take(&mut self.primaries);
+        // Choose the home again, so that changed settings are applied.
+        self.home = None;
+        let Some(before) = core.shard.routing.clone().filter(|_| !claims.is_empty()) else {
+            return true;
+        };
+        let indexes: BTreeMap<NodeId, usize> = self.nodes.keys().copied().zip(0..).collect();
+        let owner = |slot| Some(before.owner(slot)?.node).filter(|it| indexes.contains_key(it));
+        let owned = owners::assign(&claims, owner).map(|(slot, node)| (slot, indexes[&node]));
+        let endpoints = self.nodes.values().map(|(it, _)| endpoint_of(it));
+        let mut routing = Routing::new(before.me, endpoints.collect(), owned);
+        (routing.version, routing.role) = (before.version + 1, ShardRole::Witness);
+        routing.state_ok = true;
+        for Claim {
+            node, shard, lead, ..
+        } in claims
+        {
+            let members = self
+                .nodes
+                .values()
+                .filter(|(it, _)| it.shard == shard && it.id != node);
+            (routing.primaries).extend(members.map(|(it, _)| (it.id, node)));
+            let is_own = |slot: &u16| routing.owner(*slot).is_some_and(|it| it.node == node);
+            (self.primaries).extend(lead.slots.iter().find(is_own).map(|slot| (slot, node)));
+            if !lead.slots.is_empty() && !former.values().any(|it| *it == node) {
+                let KnownNode { host, port, .. } = &self.nodes[&node].0;
+                tracing::info!("Forwarding commands to the primary {host}:{port}");
+            }
+        }
+        core.shard.routing = Some(Arc::new(routing));
+        true
+    }
+
+    /// Chooses the primary for keyless commands. Returns its settings if they must be applied.
+    pub fn update_home(&mut self, now_ms: u64) -> Option<NodeSettings> {
+        let home = self.responsive_primaries(now_ms).next();
+        let before = std::mem::replace(&mut self.home, home);
+        let settings = &self.nodes.get(&home?.1)?.1.settings;
+        self.last_contact_ms = now_ms;
+        let is_new = before != home && self.settings.as_ref() != Some(settings);
+        is_new.then(|| self.settings.insert(settings.clone()).clone())
+    }
+
+    /// Starts or continues a client's wait. Returns whether the need was met, or `None` if the
+    /// command must be parked.
+    pub fn wait(&mut self, id: ConnId, need: Need, now_ms: u64) -> Option<bool> {
+        if let Some(waiter) = self.waiters.get(&id).filter(|it| it.need == need) {
+            let is_met = waiter.is_met?;
+            self.remove_waiter(id);
+            return Some(is_met);
+        }
+        self.remove_waiter(id);
+        self.note_names(&need);
+        self.sync += 1;
+        let waiter = Waiter {
+            need,
+            sync: self.sync,
+            since_ms: now_ms,
+            is_met: None,
+        };
+        self.waiters.insert(id, waiter);
+        None
+    }
+
+    fn remove_waiter(&mut self, id: ConnId) {
+        if let Some(waiter) = self.waiters.remove(&id) {
+            self.note_names(&waiter.need);
+        }
+    }
+
+    fn note_names(&mut self, need: &Need) {
+        if let Need::Subscriptions(names, kind) = need {
+            (self.recount).extend(names.iter().map(|name| (*kind, name.clone())));
+        }
+    }
+
+    /// Resumes the clients whose wait is over.
+    pub fn resume_waiters(&mut self, core: &mut Core) {
+        if self.waiters.is_empty() {
+            return;
+        }
+        let state = |id: ConnId| core.conns.get(id).map(|c| &c.state);
+        let gone = self.waiters.keys().copied();
+        let gone = gone.filter(|id| !matches!(state(*id), Some(State::Parked(_))));
+        for id in gone.collect::<Vec<_>>() {
+            self.remove_waiter(id);
+        }
+        let now_ms = core.now.mono_ms();
+        let home = self.home.and_then(|(_, node)| self.nodes.get(&node));
+        let by_home = home.map_or(0, |(_, feed)| feed.answered);
+        let responsive = self.feeds().filter(|it| it.responds(now_ms));
+        let by_all = responsive.map(|it| it.answered).fold(by_home, u64::min);
+        for (id, waiter) in &mut self.waiters {
+            let is_met = match waiter.need {
+                Need::Start | Need::Users => by_home >= waiter.sync,
+                Need::AllShards => self.covers_slots,
+                Need::Tracking | Need::Subscriptions(..) => by_all >= waiter.sync,
+            };
+            let since_ms = waiter.since_ms.min(self.last_contact_ms);
+            if waiter.is_met.is_none() && (is_met || is_late(core, since_ms)) {
+                waiter.is_met = Some(is_met);
+                core.retry_later(*id);
+            }
+        }
+    }
+
+    /// Returns the fields of `INFO proxy`.
+    pub fn figures(&self, core: &Core) -> [(&'static str, usize); 5] {
+        let now_ms = core.now.mono_ms();
+        let connected = self.feeds().filter(|it| it.responds(now_ms));
+        [
+            ("ready", self.is_ready(core).into()),
+            ("known_nodes", self.nodes.len()),
+            ("connected_nodes", connected.count()),
+            ("primaries", self.responsive_primaries(now_ms).count()),
+            ("all_slots_served", self.reaches_all(now_ms).into()),
+        ]
+    }
+
+    /// Explains why commands cannot be forwarded, unless every slot has a primary.
+    pub fn outage(&self, now_ms: u64) -> Option<String> {
+        if self.reaches_all(now_ms) {
+            return None;
+        }
+        let is_mute = |feed: &Feed| feed.asked > 0 && feed.answered == 0;
+        let cause = match self.nodes.values().find(|(_, feed)| is_mute(feed)) {
+            Some((KnownNode { host, port, .. }, _)) => {
+                &format!("{host}:{port} is busy, or runs a version that does not support proxies")
+            }
+            None => self.problem.as_deref().unwrap_or("none has been elected"),
+        };
+        Some(format!("The proxy reaches no primary: {cause}"))
+    }
+}
+
+fn is_late(core: &Core, since_ms: u64) -> bool {
+    // Contact is recorded once per turn, and an idle proxy has one turn per tick.
+    core.now.mono_ms() > since_ms + core.settings.durability_timeout_ms + TICK_MS
+}
+
+fn endpoint_of(node: &KnownNode) -> Endpoint {
+    Endpoint {
+        node: node.id,
+        ip: node.host.clone(),
+        host: node.host.clone(),
+        host_v6: node.host.clone(),
+        port: node.port,
+        tls_port: node.port,
+    }
+}
+
+/// Appends the number of subscribers of a name. A client that waits to subscribe is included, so
+/// that it misses no message that is published after its confirmation.
+fn put_count(
+    out: &mut Vec<u8>,
+    (channels, waiters): (&Channels, &BTreeMap<ConnId, Waiter>),
+    kind: Kind,
+    name: &[u8],
+) {
+    let is_awaited = |it: &Waiter| match &it.need {
+        Need::Subscriptions(names, of) => *of == kind && names.contains(name),
+        _ => false,
+    };
+    let subscribers = channels.of(kind).get(name);
+    let is_new = |id| subscribers.is_none_or(|it| !it.contains(id));
+    let waiting = (waiters.iter()).filter(|(id, it)| is_awaited(it) && is_new(*id));
+    let count = subscribers.map_or(0, BTreeSet::len) + waiting.count();
+    wire::put_with(out, Type::Subscribers, |out| {
+        encode_count(out, kind, name, count);
+    });
+}
+
+fn put_all_counts(out: &mut Vec<u8>, sources: (&Channels, &BTreeMap<ConnId, Waiter>)) {
+    for kind in KINDS {
+        (sources.0.of(kind).keys()).for_each(|name| put_count(out, sources, kind, name));
+    }
+    for waiter in sources.1.values() {
+        if let Need::Subscriptions(names, kind) = &waiter.need {
+            (names.iter()).for_each(|name| put_count(out, sources, *kind, name));
+        }
+    }
+}
+
+impl Forwarding {
+    /// Whether this is a proxy, or a node that proxies use.
+    #[inline]
+    pub(crate) fn has_feed_links(&self) -> bool {
+        self.peers.proxy.is_some() || !self.peers.proxies.is_empty()
+    }
+
+    /// Returns the proxy's state, if this executor is a proxy.
+    pub(crate) fn proxy(&self) -> Option<&Proxy> {
+        self.peers.proxy.as_deref()
+    }
+
+    pub(crate) fn proxy_mut(&mut self) -> Option<&mut Proxy> {
+        self.peers.proxy.as_deref_mut()
+    }
+
+    /// Adapts a proxy's forwarding to a durable server or a cluster.
+    pub(crate) fn set_proxy_target(&mut self, is_cluster: bool) {
+        self.is_on = !is_cluster;
+        self.primary_shares_scripts &= !is_cluster;
+    }
+
+    /// Replaces the list of nodes to which a proxy keeps feed links.
+    pub(crate) fn set_known_nodes(&mut self, nodes: Vec<KnownNode>) {
+        let Some(proxy) = self.proxy_mut() else {
+            return;
+        };
+        let mut former = std::mem::take(&mut proxy.nodes);
+        for node in nodes {
+            // A link to a former address may take seconds to fail, so replace it.
+            let is_same = |it: &KnownNode| (&it.host, it.port) == (&node.host, node.port);
+            let kept = former.get_mut(&node.id).filter(|(it, _)| is_same(it));
+            let feed = kept.map(|(_, feed)| std::mem::take(feed));
+            (proxy.nodes).insert(node.id, (node, feed.unwrap_or_default()));
+        }
+        (proxy.has_news, proxy.next_tick_ms) = (true, 0);
+        for link in former.into_values().filter_map(|(_, feed)| feed.link) {
+            self.hang_up(link);
+        }
+    }
+
+    /// Dials the nodes that have no feed link.
+    pub(crate) fn dial_feeds(&mut self) {
+        let (Some(proxy), Some(links)) = (&mut self.peers.proxy, &self.links) else {
+            return;
+        };
+        for (node, (_, feed)) in proxy.nodes.iter_mut().filter(|it| it.1.1.link.is_none()) {
+            let link = FIRST_PEER_LINK + proxy.dialled;
+            proxy.dialled += 1;
+            feed.link = Some(LinkId::Dialled(link));
+            // The driver is gone only when the process ends.
+            let _ = links.send(ToLinks::Dial { link, node: *node });
+        }
+    }
+
+    /// Sends changed subscriptions and then any sync request to all nodes. `tracks_keys` says
+    /// whether a client has tracking enabled.
+    pub(crate) fn write_feeds(&mut self, channels: &mut Channels, tracks_keys: bool, now_ms: u64) {
+        let Some(proxy) = self.peers.proxy.as_deref_mut() else {
+            return;
+        };
+        if now_ms >= proxy.next_heartbeat_ms {
+            proxy.next_heartbeat_ms = now_ms + HEARTBEAT_MS;
+            proxy.sync += 1;
+        }
+        let tracks_keys = tracks_keys || proxy.waiters.values().any(|it| it.need == Need::Tracking);
+        let (mut counts, changed) = (Vec::new(), channels.take_changed(true));
+        for (kind, name) in changed
+            .into_iter()
+            .chain(std::mem::take(&mut proxy.recount))
+        {
+            put_count(&mut counts, (channels, &proxy.waiters), kind, &name);
+        }
+        let mut overrun = Vec::new();
+        for (_, feed) in proxy.nodes.values_mut() {
+            let Some(port) = feed.link.and_then(|link| self.ports.get_mut(&link)) else {
+                continue;
+            };
+            if !port.has_room() {
+                overrun.extend(feed.link);
+                continue;
+            }
+            let before = feed.tracks_keys.replace(tracks_keys);
+            if before != Some(tracks_keys) {
+                wire::put(&mut port.out, Type::Attach, &[tracks_keys.into()]);
+            }
+            match before {
+                Some(_) => port.out.extend_from_slice(&counts),
+                None => put_all_counts(&mut port.out, (channels, &proxy.waiters)),
+            }
+            if std::mem::replace(&mut feed.asked, proxy.sync) < proxy.sync {
+                wire::put(&mut port.out, Type::Sync, &proxy.sync.to_le_bytes());
+            }
+            if feed.answered < feed.asked {
+                feed.silent_since_ms.get_or_insert(now_ms);
+            }
+        }
+        for link in overrun {
+            self.hang_up(link);
+            self.peers.on_lost(link, now_ms);
+        }
+    }
+}

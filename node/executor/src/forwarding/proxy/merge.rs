@@ -1,0 +1,203 @@
+//! Combines the replies of a cluster's shards into the reply of a standalone server.
+
+use crate::table::Entry;
+use holdfast_engine::key_slot;
+use holdfast_ids::SLOTS;
+use holdfast_resp::reply::{self, Reply};
+use holdfast_resp::{Proto, write};
+use std::collections::BTreeMap;
+
+/// How the replies to a keyless command are combined. Except with `AnySuccess`, an error from any
+/// shard becomes the reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Merge {
+    /// All shards give the same reply.
+    Same,
+    Sum,
+    Concatenate,
+    /// The first reply that is not null.
+    AnyValue,
+    AnySuccess,
+    /// Arrays of flags, each of which is set if it is set on all shards.
+    AllFlags,
+    Info,
+    /// One shard's reply to `SCAN`, for a range of its slots that ends with `last_slot`.
+    Scan {
+        last_slot: u16,
+    },
+}
+
+/// Returns the slot in a cluster node's `SCAN` cursor.
+pub(crate) fn slot_of_cursor(cursor: &[u8]) -> u16 {
+    let cursor = std::str::from_utf8(cursor).ok().map(str::parse::<u64>);
+    (cursor.and_then(Result::ok).unwrap_or(0) % u64::from(SLOTS)) as u16
+}
+
+impl Merge {
+    /// Returns the rule for a command that covers all shards.
+    pub fn of(entry: &Entry) -> Option<Merge> {
+        Some(match &entry.full_name[..] {
+            "flushall" | "flushdb" | "script|load" | "script|flush" | "function|load"
+            | "function|delete" | "function|flush" | "function|restore" | "config|set"
+            | "config|resetstat" | "client|pause" | "client|unpause" => Merge::Same,
+            "dbsize" => Merge::Sum,
+            "keys" => Merge::Concatenate,
+            "randomkey" => Merge::AnyValue,
+            "script|kill" | "function|kill" => Merge::AnySuccess,
+            "script|exists" => Merge::AllFlags,
+            "info" => Merge::Info,
+            "scan" => Merge::Scan { last_slot: 0 },
+            _ => return None,
+        })
+    }
+
+    /// Appends the combination of `replies`, of which there is at least one.
+    pub fn write(self, replies: &[Vec<u8>], proto: Proto, out: &mut Vec<u8>) {
+        let first = |is_wanted: fn(&[u8]) -> bool| replies.iter().find(|it| is_wanted(it));
+        let chosen = match self {
+            Merge::AnySuccess => first(|it| !it.starts_with(b"-"))
+                .or_else(|| first(|it| !it.starts_with(b"-NOTBUSY"))),
+            _ => first(|it| it.starts_with(b"-")),
+        };
+        if let Some(reply) = chosen {
+            return out.extend_from_slice(reply);
+        }
+        let mut parsed = (replies.iter()).filter_map(|it| Some(reply::parse(it).ok()??.0));
+        match self {
+            Merge::Same | Merge::AnySuccess => out.extend_from_slice(&replies[0]),
+            Merge::Sum => write::int(out, parsed.map(|it| number(&it)).sum()),
+            Merge::Concatenate => write_keys(out, parsed.flat_map(elements).collect()),
+            Merge::AnyValue => {
+                let at = parsed.position(|it| it != Reply::Null);
+                out.extend_from_slice(&replies[at.unwrap_or(0)]);
+            }
+            Merge::AllFlags => {
+                let shards: Vec<Vec<Reply>> = parsed.map(elements).collect();
+                let len = shards.iter().map(Vec::len).min().unwrap_or(0);
+                write::array(out, len);
+                for at in 0..len {
+                    write::int(out, shards.iter().all(|it| number(&it[at]) == 1).into());
+                }
+            }
+            Merge::Info => {
+                let text = |it: Reply| String::from_utf8_lossy(bytes(&it)).into_owned();
+                let text = info(&parsed.map(text).collect::<Vec<_>>());
+                write::verbatim(out, proto, b"txt", text.as_bytes());
+            }
+            Merge::Scan { last_slot } => {
+                match <[Reply; 2]>::try_from(parsed.flat_map(elements).collect::<Vec<_>>()) {
+                    Ok([cursor, keys]) => scan(out, bytes(&cursor), elements(keys), last_slot),
+                    Err(_) => out.extend_from_slice(&replies[0]),
+                }
+            }
+        }
+    }
+}
+
+fn number(reply: &Reply) -> i64 {
+    match reply {
+        Reply::Int(number) => *number,
+        _ => 0,
+    }
+}
+
+fn bytes(reply: &Reply) -> &[u8] {
+    reply.as_bytes().unwrap_or_default()
+}
+
+fn elements(reply: Reply) -> Vec<Reply> {
+    match reply {
+        Reply::Array(elements) => elements,
+        _ => Vec::new(),
+    }
+}
+
+fn write_keys(out: &mut Vec<u8>, keys: Vec<Reply>) {
+    write::array(out, keys.len());
+    keys.iter().for_each(|key| write::bulk(out, bytes(key)));
+}
+
+/// A node scans its slots in ascending order, and skips those of other shards. Once it has passed
+/// `last_slot`, the scan must instead continue at the owner of the next slot.
+fn scan(out: &mut Vec<u8>, cursor: &[u8], mut keys: Vec<Reply>, last_slot: u16) {
+    keys.retain(|key| key_slot(bytes(key)) <= last_slot);
+    write::array(out, 2);
+    match cursor == b"0" || slot_of_cursor(cursor) > last_slot {
+        true => write::bulk_int(out, ((last_slot + 1) % SLOTS).into()),
+        false => write::bulk(out, cursor),
+    }
+    write_keys(out, keys);
+}
+
+/// Returns the first shard's `INFO` text without cluster mode, and with the keys of all shards.
+fn info(texts: &[String]) -> String {
+    fn database(line: &str) -> Option<(u16, &str)> {
+        let (db, fields) = line.strip_prefix("db")?.split_once(':')?;
+        Some((db.parse().ok()?, fields))
+    }
+    let mut databases: BTreeMap<u16, [u128; 3]> = BTreeMap::new();
+    for (db, fields) in texts.iter().flat_map(|it| it.lines()).filter_map(database) {
+        let field = |name: &str| {
+            let value = fields.split(',').find_map(|it| it.strip_prefix(name));
+            u128::from(value.and_then(|it| it.parse::<u64>().ok()).unwrap_or(0))
+        };
+        let [keys, expires, ttl_sum] = databases.entry(db).or_default();
+        *keys += field("keys=");
+        *expires += field("expires=");
+        *ttl_sum += field("expires=") * field("avg_ttl=");
+    }
+    let mut out = String::new();
+    let lines = texts.iter().take(1).flat_map(|it| it.lines());
+    for line in lines.filter(|it| database(it).is_none()) {
+        out += match line {
+            "cluster_enabled:1" => "cluster_enabled:0",
+            "redis_mode:cluster" => "redis_mode:standalone",
+            "server_mode:cluster" => "server_mode:standalone",
+            line => line,
+        };
+        out += "\r\n";
+        for (db, [keys, expires, ttl_sum]) in databases.iter().filter(|_| line == "# Keyspace") {
+            let ttl = ttl_sum / expires.max(&1);
+            out += &format!("db{db}:keys={keys},expires={expires},avg_ttl={ttl}\r\n");
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(merge: Merge, replies: &[&str], expected: &str) {
+        let encode = |text: &str| format!("{text} ").replace(' ', "\r\n");
+        let replies: Vec<Vec<u8>> = replies.iter().map(|it| encode(it).into()).collect();
+        let mut out = Vec::new();
+        merge.write(&replies, Proto::Resp2, &mut out);
+        assert_eq!(String::from_utf8_lossy(&out), encode(expected));
+    }
+
+    #[test]
+    fn replies_are_combined() {
+        check(Merge::Sum, &[":1", ":2"], ":3");
+        check(Merge::Same, &["+OK", "-OOM"], "-OOM");
+        check(Merge::AnyValue, &["$-1", "$1 a"], "$1 a");
+        check(Merge::AnySuccess, &["-NOTBUSY", "+OK"], "+OK");
+        check(Merge::AnySuccess, &["-NOTBUSY", "-ERR"], "-ERR");
+        check(Merge::AllFlags, &["*2 :1 :1", "*2 :0 :1"], "*2 :0 :1");
+    }
+
+    #[test]
+    fn scan_does_not_skip_the_slots_of_other_shards() {
+        // `b` is in slot 3300, and `a` in slot 15495.
+        let (first, last) = (Merge::Scan { last_slot: 4000 }, SLOTS - 1);
+        check(first, &["*2 $5 15496 *2 $1 b $1 a"], "*2 $4 4001 *1 $1 b");
+        check(first, &["*2 $5 16385 *0"], "*2 $5 16385 *0");
+        check(first, &["*2 $1 0 *0"], "*2 $4 4001 *0");
+        check(
+            Merge::Scan { last_slot: last },
+            &["*2 $1 0 *0"],
+            "*2 $1 0 *0",
+        );
+    }
+}

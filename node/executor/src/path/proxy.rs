@@ -1,0 +1,222 @@
+//! The stages of the command path that only a [proxy](crate::forwarding::proxy) has.
+
+use crate::connection::{ConnId, OwnedArgv, State};
+use crate::executor::Executor;
+use crate::forwarding::placement::{
+    Place, Step, is_queued, may_forward_in_transaction, watched_slot,
+};
+use crate::forwarding::proxy::feeds::Need;
+use crate::forwarding::proxy::merge::{Merge, slot_of_cursor};
+use crate::forwarding::proxy::scope::{Scope, is_for_one_shard, scope_of};
+use crate::forwarding::relay::wait_for_answers;
+use crate::listeners::pubsub::Kind;
+use crate::table::{Entry, Special};
+use crate::texts::NO_PRIMARY;
+use holdfast_engine::Group;
+use holdfast_ids::SLOTS;
+use holdfast_resp::write;
+use smallvec::SmallVec;
+
+/// Some client libraries recognize a standalone server by this text.
+const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
+
+fn has_keys(entry: &Entry, argv: &[&[u8]]) -> bool {
+    let mut has_keys = false;
+    // Arguments that match no key specification are rejected by the node that executes the command.
+    let is_valid = entry.spec.each_key(argv, &mut |_, _| has_keys = true);
+    has_keys && is_valid.is_ok()
+}
+
+/// Returns what a connection command needs from the nodes before it may succeed.
+fn need_of(entry: &Entry, argv: &[&[u8]]) -> Option<Need> {
+    let names = || argv[1..].iter().map(|name| Box::from(*name)).collect();
+    Some(match &entry.full_name[..] {
+        "auth" => Need::Users,
+        "hello" if argv.iter().any(|it| it.eq_ignore_ascii_case(b"auth")) => Need::Users,
+        "client|tracking" => Need::Tracking,
+        "subscribe" => Need::Subscriptions(names(), Kind::Channel),
+        "psubscribe" => Need::Subscriptions(names(), Kind::Pattern),
+        "ssubscribe" => Need::Subscriptions(names(), Kind::Shard),
+        _ => return None,
+    })
+}
+
+impl Executor {
+    /// Parks or rejects a command until the users are known. Returns whether it may continue.
+    #[inline(never)]
+    pub(super) fn has_proxy_started(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        self.forwarding.proxy().is_some_and(|it| it.has_started())
+            || self.is_met(Need::Start, id, entry, argv)
+    }
+
+    /// Returns whether `need` is met. If not, the command has been parked or rejected.
+    fn is_met(&mut self, need: Need, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        let (Some(proxy), Some(c)) = (self.forwarding.proxy_mut(), self.core.conns.get_mut(id))
+        else {
+            return false;
+        };
+        if c.awaits_primary() {
+            wait_for_answers(&mut self.core, id, argv);
+            return false;
+        }
+        match proxy.wait(id, need, self.core.now.mono_ms()) {
+            Some(true) => return true,
+            Some(false) => self.reject(id, entry, NO_PRIMARY),
+            None => c.state = State::Parked(argv.iter().map(|it| Box::from(*it)).collect()),
+        }
+        false
+    }
+
+    /// Replaces [`Executor::pass`] in a proxy.
+    #[inline(never)]
+    pub(super) fn pass_as_proxy(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+    ) -> Step {
+        let (table, is_cluster) = (self.core.table, self.core.settings.mode.is_cluster());
+        let is_queued = self.core.conns[id].transaction.is_open() && is_queued(entry);
+        match scope_of(table, entry) {
+            Scope::Node if entry.spec.group == Group::Cluster => {
+                self.reject(id, entry, NO_CLUSTER);
+                Step::Done
+            }
+            Scope::Node => self.refuse_in_proxy(id, entry, "through a proxy. Connect to a node"),
+            Scope::Connection if entry.special == Special::Exec && is_cluster => {
+                match self.needs_any_shard(id, entry, argv) {
+                    true => self.forward_home(id, entry, argv),
+                    false => self.pass(id, entry, argv),
+                }
+            }
+            Scope::Connection => {
+                let need = need_of(entry, argv);
+                if need.is_some_and(|need| !self.is_met(need, id, entry, argv)) {
+                    Step::Done
+                } else if !is_cluster || !has_keys(entry, argv) {
+                    self.pass(id, entry, argv)
+                } else if self.core.conns[id].awaits_primary() {
+                    wait_for_answers(&mut self.core, id, argv);
+                    Step::Done
+                } else {
+                    // Skip routing: a proxy serves the shard channels of all slots.
+                    Step::Queue
+                }
+            }
+            Scope::Primary
+                if is_queued
+                    && (!may_forward_in_transaction(table, entry, !is_cluster)
+                        || is_cluster && Merge::of(entry).is_some()) =>
+            {
+                self.refuse_in_proxy(id, entry, "in a transaction through a proxy")
+            }
+            Scope::Primary if !is_queued && is_info_proxy(entry, argv) => {
+                let (text, proto) = (self.proxy_info(), self.core.conns[id].proto);
+                write::verbatim(self.core.out(id), proto, b"txt", text.as_bytes());
+                Step::Done
+            }
+            Scope::Primary if !is_cluster || has_keys(entry, argv) => self.pass(id, entry, argv),
+            Scope::Primary if is_for_one_shard(entry) => {
+                self.refuse_in_proxy(id, entry, "through a cluster's proxy. Connect to a node")
+            }
+            Scope::Primary if is_queued => Step::Queue,
+            Scope::Primary => match Merge::of(entry) {
+                Some(merge) => self.forward_to_shards(id, entry, argv, merge),
+                None => self.forward_home(id, entry, argv),
+            },
+        }
+    }
+
+    fn refuse_in_proxy(&mut self, id: ConnId, entry: &Entry, how: &str) -> Step {
+        let text = format!("ERR '{}' is not available {how}", entry.full_name);
+        self.reject(id, entry, &text);
+        Step::Done
+    }
+
+    /// Returns whether a primary must execute the transaction, although no key determines which.
+    fn needs_any_shard(&self, id: ConnId, exec: &Entry, argv: &[&[u8]]) -> bool {
+        let (table, mut needs_primary) = (self.core.table, false);
+        let multi = self.core.conns[id].transaction.multi();
+        for queued in multi.iter().flat_map(|it| &it.queue) {
+            let argv: SmallVec<[&[u8]; 16]> = queued.iter().map(|it| &it[..]).collect();
+            match table.find(&argv) {
+                Some(entry) if has_keys(entry, &argv) => return false,
+                Some(entry) => needs_primary |= scope_of(table, entry) == Scope::Primary,
+                None => {}
+            }
+        }
+        needs_primary && !has_keys(exec, argv)
+    }
+
+    /// Forwards a keyless command to one shard of a cluster.
+    fn forward_home(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
+        // `WAIT` follows the client's last write, if there is one.
+        if matches!(entry.spec.name, "wait" | "waitaof")
+            && self.forward_in_cluster(id, entry, argv, Place::Here) == Step::Done
+        {
+            return Step::Done;
+        }
+        let home = self.forwarding.proxy().map(|it| it.home_slot());
+        let slot = watched_slot(&self.core, id).or(home);
+        self.forward_in_cluster(id, entry, argv, Place::Primary(slot))
+    }
+
+    /// Forwards a command that covers all shards of a cluster.
+    fn forward_to_shards(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+        mut merge: Merge,
+    ) -> Step {
+        let mut slots = loop {
+            if let Some(slots) = self.forwarding.proxy().and_then(|it| it.shard_slots()) {
+                break slots;
+            }
+            if !self.is_met(Need::AllShards, id, entry, argv) {
+                return Step::Done;
+            }
+        };
+        match (&mut merge, self.core.shard.routing.as_deref()) {
+            (Merge::Scan { last_slot }, Some(routing)) => {
+                let slot = slot_of_cursor(argv[1]);
+                let end = routing.run_ends().into_iter().find(|end| *end >= slot);
+                (*last_slot, slots) = (end.unwrap_or(SLOTS - 1), vec![slot]);
+            }
+            (Merge::AnyValue, _) => {
+                let first = self.core.rng.next_u64() as usize % slots.len();
+                slots.rotate_left(first);
+            }
+            _ if entry.full_name == "script|flush" => drop(self.scripts.forget_scripts()),
+            _ => {}
+        }
+        (self.forwarding).keep_forwarded_script(&mut self.core, &mut self.scripts, entry, argv);
+        let owned: OwnedArgv = argv.iter().map(|it| Box::from(*it)).collect();
+        let parts = slots.into_iter().map(|slot| (slot, owned.clone()));
+        let merge = move |replies: &[Vec<u8>], proto, out: &mut Vec<u8>| {
+            merge.write(replies, proto, out);
+        };
+        self.forward_parts(id, entry, argv, parts.collect(), Box::new(merge));
+        Step::Done
+    }
+
+    /// Returns the text of `INFO proxy`, which describes the proxy itself.
+    pub fn proxy_info(&self) -> String {
+        let mut text = format!("# Proxy\r\nproxy_version:{}\r\n", crate::VERSION);
+        let proxy = self.forwarding.proxy().into_iter();
+        let waiting = self.core.conns.iter().filter(|c| c.awaits_primary());
+        let own = [
+            ("connected_clients", self.core.conns.len()),
+            ("waiting_clients", waiting.count()),
+            ("used_memory", self.core.host.used_memory() as usize),
+        ];
+        for (name, value) in proxy.flat_map(|it| it.figures(&self.core)).chain(own) {
+            text += &format!("proxy_{name}:{value}\r\n");
+        }
+        text
+    }
+}
+
+fn is_info_proxy(entry: &Entry, argv: &[&[u8]]) -> bool {
+    entry.full_name == "info" && matches!(argv, [_, it] if it.eq_ignore_ascii_case(b"proxy"))
+}

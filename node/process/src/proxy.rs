@@ -1,0 +1,127 @@
+//! The process of `holdfast proxy`: the server's socket driver and executor, without files.
+
+use crate::driver::mio::{MioDriver, prepare};
+use crate::host::StdHost;
+use crate::logging;
+use crate::run::Build;
+use crate::signals::watch_signals;
+use holdfast_control::clock::Clock;
+use holdfast_control::proxy::{self, Login, Parts};
+use holdfast_executor::config::{Config, read_passwords};
+use holdfast_executor::mailbox::{ControlInbox, ToExecutor, control_queue};
+use holdfast_net::tls::Tls;
+use holdfast_os::resources::{refuse_huge_pages, return_memory};
+use holdfast_os::{file_limit, runtime_files};
+use holdfast_raft_log::Credentials;
+use std::io;
+use std::sync::{Arc, mpsc};
+
+/// Where the proxy gets its password.
+pub enum Password {
+    /// Empty if none is needed.
+    Text(String),
+    /// The first line of a file, which is read again for each connection.
+    File(String),
+}
+
+/// The configuration of a proxy.
+pub struct Options {
+    /// The hosts and client ports of some nodes.
+    pub seeds: Vec<(String, u16)>,
+    /// Empty for the default user.
+    pub user: String,
+    pub password: Password,
+    pub splits_commands: bool,
+    /// Server directives for the listeners, TLS, limits and the log.
+    pub directives: Vec<(&'static str, String)>,
+}
+
+/// Runs a proxy until it receives SIGINT or SIGTERM.
+///
+/// # Errors
+/// Fails if an option or file is invalid, a port is in use, or the nodes reject the proxy.
+pub fn run(options: Options, build: Build) -> io::Result<()> {
+    let outcome = serve(options, build);
+    runtime_files::remove_all();
+    outcome
+}
+
+fn serve(options: Options, build: Build) -> io::Result<()> {
+    let mut config = Config::default();
+    for (name, value) in &options.directives {
+        let invalid = |reason| io::Error::other(format!("invalid {name} '{value}': {reason}"));
+        config.force(name, value).map_err(invalid)?;
+    }
+    let login = login(options.user, options.password)?;
+    logging::init(&config)?;
+    logging::abort_on_panic();
+    file_limit::raise(&mut config);
+    refuse_huge_pages();
+    return_memory();
+    holdfast_engine::hash_with_secret(rand::random());
+    let (tls, clock) = (Tls::default(), Clock::default());
+    tls.put(Tls::prepare(&config).map_err(io::Error::other)?);
+    tracing::info!("Holdfast proxy {} is starting", holdfast_executor::VERSION);
+
+    let (handle, parts, links) = prepare()?;
+    let (control, inbox) = control_queue();
+    let host = StdHost {
+        tls: tls.clone(),
+        executor: Some(handle.clone()),
+        arguments: Vec::new(),
+        oom_score: Default::default(),
+        build,
+    };
+    let mut executor = crate::run::executor(config.clone(), control, clock, host)?;
+    executor.become_proxy(options.splits_commands);
+    watch_signals(handle.clone())?;
+    let driver = MioDriver::new(parts, executor, clock, tls.clone())?;
+    crate::metrics::start_for_proxy(&config, handle.clone())?;
+    let parts = Parts {
+        seeds: options.seeds,
+        login,
+        executor: handle,
+        tls,
+        links,
+    };
+    let failure = start_control(parts, inbox)?;
+    driver.run()?;
+    (failure.try_recv()).map_or(Ok(()), |text| Err(io::Error::other(text)))
+}
+
+fn login(user: String, password: Password) -> io::Result<Login> {
+    let read = |path: &str| read_passwords(path).map(|mut lines| lines.swap_remove(0));
+    let (initial, path) = match password {
+        Password::Text(text) => (text, None),
+        Password::File(path) => {
+            let unusable = |reason| io::Error::other(format!("cannot use {path}: {reason}"));
+            (read(&path).map_err(unusable)?, Some(path))
+        }
+    };
+    Ok(Arc::new(move || {
+        // The file may be missing briefly while it is replaced.
+        let current = path.as_deref().and_then(|path| read(path).ok());
+        Credentials {
+            user: user.clone(),
+            password: current.unwrap_or_else(|| initial.clone()),
+        }
+    }))
+}
+
+/// Starts the control thread. If it fails, it sends the reason and then stops the executor.
+fn start_control(parts: Parts, inbox: ControlInbox) -> io::Result<mpsc::Receiver<String>> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().build()?;
+    let (report, failure) = mpsc::channel();
+    let executor = parts.executor.clone();
+    let task = async move {
+        if let Err(reason) = proxy::run(parts, inbox).await {
+            // Both fail only if the process is already exiting.
+            let _ = report.send(reason);
+            let _ = executor.send(ToExecutor::Exit).await;
+        }
+    };
+    let thread = std::thread::Builder::new().name("control".into());
+    thread.spawn(move || runtime.block_on(task))?;
+    Ok(failure)
+}

@@ -1,0 +1,179 @@
+//! The command line of `holdfast proxy`.
+
+use holdfast_args::{
+    Arg, ArgAction, ArgMatches, Command, flag, option, value, value_parser, values,
+};
+use holdfast_process::proxy::{self, Options, Password};
+use std::env::ArgsOs;
+use std::process::ExitCode;
+
+const DETAILS: &str = "\
+Runs next to an application, and presents a durable server or cluster as one standalone server.
+Connections to the proxy stay open when a node fails, and each command is executed once.
+Clients log in as the server's users. The proxy's own password comes from --password-file,
+HOLDFAST_PASSWORD or REDISCLI_AUTH.";
+
+const DEFAULT_PORT: u16 = 6379;
+
+/// The options that set the server directive of the same name.
+const DIRECTIVES: [&str; 12] = [
+    "bind",
+    "port",
+    "unixsocket",
+    "unixsocketperm",
+    "tls-port",
+    "tls-cert-file",
+    "tls-key-file",
+    "maxclients",
+    "metrics-port",
+    "metrics-bind",
+    "loglevel",
+    "log-format",
+];
+
+pub fn command() -> Command {
+    let nodes = Arg::new("nodes")
+        .value_name("HOST:PORT")
+        .help("One or more nodes, or a name that resolves to them. The proxy finds the others")
+        .required(true)
+        .action(ArgAction::Append)
+        .value_delimiter(',')
+        .value_parser(seed);
+    let clients = [
+        option("bind", "ADDRESSES", "The addresses to listen on").default_value("127.0.0.1 -::1"),
+        option(
+            "port",
+            "PORT",
+            "The TCP port [default: 6379, unless there is another listener]",
+        )
+        .short('p'),
+        option("unixsocket", "PATH", "Listen on a Unix socket"),
+        option(
+            "unixsocketperm",
+            "MODE",
+            "The socket's permissions, in octal",
+        )
+        .default_value("700"),
+        option("tls-port", "PORT", "Listen for TLS connections").requires("tls-cert-file"),
+        option("tls-cert-file", "FILE", "The certificate for --tls-port")
+            .requires_all(["tls-key-file", "tls-port"]),
+        option("tls-key-file", "FILE", "Its private key").requires("tls-cert-file"),
+        flag(
+            "tls-auth-clients",
+            "Require a client certificate from --cacert",
+        )
+        .requires_all(["cacert", "tls-port"]),
+        option(
+            "maxclients",
+            "N",
+            "The maximum number of clients [default: 10000]",
+        ),
+    ];
+    let servers = [
+        option(
+            "user",
+            "NAME",
+            "The proxy's ACL user, which needs '+holdfast|nodes +psync'",
+        ),
+        option(
+            "password-file",
+            "FILE",
+            "Read the proxy's password from a file",
+        ),
+        flag("tls", "Connect to the nodes with TLS").requires_all(["cacert", "cert"]),
+        option("cacert", "FILE", "Trusted CA certificates"),
+        option("cert", "FILE", "The certificate to present to the nodes")
+            .requires_all(["key", "tls"]),
+        option("key", "FILE", "Its private key").requires("cert"),
+        option(
+            "failover-timeout",
+            "SECONDS",
+            "How long commands wait for a primary",
+        )
+        .value_parser(value_parser!(u64).range(1..=3600))
+        .default_value("30"),
+        flag(
+            "split-commands",
+            "Split MGET, MSET, DEL and EXISTS across slots. They are then not atomic",
+        ),
+    ];
+    let monitoring = [
+        option("metrics-port", "PORT", "Serve /metrics, /livez and /readyz"),
+        option(
+            "metrics-bind",
+            "ADDRESSES",
+            "The addresses for --metrics-port [default: loopback]",
+        ),
+        option("loglevel", "LEVEL", "The log level [default: notice]")
+            .value_parser(["debug", "verbose", "notice", "warning", "nothing"]),
+        option("log-format", "FORMAT", "The log format [default: legacy]")
+            .value_parser(["legacy", "logfmt", "json"]),
+    ];
+    holdfast_args::command("proxy", "Hide failovers from an application", DETAILS)
+        .arg(nodes)
+        .args(clients.map(|arg| arg.help_heading("Clients")))
+        .args(servers.map(|arg| arg.help_heading("Nodes")))
+        .args(monitoring.map(|arg| arg.help_heading("Monitoring")))
+}
+
+/// Parses `HOST`, `HOST:PORT` or `[IPV6]:PORT`.
+fn seed(text: &str) -> Result<(String, u16), &'static str> {
+    let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
+        Some((host, port)) => (host, port.parse().unwrap_or(0)),
+        None => (text, DEFAULT_PORT),
+    };
+    let ipv6 = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    let host = ipv6.or(Some(host).filter(|it| !it.contains([':', '/', '@', ' '])));
+    match host.filter(|host| !host.is_empty() && port != 0) {
+        Some(host) => Ok((host.to_owned(), port)),
+        None => Err("expected HOST:PORT or [IPV6]:PORT"),
+    }
+}
+
+fn options(matches: &ArgMatches) -> Result<Options, String> {
+    let text = |name| value::<String>(matches, name);
+    let yes_no = |name| Some(if matches.get_flag(name) { "yes" } else { "no" }.to_owned());
+    let variable = |name| std::env::var(name).ok().filter(|it| !it.is_empty());
+    let inherited = variable("HOLDFAST_PASSWORD").or_else(|| variable("REDISCLI_AUTH"));
+    let password = match (text("password-file"), inherited) {
+        (Some(path), _) => Password::File(path),
+        (None, None) if text("user").is_some() => {
+            return Err("--user needs --password-file or HOLDFAST_PASSWORD".into());
+        }
+        (None, password) => Password::Text(password.unwrap_or_default()),
+    };
+    if text("cacert").is_some() && !matches.get_flag("tls") && !matches.get_flag("tls-auth-clients")
+    {
+        return Err("--cacert needs --tls or --tls-auth-clients".into());
+    }
+    let timeout_ms = value::<u64>(matches, "failover-timeout").map(|seconds| seconds * 1000);
+    let other_listener = text("unixsocket").or_else(|| text("tls-port"));
+    // An option in `DIRECTIVES` overrides these.
+    let derived = [
+        ("port", other_listener.map(|_| "0".into())),
+        ("durability-timeout", timeout_ms.map(|it| it.to_string())),
+        ("tls-cluster", yes_no("tls")),
+        ("tls-auth-clients", yes_no("tls-auth-clients")),
+        ("tls-auto-reload-interval", Some("60".into())),
+        ("tls-ca-cert-file", text("cacert")),
+        ("tls-client-cert-file", text("cert")),
+        ("tls-client-key-file", text("key")),
+        ("tls-cert-file", text("cert")),
+        ("tls-key-file", text("key")),
+    ];
+    let all = (derived.into_iter()).chain(DIRECTIVES.map(|name| (name, text(name))));
+    Ok(Options {
+        seeds: values(matches, "nodes"),
+        user: text("user").unwrap_or_default(),
+        password,
+        splits_commands: matches.get_flag("split-commands"),
+        directives: all.filter_map(|(name, it)| Some((name, it?))).collect(),
+    })
+}
+
+pub fn run(args: ArgsOs) -> ExitCode {
+    match holdfast_args::parse(command(), args, options) {
+        Ok(options) => holdfast_args::finish("proxy", proxy::run(options, crate::build())),
+        Err(error) => holdfast_args::report(&error),
+    }
+}
