@@ -52,6 +52,16 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
         let invalid = |reason| io::Error::other(format!("invalid {name} '{value}': {reason}"));
         config.force(name, value).map_err(invalid)?;
     }
+    let listeners = ["port", "tls-port", "unixsocket"].into_iter();
+    let listeners = listeners.filter(|name| !matches!(config.get(name), "" | "0"));
+    let listeners: Vec<String> = listeners
+        .map(|it| format!("{it} {}", config.get(it)))
+        .collect();
+    if listeners.is_empty() {
+        return Err(io::Error::other(
+            "--port 0 needs --tls-port or --unixsocket",
+        ));
+    }
     let login = login(options.user, options.password)?;
     logging::init(&config)?;
     logging::abort_on_panic();
@@ -76,6 +86,7 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
     executor.become_proxy(options.splits_commands);
     watch_signals(handle.clone())?;
     let driver = MioDriver::new(parts, executor, clock, tls.clone())?;
+    tracing::info!("Listening on {}", listeners.join(", "));
     crate::metrics::start_for_proxy(&config, handle.clone())?;
     let parts = Parts {
         seeds: options.seeds,

@@ -169,8 +169,14 @@ impl Executor {
         argv: &[&[u8]],
         mut merge: Merge,
     ) -> Step {
+        // Client libraries send `INFO` when they connect, so it must work while a shard is down.
+        let may_omit = merge == Merge::Info;
         let mut slots = loop {
-            if let Some(slots) = self.forwarding.proxy().and_then(|it| it.shard_slots()) {
+            if let Some(slots) = self
+                .forwarding
+                .proxy()
+                .and_then(|it| it.shard_slots(may_omit))
+            {
                 break slots;
             }
             if !self.is_met(Need::AllShards, id, entry, argv) {

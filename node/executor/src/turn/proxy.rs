@@ -74,6 +74,7 @@ impl Executor {
             return;
         };
         let (is_tick, is_first) = (proxy.tick(now_ms), !proxy.has_started());
+        let stale_ms = proxy.stale_ms(now_ms);
         let has_changed = proxy.update_routing(&mut self.core);
         let settings = proxy.update_home(now_ms);
         proxy.resume_waiters(&mut self.core);
@@ -88,11 +89,17 @@ impl Executor {
             self.explain_outage();
         }
         if let Some(settings) = settings {
+            let was_open = self.access.needs_no_login();
             self.mirror_directives(&settings);
             self.mirror_users(&settings.users);
             if is_first {
                 self.admit_early_clients();
                 tracing::info!("Ready to forward commands");
+            } else if was_open
+                && !self.access.needs_no_login()
+                && let Some(stale_ms) = stale_ms
+            {
+                self.close_recent_clients(stale_ms);
             }
         }
         if is_tick {
@@ -164,6 +171,19 @@ impl Executor {
                 self.core.close_client(id, Close::Now);
             } else if self.access.needs_no_login() {
                 c.auth.log_in(UserId::DEFAULT);
+            }
+        }
+    }
+
+    /// Closes the clients that connected without a password during the last `stale_ms`, when the
+    /// nodes may already have required one.
+    fn close_recent_clients(&mut self, stale_ms: u64) {
+        for id in self.client_ids() {
+            let c = &self.core.conns[id];
+            let age_ms = c.identity.age_s(self.core.now.unix_ms()) * 1000;
+            if c.auth.user() == UserId::DEFAULT && age_ms <= stale_ms {
+                self.forwarding.forget_client(&mut self.core, id);
+                self.core.close_client(id, Close::Now);
             }
         }
     }

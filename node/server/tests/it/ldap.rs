@@ -5,6 +5,7 @@ mod slapd;
 
 use crate::harness::client::words;
 use crate::harness::{Client, Cluster, NodeRef};
+use crate::proxy::Proxy;
 use crate::shared_settings::{check, wait};
 use crate::tls::certificates::Authority;
 use mock::Mock;
@@ -259,4 +260,17 @@ fn one_login_lasts_through_forwarding_and_failover() {
         expect(&mut waiting, &["OK", "2"]);
         assert_eq!(mock.binds(), 3);
     }
+}
+
+#[test]
+fn clients_of_a_proxy_log_in_through_the_nodes() {
+    let mock = Mock::start();
+    let mut cluster = cluster_with(&mock.url);
+    let [seed, ..] = cluster.add_durable_server();
+    let proxy = Proxy::start(&cluster, seed, "");
+    let mut client = proxy.client();
+    // The mock accepts every password, but a node refuses an empty one.
+    let commands = b"AUTH ann \"\"\r\nAUTH ann remote\r\nSET ann 1\r\nGET other\r\n";
+    client.socket().write_all(commands).unwrap();
+    expect(&mut client, &["WRONGPASS", "OK", "OK", "NOPERM"]);
 }

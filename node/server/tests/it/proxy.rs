@@ -278,6 +278,15 @@ fn a_cluster_appears_as_one_server() {
     // The slot of `d` lies between two ranges of the first shard.
     client.ok("SET d 1");
     assert_eq!(scan(&mut client), ["a", "d", "{a}cached", "{a}n", "{b}n"]);
+
+    // One shard keeps serving while the other is down.
+    let last = cluster.primary_of(16383);
+    cluster.kill(last);
+    proxy.wait_for("/metrics", "all_slots_served 0");
+    check(
+        &mut proxy.client(),
+        &[("INFO", "role:master"), ("GET a", "1")],
+    );
 }
 
 #[track_caller]
@@ -356,6 +365,36 @@ fn clients_log_in_as_the_users_of_a_server_that_starts_later() {
 }
 
 #[test]
+fn a_password_that_is_set_during_an_outage_is_not_bypassed() {
+    let (mut cluster, nodes) = Cluster::durable_server();
+    let mut admin = cluster.client(nodes[0]);
+    cluster.wait("the user", |_| {
+        admin.run("ACL SETUSER proxy on >own +@all").is_ok()
+    });
+    for node in nodes {
+        cluster.wait("the user", |it| {
+            it.client(node).run("AUTH proxy own").is_ok()
+        });
+    }
+    let seed = format!("127.0.0.1:{}", cluster.port(nodes[0]));
+    let proxy = Proxy::spawn(
+        &format!("{seed} --user proxy --failover-timeout 600"),
+        "own",
+    );
+    proxy.wait_for("/readyz", "200 OK");
+    nodes.into_iter().for_each(|node| cluster.kill(node));
+    proxy.wait_for("/metrics", "connected_nodes 0");
+    let mut client = proxy.client();
+    check(&mut client, &[("ECHO accepted", "accepted")]);
+    for node in nodes {
+        cluster.configure(node, "requirepass admin");
+        cluster.spawn(node);
+    }
+    assert_eq!(client.socket().read(&mut [0]).ok(), Some(0));
+    check(&mut proxy.client(), &[("GET a", "NOAUTH")]);
+}
+
+#[test]
 fn unsuitable_servers_and_options_are_reported() {
     for (reply, text) in [
         ("-ERR unknown command 'HOLDFAST'", "not a Holdfast server"),
@@ -379,6 +418,7 @@ fn unsuitable_servers_and_options_are_reported() {
     assert_fails(&seed, "", 1, "needs 'durability quorum'");
     assert_fails(&seed, "secret", 1, "has no password");
     assert_fails(&format!("redis://{seed}"), "", 2, "expected HOST:PORT");
+    assert_fails(&format!("{seed} --port 0"), "", 1, "--unixsocket");
     assert_fails(&format!("{seed} --tls"), "", 2, "--cacert");
     assert_fails(&format!("{seed} --user ann"), "", 2, "--password-file");
 }

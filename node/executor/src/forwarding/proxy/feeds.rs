@@ -151,9 +151,19 @@ impl Proxy {
         self.home.map_or(0, |(slot, _)| slot)
     }
 
-    /// Returns one slot of each shard, or `None` if a shard has no known primary.
-    pub fn shard_slots(&self) -> Option<Vec<u16>> {
-        (self.covers_slots).then(|| self.primaries.keys().copied().collect())
+    /// Returns one slot of each shard, or `None` if a shard has no known primary. With `may_omit`,
+    /// one known primary is enough.
+    pub fn shard_slots(&self, may_omit: bool) -> Option<Vec<u16>> {
+        let is_enough = self.covers_slots || may_omit && !self.primaries.is_empty();
+        is_enough.then(|| self.primaries.keys().copied().collect())
+    }
+
+    /// If no primary responds, returns for how long the users may have been out of date.
+    pub fn stale_ms(&self, now_ms: u64) -> Option<u64> {
+        let undetected_ms = HEARTBEAT_MS + SILENCE_MS;
+        self.home
+            .is_none()
+            .then(|| now_ms.saturating_sub(self.last_contact_ms) + undetected_ms)
     }
 
     pub fn deadline_ms(&self) -> u64 {

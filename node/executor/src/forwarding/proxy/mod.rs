@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Every node thus knows the proxy's subscriptions before it becomes the primary, and reports its
-//! election without being asked. A message is sent by the node on which it was published, so it
-//! arrives at most once.
+//! election without being asked. A message is sent by the node on which it was published, so no
+//! other node repeats it.
 //!
 //! - [`wire`]: the messages.
 //! - [`attached`]: a node's side of the feed links.

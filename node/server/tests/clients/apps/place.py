@@ -53,6 +53,12 @@ def is_overtaken(job: int) -> bool:
     return job not in done and job < max(done, default=0)
 
 
+def last_done() -> int:
+    """The highest job that the workers have done."""
+    file = _DIR / "done"
+    return max((int(line.split()[0]) for line in file.read_text().splitlines()), default=0) if file.exists() else 0
+
+
 def is_over() -> bool:
     """Whether no more jobs are wanted."""
     return (_DIR / "over").exists()

@@ -11,6 +11,8 @@ import time
 import place
 
 PATIENCE_SECONDS = 30.0
+#: On a busy machine, a worker would otherwise fall minutes behind during a long test.
+BACKLOG_MAX = 4
 
 
 def main() -> None:
@@ -19,6 +21,9 @@ def main() -> None:
     put: dict[int, object] = {}
     job = 0
     while not place.is_over():
+        if place.DEFAULTS and job >= place.last_done() + BACKLOG_MAX:
+            time.sleep(pause)
+            continue
         job += 1
         try:
             put[job] = app.put(job)
