@@ -13,7 +13,8 @@
 //!    redirections, slot migrations and failovers.
 //! 2. A [barrier](Awaited::is_barrier) does not overlap with commands in other lanes.
 //!
-//! The client of a durable server has only one lane.
+//! Only a proxy uses several lanes at once: on a cluster node, every command is a barrier. The
+//! client of a durable server has only one lane.
 
 pub(crate) mod inbox;
 pub(crate) mod lane;

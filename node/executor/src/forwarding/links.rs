@@ -22,8 +22,7 @@ use std::sync::Arc;
 
 /// ID of the loopback link, over which this node forwards commands to itself. It is used when this
 /// node becomes the primary while a client still has forwarded commands outstanding. The client
-/// keeps using it until all of them are answered. In a cluster, it also carries commands for this
-/// node's slots that are pipelined after commands for other shards.
+/// keeps using it until all of them are answered.
 const OWN: u64 = 0;
 /// The two ends of the loopback link.
 pub(crate) const OWN_ENDS: [LinkId; 2] = [LinkId::Dialled(OWN), LinkId::Accepted(OWN)];

@@ -277,27 +277,15 @@ impl Executor {
 
     /// Describes a command for the primary of `slot` in a cluster.
     pub(super) fn heading(&self, entry: &Entry, slot: Option<u16>) -> Heading {
-        let spec = entry.spec;
+        let (spec, settings) = (entry.spec, &self.core.settings);
+        // Clients of a node rely on the order of their commands across shards.
+        let may_overlap = settings.is_proxy || settings.splits_commands;
         Heading {
             slot,
             to: primary_of(&self.core, &self.migrate, slot),
-            is_barrier: slot.is_none() || is_barrier(entry),
+            is_barrier: !may_overlap || slot.is_none() || is_barrier(entry),
             follows_write: matches!(spec.name, "wait" | "waitaof"),
         }
-    }
-
-    /// Returns whether a command that this cluster node could execute should take the loopback link
-    /// instead, so that it need not wait for the replies of other shards.
-    pub(super) fn joins_pipeline(&self, id: ConnId, entry: &Entry) -> bool {
-        let c = &self.core.conns[id];
-        c.awaits_primary()
-            && self.core.leads()
-            && forwards_for(&self.core, c)
-            && matches!(entry.run, Run::Data(_))
-            && !is_barrier(entry)
-            && !entry.spec.flags.has(Flags::ASKING)
-            && c.watched_keys() == 0
-            && c.tracking.is_none()
     }
 
     /// Updates the forwarding state before this node executes a command, or refuses a transaction,

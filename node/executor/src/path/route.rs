@@ -151,11 +151,9 @@ impl Executor {
             {
                 return Err(());
             }
-            let place = match &placed {
-                Ok(Some(slot)) if self.joins_pipeline(id, entry) => Place::Primary(Some(*slot)),
-                Ok(_) => Place::Here,
-                Err(elsewhere) => elsewhere.place(),
-            };
+            let place = placed
+                .as_ref()
+                .map_or_else(Elsewhere::place, |_| Place::Here);
             match self.forward_in_cluster(id, entry, argv, place) {
                 Step::Here => {}
                 Step::Queue => {

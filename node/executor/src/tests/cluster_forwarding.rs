@@ -443,17 +443,24 @@ fn replica_rejects_writes_if_its_primary_refuses_forwarding() {
     );
 }
 
+/// Returns a cluster whose first node uses all shards at once, as a proxy does.
+fn concurrent_cluster() -> Server {
+    let mut cluster = cluster();
+    cluster.nodes[0].t.ex.core.settings.splits_commands = true;
+    cluster
+}
+
 fn has_key(cluster: &mut Server, node: usize, key: &str) -> bool {
     cluster.nodes[node].t.ex.core.key_exists(0, key.as_bytes())
 }
 
 #[test]
 fn a_pipeline_runs_on_all_shards_at_once() {
-    let mut cluster = cluster();
+    let mut cluster = concurrent_cluster();
     let client = cluster.connect(0);
     cluster.commits = false;
-    cluster.ask(client, "INCRBY k 1\nINCRBY a 2\nINCRBY b 3\nINCRBY a 2\n");
-    for (node, key) in [(0, "b"), (2, "a"), (1, "k")] {
+    cluster.ask(client, "INCRBY k 1\nINCRBY a 2\nINCRBY k 2\nINCRBY a 2\n");
+    for (node, key) in [(2, "a"), (1, "k")] {
         assert!(has_key(&mut cluster, node, key));
         assert_eq!(cluster.read(client), "");
         cluster.nodes[node].t.commit_all();
@@ -464,7 +471,7 @@ fn a_pipeline_runs_on_all_shards_at_once() {
 
 #[test]
 fn no_command_overtakes_a_blocking_one() {
-    let mut cluster = cluster();
+    let mut cluster = concurrent_cluster();
     let client = cluster.connect(0);
     cluster.ask(client, "BLPOP k 1\nSET a 1\n");
     assert!(!has_key(&mut cluster, 2, "a"));
@@ -474,7 +481,7 @@ fn no_command_overtakes_a_blocking_one() {
 
 #[test]
 fn replies_that_wait_for_a_slow_shard_are_bounded() {
-    let mut cluster = cluster();
+    let mut cluster = concurrent_cluster();
     let client = cluster.connect(0);
     cluster.ask(client, "SETRANGE a 399999 x\n");
     cluster.commits = false;
@@ -495,7 +502,7 @@ fn replies_that_wait_for_a_slow_shard_are_bounded() {
 
 #[test]
 fn commands_for_a_key_keep_their_order_when_its_slot_moves() {
-    let mut cluster = cluster();
+    let mut cluster = concurrent_cluster();
     let client = cluster.connect(0);
     cluster.ask(client, "GET a\n");
     // The slot of `c` stays on the second node, which rejects everything until the move.
@@ -511,8 +518,7 @@ fn commands_for_a_key_keep_their_order_when_its_slot_moves() {
 
 #[test]
 fn multi_key_commands_are_split_by_slot() {
-    let mut cluster = cluster();
-    cluster.nodes[0].t.ex.core.settings.splits_commands = true;
+    let mut cluster = concurrent_cluster();
     let client = cluster.connect(0);
     for (lines, told) in [
         ("MSET a 0 k 2 b 3 a 1\nGET a", "+OK\n$1\n1\n"),
@@ -541,4 +547,18 @@ fn multi_key_commands_are_split_by_slot() {
         told.starts_with("-LOADING ") && told.ends_with("executed\n$1\n5\n"),
         "{told}"
     );
+}
+
+#[test]
+fn a_node_executes_a_pipeline_in_order_across_shards() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    cluster.commits = false;
+    cluster.ask(client, "INCR k\nINCR a\nINCR b\n");
+    for (node, next_node, next_key) in [(1, 2, "a"), (2, 0, "b")] {
+        assert!(!has_key(&mut cluster, next_node, next_key));
+        cluster.nodes[node].t.commit_all();
+        cluster.run();
+        assert!(has_key(&mut cluster, next_node, next_key));
+    }
 }
