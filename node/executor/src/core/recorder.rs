@@ -86,6 +86,13 @@ impl Recorder {
         }
     }
 
+    /// Makes all members remember recently changed keys for as long as the ticket exists.
+    pub fn mark_watching(&mut self, ticket: TicketId) {
+        if !self.is_full() {
+            self.changes.mark_watching(ticket);
+        }
+    }
+
     /// Whether this leadership issued a ticket.
     pub fn has_issued(&self, ticket: TicketId) -> bool {
         self.first_index.is_some_and(|first| first <= ticket.index)

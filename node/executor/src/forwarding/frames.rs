@@ -12,7 +12,7 @@
 
 mod recovery;
 
-pub use recovery::{Offer, PROBE, Recover, Recovered, Ticket};
+pub use recovery::{Offer, PROBE, Recover, Recovered, Ticket, WatchMark};
 
 use crate::connection::DurabilityChoice;
 use crate::connection::forwarded_client::{End, Session};
@@ -108,6 +108,11 @@ pub enum Kind {
     /// Sent by the executing node: the form in which a blocked command must be sent again. The
     /// payload is the command's number in the session (8 bytes), and the command in RESP.
     Rewritten = 30,
+    /// Sent by the executing node before the reply to `WATCH`. The payload is the command's number
+    /// in the session (8 bytes), and a [`WatchMark`] for each key.
+    Watched = 31,
+    /// Sent to the executing node after `Open`: the marks of keys watched in earlier sessions.
+    Rewatch = 32,
     /// Both directions: a message between a proxy and a node. Its first byte is the type.
     Proxy = 64,
 }
@@ -146,6 +151,8 @@ impl Kind {
             Recover,
             Recovered,
             Rewritten,
+            Watched,
+            Rewatch,
             Proxy,
         ];
         all.into_iter().find(|kind| *kind as u8 == byte)

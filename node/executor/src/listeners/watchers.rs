@@ -1,7 +1,10 @@
 //! Watched keys (`WATCH`). A change to a watched key breaks the watch, which makes `EXEC` abort.
 
+mod history;
+
 use crate::connection::{ConnId, Connections, Watched};
 use crate::core::Core;
+use history::History;
 use holdfast_engine::{Changes, Engine, Mode, key_slot};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,45 +13,52 @@ type Key = (u16, Box<[u8]>);
 
 /// Maps watched keys to their clients. Each connection stores the state of its own watches.
 #[derive(Debug, Default)]
-pub(crate) struct Watchers(BTreeMap<Key, BTreeSet<ConnId>>);
+pub(crate) struct Watchers {
+    clients: BTreeMap<Key, BTreeSet<ConnId>>,
+    /// Kept only while forwarded clients of the shard use `WATCH`.
+    history: Option<History>,
+}
 
 impl Watchers {
     fn add(&mut self, key: Key, id: ConnId) {
-        self.0.entry(key).or_default().insert(id);
+        self.clients.entry(key).or_default().insert(id);
     }
 
     fn remove(&mut self, key: &Key, id: ConnId) {
-        if let Some(ids) = self.0.get_mut(key) {
+        if let Some(ids) = self.clients.get_mut(key) {
             ids.remove(&id);
             if ids.is_empty() {
-                self.0.remove(key);
+                self.clients.remove(key);
             }
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.clients.is_empty()
     }
 
     /// Returns the number of watched keys.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.clients.len()
     }
 
     /// Breaks the watches of keys that have changed.
     pub fn on_changes(
-        &self,
+        &mut self,
         changes: &Changes,
         conns: &mut Connections,
         engine: &Engine,
         now_ms: u64,
     ) {
+        if let Some(history) = &mut self.history {
+            history.add(changes);
+        }
         if self.is_empty() {
             return;
         }
         for (db, key) in changes.keys().chain(changes.loaded()) {
             let key: Key = (db, Box::from(key));
-            let Some(ids) = self.0.get(&key) else {
+            let Some(ids) = self.clients.get(&key) else {
                 continue;
             };
             let absent = engine.key_type(db, &key.1, now_ms).is_none();
@@ -66,7 +76,7 @@ impl Watchers {
             }
         }
         for database in changes.databases() {
-            for (key, ids) in &self.0 {
+            for (key, ids) in &self.clients {
                 if database.is_some_and(|db| db != key.0) {
                     continue;
                 }
@@ -100,7 +110,7 @@ impl Watchers {
     /// Such keys can change on the other node without this node knowing. Also, a client that is
     /// redirected would retry its transaction there without the watch.
     pub fn break_in(&self, conns: &mut Connections, moves: impl Fn(u16) -> bool) {
-        for ((_, key), ids) in &self.0 {
+        for ((_, key), ids) in &self.clients {
             if !moves(key_slot(key)) {
                 continue;
             }
@@ -147,9 +157,37 @@ impl Watchers {
         for key in watched.into_keys() {
             self.remove(&key, id);
         }
-        core.interest.watches = !self.is_empty();
+        self.show_interest(core);
+    }
+
+    pub(crate) fn history(&self) -> Option<&History> {
+        self.history.as_ref()
+    }
+
+    /// Starts, advances or stops the history of changes, after a log entry has been applied.
+    pub(crate) fn update_history(&mut self, core: &mut Core) {
+        match (&mut self.history, wants_history(core)) {
+            (None, false) => {}
+            (Some(history), true) => history.stamp(core.executed_position()),
+            _ => self.restart_history(core),
+        }
+    }
+
+    /// Discards the history of changes. Must be called when the data is replaced or rolled back.
+    pub(crate) fn restart_history(&mut self, core: &mut Core) {
+        self.history = wants_history(core).then(|| History::new(core.executed_position()));
+        self.show_interest(core);
+    }
+
+    fn show_interest(&self, core: &mut Core) {
+        core.interest.watches = !self.is_empty() || self.history.is_some();
         core.update_tracking();
     }
+}
+
+fn wants_history(core: &Core) -> bool {
+    let state = core.shard.journal.shard_state();
+    state.is_some_and(|it| it.receipts.is_any_watching())
 }
 
 /// Returns whether a key that existed when it was watched has since expired without being deleted

@@ -16,3 +16,4 @@ mod shard;
 mod stream;
 mod trim_slots;
 mod unapplied;
+mod watches;

@@ -167,6 +167,10 @@ impl Executor {
                 &state.fx.take_events(),
             );
             self.listeners.notify_changes(&mut self.core, None);
+            // The writes of an unfinished script have no position yet.
+            if !self.scripts.is_paused() {
+                self.listeners.watchers.update_history(&mut self.core);
+            }
             for (db, key) in state.fx.take_ready().iter() {
                 self.core.fx.signal_ready(db, key);
             }
@@ -369,6 +373,7 @@ impl Executor {
 
     /// Resumes service after the data has been replaced or repaired.
     pub(super) fn resume_with_new_state(&mut self) {
+        self.listeners.watchers.restart_history(&mut self.core);
         self.show_slots();
         self.show_leadership();
         // Blocked clients may find their keys in the new state.

@@ -1,12 +1,13 @@
 //! The encoding of changes to the table, in log entries and snapshots.
 //!
 //! ```text
-//! 1 index nonce               enters a ticket, and selects it for the changes 2 to 5
+//! 1 index nonce               enters a ticket, and selects it for the following changes
 //! 2 session first user count length receipt …
 //! 3 session answered          discards acknowledged receipts
 //! 4 session                   discards a session
 //! 5                           marks the ticket as incomplete
 //! 6 index nonce               forgets a ticket
+//! 7                           marks the ticket as one whose clients use `WATCH`
 //! ```
 //!
 //! Numbers are in LEB128. The exceptions are `count` and `length`, which take 4 little-endian bytes
@@ -23,6 +24,7 @@ const ANSWERED: u8 = 3;
 const CLOSE: u8 = 4;
 const INCOMPLETE: u8 = 5;
 const FORGET: u8 = 6;
+const WATCHING: u8 = 7;
 
 /// The most common user, which is encoded as an empty name.
 const DEFAULT_USER: &[u8] = b"default";
@@ -124,6 +126,12 @@ impl Changes {
         self.put(INCOMPLETE, &[]);
     }
 
+    /// Records that a ticket's clients use `WATCH`.
+    pub fn mark_watching(&mut self, ticket: TicketId) {
+        self.enter(ticket);
+        self.put(WATCHING, &[]);
+    }
+
     /// Discards a ticket. The outcome of its sessions is unknown from then on.
     pub fn forget(&mut self, ticket: TicketId) {
         self.selected = None;
@@ -150,6 +158,7 @@ pub(super) enum Change<'a> {
     Close { session: u64 },
     Incomplete,
     Forget(TicketId),
+    Watching,
 }
 
 impl<'a> Change<'a> {
@@ -179,6 +188,7 @@ impl<'a> Change<'a> {
             CLOSE => Change::Close {
                 session: take_number(rest)?,
             },
+            WATCHING => Change::Watching,
             INCOMPLETE => Change::Incomplete,
             FORGET => Change::Forget(ticket(rest)?),
             _ => return None,
@@ -210,6 +220,7 @@ pub(crate) fn describe(mut rest: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Resu
                 writeln!(f, "    session {session}: {answered} answered")?;
             }
             Some(Change::Close { session }) => writeln!(f, "    session {session}: closed")?,
+            Some(Change::Watching) => writeln!(f, "    uses WATCH")?,
             Some(Change::Incomplete) => writeln!(f, "    incomplete")?,
             Some(Change::Forget(it)) => writeln!(f, "  ticket from entry {}: forgotten", it.index)?,
         }

@@ -25,10 +25,13 @@ struct Ticket {
     sessions: BTreeMap<u64, Session>,
     /// Whether a session was left out because the table was full.
     is_incomplete: bool,
+    is_watching: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Usage {
+    /// The number of tickets whose clients use `WATCH`.
+    watching: usize,
     sessions: usize,
     bytes: usize,
 }
@@ -97,6 +100,15 @@ impl Table {
         self.usage.bytes > TABLE_BYTES_MAX / 4 * 3 || self.usage.sessions > SESSIONS_MAX / 4 * 3
     }
 
+    /// Whether a ticket's clients use `WATCH`.
+    pub fn is_watching(&self, ticket: TicketId) -> bool {
+        self.tickets.get(&ticket).is_some_and(|it| it.is_watching)
+    }
+
+    pub fn is_any_watching(&self) -> bool {
+        self.usage.watching > 0
+    }
+
     /// Applies encoded [`Changes`].
     pub(crate) fn apply(&mut self, mut rest: &[u8]) -> Result<(), Malformed> {
         let usage = &mut self.usage;
@@ -120,10 +132,16 @@ impl Table {
                     }
                 }
                 Change::Incomplete => selected.as_mut().ok_or(Malformed)?.is_incomplete = true,
+                Change::Watching => {
+                    let ticket = selected.as_mut().ok_or(Malformed)?;
+                    usage.watching += usize::from(!ticket.is_watching);
+                    ticket.is_watching = true;
+                }
                 Change::Forget(id) => {
                     selected = None;
                     self.forgotten = self.forgotten.max(Some(id));
                     let ticket = self.tickets.remove(&id).unwrap_or_default();
+                    usage.watching -= usize::from(ticket.is_watching);
                     ticket.sessions.values().for_each(|it| usage.release(it));
                 }
             }
@@ -139,6 +157,9 @@ impl Table {
         }
         for (&ticket, entered) in &self.tickets {
             changes.enter(ticket);
+            if entered.is_watching {
+                changes.mark_watching(ticket);
+            }
             if entered.is_incomplete {
                 changes.mark_incomplete(ticket);
             }

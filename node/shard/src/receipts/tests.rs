@@ -93,6 +93,17 @@ fn idle_and_new_tickets_are_not_mistaken_for_forgotten_ones() {
 }
 
 #[test]
+fn the_use_of_watch_is_remembered_as_long_as_the_ticket() {
+    let (mut table, ticket) = (Table::default(), session(1, 1).ticket);
+    change(&mut table, |it| {
+        (0..2).for_each(|_| it.mark_watching(ticket))
+    });
+    assert!(table.is_watching(ticket) && table.is_any_watching());
+    change(&mut table, |it| it.forget(ticket));
+    assert!(!table.is_any_watching());
+}
+
+#[test]
 fn a_full_table_never_reports_a_write_as_not_executed() {
     let mut table = Table::default();
     let last = SESSIONS_MAX as u64;

@@ -3,6 +3,7 @@
 
 use super::{Choices, Invalid, Kind, NO_CLIENT, put, put_number, put_stream};
 use crate::connection::forwarded_client::Session;
+use crate::journal::JournalPos;
 use holdfast_ids::ShardId;
 use holdfast_shard::receipts::TicketId;
 
@@ -157,6 +158,41 @@ impl<'a> Recovered<'a> {
             }
             _ => Recovered::Unknown,
         })
+    }
+}
+
+/// Describes a key at the time of `WATCH`. The forwarding node does not interpret it.
+#[derive(Debug)]
+pub struct WatchMark<'a> {
+    pub shard: ShardId,
+    /// The shard's committed position.
+    pub position: JournalPos,
+    pub db: u16,
+    pub existed: bool,
+    pub key: &'a [u8],
+}
+
+impl<'a> WatchMark<'a> {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.shard.0);
+        out.extend_from_slice(&self.position.0.to_le_bytes());
+        out.extend_from_slice(&self.db.to_le_bytes());
+        out.push(self.existed.into());
+        put_sized(out, self.key);
+    }
+
+    pub fn decode_all(mut rest: &'a [u8]) -> Result<Vec<WatchMark<'a>>, Invalid> {
+        let mut marks = Vec::new();
+        while !rest.is_empty() {
+            marks.push(WatchMark {
+                shard: ShardId(take(&mut rest)?),
+                position: JournalPos(u64::from_le_bytes(take(&mut rest)?)),
+                db: u16::from_le_bytes(take(&mut rest)?),
+                existed: take(&mut rest)? != [0],
+                key: take_sized(&mut rest)?,
+            });
+        }
+        Ok(marks)
     }
 }
 

@@ -1,0 +1,80 @@
+//! Carries the watches of a forwarded client over to its next session, which may be on another
+//! primary. See `docs/internals/forwarding.md`.
+
+use crate::connection::{ConnId, DurabilityChoice};
+use crate::executor::Executor;
+use crate::forwarding::frames::{self, Invalid, Kind, WatchMark};
+
+impl Executor {
+    /// Reports a forwarded client's `WATCH` to its node, ahead of the reply.
+    pub(crate) fn send_watch_marks(&mut self, id: ConnId, keys: &[&[u8]]) -> Option<()> {
+        let core = &mut self.core;
+        // A client that does not wait for commits may read a value that is then rolled back.
+        let c = (core.conns.get_mut(id))
+            .filter(|c| c.options.durability() != DurabilityChoice::Async)?;
+        let (db, client) = (c.db, c.forwarded_client_mut()?);
+        let ticket = client.recording.as_ref()?.id.ticket;
+        let (session, command) = (client.session, client.begun - 1);
+        let out = self.forwarding.forwarder_out(client.link)?;
+        let journal = &core.shard.journal;
+        let (shard, position) = (journal.slots()?.shard(), journal.durable());
+        if !journal.shard_state()?.receipts.is_watching(ticket) {
+            core.shard.recorder.mark_watching(ticket);
+        }
+        frames::put(out, Kind::Watched, session, |out| {
+            out.extend_from_slice(&command.to_le_bytes());
+            for key in keys {
+                let existed = core.key_exists(db, key);
+                WatchMark {
+                    shard,
+                    position,
+                    db,
+                    existed,
+                    key,
+                }
+                .encode(out);
+            }
+        });
+        Some(())
+    }
+
+    /// Handles a `Rewatch` frame. Watches the keys again, or makes the next `EXEC` fail if they may
+    /// have changed.
+    pub(crate) fn on_rewatch(&mut self, id: ConnId, rest: &[u8]) -> Result<(), Invalid> {
+        let marks = WatchMark::decode_all(rest)?;
+        let is_intact = !self.scripts.is_paused() && self.are_intact(&marks);
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return Ok(());
+        };
+        if !is_intact {
+            c.transaction.break_watch();
+            return Ok(());
+        }
+        let selected = c.db;
+        for mark in marks {
+            self.core.conns[id].db = mark.db;
+            self.listeners.watchers.watch(&mut self.core, id, mark.key);
+        }
+        self.core.conns[id].db = selected;
+        Ok(())
+    }
+
+    fn are_intact(&mut self, marks: &[WatchMark<'_>]) -> bool {
+        let core = &mut self.core;
+        self.listeners.notify_changes(core, None);
+        let oldest = marks.iter().map(|it| it.position).min();
+        let (Some(history), Some(oldest)) = (self.listeners.watchers.history(), oldest) else {
+            return false;
+        };
+        let journal = &core.shard.journal;
+        let (shard, durable) = (journal.slots().map(|it| it.shard()), journal.durable());
+        history.are_unchanged(marks.iter().map(|it| (it.db, it.key)), oldest)
+            && marks.iter().all(|it| {
+                Some(it.shard) == shard
+                    && it.position <= durable
+                    && it.db < core.settings.databases
+                    // An expired key may not have been deleted yet.
+                    && core.key_exists(it.db, it.key) == it.existed
+            })
+    }
+}
