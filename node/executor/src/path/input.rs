@@ -199,6 +199,17 @@ impl Executor {
             let data = &buffer[read.from..read.to];
             self.on_read(read.conn, data, &mut group.ahead, parsed);
         }
+        if self.has_ample_batch() {
+            self.flush_effects();
+        }
+    }
+
+    /// Whether clients wait for enough pending writes to justify a log entry of their own.
+    pub(super) fn has_ample_batch(&self) -> bool {
+        let (shard, waiting) = (&self.core.shard, self.core.holding.len());
+        shard.gated
+            && waiting > 1
+            && (self.gathering).is_ample(waiting, self.core.fx.len(), shard.journal.in_flight())
     }
 
     /// Accounts for a read, and parses its first commands if no earlier input is pending.
