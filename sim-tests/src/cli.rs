@@ -22,6 +22,7 @@ Usage: cargo sim [OPTION]...
                      following: a durable shard that replicates and then replaces an external server (one in 17)
                      server: a durable server, with clients that are not cluster-aware (one in seven)
                      shapes: the planner founds a cluster and takes it through random shapes (one in 21)
+                     forwarding: clients of a proxy and of surviving nodes must not notice faults (one in 17)
   --jobs N           seeds to run in parallel (default: the number of CPUs)
   --planted          inject each known bug in turn, and count the seeds that catch it
   --sample N         inject N of the known bugs in turn, and stop at the first seed that catches each
@@ -88,6 +89,9 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("query_reads_new_values", Subject::Server),
     ("query_before_commit", Subject::Server),
     ("silent_nodes_omitted", Subject::Shapes),
+    ("lost_session", Subject::Forwarding),
+    ("recovered_for_neighbour", Subject::Forwarding),
+    ("missing_fence", Subject::Forwarding),
 ];
 
 struct Options {
@@ -144,6 +148,7 @@ fn subject(text: &str) -> Option<Subject> {
         "following" => Some(Subject::Following),
         "server" => Some(Subject::Server),
         "shapes" => Some(Subject::Shapes),
+        "forwarding" => Some(Subject::Forwarding),
         _ => None,
     }
 }
@@ -251,6 +256,7 @@ fn name_of(subject: Subject) -> &'static str {
         Subject::Following => "following",
         Subject::Server => "server",
         Subject::Shapes => "shapes",
+        Subject::Forwarding => "forwarding",
     }
 }
 

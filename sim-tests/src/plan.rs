@@ -7,6 +7,7 @@
 
 mod change;
 mod fault;
+mod forwarding;
 mod rot;
 
 pub use change::{Change, PlannedChange};
@@ -34,6 +35,8 @@ pub enum Subject {
     Server,
     /// A cluster that the planner founds and takes through random shapes.
     Shapes,
+    /// A durable server or cluster with a proxy, whose clients must not notice faults.
+    Forwarding,
 }
 
 /// How long no other fault is injected before a data node goes down in the disk loss scenario, in
@@ -124,6 +127,7 @@ impl Plan {
             Subject::Node | Subject::Members | Subject::Shapes
         );
         is_cluster && Rng::new(self.seed).derive("passes on", 0).chance(0.3)
+            || self.subject == Subject::Forwarding && !self.is_server()
     }
 
     /// Returns whether additional clients write documents and query a search index.
@@ -134,7 +138,11 @@ impl Plan {
             Subject::Members | Subject::Server => {
                 Rng::new(self.seed).derive("searches", 0).chance(0.6)
             }
-            Subject::Log | Subject::Plain | Subject::Following | Subject::Shapes => false,
+            Subject::Log
+            | Subject::Plain
+            | Subject::Following
+            | Subject::Shapes
+            | Subject::Forwarding => false,
         }
     }
 
@@ -151,6 +159,7 @@ impl Plan {
             Subject::Server => (1, true, 2),
             Subject::Node | Subject::Members => (2, true, 2),
             Subject::Shapes => (4, true, 2),
+            Subject::Forwarding => *rng.pick(&forwarding::LAYOUTS),
             // An election needs at least three primaries.
             Subject::Plain => (3, false, 3),
         };
@@ -158,7 +167,7 @@ impl Plan {
             // Simulating a single log costs a tenth as much as a whole cluster, so it can run
             // longer.
             Subject::Log => rng.range(20, 60) * 1_000_000,
-            Subject::Node => rng.range(8, 14) * 1_000_000,
+            Subject::Node | Subject::Forwarding => rng.range(8, 14) * 1_000_000,
             Subject::Members => rng.range(30, 90) * 1_000_000,
             Subject::Plain => rng.range(10, 25) * 1_000_000,
             Subject::Following => rng.range(15, 25) * 1_000_000,
@@ -197,6 +206,7 @@ impl Plan {
         let mut faults = root.derive("faults", subject as u64);
         match subject {
             Subject::Plain => plan.draw_plain(&mut faults),
+            Subject::Forwarding => return plan.with_single_faults(&mut faults),
             _ => plan.draw_faults(&mut faults),
         }
         if subject == Subject::Node {
@@ -230,10 +240,11 @@ impl Plan {
     }
 
     /// Returns the number of machines: the cluster's nodes, plus one if the run needs a duplicate
-    /// node or an external server.
+    /// node, an external server or a proxy.
     pub fn machines(&self) -> usize {
         let has_copy = self.changes.iter().any(|c| c.change == Change::Twice);
-        self.nodes() + usize::from(has_copy || self.subject == Subject::Following)
+        let has_outsider = matches!(self.subject, Subject::Following | Subject::Forwarding);
+        self.nodes() + usize::from(has_copy || has_outsider)
     }
 
     /// In some runs, schedules a rolling restart that upgrades all nodes.

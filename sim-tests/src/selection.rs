@@ -13,6 +13,8 @@ pub fn subject_of(seed: u64) -> Subject {
         Subject::Members
     } else if seed.is_multiple_of(10) {
         Subject::Following
+    } else if seed % 10 == 6 {
+        Subject::Forwarding
     } else if seed % 4 == 1 {
         Subject::Server
     } else if seed % 4 == 3 {
@@ -38,8 +40,10 @@ mod tests {
 
     #[test]
     fn twenty_seeds_cover_every_subject() {
-        use Subject::{Following, Log, Members, Node, Plain, Server, Shapes};
-        for subject in [Log, Node, Members, Plain, Following, Server, Shapes] {
+        use Subject::{Following, Forwarding, Log, Members, Node, Plain, Server, Shapes};
+        for subject in [
+            Log, Node, Members, Plain, Following, Server, Shapes, Forwarding,
+        ] {
             assert!(
                 (1..=20).map(subject_of).any(|s| s == subject),
                 "{subject:?}"

@@ -87,6 +87,13 @@ pub enum Fault {
         /// Whether the connections break without either end being notified.
         silent: bool,
     },
+    /// A node's outgoing packets are delayed, and then its connections are reset. The delayed data
+    /// may arrive after the node has reconnected.
+    Delay {
+        node: usize,
+        /// Time until the reset, in µs.
+        us: u64,
+    },
     /// Increased latency and packet loss across the whole network.
     BadNetwork {
         /// Packet loss probability.
@@ -191,6 +198,7 @@ impl fmt::Display for Fault {
                 Some(node) => write!(f, "break n{node} silent={silent}"),
                 None => write!(f, "break all silent={silent}"),
             },
+            Fault::Delay { node, us } => write!(f, "delay n{node} for {}ms, then reset", us / 1000),
             Fault::BadNetwork {
                 loss,
                 latency_us,

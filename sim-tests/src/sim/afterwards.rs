@@ -31,9 +31,9 @@ pub async fn check(world: &World, clients: &Clients, layout: &Layout) {
         let last = world.now_us() > deadline;
         let before = std::mem::take(&mut wrong);
         copies::check(world, clients, layout, last, &mut wrong).await;
-        match world.plan.subject {
-            Subject::Server => server_subject::agree(world, clients, layout, &mut wrong).await,
-            _ => owners(world, clients, layout, &mut wrong).await,
+        match world.plan.is_server() {
+            true => server_subject::agree(world, clients, layout, &mut wrong).await,
+            false => owners(world, clients, layout, &mut wrong).await,
         }
         if world.plan.searches() {
             search::indexes::compare(world, &mut wrong).await;

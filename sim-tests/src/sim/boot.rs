@@ -10,6 +10,7 @@ use crate::plan::{Fault, Plan, Subject, Target};
 use crate::record::Recorder;
 use crate::rng::Rng;
 use holdfast_control::clock::Clock;
+use holdfast_control::proxy;
 use holdfast_executor::config::{self, Config, Settings};
 use holdfast_executor::executor::{Executor, Host, engine_config};
 use holdfast_executor::mailbox::{
@@ -173,7 +174,13 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
     };
     let mut reads = Rng::new(plan.seed).derive("reads", 0);
     let reads = *reads.pick(&["lease", "lease", "lease", "quorum"]);
-    let is_server = plan.subject == Subject::Server;
+    let is_server = plan.is_server();
+    // Clients that must see no error need the default.
+    let durability_timeout = if plan.proxy().is_some() {
+        "4000"
+    } else {
+        "2000"
+    };
     let sentinel_port = if is_server { SENTINEL_PORT } else { 0 }.to_string();
     let places = (1..=plan.nodes()).map(|n| format!("10.0.0.{n}:{PORT}"));
     let places: Vec<String> = places.filter(|_| is_server).collect();
@@ -198,7 +205,7 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
         // within seconds.
         ("cluster-blacklist-ttl", "5"),
         ("durability", "quorum"),
-        ("durability-timeout", "2000"),
+        ("durability-timeout", durability_timeout),
         ("durability-reads", reads),
         ("enable-debug-command", "yes"),
         ("debug-format-level", if is_older { "1" } else { "0" }),
@@ -312,6 +319,38 @@ pub async fn outside_process(plan: Plan, record: Recorder, machine: Machine, sin
     note_end(ended, &record, &machine, since, true);
 }
 
+/// Runs a proxy in front of the plan's nodes, and records its exit as a problem.
+pub async fn proxy_process(plan: Plan, record: Recorder, machine: Machine, since: Instant) {
+    let ended = run_proxy(&plan, &machine).await;
+    note_end(ended, &record, &machine, since, false);
+}
+
+async fn run_proxy(plan: &Plan, machine: &Machine) -> io::Result<()> {
+    let arguments = [
+        ["--port", "7000"],
+        ["--protected-mode", "no"],
+        ["--save", ""],
+        ["--durability-timeout", "30000"],
+    ];
+    let config = config::from_args(arguments.as_flattened()).map_err(io::Error::other)?;
+    let clock = Clock::skewed(machine.skew_ms);
+    let (handle, inbox) = executor_queue(Wake::Channel);
+    let (out, control_inbox) = control_queue();
+    let host = SimHost {
+        files: None,
+        load: Duration::ZERO,
+    };
+    let mut executor = executor(config, out, clock, host)?;
+    executor.become_proxy(true);
+    let seeds = (1..=plan.nodes()).map(|n| (format!("10.0.0.{n}"), PORT));
+    let parts = proxy::Parts::simulated(seeds.collect(), handle);
+    tokio::select! {
+        biased;
+        ended = proxy::run(parts, control_inbox) => ended.map_err(io::Error::other),
+        served = serve(machine, executor, inbox, clock) => served,
+    }
+}
+
 /// Returns whether a node is allowed to exit with an error, because its disk may fail or it may be
 /// removed from its shard.
 fn may_end(plan: &Plan) -> bool {
@@ -322,7 +361,7 @@ fn may_end(plan: &Plan) -> bool {
     };
     let keeps_running = matches!(
         plan.subject,
-        Subject::Node | Subject::Server | Subject::Shapes
+        Subject::Node | Subject::Server | Subject::Shapes | Subject::Forwarding
     );
     !keeps_running || plan.faults.iter().any(fails)
 }

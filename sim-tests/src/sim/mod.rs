@@ -9,6 +9,7 @@ mod driver;
 mod expiries;
 pub mod files;
 pub mod formation;
+mod forwarding;
 pub mod log_app;
 pub mod log_subject;
 mod looks;

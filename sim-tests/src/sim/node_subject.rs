@@ -8,7 +8,9 @@ use super::search::{Access, Search};
 use super::watch::Watch;
 use super::workload;
 use super::world::World;
-use super::{by_hand, expiries, formation, members, operator, server_subject, shapes, unchecked};
+use super::{
+    by_hand, expiries, formation, forwarding, members, operator, server_subject, shapes, unchecked,
+};
 use crate::plan::{Plan, Subject};
 use crate::record::Recorder;
 use crate::rng::Rng;
@@ -34,6 +36,9 @@ pub async fn run(plan: Plan, record: Recorder) {
     let world = World::new(plan, record, move |machine| {
         let (plan, log, watch) = (booting.clone(), log.clone(), watching.clone());
         Box::pin(async move {
+            if plan.proxy() == Some(machine.index) {
+                return boot::proxy_process(plan, log, machine, since).await;
+            }
             let spare = machine.index == plan.nodes();
             if spare && plan.subject == Subject::Following {
                 return boot::outside_process(plan, log, machine, since).await;
@@ -77,6 +82,9 @@ async fn play(world: World, root: Rng) {
     let clients = Clients::new(world.clone(), root.derive("clients", 0));
     if world.plan.subject == Subject::Server {
         return server_subject::play(world, clients, root).await;
+    }
+    if world.plan.subject == Subject::Forwarding {
+        return forwarding::play(world, clients, root).await;
     }
     if world.plan.subject == Subject::Shapes {
         return shapes::play(world, clients, root).await;

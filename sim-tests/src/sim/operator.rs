@@ -55,11 +55,16 @@ pub fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     fields.find_map(|(field, value)| (field == name).then_some(value))
 }
 
-/// Returns the data node that leads the first shard. A deposed leader still claims leadership for a
-/// while, so the highest term wins.
+/// Returns the data node that leads the first shard.
 pub async fn leader(clients: &Clients, layout: &Layout) -> Option<usize> {
+    leader_of(clients, layout, 0).await
+}
+
+/// Returns the data node that leads a shard. A deposed leader still claims leadership for a while,
+/// so the highest term wins.
+pub async fn leader_of(clients: &Clients, layout: &Layout, shard: usize) -> Option<usize> {
     let mut newest: Option<(u64, usize)> = None;
-    for machine in layout.data_nodes(0) {
+    for machine in layout.data_nodes(shard) {
         let asked = ["INFO", "durability"];
         let info = clients.tell(layout.addr(machine), &asked).await;
         let info = info.unwrap_or_default();

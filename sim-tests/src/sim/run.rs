@@ -42,7 +42,8 @@ pub fn run(plan: Plan) -> Report {
                     | Subject::Members
                     | Subject::Following
                     | Subject::Server
-                    | Subject::Shapes => {
+                    | Subject::Shapes
+                    | Subject::Forwarding => {
                         node_subject::run(plan, recorder).await;
                     }
                     Subject::Plain => plain_subject::run(plan, recorder).await,

@@ -584,6 +584,7 @@ impl World {
                     break_all(id, how);
                 }
             }
+            Fault::Delay { node, us } => self.delay_and_reset(node, us).await,
             Fault::BadNetwork {
                 loss,
                 latency_us,
@@ -684,6 +685,16 @@ impl World {
         }
         self.note(format_args!("resumed n{node}"));
         Handle::current().resume(id);
+    }
+
+    async fn delay_and_reset(&self, node: usize, us: u64) {
+        let others = || (0..self.plan.machines()).filter(|other| *other != node);
+        others().for_each(|other| self.cut(node, other, true));
+        sleep(Duration::from_micros(us)).await;
+        // Madsim retransmits with exponential backoff, so new connections overtake the old ones.
+        others().for_each(|other| self.cut(node, other, false));
+        let id = self.lock().nodes[node].handle.id();
+        break_all(id, Break::Reset);
     }
 
     async fn cut_off(&self, side: &[usize], us: u64) {
