@@ -335,6 +335,7 @@ mod tests {
                 blocks: b"bx".contains(&letter),
                 is_exec: false,
                 has_watches: false,
+                marks: Default::default(),
                 losses: if letter == b'!' {
                     RECORDED_LOSSES_MAX
                 } else {

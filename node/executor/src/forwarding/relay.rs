@@ -6,7 +6,7 @@ use super::links::Forwarding;
 use super::recovery::acknowledge;
 use crate::connection::forward_queue::ForwardQueue;
 use crate::connection::forward_queue::inbox::Broken;
-use crate::connection::forward_queue::lane::{Lane, Opened};
+use crate::connection::forward_queue::lane::{Lane, Marks, Opened};
 use crate::connection::forwarded_client::{End, LinkId, WINDOW_BYTES};
 use crate::connection::output::HeldKind;
 use crate::connection::side::Side;
@@ -57,11 +57,16 @@ pub(crate) fn wait_for_answers(core: &mut Core, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// Makes the client's next `EXEC` fail if it has watched keys in the lane's session. Changes to
-/// those keys go undetected once the session ends.
+/// Makes the client's next `EXEC` fail if it has watched keys in the lane's session, and the
+/// next session cannot restore those watches.
 pub(super) fn break_watches(core: &mut Core, at: LaneId) {
     if let Some(c) = core.conns.get_mut(at.client)
-        && c.passed().is_some_and(|it| it.has_watched(at.index))
+        && c.passed().is_some_and(|it| {
+            it.lanes
+                .get(at.index)
+                .is_some_and(|lane| !lane.marks.are_known())
+                && it.has_watched(at.index)
+        })
     {
         c.transaction.break_watch();
     }
@@ -72,6 +77,7 @@ impl Forwarding {
     pub(crate) fn end_watches(&mut self, core: &mut Core, id: ConnId) {
         if let Some(passed) = queue_of(core, id).filter(|it| !it.awaits_answers()) {
             for lane in passed.lanes.iter_mut().filter(|it| it.holds_watches) {
+                lane.marks = Marks::Unwatched;
                 self.close_session(lane);
             }
             passed.unwatch();
@@ -275,11 +281,13 @@ impl Forwarding {
         match frame.kind {
             Some(Kind::Recovered) => self.on_recovered(core, cache, at, rest),
             _ if at.get(core).is_none_or(|it| it.session.is_none()) => {}
-            Some(Kind::Rewritten) => {
-                if let Some((lane, (number, command))) =
-                    at.get_mut(core).zip(rest.split_first_chunk())
+            Some(kind @ (Kind::Rewritten | Kind::Watched)) => {
+                if let Some((lane, (number, rest))) = at.get_mut(core).zip(rest.split_first_chunk())
                 {
-                    lane.rewrite(u64::from_le_bytes(*number), command);
+                    match kind {
+                        Kind::Watched => lane.mark(u64::from_le_bytes(*number), rest),
+                        _ => lane.rewrite(u64::from_le_bytes(*number), rest),
+                    }
                 }
             }
             Some(Kind::Replies) => self.on_forwarded_replies(core, at, rest),

@@ -8,7 +8,7 @@ use super::placement::{advances_cursor, may_write, waits_at_stream_end};
 use super::recovery::acknowledge;
 use super::relay::{LaneId, break_watches, lanes_of, queue_of};
 use super::scripts::put_script;
-use crate::connection::forward_queue::lane::{Chosen, Command, Effect, Lane, Opened};
+use crate::connection::forward_queue::lane::{Chosen, Command, Effect, Lane, Marks, Opened};
 use crate::connection::forward_queue::{Awaited, ForwardQueue, Heading, LOST, Target};
 use crate::connection::forwarded_client::Session;
 use crate::connection::side::Side;
@@ -76,7 +76,8 @@ fn write_commands(
     let mut from = lane.start + lane.sent_bytes;
     let mut at = from;
     let mut last_scripts: &[[u8; 20]] = &[];
-    for command in lane.commands.range(lane.sent..upto) {
+    for command in lane.commands.range_mut(lane.sent..upto) {
+        command.marks.forget();
         if command.writes() {
             let is_async = chosen.durability == DurabilityChoice::Async;
             lane.async_write_at = is_async.then_some(to);
@@ -236,6 +237,11 @@ impl Forwarding {
             blocks: entry.spec.flags.has(Flags::BLOCKING),
             is_exec,
             has_watches: is_exec && passed.watches(),
+            marks: if is_watch {
+                Marks::Missing
+            } else {
+                Marks::Unwatched
+            },
             losses: 0,
             is_silent,
             scripts: ahead.into(),
@@ -307,15 +313,16 @@ impl Forwarding {
         let stays = lane
             .session
             .is_some_and(|it| to.is_none_or(|to| it.to == to));
-        if has_watches && !stays {
+        let to = to.filter(|to| !lane.avoids(*to, now_ms));
+        let offer = to.map_or(Offer::Wait, |to| self.offer_of(to));
+        let restores_watches = lane.marks.are_known() && offer != Offer::Unrecorded;
+        if has_watches && !stays && !restores_watches {
             // The transaction's keys were watched in another session.
             let lane = at.get_mut(core)?;
             self.close_session(lane);
             self.settle(core, at, vec![Outcome::Aborted]);
             return None;
         }
-        let to = to.filter(|to| !lane.avoids(*to, now_ms));
-        let offer = to.map_or(Offer::Wait, |to| self.offer_of(to));
         let Some(to) = to.filter(|_| offer != Offer::Wait) else {
             self.list_sender(core, at.client);
             return None;
@@ -339,6 +346,9 @@ impl Forwarding {
             && !lane.holds_watches
             && !has_watches;
         if !stays || is_outdated {
+            if !restores_watches {
+                at.get_mut(core)?.marks.forget();
+            }
             break_watches(core, at);
             self.close_session(at.get_mut(core)?);
         }
@@ -379,6 +389,11 @@ impl Forwarding {
         if let Some((out, lane)) = self.line_out(to).zip(at.get_mut(core)) {
             acknowledge(out, lane);
             frames::put(out, Kind::Open, session, |out| choices.encode(out));
+            if choices.is_new
+                && let Marks::Known(marks) = &lane.marks
+            {
+                frames::put(out, Kind::Rewatch, session, |out| out.extend(marks));
+            }
             if !chosen.asks && upto == lane.commands.len() {
                 lane.home = Some(to);
             }

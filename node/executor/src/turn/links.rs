@@ -222,6 +222,7 @@ impl Executor {
                     self.core.discard_receipts(link, frame.session, id);
                     id.into_iter().for_each(|id| self.drop_forwarded_client(id));
                 }
+                (Some(Kind::Rewatch), Some(id)) => self.on_rewatch(id, rest)?,
                 (Some(Kind::WantTicket), _) => self.on_want_ticket(link),
                 (Some(Kind::Recover), _) => self.on_recover(link, frame.session, rest)?,
                 (Some(Kind::Room), Some(id)) => on_room(&mut self.core, id, frames::number(rest)),

@@ -72,6 +72,11 @@ impl Inbox {
         self.streamed.is_some()
     }
 
+    /// Returns whether the reply received last is an error.
+    pub fn is_last_error(&self) -> bool {
+        self.parser.head().is_some_and(|it| it.kind == b'-')
+    }
+
     /// Consumes `bytes` up to the end of one reply. Returns whether that reply is complete.
     pub fn receive(&mut self, bytes: &mut &[u8]) -> Result<bool, Broken> {
         let (len, is_end) = self.parser.on_bytes(bytes).map_err(|_| Broken::Invalid)?;

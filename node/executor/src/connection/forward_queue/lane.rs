@@ -9,6 +9,46 @@ use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
 use std::collections::VecDeque;
 
+/// Maximum total size of the marks of a client's watches. Beyond it, they cannot be restored.
+const MARKS_BYTES_MAX: usize = 1 << 20;
+
+/// Whether watches can be restored in another session.
+#[derive(Debug, Default)]
+pub(crate) enum Marks {
+    #[default]
+    Unwatched,
+    /// The primary's opaque description of the watched keys.
+    Known(Vec<u8>),
+    Missing,
+}
+
+impl Marks {
+    pub fn are_known(&self) -> bool {
+        matches!(self, Marks::Known(_))
+    }
+
+    pub fn forget(&mut self) {
+        if self.are_known() {
+            *self = Marks::Missing;
+        }
+    }
+
+    fn add(&mut self, more: Marks) {
+        match (&mut *self, more) {
+            (_, Marks::Unwatched) => {}
+            (Marks::Unwatched, Marks::Known(more)) if more.len() <= MARKS_BYTES_MAX => {
+                *self = Marks::Known(more)
+            }
+            (Marks::Known(all), Marks::Known(more))
+                if all.len() + more.len() <= MARKS_BYTES_MAX =>
+            {
+                all.extend(more)
+            }
+            _ => *self = Marks::Missing,
+        }
+    }
+}
+
 /// Whether a command may run again if it is unknown how far it got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Effect {
@@ -35,6 +75,8 @@ pub(crate) struct Command {
     pub is_exec: bool,
     /// The command is an `EXEC` with watched keys.
     pub has_watches: bool,
+    /// For a `WATCH`, the marks from its latest execution.
+    pub marks: Marks,
     /// Number of link failures while the command was in flight.
     pub losses: u8,
     /// The reply is suppressed (`CLIENT REPLY`).
@@ -126,6 +168,8 @@ pub(crate) struct Lane {
     pub again: Option<(Option<NodeId>, u64)>,
     /// The client's `WATCH` commands were sent in this lane.
     pub holds_watches: bool,
+    /// The marks of the answered `WATCH` commands, until their `EXEC` is answered.
+    pub marks: Marks,
     /// The node that executed the last write, if its reply did not wait for the quorum
     /// (`CLIENT DURABILITY async`).
     pub async_write_at: Option<Option<NodeId>>,
@@ -180,13 +224,23 @@ impl Lane {
             .map_while(move |it| rest.split_off(..it.len))
     }
 
+    /// Returns the index of the session's command `number`, if it is in flight.
+    fn index_of(&self, number: u64) -> Option<usize> {
+        let index = usize::try_from(number.checked_sub(self.answered)?).ok()?;
+        (index < self.sent).then_some(index)
+    }
+
+    /// Records the marks of the session's command `number`, a `WATCH`.
+    pub fn mark(&mut self, number: u64, marks: &[u8]) {
+        if let Some(index) = self.index_of(number) {
+            self.commands[index].marks = Marks::Known(marks.to_vec());
+        }
+    }
+
     /// Replaces the session's command `number`, a read from the end of a stream, with a form that
     /// names its position.
     pub fn rewrite(&mut self, number: u64, encoded: &[u8]) {
-        let index = number
-            .checked_sub(self.answered)
-            .filter(|it| *it < self.sent as u64);
-        let Some(index) = index.map(|it| it as usize) else {
+        let Some(index) = self.index_of(number) else {
             return;
         };
         let from = self.start + self.encoded().take(index).map(<[u8]>::len).sum::<usize>();
@@ -218,6 +272,11 @@ impl Lane {
         };
         if command.slot.is_some() {
             self.slots.pop_front();
+        }
+        if command.is_exec {
+            self.marks = Marks::Unwatched;
+        } else if !self.inbox.is_last_error() {
+            self.marks.add(command.marks);
         }
         self.asked = None;
         if self.sent > 0 {

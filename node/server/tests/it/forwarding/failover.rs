@@ -208,6 +208,7 @@ fn connections_keep_their_state() {
                 .contains("No permissions")
         );
         assert!(matches!(plain.run("HGETALL kh"), Reply::Map(_)));
+        plain.ok("SET kw changed");
         watching.ok("MULTI");
         watching.run("INCR kn");
         assert_eq!(watching.run("EXEC"), Reply::Null);
