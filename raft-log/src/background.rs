@@ -50,7 +50,7 @@ where
 /// Gives this thread the main thread's priority. It may have inherited a higher one from the thread
 /// that runs the Raft groups.
 #[cfg(not(madsim))]
-fn use_normal_priority() {
+pub(crate) fn use_normal_priority() {
     // The nice value is per-thread only on Linux.
     #[cfg(target_os = "linux")]
     {

@@ -30,6 +30,8 @@ use crate::log::FULL_RETRY;
 
 mod mem;
 #[cfg(not(madsim))]
+mod reclaim;
+#[cfg(not(madsim))]
 mod replace;
 #[cfg(not(madsim))]
 mod std_disk;
@@ -125,7 +127,8 @@ pub trait Disk: Send + Sync + 'static {
     /// Renames a file, replacing `to` atomically. Durable after [`Disk::sync_dir`].
     fn rename<'a>(&'a self, from: &'a Path, to: &'a Path) -> DiskFuture<'a, ()>;
 
-    /// Removes a file. Durable after [`Disk::sync_dir`].
+    /// Removes a file. Durable after [`Disk::sync_dir`]. While disk space is plentiful, a large
+    /// file's space may be freed later.
     fn remove<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()>;
 
     /// Removes a directory and its contents. Succeeds if the directory does not exist. After a

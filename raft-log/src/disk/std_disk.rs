@@ -256,7 +256,7 @@ impl Disk for StdDisk {
 
     fn remove<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
         let path = path.to_path_buf();
-        run(move || at(&path, std::fs::remove_file(&path)))
+        run(move || at(&path, super::reclaim::remove(&path)))
     }
 
     fn remove_dir_all<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
