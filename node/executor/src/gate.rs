@@ -6,6 +6,7 @@
 
 use crate::journal::JournalPos;
 use holdfast_engine::KeyHasher;
+use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Hash of a database and key. A collision is harmless: a read of one key also waits for a write of
@@ -18,6 +19,9 @@ const NOTE_BYTES: usize = 24;
 /// If a commit covers all tracked writes and there are this many, they are dropped without lookups.
 const CLEARED_MIN: usize = 64;
 
+/// Maximum number of writes that are not indexed yet. It bounds the work of a single read.
+const UNINDEXED_MAX: usize = 4096;
+
 fn key_of(db: u16, key: &[u8]) -> Key {
     KeyHasher::new([1, 2]).hash(key) ^ u64::from(db)
 }
@@ -26,33 +30,36 @@ fn key_of(db: u16, key: &[u8]) -> Key {
 /// key writes, which the journal limits.
 #[derive(Debug, Default)]
 pub struct Gate {
-    keys: BTreeMap<Key, JournalPos>,
-    /// Writes in order of position, for removing entries as they commit.
-    order: VecDeque<(JournalPos, Key)>,
+    writes: RefCell<Writes>,
     /// Position of the newest write that affects every key, such as `FLUSHALL`.
     all: JournalPos,
     durable: JournalPos,
 }
 
-impl Gate {
-    /// Records an uncommitted write of `key`. It is committed once the write stream is committed up
-    /// to position `at`.
-    pub fn on_write(&mut self, db: u16, key: &[u8], at: JournalPos) {
-        let key = key_of(db, key);
-        if self.keys.insert(key, at) != Some(at) {
-            self.order.push_back((at, key));
+/// The uncommitted writes of single keys. They are indexed only when a read needs them, so a write
+/// that commits before the next read never enters the tree.
+#[derive(Debug, Default)]
+struct Writes {
+    keys: BTreeMap<Key, JournalPos>,
+    /// The indexed writes in order of position, for removing entries as they commit.
+    order: VecDeque<(JournalPos, Key)>,
+    /// The writes that follow those in `order`.
+    unindexed: VecDeque<(JournalPos, Key)>,
+}
+
+impl Writes {
+    fn index(&mut self) {
+        while let Some((at, key)) = self.unindexed.pop_front() {
+            if self.keys.insert(key, at) != Some(at) {
+                self.order.push_back((at, key));
+            }
         }
     }
 
-    /// Records an uncommitted write that affects every key. It is committed once the write stream
-    /// is committed up to position `at`.
-    pub fn on_write_all(&mut self, at: JournalPos) {
-        self.all = at;
-    }
-
-    /// Removes the writes up to `upto`, which are now committed.
-    pub fn on_durable(&mut self, upto: JournalPos) {
-        self.durable = self.durable.max(upto);
+    fn remove_upto(&mut self, upto: JournalPos) {
+        while self.unindexed.front().is_some_and(|it| it.0 <= upto) {
+            self.unindexed.pop_front();
+        }
         if self.order.len() >= CLEARED_MIN && self.order.back().is_some_and(|it| it.0 <= upto) {
             self.keys.clear();
             self.order.clear();
@@ -68,6 +75,30 @@ impl Gate {
             }
         }
     }
+}
+
+impl Gate {
+    /// Records an uncommitted write of `key`. It is committed once the write stream is committed up
+    /// to position `at`.
+    pub fn on_write(&mut self, db: u16, key: &[u8], at: JournalPos) {
+        let writes = self.writes.get_mut();
+        writes.unindexed.push_back((at, key_of(db, key)));
+        if writes.unindexed.len() >= UNINDEXED_MAX {
+            writes.index();
+        }
+    }
+
+    /// Records an uncommitted write that affects every key. It is committed once the write stream
+    /// is committed up to position `at`.
+    pub fn on_write_all(&mut self, at: JournalPos) {
+        self.all = at;
+    }
+
+    /// Removes the writes up to `upto`, which are now committed.
+    pub fn on_durable(&mut self, upto: JournalPos) {
+        self.durable = self.durable.max(upto);
+        self.writes.get_mut().remove_upto(upto);
+    }
 
     /// Returns the position that a read of `key` depends on, or zero if there is none.
     pub fn of_key(&self, db: u16, key: &[u8]) -> JournalPos {
@@ -76,14 +107,17 @@ impl Gate {
         } else {
             JournalPos(0)
         };
-        if self.keys.is_empty() {
+        let keys = &self.indexed().keys;
+        if keys.is_empty() {
             return all;
         }
-        self.keys
-            .get(&key_of(db, key))
-            .copied()
-            .unwrap_or_default()
-            .max(all)
+        keys.get(&key_of(db, key)).map_or(all, |at| all.max(*at))
+    }
+
+    fn indexed(&self) -> RefMut<'_, Writes> {
+        let mut writes = self.writes.borrow_mut();
+        writes.index();
+        writes
     }
 
     /// Drops all tracked writes, after the keyspace that they refer to has been discarded.
@@ -96,23 +130,25 @@ impl Gate {
 
     /// Returns the number of keys with uncommitted writes.
     pub fn len(&self) -> usize {
-        self.keys.len()
+        self.indexed().keys.len()
     }
 
     /// Returns the approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
-        (self.keys.len() + self.order.len()) * NOTE_BYTES
+        let writes = self.writes.borrow();
+        (writes.keys.len() + writes.order.len() + writes.unindexed.len()) * NOTE_BYTES
     }
 
     /// Returns the number of tracked writes, including superseded ones.
     #[cfg(test)]
     pub fn notes(&self) -> usize {
-        self.order.len()
+        self.indexed().order.len()
     }
 
     /// Whether no key has uncommitted writes.
     pub fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.all <= self.durable
+        let writes = self.writes.borrow();
+        writes.keys.is_empty() && writes.unindexed.is_empty() && self.all <= self.durable
     }
 }
 
@@ -181,6 +217,10 @@ mod tests {
             }
             writes.retain(|(at, _)| *at > durable);
             assert_eq!(gate.is_empty(), writes.is_empty());
+            // Reads index the writes, so let some commits happen without one.
+            if draw(2) == 0 {
+                continue;
+            }
             for (db, key) in [(0, [0]), (0, [3]), (1, [0])] {
                 let its = writes
                     .iter()
