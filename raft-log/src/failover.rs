@@ -7,6 +7,12 @@
 //!
 //! The promises are still honored, because the leader may be alive and serving reads even though
 //! its connections have closed.
+//!
+//! A promise ends `early_election` before openraft would allow a vote. That time is used only if
+//! the leader's connections to a majority have closed, and the candidate fails to connect to it. A
+//! leader that is merely overloaded still accepts connections, and so keeps the whole timeout.
+
+mod release;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,11 +21,14 @@ use std::time::Duration;
 use holdfast_ids::MemberId;
 use openraft::ServerState;
 use openraft_rt::Instant as _;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::clock::{Moment, promised_now};
+use crate::clock::{Moment, Promised, promised_now};
 use crate::group::Core;
+use crate::net::Callee;
 use crate::types::Role;
+pub use release::Promise;
+use release::Released;
 
 /// Retry interval for pre-votes, since other members' promises may expire slightly after this
 /// node's.
@@ -40,7 +49,7 @@ pub async fn succeed(core: Arc<Core>) {
 
 /// Stands for election until there is a leader or the regular election timeout takes over. `since`
 /// is when the leader's connection closed.
-async fn stand(core: &Core, since: Moment) {
+async fn stand(core: &Arc<Core>, since: Moment) {
     let modified = core
         .raft
         .with_raft_state(|state| state.vote_last_modified());
@@ -48,18 +57,22 @@ async fn stand(core: &Core, since: Moment) {
         return;
     };
     let until = promised + core.config.election_max + STAGGER * core.turn();
-    sleep(until.saturating_duration_since(promised_now())).await;
+    if core.config.role == Role::Data && !core.config.early_election.is_zero() {
+        let early = stand_early(core, since, until - core.config.early_election);
+        // After the timeout, the ordinary election below takes over.
+        let _ = timeout(time_until(until), early).await;
+    }
+    if core.is_led_since(since) {
+        return;
+    }
+    sleep(time_until(until)).await;
     let end = core.clock.now().after(core.config.election_max);
     let before = core.metrics().vote.leader_id;
     while core.clock.now() < end && !core.is_led_since(since) {
         let metrics = core.metrics();
         let vote = metrics.vote.leader_id;
-        let stands = core.candidacy.may_stand()
-            && !core.is_mute()
-            && !core.removed.get()
-            // Do not compete with another candidate, which may be about to win.
-            && (vote == before || vote.node_id == core.config.me)
-            && !core.candidacy.is_starved();
+        // Do not compete with another candidate, which may be about to win.
+        let stands = core.may_stand_now() && (vote == before || vote.node_id == core.config.me);
         match metrics.state {
             ServerState::Follower if stands => {
                 // Start with a pre-vote, which changes no state unless it succeeds.
@@ -74,7 +87,66 @@ async fn stand(core: &Core, since: Moment) {
     }
 }
 
+fn time_until(at: Promised) -> Duration {
+    at.saturating_duration_since(promised_now())
+}
+
+/// Starts an election at `from` or later, if the leader is gone and a majority would vote.
+async fn stand_early(core: &Arc<Core>, since: Moment, from: Promised) {
+    // A live leader usually reconnects during this time, and a dying one closes its listener.
+    sleep(time_until(from) / 2).await;
+    if core.is_led_since(since) || !core.is_leader_gone().await {
+        return;
+    }
+    sleep(time_until(from)).await;
+    while !core.is_led_since(since) {
+        if core.may_stand_now()
+            && core.release().is_some()
+            && core.wins_pre_vote().await
+            && core.may_stand_now()
+            && let Some(_released) = core.release()
+        {
+            // This fails only if the group has stopped.
+            let _ = core.raft.trigger().elect(false).await;
+            return;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
 impl Core {
+    /// Returns a guard if this node may vote although openraft's timeout has not passed. Hold it
+    /// until the vote has been submitted to openraft.
+    pub fn release(&self) -> Option<Released<'_>> {
+        if self.config.early_election.is_zero() || self.log.is_voting_for(Duration::ZERO) {
+            return None;
+        }
+        let promise = &self.candidacy.promise;
+        promise.release(self.log.leader()?, self.config.promise(), promised_now())
+    }
+
+    fn may_stand_now(&self) -> bool {
+        self.candidacy.may_stand()
+            && !self.is_mute()
+            && !self.removed.get()
+            && !self.candidacy.is_starved()
+    }
+
+    /// Returns whether a call to the leader over a new connection fails. A firewall can cause that
+    /// too, so it is no proof that the leader has stopped serving.
+    async fn is_leader_gone(&self) -> bool {
+        let Some(id) = self.metrics().current_leader else {
+            return false;
+        };
+        let name = self.membership().get_node(&id).map(|member| member.name);
+        let callee = name.map(|name| Callee { name, id: Some(id) });
+        let Some(Ok(mut client)) = callee.map(|callee| self.context.client(callee)) else {
+            return false;
+        };
+        let route = self.context.route(Some(&id));
+        id != self.config.me && client.which_start(route).await.is_err()
+    }
+
     /// Returns how many other members stand for election before this node once the leader is gone.
     fn turn(&self) -> u32 {
         let metrics = self.metrics();

@@ -76,9 +76,9 @@
 //! # Why a lease is safe
 //!
 //! A follower that receives a message from the leader at time *t* *promises* neither to vote nor to
-//! stand for election before *t* + `election_max`. The leader measures its lease from when it
-//! *sent* the request that a quorum acknowledged, which is earlier, and ends the lease
-//! `lease_margin` early. Three further cases need care:
+//! stand for election before *t* + [`GroupConfig::promise`], which is at most `election_max`. The
+//! leader measures its lease from when it *sent* the request that a quorum acknowledged, which is
+//! earlier, and ends the lease early by a margin. Three further cases need care:
 //!
 //! - A restarted node has forgotten its promises, so it neither votes nor stands for `election_max`
 //!   after startup.

@@ -1,7 +1,7 @@
 //! Persists the duration of this member's promise to a leader not to vote for another candidate.
 //!
-//! The duration is `election_max`, which an operator may change between runs. A restarted node must
-//! honor its earlier promises, so the longest duration that may still apply is stored on disk.
+//! The duration is at most `election_max`, which an operator may change between runs. A restarted
+//! node must honor its earlier promises, so the longest that may still apply is stored on disk.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -138,7 +138,10 @@ impl Shared {
             let of_it = groups
                 .values()
                 .filter(|core| proven.is_none_or(|shard| shard == core.config.shard));
-            of_it.for_each(|core| core.candidacy.left.notify_one());
+            for core in of_it {
+                core.candidacy.promise.on_disconnected();
+                core.candidacy.left.notify_one();
+            }
         });
     }
 

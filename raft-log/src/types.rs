@@ -170,13 +170,16 @@ pub struct GroupConfig {
     /// The leader's heartbeat interval. Must be less than `election_min`.
     pub heartbeat: Duration,
     /// A follower stands for election after the leader has been silent for `election_max` plus a
-    /// random time between `election_min` and `election_max`. `election_max` is also the lease
-    /// duration that followers grant.
+    /// random time between `election_min` and `election_max`.
     pub election_min: Duration,
     /// See `election_min`.
     pub election_max: Duration,
+    /// How long before `election_max` a leader whose process is gone may be replaced. Followers
+    /// promise not to vote only for the rest of that time, so leases are shorter too.
+    pub early_election: Duration,
     /// How much earlier the leader's lease ends than the period in which its followers refuse to
-    /// vote for another node. The margin allows for clock drift.
+    /// vote for another node. The margin allows for clock drift. It applies to a period of
+    /// `election_max`, and shrinks in proportion for a shorter one.
     pub lease_margin: Duration,
     /// A voter that is unresponsive for this long is demoted until it returns, if that improves the
     /// shard's fault tolerance.
@@ -215,6 +218,7 @@ impl GroupConfig {
             heartbeat: Duration::from_millis(80),
             election_min: Duration::from_millis(200),
             election_max: Duration::from_millis(400),
+            early_election: Duration::ZERO,
             lease_margin: Duration::from_millis(60),
             absence_max: Duration::from_secs(10),
             segment_bytes: 64 * MIB,
@@ -240,8 +244,13 @@ impl GroupConfig {
         self.heartbeat / u32::try_from(ticks).unwrap_or(u32::MAX).max(1)
     }
 
+    /// Returns how long after a leader's message this node promises not to vote for another node.
+    pub fn promise(&self) -> Duration {
+        self.election_max.saturating_sub(self.early_election)
+    }
+
     /// Returns the leader's lease duration, given how long its followers `promise` not to vote for
-    /// another candidate. `None` assumes this node's own setting. Members may have different
+    /// another candidate. `None` assumes `election_max`. Members may have different
     /// settings, for example during a rolling restart.
     pub(crate) fn lease_under(&self, promise: Option<Duration>) -> Duration {
         let promise = promise.map_or(self.election_max, |promise| promise.min(self.election_max));

@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use super::Core;
 use crate::clock::{Moment, Promised, promised_now};
+use crate::failover::Promise;
 use crate::incarnations::Mark;
 use crate::lease::StarvationDetector;
 use crate::raft::{LogId, Types};
@@ -42,6 +43,7 @@ pub(crate) struct Candidacy {
     successor: Mutex<Option<(MemberId, Option<LogId>)>>,
     /// Notified when a connection from a leader closes.
     pub left: Notify,
+    pub promise: Promise,
 }
 
 impl Candidacy {
@@ -58,6 +60,7 @@ impl Candidacy {
             mute_until,
             successor: Mutex::default(),
             left: Notify::new(),
+            promise: Promise::default(),
         }
     }
 

@@ -106,6 +106,15 @@ impl Core {
     /// # Errors
     /// Lists the voters that would not, with their reasons.
     pub async fn rehearse(self: &Arc<Self>) -> Result<(), String> {
+        self.poll_voters(true).await
+    }
+
+    /// Returns whether a majority would vote for this node without a leadership transfer.
+    pub async fn wins_pre_vote(self: &Arc<Self>) -> bool {
+        self.poll_voters(false).await.is_ok()
+    }
+
+    async fn poll_voters(self: &Arc<Self>, is_transfer: bool) -> Result<(), String> {
         let (me, membership) = (self.config.me, self.membership());
         if !membership.voter_ids().any(|id| id == me) {
             return Err("it does not know yet that it is a voter".to_owned());
@@ -119,7 +128,7 @@ impl Core {
         let mut answers = FuturesUnordered::new();
         for id in membership.voter_ids().filter(|id| *id != me) {
             if let Some(member) = membership.get_node(&id) {
-                answers.push(ask(self.clone(), id, member.name));
+                answers.push(ask(self.clone(), id, member.name, is_transfer));
             }
         }
         let (mut granted, mut refusals) = (BTreeSet::from([me]), Vec::new());
@@ -142,8 +151,13 @@ impl Core {
     }
 }
 
-/// Checks that a voter would vote for this node after a leadership transfer.
-async fn ask(core: Arc<Core>, id: MemberId, name: NodeId) -> (MemberId, Result<(), String>) {
+/// Checks that a voter would vote for this node, after a leadership transfer if `is_transfer`.
+async fn ask(
+    core: Arc<Core>,
+    id: MemberId,
+    name: NodeId,
+    is_transfer: bool,
+) -> (MemberId, Result<(), String>) {
     let mut client = match core.context.kept_client(id, name) {
         Ok(client) => client,
         Err(why) => return (id, Err(why)),
@@ -160,7 +174,7 @@ async fn ask(core: Arc<Core>, id: MemberId, name: NodeId) -> (MemberId, Result<(
         route: Some(core.context.route(Some(&id))),
         vote: Some(vote_to_wire(&vote)),
         last: core.log.last().as_ref().map(log_id_to_wire),
-        leadership_transfer: true,
+        leadership_transfer: is_transfer,
         membership: core.context.membership_id().as_ref().map(log_id_to_wire),
     };
     let began = Instant::now();
@@ -170,6 +184,7 @@ async fn ask(core: Arc<Core>, id: MemberId, name: NodeId) -> (MemberId, Result<(
         core.context.kept.keep(id, client);
     }
     let answer = match answered {
+        Ok(Ok(reply)) if !is_transfer && !reply.get_ref().granted => Err("refuses".to_owned()),
         // The response must be fast, because clients are blocked during the real election.
         Ok(Ok(_)) if began.elapsed() < core.config.election_min => Ok(()),
         Ok(Ok(_)) => Err("answers too late".to_owned()),

@@ -280,11 +280,19 @@ impl Service {
         if pre_vote && core.log.has_just_voted(core.config.election_min) {
             return Err(Status::unavailable("has just voted"));
         }
+        // If the promise to a disconnected leader has expired, bypass openraft's longer one. It
+        // offers that only for the votes of a transfer, so a pre-vote is decided here.
+        let (released, candidate) = (core.release(), rpc.vote.leader_id);
+        rpc.leadership_transfer |= released.is_some() && !pre_vote;
         let response = match pre_vote {
             true => core.raft.pre_vote(rpc).await,
             false => core.raft.vote(rpc).await,
         };
-        let response = response.map_err(stopped)?;
+        let mut response = response.map_err(stopped)?;
+        if pre_vote && released.is_some() {
+            response.vote_granted |=
+                last >= response.last_log_id && candidate > response.vote.leader_id;
+        }
         core.on_vote_answered(from, last, &response);
         Ok(Response::new(vote_reply(&response)))
     }

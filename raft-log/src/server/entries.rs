@@ -181,6 +181,7 @@ async fn append(
     core: &Core,
     rpc: AppendEntriesRequest<Types>,
 ) -> Result<StreamAppendResult<Types>, Status> {
+    renew_promise(core, &rpc)?;
     let received = promised_now();
     let (vote, prev) = (rpc.vote, rpc.prev_log_id);
     let last = rpc.entries.last().map(|entry| entry.id).or(prev);
@@ -212,10 +213,20 @@ async fn append_durably(
     let rpc = rpc?;
     // This node may have learned of its removal since the stream began.
     may_follow(&core)?;
+    renew_promise(&core, &rpc)?;
     let prev = rpc.prev_log_id;
     let last = rpc.entries.last().map(|entry| entry.id).or(prev);
     let response = core.raft.append_entries(rpc).await.map_err(stopped)?;
     Ok(append_reply(&core, response.into_stream_result(prev, last)))
+}
+
+/// Must precede every acknowledgement of a leader, which extends that leader's lease.
+fn renew_promise(core: &Core, rpc: &AppendEntriesRequest<Types>) -> Result<(), Status> {
+    let promise = &core.candidacy.promise;
+    match promise.renew(rpc.vote.leader_id, promised_now()) {
+        true => Ok(()),
+        false => Err(Status::unavailable("is electing a new leader")),
+    }
 }
 
 /// Starts the calls in arrival order, and yields their results in that order.
@@ -237,7 +248,7 @@ fn append_reply(core: &Core, result: StreamAppendResult<Types>) -> wire::AppendR
         Err(StreamAppendError::Conflict(id)) => Reply::Conflict(log_id_to_wire(&id)),
         Err(StreamAppendError::HigherVote(vote)) => Reply::HigherVote(vote_to_wire(&vote)),
     };
-    let promise = core.config.election_max;
+    let promise = core.config.promise();
     wire::AppendReply {
         result: Some(result),
         unread: !core.tuning.is_read.load(Ordering::Relaxed),

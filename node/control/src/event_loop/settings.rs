@@ -108,16 +108,21 @@ fn milliseconds(config: &Config, name: &str) -> u64 {
 /// counts as unreachable, because an idle shard has no other traffic.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(1);
 
+/// The most by which a dead primary is replaced before the election timeout. Leases lose about as
+/// much, and a long timeout indicates a network on which they are slow to renew.
+const EARLY_ELECTION_MAX: Duration = Duration::from_millis(180);
+
 /// Derives a group's timeouts from `raft-election-timeout`.
 fn set_time_outs(group: &mut GroupConfig, election: Duration) {
     group.election_max = election;
     // A follower starts an election after `election_max` plus a random time between `election_min`
     // and `election_max`. The total is therefore less than twice `election_max`.
     group.election_min = election / 3;
-    // Heartbeats wake up idle nodes, so send them as rarely as possible while still letting the
-    // leader's lease survive one lost heartbeat.
+    // Heartbeats wake up idle nodes, so send them as rarely as possible while their responses
+    // still arrive within the leader's lease.
     group.heartbeat = ticks::whole((election * 2 / 7).min(HEARTBEAT_MAX));
     group.lease_margin = election / 6;
+    group.early_election = (election * 2 / 5).min(EARLY_ELECTION_MAX);
 }
 
 /// Returns the log segment size: `raft-segment-bytes`, clamped so that a log of `log_max` bytes has
@@ -253,7 +258,18 @@ mod tests {
     fn heartbeats_align_with_ticks() {
         let group = group(450);
         assert_eq!(group.heartbeat, ticks::TICK);
-        // The lease must survive one lost heartbeat.
-        assert!(group.heartbeat * 2 < group.election_max - group.lease_margin);
+        // One lost heartbeat must not allow an election.
+        assert!(group.heartbeat * 2 < group.promise());
+    }
+
+    /// The election timeout is documented to cover six round trips.
+    #[test]
+    fn a_lease_is_renewed_in_time_on_the_slowest_supported_network() {
+        for ms in 50..=60_000 {
+            let group = group(ms);
+            let margin = group.lease_margin.div_duration_f64(group.election_max);
+            let lease = group.promise().mul_f64(1.0 - margin);
+            assert!(group.heartbeat + group.election_max / 6 < lease, "{ms}");
+        }
     }
 }

@@ -305,6 +305,32 @@ fn leader_with_a_hung_disk_transfers_leadership() {
     });
 }
 
+/// The election timeout never passes in this test, so only an early election can succeed. It must
+/// still wait for the lease, because the followers cannot be sure that the leader is dead.
+#[test]
+fn an_early_election_follows_the_end_of_the_lease() {
+    run(async {
+        let cluster = Cluster::new(|config| {
+            config.election_min = Duration::from_secs(1);
+            config.election_max = Duration::from_secs(600);
+            config.early_election = Duration::from_secs(598);
+        });
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        assert!(a.write("x").await);
+        until("b has the whole log", LONG, || {
+            let members = a.group.status().members;
+            members.iter().all(|it| it.matched == members[0].matched)
+        })
+        .await;
+        let lease_end = std::time::Instant::now() + a.group.status().lease_remaining;
+        a.stop().await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        assert!(std::time::Instant::now() >= lease_end);
+        b.stop().await;
+        c.stop().await;
+    });
+}
+
 /// When a dead leader's connections close, the others must elect a successor as soon as its lease
 /// has safely expired (`election_max`). A leader that is merely silent is given about twice as
 /// long.
