@@ -164,6 +164,7 @@ fn add_options(offer: &mut Offer) {
         (&main, &["node", "remove"]),
         (&main, &["node", "ok-to-stop"]),
         (&main, &["rebalance"]),
+        (&main, &["proxy"]),
         (&main, &["restart"]),
         (&main, &["config", "diff"]),
         (&main, &["check-rdb"]),
