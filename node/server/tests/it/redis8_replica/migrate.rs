@@ -198,3 +198,25 @@ fn consumer_groups_keep_the_lag_that_redis_reports() {
         });
     }
 }
+
+#[test]
+fn a_rollback_never_sends_redis_a_type_that_it_cannot_load() {
+    let Some((mut cluster, both @ [old, new])) = old_and_new() else {
+        return;
+    };
+    cluster.client(old).ok("SET a 1");
+    migrated(&cluster, both, &["--yes"]);
+    cluster.client(new).ask("BF.ADD filter x");
+    catch_up(&mut cluster, old, new);
+    let output = migrated(&cluster, both, &["--yes"]);
+    assert!(output.contains("has refused some writes"), "{output}");
+    refused(&cluster, both, &["--back", "--dry-run"]);
+    for option in ["--dry-run", "--yes"] {
+        let output = refused(&cluster, both, &["--back", "--replace", option]);
+        assert!(output.contains("'filter' in database 0"), "{output}");
+    }
+    cluster.client(new).ask("DEL filter");
+    cluster.client(new).ask("INCR a");
+    migrated(&cluster, both, &["--back", "--replace", "--yes"]);
+    assert_eq!(cluster.client(old).ask("INCR a"), "3");
+}

@@ -130,7 +130,8 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
                     "the key '{key}' in database {db} {KEY_DIFFERS}"
                 )));
             }
-            compared += 1;
+            // Of most module types, only the name was compared.
+            compared += u64::from(there.is_some_and(|parts| parts.len() > 1));
             if Instant::now() > deadline {
                 break;
             }
@@ -170,7 +171,7 @@ fn sample(
 /// Redis 6.2 is exempt, because it is expected to reject one command: the one with which Holdfast
 /// replicates a consumer group's read counter. That version has no such counter, so nothing is
 /// lost.
-fn refused(replica: &Facts) -> Option<String> {
+pub fn refused(replica: &Facts) -> Option<String> {
     let lacks = replica.refused > 0 && replica.reads_copies();
     lacks.then(|| {
         format!(

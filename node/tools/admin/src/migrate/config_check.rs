@@ -2,6 +2,7 @@
 //! cached scripts.
 
 use super::unsupported::missing_commands;
+use crate::common::facts::Software;
 use crate::common::peer::{Peer, PeerError};
 use holdfast_client::Reply;
 use holdfast_executor::config::{DEPRECATED, DIRECTIVES, SENSITIVE, Support, lookup};
@@ -31,6 +32,10 @@ const COMPARED_DIRECTIVES: &[&str] = &[
     "tls-auth-clients",
 ];
 
+/// Commands that modules replicate verbatim, although their result can depend on the clock or on
+/// random numbers.
+const INEXACT_COMMANDS: [&str; 4] = ["TS.INCRBY", "TS.DECRBY", "TOPK.ADD", "TOPK.INCRBY"];
+
 /// The persistence directives of a plain server, which a durable shard does not need.
 const PERSISTENCE_DIRECTIVES: &[&str] = &["appendfsync", "appendonly", "save"];
 
@@ -43,6 +48,8 @@ pub struct Preflight {
     pub modules: Vec<String>,
     /// Commands that the source has executed and the target lacks.
     pub commands: Vec<String>,
+    /// The [`INEXACT_COMMANDS`] that the source has executed.
+    pub inexact: Vec<String>,
     /// Each server's `CONFIG GET *`.
     pub directives: [Vec<(String, String)>; 2],
     /// Each server's `ACL USERS`.
@@ -65,12 +72,24 @@ impl Preflight {
         }
         let there = modules(to)?;
         let mut modules = modules(from)?;
-        modules.retain(|module| !there.contains(module));
+        // Holdfast lists all its built-in modules, so `check_loadable` looks at its keys instead.
+        let is_holdfast = from.facts()?.software == Software::Holdfast;
+        modules.retain(|module| !is_holdfast && !there.contains(module));
+        let executed = told(from.info(&["INFO", "commandstats"]))?;
+        let is_used = |name: &&str| {
+            let field = format!("cmdstat_{name}");
+            !is_holdfast
+                && executed
+                    .fields()
+                    .any(|it| it.0.eq_ignore_ascii_case(&field))
+        };
+        let inexact = INEXACT_COMMANDS.into_iter().filter(is_used);
         let scripts = told(from.info(&["INFO", "memory"]))?.number("number_of_cached_scripts");
         Ok(Preflight {
             places: [from.place.to_string(), to.place.to_string()],
             modules,
             commands: told(missing_commands(from, to))?,
+            inexact: inexact.map(str::to_owned).collect(),
             directives: [from.directives("*")?, to.directives("*")?],
             users: [
                 told(from.words(&["ACL", "USERS"]))?,
@@ -95,6 +114,10 @@ impl Preflight {
         line(
             "commands that clients have used and the target lacks",
             self.commands.clone(),
+        );
+        line(
+            "exact results of commands that run during the move and depend on the time or on chance",
+            self.inexact.clone(),
         );
         let [users, users_there] = &self.users;
         let missing = users.iter().filter(|u| !users_there.contains(u));
@@ -233,6 +256,7 @@ mod tests {
         let baggage = Preflight {
             places: Default::default(),
             commands: Vec::new(),
+            inexact: Vec::new(),
             modules: modules.iter().filter_map(module_name).collect(),
             directives: [
                 pairs(&[

@@ -1,6 +1,7 @@
 //! Questions and explanations for the user, including the output of `--dry-run`.
 
 use super::Move;
+use super::compare::refused;
 use super::config_check::Preflight;
 use super::step::{Step, Wait};
 use super::unsupported::check_values;
@@ -26,6 +27,16 @@ impl Move {
         }
         self.preflight(&step, from, to)?;
         self.preflight_nodes(&step, from, to)?;
+        if matches!(step, Step::Switch { .. })
+            && self.compares
+            && let Some(reason) = refused(to)
+        {
+            if !self.replaces {
+                return Err(format!("{reason}. --replace copies the data again"));
+            }
+            let loses = to.keys_total();
+            self.preflight_nodes(&Step::Attach { loses }, from, to)?;
+        }
         let text = match step {
             Step::Stop(obstacle) => return Err(obstacle.to_string()),
             Step::Attach { loses: 0 } => format!("{} would copy {}", to.place, from.place),
@@ -125,6 +136,9 @@ impl Move {
     /// Reports the completed switch and asks the user what to do next.
     pub(super) fn choose(&mut self, from: &Facts, to: &Facts) -> Choice {
         let state = match from.reads_copies() {
+            _ if refused(from).is_some() => {
+                "follows it, but has refused some writes (see its log): going back needs --replace"
+            }
             _ if self.ignores_maxmemory || self.may_evict => {
                 "follows it, and also deletes the keys that are evicted"
             }

@@ -7,6 +7,7 @@
 
 use super::Move;
 use super::step::{Step, Wait};
+use super::way_back::check_loadable;
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError};
 use crate::common::screen::counted;
@@ -146,13 +147,16 @@ impl Move {
     }
 
     /// If `step` copies data or switches clients, checks that the memory limit of every data node
-    /// of `to` is large enough ([`Move::check_nodes`]).
+    /// of `to` is large enough ([`Move::check_nodes`]), and that `to` can load a copy.
     pub(super) fn preflight_nodes(
         &mut self,
         step: &Step,
         from: &Facts,
         to: &Facts,
     ) -> Result<(), String> {
+        if matches!(step, Step::Attach { .. }) {
+            check_loadable([&mut self.from, &mut self.to], [from, to])?;
+        }
         needed_bytes(step, from, to).map_or(Ok(()), |needed| self.check_nodes(from, to, needed))
     }
 

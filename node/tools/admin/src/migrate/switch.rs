@@ -80,7 +80,7 @@ impl Move {
         let prepared = self.from.prepare_to_follow(&self.to);
         let prepared = prepared.and_then(|()| self.from.lead());
         prepared.map_err(|e| format!("{} cannot be made a replica: {e}", self.from.place))?;
-        let note = way_back::keep_stream_state(&mut self.from, &mut self.to);
+        let note = way_back::match_formats(&mut self.from, &mut self.to);
         if let Some(note) = note.map_err(|e| format!("cannot prepare the way back: {e}"))? {
             self.screen.line(&note);
         }

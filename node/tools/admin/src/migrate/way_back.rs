@@ -1,25 +1,108 @@
 //! Preserves the state that Holdfast's replication does not carry to Redis or Valkey by default.
 
-use crate::common::facts::Software;
+use super::config_check::modules;
+use crate::common::facts::{Facts, Software};
 use crate::common::peer::{Peer, PeerError};
 use holdfast_client::Reply;
 
-const STREAM_DIRECTIVE: &str = "stream-redis-replication";
-
-/// If `old` is Redis 8.8, makes `new` replicate idempotent producers and released stream entries in
-/// that version's form. Returns a note for the user if this changes the setting.
-pub fn keep_stream_state(old: &mut Peer, new: &mut Peer) -> Result<Option<String>, PeerError> {
+/// Makes `new` replicate streams and Bloom filters in the form that `old` reads, if that is Redis.
+/// Returns a note for the user if this changes a setting.
+pub fn match_formats(old: &mut Peer, new: &mut Peer) -> Result<Option<String>, PeerError> {
     let facts = old.facts()?;
-    let is_redis8 = facts.software == Software::Redis && facts.release() >= (8, 8);
-    if !is_redis8 || new.directive(STREAM_DIRECTIVE)?.as_deref() != Some("no") {
+    if facts.software != Software::Redis || new.facts()?.software != Software::Holdfast {
         return Ok(None);
     }
-    new.call(&["CONFIG", "SET", STREAM_DIRECTIVE, "yes"])?;
-    Ok(Some(format!(
-        "Set '{STREAM_DIRECTIVE} yes' on {} for the way back. Turn it off before Valkey or an \
-         older Redis replicates from there.",
-        new.place
-    )))
+    let settings = [
+        (
+            facts.release() >= (8, 8),
+            "stream-redis-replication",
+            "Turn it off before Valkey or an older Redis replicates from there",
+        ),
+        (
+            modules(old)?.iter().any(|it| it == "bf"),
+            "extended-redis-compatibility",
+            "It gives Bloom filters the format and replies of RedisBloom",
+        ),
+    ];
+    let mut notes = Vec::new();
+    for (is_needed, name, advice) in settings {
+        if is_needed && new.directive(name)?.as_deref() == Some("no") {
+            new.call(&["CONFIG", "SET", name, "yes"])?;
+            let place = &new.place;
+            notes.push(format!(
+                "Set '{name} yes' on {place} for the way back. {advice}."
+            ));
+        }
+    }
+    Ok((!notes.is_empty()).then(|| notes.join(" ")))
+}
+
+/// Returns the module types that a Redis or Valkey with `modules` cannot load.
+fn unknown_types(software: Software, modules: &[String]) -> Vec<&'static str> {
+    let has = |name: &str| modules.iter().any(|it| it == name);
+    // RedisBloom and valkey-bloom have the same name.
+    let has_redis_bloom = has("bf") && software == Software::Redis;
+    let types = [
+        ("ReJSON-RL", has("ReJSON") || has("json")),
+        ("TSDB-TYPE", has("timeseries")),
+        ("vectorset", has("vectorset")),
+        ("trietype0", has("search") && software == Software::Redis),
+        ("bloomfltr", has("bf") && !has_redis_bloom),
+        ("MBbloom--", has_redis_bloom),
+        ("MBbloomCF", has_redis_bloom),
+        ("CMSk-TYPE", has_redis_bloom),
+        ("TopK-TYPE", has_redis_bloom),
+        ("TDIS-TYPE", has_redis_bloom),
+    ];
+    let unknown = types.into_iter().filter(|(_, is_known)| !is_known);
+    unknown.map(|(name, _)| name).collect()
+}
+
+/// Returns any key of the selected database that has the given type.
+fn find_key(server: &mut Peer, kind: &str) -> Result<Option<Vec<u8>>, PeerError> {
+    let mut cursor = "0".to_owned();
+    loop {
+        let reply = server.call(&["SCAN", &cursor, "TYPE", kind, "COUNT", "2000"])?;
+        let [next, keys] = items(&reply) else {
+            return Err(PeerError::Refused("unexpected reply to SCAN".to_owned()));
+        };
+        cursor = String::from_utf8_lossy(next.as_bytes().unwrap_or(b"0")).into_owned();
+        let key = words(keys).pop();
+        if key.is_some() || cursor == "0" {
+            return Ok(key);
+        }
+    }
+}
+
+/// Checks that a Redis or Valkey can load a full copy of a Holdfast server. Otherwise it would
+/// replace its RDB file with that copy, exit, and fail to start again.
+///
+/// # Errors
+/// Names a key that needs a module that the target lacks.
+pub fn check_loadable(
+    [source, target]: [&mut Peer; 2],
+    [from, to]: [&Facts; 2],
+) -> Result<(), String> {
+    if from.software != Software::Holdfast || to.software == Software::Holdfast {
+        return Ok(());
+    }
+    let failed = |error| format!("checking that {} can load the data: {error}", to.place);
+    let unknown = unknown_types(to.software, &modules(target).map_err(failed)?);
+    for db in from.keys.keys() {
+        source.call(&["SELECT", &db.to_string()]).map_err(failed)?;
+        for kind in &unknown {
+            if let Some(key) = find_key(source, kind).map_err(failed)? {
+                return Err(format!(
+                    "{} has no module for the type {kind}, and would exit while it loads the key \
+                     '{}' in database {db}. Delete the keys of that type on {} first",
+                    to.place,
+                    key.escape_ascii(),
+                    from.place
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 type Command = Vec<Vec<u8>>;

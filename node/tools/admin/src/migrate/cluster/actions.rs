@@ -9,7 +9,7 @@ use crate::common::lease::Lease;
 use crate::common::peer::{Peer, PeerError};
 use crate::migrate::compare::{Verdict, compare, compare_totals};
 use crate::migrate::options::Options;
-use crate::migrate::way_back::{Indexes, keep_stream_state};
+use crate::migrate::way_back::{Indexes, match_formats};
 use holdfast_ids::SlotSet;
 use holdfast_planner::cluster::short_id;
 use std::thread::sleep;
@@ -171,7 +171,7 @@ impl Actions<'_> {
         own_facts(&mut to)?
             .check_complete()
             .map_err(Failure::Fatal)?;
-        let note = keep_stream_state(&mut from, &mut to)?;
+        let note = match_formats(&mut from, &mut to)?;
         let compared = self.pause_and_compare(&mut from, &mut to)?;
         self.confirm_lease()?;
         let nodes = self
