@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread::JoinHandle;
 
-use crate::harness::client::words;
+use crate::harness::client::{Reply, words};
 use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Client, Cluster, NodeRef};
 
@@ -50,7 +50,14 @@ const ROUNDS: [Round; 6] = [
             step(format!("XADD done {n} f v"), format!("{n}-0")),
         ]
     },
-    |n| vec![step("INCR counter", n)],
+    |n| {
+        vec![
+            step("WATCH counter", "OK"),
+            step("MULTI", "OK"),
+            step("INCR counter", "QUEUED"),
+            step("EXEC", n),
+        ]
+    },
 ];
 
 /// Clients that check every reply, and never reconnect or retry.
@@ -145,8 +152,25 @@ fn clients_of_surviving_nodes_do_not_notice_killed_primaries() {
         let replica = if primary == a { b } else { a };
         let at_replica = Workers::start(&cluster, replica, kills);
         at_replica.wait_for_progress(&mut cluster);
+        let watchers = [
+            (witness, "same"),
+            (witness, "changed"),
+            (replica, "same"),
+            (replica, "changed"),
+        ]
+        .map(|(node, key)| {
+            let mut client = cluster.client(node);
+            client.ok(&format!("WATCH {key}"));
+            (client, key)
+        });
+        cluster.client(primary).ok("SET changed x");
         cluster.kill(primary);
         at_replica.finish(&mut cluster);
+        for (mut client, key) in watchers {
+            client.ok("MULTI");
+            client.ask("INCR guarded");
+            assert_eq!(client.run("EXEC") == Reply::Null, key == "changed");
+        }
         at_witness.wait_for_progress(&mut cluster);
         recovered += durability(&cluster, replica, "recovered_replies");
         assert_eq!(durability(&cluster, replica, "recoveries_uncertain"), 0);

@@ -222,6 +222,7 @@ impl Primary {
     fn direct(&mut self, lines: &str) -> String {
         let id = self.t.connect();
         self.t.send(id, &format!("{lines}\n"));
+        self.t.finish_scripts();
         self.commit();
         self.t.read(id).trim_end().replace('\n', " ")
     }
@@ -504,6 +505,48 @@ fn a_forwarder_with_a_longer_timeout_recovers_instead_of_getting_an_error() {
     }
     p.commit();
     assert_eq!(p.recover(writer, 0), "[:2]");
+}
+
+#[test]
+fn a_watch_survives_only_if_its_keys_are_certainly_unchanged() {
+    let many = "EVAL \"for i=1,66000 do redis.call('incr','other') end\" 0";
+    let changed_long_ago = format!("SET k v KEEPTTL\n{many}");
+    // The commands before the failover, after it, and after `Rewatch`; then the time that passes.
+    let cases = [
+        (
+            ["SET other 1", "SELECT 1\nSET k 1", "DEL other"],
+            0,
+            "*1 :1",
+        ),
+        (["SET none 1\nDEL none", "", ""], 0, "*-1"),
+        (["", "SET k v KEEPTTL", ""], 0, "*-1"),
+        (["", "", "SET none 1"], 0, "*-1"),
+        (["SWAPDB 0 1\nSWAPDB 0 1", "", ""], 0, "*-1"),
+        (["", &changed_long_ago, ""], 0, "*-1"),
+        (["", "", ""], 600, "*-1"),
+    ];
+    for (commands @ [before, after, last], ms, expected) in cases {
+        let mut old = Primary::new();
+        let (first, link) = (old.link(), old.link());
+        old.send(first, 1, "WATCH unrelated");
+        old.direct("SET k v PX 500");
+        old.send(link, 1, "WATCH k none");
+        let marks = old.take(link.id, Kind::Watched).unwrap().split_off(8);
+        old.direct(before);
+        let mut new = old.successor();
+        new.direct(after);
+        let link = new.link();
+        new.t.now.unix_us += ms * 1000;
+        new.t.ex.begin_turn(new.t.now);
+        new.deliver(link.id, |out| {
+            frames::put_stream(out, Kind::Rewatch, Session(1), &marks)
+        });
+        new.direct(last);
+        new.send(link, 1, "INCR n\nEXEC");
+        new.commit();
+        let reply = new.take(link.id, Kind::Replies).unwrap();
+        assert_eq!(text(&reply), expected, "{commands:?}");
+    }
 }
 
 #[test]
