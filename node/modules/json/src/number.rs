@@ -140,7 +140,11 @@ pub fn shift(text: &[u8]) -> i64 {
 
 /// Formats the shortest text that round-trips, as RedisJSON does: `1.0`, `1e16`.
 pub fn shortest(value: f64) -> String {
-    format!("{value:?}")
+    // Rust switches to an exponent one power of ten earlier.
+    match (1e-5..1e-4).contains(&value.abs()) {
+        true => value.to_string(),
+        false => format!("{value:?}"),
+    }
 }
 
 /// Like [`shortest`], for a low-precision float. Uses only as many digits as distinguish `value`
@@ -212,6 +216,13 @@ mod tests {
             (1e17, "1e+17"),
         ] {
             assert_eq!(precise(value), text);
+        }
+    }
+
+    #[test]
+    fn shortest_format_matches_redis_json() {
+        for text in ["9e-6", "0.00001", "-0.000025", "0.0001", "1.0", "1e16"] {
+            assert_eq!(shortest(text.parse().unwrap()), text);
         }
     }
 

@@ -33,6 +33,8 @@ const BYTES: &str = "9999";
 const ELEMENTS: &str = "9";
 const MEMBERS: i64 = 100;
 
+const JSON_TYPE: &[u8] = b"ReJSON-RL";
+
 /// Marks a difference that sampling found. It must not be retried, because the next sample may omit
 /// the key.
 pub const KEY_DIFFERS: &str = "differs in its value";
@@ -124,7 +126,10 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
         for key in keys {
             let there = value(a, &key)?;
             // Re-read the key, so that one that expires during the comparison is not reported.
-            if there != value(b, &key)? && there.is_some() && there == value(a, &key)? {
+            if let Some(first) = &there
+                && !value(b, &key)?.is_some_and(|second| is_same(first, &second))
+                && there == value(a, &key)?
+            {
                 let key = String::from_utf8_lossy(&key);
                 return Ok(Verdict::Differs(format!(
                     "the key '{key}' in database {db} {KEY_DIFFERS}"
@@ -221,10 +226,9 @@ fn value(peer: &mut Peer, key: &[u8]) -> Result<Option<Vec<Vec<u8>>>, PeerError>
         b"stream" => (b"XLEN", &["XRANGE", "-", "+", "COUNT", ELEMENTS]),
         b"set" => (b"SCARD", &["SMEMBERS"]),
         b"hash" => (b"HLEN", &["HGETALL"]),
-        // A JSON document.
-        b"ReJSON-RL" => {
+        JSON_TYPE => {
             let text = peer.call(&[b"JSON.GET".as_slice(), key])?;
-            let text = without_long_numbers(text.as_bytes().unwrap_or_default());
+            let text = text.as_bytes().unwrap_or_default().to_vec();
             return Ok(Some(vec![kind, text]));
         }
         // For other module types, compare only the type name.
@@ -265,13 +269,29 @@ fn normalize(command: &str, words: &mut [Vec<u8>]) {
     }
 }
 
-/// Removes long numbers from JSON text, because RedisJSON parses 16- and 17-digit numbers
-/// inexactly.
-fn without_long_numbers(json: &[u8]) -> Vec<u8> {
-    let is_numeral = |byte: u8| byte.is_ascii_digit() || byte == b'.';
-    let runs = json.chunk_by(|a, b| is_numeral(*a) == is_numeral(*b));
-    let is_short = |run: &&[u8]| run.len() < 16 || !is_numeral(run[0]);
-    runs.filter(is_short).flatten().copied().collect()
+/// Compares two results of [`value`].
+fn is_same(a: &[Vec<u8>], b: &[Vec<u8>]) -> bool {
+    match (a, b) {
+        ([kind, a], [other, b]) if kind == JSON_TYPE && other == JSON_TYPE => is_same_json(a, b),
+        _ => a == b,
+    }
+}
+
+/// Compares JSON texts, ignoring the notation and the last digits of floating-point numbers, which
+/// RedisJSON parses inexactly.
+fn is_same_json(a: &[u8], b: &[u8]) -> bool {
+    let is_numeral = |byte: &u8| b"0123456789.eE+-".contains(byte);
+    let [a, b] = [a, b].map(|text| text.chunk_by(|a, b| is_numeral(a) == is_numeral(b)));
+    let float = |run: &[u8]| {
+        let text = str::from_utf8(run).ok()?;
+        text.parse::<f64>()
+            .ok()
+            .filter(|_| text.parse::<i64>().is_err())
+    };
+    let is_close = |(a, b): (f64, f64)| (a - b).abs() <= a.abs() * 1e-12;
+    let (a, b): (Vec<_>, Vec<_>) = (a.collect(), b.collect());
+    a.len() == b.len()
+        && std::iter::zip(a, b).all(|(a, b)| a == b || float(a).zip(float(b)).is_some_and(is_close))
 }
 
 /// Appends all strings in a possibly nested reply to `out`.
@@ -326,10 +346,11 @@ mod tests {
     }
 
     #[test]
-    fn only_long_numbers_are_ignored() {
-        let equal = |a: &str, b: &str| {
-            without_long_numbers(a.as_bytes()) == without_long_numbers(b.as_bytes())
-        };
+    fn json_numbers_are_compared_by_value() {
+        let equal = |a: &str, b: &str| is_same_json(a.as_bytes(), b.as_bytes());
+        assert!(equal("[19.99,0.000025]", "[19.990000000000002,2.5e-5]"));
+        assert!(equal("9.109e-31", "9.109000000000001e-31"));
+        assert!(!equal("12345678901234567", "12345678901234568"));
         assert!(equal("[0.24285714285714285]", "[0.24285714285714283]"));
         assert!(!equal("[0.25,1]", "[0.25,2]"));
         assert!(!equal(

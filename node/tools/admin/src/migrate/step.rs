@@ -82,7 +82,7 @@ pub enum Obstacle {
     NotEmpty { place: Place, keys: u64 },
     #[error(
         "{place} has {} of its own, which the move would delete. Are --from and --to swapped? \
-         --from is the server that clients use now. If the direction is right, empty {place} first",
+         --from is the server that clients use now. If they do not use {place}, empty it first",
         counted(*.keys, "key")
     )]
     Swapped { place: Place, keys: u64 },
@@ -270,12 +270,9 @@ fn apart(from: &Facts, to: &Facts, replace: bool) -> Step {
         let (from, to) = places();
         return Step::Stop(Obstacle::Final { from, to });
     }
-    // Either sign of swapped addresses changes the advice. Together, they override `--replace`.
-    let (is_empty, moves_out) = (from.keys_total() == 0, to.software != Software::Holdfast);
-    let is_swapped = match replace {
-        true => is_empty && moves_out,
-        false => is_empty || moves_out,
-    };
+    // An empty source overrides `--replace`: the addresses are swapped, or the old server has
+    // restarted after the switch.
+    let is_swapped = from.keys_total() == 0 || !replace && to.software != Software::Holdfast;
     match to.keys_total() {
         keys @ 1.. if is_swapped => Step::Stop(Obstacle::Swapped {
             place: to.place.clone(),

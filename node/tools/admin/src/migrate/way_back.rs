@@ -154,7 +154,8 @@ impl Indexes {
                 Err(PeerError::Refused(_)) if !has_indexes => break,
                 reply => reply?,
             };
-            if !items(&reply).is_empty() {
+            // Database 0 is listed even without definitions, so that stale ones are dropped there.
+            if !items(&reply).is_empty() || db == "0" {
                 indexes
                     .0
                     .push((db, items(&reply).iter().map(words).collect()));
