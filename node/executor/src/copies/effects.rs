@@ -155,6 +155,8 @@ impl Executor {
         let waiting = self.core.holding.len();
         self.gathering.on_entry(waiting, self.core.now.mono_ms());
         if self.core.shard.gated {
+            let end = self.core.shard.journal.position();
+            self.gathering.time_entry(end, self.core.now.mono_us);
             // Each Raft log entry must be applicable on its own, so make the next one begin with
             // its own `SELECT`.
             self.core.fx.reset_stream();

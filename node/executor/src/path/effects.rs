@@ -16,6 +16,8 @@ impl Executor {
     /// answered: they are likely to write again at once, so the next log entry may wait briefly for
     /// them.
     pub(crate) fn release_committed(&mut self) {
+        let durable = self.core.shard.journal.durable();
+        self.gathering.time_commit(durable, self.core.now.mono_us);
         let waited = self.core.holding.len();
         let forwarded_clients = self.holding_forwarded_clients();
         self.release_held();
@@ -75,6 +77,7 @@ impl Executor {
                 _ => now_ms < self.gathering.due_ms(self.gather_ms()),
             }
             && effects < GATHERED_BYTES_MAX
+            && !self.has_ample_batch()
             && !self.migrate.exports_slots()
             && self.core.ending == Ending::Running
     }
