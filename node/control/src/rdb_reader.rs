@@ -210,6 +210,9 @@ impl Reading {
                 let event = match reader.poll_batch(&mut batch, size) {
                     // A message per slot would cost more than growing a small table.
                     Ok(Some(Event::SlotInfo { keys: ..64, .. })) => continue,
+                    // Valkey's form of that hint is unused. Ending the batch for it would cost a
+                    // durable shard one log entry per slot.
+                    Ok(Some(Event::Aux { name, .. })) if name == b"slot-info" => continue,
                     Ok(Some(event)) => event,
                     Ok(None) => break,
                     Err(e) => {
