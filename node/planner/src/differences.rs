@@ -4,7 +4,7 @@ use crate::cluster::Node;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-const USER_PREFIX: &str = "user ";
+pub(crate) const USER_PREFIX: &str = "user ";
 
 /// A directive or user that is not the same on all nodes.
 #[derive(Debug)]

@@ -21,10 +21,12 @@ mod server;
 mod slots;
 #[cfg(test)]
 mod tests;
+mod users;
 
 use crate::{Cluster, Shape, Step};
 use matching::Matched;
 pub use preview::{Preview, check, preview};
+pub use users::check_joining_users;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Next {

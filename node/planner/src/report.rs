@@ -60,6 +60,8 @@ pub struct NodeReport {
     pub settings: BTreeMap<String, String>,
     /// The directives that `CONFIG SET` has changed on this node, and that it has not saved.
     pub unsaved: Vec<String>,
+    /// The enabled users that a new node would not receive from this one, such as those in files.
+    pub local_users: Vec<String>,
     /// The latest operation that has locked this node.
     pub operation: Option<Operation>,
 }

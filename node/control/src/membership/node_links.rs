@@ -8,7 +8,7 @@ use crate::shared_settings::{Replicator, View};
 use holdfast_cluster_bus::{Bus, NodeView};
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::{Login, SharedLogins};
-use holdfast_executor::shared_settings::{node_login, user_key};
+use holdfast_executor::shared_settings::{Arrival, node_login, user_key};
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_net::tls::peer::set_low_latency;
 use holdfast_net::tls::{Link, Tls};
@@ -181,9 +181,25 @@ impl NodeLinks {
         let others = || nodes.iter().filter(|it| !it.myself && !it.handshake);
         let reachable = others().filter(|it| !bus.has_no_log(&it.id) && !it.failed && !it.suspect);
         let mut known = self.lock();
+        let has_slots = nodes.iter().any(|it| it.myself && !it.slots.is_empty());
+        let owners = || {
+            others()
+                .filter(|it| !it.slots.is_empty())
+                .map(|it| bus.has_log(&it.id))
+        };
+        let arrival = match known.settings.arrival {
+            // The node is new, or has been reset.
+            _ if !has_slots && others().next().is_none() => Arrival::Undecided,
+            Arrival::Undecided if owners().any(|it| it == Some(true)) => Arrival::Joiner,
+            Arrival::Undecided if has_slots && owners().all(|it| it == Some(false)) => {
+                Arrival::Founder
+            }
+            unchanged => unchanged,
+        };
         let view = View {
             me: bus.my_id(),
-            has_slots: nodes.iter().any(|it| it.myself && !it.slots.is_empty()),
+            has_slots,
+            arrival,
             others: others().map(|it| it.id).collect(),
             reachable: reachable.map(|it| it.id).collect(),
             ..*known.settings

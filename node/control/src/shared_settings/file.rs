@@ -60,7 +60,8 @@ impl SettingsFile {
     /// Saves the latest snapshot if necessary. Returns whether it is on disk.
     pub async fn save(&mut self, feed: &Feed) -> bool {
         let snapshot = feed.latest();
-        if snapshot.generation == self.saved || !self.exists && snapshot.state.map.is_empty() {
+        let is_empty = snapshot.state.changed_keys().next().is_none();
+        if snapshot.generation == self.saved || !self.exists && is_empty {
             return true;
         }
         self.exists = true;

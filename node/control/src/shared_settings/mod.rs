@@ -18,7 +18,7 @@ use file::SettingsFile;
 use holdfast_executor::config::Config;
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{RestoreSettings, SetSettingsStanding};
-use holdfast_executor::shared_settings::{Feed, Standing};
+use holdfast_executor::shared_settings::{Arrival, Feed, Standing};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::disk::Disk;
 use holdfast_raft_log::{Group, RaftServer, spawn};
@@ -32,6 +32,7 @@ use std::time::Duration;
 pub(crate) struct View {
     pub me: NodeId,
     pub has_slots: bool,
+    pub arrival: Arrival,
     /// All other nodes.
     pub others: BTreeSet<NodeId>,
     /// The other nodes that are responsive, except those known to be plain.
@@ -162,6 +163,7 @@ impl Replicator {
         let standing = Standing {
             me: view.me,
             is_attached,
+            arrival: view.arrival,
             has_caught_up: self.progress().has_caught_up,
             others,
         };

@@ -6,6 +6,7 @@ use crate::core::control::{OwnReport, ReportTo, ToControl};
 use crate::executor::Executor;
 use crate::path::leadership::role_name;
 use crate::reporting::log_report;
+use crate::shared_settings::user_key;
 use holdfast_engine::catalog::Kind;
 use holdfast_ids::{ShardId, SlotRanges};
 use holdfast_planner::NodeReport;
@@ -68,6 +69,7 @@ impl Executor {
             usage: usage(self),
             settings: self.comparable_settings(),
             unsaved: unsaved(self),
+            local_users: local_users(self),
             operation: self.reporting.lock.operation(self.core.now.mono_ms()),
         }
     }
@@ -193,6 +195,15 @@ fn unsaved(ex: &Executor) -> Vec<String> {
     values
         .filter(|(name, value)| !is_saved(name) && ex.core.config.get(name) != *value)
         .map(|(name, _)| (*name).to_owned())
+        .collect()
+}
+
+fn local_users(ex: &Executor) -> Vec<String> {
+    let (state, is_replicating) = (&ex.shared_settings.state, ex.replicates_settings());
+    let users = ex.access.users.iter().filter(|it| it.is_enabled());
+    users
+        .filter(|it| !is_replicating || !state.shares(&user_key(it.name())))
+        .map(|it| String::from_utf8_lossy(it.name()).into_owned())
         .collect()
 }
 

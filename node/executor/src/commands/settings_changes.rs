@@ -132,8 +132,9 @@ impl Executor {
 
     fn check_room(&self, argv: &[&[u8]]) -> Result<(), String> {
         let added: usize = argv.iter().map(|word| word.len()).sum();
+        let state = &self.shared_settings.state;
         match self.replicates_settings()
-            && self.shared_settings.state.map.bytes() + added > MAP_BYTES_MAX
+            && state.map.bytes() + state.early.bytes() + added > MAP_BYTES_MAX
         {
             true => Err(format!(
                 "ERR Replicated users and settings are limited to {MAP_BYTES_MAX} bytes"
@@ -240,16 +241,18 @@ impl Executor {
     }
 
     /// Adds a local change to the map. A node that has not joined yet must not override the system:
-    /// in a cluster its changes stay local, and in a durable server they get the lowest version.
+    /// its changes get the lowest version, and in a cluster they are kept out of the map.
     fn record_setting(&mut self, key: Vec<u8>, mut entry: Entry) {
         let is_attached = self.shared_settings.standing.is_attached;
         if is_attached {
             entry.version = self.core.now.unix_ms();
         }
-        if self.replicates_settings()
-            && (is_attached || self.core.settings.mode.is_durable_server())
-        {
-            self.shared_settings.state.map.put(key, entry);
+        if self.replicates_settings() {
+            let state = &mut self.shared_settings.state;
+            match is_attached || self.core.settings.mode.is_durable_server() {
+                true => state.map.put(key, entry),
+                false => state.early.put(key, entry),
+            }
         }
     }
 }

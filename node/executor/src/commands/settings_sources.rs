@@ -54,6 +54,9 @@ impl Executor {
             let is_witness = self.core.config.yes("witness");
             take_edits(&mut state, &files, is_witness, self.core.now.unix_ms());
         }
+        state
+            .early
+            .retain(|key| state.files.value(key) == files.value(key));
         self.shared_settings.state = State { files, ..state };
         self.apply_all_settings();
         self.access.end_grace();
@@ -75,6 +78,7 @@ impl Executor {
             && !standing.is_attached
         {
             shared.state.map = Map::default();
+            shared.state.is_early_local = false;
         }
         shared.standing = standing;
         self.publish_settings();
@@ -86,6 +90,9 @@ impl Executor {
         self.discard_superseded_edits();
         let is_replicating = self.replicates_settings();
         let shared = &mut self.shared_settings;
+        shared
+            .state
+            .settle_early_changes(shared.standing.arrival, is_replicating);
         let map = &mut shared.state.map;
         let is_needed = !map.is_empty() || !self.access.needs_no_login();
         if is_replicating && is_needed && shared.standing.is_attached {
@@ -115,7 +122,7 @@ impl Executor {
     }
 
     pub(super) fn apply_all_settings(&mut self) {
-        let keys: Vec<_> = self.shared_settings.state.map.keys().cloned().collect();
+        let keys: Vec<_> = self.shared_settings.state.changed_keys().cloned().collect();
         self.apply_settings(&keys);
     }
 
@@ -125,7 +132,7 @@ impl Executor {
         }
         let mut consequences = Consequences::default();
         for key in keys {
-            let Some(entry) = self.shared_settings.state.map.get(key).cloned() else {
+            let Some(entry) = self.shared_settings.state.change(key).cloned() else {
                 continue;
             };
             let applied = match Subject::of(key) {
@@ -212,17 +219,18 @@ impl Executor {
         let Some(published) = published.filter(|it| it.generation > 0) else {
             return;
         };
-        let (old, map) = (&published.state, &self.shared_settings.state.map);
-        let changed = map.keys().filter(|key| {
+        let (old, new) = (&published.state, &self.shared_settings.state);
+        let changed = new.changed_keys().filter(|key| {
             let is_relevant = || match Subject::of(key) {
                 // Creating many users must not read the files for each one.
                 Subject::User(_) => {
-                    old.map.get(key).or(old.files.get(key)).is_some() || map.value(key).is_none()
+                    old.change(key).or(old.files.get(key)).is_some()
+                        || new.change(key).is_some_and(|it| it.value.is_none())
                 }
                 Subject::Directive => true,
                 Subject::Node => false,
             };
-            old.map.get(key) != map.get(key) && is_relevant()
+            old.change(key) != new.change(key) && is_relevant()
         });
         let changed: BTreeSet<Vec<u8>> = changed.cloned().collect();
         if !changed.is_empty()

@@ -117,6 +117,26 @@ impl Map {
         changed
     }
 
+    pub fn retain(&mut self, keeps: impl Fn(&[u8]) -> bool) {
+        self.0.retain(|key, _| keeps(key));
+    }
+
+    /// Returns a copy in which each key starts with `prefix`.
+    pub(super) fn with_prefix(&self, prefix: &[u8]) -> Map {
+        let entries = self.0.iter();
+        Map(entries
+            .map(|(key, it)| ([prefix, key].concat(), it.clone()))
+            .collect())
+    }
+
+    /// Removes the entries whose keys start with `prefix`, and returns them without it.
+    pub(super) fn take_prefixed(&mut self, prefix: &[u8]) -> Map {
+        let taken = self.0.extract_if(.., |key, _| key.starts_with(prefix));
+        Map(taken
+            .map(|(key, it)| (key[prefix.len()..].to_vec(), it))
+            .collect())
+    }
+
     /// Forgets the oldest deletions beyond the limit.
     pub fn trim(&mut self) {
         let deleted = self.0.values().filter(|entry| entry.value.is_none());

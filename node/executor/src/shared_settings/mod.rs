@@ -42,12 +42,25 @@ pub struct Outcome {
     pub closes: bool,
 }
 
+/// Which durable node this process first saw with slots.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Arrival {
+    /// None so far.
+    #[default]
+    Undecided,
+    /// This node.
+    Founder,
+    /// Another node.
+    Joiner,
+}
+
 /// This node's place in the system, as the control thread sees it.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Standing {
     pub me: NodeId,
     /// Whether the node belongs to a server or cluster, possibly as its only member.
     pub is_attached: bool,
+    pub arrival: Arrival,
     /// Whether the node has fetched the changes from before its start, or found no node to ask.
     pub has_caught_up: bool,
     /// All other nodes that it knows.

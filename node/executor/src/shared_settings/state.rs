@@ -3,15 +3,22 @@
 //! ```text
 //! the node's key
 //! the values in its configuration files, as a map
+//! its early changes, as a map whose keys start with `pending `, or `local ` once it has joined
 //! an empty line
 //! the replicated map
 //! ```
+//!
+//! Releases without early changes read them as values of the files, and ignore them.
 
+use super::Arrival;
 use super::map::{Entry, Map, user_key};
 use holdfast_acl::Users;
 use holdfast_config::{Config, DIRECTIVES, is_replicated};
 use holdfast_engine::sha1::sha1;
 use std::sync::OnceLock;
+
+const PENDING: &[u8] = b"pending ";
+const LOCAL: &[u8] = b"local ";
 
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct State {
@@ -21,16 +28,56 @@ pub struct State {
     /// differs at startup has been edited.
     pub files: Map,
     pub map: Map,
+    /// The changes that a cluster node received before it joined. They apply only to this node, and
+    /// only until `map` has the same key.
+    pub early: Map,
+    /// Whether `early` must not be published, because another node founded the cluster.
+    pub is_early_local: bool,
 }
 
 impl State {
     /// Returns `None` if the text is malformed.
     pub fn decode<'a>(mut lines: impl Iterator<Item = &'a str>) -> Option<State> {
+        let node_key = lines.next()?.to_owned();
+        let mut files = Map::decode(lines.by_ref().take_while(|line| !line.is_empty()))?;
+        let mut early = files.take_prefixed(LOCAL);
+        let is_early_local = !early.is_empty();
+        early.merge(files.take_prefixed(PENDING));
         Some(State {
-            node_key: lines.next()?.to_owned(),
-            files: Map::decode(lines.by_ref().take_while(|line| !line.is_empty()))?,
+            node_key,
+            files,
             map: Map::decode(lines)?,
+            early,
+            is_early_local,
         })
+    }
+
+    /// Returns the keys that commands have changed.
+    pub fn changed_keys(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.map.keys().chain(self.early.keys())
+    }
+
+    /// Returns the change of a key that is in effect on this node.
+    pub(crate) fn change(&self, key: &[u8]) -> Option<&Entry> {
+        self.map.get(key).or_else(|| self.early.get(key))
+    }
+
+    /// Returns whether other nodes receive the key, or will if this node founds a cluster.
+    pub(crate) fn shares(&self, key: &[u8]) -> bool {
+        self.map.get(key).is_some() || !self.is_early_local && self.early.get(key).is_some()
+    }
+
+    /// Drops the early changes that the map supersedes. A founder publishes the rest, with versions
+    /// below those of all regular changes. Other nodes must not, because any entry would override
+    /// the values that an existing cluster has in its files.
+    pub(crate) fn settle_early_changes(&mut self, arrival: Arrival, is_replicating: bool) {
+        self.early.retain(|key| self.map.get(key).is_none());
+        self.early.trim();
+        self.is_early_local =
+            !self.early.is_empty() && (self.is_early_local || arrival == Arrival::Joiner);
+        if arrival == Arrival::Founder && is_replicating && !self.is_early_local {
+            self.map.merge(std::mem::take(&mut self.early));
+        }
     }
 }
 
@@ -93,6 +140,12 @@ impl Snapshot {
     /// The inverse of [`State::decode`].
     pub fn state_text(&self) -> String {
         let (key, files) = (&self.state.node_key, self.state.files.encode());
-        format!("{key}\n{files}\n{}", self.map_text())
+        let prefix = if self.state.is_early_local {
+            LOCAL
+        } else {
+            PENDING
+        };
+        let early = self.state.early.with_prefix(prefix).encode();
+        format!("{key}\n{files}{early}\n{}", self.map_text())
     }
 }

@@ -4,9 +4,9 @@
 //! shards below it, one migration at a time. Every move reduces the total deviation, so the process
 //! ends.
 
-use super::Next;
 use super::capacity::{batch_bytes, overflow};
 use super::matching::{Matched, Wanted};
+use super::{Next, users};
 use crate::Step;
 use crate::cluster::{Cluster, Shard};
 use crate::shape::Balance;
@@ -97,6 +97,15 @@ fn rebalance(matched: &Matched<'_>) -> Result<Next, String> {
     let Some((source, target, slots)) = choose(matched) else {
         return Ok(Next::Done);
     };
+    if let Some(old) = old_node(matched).filter(|_| !shape.force) {
+        return Ok(Next::Refuse(format!(
+            "{old} is not durable. If it is an old node of a migration, moving slots prevents \
+             'holdfast migrate --back'. Run 'holdfast migrate --finish' first, or pass --force"
+        )));
+    }
+    for node in target.data_nodes() {
+        users::check(shape, cluster, node)?;
+    }
     let (_, to) = target.complete(cluster, shape.force)?;
     if to.report.as_ref().is_some_and(|it| !it.is_routing) {
         return Err(format!("{} reports cluster_state:fail", to.name));
@@ -113,6 +122,13 @@ fn rebalance(matched: &Matched<'_>) -> Result<Next, String> {
         to: to.peer.id.clone(),
         slots: slots.ranges().collect(),
     }))
+}
+
+/// Returns the name of a running plain node, to which an unfinished migration could return.
+fn old_node<'a>(matched: &Matched<'a>) -> Option<&'a str> {
+    let mut running = matched.cluster.nodes.values().filter(|it| it.answers());
+    let old = running.find(|it| !it.peer.is_durable && matched.joined.contains(it.id()))?;
+    Some(&old.name)
 }
 
 /// Returns why the shard prevents slot migrations, if it does.

@@ -522,3 +522,30 @@ fn lost_disks_lead_to_the_recovery_guide() {
         assert!(lines[0].contains(section), "{lines:?}");
     }
 }
+
+#[test]
+fn a_missing_user_holds_up_slots_but_not_repairs() {
+    let observe = |local_on: &[&str]| {
+        let mut world = World::cluster(&TWO[..1]).with_empty("a2 b2");
+        for node in local_on {
+            world = world.with(node, |it| {
+                it.local_users = vec!["default".into(), "app".into()]
+            });
+        }
+        let settings = [("user default".into(), String::new())];
+        world
+            .with("b2", |it| it.settings = settings.into())
+            .observe()
+    };
+    let (cluster, mut grown) = (observe(&["a1", "b1"]), declared(&TWO));
+    let last = plan(&grown, &cluster).pop().unwrap();
+    assert!(last.starts_with("wait: b2 lacks the user 'app'"), "{last}");
+    assert_eq!(preview(&grown, &observe(&["a1"])).end, Next::Done);
+    grown.force = true;
+    assert_eq!(preview(&grown, &cluster).end, Next::Done);
+
+    let replaced = declared(&["a1 b2 w1"]);
+    let repair = preview(&replaced, &cluster);
+    assert_eq!(repair.end, Next::Done);
+    assert!(check_joining_users(&replaced, &cluster, &repair.steps).is_err());
+}

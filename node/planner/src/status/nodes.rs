@@ -257,6 +257,9 @@ fn down(view: &View<'_>, node: &NodeStatus) -> Problem {
     let text = match view.cluster.errors.get(name) {
         Some(error) => format!("{name} is down ({error})"),
         None if split_address(name).is_some() => format!("{name} is down"),
+        None if node.role == Role::Witness => {
+            format!("witness {name} is down, and its address is unknown or used by another node")
+        }
         None => format!("node {name} is down, and its address is unknown or used by another node"),
     };
     let is_voter = shards
@@ -277,7 +280,13 @@ fn down(view: &View<'_>, node: &NodeStatus) -> Problem {
     } else if may_be_needed || shards.iter().any(|it| it.primary.is_none()) {
         "Start it, and keep its directory: it may have the only copy of some writes.".into()
     } else if shards.iter().any(|shard| shard.is_durable) {
-        format!("Start it. If it is lost: holdfast node replace {name} --with NEW")
+        match view.is_cluster && split_address(name).is_none() {
+            true => format!(
+                "If it was restarted with an empty directory, it is a new node. Run holdfast node \
+                 replace {name} --with ADDRESS, where ADDRESS can be the one that it had."
+            ),
+            false => format!("Start it. If it is lost: holdfast node replace {name} --with NEW"),
+        }
     } else {
         format!("Start it. If it is lost or no longer needed: holdfast node remove {name}")
     };

@@ -50,6 +50,14 @@ fn an_old_node_of_a_migration_is_not_offered_as_a_member() {
 }
 
 #[test]
+fn a_wiped_witness_must_be_replaced() {
+    let problems = Status::of(&cluster().wiped("w1").observe()).problems;
+    let down = problems.iter().find(|it| it.kind == "node_down").unwrap();
+    assert!(down.remedy.contains("node replace w1 --with ADDRESS"));
+    assert!(!down.remedy.contains("Start it"));
+}
+
+#[test]
 fn lost_nodes() {
     let spare = |status: Status| {
         Vec::from_iter(

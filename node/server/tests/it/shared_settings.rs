@@ -304,6 +304,53 @@ fn shards_keep_working_together_after_the_password_was_rotated() {
 }
 
 #[test]
+fn changes_before_joining_are_saved_and_only_the_founder_publishes_them() {
+    let mut cluster = Cluster::new().common("durability quorum");
+    let all @ [a, b] = [(); 2].map(|()| cluster.add_node(&["maxmemory 1g"]));
+    cluster.start_all();
+    check(&cluster, &all, "ACL SETUSER gone on >pw", "OK");
+    check(
+        &cluster,
+        &[a],
+        "ACL SETUSER app on >pw; CONFIG SET lfu-decay-time 7",
+        "OK",
+    );
+    check(
+        &cluster,
+        &[b],
+        "ACL SETUSER app on >stale; CONFIG SET maxmemory 2g",
+        "OK",
+    );
+    restart(&mut cluster, &all);
+    wait(&mut cluster, &[a], "CLUSTER ADDSLOTSRANGE 0 16383", "OK");
+    wait(&mut cluster, &[a], "SET k v", "OK");
+    check(&cluster, &[a], "ACL DELUSER gone", "1");
+    wait(&mut cluster, &[b], "AUTH app stale", "OK");
+    cluster.meet_all();
+    wait(&mut cluster, &all, "AUTH app pw", "OK");
+
+    // The second node is no founder, even if it restarts as the only owner of slots.
+    let target = reply(&cluster, b, "CLUSTER MYID");
+    let migrate = format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 16383 NODE {target}");
+    wait(&mut cluster, &all, "CLUSTER INFO", "cluster_state:ok");
+    wait(&mut cluster, &[a], &migrate, "OK");
+    wait(&mut cluster, &[a], "CLUSTER GETSLOTMIGRATIONS", "success");
+    restart(&mut cluster, &[b]);
+    wait(&mut cluster, &[b], "SET k v", "OK");
+    wait(&mut cluster, &[b], "ACL SETUSER last on >pw", "OK");
+    wait(&mut cluster, &all, "AUTH last pw", "OK");
+    check(&cluster, &all, "CONFIG GET lfu-decay-time", "7");
+    wait(&mut cluster, &all, "AUTH gone pw", "WRONGPASS");
+    check(&cluster, &all, "AUTH app stale", "WRONGPASS");
+    check(&cluster, &[b], "CONFIG GET maxmemory", "2000000000");
+    check(&cluster, &[a], "CONFIG GET maxmemory", "1000000000");
+
+    cluster.configure(b, "maxmemory 3g");
+    restart(&mut cluster, &[b]);
+    wait(&mut cluster, &[b], "CONFIG GET maxmemory", "3000000000");
+}
+
+#[test]
 fn a_login_with_a_revoked_password_ends_when_the_node_learns_of_it() {
     let (mut cluster, [a, b, witness]) = Cluster::durable_server();
     check(

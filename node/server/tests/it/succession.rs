@@ -88,7 +88,9 @@ fn a_valkey_cluster_moves_in_although_the_command_and_a_new_primary_are_killed()
     check(&cluster, "", 1, "pass --yes");
     cluster.client(old[1]).ok("ACL SETUSER app on >secret");
     check(&cluster, "--yes", 1, "the user 'app'");
-    cluster.client(old[1]).ok("ACL SETUSER app off");
+    for node in new.into_iter().flatten() {
+        cluster.client(node).ok("ACL SETUSER app on >secret");
+    }
     assert_eq!(known_nodes(&cluster, old[0]), 2);
 
     let mut run = migrate(&cluster, "--yes")
@@ -111,6 +113,13 @@ fn a_valkey_cluster_moves_in_although_the_command_and_a_new_primary_are_killed()
     check(&cluster, "--yes", 0, "durable shards serve all slots");
     load.wait_for(50, TIME_LIMIT);
     let report = load.finish();
+    cluster.client(new[1][0]).ok("AUTH app secret");
+
+    let port = cluster.port(new[0][0]).to_string();
+    let mut remove = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    remove.args(["shard", "remove", &port, "--node", &port, "--yes"]);
+    let error = String::from_utf8(remove.output().unwrap().stderr).unwrap();
+    assert!(error.contains("migrate --finish"), "{error}");
 
     check(&cluster, "--finish --yes", 0, "old nodes have left");
     assert_eq!(known_nodes(&cluster, new[0][1]), 5);
@@ -176,6 +185,29 @@ fn a_redis_8_cluster_moves_in_and_back() {
     if let Some(redis) = tools::redis8_server() {
         moves_in_and_back(redis);
     }
+}
+
+#[test]
+fn a_copy_does_not_take_a_log_entry_per_slot() {
+    let Some(valkey) = tools::valkey("copying a Valkey cluster") else {
+        return;
+    };
+    let mut cluster = Cluster::new();
+    let old = cluster.add_program(valkey, &PLAIN, false);
+    let new = cluster.add_node(&["durability quorum"]);
+    cluster.start_all();
+    cluster.add_slots(old, 0, 16383);
+    cluster.meet_all();
+    let mut client = cluster.client(old);
+    cluster.wait("the first write", |_| client.run("SET 0 v").is_ok());
+    (1..500).for_each(|key| client.ok(&format!("SET {key} v")));
+    cluster.replicate(new, old);
+    wait_linked(&mut cluster, new, old);
+    let entries = cluster
+        .client(new)
+        .info("durability", "durability_log_appended");
+    let entries: u64 = entries.unwrap().parse().unwrap();
+    assert!(entries < 100, "{entries}");
 }
 
 /// A shard that replicates a plain primary must follow that primary's promoted replica, and keep

@@ -6,6 +6,7 @@ use crate::common::lease::Lease;
 use crate::common::reconciler::{POLL_INTERVAL, REFUSAL_DELAY, Reconciler, connect};
 use crate::common::screen::Screen;
 use holdfast_planner::lock::LEASE_MS;
+use holdfast_planner::plan::check_joining_users;
 use holdfast_planner::status::{Severity, Status, Verdict, WRITES_REJECTED};
 use holdfast_planner::{Cluster, Next, Shape, Step, next_step};
 use std::thread::sleep;
@@ -184,6 +185,7 @@ fn plan_once(
         hook.check(nodes.filter(|node| node.answers()))?;
     }
     let preview = proposal::propose(options.observer.login(), &shape, &mut cluster, &[])?;
+    check_joining_users(&shape, &cluster, &preview.steps)?;
     let is_resumed = earlier.as_ref() == Some(&shape);
     match preview.end {
         Next::Wait(reason) if !is_resumed => Err(reason),
