@@ -215,7 +215,13 @@ fn a_rollback_never_sends_redis_a_type_that_it_cannot_load() {
         let output = refused(&cluster, both, &["--back", "--replace", option]);
         assert!(output.contains("'filter' in database 0"), "{output}");
     }
+    cluster.client(new).ok("FAILOVER");
+    cluster.wait("a new primary", |it| it.primary() != new);
+    wait_info(&mut cluster, old, "master_link_status", "down");
+    let output = refused(&cluster, both, &["--back", "--yes"]);
+    assert!(output.contains("'filter' in database 0"), "{output}");
     cluster.client(new).ask("DEL filter");
+    migrated(&cluster, both, &["--back", "--dry-run"]);
     cluster.client(new).ask("INCR a");
     migrated(&cluster, both, &["--back", "--replace", "--yes"]);
     assert_eq!(cluster.client(old).ask("INCR a"), "3");

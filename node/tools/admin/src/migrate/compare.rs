@@ -24,6 +24,10 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(5);
 const SAMPLES: usize = 100;
 const SAMPLING_MAX: Duration = Duration::from_secs(1);
 
+/// Sampling continues for this much longer while it has compared fewer than this many values.
+const OVERTIME_MAX: Duration = Duration::from_secs(3);
+const SAMPLES_MIN: u64 = 10;
+
 /// Time limit for finding the streams of one database.
 const STREAM_SCAN_MAX: Duration = Duration::from_millis(100);
 
@@ -123,7 +127,8 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
                 until,
             )?);
         }
-        for key in keys {
+        let mut seen = BTreeSet::new();
+        for key in keys.into_iter().filter(|key| seen.insert(key.clone())) {
             let there = value(a, &key)?;
             // Re-read the key, so that one that expires during the comparison is not reported.
             if let Some(first) = &there
@@ -137,7 +142,8 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
             }
             // Of most module types, only the name was compared.
             compared += u64::from(there.is_some_and(|parts| parts.len() > 1));
-            if Instant::now() > deadline {
+            let overtime = OVERTIME_MAX * u32::from(compared < SAMPLES_MIN);
+            if Instant::now() > deadline + overtime {
                 break;
             }
         }
@@ -148,15 +154,15 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
     )))
 }
 
-/// Returns about `count` distinct keys from the start of a scan. They are in hash order, and a
+/// Returns about `count` keys from the start of a scan. They are in hash order, and a
 /// repeated run mostly gets the same ones.
 fn sample(
     peer: &mut Peer,
     options: &[&[u8]],
     count: usize,
     deadline: Instant,
-) -> Result<BTreeSet<Vec<u8>>, PeerError> {
-    let (mut keys, mut cursor) = (BTreeSet::new(), b"0".to_vec());
+) -> Result<Vec<Vec<u8>>, PeerError> {
+    let (mut keys, mut cursor) = (Vec::new(), b"0".to_vec());
     loop {
         let mut words = Vec::new();
         let scan = [&[b"SCAN".as_slice(), &cursor][..], options].concat();
@@ -290,8 +296,15 @@ fn is_same_json(a: &[u8], b: &[u8]) -> bool {
     };
     let is_close = |(a, b): (f64, f64)| (a - b).abs() <= a.abs() * 1e-12;
     let (a, b): (Vec<_>, Vec<_>) = (a.collect(), b.collect());
+    let (mut is_quoted, mut is_escaped) = (false, false);
     a.len() == b.len()
-        && std::iter::zip(a, b).all(|(a, b)| a == b || float(a).zip(float(b)).is_some_and(is_close))
+        && std::iter::zip(a, b).all(|(a, b)| {
+            for &byte in a {
+                is_quoted ^= byte == b'"' && !is_escaped;
+                is_escaped = byte == b'\\' && !is_escaped;
+            }
+            a == b || !is_quoted && float(a).zip(float(b)).is_some_and(is_close)
+        })
 }
 
 /// Appends all strings in a possibly nested reply to `out`.
@@ -349,6 +362,7 @@ mod tests {
     fn json_numbers_are_compared_by_value() {
         let equal = |a: &str, b: &str| is_same_json(a.as_bytes(), b.as_bytes());
         assert!(equal("[19.99,0.000025]", "[19.990000000000002,2.5e-5]"));
+        assert!(!equal(r#""\"1.10""#, r#""\"1.1""#));
         assert!(equal("9.109e-31", "9.109000000000001e-31"));
         assert!(!equal("12345678901234567", "12345678901234568"));
         assert!(equal("[0.24285714285714285]", "[0.24285714285714283]"));

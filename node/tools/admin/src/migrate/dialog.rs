@@ -19,7 +19,7 @@ impl Move {
     /// Implements `--dry-run`: prints the next step without performing it.
     pub(super) fn print_dry_run(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
         self.say_left_behind()?;
-        let step = self.next_step(from, to)?;
+        let mut step = self.next_step(from, to)?;
         self.check_sentinels(&step, to.has_quorum)?;
         if matches!(step, Step::Attach { .. } | Step::Wait(_)) {
             self.say_watched();
@@ -35,7 +35,8 @@ impl Move {
                 return Err(format!("{reason}. --replace copies the data again"));
             }
             let loses = to.keys_total();
-            self.preflight_nodes(&Step::Attach { loses }, from, to)?;
+            step = Step::Attach { loses };
+            self.preflight_nodes(&step, from, to)?;
         }
         let text = match step {
             Step::Stop(obstacle) => return Err(obstacle.to_string()),

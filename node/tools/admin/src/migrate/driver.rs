@@ -83,7 +83,10 @@ impl Move {
         self.copies_again =
             self.replaces && !self.is_back && (was_promoted || to.progress.unapplied > 0);
         if self.is_dry {
-            return self.print_dry_run(&from, &to);
+            return match self.follow_successor([&from, &to])? {
+                true => Ok(()),
+                false => self.print_dry_run(&from, &to),
+            };
         }
         if let Some(obstacle) = step::unfit(&from, &to) {
             return Err(obstacle.to_string());

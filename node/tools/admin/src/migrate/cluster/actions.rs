@@ -9,7 +9,7 @@ use crate::common::lease::Lease;
 use crate::common::peer::{Peer, PeerError};
 use crate::migrate::compare::{Verdict, compare, compare_totals};
 use crate::migrate::options::Options;
-use crate::migrate::way_back::{Indexes, match_formats};
+use crate::migrate::way_back::{Indexes, check_loadable, match_formats};
 use holdfast_ids::SlotSet;
 use holdfast_planner::cluster::short_id;
 use std::thread::sleep;
@@ -306,6 +306,9 @@ impl Actions<'_> {
                 // A failover during the comparison also causes differences.
                 catch_up(primary, replica)?;
                 primary.call(&["CLIENT", "UNPAUSE"])?;
+                check_loadable([primary, replica], facts.each_ref()).map_err(|reason| {
+                    Failure::Fatal(format!("the copy differs: {difference}. {reason}"))
+                })?;
                 let place = &replica.place;
                 let again = match facts[1].has_quorum {
                     true => format!("run REPLICAOF NO-ONE FORCE on {place} and add --replace"),
