@@ -90,7 +90,8 @@ async fn until_ready(group: &Group, to: NodeId) -> Result<(), ChangeError> {
 }
 
 /// Runs a leadership transfer with writes paused. A write that was executed but not logged would
-/// have an uncertain outcome, and would force this node to rebuild its keyspace.
+/// have an uncertain outcome, and would force this node to rebuild its keyspace. The executor
+/// also delays reads during this pause.
 ///
 /// `turn` is the result of trying to take the lock that allows only one transfer at a time.
 /// Concurrent transfers would share the same write pause, and the first to fail would end it for
@@ -112,10 +113,10 @@ async fn with_writes_paused(
     // Continue if a busy executor does not confirm the pause in time. Writes cannot stay paused as
     // a result, because the executor handles this request before the resume request below.
     let _ = tokio::time::timeout(PAUSE_LIMIT, executor.run(pause)).await;
-    // Let earlier writes commit, so that their clients get a reply from this node.
+    // Let earlier writes and reads complete, so that their clients get a reply from this node.
     let all_committed = async {
         while let Ok(true) = executor
-            .read_now(|executor| executor.core.awaits_commit())
+            .read_now(|executor| executor.core.awaits_commit() || executor.core.held_replies() > 0)
             .await
         {
             tokio::time::sleep(COMMIT_POLL).await;

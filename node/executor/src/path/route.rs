@@ -7,6 +7,7 @@ use crate::durable::{modules, redis8};
 use crate::executor::Executor;
 use crate::forwarding::placement::{Place, Step, watched_slot};
 use crate::journal::JournalPos;
+use crate::migrate::exec::PauseId;
 use crate::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::table::{Entry, Run, Special};
 use crate::texts::{LOADING, MASTER_DOWN, READ_ONLY, TOO_LARGE, TOO_LARGE_YET};
@@ -289,34 +290,7 @@ impl Executor {
             served_as_replica = self.place_slot(routing, slot, id, entry, argv, &wanted)?;
         }
         if self.core.shard.gated {
-            // Relax the limits on backlog and size for a script that has already written. Refusing
-            // this command would commit the script's earlier writes without the rest.
-            let begun = match id == ConnId::SCRIPT && self.scripts.has_written {
-                true => self.core.fx.len().max(1),
-                false => 0,
-            };
-            if wanted.data
-                && let Some(text) = self.core.shard.journal.refusal(wanted.write && begun == 0)
-            {
-                return Err(Elsewhere::Refused(text));
-            }
-            let bytes = begun + wanted.bytes;
-            let bytes_max = match begun {
-                0 => self.core.settings.write_bytes_max,
-                _ => self.core.settings.write_bytes_max.max(SCRIPT_BYTES_MAX),
-            };
-            if wanted.write && bytes > bytes_max {
-                return Err(Elsewhere::Refused(TOO_LARGE));
-            }
-            if wanted.write && bytes > self.core.shard.journal.entry_bytes_max() {
-                return Err(Elsewhere::Refused(TOO_LARGE_YET));
-            }
-            if wanted.modules && !self.core.shard.journal.logs_modules() {
-                return Err(Elsewhere::Refused(modules::NOT_YET));
-            }
-            if wanted.redis8 {
-                return Err(Elsewhere::Refused(redis8::NOT_YET));
-            }
+            self.check_journal(id, &wanted)?;
         }
         if self.following.has_primary()
             && let Some(elsewhere) = self.refuses_as_replica(id, entry, argv, &wanted)
@@ -368,7 +342,51 @@ impl Executor {
         if self.core.shard.gated && wanted.may_write && !goes_on && self.core.throttles_writes() {
             return Err(Elsewhere::Behind);
         }
+        if wanted.data && !goes_on && self.is_handing_over() {
+            // Reads wait too, because their replies would fail once the lease is given up.
+            return Err(Elsewhere::Soon);
+        }
         Ok(slot)
+    }
+
+    /// Refuses a command that the shard's log cannot take at present.
+    fn check_journal(&self, id: ConnId, wanted: &Wanted) -> Result<(), Elsewhere<'static>> {
+        // Relax the limits on backlog and size for a script that has already written. Refusing
+        // this command would commit the script's earlier writes without the rest.
+        let begun = match id == ConnId::SCRIPT && self.scripts.has_written {
+            true => self.core.fx.len().max(1),
+            false => 0,
+        };
+        if wanted.data
+            && let Some(text) = self.core.shard.journal.refusal(wanted.write && begun == 0)
+        {
+            return Err(Elsewhere::Refused(text));
+        }
+        let bytes = begun + wanted.bytes;
+        let bytes_max = match begun {
+            0 => self.core.settings.write_bytes_max,
+            _ => self.core.settings.write_bytes_max.max(SCRIPT_BYTES_MAX),
+        };
+        if wanted.write && bytes > bytes_max {
+            return Err(Elsewhere::Refused(TOO_LARGE));
+        }
+        if wanted.write && bytes > self.core.shard.journal.entry_bytes_max() {
+            return Err(Elsewhere::Refused(TOO_LARGE_YET));
+        }
+        if wanted.modules && !self.core.shard.journal.logs_modules() {
+            return Err(Elsewhere::Refused(modules::NOT_YET));
+        }
+        if wanted.redis8 {
+            return Err(Elsewhere::Refused(redis8::NOT_YET));
+        }
+        Ok(())
+    }
+
+    /// Returns whether this node is about to transfer its leadership.
+    fn is_handing_over(&self) -> bool {
+        self.core.shard.served.is_paused()
+            && self.core.leads()
+            && self.migrate.is_paused_for(PauseId::HandOver)
     }
 
     /// Returns the error, if any, with which a Raft follower refuses a read while it has no leader.

@@ -22,6 +22,7 @@ mod leadership;
 mod limits;
 mod listeners;
 mod logged;
+mod maintenance;
 mod migrate;
 mod migration;
 mod migration_stream;
