@@ -3,6 +3,7 @@
 //! reconnect.
 
 use crate::connection::ConnId;
+use crate::connection::forward_queue::lane::Lane;
 use crate::core::control::ToControl;
 use crate::core::{Ending, Pause};
 use crate::executor::Executor;
@@ -15,6 +16,11 @@ use crate::upkeep::shutdown::{
 use holdfast_ids::NodeId;
 use holdfast_raft_log::Condition;
 use std::time::Duration;
+
+/// Maximum wait for the replies to forwarded commands.
+const DRAIN_MS: u64 = 2000;
+/// The same for blocking commands, which may never be answered.
+const BLOCKED_DRAIN_MS: u64 = 100;
 
 impl Executor {
     /// Starts the shutdown. It completes immediately if there is no node to wait for and no control
@@ -194,6 +200,9 @@ impl Executor {
 
     /// Finishes a pending shutdown once the other nodes are ready or the timeout has passed.
     pub(crate) fn shutdown_turn(&mut self) {
+        if let Ending::Draining { since_ms } = self.core.ending {
+            return self.stop_when_drained(self.core.now.mono_ms() - since_ms);
+        }
         let Some(pending) = &self.shutdown else {
             return;
         };
@@ -225,6 +234,21 @@ impl Executor {
             && !self.finish_shutdown(options)
         {
             pending.abort(&mut self.core);
+        }
+    }
+
+    /// Stops the control thread unless a forwarded command is still in flight. Its client would
+    /// otherwise see a closed connection, and might repeat a write that has taken effect.
+    fn stop_when_drained(&mut self, waited_ms: u64) {
+        let is_awaited = |lane: &Lane| {
+            let blocks = lane.commands.front().is_some_and(|it| it.blocks);
+            let limit_ms = if blocks { BLOCKED_DRAIN_MS } else { DRAIN_MS };
+            (lane.sent > 0 || lane.recovery.is_some()) && waited_ms < limit_ms
+        };
+        let queues = self.core.conns.iter().filter_map(|c| c.passed());
+        if !queues.flat_map(|it| &it.lanes).any(is_awaited) {
+            self.core.ending = Ending::Stopping;
+            self.core.control.send(ToControl::Shutdown);
         }
     }
 
@@ -265,8 +289,10 @@ impl Executor {
             self.leave_slots_to_replica();
         }
         if ends && self.core.control.is_present() {
-            self.core.ending = Ending::Stopping;
-            self.core.control.send(ToControl::Shutdown);
+            let since_ms = self.core.now.mono_ms();
+            self.core.ending = Ending::Draining { since_ms };
+            let skips = options.now || options.force || self.shutdown_timeout_ms() == 0;
+            self.stop_when_drained(if skips { DRAIN_MS } else { 0 });
         } else if ends {
             self.core.ending = Ending::Done;
         } else {

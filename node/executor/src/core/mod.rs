@@ -55,6 +55,11 @@ pub struct Pause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
     Running,
+    /// Like [`Ending::Stopping`], but the control thread keeps running until the forwarded commands
+    /// in flight are answered.
+    Draining {
+        since_ms: u64,
+    },
     /// Shutdown has started, and the control thread is finishing its work. Commands are no longer
     /// executed, except on a Raft follower.
     Stopping,

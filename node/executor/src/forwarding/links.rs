@@ -10,8 +10,8 @@ use super::scripts::Sharing;
 use crate::connection::ConnId;
 use crate::connection::forward_queue::lane::Lane;
 use crate::connection::forwarded_client::{LinkId, Session};
-use crate::core::Core;
 use crate::core::control::LinkBytes;
+use crate::core::{Core, Ending};
 use crate::migrate::exec::ExecMigrations;
 use crate::routing::Endpoint;
 use holdfast_ids::{NodeId, ShardRole};
@@ -596,6 +596,8 @@ pub(crate) fn next_destination(
     lane: &Lane,
 ) -> Option<Option<NodeId>> {
     match lane.session {
+        // The process could exit between the command's execution and its reply.
+        _ if core.ending() != Ending::Running => None,
         Some(opened) if lane.sent > 0 => Some(opened.to),
         _ => {
             let primary = || primary_of(core, migrate, lane.commands.front()?.slot);

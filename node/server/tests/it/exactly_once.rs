@@ -211,3 +211,32 @@ fn receipts_are_in_snapshots_but_not_in_rdb_files() {
         durability(cluster, replica, "receipt_sessions") == 1
     });
 }
+
+#[test]
+fn a_node_that_shuts_down_answers_every_write_that_took_effect() {
+    let mut cluster = Cluster::new().common(LONG_TIMEOUT);
+    for node in cluster.add_durable_server() {
+        cluster.wait_complete(3);
+        cluster.client(node).ok("FLUSHALL");
+        let counters = ["a", "b", "c", "d", "e", "f"].map(|key| {
+            let mut client = cluster.client(node);
+            client.ask(&format!("INCR {key}"));
+            std::thread::spawn(move || {
+                let mut count = 1;
+                while client.send(&[b"INCR", key.as_bytes()]).is_ok()
+                    && let Ok(Reply::Int(next)) = client.receive()
+                {
+                    count = next;
+                }
+                (key, count)
+            })
+        });
+        cluster.stop(node);
+        cluster.start(node);
+        cluster.wait_complete(3);
+        for (key, count) in counters.map(|it| it.join().unwrap()) {
+            let stored = cluster.client(node).ask(&format!("GET {key}"));
+            assert_eq!(stored, count.to_string());
+        }
+    }
+}
