@@ -1,5 +1,6 @@
 #!/bin/sh
-# Forms the cluster of compose.yaml, or of the nodes in NODES: `holdfast form` does it.
+# Runs `holdfast form` on NODES, a space-separated list of HOST or HOST:PORT. The default is the
+# cluster nodes of compose.yaml, which does not need this script: it applies cluster.toml.
 set -eu
 NODES="${NODES:-172.30.7.11 172.30.7.12 172.30.7.13 172.30.7.14 172.30.7.15 172.30.7.16 172.30.7.17}"
 nodes=

@@ -12,6 +12,7 @@ replicas: 3
 witness: true
 
 image:
+  # Without a tag.
   repository: holdfast
   # Defaults to the chart's appVersion.
   tag: ""
@@ -39,10 +40,12 @@ auth:
   #   shop: "on >a-long-secret ~shop:* &* +@all -@dangerous"
   users: {}
   # A Secret whose key `users.conf` has lines of the form `user NAME RULES`.
+  # Do not name it FULLNAME-users, which the chart creates and deletes.
   existingUsersSecret: ""
 
 # Directives of holdfast.conf. A list repeats the directive. Changes restart the pods in turn.
 # The chart checks names, keywords and maxmemory. A pod with another invalid value does not start.
+# They are visible in a pod annotation, so `include` secret ones from a Secret in extraVolumes.
 config:
   # A share of resources.limits.memory, or a size such as 512mb. From 16mb to 90% of the limit.
   maxmemory: 75%
@@ -58,7 +61,7 @@ resources:
 
 # Each pod has a volume, which is kept when its shard or the release is removed.
 persistence:
-  # See docs/sizing.md. To change it, follow "Grow the volumes" in docs/kubernetes.md.
+  # At least 1G: see docs/sizing.md. To change it, follow "Grow the volumes" in docs/kubernetes.md.
   size: 10Gi
   # Fixed, like the annotations. Defaults to the default StorageClass.
   storageClass: ""

@@ -6,7 +6,7 @@ generate offered.txt, which has a line `directive NAME: KEYWORD...` for each dir
 {{- $managed := list
   "dir|daemonize|durability|durable-nodes|witness(-nodes)?|(replica|slave)of|user|aclfile"
   "((cluster|metrics|raft|sentinel|tls)-)?port|(metrics-)?bind|cluster-(enabled|name)|(cluster|raft)-announce-.*"
-  "(requirepass|(primary|master)(auth|user))(-file)?|tls-(cluster|replication|(cert|key|ca-cert)-file)"
+  "(requirepass|(primary|master)(auth|user))(-file)?|tls-(auto-reload-interval|cluster|replication|(cert|key|ca-cert)-file)"
 }}
 {{- $offered := .Files.Get "files/offered.txt" }}
 {{- range $name, $value := .Values.config }}
@@ -29,6 +29,19 @@ generate offered.txt, which has a line `directive NAME: KEYWORD...` for each dir
 {{- if not (has . $keywords) }}
   {{- fail (printf "config.%s is %q, but must be one of: %s" $name . (join ", " $keywords)) }}
 {{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Rejects requests above their limits, with which no pod can be created. Takes the values. */}}
+{{- define "holdfast.checkRequests" -}}
+{{- range $path, $resources := dict "resources" .resources "tools.resources" .tools.resources }}
+{{- range $name, $request := ($resources).requests }}
+{{- with $limit := get ($resources.limits | default dict) $name }}
+{{- if gt (include "holdfast.quantity" $request | float64) (include "holdfast.quantity" $limit | float64) }}
+  {{- fail (printf "%s.requests.%s is %v, but cannot exceed its limit (%v)" $path $name $request $limit) }}
 {{- end }}
 {{- end }}
 {{- end }}

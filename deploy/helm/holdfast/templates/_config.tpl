@@ -53,8 +53,6 @@ metrics-bind * -::*
 user {{ $name }}
 {{- range regexFindAll (print $quoted `|\S+`) $rules -1 }}
 {{- if regexMatch (print "^" $quoted) . }} {{ trim . }}
-{{- else if regexMatch `^[><~&]["']` . }}
-{{- fail (printf `auth.users.%s: quote the whole rule, as in ">my password"` $name) }}
 {{- else }} "{{ replace `\` `\\` . | replace `"` `\"` }}"
 {{- end }}
 {{- end }}

@@ -63,6 +63,15 @@ labels: {{- merge $labels (include "holdfast.selector" $root | fromYaml) $extra 
 {{- int64 $bytes }}
 {{- end }}
 
+{{/* The value of a Kubernetes quantity, in which `m` means thousandths. */}}
+{{- define "holdfast.quantity" -}}
+{{- $text := toString . }}
+{{- if hasSuffix "m" $text }}{{ divf (trimSuffix "m" $text) 1000 }}
+{{- else if regexMatch "[kKMGT]i?$" $text }}{{ include "holdfast.bytes" $text }}
+{{- else }}{{ float64 $text }}
+{{- end }}
+{{- end }}
+
 {{/* The Secret and key of the password. */}}
 {{- define "holdfast.password" -}}
 name: {{ .Values.auth.existingSecret | default (include "holdfast.fullname" .) | quote }}

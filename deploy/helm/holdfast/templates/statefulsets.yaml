@@ -21,7 +21,9 @@ spec:
     metadata:
       labels: {{- merge (dict) $own (include "holdfast.podLabels" $ | fromYaml) | toYaml | nindent 8 }}
       annotations:
-        checksum/config: {{ print (include "holdfast.conf" $) (toJson .auth) | sha256sum }}
+        checksum/auth: {{ toJson .auth | sha256sum }}
+        {{- /* Unlike a ConfigMap, this does not change for an old pod that restarts during a rollout. */}}
+        holdfast/config: | {{- include "holdfast.conf" $ | nindent 10 }}
         {{- with .podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       {{- include "holdfast.pod" $ | nindent 6 }}
@@ -111,7 +113,12 @@ spec:
         - name: config
           projected:
             sources:
-              - configMap: {name: {{ $name }}}
+              - downwardAPI:
+                  items:
+                    - path: holdfast.conf
+                      fieldRef:
+                        apiVersion: v1
+                        fieldPath: metadata.annotations['holdfast/config']
               - secret:
                   name: {{ quote $password.name }}
                   items: [{key: {{ quote $password.key }}, path: password}]

@@ -12,14 +12,28 @@
   {{- fail "tls.enabled needs tls.existingSecret" }}
 {{- else if and .tls.existingSecret (not .tls.enabled) }}
   {{- fail "tls.existingSecret needs tls.enabled=true" }}
+{{- else if and .tls.authClients (not .tls.enabled) }}
+  {{- fail "tls.authClients needs tls.enabled=true" }}
+{{- else if and (pick .config "tls-auth-clients" "tls-auth-clients-user") (not .tls.enabled) }}
+  {{- fail "config.tls-auth-clients and config.tls-auth-clients-user need tls.enabled=true" }}
+{{- else if and (hasKey .config "tls-auth-clients") (or .tls.authClients (ne (get .config "tls-auth-clients" | toString | lower) "optional")) }}
+  {{- fail "config.tls-auth-clients would override tls.authClients: it can only be optional, with tls.authClients=false" }}
+{{- else if and (or .networkPolicy.clients .networkPolicy.monitoring .networkPolicy.proxies) (not .networkPolicy.enabled) }}
+  {{- fail "networkPolicy.clients, monitoring and proxies need networkPolicy.enabled=true" }}
+{{- else if and .service.loadBalancerSourceRanges (ne .service.type "LoadBalancer") }}
+  {{- fail "service.loadBalancerSourceRanges needs service.type=LoadBalancer" }}
 {{- else if and .auth.password .auth.existingSecret }}
   {{- fail "set auth.password or auth.existingSecret, but not both" }}
 {{- else if hasKey (.auth.users | default dict) "default" }}
   {{- fail "auth.users cannot change the default user, which the nodes use: set auth.password" }}
 {{- else if gt (get .config "durability-min-voters" | int) (int .replicas) }}
   {{- fail "config.durability-min-voters cannot exceed replicas" }}
-{{- else if gt (get .config "min-replicas-to-write" | int) (sub .replicas (ternary 3 2 .witness)) }}
-  {{- fail "config.min-replicas-to-write would stop writes whenever a data node restarts: lower it" }}
+{{- else if regexMatch "@|:[^/]*$" .image.repository }}
+  {{- fail "image.repository cannot have a tag or digest: set image.tag or image.digest" }}
+{{- else if lt (include "holdfast.bytes" .persistence.size | int64) 1000000000 }}
+  {{- fail "persistence.size must be at least 1G, for the log and snapshots: see docs/sizing.md" }}
+{{- else if gt (max (.startupProbe).successThreshold (.livenessProbe).successThreshold) 1 }}
+  {{- fail "successThreshold must be 1 in startupProbe and livenessProbe" }}
 {{- else if lt (sub .terminationGracePeriodSeconds .preStopSeconds) 5 }}
   {{- fail "terminationGracePeriodSeconds must exceed preStopSeconds by 5, so that a primary can hand over" }}
 {{- end }}
@@ -38,6 +52,20 @@
 {{- end }}
 {{- end }}
 
+{{- range $annotation, $_ := pick (.Values.podAnnotations | default dict) "holdfast/config" "checksum/auth" }}
+  {{- fail (printf "podAnnotations cannot set %s, which is managed by the chart" $annotation) }}
+{{- end }}
+
+{{- range $directive, $value := pick .Values.config "min-replicas-to-write" "min-slaves-to-write" }}
+{{- if not (regexMatch "^(0|[1-9][0-9]{0,8})$" (toString $value)) }}
+  {{- fail (printf "config.%s must be a number of replicas" $directive) }}
+{{- else if gt (int $value) (sub $.Values.replicas (ternary 3 2 $.Values.witness)) }}
+  {{- fail (printf "config.%s would stop writes whenever a data node restarts: lower it" $directive) }}
+{{- end }}
+{{- end }}
+
+{{- include "holdfast.checkUsers" . }}
+{{- include "holdfast.checkRequests" .Values }}
 {{- include "holdfast.checkDirectives" . }}
 {{- include "holdfast.checkMaxmemory" .Values }}
 
