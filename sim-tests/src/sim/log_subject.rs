@@ -149,6 +149,7 @@ fn config(plan: &Plan, machine: &Machine) -> GroupConfig {
     c.log_bytes_keep = c.log_bytes_max / rng.range(2, 6);
     c.cache_bytes = rng.range(1, 64) * 1024;
     c.scrub_pause = Duration::from_millis(rng.range(200, 4_000));
+    c.early_election = c.election_max * 2 / 5;
     c
 }
 
@@ -338,6 +339,9 @@ async fn operate(world: &World, doors: &NodeHandles, fault: Fault) {
                             until_us,
                             clients: which,
                         });
+                        if us / 1000 % 4 == 1 {
+                            feign_death(world);
+                        }
                         Fault::Isolate { node, us }
                     }
                     _ => Fault::Pause { node, us },
@@ -462,4 +466,13 @@ pub async fn run(plan: Plan, record: Recorder) {
         replace_on_slow_disks(&world, &doors).await;
     }
     world.note(format_args!("end applied={goal}"));
+}
+
+/// Resets all connections for a while, as a firewall might. The followers of an isolated leader
+/// then take it for dead and vote early, while it still serves reads.
+fn feign_death(world: &World) {
+    for after_us in (1_000..220_000).step_by(30_000) {
+        let (node, silent) = (None, false);
+        world.suffer_later(after_us, Fault::Break { node, silent });
+    }
 }
