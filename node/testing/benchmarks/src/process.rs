@@ -92,6 +92,14 @@ pub fn resident_bytes(pid: u32) -> u64 {
     holdfast_bench::server::resident_bytes(pid).expect("the process runs")
 }
 
+/// Returns the part of a process's resident memory that no file backs.
+pub fn anonymous_bytes(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
+    let mut words = status.split_whitespace().skip_while(|it| *it != "RssAnon:");
+    let kib = words.nth(1).and_then(|it| it.parse::<u64>().ok());
+    kib.expect("the kernel reports RssAnon") * 1024
+}
+
 /// Makes a panic kill this program's child processes and exit. Release builds abort on a panic, so
 /// no destructor would stop the servers.
 pub fn kill_all_on_panic() {

@@ -8,7 +8,7 @@ use holdfast_bench::run::{self, Outcome, Unwatched};
 use holdfast_benchmarks::durable::Deployment;
 use holdfast_benchmarks::harness::cluster::{free_port, server_program};
 use holdfast_benchmarks::harness::{Client, Cluster, text};
-use holdfast_benchmarks::process::{cpu_time, resident_bytes};
+use holdfast_benchmarks::process::{anonymous_bytes, cpu_time, resident_bytes};
 use holdfast_benchmarks::{
     STANDALONE, loads, median_by, output_dir, percentile, setting, valkey_server,
 };
@@ -161,11 +161,14 @@ pub fn proxy() {
         };
         let _idle: Vec<Client> = (0..1000).map(connect).collect();
         std::thread::sleep(round_duration());
-        resident_bytes(pids[side]) as f64 / 1e6
+        [resident_bytes, anonymous_bytes].map(|bytes| bytes(pids[side]) as f64 / 1e6)
     });
-    row(
+    let names = [
         "1,000 idle clients: resident memory (MB)",
-        &[proxied, direct, proxied / direct],
-    );
+        "… without the executable's shared pages (MB)",
+    ];
+    for (at, name) in names.into_iter().enumerate() {
+        row(name, &[proxied[at], direct[at], proxied[at] / direct[at]]);
+    }
     compare_cpu(ports, pids);
 }
