@@ -62,6 +62,8 @@ pub struct NodeReport {
     pub unsaved: Vec<String>,
     /// The enabled users that a new node would not receive from this one, such as those in files.
     pub local_users: Vec<String>,
+    /// Whether `maxmemory` has a replicated value. `None` if the node does not replicate settings.
+    pub is_maxmemory_shared: Option<bool>,
     /// The latest operation that has locked this node.
     pub operation: Option<Operation>,
 }

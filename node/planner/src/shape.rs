@@ -89,6 +89,16 @@ impl Shape {
         shape
     }
 
+    /// Returns whether this is the `earlier` goal, possibly with more permissions.
+    pub fn resumes(&self, earlier: &Shape) -> bool {
+        let permitted = Shape {
+            force: earlier.force || self.force,
+            may_evict: earlier.may_evict || self.may_evict,
+            ..earlier.clone()
+        };
+        *self == permitted
+    }
+
     /// Ties each name to the node that has it now.
     pub fn pinned(self, cluster: &Cluster) -> Shape {
         let pin = |name: &String| Some((name.clone(), cluster.find(name)?.id().to_owned()));

@@ -70,6 +70,9 @@ impl Executor {
             settings: self.comparable_settings(),
             unsaved: unsaved(self),
             local_users: local_users(self),
+            is_maxmemory_shared: self
+                .replicates_settings()
+                .then(|| self.shared_settings.state.map.get(b"maxmemory").is_some()),
             operation: self.reporting.lock.operation(self.core.now.mono_ms()),
         }
     }

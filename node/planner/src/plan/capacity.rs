@@ -1,11 +1,12 @@
-//! Decides whether the target of a migration has enough memory.
+//! Decides whether the target of a migration, a new member or a new primary has enough memory.
 //!
 //! A cache is normally full, and makes room by evicting its own keys. It cannot evict the keys of a
 //! running import, so each migration must be small compared with its `maxmemory`.
 
 use super::matching::{Matched, Wanted};
-use crate::NodeReport;
-use crate::cluster::Shard;
+use crate::cluster::{Node, Shard};
+use crate::report::Usage;
+use crate::{NodeReport, Shape};
 
 /// The approximate size limit of one migration. It bounds the work that a failure discards, and the
 /// time for which other steps wait.
@@ -30,16 +31,56 @@ pub(super) fn overflow(
     target: &Wanted<'_>,
     bytes: u64,
 ) -> Option<String> {
-    // A source that stays gains the room that the target loses.
-    let may_evict = matched.shape.may_evict || matched.wanted(source).is_some();
+    let from = matched.cluster.primary(source)?.report.as_ref()?;
     target.data_nodes().filter(|_| bytes > 0).find_map(|node| {
-        let shortage = shortage(node.report.as_ref()?, bytes, may_evict)?;
+        let usage = usage_after_joining(node.report.as_ref()?, from);
+        // A source that stays gains the room that a target of at least its size loses.
+        let is_even = matched.wanted(source).is_some() && limit(&usage) >= limit(&from.usage);
+        let shortage = shortage(&usage, bytes, matched.shape.may_evict || is_even)?;
         Some(format!("{} {shortage}", node.name))
     })
 }
 
-fn shortage(report: &NodeReport, bytes: u64, may_evict: bool) -> Option<String> {
-    let usage = &report.usage;
+/// Checks that `node` could take over the data of `primary`. A node with the same limit always can,
+/// even if the primary is full.
+pub(super) fn check_successor(shape: &Shape, node: &Node, primary: &Node) -> Result<(), String> {
+    let (Some(report), Some(from)) = (&node.report, &primary.report) else {
+        return Ok(());
+    };
+    let own = usage_after_joining(report, from);
+    if node.peer.is_witness || from.usage.keys == 0 || limit(&own) >= limit(&from.usage) {
+        return Ok(());
+    }
+    let filled = Usage {
+        maxmemory_bytes: own.maxmemory_bytes,
+        system_memory_bytes: own.system_memory_bytes,
+        evictable_bytes: from.usage.evictable_bytes.filter(|_| report.is_cache()),
+        ..from.usage.clone()
+    };
+    shortage(&filled, 0, shape.may_evict).map_or(Ok(()), |it| Err(format!("{} {it}", node.name)))
+}
+
+/// Returns the node's usage, with the replicated `maxmemory` of `member` if that will raise its own.
+fn usage_after_joining(node: &NodeReport, member: &NodeReport) -> Usage {
+    let inherits =
+        (node.is_maxmemory_shared, member.is_maxmemory_shared) == (Some(false), Some(true));
+    let mut usage = node.usage.clone();
+    if inherits && limit(&usage) < limit(&member.usage) {
+        usage.maxmemory_bytes = member.usage.maxmemory_bytes;
+    }
+    usage
+}
+
+fn limit(usage: &Usage) -> u64 {
+    let limits = [usage.maxmemory_bytes, usage.system_memory_bytes];
+    limits
+        .into_iter()
+        .filter(|it| *it > 0)
+        .min()
+        .unwrap_or(u64::MAX)
+}
+
+fn shortage(usage: &Usage, bytes: u64, may_evict: bool) -> Option<String> {
     let exceeds = |used: u64, limit: u64, what: &str, remedy: &str| {
         (limit > 0 && used + bytes > limit).then(|| {
             let (needed, limit) = ((used + bytes).div_ceil(1 << 20), limit >> 20);

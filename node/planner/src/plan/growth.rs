@@ -1,6 +1,7 @@
 //! Introduces new nodes to the cluster and adds them to their shards.
 
 use super::Next;
+use super::capacity::check_successor;
 use super::matching::{Matched, Wanted};
 use crate::Step;
 use crate::cluster::Node;
@@ -85,6 +86,7 @@ fn join(matched: &Matched<'_>, wanted: &Wanted<'_>) -> Result<Next, String> {
             matched.all_led()?;
         }
         let (_, primary) = wanted.primary(cluster)?;
+        check_successor(matched.shape, node, primary)?;
         if node
             .report
             .as_ref()

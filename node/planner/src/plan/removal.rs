@@ -3,6 +3,7 @@
 //! Functions that return `Result<Next, String>` use the error for a reason to wait.
 
 use super::Next;
+use super::capacity::check_successor;
 use super::matching::{Matched, Wanted};
 use crate::Step;
 use crate::cluster::{Node, Shard};
@@ -40,9 +41,11 @@ fn remove_member(matched: &Matched<'_>, wanted: &Wanted<'_>, node: &Node) -> Res
     } else if primary.id() == id {
         let successor = wanted
             .data_nodes()
-            .find(|it| cluster.is_ready_voter(home, it.id()));
+            .filter(|it| cluster.is_ready_voter(home, it.id()))
+            .min_by_key(|it| check_successor(matched.shape, it, primary).is_err());
         let successor =
             successor.ok_or_else(|| format!("no node can take over from {}", node.name))?;
+        check_successor(matched.shape, successor, primary)?;
         Step::Promote {
             node: successor.peer.id.clone(),
             primary: id,

@@ -1,6 +1,7 @@
 //! Restarts nodes one at a time, and moves primaries.
 
 use super::Next;
+use super::capacity::check_successor;
 use super::matching::{Matched, Wanted};
 use crate::cluster::{Cluster, Node, Shard};
 use crate::redundancy::ok_to_stop;
@@ -8,14 +9,15 @@ use crate::report::DOWN;
 use crate::{Shape, Step};
 
 pub(super) fn restarts_and_primaries(matched: &Matched<'_>) -> Next {
-    let promote = |wanted| promotion(matched.cluster, wanted).unwrap_or_else(Next::Wait);
+    let promote = |wanted| promotion(matched, wanted).unwrap_or_else(Next::Wait);
     match restarts(matched.shape, matched.cluster) {
         Next::Done => Next::first(matched.shards.iter().map(promote)),
         next => next,
     }
 }
 
-fn promotion<'a>(cluster: &'a Cluster, wanted: &Wanted<'a>) -> Result<Next, String> {
+fn promotion<'a>(matched: &Matched<'a>, wanted: &Wanted<'a>) -> Result<Next, String> {
+    let (shape, cluster) = (matched.shape, matched.cluster);
     let Some(node) = wanted
         .shape
         .primary
@@ -29,6 +31,10 @@ fn promotion<'a>(cluster: &'a Cluster, wanted: &Wanted<'a>) -> Result<Next, Stri
         return Ok(Next::Done);
     }
     check_ready(cluster, home, node)?;
+    // A rolling restart may be meant to change the limits, and must not stop halfway.
+    if shape.restarts.is_empty() {
+        check_successor(shape, node, primary)?;
+    }
     Ok(Next::Do(Step::Promote {
         node: node.peer.id.clone(),
         primary: primary.peer.id.clone(),

@@ -4,6 +4,7 @@
 //! directive, moves the leadership away from the old node, and waits.
 
 use super::Next;
+use super::capacity::check_successor;
 use super::matching::check_witness;
 use crate::cluster::{Cluster, Shard};
 use crate::{Shape, Step};
@@ -39,6 +40,19 @@ pub(super) fn node_list(shape: &Shape, cluster: &Cluster) -> Next {
         nodes.push(node);
     }
     let is_listed = |id: &str| nodes.iter().any(|node| node.id() == id);
+    // At first, only the new node has the new list. Any node may succeed a replaced primary.
+    let has_list = |id: &str| {
+        cluster
+            .report(id)
+            .is_some_and(|it| it.durable_nodes == shape.durable_nodes)
+    };
+    let has_begun = nodes.iter().filter(|it| has_list(it.id())).count() > 1;
+    let mut successors = nodes
+        .iter()
+        .filter(|it| !is_listed(primary.id()) || !has_begun && has_list(it.id()));
+    if let Err(reason) = successors.try_for_each(|it| check_successor(shape, it, primary)) {
+        return Next::Refuse(reason);
+    }
     if !is_listed(primary.id())
         && let Some(next) = home
             .data_members()

@@ -285,6 +285,41 @@ fn a_full_cache_is_rebalanced_but_shrinks_only_on_request() {
 }
 
 #[test]
+fn a_smaller_node_gets_data_only_if_it_fits() {
+    let mut promoted = declared(&TWO);
+    promoted.shards[0].primary = Some(address("b1"));
+    for (small, mut shape) in [
+        ("b3", declared(&["a1 b3 w1", TWO[1]])),
+        ("b3", declared(&THREE)),
+        ("b1", declared(&["b1 w1", TWO[1]])),
+        ("b1", promoted),
+    ] {
+        for (policy, evictable_mib, limit_mib, is_shared, may_evict, expected) in [
+            ("allkeys-lru", 80, 80, false, false, "Done"),
+            ("allkeys-lru", 80, 10, false, false, "--allow-eviction"),
+            ("allkeys-lru", 80, 10, false, true, "Done"),
+            ("noeviction", 0, 10, false, true, "Raise"),
+            ("noeviction", 0, 10, true, false, "Done"),
+        ] {
+            let mut cluster = full(
+                World::cluster(&TWO).with_empty("a3 b3"),
+                policy,
+                evictable_mib,
+            );
+            for report in cluster.nodes.values_mut().flat_map(|it| &mut it.report) {
+                report.is_maxmemory_shared = Some(is_shared && report.me.id != small);
+                if report.me.id == small {
+                    report.usage.maxmemory_bytes = limit_mib << 20;
+                }
+            }
+            shape.may_evict = may_evict;
+            let end = format!("{:?}", preview(&shape, &cluster).end);
+            assert!(end.contains(expected), "{shape:?}, {policy}: {end}");
+        }
+    }
+}
+
+#[test]
 fn memory_is_balanced_around_a_large_slot() {
     let mut cluster = World::cluster(&THREE).observe();
     cluster.slot_bytes = vec![10_000; 16384];

@@ -194,7 +194,12 @@ fn a_shard_is_added_and_another_removed_although_the_command_is_killed() {
     subscriber.run("SUBSCRIBE news");
     let remove = "shard remove #2 --node #0 --yes";
     Running::start(&mut holdfast(&cluster, remove)).read_until(" s  move");
-    check(&cluster, remove, 0, "Resuming");
+    check(
+        &cluster,
+        &format!("{remove} --allow-eviction"),
+        0,
+        "Resuming",
+    );
     check(&cluster, remove, 0, "#2 has been removed already");
     check(&cluster, "shard remove #2 --yes", 1, "is not in a cluster");
     assert_eq!((known_nodes(&cluster, 1), known_nodes(&cluster, 3)), (1, 3));
@@ -212,6 +217,22 @@ fn a_shard_is_added_and_another_removed_although_the_command_is_killed() {
     cluster.kill(NodeRef(1));
     cluster.kill(NodeRef(2));
     report.assert_nothing_lost(&mut cluster.router());
+}
+
+#[test]
+fn a_node_is_replaced_twice_at_its_own_address() {
+    let (mut cluster, [_, node, _]) = Cluster::one_durable_shard();
+    for _ in 0..2 {
+        cluster.kill(node);
+        cluster.wipe(node);
+        cluster.start(node);
+        check(
+            &cluster,
+            "node replace #1 --with #1 --node #0 --yes",
+            0,
+            "add #1",
+        );
+    }
 }
 
 #[test]

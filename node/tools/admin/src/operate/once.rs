@@ -186,7 +186,7 @@ fn plan_once(
     }
     let preview = proposal::propose(options.observer.login(), &shape, &mut cluster, &[])?;
     check_joining_users(&shape, &cluster, &preview.steps)?;
-    let is_resumed = earlier.as_ref() == Some(&shape);
+    let is_resumed = earlier.is_some_and(|it| shape.resumes(&it));
     match preview.end {
         Next::Wait(reason) if !is_resumed => Err(reason),
         _ => Ok(Plan {

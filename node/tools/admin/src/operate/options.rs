@@ -53,7 +53,7 @@ fn change(name: &'static str, summary: &'static str, details: &'static str) -> C
 fn allow_eviction() -> Arg {
     flag(
         "allow-eviction",
-        "Let a cache evict keys if those of a removed shard do not fit",
+        "Let a cache evict the keys that do not fit",
     )
 }
 
@@ -137,6 +137,7 @@ pub fn shard_command() -> Command {
         "The shard's nodes are emptied afterwards, including a witness that serves no other shard.";
     group("shard", "Add or remove a shard").subcommands([
         change("add", "Add a shard and move slots to it", add)
+            .arg(allow_eviction())
             .arg(address("The new shard's nodes").action(ArgAction::Append)),
         change(
             "remove",
@@ -163,6 +164,7 @@ pub fn node_command() -> Command {
     )
     .subcommands([
         change("add", "Add a replica or a witness", add).args([
+            allow_eviction(),
             address("The new node"),
             option(
                 "shard",
@@ -172,12 +174,15 @@ pub fn node_command() -> Command {
             .value_parser(parse_name),
         ]),
         change("replace", "Replace a running or lost node", replace).args([
+            allow_eviction(),
             name("The old node"),
             option("with", "HOST:PORT", "The new node")
                 .required(true)
                 .value_parser(parse_address),
         ]),
-        change("remove", "Remove a node from a cluster", remove).arg(name("The node")),
+        change("remove", "Remove a node from a cluster", remove)
+            .arg(allow_eviction())
+            .arg(name("The node")),
         holdfast_args::command("ok-to-stop", "Check that nodes can be stopped now", stop)
             .arg(name("The nodes that would stop together").action(ArgAction::Append))
             .args(observer::args()),
@@ -187,6 +192,7 @@ pub fn node_command() -> Command {
 pub fn rebalance_command() -> Command {
     let details = "With --primaries, slots move only if --by is given too.";
     change("rebalance", "Distribute slots or primaries evenly", details).args([
+        allow_eviction(),
         option(
             "by",
             "MEASURE",
@@ -225,14 +231,14 @@ pub fn parse(
         let request = request(&name, subcommand, matches);
         let changes = !matches!(request, Request::OkToStop(_));
         let timeout = changes.then(|| value(matches, "timeout")).flatten();
-        let removes_shards = name == "apply" || (&*name, subcommand) == ("shard", "remove");
+        let moves_data = name != "restart";
         let options = Options {
             observer: Observer::from_matches(matches, env)?,
             seed: observer::seed(matches, env),
             dry_run: changes && matches.get_flag("dry-run"),
             yes: changes && matches.get_flag("yes"),
             force: changes && matches.get_flag("force"),
-            allow_eviction: removes_shards && matches.get_flag("allow-eviction"),
+            allow_eviction: changes && moves_data && matches.get_flag("allow-eviction"),
             keep_drained: name == "apply" && matches.get_flag("keep-drained"),
             timeout: timeout.unwrap_or(DEFAULT_TIMEOUT),
         };

@@ -4,15 +4,18 @@ use crate::common::inspection::printable;
 use crate::common::reconciler::connect;
 use crate::common::screen::{Screen, bytes};
 use holdfast_client::{ClientError, Reply, Target};
-use holdfast_ids::SLOTS;
+use holdfast_ids::{SLOTS, SlotSet};
 use holdfast_planner::cluster::Shard;
 use holdfast_planner::lock::Operation;
 use holdfast_planner::plan::{Preview, check, preview};
+use holdfast_planner::report::Usage;
 use holdfast_planner::shape::{Balance, ShardShape};
 use holdfast_planner::{Cluster, Next, Shape, Step};
 
 /// The limit of `HOLDFAST SLOTSIZES`.
 const SLOTS_PER_CALL: u16 = 256;
+/// How much of `used_memory_dataset` may be something other than keys.
+const DATASET_NOISE_BYTES: u64 = 4 << 20;
 
 /// Returns the plan, after measuring the slots if it depends on their sizes. For `accepted`, see
 /// [`check`].
@@ -44,7 +47,7 @@ pub fn propose(
     }
     // A goal is recorded only after it has passed this check.
     let goal = interrupted(cluster).and_then(|it| it.goal.as_ref());
-    if goal.is_none_or(|goal| goal.follow(cluster) != *shape) {
+    if goal.is_none_or(|goal| !shape.resumes(&goal.follow(cluster))) {
         check(shape, cluster, &plan.steps, accepted)?;
     }
     Ok(plan)
@@ -117,8 +120,24 @@ fn measure(login: &Target, cluster: &Cluster) -> Result<Vec<u64>, String> {
                 sizes[usize::from(slot)] = size.unsigned_abs();
             }
         }
+        if let Some(report) = &primary.report {
+            calibrate(&mut sizes, &shard.slots, &report.usage);
+        }
     }
     Ok(sizes)
+}
+
+/// Scales the sizes of a shard's slots if their sum contradicts its memory usage. They come from
+/// samples, which can miss a few large keys or overrate them.
+fn calibrate(sizes: &mut [u64], slots: &SlotSet, usage: &Usage) {
+    let sampled: u64 = slots.iter().map(|slot| sizes[usize::from(slot)]).sum();
+    let dataset = usage.dataset_bytes.min(usage.counted_bytes());
+    let plausible = dataset.saturating_sub(DATASET_NOISE_BYTES)..=usage.counted_bytes();
+    if sampled > 0 && !plausible.contains(&sampled) {
+        for slot in slots.iter().map(usize::from) {
+            sizes[slot] = (sizes[slot] as f64 * dataset as f64 / sampled as f64) as u64;
+        }
+    }
 }
 
 pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
@@ -167,5 +186,29 @@ pub fn warn_of_restart(screen: &mut Screen, shape: &Shape, cluster: &Cluster) {
             _ => continue,
         };
         screen.line(&format!("Warning: {}.", printable(&warning)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn implausible_samples_are_scaled_to_the_dataset() {
+        let usage = Usage {
+            dataset_bytes: 40 << 20,
+            memory_bytes: 50 << 20,
+            ..Usage::default()
+        };
+        for (sampled, expected) in [
+            ([1, 3, 7], [10, 30, 7]),
+            ([100, 300, 7], [10, 30, 7]),
+            ([9, 29, 7], [9, 29, 7]),
+            ([0, 0, 7], [0, 0, 7]),
+        ] {
+            let mut sizes = sampled.map(|mib: u64| mib << 20);
+            calibrate(&mut sizes, &[0u16, 1].into_iter().collect(), &usage);
+            assert_eq!(sizes.map(|bytes| bytes >> 20), expected);
+        }
     }
 }

@@ -87,6 +87,10 @@ impl Task {
         else {
             return None;
         };
+        // A node that replaces itself looks removed each time that it has lost its disk.
+        if self.subjects().1.contains(name) {
+            return None;
+        }
         check_subjects(cluster, entry, &[]).ok()?;
         let member = cluster.find(entry)?.report.as_ref()?;
         let operation = member.operation.as_ref()?;
