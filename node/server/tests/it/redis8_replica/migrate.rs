@@ -210,7 +210,11 @@ fn a_rollback_never_sends_redis_a_type_that_it_cannot_load() {
     catch_up(&mut cluster, old, new);
     let output = migrated(&cluster, both, &["--yes"]);
     assert!(output.contains("has refused some writes"), "{output}");
-    refused(&cluster, both, &["--back", "--dry-run"]);
+    cluster
+        .client(new)
+        .ok("CONFIG SET stream-redis-replication no");
+    let output = refused(&cluster, both, &["--back", "--dry-run"]);
+    assert!(output.contains("may lack the state of XADD"), "{output}");
     for option in ["--dry-run", "--yes"] {
         let output = refused(&cluster, both, &["--back", "--replace", option]);
         assert!(output.contains("'filter' in database 0"), "{output}");

@@ -228,7 +228,8 @@ impl Facts {
             0 => Ok(()),
             count => Err(format!(
                 "{} has refused {count} commands of its primary, so its copy is incomplete ({}). \
-                 Remove the cause, run REPLICAOF NO-ONE FORCE there, and copy again with --replace",
+                 Remove the cause, and copy again with --replace. With --to-file, first run \
+                 REPLICAOF NO-ONE FORCE there",
                 self.place,
                 reason.unwrap_or("see the server logs")
             )),

@@ -292,7 +292,7 @@ fn is_same_json(a: &[u8], b: &[u8]) -> bool {
         let text = str::from_utf8(run).ok()?;
         text.parse::<f64>()
             .ok()
-            .filter(|_| text.parse::<i64>().is_err())
+            .filter(|_| text.parse::<i128>().is_err())
     };
     let is_close = |(a, b): (f64, f64)| (a - b).abs() <= a.abs() * 1e-12;
     let (a, b): (Vec<_>, Vec<_>) = (a.collect(), b.collect());

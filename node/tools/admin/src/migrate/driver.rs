@@ -3,6 +3,7 @@
 use super::dialog::{Choice, describe, explain};
 use super::step::{self, Obstacle, Step, Wait};
 use super::switch::{COPIES_DIFFER, PAUSE};
+use super::way_back::check_stream_format;
 use super::{Move, TRIES, clients};
 use crate::common::facts::{Facts, Role};
 use crate::common::peer::TIME_LIMIT;
@@ -77,6 +78,11 @@ impl Move {
         let [from, to] = self.look(Duration::ZERO)?;
         for server in [&from, &to] {
             self.screen.line(&describe(server));
+        }
+        if from.role == Role::Primary
+            && let Ok(Some(warning)) = check_stream_format(&mut self.from, &mut self.to)
+        {
+            self.screen.line(&warning);
         }
         // A copy that was promoted by force no longer reports the writes that it lacks.
         let was_promoted = step::next(&from, &to, false) == Step::Join && !to.has_diverged();
@@ -264,7 +270,10 @@ impl Move {
                 state.copy = CopyWatch::new(self.timeout);
             }
             Err(reason)
-                if state.tries + 1 < TRIES && !reason.contains(super::compare::KEY_DIFFERS) =>
+                if state.tries + 1 < TRIES
+                    && !reason.contains(super::compare::KEY_DIFFERS)
+                    && !(reason.starts_with(COPIES_DIFFER)
+                        && super::compare::refused(to).is_some()) =>
             {
                 state.tries += 1;
                 // A failed attempt may leave `to` promoted, and `to` may then execute writes. The

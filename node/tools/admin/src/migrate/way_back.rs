@@ -5,17 +5,23 @@ use crate::common::facts::{Facts, Software};
 use crate::common::peer::{Peer, PeerError};
 use holdfast_client::Reply;
 
+const STREAM_DIRECTIVE: &str = "stream-redis-replication";
+
+fn reads_stream_state(server: &Facts) -> bool {
+    server.software == Software::Redis && server.release() >= (8, 8)
+}
+
 /// Makes `new` replicate streams and Bloom filters in the form that `old` reads, if that is Redis.
 /// Returns a note for the user if this changes a setting.
 pub fn match_formats(old: &mut Peer, new: &mut Peer) -> Result<Option<String>, PeerError> {
-    let facts = old.facts()?;
-    if facts.software != Software::Redis || new.facts()?.software != Software::Holdfast {
+    let (facts, target) = (old.facts()?, new.facts()?);
+    if facts.software != Software::Redis || target.software != Software::Holdfast {
         return Ok(None);
     }
     let settings = [
         (
-            facts.release() >= (8, 8),
-            "stream-redis-replication",
+            reads_stream_state(&facts),
+            STREAM_DIRECTIVE,
             "Turn it off before Valkey or an older Redis replicates from there",
         ),
         (
@@ -34,7 +40,24 @@ pub fn match_formats(old: &mut Peer, new: &mut Peer) -> Result<Option<String>, P
             ));
         }
     }
+    // A durable server saves these settings itself.
+    if !notes.is_empty() && !target.has_quorum {
+        notes.push("Add this to its configuration, or a restart undoes it.".to_owned());
+    }
     Ok((!notes.is_empty()).then(|| notes.join(" ")))
+}
+
+/// Returns a warning if a rollback from `new` to `old` may drop the state of streams.
+pub fn check_stream_format(new: &mut Peer, old: &mut Peer) -> Result<Option<String>, PeerError> {
+    let is_dropped = reads_stream_state(&old.facts()?)
+        && new.directive(STREAM_DIRECTIVE)?.as_deref() == Some("no");
+    Ok(is_dropped.then(|| {
+        format!(
+            "Warning: {} has '{STREAM_DIRECTIVE} no', so {} may lack the state of XADD IDMP and \
+             XNACK.",
+            new.place, old.place
+        )
+    }))
 }
 
 /// Returns the module types that a Redis or Valkey with `modules` cannot load.
@@ -78,7 +101,7 @@ fn find_key(server: &mut Peer, kind: &str) -> Result<Option<Vec<u8>>, PeerError>
 /// replace its RDB file with that copy, exit, and fail to start again.
 ///
 /// # Errors
-/// Names a key that needs a module that the target lacks.
+/// Names the data that the target cannot load.
 pub fn check_loadable(
     [source, target]: [&mut Peer; 2],
     [from, to]: [&Facts; 2],
@@ -87,6 +110,22 @@ pub fn check_loadable(
         return Ok(());
     }
     let failed = |error| format!("checking that {} can load the data: {error}", to.place);
+    let field_expiry = if to.software == Software::Redis {
+        (7, 4)
+    } else {
+        (9, 0)
+    };
+    let keyspace = source.info(&["INFO", "keyspace"]).map_err(failed)?;
+    let has_expiring_fields = keyspace.records("db").any(|(_, it)| {
+        it.get("keys_with_volatile_items")
+            .is_some_and(|count| *count != "0")
+    });
+    if has_expiring_fields && to.release() < field_expiry {
+        return Err(format!(
+            "{} cannot load hashes with expiring fields. Run HPERSIST for them on {} first",
+            to.place, from.place
+        ));
+    }
     let unknown = unknown_types(to.software, &modules(target).map_err(failed)?);
     for db in from.keys.keys() {
         source.call(&["SELECT", &db.to_string()]).map_err(failed)?;
