@@ -221,7 +221,12 @@ impl Indexes {
             // The server rejects replicated changes of definitions, so its own may be stale.
             if facts.refused > 0 {
                 for name in kept.drain(..) {
-                    server.call(&[b"FT.DROPINDEX".as_slice(), &name])?;
+                    let mut command = vec![b"FT.DROPINDEX".as_slice(), &name];
+                    // RediSearch otherwise deletes the documents of a `TEMPORARY` index.
+                    if facts.software == Software::Redis {
+                        command.push(b"_FORCEKEEPDOCS");
+                    }
+                    server.call(&command)?;
                 }
             }
             for command in commands {
