@@ -88,6 +88,7 @@ fn authenticate(
             let c = &mut ex.core.conns[id];
             c.auth.log_in(user);
             c.auth.login = login;
+            ex.forwarding.on_login(c);
             true
         }
         None => {
@@ -266,6 +267,7 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         c.reply = ReplyMode::On;
     }
     c.auth.reset(authenticated);
+    ex.forwarding.on_login(c);
     if may_answer {
         write::simple(&mut c.out.buf, "RESET");
     }

@@ -2,6 +2,7 @@
 //! another node, which forwards its commands here.
 
 use super::script_reads::ScriptReads;
+use crate::journal::JournalPos;
 use holdfast_ids::NodeId;
 use holdfast_shard::receipts::{Run, SessionId};
 
@@ -92,6 +93,10 @@ pub(crate) struct Recording {
     pub(crate) logged: u64,
     /// The number of acknowledged replies, as last written to the log.
     pub(crate) answered: u64,
+    /// The end of the write stream when the current command started.
+    pub(crate) started_at: JournalPos,
+    /// The last command whose reply was logged before the command had finished.
+    pub(crate) logged_early: Option<u64>,
 }
 
 impl Recording {
@@ -102,6 +107,8 @@ impl Recording {
             published: Vec::new(),
             logged: 0,
             answered: 0,
+            started_at: JournalPos(0),
+            logged_early: None,
         }
     }
 }

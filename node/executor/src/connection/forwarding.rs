@@ -1,6 +1,7 @@
 //! `Connection` accessors for forwarding state, used by the command path.
 
 use super::Connection;
+use super::forward_queue::lane::Effect;
 use super::forward_queue::{ForwardQueue, LOST};
 use super::forwarded_client::{Asked, ForwardedClient};
 use super::replies::Replies;
@@ -43,6 +44,14 @@ impl Connection {
     #[inline]
     pub fn awaits_primary(&self) -> bool {
         self.forwarding.is_some() && self.passed().is_some_and(ForwardQueue::awaits_answers)
+    }
+
+    /// Returns whether a forwarded command such as `ACL DELUSER` is unanswered, and no blocking
+    /// command is.
+    pub(crate) fn awaits_administration(&self) -> bool {
+        let lanes = self.passed().into_iter().flat_map(|it| &it.lanes);
+        let mut commands = lanes.flat_map(|it| &it.commands);
+        commands.clone().any(|it| it.effect == Effect::Administers) && !commands.any(|it| it.blocks)
     }
 
     /// If forwarded commands are outstanding, moves the local output written after offset `start`

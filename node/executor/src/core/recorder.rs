@@ -10,6 +10,7 @@ use crate::connection::side::Side;
 use crate::connection::{ConnId, Connection, State};
 use crate::forwarding::frames::{Offer, Recover};
 use crate::journal::JournalPos;
+use holdfast_resp::skip::Skip;
 use holdfast_shard::receipts::{Changes, Message, Receipt, SessionId, TicketId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -147,7 +148,7 @@ pub(super) fn keep_reply(c: &mut Connection, start: usize) {
         return;
     };
     let size = c.out.bytes_since(start);
-    if size == 0 {
+    if size == 0 || recording.logged_early == Some(command) {
         return;
     }
     let (kept, published) = (
@@ -218,11 +219,7 @@ impl Core {
     /// Attaches the pending receipts to the entry that is about to be appended with the pending
     /// effects.
     pub(crate) fn attach_receipts(&mut self, is_script_running: bool) {
-        // A command can end the entry before it has finished, as `FLUSHALL` does to save a file. It
-        // then counts as executed, and its reply follows in a later entry.
-        if let Some(c) = self.current.client().and_then(|id| self.conns.get_mut(id)) {
-            self.shard.recorder.record_write(c);
-        }
+        self.record_unfinished();
         // A script can outlive its link. Its receipt would enter a forgotten ticket again.
         if self.now.mono_ms() >= self.shard.recorder.next_expiry_ms && !is_script_running {
             self.expire_tickets();
@@ -233,6 +230,32 @@ impl Core {
         {
             metadata.receipts = changes.take();
         }
+    }
+
+    /// Records the current command if it ends the entry that holds its own writes, as `FLUSHALL`
+    /// does to save a file. If its reply is still incomplete, that follows in a later entry.
+    fn record_unfinished(&mut self) {
+        let (position, start) = (self.executed_position(), self.current.reply_start());
+        let Some(c) = self.current.client().and_then(|id| self.conns.get_mut(id)) else {
+            return;
+        };
+        // `BGSAVE`, for example, ends an entry that has only the writes of earlier commands.
+        if recording_of(Some(c)).is_none_or(|it| it.started_at == position) {
+            return;
+        }
+        let is_whole = |reply: &[u8]| {
+            c.out.bytes_since(start) == reply.len()
+                && matches!(Skip::default().on_bytes(reply), Ok((_, true)))
+        };
+        if c.in_turn.is_none() && c.out.buf.get(start..).is_some_and(is_whole) {
+            keep_reply(c, start);
+            if let Some(client) = c.forwarded_client_mut()
+                && let Some(recording) = &mut client.recording
+            {
+                recording.logged_early = client.begun.checked_sub(1);
+            }
+        }
+        self.shard.recorder.record_write(c);
     }
 
     /// Forgets the tickets that have been out of use for their whole lifetime.

@@ -65,7 +65,7 @@ impl Outcome {
             Effect::Positions => Outcome::PositionLost,
             // An element must never be popped for a client that receives an error.
             _ if command.blocks || !takes_error => Outcome::Disconnect,
-            Effect::Publishes | Effect::Writes => Outcome::Uncertain,
+            Effect::Publishes | Effect::Administers | Effect::Writes => Outcome::Uncertain,
         }
     }
 }

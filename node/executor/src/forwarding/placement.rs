@@ -58,6 +58,29 @@ pub(crate) fn may_write(entry: &Entry, flags: Flags) -> bool {
     flags.has(Flags::WRITE) || entry.runs_scripts && flags.has(Flags::MAY_REPLICATE)
 }
 
+/// Returns whether a command changes server state other than data, so that a second execution could
+/// undo another client's change or give a different reply. `SCRIPT LOAD` and `SAVE` can do neither.
+pub(crate) fn administers(entry: &Entry, argv: &[&[u8]]) -> bool {
+    if !entry.spec.keys.is_empty() {
+        return false;
+    }
+    let has = |at: usize, word: &[u8]| argv.get(at).is_some_and(|it| it.eq_ignore_ascii_case(word));
+    let name = &entry.full_name[..];
+    match name.split_once('|').unwrap_or((name, "")) {
+        ("acl", "setuser" | "deluser" | "load")
+        | ("config", "set" | "resetstat")
+        | ("script", "flush" | "kill")
+        | ("function", "kill")
+        | ("client", "pause" | "unpause")
+        | ("hotkeys", "start" | "stop")
+        | ("bgsave" | "bgrewriteaof", _)
+        | (_, "reset") => true,
+        ("acl", "log") => has(2, b"reset"),
+        ("ft.config", _) => has(1, b"set"),
+        _ => false,
+    }
+}
+
 /// Returns whether a command is a blocking `XREAD` from the end of a stream (`$` or `+`).
 pub(crate) fn waits_at_stream_end(argv: &[&[u8]]) -> bool {
     let is = |arg: &[u8], word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
@@ -249,6 +272,20 @@ pub(crate) fn must_go(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_changes_count_as_administration() {
+        let changes = "acl setuser,acl deluser,acl load,acl log RESET,config set,script flush,\
+                       script kill,client pause,slowlog reset,bgsave";
+        let harmless = "acl log,acl list,config get,script load,script exists,info,save,get";
+        for (commands, expected) in [(changes, true), (harmless, false)] {
+            for words in commands.split(',') {
+                let argv: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
+                let entry = Table::shared().find(&argv).expect(words);
+                assert_eq!(administers(entry, &argv), expected, "{words}");
+            }
+        }
+    }
 
     #[test]
     fn data_commands_need_primary() {

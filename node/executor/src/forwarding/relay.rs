@@ -84,6 +84,39 @@ impl Forwarding {
         }
     }
 
+    /// Closes the idle sessions that a client opened as another user, so that deleting that user
+    /// does not affect the client. A session with watches stays open.
+    pub(crate) fn on_login(&mut self, c: &mut Connection) {
+        let user = c.auth.user();
+        for lane in c
+            .forward_queue_mut()
+            .into_iter()
+            .flat_map(|it| &mut it.lanes)
+        {
+            if lane.is_idle_for_other_user(user) && !lane.holds_watches {
+                self.close_session(lane);
+            }
+        }
+    }
+
+    /// Handles the report that the executing node has closed a lane's forwarded client.
+    fn on_session_closed(&mut self, core: &mut Core, at: LaneId) {
+        let c = &core.conns[at.client];
+        let (user, administers) = (c.auth.user(), c.awaits_administration());
+        match at.get_mut(core) {
+            Some(lane) if lane.is_idle_for_other_user(user) => {
+                self.close_session(lane);
+                break_watches(core, at);
+            }
+            // The client may have deleted its own user through another shard.
+            Some(lane) if administers && !lane.is_busy() => {
+                self.close_session(lane);
+                core.close_client(at.client, Close::AfterReplies);
+            }
+            _ => self.disconnect(core, at.client, Close::AfterReplies),
+        }
+    }
+
     /// Closes a lane's session, or ends its recovery.
     pub(super) fn close_session(&mut self, lane: &mut Lane) {
         if let Some(opened) = lane.leave() {
@@ -294,7 +327,7 @@ impl Forwarding {
             Some(Kind::UndeclaredRead) => note_stale(core, at.client, Some(rest)),
             Some(Kind::UndeclaredReads) => note_stale(core, at.client, None),
             Some(Kind::Ended) => self.on_ended(core, at, to, End::decode(rest)),
-            Some(Kind::Closed) => self.disconnect(core, at.client, Close::AfterReplies),
+            Some(Kind::Closed) => self.on_session_closed(core, at),
             _ => {}
         }
     }

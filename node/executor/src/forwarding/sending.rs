@@ -4,7 +4,7 @@ use super::frames;
 use super::frames::{Choices, Kind, Offer};
 use super::links::{Forwarding, next_destination, primary_of};
 use super::outcomes::Outcome;
-use super::placement::{advances_cursor, may_write, waits_at_stream_end};
+use super::placement::{administers, advances_cursor, may_write, waits_at_stream_end};
 use super::recovery::acknowledge;
 use super::relay::{LaneId, break_watches, lanes_of, queue_of};
 use super::scripts::put_script;
@@ -128,6 +128,8 @@ impl Traits {
         let spec = entry.spec;
         let effect = if may_write_there(core, scripts, entry, argv, slot) {
             Effect::Writes
+        } else if administers(entry, argv) {
+            Effect::Administers
         } else if spec.flags.has(Flags::PUBSUB) {
             Effect::Publishes
         } else if advances_cursor(entry) || waits_at_stream_end(argv) {
@@ -140,7 +142,10 @@ impl Traits {
             && core.settings.mode.is_cluster()
             && SPREAD.iter().any(|it| (it.concerns_all)(spec, argv));
         self.effect = self.effect.max(effect);
-        self.is_unlogged |= writes_everywhere || advances_cursor(entry) || spec.name == "migrate";
+        self.is_unlogged |= writes_everywhere
+            || effect == Effect::Administers
+            || advances_cursor(entry)
+            || spec.name == "migrate";
         self.may_publish |= entry.runs_scripts || spec.flags.has(Flags::PUBSUB);
     }
 }
@@ -283,6 +288,16 @@ impl Forwarding {
     ) {
         if let Some(passed) = queue_of(core, id) {
             passed.is_listed = false;
+        }
+        // The client of a deleted user is closing, and has been reset to the default user. Its
+        // commands must not be sent in that name.
+        if let Some(c) = core.conns.get(id)
+            && c.close != Close::Open
+            && !c.auth.is_authenticated()
+            && let Some(passed) = c.passed()
+            && passed.lanes.iter().any(|it| it.sent < it.commands.len())
+        {
+            return self.disconnect(core, id, Close::Now);
         }
         for at in lanes_of(core, id) {
             if !self.continue_recovery(core, access, migrate, at)

@@ -63,6 +63,13 @@ impl Executor {
         }
         if let Some(side) = &mut c.forwarding {
             side.begin_command();
+            if let Some(recording) = c
+                .forwarded_client_mut()
+                .and_then(|it| it.recording.as_mut())
+            {
+                let appended = self.core.shard.journal.position();
+                recording.started_at = JournalPos(appended.0 + self.core.fx.len() as u64);
+            }
         }
         let start = c.out.buf.len();
         if c.reply == ReplyMode::SkipNext {

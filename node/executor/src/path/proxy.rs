@@ -6,10 +6,11 @@ use crate::forwarding::placement::{
     Place, Step, is_queued, may_forward_in_transaction, watched_slot,
 };
 use crate::forwarding::proxy::feeds::Need;
-use crate::forwarding::proxy::merge::{Merge, slot_of_cursor};
+use crate::forwarding::proxy::merge::{Merge, set_flags, slot_of_cursor};
 use crate::forwarding::proxy::scope::{Scope, is_for_one_shard, scope_of};
 use crate::forwarding::relay::wait_for_answers;
 use crate::listeners::pubsub::Kind;
+use crate::scripts::sha_of;
 use crate::table::{Entry, Special};
 use crate::texts::NO_PRIMARY;
 use holdfast_engine::Group;
@@ -199,8 +200,17 @@ impl Executor {
         (self.forwarding).keep_forwarded_script(&mut self.core, &mut self.scripts, entry, argv);
         let owned: OwnedArgv = argv.iter().map(|it| Box::from(*it)).collect();
         let parts = slots.into_iter().map(|slot| (slot, owned.clone()));
+        // A script that the proxy has cached runs on any shard, so `SCRIPT EXISTS` reports it.
+        let cache = &self.scripts.cache;
+        let is_cached = |sha: &&[u8]| sha_of(sha).is_some_and(|it| cache.body(&it).is_some());
+        let cached: Vec<bool> = match merge {
+            Merge::AllFlags => argv[2..].iter().map(is_cached).collect(),
+            _ => Vec::new(),
+        };
         let merge = move |replies: &[Vec<u8>], proto, out: &mut Vec<u8>| {
+            let start = out.len();
             merge.write(replies, proto, out);
+            set_flags(&mut out[start..], &cached);
         };
         self.forward_parts(id, entry, argv, parts.collect(), Box::new(merge));
         Step::Done

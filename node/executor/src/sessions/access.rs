@@ -362,7 +362,12 @@ impl Access {
             {
                 c.auth.reset(false);
             }
-            let when = match me == Some(id) {
+            // A proxy can learn of a change before it has received, or written, the reply to the
+            // command that made it.
+            let c = &core.conns[id];
+            let has_reply = core.settings.is_proxy && !c.awaits_primary() && !c.out.is_empty();
+            let may_be_author = (has_reply || c.awaits_administration()) && !c.is_subscriber();
+            let when = match me == Some(id) || may_be_author {
                 true => Close::AfterReplies,
                 false => Close::Now,
             };

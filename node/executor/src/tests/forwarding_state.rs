@@ -2,6 +2,7 @@
 //! selected database and published messages.
 
 use super::durable_server::Server;
+use crate::connection::ConnId;
 use holdfast_ids::ShardRole;
 
 #[test]
@@ -165,4 +166,71 @@ fn unsubscribe_is_not_delayed_past_a_forwarded_publish() {
     assert!(told.contains("-EXECABORT "), "{told}");
     let told = server.ask(a, "MULTI\nSET k 1\nUNSUBSCRIBE c\nEXEC\n");
     assert!(told.contains("*2\n+OK\n"), "{told}");
+}
+
+#[test]
+fn interrupted_administration_is_not_repeated() {
+    for (line, reply) in [
+        ("SCRIPT FLUSH", "-UNCERTAIN"),
+        ("CLIENT UNPAUSE", "-UNCERTAIN"),
+        ("SCRIPT LOAD return", "$40"),
+    ] {
+        let mut server = Server::new();
+        server.commits = false;
+        let a = server.connect(1);
+        server.ask(a, "CLIENT DURABILITY quorum\n");
+        // The uncommitted write holds back the next reply.
+        assert_eq!(server.ask(a, &format!("INCR n\n{line}\n")), "");
+        server.kill(0);
+        server.elect(2);
+        server.pass(30);
+        let replies = server.read(a);
+        let second = replies.lines().nth(1);
+        assert!(second.is_some_and(|it| it.starts_with(reply)), "{replies}");
+    }
+}
+
+/// Returns a server with the user `u`, and a client of the primary.
+fn with_user() -> (Server, (usize, ConnId)) {
+    let mut server = Server::new();
+    let admins = [0, 1, 2].map(|node| server.connect(node));
+    for admin in admins {
+        assert_eq!(server.ask(admin, "ACL SETUSER u on >p ~* +@all\n"), "+OK\n");
+    }
+    (server, admins[0])
+}
+
+#[test]
+fn a_client_outlives_its_former_user() {
+    for removal in ["ACL DELUSER u\n", "CLIENT KILL USER u\n"] {
+        for lines in [
+            "GET k\nRESET",
+            "GET k\nAUTH default x",
+            "WATCH k\nAUTH default x",
+        ] {
+            let (mut server, admin) = with_user();
+            let a = server.connect(1);
+            server.ask(a, &format!("AUTH u p\n{lines}\n"));
+            let early = server.ask(admin, removal);
+            // `CLIENT KILL` finishes one turn after the other nodes have responded.
+            server.run();
+            assert!((early + &server.read(admin)).starts_with(':'));
+            assert_eq!(server.ask(a, "INCR k\n"), ":1\n", "{lines} {removal}");
+            let is_aborted = server.ask(a, "MULTI\nEXEC\n").ends_with("*-1\n");
+            assert_eq!(is_aborted, lines.starts_with("WATCH"));
+        }
+    }
+}
+
+#[test]
+fn the_unsent_commands_of_a_deleted_user_are_dropped() {
+    let (mut server, _) = with_user();
+    let (a, admin) = (server.connect(1), server.connect(1));
+    server.ask(a, "AUTH u p\n");
+    server.kill(0);
+    server.ask(a, "INCR n\n");
+    assert_eq!(server.ask(admin, "ACL DELUSER u\n"), ":1\n");
+    server.elect(2);
+    server.pass(30);
+    assert_eq!(server.ask(admin, "EXISTS n\n"), ":0\n");
 }

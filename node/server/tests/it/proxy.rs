@@ -97,6 +97,19 @@ fn check_standalone(proxy: &Proxy) {
     assert!(["a", "b"].contains(&&*client.ask("RANDOMKEY")));
     assert_eq!(scan(&mut client), ["a", "b"]);
     check(&mut client, &[("FLUSHALL", "OK"), ("DBSIZE", "0")]);
+    check(
+        &mut client,
+        &[
+            ("EVAL return(5) 1 a", "5"),
+            (&format!("SCRIPT EXISTS other {sha}"), "0 1"),
+            ("ACL SETUSER own on >p ~* +@all", "OK"),
+            ("AUTH own p", "OK"),
+            ("EXISTS a", ""),
+            ("EXISTS b", ""),
+            ("ACL DELUSER own", "1"),
+        ],
+    );
+    assert_eq!(client.socket().read(&mut [0]).ok(), Some(0));
 }
 
 fn scan(client: &mut Client) -> Vec<String> {
@@ -245,7 +258,12 @@ fn a_cluster_appears_as_one_server() {
     let mut client = proxy.client();
     check(
         &mut client,
-        &[("MGET a b", "CROSSSLOT"), ("BGSAVE", "Connect to a node")],
+        &[
+            ("MGET a b", "CROSSSLOT"),
+            ("BGSAVE", "Connect to a node"),
+            ("TS.QUERYINDEX a=b", "Connect to a node"),
+            ("TS.MRANGE - + FILTER a=b", "Connect to a node"),
+        ],
     );
     let splitting = Proxy::start(&cluster, witness, "--split-commands");
     check(

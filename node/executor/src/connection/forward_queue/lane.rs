@@ -58,6 +58,8 @@ pub(crate) enum Effect {
     /// It reads from a position that its first execution fixes or advances, and could skip data.
     Positions,
     Publishes,
+    /// It changes server state other than data, such as users or settings.
+    Administers,
     Writes,
 }
 
@@ -186,6 +188,11 @@ pub(crate) struct Lane {
 impl Lane {
     pub fn is_busy(&self) -> bool {
         !self.commands.is_empty()
+    }
+
+    /// Returns whether the lane has no commands, and a session that does not belong to `user`.
+    pub fn is_idle_for_other_user(&self, user: UserId) -> bool {
+        !self.is_busy() && self.session.is_some_and(|it| it.chosen.user != user)
     }
 
     /// Returns whether there are commands, of which none is in flight.

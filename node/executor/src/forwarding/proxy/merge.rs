@@ -94,6 +94,16 @@ impl Merge {
     }
 }
 
+/// Sets the elements of an encoded array of flags for which `flags` is true. Leaves an error as is.
+pub(crate) fn set_flags(reply: &mut [u8], flags: &[bool]) {
+    let elements = reply.split_mut(|byte| *byte == b'\n').skip(1);
+    for (is_set, element) in flags.iter().zip(elements) {
+        if let (true, [b':', digit, b'\r']) = (is_set, element) {
+            *digit = b'1';
+        }
+    }
+}
+
 fn number(reply: &Reply) -> i64 {
     match reply {
         Reply::Int(number) => *number,

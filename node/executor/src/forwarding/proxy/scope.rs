@@ -52,4 +52,8 @@ pub(crate) fn is_for_one_shard(entry: &Entry) -> bool {
         || name.starts_with("memory|") && name != "memory|usage"
         || matches!(name, "save" | "bgsave" | "bgrewriteaof" | "lastsave")
         || matches!(name, "config|rewrite" | "acl|save" | "acl|log")
+        || matches!(
+            name,
+            "ts.mget" | "ts.mrange" | "ts.mrevrange" | "ts.queryindex"
+        )
 }

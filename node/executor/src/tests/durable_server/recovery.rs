@@ -554,3 +554,27 @@ fn an_earlier_format_level_records_nothing() {
     let mut p = Primary::elected(Vec::new(), 1, Level::REDIS_8);
     assert_eq!(p.offer().1, Offer::Unrecorded);
 }
+
+#[test]
+fn a_command_that_ends_its_entry_keeps_all_receipts() {
+    for command in ["BGSAVE", "SAVE", "FLUSHALL"] {
+        let mut old = Primary::new();
+        old.t.ex.persist.enable();
+        old.direct("CONFIG SET save \"3600 1\" stop-writes-on-bgsave-error no");
+        let link = old.link();
+        old.send(link, 1, &format!("INCR a\n{command}\nINCRBY b 7"));
+        assert!(old.commit_one());
+        let first = if command == "FLUSHALL" {
+            "[:1][+OK]"
+        } else {
+            "[:1]"
+        };
+        assert_eq!(old.successor().recover(link, 0), first, "{command}");
+        old.commit();
+        let all = old.successor().recover(link, 0);
+        assert!(
+            all.starts_with(first) && all.ends_with("[:7]") && !all.contains("[]"),
+            "{all}"
+        );
+    }
+}
