@@ -575,7 +575,19 @@ fn a_missing_user_holds_up_slots_but_not_repairs() {
     let (cluster, mut grown) = (observe(&["a1", "b1"]), declared(&TWO));
     let last = plan(&grown, &cluster).pop().unwrap();
     assert!(last.starts_with("wait: b2 lacks the user 'app'"), "{last}");
-    assert_eq!(preview(&grown, &observe(&["a1"])).end, Next::Done);
+    assert_ne!(preview(&grown, &observe(&["a1"])).end, Next::Done);
+    assert_eq!(preview(&grown, &observe(&["b1"])).end, Next::Done);
+    for (rules, is_accepted) in [("on", true), ("off", false)] {
+        let app = |rules: &str| [("user app".to_owned(), rules.to_owned())].into();
+        let world = World::cluster(&TWO[..1])
+            .with_empty("a2 b2")
+            .with("a1", |it| {
+                (it.local_users, it.settings) = (vec!["app".into()], app("on"))
+            })
+            .with("b2", |it| it.settings = app(rules));
+        let end = preview(&grown, &world.observe()).end;
+        assert_eq!(end == Next::Done, is_accepted);
+    }
     grown.force = true;
     assert_eq!(preview(&grown, &cluster).end, Next::Done);
 

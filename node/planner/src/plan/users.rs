@@ -7,26 +7,30 @@ use crate::cluster::{Cluster, Node};
 use crate::differences::USER_PREFIX;
 use crate::{Shape, Step};
 
-/// Checks that `node` has each user that is local to every data node with slots.
+/// Checks that `node` has the unreplicated users of the primaries with slots, each with the same
+/// rules as on one of them.
 pub(super) fn check(shape: &Shape, cluster: &Cluster, node: &Node) -> Result<(), String> {
     let report = node.report.as_ref().filter(|it| !it.settings.is_empty());
     let Some(report) = report.filter(|it| !shape.force && !it.me.is_witness) else {
         return Ok(());
     };
     let owners = cluster.shards.iter().filter(|it| !it.slots.is_empty());
-    let members = owners.flat_map(|it| it.data_members());
-    let reports = members.filter_map(|it| cluster.report(&it.id));
-    let lists: Vec<_> = reports.map(|it| &it.local_users).collect();
-    let missing = lists.iter().take(1).copied().flatten().find(|user| {
-        !report
-            .settings
-            .contains_key(&format!("{USER_PREFIX}{user}"))
-            && lists.iter().all(|it| it.contains(user))
+    let primaries = owners.filter_map(|it| cluster.primary(it)?.report.as_ref());
+    let primaries: Vec<_> = primaries.collect();
+    let mut users = primaries.iter().flat_map(|it| &it.local_users);
+    let missing = users.find(|user| {
+        let key = format!("{USER_PREFIX}{user}");
+        let rules = report.settings.get(&key);
+        // The default user's passwords differ during a rotation.
+        let is_same =
+            *user == "default" || primaries.iter().any(|it| it.settings.get(&key) == rules);
+        rules.is_none() || !is_same
     });
     match missing.map(|user| user.escape_debug()) {
         Some(user) => Err(format!(
-            "{} lacks the user '{user}', which is not replicated. Add it there, send \
-             'ACL SETUSER {user}' to a primary to replicate it, or pass --force",
+            "{} lacks the user '{user}' or has other rules for it. To replicate the user, send \
+             'ACL SETUSER {user}' to an existing primary. Or correct the node's file, or pass \
+             --force",
             node.name
         )),
         None => Ok(()),

@@ -236,7 +236,8 @@ fn availability(view: &View<'_>, node: &NodeStatus) -> Option<Problem> {
             Note.problem(
                 "node_unused",
                 format!("{name} is not durable, and belongs to no shard"),
-                "If it is an old node of a migration, holdfast migrate --finish removes it.",
+                "If it is an old node of a migration, a rollback needs it. Keep it running until \
+                 holdfast migrate --finish removes it.",
             )
         }
         UNUSED => Note.problem(
