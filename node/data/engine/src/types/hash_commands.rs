@@ -631,16 +631,14 @@ fn write_new(
     call.notify_fields(event, key, [field]);
     if let FieldTtl::At(at) = ttl {
         let at = format_i64(at as i64);
-        call.rewrite(&[
-            b"HSETEX",
-            key,
-            b"PXAT",
-            at.as_bytes(),
-            b"FIELDS",
-            b"1",
-            field,
-            new,
-        ]);
+        let at = at.as_bytes();
+        if engine.config().names_redis {
+            // Redis 7.4 has expiring fields, but no `HSETEX`.
+            call.rewrite(&[b"HSET", key, field, new]);
+            call.rewrite(&[b"HPEXPIREAT", key, at, b"FIELDS", b"1", field]);
+        } else {
+            call.rewrite(&[b"HSETEX", key, b"PXAT", at, b"FIELDS", b"1", field, new]);
+        }
     } else if always || old.expires {
         call.rewrite(&[b"HSET", key, field, new]);
     }

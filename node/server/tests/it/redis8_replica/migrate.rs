@@ -230,3 +230,36 @@ fn a_rollback_never_sends_redis_a_type_that_it_cannot_load() {
     migrated(&cluster, both, &["--back", "--replace", "--yes"]);
     assert_eq!(cluster.client(old).ask("INCR a"), "3");
 }
+
+#[test]
+fn differing_search_options_are_reported() {
+    let mut cluster = Cluster::new();
+    let both = [(); 2].map(|()| start_holdfast(&mut cluster, &[]));
+    cluster.client(both[0]).ok("FT.CONFIG SET MINPREFIX 1");
+    let output = migrated(&cluster, both, &["--dry-run"]);
+    assert!(output.contains(": MINPREFIX 1\n"), "{output}");
+}
+
+/// Redis 7.4 lacks `HSETEX`.
+#[test]
+fn an_incremented_field_keeps_its_expiry_on_a_replica_without_hsetex() {
+    let mut cluster = Cluster::new();
+    let Some(old) = start_redis(&mut cluster, &["rename-command HSETEX \"\""]) else {
+        return;
+    };
+    let new = start_holdfast(&mut cluster, &[LIKE_REDIS]);
+    follow(&mut cluster, old, new);
+    for line in [
+        "HSET h a 1",
+        "HEXPIREAT h 9000000000 FIELDS 1 a",
+        "HINCRBY h a 1",
+    ] {
+        cluster.client(new).ask(line);
+    }
+    catch_up(&mut cluster, old, new);
+    assert_eq!(cluster.client(old).ask("HGET h a"), "2");
+    assert_eq!(
+        cluster.client(old).ask("HEXPIRETIME h FIELDS 1 a"),
+        "9000000000"
+    );
+}

@@ -308,7 +308,7 @@ fn is_same_json(a: &[u8], b: &[u8]) -> bool {
 }
 
 /// Appends all strings in a possibly nested reply to `out`.
-fn texts(reply: &Reply, out: &mut Vec<Vec<u8>>) {
+pub fn texts(reply: &Reply, out: &mut Vec<Vec<u8>>) {
     match reply {
         Reply::Array(items) | Reply::Set(items) => items.iter().for_each(|item| texts(item, out)),
         reply => out.push(reply.as_bytes().unwrap_or_default().to_vec()),

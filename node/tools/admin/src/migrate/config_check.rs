@@ -1,6 +1,7 @@
 //! Preflight check for state that replication does not transfer: modules, users, settings and
 //! cached scripts.
 
+use super::compare::texts;
 use super::unsupported::missing_commands;
 use crate::common::facts::Software;
 use crate::common::peer::{Peer, PeerError};
@@ -36,6 +37,18 @@ const COMPARED_DIRECTIVES: &[&str] = &[
 /// random numbers.
 const INEXACT_COMMANDS: [&str; 4] = ["TS.INCRBY", "TS.DECRBY", "TOPK.ADD", "TOPK.INCRBY"];
 
+/// The options of `FT.CONFIG` that change the results of queries.
+const SEARCH_OPTIONS: [&str; 8] = [
+    "DEFAULT_DIALECT",
+    "DEFAULT_SCORER",
+    "MAXAGGREGATERESULTS",
+    "MAXEXPANSIONS",
+    "MAXSEARCHRESULTS",
+    "MINPREFIX",
+    "MINSTEMLEN",
+    "ON_TIMEOUT",
+];
+
 /// The persistence directives of a plain server, which a durable shard does not need.
 const PERSISTENCE_DIRECTIVES: &[&str] = &["appendfsync", "appendonly", "save"];
 
@@ -50,6 +63,8 @@ pub struct Preflight {
     pub commands: Vec<String>,
     /// The [`INEXACT_COMMANDS`] that the source has executed.
     pub inexact: Vec<String>,
+    /// The [`SEARCH_OPTIONS`] that differ, with the source's values.
+    pub search_options: Vec<String>,
     /// Each server's `CONFIG GET *`.
     pub directives: [Vec<(String, String)>; 2],
     /// Each server's `ACL USERS`.
@@ -90,6 +105,7 @@ impl Preflight {
             modules,
             commands: told(missing_commands(from, to))?,
             inexact: inexact.map(str::to_owned).collect(),
+            search_options: told(differing_search_options(from, to))?,
             directives: [from.directives("*")?, to.directives("*")?],
             users: [
                 told(from.words(&["ACL", "USERS"]))?,
@@ -130,6 +146,10 @@ impl Preflight {
         line(
             &format!("settings of {place} that differ on {place_there}"),
             other,
+        );
+        line(
+            &format!("search options (FT.CONFIG) of {place} that differ on {place_there}"),
+            self.search_options.clone(),
         );
         line("settings that have no effect on the target", idle);
         line("settings that are unknown to the target", unknown);
@@ -195,6 +215,26 @@ impl Preflight {
     }
 }
 
+fn differing_search_options(from: &mut Peer, to: &mut Peer) -> Result<Vec<String>, PeerError> {
+    let mut differing = Vec::new();
+    if !modules(from)?.iter().any(|it| it == "search") {
+        return Ok(differing);
+    }
+    for name in SEARCH_OPTIONS {
+        let get = |peer: &mut Peer| {
+            let mut words = Vec::new();
+            texts(&peer.call(&["FT.CONFIG", "GET", name])?, &mut words);
+            Ok::<_, PeerError>(words.into_iter().nth(1))
+        };
+        if let (Some(value), there) = (get(from)?, get(to)?)
+            && !there.is_some_and(|it| it.eq_ignore_ascii_case(&value))
+        {
+            differing.push(format!("{name} {}", value.escape_ascii()));
+        }
+    }
+    Ok(differing)
+}
+
 fn value_of<'a>(directives: &'a [(String, String)], wanted: &str) -> Option<&'a str> {
     let found = directives.iter().find(|(name, _)| name == wanted);
     found.map(|(_, value)| value.as_str())
@@ -257,6 +297,7 @@ mod tests {
             places: Default::default(),
             commands: Vec::new(),
             inexact: Vec::new(),
+            search_options: Vec::new(),
             modules: modules.iter().filter_map(module_name).collect(),
             directives: [
                 pairs(&[

@@ -11,7 +11,7 @@ fn reads_stream_state(server: &Facts) -> bool {
     server.software == Software::Redis && server.release() >= (8, 8)
 }
 
-/// Makes `new` replicate streams and Bloom filters in the form that `old` reads, if that is Redis.
+/// Makes `new` replicate its writes in the form that `old` reads, if that is Redis.
 /// Returns a note for the user if this changes a setting.
 pub fn match_formats(old: &mut Peer, new: &mut Peer) -> Result<Option<String>, PeerError> {
     let (facts, target) = (old.facts()?, new.facts()?);
@@ -25,9 +25,9 @@ pub fn match_formats(old: &mut Peer, new: &mut Peer) -> Result<Option<String>, P
             "Turn it off before Valkey or an older Redis replicates from there",
         ),
         (
-            modules(old)?.iter().any(|it| it == "bf"),
+            facts.release() == (7, 4) || modules(old)?.iter().any(|it| it == "bf"),
             "extended-redis-compatibility",
-            "It gives Bloom filters the format and replies of RedisBloom",
+            "It selects Redis's formats and replies",
         ),
     ];
     let mut notes = Vec::new();
