@@ -1,6 +1,6 @@
 {{/*
 Rejects likely typos in auth.users, because no server starts with an invalid rule. A message quotes
-only commands and categories, since another word could be part of a password.
+only categories, since another word could be part of a password.
 */}}
 {{- define "holdfast.checkUsers" -}}
 {{- $categories := join "|" (list
@@ -15,6 +15,14 @@ only commands and categories, since another word could be part of a password.
 }}
 {{- $offered := .Files.Get "files/offered.txt" }}
 {{- range $name, $rules := .Values.auth.users }}
+{{- range regexFindAll `(^|\s)[#!][0-9a-fA-F]{64}` $rules -1 }}
+  {{- if ne . (lower .) }}
+    {{- fail (printf "auth.users.%s: write password hashes in lower case" $name) }}
+  {{- end }}
+{{- end }}
+{{- if regexMatch `(^|\s)(~\*\s+~|&\*\s+&)[^*]` $rules }}
+  {{- fail (printf "auth.users.%s: no pattern may follow ~* or &*" $name) }}
+{{- end }}
 {{- $inSelector := false }}
 {{- range $index, $word := regexFindAll `("(\\.|[^"\\])*"|'(\\'|[^'])*')(\s|$)|\S+` (lower $rules) -1 }}
   {{- $word = regexReplaceAll `^"(.*)"$|^'(.*)'$` (trim $word) "${1}${2}" }}
@@ -41,7 +49,7 @@ only commands and categories, since another word could be part of a password.
         {{- $command = initial $command }}
       {{- end }}
       {{- if not (contains (printf "\ncommand %s:" (join " " $command)) (print "\n" $offered)) }}
-        {{- fail (printf "auth.users.%s: %s is not a command" $name .) }}
+        {{- fail (printf "auth.users.%s: word %d is not a command" $name (add1 $index)) }}
       {{- end }}
     {{- else if not (regexMatch (printf "^(%s)$" $forms) .) }}
       {{- fail (printf "auth.users.%s: word %d is not an ACL rule, such as on, >PASSWORD, #SHA256, ~KEYS or +@read" $name (add1 $index)) }}
