@@ -42,7 +42,9 @@ impl Executor {
     /// have changed.
     pub(crate) fn on_rewatch(&mut self, id: ConnId, rest: &[u8]) -> Result<(), Invalid> {
         let marks = WatchMark::decode_all(rest)?;
-        let is_intact = !self.scripts.is_paused() && self.are_intact(&marks);
+        // If a script is suspended, its earlier writes are in the history, and its later ones break
+        // the restored watches.
+        let is_intact = self.are_intact(&marks);
         let Some(c) = self.core.conns.get_mut(id) else {
             return Ok(());
         };

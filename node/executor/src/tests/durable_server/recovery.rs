@@ -550,6 +550,36 @@ fn a_watch_survives_only_if_its_keys_are_certainly_unchanged() {
 }
 
 #[test]
+fn a_watch_is_restored_while_a_script_is_suspended() {
+    for (first, last, expected) in [("a", "b", "*1 :1"), ("k", "b", "*-1"), ("a", "k", "*-1")] {
+        let mut old = Primary::new();
+        let (other, link) = (old.link(), old.link());
+        old.send(other, 1, "WATCH unrelated");
+        old.direct("SET k 1");
+        old.send(link, 1, "WATCH k");
+        let marks = old.take(link.id, Kind::Watched).unwrap().split_off(8);
+        let mut new = old.successor();
+        let (other, link) = (new.link(), new.link());
+        new.t.slice_scripts();
+        let [first, last] = [first, last].map(|key| format!("redis.call('incr','{key}')"));
+        new.send(
+            other,
+            1,
+            &format!("EVAL {first}_for_i=1,3000000_do_end_{last} 0"),
+        );
+        new.deliver(link.id, |out| {
+            frames::put_stream(out, Kind::Rewatch, Session(1), &marks)
+        });
+        assert!(new.t.ex.scripts.is_paused());
+        new.t.finish_scripts();
+        new.send(link, 1, "INCR n\nEXEC");
+        new.commit();
+        let reply = new.take(link.id, Kind::Replies).unwrap();
+        assert_eq!(text(&reply), expected, "{first} {last}");
+    }
+}
+
+#[test]
 fn an_earlier_format_level_records_nothing() {
     let mut p = Primary::elected(Vec::new(), 1, Level::REDIS_8);
     assert_eq!(p.offer().1, Offer::Unrecorded);
