@@ -2,9 +2,9 @@
 //!
 //! Functions that return `Result<Next, String>` use the error for a reason to wait.
 
-use super::Next;
 use super::capacity::check_successor;
 use super::matching::{Matched, Wanted};
+use super::{Next, users};
 use crate::Step;
 use crate::cluster::{Node, Shard};
 use crate::report::{DOWN, LogReport};
@@ -42,7 +42,12 @@ fn remove_member(matched: &Matched<'_>, wanted: &Wanted<'_>, node: &Node) -> Res
         let successor = wanted
             .data_nodes()
             .filter(|it| cluster.is_ready_voter(home, it.id()))
-            .min_by_key(|it| check_successor(matched.shape, it, primary).is_err());
+            .min_by_key(|it| {
+                (
+                    check_successor(matched.shape, it, primary).is_err(),
+                    users::check(matched.shape, cluster, it).is_err(),
+                )
+            });
         let successor =
             successor.ok_or_else(|| format!("no node can take over from {}", node.name))?;
         check_successor(matched.shape, successor, primary)?;

@@ -595,4 +595,8 @@ fn a_missing_user_holds_up_slots_but_not_repairs() {
     let repair = preview(&replaced, &cluster);
     assert_eq!(repair.end, Next::Done);
     assert!(check_joining_users(&replaced, &cluster, &repair.steps).is_err());
+    let [node, primary] = ["b2", "a1"].map(|it| cluster.find(it).unwrap().id().to_owned());
+    let error = check_joining_users(&replaced, &cluster, &[Step::Promote { node, primary }]);
+    let remedy = format!("to {} only", cluster.find("a1").unwrap().name);
+    assert!(error.unwrap_err().contains(&remedy));
 }
