@@ -237,7 +237,7 @@ fn differing_search_options_are_reported() {
     let both = [(); 2].map(|()| start_holdfast(&mut cluster, &[]));
     cluster.client(both[0]).ok("FT.CONFIG SET MINPREFIX 1");
     let output = migrated(&cluster, both, &["--dry-run"]);
-    assert!(output.contains(": MINPREFIX 1\n"), "{output}");
+    assert!(output.contains(": search-min-prefix 1\n"), "{output}");
 }
 
 /// Redis 7.4 lacks `HSETEX`.

@@ -37,16 +37,12 @@ const COMPARED_DIRECTIVES: &[&str] = &[
 /// random numbers.
 const INEXACT_COMMANDS: [&str; 4] = ["TS.INCRBY", "TS.DECRBY", "TOPK.ADD", "TOPK.INCRBY"];
 
-/// The options of `FT.CONFIG` that change the results of queries.
-const SEARCH_OPTIONS: [&str; 8] = [
-    "DEFAULT_DIALECT",
-    "DEFAULT_SCORER",
-    "MAXAGGREGATERESULTS",
-    "MAXEXPANSIONS",
-    "MAXSEARCHRESULTS",
-    "MINPREFIX",
-    "MINSTEMLEN",
-    "ON_TIMEOUT",
+/// The options of `FT.CONFIG` that change the results of queries, with their directives.
+const SEARCH_OPTIONS: [(&str, &str); 4] = [
+    ("DEFAULT_DIALECT", "search-default-dialect"),
+    ("MAXAGGREGATERESULTS", "search-max-aggregate-results"),
+    ("MAXSEARCHRESULTS", "search-max-search-results"),
+    ("MINPREFIX", "search-min-prefix"),
 ];
 
 /// The persistence directives of a plain server, which a durable shard does not need.
@@ -148,7 +144,7 @@ impl Preflight {
             other,
         );
         line(
-            &format!("search options (FT.CONFIG) of {place} that differ on {place_there}"),
+            &format!("search settings of {place} that differ on {place_there}"),
             self.search_options.clone(),
         );
         line("settings that have no effect on the target", idle);
@@ -220,7 +216,7 @@ fn differing_search_options(from: &mut Peer, to: &mut Peer) -> Result<Vec<String
     if !modules(from)?.iter().any(|it| it == "search") {
         return Ok(differing);
     }
-    for name in SEARCH_OPTIONS {
+    for (name, directive) in SEARCH_OPTIONS {
         let get = |peer: &mut Peer| {
             let mut words = Vec::new();
             texts(&peer.call(&["FT.CONFIG", "GET", name])?, &mut words);
@@ -229,7 +225,8 @@ fn differing_search_options(from: &mut Peer, to: &mut Peer) -> Result<Vec<String
         if let (Some(value), there) = (get(from)?, get(to)?)
             && !there.is_some_and(|it| it.eq_ignore_ascii_case(&value))
         {
-            differing.push(format!("{name} {}", value.escape_ascii()));
+            let value = String::from_utf8_lossy(&value).replace("unlimited", "-1");
+            differing.push(format!("{directive} {value}"));
         }
     }
     Ok(differing)
