@@ -22,6 +22,8 @@
   {{- fail "networkPolicy.clients, monitoring and proxies need networkPolicy.enabled=true" }}
 {{- else if and .service.loadBalancerSourceRanges (ne .service.type "LoadBalancer") }}
   {{- fail "service.loadBalancerSourceRanges needs service.type=LoadBalancer" }}
+{{- else if hasKey .config "sentinel-names" }}
+  {{- fail "set sentinel.name instead of config.sentinel-names" }}
 {{- else if and .auth.password .auth.existingSecret }}
   {{- fail "set auth.password or auth.existingSecret, but not both" }}
 {{- else if hasKey (.auth.users | default dict) "default" }}
