@@ -118,15 +118,9 @@ struct Traits {
 }
 
 impl Traits {
-    fn add(
-        &mut self,
-        core: &Core,
-        scripts: &Scripts,
-        (entry, argv): (&Entry, &[&[u8]]),
-        slot: Option<u16>,
-    ) {
+    fn add(&mut self, core: &Core, scripts: &Scripts, (entry, argv): (&Entry, &[&[u8]])) {
         let spec = entry.spec;
-        let effect = if may_write_there(core, scripts, entry, argv, slot) {
+        let effect = if may_write_there(core, scripts, entry, argv) {
             Effect::Writes
         } else if administers(entry, argv) {
             Effect::Administers
@@ -186,7 +180,7 @@ impl Forwarding {
         let is_exec = entry.special == Special::Exec;
         let is_watch = entry.spec.name == "watch";
         let mut traits = Traits::default();
-        traits.add(core, scripts, (entry, argv), slot);
+        traits.add(core, scripts, (entry, argv));
         let queue = match is_exec {
             true => core.conns.get_mut(id).and_then(|c| c.transaction.take()),
             false => None,
@@ -195,7 +189,7 @@ impl Forwarding {
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             if let Some(entry) = core.table.find(&argv) {
-                traits.add(core, scripts, (entry, &argv), slot);
+                traits.add(core, scripts, (entry, &argv));
             }
         }
 
@@ -498,18 +492,10 @@ fn is_abandoned(c: &Connection, lane: &Lane, now_ms: u64) -> bool {
     c.input.is_over() && lane.commands.iter().any(is_old_pop)
 }
 
-/// Returns whether a command may change data on the shard that owns `slot`. For `FCALL` on another
-/// shard, the local function's flags are ignored, because that shard may have a different function
-/// of the same name.
-fn may_write_there(
-    core: &Core,
-    scripts: &Scripts,
-    entry: &Entry,
-    argv: &[&[u8]],
-    slot: Option<u16>,
-) -> bool {
-    let is_function = entry.spec.name.starts_with("fcall");
-    let flags = match is_function && !is_of_shard(core, slot) {
+/// Returns whether a command may change data on the primary. For `FCALL`, the local function's flags
+/// are ignored, because the primary may have a different function of the same name.
+fn may_write_there(core: &Core, scripts: &Scripts, entry: &Entry, argv: &[&[u8]]) -> bool {
+    let flags = match entry.spec.name.starts_with("fcall") {
         true => entry.spec.flags,
         false => scripts.flags_of(core, entry, argv),
     };
