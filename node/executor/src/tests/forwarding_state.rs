@@ -190,6 +190,27 @@ fn interrupted_administration_is_not_repeated() {
     }
 }
 
+/// The primary's function of the same name may write.
+#[test]
+fn a_function_that_is_read_only_at_the_forwarder_is_not_repeated() {
+    let mut server = Server::new();
+    server.elect(1);
+    let a = server.connect(1);
+    let load = "FUNCTION LOAD \"#!lua name=l\\nredis.register_function{function_name='f', \
+                callback=function() return 7 end, flags={'no-writes'}}\"\n";
+    server.ask(a, load);
+    assert_eq!(server.ask(a, "FCALL f 0\n"), ":7\n");
+    server.elect(0);
+    server.commits = false;
+    server.ask(a, "CLIENT DURABILITY quorum\n");
+    assert_eq!(server.ask(a, "INCR n\nFCALL f 0\n"), "");
+    server.kill(0);
+    server.elect(2);
+    server.pass(30);
+    let replies = server.read(a);
+    assert_eq!(replies.matches("-UNCERTAIN").count(), 2, "{replies}");
+}
+
 /// Returns a server with the user `u`, and a client of the primary.
 fn with_user() -> (Server, (usize, ConnId)) {
     let mut server = Server::new();
