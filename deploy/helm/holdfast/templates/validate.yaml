@@ -5,7 +5,7 @@
 {{- end }}
 {{- with .Values }}
 {{- if and .shards (ne .mode "cluster") }}
-  {{- fail "shards needs mode=cluster" }}
+  {{- fail "shards needs mode=cluster. In an upgrade, pass all your values again" }}
 {{- else if and .sentinel.enabled (ne .mode "server") }}
   {{- fail "sentinel.enabled needs mode=server" }}
 {{- else if and .tls.enabled (not .tls.existingSecret) }}
