@@ -254,12 +254,12 @@ fn an_incremented_field_keeps_its_expiry_on_a_replica_without_hsetex() {
         "HEXPIREAT h 9000000000 FIELDS 1 a",
         "HINCRBY h a 1",
     ] {
-        cluster.client(new).ask(line);
+        cluster.client(new).run(line);
     }
     catch_up(&mut cluster, old, new);
     assert_eq!(cluster.client(old).ask("HGET h a"), "2");
     assert_eq!(
-        cluster.client(old).ask("HEXPIRETIME h FIELDS 1 a"),
-        "9000000000"
+        cluster.client(old).run("HEXPIRETIME h FIELDS 1 a"),
+        Reply::Array(vec![Reply::Int(9_000_000_000)])
     );
 }
