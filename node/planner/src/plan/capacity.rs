@@ -41,12 +41,18 @@ pub(super) fn overflow(
     })
 }
 
-/// Checks that `node` could take over the data of `primary`. A node with the same limit always can,
+/// Checks that `node` could take over the data of `primary`. A node with the same limits can,
 /// even if the primary is full.
 pub(super) fn check_successor(shape: &Shape, node: &Node, primary: &Node) -> Result<(), String> {
     let (Some(report), Some(from)) = (&node.report, &primary.report) else {
         return Ok(());
     };
+    if !node.peer.is_witness && !report.is_derived && report.databases < from.databases {
+        return Err(format!(
+            "{} has fewer databases ({}) than {} ({})",
+            node.name, report.databases, primary.name, from.databases
+        ));
+    }
     let own = usage_after_joining(report, from);
     if node.peer.is_witness || from.usage.keys == 0 || limit(&own) >= limit(&from.usage) {
         return Ok(());

@@ -559,6 +559,15 @@ fn lost_disks_lead_to_the_recovery_guide() {
 }
 
 #[test]
+fn a_member_with_fewer_databases_is_not_promoted() {
+    let world = World::cluster(&TWO[..1]).with("a1", |it| it.databases += 3);
+    let mut shape = declared(&["b1 w1"]);
+    shape.force = true;
+    let last = plan(&shape, &world.observe()).pop().unwrap();
+    assert!(last.contains("b1 has fewer databases"), "{last}");
+}
+
+#[test]
 fn a_missing_user_holds_up_slots_but_not_repairs() {
     let observe = |local_on: &[&str]| {
         let mut world = World::cluster(&TWO[..1]).with_empty("a2 b2");
