@@ -24,7 +24,7 @@ pub struct Shape {
     pub may_found: bool,
     /// Whether to accept less redundancy. Data is never given up.
     pub force: bool,
-    /// Whether a cache may evict keys to make room for those of omitted shards.
+    /// Whether a cache may evict keys if the data that it receives does not fit.
     pub may_evict: bool,
     /// Whether omitted shards stay in the cluster, without slots, until their nodes are stopped.
     /// They can then still forward or redirect the commands of connected clients.

@@ -38,7 +38,7 @@ impl Promise {
     }
 
     /// Renews the promise for a request from `leader`. If this returns `false`, the request must
-    /// not be acknowledged, because a vote that ignores it may be on its way to openraft.
+    /// not be acknowledged, because a vote that ignores it may already be queued in openraft.
     pub fn renew(&self, leader: LeaderId, now: Promised) -> bool {
         let mut state = self.lock();
         let latest = state.made.map_or(now, |(_, at)| at.max(now));
