@@ -1,0 +1,1 @@
+//! `HOLDFAST LOG`: reading committed changes and snapshots.

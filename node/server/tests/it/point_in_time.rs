@@ -1,0 +1,1 @@
+//! `holdfast restore` from an archive, and `holdfast log find`.

@@ -1,0 +1,1 @@
+//! Stores snapshots, log segments and their manifests in a directory or an S3 bucket.
