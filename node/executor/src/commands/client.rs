@@ -13,7 +13,6 @@ use crate::connection::options::Notifications;
 use crate::connection::{Close, ConnId, DurabilityChoice, ReplyMode};
 use crate::executor::Executor;
 use crate::sessions::describe::describe;
-use crate::texts::UNBLOCKED;
 use holdfast_resp::{Proto, parse_i64, write};
 
 fn client_id(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -299,15 +298,7 @@ pub(super) fn unblock_client(ex: &mut Executor, argv: &[&[u8]]) -> Result<bool, 
         .find(|c| c.id as i64 == n)
         .map(|c| c.conn);
     let done = target.is_some_and(|t| {
-        if ex.forwarding.unblock(&ex.core, t, error) {
-            true
-        } else if error {
-            ex.listeners
-                .waiting
-                .unblock_with(&mut ex.core, t, UNBLOCKED)
-        } else {
-            ex.unblock_as_timeout(t)
-        }
+        ex.forwarding.unblock(&mut ex.core, t, error) || ex.unblock_on_request(t, error)
     });
     Ok(done)
 }

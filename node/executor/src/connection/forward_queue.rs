@@ -312,6 +312,11 @@ impl ForwardQueue {
         lane.commands.front()?.blocks.then_some(lane)
     }
 
+    pub(crate) fn blocking_lane_mut(&mut self) -> Option<&mut Lane> {
+        let lane = &mut self.lanes[self.order.front()?.lane];
+        lane.commands.front()?.blocks.then_some(lane)
+    }
+
     /// Returns whether keys are watched on the primary.
     pub fn watches(&self) -> bool {
         self.watches > 0

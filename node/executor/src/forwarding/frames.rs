@@ -44,7 +44,7 @@ pub enum Kind {
     /// Sent to the executing node: the client has closed its sending side.
     InputOver = 4,
     /// Sent to the executing node: unblocks the client. The payload is 1 if the client gets an
-    /// error reply.
+    /// error reply (8 bytes), then the command's number (8 bytes), which earlier versions omit.
     Unblock = 5,
     /// Sent to the executing node: closes the session, because the client has disconnected or
     /// starts a new one.

@@ -161,6 +161,9 @@ pub(crate) struct Forwarding {
     /// to the primary only once the client has read them, so these clients are checked again later.
     pub(super) owing: Vec<ConnId>,
     pub(super) forwarded_clients: BTreeMap<(LinkId, Session), ConnId>,
+    /// The `Unblock` requests whose commands have not blocked yet: the command's number, and
+    /// whether it gets an error.
+    pub unblocks: BTreeMap<(LinkId, Session), (u64, bool)>,
     pub(super) ports: BTreeMap<LinkId, Port>,
     /// Data sent over the loopback links and not yet processed.
     own: Vec<(LinkId, Vec<u8>)>,

@@ -333,6 +333,7 @@ mod tests {
                 },
                 is_unlogged: letter == b'm',
                 blocks: b"bx".contains(&letter),
+                unblock: None,
                 is_exec: false,
                 has_watches: false,
                 marks: Default::default(),

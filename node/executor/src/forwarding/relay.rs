@@ -72,6 +72,18 @@ pub(super) fn break_watches(core: &mut Core, at: LaneId) {
     }
 }
 
+/// Writes the `Unblock` frame for a lane's first command, if that is in flight and has a request.
+pub(super) fn put_unblock(out: &mut Vec<u8>, lane: &Lane) {
+    if let Some(with_error) = lane.commands.front().and_then(|it| it.unblock)
+        && let Some(opened) = lane.session.filter(|_| lane.sent > 0)
+    {
+        frames::put(out, Kind::Unblock, opened.session, |out| {
+            out.extend_from_slice(&u64::from(with_error).to_le_bytes());
+            out.extend_from_slice(&lane.answered.to_le_bytes());
+        });
+    }
+}
+
 impl Forwarding {
     /// Clears the client's watches on the primary, unless replies are still outstanding.
     pub(crate) fn end_watches(&mut self, core: &mut Core, id: ConnId) {
@@ -269,18 +281,22 @@ impl Forwarding {
         }
     }
 
-    /// Forwards `CLIENT UNBLOCK` for a client that is blocked on the primary. Returns whether it
-    /// was.
-    pub(crate) fn unblock(&mut self, core: &Core, id: ConnId, with_error: bool) -> bool {
-        let waiting = core.conns.get(id).filter(|c| c.waits_elsewhere());
-        let Some(opened) = waiting.and_then(|c| c.passed()?.blocking_lane()?.session) else {
+    /// Executes `CLIENT UNBLOCK` for a client that awaits a forwarded blocking command. Returns
+    /// whether it does, and has not been unblocked before.
+    ///
+    /// Only the primary can end the command, because it may already have popped an element. The
+    /// request therefore stays with the command, and is repeated whenever that is resent.
+    pub(crate) fn unblock(&mut self, core: &mut Core, id: ConnId, with_error: bool) -> bool {
+        let Some(lane) = queue_of(core, id).and_then(ForwardQueue::blocking_lane_mut) else {
             return false;
         };
-        let Some(out) = self.line_out(opened.to) else {
-            return false;
-        };
-        frames::put_number(out, Kind::Unblock, opened.session, u64::from(with_error));
-        true
+        let request = &mut lane.commands[0].unblock;
+        let is_first = request.is_none();
+        request.get_or_insert(with_error);
+        if let Some(out) = lane.session.and_then(|it| self.line_out(it.to)) {
+            put_unblock(out, lane);
+        }
+        is_first
     }
 
     /// Handles a frame from another node about a local client.

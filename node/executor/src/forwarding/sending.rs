@@ -6,7 +6,7 @@ use super::links::{Forwarding, next_destination, primary_of};
 use super::outcomes::Outcome;
 use super::placement::{administers, advances_cursor, may_write, waits_at_stream_end};
 use super::recovery::acknowledge;
-use super::relay::{LaneId, break_watches, lanes_of, queue_of};
+use super::relay::{LaneId, break_watches, lanes_of, put_unblock, queue_of};
 use super::scripts::put_script;
 use crate::connection::forward_queue::lane::{Chosen, Command, Effect, Lane, Marks, Opened};
 use crate::connection::forward_queue::{Awaited, ForwardQueue, Heading, LOST, Target};
@@ -234,6 +234,7 @@ impl Forwarding {
             effect: traits.effect,
             is_unlogged: traits.is_unlogged,
             blocks: entry.spec.flags.has(Flags::BLOCKING),
+            unblock: None,
             is_exec,
             has_watches: is_exec && passed.watches(),
             marks: if is_watch {
@@ -340,12 +341,8 @@ impl Forwarding {
         let upto = match lane.asked {
             Some(_) => 1,
             None => {
-                lane.sent
-                    + lane
-                        .commands
-                        .range(lane.sent..)
-                        .take_while(is_for_node)
-                        .count()
+                let unsent = lane.commands.range(lane.sent..);
+                lane.sendable(lane.sent + unsent.take_while(is_for_node).count())
             }
         };
         // After an upgrade, replace an unrecorded session as soon as that loses nothing.
@@ -432,11 +429,15 @@ impl Forwarding {
         let Some(out) = self.line_out(opened.to) else {
             return;
         };
-        if lane.sent == 0 {
+        let sends_first = lane.sent == 0;
+        if sends_first {
             lane.sent_since_ms = core.now.mono_ms();
         }
         acknowledge(out, lane);
         write_commands(out, lane, cache, upto, opened, &mut c.last_write);
+        if sends_first {
+            put_unblock(out, lane);
+        }
         if c.input.is_over() && !std::mem::replace(&mut lane.is_over_told, true) {
             frames::put_number(out, Kind::InputOver, opened.session, 0);
         }

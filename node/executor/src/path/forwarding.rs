@@ -2,10 +2,11 @@
 //! [`crate::forwarding`].
 
 use crate::connection::forward_queue::{ForwardQueue, Heading};
-use crate::connection::forwarded_client::{End, EndReason};
+use crate::connection::forwarded_client::{End, EndReason, LinkId, Session};
 use crate::connection::side::Side;
 use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::executor::Executor;
+use crate::forwarding::frames;
 use crate::forwarding::links::primary_of;
 use crate::forwarding::placement::{
     Place, Step, ends_watches, forwards_for, goes_to_primary, is_queued, may_be_delayed,
@@ -14,6 +15,7 @@ use crate::forwarding::placement::{
 use crate::forwarding::relay::wait_for_answers;
 use crate::forwarding::sending::is_of_shard;
 use crate::table::{Entry, Run, Special};
+use crate::texts::UNBLOCKED;
 use holdfast_engine::fanout::SPREAD;
 use holdfast_engine::{Flags, Group};
 use holdfast_raft_log::injected_bugs::injected;
@@ -488,6 +490,53 @@ impl Executor {
             c.close_when(Close::Now);
             true
         });
+    }
+
+    /// Handles an `Unblock` frame.
+    pub(crate) fn on_unblock(&mut self, link: LinkId, session: Session, rest: &[u8]) {
+        let with_error = frames::number(rest) == 1;
+        if let Some(command) = rest.get(8..16).map(frames::number) {
+            let request = (command, with_error);
+            if self.try_unblock((link, session), request) == Some(false) {
+                self.forwarding.unblocks.insert((link, session), request);
+            }
+        } else if let Some(id) = self.forwarding.forwarded_client(link, session) {
+            self.unblock_on_request(id, with_error);
+        }
+    }
+
+    /// Retries the `Unblock` requests whose commands were delayed, for example by a pause.
+    pub(crate) fn retry_unblocks(&mut self) {
+        if !self.forwarding.unblocks.is_empty() {
+            let mut requests = std::mem::take(&mut self.forwarding.unblocks);
+            requests.retain(|of, request| self.try_unblock(*of, *request) == Some(false));
+            self.forwarding.unblocks = requests;
+        }
+    }
+
+    /// Unblocks one command of a session. Returns whether the command has ended, or `None` if the
+    /// session has.
+    fn try_unblock(
+        &mut self,
+        (link, session): (LinkId, Session),
+        (command, with_error): (u64, bool),
+    ) -> Option<bool> {
+        let id = self.forwarding.forwarded_client(link, session)?;
+        let c = self.core.conns.get_mut(id)?;
+        let current = c.forwarded_client_mut()?.begun.checked_sub(1);
+        Some(match current == Some(command) {
+            true => matches!(c.state, State::Ready) || self.unblock_on_request(id, with_error),
+            false => current > Some(command),
+        })
+    }
+
+    /// Ends a command that is blocked on this node, as `CLIENT UNBLOCK` does. Returns whether the
+    /// client had one.
+    pub(crate) fn unblock_on_request(&mut self, id: ConnId, with_error: bool) -> bool {
+        match with_error {
+            true => (self.listeners.waiting).unblock_with(&mut self.core, id, UNBLOCKED),
+            false => self.unblock_as_timeout(id),
+        }
     }
 
     fn unblock_quietly_if(&mut self, id: ConnId, f: impl FnOnce(&mut Connection) -> bool) {

@@ -165,6 +165,62 @@ fn a_waiting_client_can_be_unblocked_at_its_own_node() {
 }
 
 #[test]
+fn unblocking_survives_a_failover() {
+    for (next, is_noticed) in [(1, false), (1, true), (2, false), (2, true)] {
+        let mut server = Server::new();
+        let (a, b) = (server.connect(1), server.connect(1));
+        let unblock = format!("CLIENT UNBLOCK {}", &server.ask(a, "CLIENT ID\n")[1..]);
+        server.ask(a, &"XREAD BLOCK 0 STREAMS s 0\n".repeat(2));
+        server.nodes[0].is_alive = false;
+        if is_noticed {
+            server.kill(0);
+        }
+        assert_eq!(server.ask(b, &unblock.repeat(2)), ":1\n:0\n");
+        server.kill(0);
+        server.elect(next);
+        server.pass(100);
+        assert_eq!(server.read(a), "*-1\n");
+    }
+}
+
+#[test]
+fn unblocking_applies_to_exactly_one_command() {
+    let mut server = Server::new();
+    let [a, b, direct] = [1, 1, 0].map(|node| server.connect(node));
+    let unblock = format!("CLIENT UNBLOCK {}", &server.ask(a, "CLIENT ID\n")[1..]);
+    // The request arrives before its command blocks.
+    server.ask(direct, "CLIENT PAUSE 10000 WRITE\n");
+    server.ask(a, &"BLPOP l 0\n".repeat(3));
+    assert_eq!(server.ask(b, &unblock), ":1\n");
+    server.ask(direct, "CLIENT UNPAUSE\n");
+    server.pass(100);
+    assert_eq!(server.read(a), "*-1\n");
+    // The request arrives after its command was served.
+    server.send(direct, "RPUSH l v\n");
+    server.ask(b, &unblock);
+    assert_eq!(server.read(a), "*2\n$1\nl\n$1\nv\n");
+}
+
+#[test]
+fn a_pipeline_behind_a_blocked_command_survives_any_number_of_interruptions() {
+    let mut server = Server::new();
+    let (a, direct) = (server.connect(1), server.connect(0));
+    server.ask(a, "XREAD BLOCK 0 STREAMS s 0\nXLEN s\n");
+    for _ in 0..7 {
+        server.kill(0);
+        server.nodes[0].is_alive = true;
+        (0..5).for_each(|_| server.pass(100));
+        assert_eq!(server.ask(a, "INCR n\n"), "");
+    }
+    server.ask(direct, "XADD s 1 f v\n");
+    let replies = server.read(a);
+    assert!(
+        replies.ends_with("v\n:1\n:1\n:2\n:3\n:4\n:5\n:6\n:7\n"),
+        "{replies}"
+    );
+}
+
+#[test]
 fn half_closed_client_gets_all_forwarded_replies() {
     let mut server = Server::new();
     let a = server.connect(1);

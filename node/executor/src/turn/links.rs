@@ -26,6 +26,7 @@ impl Executor {
     /// Sends the replies for forwarded clients and the commands of local clients. Called at the end
     /// of a turn.
     pub(crate) fn send_over_links(&mut self) {
+        self.retry_unblocks();
         self.tend_recovery();
         self.tend_feed_links();
         if self.core.settings.mode.is_durable_server() {
@@ -215,9 +216,7 @@ impl Executor {
                     self.on_input_over(id);
                     self.core.mark_dirty(id);
                 }
-                (Some(Kind::Unblock), Some(id)) => {
-                    self.unblock_forwarded_client(id, frames::number(rest) == 1)
-                }
+                (Some(Kind::Unblock), _) => self.on_unblock(link, frame.session, rest),
                 (Some(Kind::Close), id) => {
                     self.core.discard_receipts(link, frame.session, id);
                     id.into_iter().for_each(|id| self.drop_forwarded_client(id));
@@ -255,17 +254,6 @@ impl Executor {
             self.on_reads(&reads, bytes);
         }
         Ok(at)
-    }
-
-    fn unblock_forwarded_client(&mut self, id: ConnId, with_error: bool) {
-        match with_error {
-            true => {
-                self.listeners
-                    .waiting
-                    .unblock_with(&mut self.core, id, crate::texts::UNBLOCKED)
-            }
-            false => self.unblock_as_timeout(id),
-        };
     }
 
     fn on_published(&mut self, it: &Published) {

@@ -205,7 +205,7 @@ impl Executor {
             self.core.ending = Ending::Done;
         }
         for id in clients {
-            self.forwarding.unblock(&self.core, id, false);
+            self.forwarding.unblock(&mut self.core, id, false);
             self.core.close_client(id, Close::AfterReplies);
         }
     }

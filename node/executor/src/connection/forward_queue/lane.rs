@@ -74,6 +74,8 @@ pub(crate) struct Command {
     pub is_unlogged: bool,
     /// The command may block on a key.
     pub blocks: bool,
+    /// Set by `CLIENT UNBLOCK`, to whether the client gets an error.
+    pub unblock: Option<bool>,
     pub is_exec: bool,
     /// The command is an `EXEC` with watched keys.
     pub has_watches: bool,
@@ -206,6 +208,17 @@ impl Lane {
             && self
                 .again
                 .is_some_and(|(node, until_ms)| node == to && now_ms < until_ms)
+    }
+
+    /// Returns how many of the first `upto` commands may be in flight together.
+    ///
+    /// An interrupted blocking command is resent without those that follow it. It can wait through
+    /// any number of failovers, which must not count against commands that have never started.
+    pub fn sendable(&self, upto: usize) -> usize {
+        let from = self.sent.saturating_sub(1);
+        let goes_last = |it: &Command| it.blocks && it.losses > 0;
+        let last = self.commands.range(from..upto).position(goes_last);
+        last.map_or(upto, |at| from + at + 1)
     }
 
     pub fn has_slot(&self, slot: u16) -> bool {
