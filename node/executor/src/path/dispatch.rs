@@ -196,6 +196,14 @@ impl Executor {
         }
         if is_forwarding && let Some(c) = self.core.conns.get_mut(id) {
             c.hold_until_replies(start);
+            // The command was forwarded or refused, so it has left no reply and no effects here.
+            if c.awaits_primary() && !has_much && !self.core.leads() {
+                self.core.current.end();
+                if self.core.current.keeps_pushes() {
+                    self.core.deliver_self_pushes(id);
+                }
+                return;
+            }
         }
         if self.core.shard.gated {
             self.core.gate_reply(id, start);

@@ -224,7 +224,10 @@ impl Executor {
         };
         let len = read.to - read.from;
         c.activity.on_received(len, self.core.now.mono_ms());
-        c.out.make_room();
+        // A proxy relays whole replies, so its buffers need no spare capacity.
+        if !self.core.settings.is_proxy {
+            c.out.make_room();
+        }
         self.core.stats.bytes_in += len as u64;
         self.core.stats.reads += 1;
         if !c.input.is_empty() || !c.is_ready() {
