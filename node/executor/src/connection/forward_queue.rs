@@ -25,7 +25,7 @@ use super::replies::Replies;
 use crate::journal::JournalPos;
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
-use inbox::Broken;
+use inbox::{Broken, complete_len};
 use lane::{Command, Lane};
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -55,7 +55,9 @@ pub(crate) const LOST: JournalPos = JournalPos(u64::MAX);
 pub(crate) type Merge = Box<dyn FnOnce(&[Vec<u8>], Proto, &mut Vec<u8>) + Send>;
 
 /// Where a reply is delivered.
+#[derive(Default)]
 pub(crate) enum Target {
+    #[default]
     Client,
     /// The reply is suppressed (`CLIENT REPLY`).
     Nowhere,
@@ -77,7 +79,7 @@ impl fmt::Debug for Target {
 }
 
 /// A reply that has not been delivered.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Awaited {
     pub lane: usize,
     /// Encoded length of the command.
@@ -94,6 +96,25 @@ pub(crate) struct Awaited {
     /// Output that this node has produced for the client, such as an error. To preserve the order,
     /// it is sent after this reply.
     pub behind: Option<Box<Replies>>,
+}
+
+impl Awaited {
+    /// Returns whether the reply only has to be copied to the client.
+    fn is_verbatim(&self) -> bool {
+        matches!(self.target, Target::Client)
+            && !self.is_watch
+            && self.selects.is_none()
+            && self.behind.is_none()
+    }
+}
+
+/// Appends to a queue. The first allocation holds one element, because most clients never pipeline.
+#[inline(always)]
+fn push_back<T>(queue: &mut VecDeque<T>, element: T) {
+    if queue.capacity() == 0 {
+        queue.reserve_exact(1);
+    }
+    queue.push_back(element);
 }
 
 /// The properties of a command that determine its lane.
@@ -205,6 +226,7 @@ impl ForwardQueue {
 
     /// Returns the lane for a command, and creates it if necessary. Commands of a durable server
     /// need no heading.
+    #[inline]
     pub(crate) fn lane_for(&mut self, heading: Option<Heading>) -> usize {
         let found = match heading {
             Some(heading) => self.find_lane(heading),
@@ -229,6 +251,7 @@ impl ForwardQueue {
     }
 
     /// Queues a command whose encoding has been appended to its lane's buffer.
+    #[inline(always)]
     pub(crate) fn push(&mut self, command: Command, awaited: Awaited, now_ms: u64) {
         if command.writes() {
             self.wrote = Some((awaited.lane, command.slot));
@@ -236,7 +259,7 @@ impl ForwardQueue {
         self.command_bytes += awaited.len;
         self.barriers += usize::from(awaited.is_barrier);
         self.lanes[awaited.lane].push(command, now_ms);
-        self.order.push_back(awaited);
+        push_back(&mut self.order, awaited);
     }
 
     /// Diverts the reply to the command queued last, unless it is suppressed.
@@ -247,6 +270,41 @@ impl ForwardQueue {
             && (is_needed || matches!(last.target, Target::Client))
         {
             last.target = target;
+        }
+    }
+
+    /// Accepts reply bytes for lane `index`. Complete replies whose turn has come bypass the inbox,
+    /// and are copied to `out` together. The others are left to [`ForwardQueue::deliver`].
+    pub(crate) fn receive(
+        &mut self,
+        index: usize,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        now_ms: u64,
+    ) -> Result<(), Broken> {
+        let (lane, mut end) = (&mut self.lanes[index], 0);
+        if lane.inbox.len() == 0 && !lane.inbox.is_streaming() {
+            while let Some(first) = self.order.front()
+                && first.lane == index
+                && first.is_verbatim()
+                && let Some(len) = complete_len(&bytes[end..])
+            {
+                end += len;
+                self.command_bytes -= first.len;
+                self.barriers -= usize::from(first.is_barrier);
+                self.order.pop_front();
+                lane.pop(now_ms);
+            }
+        }
+        out.extend_from_slice(&bytes[..end]);
+        lane.receive(&bytes[end..], now_ms)
+    }
+
+    /// Frees the buffers of a client that has no commands. A deep pipeline leaves over 100 KiB.
+    pub(crate) fn shrink(&mut self) {
+        if !self.awaits_answers() && self.order.capacity() > 0 {
+            self.order.shrink_to_fit();
+            self.lanes.iter_mut().for_each(Lane::shrink);
         }
     }
 

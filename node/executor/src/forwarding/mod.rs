@@ -39,6 +39,7 @@ pub(crate) mod messages;
 pub(crate) mod outcomes;
 pub(crate) mod peers;
 pub(crate) mod placement;
+pub(crate) mod plain;
 pub mod proxy;
 pub(crate) mod published;
 pub(crate) mod recovery;

@@ -105,14 +105,13 @@ pub(super) fn outcomes_of_recovery(lane: &Lane, begun: usize, replies: &[&[u8]])
 impl Forwarding {
     /// Answers the first commands of a lane that has none in flight. The others are sent again.
     pub(super) fn settle(&mut self, core: &mut Core, at: LaneId, outcomes: Vec<Outcome>) {
-        let now_ms = core.now.mono_ms();
         let Some(c) = core.conns.get_mut(at.client) else {
             return;
         };
         let Some(Side::Client(passed)) = c.forwarding.as_deref_mut() else {
             return;
         };
-        let lane = &mut passed.lanes[at.index];
+        let lane = &passed.lanes[at.index];
         let mut replies = Vec::new();
         for (outcome, command) in outcomes.iter().zip(&lane.commands) {
             match outcome {
@@ -129,11 +128,10 @@ impl Forwarding {
                 c.last_write = LOST;
             }
         }
-        let received = lane.receive(&replies, now_ms);
-        if lane.is_busy() {
+        if outcomes.len() < lane.commands.len() {
             self.list_sender(core, at.client);
         }
-        self.deliver(core, at.client, received);
+        self.deliver(core, at, &replies);
     }
 
     /// Handles the report of node `from` that it has ended a lane's session.
@@ -254,7 +252,7 @@ impl Forwarding {
             true => 0,
             false => limit_ms,
         };
-        self.acknowledge_idle(core);
+        self.tend_idle_sessions(core);
         self.listed.retain(|id| core.conns.get(*id).is_some());
         for id in self.listed.clone() {
             for at in lanes_of(core, id) {

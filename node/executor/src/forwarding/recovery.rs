@@ -16,6 +16,9 @@ use holdfast_ids::NodeId;
 /// Interval at which the replies of idle sessions are acknowledged.
 const ACKNOWLEDGE_MS: u64 = 1000;
 
+/// Idle time after which a client's forwarding buffers are freed.
+const IDLE_MS: u64 = 5000;
+
 /// Tells the primary which replies it no longer has to keep for a recovery.
 pub(super) fn acknowledge(out: &mut Vec<u8>, lane: &mut Lane) {
     if let Some(opened) = lane.session.as_ref().filter(|it| it.ticket.is_some())
@@ -27,8 +30,9 @@ pub(super) fn acknowledge(out: &mut Vec<u8>, lane: &mut Lane) {
 }
 
 impl Forwarding {
-    /// Periodically acknowledges the replies that no further command has followed.
-    pub(super) fn acknowledge_idle(&mut self, core: &mut Core) {
+    /// Periodically acknowledges the replies that no further command has followed, and frees the
+    /// buffers of idle clients.
+    pub(super) fn tend_idle_sessions(&mut self, core: &mut Core) {
         if core.now.mono_ms() < self.next_acknowledgement_ms {
             return;
         }
@@ -39,6 +43,12 @@ impl Forwarding {
                 && let Some(out) = self.line_out(*to)
             {
                 acknowledge(out, lane);
+            }
+            if let Some(c) = core.conns.get_mut(at.client)
+                && c.activity.idle_ms(core.now.mono_ms()) >= IDLE_MS
+                && let Some(passed) = c.forward_queue_mut()
+            {
+                passed.shrink();
             }
         }
         self.sessions = sessions;

@@ -192,18 +192,18 @@ impl Forwarding {
             return;
         };
         lane.unconfirmed += bytes.len() as u64;
-        let received = lane.receive(bytes, now_ms);
-        if lane.is_unsent() {
+        self.deliver(core, at, bytes);
+        if let Some(lane) = at.get_mut(core).filter(|it| it.is_unsent()) {
             // Commands that were kept back until this reply arrived can now be sent.
             lane.unsent_since_ms = now_ms;
             self.list_sender(core, at.client);
         }
-        self.deliver(core, at.client, received);
     }
 
-    /// Delivers the replies whose turn has come, and resumes the client if possible. `received` is
-    /// the result of adding the latest replies to a lane.
-    pub(super) fn deliver(&mut self, core: &mut Core, id: ConnId, received: Result<(), Broken>) {
+    /// Adds reply bytes to a lane, delivers the replies whose turn has come, and resumes the client
+    /// if possible.
+    pub(super) fn deliver(&mut self, core: &mut Core, at: LaneId, bytes: &[u8]) {
+        let id = at.client;
         let Some(c) = core.conns.get_mut(id) else {
             return;
         };
@@ -211,6 +211,7 @@ impl Forwarding {
             return;
         };
         let (start, was_full) = (c.out.buf.len(), passed.is_full());
+        let received = passed.receive(at.index, bytes, &mut c.out.buf, core.now.mono_ms());
         if let Err(why) = received.and_then(|()| passed.deliver(&mut c.out, c.proto, &mut c.db)) {
             let why = match why {
                 Broken::Invalid => "the primary sent an invalid reply",

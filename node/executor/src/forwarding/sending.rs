@@ -337,7 +337,11 @@ impl Forwarding {
             self.list_sender(core, at.client);
             return None;
         };
-        let is_for_node = |it: &&Command| primary_of(core, migrate, it.slot) == Some(to);
+        let mut last_slot = None;
+        let is_for_node = |it: &&Command| {
+            last_slot.replace(it.slot) == Some(it.slot)
+                || primary_of(core, migrate, it.slot) == Some(to)
+        };
         let upto = match lane.asked {
             Some(_) => 1,
             None => {

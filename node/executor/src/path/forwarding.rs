@@ -94,6 +94,30 @@ impl Executor {
             }
             return self.here_or_everywhere(id, entry, argv);
         }
+        if self.forward_plain(id, entry, argv, None) {
+            return Step::Done;
+        }
+        self.pass_to_primary(id, entry, argv)
+    }
+
+    /// Forwards a command if it is [plain](crate::forwarding::plain). Returns whether it was.
+    #[inline]
+    fn forward_plain(
+        &mut self,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+        heading: Option<Heading>,
+    ) -> bool {
+        let (c, now_ms) = (&mut self.core.conns[id], self.core.now.mono_ms());
+        (self.forwarding).keep_plain(c, (entry, argv), heading, now_ms)
+    }
+
+    /// Continues [`Executor::pass`] for a durable server's client whose data commands are forwarded.
+    #[inline(never)]
+    fn pass_to_primary(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
+        let c = &self.core.conns[id];
+        let passed = c.passed();
         let is_exec = entry.special == Special::Exec;
         let may_go = !c.transaction.is_open() || is_exec;
         let is_queued = !may_go && is_queued(entry);
@@ -271,7 +295,7 @@ impl Executor {
             wait_for_answers(&mut self.core, id, argv);
         } else if let Some(text) = self.forwarding_refusal(id, entry) {
             self.reject(id, entry, &text);
-        } else {
+        } else if !self.forward_plain(id, entry, argv, Some(heading)) {
             self.forward_command(id, entry, argv, Some(heading));
         }
         Step::Done

@@ -221,6 +221,22 @@ fn a_pipeline_behind_a_blocked_command_survives_any_number_of_interruptions() {
 }
 
 #[test]
+fn queues_start_small_and_are_freed_when_idle() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    let capacity = |server: &Server| {
+        let passed = server.nodes[1].t.ex.core.conns[a.1].passed();
+        passed.unwrap().lanes[0].commands.capacity()
+    };
+    server.ask(a, "INCR n\n");
+    assert_eq!(capacity(&server), 1);
+    server.ask(a, &"INCR n\n".repeat(100));
+    (0..8).for_each(|_| server.pass(1000));
+    assert_eq!(capacity(&server), 0);
+    assert_eq!(server.ask(a, "INCR n\n"), ":102\n");
+}
+
+#[test]
 fn half_closed_client_gets_all_forwarded_replies() {
     let mut server = Server::new();
     let a = server.connect(1);

@@ -107,6 +107,12 @@ impl Inbox {
         Ok(is_end)
     }
 
+    /// Frees unused capacity.
+    pub fn shrink(&mut self) {
+        self.bytes.shrink_to_fit();
+        self.complete.shrink_to_fit();
+    }
+
     /// Discards the incomplete reply. The next bytes start its replacement.
     pub fn interrupt(&mut self) {
         self.bytes.truncate(self.bytes.len() - self.partial);
@@ -139,6 +145,22 @@ impl Inbox {
     }
 }
 
+/// Returns the length of the first reply in `bytes`, if it is complete and valid.
+#[inline]
+pub(super) fn complete_len(bytes: &[u8]) -> Option<usize> {
+    // Fast path for a string with a length of up to four digits.
+    if let [b'$', rest @ ..] = bytes {
+        let digits = rest.iter().take(4).take_while(|it| it.is_ascii_digit());
+        let add = |(count, len), digit: &u8| (count + 1, len * 10 + usize::from(digit - b'0'));
+        let (count, len) = digits.fold((0, 0), add);
+        if rest[count..].starts_with(b"\r\n") {
+            return Some(count + len + "$\r\n\r\n".len()).filter(|end| *end <= bytes.len());
+        }
+    }
+    let (len, is_end) = Skip::default().on_bytes(bytes).ok()?;
+    is_end.then_some(len)
+}
+
 /// Advances the offset `start` into `bytes` by `len`, and reclaims space in amortized constant time.
 #[inline]
 pub(super) fn consume(bytes: &mut Vec<u8>, start: &mut usize, len: usize) {
@@ -169,6 +191,18 @@ mod tests {
             }
         }
         Ok(out)
+    }
+
+    #[test]
+    fn only_a_complete_reply_has_a_length() {
+        let strings = [0, 9, 10, 9999, 10_000].map(|n| format!("${n}\r\n{}\r\n", "7".repeat(n)));
+        let others = ["$-1\r\n", "+OK\r\n", "*2\r\n$1\r\na\r\n:1\r\n"].map(String::from);
+        for reply in strings.into_iter().chain(others) {
+            let (len, bytes) = (reply.len(), (reply + ":1\r\n").into_bytes());
+            for cut in 0..=bytes.len() {
+                assert_eq!(complete_len(&bytes[..cut]), (cut >= len).then_some(len));
+            }
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The unanswered commands of one client for one shard.
 
 use super::inbox::{Broken, Inbox, consume};
+use super::push_back;
 use crate::connection::choices::DurabilityChoice;
 use crate::connection::forwarded_client::Session;
 use crate::forwarding::frames::Ticket;
@@ -64,7 +65,7 @@ pub(crate) enum Effect {
 }
 
 /// A forwarded command whose reply has not arrived.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Command {
     /// Encoded length in bytes.
     pub len: usize,
@@ -226,6 +227,7 @@ impl Lane {
     }
 
     /// Appends a command whose encoding has been appended to `bytes`.
+    #[inline(always)]
     pub fn push(&mut self, command: Command, now_ms: u64) {
         if self.sent == self.commands.len() {
             self.unsent_since_ms = now_ms;
@@ -233,7 +235,7 @@ impl Lane {
         if let Some(slot) = command.slot {
             self.slots.push_back(slot);
         }
-        self.commands.push_back(command);
+        push_back(&mut self.commands, command);
     }
 
     /// Returns the encoding of each command.
@@ -286,7 +288,18 @@ impl Lane {
         Ok(())
     }
 
-    fn pop(&mut self, now_ms: u64) {
+    /// Frees unused capacity.
+    pub(super) fn shrink(&mut self) {
+        self.commands.shrink_to_fit();
+        self.slots.shrink_to_fit();
+        self.bytes.shrink_to_fit();
+        self.inbox.shrink();
+    }
+
+    /// Drops the first command, which has been answered. The reply to a `WATCH` must be the last
+    /// in the inbox.
+    #[inline]
+    pub(super) fn pop(&mut self, now_ms: u64) {
         let Some(command) = self.commands.pop_front() else {
             return;
         };
@@ -295,7 +308,7 @@ impl Lane {
         }
         if command.is_exec {
             self.marks = Marks::Unwatched;
-        } else if !self.inbox.is_last_error() {
+        } else if !matches!(command.marks, Marks::Unwatched) && !self.inbox.is_last_error() {
             self.marks.add(command.marks);
         }
         self.asked = None;
