@@ -28,6 +28,7 @@ pub struct Effects {
     logged: Vec<LoggedArgument>,
     omitted: Vec<Omitted>,
     omitted_bytes: usize,
+    marks: Vec<Mark>,
     /// The places where the append-only file differs from `bytes`, in order.
     edits: Vec<Edit>,
     /// The length of `edits` when the open unit began.
@@ -88,6 +89,25 @@ pub struct Omitted {
     pub from: u64,
     /// The length of the RESP encoding.
     pub len: usize,
+}
+
+/// Why the server deleted data that no client asked it to delete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    Expiry,
+    Eviction,
+    /// `MIGRATE` has sent the keys to another server.
+    Migration,
+}
+
+/// The cause of one effect.
+#[derive(Debug)]
+struct Mark {
+    /// The offset in [`Effects::bytes`] at which the effect ends.
+    end: usize,
+    /// The length of the omitted arguments up to there.
+    omitted_bytes: usize,
+    cause: Cause,
 }
 
 /// The destinations of an effect. A shard's log receives all effects.
@@ -341,6 +361,25 @@ impl Effects {
         &self.omitted
     }
 
+    /// Records the cause of the latest effect, unless it has one. Must be called before the effect's
+    /// unit ends.
+    pub fn note_cause(&mut self, cause: Cause) {
+        let end = self.bytes.len();
+        if end > self.marks.last().map_or(0, |it| it.end) {
+            self.marks.push(Mark {
+                end,
+                omitted_bytes: self.omitted_bytes,
+                cause,
+            });
+        }
+    }
+
+    /// Returns the recorded causes in order, each with the offset at which its effect ends. Like
+    /// [`len`](Self::len), the offsets include omitted arguments.
+    pub fn causes(&self) -> impl ExactSizeIterator<Item = (usize, Cause)> {
+        (self.marks.iter()).map(|it| (it.end + it.omitted_bytes, it.cause))
+    }
+
     fn push_argument(&mut self, argument: &[u8]) {
         let address = argument.as_ptr() as usize;
         let found = self.logged.binary_search_by_key(&address, |l| l.address);
@@ -365,6 +404,7 @@ impl Effects {
             "the effects have omitted arguments"
         );
         self.edits.clear();
+        self.marks = Vec::new();
         std::mem::take(&mut self.bytes)
     }
 
@@ -424,6 +464,7 @@ impl Effects {
         debug_assert_eq!(self.depth, 0, "a turn ended inside a transaction");
         self.bytes.clear();
         self.edits.clear();
+        self.marks = Vec::new();
         self.omitted.clear();
         self.omitted_bytes = 0;
         if self.bytes.capacity() > KEEP_BYTES {
@@ -498,6 +539,9 @@ impl Effects {
             unit.bytes.extend(self.bytes.drain(start..));
             unit.edits.extend(self.edits.drain(self.unit_edits..));
             unit.edits.iter_mut().for_each(|edit| edit.shift(start, at));
+            let earlier = self.marks.partition_point(|it| it.end <= start);
+            unit.marks = self.marks.split_off(earlier);
+            (unit.marks.iter_mut()).for_each(|it| it.end = it.end - start + at);
             unit.unit_start = Some(0);
             unit.selected_db = std::mem::replace(&mut self.selected_db, self.unit_db);
         }
@@ -511,6 +555,11 @@ impl Effects {
             let at = self.bytes.len();
             unit.edits.iter_mut().for_each(|edit| edit.shift(0, at));
             self.edits.append(&mut unit.edits);
+            self.marks.extend(unit.marks.drain(..).map(|it| Mark {
+                end: it.end + at,
+                omitted_bytes: self.omitted_bytes,
+                ..it
+            }));
             self.bytes.append(&mut unit.bytes);
             self.selected_db = unit.selected_db;
         }
@@ -544,6 +593,9 @@ impl Effects {
             for edit in self.edits.iter_mut().skip(self.unit_edits) {
                 edit.shift(0, MULTI.len());
             }
+            for mark in self.marks.iter_mut().rev().take_while(|it| it.end > start) {
+                mark.end += MULTI.len();
+            }
             write::command(&mut self.bytes, &["EXEC"]);
         }
     }
@@ -568,8 +620,11 @@ impl Effects {
     }
 
     /// Appends a deletion that replicas rely on. It goes to all sinks regardless of `set_sinks`.
-    pub(crate) fn propagate_deletion(&mut self, db: u16, argv: &[&[u8]]) {
+    pub(crate) fn propagate_deletion(&mut self, db: u16, argv: &[&[u8]], cause: Cause) {
         self.encode(Sinks::ALL, db, argv, &[]);
+        if self.enabled {
+            self.note_cause(cause);
+        }
     }
 
     fn encode(&mut self, to: Sinks, db: u16, argv: &[&[u8]], replaced: &[(usize, &[u8])]) {
@@ -757,6 +812,25 @@ mod tests {
         assert_eq!(crate::Engine::check_effects(&fx.outline()), Ok(()));
     }
 
+    #[test]
+    fn causes_stay_with_their_effects() {
+        let mut fx = Effects::new();
+        fx.set_enabled(true);
+        fx.propagate_deletion(0, &[b"DEL", b"a"], Cause::Eviction);
+        fx.begin_unit();
+        fx.propagate_deletion(0, &[b"DEL", b"b"], Cause::Expiry);
+        let mut unit = fx.set_aside();
+        fx.propagate(1, &[b"DEL", b"x"]);
+        unit.propagate_deletion(0, &[b"DEL", b"c"], Cause::Expiry);
+        unit.note_cause(Cause::Migration);
+        unit.end_unit();
+        fx.take_back(unit);
+        let keys: Vec<u8> = fx.causes().map(|(end, _)| fx.bytes()[end - 3]).collect();
+        assert_eq!(keys, b"abc");
+        fx.clear_turn();
+        assert_eq!(fx.causes().len(), 0);
+    }
+
     const MESSAGE: [&[u8]; 3] = [b"PUBLISH", b"c", b"m"];
 
     fn text(bytes: &[u8]) -> String {
@@ -813,7 +887,7 @@ mod tests {
         assert_eq!(words(&fx.for_file()), "SELECT 0 DEL before DEL alone");
         unit.set_sinks(to(false, false));
         unit.propagate(0, &[b"DEL", b"c"]);
-        unit.propagate_deletion(0, &[b"DEL", b"expired"]);
+        unit.propagate_deletion(0, &[b"DEL", b"expired"], Cause::Expiry);
         unit.end_unit();
         fx.take_back(unit);
         let stream = "SELECT 0 DEL before MULTI SELECT 0 DEL b DEL expired EXEC";

@@ -11,6 +11,7 @@ use crate::call::{Call, CmdError, Mode, Outcome};
 use crate::catalog::Catalog;
 use crate::changes::Feed;
 use crate::config::EngineConfig;
+use crate::effects::Cause;
 use crate::events::EventClass;
 use crate::evict::{self, Pool};
 use crate::injected::injected;
@@ -460,7 +461,7 @@ impl Engine {
         self.feed.expired(db, key);
         self.stats.expired_keys += 1;
         fx.notify(EventClass::EXPIRED, "expired", db, key);
-        fx.propagate_deletion(db, &[self.expiry_delete_command(), key]);
+        fx.propagate_deletion(db, &[self.expiry_delete_command(), key], Cause::Expiry);
         fx.touch(db, key);
     }
 

@@ -111,7 +111,7 @@ pub use blobs::Blobs;
 pub use call::{Block, Call, CmdError, CmdResult, DONE, Mode, Outcome, Wakes};
 pub use changes::{Changes, Listening};
 pub use config::{BloomConfig, Collate, CuckooConfig, EngineConfig, SEARCH_DIRECTIVES};
-pub use effects::{Effects, KeyList, LoggedArgument, Omitted, Sinks};
+pub use effects::{Cause, Effects, KeyList, LoggedArgument, Omitted, Sinks};
 pub use engine::{BadPayload, Engine, EngineStats, Ttl, ValueCodec};
 pub use events::{EventClass, EventList};
 pub use evict::{AccessNote, Eviction, EvictionRank};

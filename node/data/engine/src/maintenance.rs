@@ -3,7 +3,7 @@
 
 use crate::call::Call;
 use crate::digest::ValueDigest;
-use crate::effects::Effects;
+use crate::effects::{Cause, Effects};
 use crate::engine::Engine;
 use crate::events::EventClass;
 use crate::garbage::Reaper;
@@ -310,10 +310,10 @@ impl Engine {
         fx.begin_unit();
         let mut argv: Vec<&[u8]> = vec![b"HDEL", key];
         argv.extend(gone.iter().map(|field| &**field));
-        fx.propagate_deletion(db, &argv);
+        fx.propagate_deletion(db, &argv, Cause::Expiry);
         if is_empty {
             self.remove(db, place, key);
-            fx.propagate_deletion(db, &[self.expiry_delete_command(), key]);
+            fx.propagate_deletion(db, &[self.expiry_delete_command(), key], Cause::Expiry);
             fx.notify(EventClass::GENERIC, "del", db, key);
         }
         fx.touch(db, key);

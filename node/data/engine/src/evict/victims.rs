@@ -1,7 +1,7 @@
 //! Selects and deletes eviction victims.
 
 use super::{AccessNote, Candidate, Eviction, EvictionRank, Pool, ROUNDS_MAX, noted};
-use crate::effects::Effects;
+use crate::effects::{Cause, Effects};
 use crate::engine::Engine;
 use crate::events::EventClass;
 use crate::keyspace::entry::NEVER;
@@ -76,7 +76,7 @@ impl Engine {
         fx.touch(db, &key);
         fx.notify(EventClass::EVICTED, "evicted", db, &key);
         let verb: &[u8] = if how.lazy { b"UNLINK" } else { b"DEL" };
-        fx.propagate_deletion(db, &[verb, &key]);
+        fx.propagate_deletion(db, &[verb, &key], Cause::Eviction);
         fx.end_unit();
         Some(freed)
     }
