@@ -132,6 +132,33 @@ fn pipelines_across_shards_take_effect_exactly_once() {
     count_through_faults(cluster, |it| it.primary_of(3300));
 }
 
+#[test]
+fn clients_are_unblocked_while_the_primary_is_frozen() {
+    let mut cluster = Cluster::new().common(TIMEOUT);
+    let nodes = cluster.add_durable_server();
+    let primary = cluster.primary();
+    let block = |node| {
+        let mut client = cluster.client(node);
+        let id = client.ask("CLIENT ID");
+        send(&mut client, &["BLPOP jobs 0", &format!("INCR {id}")]);
+        (client, id, cluster.client(node))
+    };
+    let survivors = nodes.into_iter().filter(|it| *it != primary);
+    let mut clients: Vec<_> = survivors.map(block).collect();
+    cluster.wait("clients to block", |it| {
+        let blocked = it.client(primary).info("clients", "blocked_clients");
+        blocked.as_deref() == Some("2")
+    });
+    cluster.pause(primary, true);
+    for (_, id, other) in &mut clients {
+        assert_eq!(other.ask(&format!("CLIENT UNBLOCK {id} ERROR")), "1");
+    }
+    for (client, ..) in &mut clients {
+        assert!(receive(client).contains("UNBLOCKED"));
+        assert_eq!(receive(client), "1");
+    }
+}
+
 /// One survivor becomes the primary, and the other is the witness.
 #[test]
 fn connections_keep_their_state() {
