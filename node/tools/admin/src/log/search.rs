@@ -1,0 +1,180 @@
+//! Collects the writes that match a query, in bounded memory.
+
+use crate::common::selectors::Patterns;
+use holdfast_engine::{KEYS_EFFECT, glob, key_slot};
+use holdfast_feed::{Body, Position, Record, ShardSlots};
+use holdfast_ids::{ShardId, SlotSet};
+use holdfast_replay::{Effect, each_effect};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// Limits on the part of a command that is kept.
+const WORDS_MAX: usize = 6;
+const WORD_BYTES_MAX: usize = 48;
+const KEYS_MAX: usize = 8;
+const KEY_BYTES_MAX: usize = 512;
+
+/// Log commands that are not writes of clients.
+const INTERNAL: [&[u8]; 5] = [b"MULTI", b"EXEC", b"PING", b"REPLCONF", KEYS_EFFECT];
+
+pub struct Query {
+    /// A pattern for the command's name.
+    pub command: String,
+    pub patterns: Patterns,
+    pub since_ms: u64,
+    pub limit: usize,
+}
+
+/// A matching write. Hits are ordered by time.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Hit {
+    /// Without `has_time`, the time of the closest earlier record that has one.
+    pub time_ms: u64,
+    pub position: Position,
+    pub has_time: bool,
+    pub db: u16,
+    /// The start of the command, whose name is in upper case.
+    pub words: Vec<Vec<u8>>,
+    /// `None` if the keys are too many or too long.
+    pub keys: Option<Vec<Vec<u8>>>,
+    /// Whether a snapshot precedes the write.
+    pub can_be_undone: bool,
+}
+
+impl Hit {
+    pub fn text(&self) -> String {
+        let words: Vec<_> = self
+            .words
+            .iter()
+            .map(|it| it.escape_ascii().to_string())
+            .collect();
+        words.join(" ")
+    }
+
+    /// Returns whether the command has no keys. In a cluster, it is then sent to each shard.
+    pub fn is_keyless(&self) -> bool {
+        self.keys.as_ref().is_some_and(Vec::is_empty)
+    }
+}
+
+/// The state of the search in one shard's log.
+pub struct Cursor {
+    shard: ShardId,
+    /// The index of the oldest snapshot.
+    snapshot: Option<u64>,
+    /// Writes to these slots are copies from another shard.
+    hidden: SlotSet,
+    time_ms: u64,
+    /// The previous write, if it was a matching flush.
+    flush: Option<Rc<Hit>>,
+}
+
+impl Cursor {
+    pub fn new(shard: ShardId, slots: &ShardSlots, snapshot: Option<Position>) -> Cursor {
+        Cursor {
+            shard,
+            snapshot: snapshot.map(|it| it.index),
+            hidden: slots.hidden(),
+            time_ms: 0,
+            flush: None,
+        }
+    }
+}
+
+pub struct Search {
+    pub query: Query,
+    /// The latest hits, up to the query's limit.
+    pub hits: BTreeSet<Rc<Hit>>,
+    pub has_more: bool,
+    /// The first and the last hit of each shard. A flush that repeats the previous write deletes
+    /// nothing, and does not count.
+    pub bounds: BTreeMap<ShardId, [Rc<Hit>; 2]>,
+}
+
+impl Search {
+    pub fn new(query: Query) -> Search {
+        Search {
+            query,
+            hits: BTreeSet::new(),
+            has_more: false,
+            bounds: BTreeMap::new(),
+        }
+    }
+
+    /// Examines the next record of a log. Logs may overlap.
+    pub fn add(&mut self, cursor: &mut Cursor, record: &Record) -> Result<(), String> {
+        cursor.time_ms = record.time_ms.unwrap_or(cursor.time_ms);
+        match &record.body {
+            Body::Slots(change) => (cursor.hidden, cursor.flush) = (change.state.hidden(), None),
+            Body::Effects(_) if record.time_ms.is_some_and(|it| it < self.query.since_ms) => {}
+            Body::Effects(effects) => each_effect(effects, |effect| {
+                let previous = cursor.flush.take();
+                if let Some(hit) = self.examine(cursor, record, effect).map(Rc::new) {
+                    let repeats =
+                        previous.is_some_and(|it| (it.db, &it.words) == (hit.db, &hit.words));
+                    cursor.flush = effect.is_flush().then(|| hit.clone());
+                    self.insert(hit, repeats);
+                }
+                Ok(())
+            })
+            .map_err(|error| format!("{}: {error}", record.end(cursor.shard)))?,
+        }
+        Ok(())
+    }
+
+    fn examine(&self, cursor: &Cursor, record: &Record, effect: Effect<'_>) -> Option<Hit> {
+        let (argv, patterns) = (effect.argv, &self.query.patterns);
+        if !glob::matches_nocase(self.query.command.as_bytes(), argv[0])
+            || INTERNAL.iter().any(|name| effect.is(name))
+        {
+            return None;
+        }
+        let mut keys: Vec<&[u8]> = Vec::new();
+        if let Some(spec) = effect.spec() {
+            // This fails only after the last key, if optional ones are absent.
+            let _ = spec.each_key(argv, &mut |at, _| keys.extend(argv.get(at)));
+        }
+        let is_selected = match keys.first() {
+            Some(key) if cursor.hidden.contains(key_slot(key)) => false,
+            Some(_) => keys.iter().any(|key| patterns.select(key)),
+            None => patterns.is_empty() || effect.is_flush() || effect.is("swapdb"),
+        };
+        let are_few = keys.len() <= KEYS_MAX
+            && keys.iter().map(|it| it.len()).sum::<usize>() <= KEY_BYTES_MAX;
+        is_selected.then(|| Hit {
+            time_ms: cursor.time_ms,
+            position: record.end(cursor.shard).at(effect.place),
+            has_time: record.time_ms.is_some(),
+            db: effect.db,
+            words: abbreviated(argv),
+            keys: are_few.then(|| keys.iter().map(|key| key.to_vec()).collect()),
+            can_be_undone: cursor.snapshot.is_some_and(|index| index < record.index),
+        })
+    }
+
+    fn insert(&mut self, hit: Rc<Hit>, repeats: bool) {
+        let bounds = self.bounds.entry(hit.position.shard);
+        let [first, last] = bounds.or_insert_with(|| [hit.clone(), hit.clone()]);
+        if hit < *first {
+            *first = hit.clone();
+        } else if hit > *last && !repeats {
+            *last = hit.clone();
+        }
+        self.hits.insert(hit);
+        if self.hits.len() > self.query.limit {
+            self.hits.pop_first();
+            self.has_more = true;
+        }
+    }
+}
+
+fn abbreviated(argv: &[&[u8]]) -> Vec<Vec<u8>> {
+    let shorten = |word: &&[u8]| match word.len() > WORD_BYTES_MAX {
+        true => [&word[..WORD_BYTES_MAX], b"..."].concat(),
+        false => word.to_vec(),
+    };
+    let mut words: Vec<_> = argv.iter().take(WORDS_MAX).map(shorten).collect();
+    words[0].make_ascii_uppercase();
+    words.extend((argv.len() > WORDS_MAX).then(|| b"...".to_vec()));
+    words
+}

@@ -1,0 +1,143 @@
+//! Reads the logs of all shards, from an archive or from their primaries.
+
+use super::search::{Cursor, Search};
+use crate::common::log_client::{self, LogClient, LogError};
+use crate::common::observer::Observer;
+use crate::common::peer::Server;
+use crate::common::screen::counted;
+use holdfast_archive::{Archive, Kind, Location, format_time};
+use holdfast_client::Target;
+use holdfast_feed::{FeedError, Read, Start};
+use holdfast_planner::cluster::Shard;
+use std::time::Duration;
+
+/// How often a read is repeated after a temporary error, or after the log was compacted.
+const RETRIES_MAX: u32 = 20;
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+pub enum Source {
+    Archive(Location),
+    Nodes(Box<Server>),
+}
+
+impl Source {
+    /// Passes all records to `search`, and returns a description of what they cover.
+    ///
+    /// # Errors
+    /// Any shard's log cannot be read. Undoing a write on only some shards would lose data.
+    pub fn read(&self, search: &mut Search) -> Result<String, String> {
+        match self {
+            Source::Archive(location) => read_archive(location, search),
+            Source::Nodes(server) => read_nodes(server, search),
+        }
+    }
+}
+
+fn read_archive(location: &Location, search: &mut Search) -> Result<String, String> {
+    let archive = Archive::open(location).map_err(|e| e.to_string())?;
+    let (catalog, since_ms) = (archive.catalog(), search.query.since_ms);
+    catalog.latest().map_err(|e| e.to_string())?;
+    let backups = Vec::from_iter(catalog.backups.iter().filter(|it| it.kind != Kind::Plain));
+    let extent = match backups[..] {
+        [] => {
+            return Err(format!(
+                "{location} has no log, because its server is not durable"
+            ));
+        }
+        [backup] => format!("{location}, which covers {}", backup.range()),
+        [.., last] => format!(
+            "{} backups in {location}. The last covers {}",
+            backups.len(),
+            last.range()
+        ),
+    };
+    for chain in catalog
+        .chains
+        .iter()
+        .filter(|it| it.end.time_ms >= since_ms)
+    {
+        let oldest = &chain.snapshots[0];
+        let start = chain
+            .snapshot_at(since_ms.saturating_sub(1))
+            .unwrap_or(oldest);
+        let mut cursor = Cursor::new(chain.shard, &start.mark.slots, Some(oldest.mark.position));
+        for record in archive.records(chain, start) {
+            search.add(&mut cursor, &record.map_err(|e| e.to_string())?)?;
+        }
+    }
+    Ok(extent)
+}
+
+fn read_nodes(server: &Server, search: &mut Search) -> Result<String, String> {
+    let seed = server.place.to_string();
+    let cluster = Observer::new(server.target.clone()).observe(std::slice::from_ref(&seed));
+    if cluster.nodes.is_empty() {
+        return Err(cluster.silence(&seed));
+    }
+    let is_needed = |it: &&Shard| cluster.is_server() || !it.slots.is_empty();
+    let is_readable = |it: &&Shard| it.is_durable && it.primary.is_some();
+    let shards = Vec::from_iter(
+        cluster
+            .shards
+            .iter()
+            .filter(|it| is_needed(it) || is_readable(it)),
+    );
+    if shards.is_empty() || shards.iter().any(|it| !it.is_durable) {
+        return Err(format!(
+            "{seed} has no log to search: that needs 'durability quorum' on all shards"
+        ));
+    }
+    let mut from_ms = None;
+    for shard in &shards {
+        let primary = log_client::primary(&cluster, shard, &server.target);
+        let primary = primary.ok_or_else(|| {
+            format!(
+                "shard {} has no reachable primary. Try again once it has one",
+                shard.id
+            )
+        })?;
+        let first_ms =
+            read_node(&primary, search).map_err(|e| format!("{}: {e}", primary.address))?;
+        from_ms = from_ms.max(first_ms);
+    }
+    let since = from_ms.map(|it| format!(", back to at least {}", format_time(it)));
+    Ok(format!(
+        "the log of {}{}",
+        counted(shards.len() as u64, "shard"),
+        since.unwrap_or_default()
+    ))
+}
+
+/// Reads up to the entry that was the last one at the start. Returns the first record's time.
+fn read_node(node: &Target, search: &mut Search) -> Result<Option<u64>, String> {
+    let mut client = LogClient::connect(node).map_err(|e| e.to_string())?;
+    let info = client.info().map_err(|e| e.to_string())?;
+    let (mut start, mut cursor, mut first_ms, mut retries) = (Start::First, None, None, 0);
+    loop {
+        let batch = match client.read(Read::new(start)) {
+            Ok(batch) => batch,
+            Err(LogError::Feed(error @ (FeedError::TooOld(_) | FeedError::TryAgain(_))))
+                if retries < RETRIES_MAX =>
+            {
+                if let FeedError::TooOld(_) = error {
+                    (start, cursor, first_ms) = (Start::First, None, None);
+                }
+                retries += 1;
+                std::thread::sleep(RETRY_PAUSE);
+                continue;
+            }
+            Err(error) => return Err(error.to_string()),
+        };
+        let cursor = cursor.get_or_insert_with(|| {
+            Cursor::new(info.last.shard, &batch.slots, info.oldest_snapshot)
+        });
+        for record in &batch.records {
+            first_ms = first_ms.or(record.time_ms);
+            search.add(cursor, record)?;
+        }
+        if !batch.has_more || batch.next.index >= info.last.index {
+            return Ok(first_ms);
+        }
+        start = Start::At(batch.next);
+    }
+}
