@@ -23,7 +23,33 @@ impl Commands for ListOfCommands {
 /// # Errors
 /// Returns an error for the first invalid line or argument.
 pub fn from_args<S: AsRef<str>>(args: &[S]) -> Result<Config, ConfigError> {
-    Config::read(args, &ListOfCommands)
+    Config::read(args, &ListOfCommands).map_err(|error| ConfigError {
+        text: redact(&error.text),
+        ..error
+    })
+}
+
+/// Removes possible passwords from an invalid line, which is about to be logged. The line may have
+/// unbalanced quotes or a misspelled directive.
+fn redact(line: &str) -> String {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let bare = |word: &str| word.trim_matches(['"', '\'']).to_ascii_lowercase();
+    let name = bare(words.first().unwrap_or(&""));
+    let is_unknown = lookup(&name).is_none();
+    let is_secret = is_sensitive(name.as_bytes())
+        || is_unknown && (name.contains("pass") || name.contains("auth"));
+    if is_secret {
+        let name = name.split('=').next().unwrap_or_default();
+        return format!("{name} (redacted)");
+    }
+    let password = words
+        .iter()
+        .position(|it| is_unknown && bare(it).starts_with('>'));
+    let rules = (name == "user" && words.len() > 2).then_some(2);
+    match password.into_iter().chain(rules).min() {
+        Some(at) => [&words[..at], &["(redacted)"]].concat().join(" "),
+        None => line.to_owned(),
+    }
 }
 
 /// Validates a `user` line of the configuration against the `user` lines `before` it. `words`
@@ -37,10 +63,11 @@ pub(crate) fn check_user_line(before: &[Vec<Vec<u8>>], words: &[Vec<u8>]) -> Res
         return Err(declaration_error(
             holdfast_acl::RuleError::DuplicateUser.text(),
             name,
+            &[name],
         ));
     }
     let table = Table::shared();
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     let checked = Users::new(table, false).configure(table, &words);
-    checked.map_err(|(text, word)| declaration_error(&text, &word))
+    checked.map_err(|(text, word)| declaration_error(&text, &word, &words))
 }

@@ -14,6 +14,8 @@ pub(crate) struct Reporting {
     pub lock: Lock,
     /// The value that each directive had before its first unsaved `CONFIG SET`.
     pub saved_values: BTreeMap<&'static str, String>,
+    /// See [`NodeReport::tls_error`].
+    pub tls_error: Option<String>,
     /// Set while the control thread opens the logs. It handles no messages then, so the executor
     /// reports on its own.
     pub starting: Option<Box<Starting>>,

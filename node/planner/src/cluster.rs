@@ -4,6 +4,7 @@
 //! fill in for those that are missing.
 
 use crate::Observation;
+use crate::differences::unify_users;
 use crate::lock::Operation;
 use crate::remnants::Remnants;
 use crate::report::{DOWN, LogReport, Member, NodeReport, Peer, READY};
@@ -124,6 +125,7 @@ impl Cluster {
             ..Cluster::default()
         };
         cluster.add_nodes(observation, remnants);
+        unify_users(&mut cluster.nodes);
         cluster.add_logged_shards();
         cluster.drop_superseded_nodes();
         cluster.add_gossiped_shards();
@@ -396,6 +398,11 @@ impl Cluster {
             || !log.migrations.is_empty()
             || !log.open_slots.is_empty()
             || log.upstream.is_some()
+    }
+
+    /// Returns `false` for the shard of its own that an unused data node has.
+    pub fn is_in_use(&self, shard: &Shard) -> bool {
+        shard.log.members.len() > 1 || self.has_data(shard)
     }
 
     /// Returns a member's condition. It is ready only if it says so itself and its shard agrees,

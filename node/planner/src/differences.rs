@@ -20,6 +20,29 @@ impl Difference<'_> {
     }
 }
 
+/// Gives users with equivalent rules the same digest in the nodes' settings. Digests that were equal
+/// stay equal, whichever versions the nodes run.
+pub(crate) fn unify_users(nodes: &mut BTreeMap<String, Node>) {
+    let mut unified: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
+    for report in nodes.values_mut().flat_map(|it| &mut it.report) {
+        for (user, permissions) in std::mem::take(&mut report.permissions) {
+            if let Some(rules) = report.settings.get(&user) {
+                unified
+                    .entry(user)
+                    .or_default()
+                    .insert(rules.clone(), permissions);
+            }
+        }
+    }
+    for report in nodes.values_mut().flat_map(|it| &mut it.report) {
+        for (name, value) in &mut report.settings {
+            if let Some(permissions) = unified.get(name).and_then(|it| it.get(value)) {
+                value.clone_from(permissions);
+            }
+        }
+    }
+}
+
 /// Compares those of `nodes` that have reported their settings. A directive is compared only among
 /// the nodes that report it, because that depends on their version and role.
 pub fn differences<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<Difference<'a>> {

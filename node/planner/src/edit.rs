@@ -3,11 +3,18 @@
 //! Repeating an edit on a partly or fully changed cluster yields the same shape or an error, never
 //! a second change. Errors are messages for the operator.
 
+#[cfg(test)]
+mod tests;
+
 use crate::cluster::{Cluster, Node, Shard};
 use crate::redundancy::{Domain, Voters};
 use crate::report::{NodeReport, listed_address, split_address};
 use crate::shape::{Balance, Shape, ShardShape};
+use holdfast_ids::SLOTS;
 use std::cmp::Reverse;
+
+/// The allowance for comparing times in reports that were not taken at the same moment.
+const REPORT_SKEW_MS: u64 = 2000;
 
 /// Finds a node that may be down.
 ///
@@ -35,6 +42,13 @@ fn cluster_shape(cluster: &Cluster) -> Result<Shape, String> {
     }
 }
 
+/// Returns the shard of a data node, unless the node is unused.
+fn home<'a>(cluster: &'a Cluster, node: &'a Node) -> Option<&'a Shard> {
+    cluster
+        .shards_of(node.id())
+        .find(|it| cluster.is_in_use(it))
+}
+
 fn remove(shape: &mut Shape, node: &Node) {
     let lists = shape
         .shards
@@ -56,6 +70,31 @@ pub fn add_shard(cluster: &Cluster, names: &[String]) -> Result<Shape, String> {
     let mut nodes: Vec<&Node> = nodes.collect::<Result<_, String>>()?;
     let is_named = |name: &String| nodes.iter().any(|node| node.name == *name);
     // An earlier run may have created the shard already.
+    let data_nodes = nodes.iter().filter(|it| !it.peer.is_witness);
+    let mut homes = data_nodes.filter_map(|it| Some((&it.name, home(cluster, it)?)));
+    if let Some((name, shard)) = homes.next() {
+        let has_data = cluster.has_data(shard);
+        // A new shard gets slots only once it has all its members.
+        if has_data && nodes.iter().any(|it| shard.member(it.id()).is_none())
+            || shard
+                .data_members()
+                .any(|it| !is_named(&cluster.nodes[&it.id].name))
+            || homes.any(|(_, other)| other.id != shard.id)
+            || !shard.is_durable
+        {
+            return Err(format!(
+                "{name} already belongs to a shard or has data. A new shard needs empty nodes. To \
+                 extend a shard, see 'holdfast node add'"
+            ));
+        }
+        if has_data {
+            let lacks_slots = shard.slots.len() < usize::from(SLOTS) / shape.shards.len();
+            if lacks_slots || !shard.log.migrations.is_empty() {
+                shape.balance = Balance::Slots;
+            }
+            return Ok(shape);
+        }
+    }
     let begun = shape
         .shards
         .extract_if(.., |it| it.nodes.iter().all(is_named));
@@ -63,16 +102,6 @@ pub fn add_shard(cluster: &Cluster, names: &[String]) -> Result<Shape, String> {
         .flat_map(|it| it.witnesses)
         .filter(|it| !is_named(it))
         .collect();
-    if let Some(name) = shape
-        .shards
-        .iter()
-        .flat_map(|it| &it.nodes)
-        .find(|it| is_named(it))
-    {
-        return Err(format!(
-            "{name} already belongs to a shard. A new node must be empty"
-        ));
-    }
     nodes.extend(begun.iter().filter_map(|name| cluster.find(name)));
     if nodes.len().is_multiple_of(2) && nodes.iter().all(|node| !node.peer.is_witness) {
         let witnesses = cluster.nodes.values().filter(|node| node.peer.is_witness);
@@ -126,7 +155,13 @@ fn find_shard<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Shard, String>
 /// There is no such shard, or it is the only one.
 pub fn remove_shard(cluster: &Cluster, name: &str) -> Result<Shape, String> {
     let mut shape = cluster_shape(cluster)?;
-    for member in find_shard(cluster, name)?.data_members() {
+    let shard = find_shard(cluster, name)?;
+    if !cluster.is_in_use(shard) && cluster.find(name).is_some() {
+        return Err(format!(
+            "{name} belongs to no shard. See 'holdfast node remove'"
+        ));
+    }
+    for member in shard.data_members() {
         remove(&mut shape, &cluster.nodes[&member.id]);
     }
     shape.shards.retain(|shard| !shard.nodes.is_empty());
@@ -145,6 +180,9 @@ pub fn add_node(cluster: &Cluster, name: &str, shard: Option<&str>) -> Result<Sh
     let mut shape = cluster_shape(cluster)?;
     let (node, _) = running(cluster, name)?;
     let shard = shard.map(|name| find_shard(cluster, name)).transpose()?;
+    if shape.shards.is_empty() || shard.is_some_and(|it| !cluster.is_in_use(it)) {
+        return Err("that shard is not in use. See 'holdfast shard add'".into());
+    }
     if shard.is_none() && !node.peer.is_witness {
         return Err(format!(
             "{name} is a data node: name its shard with --shard"
@@ -168,10 +206,7 @@ pub fn add_node(cluster: &Cluster, name: &str, shard: Option<&str>) -> Result<Sh
             list.push(node.name.clone());
         }
     }
-    let is_added = shape.members().any(|it| *it == node.name);
-    is_added
-        .then_some(shape)
-        .ok_or_else(|| "that shard is not in use. See 'holdfast shard add'".into())
+    Ok(shape)
 }
 
 /// # Errors
@@ -187,6 +222,15 @@ pub fn remove_node(cluster: &Cluster, name: &str) -> Result<Shape, String> {
     let (mut shape, node) = (Shape::of(cluster), known(cluster, name)?);
     if node.answers() && !node.peer.is_durable {
         return Err(format!("{name} is not durable. Stop it first"));
+    }
+    if cluster
+        .shards_of(node.id())
+        .any(|it| !it.is_durable && it.primary.is_some())
+    {
+        return Err(format!(
+            "the shard of {name} is not durable. Send CLUSTER FORGET {} to the other nodes",
+            node.id()
+        ));
     }
     remove(&mut shape, node);
     match shape.shards.iter().any(|shard| shard.nodes.is_empty()) {
@@ -213,12 +257,32 @@ pub fn replace_node(cluster: &Cluster, old: &str, new: &str) -> Result<Shape, St
         node if node.id() != successor.id() => node,
         _ => match predecessor(cluster, successor)? {
             Some(node) => node,
-            None if is_member(successor) => return Ok(shape),
-            None => return Err(format!("no lost member had the address {old}")),
+            None => {
+                return match lost_members(cluster).find(|it| votes(cluster, it)) {
+                    Some(Node { name, .. }) => Err(format!(
+                        "{old} is running, and is not known to have the address of a lost member. \
+                         Name that member by its ID: holdfast node replace {name} --with NEW"
+                    )),
+                    None if is_member(successor) => Ok(shape),
+                    None => Err(format!("no lost member had the address {old}")),
+                };
+            }
         },
     };
-    if !is_member(old) && !is_member(successor) {
+    // A durable server removes the old node itself, possibly before this command runs.
+    if !(is_member(old) || cluster.is_server() && is_member(successor)) {
         return Err(format!("{} is not a member of a durable shard", old.name));
+    }
+    let mut voters = cluster.shards_of(old.id()).flat_map(Shard::voters);
+    if !cluster.is_server()
+        && voters.any(|it| it.id == successor.id())
+        && !had_address_of(old, successor)
+    {
+        return Err(format!(
+            "{new} already votes in the shard of {0}. Name an empty node, or see 'holdfast node \
+             add' and 'holdfast node remove {0}'",
+            old.name
+        ));
     }
     let shares_shard = cluster
         .shards_of(old.id())
@@ -263,18 +327,43 @@ fn votes(cluster: &Cluster, node: &Node) -> bool {
     voters.any(|it| it.id == node.id())
 }
 
-/// Returns the lost member whose address `node` has taken over. The cluster bus discards the address
-/// of such a member, so it is identified as the only one without an address.
-fn predecessor<'a>(cluster: &'a Cluster, node: &Node) -> Result<Option<&'a Node>, String> {
-    let may_be = |it: &&Node| {
-        split_address(&it.name).is_none()
-            && cluster
-                .shards_of(it.id())
-                .any(|shard| shard.log.members.len() > 1)
-            && (it.peer.ip.is_empty()
-                || (&it.peer.ip, it.peer.port) == (&node.peer.ip, node.peer.port))
+/// Returns the members whose address is unknown or used by another node.
+fn lost_members(cluster: &Cluster) -> impl Iterator<Item = &Node> {
+    let is_member = |node: &&Node| {
+        cluster
+            .shards_of(node.id())
+            .any(|it| it.log.members.len() > 1)
     };
-    let mut lost: Vec<&Node> = cluster.nodes.values().filter(may_be).collect();
+    cluster
+        .nodes
+        .values()
+        .filter(|it| !it.has_address())
+        .filter(is_member)
+}
+
+fn had_address_of(lost: &Node, node: &Node) -> bool {
+    let address = |it: &Node| it.peer.addresses(false).into_iter().next();
+    !lost.has_address() && address(lost).is_some_and(|it| node.peer.addresses(false).contains(&it))
+}
+
+/// Returns whether `node` can have taken over the address of `lost`, which the cluster bus has
+/// discarded. That excludes voters, and processes that ran while `lost` still did.
+fn may_succeed(cluster: &Cluster, lost: &Node, node: &Node) -> bool {
+    let uptime_s = node.report.as_ref().map_or(0, |it| it.usage.uptime_s);
+    let uptime_ms = uptime_s.saturating_mul(1000).saturating_sub(REPORT_SKEW_MS);
+    let mut shards = cluster
+        .shards_of(node.id())
+        .filter(|it| it.log.members.len() > 1);
+    lost.peer.ip.is_empty()
+        && lost.peer.silent_ms.is_none_or(|ms| uptime_ms <= ms)
+        && shards
+            .all(|it| it.member(lost.id()).is_some() && it.voters().all(|it| it.id != node.id()))
+}
+
+/// Returns the lost member whose address `node` has taken over, if only one is possible.
+fn predecessor<'a>(cluster: &'a Cluster, node: &Node) -> Result<Option<&'a Node>, String> {
+    let may_be = |it: &&Node| had_address_of(it, node) || may_succeed(cluster, it, node);
+    let mut lost: Vec<&Node> = lost_members(cluster).filter(may_be).collect();
     if lost.iter().any(|it| votes(cluster, it)) {
         lost.retain(|it| votes(cluster, it));
     }

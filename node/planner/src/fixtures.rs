@@ -99,6 +99,25 @@ impl World {
         self
     }
 
+    /// Changes the reports of all running nodes.
+    pub fn with_all(mut self, change: impl FnMut(&mut NodeReport)) -> World {
+        self.reports().for_each(change);
+        self
+    }
+
+    /// Introduces empty nodes to the cluster.
+    pub fn met(mut self, nodes: &str) -> World {
+        for node in nodes.split(' ') {
+            let (new, mut members) = (self.report(node).me.clone(), Vec::new());
+            for report in self.reports().filter(|it| !it.peers.is_empty()) {
+                report.peers.push(new.clone());
+                members.push(report.me.clone());
+            }
+            self.report(node).peers = members;
+        }
+        self
+    }
+
     pub fn observe(&self) -> Cluster {
         Cluster::new(&self.0)
     }

@@ -12,6 +12,7 @@
 //! from being repaired.
 
 mod capacity;
+mod compatibility;
 mod growth;
 mod matching;
 mod preview;

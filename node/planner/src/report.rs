@@ -40,6 +40,8 @@ pub struct NodeReport {
     pub min_voters: usize,
     /// The number of databases that clients can select.
     pub databases: u32,
+    /// One more than the highest database that has keys, or 0.
+    pub databases_in_use: u32,
     /// The value of `durability_health`.
     pub condition: String,
     /// The error with which the node rejects writes for lack of memory, replicas or a working disk.
@@ -58,6 +60,11 @@ pub struct NodeReport {
     /// The settings that should be equal on all nodes: directives by name, and users as
     /// `user NAME`. Values that contain secrets are replaced with a short digest.
     pub settings: BTreeMap<String, String>,
+    /// For each user in `settings`, a digest that does not depend on how the rules are written.
+    /// Unlike the one in `settings`, it can differ between versions.
+    pub permissions: BTreeMap<String, String>,
+    /// Why the latest `CONFIG SET` of a TLS directive failed, if it did.
+    pub tls_error: Option<String>,
     /// The directives that `CONFIG SET` has changed on this node, and that it has not saved.
     pub unsaved: Vec<String>,
     /// The enabled users that a new node would not receive from this one, such as those in files.
@@ -206,6 +213,14 @@ impl NodeReport {
     pub fn is_cache(&self) -> bool {
         let policy = self.settings.get("maxmemory-policy");
         self.usage.maxmemory_bytes > 0 && policy.is_some_and(|it| it != "noeviction")
+    }
+
+    /// Returns the directive that determines `databases`.
+    pub fn databases_directive(&self) -> &'static str {
+        match self.is_cluster {
+            true => "cluster-databases",
+            false => "databases",
+        }
     }
 
     pub fn encode(&self) -> String {

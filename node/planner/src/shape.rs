@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::report::split_address;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Durable shards and nodes that the shape omits are drained and removed. Plain nodes are never
 /// changed.
@@ -15,6 +15,9 @@ pub struct Shape {
     pub spares: Vec<String>,
     /// The IDs of the nodes that names refer to, whatever node has that address later.
     pub pins: BTreeMap<String, String>,
+    /// The IDs of the nodes that the shape omitted when it was pinned. Nodes that appear later are
+    /// left alone. `None` if the shape declares the whole cluster.
+    pub removals: Option<BTreeSet<String>>,
     pub balance: Balance,
     /// The processes to restart, in order: each node's ID and the `run_id` to replace.
     pub restarts: Vec<(String, String)>,
@@ -63,7 +66,7 @@ impl Shape {
     pub fn of(cluster: &Cluster) -> Shape {
         let mut shape = Shape::default();
         for shard in cluster.shards.iter().filter(|shard| shard.is_durable) {
-            if shard.log.members.len() == 1 && !cluster.has_data(shard) {
+            if !cluster.is_in_use(shard) {
                 continue;
             }
             let names = |is_witness: bool| {
@@ -102,8 +105,16 @@ impl Shape {
     /// Ties each name to the node that has it now.
     pub fn pinned(self, cluster: &Cluster) -> Shape {
         let pin = |name: &String| Some((name.clone(), cluster.find(name)?.id().to_owned()));
-        let pins = self.members().chain(&self.spares).filter_map(pin).collect();
-        Shape { pins, ..self }
+        let pins: BTreeMap<_, _> = self.members().chain(&self.spares).filter_map(pin).collect();
+        let omitted = cluster
+            .nodes
+            .keys()
+            .filter(|id| pins.values().all(|it| it != *id));
+        Shape {
+            removals: Some(omitted.cloned().collect()),
+            pins,
+            ..self
+        }
     }
 
     /// Returns the shape with the current names of the pinned nodes.

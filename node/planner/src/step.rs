@@ -146,7 +146,16 @@ impl Step {
                 )
             }
             Step::Reset { node } => format!("remove {} from the cluster and empty it", name(node)),
-            Step::Forget { node, .. } => format!("forget node {}, which is gone", name(node)),
+            Step::Forget { node, .. } => {
+                let has_address = cluster.nodes.get(node).is_some_and(|it| it.has_address());
+                let is_member = cluster.shards_of(node).any(|it| cluster.is_in_use(it));
+                let name = name(node);
+                match (has_address, is_member) {
+                    (true, _) => format!("remove {name}, which is down, from the cluster"),
+                    (false, true) => format!("remove the lost node {name} from the cluster"),
+                    (false, false) => format!("remove the unused node ID {name} from the cluster"),
+                }
+            }
             Step::SetNodeList { node, list } => {
                 format!(
                     "set durable-nodes to '{}' on {}",

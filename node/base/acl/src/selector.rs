@@ -527,6 +527,26 @@ impl Selector {
         format!("db={}", named.join(","))
     }
 
+    /// Encodes what the selector allows. See [`User::permissions`](crate::User::permissions).
+    pub(crate) fn permissions(&self) -> Vec<u8> {
+        let mut sorted = self.clone();
+        sorted.rules.clear();
+        sorted.keys.sort_by(|a, b| a.pattern.cmp(&b.pattern));
+        sorted.channels.sort();
+        let mut out = Vec::new();
+        sorted.describe(&mut out);
+        out.extend(self.commands.bits.iter().flat_map(|it| it.to_le_bytes()));
+        for (id, args) in self
+            .first_args
+            .iter()
+            .filter(|it| !self.commands.has(*it.0))
+        {
+            let args: BTreeSet<_> = args.iter().map(|it| it.to_ascii_lowercase()).collect();
+            out.extend(format!("{id}{args:?}").bytes());
+        }
+        out
+    }
+
     /// Appends all of the selector's rules to `out`, in ACL file format.
     pub(crate) fn describe(&self, out: &mut Vec<u8>) {
         let keys = self.describe_keys();

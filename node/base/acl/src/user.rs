@@ -1,5 +1,7 @@
 //! An ACL user: credentials and selectors.
 
+use std::collections::BTreeSet;
+
 use holdfast_engine::Key;
 
 use crate::selector::{Request, Selector};
@@ -244,6 +246,20 @@ impl User {
             Err(NoSuchPassword | KeysAfterAll | ChannelsAfterAll) => Ok(()),
             set => set,
         }
+    }
+
+    /// Encodes the credentials and permissions, regardless of the order of the rules that granted
+    /// them. The result contains command ids, so it is specific to one table of `commands`.
+    pub fn permissions(&self, commands: &impl Commands) -> Vec<u8> {
+        let passwords: BTreeSet<_> = self.passwords.iter().map(|it| it.to_hex()).collect();
+        let selectors: BTreeSet<_> = self.all_selectors().map(Selector::permissions).collect();
+        let header = (commands.count(), self.enabled, self.no_password, passwords);
+        let mut out = format!("{header:?}").into_bytes();
+        for selector in selectors {
+            out.extend((selector.len() as u64).to_le_bytes());
+            out.extend(selector);
+        }
+        out
     }
 
     /// Formats the user as a list of rules that recreates it.

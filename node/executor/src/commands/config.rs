@@ -214,8 +214,10 @@ fn set_checked(
         // Reload even if no value changed. This is how operators load new certificates from the
         // same paths.
         if let Some(name) = names.iter().find(|name| name.starts_with("tls-")) {
+            ex.reporting.tls_error = None;
             ex.core.host.use_tls(new).map_err(|reason| {
                 tracing::warn!("{reason}");
+                ex.reporting.tls_error = Some(reason);
                 SetError::Refused {
                     name: name.to_string(),
                     reason: "Unable to update TLS configuration. Check server logs.".into(),

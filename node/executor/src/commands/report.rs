@@ -55,6 +55,7 @@ impl Executor {
             preferred_zone: config.get("durability-preferred-zone").to_owned(),
             min_voters: config.size("durability-min-voters"),
             databases: u32::from(self.core.settings.databases),
+            databases_in_use: databases_in_use(self),
             condition: self.condition().name().to_owned(),
             write_error: self.cannot_take(true, |_| true).map(str::to_owned),
             // A pause without an end belongs to a failover or a shutdown.
@@ -68,6 +69,8 @@ impl Executor {
             logs: log.into_iter().collect(),
             usage: usage(self),
             settings: self.comparable_settings(),
+            permissions: self.access.permission_digests(&self.core).clone(),
+            tls_error: self.reporting.tls_error.clone(),
             unsaved: unsaved(self),
             local_users: local_users(self),
             is_maxmemory_shared: self
@@ -208,6 +211,12 @@ fn local_users(ex: &Executor) -> Vec<String> {
         .filter(|it| !is_replicating || !state.shares(&user_key(it.name())))
         .map(|it| String::from_utf8_lossy(it.name()).into_owned())
         .collect()
+}
+
+fn databases_in_use(ex: &Executor) -> u32 {
+    let databases = (0..=u16::MAX).take(ex.core.engine.databases_len());
+    let highest = databases.filter(|db| ex.core.engine.dbsize(*db) > 0).max();
+    highest.map_or(0, |db| u32::from(db) + 1)
 }
 
 fn usage(ex: &Executor) -> Usage {

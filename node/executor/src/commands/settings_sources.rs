@@ -77,8 +77,7 @@ impl Executor {
             && shared.standing.is_attached
             && !standing.is_attached
         {
-            shared.state.map = Map::default();
-            shared.state.is_early_local = false;
+            shared.state.leave_cluster();
         }
         shared.standing = standing;
         self.publish_settings();

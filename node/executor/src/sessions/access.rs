@@ -32,6 +32,8 @@ pub struct Access {
     grace: Option<(Vec<PasswordHash>, u64)>,
     /// Caches [`Access::user_digests`] until the users change.
     digests: OnceCell<BTreeMap<String, String>>,
+    /// Caches [`Access::permission_digests`] until the users change.
+    permissions: OnceCell<BTreeMap<String, String>>,
     version: u64,
 }
 
@@ -51,7 +53,7 @@ impl Access {
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
             users
                 .configure(table, &words)
-                .map_err(|(text, word)| declaration_error(&text, &word))?;
+                .map_err(|(text, word)| declaration_error(&text, &word, &words))?;
         }
         for user in users.iter().filter(|user| !user.is_enabled()) {
             tracing::info!(
@@ -68,6 +70,7 @@ impl Access {
             node_keys: BTreeMap::new(),
             grace: None,
             digests: OnceCell::new(),
+            permissions: OnceCell::new(),
             version: 0,
         })
     }
@@ -379,6 +382,7 @@ impl Access {
     /// Publishes the credentials for joining nodes to the control thread.
     pub(crate) fn tell_logins(&mut self, core: &Core) {
         self.digests.take();
+        self.permissions.take();
         self.version += 1;
         self.logins.replace(self.logins(core));
     }
@@ -390,13 +394,23 @@ impl Access {
 
     /// Returns a digest of each user's rules and password hashes, under the key `user NAME`.
     pub(crate) fn user_digests(&self) -> &BTreeMap<String, String> {
+        self.digests
+            .get_or_init(|| self.digest_users(User::describe))
+    }
+
+    /// Like [`Access::user_digests`], but equivalent rules have the same digest.
+    pub(crate) fn permission_digests(&self, core: &Core) -> &BTreeMap<String, String> {
+        self.permissions
+            .get_or_init(|| self.digest_users(|it| it.permissions(core.table)))
+    }
+
+    fn digest_users(&self, encode: impl Fn(&User) -> Vec<u8>) -> BTreeMap<String, String> {
         let digest = |user: &User| {
-            let [a, b, c, ..] = sha1(&user.describe());
+            let [a, b, c, ..] = sha1(&encode(user));
             let name = String::from_utf8_lossy(user.name());
             (format!("user {name}"), format!("{a:02x}{b:02x}{c:02x}"))
         };
-        self.digests
-            .get_or_init(|| self.users.iter().map(digest).collect())
+        self.users.iter().map(digest).collect()
     }
 
     /// Returns a handle to the current credentials for joining nodes.
@@ -490,10 +504,22 @@ impl Access {
     }
 }
 
-/// Formats the error for an invalid `user` line.
-pub(crate) fn declaration_error(text: &str, word: &[u8]) -> String {
-    let word = String::from_utf8_lossy(word);
-    format!("Error in user declaration '{word}': {text}")
+/// Formats the error for the invalid `word` of a `user` line whose arguments are `words`. A word
+/// that may contain a password, or a part of one, is identified by its position.
+pub(crate) fn declaration_error(text: &str, word: &[u8], words: &[&[u8]]) -> String {
+    // A selector can span several words.
+    let opens = |it: &&[u8]| it.starts_with(b"(") && word.starts_with(it);
+    let position = words.iter().position(|it| *it == word || opens(it));
+    let is_permission = word.first().is_some_and(|it| b"+-~%&(".contains(it));
+    let has_password = word.iter().any(|it| b"><#!".contains(it));
+    match position.unwrap_or(0) {
+        at if (at == 0 || is_permission) && !has_password => {
+            let word = String::from_utf8_lossy(word);
+            format!("Error in user declaration '{word}': {text}")
+        }
+        0 => format!("Error in user declaration: {text}"),
+        at => format!("Error in user declaration, in word {at} after the name: {text}"),
+    }
 }
 
 /// Returns whether the user is enabled and needs no password.

@@ -4,6 +4,7 @@
 //! the node's key
 //! the values in its configuration files, as a map
 //! its early changes, as a map whose keys start with `pending `, or `local ` once it has joined
+//! the early changes that the map has taken over, as a map whose keys start with `settled `
 //! an empty line
 //! the replicated map
 //! ```
@@ -11,7 +12,7 @@
 //! Releases without early changes read them as values of the files, and ignore them.
 
 use super::Arrival;
-use super::map::{Entry, Map, user_key};
+use super::map::{Entry, Map, Subject, user_key};
 use holdfast_acl::Users;
 use holdfast_config::{Config, DIRECTIVES, is_replicated};
 use holdfast_engine::sha1::sha1;
@@ -19,6 +20,7 @@ use std::sync::OnceLock;
 
 const PENDING: &[u8] = b"pending ";
 const LOCAL: &[u8] = b"local ";
+const SETTLED: &[u8] = b"settled ";
 
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct State {
@@ -33,6 +35,8 @@ pub struct State {
     pub early: Map,
     /// Whether `early` must not be published, because another node founded the cluster.
     pub is_early_local: bool,
+    /// The former early changes whose keys are now in `map`. Users are listed without their rules.
+    pub settled: Map,
 }
 
 impl State {
@@ -45,6 +49,7 @@ impl State {
         early.merge(files.take_prefixed(PENDING));
         Some(State {
             node_key,
+            settled: files.take_prefixed(SETTLED),
             files,
             map: Map::decode(lines)?,
             early,
@@ -71,6 +76,7 @@ impl State {
     /// below those of all regular changes. Other nodes must not, because any entry would override
     /// the values that an existing cluster has in its files.
     pub(crate) fn settle_early_changes(&mut self, arrival: Arrival, is_replicating: bool) {
+        let early = self.early.clone();
         self.early.retain(|key| self.map.get(key).is_none());
         self.early.trim();
         self.is_early_local =
@@ -78,6 +84,34 @@ impl State {
         if arrival == Arrival::Founder && is_replicating && !self.is_early_local {
             self.map.merge(std::mem::take(&mut self.early));
         }
+        for key in early.keys().filter(|key| self.map.get(key).is_some()) {
+            let value = early
+                .value(key)
+                .filter(|_| Subject::of(key) == Subject::Directive);
+            self.settled.put(key.clone(), unversioned(value));
+        }
+    }
+
+    /// Discards the cluster's settings, except those that this node had before it joined. Such a
+    /// user keeps its current rules, so that a revoked password does not return.
+    pub(crate) fn leave_cluster(&mut self) {
+        let (map, settled) = (
+            std::mem::take(&mut self.map),
+            std::mem::take(&mut self.settled),
+        );
+        for key in settled.keys().filter(|key| map.get(key).is_some()) {
+            if Subject::of(key) != Subject::Directive || map.value(key) == settled.value(key) {
+                self.early.put(key.clone(), unversioned(map.value(key)));
+            }
+        }
+        self.is_early_local = false;
+    }
+}
+
+fn unversioned(value: Option<&Vec<u8>>) -> Entry {
+    Entry {
+        value: value.cloned(),
+        ..Entry::default()
     }
 }
 
@@ -146,6 +180,7 @@ impl Snapshot {
             PENDING
         };
         let early = self.state.early.with_prefix(prefix).encode();
-        format!("{key}\n{files}{early}\n{}", self.map_text())
+        let settled = self.state.settled.with_prefix(SETTLED).encode();
+        format!("{key}\n{files}{early}{settled}\n{}", self.map_text())
     }
 }

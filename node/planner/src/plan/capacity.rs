@@ -3,6 +3,7 @@
 //! A cache is normally full, and makes room by evicting its own keys. It cannot evict the keys of a
 //! running import, so each migration must be small compared with its `maxmemory`.
 
+use super::compatibility::{self, Transfer};
 use super::matching::{Matched, Wanted};
 use crate::cluster::{Node, Shard};
 use crate::report::Usage;
@@ -47,12 +48,7 @@ pub(super) fn check_successor(shape: &Shape, node: &Node, primary: &Node) -> Res
     let (Some(report), Some(from)) = (&node.report, &primary.report) else {
         return Ok(());
     };
-    if !node.peer.is_witness && !report.is_derived && report.databases < from.databases {
-        return Err(format!(
-            "{} has fewer databases ({}) than {} ({})",
-            node.name, report.databases, primary.name, from.databases
-        ));
-    }
+    compatibility::check(node, primary, Transfer::Succession)?;
     let own = usage_after_joining(report, from);
     if node.peer.is_witness || from.usage.keys == 0 || limit(&own) >= limit(&from.usage) {
         return Ok(());

@@ -187,6 +187,7 @@ impl<'a> Matched<'a> {
                 ));
             }
         }
+        matched.keep_latecomers()?;
         Ok(matched)
     }
 
@@ -238,23 +239,35 @@ impl<'a> Matched<'a> {
                     report.cluster_name, ours.cluster_name
                 ));
             }
-            for directive in ["tls-cluster", "tls-replication"] {
-                if let Some(new) = report.settings.get(directive)
-                    && let Some(old) = ours.settings.get(directive).filter(|it| *it != new)
-                    // A witness takes no part in replication or slot migration.
-                    && (directive == "tls-cluster" || !report.me.is_witness && !ours.me.is_witness)
-                {
-                    return Err(format!(
-                        "'{directive}' is '{new}' on {name}, but '{old}' on {anchor}"
-                    ));
-                }
-            }
-            if !report.me.is_witness && !ours.me.is_witness && report.databases < ours.databases {
+            if let [Some(new), Some(old)] = [report, ours].map(|it| it.settings.get("tls-cluster"))
+                && new != old
+            {
                 return Err(format!(
-                    "'cluster-databases' is {} on {name}, but {} on {anchor}",
-                    report.databases, ours.databases
+                    "'tls-cluster' is '{new}' on {name}, but '{old}' on {anchor}"
                 ));
             }
+        }
+        Ok(())
+    }
+
+    /// Keeps the nodes that have met the cluster since the shape was pinned. The shape omits them,
+    /// but the operator has not asked to remove them.
+    fn keep_latecomers(&mut self) -> Result<(), String> {
+        let (cluster, Some(removals)) = (self.cluster, &self.shape.removals) else {
+            return Ok(());
+        };
+        for node in cluster.nodes.values().filter(|it| it.answers()) {
+            let id = node.id();
+            if !self.joined.contains(id) || self.kept.contains(id) || removals.contains(id) {
+                continue;
+            }
+            if cluster.shards_of(id).any(|it| cluster.is_in_use(it)) {
+                return Err(format!(
+                    "{} has joined a shard since the plan was made",
+                    node.name
+                ));
+            }
+            self.kept.insert(id);
         }
         Ok(())
     }

@@ -294,7 +294,12 @@ pub(super) fn apply(cluster: &mut Cluster, step: &Step) {
             }
         }
         Step::SetNodeList { node, list } => report(cluster, node).durable_nodes.clone_from(list),
-        Step::Restart { node } => report(cluster, node).run_id.push('+'),
+        Step::Restart { node } => {
+            let report = report(cluster, node);
+            report.run_id.push('+');
+            // The restart may be meant to add the missing databases.
+            report.databases = u32::MAX;
+        }
     }
     gossip(cluster);
 }

@@ -7,6 +7,7 @@ use super::matching::{Matched, Wanted};
 use super::{Next, users};
 use crate::Step;
 use crate::cluster::{Node, Shard};
+use crate::redundancy::Voters;
 use crate::report::{DOWN, LogReport};
 
 /// How long the dissolution of a shard waits for a silent member, which may be restarting. A node
@@ -33,6 +34,19 @@ fn remove_member(matched: &Matched<'_>, wanted: &Wanted<'_>, node: &Node) -> Res
     }
     let (cluster, id) = (matched.cluster, node.peer.id.clone());
     let (home, primary) = wanted.complete(cluster, matched.shape.force)?;
+    let others = home.voters().filter(|it| it.id != id);
+    let others = Voters::of(others.map(|it| &cluster.nodes[&it.id]));
+    if others
+        .without(|it| cluster.report(&it.id).is_none())
+        .can_lose()
+        .is_none()
+    {
+        return Err(format!(
+            "{} would stop without {}. Start, replace or remove its nodes that are down first",
+            wanted.name(),
+            node.name
+        ));
+    }
     Ok(Next::Do(if node.peer.is_witness {
         Step::Leave {
             witness: id,
@@ -285,8 +299,10 @@ fn stray(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
         .iter()
         .find(|log| node.peer.is_witness && (log.is_removed || is_dissolved(&log.shard)));
     if let Some(log) = stale {
+        // Forcing a task that concerns other nodes is no consent to delete this log.
+        let is_forced = matched.shape.force && (is_omitted || matched.shape.removals.is_none());
         // A shard that is dissolved loses its replicas first.
-        if !log.is_removed && has_replicas(log) && !matched.shape.force {
+        if !log.is_removed && has_replicas(log) && !is_forced {
             // `status` reports the log of a witness that stays.
             if !is_omitted {
                 return Ok(Next::Done);

@@ -2,6 +2,7 @@
 
 use super::Next;
 use super::capacity::check_successor;
+use super::compatibility::{self, Transfer};
 use super::matching::{Matched, Wanted};
 use crate::cluster::{Cluster, Node, Shard};
 use crate::redundancy::ok_to_stop;
@@ -34,6 +35,8 @@ fn promotion<'a>(matched: &Matched<'a>, wanted: &Wanted<'a>) -> Result<Next, Str
     // A rolling restart may be meant to change the limits, and must not stop halfway.
     if shape.restarts.is_empty() {
         check_successor(shape, node, primary)?;
+    } else {
+        compatibility::check(node, primary, Transfer::Restart)?;
     }
     Ok(Next::Do(Step::Promote {
         node: node.peer.id.clone(),
@@ -110,12 +113,16 @@ fn restart(cluster: &Cluster, node: &Node, force: bool) -> Result<Next, String> 
         .shards
         .iter()
         .find(|shard| shard.primary.as_ref() == Some(&id));
-    let successor = led.and_then(|shard| {
-        shard
-            .data_members()
-            .find(|it| it.id != id && cluster.is_ready_voter(shard, &it.id))
-    });
-    Ok(Next::Do(match successor {
+    let is_ready = |id: &str| led.is_some_and(|shard| cluster.is_ready_voter(shard, id));
+    let members = led.into_iter().flat_map(Shard::data_members);
+    let successors: Vec<_> = members
+        .filter(|it| it.id != id && is_ready(&it.id))
+        .collect();
+    // A durable server chooses the successor itself.
+    for successor in &successors {
+        compatibility::check(&cluster.nodes[&successor.id], node, Transfer::Restart)?;
+    }
+    Ok(Next::Do(match successors.first() {
         Some(successor) => Step::Promote {
             node: successor.id.clone(),
             primary: id,

@@ -5,6 +5,7 @@
 //! ends.
 
 use super::capacity::{batch_bytes, overflow};
+use super::compatibility::{self, Transfer};
 use super::matching::{Matched, Wanted};
 use super::{Next, users};
 use crate::Step;
@@ -103,7 +104,11 @@ fn rebalance(matched: &Matched<'_>) -> Result<Next, String> {
              'holdfast migrate --back'. Run 'holdfast migrate --finish' first, or pass --force"
         )));
     }
+    let from = cluster
+        .primary(source)
+        .expect("all shards with slots have a primary");
     for node in target.data_nodes() {
+        compatibility::check(node, from, Transfer::Import)?;
         users::check(shape, cluster, node)?;
     }
     let (_, to) = target.complete(cluster, shape.force)?;
@@ -113,12 +118,8 @@ fn rebalance(matched: &Matched<'_>) -> Result<Next, String> {
     if let Some(reason) = overflow(matched, source, target, bytes_of(cluster, source, &slots)) {
         return Ok(Next::Refuse(reason));
     }
-    let from = source
-        .primary
-        .clone()
-        .expect("all shards with slots have a primary");
     Ok(Next::Do(Step::Move {
-        from,
+        from: from.peer.id.clone(),
         to: to.peer.id.clone(),
         slots: slots.ranges().collect(),
     }))

@@ -124,7 +124,10 @@ fn a_node_is_removed_after_its_replacement_votes() {
     ];
     assert_eq!(replace(world(), "a1", "a9"), primary);
     // Another shard's failures do not hold up the repair.
-    let lost_disk = ["add b1 to the shard of a1", "forget node b1, which is gone"];
+    let lost_disk = [
+        "add b1 to the shard of a1",
+        "remove the lost node b1 from the cluster",
+    ];
     assert_eq!(
         replace(world().wiped("b1").without("a2 b2"), "b1", "b1"),
         lost_disk
@@ -132,7 +135,7 @@ fn a_node_is_removed_after_its_replacement_votes() {
     let witness = [
         "add w9 to the shard of a1",
         "add w9 to the shard of a2",
-        "forget node w1, which is gone",
+        "remove w1, which is down, from the cluster",
     ];
     assert_eq!(replace(world().without("w1"), "w1", "w9"), witness);
 }
@@ -458,6 +461,7 @@ fn deleting_the_last_copy_of_a_lost_shard_needs_force() {
         plan(&shape, &cluster),
         ["remove the witness w1 from shard s-a2"]
     );
+    assert_eq!(next_step(&shape.pinned(&cluster), &cluster), Next::Done);
 }
 
 #[test]
@@ -608,4 +612,67 @@ fn a_missing_user_holds_up_slots_but_not_repairs() {
     let error = check_joining_users(&replaced, &cluster, &[Step::Promote { node, primary }]);
     let remedy = format!("to {} only", cluster.find("a1").unwrap().name);
     assert!(error.unwrap_err().contains(&remedy));
+}
+
+#[test]
+fn an_incompatible_node_gets_neither_data_nor_leadership() {
+    let mut promoted = declared(&TWO);
+    promoted.shards[0].primary = Some(address("b1"));
+    let strangers = World::cluster(&TWO).with_empty("a3 b3");
+    for (odd, shape) in [
+        ("b3", declared(&["a1 b3 w1", TWO[1]])),
+        ("b3", declared(&THREE)),
+        ("a3 b3", declared(&THREE)),
+        ("b1", declared(&TWO[..1])),
+        ("b1", declared(&["b1 w1", TWO[1]])),
+        ("b1", promoted),
+        ("w1", declared(&THREE)),
+    ] {
+        for world in [strangers.clone(), strangers.clone().met("a3 b3")] {
+            for directive in ["cluster-databases", "tls-replication"] {
+                let world = world.clone().with_all(|it| {
+                    let value = if odd.contains(&it.me.id) { 1 } else { 4 };
+                    it.settings.insert(directive.into(), value.to_string());
+                    if directive == "cluster-databases" {
+                        it.databases = value;
+                    }
+                });
+                let end = format!("{:?}", preview(&shape, &world.observe()).end);
+                let expected = if odd == "w1" { "Done" } else { directive };
+                assert!(end.contains(expected), "{odd}, {directive}: {end}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_restart_may_change_the_databases_but_not_hide_keys() {
+    for (in_use, proceeds) in [(2, true), (3, false)] {
+        let world = World::cluster(&TWO[..1])
+            .with_all(|it| (it.databases, it.databases_in_use) = (4, in_use))
+            .with("b1", |it| it.databases = 2);
+        let shape = edit::restart(&world.observe()).unwrap();
+        assert_eq!(preview(&shape, &world.observe()).end, Next::Done);
+        let world = world
+            .with("b1", |it| it.run_id.push('+'))
+            .with("w1", |it| it.run_id.push('+'));
+        assert_eq!(
+            matches!(next_step(&shape, &world.observe()), Next::Do(_)),
+            proceeds
+        );
+    }
+}
+
+#[test]
+fn a_task_does_not_remove_nodes_that_arrive_while_it_runs() {
+    let before = World::cluster(&TWO).observe();
+    let shape = Shape::of(&before).pinned(&before);
+    let next = |world: World| next_step(&shape, &world.observe());
+    assert_eq!(
+        next(World::cluster(&TWO).with_empty("a9 w9").met("a9 w9")),
+        Next::Done
+    );
+    for shards in [&THREE[..], &["a1 b1 c1 w1", TWO[1]]] {
+        assert!(matches!(next(World::cluster(shards)), Next::Refuse(_)));
+    }
 }

@@ -27,7 +27,7 @@ pub(super) fn check(shape: &Shape, cluster: &Cluster, node: &Node) -> Result<(),
                 // The default user's passwords differ during a rotation.
                 Some(_) if user == "default" => continue,
                 rules if primaries.iter().any(|it| it.1.settings.get(&key) == rules) => continue,
-                Some(_) => "has other or reordered rules for",
+                Some(_) => "has other rules for",
             };
             let user = user.escape_debug();
             return Err(format!(

@@ -177,9 +177,14 @@ pub(super) fn explain(state: &str) -> (&'static str, &'static str) {
 
 pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
     let report = view.cluster.report(&node.id);
-    let resources = report
-        .into_iter()
-        .flat_map(|it| [memory(view, node, it), disk(node, it), directory(node, it)]);
+    let resources = report.into_iter().flat_map(|it| {
+        [
+            memory(view, node, it),
+            disk(node, it),
+            directory(node, it),
+            databases(node, it),
+        ]
+    });
     let unlisted = Unlisted::of(view, &node.id).map(|it| it.problem(&node.name));
     let is_explained = unlisted.is_some() && node.state == UNLISTED;
     let found = [unlisted, availability(view, node).filter(|_| !is_explained)]
@@ -331,6 +336,23 @@ fn directory(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
             "ldap_unavailable",
             text,
             "INFO ldap on that node shows the cause.",
+        )
+    })
+}
+
+fn databases(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
+    let (name, needed) = (&node.name, report.databases_in_use);
+    (needed > report.databases).then(|| {
+        Warning.problem(
+            "hidden_keys",
+            format!(
+                "{name} has keys in database {}, which clients cannot select",
+                needed - 1
+            ),
+            format!(
+                "Restart it with '{} {needed}' or more.",
+                report.databases_directive()
+            ),
         )
     })
 }

@@ -269,6 +269,35 @@ fn an_unavailable_directory_is_a_risk() {
 }
 
 #[test]
+fn keys_in_a_database_that_cannot_be_selected_are_a_risk() {
+    let with = |count| cluster().with("b1", |it| (it.databases, it.databases_in_use) = (count, 4));
+    check(with(4), Healthy, "");
+    check(with(3), AtRisk, "hidden_keys");
+}
+
+#[test]
+fn users_differ_only_if_both_their_rules_and_their_permissions_do() {
+    let with = |digests: [(&str, Option<&str>); 3]| {
+        let user = |digest: &str| ("user app".to_owned(), digest.to_owned());
+        let nodes = ["a1", "b1", "w1"].into_iter().zip(digests);
+        nodes.fold(cluster(), |world, (node, (rules, permissions))| {
+            world.with(node, |it| {
+                it.settings.extend([user(rules)]);
+                it.permissions.extend(permissions.map(user));
+            })
+        })
+    };
+    let (first, old_release) = (("ab", Some("x")), ("ab", None));
+    check(with([first, ("ba", Some("x")), old_release]), Healthy, "");
+    check(with([first, ("ab", Some("y")), old_release]), Healthy, "");
+    check(
+        with([first, ("ba", Some("y")), old_release]),
+        AtRisk,
+        "settings_differ",
+    );
+}
+
+#[test]
 fn servers() {
     let all = "a1 b1 w1";
     check(server(World::cluster(&[all]), all), Healthy, "");

@@ -659,3 +659,27 @@ fn threads_follow_their_cpu_lists() {
         });
     }
 }
+
+#[test]
+fn an_invalid_line_is_reported_without_its_passwords() {
+    for (line, expected) in [
+        ("user app on >hunter2 +nothing", "'+nothing'"),
+        ("user app on <hunter2", "word 2 after the name"),
+        ("user app on #hunter2", "'user app (redacted)'"),
+        ("user app on >my hunter2", "word 3 after the name"),
+        ("user app on (+get >hunter2)", "word 2 after the name"),
+        ("user app on \">hunter2", "Unbalanced quotes"),
+        ("user \"app on >hunter2\"", "Spaces not allowed"),
+        ("usr app on >hunter2", "'usr app on (redacted)'"),
+        ("requirepass my hunter2", "wrong number of arguments"),
+        ("requirepass=hunter2", "'requirepass (redacted)'"),
+        ("master-auth hunter2", "Bad directive"),
+    ] {
+        let config = holdfast_executor::config::from_args(&[format!("--{line}")]);
+        let said = config.expect_err(line).to_string();
+        assert!(
+            said.contains(expected) && !said.contains("hunter2"),
+            "{said}"
+        );
+    }
+}

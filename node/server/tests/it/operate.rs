@@ -479,3 +479,35 @@ fn a_full_target_is_named_and_a_cache_evicts_on_request() {
     check(&cluster, &format!("{remove} --allow-eviction"), 0, "done");
     assert_ne!(field(&cluster, 0, "evicted_keys"), "0");
 }
+
+#[test]
+fn form_rejects_unequal_databases_and_status_reports_hidden_keys() {
+    let mut cluster = Cluster::new();
+    let nodes = [4, 1, 4].map(|count| {
+        cluster.add_node(&["durability quorum", &format!("cluster-databases {count}")])
+    });
+    cluster.add_witness();
+    cluster.start_all();
+    check(
+        &cluster,
+        "form #0 #1 #3",
+        1,
+        "cluster-databases is \"1\" on #1",
+    );
+    check(&cluster, "form #0 #2 #3", 0, "ready");
+    assert_ne!(field(&cluster, 3, "durability_health"), "joining");
+    crate::shared_settings::wait(&mut cluster, &nodes[..1], "SELECT 3; SET k v", "OK");
+    cluster.meet_all();
+    check(
+        &cluster,
+        "shard add #1 --node #3 --force --yes",
+        1,
+        "'cluster-databases 4'",
+    );
+    let join = format!("CLUSTER REPLICATE {}", cluster.id(nodes[0]));
+    crate::shared_settings::wait(&mut cluster, &nodes[1..2], &join, "OK");
+    cluster.wait("the keys to be reported", |cluster| {
+        let output = holdfast(cluster, "status #3").output().unwrap();
+        String::from_utf8_lossy(&output.stdout).contains("has keys in database 3")
+    });
+}

@@ -351,6 +351,30 @@ fn changes_before_joining_are_saved_and_only_the_founder_publishes_them() {
 }
 
 #[test]
+fn a_reset_keeps_the_changes_from_before_joining() {
+    let mut cluster = Cluster::new();
+    let node = [cluster.add_node(&["durability quorum"])];
+    cluster.start_all();
+    let early = "ACL SETUSER app on >old; ACL SETUSER gone; CONFIG SET lfu-decay-time 7";
+    check(&cluster, &node, early, "OK");
+    wait(&mut cluster, &node, "CLUSTER ADDSLOTSRANGE 0 16383", "OK");
+    wait(&mut cluster, &node, "CLUSTER INFO", "cluster_state:ok");
+    let late = "ACL SETUSER app <old >new; ACL DELUSER gone; ACL SETUSER late";
+    check(&cluster, &node, late, "OK");
+    restart(&mut cluster, &node);
+    wait(&mut cluster, &node, "CLUSTER INFO", "cluster_state:ok");
+    wait(&mut cluster, &node, "ACL SETUSER late on", "OK");
+    wait(&mut cluster, &node, "CLUSTER RESET HARD", "OK");
+    // This command returns once the settings are on disk.
+    wait(&mut cluster, &node, "CONFIG SET lfu-log-factor 7", "OK");
+    restart(&mut cluster, &node);
+    wait(&mut cluster, &node, "AUTH app new", "OK");
+    check(&cluster, &node, "AUTH app old", "WRONGPASS");
+    check(&cluster, &node, "CONFIG GET lfu-decay-time", "7");
+    assert_eq!(reply(&cluster, node[0], "ACL USERS"), "app default");
+}
+
+#[test]
 fn a_login_with_a_revoked_password_ends_when_the_node_learns_of_it() {
     let (mut cluster, [a, b, witness]) = Cluster::durable_server();
     check(
@@ -489,7 +513,8 @@ fn one_command_turns_on_tls() {
     for start in [Cluster::durable_server, Cluster::one_durable_shard] {
         let (mut cluster, all @ [a, ..]) = start();
         for (key, ca, error) in [
-            ("missing.key", "ca.crt", "Unable to update TLS"),
+            ("missing.key", "ca.crt", "missing.key: "),
+            ("client.key", "ca.crt", "client.key, "),
             ("node.key", "other.crt", "invalid peer certificate"),
             ("node.key", "ca.crt", ""),
         ] {

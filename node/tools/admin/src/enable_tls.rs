@@ -9,6 +9,7 @@ use crate::common::screen::Screen;
 use holdfast_args::{ArgMatches, Command, flag, option, value, value_parser};
 use holdfast_client::{Address, Connection, Place, Reply};
 use holdfast_planner::cluster::Cluster;
+use holdfast_planner::report::NodeReport;
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -95,16 +96,24 @@ impl Node {
     fn set(&mut self, values: &[(&str, String)]) -> Result<(), String> {
         let mut words = vec!["SET"];
         words.extend(values.iter().flat_map(|(name, value)| [*name, value]));
-        // The server blames the first TLS directive, whichever one is wrong.
-        self.config(&words)
-            .map_err(|error| match error.find("Unable to update TLS") {
-                Some(at) => format!(
-                    "{}: {} They name the unusable file",
-                    self.name,
-                    &error[at..]
-                ),
-                None => error,
-            })
+        match self.config(&words) {
+            // The reply blames the first TLS directive, whichever one is wrong.
+            Err(error) if error.contains("Unable to update TLS") => Err(self.tls_error(values)),
+            outcome => outcome,
+        }
+    }
+
+    /// Describes why the node has rejected the TLS directives in `values`.
+    fn tls_error(&mut self, values: &[(&str, String)]) -> String {
+        let report = self.connection.text(&["HOLDFAST", "REPORT"]).ok();
+        let cause = report.and_then(|it| NodeReport::decode(it.as_bytes()).ok()?.tls_error);
+        let cause = cause.unwrap_or_else(|| "its server log has the cause".into());
+        let files = values.iter().filter(|it| it.0.ends_with("-file"));
+        let files: Vec<&str> = files.map(|it| it.1.as_str()).collect();
+        match files.is_empty() || files.iter().any(|it| cause.contains(&format!("{it}:"))) {
+            true => format!("{}: {cause}", self.name),
+            false => format!("{} cannot use {}: {cause}", self.name, files.join(", ")),
+        }
     }
 
     fn config(&mut self, words: &[&str]) -> Result<(), String> {

@@ -45,6 +45,31 @@ fn rules_are_shown_as_valkey_shows_them() {
 }
 
 #[test]
+fn the_order_of_rules_matters_only_if_it_changes_permissions() {
+    let table = Table::new();
+    let permissions = |rules| {
+        let mut users = Users::new(&table, false);
+        set(&mut users, &table, rules).expect(rules);
+        Vec::from_iter(users.iter().map(|it| it.permissions(&table)))
+    };
+    for (a, b, is_equal) in [
+        (">a >b ~a %R~b &a &b", "&b &a %R~b ~a >b >a", true),
+        ("+get -getex +set", "+set +get", true),
+        ("+get|a +get|b", "+get|B +get|a", true),
+        ("(~a +get) (~b +set)", "(+set ~b) (+get ~a)", true),
+        ("(~a +get) (~b +set)", "(~b +get) (~a +set)", false),
+        ("+@write -set", "-set +@write", false),
+        ("+get|a", "+get|b", false),
+        ("%R~a", "~a", false),
+        ("db=1", "db=2", false),
+        (">a", ">b", false),
+        ("on", "off", false),
+    ] {
+        assert_eq!(permissions(a) == permissions(b), is_equal, "{a}, {b}");
+    }
+}
+
+#[test]
 fn invalid_rules_report_error_and_change_nothing() {
     let table = Table::new();
     let mut users = Users::new(&table, false);

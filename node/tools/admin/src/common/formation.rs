@@ -2,8 +2,9 @@
 //! run can be resumed by running it again.
 
 use super::peer::Peer;
-use holdfast_client::NodeLine;
+use holdfast_client::{NodeLine, Reply};
 use holdfast_ids::SLOTS;
+use holdfast_planner::report::{NodeReport, READY};
 use std::net::ToSocketAddrs;
 use std::ops::RangeInclusive;
 use std::thread::sleep;
@@ -119,6 +120,27 @@ impl Node {
         let has: u16 = has.parse().unwrap_or(0);
         let place = &self.peer.place;
         Ok((has < voters).then(|| format!("the shard of {place} has {has} of {voters} voters")))
+    }
+
+    /// Returns a message unless the node is ready, and knows that its voters have joined.
+    fn lacks_readiness(&mut self) -> Result<Option<String>, String> {
+        let place = self.peer.place.clone();
+        let health = self.field(&["INFO", "durability"], "durability_health")?;
+        // A restarted cluster serves clients while it builds indexes, which can take a long time.
+        if ![READY, "indexing", ""].contains(&health.as_str()) {
+            return Ok(Some(format!("{place} is not ready ({health})")));
+        }
+        // Earlier releases lack this command.
+        let Ok(Reply::Bulk(json)) = self.peer.call(&["HOLDFAST", "REPORT"]) else {
+            return Ok(None);
+        };
+        let logs = NodeReport::decode(&json)?.logs;
+        let mut members = logs
+            .iter()
+            .filter(|it| it.is_serving)
+            .flat_map(|it| &it.members);
+        let is_joining = members.any(|it| it.is_voter && it.condition == "joining");
+        Ok(is_joining.then(|| format!("a node is still joining the shard of {place}")))
     }
 
     /// Returns an error message if the node already serves slots other than `planned`.
@@ -319,20 +341,17 @@ fn assign_slots(
     Ok(())
 }
 
-/// Waits until all data nodes report `cluster_state:ok`.
+/// Waits until all data nodes report `cluster_state:ok`, and all nodes have finished joining.
 pub fn await_state(nodes: &mut [Node], watch: &mut dyn Watch) -> Result<(), Failure> {
-    let mut data: Vec<&mut Node> = nodes
-        .iter_mut()
-        .filter(|node| node.part != Part::Witness)
-        .collect();
     wait(watch, "the cluster to be healthy", || {
-        for node in &mut data {
+        for node in nodes.iter_mut().filter(|node| node.part != Part::Witness) {
             let state = node.field(&["CLUSTER", "INFO"], "cluster_state")?;
             if state != "ok" {
                 return Ok(Some(format!("{}: cluster_state:{state}", node.peer.place)));
             }
         }
-        Ok(None)
+        let mut lacks = nodes.iter_mut().map(Node::lacks_readiness);
+        lacks.find_map(Result::transpose).transpose()
     })
 }
 

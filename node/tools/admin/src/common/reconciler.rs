@@ -10,6 +10,7 @@ use holdfast_client::{Address, ClientError, Connection, Target};
 use holdfast_planner::report::LogReport;
 use holdfast_planner::step::{Call, slot_count};
 use holdfast_planner::{Cluster, Next, Shape, Step, next_step};
+use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -48,6 +49,8 @@ pub struct Reconciler {
     /// When slots last moved to another primary.
     redirected: Option<Instant>,
     refused: Option<Instant>,
+    /// The IDs of the nodes whose removal has been logged.
+    removed: BTreeSet<String>,
 }
 
 struct Attempt {
@@ -90,6 +93,7 @@ impl Reconciler {
             keys_sent: 0,
             redirected: None,
             refused: None,
+            removed: BTreeSet::new(),
         }
     }
 
@@ -202,11 +206,16 @@ impl Reconciler {
                 return Ok("clients are being redirected".into());
             }
             None => {
-                // Introductions are routine, and a node is forgotten in up to two steps.
-                let is_repeated = self
-                    .last
-                    .as_ref()
-                    .is_some_and(|it| it.step.describe(cluster) == text);
+                // Introductions are routine, and a node is removed in up to three steps.
+                let is_repeated = match &step {
+                    Step::Reset { node } | Step::Forget { node, .. } => {
+                        !self.removed.insert(node.clone())
+                    }
+                    _ => self
+                        .last
+                        .as_ref()
+                        .is_some_and(|it| it.step.describe(cluster) == text),
+                };
                 if !is_repeated && !matches!(step, Step::Meet { .. }) {
                     self.log(&text);
                 }

@@ -58,7 +58,12 @@ fn form(options: Options) -> Result<(), Failure> {
         }
     }
     let shards = shards(data.len(), options.replicas).map_err(Failure::Said)?;
-    check_cluster_names(data.iter_mut().chain(&mut witnesses)).map_err(Failure::Said)?;
+    for name in ["cluster-name", "tls-cluster"] {
+        check_equal(name, data.iter_mut().chain(&mut witnesses)).map_err(Failure::Said)?;
+    }
+    for name in ["cluster-databases", "tls-replication"] {
+        check_equal(name, data.iter_mut()).map_err(Failure::Said)?;
+    }
     let located = locate(&mut data, false).map_err(Failure::Said)?;
     let located_witnesses = locate(&mut witnesses, true).map_err(Failure::Said)?;
     let order = placement::arrange(&located, shards.into());
@@ -106,16 +111,16 @@ fn directive(peer: &mut Peer, name: &str) -> Result<String, String> {
     value.map_err(|error| format!("{}: {error}", peer.place))
 }
 
-/// Fails unless all nodes have the same `cluster-name`. Otherwise they would ignore each other.
-fn check_cluster_names<'a>(nodes: impl Iterator<Item = &'a mut Node>) -> Result<(), String> {
+/// Fails unless the directive `name` has the same value on all `nodes`.
+fn check_equal<'a>(name: &str, nodes: impl Iterator<Item = &'a mut Node>) -> Result<(), String> {
     let mut first = None;
     for Node { peer, .. } in nodes {
-        let name = directive(peer, "cluster-name")?;
-        let (place, expected) = first.get_or_insert_with(|| (peer.place.clone(), name.clone()));
-        if name != *expected {
+        let value = directive(peer, name)?;
+        let (place, expected) = first.get_or_insert_with(|| (peer.place.clone(), value.clone()));
+        if value != *expected {
             return Err(format!(
-                "cluster-name is {name:?} on {}, but {expected:?} on {place}: start all nodes with \
-                 the same name",
+                "{name} is {value:?} on {}, but {expected:?} on {place}: start all nodes with the \
+                 same value",
                 peer.place
             ));
         }

@@ -160,7 +160,7 @@ fn plan_once(
         let operation = proposal::interrupted(cluster).filter(|it| it.task == task.to_string())?;
         Some(operation.goal.as_ref()?.follow(cluster))
     };
-    let mut earlier = goal_in(&cluster);
+    let mut earlier = goal_in(&cluster).filter(|it| task.has_same_newcomers(it, &cluster));
     let is_declared = matches!(task, Task::Apply(_));
     if let Some(goal) = earlier.as_ref().filter(|_| !is_declared) {
         // The record may come from a node that has been removed since, so the members must confirm it.

@@ -56,7 +56,7 @@ pub fn propose(
 /// Returns the latest operation if it is unfinished, and no node has been added since by other means.
 pub fn interrupted(cluster: &Cluster) -> Option<&Operation> {
     let operation = cluster.operation().filter(|it| !it.is_finished)?;
-    let in_use = |shard: &&Shard| shard.log.members.len() > 1 || cluster.has_data(shard);
+    let in_use = |shard: &&Shard| cluster.is_in_use(shard);
     let mut members = cluster
         .shards
         .iter()

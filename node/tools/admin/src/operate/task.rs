@@ -102,6 +102,13 @@ impl Task {
         (is_gone && operation.is_finished && operation.task == self.to_string()).then_some(name)
     }
 
+    /// Returns whether the new nodes are still those for which `goal` was planned. If one has been
+    /// emptied since, the goal would wait for its former ID forever.
+    pub fn has_same_newcomers(&self, goal: &Shape, cluster: &Cluster) -> bool {
+        let mut nodes = self.subjects().1.iter().filter_map(|it| cluster.find(it));
+        nodes.all(|node| !node.answers() || goal.pins.values().any(|id| id == node.id()))
+    }
+
     /// Returns the desired shape. `entry` is the first of [`Task::seeds`].
     pub fn shape(&self, cluster: &Cluster, entry: &str) -> Result<Shape, String> {
         if !matches!(self, Task::Apply(_)) {
@@ -167,5 +174,31 @@ pub fn check_subjects(cluster: &Cluster, entry: &str, members: &[String]) -> Res
             "the node at {name} is not in the cluster of {entry}. It may have been removed already"
         )),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_planner::{NodeReport, Observation, Probe};
+
+    #[test]
+    fn a_goal_is_outdated_once_its_new_node_has_another_id() {
+        let observe = |id: &str| {
+            let (mut report, mut seen) = (NodeReport::default(), Observation::default());
+            report.me.id = id.into();
+            let probe = Probe {
+                ip: String::new(),
+                report: Ok(report),
+            };
+            seen.seeds.push("new:1".into());
+            seen.probes.insert("new:1".into(), probe);
+            Cluster::new(&seen)
+        };
+        let (task, first) = (Task::AddShard(vec!["new:1".into()]), observe("first"));
+        let goal = Shape::of(&first).pinned(&first);
+        assert!(task.has_same_newcomers(&goal, &first));
+        assert!(task.has_same_newcomers(&goal, &Cluster::default()));
+        assert!(!task.has_same_newcomers(&goal, &observe("second")));
     }
 }
