@@ -7,8 +7,24 @@ use crate::format::{RdbVersion, container, kind};
 use crate::module;
 use crate::stream;
 use holdfast_engine::ValueRef;
+use holdfast_engine::types::stream_idempotency::Retention;
 use holdfast_engine::types::{HashValue, ListValue, SetValue, ZsetValue};
 use holdfast_resp::parse_i64;
+
+/// The settings that determine how a value is encoded.
+#[derive(Clone, Copy)]
+pub(crate) struct Dialect {
+    pub version: RdbVersion,
+    /// The `IDMP` limits of streams that have none of their own. Version 14 requires them.
+    pub retention: Retention,
+}
+
+impl From<RdbVersion> for Dialect {
+    fn from(version: RdbVersion) -> Self {
+        let retention = Retention::DEFAULT;
+        Dialect { version, retention }
+    }
+}
 
 /// The maximum number of elements per chunk of a large collection. Compact encodings are always
 /// written whole.
@@ -97,10 +113,11 @@ pub(crate) fn kind_of(v: ValueRef<'_>, version: RdbVersion) -> u8 {
 }
 
 /// Appends a value without its type byte.
-pub(crate) fn value(out: &mut Draft, v: ValueRef<'_>, version: RdbVersion) {
+pub(crate) fn value(out: &mut Draft, v: ValueRef<'_>, dialect: impl Into<Dialect>) {
+    let dialect: Dialect = dialect.into();
     let mut from = Some(0);
     while let Some(at) = from {
-        from = piece(out, v, at, version);
+        from = piece(out, v, at, dialect);
     }
 }
 
@@ -111,8 +128,10 @@ pub(crate) fn piece(
     out: &mut Draft,
     v: ValueRef<'_>,
     from: usize,
-    version: RdbVersion,
+    dialect: impl Into<Dialect>,
 ) -> Option<usize> {
+    let dialect: Dialect = dialect.into();
+    let version = dialect.version;
     match v {
         ValueRef::Str(s) => {
             let text = s.text();
@@ -221,7 +240,7 @@ pub(crate) fn piece(
             }
             return (next < z.len()).then_some(next);
         }
-        ValueRef::Stream(s) => return stream::piece(out, s, from, version),
+        ValueRef::Stream(s) => return stream::piece(out, s, from, dialect),
         ValueRef::Boxed(v) => return module::piece(out, v, from),
     }
     None

@@ -24,13 +24,13 @@ mod idempotency;
 
 use crate::decode::{Input, Stop, broken};
 use crate::draft::Draft;
-use crate::encode::{PIECE_BYTES, PIECE_ELEMENTS, length, string};
+use crate::encode::{Dialect, PIECE_BYTES, PIECE_ELEMENTS, length, string};
 use crate::format::{RdbVersion, kind};
 use holdfast_engine::types::StreamValue;
 use holdfast_engine::types::stream_entries::StreamCounters;
 use holdfast_engine::types::stream_group::{ConsumerId, StreamGroup};
 use holdfast_engine::types::stream_id::StreamId;
-use holdfast_engine::types::stream_idempotency::{Idempotency, Retention};
+use holdfast_engine::types::stream_idempotency::Idempotency;
 use holdfast_engine::types::stream_node::Node;
 use idempotency::RecordDecoder;
 
@@ -98,7 +98,7 @@ pub(crate) fn piece(
     out: &mut Draft,
     stream: &StreamValue,
     from: usize,
-    version: RdbVersion,
+    dialect: Dialect,
 ) -> Option<usize> {
     let nodes = stream.entries.nodes_len();
     if from == 0 {
@@ -121,7 +121,7 @@ pub(crate) fn piece(
         from,
         number: nodes,
     };
-    write_metadata(&mut parts, stream, version)
+    write_metadata(&mut parts, stream, dialect)
         .err()
         .map(|Pause(at)| at)
 }
@@ -130,7 +130,7 @@ pub(crate) fn piece(
 fn write_metadata(
     parts: &mut Parts<'_>,
     stream: &StreamValue,
-    version: RdbVersion,
+    Dialect { version, retention }: Dialect,
 ) -> Result<(), Pause> {
     let is_native = version == RdbVersion::V14;
     let has_fields = !is_native && stream.has_redis8_state();
@@ -163,9 +163,7 @@ fn write_metadata(
     }
     match &stream.idempotency {
         Some(state) => idempotency::write(parts, state, !is_native),
-        None if is_native => {
-            idempotency::write(parts, &Idempotency::new(Retention::DEFAULT), false)
-        }
+        None if is_native => idempotency::write(parts, &Idempotency::new(retention), false),
         None if has_fields => parts.part(idempotency::write_empty),
         None => Ok(()),
     }
@@ -325,13 +323,9 @@ impl StreamDecoder {
                 if !is_whole {
                     return Ok(None);
                 }
-                // Redis writes this part for every stream, even one that has never used it.
-                self.stream.idempotency = decoder.state.take().filter(|state| {
-                    let counts = (state.records_len(), state.added, state.duplicates);
-                    self.has_fields
-                        || state.retention() != Retention::DEFAULT
-                        || counts != (0, 0, 0)
-                });
+                // Default limits are kept too: `XCFGSET` may have set them, and this node's
+                // directives may differ.
+                self.stream.idempotency = decoder.state.take();
                 Ok(Some(std::mem::take(&mut self.stream)))
             }
             Stage::Counters => {

@@ -5,9 +5,11 @@
 //! ```
 
 use crate::draft::{Draft, Packer};
-use crate::encode;
+use crate::encode::{self, Dialect};
 use crate::format::{RdbVersion, kind, op};
 use holdfast_engine::catalog::Kind;
+use holdfast_engine::types::TypeLimits;
+use holdfast_engine::types::stream_idempotency::Retention;
 use holdfast_engine::{AccessNote, ValueRef};
 use std::collections::VecDeque;
 
@@ -32,7 +34,7 @@ pub struct RdbWriter {
     /// Whether a key is partially written.
     open: bool,
     packer: Packer,
-    version: RdbVersion,
+    dialect: Dialect,
     refused: Option<(u32, Vec<u8>)>,
     db: Option<u32>,
     /// The LRU or LFU data for the next key.
@@ -59,7 +61,7 @@ impl RdbWriter {
             ahead_aside: VecDeque::new(),
             open: false,
             packer: Packer::new(true),
-            version,
+            dialect: version.into(),
             refused: None,
             db: None,
             access: None,
@@ -67,6 +69,11 @@ impl RdbWriter {
             finished: false,
             sealed: false,
         }
+    }
+
+    /// Sets the `IDMP` limits that version 14 stores for streams that have none of their own.
+    pub fn set_stream_limits(&mut self, limits: &TypeLimits) {
+        self.dialect.retention = Retention::configured(limits);
     }
 
     /// Writes an auxiliary field. Readers ignore fields whose name they do not know.
@@ -111,7 +118,7 @@ impl RdbWriter {
     /// Records a slot import in progress, with its 40-digit hexadecimal job name and its inclusive
     /// slot ranges. Does nothing for versions before 80, which lack this record.
     pub fn slot_import(&mut self, job: &str, ranges: &[(u16, u16)]) {
-        if self.version != RdbVersion::V80 {
+        if self.dialect.version != RdbVersion::V80 {
             return;
         }
         self.out.push(op::SLOT_IMPORT);
@@ -126,8 +133,8 @@ impl RdbWriter {
     /// Writes one key. `expire_at_ms` is its expiry as Unix time in milliseconds.
     pub fn key(&mut self, db: u32, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
         self.begin_key(db, key, expire_at_ms, value);
-        let version = self.version;
-        encode::value(self.target(), value, version);
+        let dialect = self.dialect;
+        encode::value(self.target(), value, dialect);
     }
 
     /// Sets the LRU or LFU data for the next key.
@@ -158,7 +165,7 @@ impl RdbWriter {
             self.begin_key(db, key, expire_at_ms, value);
         }
         let out = begin_draft(&mut self.ahead, &mut self.out);
-        let next = encode::piece(out, value, from, self.version);
+        let next = encode::piece(out, value, from, self.dialect);
         self.open = next.is_some();
         if !self.open {
             let aside = self.aside.take();
@@ -195,8 +202,8 @@ impl RdbWriter {
             }
             None => {}
         }
-        let kind = encode::kind_of(value, self.version);
-        if kind == kind::HASH_2 && self.version != RdbVersion::V80 {
+        let kind = encode::kind_of(value, self.dialect.version);
+        if kind == kind::HASH_2 && self.dialect.version != RdbVersion::V80 {
             self.refused.get_or_insert_with(|| (db, key.to_vec()));
         }
         let out = self.target();
@@ -205,7 +212,7 @@ impl RdbWriter {
     }
 
     pub fn version(&self) -> RdbVersion {
-        self.version
+        self.dialect.version
     }
 
     /// Returns the database and name of the first key that this RDB version cannot represent. If

@@ -155,6 +155,7 @@ impl Executor {
     ) -> RdbWriter {
         let compress = self.core.config.yes("rdbcompression");
         let mut writer = RdbWriter::with_compression(version, compress);
+        writer.set_stream_limits(&self.core.engine.config().limits);
         let mut number = |name: &str, n: u64| writer.aux(name, n.to_string().as_bytes());
         number("redis-bits", u64::from(usize::BITS));
         number("ctime", self.core.now.unix_us / 1_000_000);

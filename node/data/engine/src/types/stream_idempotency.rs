@@ -44,7 +44,7 @@ impl Retention {
     }
 
     /// Returns the retention of a stream that has none of its own.
-    pub(super) fn configured(limits: &TypeLimits) -> Retention {
+    pub fn configured(limits: &TypeLimits) -> Retention {
         Retention {
             seconds: limits.stream_idmp_seconds,
             records: limits.stream_idmp_records,
@@ -280,6 +280,11 @@ impl Idempotency {
     }
 
     pub(super) fn digest(&self, digest: &mut ValueDigest) {
+        // Every stream from Redis has limits. An ordinary one must have the same digest as there.
+        let counts = (self.records, self.added, self.duplicates);
+        if self.retention == Retention::DEFAULT && counts == (0, 0, 0) {
+            return;
+        }
         let Retention { seconds, records } = self.retention;
         digest.mix(format!("{seconds} {records} {} {}", self.added, self.duplicates).as_bytes());
         for (name, records) in self.producers() {

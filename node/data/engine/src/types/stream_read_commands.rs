@@ -246,7 +246,10 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             }
             b"+" => match entries.filter(|e| !e.is_empty()) {
                 // If the newest entry was deleted, Redis returns the one before it.
-Some(entries) => entries.last_entry_id().filter(|_| as_redis).unwrap_or(entries.last_id)
+                Some(entries) => entries
+                    .last_entry_id()
+                    .filter(|_| as_redis)
+                    .unwrap_or(entries.last_id)
                     .prev()
                     .ok_or(CmdError::Static("ERR the stream last element ID is 0-0"))?,
                 None => StreamId::MIN,

@@ -11,7 +11,7 @@ use crate::digest::ValueDigest;
 pub struct StreamValue {
     pub entries: StreamEntries,
     pub groups: StreamGroups,
-    /// `None` until the first `XADD IDMP` or `XCFGSET`.
+    /// `None` until the first `XADD IDMP` or `XCFGSET`, unless the stream was loaded with limits.
     pub idempotency: Option<Box<Idempotency>>,
 }
 

@@ -72,6 +72,35 @@ fn records_follow_their_key() {
 }
 
 #[test]
+fn limits_survive_the_format_of_redis() {
+    for (command, records) in [("XCFGSET s IDMP-MAXSIZE 100", 3), ("XLEN s", 2)] {
+        let mut pair = pair();
+        pair.engine.config_mut().limits.stream_idmp_records = 2;
+        pair.run("XADD s 1 f v");
+        pair.run(command);
+        let codec = DumpCodec::default();
+        let original = codec.decode(&dump(&mut pair)).unwrap();
+        let (mut writer, mut reader) = (RdbWriter::new(RdbVersion::V14), RdbReader::default());
+        writer.set_stream_limits(&pair.engine.config().limits);
+        assert_eq!(writer.key_piece(0, b"s", None, original.as_ref(), 0), None);
+        reader.feed(&writer.take());
+
+        pair.run("DEL s");
+        pair.engine.config_mut().limits.stream_idmp_records = 1;
+        while let Some(event) = reader.poll().unwrap() {
+            if let Event::Key { value, .. } = event {
+                pair.run_argv(&[b"RESTORE", b"s", b"0", &codec.encode(value.as_ref())]);
+            }
+        }
+        for token in 0..3 {
+            pair.run(&format!("XADD s IDMP p {token} * f v"));
+        }
+        assert_eq!(stored_records(&mut pair), records, "{command}");
+        pair.check_copy();
+    }
+}
+
+#[test]
 fn a_client_cannot_send_the_internal_effects() {
     let mut pair = pair();
     pair.run("XADD s 1 f v");
