@@ -20,6 +20,10 @@ const UNAVAILABLE: u32 = 52;
 /// The codes with which servers refuse a wrong password, or an unknown or locked account. All
 /// others indicate a problem of the server or the configuration.
 const REFUSALS: [u32; 7] = [19, 32, 34, 48, 49, 50, 53];
+/// The codes with which servers refuse a kind of login. Some use them for locked accounts too.
+const POLICY_REFUSALS: [u32; 5] = [7, 8, 13, 48, 53];
+/// The name and password of an account that does not exist, and so cannot be locked.
+const PROBE: &str = "holdfast-health-check";
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
@@ -92,6 +96,19 @@ impl Connection {
         }
     }
 
+    /// Fails if the server refuses logins regardless of the account.
+    pub async fn check_binds(&mut self, mode: &Mode) -> io::Result<()> {
+        let dn = match mode {
+            Mode::Bind { prefix, suffix } => format!("{prefix}{PROBE}{suffix}"),
+            Mode::Search(how) if how.base.is_empty() => format!("cn={PROBE}"),
+            Mode::Search(how) => format!("cn={PROBE},{}", how.base),
+        };
+        match self.bind(dn.as_bytes(), PROBE.as_bytes()).await? {
+            code if POLICY_REFUSALS.contains(&code) => Err(failed("the test bind", code)),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns whether the server accepts the user's password.
     pub async fn verify(&mut self, mode: &Mode, name: &str, password: &[u8]) -> io::Result<bool> {
         let dn = match mode {
@@ -110,6 +127,9 @@ impl Connection {
                     "{}",
                     failed(&format!("The bind as '{}'", dn.escape_ascii()), code)
                 );
+                if POLICY_REFUSALS.contains(&code) {
+                    self.check_binds(mode).await?;
+                }
                 Ok(false)
             }
             code => Err(failed("the bind", code)),
@@ -134,17 +154,24 @@ impl Connection {
         let (code, entries) = self
             .request(message::find_user(how, name), SEARCH_DONE)
             .await?;
-        match (code, <[Entry; 1]>::try_from(entries)) {
+        let found = match (code, <[Entry; 1]>::try_from(entries)) {
             (SUCCESS, Ok([entry])) => {
                 let dn = match how.dn_attribute.eq_ignore_ascii_case("entryDN") {
                     true => Some(entry.dn),
                     false => entry.value,
                 };
-                Ok(dn.filter(|dn| !dn.is_empty()))
+                dn.filter(|dn| !dn.is_empty())
+                    .ok_or("an entry without ldap.search_dn_attribute")
             }
-            (SUCCESS | SIZE_LIMIT_EXCEEDED, _) => Ok(None),
-            _ => Err(failed("the search in ldap.search_base", code)),
+            (SUCCESS, Err(entries)) if entries.is_empty() => Err("no entry"),
+            (SUCCESS | SIZE_LIMIT_EXCEEDED, _) => Err("several entries"),
+            _ => return Err(failed("the search in ldap.search_base", code)),
+        };
+        if let Err(what) = found {
+            let (attribute, name, base) = (&how.name_attribute, name.escape_debug(), &how.base);
+            tracing::debug!("The LDAP search for '{attribute}={name}' in '{base}' found {what}");
         }
+        Ok(found.ok())
     }
 
     /// Sends a request. Returns its result code and the first two entries that it found.

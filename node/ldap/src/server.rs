@@ -29,6 +29,9 @@ enum Health {
 #[derive(Default)]
 struct State {
     health: Health,
+    /// The error that the server returned for the last login. Health checks do not clear it,
+    /// because they test neither the service account nor the search.
+    login_error: Option<String>,
     ping_time: Option<Duration>,
     /// Unused connections, with the time of their last use.
     idle: Vec<(Connection, Instant)>,
@@ -46,6 +49,11 @@ pub struct Server {
 /// Returns whether an error on a reused connection may mean only that the server had closed it.
 fn may_be_stale(error: &io::Error) -> bool {
     !matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::Other)
+}
+
+/// Formats an error without the separators of `INFO`.
+fn for_info(error: &io::Error) -> String {
+    error.to_string().replace([',', '=', ':', '\r', '\n'], "")
 }
 
 impl Server {
@@ -85,6 +93,11 @@ impl Server {
             Ok(_) => self.on_success(),
             Err(error) => self.on_failure(error, LOGIN_FAILURE_PENALTY),
         }
+        let refusal = result
+            .as_ref()
+            .err()
+            .filter(|it| it.kind() == ErrorKind::Other);
+        self.state().login_error = refusal.map(for_info);
         result.ok()
     }
 
@@ -109,8 +122,8 @@ impl Server {
         timeout(self.settings.connection_timeout, opening).await?
     }
 
-    /// Checks the server periodically. The checks do not log in, because repeating a wrong service
-    /// password could lock the account.
+    /// Checks the server periodically. The checks do not use the service account, because repeating
+    /// a wrong password could lock it.
     pub async fn monitor(self: Arc<Self>) {
         let mut idle = None;
         while !self.settings.check_interval.is_zero() {
@@ -131,7 +144,13 @@ impl Server {
     }
 
     async fn ping(&self, idle: Option<Connection>) -> io::Result<Connection> {
+        let is_new = idle.is_none();
         let mut connection = self.reuse_or_open(idle).await?;
+        // Only once per connection, because directories audit failed logins.
+        if is_new {
+            let checking = connection.check_binds(&self.settings.mode);
+            timeout(self.settings.operation_timeout, checking).await??;
+        }
         let start = Instant::now();
         timeout(self.settings.operation_timeout, connection.ping()).await??;
         self.state().ping_time = Some(start.elapsed());
@@ -154,25 +173,25 @@ impl Server {
                 host.to_str()
             );
         }
-        // Remove the separators of `INFO`.
-        let error = error.to_string().replace([',', '=', ':', '\r', '\n'], "");
-        let until = Instant::now() + penalty;
-        *self.state() = State {
-            health: Health::Failed { error, until },
-            ..State::default()
-        };
+        let (error, until) = (for_info(error), Instant::now() + penalty);
+        let mut state = self.state();
+        state.health = Health::Failed { error, until };
+        state.ping_time = None;
+        state.idle.clear();
     }
 
     /// Returns the value of this server's line in `INFO ldap`.
     pub fn describe(&self) -> String {
         let state = self.state();
-        let status = match (&state.health, state.ping_time) {
-            (Health::Unknown, _) => "unknown".into(),
-            (Health::Healthy, None) => "healthy".into(),
-            (Health::Healthy, Some(time)) => {
+        let status = match (&state.health, &state.login_error, state.ping_time) {
+            (Health::Failed { error, .. }, ..) | (_, Some(error), _) => {
+                format!("unhealthy,error={error}")
+            }
+            (Health::Unknown, ..) => "unknown".into(),
+            (Health::Healthy, _, None) => "healthy".into(),
+            (Health::Healthy, _, Some(time)) => {
                 format!("healthy,ping_time_ms={:.3}", time.as_secs_f64() * 1000.0)
             }
-            (Health::Failed { error, .. }, _) => format!("unhealthy,error={error}"),
         };
         format!("host={},status={status}", self.address.host.to_str())
     }

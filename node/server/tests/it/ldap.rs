@@ -57,7 +57,7 @@ fn both_modes_work_with_openldap() {
     for name in ["doe,j", "\\61nn", "ann.uid", "doe(j)", "ann*", "twin"] {
         admin.ok(&format!("ACL SETUSER {name} on +@all"));
     }
-    admin.ok("CONFIG SET requirepass admin slowlog-log-slower-than 0");
+    admin.ok("CONFIG SET requirepass admin slowlog-log-slower-than 0 loglevel debug");
     let search = "ldap.auth_mode search+bind ldap.search_base o=test";
     let account = "ldap.search_bind_dn cn=service,o=test ldap.search_bind_passwd secret";
     for (directives, commands, expected) in [
@@ -96,6 +96,13 @@ fn both_modes_work_with_openldap() {
             admin.ok(&format!("CONFIG SET {directives}"));
         }
         check(&cluster, &[node], commands, expected);
+    }
+    for line in [
+        "'uid=ann*' in 'o=test' found no entry",
+        "'uid=twin' in 'o=test' found several entries",
+        "found an entry without ldap.search_dn_attribute",
+    ] {
+        cluster.wait(line, |it| it.log(node).contains(line));
     }
     admin.ok("CONFIG SET ldap.auth_mode bind ldap.bind_dn_suffix o=test");
     cluster.wait("the hint", |it| it.log(node).contains("leading comma"));
@@ -184,6 +191,28 @@ fn a_failed_server_is_avoided_until_it_returns() {
     assert_eq!(spare.binds(), 1);
     slapd.kill();
     check(&cluster, &[node], "AUTH ann secret", "OK");
+}
+
+#[test]
+fn a_server_that_refuses_all_binds_is_unhealthy_but_a_locked_account_is_final() {
+    let (authority, spare) = (Authority::new(), Mock::start());
+    let Some(mut slapd) = Slapd::new(&authority) else {
+        return;
+    };
+    let (mut cluster, node) = standalone(&format!("{} {}", slapd.url(), spare.url));
+    slapd.disallow_binds();
+    slapd.start(&mut cluster);
+    let status = "unhealthy,error=the test bind failed with LDAP result code 53";
+    wait(&mut cluster, &[node], "INFO ldap", status);
+    for (commands, expected) in [
+        ("CONFIG SET ldap.failure_detector_interval 0", "OK"),
+        ("AUTH ann secret", "OK"),
+        ("INFO ldap", status),
+        ("AUTH ann locked-account", "WRONGPASS"),
+        ("INFO ldap", "server_1:host=127.0.0.1,status=healthy"),
+    ] {
+        check(&cluster, &[node], commands, expected);
+    }
 }
 
 #[test]

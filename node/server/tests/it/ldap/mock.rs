@@ -1,4 +1,4 @@
-//! An LDAP server that accepts every password, even an empty one, and can hang or misbehave.
+//! An LDAP server that accepts almost any password, even an empty one, and can hang or misbehave.
 
 use crate::harness::cluster::free_port;
 use std::io::{self, Read, Write};
@@ -32,7 +32,7 @@ impl Mock {
         mock
     }
 
-    /// Returns the number of bind requests received.
+    /// Returns the number of bind requests received, except those that are refused.
     pub fn binds(&self) -> usize {
         self.binds.load(Ordering::SeqCst)
     }
@@ -50,6 +50,8 @@ impl Mock {
             let mut request = vec![0; header[1].into()];
             socket.read_exact(&mut request)?;
             let (tag, code) = match request[3] {
+                0x60 if request.ends_with(b"holdfast-health-check") => (0x61, 49),
+                0x60 if request.ends_with(b"locked-account") => (0x61, 53),
                 0x60 => {
                     self.binds.fetch_add(1, Ordering::SeqCst);
                     drop(self.gate.lock());

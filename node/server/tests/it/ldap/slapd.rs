@@ -68,6 +68,13 @@ impl Slapd {
         })
     }
 
+    /// Makes the server refuse all passwords from its next start.
+    pub fn disallow_binds(&self) {
+        let path = self.dir.path().join("slapd.conf");
+        let config = fs::read_to_string(&path).unwrap();
+        fs::write(path, format!("disallow bind_simple\n{config}")).unwrap();
+    }
+
     /// Starts the server. It also listens on 127.0.0.2, which its certificate does not name.
     pub fn start(&mut self, cluster: &mut Cluster) {
         let Slapd { port, tls_port, .. } = *self;
