@@ -52,7 +52,10 @@ pub enum FailoverError {
     #[error("Master is down or failed, please use CLUSTER FAILOVER FORCE")]
     PrimaryDown,
     /// This node could not apply some of its primary's writes.
-    #[error("This replica lacks writes that it could not apply. CLUSTER FAILOVER FORCE loses them")]
+    #[error(
+        "This replica lacks writes that it could not apply. Remove the cause and copy the data \
+         again with CLIENT KILL TYPE primary. CLUSTER FAILOVER FORCE loses them"
+    )]
     Incomplete,
 }
 

@@ -644,9 +644,10 @@ impl Session {
                 let Some(at) = at else {
                     // The primary will resend the failing command, so back off before reconnecting.
                     self.has_streamed = false;
-                    let reason =
-                        "Cannot apply the primary's replication stream: see the server log";
-                    return Err(End::Broken(reason.into()));
+                    let reason = self.plan.failure.reason().unwrap_or_else(|| {
+                        "Cannot apply the primary's replication stream: see the server log".into()
+                    });
+                    return Err(End::Broken(reason));
                 };
                 if !self.plan.is_logged {
                     density.note(commands, at.is_asked_for, Instant::now());

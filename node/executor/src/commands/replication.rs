@@ -208,7 +208,10 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     } else if ex.following.has_primary() {
         Some("ERR FAILOVER is not valid when server is a replica.")
     } else if ex.following.unapplied(&ex.core) > 0 {
-        Some("ERR FAILOVER is not possible while the data is incomplete.")
+        Some(
+            "ERR FAILOVER is not possible while the data is incomplete. Restore a backup, or run \
+             REPLICAOF NO-ONE FORCE to accept the loss.",
+        )
     } else if ex.followers.len() == 0 {
         Some("ERR FAILOVER requires connected replicas.")
     } else if is_forced && (timeout.is_none() || target.is_none()) {

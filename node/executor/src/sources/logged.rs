@@ -220,7 +220,7 @@ impl Executor {
     /// Writes the external primary's address and the replication offset to the Raft log, without
     /// changing data. That information is attached to log entries with writes, so this logs a
     /// `PING`, which does nothing when it is applied.
-    fn log_origin(&mut self) {
+    pub(super) fn log_origin(&mut self) {
         self.core.fx.propagate_bare(&[b"PING"]);
         self.note_background_writes();
         self.flush_effects();

@@ -1,5 +1,6 @@
 //! Executes a primary's replication stream, or the commands of an append-only file.
 
+use super::unapplied::FAILED_IN_FILE;
 use crate::core::files::Databases;
 use crate::core::observer::SlotTraffic;
 use crate::durable::{MIB, modules, redis8};
@@ -102,7 +103,7 @@ impl Executor {
     /// close. While the shard's log is congested or the node is paused, the input is buffered until
     /// the next call, for which `bytes` may be empty.
     pub fn apply_stream(&mut self, link: u64, bytes: &[u8]) -> Option<StreamAt> {
-        if !self.core.may_go_on() {
+        if !self.core.may_go_on() || self.fatal().is_some() {
             return None;
         }
         if self.core.follows() {
@@ -122,10 +123,20 @@ impl Executor {
         let is_cut_short = std::mem::take(&mut stream.is_cut_short);
         self.following.put_stream(link, stream);
         if let Err(stop) = result {
+            let before = self.following.unapplied(&self.core);
             self.following.note_stop(&mut self.core, link, stop);
+            match self.following.unapplied(&self.core) > before {
+                // The other members and the next leader must know that the shard is blocked.
+                true => self.log_origin(),
+                false => self.following.log_progress(&mut self.core),
+            }
             return None;
         }
         self.following.log_progress(&mut self.core);
+        if self.fatal().is_some() {
+            // Do not acknowledge the write that failed.
+            return None;
+        }
         let at = self.place_in_stream(is_asked_for);
         Some(StreamAt {
             is_held: at.is_held || is_cut_short,
@@ -135,6 +146,7 @@ impl Executor {
 
     /// Executes commands from `data`, and returns the number of bytes executed.
     fn execute_stream(&mut self, stream: &mut Incoming, data: &[u8]) -> Result<usize, Stop> {
+        self.check_logged_failure()?;
         // The primary may have selected this database before this node started or synchronized. If
         // it did not exist here, its keys would end up in another one.
         self.core.engine.make_database(stream.db);
@@ -224,7 +236,16 @@ impl Executor {
                 stream.in_transaction = true;
                 continue;
             }
-            if !self.execute_unit(stream, pass, &argv, logged) || self.has_to_yield(stream, pass) {
+            let is_finished = self.execute_unit(stream, pass, &argv, logged);
+            if self.fatal().is_some() {
+                if stream.is_file {
+                    // Fail the load, so that the rest is not cut off as a truncated command.
+                    stream.refused.get_or_insert(FAILED_IN_FILE.into());
+                }
+                break;
+            }
+            self.check_logged_failure()?;
+            if !is_finished || self.has_to_yield(stream, pass) {
                 break;
             }
         }

@@ -2,10 +2,14 @@
 
 use crate::core::Ending;
 use crate::executor::Executor;
+use crate::upstream::stream::Stop;
 
 /// Fatal error for a replica that is configured to exit rather than diverge from its primary.
 const OTHER_DATA: &str = "This replica failed to execute a command from its primary, and is \
      exiting as configured by 'propagation-error-behavior'.";
+/// Like [`OTHER_DATA`], while an append-only file is loaded.
+pub(super) const FAILED_IN_FILE: &str = "A command in the append-only file failed, and this \
+     server is exiting as configured by 'propagation-error-behavior'.";
 
 impl Executor {
     /// Reports that a command from the primary or the append-only file failed on this node, and
@@ -26,14 +30,35 @@ impl Executor {
                 "The data is incomplete. This node is not ready until a full synchronization, or \
                  until REPLICAOF NO-ONE FORCE accepts the loss"
             );
-            if !is_file {
-                // The note precedes all later writes, so no crash can keep those without it.
-                self.log_unapplied();
-            }
         }
-        if self.core.config.get("propagation-error-behavior") != "ignore" {
-            self.persist.fail(OTHER_DATA);
+        if !is_file {
+            // The note precedes all later writes, so no crash can keep those without it.
+            self.log_unapplied();
+        }
+        if self.stops_at_failure(is_file) && !self.core.settings.mode.is_durable() {
+            self.persist
+                .fail(if is_file { FAILED_IN_FILE } else { OTHER_DATA });
             self.core.set_ending(Ending::Done);
+        }
+    }
+
+    /// Fails if a durable shard must not continue after a failed write. Its leader does not exit,
+    /// because that could lose the entry that records the failure.
+    pub(super) fn check_logged_failure(&self) -> Result<(), Stop> {
+        match self.following.has_logged_failure() && self.stops_at_failure(false) {
+            true => Err(Stop::AfterFailure),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether `propagation-error-behavior` forbids continuing after a failed write.
+    fn stops_at_failure(&self, is_file: bool) -> bool {
+        match self.core.config.get("propagation-error-behavior") {
+            // A replica's file has the command at which it exited. It must be able to restart, in
+            // order to copy the data again.
+            "panic" if is_file => !self.following.has_stored_unapplied(),
+            "ignore" => false,
+            _ => !is_file,
         }
     }
 

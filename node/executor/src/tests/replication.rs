@@ -514,6 +514,7 @@ fn replica_exits_on_a_propagation_error_if_configured() {
     for (behavior, ending) in [
         ("ignore", Ending::Running),
         ("panic-on-replicas", Ending::Done),
+        ("panic", Ending::Done),
     ] {
         let mut t = Test::new(false);
         t.ex.core
@@ -527,8 +528,29 @@ fn replica_exits_on_a_propagation_error_if_configured() {
         let mut sent = Vec::new();
         write::command(&mut sent, &["SET", "k", "text"]);
         write::command(&mut sent, &["INCR", "k"]);
-        t.ex.apply_stream(link, &sent);
+        write::command(&mut sent, &["SET", "later", "1"]);
+        let continues = ending == Ending::Running;
+        assert_eq!(t.ex.apply_stream(link, &sent).is_some(), continues);
+        assert_eq!(t.ex.core.key_exists(0, b"later"), continues);
         assert_eq!(t.ex.core.ending(), ending, "{behavior}");
+    }
+}
+
+#[test]
+fn only_panic_stops_at_a_new_failure_in_a_file() {
+    for (behavior, note, continues) in [
+        ("panic-on-replicas", "", true),
+        ("panic", "", false),
+        ("panic", "#UNAPPLIED:1\r\n", true),
+    ] {
+        let mut t = Test::with(false, &[("propagation-error-behavior", behavior)]);
+        let mut file = Vec::from(note);
+        write::command(&mut file, &["SET", "k", "1", "FUTURE-OPTION"]);
+        write::command(&mut file, &["SET", "later", "1"]);
+        let result = t.ex.execute_file(&mut Default::default(), &file);
+        assert_eq!(result.is_ok(), continues, "{behavior} {note}");
+        assert_eq!(t.ex.core.key_exists(0, b"later"), continues);
+        assert_eq!(t.ex.fatal().is_none(), continues);
     }
 }
 

@@ -36,6 +36,11 @@ impl LinkFailure {
         self.state().reason = printable(reason);
     }
 
+    /// Returns the reason recorded since the link was last up, if any.
+    pub fn reason(&self) -> Option<String> {
+        Some(self.state().reason.clone()).filter(|it| !it.is_empty())
+    }
+
     /// Counts a file that could not be loaded. Returns the number of consecutive ones.
     pub fn count_failed_load(&self) -> u32 {
         let mut state = self.state();

@@ -16,6 +16,7 @@
 //! migrated automatically: only the primary changes the data.
 
 use super::stream::Incoming;
+use super::unapplied::BLOCKED;
 use super::{Following, Stage, StreamStart, Upstream};
 use crate::connection::ConnId;
 use crate::core::Core;
@@ -63,14 +64,20 @@ const NOT_COPIED: &str = "ERR This shard does not have its primary's data yet. A
      FORCE to continue without the data";
 /// Error for `REPLICAOF NO ONE` if the shard has refused some of the primary's commands.
 const NOT_EQUAL: &str = "ERR This shard has refused some of its primary's commands (see the \
-     server log). A server that followed it now would lose those writes. Run REPLICAOF NO-ONE \
-     FORCE to continue without them";
+     server log). A server that followed it now would lose those writes. Remove the cause and copy \
+     the data again with holdfast migrate --replace, or run REPLICAOF NO-ONE FORCE to continue \
+     without them";
+/// Like [`NOT_EQUAL`], for `CLUSTER FAILOVER`.
+const NOT_SUCCESSOR: &str = "Some of the primary's commands were refused here (see the server \
+     log). To start over, run REPLICAOF NO-ONE FORCE, FLUSHALL and CLUSTER REPLICATE";
 /// Like [`NOT_EQUAL`], under `durability async`.
 const INCOMPLETE: &str = "ERR This replica lacks writes that it could not apply (see the server \
-     log). Run REPLICAOF NO-ONE FORCE to continue without them";
+     log). Remove the cause and copy the data again with CLIENT KILL TYPE primary, or run \
+     REPLICAOF NO-ONE FORCE to continue without them";
 /// Error for `REPLICAOF NO ONE` if the shard has replicated keys in slots that it does not own.
 const NOT_SHOWN: &str = "ERR This shard has keys from its primary in slots that it does not own. \
-     Clients would not find them, and a server that followed the shard now would lose them. Run \
+     Clients would not find them, and a server that followed the shard now would lose them. Keep \
+     using the primary and copy it to a shard that owns all of its slots, or run \
      REPLICAOF NO-ONE FORCE to continue and hide them";
 
 /// Error for `REPLICAOF host port` on a shard that has keys.
@@ -315,10 +322,7 @@ impl Following {
             return Err("This shard does not have a primary's data".into());
         };
         if *refused > 0 {
-            return Err(format!(
-                "{refused} of the primary's commands were refused here (see the server log). To \
-                 start over, run REPLICAOF NO-ONE FORCE, FLUSHALL and CLUSTER REPLICATE"
-            ));
+            return Err(NOT_SUCCESSOR.into());
         }
         if *stream != end.id {
             return Err("The primary has started a new replication history".into());
@@ -362,11 +366,16 @@ impl Following {
     #[inline]
     pub(crate) fn note_streamed(&mut self, bytes: usize, selected: u16) {
         if let Some(up) = self.upstream.as_deref_mut()
-            && let Reached::Place { offset, db, .. } = &mut up.reached
+            && let Reached::Place {
+                offset,
+                db,
+                refused,
+                ..
+            } = &mut up.reached
         {
             *offset += bytes as u64;
             *db = selected;
-            up.is_blocked = false;
+            *refused &= !BLOCKED;
         }
     }
 

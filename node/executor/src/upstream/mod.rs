@@ -335,8 +335,6 @@ pub(crate) struct Upstream {
     garbled_at: Option<u64>,
     /// Parsing failed twice at the same offset, so a full sync is requested.
     is_garbled: bool,
-    /// The durable shard cannot accept the stream's next command, and keeps retrying.
-    is_blocked: bool,
     /// Until this journal position is durable, the offset in the log may refer to the stream of a
     /// previous primary.
     named_from: JournalPos,
@@ -380,7 +378,6 @@ impl Upstream {
             has_renewed: false,
             garbled_at: None,
             is_garbled: false,
-            is_blocked: false,
             named_from: JournalPos::default(),
             is_unrelated: false,
             asked: None,
@@ -393,7 +390,7 @@ impl Upstream {
     fn note_file(&mut self) {
         self.has_renewed |= std::mem::take(&mut self.lacks_script);
         (self.garbled_at, self.is_garbled) = (None, false);
-        (self.is_unrelated, self.is_blocked) = (false, false);
+        self.is_unrelated = false;
     }
 
     /// Records a parse failure at offset `at`. A single failure may be corruption in transit, so

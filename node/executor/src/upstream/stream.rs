@@ -107,6 +107,9 @@ impl Incoming {
     }
 }
 
+const AFTER_FAILURE: &str = "A write from the primary has failed, and replication is stopped as \
+     configured by 'propagation-error-behavior'";
+
 /// Why a stream cannot be executed any further.
 pub(crate) enum Stop {
     /// The bytes cannot be parsed as commands.
@@ -115,6 +118,8 @@ pub(crate) enum Stop {
     LacksScript,
     /// The shard cannot accept the next command or its transaction. Contains the message to log.
     NotForShard(String),
+    /// A write has failed, and `propagation-error-behavior` forbids executing later ones.
+    AfterFailure,
 }
 
 /// Execution progress in a file of commands.
@@ -229,6 +234,12 @@ impl Following {
                 tracing::warn!("The primary called an unknown script: a full sync is needed");
                 if let Some(up) = self.linked(link) {
                     up.lacks_script = true;
+                }
+            }
+            Stop::AfterFailure => {
+                tracing::error!("{AFTER_FAILURE}");
+                if let Some(up) = self.linked(link) {
+                    up.failure.set_reason(AFTER_FAILURE);
                 }
             }
             Stop::NotForShard(reason) => {

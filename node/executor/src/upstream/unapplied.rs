@@ -15,6 +15,11 @@ pub const UNAPPLIED_FIELD: &str = "holdfast-unapplied";
 /// The comment line in an append-only file. The count follows, and the last such line is valid.
 pub(crate) const UNAPPLIED_NOTE: &str = "#UNAPPLIED:";
 
+/// The bit of a durable shard's `refused` count that is set while the shard cannot accept the
+/// stream's next command. It is not a separate field, because older members must also preserve it
+/// and refuse a promotion.
+pub(super) const BLOCKED: u64 = 1 << 62;
+
 /// How much of a command's name and first argument is reported.
 const WORD_BYTES_MAX: usize = 100;
 
@@ -40,11 +45,13 @@ impl Following {
             return self.unapplied.count;
         }
         let refused = |reached: &Reached| match reached {
-            Reached::Place { refused, .. } => *refused,
+            Reached::Place { refused, .. } => {
+                (refused & !BLOCKED) + u64::from(refused & BLOCKED != 0)
+            }
             Reached::Nothing | Reached::Part => 0,
         };
         match self.primary() {
-            Some(up) => refused(&up.reached) + u64::from(up.is_blocked),
+            Some(up) => refused(&up.reached),
             None => core
                 .shard
                 .journal
@@ -81,18 +88,32 @@ impl Following {
         is_first
     }
 
+    /// Returns whether the durable shard that this node leads has passed a failed write.
+    pub(crate) fn has_logged_failure(&self) -> bool {
+        let reached = self.primary().map(|up| &up.reached);
+        matches!(reached, Some(Reached::Place { refused, .. }) if refused & !BLOCKED > 0)
+    }
+
+    /// Returns whether the files being loaded have already declared their data incomplete.
+    pub(crate) fn has_stored_unapplied(&self) -> bool {
+        self.unapplied.is_stored
+    }
+
     /// Records that a durable shard cannot accept the stream's next command for now.
     pub(super) fn note_blocked(&mut self, link: u64, reason: &str) {
         if let Some(up) = self.linked(link) {
-            up.is_blocked = true;
             up.failure.set_reason(reason);
+            if let Reached::Place { refused, .. } = &mut up.reached {
+                *refused |= BLOCKED;
+            }
         }
     }
 
     /// Adopts the count of data that is being loaded, or resets it.
     pub(crate) fn set_unapplied(&mut self, count: u64) {
-        if count > 0 {
-            tracing::error!("The loaded data lacks writes that could not be applied ({count})");
+        // An append-only file has one count for each failure.
+        if count > 0 && !self.unapplied.is_stored {
+            tracing::error!("The loaded data lacks writes that could not be applied");
         }
         self.unapplied = Unapplied {
             count,

@@ -492,7 +492,7 @@ fn clients_do_not_move_to_a_copy_that_has_refused_commands() {
     client.run("DEL list");
     client.run("RPUSH list 1");
     let output = refused(&cluster, both, &["--yes"]);
-    assert!(output.contains("has refused 1 commands"), "{output}");
+    assert!(output.contains("has refused 1 command of"), "{output}");
     assert_eq!(roles(&cluster, both), ["master", "slave"]);
     client.ok("CONFIG RESETSTAT");
     refused(&cluster, both, &["--yes", "--no-compare"]);

@@ -4,6 +4,7 @@ use super::*;
 use std::fs;
 
 const UNKNOWN_WRITE: &str = "DEBUG REPLICATE ARSET array 0 x";
+const FAILING_WRITE: &str = "DEBUG REPLICATE SET key 1 FUTURE-OPTION";
 
 #[track_caller]
 pub fn assert_incomplete(cluster: &mut Cluster, node: NodeRef) {
@@ -23,7 +24,8 @@ fn replica_is_not_promoted_until_a_full_sync() {
     assert_eq!(info(&cluster, replica, "slave_priority"), "0");
     let mut client = cluster.client(replica);
     client.ok("CONFIG RESETSTAT");
-    assert!(client.error("REPLICAOF NO ONE").contains("could not apply"));
+    let error = client.error("REPLICAOF NO ONE");
+    assert!(error.contains("could not apply") && error.contains("CLIENT KILL TYPE primary"));
     let failover = format!(
         "PSYNC {} 1 FAILOVER",
         info(&cluster, primary, "master_replid")
@@ -52,11 +54,11 @@ fn restart_does_not_hide_the_loss_until_it_is_accepted() {
         let mut cluster = Cluster::new();
         let primary = start_holdfast(&mut cluster, &[]);
         let replica = start_holdfast(&mut cluster, config);
+        let is_idle = |it: &mut Cluster| {
+            let text = it.client(replica).ask("INFO persistence");
+            !text.contains("in_progress:1") && !text.contains("scheduled:1")
+        };
         let restart = |cluster: &mut Cluster| {
-            let is_idle = |it: &mut Cluster| {
-                let text = it.client(replica).ask("INFO persistence");
-                !text.contains("in_progress:1") && !text.contains("scheduled:1")
-            };
             cluster.wait("the base file", is_idle);
             cluster.client(replica).ask(save);
             cluster.wait("the rewrite", is_idle);
@@ -68,6 +70,14 @@ fn restart_does_not_hide_the_loss_until_it_is_accepted() {
         assert_incomplete(&mut cluster, replica);
         restart(&mut cluster);
         assert_incomplete(&mut cluster, replica);
+        follow(&mut cluster, replica, primary);
+        cluster.wait("the base file", is_idle);
+        for line in [UNKNOWN_WRITE, FAILING_WRITE, UNKNOWN_WRITE] {
+            cluster.client(primary).ok(line);
+        }
+        wait_info(&mut cluster, replica, "unapplied_writes", "3");
+        restart(&mut cluster);
+        assert_eq!(info(&cluster, replica, "unapplied_writes"), "3");
         cluster.client(replica).ok("REPLICAOF NO-ONE FORCE");
         restart(&mut cluster);
         assert_eq!(
@@ -81,7 +91,11 @@ fn restart_does_not_hide_the_loss_until_it_is_accepted() {
 #[test]
 fn failing_command_in_an_append_only_file_is_reported() {
     let mut cluster = Cluster::new();
-    let node = cluster.add_node(&["cluster-enabled no", "appendonly yes"]);
+    let node = cluster.add_node(&[
+        "cluster-enabled no",
+        "appendonly yes",
+        "propagation-error-behavior panic-on-replicas",
+    ]);
     let mut file = Vec::new();
     holdfast_resp::write::command(&mut file, &["SET", "key", "1", "FUTURE-OPTION"]);
     fs::create_dir_all(cluster.node_dir(node)).unwrap();
@@ -126,4 +140,68 @@ fn cluster_replica_takes_over_only_by_force() {
     });
     client.ok("CLUSTER FAILOVER TAKEOVER");
     wait_info(&mut cluster, replica, "durability_health", "ready");
+}
+
+#[test]
+fn all_members_know_that_a_durable_server_is_blocked() {
+    let mut cluster = Cluster::new();
+    cluster.add_durable_server();
+    let leader = cluster.primary();
+    let other = NodeRef(1 - leader.0);
+    let old = start_holdfast(&mut cluster, &["databases 32"]);
+    follow(&mut cluster, leader, old);
+    let mut client = cluster.client(old);
+    client.ok("SELECT 20");
+    client.ok("SET a 1");
+    for node in [leader, other] {
+        assert_incomplete(&mut cluster, node);
+    }
+    cluster.kill(old);
+    cluster.kill(leader);
+    cluster.wait("the new leader's refusal", |it| {
+        let error = it.client(other).error("REPLICAOF NO ONE");
+        error.contains("migrate --replace")
+    });
+    assert_incomplete(&mut cluster, other);
+}
+
+#[test]
+fn blocked_server_is_complete_once_it_has_applied_the_write() {
+    let mut cluster = Cluster::new();
+    let [old, new] =
+        ["databases 32", "durability quorum"].map(|it| start_holdfast(&mut cluster, &[it]));
+    follow(&mut cluster, new, old);
+    let mut client = cluster.client(old);
+    client.ok("SELECT 20");
+    client.ok("SET a 1");
+    assert_incomplete(&mut cluster, new);
+    cluster.stop(new);
+    cluster.configure(new, "databases 32");
+    cluster.start(new);
+    catch_up(&mut cluster, new, old);
+    cluster.client(new).ok("REPLICAOF NO ONE");
+}
+
+#[test]
+fn durable_server_stops_replicating_at_a_failed_write_under_panic() {
+    let mut cluster = Cluster::new();
+    let old = start_holdfast(&mut cluster, &[]);
+    let config = ["durability quorum", "propagation-error-behavior panic"];
+    let new = start_holdfast(&mut cluster, &config);
+    follow(&mut cluster, new, old);
+    cluster.client(old).ok(FAILING_WRITE);
+    cluster.client(old).ok("SET later 1");
+    assert_incomplete(&mut cluster, new);
+    cluster.stop(new);
+    cluster.start(new);
+    cluster.wait("the stop", |it| {
+        let text = it.client(new).ask("INFO replication");
+        text.contains("replication is stopped")
+    });
+    assert_incomplete(&mut cluster, new);
+    let mut client = cluster.client(new);
+    assert_eq!(client.ask("EXISTS later"), "0");
+    client.ok("CONFIG SET propagation-error-behavior ignore");
+    catch_up(&mut cluster, new, old);
+    assert_eq!(client.ask("EXISTS later"), "1");
 }

@@ -1,6 +1,7 @@
 //! Parses the parts of a server's `INFO` that a migration depends on.
 
 use super::memory::Memory;
+use super::screen::counted;
 use super::waits::Progress;
 use holdfast_client::{Info, Place};
 use holdfast_ids::SLOTS;
@@ -227,10 +228,11 @@ impl Facts {
         match unapplied {
             0 => Ok(()),
             count => Err(format!(
-                "{} has refused {count} commands of its primary, so its copy is incomplete ({}). \
+                "{} has refused {} of its primary, so its copy is incomplete ({}). \
                  Remove the cause, and copy again with --replace. With --to-file, first run \
                  REPLICAOF NO-ONE FORCE there",
                 self.place,
+                counted(*count, "command"),
                 reason.unwrap_or("see the server logs")
             )),
         }

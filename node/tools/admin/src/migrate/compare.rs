@@ -186,10 +186,11 @@ pub fn refused(replica: &Facts) -> Option<String> {
     let lacks = replica.refused > 0 && replica.reads_copies();
     lacks.then(|| {
         format!(
-            "{} has refused {} commands of its primary (see its log). With --no-compare, clients \
-             move without those writes. If it has completed a full sync since, run CONFIG \
-             RESETSTAT there",
-            replica.place, replica.refused
+            "{} has refused {} of its primary (see its log). Remove the cause, and copy again with \
+             --replace. With --no-compare, clients move without those writes. If it has completed \
+             a full sync since, run CONFIG RESETSTAT there",
+            replica.place,
+            counted(replica.refused, "command")
         )
     })
 }

@@ -5,6 +5,7 @@ use super::compare::texts;
 use super::unsupported::missing_commands;
 use crate::common::facts::Software;
 use crate::common::peer::{Peer, PeerError};
+use crate::common::screen::counted;
 use holdfast_client::Reply;
 use holdfast_executor::config::{DEPRECATED, DIRECTIVES, SENSITIVE, Support, lookup};
 use std::collections::BTreeSet;
@@ -151,9 +152,9 @@ impl Preflight {
         line("settings that are unknown to the target", unknown);
         if self.scripts > 0 {
             lines.push(format!(
-                "{} scripts loaded with SCRIPT LOAD or EVAL: EVALSHA returns NOSCRIPT until \
+                "{} loaded with SCRIPT LOAD or EVAL: EVALSHA returns NOSCRIPT until \
                  clients load them again",
-                self.scripts
+                counted(self.scripts, "script")
             ));
         }
         lines

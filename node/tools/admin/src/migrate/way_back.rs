@@ -253,3 +253,60 @@ impl Indexes {
         Ok(notes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::peer::Server;
+    use holdfast_client::{Address, Place, Target};
+    use std::io::{BufRead, BufReader, Write};
+    use std::os::unix::net::UnixListener;
+
+    /// Acts as a server with the index `i`, and returns the commands that change definitions.
+    fn serve(listener: &UnixListener, info: &str) -> Vec<String> {
+        let (socket, _) = listener.accept().expect("a connection");
+        let mut lines = BufReader::new(&socket).lines().map_while(Result::ok);
+        let mut changes = Vec::new();
+        while let Some(header) = lines.next() {
+            let count = header[1..].parse().expect("an array");
+            let words: Vec<_> = (0..count).filter_map(|_: u32| lines.nth(1)).collect();
+            let reply = match &*words[0] {
+                "INFO" => format!("${}\r\n{info}", info.len()),
+                "CONFIG" => "*0".into(),
+                "FT._LIST" => "*1\r\n$1\r\ni".into(),
+                name => {
+                    changes.extend(name.starts_with("FT.").then(|| words.join(" ")));
+                    "+OK".into()
+                }
+            };
+            write!(&socket, "{reply}\r\n").expect("the peer waits");
+        }
+        changes
+    }
+
+    #[test]
+    fn replacing_a_temporary_index_keeps_its_documents() {
+        let create = "FT.CREATE i TEMPORARY 600 SCHEMA t TEXT";
+        let command: Command = create.split(' ').map(Vec::from).collect();
+        let indexes = Indexes(vec![("0".into(), vec![command])]);
+        for (software, refused, expected) in [
+            ("redis", 1, &["FT.DROPINDEX i _FORCEKEEPDOCS", create][..]),
+            ("valkey", 1, &["FT.DROPINDEX i", create]),
+            ("redis", 0, &[]),
+        ] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let path = dir.path().join("socket");
+            let listener = UnixListener::bind(&path).expect("a socket");
+            let info = format!(
+                "{software}_version:8.0.0\r\nrole:master\r\nunexpected_error_replies:{refused}\r\n"
+            );
+            let server = std::thread::spawn(move || serve(&listener, &info));
+            let place = Place::parse("old:1").expect("a place");
+            let target = Target::plain(Address::Unix(path));
+            let mut peer = Peer::new(Server { place, target });
+            indexes.recreate(&mut peer).expect("the server replies");
+            drop(peer);
+            assert_eq!(server.join().expect("no panic"), expected);
+        }
+    }
+}
