@@ -17,3 +17,5 @@ mod rule;
 mod rules;
 mod series;
 mod text;
+
+pub use rules::linked_keys;

@@ -5,7 +5,7 @@
 //! or replaced by another series, the rule becomes stale. No notification is needed, because every
 //! use of a rule checks both sides.
 
-use holdfast_engine::{Call, Engine, EventClass, key_slot};
+use holdfast_engine::{Call, DataType, Engine, EventClass, ValueRef, key_slot};
 
 use crate::chunk::Sample;
 use crate::rule::{Change, Changes, Rule};
@@ -21,6 +21,17 @@ fn peek<'a>(engine: &'a Engine, call: &Call<'_>, key: &[u8]) -> Option<&'a Serie
 /// treated as stale.
 pub fn can_link(engine: &Engine, key: &[u8], other: &[u8]) -> bool {
     !engine.config().cluster || key_slot(key) == key_slot(other)
+}
+
+/// Returns the key names that `value` stores if it is a series: its own, its source's and its
+/// destinations'. A write to the series may access these keys without naming them.
+pub fn linked_keys(value: ValueRef<'_>) -> impl Iterator<Item = &[u8]> {
+    Series::from_ref(value).into_iter().flat_map(|series| {
+        let destinations = series.rules.iter().map(|rule| &*rule.to);
+        destinations
+            .chain(series.source.as_deref())
+            .chain([&*series.name])
+    })
 }
 
 /// Returns the rules of a series that are not stale.

@@ -1,0 +1,236 @@
+//! Combines the replays of all shards into one data set.
+//!
+//! A slot that is migrating key by key (an *open* slot) has keys on two shards. They are merged,
+//! and the source's copy wins, as it does for clients. A key may also have left the source before
+//! its cut and reached the target after its cut, so the target's later `RESTORE` commands count too.
+//! They add nothing newer, because no key is created at the source of an open slot.
+
+use crate::evaluate::Evaluator;
+use crate::owners::{self, Holdings, Origin, is_importing};
+use crate::shard::{SKEW_MS_MAX, Shard};
+use crate::spool::Spool;
+use crate::{Cut, Error, History, Key, Output, Reached, Workspace, each_effect};
+use holdfast_engine::catalog::Kind;
+use holdfast_engine::{ValueCodec, key_slot};
+use holdfast_feed::{Body, Position};
+use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_rdb::DumpCodec;
+use holdfast_resp::parse_i64;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The outcome of [`restore`].
+#[derive(Clone, Debug, Default)]
+pub struct Summary {
+    /// How far each shard was replayed, in the order of the input.
+    pub shards: Vec<Reached>,
+    /// The slots that no shard is known to have had. Their keys, if any, are missing.
+    pub unowned: SlotSet,
+    /// The number of omitted keys that shards retained from slots they no longer owned.
+    pub held_keys: u64,
+}
+
+/// Outputs everything that one shard stored at `cut`, including the keys of hidden slots.
+///
+/// `now_ms` is the Unix time for state that effects do not determine.
+pub fn replay_shard(
+    (history, cut): (&dyn History, Cut),
+    is_cluster: bool,
+    now_ms: u64,
+    workspace: &Workspace,
+    output: &mut dyn Output,
+) -> Result<Reached, Error> {
+    let shard = Shard::read(history, cut, Evaluator { is_cluster, now_ms }, workspace)?;
+    write_definitions([&shard].into_iter(), output)?;
+    shard
+        .replay
+        .finish(&mut |key| output.key(key).map_err(Error::Output))?;
+    Ok(shard.reached)
+}
+
+/// Outputs the data that clients saw when each shard was at its cut. If shards disagree about a
+/// definition, the first one wins. See [`replay_shard`] for `now_ms`.
+pub fn restore(
+    input: &[(&dyn History, Cut)],
+    is_cluster: bool,
+    now_ms: u64,
+    workspace: &Workspace,
+    output: &mut dyn Output,
+) -> Result<Summary, Error> {
+    let mut summary = Summary::default();
+    if !is_cluster {
+        let [shard] = input else {
+            return Err(Error::input("a server must have exactly one log"));
+        };
+        summary
+            .shards
+            .push(replay_shard(*shard, false, now_ms, workspace, output)?);
+        return Ok(summary);
+    }
+    let evaluator = Evaluator { is_cluster, now_ms };
+    let read = |history, cut| Shard::read(history, cut, evaluator, workspace);
+    let shards = input.iter().map(|(history, cut)| read(*history, *cut));
+    let mut shards = shards.collect::<Result<Vec<_>, _>>()?;
+    summary.shards = shards.iter().map(|it| it.reached).collect();
+
+    let origins = find_origins(input, &mut shards)?;
+    let origin_of = |slot: u16| origins[usize::from(slot)];
+    summary.unowned = (0..SLOTS)
+        .filter(|slot| origin_of(*slot).is_none())
+        .collect();
+    let open: SlotSet = (0..SLOTS)
+        .filter(|slot| origin_of(*slot).is_some_and(|it| it.is_open))
+        .collect();
+    let used: BTreeSet<_> = origins
+        .iter()
+        .flatten()
+        .map(|it| (it.shard, it.before))
+        .collect();
+    // A shard without slots may have missed changes to the definitions.
+    let serving = shards
+        .iter()
+        .enumerate()
+        .filter(|(at, _)| used.iter().any(|it| it.0 == *at));
+    write_definitions(serving.map(|(_, shard)| shard), output)?;
+
+    let (mut at_targets, mut at_sources) = (Spool::new(workspace), Spool::new(workspace));
+    let latest_ms = summary.shards.iter().map(|it| it.time_ms).max();
+    let until_ms = latest_ms.unwrap_or(0).saturating_add(SKEW_MS_MAX);
+    for ((history, _), shard) in input.iter().zip(&shards) {
+        add_arrivals(*history, shard, open.clone(), until_ms, &mut at_targets)?;
+    }
+    let mut finish = |shard: Shard<'_>, at: usize, before: Option<Position>| {
+        let (held, state) = (shard.holdings.held(), &shard.holdings.state);
+        shard.replay.finish(&mut |key| {
+            let slot = key_slot(key.name);
+            match origin_of(slot) {
+                Some(it) if (it.shard, it.before) == (at, before) => match it.is_open {
+                    true => at_sources.push_key(key)?,
+                    false => output.key(key).map_err(Error::Output)?,
+                },
+                _ if before.is_some() => {}
+                Some(it) if it.is_open && (state.owns(slot) || is_importing(state, slot)) => {
+                    at_targets.push_key(key)?;
+                }
+                Some(it) if it.shard == at => {}
+                _ => summary.held_keys += u64::from(held.contains(slot)),
+            }
+            Ok(())
+        })
+    };
+    for (at, shard) in shards.into_iter().enumerate() {
+        finish(shard, at, None)?;
+    }
+    for (at, before) in used {
+        if let Some(record) = before {
+            finish(read(input[at].0, Cut::Before(record.at(0)))?, at, before)?;
+        }
+    }
+    at_targets.append(at_sources)?;
+    evaluator.evaluate(at_targets, &mut |key| {
+        output.key(key).map_err(Error::Output)
+    })?;
+    Ok(summary)
+}
+
+/// Returns the origin of each slot.
+fn find_origins(
+    input: &[(&dyn History, Cut)],
+    shards: &mut [Shard<'_>],
+) -> Result<Vec<Option<Origin>>, Error> {
+    let mut owned = SlotSet::new();
+    shards
+        .iter()
+        .for_each(|it| owned.extend(it.holdings.state.owned()));
+    if owned != SlotSet::full() {
+        // A shard may have lost a slot just before the snapshot from which it was replayed.
+        for ((history, _), shard) in input.iter().zip(&mut *shards) {
+            if let Some(previous) = shard.base.checked_sub(1) {
+                shard.holdings.prepend(holdings_after(*history, previous)?);
+            }
+        }
+    }
+    let holdings: Vec<&Holdings> = shards.iter().map(|it| &it.holdings).collect();
+    Ok((0..SLOTS)
+        .map(|slot| owners::origin(&holdings, slot))
+        .collect())
+}
+
+/// Reads the slot records between the snapshot `base` and the next one.
+fn holdings_after(history: &dyn History, base: usize) -> Result<Holdings, Error> {
+    let end = history.bases()[base + 1].position;
+    let mut holdings = Holdings::new(history.bases()[base].slots.clone(), false);
+    for record in history.records(base) {
+        let record = record?;
+        match &record.body {
+            _ if record.index > end.index => break,
+            Body::Slots(change) => holdings.on_change(record.end(end.shard), change),
+            Body::Effects(_) => {}
+        }
+    }
+    Ok(holdings)
+}
+
+/// Adds the keys that a shard imported into the `open` slots after its cut.
+fn add_arrivals(
+    history: &dyn History,
+    shard: &Shard<'_>,
+    mut open: SlotSet,
+    until_ms: u64,
+    spool: &mut Spool<'_>,
+) -> Result<(), Error> {
+    let (cut, mut state) = (shard.reached.position, shard.holdings.state.clone());
+    open.subtract(state.owned());
+    if open.is_empty() {
+        return Ok(());
+    }
+    for record in history.records(shard.base) {
+        let record = record?;
+        match &record.body {
+            _ if record.index < cut.index => {}
+            _ if open.is_empty() || record.time_ms > Some(until_ms) => break,
+            Body::Slots(change) => {
+                open.remove_all(&change.gained);
+                state = change.state.clone();
+            }
+            Body::Effects(effects) => each_effect(effects, |effect| {
+                if let Some((name, payload)) = effect.restored()
+                    && (record.index, effect.place) >= (cut.index, cut.place)
+                    && open.contains(key_slot(name))
+                    && is_importing(&state, key_slot(name))
+                {
+                    let value = DumpCodec::default().load_applied(payload);
+                    let value = value.map_err(|error| Error::Data(format!("{error:?}")))?;
+                    // An effect's expiry is absolute, or 0 if there is none.
+                    let expiry = parse_i64(effect.argv[2]).filter(|at_ms| *at_ms > 0);
+                    spool.push_key(Key {
+                        db: effect.db,
+                        name,
+                        expire_at_ms: expiry.map(i64::unsigned_abs),
+                        value: value.as_ref(),
+                    })?;
+                }
+                Ok(())
+            })?,
+        }
+    }
+    Ok(())
+}
+
+fn write_definitions<'a>(
+    shards: impl Iterator<Item = &'a Shard<'a>> + Clone,
+    output: &mut dyn Output,
+) -> Result<(), Error> {
+    for kind in Kind::ALL {
+        let mut texts = BTreeMap::new();
+        for (name, text) in shards
+            .clone()
+            .flat_map(|it| it.replay.catalog().of(kind).with_prefix(b""))
+        {
+            texts.entry(name).or_insert(text);
+        }
+        for text in texts.values() {
+            output.definition(kind, text).map_err(Error::Output)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,239 @@
+//! Computes the keys that a spool's steps leave behind, within the memory budget.
+//!
+//! The steps are applied to an empty engine. If it outgrows the budget, it is discarded, and the
+//! spool is divided in one of two ways:
+//!
+//! 1. *By key.* Keys that no step links are independent, so each [group](crate::groups) goes to one
+//!    partition. Steps without keys, such as `FLUSHALL`, go to all of them.
+//! 2. *By time.* A long log can link most keys, as `RENAME tmp key:N` does. Its first half links
+//!    fewer. That half is evaluated on its own, and its result is the snapshot for the second half.
+//!
+//! Data that neither way divides, such as a single large value, is applied regardless of the budget.
+
+use crate::groups::Groups;
+use crate::spool::{Action, Spool, Step};
+use crate::{Error, Key};
+use holdfast_engine::derived::WalkCursor;
+use holdfast_engine::{ApplyState, Engine, EngineConfig};
+use holdfast_ids::SlotSet;
+use holdfast_rdb::DumpCodec;
+
+/// Bounds on the number of partitions in one division. Each has a buffer of one block.
+const PARTITIONS_MIN: u64 = 8;
+const PARTITIONS_MAX: u64 = 256;
+
+/// The assumed ratio between the memory of keys and the size of the steps that create them.
+const EXPANSION: u64 = 4;
+
+/// A spool counts as indivisible after this many consecutive divisions that barely shrank it.
+const STALLS_MAX: u32 = 3;
+
+/// With fewer linked keys, each half of a spool would need the same ones.
+const HALVED_KEYS_MIN: u64 = 4;
+
+/// The number of time slices allowed in addition to those that a spool's size justifies.
+const EXTRA_SLICES: u64 = 32;
+
+/// The free space in the engine's pages that does not count against the budget.
+const SLACK_BYTES: usize = 8 << 20;
+
+pub(crate) type Emit<'a> = &'a mut dyn FnMut(Key<'_>) -> Result<(), Error>;
+
+/// The settings of the engines that apply effects.
+#[derive(Clone, Copy)]
+pub(crate) struct Evaluator {
+    pub is_cluster: bool,
+    /// The time for state that effects do not determine, such as when a consumer was last seen.
+    pub now_ms: u64,
+}
+
+/// The divisions that led to a spool.
+#[derive(Clone, Copy)]
+struct Lineage {
+    depth: u64,
+    /// See [`STALLS_MAX`].
+    stalls: u32,
+    /// The number of time slices into which the spool may still be divided. This bounds the work,
+    /// because each slice may have to load and store the same large values.
+    slices: u64,
+    /// Whether the last division by key left most multi-key effects in this spool.
+    is_entangled: bool,
+}
+
+impl Evaluator {
+    pub fn engine(self) -> Engine {
+        let config = EngineConfig {
+            cluster: self.is_cluster,
+            ..EngineConfig::default()
+        };
+        Engine::new(config, Box::new(DumpCodec::default()))
+    }
+
+    /// Passes each resulting key to `emit`, once.
+    pub fn evaluate(self, spool: Spool<'_>, emit: Emit<'_>) -> Result<(), Error> {
+        let lineage = Lineage {
+            depth: 0,
+            stalls: 0,
+            slices: u64::MAX,
+            is_entangled: false,
+        };
+        self.solve(spool, lineage, emit)
+    }
+
+    fn solve(
+        self,
+        mut spool: Spool<'_>,
+        mut lineage: Lineage,
+        emit: Emit<'_>,
+    ) -> Result<(), Error> {
+        let (totals, budget) = (spool.totals, spool.workspace.memory_bytes);
+        if totals.keyed == 0 {
+            return Ok(());
+        }
+        let is_divisible = totals.has_several_keys && lineage.stalls < STALLS_MAX;
+        let limit = if is_divisible { budget } else { usize::MAX };
+        if let Some(engine) = self.apply_all(&mut spool, limit)? {
+            drop(spool);
+            return emit_keys(&engine, emit);
+        }
+        let pieces = totals.bytes * EXPANSION / budget as u64;
+        lineage.depth += 1;
+        lineage.slices = lineage.slices.min(2 * pieces + EXTRA_SLICES);
+        if lineage.is_entangled && totals.joins > 1 && lineage.slices > 1 {
+            return self.divide_by_time(spool, lineage, emit);
+        }
+        let count = pieces.clamp(PARTITIONS_MIN, PARTITIONS_MAX) as usize;
+        let (parts, linked_keys) = divide_by_key(spool, count, lineage.depth)?;
+        let is_most = |part: u64, all: u64| part * 4 > all * 3;
+        parts.into_iter().try_for_each(|part| {
+            let has_stalled = is_most(part.totals.keyed, totals.keyed);
+            let lineage = Lineage {
+                stalls: if has_stalled { lineage.stalls + 1 } else { 0 },
+                is_entangled: linked_keys >= HALVED_KEYS_MIN
+                    && is_most(part.totals.joins, totals.joins),
+                ..lineage
+            };
+            self.solve(part, lineage, emit)
+        })
+    }
+
+    fn divide_by_time(
+        self,
+        spool: Spool<'_>,
+        lineage: Lineage,
+        emit: Emit<'_>,
+    ) -> Result<(), Error> {
+        let [mut first, mut second, mut resumed] = [(); 3].map(|()| Spool::new(spool.workspace));
+        let half = spool.totals.joins / 2;
+        spool.drain(|step| match first.totals.joins < half {
+            true => first.push(step),
+            false => second.push(step),
+        })?;
+        second.flush()?;
+        let lineage = Lineage {
+            stalls: 0,
+            slices: lineage.slices / 2,
+            is_entangled: false,
+            ..lineage
+        };
+        self.solve(first, lineage, &mut |key| resumed.push_key(key))?;
+        resumed.append(second)?;
+        self.solve(resumed, lineage, emit)
+    }
+
+    /// Applies all steps to a new engine. Returns `None` if it needs more than `limit` bytes.
+    fn apply_all(self, spool: &mut Spool<'_>, limit: usize) -> Result<Option<Engine>, Error> {
+        let workspace = spool.workspace;
+        let (mut engine, mut state) = (self.engine(), ApplyState::default());
+        let baseline = (workspace.allocated)();
+        let fits = spool.scan(|step| {
+            self.apply(&mut engine, &mut state, step)?;
+            if engine.pending_free() > 0 {
+                while engine.free_step(4096) {}
+            }
+            let used = (workspace.allocated)().saturating_sub(baseline)
+                + engine.entry_bytes()
+                + engine.unused_bytes().saturating_sub(SLACK_BYTES);
+            workspace.peak_bytes.update(|peak| peak.max(used));
+            Ok(used <= limit)
+        })?;
+        Ok(fits.then_some(engine))
+    }
+
+    pub fn apply(
+        self,
+        engine: &mut Engine,
+        state: &mut ApplyState,
+        step: Step<'_>,
+    ) -> Result<(), Error> {
+        engine.make_database(step.db);
+        state.db = step.db;
+        match step.action {
+            Action::Load => {
+                engine
+                    .load_chunk(step.db, step.payload, self.now_ms, |_, _| Ok(()), None)
+                    .map_err(Error::Data)?;
+            }
+            Action::Apply => engine
+                .apply(step.payload, state, self.now_ms)
+                .map_err(Error::data)?,
+            Action::EmptySlots => {
+                let slot = u16::from_le_bytes;
+                let ranges = step.payload.as_chunks().0.iter();
+                let ranges = ranges.map(|&[a, b, c, d]| (slot([a, b]), slot([c, d])));
+                engine.flush_slots(&SlotSet::from_ranges(ranges));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns `count` independent partitions, and [`Groups::linked_keys`].
+fn divide_by_key(
+    mut spool: Spool<'_>,
+    count: usize,
+    salt: u64,
+) -> Result<(Vec<Spool<'_>>, u64), Error> {
+    // The buckets take at most half of the budget, and are mostly empty if that suffices.
+    let buckets_max = (spool.workspace.memory_bytes as u64 / 8).max(1024);
+    let mut groups = Groups::new((spool.totals.links * 64).min(buckets_max), salt);
+    if spool.totals.links > 0 {
+        spool.scan(|step| {
+            for pair in step.keys.windows(2) {
+                groups.link(pair[0], pair[1]);
+            }
+            Ok(true)
+        })?;
+    }
+    let mut parts: Vec<Spool<'_>> = (0..count).map(|_| Spool::new(spool.workspace)).collect();
+    spool.drain(|step| match step.keys.first() {
+        Some(key) => parts[groups.partition(*key, count)].push(step),
+        None => parts.iter_mut().try_for_each(|part| part.push(step)),
+    })?;
+    parts.iter_mut().try_for_each(Spool::flush)?;
+    Ok((parts, groups.linked_keys))
+}
+
+pub(crate) fn emit_keys(engine: &Engine, emit: Emit<'_>) -> Result<(), Error> {
+    let mut emitted = 0;
+    for db in (0..=u16::MAX).take(engine.databases_len()) {
+        let mut cursor = Some(WalkCursor::default());
+        while let Some(from) = cursor {
+            let mut result = Ok(());
+            cursor = engine.walk_stored(db, from, &mut |name| {
+                if let (Ok(()), Some((value, expire_at_ms))) = (&result, engine.stored(db, name)) {
+                    emitted += 1;
+                    result = emit(Key {
+                        db,
+                        name,
+                        expire_at_ms,
+                        value,
+                    });
+                }
+            });
+            result?;
+        }
+    }
+    assert_eq!(emitted, engine.stored_len(), "each key is visited once");
+    Ok(())
+}

@@ -1,0 +1,145 @@
+//! Decides from which shard each slot is restored.
+//!
+//! Shards share no clock, so a slot that was moving may have two owners at their cuts, or none.
+//!
+//! | at the cuts | the slot comes from |
+//! |---|---|
+//! | One owner | That shard. |
+//! | Several owners | The greatest slot epoch. But a shard that is cut by position outranks those to which it later handed the slot, because their keys reflect the write that is being undone. |
+//! | No owner | The last owner, just before it lost the slot. If its log does not reach back that far, a target that has received all keys. |
+
+use holdfast_feed::{Position, ShardSlots, SlotChange};
+use holdfast_ids::{SlotEpoch, SlotSet};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What one shard's history says about slots, up to its cut.
+pub(crate) struct Holdings {
+    pub state: Arc<ShardSlots>,
+    is_cut_by_position: bool,
+    /// The latest loss of each slot.
+    losses: BTreeMap<u16, Loss>,
+}
+
+#[derive(Clone, Copy)]
+struct Loss {
+    record: Position,
+    epoch: SlotEpoch,
+    was_open: bool,
+}
+
+/// The place from which a slot's keys are taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Origin {
+    /// If set, the shard is replayed only up to this slot record instead of its cut.
+    pub before: Option<Position>,
+    pub shard: usize,
+    /// Whether the slot was migrating key by key, so that the target has some of its keys.
+    pub is_open: bool,
+}
+
+impl Holdings {
+    pub fn new(state: Arc<ShardSlots>, is_cut_by_position: bool) -> Holdings {
+        Holdings {
+            state,
+            is_cut_by_position,
+            losses: BTreeMap::new(),
+        }
+    }
+
+    pub fn on_change(&mut self, record: Position, change: &SlotChange) {
+        for slot in change.lost.iter() {
+            let loss = Loss {
+                record,
+                epoch: self.state.epoch(slot),
+                was_open: self.state.migrating(slot).is_some(),
+            };
+            self.losses.insert(slot, loss);
+        }
+        self.state = change.state.clone();
+    }
+
+    /// Adds the losses from an earlier part of the same log.
+    pub fn prepend(&mut self, mut earlier: Holdings) {
+        earlier.losses.append(&mut self.losses);
+        self.losses = earlier.losses;
+    }
+
+    /// Returns the slots whose keys the shard only retains for an operator to recover.
+    pub fn held(&self) -> SlotSet {
+        let mut held = self.state.foreign();
+        self.state
+            .aside()
+            .values()
+            .for_each(|it| held.insert_all(&it.slots));
+        held
+    }
+}
+
+/// Returns whether a shard is receiving the slot key by key.
+pub(crate) fn is_importing(state: &ShardSlots, slot: u16) -> bool {
+    state.importing(slot).is_some() || state.claims().values().any(|it| it.slots.contains(slot))
+}
+
+/// Returns the origin of a slot, or `None` if no shard is known to have its latest keys.
+pub(crate) fn origin(shards: &[&Holdings], slot: u16) -> Option<Origin> {
+    let owners = shards
+        .iter()
+        .enumerate()
+        .filter(|(_, it)| it.state.owns(slot));
+    let owner = owners.max_by_key(|(_, it)| {
+        let SlotEpoch { taken, by, moves } = it.state.epoch(slot);
+        (
+            taken,
+            by,
+            it.is_cut_by_position.then_some(Reverse(moves)),
+            moves,
+        )
+    });
+    match owner {
+        Some((shard, it)) => Some(Origin {
+            before: None,
+            shard,
+            is_open: it.state.migrating(slot).is_some(),
+        }),
+        None => origin_in_transit(shards, slot),
+    }
+}
+
+fn origin_in_transit(shards: &[&Holdings], slot: u16) -> Option<Origin> {
+    // Each trace of the slot has the epoch of its source. A trace without an origin still proves
+    // that those with lower epochs are outdated. Among equal epochs, a loss ranks highest.
+    let mut traces: Vec<(SlotEpoch, Option<Origin>)> = Vec::new();
+    for (shard, Holdings { state, losses, .. }) in shards.iter().enumerate() {
+        let at_cut = Some(Origin {
+            before: None,
+            shard,
+            is_open: false,
+        });
+        let stagings = state.stagings().values();
+        let stagings = stagings.map(|it| (&it.slots, &it.epochs, it.staged.and(at_cut)));
+        let claims = state
+            .claims()
+            .values()
+            .map(|it| (&it.slots, &it.epochs, at_cut));
+        let handed_off = state
+            .handed_off()
+            .values()
+            .map(|it| (&it.slots, &it.epochs, None));
+        for (slots, epochs, origin) in stagings.chain(claims).chain(handed_off) {
+            if slots.contains(slot) {
+                traces.push((epochs.get(slot).unwrap_or_default(), origin));
+            }
+        }
+        if let Some(loss) = losses.get(&slot) {
+            let origin = Origin {
+                before: Some(loss.record),
+                shard,
+                is_open: loss.was_open,
+            };
+            traces.push((loss.epoch, Some(origin)));
+        }
+    }
+    traces.into_iter().max()?.1
+}

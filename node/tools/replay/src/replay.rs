@@ -1,0 +1,191 @@
+//! Translates one shard's snapshot and effects into steps that declare the keys they access.
+
+use crate::effects::Effect;
+use crate::evaluate::{Emit, Evaluator};
+use crate::spool::{Action, KeyHash, Spool, Step, hash_of};
+use crate::{Error, Key, Workspace};
+use holdfast_engine::catalog::Catalog;
+use holdfast_engine::{ApplyState, CommandSpec, Engine, KEYS_EFFECT, ValueCodec};
+use holdfast_ids::SlotSet;
+use holdfast_raft_log::injected_bugs::injected;
+use holdfast_rdb::{DumpCodec, Event, RdbReader};
+use holdfast_resp::write;
+
+/// The bytes that turn the argument of [`KEYS_EFFECT`] into an RDB file without a checksum.
+const CHUNK_HEADER: &[u8] = b"VALKEY080";
+const CHUNK_FOOTER: &[u8] = b"\xff\0\0\0\0\0\0\0\0";
+
+pub(crate) struct Replay<'w> {
+    pub spool: Spool<'w>,
+    evaluator: Evaluator,
+    /// Holds the functions and search definitions. It has no keys, so nothing is indexed.
+    definitions: Engine,
+    /// A `PING` that may carry the result of the next effect, and must go to the same partition.
+    hint: Vec<u8>,
+    hashes: Vec<KeyHash>,
+}
+
+impl<'w> Replay<'w> {
+    pub fn new(workspace: &'w Workspace, evaluator: Evaluator) -> Replay<'w> {
+        Replay {
+            spool: Spool::new(workspace),
+            evaluator,
+            definitions: evaluator.engine(),
+            hint: Vec::new(),
+            hashes: Vec::new(),
+        }
+    }
+
+    /// Adds the next bytes of an RDB file. `into` overrides the database of its keys.
+    pub fn load(
+        &mut self,
+        reader: &mut RdbReader,
+        bytes: &[u8],
+        into: Option<u16>,
+    ) -> Result<(), Error> {
+        reader.feed(bytes);
+        while let Some(event) = reader.poll().map_err(Error::data)? {
+            match event {
+                Event::Key {
+                    db,
+                    key,
+                    expire_at_ms,
+                    value,
+                    ..
+                } => self.spool.push_key(Key {
+                    db: into.map_or(u16::try_from(db), Ok).map_err(Error::data)?,
+                    name: &key,
+                    expire_at_ms,
+                    value: value.as_ref(),
+                })?,
+                Event::Definition(kind, text) => {
+                    let stored = self.definitions.catalog.put(kind, &text);
+                    stored.map_err(|_| Error::Data(format!("a {} has no name", kind.title())))?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    pub fn empty_slots(&mut self, slots: &SlotSet) -> Result<(), Error> {
+        if slots.is_empty() {
+            return Ok(());
+        }
+        let bounds = slots.ranges().flat_map(|(first, last)| [first, last]);
+        self.spool.push(Step {
+            action: Action::EmptySlots,
+            db: 0,
+            keys: &[],
+            payload: &bounds.flat_map(u16::to_le_bytes).collect::<Vec<u8>>(),
+        })
+    }
+
+    pub fn apply(&mut self, effect: Effect<'_>) -> Result<(), Error> {
+        if self.definitions.catalog.apply(effect.argv).is_some() {
+            return Ok(());
+        }
+        let Some(spec) = effect.spec() else {
+            return self.apply_internal(effect);
+        };
+        // These commands treat each key independently, so they need not link their keys.
+        let width = match spec.name {
+            "del" | "unlink" => 1,
+            "mset" | "msetnx" => 2,
+            "ts.madd" => 3,
+            _ => usize::MAX,
+        };
+        if effect.argv.len() - 1 <= width {
+            return self.apply_whole(spec, effect);
+        }
+        // `MSETNX` is logged only if it succeeded, and may name a key twice.
+        let name = if width == 2 { "mset" } else { spec.name };
+        let mut command = Vec::new();
+        effect.argv[1..].chunks(width).try_for_each(|args| {
+            command.clear();
+            write::array(&mut command, 1 + args.len());
+            write::bulk(&mut command, name.as_bytes());
+            args.iter().for_each(|arg| write::bulk(&mut command, arg));
+            self.spool.push(Step {
+                action: Action::Apply,
+                db: effect.db,
+                keys: &[hash_of(args[0])],
+                payload: &command,
+            })
+        })
+    }
+
+    /// Handles an effect that is not a data command.
+    fn apply_internal(&mut self, effect: Effect<'_>) -> Result<(), Error> {
+        self.hint.clear();
+        if effect.is(KEYS_EFFECT) {
+            let chunk = effect.argv.get(1).copied().unwrap_or_default();
+            let mut reader = RdbReader::default();
+            for bytes in [CHUNK_HEADER, chunk, CHUNK_FOOTER] {
+                self.load(&mut reader, bytes, Some(effect.db))?;
+            }
+            return reader.end_of_input().map_err(Error::data);
+        }
+        if effect.is("ping") {
+            self.hint.extend_from_slice(effect.bytes);
+        } else if !["multi", "exec", "replconf"].iter().any(|it| effect.is(it)) {
+            let name = effect.argv[0].escape_ascii();
+            return Err(Error::Data(format!(
+                "unknown command '{name}'. Use the version of Holdfast that the servers ran"
+            )));
+        }
+        Ok(())
+    }
+
+    fn apply_whole(&mut self, spec: &CommandSpec, effect: Effect<'_>) -> Result<(), Error> {
+        let hashes = &mut self.hashes;
+        hashes.clear();
+        // For a valid command, this fails only if optional keys are absent, as in `PFMERGE key`.
+        let _ = spec.each_key(effect.argv, &mut |at, _| {
+            hashes.extend(effect.argv.get(at).map(|key| hash_of(key)));
+        });
+        let is_global = effect.is_flush() || effect.is("swapdb");
+        if spec.has_unknown_keys() || (hashes.is_empty() && !is_global) {
+            let name = spec.name;
+            return Err(Error::Data(format!(
+                "'{name}' does not name all of its keys"
+            )));
+        }
+        if let Some((_, payload)) = effect.restored()
+            && DumpCodec::is_of_module(payload)
+            && let Ok(value) = DumpCodec::default().load_applied(payload)
+        {
+            hashes.extend(holdfast_series::linked_keys(value.as_ref()).map(hash_of));
+        }
+        hashes.dedup();
+        if injected("replay_misplaces_effect") {
+            hashes.fill(hash_of(effect.bytes));
+        }
+        let mut step = Step {
+            action: Action::Apply,
+            db: effect.db,
+            keys: hashes,
+            payload: effect.bytes,
+        };
+        if is_global {
+            let state = &mut ApplyState::default();
+            self.evaluator.apply(&mut self.definitions, state, step)?;
+        } else if !self.hint.is_empty() {
+            self.hint.extend_from_slice(effect.bytes);
+            step.payload = &self.hint;
+        }
+        self.spool.push(step)?;
+        self.hint.clear();
+        Ok(())
+    }
+
+    /// Returns the definitions after the effects so far.
+    pub fn catalog(&self) -> &Catalog {
+        &self.definitions.catalog
+    }
+
+    /// Applies everything, and passes each resulting key to `emit`.
+    pub fn finish(self, emit: Emit<'_>) -> Result<(), Error> {
+        self.evaluator.evaluate(self.spool, emit)
+    }
+}

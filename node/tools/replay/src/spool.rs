@@ -1,0 +1,237 @@
+//! A sequence of replay steps in the scratch file.
+//!
+//! ```text
+//! | action u8 | database u16 | key count u32 | payload length u64 | key hashes | payload |
+//! ```
+//!
+//! Integers are little-endian. A step may span blocks. The format never outlives the process.
+
+use crate::{Error, Key, Workspace};
+use holdfast_engine::KeyHasher;
+use holdfast_rdb::KeyChunk;
+
+const HEADER_BYTES: usize = 15;
+
+/// Stands for the keys with one name in all databases, so `MOVE` and `SWAPDB` need no special
+/// handling. A collision only keeps two keys in the same partition.
+pub(crate) type KeyHash = [u8; 8];
+
+pub(crate) fn hash_of(key: &[u8]) -> KeyHash {
+    const SEED: [u64; 2] = [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344];
+    KeyHasher::new(SEED).hash(key).to_le_bytes()
+}
+
+/// What a step does with its payload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Stores the key in a [`KeyChunk`].
+    Load,
+    /// Applies an effect in RESP.
+    Apply,
+    /// Deletes the keys of slot ranges, each encoded as its first and last slot.
+    EmptySlots,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Step<'a> {
+    pub action: Action,
+    pub db: u16,
+    /// The keys that must be replayed together. A step without keys affects all of them.
+    pub keys: &'a [KeyHash],
+    pub payload: &'a [u8],
+}
+
+impl<'a> Step<'a> {
+    /// Returns whether this is an effect that accesses several keys.
+    pub fn is_join(&self) -> bool {
+        self.action == Action::Apply && self.keys.len() > 1
+    }
+
+    /// Returns the first step in `bytes` and the bytes after it, or `None` if it is incomplete.
+    fn parse(bytes: &'a [u8]) -> Option<(Step<'a>, &'a [u8])> {
+        let (action, rest) = bytes.split_first()?;
+        let (db, rest) = rest.split_first_chunk()?;
+        let (count, rest) = rest.split_first_chunk()?;
+        let (len, rest) = rest.split_first_chunk()?;
+        let keys_len = u32::from_le_bytes(*count) as usize * size_of::<KeyHash>();
+        let (keys, rest) = rest.split_at_checked(keys_len)?;
+        let (payload, rest) = rest.split_at_checked(u64::from_le_bytes(*len) as usize)?;
+        let step = Step {
+            action: [Action::Load, Action::Apply, Action::EmptySlots][usize::from(*action)],
+            db: u16::from_le_bytes(*db),
+            keys: keys.as_chunks().0,
+            payload,
+        };
+        Some((step, rest))
+    }
+}
+
+/// Totals over the steps of a spool.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Totals {
+    pub bytes: u64,
+    /// Steps that name a key.
+    pub keyed: u64,
+    /// See [`Step::is_join`].
+    pub joins: u64,
+    /// Keys that steps name after their first.
+    pub links: u64,
+    pub has_several_keys: bool,
+    last_key: Option<KeyHash>,
+}
+
+pub(crate) struct Spool<'w> {
+    pub workspace: &'w Workspace,
+    pub totals: Totals,
+    /// The number and the used length of each block.
+    blocks: Vec<(u32, u32)>,
+    /// The bytes after the last block.
+    tail: Vec<u8>,
+    chunk: KeyChunk,
+    hashes: Vec<KeyHash>,
+}
+
+impl<'w> Spool<'w> {
+    pub fn new(workspace: &'w Workspace) -> Spool<'w> {
+        Spool {
+            workspace,
+            totals: Totals::default(),
+            blocks: Vec::new(),
+            tail: Vec::new(),
+            chunk: KeyChunk::default(),
+            hashes: Vec::new(),
+        }
+    }
+
+    pub fn push(&mut self, step: Step<'_>) -> Result<(), Error> {
+        if let Some((key, others)) = step.keys.split_first() {
+            let totals = &mut self.totals;
+            totals.keyed += 1;
+            totals.joins += u64::from(step.is_join());
+            totals.links += others.len() as u64;
+            let previous = totals.last_key.replace(*key);
+            totals.has_several_keys |= !others.is_empty() || previous.is_some_and(|it| it != *key);
+        }
+        let mut header = [step.action as u8; HEADER_BYTES];
+        header[1..3].copy_from_slice(&step.db.to_le_bytes());
+        header[3..7].copy_from_slice(&(step.keys.len() as u32).to_le_bytes());
+        header[7..].copy_from_slice(&(step.payload.len() as u64).to_le_bytes());
+        self.write(&header)?;
+        self.write(step.keys.as_flattened())?;
+        self.write(step.payload)
+    }
+
+    /// Adds a step that stores `key`, replacing any earlier value.
+    pub fn push_key(&mut self, key: Key<'_>) -> Result<(), Error> {
+        let mut chunk = std::mem::take(&mut self.chunk);
+        let mut hashes = std::mem::take(&mut self.hashes);
+        chunk.push(key.name, key.expire_at_ms, key.value);
+        let linked = holdfast_series::linked_keys(key.value).filter(|name| *name != key.name);
+        hashes.push(hash_of(key.name));
+        hashes.extend(linked.map(hash_of));
+        self.push(Step {
+            action: Action::Load,
+            db: key.db,
+            keys: &hashes,
+            payload: chunk.as_bytes(),
+        })?;
+        chunk.clear();
+        hashes.clear();
+        (self.chunk, self.hashes) = (chunk, hashes);
+        Ok(())
+    }
+
+    /// Moves all steps of `other` to the end of this spool.
+    pub fn append(&mut self, other: Spool<'_>) -> Result<(), Error> {
+        other.drain(|step| self.push(step))
+    }
+
+    fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
+        let block_bytes = self.workspace.block_bytes;
+        self.totals.bytes += bytes.len() as u64;
+        self.tail.reserve_exact(block_bytes - self.tail.len());
+        while let Some((head, rest)) = bytes.split_at_checked(block_bytes - self.tail.len()) {
+            self.tail.extend_from_slice(head);
+            self.write_tail()?;
+            bytes = rest;
+        }
+        self.tail.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn write_tail(&mut self) -> Result<(), Error> {
+        if !self.tail.is_empty() {
+            let block = self.workspace.write(&self.tail).map_err(Error::Scratch)?;
+            self.blocks.push((block, self.tail.len() as u32));
+            self.tail.clear();
+        }
+        Ok(())
+    }
+
+    /// Writes and frees the buffers, so that a waiting spool occupies no memory.
+    pub fn flush(&mut self) -> Result<(), Error> {
+        self.write_tail()?;
+        (self.tail, self.chunk) = Default::default();
+        Ok(())
+    }
+
+    /// Visits the steps in order until `each` returns `false`. Returns whether it never did.
+    pub fn scan(
+        &mut self,
+        each: impl FnMut(Step<'_>) -> Result<bool, Error>,
+    ) -> Result<bool, Error> {
+        self.flush()?;
+        self.read(&self.blocks, false, each)
+    }
+
+    /// Visits all steps. Their blocks are released on the way, so a copy needs no additional space.
+    pub fn drain(
+        mut self,
+        mut each: impl FnMut(Step<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.flush()?;
+        let blocks = std::mem::take(&mut self.blocks);
+        self.read(&blocks, true, |step| each(step).map(|()| true))?;
+        Ok(())
+    }
+
+    fn read(
+        &self,
+        blocks: &[(u32, u32)],
+        releases: bool,
+        mut each: impl FnMut(Step<'_>) -> Result<bool, Error>,
+    ) -> Result<bool, Error> {
+        let mut buffer = Vec::new();
+        for &(block, len) in blocks {
+            let start = buffer.len();
+            buffer.resize(start + len as usize, 0);
+            let read = self.workspace.read(block, &mut buffer[start..]);
+            read.map_err(Error::Scratch)?;
+            if releases {
+                self.workspace.release(block);
+            }
+            let mut unread = &buffer[..];
+            while let Some((step, rest)) = Step::parse(unread) {
+                if !each(step)? {
+                    return Ok(false);
+                }
+                unread = rest;
+            }
+            let consumed = buffer.len() - unread.len();
+            if consumed > 0 {
+                buffer.drain(..consumed);
+                buffer.shrink_to(4 * self.workspace.block_bytes);
+            }
+        }
+        assert!(buffer.is_empty(), "a spool ends within a step");
+        Ok(true)
+    }
+}
+
+impl Drop for Spool<'_> {
+    fn drop(&mut self) {
+        for (block, _) in &self.blocks {
+            self.workspace.release(*block);
+        }
+    }
+}

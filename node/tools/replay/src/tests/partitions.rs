@@ -1,0 +1,127 @@
+//! The result must not depend on the memory budget, and the budget must hold.
+
+use super::*;
+use holdfast_engine::{KEYS_EFFECT, Rng, StrValue, Value};
+use holdfast_fixtures::calls::Calls;
+use holdfast_rdb::KeyChunk;
+
+const BUDGET: usize = 8 << 10;
+
+#[test]
+fn random_commands_replay_identically_with_any_budget() {
+    for seed in 1..=6 {
+        let mut primary = Primary::new(seed, seed % 3 == 0);
+        let config = primary.node.engine.config_mut();
+        (config.bulk_bytes_max, config.reply_bytes_max) = (1 << 12, 1 << 16);
+        let (mut rng, mut calls) = (Rng::new(seed.into()), Calls::new());
+        for step in 1..=8_000 {
+            let words = calls.draw(&mut rng);
+            primary
+                .node
+                .raw(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            if rng.below(30) == 0 {
+                primary.node.db = rng.below(2) as u16;
+                primary.node.now_ms += rng.below(1000);
+                primary.commit();
+            }
+            if step % 500 == 0 {
+                primary.commit();
+                primary.check([1, 200, 1000, 1 << 20][rng.index(4)]);
+                if rng.below(3) > 0 {
+                    primary.snapshot();
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn memory_stays_within_the_budget_however_keys_are_linked() {
+    for pattern in [
+        "SET key:# value; APPEND key:# more",
+        "MSET shared # a:# 1 b:# 2; DEL a:# shared",
+        "SET tmp:# #; RENAME tmp:# key:#",
+        "SET tmp #; RENAME tmp key:#",
+        "SET template #; COPY template key:#; INCR hot; INCR hot; INCR hot; INCR hot",
+        "RPUSH queue #; LMOVE queue worker:# LEFT LEFT; SWAPDB 0 1",
+    ] {
+        let mut primary = Primary::new(1, false);
+        for n in 0..4000 {
+            primary.run(&pattern.replace('#', &n.to_string()));
+            if n == 1000 {
+                primary.snapshot();
+            }
+        }
+        assert!(primary.node.engine.entry_bytes() > 5 * BUDGET, "{pattern}");
+        let peak = primary.check(BUDGET);
+        assert!(peak < BUDGET + 256, "{pattern}: {peak}");
+    }
+}
+
+#[test]
+fn a_chunk_of_imported_keys_is_divided() {
+    let (mut primary, mut chunk) = (Primary::new(1, false), KeyChunk::default());
+    for n in 0..2000 {
+        let value = Value::Str(StrValue::new(b"value"));
+        chunk.push(n.to_string().as_bytes(), Some(5 + n), value.as_ref());
+    }
+    primary.apply(&[
+        &[b"SELECT", b"20"],
+        &[KEYS_EFFECT, chunk.as_bytes()],
+        &[b"APPEND", b"7", b"x"],
+    ]);
+    assert!(primary.check(BUDGET) < BUDGET + 256);
+}
+
+/// Renaming a series changes the series that it is linked to, and `TS.DELETERULE` depends on that.
+#[test]
+fn time_series_stay_with_the_keys_that_their_rules_name() {
+    let mut primary = Primary::new(1, false);
+    primary.run("TS.CREATE a; TS.CREATE b; TS.CREATERULE a b AGGREGATION sum 10; TS.ADD a 1 1");
+    primary.snapshot();
+    primary.run("RENAME b c");
+    let mut restored = Node::new(false, 1);
+    restored.engine = primary.replay(Cut::End, &workspace(1)).unwrap();
+    assert_eq!(restored.run("TS.DELETERULE a c"), "OK");
+}
+
+#[test]
+fn a_logged_result_reaches_its_command() {
+    let mut primary = Primary::new(1, false);
+    primary.run("SADD a 1; SADD b 1; SADD c 2; SADD d 2");
+    // An empty result that contradicts the inputs shows which command has used it.
+    primary.apply(&[
+        &[b"PING", b"RESULT"],
+        &[b"SINTERSTORE", b"x", b"a", b"b"],
+        &[b"SINTERSTORE", b"y", b"c", b"d"],
+    ]);
+    assert_eq!(names(&primary.node.engine), "a b c d y");
+    primary.check(1);
+}
+
+#[test]
+fn an_effect_that_cannot_be_applied_fails_the_replay() {
+    for (effects, error) in [
+        ("*1\r\n$6\r\nNOSUCH\r\n", "unknown command 'NOSUCH'"),
+        ("*2\r\n$4\r\nINCR\r\n$1\r\na\r\n", "not an integer"),
+        ("*2\r\n$4\r\nSORT\r\n$1\r\na\r\n", "all of its keys"),
+        ("*2\r\n$4\r\nINCR\r\n", "malformed"),
+    ] {
+        let mut primary = Primary::new(1, false);
+        primary.run("SET a text");
+        primary.log(Body::Effects(effects.into()));
+        let found = primary.replay(Cut::End, &workspace(1)).err().unwrap();
+        assert!(found.to_string().contains(error), "{found}");
+    }
+}
+
+#[test]
+fn a_full_scratch_file_fails_the_replay() {
+    let mut primary = Primary::new(1, false);
+    primary.run("SET a 1; SET b 2");
+    let workspace = Workspace::new(Cursor::new([0; 16]), 1, || 0);
+    assert!(matches!(
+        primary.replay(Cut::End, &workspace),
+        Err(Error::Scratch(_))
+    ));
+}

@@ -1,0 +1,188 @@
+//! A slot that moves must be restored once and completely, wherever each shard is cut.
+
+use super::*;
+use holdfast_engine::key_slot;
+use holdfast_ids::{JobId, NodeId};
+
+const JOB: JobId = JobId([9; 20]);
+const NODE: NodeId = NodeId([9; 20]);
+const KEYS: [&str; 3] = ["{m}1", "{m}2", "{m}3"];
+const ALL: &str = "stays {m}1 {m}2 {m}3";
+
+/// The number of records in the source's log before a migration starts.
+const SETUP: u64 = 2;
+
+fn moving() -> SlotRanges {
+    SlotRanges::single(key_slot(b"m"))
+}
+
+/// Returns a source that owns all slots, and an empty target.
+fn cluster() -> [Primary; 2] {
+    let mut source = Primary::new(1, true);
+    source.change(SlotRecord::Assign {
+        slots: SlotRanges::all(),
+        taken: 3,
+    });
+    source.run("INCR stays; INCR {m}1; INCR {m}2; SET {m}3 1 PXAT 2000000");
+    [source, Primary::new(2, true)]
+}
+
+fn copy(key: &str, source: &Primary, target: &mut Primary) {
+    if let Some((value, expiry)) = source.node.engine.stored(0, key.as_bytes()) {
+        let (payload, at) = (
+            DumpCodec::default().encode(value),
+            expiry.unwrap_or(0).to_string(),
+        );
+        target.apply(&[&[
+            b"RESTORE",
+            key.as_bytes(),
+            at.as_bytes(),
+            &payload,
+            b"ABSTTL",
+        ]]);
+    }
+}
+
+fn hand_off([source, target]: &mut [Primary; 2]) {
+    source.change(SlotRecord::Export {
+        job: JOB,
+        slots: moving(),
+        target: target.slots.shard(),
+        target_node: NODE,
+    });
+    source.change(SlotRecord::HandOff { job: JOB });
+    target.change(SlotRecord::Adopt { job: JOB });
+    source.change(SlotRecord::Forget { job: JOB });
+    source.snapshot();
+}
+
+fn migrate_atomically(shards: &mut [Primary; 2]) {
+    let [source, target] = shards;
+    target.change(SlotRecord::Stage {
+        job: JOB,
+        slots: moving(),
+        source: source.slots.shard(),
+        source_node: NODE,
+        epochs: source.slots.epochs_of(&moving()),
+    });
+    KEYS.iter().for_each(|key| copy(key, source, target));
+    target.change(SlotRecord::Staged {
+        job: JOB,
+        position: 1,
+    });
+    hand_off(shards);
+}
+
+fn migrate_key_by_key(shards: &mut [Primary; 2]) {
+    let ([source, target], slot) = (&mut *shards, key_slot(b"m"));
+    target.change(SlotRecord::SetImporting { slot, node: NODE });
+    source.change(SlotRecord::SetMigrating { slot, node: NODE });
+    for key in KEYS {
+        copy(key, source, target);
+        source.run(&format!("DEL {key}"));
+    }
+    target.change(SlotRecord::Claim {
+        job: JOB,
+        slots: moving(),
+        source: source.slots.shard(),
+        epochs: source.slots.epochs_of(&moving()),
+    });
+    hand_off(shards);
+}
+
+fn restored(shards: &[Primary; 2], cuts: [Cut; 2]) -> (Engine, Summary) {
+    let input = [0, 1].map(|at| (&shards[at].history as &dyn History, cuts[at]));
+    let mut engine = engine();
+    let summary = restore(&input, true, 1, &workspace(1 << 20), &mut engine).unwrap();
+    (engine, summary)
+}
+
+#[test]
+fn every_pair_of_cuts_in_a_migration_yields_all_keys() {
+    for migrate in [migrate_atomically, migrate_key_by_key] {
+        let mut shards = cluster();
+        let expected = contents(&shards[0].node.engine);
+        migrate(&mut shards);
+        let [source, target] = shards.each_ref().map(Primary::position);
+        for index in SETUP..=source.index {
+            for first in [Cut::Time(index), Cut::Before(Position { index, ..source })] {
+                for cuts in (0..=target.index).map(|time| [first, Cut::Time(time)]) {
+                    let (engine, summary) = restored(&shards, cuts);
+                    assert_eq!(contents(&engine), expected, "{cuts:?}");
+                    assert!(summary.unowned.is_empty() && summary.held_keys == 0);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn an_undone_write_does_not_return_through_a_later_owner() {
+    let mut shards = cluster();
+    let flush = shards[0].run("FLUSHALL");
+    migrate_atomically(&mut shards);
+    let (engine, _) = restored(&shards, [Cut::Before(flush.at(0)), Cut::End]);
+    assert_eq!(names(&engine), ALL);
+}
+
+#[test]
+fn the_later_owner_wins_a_cut_by_time() {
+    let mut shards = cluster();
+    migrate_atomically(&mut shards);
+    shards[1].run("RENAME {m}1 {m}4");
+    let (engine, _) = restored(&shards, [Cut::Time(SETUP), Cut::End]);
+    assert_eq!(names(&engine), "stays {m}2 {m}3 {m}4");
+}
+
+#[test]
+fn the_source_of_an_open_slot_wins() {
+    let (mut shards, slot) = (cluster(), key_slot(b"m"));
+    shards[0].change(SlotRecord::SetMigrating { slot, node: NODE });
+    shards[1].change(SlotRecord::SetImporting { slot, node: NODE });
+    shards[1].run("SET {m}1 stale");
+    let (engine, _) = restored(&shards, [Cut::End; 2]);
+    assert_eq!(contents(&engine), contents(&shards[0].node.engine));
+}
+
+#[test]
+fn without_the_log_of_the_source_only_a_complete_import_counts() {
+    let mut shards = cluster();
+    migrate_atomically(&mut shards);
+    shards[0].history.bases.remove(0);
+    shards[0].history.files.remove(0);
+    let staged = shards[1].position().index - 1;
+    assert_eq!(
+        names(&restored(&shards, [Cut::End, Cut::Time(staged)]).0),
+        ALL
+    );
+    let (engine, summary) = restored(&shards, [Cut::End, Cut::Time(staged - 1)]);
+    assert_eq!(
+        (&*names(&engine), summary.unowned),
+        ("stays", moving().to_set())
+    );
+}
+
+#[test]
+fn a_reassigned_slot_comes_from_its_new_owner() {
+    let mut shards = cluster();
+    let [old, new] = &mut shards;
+    new.change(SlotRecord::Assign {
+        slots: moving(),
+        taken: 4,
+    });
+    new.run("INCR {m}new");
+    let unaware = Cut::Before(old.position());
+    old.change(SlotRecord::PutAside {
+        job: JOB,
+        slots: moving(),
+        owner: new.slots.shard(),
+        epochs: new.slots.epochs_of(&moving()),
+    });
+    for (cut, held_keys) in [(unaware, 0), (Cut::End, 3)] {
+        let (engine, summary) = restored(&shards, [cut, Cut::End]);
+        assert_eq!(
+            (&*names(&engine), summary.held_keys),
+            ("stays {m}new", held_keys)
+        );
+    }
+}
