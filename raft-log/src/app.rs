@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::disk::{Disk, DiskFile, OpenMode, Taken};
 use crate::fetch::KeySource;
+use crate::retention::RetentionSource;
 use crate::types::{Committed, EntryId, SnapshotInfo};
 
 /// A background task that writes a snapshot using a [`SnapshotWriter`].
@@ -132,6 +133,12 @@ pub trait App: Send + 'static {
     fn key_source(&self) -> Option<KeySource> {
         None
     }
+
+    /// Returns what tells the group which entries and snapshots readers need. Called once at
+    /// startup. The source runs concurrently with the other methods.
+    fn retention_source(&self) -> Option<RetentionSource> {
+        None
+    }
 }
 
 /// A stateless [`App`] for witnesses, which vote but hold no data.
@@ -163,6 +170,7 @@ pub(crate) trait DynApp: Send + 'static {
     fn begin_snapshot<'a>(&'a mut self, path: &'a Path) -> BoxFuture<'a, SnapshotTask>;
     fn install_snapshot(&mut self, snapshot: SnapshotInfo) -> BoxFuture<'_, ()>;
     fn key_source(&self) -> Option<KeySource>;
+    fn retention_source(&self) -> Option<RetentionSource>;
 }
 
 impl<A: App> DynApp for A {
@@ -180,6 +188,10 @@ impl<A: App> DynApp for A {
 
     fn key_source(&self) -> Option<KeySource> {
         App::key_source(self)
+    }
+
+    fn retention_source(&self) -> Option<RetentionSource> {
+        App::retention_source(self)
     }
 }
 

@@ -58,6 +58,7 @@
 //! - `raft`: openraft's types, and the [fence](LeadershipId) that prevents gaps between proposals.
 //!   `rt`: openraft's runtime.
 //! - `sm`, `snapshots`: the openraft state machine and the snapshot files.
+//! - `retention`: entries and snapshots that are kept for readers of the log.
 //! - `group`: the group handle, the state shared by its tasks, and the voting rules.
 //! - `net`, `server`: the RPC client and server. Entries are pipelined over one stream per member.
 //!   Heartbeats and snapshots use separate connections, as do forwarded client commands
@@ -175,6 +176,7 @@ mod propose;
 mod raft;
 mod rebuild;
 mod repair;
+mod retention;
 mod rt;
 mod scrub;
 mod secret;
@@ -204,6 +206,7 @@ pub use log::{identity_of, remove_log, role_of};
 pub use members::JoinsSuspended;
 pub use rebuild::{Amendments, Survivor, inspect, rebuild, unconfirmed};
 pub use repair::{find_damage, salvage};
+pub use retention::{Retention, RetentionSource};
 pub use rt::spawn;
 pub use scrub::ScrubStats;
 pub use secret::{SECRET_FILE, hash_secret};

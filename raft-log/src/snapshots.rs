@@ -1,16 +1,18 @@
 //! A group's snapshot files on this node: at most one current snapshot, plus older ones that are
-//! still being read.
+//! still being read or are [`kept`].
 //!
 //! `snapshots/current` names the current snapshot. It is replaced atomically once the snapshot file
-//! is durable. Any file that `current` does not name is a leftover, and is removed at startup.
+//! is durable. Any other file that is not kept is a leftover, and is removed at startup.
 //! `current` contains a `SnapshotHeader` of the Raft protocol, followed by its 4-byte crc32c.
 //!
 //! A witness compacts its log without having any application state. openraft compacts only up to a
 //! snapshot, so a witness uses a *marker* instead: a `current` without a snapshot file. A marker is
 //! never sent or installed.
 
+mod kept;
 mod verify;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -137,6 +139,8 @@ struct Inner {
 #[derive(Default)]
 struct State {
     current: Option<Stored>,
+    /// By index. May include the current snapshot.
+    kept: BTreeMap<u64, Stored>,
     /// Whether the store is closed, after which no snapshot is adopted.
     is_closed: bool,
     unused: Vec<PathBuf>,
@@ -231,6 +235,7 @@ impl Snapshots {
                 snapshots.inner.lock().unused.push(path);
             }
         }
+        snapshots.recover_kept().await;
         Ok(snapshots)
     }
 
@@ -550,6 +555,29 @@ mod tests {
         };
         let checksum = crc32c::crc32c(b"state");
         snapshots.complete(meta, path, checksum).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_kept_snapshot_survives_power_failures_until_it_is_released() {
+        let disk = MemDisk::new();
+        let reopen = || async {
+            disk.crash(Crash::LoseUnsynced);
+            let opened = Snapshots::open(Arc::new(disk.clone()), Path::new("/group")).await;
+            opened.unwrap()
+        };
+        for index in [5, 6, 7] {
+            let snapshots = reopen().await;
+            snapshots
+                .adopt(written(&snapshots, index).await)
+                .await
+                .unwrap();
+            snapshots.keep(&[5]).await;
+        }
+        let snapshots = reopen().await;
+        assert!(snapshots.all().iter().map(Stored::index).eq([5, 7]));
+        snapshots.keep(&[]).await;
+        snapshots.clean().await;
+        assert_eq!(disk.list(&snapshots.dir).await.unwrap().len(), 2);
     }
 
     /// A closed snapshot store must remove no files. A transfer that began before the group stopped

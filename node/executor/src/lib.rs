@@ -41,6 +41,7 @@ pub mod gate;
 pub mod health;
 pub mod journal;
 mod listeners;
+pub mod log_reads;
 pub mod mailbox;
 pub mod migrate;
 mod moves;

@@ -21,6 +21,7 @@ use crate::forwarding::messages::Links;
 use crate::forwarding::proxy::KnownNode;
 use crate::health::LogsView;
 use crate::journal::JournalPos;
+use crate::log_reads::OnRead;
 use crate::mailbox::ToExecutor;
 use crate::migrate::command::{Dumped, MigrateFailure};
 use crate::migrate::exec::{Events, ExportStep, Flow, PauseId, ShardStillNeeded};
@@ -38,10 +39,12 @@ use crate::upstream::{
 use bytes::Bytes;
 use holdfast_engine::repair::KeyNames;
 use holdfast_engine::{Engine, SnapshotId};
+use holdfast_feed::{Batch, FeedError};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log::{Committed, Leadership};
 use holdfast_rdb::{RdbSink, RdbVersion};
 use holdfast_resp::write;
+use holdfast_shard::history::ReaderNote;
 use holdfast_shard::replica::{RecordId, Replica};
 use holdfast_slot_migration::{ImportNotice, LinkMessage, SlotError, SlotRecord};
 use std::collections::VecDeque;
@@ -266,6 +269,15 @@ requests! { ex:
     }
     StepHeldExport(id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> { export_held_step(&mut ex.core, id) }
     AbortHeldExport(id: SnapshotId) -> () { ex.core.engine.snapshot_abort(id); }
+
+    // Readers of the log.
+
+    DeliverRead(token: DeferredToken, done: OnRead, result: Result<Batch, FeedError>) -> () {
+        done(ex, token, result)
+    }
+    NoteReader(group: GroupCell, note: ReaderNote) -> Option<Result<bool, FeedError>> {
+        Some(ex.of_group(&group)?.core.shard.journal.quorum_mut()?.note_reader(note))
+    }
 
     // Shard membership of a durable node.
 

@@ -8,6 +8,7 @@
 //! - [`unit`] splits effects that are too large for one entry.
 //! - [`fields`] defines the auxiliary fields of a snapshot.
 //! - [`state`] holds replicated state other than keys and slots, and the metadata of entries.
+//! - [`history`] holds what readers of the log need.
 //! - [`receipts`] holds the replies of forwarded commands.
 //! - [`origin`] records the external primary that the shard replicates from.
 //!
@@ -16,6 +17,7 @@
 pub mod apply;
 pub mod entry;
 pub mod fields;
+pub mod history;
 pub mod origin;
 mod position;
 pub mod receipts;

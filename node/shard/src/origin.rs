@@ -25,7 +25,8 @@ pub enum Reached {
         /// The database selected in the stream at that offset.
         db: u16,
         /// The number of replicated commands that the shard could not execute. If nonzero, its data
-        /// differs from the origin's.
+        /// differs from the origin's. Bit 62 is not part of the count: it is set while the shard
+        /// cannot accept the next command.
         refused: u64,
     },
 }

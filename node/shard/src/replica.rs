@@ -28,6 +28,8 @@
 //!
 //! Effects that are too large for one entry are logged as a unit; see [`super::unit`].
 
+mod readers;
+
 use super::entry::{Body, Entry, EntryError, Level};
 use super::state::{Metadata, ShardState};
 use super::unit::{self, OpenUnits, Piece};
@@ -135,6 +137,8 @@ pub struct Replica {
     skipped: Arc<BTreeSet<u64>>,
     /// Whether some keys still hold the results of proposals that were never committed.
     is_repairing: bool,
+    /// The commit time for new proposals.
+    now_ms: Option<u64>,
 }
 
 /// An encoded entry, ready to be submitted to the Raft group.
@@ -251,6 +255,7 @@ impl Replica {
             contains: None,
             skipped: Arc::default(),
             is_repairing: false,
+            now_ms: None,
         }
     }
 
@@ -297,6 +302,7 @@ impl Replica {
         self.continue_ids(before);
         self.skipped = before.skipped.clone();
         self.knows = before.knows;
+        self.now_ms = before.now_ms;
     }
 
     /// Returns the format level in force.
@@ -576,9 +582,7 @@ impl Replica {
     /// leadership. Some parts might then be missing from the log, and an entry that referred to
     /// them would stop every member. The caller must not execute the write in these cases.
     pub fn propose_unit(&mut self, unit: u64, pieces: Vec<Piece>) -> Result<Proposal, NotServing> {
-        if !self.my_units.contains_key(&unit) {
-            return Err(NotServing);
-        }
+        self.next_metadata.parts_len = Some(*self.my_units.get(&unit).ok_or(NotServing)?);
         let len = unit::len_of(&pieces);
         self.propose(Body::Unit { unit, pieces }, len, PendingKind::Effects)
     }
@@ -635,7 +639,11 @@ impl Replica {
             }
         };
         let entry = Entry {
-            metadata,
+            metadata: Metadata {
+                time_ms: self.now_ms,
+                reader: self.next_metadata.reader.take(),
+                ..metadata
+            },
             ..Entry::new(start.0, body)
         };
         // Encoding fails only if the entry needs a higher format level, which should not happen.
@@ -734,6 +742,7 @@ impl Replica {
         {
             return Ok(Step::Rebuild);
         }
+        self.start_history();
         self.units.on_entry(entry);
         let Some(payload) = &entry.payload else {
             self.check_contained(false);
@@ -776,7 +785,8 @@ impl Replica {
             _ => None,
         };
         let before = self.last.replace(entry.id());
-        self.state.apply(metadata).map_err(|error| {
+        let covered = self.units.base(entry.id()).index;
+        self.state.apply(covered, metadata).map_err(|error| {
             let error = EntryError::Encoding(error.to_string());
             Broken::Entry { index, error }
         })?;
@@ -805,7 +815,7 @@ impl Replica {
                     // Raise the level so that any member that joins can read this record.
                     self.level = self.level.max(Level::REBUILT);
                 }
-                let outcome = self.slots.apply(&record);
+                let outcome = self.apply_record(index, &record);
                 Ok(Step::Record {
                     mine: None,
                     record: Box::new(record),
@@ -867,7 +877,7 @@ impl Replica {
                 self.my_units.remove(&unit);
             }
             (Body::Record(record), PendingKind::Record(id)) => {
-                let outcome = self.slots.apply(&record);
+                let outcome = self.apply_record(index, &record);
                 return Ok(Step::Record {
                     mine: Some(id),
                     record: Box::new(record),

@@ -15,9 +15,11 @@
 //! [`ShardState`]. The methods below destructure the structs, so the compiler points to most of the
 //! code that must change. The leader may set a field only while its level is in force: otherwise
 //! the entry cannot be encoded, and the proposal fails.
+//! Only a field that older members may safely ignore needs no level.
 
 use crate::entry::Level;
 use crate::fields::{from_hex, to_hex};
+use crate::history::{History, Mark, ReaderNote};
 use crate::origin::Origin;
 use crate::receipts::{self, Malformed, Table};
 use bytes::Bytes;
@@ -29,6 +31,8 @@ use std::fmt;
 const AUX_ORIGIN: &str = "holdfast-origin";
 /// The auxiliary field with the table of receipts, in hexadecimal.
 const AUX_RECEIPTS: &str = "holdfast-receipts";
+/// The auxiliary field with the [`History`], in hexadecimal.
+const AUX_HISTORY: &str = "holdfast-history";
 
 /// What a log entry carries in addition to its body. An absent field takes no bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,12 +43,23 @@ pub struct Metadata {
     pub origin: Option<Option<Origin>>,
     /// Encoded [`receipts::Changes`]. Set only on entries with effects.
     pub receipts: Bytes,
+    /// The leader's Unix time. This field and the following ones only serve readers of the log.
+    pub time_ms: Option<u64>,
+    /// Marks the effects that no command asked for, such as expiry, for the change stream.
+    pub causes: Bytes,
+    /// Whether the effects include `FLUSHALL` or `FLUSHDB`.
+    pub flushes: bool,
+    /// In the final entry of a unit, the total length of its parts.
+    pub parts_len: Option<u64>,
+    pub reader: Option<ReaderNote>,
 }
 
 impl Metadata {
     /// The format level that a reader needs for the fields that are present.
     pub(crate) fn level(&self) -> Level {
-        let Metadata { origin, receipts } = self;
+        let Metadata {
+            origin, receipts, ..
+        } = self;
         if !receipts.is_empty() {
             return Level::RECEIPTS;
         }
@@ -53,7 +68,20 @@ impl Metadata {
 
     /// Writes the fields into an entry's message.
     pub(crate) fn encode(&self, entry: &mut pb::JournalEntry) {
-        let Metadata { origin, receipts } = self;
+        let Metadata {
+            origin,
+            receipts,
+            time_ms,
+            causes,
+            flushes,
+            parts_len,
+            reader,
+        } = self;
+        entry.time_ms = time_ms.unwrap_or(0);
+        entry.causes = causes.clone();
+        entry.flushes = *flushes;
+        entry.parts_len = *parts_len;
+        entry.reader = reader.clone();
         entry.origin = origin.as_ref().map(|it| Origin::to_proto(it.as_ref()));
         entry.receipts = receipts.clone();
     }
@@ -63,6 +91,11 @@ impl Metadata {
         Metadata {
             origin: entry.origin.take().map(Origin::from_proto),
             receipts: std::mem::take(&mut entry.receipts),
+            time_ms: Some(entry.time_ms).filter(|ms| *ms != 0),
+            causes: std::mem::take(&mut entry.causes),
+            flushes: entry.flushes,
+            parts_len: entry.parts_len,
+            reader: entry.reader.take(),
         }
     }
 }
@@ -70,9 +103,14 @@ impl Metadata {
 /// Describes the fields that are present, for operators.
 impl fmt::Display for Metadata {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Metadata { origin, receipts } = self;
+        let Metadata {
+            origin, receipts, ..
+        } = self;
         if !receipts.is_empty() {
             receipts::describe(receipts, f)?;
+        }
+        if let Some(ReaderNote { name, reached }) = &self.reader {
+            writeln!(f, "The progress of log reader {name:?}: {reached:?}")?;
         }
         match origin {
             None => Ok(()),
@@ -93,19 +131,39 @@ impl fmt::Display for Metadata {
 }
 
 /// The result of applying the [`Metadata`] of all committed entries. It is the same on every
-/// member.
+/// member, except that the history may reach further back on some.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardState {
     /// The external primary and the replication progress, as committed.
     pub origin: Option<Origin>,
     /// The replies that forwarding nodes may still ask for.
     pub receipts: Table,
+    /// Absent until an entry is applied, unless the snapshot had one.
+    pub history: Option<Box<History>>,
 }
 
 impl ShardState {
-    /// Applies the metadata of a committed entry.
-    pub(crate) fn apply(&mut self, metadata: Metadata) -> Result<(), Malformed> {
-        let Metadata { origin, receipts } = metadata;
+    /// Applies the metadata of a committed entry. A snapshot that includes the entry covers the log
+    /// at least up to `index`.
+    pub(crate) fn apply(&mut self, index: u64, metadata: Metadata) -> Result<(), Malformed> {
+        let Metadata {
+            origin,
+            receipts,
+            time_ms,
+            causes: _,
+            flushes,
+            parts_len: _,
+            reader,
+        } = metadata;
+        if let Some(history) = &mut self.history {
+            history.time_ms = time_ms;
+            if flushes && let Some(time_ms) = time_ms {
+                history.on_flush(Mark { index, time_ms });
+            }
+            if let Some(note) = reader {
+                history.on_reader(note);
+            }
+        }
         if let Some(origin) = origin {
             self.origin = origin;
         }
@@ -115,11 +173,18 @@ impl ShardState {
     /// The names and values of the auxiliary fields that store this state in a snapshot. Default
     /// values are omitted.
     pub fn snapshot_fields(&self) -> Vec<(&'static str, String)> {
-        let ShardState { origin, receipts } = self;
+        let ShardState {
+            origin,
+            receipts,
+            history,
+        } = self;
         let origin = origin.as_ref().map(|it| (AUX_ORIGIN, to_hex(&it.encode())));
         let receipts = receipts.encode();
         let receipts = (!receipts.is_empty()).then(|| (AUX_RECEIPTS, to_hex(&receipts)));
-        origin.into_iter().chain(receipts).collect()
+        let history = history
+            .as_ref()
+            .map(|it| (AUX_HISTORY, to_hex(&it.encode())));
+        origin.into_iter().chain(receipts).chain(history).collect()
     }
 
     /// Restores one of [`ShardState::snapshot_fields`]. Other auxiliary fields are ignored.
@@ -127,13 +192,22 @@ impl ShardState {
     /// # Errors
     /// The value is corrupt. The error names the state that it should hold.
     pub fn load_field(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
-        let ShardState { origin, receipts } = self;
+        let ShardState {
+            origin,
+            receipts,
+            history,
+        } = self;
         if name == AUX_ORIGIN.as_bytes() {
             let decoded = from_hex(value).and_then(|bytes| Origin::decode(&bytes));
             *origin = Some(decoded.ok_or("invalid record of the primary that the shard follows")?);
         } else if name == AUX_RECEIPTS.as_bytes() {
             let applied = from_hex(value).and_then(|bytes| receipts.apply(&bytes).ok());
             applied.ok_or("invalid receipts of forwarded commands")?;
+        } else if name == AUX_HISTORY.as_bytes() {
+            let decoded = from_hex(value).and_then(|bytes| History::decode(&bytes));
+            *history = Some(Box::new(
+                decoded.ok_or("invalid history for readers of the log")?,
+            ));
         }
         Ok(())
     }

@@ -19,6 +19,22 @@ pub struct JournalEntry {
     /// table. node/shard/src/receipts/changes.rs defines the encoding.
     #[prost(bytes = "bytes", tag = "10")]
     pub receipts: ::prost::bytes::Bytes,
+    /// The leader's Unix time in milliseconds, or 0 if unknown. This field and the following ones only
+    /// serve readers of the log. They need no level, because a member may ignore them.
+    #[prost(uint64, tag = "11")]
+    pub time_ms: u64,
+    /// Marks the effects that no command asked for, such as expiry, for the change stream.
+    #[prost(bytes = "bytes", tag = "12")]
+    pub causes: ::prost::bytes::Bytes,
+    /// The effects include FLUSHALL or FLUSHDB.
+    #[prost(bool, tag = "13")]
+    pub flushes: bool,
+    /// With `unit`: the total length of its parts.
+    #[prost(uint64, optional, tag = "14")]
+    pub parts_len: ::core::option::Option<u64>,
+    /// The progress of a reader. The body is an `abort` of unit 0, which never exists.
+    #[prost(message, optional, tag = "15")]
+    pub reader: ::core::option::Option<ReaderNote>,
     #[prost(oneof = "journal_entry::Body", tags = "2, 3, 5, 6, 7, 8")]
     pub body: ::core::option::Option<journal_entry::Body>,
 }
@@ -73,6 +89,7 @@ pub struct Origin {
     pub db: u32,
     /// Number of stream commands that the shard failed to execute. If nonzero, the shard's data has
     /// diverged from the server's.
+    /// Bit 62 is not part of the count: it is set while the shard cannot accept the next command.
     #[prost(uint64, tag = "7")]
     pub refused: u64,
     /// The shard previously replicated a different server and, as far as it knows, still holds that
@@ -281,4 +298,56 @@ pub mod slot_record {
             }
         }
     }
+}
+/// How far a reader has read the log.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReaderNote {
+    /// An archive's name. Empty for the readers of the change stream.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Absent if the reader is unregistered.
+    #[prost(message, optional, tag = "2")]
+    pub reached: ::core::option::Option<Mark>,
+}
+/// A log index and a Unix time in milliseconds.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Mark {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+}
+/// What a snapshot stores for readers of the log. See node/shard/src/history.rs.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct History {
+    /// The time of the last entry, or 0 if unknown.
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub readers: ::prost::alloc::vec::Vec<ReaderNote>,
+    #[prost(message, repeated, tag = "3")]
+    pub flushes: ::prost::alloc::vec::Vec<Mark>,
+    /// The index of the last KIND_REBUILT record, or 0.
+    #[prost(uint64, tag = "4")]
+    pub rebuilt: u64,
+    #[prost(uint64, tag = "5")]
+    pub base_index: u64,
+    /// The encoded slot state after the entry at `base_index`.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub base_slots: ::prost::bytes::Bytes,
+    /// The slot records since then.
+    #[prost(message, repeated, tag = "7")]
+    pub records: ::prost::alloc::vec::Vec<PastRecord>,
+}
+/// An encoded SlotRecord and its log index.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PastRecord {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub record: ::prost::bytes::Bytes,
 }

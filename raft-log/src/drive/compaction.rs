@@ -76,7 +76,8 @@ pub(super) async fn cut(core: Arc<Core>) {
                 let has_grown = has_grown(&core, current.as_ref(), applied);
                 let damaged = current.is_some_and(|stored| stored.is_damaged());
                 let replaces_segment = core.log.damaged_upto() > Some(covered);
-                let is_wanted = wanted || has_grown || replaces_segment;
+                let is_awaited = core.compaction.cover_wanted.swap(0, Ordering::Relaxed) > covered;
+                let is_wanted = wanted || is_awaited || has_grown || replaces_segment;
                 let due = damaged || is_wanted && applied > covered;
                 if due && began >= not_before {
                     core.compaction
@@ -149,8 +150,10 @@ fn has_grown(core: &Core, current: Option<&Stored>, applied: u64) -> bool {
     let Some(current) = current else { return true };
     let purged = core.log.purged().map(|id| id.index);
     let is_cut = compaction_limit(core, current).is_none_or(|upto| purged >= Some(upto));
-    let half = core.log.purge_point_retaining(applied, max / 2);
-    is_cut || half.is_some_and(|from| from >= current.index())
+    let is_retaining = core.compaction.is_retaining.load(Ordering::Relaxed);
+    let enough = if is_retaining { max } else { max / 2 };
+    let recent = core.log.purge_point_retaining(applied, enough);
+    is_cut || recent.is_some_and(|from| from >= current.index())
 }
 
 /// Returns the log size above which a new snapshot is due. `current` is the snapshot in use.
@@ -159,6 +162,16 @@ fn target_log_bytes(core: &Core, current: Option<&Stored>) -> u64 {
     let data = file.map_or(0, |file| file.len);
     let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
     max.max(data / SNAPSHOT_SIZE_DIVISOR)
+}
+
+/// See [`Core::retain`]. The limit follows the largest snapshot, so that it does not shrink when
+/// the data is deleted.
+async fn retain(core: &Core) -> Option<u64> {
+    let snapshots = core.snapshots.all().into_iter();
+    let target = snapshots
+        .map(|it| target_log_bytes(core, Some(&it)))
+        .max()?;
+    core.retain(target).await
 }
 
 /// Makes the `App` write a snapshot, and adopts it as the current one.
@@ -220,6 +233,8 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
             return Err(e.to_string());
         }
     };
+    // This is the last chance to keep the snapshot that is being replaced.
+    retain(core).await;
     let stored = core
         .snapshots
         .adopt(stored)
@@ -338,7 +353,16 @@ async fn compact_data_log(core: &Core) -> Result<(), String> {
         core.log.interrupt();
         return purge(core, upto).await;
     }
-    let Some(upto) = compaction_limit(core, &stored) else {
+    let purged = core.log.purged().map(|id| id.index);
+    let limit = compaction_limit(core, &stored);
+    let retained = match limit > purged || core.snapshots.keeps_any() {
+        true => retain(core).await.filter(|after| Some(*after) < limit),
+        false => None,
+    };
+    core.compaction
+        .is_retaining
+        .store(retained.is_some(), Ordering::Relaxed);
+    let Some(upto) = retained.or(limit) else {
         return Ok(());
     };
     let usual = target_log_bytes(core, Some(&stored));

@@ -24,7 +24,7 @@ use crate::secret::{Secret, Secrets};
 use crate::server::RaftServer;
 use crate::slowness::SlowLeader;
 use crate::types::{
-    Committed, GroupConfig, GroupStatus, Leadership, LeadershipId, Role, SnapshotInfo,
+    Committed, EntryId, GroupConfig, GroupStatus, Leadership, LeadershipId, Role, SnapshotInfo,
 };
 use crate::watch;
 
@@ -575,6 +575,19 @@ impl Group {
             .and_then(|stored| stored.info())
     }
 
+    /// Returns this node's snapshots that are not known to be damaged, oldest first. See
+    /// [`Retention`](crate::Retention).
+    pub fn snapshots(&self) -> Vec<SnapshotInfo> {
+        let all = self.core.snapshots.all();
+        let intact = all.iter().filter(|stored| !stored.is_damaged());
+        intact.filter_map(|stored| stored.info()).collect()
+    }
+
+    /// Returns the last entry that compaction has removed.
+    pub fn purged(&self) -> Option<EntryId> {
+        self.core.log.purged().as_ref().map(EntryId::from)
+    }
+
     /// Reads committed entries in `from..end`, up to about `max_bytes` but at least one if the
     /// range is not empty. Used to rebuild the state. All entries below `end` must already have
     /// been passed to [`App::apply`], possibly in a call that is still running.
@@ -625,6 +638,13 @@ impl Group {
             .compaction
             .snapshot_wanted
             .store(true, Ordering::Relaxed);
+    }
+
+    /// Schedules a snapshot, unless the current one or the one in progress covers `index`. The
+    /// request is dropped if the snapshot fails.
+    pub fn request_snapshot_covering(&self, index: u64) {
+        let wanted = &self.core.compaction.cover_wanted;
+        wanted.fetch_max(index, Ordering::Relaxed);
     }
 
     /// Stops the group. Flushed entries remain durable.

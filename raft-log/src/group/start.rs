@@ -284,7 +284,7 @@ impl Group {
         });
         let shared: Arc<Mutex<SharedState>> = Arc::default();
         let on_applied = Box::new(backlog_counter(shared.clone()));
-        let key_source = app.key_source();
+        let (key_source, retention_source) = (app.key_source(), app.retention_source());
         let machine = StateMachine::new(
             app,
             config.me,
@@ -313,6 +313,7 @@ impl Group {
             applied,
             snapshots,
             key_source,
+            retention_source,
             context,
             leadership,
             shared,

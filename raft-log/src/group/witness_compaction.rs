@@ -37,6 +37,10 @@ impl Cuts {
 #[derive(Default)]
 pub(crate) struct Compaction {
     pub snapshot_wanted: AtomicBool,
+    /// A reader is waiting for a snapshot that covers this index.
+    pub cover_wanted: AtomicU64,
+    /// Whether readers held back the last compaction.
+    pub is_retaining: AtomicBool,
     /// Number of received snapshots that are waiting for the `App` to finish earlier work.
     pub snapshots_waiting: AtomicU64,
     /// How far this node has allowed the witnesses to compact their logs.

@@ -347,6 +347,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "raft-election-timeout": int(50, 60000) => "450", IMMUTABLE | OWN;
     acts  "raft-log-max-bytes": memory(RAFT_LOG_MIN, BYTES) => "1073741824", OWN;
     acts  "raft-log-max-replay": int(0, 86400000) => "400", OWN;
+    acts  "raft-log-undo-seconds": int(0, 604800) => "3600", OWN;
     idle("the shard's log is replicated over the cluster bus port, which is set by 'cluster-port'") "raft-port": int(0, 65535) => "0", IMMUTABLE | HIDDEN | OWN;
     acts  "raft-scrub-rate": memory(0, BYTES) => "8388608", OWN;
     acts  "raft-segment-bytes": memory(RAFT_SEGMENT_MIN, 4294967296) => "67108864", IMMUTABLE | OWN;

@@ -3,6 +3,7 @@
 
 use super::changes::News;
 use super::exec::payload_bytes;
+use super::feed::{self, Readers};
 use super::journal::GroupCell;
 use super::load::{self, OPEN_RETRY};
 use super::snapshot::SnapshotStep;
@@ -16,7 +17,8 @@ use holdfast_executor::requests::{
 use holdfast_ids::{MemberId, ShardId};
 use holdfast_raft_log::disk::{Disk, is_full};
 use holdfast_raft_log::{
-    App, Committed, KeySource, SnapshotInfo, SnapshotTask, SnapshotWriter, StartError, Written,
+    App, Committed, KeySource, RetentionSource, SnapshotInfo, SnapshotTask, SnapshotWriter,
+    StartError, Written,
 };
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
@@ -125,6 +127,7 @@ pub struct Shard {
     /// The batch of entries that was sent to the executor but not yet picked up. More entries can
     /// be appended to it until then.
     pub coming: Coming,
+    pub readers: Readers,
 }
 
 fn elsewhere() -> io::Error {
@@ -449,6 +452,10 @@ impl App for ShardApp {
     fn key_source(&self) -> Option<KeySource> {
         Some(super::patches::source(&self.shard))
     }
+
+    fn retention_source(&self) -> Option<RetentionSource> {
+        Some(feed::retention_source(&self.shard))
+    }
 }
 
 #[cfg(all(test, not(madsim)))]
@@ -476,6 +483,7 @@ mod tests {
             turn: Arc::default(),
             surprise: Arc::default(),
             coming: Coming::default(),
+            readers: Readers::default(),
         }
     }
 

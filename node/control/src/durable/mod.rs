@@ -5,10 +5,12 @@
 //! - `rollback`: removes uncommitted writes from a former primary's memory.
 //! - `patches`: transfers the keys for such a rollback between members.
 //! - [`changes`]: notifies the control loop of changes to the replicated state.
+//! - [`feed`]: serves the committed log and snapshots to readers.
 //! - [`waiters`]: tracks tasks that wait for a slot record to be applied.
 
 pub mod app;
 pub mod changes;
+pub mod feed;
 pub mod load;
 mod patches;
 mod rollback;

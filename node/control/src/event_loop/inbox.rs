@@ -100,6 +100,9 @@ impl Inbox {
                     }
                     reply(executor, token, text);
                 }
+                (Some(ToControl::Log(token, _)), Some(executor)) => {
+                    reply(executor, token, format!("-{LOADING}\r\n").into_bytes());
+                }
                 (Some(ToControl::Publish { .. }), _) if self.kept.len() >= PUBLISHED_MAX => {}
                 (Some(message), _) => self.kept.push_back(message),
             }

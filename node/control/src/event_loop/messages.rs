@@ -4,6 +4,7 @@
 use super::settings;
 use super::{Control, ControlError};
 use crate::cluster::AsyncShard;
+use crate::durable::feed::{serve_command, serve_read};
 use crate::membership::forget;
 use crate::migration;
 use crate::migration::directory::Directory;
@@ -101,6 +102,16 @@ impl Control {
                 self.report(to);
                 return Ok(());
             }
+            ToControl::Log(token, request) => {
+                let shard = self.member.as_ref().map(|it| it.shard.clone());
+                spawn(serve_command(self.executor.clone(), shard, token, *request));
+                return Ok(());
+            }
+            ToControl::ReadLog(read) => {
+                let shard = self.member.as_ref().map(|it| it.shard.clone());
+                spawn(serve_read(self.executor.clone(), shard, *read));
+                return Ok(());
+            }
             other => other,
         };
         self.on_cluster_message(message);
@@ -177,6 +188,8 @@ impl Control {
             | ToControl::Logins(_)
             | ToControl::Follow(_)
             | ToControl::Report(_)
+            | ToControl::Log(..)
+            | ToControl::ReadLog(_)
             | ToControl::Together(_) => {}
         }
     }

@@ -5,6 +5,7 @@ use super::id_files;
 use super::witness_records;
 use crate::durable::app::{Coming, Shard, ShardApp};
 use crate::durable::changes::News;
+use crate::durable::feed::Readers;
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{
@@ -261,6 +262,7 @@ impl Context {
             turn: Arc::default(),
             surprise: Arc::default(),
             coming: Coming::default(),
+            readers: Readers::default(),
         };
         let app = ShardApp::new(state.clone(), self.dir(shard));
         let group = Group::start(config, self.disk.clone(), app, &self.server).await?;

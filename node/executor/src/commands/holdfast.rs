@@ -169,6 +169,18 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
     ),
     Command::new(
         CommandSpec {
+            name: "log",
+            arity: -3,
+            flags: flags([SUBCOMMAND.flags, Flags::ALLOW_BUSY]),
+            summary: "Reads the shard's committed log and snapshots, and registers archives.",
+            tips: &["nondeterministic_output"],
+            args: "operation [argument...]",
+            ..SUBCOMMAND
+        },
+        super::log::log as ServerFn,
+    ),
+    Command::new(
+        CommandSpec {
             name: "leave",
             arity: 3,
             summary: "Makes this witness leave one shard and delete its log.",

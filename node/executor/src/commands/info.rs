@@ -669,6 +669,9 @@ fn durability(ex: &Executor, out: &mut String) {
         );
     }
     ex.core.shard.journal.info(out);
+    if let Some(journal) = ex.quorum() {
+        journal.archive_info(ex.core.now.unix_ms(), out);
+    }
 }
 
 /// Writes the progress of background checksum verification (scrubbing) of this node's Raft logs,

@@ -21,6 +21,7 @@ mod hotkeys;
 mod info;
 mod info_stats;
 mod latency;
+mod log;
 mod memory;
 mod migrate;
 pub(crate) mod modules;

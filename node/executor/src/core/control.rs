@@ -5,6 +5,7 @@
 
 use super::logins::SharedLogins;
 use crate::connection::ConnId;
+use crate::log_reads::LogRead;
 use bytes::Bytes;
 use holdfast_cluster_bus::Reach;
 use holdfast_config::Config;
@@ -106,6 +107,9 @@ pub enum ToControl {
     Follow(Option<u64>),
     /// Asks for this node's report (`HOLDFAST REPORT`).
     Report(ReportTo),
+    /// `HOLDFAST LOG`. Answered with [`ToExecutor::Reply`].
+    Log(DeferredToken, Box<holdfast_feed::Request>),
+    ReadLog(Box<LogRead>),
     /// Resets the cluster bus counters (`CONFIG RESETSTAT`).
     ResetStats,
     /// A `CLUSTER` command that this replica received in its primary's replication stream. If the

@@ -166,6 +166,20 @@ impl Core {
         }
         if !self.fx.flushed().is_empty() {
             self.shard.gate.on_write_all(last);
+            self.mark_flush();
+        }
+    }
+
+    /// Marks the next entry if it flushes a database, so that members keep the earlier data for a
+    /// while. A value that looks like the command only causes needless retention.
+    #[cold]
+    fn mark_flush(&mut self) {
+        let has = |name: &[u8]| {
+            let mut windows = self.fx.bytes().windows(name.len());
+            windows.any(|it| it.eq_ignore_ascii_case(name))
+        };
+        if let Some(metadata) = self.shard.journal.next_metadata() {
+            metadata.flushes = metadata.flushes || has(b"\nflushall\r") || has(b"\nflushdb\r");
         }
     }
 

@@ -16,11 +16,13 @@ use holdfast_raft_log::{
     Condition, GroupStatus, Leadership, LeadershipId, Moment, ProposeError, Role,
 };
 use holdfast_shard::entry::Level;
+use holdfast_shard::history::Mark;
 use holdfast_shard::origin::Reached;
 use holdfast_shard::replica::{Proposal, RecordId, Replica};
 use holdfast_shard::state::{Metadata, ShardState};
 use holdfast_shard::unit::{Piece, Span};
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -83,6 +85,8 @@ pub struct QuorumJournal {
     /// The executor health last reported to the group.
     reported: Option<Condition>,
     pub(crate) recoveries: Recoveries,
+    /// Each reader's progress as it was last logged, and as it has been acknowledged here since.
+    pub(super) acknowledged: BTreeMap<String, (Mark, Mark)>,
 }
 
 impl QuorumJournal {
@@ -98,6 +102,7 @@ impl QuorumJournal {
             recoveries: Recoveries::default(),
             round: None,
             reported: None,
+            acknowledged: BTreeMap::new(),
         }
     }
 
@@ -114,6 +119,7 @@ impl QuorumJournal {
             recoveries: self.recoveries,
             round: None,
             reported: None,
+            acknowledged: BTreeMap::new(),
         }
     }
 
@@ -278,7 +284,7 @@ impl QuorumJournal {
         Some(pieces)
     }
 
-    fn send(&self, proposal: Proposal) {
+    pub(super) fn send(&self, proposal: Proposal) {
         // Only warn. If the log rejects an entry, this node is no longer the leader and all later
         // entries are rejected too. The entries stay pending here until a later leader's entry
         // commits, which shows that they were lost.

@@ -7,6 +7,7 @@
 //! - [`replay_cost`]: decides when the log has become too slow to replay.
 //! - [`repair`]: the progress of a former primary that replaces its uncommitted writes.
 //! - [`patch`]: the keys that one member sends to another for such a repair.
+//! - [`readers`]: the progress of archives, and what the log keeps for its readers.
 //! - [`modules`]: values that members running an older version do not support.
 //! - [`status`]: member health, for `INFO`.
 //!
@@ -23,6 +24,7 @@ pub mod journal;
 pub(crate) mod mock_group;
 pub mod modules;
 pub mod patch;
+pub mod readers;
 mod recoveries;
 pub mod redis8;
 pub mod repair;

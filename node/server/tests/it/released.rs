@@ -99,7 +99,9 @@ fn assert_a_shard_opens(dirs: &[PathBuf; 3], lines: &[&str], expected: [&str; 2]
         cluster.wait("the data", |cluster| held(cluster, node) == expected);
     }
     let primary = cluster.primary_of(0);
-    cluster.client(primary).ok("SET after the-upgrade");
+    let mut client = cluster.client(primary);
+    client.ok("SET after the-upgrade");
+    crate::log_reader::assert_an_older_log_is_readable(&mut client, "the-upgrade");
 }
 
 #[track_caller]

@@ -1,0 +1,210 @@
+//! Serves the shard's committed log and its snapshots to readers. [`holdfast_feed`] defines what
+//! they receive.
+//!
+//! Any data node can serve any request from its own files, and keeps no cursor for a reader.
+
+mod holds;
+mod positions;
+mod read;
+mod slots;
+mod snapshots;
+mod units;
+
+pub use holds::Readers;
+pub(super) use holds::retention_source;
+
+use super::app::Shard;
+use crate::blocking::run_blocking;
+use holdfast_executor::log_reads::LogRead;
+use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle, ToExecutor};
+use holdfast_executor::requests::{DeliverRead, NoteReader};
+use holdfast_feed::{Batch, FeedError, LogInfo, Position, Read, Request};
+use holdfast_raft_log::{Group, Leadership, spawn};
+use holdfast_resp::write;
+use holdfast_shard::history::{Mark, ReaderNote, STREAM};
+use std::fmt::Display;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How long a request waits for this node to catch up, or for a commit, before `TRYAGAIN`.
+const WAIT: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(10);
+
+type Result<T> = std::result::Result<T, FeedError>;
+
+fn try_again(why: impl Display) -> FeedError {
+    FeedError::TryAgain(why.to_string())
+}
+
+fn unreadable(error: impl Display) -> FeedError {
+    FeedError::Other(format!("Cannot read the log: {error}"))
+}
+
+/// Replies to `HOLDFAST LOG`. `shard` is `None` while the node is in no shard.
+pub async fn serve_command(
+    executor: ExecutorHandle,
+    shard: Option<Shard>,
+    token: DeferredToken,
+    request: Request,
+) {
+    let reply = async { Feed::of(shard)?.execute(request).await };
+    let bytes = reply.await.unwrap_or_else(|error| {
+        let mut bytes = Vec::new();
+        write::error(&mut bytes, error.to_string().as_bytes());
+        bytes
+    });
+    // If the executor has stopped, the client is gone too.
+    let _ = executor.send(ToExecutor::Reply { token, bytes }).await;
+}
+
+/// Performs a read for the change stream.
+pub async fn serve_read(executor: ExecutorHandle, shard: Option<Shard>, request: LogRead) {
+    let LogRead {
+        token,
+        read,
+        done,
+        cancelled,
+    } = request;
+    let result = tokio::select! {
+        biased;
+        _ = cancelled => return,
+        result = async { Feed::of(shard)?.read_for_stream(read).await } => result,
+    };
+    let _ = executor
+        .send(ToExecutor::request(DeliverRead(token, done, result)))
+        .await;
+}
+
+fn bulk(bytes: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    write::bulk(&mut out, bytes);
+    out
+}
+
+#[derive(Clone)]
+struct Feed {
+    shard: Shard,
+    group: Group,
+}
+
+impl Feed {
+    fn of(shard: Option<Shard>) -> Result<Feed> {
+        let feed = shard.and_then(|shard| {
+            Some(Feed {
+                group: shard.group.get()?.clone(),
+                shard,
+            })
+        });
+        feed.filter(|it| !it.group.is_stopping() && !it.group.removed().get())
+            .ok_or_else(|| try_again("This node is not a member of a running shard"))
+    }
+
+    fn now_ms(&self) -> u64 {
+        (self.shard.now_ms)()
+    }
+
+    fn has_lease(&self) -> bool {
+        matches!(self.group.leadership().get(), Leadership::Leader(id) if self.group.lease_valid(id))
+    }
+
+    /// Returns the reply in RESP.
+    async fn execute(&self, request: Request) -> Result<Vec<u8>> {
+        let mut out = Vec::new();
+        match request {
+            Request::Info => out = bulk(&self.info().await?.encode()),
+            Request::Read(read) => {
+                let batch = self.read(read).await?;
+                // A record can have hundreds of megabytes.
+                out = run_blocking(move || Ok(bulk(&batch.encode())))
+                    .await
+                    .map_err(unreadable)?;
+            }
+            Request::Snapshot(which) => out = bulk(&self.pin_snapshot(which).await?.encode()),
+            Request::Fetch { id, offset } => out = bulk(&self.fetch(id, offset).await?),
+            Request::Release { id } => {
+                self.shard.readers.release(id);
+                write::ok(&mut out);
+            }
+            Request::Ack {
+                name,
+                position,
+                time_ms,
+            } => {
+                self.acknowledge(name, position, time_ms).await?;
+                write::ok(&mut out);
+            }
+            Request::Forget { name } => {
+                let was_known = self
+                    .note(ReaderNote {
+                        name,
+                        reached: None,
+                    })
+                    .await?;
+                write::int(&mut out, was_known.into());
+            }
+        }
+        Ok(out)
+    }
+
+    async fn info(&self) -> Result<LogInfo> {
+        let is_cluster = self
+            .shard
+            .executor
+            .read_now(|ex| ex.core.settings.mode.is_cluster());
+        Ok(LogInfo {
+            is_cluster: is_cluster.await.map_err(try_again)?,
+            oldest_snapshot: self.snapshots().await?.first().map(|(it, _)| it.position),
+            first: self.first().await?,
+            last: self.end_of(self.applied()?).await?,
+            is_primary: self.has_lease(),
+            now_ms: self.now_ms(),
+        })
+    }
+
+    /// Readers of the change stream are anonymous, so all members keep as much log as they may.
+    async fn read_for_stream(&self, read: Read) -> Result<Batch> {
+        if self.has_lease() && self.shard.readers.poll_stream_note() {
+            let (feed, name) = (self.clone(), STREAM.into());
+            let reached = Some(Mark {
+                index: 0,
+                time_ms: self.now_ms(),
+            });
+            // After a failure, a later read tries again.
+            spawn(async move { drop(feed.note(ReaderNote { name, reached }).await) });
+        }
+        self.read(read).await
+    }
+
+    async fn acknowledge(&self, name: String, position: Position, time_ms: u64) -> Result<()> {
+        match self.validate(position).await {
+            // An archive that has fallen behind must still be reported.
+            Ok(()) | Err(FeedError::TooOld(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let reached = Some(Mark {
+            index: position.index,
+            time_ms: time_ms.min(self.now_ms()),
+        });
+        self.note(ReaderNote { name, reached }).await.map(drop)
+    }
+
+    /// Records a reader's progress. Returns whether that took a log entry, which is then committed.
+    async fn note(&self, note: ReaderNote) -> Result<bool> {
+        let noted = async {
+            let mut is_logged = false;
+            while !self
+                .shard
+                .run(|group| NoteReader(group, note.clone()))
+                .await
+                .map_err(try_again)??
+            {
+                is_logged = true;
+                sleep(POLL).await;
+            }
+            Ok(is_logged)
+        };
+        timeout(WAIT, noted)
+            .await
+            .map_err(|_| try_again("The change is not committed yet"))?
+    }
+}

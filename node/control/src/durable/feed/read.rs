@@ -1,0 +1,173 @@
+//! Turns committed entries into records.
+
+use super::positions::{STEP_BYTES, rebuilt};
+use super::slots::{Span, outcome};
+use super::{Feed, Result, unreadable};
+use crate::durable::exec::payload_bytes;
+use holdfast_feed::{
+    BLOCK_MS_MAX, Batch, Body, FeedError, Position, READ_BYTES_MAX, Read, Record, Start,
+};
+use holdfast_raft_log::Committed;
+use holdfast_shard::entry::{self, Entry};
+use holdfast_slot_migration::{ShardSlots, SlotRecord};
+use std::pin::pin;
+use std::time::Duration;
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+impl Feed {
+    /// Reads one batch. A wait also ends when the leadership changes, so that the reader can move
+    /// to the new primary.
+    pub async fn read(&self, read: Read) -> Result<Batch> {
+        let next = self.resolve(read.start).await?;
+        let mut span = self.span_at(next.index).await?;
+        let mut batch = Batch {
+            slots: span.slots.clone(),
+            records: Vec::new(),
+            next,
+            has_more: false,
+            complete_ms: None,
+        };
+        let mut budget = read.bytes.min(READ_BYTES_MAX);
+        let (mut applied, mut leadership) = (self.group.applied(), self.group.leadership());
+        let initial = leadership.get();
+        let mut deadline = pin!(sleep(Duration::from_millis(
+            read.block_ms.min(BLOCK_MS_MAX)
+        )));
+        let mut waits = read.block_ms > 0;
+        loop {
+            self.shard.readers.hold(batch.next.index);
+            // Order matters: the lease shows that no other node has acknowledged a write by this
+            // time, and this node's acknowledged writes are then all applied.
+            let verified_ms = Some(self.now_ms()).filter(|_| self.has_lease());
+            let last = self.applied()?;
+            while batch.next.index < last && budget > 0 {
+                let may_skip = read.start == Start::First;
+                budget = self
+                    .step(&mut batch, &mut span, last, budget, may_skip)
+                    .await?;
+                if batch.next.index < last {
+                    yield_now().await;
+                }
+            }
+            batch.has_more = batch.next.index < last;
+            batch.complete_ms = verified_ms.filter(|_| !batch.has_more);
+            if !waits || budget == 0 || !batch.records.is_empty() {
+                self.shard.readers.remember(span);
+                return Ok(batch);
+            }
+            waits = tokio::select! {
+                biased;
+                () = &mut deadline => false,
+                _ = leadership.wait_for(|it| *it != initial) => false,
+                more = applied.wait_for(|it| *it > Some(last)) => more.is_ok(),
+            };
+        }
+    }
+
+    /// Returns the end of the entry before the first one to read.
+    async fn resolve(&self, start: Start) -> Result<Position> {
+        match start {
+            Start::First => self.first().await,
+            Start::Last => self.end_of(self.applied()?).await,
+            Start::At(position) => {
+                self.validate(position).await?;
+                match position.place {
+                    Position::END => Ok(position),
+                    // Entry 0 is a membership, and has no record.
+                    _ => self.end_of(position.index.saturating_sub(1)).await,
+                }
+            }
+        }
+    }
+
+    /// Adds some of the entries up to `last` to the batch, and returns the remaining budget.
+    ///
+    /// The log may begin in the middle of a unit. With `may_skip`, the batch restarts after that
+    /// unit instead of failing.
+    async fn step(
+        &self,
+        batch: &mut Batch,
+        span: &mut Span,
+        last: u64,
+        mut budget: u64,
+        may_skip: bool,
+    ) -> Result<u64> {
+        for entry in self
+            .entries(batch.next.index + 1, last, budget.min(STEP_BYTES))
+            .await?
+        {
+            let record = match self.record(&entry, &span.slots).await {
+                Err(FeedError::TooOld(_)) if may_skip => {
+                    batch.records.clear();
+                    batch.slots = span.slots.clone();
+                    None
+                }
+                record => record?,
+            };
+            let bytes = match record.as_ref().map(|it| &it.body) {
+                Some(Body::Effects(effects)) => effects.len(),
+                Some(Body::Slots(change)) => {
+                    self.shard.readers.remember(span.clone());
+                    *span = Span {
+                        from: entry.index,
+                        to: entry.index,
+                        slots: change.state.clone(),
+                    };
+                    // A record for thousands of slots takes milliseconds to apply.
+                    yield_now().await;
+                    size_of::<ShardSlots>() + change.state.encode().len()
+                }
+                // A read that may skip has to find out where the log really begins.
+                None if may_skip => 0,
+                None => payload_bytes(&entry),
+            };
+            batch.records.extend(record);
+            batch.next = self.position(entry.id());
+            span.to = span.to.max(entry.index);
+            budget = budget.saturating_sub((bytes + Record::HEADER_BYTES) as u64);
+            if budget == 0 {
+                break;
+            }
+        }
+        Ok(budget)
+    }
+
+    /// Returns `None` for Raft's own entries.
+    pub fn decode(&self, entry: &Committed) -> Result<Option<Entry>> {
+        let decode = |payload| Entry::decode(payload, self.shard.knows).map_err(unreadable);
+        entry.payload.clone().map(decode).transpose()
+    }
+
+    /// Returns the record of an entry, if it changed anything. `slots` is the state before it.
+    async fn record(&self, entry: &Committed, slots: &ShardSlots) -> Result<Option<Record>> {
+        let Some(Entry { body, metadata, .. }) = self.decode(entry)? else {
+            return Ok(None);
+        };
+        let index = entry.index;
+        let body = match body {
+            entry::Body::Effects(_) | entry::Body::Unit { .. }
+                if self.shard.skipped.contains(&index) =>
+            {
+                None
+            }
+            entry::Body::Effects(effects) => {
+                (!effects.is_empty()).then_some(Body::Effects(effects))
+            }
+            entry::Body::Unit { unit, pieces } => {
+                let effects = self.assemble(entry.id(), unit, pieces, metadata.parts_len);
+                Some(Body::Effects(effects.await?))
+            }
+            entry::Body::Record(SlotRecord::Rebuilt) => return Err(rebuilt(index)),
+            entry::Body::Record(record) => outcome(slots, &record).map(Body::Slots),
+            entry::Body::Part { .. } | entry::Body::Abort(_) | entry::Body::Raise(_) => None,
+        };
+        Ok(body.map(|body| Record {
+            index,
+            tag: self.position(entry.id()).tag,
+            time_ms: metadata.time_ms,
+            body,
+            causes: metadata.causes,
+        }))
+    }
+}

@@ -1,0 +1,237 @@
+//! Serves snapshot files, so that a slow reader costs no memory.
+
+use super::positions::STEP_BYTES;
+use super::{Feed, POLL, Result, WAIT, try_again, unreadable};
+use crate::blocking::run_blocking;
+use holdfast_feed::{FETCH_BYTES, FeedError, Snapshot, Which};
+use holdfast_ids::SlotRanges;
+use holdfast_raft_log::SnapshotInfo;
+use holdfast_raft_log::disk::OpenMode;
+use holdfast_rdb::{Event, RdbReader, RdbVersion, RdbWriter, ReadOptions};
+use holdfast_shard::fields::{
+    AUX_CONTAINS, AUX_EMPTIED, AUX_POSITION, AUX_SLOTS, from_hex, ranges_from_text,
+};
+use holdfast_shard::replica::Replica;
+use holdfast_shard::state::ShardState;
+use holdfast_slot_migration::ShardSlots;
+use std::sync::Arc;
+use tokio::time::{Instant, sleep};
+
+/// How much of a file's end is searched for its trailer, in successive attempts.
+const TAIL_BYTES: [u64; 5] = [16 << 10, 256 << 10, 4 << 20, 32 << 20, 256 << 20];
+/// The RDB opcode of an auxiliary field.
+const AUX: u8 = 0xfa;
+
+/// A snapshot's file, or `None` for the empty data with which the log began.
+pub type Content = Option<SnapshotInfo>;
+
+fn empty_file() -> Vec<u8> {
+    let mut writer = RdbWriter::new(RdbVersion::V80);
+    writer.aux(
+        "valkey-ver",
+        holdfast_executor::COMPATIBLE_VALKEY_VERSION.as_bytes(),
+    );
+    writer.finish();
+    writer.take()
+}
+
+/// The auxiliary fields that follow a snapshot's keys.
+#[derive(Default)]
+struct Trailer {
+    contains: Option<u64>,
+    slots: Option<ShardSlots>,
+    emptied: Option<SlotRanges>,
+    state: ShardState,
+}
+
+impl Trailer {
+    /// Parses the end of a file. The trailer starts with [`AUX_POSITION`], and its values are
+    /// digits, so the last occurrence of that name cannot be part of a key or a value.
+    fn parse(tail: &[u8]) -> Option<Trailer> {
+        let marker = [&[AUX, AUX_POSITION.len() as u8], AUX_POSITION.as_bytes()].concat();
+        let start = tail.windows(marker.len()).rposition(|it| it == marker)?;
+        let mut reader = RdbReader::with_options(ReadOptions {
+            checksum: false,
+            ..ReadOptions::default()
+        });
+        reader.feed(&RdbWriter::new(RdbVersion::V80).take());
+        let _version = reader.poll().ok()??;
+        reader.feed(&tail[start..]);
+        let mut trailer = Trailer::default();
+        while let Event::Aux { name, value } = reader.poll().ok()?? {
+            match str::from_utf8(&name).ok()? {
+                AUX_CONTAINS => trailer.contains = Some(str::from_utf8(&value).ok()?.parse().ok()?),
+                AUX_SLOTS => trailer.slots = ShardSlots::decode(&from_hex(&value)?).ok(),
+                AUX_EMPTIED => trailer.emptied = ranges_from_text(&value),
+                _ => trailer.state.load_field(&name, &value).ok()?,
+            }
+        }
+        reader.is_finished().then_some(trailer)
+    }
+}
+
+impl Feed {
+    pub async fn pin_snapshot(&self, which: Which) -> Result<Snapshot> {
+        let since = match which {
+            Which::Since(index) => index,
+            Which::Latest | Which::Oldest => 0,
+        };
+        self.reach(since).await?;
+        let began = Instant::now();
+        let latest = || self.group.latest_snapshot().map(|it| it.last.index);
+        loop {
+            let before = latest();
+            let mut usable = self.snapshots().await?.into_iter();
+            let found = match which {
+                Which::Oldest => usable.next(),
+                Which::Latest | Which::Since(_) => {
+                    usable.rfind(|(it, _)| it.position.index >= since)
+                }
+            };
+            if let Some((snapshot, content)) = found {
+                let id = self.shard.readers.pin(content);
+                return Ok(Snapshot { id, ..snapshot });
+            }
+            self.group
+                .request_snapshot_covering(since.max(before.unwrap_or(0) + 1));
+            while latest() == before {
+                if began.elapsed() > WAIT {
+                    return Err(try_again("The snapshot is not ready yet"));
+                }
+                sleep(POLL).await;
+            }
+        }
+    }
+
+    /// Returns the snapshots from which this node's log continues, oldest first.
+    pub async fn snapshots(&self) -> Result<Vec<(Snapshot, Content)>> {
+        let limits = |it: &Replica| (it.history().first_index(), it.history().rebuilt);
+        let (first, rebuilt) = self.with_replica(self.applied()?, limits).await?;
+        let floor = self.group.purged().map_or(0, |id| id.index).max(rebuilt);
+        let mut usable = Vec::new();
+        for content in [None]
+            .into_iter()
+            .chain(self.group.snapshots().into_iter().map(Some))
+        {
+            let described = match &content {
+                None if floor == 0 => self.describe_empty().await.map(Some),
+                Some(info) if info.last.index >= floor => self.describe(info).await,
+                _ => continue,
+            };
+            match described {
+                Ok(Some(it)) if it.position.index >= first => usable.push((it, content)),
+                Ok(_) | Err(FeedError::TooOld(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(usable)
+    }
+
+    async fn describe_empty(&self) -> Result<Snapshot> {
+        let last = self.applied()?;
+        let entries = match last {
+            0 => Vec::new(),
+            _ => self.entries(1, last, STEP_BYTES).await?,
+        };
+        let first = entries.iter().find_map(|it| self.decode(it).transpose());
+        Ok(Snapshot {
+            id: 0,
+            len: empty_file().len() as u64,
+            position: self.end_of(0).await?,
+            time_ms: first.transpose()?.and_then(|it| it.metadata.time_ms),
+            slots: Arc::new(ShardSlots::new(self.shard.shard)),
+            emptied: SlotRanges::default(),
+        })
+    }
+
+    /// Returns `None` if the file is unreadable, or an early version wrote it without all fields.
+    async fn describe(&self, info: &SnapshotInfo) -> Result<Option<Snapshot>> {
+        let Some(Trailer {
+            contains,
+            slots: Some(slots),
+            emptied: Some(emptied),
+            state,
+        }) = self.trailer(info).await
+        else {
+            return Ok(None);
+        };
+        let index = contains.unwrap_or(info.last.index);
+        self.reach(index).await?;
+        Ok(Some(Snapshot {
+            id: 0,
+            len: info.len,
+            position: self.end_of(index).await?,
+            time_ms: state.history.and_then(|it| it.time_ms),
+            slots: Arc::new(slots),
+            emptied,
+        }))
+    }
+
+    async fn trailer(&self, info: &SnapshotInfo) -> Option<Trailer> {
+        for len in TAIL_BYTES {
+            let tail = self
+                .read_file(info, info.len.saturating_sub(len), len)
+                .await
+                .ok()?;
+            let trailer = run_blocking(move || Ok(Trailer::parse(&tail))).await.ok()?;
+            if trailer.is_some() || len >= info.len {
+                return trailer;
+            }
+        }
+        None
+    }
+
+    pub async fn fetch(&self, id: u64, offset: u64) -> Result<Vec<u8>> {
+        match self.shard.readers.renew(id) {
+            Some(Some(info)) => self.read_file(&info, offset, FETCH_BYTES).await,
+            Some(None) => {
+                let mut file = empty_file();
+                Ok(file.split_off(offset.min(file.len() as u64) as usize))
+            }
+            None => Err(FeedError::NoSnapshot(format!(
+                "Snapshot {id} is not pinned on this node"
+            ))),
+        }
+    }
+
+    async fn read_file(&self, info: &SnapshotInfo, offset: u64, len: u64) -> Result<Vec<u8>> {
+        let offset = offset.min(info.len);
+        let len = len.min(info.len - offset) as usize;
+        let file = self
+            .shard
+            .disk
+            .open(&info.path, OpenMode::Read)
+            .await
+            .map_err(unreadable)?;
+        let bytes = file.read_at(offset, len).await.map_err(unreadable)?;
+        if bytes.len() < len {
+            return Err(unreadable(format!("{} is truncated", info.path.display())));
+        }
+        Ok(bytes)
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_and_complete_trailer_counts() {
+        let file = |decoy: &[u8], contains: &str| {
+            let mut writer = RdbWriter::new(RdbVersion::V80);
+            writer.aux("data", decoy);
+            writer.aux(AUX_POSITION, b"5");
+            writer.aux(AUX_EMPTIED, b"3-3");
+            writer.aux(AUX_CONTAINS, contains.as_bytes());
+            writer.finish();
+            writer.take()
+        };
+        let file = file(&file(b"", "1"), "77");
+        let trailer = Trailer::parse(&file).unwrap();
+        assert_eq!(
+            (trailer.contains, trailer.emptied),
+            (Some(77), Some(SlotRanges::single(3)))
+        );
+        assert!(Trailer::parse(&file[..file.len() - 10]).is_none());
+    }
+}

@@ -1,0 +1,105 @@
+//! Snapshots that are kept after they have been replaced, also across restarts.
+//!
+//! `NUMBER.kept` marks `NUMBER.snapshot`, and has the format of `current`. It is written while the
+//! snapshot is still current, so that no crash turns the file into a leftover. The group does not
+//! depend on kept snapshots: one with a damaged mark is simply removed.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use super::{CURRENT_MAX, File, Snapshots, Stored, encode_current, meta_from_header, parse};
+use crate::disk;
+
+const EXTENSION: &str = "kept";
+
+fn mark_of(stored: &Stored) -> Option<PathBuf> {
+    Some(stored.file.as_ref()?.path.with_extension(EXTENSION))
+}
+
+impl Snapshots {
+    /// Returns the kept snapshots and the current one, oldest first.
+    pub fn all(&self) -> Vec<Stored> {
+        let state = self.inner.lock();
+        let mut all = state.kept.clone();
+        all.extend(state.current.clone().map(|it| (it.index(), it)));
+        all.into_values().collect()
+    }
+
+    pub fn keeps_any(&self) -> bool {
+        !self.inner.lock().kept.is_empty()
+    }
+
+    /// Keeps exactly the snapshots with these indexes, in addition to the current one.
+    pub async fn keep(&self, indexes: &[u64]) {
+        let _one = self.inner.adopting.lock().await;
+        if self.is_closed() {
+            return;
+        }
+        for stored in self.all() {
+            let index = stored.index();
+            let is_wanted = indexes.contains(&index) && !stored.is_damaged();
+            let before = match is_wanted {
+                true => self.inner.lock().kept.insert(index, stored.clone()),
+                false => self.inner.lock().kept.remove(&index),
+            };
+            let old = before.as_ref().and_then(mark_of);
+            let new = mark_of(&stored).filter(|_| is_wanted);
+            if old == new {
+                continue;
+            }
+            if let Some(old) = old {
+                self.discard(&old).await;
+            }
+            if let Some(new) = new
+                && let Err(e) = disk::replace(&*self.disk, &new, encode_current(&stored)).await
+            {
+                tracing::warn!("an older snapshot is kept only until the next restart: {e}");
+            }
+        }
+    }
+
+    /// At startup, takes the kept snapshots and their marks off the list of leftovers.
+    pub(super) async fn recover_kept(&self) {
+        let leftovers = self.inner.lock().unused.clone();
+        for mark in leftovers {
+            if mark.extension().is_some_and(|it| it == EXTENSION)
+                && let Some(stored) = self.read_mark(&mark).await
+            {
+                let mut state = self.inner.lock();
+                state
+                    .unused
+                    .retain(|it| it.with_extension(EXTENSION) != mark);
+                let duplicate = state.kept.insert(stored.index(), stored);
+                // Dropping a snapshot takes the lock.
+                drop(state);
+                drop(duplicate);
+            }
+        }
+    }
+
+    async fn read_mark(&self, mark: &Path) -> Option<Stored> {
+        let current = self.current()?;
+        if mark_of(&current)? == mark {
+            return Some(current);
+        }
+        let data = disk::read_all(&*self.disk, mark, CURRENT_MAX).await.ok()?;
+        let header = parse(&data.into()).ok()?;
+        let meta = meta_from_header(&header).ok()?;
+        let path = self.dir.join(&header.snapshot_id);
+        let len = self.disk.stat(&path).await.ok()??.len;
+        let is_older = meta.last_log_id < current.meta.last_log_id;
+        if len != header.len || !is_older || path.with_extension(EXTENSION) != mark {
+            return None;
+        }
+        let file = Some(Arc::new(File {
+            path,
+            len,
+            checksum: header.checksum,
+            damaged: AtomicBool::new(false),
+            home: self.inner.clone(),
+            in_doubt: AtomicBool::new(false),
+        }));
+        Some(Stored { meta, file })
+    }
+}
