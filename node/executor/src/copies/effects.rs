@@ -3,6 +3,7 @@
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
+use crate::listeners::change_stream::causes;
 use crate::sinks::{Piece, Sink, SinkContext};
 use holdfast_engine::Engine;
 use holdfast_shard::unit::Span;
@@ -138,6 +139,11 @@ impl Executor {
         }
         if self.core.shard.gated {
             self.core.attach_receipts(self.scripts.is_paused());
+            if self.core.fx.causes().len() > 0
+                && let Some(metadata) = self.core.shard.journal.next_metadata()
+            {
+                metadata.causes = causes::encode(self.core.fx.causes());
+            }
         }
         let mut fx = std::mem::take(&mut self.core.fx);
         let file = match self.aof.wants_effects() {

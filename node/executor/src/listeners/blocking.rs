@@ -1,7 +1,8 @@
 //! Blocked clients: those waiting for a key, served in FIFO order per key, and those waiting for
 //! replica acknowledgements (`WAIT`, `WAITAOF`).
 
-use crate::connection::output::HeldKind;
+use super::change_stream::Readers;
+use crate::connection::output::{HeldKind, Output};
 use crate::connection::{Blocked, Close, ConnId, Connection, OwnedArgv, ReplyMode, State};
 use crate::core::Core;
 use crate::core::observer::Cost;
@@ -16,6 +17,7 @@ use holdfast_resp::write;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
+use std::sync::Arc;
 
 type Key = (u16, Box<[u8]>);
 
@@ -76,6 +78,8 @@ pub(crate) struct Waiting {
     /// Clients that were blocked on a key when this node lost leadership, and now wait for the next
     /// primary to be known.
     displaced: Vec<Displaced>,
+    /// The additional state of the clients that read the change stream.
+    pub readers: Readers,
 }
 
 impl Waiting {
@@ -235,7 +239,7 @@ impl Waiting {
             .filter(|(at, _)| *at <= now_ms)
     }
 
-    /// Removes the deadline of a client that is no longer blocked.
+    /// Removes a client's deadline.
     pub fn drop_deadline(&mut self, at: u64, id: ConnId) {
         self.deadlines.remove(&(at, id));
     }
@@ -394,6 +398,7 @@ impl Waiting {
             self.deadlines.remove(&(at, id));
         }
         self.copies.remove(&id);
+        self.readers.remove(id);
         self.clients -= 1;
         self.cancel_retry(id);
         if blocked.wakes != Wakes::OnValue {
@@ -418,6 +423,7 @@ impl Waiting {
 
     /// Unblocks a client without a reply, because its connection is closing.
     pub(crate) fn unblock_quietly(&mut self, core: &mut Core, id: ConnId) {
+        self.readers.forget_kept(id);
         self.stop_waiting(core, id);
     }
 
@@ -500,15 +506,47 @@ impl Waiting {
         needs: JournalPos,
         kind: HeldKind,
     ) -> bool {
-        let Some(blocked) = self.stop_waiting(core, id) else {
+        let Some(is_silent) = self.end_command(core, id, reply, reply.len()) else {
             return false;
         };
+        let reply = if is_silent { b"" } else { reply };
+        answer_unblocked(core, id, needs, kind, |out| {
+            out.buf.extend_from_slice(reply)
+        });
+        true
+    }
+
+    /// Unblocks a client with a reply in three parts, without copying the second.
+    pub(crate) fn unblock_with_parts(&mut self, core: &mut Core, id: ConnId, reply: [Vec<u8>; 3]) {
+        let len = reply.iter().map(Vec::len).sum();
+        let [head, long, tail] = reply;
+        if let Some(is_silent) = self.end_command(core, id, &head, len) {
+            answer_unblocked(core, id, JournalPos(0), HeldKind::Free, |out| {
+                if !is_silent {
+                    out.buf.extend_from_slice(&head);
+                    out.blobs.push(out.buf.len(), Arc::new(long));
+                    out.buf.extend_from_slice(&tail);
+                }
+            });
+        }
+    }
+
+    /// Unregisters a blocked client and counts its command, whose reply starts with `reply`.
+    /// Returns whether the reply is suppressed.
+    fn end_command(
+        &mut self,
+        core: &mut Core,
+        id: ConnId,
+        reply: &[u8],
+        reply_bytes: usize,
+    ) -> Option<bool> {
+        let blocked = self.stop_waiting(core, id)?;
         let argv: SmallVec<[&[u8]; 16]> = blocked.argv.iter().map(|a| &a[..]).collect();
         let table = core.table;
         if let Some(entry) = table.find(&argv) {
             let cost = Cost {
                 took_ns: blocked.took_ns,
-                reply_bytes: reply.len(),
+                reply_bytes,
             };
             // The command has no effects, so it adds no replication bytes.
             core.observe_unblocked(id, entry, &argv, cost, blocked.request_bytes, 0);
@@ -518,9 +556,7 @@ impl Waiting {
                 core.stats.note_error(reply);
             }
         }
-        let reply = if blocked.is_silent { b"" } else { reply };
-        answer_unblocked(core, id, reply, needs, kind);
-        true
+        Some(blocked.is_silent)
     }
 
     /// Unblocks a client with an error, because it may no longer execute its command.
@@ -531,7 +567,9 @@ impl Waiting {
             core.stats.reject(entry.id);
             core.stats.note_error(&reply);
             let reply = if blocked.is_silent { b"" } else { &reply[..] };
-            answer_unblocked(core, id, reply, JournalPos(0), HeldKind::Free);
+            answer_unblocked(core, id, JournalPos(0), HeldKind::Free, |out| {
+                out.buf.extend_from_slice(reply)
+            });
         }
     }
 
@@ -715,13 +753,19 @@ struct Displaced {
     until_ms: u64,
 }
 
-fn answer_unblocked(core: &mut Core, id: ConnId, reply: &[u8], needs: JournalPos, kind: HeldKind) {
+fn answer_unblocked(
+    core: &mut Core,
+    id: ConnId,
+    needs: JournalPos,
+    kind: HeldKind,
+    write_reply: impl FnOnce(&mut Output),
+) {
     end_caching_choice(core, id);
     if let Some(c) = core.conns.get_mut(id)
         && c.close != Close::Now
     {
         let start = c.out.buf.len();
-        c.out.buf.extend_from_slice(reply);
+        write_reply(&mut c.out);
         core.hold_reply(id, start, needs, kind);
     }
     core.mark_dirty(id);

@@ -7,6 +7,7 @@
 pub(crate) mod blocking;
 pub(crate) mod caching;
 pub(crate) mod caching_table;
+pub(crate) mod change_stream;
 pub(crate) mod maintenance;
 pub(crate) mod pubsub;
 pub(crate) mod watchers;

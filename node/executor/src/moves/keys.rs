@@ -9,7 +9,7 @@ use crate::journal::JournalPos;
 use crate::migrate::command::{Dumped, MigrateFailure, dump_keys, execute_own};
 use crate::migrate::exec::{PauseId, have_moved};
 use crate::migrate::held::{DropStep, foreign_slots};
-use holdfast_engine::Mode;
+use holdfast_engine::{Cause, Mode};
 use holdfast_ids::{SLOTS, ShardRole, SlotRanges};
 use holdfast_resp::{parse_i64, write};
 use holdfast_slot_migration::SlotRecord;
@@ -101,7 +101,13 @@ impl Executor {
             {
                 let mut argv: Vec<&[u8]> = vec![b"DEL"];
                 argv.extend(gone.iter().map(Vec::as_slice));
+                let before = self.core.fx.len();
+                self.core.fx.begin_unit();
                 execute_own(&mut self.core, db, Mode::Primary, &argv);
+                if self.core.fx.len() > before {
+                    self.core.fx.note_cause(Cause::Migration);
+                }
+                self.core.fx.end_unit();
                 // Reads that find the keys missing must wait until the deletion is committed.
                 self.note_background_writes();
             } else {

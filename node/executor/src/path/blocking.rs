@@ -100,7 +100,7 @@ impl Executor {
     /// Does nothing during a repair, when some keys hold uncommitted values. All keys are signaled
     /// when it ends.
     fn try_serve(&mut self, id: ConnId, ready: Option<Type>) {
-        if self.repair.is_some() {
+        if self.repair.is_some() || self.listeners.waiting.readers.contains(id) {
             return;
         }
         // Skip a closing client, which would pop an element and never receive it.
@@ -288,7 +288,8 @@ impl Executor {
         }
         let now = self.core.now.mono_ms();
         while let Some((at, id)) = self.listeners.waiting.first_due(now) {
-            if !self.unblock_as_timeout(id) {
+            // A reader of the change stream times out only after it has read the log to its end.
+            if self.listeners.waiting.readers.contains(id) || !self.unblock_as_timeout(id) {
                 self.listeners.waiting.drop_deadline(at, id);
             }
         }

@@ -5,6 +5,7 @@ use crate::connection::{Close, ConnId, Connection, ReplyMode, State};
 use crate::core::observer::bytes_on_wire;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
+use crate::listeners::change_stream::request::may_name_stream;
 use crate::migrate::exec::PauseId;
 use crate::migrate::stream::is_flush;
 use crate::sessions::invalidation::end_caching_choice;
@@ -339,6 +340,9 @@ impl Executor {
                 }
                 Group::Server if self.core.settings.mode.is_cluster() && is_flush(entry) => {
                     self.flush_in_cluster(id, entry, command, argv);
+                }
+                Group::Stream if may_name_stream(argv) => {
+                    self.run_stream_command(id, entry, command, argv, may_block);
                 }
                 _ => self.run_data_here(id, entry, command, argv, may_block),
             },

@@ -2,6 +2,7 @@
 //! parks clients that have to wait, and resumes them.
 
 mod blocking;
+mod change_stream;
 pub(crate) mod checks;
 pub(crate) mod clients;
 mod departed;

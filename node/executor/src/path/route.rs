@@ -7,6 +7,7 @@ use crate::durable::{modules, redis8};
 use crate::executor::Executor;
 use crate::forwarding::placement::{Place, Step, watched_slot};
 use crate::journal::JournalPos;
+use crate::listeners::change_stream::request::Name;
 use crate::migrate::exec::PauseId;
 use crate::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::table::{Entry, Run, Special};
@@ -567,6 +568,9 @@ impl Executor {
                 self.scripts.flags_of(&self.core, entry, argv),
                 argv,
             );
+            if let Some(Name::Shard(_)) = self.change_stream_of(entry, argv) {
+                wanted.keys.slot = None;
+            }
         } else if let Some(c) = self.core.conns.get(id) {
             let queue = c.transaction.multi();
             if argv.len() > 1 && queue.is_some() && !c.transaction.is_doomed() {
@@ -594,6 +598,13 @@ impl Executor {
             wanted.keys.add_slot(slot);
         }
         wanted
+    }
+
+    /// Returns the name in a read of a durable shard's change stream.
+    #[inline]
+    fn change_stream_of(&self, entry: &Entry, argv: &[&[u8]]) -> Option<Name> {
+        let may_be = entry.spec.group == Group::Stream && self.core.settings.mode.is_durable();
+        may_be.then(|| Name::of_read(entry, argv))?
     }
 
     /// Whether a command names an expired key, or a hash with expired fields, that has not been
@@ -626,7 +637,8 @@ impl Executor {
     /// Counts the existing and missing keys of a command, or of the transaction that it ends. The
     /// keys of a queued command are checked at `EXEC`.
     fn presence(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> KeyPresence {
-        if self.is_only_queued(id, entry) {
+        // The change stream is not a key that could have been migrated.
+        if self.is_only_queued(id, entry) || self.change_stream_of(entry, argv).is_some() {
             return KeyPresence::default();
         }
         let NamedKeys { keys, leaves_db } = self.named_keys(id, entry, argv);

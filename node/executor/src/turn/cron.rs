@@ -69,6 +69,7 @@ impl Executor {
             at = at.min(self.core.now.mono_ms());
         }
         let goes_on = self.core.postponed.has_retries() || self.core.postponed.has_unblocked();
+        let goes_on = goes_on || self.listeners.waiting.readers.has_work();
         if (goes_on || self.listeners.waiting.is_serving()) && self.core.may_go_on() {
             at = self.core.now.mono_ms();
         }
@@ -167,6 +168,12 @@ impl Executor {
         }
         if self.core.postponed.has_retries() && !self.listeners.waiting.is_serving() {
             self.retry_some();
+        }
+        if self.listeners.waiting.readers.has_work()
+            && !self.scripts.is_paused()
+            && self.core.may_go_on()
+        {
+            self.serve_change_readers();
         }
         self.resume_unblocked();
         if self.fan_outs.is_active() && !self.scripts.is_paused() {
@@ -348,6 +355,7 @@ impl Executor {
         if self.forwarding.is_active() {
             self.forwarding.expire_unsent(&mut self.core, &self.migrate);
         }
+        self.listeners.waiting.readers.expire_kept(now);
         self.check_clients();
         self.memory.watch(&self.core);
         self.make_room();

@@ -1,0 +1,310 @@
+//! Turns a batch of log records into stream entries, in bounded steps.
+//!
+//! An effect becomes an entry only when the next visible effect or the end of its record is
+//! reached, because two things depend on that. The field `more` says whether the transaction
+//! continues. And a record's last entry has the ID of the record's end, from which a reader can
+//! resume even after that record has been compacted.
+
+use super::causes::Causes;
+use super::page::Page;
+use super::view::{View, Words};
+use bytes::Bytes;
+use holdfast_engine::{Cause, KEYS_EFFECT};
+use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, SlotChange, Start};
+use holdfast_ids::SlotSet;
+use holdfast_raft_log::injected_bugs::injected;
+use holdfast_resp::{Limits, Parse, RequestParser, format_i64, parse_i64};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Number of commands that a step scans, which takes about half a millisecond.
+pub(crate) const STEP_COMMANDS: usize = 1024;
+/// This many bytes of a command count as one more command.
+const BYTES_PER_COMMAND: usize = 512;
+
+/// A visible effect that is not an entry yet.
+#[derive(Clone, Copy, Debug)]
+struct Pending {
+    offset: usize,
+    place: u32,
+    db: u16,
+    /// The place of the enclosing `MULTI`.
+    transaction: Option<u32>,
+    cause: Option<Cause>,
+}
+
+/// The progress within a record.
+#[derive(Debug, Default)]
+struct Scan {
+    offset: usize,
+    place: u32,
+    db: u16,
+    transaction: Option<u32>,
+    causes: Causes,
+    pending: Option<Pending>,
+}
+
+/// The slot state of a shard in a cluster.
+#[derive(Debug)]
+struct Slots {
+    state: Arc<ShardSlots>,
+    hidden: SlotSet,
+}
+
+impl Slots {
+    fn new(state: Arc<ShardSlots>) -> Slots {
+        let hidden = state.hidden();
+        Slots { state, hidden }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Cursor {
+    records: VecDeque<Record>,
+    /// The progress within the first of `records`.
+    scan: Scan,
+    /// The state before the first of `records`, or `None` on a durable server.
+    slots: Option<Slots>,
+    delivered: Option<Position>,
+    parser: RequestParser,
+    /// The position after the batch.
+    pub end: Position,
+    /// Whether the log continued after the batch when it was read.
+    pub has_more: bool,
+}
+
+impl Cursor {
+    pub fn new(mut batch: Batch, start: Start, is_cluster: bool) -> Cursor {
+        let delivered = match start {
+            Start::At(position) => Some(position),
+            Start::First | Start::Last => None,
+        };
+        if injected("resume_skips_entry") {
+            batch
+                .records
+                .retain(|it| Some(it.index) != delivered.map(|at| at.index));
+        }
+        Cursor {
+            records: batch.records.into(),
+            scan: Scan::default(),
+            slots: is_cluster.then(|| Slots::new(batch.slots)),
+            delivered,
+            parser: RequestParser::new(),
+            end: batch.next,
+            has_more: batch.has_more,
+        }
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    /// Returns the ID of the latest entry that the reader has.
+    pub fn delivered(&self) -> Option<Position> {
+        self.delivered
+    }
+
+    /// Returns up to `count` entries, and subtracts the work from `budget`. The page may be empty
+    /// although the cursor is not done.
+    pub fn step(&mut self, view: &View<'_>, count: usize, budget: &mut usize) -> Page {
+        let mut page = Page::default();
+        while *budget > 0
+            && !page.is_full(count)
+            && let Some(record) = self.records.pop_front()
+        {
+            let mut work = 1;
+            match &record.body {
+                Body::Slots(change) => self.on_slots(&record, change, &mut page),
+                Body::Effects(effects) if self.scan.offset < effects.len() => {
+                    work +=
+                        self.scan_command(&record, effects, view, &mut page) / BYTES_PER_COMMAND;
+                    self.records.push_front(record);
+                }
+                Body::Effects(effects) => {
+                    if let Some(mut last) = std::mem::take(&mut self.scan).pending {
+                        last.place = Position::END;
+                        self.emit((&record, effects), last, false, view, &mut page);
+                    }
+                }
+            }
+            *budget = budget.saturating_sub(work);
+        }
+        page
+    }
+
+    /// Returns a `progress` entry for the end of the batch, which the cursor must have reached.
+    pub fn progress(&self) -> Page {
+        let shard = self.slots.as_ref().map(|_| self.end.shard.to_string());
+        let (mut page, owned) = (Page::default(), self.owned_text());
+        let fields = [
+            ("event", Some(&b"progress"[..])),
+            ("shard", bytes(&shard)),
+            ("slots", bytes(&owned)),
+        ];
+        page.entry(self.end, &fields, 0);
+        page
+    }
+
+    /// Scans the record's next command, and returns its length.
+    fn scan_command(
+        &mut self,
+        record: &Record,
+        effects: &Bytes,
+        view: &View<'_>,
+        page: &mut Page,
+    ) -> usize {
+        let scan = &mut self.scan;
+        let (offset, place) = (scan.offset, scan.place);
+        if offset == 0 {
+            scan.causes = Causes::new(record.causes.clone());
+        }
+        let (argv, len) = parse(&mut self.parser, &effects[offset..]);
+        scan.offset += len;
+        scan.place += 1;
+        let is = |name: &[u8]| argv[0].eq_ignore_ascii_case(name);
+        let is_delivered = self
+            .delivered
+            .is_some_and(|it| it.index == record.index && place <= it.place);
+        if is(b"select") {
+            let db = parse_i64(argv[1]).and_then(|it| u16::try_from(it).ok());
+            scan.db = db.expect("an applied SELECT names a database");
+        } else if is(b"multi") || is(b"exec") {
+            scan.transaction = is(b"multi").then_some(place);
+        } else if !(is_delivered || is(b"ping") || is(b"replconf") || is(KEYS_EFFECT))
+            && let Some(shown) = view.show(scan.db, argv)
+            // The source shard has already reported the writes to a slot that is being imported.
+            && !self.slots.as_ref().is_some_and(|it| shown.slot().is_some_and(|slot| it.hidden.contains(slot)))
+        {
+            let next = Pending {
+                offset,
+                place,
+                db: scan.db,
+                transaction: scan.transaction,
+                cause: scan.causes.of(scan.offset),
+            };
+            if let Some(previous) = scan.pending.replace(next) {
+                let more = next.transaction.is_some() && next.transaction == previous.transaction;
+                self.emit((record, effects), previous, more, view, page);
+            }
+        }
+        len
+    }
+
+    fn emit(
+        &mut self,
+        (record, effects): (&Record, &Bytes),
+        effect: Pending,
+        more: bool,
+        view: &View<'_>,
+        page: &mut Page,
+    ) {
+        let (argv, _) = parse(&mut self.parser, &effects[effect.offset..]);
+        let Some(shown) = view.show(effect.db, argv) else {
+            return;
+        };
+        let command = shown.argv.first().map(|it| it.to_ascii_uppercase());
+        let event = match (command.as_deref(), effect.cause) {
+            (None, _) => "redacted",
+            (Some(b"FLUSHALL" | b"FLUSHDB"), _) => "flush",
+            (_, Some(Cause::Expiry)) => "expire",
+            (_, Some(Cause::Eviction)) => "evict",
+            (_, Some(Cause::Migration)) => "migrate",
+            (_, None) => "write",
+        };
+        let arguments = shown.argv.get(1..).unwrap_or_default();
+        let time = record.time_ms.map(|it| format_i64(it as i64));
+        let (db, argc) = (
+            format_i64(shown.db.into()),
+            format_i64(arguments.len() as i64),
+        );
+        let owned = (event == "flush").then(|| self.owned_text()).flatten();
+        let is_importing = self.slots.as_ref().is_some_and(|it| {
+            shown
+                .slot()
+                .is_some_and(|slot| !it.state.owned().contains(slot))
+        });
+        let fields: [(&str, Option<&[u8]>); 8] = [
+            ("event", Some(event.as_bytes())),
+            ("time", time.as_ref().map(|it| it.as_bytes())),
+            ("db", Some(db.as_bytes())),
+            ("more", Some(if more { b"1" } else { b"0" })),
+            ("slots", bytes(&owned)),
+            ("importing", is_importing.then_some(b"1")),
+            ("command", command.as_deref()),
+            ("argc", command.is_some().then_some(argc.as_bytes())),
+        ];
+        let id = record.end(self.end.shard).at(effect.place);
+        page.entry(id, &fields, shown.keys.len() + arguments.len());
+        for (number, argument) in (1..).zip(arguments) {
+            page.field("arg", Some(number), effects, argument);
+        }
+        for (number, key) in (1..).zip(&shown.keys) {
+            page.field("key", (number > 1).then_some(number), effects, key);
+        }
+        self.delivered = Some(id);
+    }
+
+    fn on_slots(&mut self, record: &Record, change: &SlotChange, page: &mut Page) {
+        let Some(slots) = &mut self.slots else {
+            return;
+        };
+        *slots = Slots::new(change.state.clone());
+        // No record both gains and loses slots.
+        let (event, moved) = match (change.gained.is_empty(), change.lost.is_empty()) {
+            (true, true) => return,
+            (true, false) => ("slot-out", &change.lost),
+            (false, _) => ("slot-in", &change.gained),
+        };
+        let time = record.time_ms.map(|it| it.to_string());
+        let moved = ranges_text(moved.ranges().iter().copied());
+        // Slots that are reassigned after the loss of a shard do not take their keys along.
+        let has_keys = change.lost.is_empty() || !change.emptied.is_empty();
+        let migration = change.job.zip(change.peer).filter(|_| has_keys);
+        let job = migration.map(|(job, _)| job.to_string());
+        let peer = migration.map(|(_, peer)| peer.to_string());
+        let fields = [
+            ("event", Some(event.as_bytes())),
+            ("time", bytes(&time)),
+            ("slots", Some(moved.as_bytes())),
+            ("move", bytes(&job)),
+            ("peer", bytes(&peer)),
+        ];
+        let id = record.end(self.end.shard);
+        page.entry(id, &fields, 0);
+        self.delivered = Some(id);
+    }
+
+    fn owned_text(&self) -> Option<String> {
+        self.slots
+            .as_ref()
+            .map(|it| ranges_text(it.state.owned().ranges()))
+    }
+}
+
+/// Returns the first command of `effects` and its length.
+fn parse<'a>(parser: &mut RequestParser, effects: &'a [u8]) -> (Words<'a>, usize) {
+    let limits = Limits {
+        bulk_bytes_max: usize::MAX >> 1,
+        authenticated: true,
+    };
+    let Ok(Parse::Command { consumed }) = parser.parse(effects, &limits) else {
+        unreachable!("an applied entry consists of whole commands");
+    };
+    (
+        (0..parser.argc())
+            .map(|i| parser.span(effects, i))
+            .collect(),
+        consumed,
+    )
+}
+
+fn bytes(text: &Option<String>) -> Option<&[u8]> {
+    text.as_ref().map(String::as_bytes)
+}
+
+fn ranges_text(ranges: impl Iterator<Item = (u16, u16)>) -> String {
+    let ranges: Vec<_> = ranges
+        .map(|(first, last)| format!("{first}-{last}"))
+        .collect();
+    ranges.join(",")
+}

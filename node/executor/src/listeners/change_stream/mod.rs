@@ -1,0 +1,152 @@
+//! The change stream: the shard's committed log, presented to `XREAD` as a read-only stream.
+//! `docs/change-stream.md` specifies its entries.
+//!
+//! A client is blocked while its read is in progress, even without `BLOCK`. Failovers, slot
+//! migrations and forwarding therefore treat it like any other blocked client.
+//! `path/change_stream.rs` drives the reads.
+
+pub(crate) mod causes;
+pub(crate) mod cursor;
+pub(crate) mod page;
+pub(crate) mod request;
+#[cfg(test)]
+mod tests;
+pub(crate) mod view;
+
+use crate::connection::ConnId;
+use crate::log_reads::ReadGuard;
+use cursor::Cursor;
+use holdfast_acl::UserId;
+use holdfast_feed::{Position, Start};
+use page::Page;
+use std::collections::{BTreeMap, VecDeque};
+
+/// How long a partly read batch is kept for its client's next `XREAD`.
+const KEEP_MS: u64 = 5000;
+
+/// A user, and the version of the ACL rules by which its changes are filtered.
+pub(crate) type Rights = (UserId, u64);
+
+#[derive(Debug)]
+pub(crate) enum Stage {
+    /// The read of the log with this sequence number is in progress.
+    Fetching {
+        seq: u64,
+        _guard: ReadGuard,
+    },
+    Scanning(Box<Cursor>),
+    /// Long arguments are being copied into the reply.
+    Copying(Box<Cursor>, Page),
+}
+
+/// The parameters of an `XREAD` in progress.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reader {
+    pub start: Start,
+    /// Whether the client sent `$` or `0`, and so has no ID to resume from.
+    pub needs_id: bool,
+    pub count: usize,
+    pub rights: Rights,
+    /// The last applied entry when the command arrived. The reader has not caught up before it.
+    pub applied: u64,
+    /// Monotonic time from which a reader that has caught up gets a reply.
+    pub deadline_ms: u64,
+    /// Monotonic time from which a reader that has skipped entries gets a `progress` entry.
+    pub progress_ms: u64,
+}
+
+/// The rest of a batch. Without it, a small `COUNT` would read and parse a large entry many times.
+#[derive(Debug)]
+struct Kept {
+    cursor: Box<Cursor>,
+    rights: Rights,
+    until_ms: u64,
+}
+
+/// The clients that read the change stream.
+#[derive(Debug, Default)]
+pub(crate) struct Readers {
+    active: BTreeMap<ConnId, (Reader, Stage)>,
+    /// The readers that have work to do. Some may have been unblocked since.
+    ready: VecDeque<ConnId>,
+    kept: BTreeMap<ConnId, Kept>,
+    last_seq: u64,
+}
+
+impl Readers {
+    pub fn contains(&self, id: ConnId) -> bool {
+        self.active.contains_key(&id)
+    }
+
+    pub fn has_work(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    pub fn next_seq(&mut self) -> u64 {
+        self.last_seq += 1;
+        self.last_seq
+    }
+
+    pub fn insert(&mut self, id: ConnId, reader: Reader, stage: Stage) {
+        if !matches!(stage, Stage::Fetching { .. }) {
+            self.ready.push_back(id);
+        }
+        self.active.insert(id, (reader, stage));
+    }
+
+    /// Removes a reader, and cancels its read of the log.
+    pub fn remove(&mut self, id: ConnId) {
+        self.active.remove(&id);
+    }
+
+    /// Removes and returns a reader if it still waits for this read of the log.
+    pub fn take_fetching(&mut self, id: ConnId, done: u64) -> Option<Reader> {
+        match self.active.get(&id)? {
+            (_, Stage::Fetching { seq, .. }) if *seq == done => Some(self.active.remove(&id)?.0),
+            _ => None,
+        }
+    }
+
+    /// Removes and returns the next reader that has work to do.
+    pub fn take_ready(&mut self) -> Option<(ConnId, Reader, Stage)> {
+        loop {
+            let id = self.ready.pop_front()?;
+            if let Some((reader, stage)) = self.active.remove(&id) {
+                return Some((id, reader, stage));
+            }
+        }
+    }
+
+    pub fn keep(&mut self, id: ConnId, cursor: Box<Cursor>, rights: Rights, now_ms: u64) {
+        if !cursor.is_done() {
+            let until_ms = now_ms + KEEP_MS;
+            self.kept.insert(
+                id,
+                Kept {
+                    cursor,
+                    rights,
+                    until_ms,
+                },
+            );
+        }
+    }
+
+    /// Returns the client's kept cursor if it continues after `position`.
+    pub fn take_kept(
+        &mut self,
+        id: ConnId,
+        position: Position,
+        rights: Rights,
+    ) -> Option<Box<Cursor>> {
+        let kept = self.kept.remove(&id)?;
+        (kept.rights == rights && kept.cursor.delivered() == Some(position)).then_some(kept.cursor)
+    }
+
+    pub fn forget_kept(&mut self, id: ConnId) {
+        self.kept.remove(&id);
+    }
+
+    pub fn expire_kept(&mut self, now_ms: u64) {
+        self.kept.retain(|_, it| now_ms < it.until_ms);
+    }
+}

@@ -1,0 +1,106 @@
+use super::causes;
+use super::cursor::Cursor;
+use super::view::View;
+use crate::table::Table;
+use holdfast_acl::Users;
+use holdfast_engine::{Cause, Effects, key_slot};
+use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, Start, Tag};
+use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
+use holdfast_resp::Proto;
+use holdfast_slot_migration::SlotRecord;
+use std::sync::Arc;
+
+const SHARD: ShardId = ShardId([1; 20]);
+
+/// Returns two records with four visible effects each. The slot of `hidden` is being imported.
+fn batch() -> Batch {
+    let mut fx = Effects::new();
+    fx.set_enabled(true);
+    fx.propagate(2, &[b"SET", b"a", &[b'v'; 5000]]);
+    fx.begin_unit();
+    fx.propagate(2, &[b"DEL", b"b"]);
+    fx.note_cause(Cause::Expiry);
+    fx.propagate(1, &[b"PING", b"RESULT"]);
+    fx.propagate(1, &[b"INCR", b"b"]);
+    fx.end_unit();
+    fx.propagate(1, &[b"DEL", b"c"]);
+    fx.note_cause(Cause::Eviction);
+    fx.propagate(1, &[b"LOADKEYS", b"hidden"]);
+    fx.propagate(1, &[b"INCR", b"hidden"]);
+    let record = |index| Record {
+        index,
+        tag: Tag(7),
+        time_ms: None,
+        causes: causes::encode(fx.causes()),
+        body: Body::Effects(fx.bytes().to_vec().into()),
+    };
+    let mut slots = ShardSlots::new(SHARD);
+    let stage = SlotRecord::Stage {
+        job: JobId([2; 20]),
+        slots: SlotRanges::single(key_slot(b"hidden")),
+        source: ShardId([3; 20]),
+        source_node: NodeId([3; 20]),
+        epochs: Default::default(),
+    };
+    slots.apply(&stage).unwrap();
+    Batch {
+        slots: Arc::new(slots),
+        records: vec![record(5), record(6)],
+        next: Position::after(SHARD, 6, Tag(7)),
+        has_more: false,
+        complete_ms: None,
+    }
+}
+
+/// Returns the entries one by one, with their IDs.
+fn entries(start: Start, budget: usize) -> Vec<(Position, String)> {
+    let table = Table::shared();
+    let users = Users::new(table, true);
+    let view = View {
+        user: users.default_user(),
+        table,
+        databases: 16,
+    };
+    let mut batch = batch();
+    batch
+        .records
+        .retain(|it| !matches!(start, Start::At(at) if it.end(SHARD) <= at));
+    let (mut cursor, mut entries) = (Cursor::new(batch, start, true), Vec::new());
+    while !cursor.is_done() {
+        let page = cursor.step(&view, 1, &mut { budget });
+        if !page.is_empty() {
+            let reply = page.into_reply(b"name", Proto::Resp2).concat();
+            entries.push((
+                cursor.delivered().unwrap(),
+                String::from_utf8(reply).unwrap(),
+            ));
+        }
+    }
+    entries
+}
+
+#[test]
+fn only_changes_to_visible_slots_are_entries() {
+    let all = entries(Start::First, 100);
+    let expected = [
+        (1, "write"),
+        (3, "expire"),
+        (6, "write"),
+        (Position::END, "evict"),
+    ]
+    .repeat(2);
+    assert_eq!(all.len(), expected.len());
+    for ((id, text), (place, event)) in all.iter().zip(expected) {
+        assert!(id.place == place && text.contains(event), "{id} {text}");
+    }
+}
+
+#[test]
+fn a_reader_resumes_after_any_entry_with_any_budget() {
+    let all = entries(Start::First, 100);
+    for (i, (id, _)) in all.iter().enumerate() {
+        for budget in 1..5 {
+            assert_eq!(entries(Start::At(*id), budget), all[i + 1..]);
+        }
+    }
+}

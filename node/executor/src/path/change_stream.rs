@@ -1,0 +1,276 @@
+//! Executes `XREAD` on the change stream. See [`crate::listeners::change_stream`].
+
+use crate::connection::{ConnId, State};
+use crate::core::control::DeferredToken;
+use crate::executor::Executor;
+use crate::listeners::change_stream::cursor::{Cursor, STEP_COMMANDS};
+use crate::listeners::change_stream::page::{Page, id_text};
+use crate::listeners::change_stream::request::{After, Name, Request};
+use crate::listeners::change_stream::view::View;
+use crate::listeners::change_stream::{Reader, Rights, Stage};
+use crate::table::Entry;
+use crate::texts::LOADING;
+use holdfast_engine::{Block, Command, Type, Wakes};
+use holdfast_feed::{Batch, FeedError, Position, Read, Start, Tag};
+use std::time::Duration;
+
+/// How much of the log a reader requests at a time.
+const BATCH_BYTES: u64 = 256 << 10;
+/// How long a reader skips entries before it is sent its new position.
+const PROGRESS_MS: u64 = 1000;
+
+const NO_LOG: &str = "ERR The change stream requires 'durability quorum'";
+const ONLY_XREAD: &str = "ERR The change stream supports only XREAD, without other streams";
+const NOT_NESTED: &str = "ERR The change stream cannot be read in a transaction or a script";
+const NEEDS_SHARD: &str = "ERR Each shard of a cluster has its own change stream: read \
+                           __changes__{TAG} or __changes__:SHARD-ID";
+const OTHER_SHARD: &str = "NOLOG This node is not a data node of that shard: see CLUSTER SHARDS";
+const CUT_OFF: &str = "TRYAGAIN This node has lost contact with the shard's primary";
+const NO_PERMISSION: &str = "NOPERM The change stream also requires the 'scan' and 'dump' commands";
+
+impl Executor {
+    /// Executes a stream command that may refer to the change stream.
+    #[cold]
+    pub(super) fn run_stream_command(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        command: &'static Command,
+        argv: &[&[u8]],
+        may_block: bool,
+    ) {
+        if !self.names_change_stream(id, entry, argv) {
+            return self.run_data(id, entry, command, argv, may_block);
+        }
+        let begun = match Name::of_read(entry, argv) {
+            _ if !self.core.settings.mode.is_durable() => Err(NO_LOG),
+            None => Err(ONLY_XREAD),
+            Some(_) if !may_block => Err(NOT_NESTED),
+            Some(name) => self.begin_change_read(id, name, argv),
+        };
+        if let Err(text) = begun {
+            self.core.stats.fail_quietly(entry.id);
+            self.core.reply_error(id, text);
+        }
+    }
+
+    /// A stored key takes precedence, except for a reader that resumes. Otherwise a client could
+    /// silence all readers by creating the key.
+    fn names_change_stream(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        let is_durable = self.core.settings.mode.is_durable();
+        if let Some(name) = Name::of_read(entry, argv).filter(|_| is_durable) {
+            let after = argv.last().and_then(|it| After::parse(it));
+            if matches!(name, Name::Shard(_)) || after.is_some_and(After::has_tag) {
+                return true;
+            }
+        }
+        // These would suggest that there are no changes.
+        let misleads = [
+            "xrange",
+            "xrevrange",
+            "xlen",
+            "xinfo|stream",
+            "xreadgroup",
+            "xgroup|create",
+        ];
+        (entry.spec.name == "xread" || is_durable && misleads.contains(&&entry.full_name[..]))
+            && (self.named_keys(id, entry, argv).keys.iter())
+                .any(|(db, key)| Name::parse(key).is_some() && !self.core.key_exists(*db, key))
+    }
+
+    fn begin_change_read(
+        &mut self,
+        id: ConnId,
+        name: Name,
+        argv: &[&[u8]],
+    ) -> Result<(), &'static str> {
+        let request = Request::parse(argv)?;
+        let (key, db) = (argv[argv.len() - 2], self.core.conns[id].db);
+        let rights = self.rights_of(id);
+        if !self
+            .view_of(rights)
+            .is_some_and(|it| it.may_follow(db, key))
+        {
+            return Err(NO_PERMISSION);
+        }
+        let journal = self.core.shard.journal.quorum().ok_or(OTHER_SHARD)?;
+        let (shard, last) = (
+            journal.replica().slots().shard(),
+            journal.replica().last_applied(),
+        );
+        let last = last.ok_or(LOADING)?;
+        let applied = Position::after(shard, last.index, Tag::of(shard, last.term, last.leader));
+        match name {
+            Name::Plain if self.core.settings.mode.is_cluster() => return Err(NEEDS_SHARD),
+            Name::Shard(named) if named != shard => return Err(OTHER_SHARD),
+            Name::Shard(_) if self.core.is_cut_off() => return Err(CUT_OFF),
+            Name::Plain | Name::Tagged | Name::Shard(_) => {}
+        }
+        let mut replaced = Vec::new();
+        let start = match request.after {
+            After::Oldest => Start::First,
+            After::Id(numbers) => Start::At(Position::from_stream_id(shard, numbers)),
+            After::Newest => {
+                // The command must keep its meaning if it is executed again after a failover.
+                replaced.push((argv.len() - 1, id_text(applied).into_bytes().into()));
+                Start::At(applied)
+            }
+        };
+        let block = Block {
+            keys: vec![key.into()],
+            timeout: request
+                .block_ms
+                .filter(|ms| *ms > 0)
+                .map(Duration::from_millis),
+            replaced,
+            wanted: Type::Stream,
+            wakes: Wakes::OnValue,
+        };
+        self.listeners
+            .waiting
+            .block(&mut self.core, id, db, argv, block);
+        // A client that has disconnected is not blocked.
+        let State::Blocked(blocked) = &self.core.conns[id].state else {
+            return Ok(());
+        };
+        let reader = Reader {
+            start,
+            needs_id: !matches!(request.after, After::Id(_)),
+            count: request.count,
+            rights,
+            applied: applied.index,
+            deadline_ms: request
+                .block_ms
+                .map_or(0, |_| blocked.deadline_ms.unwrap_or(u64::MAX)),
+            progress_ms: self.core.now.mono_ms() + PROGRESS_MS,
+        };
+        let readers = &mut self.listeners.waiting.readers;
+        if let Start::At(position) = start
+            && let Some(cursor) = readers.take_kept(id, position, rights)
+        {
+            readers.insert(id, reader, Stage::Scanning(cursor));
+        } else {
+            self.fetch_changes(id, reader, start, reader.deadline_ms);
+        }
+        Ok(())
+    }
+
+    fn rights_of(&self, id: ConnId) -> Rights {
+        (self.core.conns[id].auth.user(), self.access.version())
+    }
+
+    fn view_of(&self, (user, _): Rights) -> Option<View<'_>> {
+        Some(View {
+            user: self.access.users.get(user)?,
+            table: self.core.own_table,
+            databases: self.core.settings.databases,
+        })
+    }
+
+    /// Requests the next batch, and waits for a record until the monotonic time `until_ms`.
+    fn fetch_changes(&mut self, conn: ConnId, reader: Reader, start: Start, until_ms: u64) {
+        let seq = self.listeners.waiting.readers.next_seq();
+        let read = Read {
+            start,
+            block_ms: until_ms.saturating_sub(self.core.now.mono_ms()),
+            bytes: BATCH_BYTES,
+        };
+        let _guard = self.read_log(DeferredToken { conn, seq }, read, Self::on_changes_fetched);
+        self.listeners
+            .waiting
+            .readers
+            .insert(conn, reader, Stage::Fetching { seq, _guard });
+    }
+
+    fn on_changes_fetched(&mut self, token: DeferredToken, batch: Result<Batch, FeedError>) {
+        let (id, waiting) = (token.conn, &mut self.listeners.waiting);
+        let Some(reader) = waiting.readers.take_fetching(id, token.seq) else {
+            return;
+        };
+        match batch {
+            Ok(batch) => {
+                let cursor = Cursor::new(batch, reader.start, self.core.settings.mode.is_cluster());
+                waiting
+                    .readers
+                    .insert(id, reader, Stage::Scanning(Box::new(cursor)));
+            }
+            Err(error) => {
+                let mut reply = Vec::new();
+                holdfast_resp::write::error(&mut reply, error.to_string().as_bytes());
+                waiting.unblock_with(&mut self.core, id, &reply);
+            }
+        }
+    }
+
+    /// Does a bounded amount of work for the readers that have received records, in rotation.
+    pub(crate) fn serve_change_readers(&mut self) {
+        let mut budget = STEP_COMMANDS;
+        while budget > 0
+            && let Some((id, reader, stage)) = self.listeners.waiting.readers.take_ready()
+        {
+            budget -= 1;
+            let is_current =
+                reader.rights == self.rights_of(id) && self.core.shard.journal.quorum().is_some();
+            let Some(view) = self.view_of(reader.rights).filter(|_| is_current) else {
+                // The ACL rules have changed, or the node has left its shard.
+                self.rerun_blocked_command(id);
+                continue;
+            };
+            let (cursor, mut page) = match stage {
+                Stage::Scanning(mut cursor) => {
+                    // Each reader gets a whole step, so that its reply is not needlessly short.
+                    let mut left = STEP_COMMANDS;
+                    let page = cursor.step(&view, reader.count, &mut left);
+                    budget = budget.saturating_sub(STEP_COMMANDS - left);
+                    (cursor, page)
+                }
+                Stage::Copying(cursor, page) => (cursor, page),
+                Stage::Fetching { .. } => {
+                    self.listeners.waiting.readers.insert(id, reader, stage);
+                    continue;
+                }
+            };
+            let readers = &mut self.listeners.waiting.readers;
+            if !page.copy_step() {
+                return readers.insert(id, reader, Stage::Copying(cursor, page));
+            } else if !page.is_empty() {
+                readers.keep(id, cursor, reader.rights, self.core.now.mono_ms());
+                self.send_page(id, page);
+            } else if cursor.is_done() {
+                self.on_no_changes(id, reader, &cursor);
+            } else {
+                readers.insert(id, reader, Stage::Scanning(cursor));
+            }
+        }
+    }
+
+    /// Replies or reads on, after a batch had no entry for the reader.
+    fn on_no_changes(&mut self, id: ConnId, reader: Reader, cursor: &Cursor) {
+        let (now_ms, next) = (self.core.now.mono_ms(), Start::At(cursor.end));
+        let has_advanced = next != reader.start;
+        let has_caught_up = !cursor.has_more && cursor.end.index >= reader.applied;
+        let is_over = has_caught_up && now_ms >= reader.deadline_ms;
+        if is_over && !has_advanced && !reader.needs_id {
+            // The null reply claims that nothing else is committed, so it needs a valid lease.
+            self.unblock_as_timeout(id);
+        } else if is_over || has_advanced && now_ms >= reader.progress_ms {
+            self.send_page(id, cursor.progress());
+        } else {
+            let until_ms = match has_advanced {
+                true => reader.deadline_ms.min(reader.progress_ms),
+                false => reader.deadline_ms,
+            };
+            self.fetch_changes(id, reader, next, until_ms.max(now_ms + 1));
+        }
+    }
+
+    fn send_page(&mut self, id: ConnId, page: Page) {
+        let c = &self.core.conns[id];
+        if let State::Blocked(blocked) = &c.state {
+            let reply = page.into_reply(&blocked.keys[0], c.proto);
+            self.listeners
+                .waiting
+                .unblock_with_parts(&mut self.core, id, reply);
+        }
+    }
+}
