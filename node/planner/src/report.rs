@@ -131,6 +131,8 @@ pub struct LogReport {
     pub held_keys: u64,
     /// The address of the server that the shard replicates from, if any.
     pub upstream: Option<String>,
+    /// The lag of the slowest registered archive, if there is one. Only the primary's is exact.
+    pub archive_lag_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

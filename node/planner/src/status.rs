@@ -93,6 +93,8 @@ pub struct ShardStatus {
     pub can_lose: Option<usize>,
     /// Whether it would keep serving now without any one zone. `None` if it has no zones.
     pub survives_zone_loss: Option<bool>,
+    /// The lag of its slowest archive. `None` if it has no archive or no primary.
+    pub archive_lag_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

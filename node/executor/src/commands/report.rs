@@ -135,6 +135,7 @@ impl Executor {
             open_slots: open_slots(slots),
             held_keys: held.iter().flatten().map(|it| it.keys as u64).sum(),
             upstream: origin.map(|it| join_address(&it.host, it.port)),
+            archive_lag_ms: journal.archive_lag_ms(self.core.now.unix_ms()),
             ..log_report(slots.shard(), &status)
         };
         Some((

@@ -20,6 +20,8 @@ const BLOCKING: [&str; 6] = [
 
 /// Failovers and migrations set shorter pauses, and usually end them early.
 const PAUSE_MS_MAX: u64 = 60_000;
+/// The lag above which an archive counts as stalled.
+const ARCHIVE_LAG_MS_MAX: u64 = 60_000;
 
 pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> ShardStatus {
     let cluster = view.cluster;
@@ -58,6 +60,7 @@ pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> 
             .then(|| voters.can_lose_and_write().unwrap_or(0)),
         survives_zone_loss: has_zones
             .then(|| is_serving && voters.writes_without_any(Domain::Zone)),
+        archive_lag_ms: shard.primary.as_ref().and(shard.log.archive_lag_ms),
     }
 }
 
@@ -71,13 +74,38 @@ pub(super) fn problems(view: &View<'_>) -> Vec<Problem> {
         let found = service
             .into_iter()
             .chain(placement)
-            .chain(unfinished_work(view, shard));
+            .chain(unfinished_work(view, shard))
+            .chain(archive(view, shard));
         problems.extend(found.map(|problem| Problem {
             shard: Some(shard.name().into()),
             ..problem
         }));
     }
     problems
+}
+
+/// Reports a shard whose recent writes a continuous backup lacks.
+fn archive(view: &View<'_>, shard: &Shard) -> Option<Problem> {
+    shard.primary.as_ref()?;
+    let subject = view.subject(shard);
+    let is_archived = |it: &&Shard| it.log.archive_lag_ms.is_some();
+    let (kind, text) = match shard.log.archive_lag_ms {
+        Some(ms) if ms > ARCHIVE_LAG_MS_MAX => (
+            "archive_behind",
+            format!("an archive of {subject} is {} s behind", ms / 1000),
+        ),
+        None if !shard.slots.is_empty() && view.shards.iter().any(is_archived) => (
+            "archive_missing",
+            format!("{subject} is not archived, but other shards are"),
+        ),
+        _ => return None,
+    };
+    Some(Warning.problem(
+        kind,
+        text,
+        "Check that holdfast backup --follow runs, and can write to its destination. If it has \
+         stopped for good: holdfast backup unregister",
+    ))
 }
 
 /// Returns why the shard does not serve.

@@ -298,6 +298,23 @@ fn users_differ_only_if_both_their_rules_and_their_permissions_do() {
 }
 
 #[test]
+fn a_stalled_or_partial_archive_is_a_risk_but_blocks_no_task() {
+    for (lag_ms, verdict, kind) in [
+        (Some(60_000), Healthy, ""),
+        (Some(61_000), AtRisk, "archive_behind"),
+        (None, AtRisk, "archive_missing"),
+    ] {
+        let world = cluster()
+            .with("a1", |it| it.logs[0].archive_lag_ms = lag_ms)
+            .with("b2", |it| it.logs[0].archive_lag_ms = Some(0));
+        let seen = world.observe();
+        assert_eq!(check(world, verdict, kind).shards[0].archive_lag_ms, lag_ms);
+        let restart = crate::edit::restart(&seen).unwrap();
+        assert_eq!(crate::plan::preview(&restart, &seen).end, crate::Next::Done);
+    }
+}
+
+#[test]
 fn servers() {
     let all = "a1 b1 w1";
     check(server(World::cluster(&[all]), all), Healthy, "");

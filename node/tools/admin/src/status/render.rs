@@ -201,8 +201,13 @@ fn activity(status: &Status, style: Style) -> Vec<String> {
             progress.unwrap_or_default()
         )
     });
+    let lags = status.shards.iter().filter_map(|it| it.archive_lag_ms);
+    let archive = lags
+        .max()
+        .map(|ms| format!("Archive: {} behind", span(ms.div_ceil(1000))));
     running
         .chain(migrations)
+        .chain(archive)
         .map(|line| style.paint(&line, PLAIN))
         .collect()
 }
@@ -266,6 +271,14 @@ mod tests {
                 "s      1.2M  n:1   primary  a[2J  up     1",
             ]
         );
+    }
+
+    #[test]
+    fn a_registered_archive_has_a_line() {
+        let mut status = standalone("");
+        assert!(activity(&status, Style::default()).is_empty());
+        status.shards[0].archive_lag_ms = Some(1200);
+        assert_eq!(activity(&status, Style::default()), ["Archive: 2 s behind"]);
     }
 
     #[test]

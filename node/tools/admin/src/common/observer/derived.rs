@@ -363,6 +363,8 @@ impl Replies {
                 .filter_map(open_slot)
                 .collect(),
             held_keys: held.sum(),
+            archive_lag_ms: (self.number("durability_archives") > 0)
+                .then(|| self.number("durability_archive_lag_ms")),
             upstream: is_following
                 .then(|| format!("{}:{}", self.text("master_host"), self.text("master_port"))),
             ..LogReport::default()
