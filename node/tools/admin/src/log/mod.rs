@@ -6,11 +6,13 @@ mod sources;
 mod undo;
 
 use crate::common::archive;
-use crate::common::command_line::{FROM, environment};
+use crate::common::command_line::{environment, parse_place};
+use crate::common::observer::{self, Observer};
 use crate::common::screen::Screen;
 use crate::common::selectors::{Patterns, time_arg};
 use holdfast_archive::format_time;
 use holdfast_args::{Arg, ArgMatches, Command, option, value, value_parser};
+use holdfast_client::Place;
 use search::{Query, Search};
 use sources::Source;
 use std::ffi::OsString;
@@ -35,7 +37,10 @@ pub fn command() -> Command {
             Arg::new("archive")
                 .value_name("ARCHIVE")
                 .help("A directory, or s3://BUCKET/PREFIX")
-                .conflicts_with_all(["from", "host", "port"]),
+                .conflicts_with_all(["from", "node", "host", "port"]),
+            option("from", "HOST:PORT", "Any node of the server or cluster")
+                .value_parser(parse_place)
+                .conflicts_with_all(["node", "host", "port"]),
             Patterns::arg("Only writes to keys that match. Can be repeated"),
             time_arg(
                 "since",
@@ -45,7 +50,7 @@ pub fn command() -> Command {
                 .value_parser(value_parser!(u32).range(1..=100_000))
                 .default_value("20"),
         ])
-        .args(FROM.only_args("Any node of the server or cluster"))
+        .args(observer::args())
         .args(archive::args());
     holdfast_args::command("log", "Search the log for a write to undo", DETAILS)
         .subcommand_required(true)
@@ -55,7 +60,7 @@ pub fn command() -> Command {
 /// Runs the command with the arguments that follow `log`.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     match holdfast_args::parse(command(), args, parse) {
-        Ok((source, query)) => holdfast_args::finish("log find", find(&source, query)),
+        Ok((source, query)) => holdfast_args::finish("log find", find(source, query)),
         Err(error) => holdfast_args::report(&error),
     }
 }
@@ -64,13 +69,14 @@ fn parse(matches: &ArgMatches) -> Result<(Source, Query), String> {
     let (_, matches) = matches.subcommand().expect("a required subcommand");
     let source = match value::<String>(matches, "archive") {
         Some(text) => Source::Archive(archive::location(matches, &text)?),
-        None if ["from", "host", "port"]
-            .iter()
-            .any(|it| matches.contains_id(it)) =>
-        {
-            Source::Nodes(Box::new(FROM.only_server(matches, environment)?))
+        None => {
+            let from = value::<Place>(matches, "from").map(|place| place.to_string());
+            let seed = from.or_else(|| observer::seed(matches, environment));
+            Source::Nodes {
+                seed: seed.ok_or("which log? Specify an archive, or a node with --from")?,
+                observer: Box::new(Observer::from_matches(matches, environment)?),
+            }
         }
-        None => return Err("which log? Specify an archive, or a node with --from".to_owned()),
     };
     let query = Query {
         command: value(matches, "command").expect("a required argument"),
@@ -81,7 +87,7 @@ fn parse(matches: &ArgMatches) -> Result<(Source, Query), String> {
     Ok((source, query))
 }
 
-fn find(source: &Source, query: Query) -> Result<(), String> {
+fn find(mut source: Source, query: Query) -> Result<(), String> {
     let (mut screen, mut search) = (Screen::new(), Search::new(query));
     let extent = source.read(&mut search)?;
     screen.line(&format!("Searched {extent}."));
@@ -110,6 +116,6 @@ fn find(source: &Source, query: Query) -> Result<(), String> {
         let (position, db, text) = (hit.position.to_string(), hit.db, hit.text());
         screen.line(&format!("{time:24}  {position:width$}  {db:<2}  {text}"));
     }
-    screen.line(&undo::advice(&search, source).join("\n"));
+    screen.line(&undo::advice(&search, &source).join("\n"));
     Ok(())
 }

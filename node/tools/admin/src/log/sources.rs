@@ -3,7 +3,6 @@
 use super::search::{Cursor, Search};
 use crate::common::log_client::{self, LogClient, LogError};
 use crate::common::observer::Observer;
-use crate::common::peer::Server;
 use crate::common::screen::counted;
 use holdfast_archive::{Archive, Kind, Location, format_time};
 use holdfast_client::Target;
@@ -17,7 +16,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub enum Source {
     Archive(Location),
-    Nodes(Box<Server>),
+    Nodes {
+        seed: String,
+        observer: Box<Observer>,
+    },
 }
 
 impl Source {
@@ -25,10 +27,10 @@ impl Source {
     ///
     /// # Errors
     /// Any shard's log cannot be read. Undoing a write on only some shards would lose data.
-    pub fn read(&self, search: &mut Search) -> Result<String, String> {
+    pub fn read(&mut self, search: &mut Search) -> Result<String, String> {
         match self {
             Source::Archive(location) => read_archive(location, search),
-            Source::Nodes(server) => read_nodes(server, search),
+            Source::Nodes { seed, observer } => read_nodes(seed, observer, search),
         }
     }
 }
@@ -68,11 +70,10 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
     Ok(extent)
 }
 
-fn read_nodes(server: &Server, search: &mut Search) -> Result<String, String> {
-    let seed = server.place.to_string();
-    let cluster = Observer::new(server.target.clone()).observe(std::slice::from_ref(&seed));
+fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Result<String, String> {
+    let cluster = observer.observe(&[seed.to_owned()]);
     if cluster.nodes.is_empty() {
-        return Err(cluster.silence(&seed));
+        return Err(cluster.silence(seed));
     }
     let is_needed = |it: &&Shard| cluster.is_server() || !it.slots.is_empty();
     let is_readable = |it: &&Shard| it.is_durable && it.primary.is_some();
@@ -89,7 +90,7 @@ fn read_nodes(server: &Server, search: &mut Search) -> Result<String, String> {
     }
     let mut from_ms = None;
     for shard in &shards {
-        let primary = log_client::primary(&cluster, shard, &server.target);
+        let primary = log_client::primary(&cluster, shard, observer.login());
         let primary = primary.ok_or_else(|| {
             format!(
                 "shard {} has no reachable primary. Try again once it has one",

@@ -54,10 +54,10 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     lines.push(
         "\nA restore deletes no keys, and overwrites existing ones only with --replace.".into(),
     );
-    if let Source::Nodes(server) = source {
+    if let Source::Nodes { observer, .. } = source {
         lines
             .push("Take the backup now, because the nodes keep their history only briefly.".into());
-        if server.target.password.is_some() || server.target.tls.is_some() {
+        if observer.login().password.is_some() || observer.login().tls.is_some() {
             lines.push("Add your login and TLS options to both commands.".into());
         }
     }
@@ -71,8 +71,8 @@ fn commands(source: &Source, hits: &[&Hit], patterns: &[Vec<u8>], replaces: bool
         Source::Archive(location) => {
             format!("    holdfast restore {} --to HOST:PORT", quote(location))
         }
-        Source::Nodes(server) => {
-            let (dir, place) = (format!("undo-{}", hits[0].time_ms), quote(&server.place));
+        Source::Nodes { seed, .. } => {
+            let (dir, place) = (format!("undo-{}", hits[0].time_ms), quote(seed));
             lines.push(format!(
                 "    holdfast backup {dir} --from {place} --history"
             ));
