@@ -2,8 +2,8 @@
 
 use crate::{generate, proxy};
 use holdfast_admin::{
-    config, enable_tls, form, local_cluster, make_cluster, make_durable, migrate, operate, restore,
-    status,
+    backup, config, enable_tls, form, local_cluster, log, make_cluster, make_durable, migrate,
+    operate, restore, status,
 };
 use holdfast_args::{Arg, Command, ValueHint, flag, option};
 use holdfast_offline::{check_aof, check_rdb, log_entry, rebuild};
@@ -56,7 +56,9 @@ static TOOLS: &[Tool] = &[
     tool("form", form::command, |_, args| form::run(args)),
     tool("enable-tls", enable_tls::command, |_, args| enable_tls::run(args)),
     tool("migrate", migrate::command, |_, args| migrate::run(args)),
+    tool("backup", backup::command, |_, args| backup::run(args)),
     tool("restore", restore::command, |_, args| restore::run(args)),
+    tool("log", log::command, |_, args| log::run(args)),
     tool("make-durable", make_durable::command, |_, args| make_durable::run(args)),
     tool("make-cluster", make_cluster::command, |_, args| make_cluster::run(args)),
     tool("bench", holdfast_bench::command_line::command, |_, args| holdfast_bench::app::main(args)),
@@ -74,6 +76,7 @@ Common forms:
   holdfast proxy HOST:PORT...
   holdfast status HOST:PORT
   holdfast migrate --from HOST:PORT --to HOST:PORT
+  holdfast backup DEST --from HOST:PORT [--follow]
   holdfast restore FILE... --to HOST:PORT
   holdfast make-cluster --node HOST:PORT
   holdfast check-rdb FILE [--format table|info|csv] [--stats] [--output FILE]

@@ -68,11 +68,17 @@ const JONES: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
 
 /// An incrementally computed checksum.
 #[derive(Clone)]
-pub(crate) struct Checksum(Box<Digest>);
+pub struct Checksum(Box<Digest>);
 
 impl std::fmt::Debug for Checksum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:016x}", self.value())
+    }
+}
+
+impl Default for Checksum {
+    fn default() -> Self {
+        Checksum::new()
     }
 }
 

@@ -34,7 +34,7 @@ mod ziplist;
 
 pub use draft::{Draft, Packer};
 pub use dump::DumpCodec;
-pub use format::{RdbVersion, crc64, is_known_version};
+pub use format::{Checksum, RdbVersion, crc64, is_known_version};
 pub use keys::KeyChunk;
 pub use module_aux::{AUX_FORMATS, AuxFormat, AuxReader, Translated};
 pub use reader::{

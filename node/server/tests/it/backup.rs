@@ -1,1 +1,511 @@
-//! `holdfast backup`.
+//! Tests for `holdfast backup`. Each archive is checked by restoring it into an empty server.
+
+mod seaweedfs;
+
+use crate::harness::{Client, Cluster, Load, NodeRef, Router};
+use crate::tools;
+use rustix::process::{Pid, Signal, kill_process};
+use seaweedfs::{BUCKET, SeaweedFs};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+use tempfile::NamedTempFile;
+
+const TIME_LIMIT: Duration = Duration::from_secs(120);
+const DEBUG: &str = "enable-debug-command yes";
+const PLAIN: [&str; 3] = ["cluster-enabled no", "save \"\"", DEBUG];
+const RESTORABLE: &str = "can be restored from";
+
+struct Archive {
+    location: String,
+    environment: Vec<(&'static str, String)>,
+}
+
+impl Archive {
+    fn new(cluster: &Cluster, name: &str) -> Archive {
+        Archive {
+            location: cluster.dir().join(name).display().to_string(),
+            environment: Vec::new(),
+        }
+    }
+
+    /// Returns `holdfast` with the arguments in `line`, followed by the archive's location.
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+        command.env_clear().envs(self.environment.clone());
+        command.args(line.split_whitespace()).arg(&self.location);
+        command
+    }
+
+    #[track_caller]
+    fn ok(&self, line: &str) -> String {
+        let (success, output) = tools::run(&mut self.command(line), TIME_LIMIT);
+        assert!(success, "{line}: {output}");
+        output
+    }
+
+    #[track_caller]
+    fn fails(&self, line: &str, expected: &str) {
+        fails(&mut self.command(line), expected);
+    }
+
+    fn spawn(&self, line: &str) -> Archiver {
+        let log = NamedTempFile::new().expect("a file");
+        let handle = || log.as_file().try_clone().expect("a handle");
+        let child = self.command(line).stdout(handle()).stderr(handle()).spawn();
+        Archiver {
+            child: child.expect("started"),
+            log,
+        }
+    }
+
+    fn follow(&self, port: u16, options: &str) -> Archiver {
+        self.spawn(&format!(
+            "backup --from {port} --follow --interval 200ms {options}"
+        ))
+    }
+
+    /// Verifies the archive, and returns the first column of its table of backups.
+    #[track_caller]
+    fn kinds(&self) -> Vec<String> {
+        let output = self.ok("backup verify");
+        let rows = output.lines().skip(1).map_while(|it| it.split_once(' '));
+        rows.map(|(kind, _)| kind.into()).collect()
+    }
+
+    /// Restores the latest state into a new server, and passes its port to `check`.
+    fn restore<T>(&self, check: impl FnOnce(u16) -> T) -> T {
+        let mut cluster = Cluster::new();
+        let node = cluster.add_node(&PLAIN);
+        cluster.start(node);
+        self.ok(&format!("restore --to {}", cluster.port(node)));
+        check(cluster.port(node))
+    }
+
+    fn files(&self, extension: &str) -> Vec<PathBuf> {
+        files(self.location.as_ref(), extension)
+    }
+}
+
+/// A running `holdfast backup`, which is killed on drop.
+struct Archiver {
+    child: Child,
+    log: NamedTempFile,
+}
+
+impl Archiver {
+    fn output(&self) -> String {
+        fs::read_to_string(&self.log).expect("a log")
+    }
+
+    #[track_caller]
+    fn wait(&mut self, mut is_met: impl FnMut(&mut Archiver) -> bool) {
+        let deadline = Instant::now() + TIME_LIMIT;
+        let mut has_ended = false;
+        while !is_met(self) {
+            assert!(!has_ended && Instant::now() < deadline);
+            std::thread::sleep(Duration::from_millis(20));
+            has_ended = self.child.try_wait().expect("waitpid").is_some();
+        }
+    }
+
+    #[track_caller]
+    fn wait_for(&mut self, text: &str) {
+        self.wait(|it| it.output().contains(text));
+    }
+
+    /// Waits until the primary reports that all its entries so far are archived.
+    #[track_caller]
+    fn catch_up(&mut self, mut primary: Client) {
+        let mut field = |name| primary.info("durability", name);
+        let committed: u64 = field("durability_log_committed").unwrap().parse().unwrap();
+        let index = |text: String| text.split_once("index=")?.1.split(',').next()?.parse().ok();
+        self.wait(|_| field("durability_archive0").and_then(index) >= Some(committed));
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).expect("a process");
+    }
+
+    #[track_caller]
+    fn expect_exit(mut self, code: i32) {
+        self.wait(|it| it.child.try_wait().expect("waitpid").is_some());
+        assert_eq!(self.child.wait().expect("waitpid").code(), Some(code));
+    }
+
+    #[track_caller]
+    fn stop(self) {
+        self.signal(Signal::TERM);
+        self.expect_exit(0);
+    }
+}
+
+impl Drop for Archiver {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        println!("--- archiver:\n{}", self.output());
+    }
+}
+
+#[track_caller]
+fn fails(command: &mut Command, expected: &str) {
+    let (success, output) = tools::run(command, TIME_LIMIT);
+    assert!(!success && output.contains(expected), "{output}");
+}
+
+fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for path in fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|it| it.path())
+    {
+        found.extend(files(&path, extension));
+        found.extend(
+            path.extension()
+                .is_some_and(|it| it == extension)
+                .then_some(path),
+        );
+    }
+    found.sort();
+    found
+}
+
+fn flip_a_bit(path: &Path) {
+    let mut bytes = fs::read(path).expect("a file");
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(path, bytes).expect("written");
+}
+
+fn digest(port: u16) -> String {
+    Client::connect(port).expect("a server").ask("DEBUG DIGEST")
+}
+
+/// Starts a cluster of shards with one node each. The first has all slots.
+fn shards<const N: usize>(config: &[&str]) -> (Cluster, [NodeRef; N]) {
+    let mut cluster = Cluster::new().common(DEBUG);
+    let nodes = [(); N].map(|()| cluster.add_node(config));
+    cluster.start_all();
+    cluster.add_slots(nodes[0], 0, 16383);
+    cluster.meet_all();
+    cluster.wait_healthy();
+    (cluster, nodes)
+}
+
+/// Moves the first 4000 slots.
+fn move_slots(cluster: &mut Cluster, from: NodeRef, to: NodeRef) {
+    let line = format!(
+        "CLUSTER MIGRATESLOTS SLOTSRANGE 0 3999 NODE {}",
+        cluster.id(to)
+    );
+    cluster.wait("the migration to start", |it| {
+        it.client(from).run(&line).is_ok()
+    });
+    cluster.wait("the migration to end", |it| it.primary_of(0) == to);
+}
+
+/// Writes a value of 1 MiB that cannot be compressed.
+fn write_large(client: &mut Client, key: usize) {
+    let mut state = key as u64 + 1;
+    let words = std::iter::repeat_with(|| {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
+        state.to_le_bytes()
+    });
+    let value = words.take(8 << 10).flatten().collect::<Vec<_>>().repeat(16);
+    let reply = client.try_call(&[b"SET", key.to_string().as_bytes(), &value]);
+    assert!(reply.expect("a reply").is_ok());
+}
+
+#[test]
+fn follows_a_server_through_failovers_and_its_own_crash() {
+    let mut cluster = Cluster::new().common(DEBUG);
+    let [first, _, witness] = cluster.plan_durable_server();
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(cluster.port(first), "");
+    archiver.wait_for("does not answer");
+    cluster.start_all();
+    cluster.wait_complete(3);
+    archiver.wait_for(RESTORABLE);
+    let seed = cluster.port(witness);
+    archive.fails(&format!("backup --from {seed}"), "another process");
+    archive.fails("backup prune --keep 1s", "another process");
+
+    let load = Load::start(&cluster, "key", 2);
+    load.wait_for(50, TIME_LIMIT);
+    let old = cluster.primary();
+    cluster.kill(old);
+    load.wait_for(50, TIME_LIMIT);
+    let primary = cluster.primary();
+    archiver.catch_up(cluster.client(primary));
+
+    drop(archiver);
+    load.wait_for(50, TIME_LIMIT);
+    let mut archiver = archive.follow(seed, "--interval 1h");
+    archiver.wait_for("resuming after");
+    load.wait_for(50, TIME_LIMIT);
+    load.finish();
+    archiver.stop();
+    assert_eq!(archive.kinds(), ["continuous"]);
+    assert_eq!(archive.restore(digest), digest(cluster.port(primary)));
+
+    let mut unregister = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    unregister.args(["backup", "unregister", "--from", &seed.to_string()]);
+    let (success, output) = tools::run(&mut unregister, TIME_LIMIT);
+    assert!(success && output.contains("from 1 shard"), "{output}");
+}
+
+#[test]
+fn follows_a_shard_from_its_addition_to_its_removal() {
+    let (mut cluster, [old]) = shards(&["durability quorum"]);
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(cluster.port(old), "");
+    archiver.wait_for(RESTORABLE);
+    let load = Load::start(&cluster, "key", 2);
+    load.wait_for(50, TIME_LIMIT);
+
+    // The archiver discovers the shard only after it has gained slots.
+    archiver.signal(Signal::STOP);
+    let new = cluster.add_node(&["durability quorum"]);
+    cluster.start(new);
+    cluster.meet_all();
+    move_slots(&mut cluster, old, new);
+    load.wait_for(50, TIME_LIMIT);
+    archiver.signal(Signal::CONT);
+    let report = load.finish();
+    archiver.wait(|_| archive.ok("backup list").contains("Z  2\n"));
+    for node in [old, new] {
+        archiver.catch_up(cluster.client(node));
+    }
+    archive.restore(|port| report.assert_nothing_lost(&mut Router::new(vec![port])));
+
+    move_slots(&mut cluster, new, old);
+    archiver.catch_up(cluster.client(new));
+    let forget = format!("CLUSTER FORGET {}", cluster.id(new));
+    cluster.kill(new);
+    cluster.client(old).ok(&forget);
+    archiver.wait_for("removed from the cluster");
+    cluster.client(old).ok("SET {b}last 1");
+    archiver.stop();
+    assert_eq!(archive.kinds(), ["continuous"]);
+    assert_eq!(archive.restore(digest), digest(cluster.port(old)));
+}
+
+#[test]
+fn one_time_backups_are_complete_while_slots_move() {
+    let (mut cluster, [mut from, mut to]) = shards(&["durability quorum"]);
+    let backup = format!("backup --from {}", cluster.port(from));
+    for key in 0..50 {
+        cluster.client(from).ok(&format!("SET {key} value"));
+    }
+    cluster.client(from).ok("MSET {b}1 1 {b}2 2");
+    let expected = digest(cluster.port(from));
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.spawn(&backup);
+    archiver.wait(|archiver| {
+        move_slots(&mut cluster, from, to);
+        (from, to) = (to, from);
+        archiver.output().contains("backup complete")
+    });
+    archiver.expect_exit(0);
+    assert_eq!(archive.restore(digest), expected);
+
+    open_slot(&mut cluster, from, to);
+    archive.ok(&backup);
+    assert_eq!(archive.restore(digest), expected);
+
+    // A backup that cannot reach a shard adds nothing, and deletes nothing.
+    cluster.kill(from);
+    let backup = format!(
+        "backup --from {} --timeout 1 --keep-last 1",
+        cluster.port(to)
+    );
+    archive.fails(&backup, "slots");
+    archive.ok("backup prune --keep-last 1 --dry-run");
+    assert_eq!(archive.kinds(), ["full", "full"]);
+    archive.ok("backup prune --keep-last 1");
+    assert_eq!(archive.kinds(), ["full"]);
+    assert_eq!(archive.files("rdb").len(), 2);
+}
+
+/// Starts to move slot 3300 key by key, and moves `{b}1`.
+fn open_slot(cluster: &mut Cluster, from: NodeRef, to: NodeRef) {
+    for (node, mark, other) in [(to, "IMPORTING", from), (from, "MIGRATING", to)] {
+        let line = format!("CLUSTER SETSLOT 3300 {mark} {}", cluster.id(other));
+        cluster.wait(&line, |it| it.client(node).run(&line).is_ok());
+    }
+    let migrate = format!("MIGRATE 127.0.0.1 {} {{b}}1 0 60000", cluster.port(to));
+    cluster.client(from).ok(&migrate);
+}
+
+#[test]
+fn a_gap_is_reported_and_expires_with_retention() {
+    let (mut cluster, [node]) = shards(&["durability quorum", "raft-log-max-bytes 1mb"]);
+    let (port, mut client) = (cluster.port(node), cluster.client(node));
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(port, "");
+    archiver.wait_for(RESTORABLE);
+    archiver.stop();
+    client.ok("SET missed 1");
+    let info = client.ask("HOLDFAST LOG INFO");
+    let last = info.lines().find_map(|it| it.strip_prefix("last:"));
+    let read = format!("HOLDFAST LOG READ {} BYTES 0", last.expect("a position"));
+    cluster.wait("the log to be compacted", |_| {
+        write_large(&mut client, 0);
+        matches!(client.run(&read), holdfast_resp::reply::Reply::Error(_))
+    });
+    client.run("DEL 0");
+
+    let mut archiver = archive.follow(port, "");
+    archiver.wait_for("fell too far behind");
+    archiver.wait(|_| archive.kinds() == ["continuous", "GAP", "continuous"]);
+    archiver.stop();
+
+    let snapshots = archive.files("rdb");
+    let mut archiver = archive.follow(port, "--keep 500ms --snapshot-every 500ms");
+    archiver.wait(|_| {
+        client.run("INCR counter");
+        snapshots.iter().all(|it| !it.exists())
+    });
+    archiver.stop();
+    assert_eq!(archive.kinds(), ["continuous"]);
+    assert_eq!(archive.restore(digest), digest(port));
+
+    archive.ok(&format!("backup --from {port} --keep-last 1"));
+    assert_eq!(archive.files("rdb").len(), 1);
+}
+
+#[test]
+fn damage_and_other_clusters_are_refused() {
+    let (cluster, [node]) = shards(&["durability quorum"]);
+    let (port, mut client) = (cluster.port(node), cluster.client(node));
+    write_large(&mut client, 0);
+    let archive = Archive::new(&cluster, "archive");
+    archive.fails("backup verify", "there is no archive");
+    archive.ok(&format!("backup --from {port} --history"));
+    let [snapshot, segment] = ["rdb", "seg"].map(|it| archive.files(it).pop().expect(it));
+    assert!(
+        archive
+            .ok("backup list --json")
+            .contains(snapshot.to_str().unwrap())
+    );
+    for file in [&snapshot, &segment] {
+        flip_a_bit(file);
+        archive.fails("backup verify", &format!("{} is damaged", file.display()));
+    }
+    fs::remove_file(&segment).expect("removed");
+    archive.fails(
+        "backup verify",
+        &format!("{} is missing", segment.display()),
+    );
+
+    let (other, [stranger]) = shards(&["durability quorum"]);
+    for option in ["", "--follow"] {
+        let line = format!("backup --from {} {option}", other.port(stranger));
+        archive.fails(&line, "another server or cluster");
+    }
+
+    // Damage on the node's disk keeps a backup from finishing. It is then killed.
+    archive.ok(&format!("backup --from {port}"));
+    files(cluster.node_dir(node), "snapshot")
+        .iter()
+        .for_each(|it| flip_a_bit(it));
+    let archive = Archive::new(&cluster, "unfinished");
+    archive
+        .spawn(&format!("backup --from {port}"))
+        .wait_for("snapshot is damaged");
+    archive.fails("backup verify", "no complete backup");
+}
+
+#[test]
+fn servers_without_a_log_are_backed_up_with_sync() {
+    const NO_DELAY: &str = "repl-diskless-sync-delay 0";
+    let (mut cluster, [from, to]) = shards(&["durability async", NO_DELAY]);
+    cluster.client(from).ok("SET {b}1 1");
+    cluster.client(from).ok("SET {a}1 1");
+    let expected = digest(cluster.port(from));
+    let archive = Archive::new(&cluster, "archive");
+    let backup = format!("backup --from {}", cluster.port(from));
+    archive.fails(&format!("{backup} --follow"), "durability quorum");
+    archive.fails(&format!("{backup} --history"), "durability quorum");
+    open_slot(&mut cluster, from, to);
+    let mut archiver = archive.spawn(&backup);
+    archiver.wait_for("slots are moving");
+    for node in [to, from] {
+        cluster
+            .client(node)
+            .ok(&format!("CLUSTER SETSLOT 3300 NODE {}", cluster.id(to)));
+    }
+    archiver.expect_exit(0);
+    assert_eq!(archive.kinds(), ["plain"]);
+    assert_eq!(archive.restore(digest), expected);
+
+    let Some(program) = tools::valkey("backups of Valkey") else {
+        return;
+    };
+    let valkey = cluster.add_program(program, &[&PLAIN[..], &[NO_DELAY]].concat(), false);
+    cluster.start(valkey);
+    cluster.client(valkey).ok("DEBUG POPULATE 100");
+    let archive = Archive::new(&cluster, "valkey");
+    archive.ok(&format!("backup --from {}", cluster.port(valkey)));
+    assert_eq!(archive.restore(digest), digest(cluster.port(valkey)));
+}
+
+#[test]
+fn follows_to_s3_through_an_outage_and_a_takeover() {
+    let (mut cluster, [node]) = shards(&["durability quorum"]);
+    let Some(mut s3) = SeaweedFs::spawn(&cluster.dir().join("s3")) else {
+        return;
+    };
+    let (port, mut client) = (cluster.port(node), cluster.client(node));
+    // The snapshot needs a multipart upload.
+    (0..9).for_each(|key| write_large(&mut client, key));
+    cluster.wait("the bucket", |_| s3.create_bucket());
+    let archive = Archive {
+        location: format!("s3://{BUCKET}/a/prefix"),
+        environment: s3.environment(),
+    };
+    let backup = format!("backup --from {port}");
+    let follow = || archive.command(&format!("{backup} --follow"));
+    fails(
+        follow().env_remove("AWS_ACCESS_KEY_ID"),
+        "no S3 credentials",
+    );
+    fails(follow().env("AWS_SECRET_ACCESS_KEY", "wrong"), "is denied");
+
+    let mut old = archive.follow(port, "");
+    old.wait_for(RESTORABLE);
+    archive.fails(&backup, "another process");
+    s3.kill();
+    client.run("INCR counter");
+    old.wait_for("cannot access");
+    client.run("INCR counter");
+    s3.restart();
+    old.catch_up(cluster.client(node));
+
+    // A stalled archiver is replaced, and exits when it wakes up.
+    old.signal(Signal::STOP);
+    client.run("INCR counter");
+    let mut new = archive.follow(port, "");
+    new.catch_up(cluster.client(node));
+    client.run("INCR counter");
+    old.signal(Signal::CONT);
+    old.wait_for("another process");
+    old.expect_exit(1);
+    new.stop();
+    assert_eq!(archive.kinds(), ["continuous"]);
+    assert_eq!(archive.restore(digest), digest(port));
+
+    (0..9).for_each(|key| drop(client.run(&format!("DEL {key}"))));
+    assert!(
+        archive
+            .ok(&format!("{backup} --keep-last 1"))
+            .contains("deleted")
+    );
+    assert_eq!(archive.kinds(), ["full"]);
+}

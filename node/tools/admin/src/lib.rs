@@ -4,11 +4,13 @@
 // (JSON, time series and so on).
 use holdfast_modules as _;
 
+pub mod backup;
 mod common;
 pub mod config;
 pub mod enable_tls;
 pub mod form;
 pub mod local_cluster;
+pub mod log;
 pub mod make_cluster;
 pub mod make_durable;
 pub mod migrate;

@@ -1,1 +1,33 @@
-//! Stores snapshots, log segments and their manifests in a directory or an S3 bucket.
+//! Stores snapshots, log segments and their manifest in a directory or an S3 bucket.
+//!
+//! An [`Archive`] reads, and a [`Writer`] writes. Both block, and can be shared between threads.
+//! The [`Catalog`] describes what can be restored. This crate never connects to a Holdfast server.
+//! `docs/internals/archive.md` describes the format and why it survives crashes.
+
+#![forbid(unsafe_code)]
+
+mod catalog;
+mod coverage;
+mod error;
+mod listing;
+mod location;
+mod manifest;
+mod names;
+mod reader;
+mod retention;
+mod segment;
+mod store;
+#[cfg(test)]
+mod tests;
+mod text;
+mod upload;
+mod writer;
+
+pub use catalog::{Backup, Catalog, Chain, ChainState, Kind, Mark, Object, Snapshot};
+pub use error::Error;
+pub use location::{Location, S3Options};
+pub use reader::{Archive, Records, SnapshotReader, Tally};
+pub use retention::Retention;
+pub use text::format_time;
+pub use upload::Upload;
+pub use writer::{HEARTBEAT, TAKEOVER_DELAY, Writer};

@@ -1,6 +1,7 @@
 //! Code that several commands share. A command imports from here, and never from another command.
 
 pub mod age;
+pub mod archive;
 mod catch_up;
 pub mod command_line;
 pub mod data_files;
@@ -9,12 +10,14 @@ pub mod formation;
 pub mod hook;
 pub mod inspection;
 pub mod lease;
+pub mod log_client;
 pub mod memory;
 pub mod observer;
 pub mod peer;
 pub mod process;
 pub mod reconciler;
 pub mod screen;
+pub mod selectors;
 pub mod shape_file;
 pub mod unsupported;
 pub mod waits;

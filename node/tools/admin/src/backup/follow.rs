@@ -1,0 +1,137 @@
+//! `--follow`: archives until a signal arrives, and waits out failures of the cluster and storage.
+
+use super::Error;
+use super::options::Options;
+use super::output::{RetryLog, log, now_ms};
+use super::session::{Flag, Session, stop_on_signals, wait};
+use super::source::{Source, Topology};
+use super::workers::Workers;
+use holdfast_archive::{Error as ArchiveError, format_time};
+use std::thread;
+use std::time::Duration;
+
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the shards may take to reach the ends of their logs after a signal.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+/// Retention lists the whole archive, so it runs only this many times per retention period.
+const SWEEPS_PER_PERIOD: u64 = 24;
+const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+
+pub fn run(options: &Options, source: Source) -> Result<(), Error> {
+    let stop = stop_on_signals()?;
+    let session = match open(options, &stop) {
+        Err(Error::Interrupted) => return Ok(()),
+        session => session?,
+    };
+    log(format!("archiving to {}", options.location));
+    if options.retention.is_none() {
+        log("nothing will be deleted from the archive, because --keep is not set");
+    }
+    let latest = session.run(options.interval, |session| {
+        follow(session, options, source);
+        session.writer.commit()?;
+        Ok(session.writer.view(|it| it.backups.last().cloned()))
+    })?;
+    log(match latest {
+        Some(backup) => format!("stopped; the newest backup covers {}", backup.range()),
+        None => "stopped; the archive has no complete backup".into(),
+    });
+    Ok(())
+}
+
+fn open(options: &Options, stop: &Flag) -> Result<Session, Error> {
+    let mut retries = RetryLog::new("storage");
+    loop {
+        match Session::open(&options.location, stop) {
+            Err(Error::Archive(error @ ArchiveError::Unavailable { .. })) => {
+                retries.on_failure(&error);
+                stop.sleep(OBSERVE_INTERVAL)?;
+            }
+            result => return result,
+        }
+    }
+}
+
+fn observe(session: &Session, source: &mut Source) -> Result<Topology, Error> {
+    let topology = source.observe()?;
+    if !topology.is_durable() {
+        return Err(Error::Failed(
+            "--follow needs the log of 'durability quorum' on every shard. Take one-time backups \
+             without --follow, or see 'holdfast make-durable'"
+                .into(),
+        ));
+    }
+    topology.claim(&session.writer)?;
+    Ok(topology)
+}
+
+fn follow(session: &Session, options: &Options, mut source: Source) {
+    thread::scope(|scope| {
+        let mut workers = Workers::new(scope, session, options);
+        let mut retries = RetryLog::new("source");
+        let (mut has_started, mut announced) = (false, None);
+        while !session.stop.is_set() {
+            let result = observe(session, &mut source).and_then(|topology| {
+                // Nothing is deleted before the archive is known to belong to this cluster.
+                if !std::mem::replace(&mut has_started, true) {
+                    scope.spawn(|| keep_pruning(session, options));
+                }
+                workers.update(&topology);
+                topology.check_complete()
+            });
+            match result {
+                Ok(()) => retries.on_success(),
+                Err(error @ Error::Failed(_)) if !has_started => session.fail(error),
+                Err(error) => session.on_failure(&mut retries, &error),
+            }
+            wait(OBSERVE_INTERVAL, || {
+                let from_ms = session.writer.committed_backup().map(|it| it.from_ms);
+                if has_started
+                    && let Some(from_ms) = from_ms
+                    && announced.replace(from_ms) != Some(from_ms)
+                {
+                    log(format!(
+                        "the continuous backup can be restored from {}",
+                        format_time(from_ms)
+                    ));
+                }
+                session.stop.is_set()
+            });
+        }
+        if !wait(DRAIN_TIMEOUT, || workers.have_ended()) {
+            log("WARNING stopping before the end of every shard's log");
+        }
+    });
+}
+
+fn keep_pruning(session: &Session, options: &Options) {
+    let keep_ms = options
+        .retention
+        .and_then(|it| it.keep_ms)
+        .unwrap_or(u64::MAX);
+    let interval = Duration::from_millis(keep_ms / SWEEPS_PER_PERIOD);
+    let mut retries = RetryLog::new("retention");
+    // The previous writer may have left unreferenced objects.
+    let mut has_garbage = true;
+    loop {
+        has_garbage |= options
+            .retention
+            .is_some_and(|it| session.writer.retain(it, now_ms()));
+        if has_garbage {
+            match session.sweep() {
+                Ok(()) => {
+                    has_garbage = false;
+                    retries.on_success();
+                }
+                Err(error) => session.on_failure(&mut retries, &error),
+            }
+        }
+        if session
+            .stop
+            .sleep(interval.clamp(OBSERVE_INTERVAL, SWEEP_INTERVAL_MAX))
+            .is_err()
+        {
+            return;
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The subcommands `list`, `verify`, `prune` and `unregister`.
+
+use super::Error;
+use super::output::{now_ms, print, short};
+use super::session::{Session, stop_on_signals};
+use super::source::{self, Source};
+use crate::common::age::span;
+use crate::common::screen::{bytes, counted};
+use holdfast_archive::{Archive, Backup, Catalog, Chain, HEARTBEAT, Kind, Location, Retention};
+use holdfast_archive::{Snapshot, format_time};
+use holdfast_client::Reply;
+use holdfast_feed::Request;
+
+/// The number of each chain's newest snapshots that `list` shows without `--json`.
+const SNAPSHOTS_SHOWN_MAX: usize = 3;
+
+fn chain_size(chain: &Chain) -> u64 {
+    chain.segment_bytes()
+        + chain
+            .snapshots
+            .iter()
+            .map(|it| it.object.bytes)
+            .sum::<u64>()
+}
+
+/// Returns the size of a backup's chains, which it may share with other backups.
+pub fn size(catalog: &Catalog, backup: &Backup) -> u64 {
+    backup
+        .chains
+        .iter()
+        .filter_map(|id| catalog.chain(*id))
+        .map(chain_size)
+        .sum()
+}
+
+fn total_size(catalog: &Catalog) -> u64 {
+    let is_used = |chain: &&Chain| {
+        catalog
+            .backups
+            .iter()
+            .any(|it| it.chains.contains(&chain.id))
+    };
+    catalog.chains.iter().filter(is_used).map(chain_size).sum()
+}
+
+fn print_backups(catalog: &Catalog) {
+    let Some(newest) = catalog.backups.last() else {
+        return print("The archive has no complete backup.");
+    };
+    let row = |kind: &str, from: &str, until: &str, shards: &str| {
+        print(format!("{kind:10}  {from:24}  {until:24}  {shards}").trim_end());
+    };
+    row("KIND", "FROM", "UNTIL", "SHARDS");
+    let mut followed_ms = None;
+    for backup in &catalog.backups {
+        let [from, until] = [backup.from_ms, backup.until_ms].map(format_time);
+        let kind = match backup.kind {
+            Kind::Full => "full",
+            Kind::Plain => "plain",
+            Kind::Continuous => "continuous",
+        };
+        let followed = (backup.kind == Kind::Continuous).then_some(backup.until_ms);
+        if let Some(gap_ms) = followed.and(followed_ms) {
+            row("GAP", &format_time(gap_ms), &from, "");
+        }
+        followed_ms = followed;
+        row(
+            kind,
+            &from,
+            &until,
+            &catalog.chains_of(backup).len().to_string(),
+        );
+    }
+    print(format!(
+        "\n{}, {}. The newest ends {} ago.",
+        counted(catalog.backups.len() as u64, "backup"),
+        bytes(total_size(catalog)),
+        span(now_ms().saturating_sub(newest.until_ms) / 1000)
+    ));
+}
+
+pub fn list(location: &Location, json: bool) -> Result<(), Error> {
+    let archive = Archive::open(location)?;
+    if json {
+        print(archive.to_json());
+        return Ok(());
+    }
+    let catalog = archive.catalog();
+    print_backups(catalog);
+    let Some(newest) = catalog.backups.last() else {
+        return Ok(());
+    };
+    let row = |shard: &str, time: &str, size: &str, id: &str, file: &str| {
+        print(format!("{shard:8}  {time:24}  {size:9}  {id:28}  {file}"));
+    };
+    print("Its latest snapshots (--json lists all):\n");
+    row("SHARD", "TIME", "SIZE", "STREAM ID", "FILE");
+    for chain in catalog.chains_of(newest) {
+        let hidden = chain.snapshots.len().saturating_sub(SNAPSHOTS_SHOWN_MAX);
+        for Snapshot { object, mark, .. } in &chain.snapshots[hidden..] {
+            let id = match mark.position.stream_id() {
+                _ if newest.kind == Kind::Plain => "-".into(),
+                (index, sequence) => format!("{index}-{sequence}"),
+            };
+            let (time, size) = (format_time(mark.time_ms), bytes(object.bytes));
+            row(&short(chain.shard), &time, &size, &id, &object.name);
+        }
+    }
+    Ok(())
+}
+
+pub fn verify(location: &Location) -> Result<(), Error> {
+    let archive = Archive::open(location)?;
+    archive.catalog().latest()?;
+    let mut faults = 0;
+    let intact = archive.verify(|error| {
+        faults += 1;
+        print(error);
+    })?;
+    if faults > 0 {
+        let objects = counted(faults, "missing or damaged object");
+        return Err(Error::Failed(format!("the archive has {objects}")));
+    }
+    print_backups(archive.catalog());
+    print(format!(
+        "OK: verified the manifest and {}.",
+        counted(intact.objects, "object")
+    ));
+    Ok(())
+}
+
+pub fn prune(location: &Location, retention: Retention, dry_run: bool) -> Result<(), Error> {
+    // Unlike a writer, a reader does not create an archive at a mistyped location.
+    let mut catalog = Archive::open(location)?.catalog().clone();
+    if dry_run {
+        let before = total_size(&catalog);
+        catalog.retain(retention, now_ms());
+        print(format!(
+            "Would delete {}, and keep:\n",
+            bytes(before - total_size(&catalog))
+        ));
+    } else {
+        catalog = Session::open(location, &stop_on_signals()?)?.run(HEARTBEAT, |session| {
+            session.prune(retention)?;
+            session.stop.check()?;
+            Ok(session.writer.view(Catalog::clone))
+        })?;
+    }
+    print_backups(&catalog);
+    Ok(())
+}
+
+pub fn unregister(mut source: Source, name: &str) -> Result<(), Error> {
+    let topology = source.observe()?;
+    topology.check_complete()?;
+    let mut shards = 0;
+    for shard in topology
+        .shards
+        .iter()
+        .filter(|it| it.is_durable && it.has_primary)
+    {
+        let (mut client, _) = source::connect(shard.id, &shard.nodes)?;
+        let reply = client.call(&Request::Forget { name: name.into() })?;
+        shards += u64::from(reply == Reply::Int(1));
+    }
+    print(match shards {
+        0 => format!("No shard has an archive named '{name}'."),
+        _ => format!("Unregistered '{name}' from {}.", counted(shards, "shard")),
+    });
+    Ok(())
+}

@@ -1,0 +1,69 @@
+//! Plain lines on standard output. A closed output does not stop a backup.
+
+use crate::common::inspection::printable;
+use holdfast_archive::format_time;
+use holdfast_ids::ShardId;
+use holdfast_planner::cluster::short_id;
+use std::fmt::Display;
+use std::io::Write;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+/// How often a lasting failure is logged if its message changes, and if it does not.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(5);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+pub fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |it| it.as_millis() as u64)
+}
+
+pub fn print(text: impl Display) {
+    let _ = writeln!(std::io::stdout(), "{text}");
+}
+
+/// Prints a line with the current time.
+pub fn log(text: impl Display) {
+    print(format!(
+        "{} {}",
+        format_time(now_ms()),
+        printable(&text.to_string())
+    ));
+}
+
+pub fn short(shard: ShardId) -> String {
+    short_id(&shard.to_string()).into()
+}
+
+/// Logs the failures of a retried activity at a limited rate, and its recovery.
+pub struct RetryLog {
+    subject: String,
+    last: Option<(String, Instant)>,
+}
+
+impl RetryLog {
+    pub fn new(subject: impl Into<String>) -> RetryLog {
+        RetryLog {
+            subject: subject.into(),
+            last: None,
+        }
+    }
+
+    /// Returns the message, whether or not it was logged.
+    pub fn on_failure(&mut self, error: &impl Display) -> String {
+        let text = format!("{}: {error}", self.subject);
+        let is_due = |(last, at): &(String, Instant)| match *last == text {
+            true => at.elapsed() >= REPEAT_INTERVAL,
+            false => at.elapsed() >= CHANGE_INTERVAL,
+        };
+        if self.last.as_ref().is_none_or(is_due) {
+            log(format!("WARNING {text}; retrying"));
+            self.last = Some((text.clone(), Instant::now()));
+        }
+        text
+    }
+
+    pub fn on_success(&mut self) {
+        if self.last.take().is_some() {
+            log(format!("{}: recovered", self.subject));
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! A client for the `HOLDFAST LOG` commands, which read a shard's committed log.
+
+use super::command_line::parse_place;
+use bytes::Bytes;
+use holdfast_client::{ClientError, Connection, Reply, Target};
+use holdfast_feed::{Batch, FeedError, LogInfo, Malformed, Read, Request, Snapshot, Which};
+use holdfast_planner::cluster::{Cluster, Shard};
+use std::time::Duration;
+
+/// A record is never split, and one transaction can have gigabytes.
+const REPLY_BYTES_MAX: usize = usize::MAX;
+
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum LogError {
+    /// The node replied with an error.
+    #[error(transparent)]
+    Feed(FeedError),
+    /// The connection can no longer be used.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("the node's version has no HOLDFAST LOG command: upgrade it")]
+    Unsupported,
+}
+
+impl From<Malformed> for LogError {
+    fn from(error: Malformed) -> LogError {
+        ClientError::Garbled(error.to_string()).into()
+    }
+}
+
+/// Returns the shard's serving primary, with the credentials of `login`.
+pub fn primary(cluster: &Cluster, shard: &Shard, login: &Target) -> Option<Target> {
+    let place = parse_place(&cluster.primary(shard)?.name).ok()?;
+    Some(login.at(place.into()))
+}
+
+/// A connection to one data node. [`Request`] describes the commands.
+pub struct LogClient(Connection);
+
+impl LogClient {
+    pub fn connect(target: &Target) -> Result<LogClient, LogError> {
+        let mut connection = target.connect()?;
+        connection.set_reply_bytes_max(REPLY_BYTES_MAX);
+        Ok(LogClient(connection))
+    }
+
+    /// Sets how long one reply may take.
+    pub fn set_timeout(&mut self, timeout: Duration) -> Result<(), LogError> {
+        Ok(self.0.set_timeout(timeout)?)
+    }
+
+    pub fn call(&mut self, request: &Request) -> Result<Reply, LogError> {
+        self.0.query(&request.words()).map_err(|error| match error {
+            ClientError::Refused(text) if text.starts_with("ERR unknown ") => LogError::Unsupported,
+            ClientError::Refused(text) => LogError::Feed(FeedError::parse(&text)),
+            error => error.into(),
+        })
+    }
+
+    fn bulk(&mut self, request: &Request) -> Result<Bytes, LogError> {
+        match self.call(request)? {
+            Reply::Bulk(bytes) => Ok(bytes.into()),
+            _ => Err(Malformed("reply to HOLDFAST LOG").into()),
+        }
+    }
+
+    pub fn info(&mut self) -> Result<LogInfo, LogError> {
+        Ok(LogInfo::decode(self.bulk(&Request::Info)?)?)
+    }
+
+    pub fn read(&mut self, read: Read) -> Result<Batch, LogError> {
+        Ok(Batch::decode(self.bulk(&Request::Read(read))?)?)
+    }
+
+    pub fn snapshot(&mut self, which: Which) -> Result<Snapshot, LogError> {
+        Ok(Snapshot::decode(self.bulk(&Request::Snapshot(which))?)?)
+    }
+
+    pub fn fetch(&mut self, id: u64, offset: u64) -> Result<Bytes, LogError> {
+        self.bulk(&Request::Fetch { id, offset })
+    }
+}

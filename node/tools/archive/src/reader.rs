@@ -1,0 +1,294 @@
+//! Reads and verifies an archive. A reader takes no lock, and sees the archive as of its opening.
+
+use crate::manifest::Manifest;
+use crate::store::{Download, Store};
+use crate::{Catalog, Chain, Error, Location, Object, Snapshot, names, segment};
+use bytes::{Buf, Bytes};
+use holdfast_feed::{Position, Record};
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+use xxhash_rust::xxh3::Xxh3;
+
+/// The size of each request for a snapshot.
+const RANGE_BYTES: u64 = 8 << 20;
+/// Limits for the segments that one iterator downloads ahead, to hide the latency of S3.
+const PREFETCH_BYTES_MAX: u64 = 32 << 20;
+const PREFETCH_SEGMENTS_MAX: u64 = 32;
+
+/// A number of objects and their total size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    pub objects: u64,
+    pub bytes: u64,
+}
+
+impl Tally {
+    pub(crate) fn add(&mut self, bytes: u64) {
+        self.objects += 1;
+        self.bytes += bytes;
+    }
+}
+
+/// An archive that is open for reading.
+pub struct Archive {
+    store: Store,
+    id: u64,
+    catalog: Catalog,
+}
+
+impl Archive {
+    /// Reads the catalog.
+    ///
+    /// # Errors
+    /// There is no archive, or its manifest cannot be read.
+    pub fn open(location: &Location) -> Result<Archive, Error> {
+        let absent = || Error::Invalid(format!("there is no archive at {location}"));
+        if !location.is_archive() {
+            return Err(absent());
+        }
+        let store = Store::open(location)?;
+        let (mut manifest, _) = Manifest::current(&store)?.ok_or_else(absent)?;
+        let mut catalog = loop {
+            let error = match manifest.resolve(&store) {
+                Ok(catalog) => break catalog,
+                Err(error) => error,
+            };
+            // The writer may have replaced the base since the manifest was read.
+            let (newer, _) = Manifest::read(&store, names::MANIFEST)?;
+            if newer.base == manifest.base {
+                return Err(error);
+            }
+            manifest = newer;
+        };
+        catalog.drop_unused_chains(|_| false);
+        let id = manifest.archive;
+        Ok(Archive { store, id, catalog })
+    }
+
+    pub fn location(&self) -> &Location {
+        &self.store.location
+    }
+
+    /// Returns the complete backups and their chains.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    /// Opens a snapshot. Its content is verified only once it has been read to the end.
+    ///
+    /// # Errors
+    /// The object is missing or has the wrong size.
+    pub fn snapshot(&self, snapshot: &Snapshot) -> Result<SnapshotReader<'_>, Error> {
+        let Object { name, bytes, .. } = &snapshot.object;
+        let size = self.store.size(name)?;
+        if size != *bytes {
+            let reason = format!("it has {size} bytes instead of {bytes}");
+            return Err(self.store.damaged(name, reason));
+        }
+        Ok(SnapshotReader {
+            store: &self.store,
+            object: snapshot.object.clone(),
+            offset: 0,
+            hash: Box::default(),
+            unread: Bytes::new(),
+        })
+    }
+
+    /// Iterates over the records of a chain after one of its snapshots. Each record is verified
+    /// before it is returned, and the first error ends the iteration.
+    pub fn records<'a>(&'a self, chain: &'a Chain, after: &Snapshot) -> Records<'a> {
+        Records {
+            segments: Some(self.segments(chain, after.segment)),
+            after: after.mark.position,
+            name: String::new(),
+            unread: Bytes::new(),
+        }
+    }
+
+    fn segments<'a>(&'a self, chain: &'a Chain, first: u64) -> Segments<'a> {
+        Segments {
+            archive: self,
+            chain,
+            numbers: first..chain.next_segment,
+            downloads: VecDeque::new(),
+            allowance: PREFETCH_BYTES_MAX / 4,
+        }
+    }
+
+    /// Reads every object, and reports each one that is missing or damaged. Returns the intact ones.
+    /// Objects that retention deletes meanwhile are skipped.
+    ///
+    /// # Errors
+    /// The storage cannot be read.
+    pub fn verify(&self, mut report: impl FnMut(Error)) -> Result<Tally, Error> {
+        let mut intact = Tally::default();
+        let mut current = self.catalog.clone();
+        let mut check = |result, is_listed: &dyn Fn(&Catalog) -> bool| {
+            match result {
+                Ok(bytes) => intact.add(bytes),
+                Err(error @ Error::Damaged { .. }) => report(error),
+                Err(error @ Error::Missing(_)) => {
+                    if is_listed(&current) {
+                        current = Archive::open(self.location())?.catalog;
+                    }
+                    if is_listed(&current) {
+                        report(error);
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+            Ok(())
+        };
+        for chain in &self.catalog.chains {
+            for snapshot in &chain.snapshots {
+                let has = |it: &Chain| it.snapshots.contains(snapshot);
+                let result = self.snapshot(snapshot).and_then(SnapshotReader::verify);
+                check(result, &|it| it.chain(chain.id).is_some_and(has))?;
+            }
+            let segments = self.segments(chain, chain.segments().start);
+            for (number, segment) in chain.segments().zip(segments) {
+                let has = |it: &Chain| it.segments().contains(&number);
+                let result = segment.and_then(|(name, mut records)| {
+                    let bytes = records.len() as u64;
+                    while !records.is_empty() {
+                        Record::decode(&mut records).map_err(|it| self.store.damaged(&name, it))?;
+                    }
+                    Ok(bytes)
+                });
+                check(result, &|it| it.chain(chain.id).is_some_and(has))?;
+            }
+        }
+        Ok(intact)
+    }
+}
+
+/// The content of a snapshot. If the checksum is wrong, reading fails before the last bytes.
+pub struct SnapshotReader<'a> {
+    store: &'a Store,
+    object: Object,
+    /// The number of bytes that have been downloaded.
+    offset: u64,
+    hash: Box<Xxh3>,
+    unread: Bytes,
+}
+
+impl SnapshotReader<'_> {
+    /// Downloads the next range, which is empty at the end.
+    fn download(&mut self) -> Result<Bytes, Error> {
+        let Object { name, bytes, xxh3 } = &self.object;
+        let end = (self.offset + RANGE_BYTES).min(*bytes);
+        let mut chunk = Bytes::new();
+        if self.offset < end {
+            chunk = self.store.get_range(name, self.offset..end)?;
+            if chunk.len() as u64 != end - self.offset {
+                return Err(self.store.damaged(name, "it is truncated"));
+            }
+            self.hash.update(&chunk);
+            self.offset = end;
+        }
+        if end == *bytes && self.hash.digest() != *xxh3 {
+            return Err(self.store.damaged(name, "its checksum is wrong"));
+        }
+        Ok(chunk)
+    }
+
+    fn verify(mut self) -> Result<u64, Error> {
+        while !self.download()?.is_empty() {}
+        Ok(self.offset)
+    }
+}
+
+impl io::Read for SnapshotReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unread.is_empty() {
+            self.unread = self.download().map_err(io::Error::other)?;
+        }
+        let len = buffer.len().min(self.unread.len());
+        self.unread.copy_to_slice(&mut buffer[..len]);
+        Ok(len)
+    }
+}
+
+/// Yields the name and the encoded records of each segment.
+struct Segments<'a> {
+    archive: &'a Archive,
+    chain: &'a Chain,
+    /// The segments that have not been requested.
+    numbers: Range<u64>,
+    /// Each download has the allowance with which it started.
+    downloads: VecDeque<(String, u64, Download)>,
+    /// The memory to reserve for a download, estimated from the previous segment.
+    allowance: u64,
+}
+
+impl Iterator for Segments<'_> {
+    type Item = Result<(String, Bytes), Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let Archive { store, id, .. } = self.archive;
+        let mut reserved: u64 = self.downloads.iter().map(|it| it.1).sum();
+        while reserved + self.allowance <= PREFETCH_BYTES_MAX
+            && let Some(number) = self.numbers.next()
+        {
+            let name = self.chain.segment_name(number);
+            let download = store.prefetch(&name, self.allowance);
+            self.downloads.push_back((name, self.allowance, download));
+            reserved += self.allowance;
+        }
+        let (name, _, download) = self.downloads.pop_front()?;
+        Some(store.finish(&name, download).and_then(|bytes| {
+            let least = PREFETCH_BYTES_MAX / PREFETCH_SEGMENTS_MAX;
+            self.allowance = (bytes.len() as u64 * 3 / 2).clamp(least, PREFETCH_BYTES_MAX);
+            match segment::verify(*id, &name, &bytes) {
+                Some(records) => Ok((name, records)),
+                None => Err(store.damaged(&name, "its checksum is wrong")),
+            }
+        }))
+    }
+}
+
+/// See [`Archive::records`].
+pub struct Records<'a> {
+    /// `None` after an error.
+    segments: Option<Segments<'a>>,
+    after: Position,
+    /// The current segment.
+    name: String,
+    unread: Bytes,
+}
+
+impl Records<'_> {
+    fn read(&mut self) -> Result<Option<Record>, Error> {
+        let Some(segments) = &mut self.segments else {
+            return Ok(None);
+        };
+        let store = &segments.archive.store;
+        loop {
+            while !self.unread.is_empty() {
+                let record = Record::decode(&mut self.unread);
+                let record = record.map_err(|error| store.damaged(&self.name, error))?;
+                if record.index > self.after.index {
+                    return Ok(Some(record));
+                }
+                if record.index == self.after.index && record.tag != self.after.tag {
+                    return Err(store.damaged(&self.name, "it does not continue the snapshot"));
+                }
+            }
+            match segments.next() {
+                Some(segment) => (self.name, self.unread) = segment?,
+                None => return Ok(None),
+            }
+        }
+    }
+}
+
+impl Iterator for Records<'_> {
+    type Item = Result<Record, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.read()
+            .inspect_err(|_| self.segments = None)
+            .transpose()
+    }
+}

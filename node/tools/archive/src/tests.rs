@@ -1,0 +1,412 @@
+//! Tests on a directory. An entry's index is also its time, and dropping a writer is a crash.
+
+use crate::*;
+use bytes::Bytes;
+use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, SlotChange, Tag};
+use holdfast_ids::{ShardId, SlotRanges};
+use holdfast_slot_migration::SlotRecord;
+use std::fs;
+use std::io::Read;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+type Slots = &'static [(u16, u16)];
+const ALL: Slots = &[(0, 16383)];
+const LOW: Slots = &[(0, 99)];
+const HIGH: Slots = &[(100, 16383)];
+
+struct Directory(tempfile::TempDir);
+
+impl Directory {
+    fn new() -> Directory {
+        Directory(tempfile::tempdir().unwrap())
+    }
+
+    fn location(&self) -> Location {
+        Location::Directory(self.0.path().into())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn writer(&self) -> Writer {
+        let writer = Writer::open(&self.location(), || {}).unwrap();
+        writer.set_cluster(true);
+        writer
+    }
+
+    fn archive(&self) -> Archive {
+        Archive::open(&self.location()).unwrap()
+    }
+
+    /// Commits, and returns the time ranges that a reader sees.
+    fn ranges(&self, writer: &Writer) -> Vec<(u64, u64)> {
+        writer.commit().unwrap();
+        let backups = self.archive().catalog().backups.clone();
+        backups.iter().map(|it| (it.from_ms, it.until_ms)).collect()
+    }
+
+    fn indexes(&self, snapshot: usize) -> Result<Vec<u64>, Error> {
+        let archive = self.archive();
+        let chain = &archive.catalog().chains[0];
+        let records = archive.records(chain, &chain.snapshots[snapshot]);
+        records.map(|it| Ok(it?.index)).collect()
+    }
+
+    fn faults(&self) -> Vec<String> {
+        let mut faults = Vec::new();
+        let archive = Archive::open(&self.location());
+        let result = archive.and_then(|it| it.verify(|error| faults.push(error)));
+        faults
+            .iter()
+            .chain(&result.err())
+            .map(Error::to_string)
+            .collect()
+    }
+
+    fn objects(&self) -> Vec<String> {
+        let store = store::Store::open(&self.location()).unwrap();
+        let names = store.list("").map(|it| it.unwrap().0);
+        names.filter(|it| it != names::LOCK).collect()
+    }
+}
+
+fn owning(shard: ShardId, ranges: Slots) -> Arc<ShardSlots> {
+    let mut state = ShardSlots::new(shard);
+    if !ranges.is_empty() {
+        let slots = SlotRanges::new(ranges).unwrap();
+        state
+            .apply(&SlotRecord::Assign { slots, taken: 2 })
+            .unwrap();
+    }
+    Arc::new(state)
+}
+
+fn record(index: u64, body: Body) -> Record {
+    Record {
+        index,
+        tag: Tag(1),
+        time_ms: Some(index),
+        body,
+        causes: Bytes::new(),
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Shard<'a>(&'a Writer, u64);
+
+impl<'a> Shard<'a> {
+    fn start(writer: &'a Writer, state: ChainState, id: u8, slots: Slots, at: u64) -> Shard<'a> {
+        let id = ShardId([id; 20]);
+        let start = Mark {
+            position: Position::after(id, at, Tag(1)),
+            time_ms: at,
+            slots: owning(id, slots),
+        };
+        Shard(writer, writer.start_chain(state, start)).snapshot()
+    }
+
+    fn follow(writer: &'a Writer, id: u8, slots: Slots, at: u64) -> Shard<'a> {
+        Shard::start(writer, ChainState::Following, id, slots, at)
+    }
+
+    fn chain(self) -> Chain {
+        self.0.view_chain(self.1, Chain::clone)
+    }
+
+    fn upload(self, content: &[u8]) -> Snapshot {
+        let chain = self.chain();
+        let mut upload = self.0.upload(self.1, chain.end.position, 0);
+        upload.write(content).unwrap();
+        Snapshot {
+            object: upload.finish().unwrap(),
+            mark: chain.end,
+            emptied: SlotRanges::single(7),
+            segment: chain.next_segment,
+            log_bytes: chain.log_bytes,
+        }
+    }
+
+    fn snapshot(self) -> Self {
+        self.0.add_snapshot(self.1, self.upload(b"snapshot"));
+        self
+    }
+
+    fn append(self, at: u64, body: Body) -> Self {
+        let Chain { shard, end, .. } = self.chain();
+        let batch = Batch {
+            slots: end.slots,
+            records: vec![record(at, body)],
+            next: Position::after(shard, at, Tag(1)),
+            has_more: false,
+            complete_ms: Some(at),
+        };
+        self.0.append(self.1, &batch).unwrap();
+        self
+    }
+
+    fn write(self, at: u64) -> Self {
+        self.append(at, Body::Effects("write".into()))
+    }
+
+    fn own(self, at: u64, slots: Slots, peer: u8) -> Self {
+        let Chain { shard, end, .. } = self.chain();
+        let state = owning(shard, slots);
+        let (old, new) = (end.slots.owned().to_ranges(), state.owned().to_ranges());
+        let change = SlotChange {
+            state,
+            gained: new.without(&old),
+            lost: old.without(&new),
+            emptied: SlotRanges::default(),
+            peer: Some(ShardId([peer; 20])),
+            job: None,
+        };
+        self.append(at, Body::Slots(change))
+    }
+}
+
+fn keep(ms: u64) -> Retention {
+    Retention {
+        keep_ms: Some(ms),
+        keep_last: 0,
+    }
+}
+
+#[test]
+fn a_crash_loses_only_what_was_not_committed() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let shard = Shard::follow(&writer, 1, ALL, 10).write(11);
+    writer.commit().unwrap();
+    let chain = shard.write(12).write(13).snapshot().1;
+    let temporary = dir.path(&format!("{}#1", shard.chain().snapshots[0].object.name));
+    fs::write(&temporary, "part").unwrap();
+    fs::write(dir.path("shards/notes.txt"), "not ours").unwrap();
+    drop(writer);
+    assert_eq!(dir.indexes(0), Ok(vec![11]));
+
+    let writer = dir.writer();
+    Shard(&writer, chain).write(14);
+    assert_eq!(writer.sweep(|| false).unwrap().objects, 3);
+    assert_eq!(dir.indexes(0), Ok(vec![11, 14]));
+    assert_eq!(dir.ranges(&writer), [(10, 14)]);
+    assert!(!temporary.exists() && dir.path("shards/notes.txt").exists());
+}
+
+#[test]
+fn an_unfinished_backup_is_invisible_and_is_deleted() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    Shard::start(&writer, ChainState::Copying, 1, ALL, 10).write(11);
+    assert_eq!(dir.ranges(&writer), []);
+    assert_eq!(dir.archive().catalog().chains, []);
+    assert_eq!(writer.sweep(|| false).unwrap().objects, 0);
+    drop(writer);
+    assert_eq!(dir.writer().sweep(|| false).unwrap().objects, 2);
+}
+
+#[test]
+fn any_fault_in_any_object_is_named() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    Shard::follow(&writer, 1, ALL, 10).write(11).write(12);
+    writer.close().unwrap();
+    let objects = dir.objects();
+    assert_eq!(objects.len(), 5);
+    for name in &objects {
+        let path = dir.path(name);
+        let intact = fs::read(&path).unwrap();
+        let mut flipped = intact.clone();
+        flipped[intact.len() / 2] ^= 1;
+        let mut contents = vec![flipped, intact[..intact.len() - 1].to_vec(), Vec::new()];
+        // A base is a valid manifest. No other object is valid in another's place.
+        let others = objects
+            .iter()
+            .filter(|it| *it != name && name != names::MANIFEST);
+        contents.extend(others.map(|it| fs::read(dir.path(it)).unwrap()));
+        for content in contents.into_iter().map(Some).chain([None]) {
+            content
+                .map_or_else(|| fs::remove_file(&path), |it| fs::write(&path, it))
+                .unwrap();
+            let faults = dir.faults();
+            assert!(
+                matches!(&faults[..], [it] if it.contains(name)),
+                "{name}: {faults:?}"
+            );
+            assert!(!name.ends_with(".seg") || dir.indexes(0).is_err());
+            assert!(!name.ends_with(".json") || Writer::open(&dir.location(), || {}).is_err());
+        }
+        fs::write(&path, intact).unwrap();
+    }
+    assert_eq!(dir.faults(), [""; 0]);
+    let base = objects.iter().find(|it| it.starts_with(names::CATALOGS));
+    fs::copy(dir.path(base.unwrap()), dir.path(names::MANIFEST)).unwrap();
+    assert_eq!(dir.indexes(0), Ok(vec![11, 12]));
+}
+
+#[test]
+fn a_snapshot_of_several_parts_survives_a_sweep_before_it_is_added() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let shard = Shard::follow(&writer, 1, ALL, 10).write(11).write(12);
+    let content = b"1234567".repeat(1_300_000);
+    let snapshot = Snapshot {
+        segment: 0,
+        ..shard.upload(&content)
+    };
+    writer.sweep(|| false).unwrap();
+    writer.add_snapshot(shard.write(13).1, snapshot.clone());
+    writer.close().unwrap();
+    let mut read = Vec::new();
+    dir.archive()
+        .snapshot(&snapshot)
+        .unwrap()
+        .read_to_end(&mut read)
+        .unwrap();
+    assert!(read == content);
+    assert_eq!(dir.indexes(1), Ok(vec![13]));
+}
+
+#[test]
+fn a_replaced_writer_cannot_change_the_archive() {
+    let dir = Directory::new();
+    let old = dir.writer();
+    let shard = Shard::follow(&old, 1, ALL, 10);
+    old.commit().unwrap();
+    assert!(matches!(
+        Writer::open(&dir.location(), || {}),
+        Err(Error::Busy(_))
+    ));
+
+    fs::remove_file(dir.path(names::LOCK)).unwrap();
+    let new = dir.writer();
+    Shard(&new, shard.1).write(11);
+    new.commit().unwrap();
+    shard.write(12);
+    assert!(matches!(old.commit(), Err(Error::Busy(_))));
+    assert!(matches!(old.sweep(|| false), Err(Error::Busy(_))));
+    assert_eq!(dir.indexes(0), Ok(vec![11]));
+}
+
+#[test]
+fn a_writer_recognizes_its_own_manifest_after_a_lost_reply() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    fs::copy(dir.path(names::MANIFEST), dir.path("copy")).unwrap();
+    fs::rename(dir.path("copy"), dir.path(names::MANIFEST)).unwrap();
+    assert_eq!(writer.commit(), Ok(()));
+}
+
+#[test]
+fn a_backup_advances_only_while_all_slots_are_covered() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let a = Shard::follow(&writer, 1, LOW, 10).write(30);
+    assert_eq!(dir.ranges(&writer), []);
+    let b = Shard::follow(&writer, 2, HIGH, 20).write(40);
+    assert_eq!(dir.ranges(&writer), [(20, 30)]);
+
+    // The slots move to a shard that is discovered later, and the source is removed.
+    a.own(50, &[], 3);
+    b.write(70);
+    assert_eq!(dir.ranges(&writer), [(20, 30)]);
+    assert!(!dir.archive().catalog().backups[0].is_exact);
+    let c = Shard::follow(&writer, 3, &[], 45).own(51, LOW, 1).write(60);
+    writer.close_chain(a.1);
+    assert_eq!(dir.ranges(&writer), [(20, 60)]);
+    let at = |ms| dir.archive().catalog().at(ms).map(|it| it.len());
+    assert_eq!([40, 48, 60].map(at), [Ok(2), Ok(3), Ok(2)]);
+
+    // A shard falls behind, and starts again.
+    writer.close_chain(c.1);
+    b.write(100);
+    let c = Shard::follow(&writer, 3, LOW, 80).write(90);
+    assert_eq!(dir.ranges(&writer), [(20, 60), (80, 90)]);
+    assert!([19, 61, 79, 91].map(at).iter().all(Result::is_err));
+
+    // It disappears before its hand-off has been archived.
+    writer.close_chain(c.1);
+    b.own(110, ALL, 3).write(120);
+    assert_eq!(dir.ranges(&writer), [(20, 60), (80, 90), (110, 120)]);
+
+    // A new shard's history starts only after it gained its slots.
+    b.own(130, HIGH, 4).write(160);
+    Shard::follow(&writer, 4, LOW, 140).write(150);
+    assert_eq!(dir.ranges(&writer)[2..], [(110, 120), (140, 150)]);
+}
+
+#[test]
+fn a_one_time_backup_waits_for_a_moving_slot() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let a = Shard::start(&writer, ChainState::Copying, 1, ALL, 10).own(20, HIGH, 2);
+    let b = Shard::start(&writer, ChainState::Copying, 2, &[], 15);
+    assert_eq!(writer.finish_backup(Kind::Full, 15), None);
+    b.own(21, LOW, 1);
+    assert!(writer.finish_backup(Kind::Full, 15).unwrap().is_exact);
+    a.write(30);
+    assert_eq!(dir.ranges(&writer), [(10, 20)]);
+    assert_eq!(dir.indexes(0), Ok(vec![20]));
+}
+
+#[test]
+fn retention_keeps_the_whole_period_restorable() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let shard = Shard::follow(&writer, 1, ALL, 100).write(101);
+    writer.commit().unwrap();
+    let manifest_bytes = || fs::metadata(dir.path(names::MANIFEST)).unwrap().len();
+    let before = manifest_bytes();
+    for at in [200, 300, 400] {
+        shard.write(at).snapshot().write(at + 1);
+    }
+    writer.commit().unwrap();
+    assert!(manifest_bytes() < before + 10, "only numbers grow");
+
+    let reader = dir.archive();
+    assert!(!writer.retain(keep(202), 401));
+    assert!(writer.retain(keep(102), u64::MAX));
+    assert_eq!(writer.sweep(|| false).unwrap().objects, 3);
+    assert_eq!(dir.ranges(&writer), [(200, 401)]);
+    assert_eq!(dir.indexes(0), Ok(vec![201, 300, 301, 400, 401]));
+    reader.verify(|error| panic!("{error}")).unwrap();
+}
+
+#[test]
+fn retention_keeps_what_either_rule_selects() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    for at in [100, 200, 300, 400] {
+        Shard::start(&writer, ChainState::Copying, 1, ALL, at);
+        writer.finish_backup(Kind::Full, at).unwrap();
+    }
+    for (keep_ms, keep_last, left) in [(300, 1, 4), (1, 3, 3), (100, 0, 2), (1, 0, 1)] {
+        writer.retain(
+            Retention {
+                keep_last,
+                ..keep(keep_ms)
+            },
+            1000,
+        );
+        writer.sweep(|| false).unwrap();
+        assert_eq!(dir.objects().len(), left + 2);
+        assert_eq!(dir.faults(), [""; 0]);
+    }
+    assert_eq!(dir.ranges(&writer), [(400, 400)]);
+}
+
+/// The files in `tests/format-1` must stay readable.
+#[test]
+fn reads_format_1() {
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/format-1");
+    let location = Location::Directory(root.into());
+    let archive = Archive::open(&location).unwrap();
+    assert_eq!(
+        archive.verify(|error| panic!("{error}")).unwrap().objects,
+        3
+    );
+    let chain = archive.catalog().at(12).unwrap()[0];
+    let last = archive.records(chain, &chain.snapshots[0]).last();
+    assert_eq!(last, Some(Ok(record(12, Body::Effects("write".into())))));
+}

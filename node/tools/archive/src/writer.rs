@@ -1,0 +1,422 @@
+//! Writes an archive.
+//!
+//! An object is stored first, then entered in the catalog in memory, and becomes visible with the
+//! next [`Writer::commit`]. It is deleted only after a commit without it. A crash at any point
+//! therefore leaves at most unreferenced objects, which [`Writer::sweep`] deletes.
+
+use crate::manifest::{FORMAT, Manifest};
+use crate::names::{self, Name};
+use crate::store::{self, Store, Version};
+use crate::{Backup, Catalog, Chain, ChainState, Error, Kind, Location, Mark, Retention};
+use crate::{Snapshot, Tally, Upload, segment};
+use holdfast_feed::{Batch, Body, Position};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+/// A writer must commit at least this often, even without changes, to show that it is running.
+pub const HEARTBEAT: Duration = Duration::from_secs(2);
+/// How long the manifest in a bucket must be unchanged before another writer takes over.
+pub const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
+/// The limit of S3 for one request.
+const DELETE_BATCH: usize = 1000;
+
+/// The only writer of an archive. Each chain must be changed by one thread at a time.
+pub struct Writer {
+    store: Store,
+    archive: u64,
+    generation: u64,
+    /// Held while the manifest is written, and acquired before `draft`.
+    stored: Mutex<Stored>,
+    /// Never held during I/O.
+    draft: Mutex<Draft>,
+    _lock: Option<File>,
+}
+
+struct Stored {
+    manifest: Manifest,
+    version: Version,
+    /// The [`Draft::revision`] of the manifest's base.
+    revision: u64,
+}
+
+struct Draft {
+    catalog: Catalog,
+    /// Counts the changes that need a new base.
+    revision: u64,
+    /// The last manifest that is known to be durable.
+    committed: Manifest,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no thread has panicked")
+}
+
+impl Writer {
+    /// Opens or creates an archive. If the previous writer of a bucket has not closed it, calls
+    /// `on_wait` and watches the manifest for [`TAKEOVER_DELAY`].
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if another writer is running. An archive whose manifest is missing or
+    /// damaged is left unchanged.
+    pub fn open(location: &Location, on_wait: impl FnOnce()) -> Result<Writer, Error> {
+        let file = store::lock(location)?;
+        let store = Store::open(location)?;
+        let id = RandomState::new().hash_one(std::process::id());
+        let mut found = Manifest::current(&store)?;
+        if let Some(found) = found
+            .as_mut()
+            .filter(|it| !it.0.is_closed && file.is_none())
+        {
+            on_wait();
+            wait_until_abandoned(&store, found)?;
+        }
+        let (found, version) = found.unzip();
+        let mut manifest = found.unwrap_or(Manifest {
+            format: FORMAT,
+            archive: id,
+            ..Manifest::default()
+        });
+        let mut catalog = manifest.resolve(&store)?;
+        catalog
+            .drop_unused_chains(|it| it.state == ChainState::Following && !it.snapshots.is_empty());
+        (manifest.writer, manifest.is_closed) = (id, false);
+        manifest.generation += 1;
+        manifest.serial += 1;
+        let version = replace(&store, &manifest, version.as_ref())?;
+        Ok(Writer {
+            store,
+            archive: manifest.archive,
+            generation: manifest.generation,
+            draft: Mutex::new(Draft {
+                catalog,
+                revision: 1,
+                committed: manifest.clone(),
+            }),
+            stored: Mutex::new(Stored {
+                manifest,
+                version,
+                revision: 0,
+            }),
+            _lock: file,
+        })
+    }
+
+    /// Inspects the catalog, including uncommitted changes. `read` must not use the writer.
+    pub fn view<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        read(&lock(&self.draft).catalog)
+    }
+
+    /// Like [`Writer::view`], for a chain that is not closed.
+    pub fn view_chain<T>(&self, chain: u64, read: impl FnOnce(&Chain) -> T) -> T {
+        read(lock(&self.draft).catalog.chain_mut(chain))
+    }
+
+    fn edit<T>(&self, change: impl FnOnce(&mut Catalog) -> T) -> T {
+        let mut draft = lock(&self.draft);
+        draft.revision += 1;
+        change(&mut draft.catalog)
+    }
+
+    pub fn set_cluster(&self, is_cluster: bool) {
+        self.edit(|catalog| catalog.is_cluster = is_cluster);
+    }
+
+    /// Starts a chain at the position of its first snapshot, which is added once it is stored.
+    pub fn start_chain(&self, state: ChainState, start: Mark) -> u64 {
+        self.edit(|catalog| {
+            catalog.last_chain_id += 1;
+            catalog.chains.push(Chain {
+                id: catalog.last_chain_id,
+                shard: start.position.shard,
+                state,
+                snapshots: Vec::new(),
+                end: start,
+                next_segment: 0,
+                log_bytes: 0,
+                writers: BTreeMap::new(),
+                gains_ms: BTreeMap::new(),
+            });
+            catalog.last_chain_id
+        })
+    }
+
+    /// Stores the batch that was read from the end of a chain. The batch is ignored if
+    /// [`Writer::finish_backup`] has closed the chain.
+    ///
+    /// # Errors
+    /// The storage fails. The caller must then retry with the same batch or stop extending the
+    /// chain, because the failed request can still take effect.
+    pub fn append(&self, chain: u64, batch: &Batch) -> Result<(), Error> {
+        let (end, number) = self.view_chain(chain, |it| (it.end.position, it.next_segment));
+        assert!(batch.next.shard == end.shard && batch.next.index >= end.index);
+        let mut bytes = 0;
+        if let Some(first) = batch.records.first() {
+            assert!(first.index > end.index, "a record is archived only once");
+            let name = names::segment(&end.shard.to_string(), chain, number, self.generation);
+            let segment = segment::encode(self.archive, &name, &batch.records);
+            bytes = segment.len() as u64;
+            self.store.put(&name, segment)?;
+        }
+        let draft = &mut *lock(&self.draft);
+        let chain = draft.catalog.chain_mut(chain);
+        if chain.state == ChainState::Closed {
+            return Ok(());
+        }
+        if bytes > 0 {
+            if chain.writers.values().next_back() != Some(&self.generation) {
+                chain.writers.insert(number, self.generation);
+                draft.revision += 1;
+            }
+            chain.next_segment += 1;
+            chain.log_bytes += bytes;
+        }
+        advance(chain, batch);
+        Ok(())
+    }
+
+    /// Starts to store a snapshot of about `expected_bytes`.
+    pub fn upload(&self, chain: u64, position: Position, expected_bytes: u64) -> Upload<'_> {
+        let shard = position.shard.to_string();
+        let name = names::snapshot(&shard, chain, position.index, self.generation);
+        Upload::new(&self.store, name, expected_bytes)
+    }
+
+    /// Adds a stored snapshot, which must lie after the previous one and not after the chain's end.
+    pub fn add_snapshot(&self, chain: u64, snapshot: Snapshot) {
+        self.edit(|catalog| {
+            let serves_keys = catalog.serves_keys(&snapshot.mark);
+            let chain = catalog.chain_mut(chain);
+            let index = snapshot.mark.position.index;
+            let previous = chain.snapshots.last().map(|it| it.mark.position.index);
+            assert!(previous < Some(index) && index <= chain.end.position.index);
+            chain.snapshots.push(snapshot);
+            if previous.is_none() && serves_keys && chain.state == ChainState::Following {
+                catalog.record_gap();
+            }
+        });
+    }
+
+    /// Ends a chain. If its shard still owned slots, this also ends the open backup.
+    pub fn close_chain(&self, id: u64) {
+        self.edit(|catalog| {
+            catalog.extend_backup();
+            let chain = catalog.chain_mut(id);
+            chain.state = ChainState::Closed;
+            let end = chain.end.clone();
+            let is_used = catalog
+                .open_backup()
+                .is_some_and(|it| it.chains.contains(&id));
+            if is_used && catalog.serves_keys(&end) {
+                catalog.record_gap();
+            }
+            catalog.drop_unused_chains(|it| it.state != ChainState::Closed);
+        });
+    }
+
+    /// Closes the [`ChainState::Copying`] chains that have a snapshot, if they form a backup. Unless
+    /// their ends are an exact cut, all must have reached `start_ms`.
+    pub fn finish_backup(&self, kind: Kind, start_ms: u64) -> Option<Backup> {
+        let mut draft = lock(&self.draft);
+        let mut backup = draft.catalog.coverage(kind)?;
+        if !backup.is_exact && backup.until_ms < start_ms.max(backup.from_ms) {
+            return None;
+        }
+        backup.from_ms = backup.from_ms.min(backup.until_ms);
+        for id in &backup.chains {
+            draft.catalog.chain_mut(*id).state = ChainState::Closed;
+        }
+        draft.catalog.backups.push(backup.clone());
+        draft.revision += 1;
+        Some(backup)
+    }
+
+    /// Applies [`Catalog::retain`]. Returns whether anything was removed.
+    pub fn retain(&self, retention: Retention, now_ms: u64) -> bool {
+        let mut draft = lock(&self.draft);
+        let before = draft.catalog.clone();
+        draft.catalog.retain(retention, now_ms);
+        let has_changed = draft.catalog != before;
+        draft.revision += u64::from(has_changed);
+        has_changed
+    }
+
+    /// Discards all chains that belong to no backup. No thread may be extending one.
+    pub fn discard_unused(&self) {
+        self.edit(|catalog| catalog.drop_unused_chains(|_| false));
+    }
+
+    /// Returns the committed end of a chain that is not closed.
+    pub fn committed_end(&self, chain: u64) -> Option<Mark> {
+        let draft = lock(&self.draft);
+        draft.committed.tips.get(&chain).map(|it| it.end.clone())
+    }
+
+    /// Returns the open backup as it was last committed.
+    pub fn committed_backup(&self) -> Option<Backup> {
+        lock(&self.draft).committed.open_backup.clone()
+    }
+
+    /// Returns whether there are followed chains, and all have advanced since the last commit.
+    pub fn have_all_advanced(&self) -> bool {
+        let draft = lock(&self.draft);
+        let tips = &draft.committed.tips;
+        let chains = draft.catalog.chains.iter();
+        let mut chains = chains
+            .filter(|it| it.state == ChainState::Following)
+            .peekable();
+        chains.peek().is_some()
+            && chains.all(|it| tips.get(&it.id).is_none_or(|tip| tip.end != it.end))
+    }
+
+    /// Makes all changes durable and visible, atomically.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if another writer has taken over. After a failure of the storage, the commit
+    /// may have taken effect, and can be retried.
+    pub fn commit(&self) -> Result<(), Error> {
+        self.write_manifest(&mut lock(&self.stored))
+    }
+
+    /// Commits for the last time, so that the next writer does not have to wait.
+    ///
+    /// # Errors
+    /// Those of [`Writer::commit`].
+    pub fn close(self) -> Result<(), Error> {
+        lock(&self.stored).manifest.is_closed = true;
+        self.commit()
+    }
+
+    fn write_manifest(&self, stored: &mut Stored) -> Result<(), Error> {
+        stored.manifest.serial += 1;
+        let mut manifest = stored.manifest.clone();
+        let revision = {
+            let mut draft = lock(&self.draft);
+            draft.revision += u64::from(draft.catalog.extend_backup());
+            manifest.record_progress(&draft.catalog);
+            manifest.catalog = (draft.revision != stored.revision).then(|| draft.catalog.clone());
+            draft.revision
+        };
+        let mut old_base = None;
+        if manifest.catalog.is_some() {
+            old_base = manifest.base.take();
+            let name = names::catalog(manifest.serial, self.generation);
+            self.store.put(&name, manifest.encode())?;
+            (manifest.catalog, manifest.base) = (None, Some(name));
+        }
+        stored.version = replace(&self.store, &manifest, Some(&stored.version))?;
+        lock(&self.draft).committed = manifest.clone();
+        (stored.manifest, stored.revision) = (manifest, revision);
+        if let Some(name) = old_base {
+            // If this fails, the next sweep deletes it.
+            let _ = self.store.delete(vec![name]);
+        }
+        Ok(())
+    }
+
+    /// Commits, and deletes the objects that no later manifest can refer to. Other threads can keep
+    /// writing. Returns early once `is_cancelled`.
+    ///
+    /// # Errors
+    /// Those of [`Writer::commit`].
+    pub fn sweep(&self, is_cancelled: impl Fn() -> bool) -> Result<Tally, Error> {
+        // The copy precedes the commit, so whatever was removed from it has been removed durably.
+        let catalog = self.view(Catalog::clone);
+        self.commit()?;
+        let committed = lock(&self.draft).committed.clone();
+        let (mut deleted, mut batch) = (Tally::default(), Vec::new());
+        let objects = self.store.list(names::CATALOGS);
+        let objects = objects.chain(self.store.list(names::SHARDS));
+        for object in objects.take_while(|_| !is_cancelled()) {
+            let (name, bytes) = object?;
+            if is_garbage(&name, &catalog, &committed) {
+                deleted.add(bytes);
+                batch.push(name);
+            }
+            if batch.len() == DELETE_BATCH {
+                self.store.delete(std::mem::take(&mut batch))?;
+            }
+        }
+        self.store.delete(batch).map(|()| deleted)
+    }
+}
+
+/// Watches the manifest for signs of a running writer. A single change is not one, because the last
+/// request of a killed writer can arrive late.
+fn wait_until_abandoned(store: &Store, last: &mut (Manifest, Version)) -> Result<(), Error> {
+    let (mut since, mut has_changed) = (Instant::now(), false);
+    while since.elapsed() < TAKEOVER_DELAY && !last.0.is_closed {
+        std::thread::sleep(HEARTBEAT / 4);
+        let current = Manifest::read(store, names::MANIFEST)?;
+        if current != *last {
+            if has_changed && !current.0.is_closed {
+                return Err(Error::Busy(store.location.to_string()));
+            }
+            (*last, since, has_changed) = (current, Instant::now(), true);
+        }
+    }
+    Ok(())
+}
+
+/// Moves the end of a chain past a stored batch.
+fn advance(chain: &mut Chain, batch: &Batch) {
+    // Without a progress marker, more records with the same time can follow.
+    let last_ms = batch.records.iter().rev().find_map(|it| it.time_ms);
+    let partial_ms = chain.end.time_ms.max(last_ms.map_or(0, |ms| ms - 1));
+    chain.end.time_ms = batch.complete_ms.unwrap_or(partial_ms);
+    chain.end.position = batch.next;
+    for record in &batch.records {
+        if let Body::Slots(change) = &record.body {
+            chain.end.slots = Arc::clone(&change.state);
+            if !change.gained.is_empty() {
+                let peer = change.peer.map(|it| it.to_string()).unwrap_or_default();
+                let time_ms = record.time_ms.unwrap_or(chain.end.time_ms);
+                chain.gains_ms.insert(peer, time_ms);
+            }
+        }
+    }
+}
+
+/// Replaces the manifest, unless another writer has done so since it had the `expected` version.
+fn replace(store: &Store, new: &Manifest, expected: Option<&Version>) -> Result<Version, Error> {
+    let put = |expected| store.put_if(names::MANIFEST, new.encode(), expected);
+    if let Some(version) = put(expected)? {
+        return Ok(version);
+    }
+    // An earlier request of this writer may have succeeded, although its reply was lost.
+    let (found, version) = Manifest::read(store, names::MANIFEST)?;
+    if found.writer != new.writer {
+        return Err(Error::Busy(store.location.to_string()));
+    }
+    put(Some(&version))?.ok_or_else(|| Error::Unavailable {
+        object: store.location.describe(names::MANIFEST),
+        reason: "a conditional write was rejected".into(),
+    })
+}
+
+/// An earlier writer's object is garbage unless it is referenced. The current writer may be about
+/// to refer to one of its own, so those are garbage only if the catalog has moved past them.
+fn is_garbage(name: &str, catalog: &Catalog, committed: &Manifest) -> bool {
+    let parsed = names::parse(name).filter(|(_, writer)| *writer <= committed.generation);
+    let Some((parsed, writer)) = parsed else {
+        return false;
+    };
+    let is_earlier = writer < committed.generation;
+    let is_dropped = |chain| is_earlier || chain <= catalog.last_chain_id;
+    match parsed {
+        Name::Catalog { serial } => {
+            committed.base.as_deref() != Some(name) && (is_earlier || serial < committed.serial)
+        }
+        Name::Snapshot { chain, index } => catalog.chain(chain).map_or(is_dropped(chain), |it| {
+            let is_passed = it.snapshots.last().map(|it| it.mark.position.index) > Some(index);
+            it.snapshots.iter().all(|it| it.object.name != name)
+                && (is_earlier || is_passed || it.state == ChainState::Closed)
+        }),
+        Name::Segment { chain, number } => catalog.chain(chain).map_or(is_dropped(chain), |it| {
+            let is_listed = it.segments().contains(&number) && it.segment_name(number) == name;
+            !is_listed && (is_earlier || number < it.next_segment || it.state == ChainState::Closed)
+        }),
+    }
+}
