@@ -1,1 +1,260 @@
 //! `holdfast restore` from an archive, and `holdfast log find`.
+
+use crate::harness::{Cluster, NodeRef};
+use crate::tools;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+const PLAIN: [&str; 2] = ["cluster-enabled no", "save \"\""];
+const LIBRARY: [&[u8]; 3] = [
+    b"FUNCTION",
+    b"LOAD",
+    b"#!lua name=lib\nserver.register_function('f', function() return 5 end)",
+];
+
+/// Runs shell commands in the cluster's directory. Returns whether they succeeded, and their output.
+fn shell(cluster: &Cluster, script: &str) -> (bool, String) {
+    let script = format!("holdfast() {{ \"$0\" \"$@\"; }}\n{script}");
+    let mut command = Command::new("sh");
+    command.args(["-ec", &script, env!("CARGO_BIN_EXE_holdfast")]);
+    tools::run(command.current_dir(cluster.dir()), Duration::from_secs(120))
+}
+
+#[track_caller]
+fn succeeds(cluster: &Cluster, script: &str) -> String {
+    let (success, output) = shell(cluster, script);
+    assert!(success, "{script}\n{output}");
+    output
+}
+
+#[track_caller]
+fn fails(cluster: &Cluster, script: &str, part: &str) {
+    let (success, output) = shell(cluster, script);
+    assert!(!success && output.contains(part), "{script}\n{output}");
+}
+
+/// Returns the first commands that `log find` suggests.
+fn undo_commands(output: &str) -> &str {
+    output
+        .split("\n\n")
+        .find(|it| it.starts_with("    holdfast"))
+        .expect(output)
+}
+
+/// Returns the time and the position of the first write that `log find` lists.
+fn first_hit(output: &str) -> [&str; 2] {
+    let mut words = output
+        .split_once("COMMAND\n")
+        .expect(output)
+        .1
+        .split_whitespace();
+    [(); 2].map(|()| words.next().expect(output))
+}
+
+fn digest(cluster: &Cluster, node: NodeRef) -> String {
+    cluster.client(node).ask("DEBUG DIGEST")
+}
+
+fn files_in(path: &Path) -> Vec<PathBuf> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries
+            .flat_map(|it| files_in(&it.expect("an entry").path()))
+            .collect(),
+        Err(_) => vec![path.to_owned()],
+    }
+}
+
+#[test]
+fn the_printed_commands_undo_a_flush_of_three_shards_without_an_archive() {
+    let mut cluster = Cluster::new();
+    let nodes = [(); 3].map(|()| cluster.add_node(&["durability quorum"]));
+    cluster.start_all();
+    for (node, (first, last)) in nodes
+        .into_iter()
+        .zip([(0, 4999), (5000, 9999), (10000, 16383)])
+    {
+        cluster.add_slots(node, first, last);
+    }
+    cluster.meet_all();
+    cluster.wait_healthy();
+    let mut router = cluster.router();
+    for n in 0..60 {
+        router.run(&format!("RPUSH list:{} {n}", n % 30));
+    }
+    let target = cluster.id(nodes[1]);
+    cluster.client(nodes[0]).ok(&format!(
+        "CLUSTER MIGRATESLOTS SLOTSRANGE 0 2999 NODE {target}"
+    ));
+    cluster.wait("the migration", |it| it.primary_of(0) == nodes[1]);
+
+    // Each shard accepts a write after the previous shard was flushed.
+    let mut digests = Vec::new();
+    for (node, key) in nodes.into_iter().zip(["b", "c", "a"]) {
+        let mut client = cluster.client(node);
+        client.ok(&format!("SET {key} last"));
+        digests.push(digest(&cluster, node));
+        client.ok("FLUSHALL");
+    }
+    router.run("SET newer 1");
+
+    let port = cluster.port(nodes[2]);
+    let found = succeeds(
+        &cluster,
+        &format!("holdfast log find flushall --from {port}"),
+    );
+    let output = succeeds(&cluster, undo_commands(&found));
+    assert!(output.contains("Keys restored: 33 "), "{output}");
+    assert_eq!(router.run("GETDEL newer").as_bytes(), Some(&b"1"[..]));
+    assert_eq!(nodes.map(|node| digest(&cluster, node)), digests[..]);
+
+    // With one position, the other shards are cut at its time. The target has another layout.
+    let plain = cluster.add_node(&PLAIN);
+    cluster.start(plain);
+    let (to, [_, position]) = (cluster.port(plain), first_hit(&found));
+    let found = succeeds(&cluster, "holdfast log find RPUSH undo-* --match list:0");
+    let [_, first_write] = first_hit(&found);
+    succeeds(
+        &cluster,
+        &format!("holdfast restore undo-* --to {to} --before {position}"),
+    );
+    assert_eq!(cluster.client(plain).ask("GET b"), "last");
+    let early = format!("holdfast restore undo-* --to {to} --before {first_write} --match list:0");
+    fails(&cluster, &early, "no key matches");
+}
+
+#[test]
+fn a_server_is_restored_to_a_time_or_a_position_unless_the_archive_is_damaged() {
+    let mut cluster = Cluster::new();
+    cluster.add_durable_server();
+    let primary = cluster.primary();
+    let plain = cluster.add_node(&PLAIN);
+    cluster.start(plain);
+    let (from, to) = (cluster.port(primary), cluster.port(plain));
+    let (mut client, mut target) = (cluster.client(primary), cluster.client(plain));
+    client.try_call(&LIBRARY).expect("a reply");
+    for line in [
+        "FT.CREATE index SCHEMA name TAG",
+        "HSET user name ann",
+        "JSON.SET doc $ [1]",
+        "SET counter 1 EX 10000",
+        "SADD set a b",
+        "SUNIONSTORE copy set",
+        "MOVE copy 3",
+        "INCR counter",
+    ] {
+        client.ask(line);
+    }
+    let expected = digest(&cluster, primary);
+    let found = succeeds(&cluster, &format!("holdfast log find INCR --from {from}"));
+    let [time, position] = first_hit(&found);
+    client.ok("SET counter wrong");
+    client.ok("FLUSHALL");
+    client.ok("SET newer 1");
+    succeeds(
+        &cluster,
+        &format!("holdfast backup archive --from {from} --history"),
+    );
+
+    let restore = format!("holdfast restore archive --to {to}");
+    let mut foreign = Vec::from_iter(position.split(':'));
+    foreign[2] = "00000000";
+    for (options, error) in [
+        ("--until 2001-01-01T00:00:00Z", "outside the archive"),
+        ("--until 2999-01-01T00:00:00Z", "outside the archive"),
+        (&format!("--before {}", foreign.join(":")), "no write at"),
+        ("--temp-dir absent", "temporary file in absent"),
+    ] {
+        fails(&cluster, &format!("{restore} {options}"), error);
+    }
+    let restore_until = format!("{restore} --until {time}");
+    let mut objects = files_in(&cluster.dir().join("archive"));
+    objects.retain(|path| path.to_string_lossy().contains(foreign[0]));
+    assert!(objects.len() >= 2, "{objects:?}");
+    for path in objects {
+        let name = path.file_name().expect("a name").to_string_lossy();
+        let intact = fs::read(&path).expect("an object");
+        let mut flipped = intact.clone();
+        flipped[intact.len() / 2] ^= 1;
+        for bytes in [&flipped, &intact[..intact.len() - 1]] {
+            fs::write(&path, bytes).expect("written");
+            fails(&cluster, &restore, &name);
+        }
+        fs::remove_file(&path).expect("removed");
+        fails(&cluster, &restore, &name);
+        fs::write(&path, intact).expect("written");
+    }
+    assert_eq!(target.ask("DBSIZE"), "0");
+
+    succeeds(&cluster, &restore_until);
+    assert_eq!(digest(&cluster, plain), expected);
+    assert_eq!(target.ask("FCALL f 0"), "5");
+    target.ok("FT.DROPINDEX index");
+
+    let found = succeeds(
+        &cluster,
+        &format!("holdfast log find SET archive --match 'c*' --since {time}"),
+    );
+    succeeds(
+        &cluster,
+        &undo_commands(&found).replace("HOST:PORT", &from.to_string()),
+    );
+    assert_eq!(
+        [client.ask("GET counter"), client.ask("DBSIZE")],
+        ["2", "2"]
+    );
+    fails(
+        &cluster,
+        "holdfast log find SET archive --since 2999-01-01T00:00:00Z",
+        "no write matches",
+    );
+
+    let export = "holdfast restore archive --output latest.rdb";
+    let output = succeeds(&cluster, export);
+    assert!(
+        output.contains("includes a FLUSHALL") && output.contains("latest.rdb: 1\n"),
+        "{output}"
+    );
+    succeeds(&cluster, "holdfast check-rdb latest.rdb");
+    fails(&cluster, export, "--replace overwrites it");
+}
+
+#[test]
+fn match_selects_keys_from_backups_without_a_log() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&PLAIN);
+    cluster.start_all();
+    let (port, mut client) = (cluster.port(node), cluster.client(node));
+    client.ok("MSET user:1 a user:2 b cart:1 c other d");
+    client.try_call(&LIBRARY).expect("a reply");
+    succeeds(&cluster, &format!("holdfast backup archive --from {port}"));
+    succeeds(&cluster, "holdfast restore archive --output all.rdb");
+    fails(&cluster, "holdfast log find MSET archive", "has no log");
+    fails(
+        &cluster,
+        &format!("holdfast log find MSET --from {port}"),
+        "has no log",
+    );
+    for source in ["archive", "all.rdb"] {
+        client.ok("FLUSHALL");
+        client.ok("FUNCTION FLUSH");
+        let restore = format!("holdfast restore {source} --to {port}");
+        fails(
+            &cluster,
+            &format!("{restore} --match 'usr:*'"),
+            "no key matches",
+        );
+        succeeds(
+            &cluster,
+            &format!("{restore} --match 'user:*' --match 'cart:?'"),
+        );
+        assert_eq!(
+            [client.ask("DBSIZE"), client.ask("EXISTS other")],
+            ["3", "0"]
+        );
+        client.error("FCALL f 0");
+        succeeds(&cluster, &restore);
+        assert_eq!([client.ask("DBSIZE"), client.ask("FCALL f 0")], ["4", "5"]);
+    }
+}

@@ -144,7 +144,11 @@ impl Evaluator {
     /// Applies all steps to a new engine. Returns `None` if it needs more than `limit` bytes.
     fn apply_all(self, spool: &mut Spool<'_>, limit: usize) -> Result<Option<Engine>, Error> {
         let workspace = spool.workspace;
-        let (mut engine, mut state) = (self.engine(), ApplyState::default());
+        // One table is faster than a table per slot. Slots matter only if they are emptied, and for
+        // time series, whose links cannot cross them.
+        let is_cluster = self.is_cluster && (spool.totals.empties_slots || spool.totals.links > 0);
+        let mut engine = Evaluator { is_cluster, ..self }.engine();
+        let mut state = ApplyState::default();
         let baseline = (workspace.allocated)();
         let fits = spool.scan(|step| {
             self.apply(&mut engine, &mut state, step)?;

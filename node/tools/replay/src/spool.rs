@@ -77,6 +77,7 @@ pub(crate) struct Totals {
     /// Keys that steps name after their first.
     pub links: u64,
     pub has_several_keys: bool,
+    pub empties_slots: bool,
     last_key: Option<KeyHash>,
 }
 
@@ -112,6 +113,7 @@ impl<'w> Spool<'w> {
             let previous = totals.last_key.replace(*key);
             totals.has_several_keys |= !others.is_empty() || previous.is_some_and(|it| it != *key);
         }
+        self.totals.empties_slots |= step.action == Action::EmptySlots;
         let mut header = [step.action as u8; HEADER_BYTES];
         header[1..3].copy_from_slice(&step.db.to_le_bytes());
         header[3..7].copy_from_slice(&(step.keys.len() as u32).to_le_bytes());

@@ -2,10 +2,9 @@
 
 use super::source::Key;
 use holdfast_client::Address;
-use holdfast_client::cluster::slot_of;
 use holdfast_engine::AccessNote;
 use holdfast_rdb::DumpCodec;
-use holdfast_resp::write;
+use holdfast_resp::{format_i64, write};
 use std::io::{self, Write};
 
 /// Maximum number of keys and bytes per batch, although a single large value may exceed the byte
@@ -47,7 +46,7 @@ pub struct Entry {
 impl Entry {
     pub fn new(key: Key, codec: &DumpCodec) -> Entry {
         Entry {
-            slot: slot_of(&key.name),
+            slot: key.slot,
             memory_bytes: key.memory_bytes(),
             payload: codec.encode(key.value.as_ref()),
             key: key.name,
@@ -83,26 +82,33 @@ impl Entry {
             write::command(&mut head, &[b"EXISTS", &self.key[..]]);
             return out.write_all(&head);
         }
-        let mut options = vec!["ABSTTL".to_owned()];
-        if aim == Aim::Replace {
-            options.push("REPLACE".to_owned());
-        }
-        match self.access {
-            Some(AccessNote::IdleSeconds(s)) => options.extend(["IDLETIME".into(), s.to_string()]),
-            Some(AccessNote::Frequency(f)) => options.extend(["FREQ".into(), f.to_string()]),
-            None => {}
-        }
-        let at_ms = self.expire_at_ms.unwrap_or(0).to_string();
-        write::array(&mut head, 4 + options.len());
+        let number = |value: u64| format_i64(value.try_into().unwrap_or(i64::MAX));
+        let access = self.access.map(|note| match note {
+            AccessNote::IdleSeconds(seconds) => ("IDLETIME", number(seconds)),
+            AccessNote::Frequency(count) => ("FREQ", number(count.into())),
+        });
+        let replaces = aim == Aim::Replace;
+        let at_ms = number(self.expire_at_ms.unwrap_or(0));
+        write::array(
+            &mut head,
+            5 + usize::from(replaces) + 2 * usize::from(access.is_some()),
+        );
         for arg in [b"RESTORE", &self.key[..], at_ms.as_bytes()] {
             write::bulk(&mut head, arg);
         }
         write::bulk_len(&mut head, self.payload.len());
         out.write_all(&head)?;
         out.write_all(&self.payload)?;
-        let mut tail = b"\r\n".to_vec();
-        for option in &options {
+        let mut tail = head;
+        tail.clear();
+        tail.extend_from_slice(b"\r\n");
+        write::bulk(&mut tail, b"ABSTTL");
+        if replaces {
+            write::bulk(&mut tail, b"REPLACE");
+        }
+        if let Some((option, value)) = access {
             write::bulk(&mut tail, option.as_bytes());
+            write::bulk(&mut tail, value.as_bytes());
         }
         out.write_all(&tail)
     }
@@ -137,6 +143,7 @@ mod tests {
         let key = Key {
             db: 0,
             name: b"k".to_vec(),
+            slot: 0,
             expire_at_ms: Some(5000),
             access: Some(AccessNote::IdleSeconds(7)),
             value: Value::Str(StrValue::new(b"v")),

@@ -11,7 +11,6 @@ use super::{completeness, is_due};
 use crate::common::age::ago;
 use crate::common::screen::{Screen, counted};
 use crate::common::unsupported::UnsupportedList;
-use holdfast_client::cluster::slot_of;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_executor::upstream::UNAPPLIED_FIELD;
 use holdfast_ids::{SLOTS, SlotSet};
@@ -31,17 +30,17 @@ const RANGES_SHOWN_MAX: usize = 5;
 pub struct Inventory {
     pub keys: u64,
     pub databases: BTreeSet<u32>,
-    /// Estimated memory of the keys.
-    pub memory: SlotBytes,
     /// User-facing descriptions of the data that cannot be restored.
     pub missing: Vec<String>,
-    /// Number of keys in each slot.
-    slot_keys: BTreeMap<u16, u64>,
+    /// The number of keys in each slot, and their estimated memory.
+    by_slot: Vec<(u64, u64)>,
     /// Slots with keys in more than one file.
     shared: SlotSet,
     /// Slots that a node was still importing when it wrote its file. That file's keys in these
     /// slots are not restored.
     arriving: SlotSet,
+    /// Slots with keys that `--match` does not select.
+    unmatched: SlotSet,
     unsupported: UnsupportedList,
 }
 
@@ -57,7 +56,10 @@ impl Inventory {
         screen: &mut Screen,
     ) -> Result<Inventory, String> {
         check_headers(selection)?;
-        let mut inventory = Inventory::default();
+        let mut inventory = Inventory {
+            by_slot: vec![(0, 0); SLOTS.into()],
+            ..Inventory::default()
+        };
         for source in &mut selection.sources {
             let before = inventory.keys;
             let added = inventory.add(source, screen);
@@ -84,8 +86,10 @@ impl Inventory {
             screen.progress("Looking for keys that are in several files");
             check_distinct(&mut selection.sources, &slots)?;
         }
+        let mut occupied = inventory.slots();
+        occupied.extend(&inventory.unmatched);
         let doubts = [
-            completeness::slot_gap(&selection.sources, &inventory.slots()),
+            completeness::slot_gap(&selection.sources, &occupied),
             completeness::time_gap(&selection.sources),
         ];
         for doubt in doubts.into_iter().flatten() {
@@ -97,23 +101,30 @@ impl Inventory {
 
     /// Returns the slots that have keys to restore.
     pub fn slots(&self) -> SlotSet {
-        self.slot_keys.keys().copied().collect()
+        self.memory().into_keys().collect()
+    }
+
+    /// Returns the estimated memory of the keys.
+    pub fn memory(&self) -> SlotBytes {
+        let used = (0..).zip(&self.by_slot).filter(|(_, (keys, _))| *keys > 0);
+        used.map(|(slot, (_, bytes))| (slot, *bytes)).collect()
     }
 
     /// Scans one file. Returns whether it has a checksum.
     fn add(&mut self, source: &mut Source, screen: &mut Screen) -> Result<bool, String> {
         let (name, bytes) = (source.path.display().to_string(), source.bytes());
         let earlier = self.slots();
-        let mut shown = Instant::now();
+        let (mut shown, mut last_percent) = (Instant::now(), 0);
         let mut items = source.items();
         while let Some(item) = items.next()? {
             match item {
                 Item::Key(key) => {
-                    let slot = slot_of(&key.name);
+                    let slot = key.slot;
                     self.keys += 1;
                     self.databases.insert(key.db);
-                    *self.slot_keys.entry(slot).or_default() += 1;
-                    *self.memory.entry(slot).or_default() += key.memory_bytes();
+                    let (keys, bytes) = &mut self.by_slot[usize::from(slot)];
+                    *keys += 1;
+                    *bytes += key.memory_bytes();
                     if earlier.contains(slot) {
                         self.shared.insert(slot);
                     }
@@ -126,6 +137,7 @@ impl Inventory {
                     let db = Scoped::parse(&text).map(|it| u32::from(it.db));
                     self.databases.extend(db);
                 }
+                Item::Unmatched(slot) => _ = self.unmatched.insert(slot),
                 Item::Unsupported(it) => self.unsupported.add(&it),
                 Item::Field(field, _) if field == UNAPPLIED_FIELD.as_bytes() => {
                     self.missing
@@ -133,8 +145,8 @@ impl Inventory {
                 }
                 Item::Definition(Kind::Library, _) | Item::Field(..) => {}
             }
-            if is_due(&mut shown) {
-                let percent = items.offset() * 100 / bytes.max(1);
+            let percent = items.offset() * 100 / bytes.max(1);
+            if std::mem::replace(&mut last_percent, percent) != percent && is_due(&mut shown) {
                 screen.progress(&format!("Checking {name}: {percent} %"));
             }
         }
@@ -150,7 +162,7 @@ impl Inventory {
         for slot in self.shared.iter() {
             let group = groups.entry(keys / COMPARED_KEYS_MAX).or_default();
             group.insert(slot);
-            keys += self.slot_keys[&slot];
+            keys += self.by_slot[usize::from(slot)].0;
         }
         groups.into_values().collect()
     }
@@ -204,7 +216,7 @@ fn check_distinct(sources: &mut [Source], slots: &SlotSet) -> Result<(), String>
         // Damage was reported by the first pass.
         while let Ok(Some(item)) = items.next() {
             if let Item::Key(key) = item
-                && slots.contains(slot_of(&key.name))
+                && slots.contains(key.slot)
                 && let Some(first) = files.insert(hasher.hash_one((key.db, &key.name)), at)
                 && first != at
             {

@@ -1,4 +1,5 @@
-//! `holdfast restore`: loads the keys of RDB files into a running server or cluster.
+//! `holdfast restore`: loads the keys of RDB files into a running server or cluster. An
+//! [archive] is first replayed into a temporary RDB file.
 //!
 //! One thread reads the files and encodes each value as a `DUMP` payload. Several connections send
 //! the keys in [batches](batch) of `RESTORE` commands, so that a durable shard commits many at
@@ -9,12 +10,15 @@
 
 mod answer;
 mod append_only;
+mod archive;
 mod batch;
 mod cluster_backup;
 mod completeness;
 mod definitions;
+mod export;
 mod inventory;
 mod options;
+mod point;
 mod primaries;
 mod queue;
 mod selection;
@@ -32,7 +36,7 @@ use definitions::Definitions;
 use holdfast_engine::catalog::Kind;
 use holdfast_rdb::{DumpCodec, RdbVersion};
 use inventory::Inventory;
-use options::Options;
+use options::{Input, Options, Task};
 use primaries::Primaries;
 use queue::Queue;
 use selection::Selection;
@@ -58,25 +62,53 @@ const ARGUMENT_BYTES_MAX: usize = 512 << 20;
 /// Interval between progress updates on a terminal.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 
+const NO_MATCH: &str = "no key matches --match";
+
 /// Runs the command with the arguments that follow `restore`.
 ///
 /// The exit code is 0 if all of the files' data is in the server, 1 if some is missing, and 2 for a
 /// usage error.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let options = match options::parse(args, environment) {
-        Ok(options) => options,
+    let missing = match options::parse(args, environment) {
+        Ok(Task::Load(options)) => Restore::prepare(*options)
+            .map_err(|reason| format!("{reason}. Nothing was restored"))
+            .and_then(Restore::run),
+        Ok(Task::Export(export)) => export::run(&export),
         Err(error) => return holdfast_args::report(&error),
     };
-    let prepared = Restore::prepare(options);
-    let prepared = prepared.map_err(|reason| format!("{reason}. Nothing was restored"));
-    match prepared.and_then(Restore::run) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+    match missing {
+        Ok(missing) if missing.is_empty() => ExitCode::SUCCESS,
+        Ok(missing) => {
+            eprintln!("holdfast restore: not all data in the files was restored. Missing:");
+            for text in missing {
+                eprintln!("  {text}");
+            }
+            ExitCode::FAILURE
+        }
         Err(reason) => {
             eprintln!("holdfast restore: {reason}");
             ExitCode::FAILURE
         }
     }
+}
+
+/// Applies `--match` to the files, scans them, and prints the warnings.
+fn take_inventory(
+    selection: &mut Selection,
+    input: &Input,
+    screen: &mut Screen,
+) -> Result<Inventory, String> {
+    for source in &mut selection.sources {
+        source.patterns = input.patterns.clone();
+    }
+    let inventory = Inventory::take(selection, input.damaged, screen)?;
+    for note in &selection.notes {
+        screen.line(note);
+    }
+    if inventory.keys == 0 && inventory.missing.is_empty() && !input.patterns.is_empty() {
+        return Err(NO_MATCH.to_owned());
+    }
+    Ok(inventory)
 }
 
 struct Restore {
@@ -95,7 +127,11 @@ struct Restore {
 impl Restore {
     /// Checks the files and the server without changing anything.
     fn prepare(options: Options) -> Result<Restore, String> {
-        let mut selection = selection::select(&options.files)?;
+        let input = &options.input;
+        let mut selection = Selection::default();
+        if input.archive.is_none() {
+            selection = selection::select(&input.files)?;
+        }
         let mut peer = Peer::new(options.to.clone());
         let failed = |trouble: PeerError| format!("{}: {trouble}", options.to.place);
         let facts = peer.facts_within(TIME_LIMIT).map_err(failed)?;
@@ -104,16 +140,18 @@ impl Restore {
         let longest = longest.and_then(|bytes| bytes.parse().ok());
 
         let mut screen = Screen::new();
-        let inventory = Inventory::take(&mut selection, options.damaged, &mut screen)?;
-        let Selection { sources, notes, .. } = selection;
-        for note in notes {
-            screen.line(&note);
+        // A replay can take minutes, so it starts only after the server has responded.
+        if let Some(location) = &input.archive {
+            selection = archive::with_plan(location, input, |plan| {
+                archive::select(location, plan, input, &mut screen)
+            })?;
         }
+        let inventory = take_inventory(&mut selection, input, &mut screen)?;
         let mut primaries = Primaries::survey(&options.to, facts.is_clustered, inventory.slots())?;
         primaries.check_databases(&inventory.databases)?;
         let mut restore = Restore {
             options,
-            sources,
+            sources: selection.sources,
             inventory,
             primaries,
             is_cluster: facts.is_clustered,
@@ -131,7 +169,11 @@ impl Restore {
             return Ok(());
         }
         self.primaries.survey_replicas(&mut self.screen)?;
-        if self.primaries.check_memory(&self.inventory.memory).is_ok() {
+        if self
+            .primaries
+            .check_memory(&self.inventory.memory())
+            .is_ok()
+        {
             return Ok(());
         }
         // The files do not fit if every key is new. Find out which keys already exist, for example
@@ -141,8 +183,8 @@ impl Restore {
         self.primaries.check_memory(&tally.absent)
     }
 
-    /// Performs the restore. Returns whether all of the files' data is in the server.
-    fn run(mut self) -> Result<bool, String> {
+    /// Performs the restore. Returns descriptions of the data that is missing from the server.
+    fn run(mut self) -> Result<Vec<String>, String> {
         let aim = match (self.options.dry_run, self.options.replace) {
             (true, _) => Aim::Look,
             (false, true) => Aim::Replace,
@@ -256,9 +298,9 @@ impl Restore {
                     queue.count(|tally| tally.arriving += 1);
                     continue;
                 }
-                Ok(Some(Item::Unsupported(_) | Item::Field(..))) => continue,
+                Ok(Some(Item::Unsupported(_) | Item::Unmatched(_) | Item::Field(..))) => continue,
                 Ok(None) => break,
-                Err(_) if self.options.damaged => break,
+                Err(_) if self.options.input.damaged => break,
                 Err(damage) => return Err(damage),
             };
             definitions.flush(to)?;
@@ -293,14 +335,14 @@ impl Restore {
         queue.settle(0, &mut show)
     }
 
-    /// Prints the summary. Returns whether all data was restored.
+    /// Prints the summary. Returns descriptions of all data that was not restored.
     fn report(
         &mut self,
         tally: Tally,
         definitions: Definitions,
         mut missing: Vec<String>,
         started: Instant,
-    ) -> bool {
+    ) -> Vec<String> {
         let (place, seconds) = (&self.options.to.place, started.elapsed().as_secs_f64());
         let replaces = self.options.replace;
         let mut lines = vec![match self.options.dry_run {
@@ -372,14 +414,7 @@ impl Restore {
             ));
             missing.extend(tally.named.iter().map(|key| format!("  {key}")));
         }
-        if missing.is_empty() {
-            return true;
-        }
-        eprintln!("holdfast restore: not all data in the files was restored. Missing:");
-        for text in missing {
-            eprintln!("  {text}");
-        }
-        false
+        missing
     }
 }
 

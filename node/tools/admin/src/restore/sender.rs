@@ -111,10 +111,13 @@ impl<'a> Sender<'a> {
         if self.to.is_cluster && self.map.is_none() {
             self.look_up_slots(None);
         }
-        let mut groups: HashMap<Address, Vec<Entry>> = HashMap::new();
+        let mut groups: Vec<(Address, Vec<Entry>)> = Vec::new();
         for entry in open {
-            match entry.ask.clone().or_else(|| self.owner(entry.slot)) {
-                Some(node) => groups.entry(node).or_default().push(entry),
+            match entry.ask.as_ref().or_else(|| self.owner(entry.slot)) {
+                Some(node) => match groups.iter_mut().find(|group| group.0 == *node) {
+                    Some((_, entries)) => entries.push(entry),
+                    None => groups.push((node.clone(), vec![entry])),
+                },
                 None => {
                     let trouble = format!("no node serves slot {}", entry.slot);
                     attempt.retry_later([entry], trouble);
@@ -140,13 +143,13 @@ impl<'a> Sender<'a> {
         Ok(attempt)
     }
 
-    fn owner(&self, slot: u16) -> Option<Address> {
+    fn owner(&self, slot: u16) -> Option<&Address> {
         if !self.to.is_cluster {
-            return Some(self.to.target.address.clone());
+            return Some(&self.to.target.address);
         }
         let map = self.map.as_ref()?;
         let node = usize::from(map.slots[usize::from(slot)]);
-        map.nodes.get(node).cloned()
+        map.nodes.get(node)
     }
 
     /// Connects to `node` if necessary and selects database `db`.

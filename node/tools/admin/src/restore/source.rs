@@ -3,6 +3,7 @@
 use super::append_only::ADVICE;
 use super::trailer::{self, Trailer};
 use crate::common::data_files::{is_archive, starts_with_commands};
+use crate::common::selectors::Patterns;
 use holdfast_client::cluster::slot_of;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::{AccessNote, Value, ValueRef};
@@ -30,6 +31,8 @@ const KEY_OVERHEAD_BYTES: usize = 32;
 pub struct Source {
     pub path: PathBuf,
     pub header: Header,
+    /// If not empty, other keys and all definitions are skipped.
+    pub patterns: Patterns,
     file: File,
     /// The modification time when the file was opened.
     modified: Option<SystemTime>,
@@ -96,6 +99,8 @@ pub enum Item {
     /// the file. The migration's source node still had all keys of that slot. Holds the slot
     /// number.
     Arriving(u16),
+    /// A key that `--match` does not select. Holds the slot number.
+    Unmatched(u16),
     /// An auxiliary field: name and value.
     Field(Vec<u8>, Vec<u8>),
     Key(Key),
@@ -105,6 +110,7 @@ pub enum Item {
 pub struct Key {
     pub db: u32,
     pub name: Vec<u8>,
+    pub slot: u16,
     /// Unix time in milliseconds.
     pub expire_at_ms: Option<u64>,
     pub access: Option<AccessNote>,
@@ -134,10 +140,16 @@ impl Source {
         if !path.metadata().map_err(failed)?.is_file() {
             return Err(format!("{} is not a regular file", path.display()));
         }
-        let file = File::open(path).map_err(failed)?;
+        Source::from_file(File::open(path).map_err(failed)?, path)
+    }
+
+    /// Like [`Source::open`], for an open file that messages call `path`.
+    pub fn from_file(file: File, path: &Path) -> Result<Source, String> {
+        let failed = |e| format!("{}: {e}", path.display());
         let mut source = Source {
             path: path.to_owned(),
             header: Header::default(),
+            patterns: Patterns::default(),
             modified: modified(&file),
             file,
         };
@@ -244,7 +256,7 @@ impl Items<'_> {
     /// # Errors
     /// Returns a message for the user with the file name and the offset of the corruption.
     pub fn next(&mut self) -> Result<Option<Item>, String> {
-        let path = &self.source.path;
+        let (path, patterns) = (&self.source.path, &self.source.patterns);
         let reader = match &mut self.reader {
             Some(reader) => reader,
             None => {
@@ -269,6 +281,16 @@ impl Items<'_> {
             match reader.poll().map_err(damaged)? {
                 Some(Event::End) => return self.source.check_end(reader.offset()).map(|()| None),
                 Some(Event::Aux { name, value }) => return Ok(Some(Item::Field(name, value))),
+                Some(Event::Definition(..) | Event::Unsupported(Unsupported { key: None, .. }))
+                    if !patterns.is_empty() =>
+                {
+                    continue;
+                }
+                Some(
+                    Event::Key { key, .. } | Event::Unsupported(Unsupported { key: Some(key), .. }),
+                ) if !patterns.select(&key) => {
+                    return Ok(Some(Item::Unmatched(slot_of(&key))));
+                }
                 // Skip the search module's internal version record, because the server being
                 // restored to maintains its own.
                 Some(Event::Definition(Kind::Search, text))
@@ -286,9 +308,6 @@ impl Items<'_> {
                     self.arriving.extend(&SlotSet::from_ranges(valid));
                     continue;
                 }
-                Some(Event::Key { key, .. }) if self.arriving.contains(slot_of(&key)) => {
-                    return Ok(Some(Item::Arriving(slot_of(&key))));
-                }
                 Some(Event::Key {
                     db,
                     key,
@@ -297,10 +316,15 @@ impl Items<'_> {
                     frequency,
                     value,
                 }) => {
+                    let slot = slot_of(&key);
+                    if self.arriving.contains(slot) {
+                        return Ok(Some(Item::Arriving(slot)));
+                    }
                     let frequency = frequency.map(AccessNote::Frequency);
                     return Ok(Some(Item::Key(Key {
                         db,
                         name: key,
+                        slot,
                         expire_at_ms,
                         access: frequency.or(idle_s.map(AccessNote::IdleSeconds)),
                         value,

@@ -1,0 +1,240 @@
+//! Turns a point in an archive into RDB data. Every object that is used is verified on the way.
+//!
+//! Temporary files have no name, so an interrupted restore leaves nothing behind.
+
+use super::inventory::describe_slots;
+use super::is_due;
+use super::options::Input;
+use super::point::{Log, Plan};
+use super::selection::Selection;
+use super::source::Source;
+use crate::common::screen::{Screen, counted};
+use crate::common::selectors::Patterns;
+use holdfast_archive::{Archive, Location, format_time};
+use holdfast_engine::catalog::Kind;
+use holdfast_executor::persist::provenance::SLOTS_FIELD;
+use holdfast_ids::SlotRanges;
+use holdfast_replay::{Base, Error, History, Key, Output, RdbOutput, Records, Summary, Workspace};
+use std::cell::RefCell;
+use std::fs::File;
+use std::io::{self, Read};
+use std::time::Instant;
+
+/// The memory for the keys of one partition. With buffers, downloads and the allocator's free
+/// memory, the process stays below 200 MB.
+const MEMORY_BYTES: usize = 48 << 20;
+
+/// The number of keys between two reads of the clock.
+const PROGRESS_KEYS: u64 = 1024;
+
+/// Opens the archive, and calls `then` with the plan for the requested point.
+pub fn with_plan<T>(
+    location: &Location,
+    input: &Input,
+    then: impl FnOnce(&Plan<'_>) -> Result<T, String>,
+) -> Result<T, String> {
+    let archive = Archive::open(location).map_err(|e| e.to_string())?;
+    then(&Plan::new(&archive, &input.point).map_err(|e| e.to_string())?)
+}
+
+/// Returns temporary RDB files with the planned data.
+pub fn select(
+    location: &Location,
+    plan: &Plan<'_>,
+    input: &Input,
+    screen: &mut Screen,
+) -> Result<Selection, String> {
+    let mut selection = Selection::default();
+    if plan.is_plain {
+        for (log, _) in &plan.shards {
+            let name = location.describe(&log.chain.snapshots[0].object.name);
+            screen.progress(&format!("Downloading {name}"));
+            let mut file = temporary_file(input)?;
+            let mut snapshot = log.snapshot(0).map_err(|e| e.to_string())?;
+            let dir = input.temp_dir.display();
+            io::copy(&mut snapshot, &mut file)
+                .map_err(|e| format!("cannot copy a snapshot to {dir}: {e}"))?;
+            selection
+                .sources
+                .push(Source::from_file(file, name.as_ref())?);
+        }
+    } else {
+        let mut file = temporary_file(input)?;
+        replay(plan, input, &mut file, screen)?;
+        selection
+            .sources
+            .push(Source::from_file(file, location.to_string().as_ref())?);
+    }
+    Ok(selection)
+}
+
+/// Replays the logs, and writes the selected data to `file`. Returns the number of keys.
+pub fn replay(
+    plan: &Plan<'_>,
+    input: &Input,
+    file: &mut File,
+    screen: &mut Screen,
+) -> Result<u64, String> {
+    screen.line(&format!(
+        "Computing the data as of {}",
+        format_time(plan.time_ms)
+    ));
+    let workspace = Workspace::new(
+        temporary_file(input)?,
+        MEMORY_BYTES,
+        holdfast_os::memory::used,
+    );
+    let mut fields = vec![("ctime", (plan.time_ms / 1000).to_string())];
+    fields.extend(
+        plan.is_cluster
+            .then(|| (SLOTS_FIELD, SlotRanges::all().to_string())),
+    );
+    let started = Instant::now();
+    let progress = &Progress(RefCell::new((&mut *screen, started)));
+    let logs: Vec<_> = plan
+        .shards
+        .iter()
+        .map(|(log, cut)| (Watched { log, progress }, *cut))
+        .collect();
+    let shards: Vec<_> = logs
+        .iter()
+        .map(|(log, cut)| (log as &dyn History, *cut))
+        .collect();
+    let mut output = Selected {
+        rdb: RdbOutput::new(file, &fields),
+        patterns: &input.patterns,
+        progress,
+        seen: 0,
+        written: 0,
+    };
+    let result = holdfast_replay::restore(
+        &shards,
+        plan.is_cluster,
+        plan.time_ms,
+        &workspace,
+        &mut output,
+    );
+    let Selected { rdb, written, .. } = output;
+    let result = result.and_then(|summary| rdb.finish().map(|()| summary).map_err(Error::Output));
+    let summary = result.map_err(|error| match error {
+        Error::Scratch(_) | Error::Output(_) => format!(
+            "{error}. Temporary files are in {}, and --temp-dir selects another directory",
+            input.temp_dir.display()
+        ),
+        Error::Input(_) | Error::Cut(_) | Error::Data(_) => error.to_string(),
+    })?;
+    if !summary.unowned.is_empty() {
+        return Err(format!(
+            "the archive lacks the slots {} at that point. They were moving or unassigned: choose \
+             another time",
+            describe_slots(&summary.unowned)
+        ));
+    }
+    report(&summary, started, screen);
+    Ok(written)
+}
+
+fn report(summary: &Summary, started: Instant, screen: &mut Screen) {
+    screen.line(&format!(
+        "Replayed {} on {} in {:.1} s",
+        counted(summary.shards.iter().map(|it| it.writes).sum(), "write"),
+        counted(summary.shards.len() as u64, "snapshot"),
+        started.elapsed().as_secs_f64()
+    ));
+    for (position, time_ms) in summary.shards.iter().filter_map(|it| it.last_flush) {
+        screen.line(&format!(
+            "Note: this includes a FLUSHALL or FLUSHDB at {}. To exclude it, use --before {position}",
+            format_time(time_ms)
+        ));
+    }
+    if summary.held_keys > 0 {
+        screen.line(&format!(
+            "Warning: skipped {} that a shard held in slots it did not own.",
+            counted(summary.held_keys, "key")
+        ));
+    }
+}
+
+fn temporary_file(input: &Input) -> Result<File, String> {
+    tempfile::tempfile_in(&input.temp_dir).map_err(|error| {
+        format!(
+            "cannot create a temporary file in {}: {}. --temp-dir selects another directory",
+            input.temp_dir.display(),
+            error.kind()
+        )
+    })
+}
+
+/// The screen, and when it last showed progress.
+struct Progress<'a>(RefCell<(&'a mut Screen, Instant)>);
+
+impl Progress<'_> {
+    fn show(&self, text: impl FnOnce() -> String) {
+        let (screen, shown) = &mut *self.0.borrow_mut();
+        if is_due(shown) {
+            screen.progress(&text());
+        }
+    }
+}
+
+/// A log that shows how far it has been read.
+struct Watched<'a, 's> {
+    log: &'a Log<'a>,
+    progress: &'a Progress<'s>,
+}
+
+impl History for Watched<'_, '_> {
+    fn bases(&self) -> &[Base] {
+        self.log.bases()
+    }
+
+    fn snapshot(&self, base: usize) -> Result<Box<dyn Read + '_>, Error> {
+        self.progress
+            .show(|| format!("Reading the snapshot of shard {}", self.log.chain.shard));
+        self.log.snapshot(base)
+    }
+
+    fn records(&self, base: usize) -> Records<'_> {
+        Box::new(self.log.records(base).inspect(|record| {
+            if let Some(time_ms) = record.as_ref().ok().and_then(|it| it.time_ms) {
+                self.progress
+                    .show(|| format!("Reading the log at {}", format_time(time_ms)));
+            }
+        }))
+    }
+
+    fn end_ms(&self) -> u64 {
+        self.log.end_ms()
+    }
+}
+
+/// Writes what `--match` selects.
+struct Selected<'a, 's> {
+    rdb: RdbOutput<'a>,
+    patterns: &'a Patterns,
+    progress: &'a Progress<'s>,
+    seen: u64,
+    written: u64,
+}
+
+impl Output for Selected<'_, '_> {
+    fn definition(&mut self, kind: Kind, text: &[u8]) -> io::Result<()> {
+        match self.patterns.is_empty() {
+            true => self.rdb.definition(kind, text),
+            false => Ok(()),
+        }
+    }
+
+    fn key(&mut self, key: Key<'_>) -> io::Result<()> {
+        self.seen += 1;
+        if self.seen.is_multiple_of(PROGRESS_KEYS) {
+            self.progress
+                .show(|| format!("Replaying: {} keys", self.seen));
+        }
+        if !self.patterns.select(key.name) {
+            return Ok(());
+        }
+        self.written += 1;
+        self.rdb.key(key)
+    }
+}

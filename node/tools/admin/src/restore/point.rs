@@ -1,0 +1,185 @@
+//! Finds the logs in an archive that contain the requested point, and where to cut each of them.
+
+use holdfast_archive::{Archive, Backup, Chain, Kind, Snapshot, format_time};
+use holdfast_feed::Position;
+use holdfast_replay::{Base, Cut, Error, History, Records, time_of};
+use std::io::Read;
+
+/// The state to restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Point {
+    Latest,
+    /// A Unix time in milliseconds.
+    Until(u64),
+    /// At least one position, and at most one per shard.
+    Before(Vec<Position>),
+}
+
+/// One shard's snapshots and records in an archive.
+pub struct Log<'a> {
+    archive: &'a Archive,
+    pub chain: &'a Chain,
+    bases: Vec<Base>,
+}
+
+impl<'a> Log<'a> {
+    fn new(archive: &'a Archive, chain: &'a Chain) -> Log<'a> {
+        let base = |it: &Snapshot| Base {
+            position: it.mark.position,
+            time_ms: it.mark.time_ms,
+            slots: it.mark.slots.clone(),
+            emptied: it.emptied.clone(),
+        };
+        let bases = chain.snapshots.iter().map(base).collect();
+        Log {
+            archive,
+            chain,
+            bases,
+        }
+    }
+}
+
+impl History for Log<'_> {
+    fn bases(&self) -> &[Base] {
+        &self.bases
+    }
+
+    fn snapshot(&self, base: usize) -> Result<Box<dyn Read + '_>, Error> {
+        let reader = self.archive.snapshot(&self.chain.snapshots[base]);
+        Ok(Box::new(reader.map_err(Error::input)?))
+    }
+
+    fn records(&self, base: usize) -> Records<'_> {
+        let records = self
+            .archive
+            .records(self.chain, &self.chain.snapshots[base]);
+        Box::new(records.map(|record| record.map_err(Error::input)))
+    }
+
+    fn end_ms(&self) -> u64 {
+        self.chain.end.time_ms
+    }
+}
+
+/// A [`Point`] in a particular archive.
+pub struct Plan<'a> {
+    pub shards: Vec<(Log<'a>, Cut)>,
+    pub time_ms: u64,
+    pub is_cluster: bool,
+    /// Whether the backup has only an RDB file per shard, and no log.
+    pub is_plain: bool,
+}
+
+impl<'a> Plan<'a> {
+    /// # Errors
+    /// The archive does not contain the point for all shards.
+    pub fn new(archive: &'a Archive, point: &Point) -> Result<Plan<'a>, Error> {
+        let catalog = archive.catalog();
+        let latest = catalog.latest().map_err(Error::input)?;
+        let time_ms = match point {
+            Point::Before(positions) => return before(archive, positions),
+            Point::Until(time_ms) => *time_ms,
+            Point::Latest => latest.until_ms,
+        };
+        let (chains, cut) = match point {
+            Point::Latest if latest.is_exact => (catalog.chains_of(latest), Cut::End),
+            _ => (
+                catalog.at(time_ms).map_err(Error::input)?,
+                Cut::Time(time_ms),
+            ),
+        };
+        let is_selected = |it: &&Backup| chains.iter().any(|chain| it.chains.contains(&chain.id));
+        let plain = catalog
+            .backups
+            .iter()
+            .filter(is_selected)
+            .find(|it| it.kind == Kind::Plain);
+        let chains = plain.map_or(chains, |backup| catalog.chains_of(backup));
+        Ok(Plan {
+            shards: chains
+                .into_iter()
+                .map(|it| (Log::new(archive, it), cut))
+                .collect(),
+            time_ms,
+            is_cluster: catalog.is_cluster,
+            is_plain: plain.is_some(),
+        })
+    }
+}
+
+/// Uses the newest backup that has all positions. Backups may overlap, and a rebuilt shard reuses
+/// log indexes.
+fn before<'a>(archive: &'a Archive, positions: &[Position]) -> Result<Plan<'a>, Error> {
+    let catalog = archive.catalog();
+    for position in positions {
+        catalog.chain_with(position).map_err(Error::input)?;
+    }
+    let mut failure = None;
+    for backup in catalog.backups.iter().rev() {
+        let in_backup = |it| {
+            catalog
+                .chains_with(it)
+                .find(|chain| backup.chains.contains(&chain.id))
+        };
+        let named = positions.iter().map(|it| Some((in_backup(it)?, *it)));
+        if let Some(named) = named.collect::<Option<Vec<_>>>() {
+            match before_in(archive, backup, &named) {
+                Err(error @ Error::Cut(_)) => failure = failure.or(Some(error)),
+                result => return result,
+            }
+        }
+    }
+    Err(failure.unwrap_or_else(|| Error::input("the positions belong to different backups")))
+}
+
+/// Cuts the shards without a position at the time of the earliest position.
+fn before_in<'a>(
+    archive: &'a Archive,
+    backup: &Backup,
+    named: &[(&'a Chain, Position)],
+) -> Result<Plan<'a>, Error> {
+    let catalog = archive.catalog();
+    let (mut shards, mut times) = (Vec::new(), Vec::new());
+    for &(chain, position) in named {
+        let log = Log::new(archive, chain);
+        times.push(time_of(&log, position)?);
+        shards.push((log, Cut::Before(position)));
+    }
+    let earliest_ms = times.into_iter().min().flatten();
+    let is_covered = earliest_ms.is_some_and(|it| (backup.from_ms..=backup.until_ms).contains(&it));
+    for chain in backup
+        .chains
+        .iter()
+        .rev()
+        .filter_map(|id| catalog.chain(*id))
+    {
+        if !catalog.is_cluster || shards.iter().any(|(it, _)| it.chain.shard == chain.shard) {
+            continue;
+        }
+        let has = |time_ms| chain.snapshot_at(time_ms).is_some() && time_ms <= chain.end.time_ms;
+        let reason = match earliest_ms {
+            Some(time_ms) if has(time_ms) => {
+                shards.push((Log::new(archive, chain), Cut::Time(time_ms)));
+                continue;
+            }
+            // The shard had no slots then. The replay verifies that every slot has an owner.
+            _ if is_covered || chain.end.slots.owned().is_empty() => continue,
+            Some(time_ms) => format!(
+                "the archive covers all shards only for {}, and the position is from {}",
+                backup.range(),
+                format_time(time_ms)
+            ),
+            None => "the position has no usable commit time".to_owned(),
+        };
+        return Err(Error::Cut(format!(
+            "{reason}. Add a position for shard {}",
+            chain.shard
+        )));
+    }
+    Ok(Plan {
+        shards,
+        time_ms: earliest_ms.unwrap_or(backup.from_ms),
+        is_cluster: catalog.is_cluster,
+        is_plain: false,
+    })
+}
