@@ -13,7 +13,7 @@ import redis
 page = Path(__file__).parents[4] / "docs/change-stream.md"
 documented = {}
 for code in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL):
-    exec(code, documented)
+    exec(code, documented)  # noqa: S102 - the code is from this repository
 
 
 def connect(port):
@@ -21,7 +21,11 @@ def connect(port):
 
 
 def pairs(reply):
-    return reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
+    return (
+        reply
+        if isinstance(reply, dict)
+        else dict(zip(reply[::2], reply[1::2], strict=True))
+    )
 
 
 def read(shard, last):
@@ -34,11 +38,16 @@ def read(shard, last):
 
 client = connect(sys.argv[1])
 if "=" in sys.argv[2]:
-    changes = documented["follow_cluster"](read, dict(it.split("=") for it in sys.argv[2:]), set())
+    changes = documented["follow_cluster"](
+        read, dict(it.split("=") for it in sys.argv[2:]), set()
+    )
 else:
     changes = documented["follow"](client, sys.argv[2])
 for _, fields in changes:
     if fields.get("key", "").startswith("end"):
         break
     if "command" in fields:
-        print(fields["command"], *(fields[f"arg{i + 1}"] for i in range(int(fields["argc"]))))
+        print(
+            fields["command"],
+            *(fields[f"arg{i + 1}"] for i in range(int(fields["argc"]))),
+        )

@@ -30,7 +30,7 @@ impl Entry {
             .collect()
     }
 
-    /// Returns the event with its command, key or slots, followed by `+` if a transaction continues.
+    /// Returns the event with its command, key or slots, and `+` if a transaction continues.
     fn summary(&self) -> String {
         let what = match self.0.contains_key("command") {
             true => String::from_utf8_lossy(&self.argv().join(&b' ')).into_owned(),

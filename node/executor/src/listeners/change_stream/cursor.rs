@@ -7,7 +7,7 @@
 
 use super::causes::Causes;
 use super::page::Page;
-use super::view::{View, Words};
+use super::view::{Shown, View, Words};
 use bytes::Bytes;
 use holdfast_engine::{Cause, KEYS_EFFECT};
 use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, SlotChange, Start};
@@ -55,6 +55,10 @@ impl Slots {
     fn new(state: Arc<ShardSlots>) -> Slots {
         let hidden = state.hidden();
         Slots { state, hidden }
+    }
+
+    fn hides(&self, effect: &Shown<'_>) -> bool {
+        effect.slot().is_some_and(|slot| self.hidden.contains(slot))
     }
 }
 
@@ -173,7 +177,7 @@ impl Cursor {
         } else if !(is_delivered || is(b"ping") || is(b"replconf") || is(KEYS_EFFECT))
             && let Some(shown) = view.show(scan.db, argv)
             // The source shard has already reported the writes to a slot that is being imported.
-            && !self.slots.as_ref().is_some_and(|it| shown.slot().is_some_and(|slot| it.hidden.contains(slot)))
+            && !self.slots.as_ref().is_some_and(|it| it.hides(&shown))
         {
             let next = Pending {
                 offset,

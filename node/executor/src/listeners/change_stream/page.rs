@@ -36,7 +36,7 @@ impl Page {
         self.entries >= count || self.tail.len() >= PAGE_BYTES || !self.uncopied.is_empty()
     }
 
-    /// Adds an entry with those of `fields` that have a value. The caller must add `further` fields.
+    /// Adds an entry with those of `fields` that have a value. The caller adds `further` fields.
     pub(super) fn entry(&mut self, id: Position, fields: &[(&str, Option<&[u8]>)], further: usize) {
         let fields = fields
             .iter()
