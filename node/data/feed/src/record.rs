@@ -5,7 +5,7 @@
 //! u64 length of the body | u8 version | u8 kind | u64 index | u32 tag | time | body
 //!
 //! kind 1  commands in RESP
-//! kind 2  slots | ranges gained | ranges lost | ranges emptied | 20 B peer | 20 B job, zero if none
+//! kind 2  slots | ranges gained | ranges lost | ranges emptied | 20 B peer | 20 B job, 0 if none
 //! ```
 
 use crate::codec::{Fields, VERSION, put_ranges, put_slots};

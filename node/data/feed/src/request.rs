@@ -73,7 +73,7 @@ pub enum Request {
     /// `RELEASE id` removes a pin, and returns `OK`.
     Release { id: u64 },
     /// `ACK name position time` tells the primary that an archive has stored the log up to
-    /// `position`, and is complete up to `time_ms` on the primary's clock. It registers the archive,
+    /// `position`, and is complete up to `time_ms` on the primary's clock. Registers the archive,
     /// and returns `OK`. A name has up to 64 letters, digits and characters of `-_.`.
     Ack {
         name: String,

@@ -48,7 +48,7 @@ impl Feed {
             .ok_or_else(|| unreadable(format!("the parts of entry {} do not fit", last.index)))
     }
 
-    /// Returns the unit's parts in the entries `from..=to`, and whether it can have no earlier ones.
+    /// Returns the unit's parts in the entries `from..=to`, and whether its start was reached.
     async fn parts_in(
         &self,
         mut from: u64,
