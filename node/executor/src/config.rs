@@ -37,9 +37,10 @@ fn redact(line: &str) -> String {
     let name = bare(words.first().unwrap_or(&""));
     let is_unknown = lookup(&name).is_none();
     let is_secret = is_sensitive(name.as_bytes())
-        || is_unknown && (name.contains("pass") || name.contains("auth"));
+        || is_unknown && (name.contains("pas") || name.contains("auth"));
     if is_secret {
-        let name = name.split('=').next().unwrap_or_default();
+        let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c);
+        let name = name.split(is_separator).next().unwrap_or_default();
         return format!("{name} (redacted)");
     }
     let password = words

@@ -273,9 +273,15 @@ pub fn replace_node(cluster: &Cluster, old: &str, new: &str) -> Result<Shape, St
     if !(is_member(old) || cluster.is_server() && is_member(successor)) {
         return Err(format!("{} is not a member of a durable shard", old.name));
     }
-    let mut voters = cluster.shards_of(old.id()).flat_map(Shard::voters);
+    // An interrupted replacement leaves an even number of voters, which tolerate no more failures
+    // than the rest do without the old one.
+    let would_shrink = |shard: &Shard| {
+        let is_voter = |node: &Node| shard.voters().any(|it| it.id == node.id());
+        let count = shard.voters().count();
+        is_voter(old) && is_voter(successor) && (count == 2 || !count.is_multiple_of(2))
+    };
     if !cluster.is_server()
-        && voters.any(|it| it.id == successor.id())
+        && cluster.shards_of(old.id()).any(would_shrink)
         && !had_address_of(old, successor)
     {
         return Err(format!(

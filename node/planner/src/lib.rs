@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 pub mod cluster;
+mod compatibility;
 pub mod differences;
 pub mod edit;
 pub mod lock;

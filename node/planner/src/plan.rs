@@ -12,7 +12,6 @@
 //! from being repaired.
 
 mod capacity;
-mod compatibility;
 mod growth;
 mod matching;
 mod preview;

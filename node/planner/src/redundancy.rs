@@ -1,6 +1,7 @@
 //! The failures that a shard survives.
 
 use crate::cluster::{Cluster, Node, Shard};
+use crate::compatibility::{self, Transfer};
 use crate::report::Peer;
 
 /// A group of nodes that can fail together.
@@ -171,13 +172,17 @@ pub fn ok_to_stop(cluster: &Cluster, nodes: &[&Node]) -> Result<(), String> {
         if !shard.log.members.iter().any(|member| stops(&member.id)) {
             continue;
         }
-        if shard.primary.is_none() {
+        let Some(primary) = &shard.primary else {
             return Err(format!("shard {name} has no primary"));
-        }
+        };
         if !shard.is_durable {
             return Err(format!(
                 "shard {name} is not durable, and can lose writes if a node stops"
             ));
+        }
+        for successor in shard.voters().filter(|it| stops(primary) && !stops(&it.id)) {
+            let [successor, primary] = [&successor.id, primary].map(|id| &cluster.nodes[id]);
+            compatibility::check(successor, primary, Transfer::Restart)?;
         }
         let left = Voters::current(cluster, shard).without(|it| stops(&it.id));
         if left.can_lose_and_write().is_some() {

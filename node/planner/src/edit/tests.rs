@@ -169,12 +169,10 @@ fn node_replace_exchanges_only_the_named_member() {
         }
         let shape = replace_node(&case.cluster, &case.names[0], &case.names[1]);
         case.changes(shape, old, Some(new), Some(old).filter(|it| *it != new))?;
-        let mut voters = case.cluster.shards_of(old).flat_map(Shard::voters);
-        assert!(
-            old == new || voters.all(|it| it.id != new),
-            "{}",
-            case.label
-        );
+        for shard in case.cluster.shards_of(old) {
+            let others = shard.voters().filter(|it| it.id != old && it.id != new);
+            assert!(old == new || others.count() >= 2, "{}", case.label);
+        }
         Some(())
     });
     includes(
@@ -189,6 +187,8 @@ fn node_replace_exchanges_only_the_named_member() {
             "replica lost: #b1 b9",
             "witness lost: w1 w1",
             "learner: b2 c2",
+            // The state after an interruption, in which both nodes vote.
+            "healthy: b2 c2",
         ],
     );
 }
@@ -323,4 +323,17 @@ fn a_plain_replica_is_not_reported_as_removed() {
     });
     let error = remove_node(&world.without("b2").observe(), "b2").unwrap_err();
     assert!(error.contains("CLUSTER FORGET b2"), "{error}");
+}
+
+#[test]
+fn the_replacement_of_a_shared_witness_resumes_without_its_record() {
+    let world = World::cluster(&["a1 b1 w1 w2", "a2 b2 w1"]).without("w1");
+    let cluster = world.observe();
+    let shape = replace_node(&cluster, "w1", &address("w2")).unwrap();
+    assert!(
+        shape
+            .shards
+            .iter()
+            .all(|it| it.witnesses == [address("w2")])
+    );
 }

@@ -3,9 +3,9 @@
 //! A cache is normally full, and makes room by evicting its own keys. It cannot evict the keys of a
 //! running import, so each migration must be small compared with its `maxmemory`.
 
-use super::compatibility::{self, Transfer};
 use super::matching::{Matched, Wanted};
 use crate::cluster::{Node, Shard};
+use crate::compatibility::{self, Transfer};
 use crate::report::Usage;
 use crate::{NodeReport, Shape};
 

@@ -2,9 +2,9 @@
 
 use super::Next;
 use super::capacity::check_successor;
-use super::compatibility::{self, Transfer};
 use super::matching::{Matched, Wanted};
 use crate::cluster::{Cluster, Node, Shard};
+use crate::compatibility::{self, Transfer};
 use crate::redundancy::ok_to_stop;
 use crate::report::DOWN;
 use crate::{Shape, Step};

@@ -5,11 +5,11 @@
 //! ends.
 
 use super::capacity::{batch_bytes, overflow};
-use super::compatibility::{self, Transfer};
 use super::matching::{Matched, Wanted};
 use super::{Next, users};
 use crate::Step;
 use crate::cluster::{Cluster, Shard};
+use crate::compatibility::{self, Transfer};
 use crate::shape::Balance;
 use holdfast_ids::{SLOTS, SlotSet};
 use std::cmp::Reverse;

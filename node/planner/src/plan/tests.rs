@@ -676,3 +676,14 @@ fn a_task_does_not_remove_nodes_that_arrive_while_it_runs() {
         assert!(matches!(next(World::cluster(shards)), Next::Refuse(_)));
     }
 }
+
+#[test]
+fn a_primary_cannot_stop_if_its_successor_lacks_a_database_in_use() {
+    let cluster = World::cluster(&["a1 b1 w1"])
+        .with("a1", |it| (it.databases, it.databases_in_use) = (16, 4))
+        .with("b1", |it| it.databases = 1)
+        .observe();
+    let error = ok_to_stop(&cluster, &[&cluster.nodes["a1"]]).unwrap_err();
+    assert!(error.contains("fewer databases"), "{error}");
+    assert!(ok_to_stop(&cluster, &[&cluster.nodes["b1"]]).is_ok());
+}

@@ -143,7 +143,8 @@ pub(super) fn explain(state: &str) -> (&'static str, &'static str) {
         ),
         "incomplete" => (
             "lacks writes that it could not apply",
-            "Its server log names them. See \"Writes that cannot be applied\" in docs/moving-in.md.",
+            "The log of the node that received them names them. See \"Writes that cannot be \
+             applied\" in docs/moving-in.md.",
         ),
         "busy" => (
             "is blocked by a command or script",

@@ -239,7 +239,13 @@ fn redundancy(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         let unready = shard
             .voters()
             .filter(|it| !cluster.is_ready_voter(shard, &it.id));
-        let names = list(unready.map(|it| &cluster.nodes[&it.id].name));
+        let unready: Vec<_> = unready.map(|it| &it.id).collect();
+        // Such nodes vote, and have problems of their own.
+        let is_incomplete = |id: &&String| cluster.condition(shard, id) == "incomplete";
+        if !unready.is_empty() && unready.iter().all(is_incomplete) {
+            return None;
+        }
+        let names = list(unready.into_iter().map(|id| &cluster.nodes[id].name));
         let text = format!("{subject} stops if it loses one more node");
         let remedy = format!("Do not stop its other nodes. It is waiting for {names}.");
         return Some(Warning.problem("no_spare_voter", text, remedy));

@@ -116,7 +116,7 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
 fn advice(task: &Task) -> &'static str {
     match task {
         Task::Restart(_) => {
-            "Check --exec, and start any node that it has left stopped. The same --exec then \
+            "Fix this, and start any node that --exec has left stopped. The same --exec then \
              resumes the restart, and a corrected one starts over."
         }
         _ => "Run the command again to resume.",

@@ -5,7 +5,7 @@ use crate::cluster::Node;
 
 /// How a node comes to serve the data.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Transfer {
+pub(crate) enum Transfer {
     /// It joins the shard, or becomes its primary.
     Succession,
     /// Its shard imports slots.
@@ -16,7 +16,7 @@ pub(super) enum Transfer {
 }
 
 /// Checks that `node` can serve the data of the primary `source`.
-pub(super) fn check(node: &Node, source: &Node, transfer: Transfer) -> Result<(), String> {
+pub(crate) fn check(node: &Node, source: &Node, transfer: Transfer) -> Result<(), String> {
     let (Some(own), Some(from)) = (&node.report, &source.report) else {
         return Ok(());
     };
