@@ -93,11 +93,14 @@ impl Server {
             Ok(_) => self.on_success(),
             Err(error) => self.on_failure(error, LOGIN_FAILURE_PENALTY),
         }
-        let refusal = result
-            .as_ref()
-            .err()
-            .filter(|it| it.kind() == ErrorKind::Other);
-        self.state().login_error = refusal.map(for_info);
+        match &result {
+            Ok(_) => self.state().login_error = None,
+            Err(error) if error.kind() == ErrorKind::Other => {
+                self.state().login_error = Some(for_info(error));
+            }
+            // A connection failure says nothing about the cause of an earlier refusal.
+            Err(_) => {}
+        }
         result.ok()
     }
 

@@ -113,7 +113,10 @@ impl Following {
     pub(crate) fn set_unapplied(&mut self, count: u64) {
         // An append-only file has one count for each failure.
         if count > 0 && !self.unapplied.is_stored {
-            tracing::error!("The loaded data lacks writes that could not be applied");
+            tracing::warn!(
+                "The loaded file records writes that could not be applied. Unless that loss was \
+                 accepted, INFO replication counts them in unapplied_writes"
+            );
         }
         self.unapplied = Unapplied {
             count,

@@ -104,6 +104,13 @@ fn both_modes_work_with_openldap() {
     ] {
         cluster.wait(line, |it| it.log(node).contains(line));
     }
+    // An outage does not clear the error of the service account.
+    slapd.kill();
+    check(&cluster, &[node], "AUTH twin secret", UNAVAILABLE);
+    slapd.start(&mut cluster);
+    cluster.wait("the earlier error", |_| {
+        admin.ask("INFO ldap").contains("error=the bind as")
+    });
     admin.ok("CONFIG SET ldap.auth_mode bind ldap.bind_dn_suffix o=test");
     cluster.wait("the hint", |it| it.log(node).contains("leading comma"));
     admin.ok("CONFIG SET ldap.auth_mode search+bind ldap.bind_dn_suffix ,o=test");
