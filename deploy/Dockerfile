@@ -17,7 +17,7 @@ RUN for name in holdfast redis valkey; do \
     done \
     && install -d -o holdfast -g holdfast /data \
     && apt-get update \
-    && apt-get install -y --no-install-recommends valkey-tools \
+    && apt-get install -y --no-install-recommends ca-certificates valkey-tools \
     && rm -rf /var/lib/apt/lists/* \
     && for name in redis valkey; do \
         ln -s holdfast-server /usr/local/bin/$name-server \

@@ -51,3 +51,13 @@ tests:
           - {labels: '{alertname="HoldfastWitnessCannotWrite",instance="witness"}', value: 1}
           - {labels: '{alertname="HoldfastLogHasFailed",instance="data"}', value: 1}
           - {labels: '{alertname="HoldfastNodeIsNotReady",instance="data"}', value: 1}
+  - name: an archive that stops advancing fires an alert
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_durability_archive_lag_ms{instance="stopped"}', values: "1000+60000x10"}
+      - {series: 'holdfast_durability_archive_lag_ms{instance="following"}', values: "1000x10"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="HoldfastArchiveIsBehind",instance="stopped"}', value: 1}

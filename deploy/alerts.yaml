@@ -102,6 +102,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: member {{ $labels.member }} is more than 10000 log entries behind"
+      - alert: HoldfastArchiveIsBehind
+        expr: holdfast_durability_archive_lag_ms / 1000 > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the archive lacks the last {{ $value | humanizeDuration }}; check the archiver and its destination"
       - alert: HoldfastCertificateExpires
         expr: min by (instance) ({__name__=~"holdfast_tls_(server|client|ca)_cert_expires_in_seconds"}) < 14 * 24 * 3600
         labels: {severity: warning}

@@ -178,6 +178,37 @@ tools:
     requests: {cpu: 10m, memory: 32Mi}
     limits: {memory: 256Mi}
 
+# Runs `holdfast backup --follow`.
+backup:
+  enabled: false
+  # s3://BUCKET/PREFIX, or /archive/NAME. Each installation needs its own.
+  destination: ""
+  # How far back a restore can go. Empty keeps everything.
+  keep: 7d
+  snapshotEvery: 6h
+  extraArgs: []
+  # The following also apply to restores.
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  existingSecret: ""
+  # For example: {AWS_REGION: eu-west-1, AWS_ENDPOINT_URL: "http://s3.storage:9000"}
+  env: {}
+  # A PersistentVolumeClaim to mount at /archive.
+  existingClaim: ""
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+    limits: {memory: 512Mi}
+
+# A Job that runs `holdfast restore`. Only for `helm template`, so that it never runs again.
+restore:
+  enabled: false
+  # Defaults to backup.destination.
+  source: ""
+  # A time with a zone, or positions from `holdfast log find`. Defaults to the end of the archive.
+  until: ""
+  before: []
+  # For example: [--replace, "--match=cart:*"]
+  extraArgs: []
+
 # For offline tools: a pod that you delete comes back with its volume, but without the server.
 maintenance:
   enabled: false

@@ -39,3 +39,9 @@ extraVolumes: [{name: scratch, emptyDir: {}}]
 extraVolumeMounts: [{name: scratch, mountPath: /scratch}]
 tools:
   podAnnotations: {sidecar.istio.io/inject: "false"}
+backup:
+  enabled: true
+  destination: /archive/shop
+  existingClaim: archive
+  existingSecret: bucket
+  env: {AWS_REGION: eu-west-1}

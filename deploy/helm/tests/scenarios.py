@@ -127,6 +127,40 @@ def reused_ips(release):
     other.uninstall()
 
 
+def backup(release):
+    """Archive to a volume through a failover, and undo a deletion with the restore Job."""
+    claim = f"{release.name}-archive"
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    release.namespace.create("v1", "PersistentVolumeClaim", {"name": claim}, spec=spec)
+    values = {"enabled": True, "destination": "/archive/test", "existingClaim": claim}
+    release.upgrade({f"backup.{name}": value for name, value in values.items()})
+
+    def holdfast(*args):
+        return release.kubectl("exec", f"deployment/{release.name}-backup", "--", "holdfast", *args)
+
+    wait("the first backup", lambda: holdfast("backup", "verify", "/archive/test"))
+    release.delete(release.primary())
+    pod = release.primary()
+    check(release.cli(pod, "-c", "set", "precious", "kept") == "OK", "the key was not written")
+    check(release.cli(pod, "-c", "getdel", "precious") == "kept", "the key was not deleted")
+    found = wait("the deletion", lambda: holdfast("log", "find", "DEL", "/archive/test"))
+    values = {
+        "restore.enabled": True,
+        "restore.before": re.findall(r"--before (\S+)", found),
+        "restore.extraArgs": ["--match=precious"],
+    }
+    args = ["--show-only=templates/restore.yaml", *release.helm_args(values)]
+    manifest = release.helm("template", *args)
+    job = release.kubectl("create", "--filename=-", "--output=name", stdin=manifest).strip()
+    release.kubectl("wait", job, "--for=condition=Complete", "--timeout=2m")
+    check(release.cli(pod, "-c", "get", "precious") == "kept", "the key was not restored")
+    release.upgrade({"backup.enabled": False})
+    archiver = f"{release.selector},app.kubernetes.io/component=backup"
+    wait("the archiver to stop", lambda: not release.namespace.get("pods", archiver)["items"])
+    release.kubectl("exec", pod, "--", "holdfast", "backup", "unregister")
+    release.kubectl("delete", job, f"pvc/{claim}")
+
+
 def drain(release):
     """On request: cordon each node in turn, and evict this test's pods from it."""
     selector = f"--pod-selector=holdfast-test={release.namespace.name}"
@@ -155,7 +189,7 @@ def power_cut(release):
         run("sh", "-c", release.options.power_on.replace("{node}", shlex.quote(node)))
 
 
-DEFAULT = [failover, upgrade, volumes, scale, rollback, password, delete_all, reused_ips]
+DEFAULT = [failover, upgrade, volumes, scale, rollback, password, delete_all, reused_ips, backup]
 SCENARIOS = {it.__name__.replace("_", "-"): it for it in [*DEFAULT, drain, power_cut]}
 
 

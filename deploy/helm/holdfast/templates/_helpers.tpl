@@ -108,24 +108,40 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{- if .Values.tls.enabled }} --tls --cacert /tls/ca.crt --cert /tls/tls.crt --key /tls/tls.key --sni {{ include "holdfast.host" . }}{{ end }}
 {{- end }}
 
+{{/* The label of all pods that mount the archive's volume, in any release. */}}
+{{- define "holdfast.claimLabel" -}}
+{{- with .Values.backup.existingClaim }}holdfast/archive: {{ sha1sum . | quote }}{{ end }}
+{{- end }}
+
 {{/*
 The spec of a pod that runs a `holdfast` command. Takes `root`, `args`, `files` (the sources of
-/etc/holdfast) and `optional` (whether the pod may start before the password exists).
+/etc/holdfast) and `optional` (whether the pod may start before the password exists). `moreArgs` is
+a list of arguments that may contain spaces. `archive` has the `backup` values if the pod needs them.
 */}}
 {{- define "holdfast.toolPod" -}}
 {{- $values := .root.Values -}}
 {{ include "holdfast.pod" .root }}
-{{- /* The commands can be killed at any point. */}}
-terminationGracePeriodSeconds: 1
-{{- with ($values.affinity).nodeAffinity }}
+{{- /* The commands can be killed at any point, but the archiver first stores the latest writes. */}}
+terminationGracePeriodSeconds: {{ if .archive }}15{{ else }}1{{ end }}
+{{- if or ($values.affinity).nodeAffinity (.archive).existingClaim }}
 affinity:
+  {{- with ($values.affinity).nodeAffinity }}
   nodeAffinity: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- if (.archive).existingClaim }}
+  {{- /* Only pods on the same node can share a ReadWriteOnce volume. */}}
+  podAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels: {{- include "holdfast.claimLabel" .root | nindent 12 }}
+  {{- end }}
 {{- end }}
 containers:
   - name: holdfast
     {{- include "holdfast.container" .root | nindent 4 }}
     command: [/usr/local/bin/holdfast]
-    args: {{ print .args (include "holdfast.tlsOptions" .root) | splitList " " | toJson }}
+    args: {{ concat (print .args (include "holdfast.tlsOptions" .root) | splitList " ") (.moreArgs | default list) | toJson }}
     env:
       - name: HOLDFAST_CLUSTER_NAME
         value: {{ include "holdfast.clusterName" .root }}
@@ -134,13 +150,35 @@ containers:
           secretKeyRef:
             {{- include "holdfast.password" .root | nindent 12 }}
             optional: {{ .optional | default false }}
-    resources: {{- toYaml $values.tools.resources | nindent 6 }}
+      {{- with .archive }}
+      - {name: HOLDFAST_TO_PASSWORD, value: $(HOLDFAST_PASSWORD)}
+      {{- range $name, $value := .env }}
+      - {name: {{ quote $name }}, value: {{ quote $value }}}
+      {{- end }}
+      {{- end }}
+    {{- with (.archive).existingSecret }}
+    envFrom: [{secretRef: {name: {{ quote . }}}}]
+    {{- end }}
+    resources: {{- (.archive).resources | default $values.tools.resources | toYaml | nindent 6 }}
     volumeMounts:
+      {{- if .archive }}
+      - {name: scratch, mountPath: /tmp}
+      {{- end }}
+      {{- if (.archive).existingClaim }}
+      - {name: archive, mountPath: /archive}
+      {{- end }}
       - {name: config, mountPath: /etc/holdfast, readOnly: true}
       {{- if $values.tls.enabled }}
       - {name: tls, mountPath: /tls, readOnly: true}
       {{- end }}
 volumes:
+  {{- if .archive }}
+  - {name: scratch, emptyDir: {}}
+  {{- end }}
+  {{- with (.archive).existingClaim }}
+  - name: archive
+    persistentVolumeClaim: {claimName: {{ quote . }}}
+  {{- end }}
   - name: config
     projected:
       sources: {{- .files | default list | toYaml | nindent 8 }}
@@ -148,4 +186,13 @@ volumes:
   - name: tls
     secret: {secretName: {{ quote $values.tls.existingSecret }}}
   {{- end }}
+{{- end }}
+
+{{/* Fails unless a pod can reach an archive. Takes a list: the context, a value's name and the value. */}}
+{{- define "holdfast.checkArchive" -}}
+{{- $place := index . 2 | default "" }}
+{{- $isOnVolume := and (first .).Values.backup.existingClaim (hasPrefix "/archive/" (clean $place)) }}
+{{- if not (or $isOnVolume (regexMatch "^s3://[^/]" $place)) }}
+  {{- fail (printf "%s must be s3://BUCKET/PREFIX, or /archive/NAME with backup.existingClaim" (index . 1)) }}
+{{- end }}
 {{- end }}
