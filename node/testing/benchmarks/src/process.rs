@@ -94,10 +94,18 @@ pub fn resident_bytes(pid: u32) -> u64 {
 
 /// Returns the part of a process's resident memory that no file backs.
 pub fn anonymous_bytes(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let mut words = status.split_whitespace().skip_while(|it| *it != "RssAnon:");
-    let kib = words.nth(1).and_then(|it| it.parse::<u64>().ok());
-    kib.expect("the kernel reports RssAnon") * 1024
+    status_bytes(pid, "RssAnon:").expect("the process runs")
+}
+
+/// Returns the highest resident set size so far, or `None` once the process has exited.
+pub fn peak_bytes(pid: u32) -> Option<u64> {
+    status_bytes(pid, "VmHWM:")
+}
+
+fn status_bytes(pid: u32, field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let mut words = status.split_whitespace().skip_while(|it| *it != field);
+    Some(words.nth(1)?.parse::<u64>().ok()? * 1024)
 }
 
 /// Makes a panic kill this program's child processes and exit. Release builds abort on a panic, so

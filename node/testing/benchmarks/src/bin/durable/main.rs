@@ -1,4 +1,4 @@
-//! Measures durable writes, forwarding and failovers, each next to a peer in the same run.
+//! Measures durable writes, forwarding, failovers and backups, next to a peer in the same run.
 //!
 //! `.ci/bench durable` builds and runs this program, which prints Markdown tables. It measures the
 //! `holdfast-server` and `holdfast` in its own directory, and the programs that `HOLDFAST_VALKEY`
@@ -6,11 +6,13 @@
 //!
 //! | variable | default | meaning |
 //! |---|---|---|
-//! | `PART` | all | `pipeline`, `clients`, `forwarding`, `proxy` or `links`, separated by commas |
+//! | `PART` | all | `pipeline`, `clients`, `forwarding`, `proxy`, `links`, `archive`, `restore` or `changes`, separated by commas |
 //! | `ROUNDS` | 3 | measurements per rate; the median is reported |
 //! | `MILLIS` | 1000 | duration of one measurement; eight times as long for `pipeline` |
 //! | `KILLS` | 3 | failovers per server and round-trip time |
+//! | `MEGABYTES` | 200 | size of the data for `restore` |
 
+mod archive;
 mod etcd;
 mod links;
 mod rates;
@@ -23,12 +25,15 @@ use holdfast_benchmarks::harness::cluster::{TIME_LIMIT, server_program};
 use holdfast_benchmarks::process::kill_all_on_panic;
 use holdfast_benchmarks::{is_wanted, progress, setting, setup, valkey_server};
 
-const PARTS: [(&str, fn()); 5] = [
+const PARTS: [(&str, fn()); 8] = [
     ("pipeline", rates::pipeline),
     ("clients", rates::clients),
     ("forwarding", rates::forwarding),
     ("links", links::run),
     ("proxy", rates::proxy),
+    ("archive", archive::follow),
+    ("restore", archive::restore),
+    ("changes", archive::changes),
 ];
 
 fn main() {

@@ -18,7 +18,7 @@ use crate::{Process, round_duration, row, table, wait};
 const TOO_SHORT: &str = "no command completed within a round: increase MILLIS";
 
 /// Measures sides 0 and 1 in turns. Prints the medians of each metric, and their ratio.
-fn compare<const N: usize>(
+pub fn compare<const N: usize>(
     case: &str,
     metrics: [&str; N],
     mut measure: impl FnMut(usize) -> [f64; N],
@@ -35,7 +35,13 @@ fn compare<const N: usize>(
 }
 
 /// Runs 50 clients. Also returns the CPU time of `pids` per command, in microseconds.
-fn load(port: u16, pids: &[u32], command: &str, pipeline: usize, time: Duration) -> (Outcome, f64) {
+pub fn load(
+    port: u16,
+    pids: &[u32],
+    command: &str,
+    pipeline: usize,
+    time: Duration,
+) -> (Outcome, f64) {
     let load = Load {
         pipeline,
         until: Until::Time(time),

@@ -1,0 +1,259 @@
+//! The archiver, restores and the change stream, on a durable server with a directory archive.
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use holdfast_bench::plan::{Load, Pace, Plan, Until};
+use holdfast_benchmarks::beside::while_loaded;
+use holdfast_benchmarks::data_sets::{key, text as value};
+use holdfast_benchmarks::harness::client::Reply;
+use holdfast_benchmarks::harness::cluster::{TIME_LIMIT, server_program};
+use holdfast_benchmarks::harness::{Client, Cluster, text};
+use holdfast_benchmarks::pipe::{Numbers, Pipe};
+use holdfast_benchmarks::process::peak_bytes;
+use holdfast_benchmarks::{loads, output_dir, percentile, setting, until};
+
+use crate::rates::{compare, load};
+use crate::{Process, round_duration, row, table};
+
+/// The size of a key and its value in `restore`.
+const KEY_BYTES: u64 = 200;
+/// The number of writes whose delivery `changes` times.
+const PROBES: usize = 1000;
+
+struct Server {
+    cluster: Cluster,
+    /// The primary's port.
+    port: u16,
+}
+
+impl Server {
+    fn start() -> Server {
+        let mut cluster = Cluster::in_dir(&output_dir());
+        cluster.add_durable_server();
+        let primary = cluster.primary();
+        let port = cluster.port(primary);
+        Server { cluster, port }
+    }
+
+    fn client(&self) -> Client {
+        Client::connect_within(self.port, TIME_LIMIT).expect("a connection")
+    }
+
+    fn archive(&self) -> PathBuf {
+        self.cluster.dir().join("archive")
+    }
+
+    /// Starts a `holdfast` command on the archive. The last option receives the server's address.
+    fn spawn(&self, name: &str, options: &[&str]) -> Process {
+        let mut command = Command::new(server_program().with_file_name("holdfast"));
+        command.arg(name).arg(self.archive()).args(options);
+        command.arg(format!("127.0.0.1:{}", self.port));
+        command.env("TMPDIR", self.cluster.dir());
+        Process(
+            command
+                .stdout(Stdio::null())
+                .spawn()
+                .expect("holdfast starts"),
+        )
+    }
+
+    fn start_archiver(&self) -> Process {
+        let mut archiver = self.spawn("backup", &["--follow", "--from"]);
+        self.catch_up(&mut archiver);
+        archiver
+    }
+
+    /// Waits until the archive has all writes so far.
+    fn catch_up(&self, archiver: &mut Process) {
+        let (begin, mut client) = (Instant::now(), self.client());
+        until(|| {
+            assert_eq!(archiver.0.try_wait().expect("waitpid"), None);
+            lag(&mut client).is_some_and(|lag| lag < begin.elapsed())
+        });
+    }
+
+    fn unregister(&self) {
+        assert_eq!(self.client().ask("HOLDFAST LOG FORGET archive"), "1");
+    }
+
+    /// Returns a load of `rate` writes per second.
+    fn paced(&self, rate: f64) -> Plan {
+        let load = Load {
+            pace: Pace::Open {
+                rate,
+                random: false,
+            },
+            pipeline: 16,
+            until: Until::Time(Duration::from_secs(3600)),
+            ..Load::default()
+        };
+        loads::plan(self.port, &load, &loads::work(&[("set", 1)], 100, 100_000))
+    }
+
+    /// Sets the keys with these numbers. Values are random, so that they do not compress.
+    fn write(&self, keys: impl Iterator<Item = u64>) {
+        let mut pipe = Pipe::connect(self.port);
+        for (seed, key) in (0..).zip(keys.map(key)) {
+            pipe.push(&[
+                b"SET",
+                key.as_bytes(),
+                &value(seed, KEY_BYTES as usize - key.len()),
+            ]);
+            if pipe.waiting == 2000 {
+                pipe.send();
+                pipe.settle();
+            }
+        }
+        pipe.send();
+        pipe.settle();
+    }
+}
+
+fn lag(client: &mut Client) -> Option<Duration> {
+    let line = client.info("durability", "durability_archive0")?;
+    Some(Duration::from_millis(
+        line.rsplit_once("lag_ms=")?.1.parse().ok()?,
+    ))
+}
+
+pub fn follow() {
+    table("Archiving", &["with an archiver", "without", "ratio"]);
+    let server = Server::start();
+    compare("`SET`, 50 clients", ["throughput (1/s)"], |side| {
+        let archiver = (side == 0).then(|| server.start_archiver());
+        let (outcome, _) = load(server.port, &[], "set", 1, round_duration() * 5);
+        if let Some(archiver) = archiver {
+            drop(archiver);
+            server.unregister();
+            std::fs::remove_dir_all(server.archive()).expect("remove the archive");
+        }
+        [outcome.per_second()]
+    });
+    let (_archiver, mut client) = (server.start_archiver(), server.client());
+    let longest = while_loaded(&server.paced(30_000.0), || {
+        let (begin, mut longest) = (Instant::now(), Duration::ZERO);
+        until(|| {
+            longest = longest.max(lag(&mut client).expect("a registered archive"));
+            begin.elapsed() > round_duration() * 20
+        });
+        longest
+    });
+    row(
+        "30,000 writes per second: highest lag (s)",
+        &[longest.as_secs_f64()],
+    );
+}
+
+/// Restores a snapshot followed by as many random overwrites as it has keys.
+pub fn restore() {
+    let megabytes = setting("MEGABYTES", 200);
+    table(&format!("Restoring {megabytes} MB"), &["Holdfast"]);
+    let (server, keys) = (Server::start(), megabytes * 1_000_000 / KEY_BYTES);
+    server.write(0..keys);
+    let mut archiver = server.start_archiver();
+    let mut numbers = Numbers(1);
+    server.write((0..keys).map(|_| numbers.below(keys)));
+    server.catch_up(&mut archiver);
+    let peak = peak_bytes(archiver.0.id()).expect("the archiver runs");
+    row("archiver: peak memory (MB)", &[peak as f64 / 1e6]);
+    drop(archiver);
+    server.unregister();
+    let sample = || {
+        let names: Vec<String> = (0..keys).step_by(997).map(key).collect();
+        let mut client = server.client();
+        (
+            client.ask("DBSIZE"),
+            client.run(&format!("MGET {}", names.join(" "))),
+        )
+    };
+    let before = sample();
+    server.client().ok("FLUSHALL ASYNC");
+
+    let cases = [
+        ("replay and checks", &["--dry-run", "--to"][..]),
+        ("whole restore", &["--to"]),
+    ];
+    for (case, options) in cases {
+        let (begin, mut peak) = (Instant::now(), 0);
+        let mut tool = server.spawn("restore", options);
+        until(|| {
+            peak = peak_bytes(tool.0.id()).unwrap_or(peak);
+            let status = tool.0.try_wait().expect("waitpid");
+            status.inspect(|it| assert!(it.success(), "{it}")).is_some()
+        });
+        let seconds = begin.elapsed().as_secs_f64();
+        row(&format!("{case}: time (s)"), &[seconds]);
+        row(
+            &format!("{case}: logged writes (1/s)"),
+            &[keys as f64 / seconds],
+        );
+        row(&format!("{case}: peak memory (MB)"), &[peak as f64 / 1e6]);
+    }
+    assert!(sample() == before, "the restored data differs");
+}
+
+/// Times the delivery of an `XADD` to readers of the change stream and of the stream itself.
+pub fn changes() {
+    let columns = ["change stream", "ordinary stream", "ratio"];
+    table("From acknowledgement to reader", &columns);
+    let server = Server::start();
+    for rate in [1000.0, 30_000.0] {
+        let case = format!("{rate} writes per second");
+        compare(&case, ["p99 (ms)", "longest (ms)"], |side| {
+            let stream = ["__changes__", "probe"][side];
+            let delays = while_loaded(&server.paced(rate), || delays(&server, stream));
+            [99.0, 100.0].map(|percent| percentile(&delays, percent).as_secs_f64() * 1e3)
+        });
+    }
+}
+
+/// Returns the sorted delays of [`PROBES`] writes.
+fn delays(server: &Server, stream: &str) -> Vec<Duration> {
+    let (mut reader, mut writer) = (server.client(), server.client());
+    writer.ask("DEL probe");
+    let (mut last, mut received) = ("$".to_owned(), Vec::new());
+    let mut read = |block_ms: u64| {
+        let reply = reader.run(&format!("XREAD BLOCK {block_ms} STREAMS {stream} {last}"));
+        let now = Instant::now();
+        if last == "$" {
+            last = "0".into();
+        }
+        for entry in items(&reply).iter().flat_map(|it| items(&items(it)[1])) {
+            last = text(&items(entry)[0]).expect("an ID");
+            let mut words = items(&items(entry)[1]).iter();
+            received.extend(
+                words
+                    .any(|it| it.as_bytes() == Some(b"timed"))
+                    .then_some(now),
+            );
+        }
+        received.len()
+    };
+    read(1);
+    let acknowledged: Vec<Instant> = scope(|scope| {
+        scope.spawn(|| while read(0) < PROBES {});
+        let write = |_| {
+            sleep(Duration::from_millis(2));
+            writer.ask("XADD probe * timed 1");
+            Instant::now()
+        };
+        (0..PROBES).map(write).collect()
+    });
+    let pairs = received.into_iter().zip(acknowledged);
+    let mut delays: Vec<_> = pairs
+        .map(|(at, since)| at.saturating_duration_since(since))
+        .collect();
+    delays.sort();
+    delays
+}
+
+fn items(reply: &Reply) -> &[Reply] {
+    match reply {
+        Reply::Array(items) => items,
+        Reply::Null => &[],
+        other => panic!("unexpected reply: {other:?}"),
+    }
+}
