@@ -22,7 +22,7 @@ use std::time::Instant;
 
 /// The memory for the keys of one partition. With buffers, downloads and the allocator's free
 /// memory, the process stays below 200 MB.
-const MEMORY_BYTES: usize = 48 << 20;
+const MEMORY_BYTES: usize = 24 << 20;
 
 /// The number of keys between two reads of the clock.
 const PROGRESS_KEYS: u64 = 1024;
