@@ -478,6 +478,12 @@ fn follows_to_s3_through_an_outage_and_a_takeover() {
     );
     fails(follow().env("AWS_SECRET_ACCESS_KEY", "wrong"), "is denied");
 
+    let absent = Archive {
+        location: "s3://absent".into(),
+        environment: s3.environment(),
+    };
+    absent.fails(&format!("{backup} --follow"), "NoSuchBucket");
+
     let mut old = archive.follow(port, "");
     old.wait_for(RESTORABLE);
     archive.fails(&backup, "another process");

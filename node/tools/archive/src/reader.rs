@@ -116,7 +116,7 @@ impl Archive {
         }
     }
 
-    /// Reads every object, and reports each one that is missing or damaged. Returns the intact ones.
+    /// Reads every object, and reports those that are missing or damaged. Counts the intact ones.
     /// Objects that retention deletes meanwhile are skipped.
     ///
     /// # Errors

@@ -59,7 +59,7 @@ impl Catalog {
 }
 
 impl Chain {
-    /// Drops what precedes the last snapshot at `time_ms`. Returns the new start, if it has changed.
+    /// Drops what precedes the last snapshot at `time_ms`. Returns the new start, if it changed.
     fn drop_before(&mut self, time_ms: u64) -> Option<u64> {
         let old = self
             .snapshots

@@ -22,8 +22,11 @@ type StoreResult<T> = object_store::Result<T>;
 /// The ETag of an object, if the storage provides one.
 pub type Version = Option<String>;
 
-/// A download that runs in the background.
-pub type Download = JoinHandle<StoreResult<Option<Bytes>>>;
+/// See [`Store::prefetch`].
+pub enum Download {
+    File(std::path::PathBuf),
+    Running(JoinHandle<Option<Bytes>>),
+}
 
 pub struct Store {
     pub location: Location,
@@ -118,23 +121,30 @@ impl Store {
         self.run(name, self.objects.get_range(&name.into(), range))
     }
 
-    /// Starts a download. An object of more than `bytes_max` is left to [`Store::finish`].
+    /// Starts a download. An object of more than `bytes_max` is left to [`Store::finish`]. So is a
+    /// file, because the allocator would retain memory for each thread that reads one.
     pub fn prefetch(&self, name: &str, bytes_max: u64) -> Download {
+        if let Location::Directory(root) = &self.location {
+            return Download::File(root.join(name));
+        }
         let (objects, path) = (Arc::clone(&self.objects), Path::from(name));
-        self.runtime.spawn(async move {
-            let found = objects.get(&path).await?;
-            match found.meta.size <= bytes_max {
-                true => found.bytes().await.map(Some),
-                false => Ok(None),
-            }
-        })
+        Download::Running(self.runtime.spawn(async move {
+            let found = objects.get(&path).await.ok();
+            found
+                .filter(|it| it.meta.size <= bytes_max)?
+                .bytes()
+                .await
+                .ok()
+        }))
     }
 
+    /// Returns the content. A failed download is repeated once.
     pub fn finish(&self, name: &str, download: Download) -> Result<Bytes, Error> {
-        match self.runtime.block_on(download) {
-            Ok(Ok(Some(bytes))) => Ok(bytes),
-            _ => Ok(self.get(name)?.0),
-        }
+        let content = match download {
+            Download::File(path) => fs::read(path).ok().map(Bytes::from),
+            Download::Running(task) => self.runtime.block_on(task).ok().flatten(),
+        };
+        content.map_or_else(|| Ok(self.get(name)?.0), Ok)
     }
 
     pub fn put(&self, name: &str, payload: impl Into<PutPayload>) -> Result<Version, Error> {

@@ -216,7 +216,7 @@ impl Writer {
         });
     }
 
-    /// Closes the [`ChainState::Copying`] chains that have a snapshot, if they form a backup. Unless
+    /// Closes the [`ChainState::Copying`] chains with a snapshot, if they form a backup. Unless
     /// their ends are an exact cut, all must have reached `start_ms`.
     pub fn finish_backup(&self, kind: Kind, start_ms: u64) -> Option<Backup> {
         let mut draft = lock(&self.draft);

@@ -1,4 +1,4 @@
-//! An S3 server on loopback.
+//! An S3 server on loopback. SeaweedFS delays writes for about 15 seconds after each start.
 
 use crate::tools;
 use holdfast_testkit::ports::free_port;
@@ -34,8 +34,7 @@ impl SeaweedFs {
         let options = "-logtostderr server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 \
             -master.telemetry=false -master.peers=none -master.volumeSizeLimitMB=100 \
             -volume.max=30 -volume.minFreeSpace=0 -filer.localSocket=filer.sock -s3 \
-            -s3.config=s3.json -s3.localSocket=s3.sock -s3.port.iceberg=0 \
-            -master.electionTimeout=200ms -master.heartbeatInterval=50ms";
+            -s3.config=s3.json -s3.localSocket=s3.sock -s3.port.iceberg=0";
         command
             .env_clear()
             .current_dir(dir)

@@ -7,7 +7,7 @@ use super::source::{self, Source};
 use crate::common::age::span;
 use crate::common::screen::{bytes, counted};
 use holdfast_archive::{Archive, Backup, Catalog, Chain, HEARTBEAT, Kind, Location, Retention};
-use holdfast_archive::{Snapshot, format_time};
+use holdfast_archive::{ChainState, Snapshot, format_time};
 use holdfast_client::Reply;
 use holdfast_feed::Request;
 
@@ -43,6 +43,15 @@ fn total_size(catalog: &Catalog) -> u64 {
     catalog.chains.iter().filter(is_used).map(chain_size).sum()
 }
 
+/// Returns a chain for each shard of a backup. The open backup omits removed shards.
+fn shards<'a>(catalog: &'a Catalog, backup: &Backup) -> Vec<&'a Chain> {
+    let mut chains = catalog.chains_of(backup);
+    if catalog.is_cluster && backup.is_open {
+        chains.retain(|it| it.state == ChainState::Following);
+    }
+    chains
+}
+
 fn print_backups(catalog: &Catalog) {
     let Some(newest) = catalog.backups.last() else {
         return print("The archive has no complete backup.");
@@ -68,7 +77,7 @@ fn print_backups(catalog: &Catalog) {
             kind,
             &from,
             &until,
-            &catalog.chains_of(backup).len().to_string(),
+            &shards(catalog, backup).len().to_string(),
         );
     }
     print(format!(
@@ -95,7 +104,7 @@ pub fn list(location: &Location, json: bool) -> Result<(), Error> {
     };
     print("Its latest snapshots (--json lists all):\n");
     row("SHARD", "TIME", "SIZE", "STREAM ID", "FILE");
-    for chain in catalog.chains_of(newest) {
+    for chain in shards(catalog, newest) {
         let hidden = chain.snapshots.len().saturating_sub(SNAPSHOTS_SHOWN_MAX);
         for Snapshot { object, mark, .. } in &chain.snapshots[hidden..] {
             let id = match mark.position.stream_id() {

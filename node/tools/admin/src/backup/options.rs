@@ -20,8 +20,8 @@ const NAME: &str = "archive";
 const DETAILS: &str = "\
 Adds a complete backup of a running server or cluster to the archive at DEST. With --follow, keeps \
 archiving every write, so that 'holdfast restore' can return to any point in time. Nothing is \
-deleted without --keep or --keep-last, and the newest backup is always kept. S3 credentials and the \
-region come from the AWS_* environment variables.";
+deleted without --keep or --keep-last, and the newest backup is always kept. S3 credentials and \
+the region come from the AWS_* environment variables.";
 
 /// The definition of the command line.
 pub fn command() -> Command {

@@ -176,7 +176,8 @@ impl Topology {
         if let Some(reason) = writer.view(|catalog| self.mismatch(catalog)) {
             self.check_complete()?;
             return Err(Error::Failed(format!(
-                "the archive belongs to another server or cluster: {reason}. Use another destination"
+                "the archive belongs to another server or cluster: {reason}. Use another \
+                 destination"
             )));
         }
         if writer.view(|catalog| catalog.is_cluster) != self.is_cluster {
