@@ -14,7 +14,7 @@ const LIBRARY: [&[u8]; 3] = [
     b"#!lua name=lib\nserver.register_function('f', function() return 5 end)",
 ];
 
-/// Runs shell commands in the cluster's directory. Returns whether they succeeded, and their output.
+/// Runs shell commands in the cluster's directory. Returns their success and output.
 fn shell(cluster: &Cluster, script: &str) -> (bool, String) {
     let script = format!("holdfast() {{ \"$0\" \"$@\"; }}\n{script}");
     let mut command = Command::new("sh");

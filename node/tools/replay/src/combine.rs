@@ -2,7 +2,7 @@
 //!
 //! A slot that is migrating key by key (an *open* slot) has keys on two shards. They are merged,
 //! and the source's copy wins, as it does for clients. A key may also have left the source before
-//! its cut and reached the target after its cut, so the target's later `RESTORE` commands count too.
+//! its cut and reached the target after its cut, so the target's later imports count too.
 //! They add nothing newer, because no key is created at the source of an open slot.
 
 use crate::evaluate::Evaluator;

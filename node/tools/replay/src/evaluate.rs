@@ -8,7 +8,7 @@
 //! 2. *By time.* A long log can link most keys, as `RENAME tmp key:N` does. Its first half links
 //!    fewer. That half is evaluated on its own, and its result is the snapshot for the second half.
 //!
-//! Data that neither way divides, such as a single large value, is applied regardless of the budget.
+//! Data that neither way divides, such as a single large value, may exceed the budget.
 
 use crate::groups::Groups;
 use crate::spool::{Action, Spool, Step};

@@ -2,11 +2,11 @@
 //!
 //! Shards share no clock, so a slot that was moving may have two owners at their cuts, or none.
 //!
-//! | at the cuts | the slot comes from |
-//! |---|---|
-//! | One owner | That shard. |
-//! | Several owners | The greatest slot epoch. But a shard that is cut by position outranks those to which it later handed the slot, because their keys reflect the write that is being undone. |
-//! | No owner | The last owner, just before it lost the slot. If its log does not reach back that far, a target that has received all keys. |
+//! - Among several owners, the greatest slot epoch wins. But a shard that is cut by position
+//!   outranks those to which it later handed the slot, because their keys reflect the write that is
+//!   being undone.
+//! - Without an owner, the slot comes from its last owner, just before the loss. If that log does
+//!   not reach back far enough, it comes from a target that has received all keys.
 
 use holdfast_feed::{Position, ShardSlots, SlotChange};
 use holdfast_ids::{SlotEpoch, SlotSet};

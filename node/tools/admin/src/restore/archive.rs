@@ -143,7 +143,8 @@ fn report(summary: &Summary, started: Instant, screen: &mut Screen) {
     ));
     for (position, time_ms) in summary.shards.iter().filter_map(|it| it.last_flush) {
         screen.line(&format!(
-            "Note: this includes a FLUSHALL or FLUSHDB at {}. To exclude it, use --before {position}",
+            "Note: this includes a FLUSHALL or FLUSHDB at {}. To exclude it, use \
+             --before {position}",
             format_time(time_ms)
         ));
     }
