@@ -73,8 +73,14 @@ impl Cluster {
     /// Creates an empty cluster whose directory is under `parent`.
     pub fn in_dir(parent: &Path) -> Cluster {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let dir = parent.join(format!("holdfast-test-{}-{number}", std::process::id()));
+        let dir = loop {
+            let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+            let dir = parent.join(format!("holdfast-test-{}-{number}", std::process::id()));
+            // A failed test with the same process ID may have left its directory.
+            if !dir.exists() {
+                break dir;
+            }
+        };
         fs::create_dir_all(&dir).expect("a temporary folder");
         Cluster {
             dir,
