@@ -88,6 +88,8 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("index_misses_entry", Subject::Server),
     ("query_reads_new_values", Subject::Server),
     ("query_before_commit", Subject::Server),
+    ("replay_misplaces_effect", Subject::Server),
+    ("resume_skips_entry", Subject::Server),
     ("silent_nodes_omitted", Subject::Shapes),
     ("lost_session", Subject::Forwarding),
     ("recovered_for_neighbour", Subject::Forwarding),

@@ -130,6 +130,19 @@ impl Plan {
             || self.subject == Subject::Forwarding && !self.is_server()
     }
 
+    /// Returns whether archivers and clients of the change stream follow the shards. They delay log
+    /// compaction, so half of the runs have none.
+    pub fn reads_log(&self) -> bool {
+        match self.subject {
+            Subject::Node
+            | Subject::Members
+            | Subject::Server
+            | Subject::Following
+            | Subject::Shapes => Rng::new(self.seed).derive("readers", 0).chance(0.5),
+            Subject::Log | Subject::Plain | Subject::Forwarding => false,
+        }
+    }
+
     /// Returns whether additional clients write documents and query a search index.
     pub fn searches(&self) -> bool {
         match self.subject {

@@ -18,6 +18,7 @@ mod moves;
 pub mod node_subject;
 mod operator;
 pub mod plain_subject;
+mod readers;
 pub mod resp;
 mod rot;
 pub mod run;

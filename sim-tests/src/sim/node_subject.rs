@@ -9,7 +9,8 @@ use super::watch::Watch;
 use super::workload;
 use super::world::World;
 use super::{
-    by_hand, expiries, formation, forwarding, members, operator, server_subject, shapes, unchecked,
+    by_hand, expiries, formation, forwarding, members, operator, readers, server_subject, shapes,
+    unchecked,
 };
 use crate::plan::{Plan, Subject};
 use crate::record::Recorder;
@@ -31,7 +32,7 @@ pub async fn run(plan: Plan, record: Recorder) {
     let booting = plan.clone();
     let log = record.clone();
     let since = Instant::now();
-    let watch = Watch::new(record.clone(), since);
+    let watch = Watch::new(&plan, record.clone(), since);
     let watching = watch.clone();
     let world = World::new(plan, record, move |machine| {
         let (plan, log, watch) = (booting.clone(), log.clone(), watching.clone());
@@ -51,8 +52,18 @@ pub async fn run(plan: Plan, record: Recorder) {
         })
     });
     spawn(world.clone().supervise());
-    let outer = world.clone();
-    apart(move || play(outer.clone(), root.clone())).await;
+    let shared = (world.clone(), watch.clone(), root);
+    apart(move || {
+        let (world, watch, root) = shared.clone();
+        async move {
+            let scenario = play(world.clone(), root.clone());
+            match world.plan.reads_log() {
+                true => readers::during(scenario, world, watch, root).await,
+                false => scenario.await,
+            }
+        }
+    })
+    .await;
     let compared = watch.compared();
     world.note(format_args!("end, copies compared {compared} times"));
 }

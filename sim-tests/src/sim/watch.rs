@@ -1,7 +1,9 @@
 //! Periodically samples every executor during a run and checks the invariants.
 
+use super::readers::digests::{Digest, Digests};
 use crate::check::invariants::{Invariants, Judgement, Sighting};
 use crate::history::Fnv;
+use crate::plan::Plan;
 use crate::record::Recorder;
 use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::ExecutorHandle;
@@ -41,15 +43,18 @@ pub struct Watch {
     record: Recorder,
     since: Instant,
     inner: Arc<Mutex<(Invariants, BTreeSet<String>)>>,
+    /// The reference for readers of the log, if the run has any.
+    digests: Option<Arc<Mutex<Digests>>>,
 }
 
 impl Watch {
     /// Creates a monitor for a run that started at `since`.
-    pub fn new(record: Recorder, since: Instant) -> Watch {
+    pub fn new(plan: &Plan, record: Recorder, since: Instant) -> Watch {
         Watch {
             record,
             since,
             inner: Arc::default(),
+            digests: plan.reads_log().then(Arc::default),
         }
     }
 
@@ -78,11 +83,33 @@ impl Watch {
         inner.0.compared()
     }
 
+    /// Returns the digests for readers of the log.
+    pub fn digests(&self) -> Digests {
+        let digests = self.digests.as_ref().expect("the run has readers");
+        digests.lock().unwrap_or_else(|e| e.into_inner()).clone()
+    }
+
+    /// Records the digest of an executor that reflects exactly the entries up to `index`.
+    fn record_digest(&self, executor: &mut Executor, index: u64) {
+        let (Some(digests), Some(journal)) = (&self.digests, executor.quorum()) else {
+            return;
+        };
+        let slots = journal.replica().slots();
+        let (shard, owned) = (slots.shard(), slots.owned().clone());
+        let engine = &executor.core.engine;
+        let digest = || Digest::of(engine, engine.config().cluster.then_some(&owned));
+        let mut digests = digests.lock().unwrap_or_else(|e| e.into_inner());
+        digests.entry((shard, index)).or_insert_with(digest);
+    }
+
     /// Takes and checks one sample. Returns the updated state and whether to sample again soon.
     fn look(&self, machine: usize, executor: &mut Executor, known: Known) -> (Known, bool) {
         let Some(sighting) = sighting(machine, executor, known) else {
             return (Known::default(), false);
         };
+        if sighting.digest.is_some() {
+            self.record_digest(executor, sighting.index);
+        }
         let known = Known {
             index: Some(sighting.index),
             digested: sighting.digest.map(|_| sighting.index).or(known.digested),

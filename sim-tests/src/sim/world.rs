@@ -214,6 +214,10 @@ impl World {
         self.note(format_args!("begin"));
     }
 
+    pub fn has_begun(&self) -> bool {
+        self.begun_us.load(Ordering::Relaxed) > 0
+    }
+
     /// Returns the microseconds since [`World::begin`].
     pub fn plan_us(&self) -> u64 {
         self.now_us()
