@@ -79,7 +79,12 @@ impl Server {
     /// Returns whether the password is valid, or `None` if this server cannot decide.
     pub async fn verify(&self, name: &str, password: &[u8]) -> Option<bool> {
         let permit = timeout(self.settings.connection_timeout, self.pool.acquire());
-        let _permit = permit.await.ok()?.ok()?;
+        let Ok(Ok(_permit)) = permit.await else {
+            tracing::debug!(
+                "An LDAP login found no free connection: see ldap.connection_pool_size"
+            );
+            return None;
+        };
         let idle = self.state().idle.pop();
         let idle = idle
             .filter(|(_, since)| since.elapsed() < IDLE_MAX)
@@ -169,7 +174,9 @@ impl Server {
     }
 
     fn on_failure(&self, error: &io::Error, penalty: Duration) {
-        if !self.has_failed() {
+        let is_new_refusal =
+            error.kind() == ErrorKind::Other && !self.describe().ends_with(&for_info(error));
+        if !self.has_failed() || is_new_refusal {
             let Address { host, port, .. } = &self.address;
             tracing::warn!(
                 "The LDAP server {}:{port} is unhealthy: {error}",

@@ -72,7 +72,8 @@ pub fn check_sides(goal: Goal, cluster: &Cluster, shape: &Shape, from: &str) -> 
         {
             return Err(format!(
                 "{name} has slots or data of its own, and is not in the cluster of {from}. A new \
-                 node must be empty"
+                 node must be empty: do not run 'form' or 'apply' first. If you did, and need none of \
+                 their data, restart the new nodes with empty directories"
             ));
         }
         if is_outside && goal != Goal::MoveIn && !is_alone(node) {

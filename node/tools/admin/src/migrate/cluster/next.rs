@@ -301,7 +301,8 @@ fn move_back(view: &View) -> Stage {
 fn remove_old(view: &View) -> Stage {
     refuse(view.old_primaries().next().map(|it| {
         format!(
-            "{} still serves slots. Run the command without --finish first",
+            "{} still serves slots. Run the command without --finish first, or with --back \
+             --finish to stay on the old nodes",
             it.name
         )
     }))?;
