@@ -278,7 +278,9 @@ pub fn replace_node(cluster: &Cluster, old: &str, new: &str) -> Result<Shape, St
     let would_shrink = |shard: &Shard| {
         let is_voter = |node: &Node| shard.voters().any(|it| it.id == node.id());
         let count = shard.voters().count();
-        is_voter(old) && is_voter(successor) && (count == 2 || !count.is_multiple_of(2))
+        let is_alike = old.peer.is_witness == successor.peer.is_witness;
+        let may_resume = is_alike && count > 2 && count.is_multiple_of(2);
+        is_voter(old) && is_voter(successor) && !may_resume
     };
     if !cluster.is_server()
         && cluster.shards_of(old.id()).any(would_shrink)

@@ -93,9 +93,10 @@ pub fn is_drained(shape: &Shape, cluster: &Cluster) -> bool {
         let mut with_data = matched.existing().filter(|it| cluster.has_data(it));
         with_data.all(|it| matched.wanted(it).is_some())
             && matched.all_known().is_ok()
-            && matched
-                .omitted()
-                .all(|it| removal::shared_witness(&matched, it).is_none())
+            && matched.omitted().all(|it| {
+                (shape.force || !it.log.awaits_archive)
+                    && removal::shared_witness(&matched, it).is_none()
+            })
             && slots::all_served(&matched).is_ok()
             && slots::all_routed(&matched).is_ok()
     })

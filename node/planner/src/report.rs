@@ -133,6 +133,8 @@ pub struct LogReport {
     pub upstream: Option<String>,
     /// The lag of the slowest registered archive, if there is one. Only the primary's is exact.
     pub archive_lag_ms: Option<u64>,
+    /// Whether an archive has yet to store the last change of the shard's slots.
+    pub awaits_archive: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -136,6 +136,7 @@ impl Executor {
             held_keys: held.iter().flatten().map(|it| it.keys as u64).sum(),
             upstream: origin.map(|it| join_address(&it.host, it.port)),
             archive_lag_ms: journal.archive_lag_ms(self.core.now.unix_ms()),
+            awaits_archive: journal.awaits_archive(),
             ..log_report(slots.shard(), &status)
         };
         Some((

@@ -69,6 +69,13 @@ impl QuorumJournal {
         marks.map(|mark| now_ms.abs_diff(mark.time_ms)).max()
     }
 
+    /// Returns whether an archive has yet to store the last change of the shard's slots.
+    pub(crate) fn awaits_archive(&self) -> bool {
+        let history = self.replica().history();
+        let mut marks = archives(&history).map(|(name, logged)| self.progress_of(name, logged));
+        marks.any(|mark| mark.index < history.last_change())
+    }
+
     /// Writes the archives' fields of `INFO durability`. Only the primary knows the exact lag.
     pub(crate) fn archive_info(&self, now_ms: u64, out: &mut String) {
         let history = self.replica().history();

@@ -159,6 +159,9 @@ fn flaw(shard: &Voters<'_>, all: &Voters<'_>) -> Option<String> {
 
 /// Assumes that running migrations succeed, joining members catch up, and silent nodes stay away.
 fn finish_work_in_progress(cluster: &mut Cluster) {
+    for shard in &mut cluster.shards {
+        shard.log.awaits_archive = false;
+    }
     for node in cluster.nodes.values_mut() {
         node.peer.silent_ms = None;
     }

@@ -167,6 +167,12 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
     if cluster.has_data(shard) {
         return Err(format!("shard {name} still has slots or keys"));
     }
+    if shard.log.awaits_archive && !matched.shape.force {
+        return Err(format!(
+            "the archive lacks the last writes of shard {name}. If its archiver has stopped, start \
+             it or run 'holdfast backup unregister'"
+        ));
+    }
     if matched.is_founded() {
         super::slots::all_served(matched)?;
         super::slots::all_routed(matched)?;

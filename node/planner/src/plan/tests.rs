@@ -510,6 +510,21 @@ fn a_shard_that_stays_after_its_drain_releases_a_shared_witness() {
 }
 
 #[test]
+fn a_drained_shard_stays_until_the_archive_has_its_end() {
+    let shape = declared(&["a1 b1 w1"]);
+    let mut cluster = World::cluster(&["a1 b1 w1", "a2 b2 w2"]).observe();
+    let step = &preview(&shape, &cluster).steps[0];
+    preview::apply(&mut cluster, step);
+    assert!(is_drained(&shape, &cluster));
+    for shard in &mut cluster.shards {
+        shard.log.awaits_archive = true;
+    }
+    assert!(!is_drained(&shape, &cluster));
+    assert!(matches!(next_step(&shape, &cluster), Next::Wait(why) if why.contains("archive")));
+    assert_eq!(preview(&shape, &cluster).end, Next::Done);
+}
+
+#[test]
 fn a_readmitted_node_of_a_removed_shard_blocks_nothing() {
     for gossiped in [&[][..], &["a2"]] {
         let world = World::readmitted(TWO[1], gossiped);
