@@ -81,6 +81,24 @@ pub(crate) fn administers(entry: &Entry, argv: &[&[u8]]) -> bool {
     }
 }
 
+/// Returns whether a command may block. A stream read does so only with the `BLOCK` option.
+pub(crate) fn may_block(entry: &Entry, argv: &[&[u8]]) -> bool {
+    if !matches!(entry.spec.name, "xread" | "xreadgroup") {
+        return entry.spec.flags.has(Flags::BLOCKING);
+    }
+    let mut options = argv[1..].iter();
+    while let Some(option) = options.next() {
+        let is = |word: &str| option.eq_ignore_ascii_case(word.as_bytes());
+        if is("block") || is("streams") {
+            return is("block");
+        } else if is("group") {
+            // The names of the group and the consumer may look like options.
+            options.nth(1);
+        }
+    }
+    false
+}
+
 /// Returns whether a command is a blocking `XREAD` from the end of a stream (`$` or `+`).
 pub(crate) fn waits_at_stream_end(argv: &[&[u8]]) -> bool {
     let is = |arg: &[u8], word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
@@ -284,6 +302,21 @@ mod tests {
                 let entry = Table::shared().find(&argv).expect(words);
                 assert_eq!(administers(entry, &argv), expected, "{words}");
             }
+        }
+    }
+
+    #[test]
+    fn stream_reads_block_only_with_the_option() {
+        for (words, expected) in [
+            ("blpop k 0", true),
+            ("xread count 1 BLOCK 0 streams k 0", true),
+            ("xread streams block 0", false),
+            ("xreadgroup group block block streams k >", false),
+            ("xreadgroup group streams c noack block 0 streams k >", true),
+        ] {
+            let argv: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
+            let entry = Table::shared().find(&argv).expect(words);
+            assert_eq!(may_block(entry, &argv), expected, "{words}");
         }
     }
 

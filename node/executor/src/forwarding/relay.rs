@@ -192,11 +192,20 @@ impl Forwarding {
             return;
         };
         lane.unconfirmed += bytes.len() as u64;
+        let answered = lane.answered;
         self.deliver(core, at, bytes);
-        if let Some(lane) = at.get_mut(core).filter(|it| it.is_unsent()) {
+        let Some(lane) = at.get_mut(core).filter(|it| it.is_busy()) else {
+            return;
+        };
+        if lane.is_unsent() {
             // Commands that were kept back until this reply arrived can now be sent.
             lane.unsent_since_ms = now_ms;
             self.list_sender(core, at.client);
+        } else if lane.answered > answered
+            && lane.commands[0].unblock.is_some()
+            && let Some(out) = lane.session.and_then(|it| self.line_out(it.to))
+        {
+            put_unblock(out, lane);
         }
     }
 
@@ -298,6 +307,15 @@ impl Forwarding {
             put_unblock(out, lane);
         }
         is_first
+    }
+
+    /// Makes each of a client's forwarded blocking commands time out as soon as it is next.
+    pub(crate) fn unblock_all(&mut self, core: &mut Core, id: ConnId) {
+        self.unblock(core, id, false);
+        let lanes = queue_of(core, id).into_iter().flat_map(|it| &mut it.lanes);
+        for command in lanes.flat_map(|it| &mut it.commands).filter(|it| it.blocks) {
+            command.unblock.get_or_insert(false);
+        }
     }
 
     /// Handles a frame from another node about a local client.

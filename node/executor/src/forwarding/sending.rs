@@ -4,7 +4,7 @@ use super::frames;
 use super::frames::{Choices, Kind, Offer};
 use super::links::{Forwarding, next_destination, primary_of};
 use super::outcomes::Outcome;
-use super::placement::{administers, advances_cursor, may_write, waits_at_stream_end};
+use super::placement::{administers, advances_cursor, may_block, may_write, waits_at_stream_end};
 use super::recovery::acknowledge;
 use super::relay::{LaneId, break_watches, lanes_of, put_unblock, queue_of};
 use super::scripts::put_script;
@@ -233,7 +233,7 @@ impl Forwarding {
             since_ms,
             effect: traits.effect,
             is_unlogged: traits.is_unlogged,
-            blocks: entry.spec.flags.has(Flags::BLOCKING),
+            blocks: may_block(entry, argv),
             unblock: None,
             is_exec,
             has_watches: is_exec && passed.watches(),

@@ -237,6 +237,21 @@ fn queues_start_small_and_are_freed_when_idle() {
 }
 
 #[test]
+fn a_stream_read_without_block_is_neither_unblocked_nor_abandoned() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(1));
+    let unblock = format!("CLIENT UNBLOCK {}", &server.ask(a, "CLIENT ID\n")[1..]);
+    server.kill(0);
+    server.ask(a, "XREADGROUP GROUP g c STREAMS s >\nINCR n\n");
+    assert_eq!(server.ask(b, &unblock), ":0\n");
+    server.nodes[1].t.ex.on_input_over(a.1);
+    server.pass(200);
+    server.elect(2);
+    server.pass(100);
+    assert!(server.read(a).ends_with("\n:1\n"));
+}
+
+#[test]
 fn half_closed_client_gets_all_forwarded_replies() {
     let mut server = Server::new();
     let a = server.connect(1);

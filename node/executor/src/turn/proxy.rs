@@ -202,10 +202,20 @@ impl Executor {
     fn drain(&mut self, exit_at_ms: u64) {
         let clients = self.client_ids();
         if clients.is_empty() || self.core.now.mono_ms() >= exit_at_ms {
+            let conns = self.core.conns.iter();
+            let waiting = conns
+                .filter(|c| c.awaits_primary() || !c.out.is_empty())
+                .count();
+            if waiting > 0 {
+                tracing::warn!(
+                    "Exiting with undelivered replies for {waiting} client(s). \
+                     Their commands may have been executed"
+                );
+            }
             self.core.ending = Ending::Done;
         }
         for id in clients {
-            self.forwarding.unblock(&mut self.core, id, false);
+            self.forwarding.unblock_all(&mut self.core, id);
             self.core.close_client(id, Close::AfterReplies);
         }
     }

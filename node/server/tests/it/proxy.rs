@@ -466,14 +466,16 @@ fn tls_and_unix_clients_are_served_until_a_graceful_stop() {
     assert!(secure.ask("SET n 41").expect("a reply").contains("OK"));
 
     let mut local = UnixStream::connect(&socket).expect("a connection");
+    // More blocking commands than the shutdown has timer ticks.
+    let pipeline = "BRPOP jobs 0\r\n".repeat(100) + "INCR n\r\n";
     local
-        .write_all(b"BRPOP jobs 0\r\nINCR n\r\n")
+        .write_all(pipeline.as_bytes())
         .expect("an open connection");
     proxy.wait_for("/metrics", "waiting_clients 1");
     proxy.terminate();
     assert_eq!(
         std::io::read_to_string(local).expect("replies"),
-        "*-1\r\n:42\r\n"
+        "*-1\r\n".repeat(100) + ":42\r\n"
     );
     assert_eq!((proxy.exit_code(), socket.exists()), (Some(0), false));
 }
