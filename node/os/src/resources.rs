@@ -37,32 +37,6 @@ pub fn return_memory() {
     }
 }
 
-/// Unmaps the resident pages of the executable's first segment, which holds constants. Half of
-/// those pages are relocation tables, which only the loader reads. A page that is needed again is
-/// mapped from the file.
-pub fn release_loader_pages() {
-    #[cfg(target_os = "linux")]
-    if let Ok(maps) = std::fs::read_to_string("/proc/self/maps")
-        && let Ok(path) = std::env::current_exe()
-        && let Some(range) = constant_segment(&maps, &path.to_string_lossy())
-    {
-        // SAFETY: the range is a read-only mapping of a file that was never written to in memory,
-        // so its contents do not change. A failure has no effect.
-        unsafe {
-            libc::madvise(range.start as *mut _, range.len(), libc::MADV_DONTNEED);
-        }
-    }
-}
-
-/// Finds the read-only mapping at the start of the file `path`. Later read-only mappings hold
-/// relocated data, which differs from the file.
-#[cfg(target_os = "linux")]
-fn constant_segment(maps: &str, path: &str) -> Option<std::ops::Range<usize>> {
-    let line = maps.lines().find(|line| line.ends_with(path))?;
-    let (start, end) = line.split_once(" r--p 00000000 ")?.0.split_once('-')?;
-    Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
-}
-
 /// Disables transparent huge pages (`disable-thp`). With them, memory is allocated and freed in 2
 /// MiB units that may be mostly unused.
 ///
@@ -104,19 +78,4 @@ pub fn cpu_seconds(whose: libc::c_int) -> (f64, f64) {
     };
     let seconds = |t: libc::timeval| t.tv_sec as f64 + t.tv_usec as f64 / 1e6;
     (seconds(usage.ru_stime), seconds(usage.ru_utime))
-}
-
-#[cfg(all(test, target_os = "linux"))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_unmodified_segment_is_released() {
-        let maps = "1000-3000 r--p 00000000 fe:00 7   /bin/a\n\
-                    4000-5000 r-xp 00000000 fe:00 8   /bin/b\n\
-                    5000-6000 r--p 00001000 fe:00 8   /bin/b\n";
-        release_loader_pages();
-        assert_eq!(constant_segment(maps, "/bin/a"), Some(0x1000..0x3000));
-        assert_eq!(constant_segment(maps, "/bin/b"), None);
-    }
 }

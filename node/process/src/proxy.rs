@@ -10,7 +10,7 @@ use holdfast_control::proxy::{self, Login, Parts};
 use holdfast_executor::config::{Config, read_passwords};
 use holdfast_executor::mailbox::{ControlInbox, ToExecutor, control_queue};
 use holdfast_net::tls::Tls;
-use holdfast_os::resources::{refuse_huge_pages, release_loader_pages, return_memory};
+use holdfast_os::resources::{refuse_huge_pages, return_memory};
 use holdfast_os::{file_limit, runtime_files};
 use holdfast_raft_log::Credentials;
 use std::io;
@@ -96,7 +96,6 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
         links,
     };
     let failure = start_control(parts, inbox)?;
-    release_loader_pages();
     driver.run()?;
     (failure.try_recv()).map_or(Ok(()), |text| Err(io::Error::other(text)))
 }
