@@ -38,6 +38,8 @@ pub struct Voters<'a> {
     available: Vec<&'a Peer>,
     /// The effective `min-replicas-to-write`.
     replicas_min: usize,
+    /// Whether a voter that does not answer may have a zone that is not known.
+    has_lost_zone: bool,
 }
 
 fn replicas_min(node: &Node) -> Option<usize> {
@@ -52,6 +54,9 @@ impl<'a> Voters<'a> {
         let nodes: Vec<_> = nodes.into_iter().collect();
         Voters {
             total: nodes.len(),
+            has_lost_zone: nodes
+                .iter()
+                .any(|it| !it.answers() && it.peer.zone.is_empty()),
             available: nodes.iter().map(|node| &node.peer).collect(),
             replicas_min: nodes
                 .into_iter()
@@ -103,16 +108,23 @@ impl<'a> Voters<'a> {
         !self.available.is_empty() && self.available.iter().all(survives)
     }
 
-    /// Returns a zone or host whose loss would stop the shard. Nodes without one count as being in
-    /// the same one, whose name is empty.
+    /// Returns a zone or host whose loss would stop the shard or its writes. Nodes without one count
+    /// as being in the same one, whose name is empty. Named ones take precedence.
     pub fn critical(&self, domain: Domain) -> Option<&'a str> {
-        let mut places = self.available.iter().map(|node| domain.of(node));
-        places.find(|place| {
-            self.clone()
-                .without(|it| domain.of(it) == *place)
-                .can_lose()
-                .is_none()
-        })
+        // No placement helps if `min-replicas-to-write` needs every data node.
+        let margin = match self.can_lose_and_write() {
+            Some(1..) => Voters::can_lose_and_write,
+            _ => Voters::can_lose,
+        };
+        let places = self.available.iter().map(|node| domain.of(node));
+        places
+            .filter(|place| margin(&self.clone().without(|it| domain.of(it) == *place)).is_none())
+            .min_by_key(|place| place.is_empty())
+    }
+
+    /// Returns whether the zone or host of every available voter is known.
+    pub fn is_placed(&self, domain: Domain) -> bool {
+        self.available.iter().all(|it| !domain.of(it).is_empty())
     }
 
     /// Returns the zone or host that contains all data nodes, if there is one.
@@ -138,8 +150,12 @@ impl<'a> Voters<'a> {
             return Some("have too few data nodes for 'min-replicas-to-write'".into());
         }
         Domain::ALL.into_iter().find_map(|domain| {
-            // A lost node's host may be unknown, and must not count as a host of its own.
-            if before.available.iter().any(|it| domain.of(it).is_empty()) {
+            // A lost node's place may be unknown, and must not count as a place of its own.
+            let is_comparable = match domain {
+                Domain::Zone => !before.has_lost_zone,
+                Domain::Host => before.is_placed(domain),
+            };
+            if !is_comparable {
                 return None;
             }
             let name = |place: &str| match place {
@@ -149,10 +165,14 @@ impl<'a> Voters<'a> {
             if let (None, Some(place)) = (before.only(domain), self.only(domain)) {
                 return Some(format!("have all data nodes in {}", name(place)));
             }
-            let place = self
-                .critical(domain)
-                .filter(|_| before.critical(domain).is_none())?;
-            Some(format!("not survive the loss of {}", name(place)))
+            if before.critical(domain).is_some() {
+                return None;
+            }
+            if let Some(place) = self.critical(domain) {
+                return Some(format!("not survive the loss of {}", name(place)));
+            }
+            (domain == Domain::Zone && before.is_placed(domain) && !self.is_placed(domain))
+                .then(|| "have a voter without 'availability-zone'".into())
         })
     }
 }

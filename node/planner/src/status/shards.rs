@@ -59,7 +59,8 @@ pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> 
         can_lose: (is_serving && shard.is_durable)
             .then(|| voters.can_lose_and_write().unwrap_or(0)),
         survives_zone_loss: has_zones
-            .then(|| is_serving && voters.writes_without_any(Domain::Zone)),
+            .then(|| is_serving && voters.writes_without_any(Domain::Zone))
+            .filter(|&survives| !survives || voters.is_placed(Domain::Zone)),
         archive_lag_ms: shard.primary.as_ref().and(shard.log.archive_lag_ms),
     }
 }
@@ -261,16 +262,29 @@ fn redundancy(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     Some(severity.problem("not_redundant", text, add_voters(view, shard)))
 }
 
+/// Reports a running voter without a zone, if other voters of its shard have one.
+fn missing_zone(view: &View<'_>, shard: &Shard) -> Option<Problem> {
+    let nodes = || shard.voters().map(|it| &view.cluster.nodes[&it.id]);
+    let node = nodes().find(|it| it.answers() && it.peer.zone.is_empty())?;
+    let text = format!("{} may not survive the loss of a zone", view.subject(shard));
+    let remedy = format!("Set availability-zone on {}.", node.name);
+    let has_zones = nodes().any(|it| !it.peer.zone.is_empty());
+    has_zones.then(|| Warning.problem("zone_missing", text, remedy))
+}
+
 /// Reports a zone or host whose loss would stop the shard. This is a warning only if the zones or
 /// hosts in use allow a better placement.
 fn placement(view: &View<'_>, shard: &Shard, domain: Domain) -> Option<Problem> {
     let cluster = view.cluster;
     let voters = Voters::configured(cluster, shard);
-    let is_placed = |it: &Member| !domain.of(&cluster.nodes[&it.id].peer).is_empty();
-    if voters.can_lose()? == 0 || !shard.voters().all(is_placed) {
+    if voters.can_lose()? == 0 {
         return None;
     }
-    let (place, noun) = (voters.critical(domain)?, domain.name());
+    if let Some(problem) = missing_zone(view, shard).filter(|_| domain == Domain::Zone) {
+        return Some(problem);
+    }
+    let place = voters.critical(domain).filter(|it| !it.is_empty())?;
+    let noun = domain.name();
     let places = |with_witnesses: bool| {
         let peers = cluster.nodes.values().map(|node| &node.peer);
         let places = peers

@@ -512,3 +512,45 @@ fn a_rebuilt_server_omits_the_previous_ids_of_its_nodes() {
         assert_eq!(check(server(world, "a1 b1 w1"), Healthy, "").nodes.len(), 3);
     }
 }
+
+/// Moves nodes to other zones.
+fn in_zones(world: World, zones: &[(&str, &str)]) -> World {
+    world.with_all(|report| {
+        for peer in report.peers.iter_mut().chain([&mut report.me]) {
+            if let Some((_, zone)) = zones.iter().find(|(id, _)| *id == peer.id) {
+                peer.zone = (*zone).into();
+            }
+        }
+    })
+}
+
+fn weakening(before: &World, after: &World) -> String {
+    let clusters = [before, after].map(|it| it.clone().observe());
+    let [before, after] =
+        (clusters.each_ref()).map(|it| crate::redundancy::Voters::configured(it, &it.shards[0]));
+    after.weaker_than(&before).unwrap_or_default()
+}
+
+#[test]
+fn a_voter_without_a_zone_hides_no_flaw() {
+    let safe = World::cluster(&["a1 b1 w1"]);
+    let unknown = in_zones(safe.clone(), &[("w1", "")]);
+    let flawed = in_zones(unknown.clone(), &[("b1", "a")]);
+    assert!(weakening(&safe, &unknown).contains("availability-zone"));
+    assert!(weakening(&unknown, &flawed).contains("all data nodes in zone a"));
+    let status = check(unknown, AtRisk, "zone_missing");
+    assert_eq!(status.shards[0].survives_zone_loss, None);
+    let status = check(flawed, AtRisk, "zone_missing");
+    assert_eq!(status.shards[0].survives_zone_loss, Some(false));
+}
+
+#[test]
+fn a_zone_is_critical_if_writes_need_its_replicas() {
+    let world = World::cluster(&["a1 b1 c1 w1 w2"]).with_all(|it| {
+        it.settings
+            .insert("min-replicas-to-write".into(), "1".into());
+    });
+    let flawed = in_zones(world.clone(), &[("b1", "a")]);
+    assert!(weakening(&world, &flawed).contains("loss of zone a"));
+    check(flawed, AtRisk, "placement");
+}
