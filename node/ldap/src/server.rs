@@ -174,8 +174,9 @@ impl Server {
     }
 
     fn on_failure(&self, error: &io::Error, penalty: Duration) {
-        let is_new_refusal =
-            error.kind() == ErrorKind::Other && !self.describe().ends_with(&for_info(error));
+        let is_new_refusal = penalty == LOGIN_FAILURE_PENALTY
+            && error.kind() == ErrorKind::Other
+            && self.state().login_error != Some(for_info(error));
         if !self.has_failed() || is_new_refusal {
             let Address { host, port, .. } = &self.address;
             tracing::warn!(

@@ -279,11 +279,24 @@ impl Peer {
         primary: &Facts,
         screen: &mut Screen,
     ) -> Result<Vec<Facts>, String> {
+        self.replica_facts_except(primary, &primary.place, screen)
+    }
+
+    /// Like [`Peer::replica_facts`], but does not contact `other`, which may have another login.
+    pub fn replica_facts_except(
+        &mut self,
+        primary: &Facts,
+        other: &Place,
+        screen: &mut Screen,
+    ) -> Result<Vec<Facts>, String> {
         let places = self
             .replica_places(primary)
             .map_err(|e| format!("{}: {e}", self.place))?;
         let mut replicas = Vec::new();
-        for place in places.into_iter().filter(|place| *place != primary.place) {
+        for place in places
+            .into_iter()
+            .filter(|it| *it != primary.place && it != other)
+        {
             match self.data_node_facts(place.clone()) {
                 Ok(facts) => replicas.extend(facts),
                 Err(error) => screen.line(&format!(

@@ -73,7 +73,7 @@ fn data_nodes(
     other: &Facts,
     screen: &mut Screen,
 ) -> Result<Vec<Facts>, String> {
-    let mut nodes = peer.replica_facts(primary, screen)?;
+    let mut nodes = peer.replica_facts_except(primary, &other.place, screen)?;
     nodes.retain(|node| node.run != other.run);
     nodes.insert(0, primary.clone());
     Ok(nodes)
