@@ -157,7 +157,7 @@ def backup(release):
     release.upgrade({"backup.enabled": False})
     archiver = f"{release.selector},app.kubernetes.io/component=backup"
     wait("the archiver to stop", lambda: not release.namespace.get("pods", archiver)["items"])
-    release.kubectl("exec", pod, "--", "holdfast", "backup", "unregister")
+    release.kubectl("exec", pod, "--", "holdfast", "backup", "unregister", "--from=127.0.0.1:6379")
     release.kubectl("delete", job, f"pvc/{claim}")
 
 
