@@ -37,6 +37,14 @@ pub fn return_memory() {
     }
 }
 
+/// Returns whether a TCP socket has output that the peer has not acknowledged.
+pub fn has_unacknowledged_output(socket: &impl std::os::fd::AsRawFd) -> bool {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: this request writes one `c_int`, or nothing if it fails.
+    unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    bytes > 0
+}
+
 /// Disables transparent huge pages (`disable-thp`). With them, memory is allocated and freed in 2
 /// MiB units that may be mostly unused.
 ///

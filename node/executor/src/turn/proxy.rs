@@ -197,6 +197,14 @@ impl Executor {
         }
     }
 
+    /// Returns whether this is a proxy that is shutting down. It then marks its clients as dirty at
+    /// every tick.
+    #[inline]
+    pub fn is_draining(&self) -> bool {
+        let proxy = self.forwarding.peers.proxy.as_ref();
+        proxy.is_some_and(|it| it.exit_at_ms.is_some())
+    }
+
     /// Closes each client once its forwarded commands are answered, and then exits. Blocking
     /// commands end as if they had timed out, so that no element is popped for a closed connection.
     fn drain(&mut self, exit_at_ms: u64) {
@@ -204,7 +212,7 @@ impl Executor {
         if clients.is_empty() || self.core.now.mono_ms() >= exit_at_ms {
             let conns = self.core.conns.iter();
             let waiting = conns
-                .filter(|c| c.awaits_primary() || !c.out.is_empty())
+                .filter(|c| c.awaits_primary() || c.close == Close::AfterReplies)
                 .count();
             if waiting > 0 {
                 tracing::warn!(

@@ -858,7 +858,10 @@ impl MioDriver {
     }
 
     fn after_write(&mut self, id: ConnId, failed: bool) {
-        let flushed = match self.sockets.get(id.index as usize) {
+        let flushed = match self.sockets.get_mut(id.index as usize) {
+            Some(Some(socket)) if self.executor.is_draining() => {
+                !socket.stream.wants_write() && !socket.stream.is_delivering()
+            }
             Some(Some(socket)) => !socket.stream.wants_write(),
             _ => true,
         };

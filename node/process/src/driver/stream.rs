@@ -4,6 +4,7 @@
 //! cancellation checks.
 
 use holdfast_net::tls::session::TlsStream;
+use holdfast_os::resources::has_unacknowledged_output;
 use mio::event::Source;
 use mio::net::{TcpStream, UnixStream};
 use rustix::buffer::spare_capacity;
@@ -181,6 +182,17 @@ impl Stream {
             Stream::Tcp(_) | Stream::Unix(_) => false,
             Stream::Tls(s) => s.wants_write(),
         }
+    }
+
+    /// Returns whether closing could lose written output. Input that arrives at a closed TCP socket
+    /// causes a reset, which discards what the kernel has not delivered yet.
+    pub(super) fn is_delivering(&mut self) -> bool {
+        let socket = match self {
+            Stream::Tcp(s) => s,
+            Stream::Tls(s) => s.socket(),
+            Stream::Unix(_) => return false,
+        };
+        has_unacknowledged_output(socket) && socket.peer_addr().is_ok()
     }
 
     /// Writes previously accepted output that did not fit into the socket buffer.

@@ -442,6 +442,27 @@ fn unsuitable_servers_and_options_are_reported() {
 }
 
 #[test]
+fn a_stopping_proxy_delivers_replies_to_a_client_that_still_sends() {
+    let (cluster, [seed, ..]) = Cluster::durable_server();
+    let mut proxy = Proxy::spawn(&format!("127.0.0.1:{}", cluster.port(seed)), "");
+    proxy.wait_for("/readyz", "200 OK");
+    let (mut slow, mut idle) = (proxy.client(), proxy.client());
+    // More than the client's receive buffer, and less than the proxy's send buffer.
+    assert_eq!(idle.ask("SETRANGE large 499999 x"), "500000");
+    send(&mut slow, "GETDEL large");
+    slow.socket()
+        .peek(&mut [0])
+        .expect("the start of the reply");
+    proxy.terminate();
+    assert!(idle.receive().is_err());
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    send(&mut slow, "PING");
+    let reply = slow.receive().expect("the whole reply");
+    assert_eq!(reply.as_bytes().map(<[u8]>::len), Some(500_000));
+    assert_eq!(proxy.exit_code(), Some(0));
+}
+
+#[test]
 fn tls_and_unix_clients_are_served_until_a_graceful_stop() {
     let authority = Authority::new();
     let cluster = Cluster::new()
