@@ -21,7 +21,7 @@ use crate::forwarding::messages::Links;
 use crate::forwarding::proxy::KnownNode;
 use crate::health::LogsView;
 use crate::journal::JournalPos;
-use crate::log_reads::OnRead;
+use crate::log_reads::{Charge, Fetched, OnRead};
 use crate::mailbox::ToExecutor;
 use crate::migrate::command::{Dumped, MigrateFailure};
 use crate::migrate::exec::{Events, ExportStep, Flow, PauseId, ShardStillNeeded};
@@ -39,7 +39,7 @@ use crate::upstream::{
 use bytes::Bytes;
 use holdfast_engine::repair::KeyNames;
 use holdfast_engine::{Engine, SnapshotId};
-use holdfast_feed::{Batch, FeedError};
+use holdfast_feed::FeedError;
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log::{Committed, Leadership};
 use holdfast_rdb::{RdbSink, RdbVersion};
@@ -272,8 +272,11 @@ requests! { ex:
 
     // Readers of the log.
 
-    DeliverRead(token: DeferredToken, done: OnRead, result: Result<Batch, FeedError>) -> () {
+    DeliverRead(token: DeferredToken, done: OnRead, result: Fetched) -> () {
         done(ex, token, result)
+    }
+    DeliverLogData(token: DeferredToken, data: Vec<u8>, charge: Charge) -> () {
+        ex.on_log_data(token, data, charge)
     }
     NoteReader(group: GroupCell, note: ReaderNote) -> Option<Result<bool, FeedError>> {
         Some(ex.of_group(&group)?.core.shard.journal.quorum_mut()?.note_reader(note))

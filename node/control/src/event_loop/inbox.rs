@@ -100,7 +100,7 @@ impl Inbox {
                     }
                     reply(executor, token, text);
                 }
-                (Some(ToControl::Log(token, _)), Some(executor)) => {
+                (Some(ToControl::Log(token, ..)), Some(executor)) => {
                     reply(executor, token, format!("-{LOADING}\r\n").into_bytes());
                 }
                 (Some(ToControl::Publish { .. }), _) if self.kept.len() >= PUBLISHED_MAX => {}

@@ -102,9 +102,15 @@ impl Control {
                 self.report(to);
                 return Ok(());
             }
-            ToControl::Log(token, request) => {
+            ToControl::Log(token, request, pools) => {
                 let shard = self.member.as_ref().map(|it| it.shard.clone());
-                spawn(serve_command(self.executor.clone(), shard, token, *request));
+                spawn(serve_command(
+                    self.executor.clone(),
+                    shard,
+                    pools,
+                    token,
+                    *request,
+                ));
                 return Ok(());
             }
             ToControl::ReadLog(read) => {

@@ -19,10 +19,12 @@ pub(super) fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         (Some(error), _) => ex.core.reply_error(id, error),
         (None, Err(error)) => ex.core.reply_error(id, &error.to_string()),
         (None, Ok(request)) => {
+            ex.listeners.log_memory.release_sent();
+            let pools = ex.listeners.log_memory.pools.clone();
             let token = ex.core.await_answer(id);
             ex.core
                 .control
-                .send(ToControl::Log(token, Box::new(request)));
+                .send(ToControl::Log(token, Box::new(request), pools));
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use super::logins::SharedLogins;
 use crate::connection::ConnId;
-use crate::log_reads::LogRead;
+use crate::log_reads::{LogRead, Pools};
 use bytes::Bytes;
 use holdfast_cluster_bus::Reach;
 use holdfast_config::Config;
@@ -107,8 +107,8 @@ pub enum ToControl {
     Follow(Option<u64>),
     /// Asks for this node's report (`HOLDFAST REPORT`).
     Report(ReportTo),
-    /// `HOLDFAST LOG`. Answered with [`ToExecutor::Reply`].
-    Log(DeferredToken, Box<holdfast_feed::Request>),
+    /// `HOLDFAST LOG`. Answered with [`ToExecutor::Reply`] or `DeliverLogData`.
+    Log(DeferredToken, Box<holdfast_feed::Request>, Pools),
     ReadLog(Box<LogRead>),
     /// Resets the cluster bus counters (`CONFIG RESETSTAT`).
     ResetStats,

@@ -516,16 +516,20 @@ impl Waiting {
         true
     }
 
-    /// Unblocks a client with a reply in three parts, without copying the second.
-    pub(crate) fn unblock_with_parts(&mut self, core: &mut Core, id: ConnId, reply: [Vec<u8>; 3]) {
-        let len = reply.iter().map(Vec::len).sum();
-        let [head, long, tail] = reply;
-        if let Some(is_silent) = self.end_command(core, id, &head, len) {
+    /// Unblocks a client with the reply `head`, `body` and CRLF, without copying `body`.
+    pub(crate) fn unblock_with_parts(
+        &mut self,
+        core: &mut Core,
+        id: ConnId,
+        head: &[u8],
+        body: Arc<Vec<u8>>,
+    ) {
+        if let Some(is_silent) = self.end_command(core, id, head, head.len() + body.len() + 2) {
             answer_unblocked(core, id, JournalPos(0), HeldKind::Free, |out| {
                 if !is_silent {
-                    out.buf.extend_from_slice(&head);
-                    out.blobs.push(out.buf.len(), Arc::new(long));
-                    out.buf.extend_from_slice(&tail);
+                    out.buf.extend_from_slice(head);
+                    out.blobs.push(out.buf.len(), body);
+                    out.buf.extend_from_slice(b"\r\n");
                 }
             });
         }

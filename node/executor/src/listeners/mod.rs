@@ -14,6 +14,7 @@ pub(crate) mod watchers;
 
 use crate::connection::ConnId;
 use crate::core::Core;
+use crate::log_reads::ReaderMemory;
 use blocking::Waiting;
 use caching::Caching;
 use holdfast_engine::Command;
@@ -30,6 +31,7 @@ pub(crate) struct Listeners {
     /// Client-side cache tracking.
     pub(crate) caching: Caching,
     pub(crate) waiting: Waiting,
+    pub(crate) log_memory: ReaderMemory,
     pub(crate) maintenance: Maintenance,
 }
 

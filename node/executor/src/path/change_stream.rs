@@ -1,17 +1,19 @@
 //! Executes `XREAD` on the change stream. See [`crate::listeners::change_stream`].
 
+use crate::connection::output::FIRST_CHUNK_BYTES;
 use crate::connection::{ConnId, State};
 use crate::core::control::DeferredToken;
 use crate::executor::Executor;
-use crate::listeners::change_stream::cursor::{Cursor, STEP_COMMANDS};
-use crate::listeners::change_stream::page::{Page, id_text};
+use crate::listeners::change_stream::cursor::{Cursor, STEP_COMMANDS, progress};
+use crate::listeners::change_stream::page::Page;
 use crate::listeners::change_stream::request::{After, Name, Request};
 use crate::listeners::change_stream::view::View;
 use crate::listeners::change_stream::{Reader, Rights, Stage};
+use crate::log_reads::Fetched;
 use crate::table::Entry;
 use crate::texts::LOADING;
 use holdfast_engine::{Block, Command, Type, Wakes};
-use holdfast_feed::{Batch, FeedError, Position, Read, Start, Tag};
+use holdfast_feed::{Position, Read, Start, Tag};
 use std::time::Duration;
 
 /// How much of the log a reader requests at a time.
@@ -106,23 +108,35 @@ impl Executor {
             Name::Shard(_) if self.core.is_cut_off() => return Err(CUT_OFF),
             Name::Plain | Name::Tagged | Name::Shard(_) => {}
         }
-        let mut replaced = Vec::new();
+        self.listeners.log_memory.release_sent();
         let start = match request.after {
             After::Oldest => Start::First,
             After::Id(numbers) => Start::At(Position::from_stream_id(shard, numbers)),
             After::Newest => {
-                // The command must keep its meaning if it is executed again after a failover.
-                replaced.push((argv.len() - 1, id_text(applied).into_bytes().into()));
-                Start::At(applied)
+                let slots = self
+                    .core
+                    .settings
+                    .mode
+                    .is_cluster()
+                    .then(|| journal.replica().slots());
+                let page = progress(
+                    applied,
+                    slots,
+                    self.listeners.log_memory.pools.ordinary.charge(0),
+                );
+                let c = &mut self.core.conns[id];
+                let (head, body, _) = page.into_reply(key, c.proto);
+                c.out.buf.extend([head, body].concat());
+                self.retain_log(id);
+                return Ok(());
             }
         };
+        // A reader without an ID must not wait, because its name may come to mean another shard.
+        let block_ms = request.block_ms.filter(|_| start != Start::First);
         let block = Block {
             keys: vec![key.into()],
-            timeout: request
-                .block_ms
-                .filter(|ms| *ms > 0)
-                .map(Duration::from_millis),
-            replaced,
+            timeout: block_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
+            replaced: Vec::new(),
             wanted: Type::Stream,
             wakes: Wakes::OnValue,
         };
@@ -135,13 +149,10 @@ impl Executor {
         };
         let reader = Reader {
             start,
-            needs_id: !matches!(request.after, After::Id(_)),
             count: request.count,
             rights,
             applied: applied.index,
-            deadline_ms: request
-                .block_ms
-                .map_or(0, |_| blocked.deadline_ms.unwrap_or(u64::MAX)),
+            deadline_ms: block_ms.map_or(0, |_| blocked.deadline_ms.unwrap_or(u64::MAX)),
             progress_ms: self.core.now.mono_ms() + PROGRESS_MS,
         };
         let readers = &mut self.listeners.waiting.readers;
@@ -153,6 +164,16 @@ impl Executor {
             self.fetch_changes(id, reader, start, reader.deadline_ms);
         }
         Ok(())
+    }
+
+    /// Makes the members retain their log, which any read does, even a cancelled one.
+    fn retain_log(&mut self, conn: ConnId) {
+        let read = Read {
+            start: Start::Last,
+            block_ms: 0,
+            bytes: 0,
+        };
+        drop(self.read_log(DeferredToken { conn, seq: 0 }, read, |_, _, _| {}));
     }
 
     fn rights_of(&self, id: ConnId) -> Rights {
@@ -182,14 +203,19 @@ impl Executor {
             .insert(conn, reader, Stage::Fetching { seq, _guard });
     }
 
-    fn on_changes_fetched(&mut self, token: DeferredToken, batch: Result<Batch, FeedError>) {
+    fn on_changes_fetched(&mut self, token: DeferredToken, batch: Fetched) {
         let (id, waiting) = (token.conn, &mut self.listeners.waiting);
         let Some(reader) = waiting.readers.take_fetching(id, token.seq) else {
             return;
         };
         match batch {
-            Ok(batch) => {
-                let cursor = Cursor::new(batch, reader.start, self.core.settings.mode.is_cluster());
+            Ok((batch, charge)) => {
+                let cursor = Cursor::new(
+                    batch,
+                    charge,
+                    reader.start,
+                    self.core.settings.mode.is_cluster(),
+                );
                 waiting
                     .readers
                     .insert(id, reader, Stage::Scanning(Box::new(cursor)));
@@ -250,7 +276,7 @@ impl Executor {
         let has_advanced = next != reader.start;
         let has_caught_up = !cursor.has_more && cursor.end.index >= reader.applied;
         let is_over = has_caught_up && now_ms >= reader.deadline_ms;
-        if is_over && !has_advanced && !reader.needs_id {
+        if is_over && !has_advanced {
             // The null reply claims that nothing else is committed, so it needs a valid lease.
             self.unblock_as_timeout(id);
         } else if is_over || has_advanced && now_ms >= reader.progress_ms {
@@ -267,10 +293,23 @@ impl Executor {
     fn send_page(&mut self, id: ConnId, page: Page) {
         let c = &self.core.conns[id];
         if let State::Blocked(blocked) = &c.state {
-            let reply = page.into_reply(&blocked.keys[0], c.proto);
+            let (mut head, mut body, charge) = page.into_reply(&blocked.keys[0], c.proto);
+            if c.out.pending_bytes() + body.len() < FIRST_CHUNK_BYTES {
+                head.append(&mut body);
+                self.listeners
+                    .waiting
+                    .unblock_with(&mut self.core, id, &head);
+                return;
+            }
+            // The output needs the end of a reply in its own buffer.
+            body.truncate(body.len() - b"\r\n".len());
+            let body = self
+                .listeners
+                .log_memory
+                .track(id, body, charge, self.core.now.mono_ms());
             self.listeners
                 .waiting
-                .unblock_with_parts(&mut self.core, id, reply);
+                .unblock_with_parts(&mut self.core, id, &head, body);
         }
     }
 }

@@ -36,7 +36,7 @@ impl Executor {
         (outputs.sum::<usize>() + backlog) as u64
     }
 
-    /// Returns the memory used by data that is queued for replicas, disks and the quorum.
+    /// Returns the memory of the data queued for replicas, disks, the quorum and log readers.
     ///
     /// This memory must not trigger eviction, because evicting a key adds to these queues. It adds
     /// the deletion, and also the old value if a running snapshot has not written it yet.
@@ -46,6 +46,7 @@ impl Executor {
             + self.aof.bytes_for_log(&self.core)
             + bytes_for_quorum(&self.core)
             + snapshots
+            + self.listeners.log_memory.bytes()
     }
 
     fn note_usage_for_indexes(&mut self) {

@@ -355,7 +355,7 @@ impl Executor {
         if self.forwarding.is_active() {
             self.forwarding.expire_unsent(&mut self.core, &self.migrate);
         }
-        self.listeners.waiting.readers.expire_kept(now);
+        self.reclaim_from_readers(now);
         self.check_clients();
         self.memory.watch(&self.core);
         self.make_room();

@@ -36,10 +36,38 @@ def read(shard, last):
     return reply[0][1] if reply else []
 
 
+def outcome(logs, shards):
+    """Follows `shards` in `logs`. A shard is removed once its log has been read."""
+    last = dict.fromkeys(shards, "0")
+
+    def read_once(shard, _):
+        return list(enumerate(logs.pop(shard))) if shard in logs else None
+
+    try:
+        for _, entry in documented["follow_cluster"](read_once, last, {}, set()):
+            if "key" in entry:
+                break
+    except RuntimeError as error:
+        return str(error)
+    return list(last)
+
+
+def check_missed_changes():
+    out = {"event": "slot-out", "move": "m", "peer": "b", "drained": "1"}
+    into = {"event": "slot-in", "move": "m", "peer": "a"}
+    write = {"event": "write", "key": "k"}
+    assert outcome({"a": [out], "b": [into, write]}, "a") == ["b"]
+    assert outcome({"b": [into, write]}, "ba") == "Missed the last changes of a"
+    assert outcome({"b": [into, write]}, "b") == "Missed the last changes of a"
+    assert outcome({"a": [out]}, "a") == "Missed the last changes of b"
+    assert outcome({"a": [out], "b": [write]}, "a") == "Missed the first changes of b"
+
+
 client = connect(sys.argv[1])
 if "=" in sys.argv[2]:
+    check_missed_changes()
     changes = documented["follow_cluster"](
-        read, dict(it.split("=") for it in sys.argv[2:]), set()
+        read, dict(it.split("=") for it in sys.argv[2:]), {}, set()
     )
 else:
     changes = documented["follow"](client, sys.argv[2])

@@ -62,7 +62,7 @@ impl Reader {
 
     fn from_now(client: Client, name: &str) -> Reader {
         let mut reader = Reader::at(client, name, "$");
-        assert_eq!(reader.read("")[0].get("event"), "progress");
+        assert_eq!(reader.read("BLOCK 0")[0].get("event"), "progress");
         reader
     }
 
@@ -193,6 +193,8 @@ fn every_node_and_library_reads_the_same_changes() {
     let proxy = Proxy::start(&cluster, primary, "");
     let mut c = cluster.client(primary);
     let mut reader = Reader::from_now(cluster.client(primary), STREAM);
+    let first = Reader::at(cluster.client(primary), STREAM, "0").read("BLOCK 0");
+    assert_eq!(first[0].get("event"), "progress");
     run_all(
         &mut c,
         "sadd s a; MULTI; SPOP s; SELECT 3; MSET a 1 b 2; EXEC; FLUSHDB; SET end 1",
@@ -312,17 +314,9 @@ fn readers_continue_through_a_failover_and_a_restart() {
         cluster.client(witness),
         proxy.client(),
     ]
-    .map(|it| Reader::at(it, STREAM, "$"));
+    .map(|it| Reader::from_now(it, STREAM));
     blocked.iter_mut().for_each(|it| it.send("BLOCK 0"));
     wait_blocked(&mut cluster, primary, "3");
-    // Each reply follows the resolved `$` on its link.
-    for mut client in [
-        cluster.client(replica),
-        cluster.client(witness),
-        proxy.client(),
-    ] {
-        client.run("GET a");
-    }
     cluster.kill(primary);
     c.ask("INCR d");
     for reader in &mut blocked {
@@ -394,6 +388,11 @@ fn acl_rules_filter_the_changes() {
         assert_eq!(reader.summaries().join("; "), expected);
     }
 
+    run_all(&mut c, "MULTI; INCR a; INCR ab; EXEC");
+    assert_eq!(reader.read("COUNT 1")[0].summary(), "write INCR a +");
+    run_all(&mut c, "ACL SETUSER u resetkeys ~__changes__ ~a; DEL a");
+    assert_eq!(reader.summaries(), ["redacted ", "write DEL a"]);
+
     reader.send("BLOCK 0");
     wait_blocked(&mut cluster, primary, "1");
     run_all(&mut c, "ACL SETUSER u resetkeys ~__changes__; INCR a");
@@ -444,6 +443,39 @@ fn large_writes_arrive_whole_and_a_slow_reader_is_cut_off() {
 }
 
 #[test]
+fn stalled_readers_neither_evict_keys_nor_starve_others() {
+    const MIB: usize = 1 << 20;
+    let (mut cluster, _) = Cluster::durable_server();
+    let primary = cluster.primary();
+    let mut c = cluster.client(primary);
+    let memory = |c: &mut Client, field| c.info("memory", field).unwrap().parse::<usize>().unwrap();
+    let mut reader = Reader::from_now(cluster.client(primary), STREAM);
+    let value = vec![b'v'; 20 * MIB];
+    assert!(c.try_call(&[b"SET", b"big", &value]).unwrap().is_ok());
+    let limit = memory(&mut c, "used_memory") + 12 * MIB;
+    c.ok(&format!(
+        "CONFIG SET maxmemory-policy allkeys-lru maxmemory {limit}"
+    ));
+
+    let xread = format!("XREAD STREAMS {STREAM} {}", reader.id);
+    let _stalled = [&xread, "HOLDFAST LOG READ FIRST"].map(|line| {
+        let mut client = cluster.client(primary);
+        let argv: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+        (0..8).for_each(|_| client.send(&argv).unwrap());
+        client
+    });
+    cluster.wait("the replies to pile up", |_| {
+        c.ok("SET small 1");
+        memory(&mut c, "mem_clients_normal") > 24 * MIB
+    });
+    reader.send("COUNT 1");
+    assert!(reader.first_change().argv()[2] == value);
+    c.ok("SET small 1");
+    assert_eq!(c.info("stats", "evicted_keys").unwrap(), "0");
+    assert!(memory(&mut c, "used_memory_peak") < limit + 128 * MIB);
+}
+
+#[test]
 fn slot_moves_order_the_shards_of_a_cluster() {
     let (mut cluster, ..) = Cluster::durable_shards(2);
     // The key `b` is in slot 3300, and `a` in the other shard.
@@ -489,6 +521,7 @@ fn slot_moves_order_the_shards_of_a_cluster() {
         ["slot-out 0-8191", "slot-in 0-8191"]
     );
     assert_eq!([slot_in.get("peer"), slot_out.get("peer")], shards);
+    assert_eq!([slot_out.get("drained"), slot_in.get("drained")], ["1", ""]);
     assert_eq!(slot_in.0["move"], slot_out.0["move"]);
     assert!(tagged.error().starts_with("LOGHISTORY"));
     let printed: String = (1..=writes).map(|i| format!("SET b {i}\n")).collect();

@@ -3,6 +3,7 @@
 //!
 //! Any data node can serve any request from its own files, and keeps no cursor for a reader.
 
+mod admission;
 mod holds;
 mod positions;
 mod read;
@@ -15,10 +16,11 @@ pub(super) use holds::retention_source;
 
 use super::app::Shard;
 use crate::blocking::run_blocking;
-use holdfast_executor::log_reads::LogRead;
+use admission::admit;
+use holdfast_executor::log_reads::{Charge, LogRead, Pools};
 use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle, ToExecutor};
-use holdfast_executor::requests::{DeliverRead, NoteReader};
-use holdfast_feed::{Batch, FeedError, LogInfo, Position, Read, Request};
+use holdfast_executor::requests::{Ask, DeliverLogData, DeliverRead, NoteReader};
+use holdfast_feed::{FETCH_BYTES, FeedError, LogInfo, Position, Request};
 use holdfast_raft_log::{Group, Leadership, spawn};
 use holdfast_resp::write;
 use holdfast_shard::history::{Mark, ReaderNote, STREAM};
@@ -44,17 +46,24 @@ fn unreadable(error: impl Display) -> FeedError {
 pub async fn serve_command(
     executor: ExecutorHandle,
     shard: Option<Shard>,
+    pools: Pools,
     token: DeferredToken,
     request: Request,
 ) {
-    let reply = async { Feed::of(shard)?.execute(request).await };
-    let bytes = reply.await.unwrap_or_else(|error| {
-        let mut bytes = Vec::new();
-        write::error(&mut bytes, error.to_string().as_bytes());
-        bytes
-    });
+    let message = match async { Feed::of(shard, pools)?.execute(request).await }.await {
+        Ok(Reply::Resp(bytes)) => ToExecutor::Reply { token, bytes },
+        Ok(Reply::Data(data, charge)) => ToExecutor::Request {
+            request: Box::new(DeliverLogData(token, data, charge).request(None)),
+            now: true,
+        },
+        Err(error) => {
+            let mut bytes = Vec::new();
+            write::error(&mut bytes, error.to_string().as_bytes());
+            ToExecutor::Reply { token, bytes }
+        }
+    };
     // If the executor has stopped, the client is gone too.
-    let _ = executor.send(ToExecutor::Reply { token, bytes }).await;
+    let _ = executor.send(message).await;
 }
 
 /// Performs a read for the change stream.
@@ -64,11 +73,13 @@ pub async fn serve_read(executor: ExecutorHandle, shard: Option<Shard>, request:
         read,
         done,
         cancelled,
+        pools,
     } = request;
+    let feed = Feed::of(shard, pools).inspect(Feed::note_stream_reader);
     let result = tokio::select! {
         biased;
         _ = cancelled => return,
-        result = async { Feed::of(shard)?.read_for_stream(read).await } => result,
+        result = async { feed?.read(read).await } => result,
     };
     let _ = executor
         .send(ToExecutor::request(DeliverRead(token, done, result)))
@@ -81,18 +92,26 @@ fn bulk(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
+enum Reply {
+    Resp(Vec<u8>),
+    /// The content of a bulk string.
+    Data(Vec<u8>, Charge),
+}
+
 #[derive(Clone)]
 struct Feed {
     shard: Shard,
     group: Group,
+    pools: Pools,
 }
 
 impl Feed {
-    fn of(shard: Option<Shard>) -> Result<Feed> {
+    fn of(shard: Option<Shard>, pools: Pools) -> Result<Feed> {
         let feed = shard.and_then(|shard| {
             Some(Feed {
                 group: shard.group.get()?.clone(),
                 shard,
+                pools,
             })
         });
         feed.filter(|it| !it.group.is_stopping() && !it.group.removed().get())
@@ -107,20 +126,24 @@ impl Feed {
         matches!(self.group.leadership().get(), Leadership::Leader(id) if self.group.lease_valid(id))
     }
 
-    /// Returns the reply in RESP.
-    async fn execute(&self, request: Request) -> Result<Vec<u8>> {
+    async fn execute(&self, request: Request) -> Result<Reply> {
         let mut out = Vec::new();
         match request {
             Request::Info => out = bulk(&self.info().await?.encode()),
             Request::Read(read) => {
-                let batch = self.read(read).await?;
+                let (batch, mut charge) = self.read(read).await?;
+                // The buffer grows to at most twice the size of the records.
+                charge.set(3 * charge.bytes());
                 // A record can have hundreds of megabytes.
-                out = run_blocking(move || Ok(bulk(&batch.encode())))
-                    .await
-                    .map_err(unreadable)?;
+                let encode = move || Ok(Reply::Data(batch.encode(), charge));
+                return run_blocking(encode).await.map_err(unreadable);
             }
             Request::Snapshot(which) => out = bulk(&self.pin_snapshot(which).await?.encode()),
-            Request::Fetch { id, offset } => out = bulk(&self.fetch(id, offset).await?),
+            Request::Fetch { id, offset } => {
+                let _permit = admit(&self.pools.ordinary).await;
+                let charge = self.pools.ordinary.charge(FETCH_BYTES as usize);
+                return Ok(Reply::Data(self.fetch(id, offset).await?, charge));
+            }
             Request::Release { id } => {
                 self.shard.readers.release(id);
                 write::ok(&mut out);
@@ -143,7 +166,7 @@ impl Feed {
                 write::int(&mut out, was_known.into());
             }
         }
-        Ok(out)
+        Ok(Reply::Resp(out))
     }
 
     async fn info(&self) -> Result<LogInfo> {
@@ -162,7 +185,7 @@ impl Feed {
     }
 
     /// Readers of the change stream are anonymous, so all members keep as much log as they may.
-    async fn read_for_stream(&self, read: Read) -> Result<Batch> {
+    fn note_stream_reader(&self) {
         if self.has_lease() && self.shard.readers.poll_stream_note() {
             let (feed, name) = (self.clone(), STREAM.into());
             let reached = Some(Mark {
@@ -172,7 +195,6 @@ impl Feed {
             // After a failure, a later read tries again.
             spawn(async move { drop(feed.note(ReaderNote { name, reached }).await) });
         }
-        self.read(read).await
     }
 
     async fn acknowledge(&self, name: String, position: Position, time_ms: u64) -> Result<()> {

@@ -1,5 +1,6 @@
 //! Finds and validates positions in this node's log.
 
+use super::admission::{READING_BYTES, admit};
 use super::{Feed, Result, WAIT, try_again, unreadable};
 use holdfast_executor::durable::MIB;
 use holdfast_feed::{FeedError, Position, Tag};
@@ -48,6 +49,8 @@ impl Feed {
 
     /// Returns the end of an applied entry, which may be the last one that compaction has removed.
     pub async fn end_of(&self, index: u64) -> Result<Position> {
+        let _permit = admit(&self.pools.lookups).await;
+        let _charge = self.pools.lookups.charge(READING_BYTES);
         let id = match self.entries(index, index, 1).await {
             Ok(entries) => entries[0].id(),
             Err(error) => self

@@ -1,9 +1,12 @@
 //! Turns committed entries into records.
 
+use super::admission::{READING_BYTES, admit};
 use super::positions::{STEP_BYTES, rebuilt};
 use super::slots::{Span, outcome};
 use super::{Feed, Result, unreadable};
 use crate::durable::exec::payload_bytes;
+use bytes::Bytes;
+use holdfast_executor::log_reads::Charge;
 use holdfast_feed::{
     BLOCK_MS_MAX, Batch, Body, FeedError, Position, READ_BYTES_MAX, Read, Record, Start,
 };
@@ -12,13 +15,22 @@ use holdfast_shard::entry::{self, Entry};
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::pin::pin;
 use std::time::Duration;
+use tokio::sync::SemaphorePermit;
 use tokio::task::yield_now;
 use tokio::time::sleep;
+
+/// What a read in progress holds of the readers' memory.
+struct Share<'a> {
+    /// The permit for ordinary entries. The read gives it up before it waits for anything else.
+    permit: Option<SemaphorePermit<'a>>,
+    /// The charge for the batch's records.
+    charge: Charge,
+}
 
 impl Feed {
     /// Reads one batch. A wait also ends when the leadership changes, so that the reader can move
     /// to the new primary.
-    pub async fn read(&self, read: Read) -> Result<Batch> {
+    pub async fn read(&self, read: Read) -> Result<(Batch, Charge)> {
         let next = self.resolve(read.start).await?;
         let mut span = self.span_at(next.index).await?;
         let mut batch = Batch {
@@ -41,10 +53,17 @@ impl Feed {
             // time, and this node's acknowledged writes are then all applied.
             let verified_ms = Some(self.now_ms()).filter(|_| self.has_lease());
             let last = self.applied()?;
+            let mut share = Share {
+                permit: None,
+                charge: self.pools.ordinary.charge(0),
+            };
             while batch.next.index < last && budget > 0 {
+                if share.permit.is_none() {
+                    share.permit = Some(admit(&self.pools.ordinary).await);
+                }
                 let may_skip = read.start == Start::First;
                 budget = self
-                    .step(&mut batch, &mut span, last, budget, may_skip)
+                    .step(&mut batch, &mut span, &mut share, last, budget, may_skip)
                     .await?;
                 if batch.next.index < last {
                     yield_now().await;
@@ -54,8 +73,9 @@ impl Feed {
             batch.complete_ms = verified_ms.filter(|_| !batch.has_more);
             if !waits || budget == 0 || !batch.records.is_empty() {
                 self.shard.readers.remember(span);
-                return Ok(batch);
+                return Ok((batch, share.charge));
             }
+            drop(share);
             waits = tokio::select! {
                 biased;
                 () = &mut deadline => false,
@@ -89,17 +109,26 @@ impl Feed {
         &self,
         batch: &mut Batch,
         span: &mut Span,
+        share: &mut Share<'_>,
         last: u64,
         mut budget: u64,
         may_skip: bool,
     ) -> Result<u64> {
-        for entry in self
+        let mut reading = self.pools.ordinary.charge(READING_BYTES);
+        let entries = self
             .entries(batch.next.index + 1, last, budget.min(STEP_BYTES))
-            .await?
-        {
-            let record = match self.record(&entry, &span.slots).await {
+            .await?;
+        reading.set(
+            entries
+                .iter()
+                .map(|it| size_of::<Committed>() + payload_bytes(it))
+                .sum(),
+        );
+        for entry in entries {
+            let record = match self.record(&entry, &span.slots, share).await {
                 Err(FeedError::TooOld(_)) if may_skip => {
                     batch.records.clear();
+                    share.charge.set(0);
                     batch.slots = span.slots.clone();
                     None
                 }
@@ -116,7 +145,9 @@ impl Feed {
                     };
                     // A record for thousands of slots takes milliseconds to apply.
                     yield_now().await;
-                    size_of::<ShardSlots>() + change.state.encode().len()
+                    let bytes = size_of::<ShardSlots>() + change.state.encode().len();
+                    share.charge.set(share.charge.bytes() + bytes);
+                    bytes
                 }
                 // A read that may skip has to find out where the log really begins.
                 None if may_skip => 0,
@@ -126,7 +157,10 @@ impl Feed {
             batch.next = self.position(entry.id());
             span.to = span.to.max(entry.index);
             budget = budget.saturating_sub((bytes + Record::HEADER_BYTES) as u64);
-            if budget == 0 {
+            if share.permit.is_none() && !batch.records.is_empty() {
+                // A unit ends the batch, since waiting for more memory could now deadlock.
+                return Ok(0);
+            } else if budget == 0 || share.permit.is_none() {
                 break;
             }
         }
@@ -140,7 +174,12 @@ impl Feed {
     }
 
     /// Returns the record of an entry, if it changed anything. `slots` is the state before it.
-    async fn record(&self, entry: &Committed, slots: &ShardSlots) -> Result<Option<Record>> {
+    async fn record(
+        &self,
+        entry: &Committed,
+        slots: &ShardSlots,
+        share: &mut Share<'_>,
+    ) -> Result<Option<Record>> {
         let Some(Entry { body, metadata, .. }) = self.decode(entry)? else {
             return Ok(None);
         };
@@ -152,22 +191,34 @@ impl Feed {
                 None
             }
             entry::Body::Effects(effects) => {
-                (!effects.is_empty()).then_some(Body::Effects(effects))
+                share.charge.set(share.charge.bytes() + effects.len());
+                // A slice would keep the whole buffer of the disk read alive.
+                (!effects.is_empty()).then(|| Body::Effects(Bytes::copy_from_slice(&effects)))
             }
             entry::Body::Unit { unit, pieces } => {
-                let effects = self.assemble(entry.id(), unit, pieces, metadata.parts_len);
-                Some(Body::Effects(effects.await?))
+                share.permit = None;
+                let (effects, charge) = self
+                    .assemble(entry.id(), unit, pieces, metadata.parts_len)
+                    .await?;
+                share.charge = charge.another(share.charge.bytes() + charge.bytes());
+                Some(Body::Effects(effects))
             }
             entry::Body::Record(SlotRecord::Rebuilt) => return Err(rebuilt(index)),
             entry::Body::Record(record) => outcome(slots, &record).map(Body::Slots),
             entry::Body::Part { .. } | entry::Body::Abort(_) | entry::Body::Raise(_) => None,
         };
-        Ok(body.map(|body| Record {
+        let Some(body) = body else {
+            return Ok(None);
+        };
+        share
+            .charge
+            .set(share.charge.bytes() + 2 * size_of::<Record>() + metadata.causes.len());
+        Ok(Some(Record {
             index,
             tag: self.position(entry.id()).tag,
             time_ms: metadata.time_ms,
             body,
-            causes: metadata.causes,
+            causes: Bytes::copy_from_slice(&metadata.causes),
         }))
     }
 }

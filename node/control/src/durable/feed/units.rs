@@ -2,10 +2,12 @@
 //!
 //! A reader can start between the parts, so they are collected backwards from the final entry.
 
+use super::admission::{READING_BYTES, admit};
 use super::positions::{STEP_BYTES, too_old};
 use super::{Feed, Result, unreadable};
 use crate::blocking::run_blocking;
 use bytes::Bytes;
+use holdfast_executor::log_reads::Charge;
 use holdfast_raft_log::EntryId;
 use holdfast_shard::entry::Body;
 use holdfast_shard::unit::{self, Piece};
@@ -22,7 +24,13 @@ impl Feed {
         unit: u64,
         pieces: Vec<Piece>,
         parts_len: Option<u64>,
-    ) -> Result<Bytes> {
+    ) -> Result<(Bytes, Charge)> {
+        let _permit = admit(&self.pools.large).await;
+        let len = unit::len_of(&pieces);
+        let charge = self
+            .pools
+            .large
+            .charge((len + parts_len.unwrap_or(len)) as usize + READING_BYTES);
         let (mut parts, mut found) = (Vec::new(), 0);
         let (mut end, mut window) = (last.index, 1);
         while end > 0 && parts_len.is_none_or(|len| found < len) {
@@ -40,10 +48,14 @@ impl Feed {
             (end, window) = (from, WINDOW_MAX.min(2 * window));
         }
         parts.reverse();
-        let effects = run_blocking(move || Ok(unit::assemble(&pieces, parts)))
-            .await
-            .map_err(unreadable)?;
+        // The work continues if the read is cancelled, so it owns the charge.
+        let (effects, mut charge) =
+            run_blocking(move || Ok((unit::assemble(&pieces, parts), charge)))
+                .await
+                .map_err(unreadable)?;
+        charge.set(len as usize);
         effects
+            .map(|it| (it, charge))
             .filter(|_| parts_len.is_none_or(|len| len == found))
             .ok_or_else(|| unreadable(format!("the parts of entry {} do not fit", last.index)))
     }

@@ -4,10 +4,14 @@
 //! reached, because two things depend on that. The field `more` says whether the transaction
 //! continues. And a record's last entry has the ID of the record's end, from which a reader can
 //! resume even after that record has been compacted.
+//!
+//! Likewise, a transaction's last entry has the ID of its `EXEC`. An ID inside a transaction thus
+//! shows that the reader expects another entry, even if its ACL rules have changed since.
 
 use super::causes::Causes;
-use super::page::Page;
+use super::page::{Page, Spans};
 use super::view::{Shown, View, Words};
+use crate::log_reads::Charge;
 use bytes::Bytes;
 use holdfast_engine::{Cause, KEYS_EFFECT};
 use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, SlotChange, Start};
@@ -15,17 +19,25 @@ use holdfast_ids::SlotSet;
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::{Limits, Parse, RequestParser, format_i64, parse_i64};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Number of commands that a step scans, which takes about half a millisecond.
 pub(crate) const STEP_COMMANDS: usize = 1024;
 /// This many bytes of a command count as one more command.
 const BYTES_PER_COMMAND: usize = 512;
+/// How much of a command is parsed at a time, apart from one long argument.
+const PARSE_BYTES: usize = 64 << 10;
 
 /// A visible effect that is not an entry yet.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug, Default)]
 struct Pending {
-    offset: usize,
+    /// The command's name, unless it is redacted.
+    command: Option<Range<usize>>,
+    /// The `argc` arguments, followed by the keys.
+    words: Spans,
+    argc: usize,
+    is_importing: bool,
     place: u32,
     db: u16,
     /// The place of the enclosing `MULTI`.
@@ -37,6 +49,8 @@ struct Pending {
 #[derive(Debug, Default)]
 struct Scan {
     offset: usize,
+    /// The length that the command at `offset` is known to have at least.
+    parsed: usize,
     place: u32,
     db: u16,
     transaction: Option<u32>,
@@ -71,6 +85,10 @@ pub(crate) struct Cursor {
     slots: Option<Slots>,
     delivered: Option<Position>,
     parser: RequestParser,
+    /// The charge for the batch.
+    pub charge: Charge,
+    /// The charge for the locations of a command's words.
+    spans_charge: Charge,
     /// The position after the batch.
     pub end: Position,
     /// Whether the log continued after the batch when it was read.
@@ -78,7 +96,7 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    pub fn new(mut batch: Batch, start: Start, is_cluster: bool) -> Cursor {
+    pub fn new(mut batch: Batch, charge: Charge, start: Start, is_cluster: bool) -> Cursor {
         let delivered = match start {
             Start::At(position) => Some(position),
             Start::First | Start::Last => None,
@@ -94,6 +112,8 @@ impl Cursor {
             slots: is_cluster.then(|| Slots::new(batch.slots)),
             delivered,
             parser: RequestParser::new(),
+            spans_charge: charge.another(0),
+            charge,
             end: batch.next,
             has_more: batch.has_more,
         }
@@ -111,7 +131,7 @@ impl Cursor {
     /// Returns up to `count` entries, and subtracts the work from `budget`. The page may be empty
     /// although the cursor is not done.
     pub fn step(&mut self, view: &View<'_>, count: usize, budget: &mut usize) -> Page {
-        let mut page = Page::default();
+        let mut page = Page::new(self.charge.another(0));
         while *budget > 0
             && !page.is_full(count)
             && let Some(record) = self.records.pop_front()
@@ -127,29 +147,30 @@ impl Cursor {
                 Body::Effects(effects) => {
                     if let Some(mut last) = std::mem::take(&mut self.scan).pending {
                         last.place = Position::END;
-                        self.emit((&record, effects), last, false, view, &mut page);
+                        self.emit((&record, effects), last, false, &mut page);
                     }
                 }
             }
             *budget = budget.saturating_sub(work);
         }
+        let pending = self
+            .scan
+            .pending
+            .as_ref()
+            .map_or(0, |it| it.words.capacity());
+        self.parser.give_back();
+        let spans = pending + 2 * self.parser.argc();
+        self.spans_charge.set(spans * size_of::<Range<usize>>());
         page
     }
 
     /// Returns a `progress` entry for the end of the batch, which the cursor must have reached.
     pub fn progress(&self) -> Page {
-        let shard = self.slots.as_ref().map(|_| self.end.shard.to_string());
-        let (mut page, owned) = (Page::default(), self.owned_text());
-        let fields = [
-            ("event", Some(&b"progress"[..])),
-            ("shard", bytes(&shard)),
-            ("slots", bytes(&owned)),
-        ];
-        page.entry(self.end, &fields, 0);
-        page
+        let slots = self.slots.as_ref().map(|it| &*it.state);
+        progress(self.end, slots, self.charge.another(0))
     }
 
-    /// Scans the record's next command, and returns its length.
+    /// Scans the record's next command or a part of it, and returns the number of bytes scanned.
     fn scan_command(
         &mut self,
         record: &Record,
@@ -162,33 +183,76 @@ impl Cursor {
         if offset == 0 {
             scan.causes = Causes::new(record.causes.clone());
         }
-        let (argv, len) = parse(&mut self.parser, &effects[offset..]);
-        scan.offset += len;
+        let input = &effects[offset..effects.len().min(offset + scan.parsed + PARSE_BYTES)];
+        let limits = Limits {
+            bulk_bytes_max: usize::MAX >> 1,
+            authenticated: true,
+        };
+        let len = match self.parser.parse(input, &limits) {
+            Ok(Parse::Command { consumed }) => consumed,
+            Ok(Parse::Incomplete { missing }) if offset + input.len() < effects.len() => {
+                scan.parsed = input.len() + missing;
+                return PARSE_BYTES;
+            }
+            _ => unreachable!("an applied entry consists of whole commands"),
+        };
+        let argv: Words<'_> = (0..self.parser.argc())
+            .map(|i| self.parser.span(input, i))
+            .collect();
+        (scan.offset, scan.parsed) = (offset + len, 0);
         scan.place += 1;
         let is = |name: &[u8]| argv[0].eq_ignore_ascii_case(name);
-        let is_delivered = self
+        let delivered = self
             .delivered
-            .is_some_and(|it| it.index == record.index && place <= it.place);
+            .filter(|it| it.index == record.index)
+            .map(|it| it.place);
+        let is_delivered = Some(place) <= delivered;
         if is(b"select") {
             let db = parse_i64(argv[1]).and_then(|it| u16::try_from(it).ok());
             scan.db = db.expect("an applied SELECT names a database");
-        } else if is(b"multi") || is(b"exec") {
-            scan.transaction = is(b"multi").then_some(place);
+        } else if is(b"multi") {
+            scan.transaction = Some(place);
+        } else if is(b"exec") {
+            let transaction = scan.transaction.take();
+            match &mut scan.pending {
+                Some(last) if last.transaction == transaction => last.place = place,
+                // The rest of the transaction has become invisible, so an empty entry ends it.
+                None if transaction < delivered && !is_delivered => {
+                    scan.pending = Some(Pending {
+                        place,
+                        db: scan.db,
+                        ..Pending::default()
+                    });
+                }
+                _ => {}
+            }
         } else if !(is_delivered || is(b"ping") || is(b"replconf") || is(KEYS_EFFECT))
             && let Some(shown) = view.show(scan.db, argv)
             // The source shard has already reported the writes to a slot that is being imported.
             && !self.slots.as_ref().is_some_and(|it| it.hides(&shown))
         {
+            let span = |word: &&[u8]| {
+                let start = word.as_ptr().addr() - effects.as_ptr().addr();
+                start..start + word.len()
+            };
+            let arguments = shown.argv.get(1..).unwrap_or_default();
             let next = Pending {
-                offset,
+                command: shown.argv.first().map(span),
+                words: arguments.iter().chain(&shown.keys).map(span).collect(),
+                argc: arguments.len(),
+                is_importing: self.slots.as_ref().is_some_and(|it| {
+                    shown
+                        .slot()
+                        .is_some_and(|slot| !it.state.owned().contains(slot))
+                }),
                 place,
-                db: scan.db,
+                db: shown.db,
                 transaction: scan.transaction,
                 cause: scan.causes.of(scan.offset),
             };
             if let Some(previous) = scan.pending.replace(next) {
-                let more = next.transaction.is_some() && next.transaction == previous.transaction;
-                self.emit((record, effects), previous, more, view, page);
+                let more = scan.transaction.is_some() && scan.transaction == previous.transaction;
+                self.emit((record, effects), previous, more, page);
             }
         }
         len
@@ -199,14 +263,9 @@ impl Cursor {
         (record, effects): (&Record, &Bytes),
         effect: Pending,
         more: bool,
-        view: &View<'_>,
         page: &mut Page,
     ) {
-        let (argv, _) = parse(&mut self.parser, &effects[effect.offset..]);
-        let Some(shown) = view.show(effect.db, argv) else {
-            return;
-        };
-        let command = shown.argv.first().map(|it| it.to_ascii_uppercase());
+        let command = effect.command.map(|it| effects[it].to_ascii_uppercase());
         let event = match (command.as_deref(), effect.cause) {
             (None, _) => "redacted",
             (Some(b"FLUSHALL" | b"FLUSHDB"), _) => "flush",
@@ -215,36 +274,22 @@ impl Cursor {
             (_, Some(Cause::Migration)) => "migrate",
             (_, None) => "write",
         };
-        let arguments = shown.argv.get(1..).unwrap_or_default();
         let time = record.time_ms.map(|it| format_i64(it as i64));
-        let (db, argc) = (
-            format_i64(shown.db.into()),
-            format_i64(arguments.len() as i64),
-        );
+        let (db, argc) = (format_i64(effect.db.into()), format_i64(effect.argc as i64));
         let owned = (event == "flush").then(|| self.owned_text()).flatten();
-        let is_importing = self.slots.as_ref().is_some_and(|it| {
-            shown
-                .slot()
-                .is_some_and(|slot| !it.state.owned().contains(slot))
-        });
         let fields: [(&str, Option<&[u8]>); 8] = [
             ("event", Some(event.as_bytes())),
             ("time", time.as_ref().map(|it| it.as_bytes())),
             ("db", Some(db.as_bytes())),
             ("more", Some(if more { b"1" } else { b"0" })),
             ("slots", bytes(&owned)),
-            ("importing", is_importing.then_some(b"1")),
+            ("importing", effect.is_importing.then_some(b"1")),
             ("command", command.as_deref()),
             ("argc", command.is_some().then_some(argc.as_bytes())),
         ];
         let id = record.end(self.end.shard).at(effect.place);
-        page.entry(id, &fields, shown.keys.len() + arguments.len());
-        for (number, argument) in (1..).zip(arguments) {
-            page.field("arg", Some(number), effects, argument);
-        }
-        for (number, key) in (1..).zip(&shown.keys) {
-            page.field("key", (number > 1).then_some(number), effects, key);
-        }
+        page.entry(id, &fields, effect.words.len());
+        page.words(effects, effect.words, effect.argc);
         self.delivered = Some(id);
     }
 
@@ -272,6 +317,7 @@ impl Cursor {
             ("slots", Some(moved.as_bytes())),
             ("move", bytes(&job)),
             ("peer", bytes(&peer)),
+            ("drained", change.state.owned().is_empty().then_some(b"1")),
         ];
         let id = record.end(self.end.shard);
         page.entry(id, &fields, 0);
@@ -285,21 +331,18 @@ impl Cursor {
     }
 }
 
-/// Returns the first command of `effects` and its length.
-fn parse<'a>(parser: &mut RequestParser, effects: &'a [u8]) -> (Words<'a>, usize) {
-    let limits = Limits {
-        bulk_bytes_max: usize::MAX >> 1,
-        authenticated: true,
-    };
-    let Ok(Parse::Command { consumed }) = parser.parse(effects, &limits) else {
-        unreachable!("an applied entry consists of whole commands");
-    };
-    (
-        (0..parser.argc())
-            .map(|i| parser.span(effects, i))
-            .collect(),
-        consumed,
-    )
+/// Returns a `progress` entry. `slots` is the state at `position`, or `None` on a durable server.
+pub(crate) fn progress(position: Position, slots: Option<&ShardSlots>, charge: Charge) -> Page {
+    let shard = slots.map(|_| position.shard.to_string());
+    let owned = slots.map(|it| ranges_text(it.owned().ranges()));
+    let fields = [
+        ("event", Some(&b"progress"[..])),
+        ("shard", bytes(&shard)),
+        ("slots", bytes(&owned)),
+    ];
+    let mut page = Page::new(charge);
+    page.entry(position, &fields, 0);
+    page
 }
 
 fn bytes(text: &Option<String>) -> Option<&[u8]> {

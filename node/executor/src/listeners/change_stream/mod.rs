@@ -35,7 +35,7 @@ pub(crate) enum Stage {
         _guard: ReadGuard,
     },
     Scanning(Box<Cursor>),
-    /// Long arguments are being copied into the reply.
+    /// A large entry is being encoded.
     Copying(Box<Cursor>, Page),
 }
 
@@ -43,8 +43,6 @@ pub(crate) enum Stage {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader {
     pub start: Start,
-    /// Whether the client sent `$` or `0`, and so has no ID to resume from.
-    pub needs_id: bool,
     pub count: usize,
     pub rights: Rights,
     /// The last applied entry when the command arrived. The reader has not caught up before it.
@@ -118,7 +116,7 @@ impl Readers {
     }
 
     pub fn keep(&mut self, id: ConnId, cursor: Box<Cursor>, rights: Rights, now_ms: u64) {
-        if !cursor.is_done() {
+        if !cursor.is_done() && !cursor.charge.starves_others() {
             let until_ms = now_ms + KEEP_MS;
             self.kept.insert(
                 id,
@@ -147,6 +145,7 @@ impl Readers {
     }
 
     pub fn expire_kept(&mut self, now_ms: u64) {
-        self.kept.retain(|_, it| now_ms < it.until_ms);
+        self.kept
+            .retain(|_, it| now_ms < it.until_ms && !it.cursor.charge.starves_others());
     }
 }

@@ -1,6 +1,7 @@
 use super::causes;
-use super::cursor::Cursor;
+use super::cursor::{Cursor, STEP_COMMANDS};
 use super::view::View;
+use crate::log_reads::Pools;
 use crate::table::Table;
 use holdfast_acl::Users;
 use holdfast_engine::{Cause, Effects, key_slot};
@@ -65,11 +66,14 @@ fn entries(start: Start, budget: usize) -> Vec<(Position, String)> {
     batch
         .records
         .retain(|it| !matches!(start, Start::At(at) if it.end(SHARD) <= at));
-    let (mut cursor, mut entries) = (Cursor::new(batch, start, true), Vec::new());
+    let (mut cursor, mut entries) = (
+        Cursor::new(batch, Pools::default().ordinary.charge(0), start, true),
+        Vec::new(),
+    );
     while !cursor.is_done() {
         let page = cursor.step(&view, 1, &mut { budget });
         if !page.is_empty() {
-            let reply = page.into_reply(b"name", Proto::Resp2).concat();
+            let (_, reply, _) = page.into_reply(b"name", Proto::Resp2);
             entries.push((
                 cursor.delivered().unwrap(),
                 String::from_utf8(reply).unwrap(),
@@ -85,7 +89,7 @@ fn only_changes_to_visible_slots_are_entries() {
     let expected = [
         (1, "write"),
         (3, "expire"),
-        (6, "write"),
+        (7, "write"),
         (Position::END, "evict"),
     ]
     .repeat(2);
@@ -103,4 +107,39 @@ fn a_reader_resumes_after_any_entry_with_any_budget() {
             assert_eq!(entries(Start::At(*id), budget), all[i + 1..]);
         }
     }
+}
+
+#[test]
+fn a_command_with_many_arguments_is_parsed_and_encoded_in_steps() {
+    const ARGC: usize = 200_000;
+    let table = Table::shared();
+    let users = Users::new(table, true);
+    let view = View {
+        user: users.default_user(),
+        table,
+        databases: 16,
+    };
+    let command = format!(
+        "*{}\r\n$5\r\nRPUSH\r\n{}",
+        ARGC + 1,
+        "$1\r\na\r\n".repeat(ARGC)
+    );
+    let mut batch = batch();
+    batch.records[0].body = Body::Effects(command.into());
+    let mut cursor = Cursor::new(
+        batch,
+        Pools::default().ordinary.charge(0),
+        Start::First,
+        false,
+    );
+    let pages = std::iter::repeat_with(|| cursor.step(&view, 1, &mut { STEP_COMMANDS }));
+    let (scans, mut page) = pages.enumerate().find(|(_, it)| !it.is_empty()).unwrap();
+    let copies = (0..100).take_while(|_| !page.copy_step()).count();
+    assert!(scans >= 3 && copies >= 10, "{scans} {copies}");
+    let names = (1..=ARGC).map(|i| format!("arg{i}")).chain(["key".into()]);
+    let fields: Vec<_> = names
+        .map(|it| format!("${}\r\n{it}\r\n$1\r\na\r\n", it.len()))
+        .collect();
+    let (_, reply, charge) = page.into_reply(b"name", Proto::Resp2);
+    assert!(reply.ends_with(fields.concat().as_bytes()) && charge.bytes() >= reply.capacity());
 }

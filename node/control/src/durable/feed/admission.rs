@@ -1,0 +1,27 @@
+//! Delays reads until the readers' memory has room ([`holdfast_executor::log_reads::Pool`]).
+
+use super::{POLL, WAIT};
+use holdfast_executor::durable::MIB;
+use holdfast_executor::log_reads::Pool;
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, sleep};
+
+/// The charge for entries while they are being read and their size is unknown.
+pub const READING_BYTES: usize = 4 * MIB;
+
+/// Waits until a read may start. The caller keeps the permit until it has charged what it read.
+pub async fn admit(pool: &Pool) -> SemaphorePermit<'_> {
+    let permit = pool
+        .permits
+        .acquire()
+        .await
+        .expect("a pool is never closed");
+    let (began, mut starved) = (Instant::now(), None);
+    while pool.is_full() {
+        if began.elapsed() >= WAIT {
+            starved.get_or_insert_with(|| pool.starve());
+        }
+        sleep(POLL).await;
+    }
+    permit
+}
