@@ -155,6 +155,12 @@ fn fails(command: &mut Command, expected: &str) {
     assert!(!success && output.contains(expected), "{output}");
 }
 
+fn unregister(port: u16) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    command.args(["backup", "unregister", "--from", &port.to_string()]);
+    command
+}
+
 fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for path in fs::read_dir(dir)
@@ -254,9 +260,8 @@ fn follows_a_server_through_failovers_and_its_own_crash() {
     assert_eq!(archive.kinds(), ["continuous"]);
     assert_eq!(archive.restore(digest), digest(cluster.port(primary)));
 
-    let mut unregister = Command::new(env!("CARGO_BIN_EXE_holdfast"));
-    unregister.args(["backup", "unregister", "--from", &seed.to_string()]);
-    let (success, output) = tools::run(&mut unregister, TIME_LIMIT);
+    fails(unregister(seed).args(["--name", "typo"]), "no shard has");
+    let (success, output) = tools::run(&mut unregister(seed), TIME_LIMIT);
     assert!(success && output.contains("from 1 shard"), "{output}");
 }
 
@@ -284,7 +289,13 @@ fn follows_a_shard_from_its_addition_to_its_removal() {
     }
     archive.restore(|port| report.assert_nothing_lost(&mut Router::new(vec![port])));
 
+    // A shard without slots is still acknowledged, also by a restarted archiver.
     move_slots(&mut cluster, new, old);
+    archiver.catch_up(cluster.client(new));
+    archiver.stop();
+    let (_, output) = tools::run(&mut unregister(cluster.port(old)), TIME_LIMIT);
+    assert!(output.contains("from 2 shards"), "{output}");
+    let mut archiver = archive.follow(cluster.port(old), "");
     archiver.catch_up(cluster.client(new));
     let forget = format!("CLUSTER FORGET {}", cluster.id(new));
     cluster.kill(new);
@@ -294,6 +305,56 @@ fn follows_a_shard_from_its_addition_to_its_removal() {
     archiver.stop();
     assert_eq!(archive.kinds(), ["continuous"]);
     assert_eq!(archive.restore(digest), digest(cluster.port(old)));
+}
+
+#[test]
+fn follows_a_server_that_becomes_a_cluster() {
+    let mut cluster = Cluster::new().common(DEBUG);
+    let old = cluster.add_node(&["cluster-enabled no", "durability quorum"]);
+    cluster.start(old);
+    let port = cluster.port(old);
+    let archives = ["running", "stopped"].map(|name| Archive::new(&cluster, name));
+    let [mut running, mut stopped] = [0, 1].map(|at| archives[at].follow(port, ""));
+    running.wait_for(RESTORABLE);
+    stopped.wait_for(RESTORABLE);
+    cluster.wait("both registrations", |it| {
+        it.client(old)
+            .info("durability", "durability_archive1")
+            .is_some()
+    });
+    stopped.stop();
+    fails(&mut unregister(port), "several archives");
+    for line in ["MSET a 1 c 2", "RENAME c {b}1"] {
+        cluster.client(old).ok(line);
+    }
+    let expected = digest(port);
+
+    cluster.stop(old);
+    cluster.configure(old, "cluster-enabled yes");
+    cluster.start(old);
+    let mut convert = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    let (success, output) = tools::run(
+        convert.args(["make-cluster", "--node", &port.to_string()]),
+        TIME_LIMIT,
+    );
+    assert!(success, "{output}");
+    let new = cluster.add_node(&["durability quorum"]);
+    cluster.start(new);
+    cluster.meet_all();
+    move_slots(&mut cluster, old, new);
+    let archivers = [running, archives[1].follow(port, "")];
+    for (archive, mut archiver) in archives.iter().zip(archivers) {
+        archiver.wait(|_| archive.ok("backup list").contains("Z  2\n"));
+        archiver.stop();
+        assert_eq!(archive.kinds(), ["continuous"]);
+        assert_eq!(archive.restore(digest), expected);
+        let found = archive.ok("log find RENAME");
+        let hit = found.split_once("COMMAND\n").expect("a hit").1;
+        for (option, point) in ["until", "before"].iter().zip(hit.split_whitespace()) {
+            let line = format!("restore --{option} {point} --to {port} --dry-run");
+            assert!(archive.ok(&line).contains(": 2 keys"));
+        }
+    }
 }
 
 #[test]
@@ -365,6 +426,7 @@ fn a_gap_is_reported_and_expires_with_retention() {
     archiver.wait_for("fell too far behind");
     archiver.wait(|_| archive.kinds() == ["continuous", "GAP", "continuous"]);
     archiver.stop();
+    archive.fails("log find FLUSHALL", "writes in the gap from");
 
     let snapshots = archive.files("rdb");
     let mut archiver = archive.follow(port, "--keep 500ms --snapshot-every 500ms");

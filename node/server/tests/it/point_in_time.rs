@@ -104,8 +104,10 @@ fn the_printed_commands_undo_a_flush_of_three_shards_without_an_archive() {
         &cluster,
         &format!("holdfast log find flushall --from {port}"),
     );
+    assert!(found.contains("To undo the last FLUSHALL"), "{found}");
     let output = succeeds(&cluster, undo_commands(&found));
     assert!(output.contains("Keys restored: 33 "), "{output}");
+    assert!(output.contains("include later writes"), "{output}");
     assert_eq!(router.run("GETDEL newer").as_bytes(), Some(&b"1"[..]));
     assert_eq!(nodes.map(|node| digest(&cluster, node)), digests[..]);
 
@@ -257,4 +259,105 @@ fn match_selects_keys_from_backups_without_a_log() {
         succeeds(&cluster, &restore);
         assert_eq!([client.ask("DBSIZE"), client.ask("FCALL f 0")], ["4", "5"]);
     }
+}
+
+#[test]
+fn an_undo_changes_only_its_database_and_logs_in_from_the_environment() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["cluster-enabled no", "durability quorum"]);
+    cluster.start(node);
+    cluster.wait("a write", |it| {
+        it.client(node).run("MSET key old token 1").is_ok()
+    });
+    let (port, mut first, mut second) = (
+        cluster.port(node),
+        cluster.client(node),
+        cluster.client(node),
+    );
+    for line in [
+        "SELECT 1",
+        "FT.CREATE index SCHEMA name TAG",
+        "SET key good",
+        "SET key bad",
+        "FLUSHDB",
+    ] {
+        second.ok(line);
+    }
+    first.ok("MSET key new");
+    first.ask("DEL token");
+    succeeds(
+        &cluster,
+        &format!("holdfast backup archive --from {port} --history"),
+    );
+    // The first restore must ignore the password, which the server does not have yet.
+    for (command, expected) in [("FLUSHDB", "bad"), ("SET", "good")] {
+        let found = succeeds(&cluster, &format!("holdfast log find {command} archive"));
+        assert!(found.contains("To undo"), "{found}");
+        let undo = undo_commands(&found).replace("HOST:PORT", &port.to_string());
+        succeeds(
+            &cluster,
+            &format!("export HOLDFAST_PASSWORD=secret\n{undo}"),
+        );
+        assert_eq!(
+            [
+                second.ask("GET key"),
+                first.ask("GET key"),
+                first.ask("DBSIZE")
+            ],
+            [expected, "new", "1"]
+        );
+        first.ok("CONFIG SET requirepass secret");
+    }
+    fails(
+        &cluster,
+        &format!("holdfast restore archive --to {port}"),
+        "HOLDFAST_PASSWORD",
+    );
+    fails(
+        &cluster,
+        "holdfast restore archive/manifest.json --output all.rdb",
+        "pass its directory",
+    );
+    second.ok("FT.DROPINDEX index");
+    succeeds(&cluster, "holdfast restore archive --output all.rdb");
+    fails(
+        &cluster,
+        "holdfast restore all.rdb --db 1 --output one.rdb",
+        "no key in database 1",
+    );
+}
+
+#[test]
+fn a_flush_is_undone_from_the_member_with_the_oldest_snapshot() {
+    let mut cluster = Cluster::new();
+    cluster.add_durable_server();
+    let primary = cluster.primary();
+    let (port, mut client) = (cluster.port(primary), cluster.client(primary));
+    client.ok("CONFIG SET raft-log-undo-seconds 0");
+    client.ok("CONFIG SET raft-log-max-bytes 1mb");
+    client.ok("SET key 1");
+    client.ok("FLUSHALL");
+    let mut index = |name: &str| -> Option<u64> {
+        let info = client.ask("HOLDFAST LOG INFO");
+        info.lines()
+            .find(|it| it.starts_with(name))?
+            .split(':')
+            .nth(2)?
+            .parse()
+            .ok()
+    };
+    let flush = index("last:");
+    let (mut writer, large) = (cluster.client(primary), "x".repeat(1 << 20));
+    cluster.wait("the primary to drop its history", |_| {
+        writer
+            .try_call(&[b"SET", b"large", large.as_bytes()])
+            .expect("a reply");
+        index("oldest_snapshot:") >= flush
+    });
+    let found = succeeds(
+        &cluster,
+        &format!("holdfast log find FLUSHALL --from {port}"),
+    );
+    succeeds(&cluster, undo_commands(&found));
+    assert_eq!(client.ask("GET key"), "1");
 }

@@ -15,6 +15,9 @@ const RANGES_SHOWN_MAX: usize = 5;
 pub struct Catalog {
     /// If not, a shard holds all keys, whatever its slot state.
     pub is_cluster: bool,
+    /// The server that has become this cluster.
+    #[serde(default)]
+    pub server: Option<FormerServer>,
     /// Oldest first.
     pub backups: Vec<Backup>,
     /// Ordered by ID.
@@ -32,6 +35,14 @@ pub enum Kind {
     /// One snapshot per shard of a server without a log. Positions and slot states are meaningless,
     /// and each file has only its shard's own keys.
     Plain,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct FormerServer {
+    #[serde(with = "text")]
+    pub shard: ShardId,
+    /// Up to this time the shard held all keys, even without slots.
+    pub until_ms: u64,
 }
 
 /// A range of time for which the archive has the data of all slots.
@@ -137,6 +148,22 @@ impl Catalog {
     pub fn latest(&self) -> Result<&Backup, Error> {
         let none = || Error::Invalid("the archive has no complete backup".into());
         self.backups.last().ok_or_else(none)
+    }
+
+    /// Returns the ranges of time between backups for which some shard's log may be missing.
+    pub fn log_gaps(&self) -> Vec<Range<u64>> {
+        let mut backups = Vec::from_iter(self.backups.iter().filter(|it| it.kind != Kind::Plain));
+        backups.sort_by_key(|it| it.from_ms);
+        let (mut gaps, mut covered_ms) = (Vec::new(), None);
+        for backup in backups {
+            gaps.extend(
+                covered_ms
+                    .map(|ms| ms..backup.from_ms)
+                    .filter(|it| !it.is_empty()),
+            );
+            covered_ms = covered_ms.max(Some(backup.until_ms));
+        }
+        gaps
     }
 
     /// Returns the last chain of each shard of a backup, including removed shards.

@@ -38,8 +38,7 @@ impl Catalog {
         if !has_slots {
             return Some(backup);
         }
-        let has_target = |(slot, _)| states().any(|it| it.importing(slot).is_some());
-        if kind == Kind::Full && !migrating().all(has_target) {
+        if slot_without_target(&chains).is_some() {
             return None;
         }
         let mut owned = SlotSet::new();
@@ -50,6 +49,34 @@ impl Catalog {
         }
         backup.from_ms = self.covered_from_ms(&chains)?;
         (owned.len() == usize::from(SLOTS)).then_some(backup)
+    }
+
+    /// Returns a slot that is migrating key by key to a shard that has no chain in this state.
+    pub fn slot_without_target(&self, state: ChainState) -> Option<u16> {
+        slot_without_target(&Vec::from_iter(
+            self.chains.iter().filter(|it| it.state == state),
+        ))
+    }
+
+    fn chains_in<'a>(&'a self, backup: &'a Backup) -> impl Iterator<Item = &'a Chain> {
+        backup.chains.iter().filter_map(|id| self.chain(*id))
+    }
+
+    /// Returns whether slots came back after `since_ms` from a shard that was never archived.
+    fn has_missed_shard(&self, backup: &Backup, since_ms: u64) -> bool {
+        let is_known = |peer: &str| self.chains.iter().any(|it| it.shard.to_string() == peer);
+        let mut gains = self.chains_in(backup).flat_map(|it| &it.gains_ms);
+        gains.any(|(peer, gain_ms)| *gain_ms > since_ms && !peer.is_empty() && !is_known(peer))
+    }
+
+    /// Returns the earliest end that the open backup may get. It moves back only with the clock of
+    /// a shard that serves keys, and not because an idle shard's chain is behind.
+    fn earliest_end_ms(&self, open: &Backup) -> u64 {
+        let is_behind = |it: &Chain| self.serves_keys(&it.end) && it.end.time_ms < open.until_ms;
+        match self.chains_in(open).any(is_behind) {
+            true => open.from_ms,
+            false => open.until_ms,
+        }
     }
 
     /// Returns the time from which no slot was in a shard whose history `chains` lack.
@@ -72,11 +99,17 @@ impl Catalog {
         let Some(at) = self.backups.iter().rposition(|it| it.is_open) else {
             return covered.is_some_and(|backup| self.start_backup(backup));
         };
-        let open = &mut self.backups[at];
-        open.is_exact = false;
-        let Some(covered) = covered.filter(|it| it.until_ms >= open.from_ms) else {
+        self.backups[at].is_exact = false;
+        let open = &self.backups[at];
+        let Some(covered) = covered.filter(|it| it.until_ms >= self.earliest_end_ms(open)) else {
             return false;
         };
+        if self.has_missed_shard(&covered, open.until_ms) {
+            self.record_gap();
+            self.start_backup(covered);
+            return true;
+        }
+        let open = &mut self.backups[at];
         (open.until_ms, open.is_exact) = (covered.until_ms, covered.is_exact);
         open.chains.extend(covered.chains);
         open.chains.sort_unstable();
@@ -92,6 +125,13 @@ impl Catalog {
     }
 
     fn start_backup(&mut self, mut backup: Backup) -> bool {
+        // The last backup counts as the newest, so chains that predate it must first catch up.
+        if let Some(last) = self.backups.last()
+            && backup.until_ms < last.until_ms
+            && backup.chains.first() <= last.chains.last()
+        {
+            return false;
+        }
         // The snapshot of a rebuilt shard can predate writes that only the previous backup has.
         let previous = self.backups.iter().rfind(|it| it.kind == Kind::Continuous);
         if let Some(previous) = previous.filter(|it| it.until_ms <= backup.until_ms) {
@@ -108,6 +148,19 @@ impl Catalog {
             (backup.is_open, backup.is_exact) = (false, false);
         }
     }
+}
+
+fn slot_without_target(chains: &[&Chain]) -> Option<u16> {
+    chains.iter().find_map(|source| {
+        let mut migrating = source.end.slots.all_migrating().map(|(slot, _)| slot);
+        migrating.find(|&slot| {
+            let others = chains.iter().filter(|it| it.shard != source.shard);
+            !others.map(|it| &it.end.slots).any(|it| {
+                let is_claimed = it.claims().values().any(|it| it.slots.contains(slot));
+                it.importing(slot).is_some() || is_claimed || it.owns(slot)
+            })
+        })
+    })
 }
 
 fn start(chain: &Chain) -> &Mark {

@@ -23,7 +23,7 @@ mod text;
 mod upload;
 mod writer;
 
-pub use catalog::{Backup, Catalog, Chain, ChainState, Kind, Mark, Object, Snapshot};
+pub use catalog::{Backup, Catalog, Chain, ChainState, FormerServer, Kind, Mark, Object, Snapshot};
 pub use error::Error;
 pub use location::{Location, S3Options};
 pub use reader::{Archive, Records, SnapshotReader, Tally};

@@ -3,7 +3,7 @@
 use crate::*;
 use bytes::Bytes;
 use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, SlotChange, Tag};
-use holdfast_ids::{ShardId, SlotRanges};
+use holdfast_ids::{NodeId, ShardId, SlotRanges};
 use holdfast_slot_migration::SlotRecord;
 use std::fs;
 use std::io::Read;
@@ -150,9 +150,18 @@ impl<'a> Shard<'a> {
         self.append(at, Body::Effects("write".into()))
     }
 
+    fn mark(self, at: u64, record: SlotRecord) -> Self {
+        let mut state = self.chain().end.slots;
+        Arc::make_mut(&mut state).apply(&record).unwrap();
+        self.change(at, state, 0)
+    }
+
     fn own(self, at: u64, slots: Slots, peer: u8) -> Self {
-        let Chain { shard, end, .. } = self.chain();
-        let state = owning(shard, slots);
+        self.change(at, owning(self.chain().shard, slots), peer)
+    }
+
+    fn change(self, at: u64, state: Arc<ShardSlots>, peer: u8) -> Self {
+        let end = self.chain().end;
         let (old, new) = (end.slots.owned().to_ranges(), state.owned().to_ranges());
         let change = SlotChange {
             state,
@@ -394,6 +403,66 @@ fn retention_keeps_what_either_rule_selects() {
         assert_eq!(dir.faults(), [""; 0]);
     }
     assert_eq!(dir.ranges(&writer), [(400, 400)]);
+}
+
+#[test]
+fn an_archive_with_slots_never_leaves_cluster_mode() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    writer.set_cluster(false);
+    let a = Shard::follow(&writer, 1, ALL, 10).write(20);
+    writer.commit().unwrap();
+    writer.set_cluster(true);
+    writer.set_cluster(false);
+    a.own(30, HIGH, 2);
+    assert_eq!(dir.ranges(&writer), [(10, 20)]);
+    assert_eq!(dir.archive().catalog().server.unwrap().until_ms, 20);
+}
+
+#[test]
+fn resumed_chains_become_the_newest_backup_only_after_catching_up() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let resumed = Shard::follow(&writer, 1, ALL, 10).write(20);
+    writer.commit().unwrap();
+    Shard::start(&writer, ChainState::Copying, 1, ALL, 100);
+    writer.finish_backup(Kind::Full, 100).unwrap();
+    writer.retain(keep(5), 100);
+    assert_eq!(dir.ranges(&writer), [(100, 100)]);
+    resumed.write(110);
+    assert_eq!(dir.ranges(&writer), [(100, 100), (10, 110)]);
+    assert_eq!(dir.archive().catalog().log_gaps(), []);
+}
+
+#[test]
+fn a_backup_waits_for_the_target_of_a_key_by_key_migration() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let (slot, node) = (7, NodeId([9; 20]));
+    let idle = Shard::follow(&writer, 3, &[], 15);
+    let source = Shard::follow(&writer, 1, ALL, 10).write(20);
+    writer.commit().unwrap();
+    source.mark(30, SlotRecord::SetMigrating { slot, node });
+    assert_eq!(dir.ranges(&writer), [(10, 20)]);
+    let target = Shard::follow(&writer, 2, &[], 5);
+    target.mark(29, SlotRecord::SetImporting { slot, node });
+    assert_eq!(dir.ranges(&writer), [(10, 20)]);
+    idle.write(50);
+    assert_eq!(dir.ranges(&writer), [(10, 29)]);
+    target.write(50);
+    source.mark(40, SlotRecord::SetMigrating { slot: 8, node });
+    assert_eq!(dir.ranges(&writer), [(10, 29)]);
+}
+
+#[test]
+fn a_shard_that_came_and_went_unseen_leaves_a_gap() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let shard = Shard::follow(&writer, 1, ALL, 10).write(20);
+    writer.commit().unwrap();
+    shard.own(30, HIGH, 2).own(40, ALL, 2).write(50);
+    assert_eq!(dir.ranges(&writer), [(10, 20), (40, 50)]);
+    assert_eq!(dir.archive().catalog().log_gaps().pop(), Some(20..40));
 }
 
 /// The files in `tests/format-1` must stay readable.

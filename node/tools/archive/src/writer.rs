@@ -8,8 +8,9 @@ use crate::manifest::{FORMAT, Manifest};
 use crate::names::{self, Name};
 use crate::store::{self, Store, Version};
 use crate::{Backup, Catalog, Chain, ChainState, Error, Kind, Location, Mark, Retention};
-use crate::{Snapshot, Tally, Upload, segment};
+use crate::{FormerServer, Snapshot, Tally, Upload, segment};
 use holdfast_feed::{Batch, Body, Position};
+use holdfast_ids::SlotRanges;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
@@ -104,6 +105,11 @@ impl Writer {
         })
     }
 
+    /// Returns a random number that is constant for the life of the archive.
+    pub fn archive_id(&self) -> u64 {
+        self.archive
+    }
+
     /// Inspects the catalog, including uncommitted changes. `read` must not use the writer.
     pub fn view<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
         read(&lock(&self.draft).catalog)
@@ -120,8 +126,24 @@ impl Writer {
         change(&mut draft.catalog)
     }
 
+    /// Records the source's mode, before any data is read in that mode. Once its shards have had
+    /// slots, an archive stays in cluster mode, whose checks also hold for a server with all slots.
     pub fn set_cluster(&self, is_cluster: bool) {
-        self.edit(|catalog| catalog.is_cluster = is_cluster);
+        let draft = &mut *lock(&self.draft);
+        let catalog = &mut draft.catalog;
+        let has_slots = catalog.chains.iter().any(has_had_slots);
+        if catalog.is_cluster != is_cluster
+            && (is_cluster || !has_slots || catalog.backups.is_empty())
+        {
+            catalog.is_cluster = is_cluster;
+            let chains = catalog.chains.iter().filter(|_| is_cluster);
+            let last = chains.max_by_key(|it| it.end.time_ms);
+            catalog.server = last.map(|it| FormerServer {
+                shard: it.shard,
+                until_ms: it.end.time_ms,
+            });
+            draft.revision += 1;
+        }
     }
 
     /// Starts a chain at the position of its first snapshot, which is added once it is stored.
@@ -173,7 +195,22 @@ impl Writer {
             chain.next_segment += 1;
             chain.log_bytes += bytes;
         }
+        let (shard, had_slots) = (chain.shard, has_had_slots(chain));
         advance(chain, batch);
+        // A server of one node gets its slots only when it becomes a cluster.
+        if let Some(server) = &mut draft.catalog.server
+            && server.shard == shard
+            && !had_slots
+            && let Some((time_ms, change)) = batch.records.iter().find_map(|it| match &it.body {
+                Body::Slots(change) => Some((it.time_ms?, change)),
+                Body::Effects(_) => None,
+            })
+            && change.peer.is_none()
+            && change.gained == SlotRanges::all()
+        {
+            server.until_ms = time_ms;
+            draft.revision += 1;
+        }
         Ok(())
     }
 
@@ -358,6 +395,12 @@ fn wait_until_abandoned(store: &Store, last: &mut (Manifest, Version)) -> Result
         }
     }
     Ok(())
+}
+
+fn has_had_slots(chain: &Chain) -> bool {
+    let mut marks = chain.snapshots.iter().map(|it| &it.mark);
+    let owns = |mark: &Mark| !mark.slots.owned().is_empty();
+    !chain.gains_ms.is_empty() || owns(&chain.end) || marks.any(owns)
 }
 
 /// Moves the end of a chain past a stored batch.

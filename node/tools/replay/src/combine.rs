@@ -25,6 +25,9 @@ pub struct Summary {
     pub shards: Vec<Reached>,
     /// The slots that no shard is known to have had. Their keys, if any, are missing.
     pub unowned: SlotSet,
+    /// The slots that were migrating key by key to a shard that is not in the input. The keys that
+    /// had already moved are missing.
+    pub without_target: SlotSet,
     /// The number of omitted keys that shards retained from slots they no longer owned.
     pub held_keys: u64,
 }
@@ -95,8 +98,17 @@ pub fn restore(
     let (mut at_targets, mut at_sources) = (Spool::new(workspace), Spool::new(workspace));
     let latest_ms = summary.shards.iter().map(|it| it.time_ms).max();
     let until_ms = latest_ms.unwrap_or(0).saturating_add(SKEW_MS_MAX);
-    for ((history, _), shard) in input.iter().zip(&shards) {
-        add_arrivals(*history, shard, open.clone(), until_ms, &mut at_targets)?;
+    summary.without_target = open.clone();
+    for (at, ((history, _), shard)) in input.iter().zip(&shards).enumerate() {
+        let imported = add_arrivals(*history, shard, open.clone(), until_ms, &mut at_targets)?;
+        let state = &shard.holdings.state;
+        let is_target = |&slot: &u16| {
+            origin_of(slot).is_some_and(|it| it.shard != at)
+                && (imported.contains(slot) || state.owns(slot) || is_importing(state, slot))
+        };
+        summary
+            .without_target
+            .subtract(&open.iter().filter(is_target).collect());
     }
     let mut finish = |shard: Shard<'_>, at: usize, before: Option<Position>| {
         let (held, state) = (shard.holdings.held(), &shard.holdings.state);
@@ -170,18 +182,20 @@ fn holdings_after(history: &dyn History, base: usize) -> Result<Holdings, Error>
     Ok(holdings)
 }
 
-/// Adds the keys that a shard imported into the `open` slots after its cut.
+/// Adds the keys that a shard imported into the `open` slots after its cut. Returns the slots that
+/// it was importing in that time.
 fn add_arrivals(
     history: &dyn History,
     shard: &Shard<'_>,
     mut open: SlotSet,
     until_ms: u64,
     spool: &mut Spool<'_>,
-) -> Result<(), Error> {
+) -> Result<SlotSet, Error> {
+    let mut imported = SlotSet::new();
     let (cut, mut state) = (shard.reached.position, shard.holdings.state.clone());
     open.subtract(state.owned());
     if open.is_empty() {
-        return Ok(());
+        return Ok(imported);
     }
     for record in history.records(shard.base) {
         let record = record?;
@@ -191,6 +205,9 @@ fn add_arrivals(
             Body::Slots(change) => {
                 open.remove_all(&change.gained);
                 state = change.state.clone();
+                for (slot, _) in state.all_importing() {
+                    imported.insert(slot);
+                }
             }
             Body::Effects(effects) => each_effect(effects, |effect| {
                 if let Some((name, payload)) = effect.restored()
@@ -213,7 +230,7 @@ fn add_arrivals(
             })?,
         }
     }
-    Ok(())
+    Ok(imported)
 }
 
 fn write_definitions<'a>(

@@ -23,7 +23,11 @@ pub fn run(options: &Options, source: Source) -> Result<(), Error> {
         Err(Error::Interrupted) => return Ok(()),
         session => session?,
     };
-    log(format!("archiving to {}", options.location));
+    log(format!(
+        "archiving to {} under the name {}",
+        options.location,
+        options.name(&session.writer)
+    ));
     if options.retention.is_none() {
         log("nothing will be deleted from the archive, because --keep is not set");
     }
@@ -70,6 +74,7 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
         let mut workers = Workers::new(scope, session, options);
         let mut retries = RetryLog::new("source");
         let (mut has_started, mut announced) = (false, None);
+        let mut open_slot = None;
         while !session.stop.is_set() {
             let result = observe(session, &mut source).and_then(|topology| {
                 // Nothing is deleted before the archive is known to belong to this cluster.
@@ -77,7 +82,16 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
                     scope.spawn(|| keep_pruning(session, options));
                 }
                 workers.update(&topology);
-                topology.check_complete()
+                topology.check_complete()?;
+                // The target's log may be one read behind the source's.
+                let previous = std::mem::replace(&mut open_slot, workers.slot_without_target());
+                match open_slot {
+                    Some(slot) if previous == open_slot => Err(Error::NotReady(format!(
+                        "the backup cannot advance, because slot {slot} is migrating and no \
+                         reachable shard imports it"
+                    ))),
+                    _ => Ok(()),
+                }
             });
             match result {
                 Ok(()) => retries.on_success(),

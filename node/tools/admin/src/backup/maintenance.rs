@@ -3,13 +3,14 @@
 use super::Error;
 use super::output::{now_ms, print, short};
 use super::session::{Session, stop_on_signals};
-use super::source::{self, Source};
+use super::source::{self, Source, Topology};
 use crate::common::age::span;
 use crate::common::screen::{bytes, counted};
 use holdfast_archive::{Archive, Backup, Catalog, Chain, HEARTBEAT, Kind, Location, Retention};
 use holdfast_archive::{ChainState, Snapshot, format_time};
 use holdfast_client::Reply;
 use holdfast_feed::Request;
+use std::collections::BTreeSet;
 
 /// The number of each chain's newest snapshots that `list` shows without `--json`.
 const SNAPSHOTS_SHOWN_MAX: usize = 3;
@@ -159,9 +160,40 @@ pub fn prune(location: &Location, retention: Retention, dry_run: bool) -> Result
     Ok(())
 }
 
-pub fn unregister(mut source: Source, name: &str) -> Result<(), Error> {
+/// Returns the name of the only registered archive, if any.
+fn only_name(topology: &Topology) -> Result<Option<String>, Error> {
+    let mut names = BTreeSet::new();
+    let shards = topology
+        .shards
+        .iter()
+        .filter(|it| it.is_durable && it.has_primary);
+    for primary in shards.filter_map(|it| it.nodes.first()) {
+        let info = primary.connect()?.text(&["INFO", "durability"])?;
+        names.extend(info.lines().filter_map(|line| {
+            let fields = line
+                .strip_prefix("durability_archive")?
+                .split_once(":name=")?
+                .1;
+            fields.split(',').next().map(str::to_owned)
+        }));
+    }
+    if names.len() > 1 {
+        return Err(Error::Failed(format!(
+            "several archives are registered: {}. Choose one with --name. INFO durability shows \
+             their lag",
+            Vec::from_iter(names).join(", ")
+        )));
+    }
+    Ok(names.pop_first())
+}
+
+pub fn unregister(mut source: Source, name: Option<String>) -> Result<(), Error> {
     let topology = source.observe()?;
     topology.check_complete()?;
+    let Some(name) = name.map_or_else(|| only_name(&topology), |it| Ok(Some(it)))? else {
+        print("No archive is registered.");
+        return Ok(());
+    };
     let mut shards = 0;
     for shard in topology
         .shards
@@ -169,12 +201,17 @@ pub fn unregister(mut source: Source, name: &str) -> Result<(), Error> {
         .filter(|it| it.is_durable && it.has_primary)
     {
         let (mut client, _) = source::connect(shard.id, &shard.nodes)?;
-        let reply = client.call(&Request::Forget { name: name.into() })?;
+        let reply = client.call(&Request::Forget { name: name.clone() })?;
         shards += u64::from(reply == Reply::Int(1));
     }
-    print(match shards {
-        0 => format!("No shard has an archive named '{name}'."),
-        _ => format!("Unregistered '{name}' from {}.", counted(shards, "shard")),
-    });
+    if shards == 0 {
+        return Err(Error::Failed(format!(
+            "no shard has an archive named '{name}'"
+        )));
+    }
+    print(format!(
+        "Unregistered '{name}' from {}.",
+        counted(shards, "shard")
+    ));
     Ok(())
 }

@@ -59,7 +59,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             retention,
             dry_run,
         }) => maintenance::prune(&location, retention, dry_run),
-        Ok(Task::Unregister { source, name }) => maintenance::unregister(source, &name),
+        Ok(Task::Unregister { source, name }) => maintenance::unregister(source, name),
     };
     holdfast_args::finish("backup", outcome)
 }

@@ -4,7 +4,7 @@ use super::source::Source;
 use crate::common::archive;
 use crate::common::command_line::{Environment, parse_place, timeout_arg};
 use crate::common::observer::{self, Observer};
-use holdfast_archive::{Location, Retention};
+use holdfast_archive::{ChainState, Location, Retention, Writer};
 use holdfast_args::{Arg, ArgAction, ArgMatches, Command, Error, ValueHint};
 use holdfast_args::{flag, option, value, value_parser, values};
 use holdfast_client::Place;
@@ -15,7 +15,6 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_secs(1);
 const SNAPSHOT_EVERY: Duration = Duration::from_secs(6 * 3600);
-const NAME: &str = "archive";
 
 const DETAILS: &str = "\
 Adds a complete backup of a running server or cluster to the archive at DEST. With --follow, keeps \
@@ -100,7 +99,7 @@ fn subcommands() -> [Command; 4] {
              is not changed.",
         )
         .args(source_args())
-        .arg(name_arg()),
+        .arg(name_arg().help("The archive's name, if several are registered")),
     ]
 }
 
@@ -145,7 +144,7 @@ fn name_arg() -> Arg {
         Ok(_) => Ok(text.to_owned()),
         Err(error) => Err(error.to_string().replacen("ERR ", "", 1)),
     };
-    let help = "The name under which the nodes report the archive's lag [default: archive]";
+    let help = "The name under which the nodes report the archive's lag [default: archive-ID]";
     option("name", "NAME", help).value_parser(parse)
 }
 
@@ -171,9 +170,25 @@ pub(super) struct Options {
     pub history: bool,
     pub snapshot_every: Duration,
     pub interval: Duration,
-    pub name: String,
+    pub name: Option<String>,
     pub timeout: Duration,
     pub retention: Option<Retention>,
+}
+
+impl Options {
+    /// The default is unique, so that one archive's progress cannot hide another's lag.
+    pub fn name(&self, writer: &Writer) -> String {
+        let default = || format!("archive-{:08x}", writer.archive_id() as u32);
+        self.name.clone().unwrap_or_else(default)
+    }
+
+    /// Returns the state of the chains that this command extends.
+    pub fn chain_state(&self) -> ChainState {
+        match self.follow {
+            true => ChainState::Following,
+            false => ChainState::Copying,
+        }
+    }
 }
 
 pub(super) enum Task {
@@ -190,7 +205,7 @@ pub(super) enum Task {
     },
     Unregister {
         source: Source,
-        name: String,
+        name: Option<String>,
     },
 }
 
@@ -199,10 +214,6 @@ fn location(matches: &ArgMatches) -> Result<Location, String> {
         matches,
         &value::<String>(matches, "location").unwrap_or_default(),
     )
-}
-
-fn name(matches: &ArgMatches) -> String {
-    value(matches, "name").unwrap_or_else(|| NAME.into())
 }
 
 fn retention(matches: &ArgMatches) -> Option<Retention> {
@@ -235,7 +246,7 @@ fn options(matches: &ArgMatches) -> Result<Options, String> {
         history: matches.get_flag("history"),
         snapshot_every: value(matches, "snapshot-every").unwrap_or(SNAPSHOT_EVERY),
         interval: value(matches, "interval").unwrap_or(INTERVAL),
-        name: name(matches),
+        name: value(matches, "name"),
         timeout: value(matches, "timeout").unwrap_or(TIMEOUT),
         retention,
     })
@@ -260,7 +271,7 @@ pub(super) fn parse(
             },
             Some(("unregister", matches)) => Task::Unregister {
                 source: source(matches, env)?,
-                name: name(matches),
+                name: value(matches, "name"),
             },
             Some((other, _)) => unreachable!("{other} is not a subcommand"),
         })

@@ -10,9 +10,9 @@ use super::snapshot::Pinned;
 use super::{Error, source};
 use crate::common::log_client::{LogClient, LogError};
 use crate::common::screen::bytes;
-use holdfast_archive::{Chain, ChainState, Mark, Object, Snapshot, format_time};
+use holdfast_archive::{Chain, Mark, Object, Snapshot, format_time};
 use holdfast_client::Target;
-use holdfast_feed::{self as feed, Batch, FeedError, Position, Read, Request, Start};
+use holdfast_feed::{self as feed, Batch, FeedError, LogInfo, Position, Read, Request, Start};
 use holdfast_ids::ShardId;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -77,6 +77,14 @@ impl Context<'_> {
 
     pub fn nodes(&self) -> Vec<Target> {
         lock(&self.control.nodes).clone()
+    }
+
+    /// Connects to the primary. A node changes its mode only by restarting, so the archive learns
+    /// of cluster mode before it gets any record that moves a slot.
+    pub fn connect(&self) -> Result<(LogClient, LogInfo), Error> {
+        let (client, info) = source::connect(self.shard, &self.nodes())?;
+        self.session.writer.set_cluster(info.is_cluster);
+        Ok((client, info))
     }
 
     /// Runs until it is cancelled, or until the session stops and the log has been read to its end.
@@ -152,11 +160,9 @@ impl Context<'_> {
             time_ms: snapshot.time_ms.unwrap_or(0),
             slots: Arc::clone(&snapshot.slots),
         };
-        let state = match self.options.follow {
-            true => ChainState::Following,
-            false => ChainState::Copying,
-        };
-        self.session.writer.start_chain(state, start)
+        self.session
+            .writer
+            .start_chain(self.options.chain_state(), start)
     }
 }
 
@@ -176,6 +182,8 @@ struct Copier<'scope, 'env> {
     marker_ms: Option<u64>,
     /// The last acknowledgement that was sent.
     acknowledged: Option<(Position, u64)>,
+    /// Whether the current connection has accepted it. If not, it is repeated after each read.
+    is_ack_confirmed: bool,
     ack_retries: RetryLog,
     /// What to acknowledge while the chain is not part of a backup.
     initial_ack: (Position, u64),
@@ -217,6 +225,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             first_ms: None,
             marker_ms: None,
             acknowledged: None,
+            is_ack_confirmed: false,
             ack_retries: RetryLog::new(format!("{name}: reporting the lag")),
             initial_ack: (end.position, covered_ms),
             cancel_upload: cancel.clone(),
@@ -250,7 +259,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             };
             let (has_more, is_complete) = (batch.has_more, batch.complete_ms.is_some());
             self.store(batch)?;
-            self.acknowledge();
+            self.acknowledge(!self.is_ack_confirmed);
             self.poll_upload()?;
             match (has_more, is_complete) {
                 (true, _) => session.on_progress(),
@@ -272,9 +281,10 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             bytes: context.control.read_bytes.load(SeqCst),
             ..Read::new(Start::At(end))
         };
+        self.is_ack_confirmed &= self.client.is_some();
         let mut client = match self.client.take() {
             Some(client) => client,
-            None => source::connect(context.shard, &context.nodes())?.0,
+            None => context.connect()?.0,
         };
         client.set_timeout(self.read_timeout)?;
         let started = Instant::now();
@@ -327,7 +337,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
 
     /// Reports the committed position, which the nodes keep the log for, and the time up to which a
     /// restore is possible, from which they compute the lag.
-    fn acknowledge(&mut self) {
+    fn acknowledge(&mut self, repeats: bool) {
         let Context {
             session, options, ..
         } = self.context;
@@ -335,7 +345,14 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             return;
         };
         let (mut position, mut time_ms) = self.acknowledged.unwrap_or(self.initial_ack);
-        if let Some(end) = session.writer.committed_end(self.chain) {
+        // A shard without slots may be removed once its log is acknowledged, so its first snapshot
+        // must be stored by then.
+        let has_snapshot = session
+            .writer
+            .view_chain(self.chain, |it| !it.snapshots.is_empty());
+        if let Some(end) = session.writer.committed_end(self.chain)
+            && (has_snapshot || !end.slots.owned().is_empty())
+        {
             position = end.position;
             let backup = session.writer.committed_backup();
             if let Some(backup) = backup.filter(|it| it.chains.contains(&self.chain)) {
@@ -346,15 +363,17 @@ impl<'scope, 'env> Copier<'scope, 'env> {
                 };
             }
         }
-        if self.acknowledged.replace((position, time_ms)) == Some((position, time_ms)) {
+        if self.acknowledged.replace((position, time_ms)) == Some((position, time_ms)) && !repeats {
             return;
         }
-        let name = options.name.clone();
-        match client.call(&Request::Ack {
+        let name = options.name(&session.writer);
+        let reply = client.call(&Request::Ack {
             name,
             position,
             time_ms,
-        }) {
+        });
+        self.is_ack_confirmed = reply.is_ok();
+        match reply {
             Ok(_) => self.ack_retries.on_success(),
             Err(error @ LogError::Feed(_)) => drop(self.ack_retries.on_failure(&error)),
             Err(_) => self.client = None,
@@ -377,7 +396,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
         let phase =
             Duration::from_nanos((started.elapsed().as_nanos() % interval.as_nanos()) as u64);
         wait(interval - phase, || {
-            self.acknowledge();
+            self.acknowledge(false);
             let is_uploaded = self.upload.as_ref().is_some_and(|it| it.is_finished());
             is_uploaded || session.stop.is_set() || control.cancel.is_set()
         });

@@ -1,10 +1,10 @@
-//! Copies a snapshot file from a shard's primary to the archive.
+//! Copies a snapshot file from a member of a shard to the archive.
 
+use super::Error;
 use super::output::RetryLog;
 use super::session::{Flag, Permit, RETRY_DELAY, Session};
 use super::shard::Context;
-use super::{Error, source};
-use crate::common::log_client::{LogClient, LogError};
+use crate::common::log_client::{LogClient, LogError, older_member};
 use holdfast_archive::{Object, Upload};
 use holdfast_feed::{FeedError, Request, Snapshot, Which};
 use holdfast_rdb::Checksum;
@@ -31,12 +31,15 @@ pub struct Pinned<'a> {
 }
 
 impl<'a> Pinned<'a> {
-    /// Pins the oldest snapshot, or else one with all writes so far, which the node may first have
-    /// to write.
+    /// Pins the oldest snapshot of any member, or else one with all writes so far, which the
+    /// primary may first have to write.
     pub fn new(context: Context<'a>, is_oldest: bool, cancel: &Flag) -> Result<Pinned<'a>, Error> {
         let session = context.session;
         let permit = session.permit(cancel)?;
-        let (mut client, info) = source::connect(context.shard, &context.nodes())?;
+        let (mut client, info) = context.connect()?;
+        if is_oldest && let Some((member, _)) = older_member(&info, &context.nodes()) {
+            client = member;
+        }
         let which = match is_oldest {
             true => Which::Oldest,
             false => Which::Since(info.last.index),

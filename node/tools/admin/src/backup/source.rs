@@ -180,21 +180,24 @@ impl Topology {
                  destination"
             )));
         }
-        if writer.view(|catalog| catalog.is_cluster) != self.is_cluster {
+        // An observation can be older than what a shard's connection has reported.
+        if self.is_cluster || writer.view(|it| it.chains.is_empty()) {
             writer.set_cluster(self.is_cluster);
         }
         Ok(())
     }
 
     /// A plain server has no lasting identity, so only backups of durable shards are compared.
+    /// A durable server keeps its shard when it becomes a cluster.
     fn mismatch(&self, catalog: &Catalog) -> Option<&'static str> {
         let is_known = |id| catalog.chains.iter().any(|it| it.shard == id);
         let has_identity = catalog.backups.iter().any(|it| it.kind != Kind::Plain);
-        if !catalog.backups.is_empty() && catalog.is_cluster != self.is_cluster {
-            return Some("only one of the two has cluster mode enabled");
+        if has_identity {
+            let is_foreign = !self.shards.iter().any(|it| is_known(it.id));
+            return is_foreign.then_some("the two have no shard in common");
         }
-        let is_foreign = has_identity && !self.shards.iter().any(|it| is_known(it.id));
-        is_foreign.then_some("the two have no shard in common")
+        let is_foreign = !catalog.backups.is_empty() && catalog.is_cluster != self.is_cluster;
+        is_foreign.then_some("only one of the two has cluster mode enabled")
     }
 }
 

@@ -51,6 +51,12 @@ impl<'scope, 'env> Workers<'scope, 'env> {
             .all(|(_, thread)| thread.is_finished())
     }
 
+    /// Returns a slot that is migrating key by key to a shard that is not being copied.
+    pub fn slot_without_target(&self) -> Option<u16> {
+        let state = self.options.chain_state();
+        self.session.writer.view(|it| it.slot_without_target(state))
+    }
+
     pub fn update(&mut self, topology: &Topology) {
         let Workers {
             scope,
@@ -63,6 +69,8 @@ impl<'scope, 'env> Workers<'scope, 'env> {
             self.remove_absent(topology);
         }
         let followed = session.writer.view(followed_chains);
+        // The target of a migration can be a node that is still empty.
+        let lacks_target = self.slot_without_target().is_some();
         let read_bytes = READ_BYTES_TOTAL / topology.shards.len().max(1) as u64;
         for shard in topology.shards.iter().filter(|it| it.is_durable) {
             let running = self.threads.get(&shard.id);
@@ -77,7 +85,8 @@ impl<'scope, 'env> Workers<'scope, 'env> {
             let chain = followed
                 .iter()
                 .find(|it| options.follow && it.0 == shard.id);
-            if running.is_none() && (shard.is_in_use || chain.is_some()) {
+            let is_needed = shard.is_in_use || (lacks_target && shard.has_primary);
+            if running.is_none() && (is_needed || chain.is_some()) {
                 let (id, chain, shared) = (shard.id, chain.map(|it| it.1), Arc::clone(&control));
                 let thread = scope.spawn(move || {
                     let context = shard::Context {

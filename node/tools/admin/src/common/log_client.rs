@@ -34,6 +34,20 @@ pub fn primary(cluster: &Cluster, shard: &Shard, login: &Target) -> Option<Targe
     Some(login.at(place.into()))
 }
 
+/// Connects to the member with the oldest snapshot, if that is older than the primary's and the
+/// primary's log continues the member's. Unreachable members are skipped.
+pub fn older_member(primary: &LogInfo, members: &[Target]) -> Option<(LogClient, LogInfo)> {
+    let oldest = |info: &LogInfo| info.oldest_snapshot.map_or(u64::MAX, |it| it.index);
+    let candidates = members.iter().filter_map(|member| {
+        let mut client = LogClient::connect(member).ok()?;
+        let info = client.info().ok()?;
+        let is_continued =
+            info.last.shard == primary.last.shard && info.last.index >= primary.first.index;
+        (is_continued && oldest(&info) < oldest(primary)).then_some((client, info))
+    });
+    candidates.min_by_key(|(_, info)| oldest(info))
+}
+
 /// A connection to one data node. [`Request`] describes the commands.
 pub struct LogClient(Connection);
 

@@ -1,18 +1,19 @@
 //! Collects the writes that match a query, in bounded memory.
 
 use crate::common::selectors::Patterns;
-use holdfast_engine::{KEYS_EFFECT, glob, key_slot};
+use holdfast_engine::{KEYS_EFFECT, Key, glob, key_slot};
 use holdfast_feed::{Body, Position, Record, ShardSlots};
-use holdfast_ids::{ShardId, SlotSet};
+use holdfast_ids::{SLOTS, ShardId, SlotSet};
 use holdfast_replay::{Effect, each_effect};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 /// Limits on the part of a command that is kept.
 const WORDS_MAX: usize = 6;
 const WORD_BYTES_MAX: usize = 48;
-const KEYS_MAX: usize = 8;
-const KEY_BYTES_MAX: usize = 512;
+const KEYS_MAX: usize = 100;
+const KEY_BYTES_MAX: usize = 8 << 10;
 
 /// Log commands that are not writes of clients.
 const INTERNAL: [&[u8]; 5] = [b"MULTI", b"EXEC", b"PING", b"REPLCONF", KEYS_EFFECT];
@@ -35,7 +36,10 @@ pub struct Hit {
     pub db: u16,
     /// The start of the command, whose name is in upper case.
     pub words: Vec<Vec<u8>>,
-    /// `None` if the keys are too many or too long.
+    /// The number of slots that the shard owned.
+    pub slots: usize,
+    /// The selected keys that it may have changed in `db`. `None` if a command line cannot name
+    /// them, or if they may be in another database.
     pub keys: Option<Vec<Vec<u8>>>,
     /// Whether a snapshot precedes the write.
     pub can_be_undone: bool,
@@ -64,6 +68,7 @@ pub struct Cursor {
     snapshot: Option<u64>,
     /// Writes to these slots are copies from another shard.
     hidden: SlotSet,
+    slots: usize,
     time_ms: u64,
     /// The previous write, if it was a matching flush.
     flush: Option<Rc<Hit>>,
@@ -75,6 +80,7 @@ impl Cursor {
             shard,
             snapshot: snapshot.map(|it| it.index),
             hidden: slots.hidden(),
+            slots: slots.owned().len(),
             time_ms: 0,
             flush: None,
         }
@@ -83,12 +89,18 @@ impl Cursor {
 
 pub struct Search {
     pub query: Query,
-    /// The latest hits, up to the query's limit.
-    pub hits: BTreeSet<Rc<Hit>>,
+    /// The latest hits, up to the query's limit, without their keys.
+    pub hits: BTreeSet<Hit>,
     pub has_more: bool,
     /// The first and the last hit of each shard. A flush that repeats the previous write deletes
     /// nothing, and does not count.
     pub bounds: BTreeMap<ShardId, [Rc<Hit>; 2]>,
+    /// The hit before the last one of each shard.
+    pub previous: BTreeMap<ShardId, Rc<Hit>>,
+    /// For an archive, the times at which it has all shards.
+    pub covered_ms: Option<Vec<RangeInclusive<u64>>>,
+    /// Up to this time, one shard held all keys, whatever its slots.
+    pub server_until_ms: Option<u64>,
 }
 
 impl Search {
@@ -98,6 +110,9 @@ impl Search {
             hits: BTreeSet::new(),
             has_more: false,
             bounds: BTreeMap::new(),
+            previous: BTreeMap::new(),
+            covered_ms: None,
+            server_until_ms: None,
         }
     }
 
@@ -105,7 +120,10 @@ impl Search {
     pub fn add(&mut self, cursor: &mut Cursor, record: &Record) -> Result<(), String> {
         cursor.time_ms = record.time_ms.unwrap_or(cursor.time_ms);
         match &record.body {
-            Body::Slots(change) => (cursor.hidden, cursor.flush) = (change.state.hidden(), None),
+            Body::Slots(change) => {
+                (cursor.hidden, cursor.flush) = (change.state.hidden(), None);
+                cursor.slots = change.state.owned().len();
+            }
             Body::Effects(_) if record.time_ms.is_some_and(|it| it < self.query.since_ms) => {}
             Body::Effects(effects) => each_effect(effects, |effect| {
                 let previous = cursor.flush.take();
@@ -132,14 +150,22 @@ impl Search {
         let mut keys: Vec<&[u8]> = Vec::new();
         if let Some(spec) = effect.spec() {
             // This fails only after the last key, if optional ones are absent.
-            let _ = spec.each_key(argv, &mut |at, _| keys.extend(argv.get(at)));
+            let _ = spec.each_key(argv, &mut |at, flags| {
+                keys.extend(argv.get(at).filter(|_| !flags.has(Key::RO)));
+            });
         }
         let is_selected = match keys.first() {
             Some(key) if cursor.hidden.contains(key_slot(key)) => false,
             Some(_) => keys.iter().any(|key| patterns.select(key)),
             None => patterns.is_empty() || effect.is_flush() || effect.is("swapdb"),
         };
-        let are_few = keys.len() <= KEYS_MAX
+        keys.retain(|key| patterns.select(key));
+        let names_db =
+            effect.is("copy") && argv.iter().skip(3).any(|it| it.eq_ignore_ascii_case(b"db"));
+        // An argument of a program cannot contain a NUL byte.
+        let can_be_named = !names_db
+            && keys.len() <= KEYS_MAX
+            && keys.iter().all(|key| !key.contains(&0))
             && keys.iter().map(|it| it.len()).sum::<usize>() <= KEY_BYTES_MAX;
         is_selected.then(|| Hit {
             time_ms: cursor.time_ms,
@@ -147,7 +173,11 @@ impl Search {
             has_time: record.time_ms.is_some(),
             db: effect.db,
             words: abbreviated(argv),
-            keys: are_few.then(|| keys.iter().map(|key| key.to_vec()).collect()),
+            slots: match Some(cursor.time_ms) <= self.server_until_ms {
+                true => SLOTS.into(),
+                false => cursor.slots,
+            },
+            keys: can_be_named.then(|| keys.iter().map(|key| key.to_vec()).collect()),
             can_be_undone: cursor.snapshot.is_some_and(|index| index < record.index),
         })
     }
@@ -158,9 +188,14 @@ impl Search {
         if hit < *first {
             *first = hit.clone();
         } else if hit > *last && !repeats {
-            *last = hit.clone();
+            let previous = std::mem::replace(last, hit.clone());
+            self.previous.insert(hit.position.shard, previous);
         }
-        self.hits.insert(hit);
+        self.hits.insert(Hit {
+            words: hit.words.clone(),
+            keys: None,
+            ..*hit
+        });
         if self.hits.len() > self.query.limit {
             self.hits.pop_first();
             self.has_more = true;

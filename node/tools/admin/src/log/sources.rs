@@ -1,18 +1,24 @@
-//! Reads the logs of all shards, from an archive or from their primaries.
+//! Reads the logs of all shards, from an archive or from their nodes.
 
 use super::search::{Cursor, Search};
+use crate::common::command_line::parse_place;
 use crate::common::log_client::{self, LogClient, LogError};
 use crate::common::observer::Observer;
 use crate::common::screen::counted;
 use holdfast_archive::{Archive, Kind, Location, format_time};
 use holdfast_client::Target;
-use holdfast_feed::{FeedError, Read, Start};
+use holdfast_feed::{FeedError, LogInfo, Read, Start};
 use holdfast_planner::cluster::Shard;
 use std::time::Duration;
 
 /// How often a read is repeated after a temporary error, or after the log was compacted.
 const RETRIES_MAX: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The number of latest gaps that are listed.
+const GAPS_SHOWN_MAX: usize = 5;
+
+pub const HISTORY_HINT: &str = "The nodes may still have that history: run 'holdfast backup DIR \
+                                --from HOST:PORT --history' now, and search DIR";
 
 pub enum Source {
     Archive(Location),
@@ -40,7 +46,7 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
     let (catalog, since_ms) = (archive.catalog(), search.query.since_ms);
     catalog.latest().map_err(|e| e.to_string())?;
     let backups = Vec::from_iter(catalog.backups.iter().filter(|it| it.kind != Kind::Plain));
-    let extent = match backups[..] {
+    let mut extent = match backups[..] {
         [] => {
             return Err(format!(
                 "{location} has no log, because its server is not durable"
@@ -53,6 +59,27 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
             last.range()
         ),
     };
+    search.covered_ms = Some(backups.iter().map(|it| it.from_ms..=it.until_ms).collect());
+    search.server_until_ms = match catalog.is_cluster {
+        true => catalog.server.map(|it| it.until_ms),
+        false => Some(u64::MAX),
+    };
+    let mut gaps = catalog.log_gaps();
+    gaps.retain(|it| it.end >= since_ms);
+    let hidden = gaps.len().saturating_sub(GAPS_SHOWN_MAX);
+    for gap in &gaps[hidden..] {
+        let [from, until] = [gap.start, gap.end].map(format_time);
+        extent += &format!(".\nWarning: writes in the gap from {from} to {until} may be missing");
+    }
+    if hidden > 0 {
+        extent += &format!(
+            ".\nThe archive also has {}",
+            counted(hidden as u64, "earlier gap")
+        );
+    }
+    if !gaps.is_empty() {
+        extent += &format!(".\n{HISTORY_HINT}");
+    }
     for chain in catalog
         .chains
         .iter()
@@ -88,6 +115,7 @@ fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Resul
             "{seed} has no log to search: that needs 'durability quorum' on all shards"
         ));
     }
+    search.server_until_ms = cluster.is_server().then_some(u64::MAX);
     let mut from_ms = None;
     for shard in &shards {
         let primary = log_client::primary(&cluster, shard, observer.login());
@@ -97,8 +125,15 @@ fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Resul
                 shard.id
             )
         })?;
-        let first_ms =
-            read_node(&primary, search).map_err(|e| format!("{}: {e}", primary.address))?;
+        let nodes = shard
+            .data_members()
+            .filter_map(|it| cluster.nodes.get(&it.id));
+        let places = nodes
+            .filter(|it| it.answers())
+            .flat_map(|it| parse_place(&it.name));
+        let members = Vec::from_iter(places.map(|it| primary.at(it.into())));
+        let first_ms = read_shard(&primary, &members, search)
+            .map_err(|e| format!("shard {}: {e}", shard.id))?;
         from_ms = from_ms.max(first_ms);
     }
     let since = from_ms.map(|it| format!(", back to at least {}", format_time(it)));
@@ -109,10 +144,31 @@ fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Resul
     ))
 }
 
-/// Reads up to the entry that was the last one at the start. Returns the first record's time.
-fn read_node(node: &Target, search: &mut Search) -> Result<Option<u64>, String> {
-    let mut client = LogClient::connect(node).map_err(|e| e.to_string())?;
-    let info = client.info().map_err(|e| e.to_string())?;
+/// Reads the primary's log, and that of a member with more history. Returns the earliest time.
+fn read_shard(
+    primary: &Target,
+    members: &[Target],
+    search: &mut Search,
+) -> Result<Option<u64>, String> {
+    let mut client = LogClient::connect(primary).map_err(|e| e.to_string())?;
+    let mut info = client.info().map_err(|e| e.to_string())?;
+    let mut older_ms = None;
+    if let Some((member, older)) = log_client::older_member(&info, members) {
+        older_ms = read_node(member, &older, search)?;
+        info.oldest_snapshot = older.oldest_snapshot;
+    }
+    Ok(read_node(client, &info, search)?
+        .into_iter()
+        .chain(older_ms)
+        .min())
+}
+
+/// Reads up to the last entry in `info`. Returns the first record's time.
+fn read_node(
+    mut client: LogClient,
+    info: &LogInfo,
+    search: &mut Search,
+) -> Result<Option<u64>, String> {
     let (mut start, mut cursor, mut first_ms, mut retries) = (Start::First, None, None, 0);
     loop {
         let batch = match client.read(Read::new(start)) {

@@ -1,27 +1,34 @@
 //! Formats the shell commands that undo the writes that a search has found.
 
 use super::search::{Hit, Search};
-use super::sources::Source;
-use holdfast_archive::Location;
+use super::sources::{HISTORY_HINT, Source};
+use holdfast_archive::{Location, format_time};
+use holdfast_ids::SLOTS;
 
 /// A command without keys reaches each shard separately. Occurrences on different shards count as
 /// one if they are at most this far apart.
 const SPREAD_MS_MAX: u64 = 300_000;
 
-/// Commands that can be undone without overwriting any key.
-const DELETIONS: [&[u8]; 4] = [b"FLUSHALL", b"FLUSHDB", b"DEL", b"UNLINK"];
+/// Commands with keys that can be undone without overwriting any.
+const DELETIONS: [&[u8]; 3] = [b"DEL", b"UNLINK", b"MOVE"];
+
+/// The options of a suggested restore.
+#[derive(Default)]
+struct Restore {
+    patterns: Vec<Vec<u8>>,
+    db: Option<u16>,
+    replaces: bool,
+    /// Whether it writes a file instead of changing the server.
+    is_export: bool,
+}
 
 /// Returns the lines to print after the hits.
 pub fn advice(search: &Search, source: &Source) -> Vec<String> {
-    let [firsts, mut lasts] =
-        [0, 1].map(|at| Vec::from_iter(search.bounds.values().map(|it| &*it[at])));
-    let Some(&last) = lasts.iter().max() else {
+    let firsts = Vec::from_iter(search.bounds.values().map(|it| &*it[0]));
+    let Some(last) = search.bounds.values().map(|it| &*it[1]).max() else {
         return Vec::new();
     };
-    lasts.retain(|it| match last.is_keyless() {
-        true => it.words[0] == last.words[0] && last.time_ms - it.time_ms <= SPREAD_MS_MAX,
-        false => *it == last,
-    });
+    let lasts = occurrences(search, last);
     let name = last.words[0].escape_ascii();
     if let Some(hit) = lasts.iter().find(|it| !it.can_be_undone) {
         return vec![format!(
@@ -30,33 +37,52 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
             hit.position.shard
         )];
     }
-    let given = &search.query.patterns;
-    let mut patterns = given.0.clone();
-    if let Some(keys) = last.keys.as_ref().filter(|keys| !keys.is_empty()) {
-        // An argument of a program cannot contain a NUL byte.
-        if keys.iter().all(|key| !key.contains(&0)) {
-            patterns = keys
-                .iter()
-                .filter(|key| given.select(key))
-                .map(|key| literal_pattern(key))
-                .collect();
-        }
+    if !is_covered(search, &lasts) {
+        return vec![format!(
+            "\nThe last {name} cannot be undone from this archive, which lacks some shards at that \
+             time.\n{HISTORY_HINT}."
+        )];
     }
-    let replaces = !patterns.is_empty() && !DELETIONS.contains(&&last.words[0][..]);
-    let mut lines = vec![format!("\nTo undo the last {name}:\n")];
-    lines.extend(commands(source, &lasts, &patterns, replaces));
-    if firsts != lasts && firsts.iter().all(|it| it.can_be_undone) {
-        lines.push(
-            "\nTo go back before the first match instead (--since narrows the search):\n".into(),
-        );
-        lines.extend(commands(source, &firsts, &given.0, false));
+    let given = &search.query.patterns.0;
+    let (title, restore) = suggest(last, &lasts, given);
+    let mut lines = Vec::new();
+    if lasts.len() > 1 {
+        let [from, until] = [earliest_ms(&lasts), last.time_ms].map(format_time);
+        lines.push(format!(
+            "\nThe matches on {} shards from {from} to {until} count as one {name}.",
+            lasts.len()
+        ));
     }
+    lines.push(format!("\n{title}:\n"));
+    lines.extend(commands(source, &lasts, &restore));
     lines.push(
-        "\nA restore deletes no keys, and overwrites existing ones only with --replace.".into(),
+        match restore.replaces {
+            true => "\nA restore with --replace also discards all later writes to these keys.",
+            false => "\nA restore keeps existing keys. --replace discards later writes to them.",
+        }
+        .into(),
     );
+    lines.push("It deletes nothing, so keys that did not exist before remain.".into());
+    if firsts != lasts && is_covered(search, &firsts) && firsts.iter().all(|it| it.can_be_undone) {
+        lines.push(format!(
+            "\nTo go back before the first match instead (--since narrows the search). This \
+             restores\n{} of all databases, including those deleted on purpose since:\n",
+            if given.is_empty() {
+                "all keys"
+            } else {
+                "the matching keys"
+            }
+        ));
+        let restore = Restore {
+            patterns: given.clone(),
+            ..Restore::default()
+        };
+        lines.extend(commands(source, &firsts, &restore));
+    }
     if let Source::Nodes { observer, .. } = source {
-        lines
-            .push("Take the backup now, because the nodes keep their history only briefly.".into());
+        lines.push(
+            "\nTake the backup now, because the nodes keep their history only briefly.".into(),
+        );
         if observer.login().password.is_some() || observer.login().tls.is_some() {
             lines.push("Add your login and TLS options to both commands.".into());
         }
@@ -64,20 +90,108 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     lines
 }
 
-fn commands(source: &Source, hits: &[&Hit], patterns: &[Vec<u8>], replaces: bool) -> Vec<String> {
+/// Returns `last`, and the hits on other shards that belong to the same cluster-wide command.
+fn occurrences<'a>(search: &'a Search, last: &'a Hit) -> Vec<&'a Hit> {
+    if !last.is_keyless() {
+        return vec![last];
+    }
+    let is_same =
+        |it: &Hit| it.words[0] == last.words[0] && (it.db == last.db || it.words[0] != b"FLUSHDB");
+    let lasts = search
+        .bounds
+        .values()
+        .map(|it| &*it[1])
+        .filter(|it| is_same(it));
+    // If a shard received the command twice, the other shards' hits belong to the closer one.
+    let midpoints = lasts.clone().filter_map(|hit| {
+        let previous = search.previous.get(&hit.position.shard)?;
+        is_same(previous).then(|| previous.time_ms.midpoint(hit.time_ms))
+    });
+    let since_ms = midpoints.fold(last.time_ms.saturating_sub(SPREAD_MS_MAX), u64::max);
+    lasts.filter(|it| it.time_ms >= since_ms).collect()
+}
+
+fn earliest_ms(hits: &[&Hit]) -> u64 {
+    hits.iter().map(|it| it.time_ms).min().unwrap_or(0)
+}
+
+fn have_all_slots(hits: &[&Hit]) -> bool {
+    hits.iter().map(|it| it.slots).sum::<usize>() >= usize::from(SLOTS)
+}
+
+/// A restore needs the shards without a hit at the time of the earliest hit.
+fn is_covered(search: &Search, hits: &[&Hit]) -> bool {
+    let (ranges, time_ms) = (search.covered_ms.as_ref(), earliest_ms(hits));
+    have_all_slots(hits) || ranges.is_none_or(|all| all.iter().any(|it| it.contains(&time_ms)))
+}
+
+/// Returns a restore and its description, which says "undo" only if it selects exactly the keys
+/// that `last` affected. `hits` has that command's occurrence on each shard.
+fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
+    let (command, name) = (&last.words[0][..], last.words[0].escape_ascii());
+    let scope = if given.is_empty() {
+        ""
+    } else {
+        " for the matching keys"
+    };
+    let undo = format!("To undo the last {name}{scope}");
+    let mut restore = Restore {
+        patterns: given.to_vec(),
+        ..Restore::default()
+    };
+    let title = match (command, last.keys.as_deref()) {
+        (b"FLUSHALL" | b"FLUSHDB", _) => {
+            restore.db = (command == b"FLUSHDB").then_some(last.db);
+            match have_all_slots(hits) {
+                true => undo,
+                false => format!(
+                    "The last {name} was found on only some shards. This restores the state before \
+                     it{scope}\non all shards, including keys deleted on purpose since"
+                ),
+            }
+        }
+        (_, Some(keys @ [_, ..])) => {
+            restore.patterns = keys.iter().map(|key| literal_pattern(key)).collect();
+            (restore.db, restore.replaces) = (Some(last.db), !DELETIONS.contains(&command));
+            undo
+        }
+        _ => {
+            restore.is_export = true;
+            let hint = match command {
+                b"SWAPDB" => "Repeat it to swap the databases back",
+                _ => "--db and --match select keys",
+            };
+            format!(
+                "No restore reverts only the last {name}. {hint}.\nThis writes the state of all \
+                 databases before it{scope} to a file"
+            )
+        }
+    };
+    (title, restore)
+}
+
+fn commands(source: &Source, hits: &[&Hit], options: &Restore) -> Vec<String> {
+    let Restore {
+        patterns,
+        db,
+        replaces,
+        is_export,
+    } = options;
     let quote = |text: &dyn ToString| quoted(text.to_string().as_bytes());
     let mut lines = Vec::new();
-    let mut restore = match source {
-        Source::Archive(location) => {
-            format!("    holdfast restore {} --to HOST:PORT", quote(location))
-        }
+    let (archive, place) = match source {
+        Source::Archive(location) => (quote(location), "HOST:PORT".into()),
         Source::Nodes { seed, .. } => {
             let (dir, place) = (format!("undo-{}", hits[0].time_ms), quote(seed));
             lines.push(format!(
                 "    holdfast backup {dir} --from {place} --history"
             ));
-            format!("    holdfast restore {dir} --to {place}")
+            (dir, place)
         }
+    };
+    let mut restore = match is_export {
+        true => format!("    holdfast restore {archive} --output before.rdb"),
+        false => format!("    holdfast restore {archive} --to {place}"),
     };
     if let Source::Archive(Location::S3 { options, .. }) = source {
         restore.extend(
@@ -92,6 +206,7 @@ fn commands(source: &Source, hits: &[&Hit], patterns: &[Vec<u8>], replaces: bool
                 .then_some(" --s3-instance-credentials"),
         );
     }
+    restore.extend(db.map(|db| format!(" --db {db}")));
     restore.extend(patterns.iter().map(|it| format!(" --match {}", quoted(it))));
     restore.extend(replaces.then_some(" --replace"));
     restore.extend(
@@ -111,7 +226,12 @@ fn literal_pattern(key: &[u8]) -> Vec<u8> {
             .into_iter()
             .chain([*byte])
     };
-    key.iter().flat_map(escape).collect()
+    // A leading dash would look like an option.
+    let start = key.starts_with(b"-").then_some(b'\\');
+    start
+        .into_iter()
+        .chain(key.iter().flat_map(escape))
+        .collect()
 }
 
 /// Quotes a word for the shell. Clients choose key names, so no byte may keep a special meaning.
@@ -144,6 +264,7 @@ mod tests {
             since_ms: 0,
             limit: 1,
         });
+        search.covered_ms = Some(vec![0..=1_000_000, 2_000_000..=3_000_000]);
         for (id, log) in (1..).zip(logs) {
             let shard = ShardId([id; 20]);
             let snapshot = Position::after(shard, 1, Tag(0));
@@ -187,15 +308,56 @@ mod tests {
                 &[(2, "FLUSHALL")],
             ],
         );
-        assert!(text.contains("HOST:PORT 1@900 2@901 To go back"), "{text}");
-        assert!(text.contains("HOST:PORT 1@2 2@901 3@2 A restore"), "{text}");
+        assert!(text.contains("HOST:PORT 1@900 2@901 A restore"), "{text}");
+        assert!(
+            text.contains("only some shards") && !text.contains("To undo"),
+            "{text}"
+        );
+        assert!(text.ends_with("HOST:PORT 1@2 2@901 3@2"), "{text}");
     }
 
     #[test]
     fn a_write_is_undone_only_for_its_keys() {
         let text = advise("*", &[&[(2, "SET a 1")], &[(3, "MSET it's* 1 \n 2")]]);
-        let expected = r"--match 'it'\''s\*' --match $'\x0a' --replace 2@3 To go back";
+        let expected = r"--match 'it'\''s\*' --match $'\x0a' --replace 2@3 A restore with";
         assert!(text.contains(expected), "{text}");
+    }
+
+    #[test]
+    fn only_a_restore_of_exactly_the_changed_keys_is_called_an_undo() {
+        let many = format!("MSET{}", " key 1".repeat(101));
+        for (line, options) in [
+            ("SUNIONSTORE a b c", Some("--db 0 --match a --replace")),
+            ("RENAME a b", Some("--db 0 --match a --match b --replace")),
+            ("DEL -a", Some(r"--db 0 --match '\-a'")),
+            ("MOVE a 1", Some("--db 0 --match a")),
+            ("COPY a b DB 1 REPLACE", None),
+            ("SWAPDB 0 1", None),
+            ("FUNCTION FLUSH", None),
+            ("SET \0 1", None),
+            (&many, None),
+        ] {
+            let text = advise("*", &[&[(2, line)]]);
+            assert_eq!(text.contains("To undo"), options.is_some(), "{text}");
+            let options = options.unwrap_or("--output before.rdb");
+            assert!(text.contains(&format!("{options} 1@2")), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_second_flush_of_one_shard_is_not_combined_with_the_first_of_all() {
+        let twice = [(2, "FLUSHALL"), (5, "SET a 1"), (9, "FLUSHALL")];
+        let text = advise("FLUSHALL", &[&twice, &[(3, "FLUSHALL")]]);
+        assert!(text.contains("HOST:PORT 1@9 A restore"), "{text}");
+    }
+
+    #[test]
+    fn no_restore_is_suggested_for_a_write_in_a_gap() {
+        let text = advise("FLUSHALL", &[&[(1500, "FLUSHALL")]]);
+        assert!(
+            text.contains("--history") && !text.contains("restore"),
+            "{text}"
+        );
     }
 
     #[test]

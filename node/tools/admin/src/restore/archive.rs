@@ -2,14 +2,14 @@
 //!
 //! Temporary files have no name, so an interrupted restore leaves nothing behind.
 
+use super::filter::Filter;
 use super::inventory::describe_slots;
 use super::is_due;
 use super::options::Input;
-use super::point::{Log, Plan};
+use super::point::{Log, Plan, Point};
 use super::selection::Selection;
 use super::source::Source;
 use crate::common::screen::{Screen, counted};
-use crate::common::selectors::Patterns;
 use holdfast_archive::{Archive, Location, format_time};
 use holdfast_engine::catalog::Kind;
 use holdfast_executor::persist::provenance::SLOTS_FIELD;
@@ -23,6 +23,9 @@ use std::time::Instant;
 /// The memory for the keys of one partition. With buffers, downloads and the allocator's free
 /// memory, the process stays below 200 MB.
 const MEMORY_BYTES: usize = 24 << 20;
+
+/// A flush this shortly before `--until` may be the one that the user meant to exclude.
+const RECENT_FLUSH_MS: u64 = 300_000;
 
 /// The number of keys between two reads of the clock.
 const PROGRESS_KEYS: u64 = 1024;
@@ -102,7 +105,7 @@ pub fn replay(
         .collect();
     let mut output = Selected {
         rdb: RdbOutput::new(file, &fields),
-        patterns: &input.patterns,
+        filter: &input.filter,
         progress,
         seen: 0,
         written: 0,
@@ -124,24 +127,51 @@ pub fn replay(
         Error::Input(_) | Error::Cut(_) | Error::Data(_) => error.to_string(),
     })?;
     if !summary.unowned.is_empty() {
+        let reason = match &plan.outside {
+            Some(error) => error.to_string(),
+            None => "They were moving or unassigned: choose another time".into(),
+        };
         return Err(format!(
-            "the archive lacks the slots {} at that point. They were moving or unassigned: choose \
-             another time",
+            "the archive lacks the slots {} at that point. {reason}",
             describe_slots(&summary.unowned)
         ));
     }
-    report(&summary, started, screen);
+    if !summary.without_target.is_empty() {
+        return Err(format!(
+            "the slots {} were migrating key by key at that point, and no shard in the archive was \
+             importing them: choose another time",
+            describe_slots(&summary.without_target)
+        ));
+    }
+    report(&summary, &input.point, started, screen);
+    let last_ms = summary.shards.iter().map(|it| it.time_ms).max();
+    if let Some(last_ms) = last_ms.filter(|ms| *ms > plan.time_ms) {
+        let [time, last] = [plan.time_ms, last_ms].map(format_time);
+        let hint = match input.point {
+            Point::Latest => format!(" To exclude them, use --until {time}"),
+            Point::Until(_) | Point::Before(_) => String::new(),
+        };
+        screen.line(&format!(
+            "Note: some shards include later writes, up to {last}.{hint}"
+        ));
+    }
     Ok(written)
 }
 
-fn report(summary: &Summary, started: Instant, screen: &mut Screen) {
+fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Screen) {
     screen.line(&format!(
         "Replayed {} on {} in {:.1} s",
         counted(summary.shards.iter().map(|it| it.writes).sum(), "write"),
         counted(summary.shards.len() as u64, "snapshot"),
         started.elapsed().as_secs_f64()
     ));
-    for (position, time_ms) in summary.shards.iter().filter_map(|it| it.last_flush) {
+    let flushes = summary.shards.iter().filter_map(|it| it.last_flush);
+    let flushes = flushes.filter(|(_, time_ms)| match point {
+        Point::Latest => true,
+        Point::Until(until_ms) => until_ms.abs_diff(*time_ms) <= RECENT_FLUSH_MS,
+        Point::Before(_) => false,
+    });
+    for (position, time_ms) in flushes {
         screen.line(&format!(
             "Note: this includes a FLUSHALL or FLUSHDB at {}. To exclude it, use \
              --before {position}",
@@ -209,10 +239,10 @@ impl History for Watched<'_, '_> {
     }
 }
 
-/// Writes what `--match` selects.
+/// Writes what the filter selects.
 struct Selected<'a, 's> {
     rdb: RdbOutput<'a>,
-    patterns: &'a Patterns,
+    filter: &'a Filter,
     progress: &'a Progress<'s>,
     seen: u64,
     written: u64,
@@ -220,7 +250,7 @@ struct Selected<'a, 's> {
 
 impl Output for Selected<'_, '_> {
     fn definition(&mut self, kind: Kind, text: &[u8]) -> io::Result<()> {
-        match self.patterns.is_empty() {
+        match self.filter.selects_definition(kind, text) {
             true => self.rdb.definition(kind, text),
             false => Ok(()),
         }
@@ -232,7 +262,7 @@ impl Output for Selected<'_, '_> {
             self.progress
                 .show(|| format!("Replaying: {} keys", self.seen));
         }
-        if !self.patterns.select(key.name) {
+        if !self.filter.selects_key(key.db.into(), key.name) {
             return Ok(());
         }
         self.written += 1;

@@ -5,7 +5,7 @@
 use super::options::{Export, Input};
 use super::selection::{self, Selection};
 use super::source::Item;
-use super::{NO_MATCH, archive, take_inventory};
+use super::{archive, take_inventory};
 use crate::common::screen::Screen;
 use holdfast_replay::{Key, Output, RdbOutput};
 use std::collections::HashMap;
@@ -46,9 +46,7 @@ pub fn run(export: &Export) -> Result<Vec<String>, String> {
             false => Ok((archive::replay(plan, input, file, screen)?, Vec::new())),
         })?,
     };
-    if keys == 0 && !input.patterns.is_empty() {
-        return Err(NO_MATCH.to_owned());
-    }
+    input.filter.check_found(keys)?;
     file.sync_all().map_err(failed)?;
     let persisted = match replace {
         true => partial.persist(path),

@@ -16,6 +16,7 @@ mod cluster_backup;
 mod completeness;
 mod definitions;
 mod export;
+mod filter;
 mod inventory;
 mod options;
 mod point;
@@ -29,7 +30,7 @@ mod trailer;
 
 use crate::common::command_line::environment;
 use crate::common::facts::{Facts, Role, Software};
-use crate::common::peer::{Peer, PeerError, TIME_LIMIT};
+use crate::common::peer::{Peer, PeerError, Server, TIME_LIMIT};
 use crate::common::screen::{Screen, counted};
 use batch::{Aim, Batch, Entry};
 use definitions::Definitions;
@@ -62,8 +63,6 @@ const ARGUMENT_BYTES_MAX: usize = 512 << 20;
 /// Interval between progress updates on a terminal.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 
-const NO_MATCH: &str = "no key matches --match";
-
 /// Runs the command with the arguments that follow `restore`.
 ///
 /// The exit code is 0 if all of the files' data is in the server, 1 if some is missing, and 2 for a
@@ -71,7 +70,7 @@ const NO_MATCH: &str = "no key matches --match";
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let missing = match options::parse(args, environment) {
         Ok(Task::Load(options)) => Restore::prepare(*options)
-            .map_err(|reason| format!("{reason}. Nothing was restored"))
+            .map_err(|reason| format!("{}. Nothing was restored", reason.trim_end_matches('.')))
             .and_then(Restore::run),
         Ok(Task::Export(export)) => export::run(&export),
         Err(error) => return holdfast_args::report(&error),
@@ -92,21 +91,21 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Applies `--match` to the files, scans them, and prints the warnings.
+/// Applies the filter to the files, scans them, and prints the warnings.
 fn take_inventory(
     selection: &mut Selection,
     input: &Input,
     screen: &mut Screen,
 ) -> Result<Inventory, String> {
     for source in &mut selection.sources {
-        source.patterns = input.patterns.clone();
+        source.filter = input.filter.clone();
     }
     let inventory = Inventory::take(selection, input.damaged, screen)?;
     for note in &selection.notes {
         screen.line(note);
     }
-    if inventory.keys == 0 && inventory.missing.is_empty() && !input.patterns.is_empty() {
-        return Err(NO_MATCH.to_owned());
+    if inventory.missing.is_empty() {
+        input.filter.check_found(inventory.keys)?;
     }
     Ok(inventory)
 }
@@ -126,14 +125,25 @@ struct Restore {
 
 impl Restore {
     /// Checks the files and the server without changing anything.
-    fn prepare(options: Options) -> Result<Restore, String> {
+    fn prepare(mut options: Options) -> Result<Restore, String> {
+        if let Some(to) = options.fallback.take()
+            && needs_login(&options.to)
+        {
+            options.to = to;
+        }
         let input = &options.input;
         let mut selection = Selection::default();
         if input.archive.is_none() {
             selection = selection::select(&input.files)?;
         }
         let mut peer = Peer::new(options.to.clone());
-        let failed = |trouble: PeerError| format!("{}: {trouble}", options.to.place);
+        let failed = |trouble: PeerError| {
+            let text = format!("{}: {trouble}", options.to.place);
+            match text.contains("NOAUTH") {
+                true => format!("{text} Use --password or HOLDFAST_PASSWORD"),
+                false => text,
+            }
+        };
         let facts = peer.facts_within(TIME_LIMIT).map_err(failed)?;
         let codec = codec_for(&facts)?;
         let longest = peer.directive("proto-max-bulk-len").map_err(failed)?;
@@ -415,6 +425,13 @@ impl Restore {
             missing.extend(tally.named.iter().map(|key| format!("  {key}")));
         }
         missing
+    }
+}
+
+fn needs_login(server: &Server) -> bool {
+    match Peer::new(server.clone()).call(&["INFO", "server"]) {
+        Err(PeerError::Refused(text)) => text.starts_with("NOAUTH") || text.starts_with("NOPERM"),
+        _ => false,
     }
 }
 

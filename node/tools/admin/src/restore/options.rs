@@ -1,5 +1,6 @@
 //! Command-line parsing for `holdfast restore`.
 
+use super::filter::Filter;
 use super::point::Point;
 use crate::common::archive;
 use crate::common::command_line::{Environment, TO};
@@ -20,7 +21,10 @@ source and the server are checked before anything changes. Run the same command 
 interrupted restore.
 
 An archive is restored to its latest state, unless --until or --before selects an earlier one. \
-'holdfast log find' prints positions. Keys that only the server has are never deleted.";
+'holdfast log find' prints positions. Keys that only the server has are never deleted.
+
+If the server requires a login and none is given, HOLDFAST_USER and HOLDFAST_PASSWORD (or \
+REDISCLI_AUTH) are used.";
 
 /// The definition of the command line.
 pub fn command() -> Command {
@@ -51,6 +55,12 @@ pub fn command() -> Command {
         .action(ArgAction::Append)
         .conflicts_with("until"),
         Patterns::arg("Restore only keys that match, and no functions or indexes. Can be repeated"),
+        option(
+            "db",
+            "N",
+            "Restore only the keys and indexes of this database",
+        )
+        .value_parser(value_parser!(u32)),
         option(
             "output",
             "FILE",
@@ -91,7 +101,7 @@ pub struct Input {
     /// Set if the only entry of `files` names an archive.
     pub archive: Option<Location>,
     pub point: Point,
-    pub patterns: Patterns,
+    pub filter: Filter,
     pub temp_dir: PathBuf,
     pub damaged: bool,
 }
@@ -101,6 +111,9 @@ pub struct Input {
 pub struct Options {
     pub input: Input,
     pub to: Server,
+    /// `to` with the login that all commands read from the environment. It may be meant for another
+    /// server, so it is used only if this one requires a login.
+    pub fallback: Option<Server>,
     pub replace: bool,
     pub dry_run: bool,
     pub ignore_maxmemory: bool,
@@ -132,15 +145,30 @@ pub fn parse(args: impl IntoIterator<Item = OsString>, env: Environment) -> Resu
                 path,
                 replace,
             })),
-            None => Task::Load(Box::new(Options {
-                input,
-                to: TO.only_server(matches, env)?,
-                replace,
-                dry_run: matches.get_flag("dry-run"),
-                ignore_maxmemory: matches.get_flag("ignore-maxmemory"),
-            })),
+            None => {
+                let to = TO.only_server(matches, env)?;
+                Task::Load(Box::new(Options {
+                    input,
+                    fallback: fallback(&to, env),
+                    to,
+                    replace,
+                    dry_run: matches.get_flag("dry-run"),
+                    ignore_maxmemory: matches.get_flag("ignore-maxmemory"),
+                }))
+            }
         })
     })
+}
+
+fn fallback(to: &Server, env: Environment) -> Option<Server> {
+    if to.target.password.is_some() || to.target.password_file.is_some() {
+        return None;
+    }
+    let variable = |name| env(name).filter(|text| !text.is_empty());
+    let mut to = to.clone();
+    to.target.password = Some(variable("HOLDFAST_PASSWORD").or_else(|| variable("REDISCLI_AUTH"))?);
+    to.target.user = to.target.user.or_else(|| variable("HOLDFAST_USER"));
+    Some(to)
 }
 
 fn input(matches: &ArgMatches) -> Result<Input, String> {
@@ -172,7 +200,10 @@ fn input(matches: &ArgMatches) -> Result<Input, String> {
             files,
             archive,
             point,
-            patterns: Patterns::from_matches(matches),
+            filter: Filter {
+                patterns: Patterns::from_matches(matches),
+                db: value(matches, "db"),
+            },
             temp_dir: value(matches, "temp-dir").unwrap_or_else(std::env::temp_dir),
             damaged,
         }),

@@ -1,7 +1,8 @@
 //! Finds the logs in an archive that contain the requested point, and where to cut each of them.
 
-use holdfast_archive::{Archive, Backup, Chain, Kind, Snapshot, format_time};
+use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, format_time};
 use holdfast_feed::Position;
+use holdfast_ids::ShardId;
 use holdfast_replay::{Base, Cut, Error, History, Records, time_of};
 use std::io::Read;
 
@@ -68,6 +69,8 @@ pub struct Plan<'a> {
     pub is_cluster: bool,
     /// Whether the backup has only an RDB file per shard, and no log.
     pub is_plain: bool,
+    /// Set if no backup includes `time_ms`. Positions can still be restored if no slot is missing.
+    pub outside: Option<holdfast_archive::Error>,
 }
 
 impl<'a> Plan<'a> {
@@ -94,17 +97,30 @@ impl<'a> Plan<'a> {
             .iter()
             .filter(is_selected)
             .find(|it| it.kind == Kind::Plain);
-        let chains = plain.map_or(chains, |backup| catalog.chains_of(backup));
+        let mut chains = plain.map_or(chains, |backup| catalog.chains_of(backup));
+        let is_cut_by_time = cut != Cut::End && plain.is_none();
+        let server = server_at(catalog, time_ms).filter(|_| is_cut_by_time || chains.len() == 1);
+        chains.retain(|it| !is_cut_by_time || server.is_none_or(|shard| shard == it.shard));
+        let is_cluster = catalog.is_cluster && server.is_none();
         Ok(Plan {
             shards: chains
                 .into_iter()
                 .map(|it| (Log::new(archive, it), cut))
                 .collect(),
             time_ms,
-            is_cluster: catalog.is_cluster,
+            is_cluster,
             is_plain: plain.is_some(),
+            outside: None,
         })
     }
+}
+
+/// Returns the shard that held all keys at a time before it became a cluster.
+fn server_at(catalog: &Catalog, time_ms: u64) -> Option<ShardId> {
+    catalog
+        .server
+        .filter(|it| time_ms <= it.until_ms)
+        .map(|it| it.shard)
 }
 
 /// Uses the newest backup that has all positions. Backups may overlap, and a rebuilt shard reuses
@@ -146,6 +162,8 @@ fn before_in<'a>(
         shards.push((log, Cut::Before(position)));
     }
     let earliest_ms = times.into_iter().min().flatten();
+    let server = earliest_ms.and_then(|ms| server_at(catalog, ms));
+    let is_cluster = catalog.is_cluster && named.iter().any(|it| Some(it.1.shard) != server);
     let is_covered = earliest_ms.is_some_and(|it| (backup.from_ms..=backup.until_ms).contains(&it));
     for chain in backup
         .chains
@@ -153,7 +171,7 @@ fn before_in<'a>(
         .rev()
         .filter_map(|id| catalog.chain(*id))
     {
-        if !catalog.is_cluster || shards.iter().any(|(it, _)| it.chain.shard == chain.shard) {
+        if !is_cluster || shards.iter().any(|(it, _)| it.chain.shard == chain.shard) {
             continue;
         }
         let has = |time_ms| chain.snapshot_at(time_ms).is_some() && time_ms <= chain.end.time_ms;
@@ -177,9 +195,10 @@ fn before_in<'a>(
         )));
     }
     Ok(Plan {
+        is_cluster,
         shards,
         time_ms: earliest_ms.unwrap_or(backup.from_ms),
-        is_cluster: catalog.is_cluster,
         is_plain: false,
+        outside: earliest_ms.and_then(|ms| catalog.at(ms).err()),
     })
 }

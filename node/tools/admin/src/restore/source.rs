@@ -1,9 +1,9 @@
 //! Opens and reads the RDB files to restore.
 
 use super::append_only::ADVICE;
+use super::filter::Filter;
 use super::trailer::{self, Trailer};
 use crate::common::data_files::{is_archive, starts_with_commands};
-use crate::common::selectors::Patterns;
 use holdfast_client::cluster::slot_of;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::{AccessNote, Value, ValueRef};
@@ -31,8 +31,8 @@ const KEY_OVERHEAD_BYTES: usize = 32;
 pub struct Source {
     pub path: PathBuf,
     pub header: Header,
-    /// If not empty, other keys and all definitions are skipped.
-    pub patterns: Patterns,
+    /// What it does not select is skipped.
+    pub filter: Filter,
     file: File,
     /// The modification time when the file was opened.
     modified: Option<SystemTime>,
@@ -99,7 +99,7 @@ pub enum Item {
     /// the file. The migration's source node still had all keys of that slot. Holds the slot
     /// number.
     Arriving(u16),
-    /// A key that `--match` does not select. Holds the slot number.
+    /// A key that the filter does not select. Holds the slot number.
     Unmatched(u16),
     /// An auxiliary field: name and value.
     Field(Vec<u8>, Vec<u8>),
@@ -149,7 +149,7 @@ impl Source {
         let mut source = Source {
             path: path.to_owned(),
             header: Header::default(),
-            patterns: Patterns::default(),
+            filter: Filter::default(),
             modified: modified(&file),
             file,
         };
@@ -164,6 +164,12 @@ impl Source {
         if path.file_name().is_some_and(|name| name == "nodes.json") {
             return Err(format!(
                 "{} describes a cluster backup: pass its directory instead of the files",
+                path.display()
+            ));
+        }
+        if path.file_name().is_some_and(|name| name == "manifest.json") {
+            return Err(format!(
+                "{} describes an archive: pass its directory instead",
                 path.display()
             ));
         }
@@ -256,7 +262,7 @@ impl Items<'_> {
     /// # Errors
     /// Returns a message for the user with the file name and the offset of the corruption.
     pub fn next(&mut self) -> Result<Option<Item>, String> {
-        let (path, patterns) = (&self.source.path, &self.source.patterns);
+        let (path, filter) = (&self.source.path, &self.source.filter);
         let reader = match &mut self.reader {
             Some(reader) => reader,
             None => {
@@ -281,14 +287,20 @@ impl Items<'_> {
             match reader.poll().map_err(damaged)? {
                 Some(Event::End) => return self.source.check_end(reader.offset()).map(|()| None),
                 Some(Event::Aux { name, value }) => return Ok(Some(Item::Field(name, value))),
-                Some(Event::Definition(..) | Event::Unsupported(Unsupported { key: None, .. }))
-                    if !patterns.is_empty() =>
+                Some(Event::Definition(kind, text)) if !filter.selects_definition(kind, &text) => {
+                    continue;
+                }
+                Some(Event::Unsupported(Unsupported { key: None, .. }))
+                    if !filter.selects_all() =>
                 {
                     continue;
                 }
                 Some(
-                    Event::Key { key, .. } | Event::Unsupported(Unsupported { key: Some(key), .. }),
-                ) if !patterns.select(&key) => {
+                    Event::Key { db, key, .. }
+                    | Event::Unsupported(Unsupported {
+                        db, key: Some(key), ..
+                    }),
+                ) if !filter.selects_key(db, &key) => {
                     return Ok(Some(Item::Unmatched(slot_of(&key))));
                 }
                 // Skip the search module's internal version record, because the server being

@@ -110,6 +110,7 @@ fn every_pair_of_cuts_in_a_migration_yields_all_keys() {
                     let (engine, summary) = restored(&shards, cuts);
                     assert_eq!(contents(&engine), expected, "{cuts:?}");
                     assert!(summary.unowned.is_empty() && summary.held_keys == 0);
+                    assert!(summary.without_target.is_empty(), "{cuts:?}");
                 }
             }
         }
@@ -185,4 +186,12 @@ fn a_reassigned_slot_comes_from_its_new_owner() {
             ("stays {m}new", held_keys)
         );
     }
+}
+
+#[test]
+fn an_open_slot_without_its_target_is_reported() {
+    let (mut shards, slot) = (cluster(), key_slot(b"m"));
+    shards[0].change(SlotRecord::SetMigrating { slot, node: NODE });
+    let (_, summary) = restored(&shards, [Cut::End; 2]);
+    assert_eq!(summary.without_target, moving().to_set());
 }

@@ -61,7 +61,7 @@ impl Server {
     }
 
     fn start_archiver(&self) -> Process {
-        let mut archiver = self.spawn("backup", &["--follow", "--from"]);
+        let mut archiver = self.spawn("backup", &["--follow", "--name", "archive", "--from"]);
         self.catch_up(&mut archiver);
         archiver
     }
