@@ -142,6 +142,9 @@ fn find_shard<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Shard, String>
     match shard {
         Some(shard) if shard.is_durable => Ok(shard),
         Some(_) => Err(format!("the shard of {name} is not durable")),
+        None if cluster.find(name).is_some_and(|it| it.peer.is_witness) => Err(format!(
+            "{name} is a witness. Name the shard by its ID or by one of its data nodes"
+        )),
         None => Err(format!(
             "{name} is neither a shard's ID nor a data node's address in 'holdfast status'. It may \
              have been removed already"

@@ -112,10 +112,17 @@ impl<'a> Voters<'a> {
     /// as being in the same one, whose name is empty. Named ones take precedence.
     pub fn critical(&self, domain: Domain) -> Option<&'a str> {
         // No placement helps if `min-replicas-to-write` needs every data node.
-        let margin = match self.can_lose_and_write() {
-            Some(1..) => Voters::can_lose_and_write,
-            _ => Voters::can_lose,
-        };
+        let for_writes = self.critical_for(domain, Voters::can_lose_and_write);
+        self.critical_for(domain, Voters::can_lose)
+            .or(for_writes.filter(|_| self.can_lose_and_write() > Some(0)))
+    }
+
+    /// Returns a zone or host without which `margin` is `None`.
+    pub fn critical_for(
+        &self,
+        domain: Domain,
+        margin: fn(&Self) -> Option<usize>,
+    ) -> Option<&'a str> {
         let places = self.available.iter().map(|node| domain.of(node));
         places
             .filter(|place| margin(&self.clone().without(|it| domain.of(it) == *place)).is_none())
@@ -138,7 +145,7 @@ impl<'a> Voters<'a> {
 
     /// Describes how these voters protect data less well than `before`, as a phrase that follows
     /// "would".
-    pub fn weaker_than(&self, before: &Voters<'_>) -> Option<String> {
+    pub fn weaker_than(&self, before: &Self) -> Option<String> {
         let (old, new) = (before.can_lose().unwrap_or(0), self.can_lose().unwrap_or(0));
         if new < old {
             return Some(format!("tolerate {new} node failures instead of {old}"));
@@ -165,11 +172,12 @@ impl<'a> Voters<'a> {
             if let (None, Some(place)) = (before.only(domain), self.only(domain)) {
                 return Some(format!("have all data nodes in {}", name(place)));
             }
-            if before.critical(domain).is_some() {
-                return None;
-            }
-            if let Some(place) = self.critical(domain) {
-                return Some(format!("not survive the loss of {}", name(place)));
+            for margin in [Voters::can_lose, Voters::can_lose_and_write] {
+                if let [None, Some(place)] =
+                    [before, self].map(|it| it.critical_for(domain, margin))
+                {
+                    return Some(format!("not survive the loss of {}", name(place)));
+                }
             }
             (domain == Domain::Zone && before.is_placed(domain) && !self.is_placed(domain))
                 .then(|| "have a voter without 'availability-zone'".into())

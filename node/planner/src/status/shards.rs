@@ -262,13 +262,17 @@ fn redundancy(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     Some(severity.problem("not_redundant", text, add_voters(view, shard)))
 }
 
-/// Reports a running voter without a zone, if other voters of its shard have one.
+/// Reports a running voter without a zone, if other nodes have one.
 fn missing_zone(view: &View<'_>, shard: &Shard) -> Option<Problem> {
-    let nodes = || shard.voters().map(|it| &view.cluster.nodes[&it.id]);
-    let node = nodes().find(|it| it.answers() && it.peer.zone.is_empty())?;
+    let mut voters = shard.voters().map(|it| &view.cluster.nodes[&it.id]);
+    let node = voters.find(|it| it.answers() && it.peer.zone.is_empty())?;
     let text = format!("{} may not survive the loss of a zone", view.subject(shard));
     let remedy = format!("Set availability-zone on {}.", node.name);
-    let has_zones = nodes().any(|it| !it.peer.zone.is_empty());
+    let has_zones = view
+        .cluster
+        .nodes
+        .values()
+        .any(|it| !it.peer.zone.is_empty());
     has_zones.then(|| Warning.problem("zone_missing", text, remedy))
 }
 
@@ -302,8 +306,11 @@ fn placement(view: &View<'_>, shard: &Shard, domain: Domain) -> Option<Problem> 
         false => format!("{subject} does not survive the loss of {noun} {place}"),
     };
     let severity = Severity::warning_if(places(true) >= 3 || has_all_data && places(false) >= 2);
-    let remedy =
-        format!("Spread its voters over three {noun}s: holdfast node replace OLD --with NEW");
+    let goal = match voters.critical_for(domain, Voters::can_lose) {
+        Some(_) => format!("Spread its voters evenly over three {noun}s"),
+        None => format!("min-replicas-to-write needs more data nodes in other {noun}s"),
+    };
+    let remedy = format!("{goal}: holdfast node replace OLD --with NEW");
     (places(true) > 1).then(|| severity.problem("placement", text, remedy))
 }
 

@@ -552,5 +552,7 @@ fn a_zone_is_critical_if_writes_need_its_replicas() {
     });
     let flawed = in_zones(world.clone(), &[("b1", "a")]);
     assert!(weakening(&world, &flawed).contains("loss of zone a"));
+    let without_quorum = in_zones(flawed.clone(), &[("w1", "a")]);
+    assert!(weakening(&flawed, &without_quorum).contains("loss of zone a"));
     check(flawed, AtRisk, "placement");
 }

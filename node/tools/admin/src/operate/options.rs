@@ -71,6 +71,11 @@ fn parse_address(text: &str) -> Result<String, String> {
 fn parse_name(text: &str) -> Result<String, String> {
     match text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         true => Ok(text.to_ascii_lowercase()),
+        // A bare port is valid, but such a number is more likely an ordinal.
+        false if text.parse::<u8>().is_ok() => Err(
+            "shards and nodes are not numbered: give HOST:PORT, or an ID from 'holdfast status'"
+                .into(),
+        ),
         false => parse_address(text)
             .map_err(|_| "expected HOST:PORT, or an ID of 8 or more digits".into()),
     }
@@ -280,4 +285,15 @@ fn request(command: &str, subcommand: &str, matches: &ArgMatches) -> Request {
         ("restart", _) => Task::Restart(value(matches, "exec").expect("a required option")),
         _ => unreachable!("not a command of this module: {command} {subcommand}"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_name;
+
+    #[test]
+    fn an_ordinal_is_not_taken_for_a_port() {
+        assert!(parse_name("4").unwrap_err().contains("not numbered"));
+        assert_eq!(parse_name("7000").unwrap(), "127.0.0.1:7000");
+    }
 }
