@@ -295,6 +295,10 @@ impl MioDriver {
                     };
                     self.executor.on_message(message);
                 }
+                if self.executor.is_draining() {
+                    // Clients that reconnect would otherwise keep the shutdown from completing.
+                    self.listeners.clear();
+                }
             }
             if self.accept_pending && self.executor.core.now.mono_ms() >= self.accept_not_before_ms
             {

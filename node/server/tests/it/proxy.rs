@@ -455,6 +455,7 @@ fn a_stopping_proxy_delivers_replies_to_a_client_that_still_sends() {
         .expect("the start of the reply");
     proxy.terminate();
     assert!(idle.receive().is_err());
+    assert!(Client::connect(proxy.port).is_err());
     std::thread::sleep(std::time::Duration::from_millis(300));
     send(&mut slow, "PING");
     let reply = slow.receive().expect("the whole reply");
