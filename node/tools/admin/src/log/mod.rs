@@ -1,6 +1,7 @@
 //! `holdfast log find`: searches an archive or the nodes' own logs for a write, and prints the
 //! commands that undo it.
 
+mod rounds;
 mod search;
 mod sources;
 mod undo;
@@ -91,6 +92,11 @@ fn find(mut source: Source, query: Query) -> Result<(), String> {
     let (mut screen, mut search) = (Screen::new(), Search::new(query));
     let extent = source.read(&mut search)?;
     screen.line(&format!("Searched {extent}."));
+    if let Source::Archive(_) = source {
+        screen.line(
+            "For later writes, retry once the archiver has stored them, or search with --from.",
+        );
+    }
     if search.hits.is_empty() {
         return Err(
             "no write matches. Some commands are logged under other names: use '*' with \

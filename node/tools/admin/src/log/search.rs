@@ -14,6 +14,8 @@ const WORDS_MAX: usize = 6;
 const WORD_BYTES_MAX: usize = 48;
 const KEYS_MAX: usize = 100;
 const KEY_BYTES_MAX: usize = 8 << 10;
+/// The number of hits without keys that are kept.
+const KEYLESS_MAX: usize = 4096;
 
 /// Log commands that are not writes of clients.
 const INTERNAL: [&[u8]; 5] = [b"MULTI", b"EXEC", b"PING", b"REPLCONF", KEYS_EFFECT];
@@ -36,13 +38,15 @@ pub struct Hit {
     pub db: u16,
     /// The start of the command, whose name is in upper case.
     pub words: Vec<Vec<u8>>,
-    /// The number of slots that the shard owned.
-    pub slots: usize,
+    /// The ranges of slots that the shard owned.
+    pub slots: Rc<[(u16, u16)]>,
     /// The selected keys that it may have changed in `db`. `None` if a command line cannot name
     /// them, or if they may be in another database.
     pub keys: Option<Vec<Vec<u8>>>,
     /// Whether a snapshot precedes the write.
     pub can_be_undone: bool,
+    /// Whether this is a flush that deleted nothing, because it repeats the shard's previous write.
+    pub repeats: bool,
 }
 
 impl Hit {
@@ -53,6 +57,11 @@ impl Hit {
             .map(|it| it.escape_ascii().to_string())
             .collect();
         words.join(" ")
+    }
+
+    /// Returns whether two hits without keys are the same command, apart from options.
+    pub fn is_like(&self, other: &Hit) -> bool {
+        self.words[0] == other.words[0] && (self.db == other.db || self.words[0] != b"FLUSHDB")
     }
 
     /// Returns whether the command has no keys. In a cluster, it is then sent to each shard.
@@ -68,7 +77,7 @@ pub struct Cursor {
     snapshot: Option<u64>,
     /// Writes to these slots are copies from another shard.
     hidden: SlotSet,
-    slots: usize,
+    slots: Rc<[(u16, u16)]>,
     time_ms: u64,
     /// The previous write, if it was a matching flush.
     flush: Option<Rc<Hit>>,
@@ -80,7 +89,7 @@ impl Cursor {
             shard,
             snapshot: snapshot.map(|it| it.index),
             hidden: slots.hidden(),
-            slots: slots.owned().len(),
+            slots: slots.owned().ranges().collect(),
             time_ms: 0,
             flush: None,
         }
@@ -95,8 +104,8 @@ pub struct Search {
     /// The first and the last hit of each shard. A flush that repeats the previous write deletes
     /// nothing, and does not count.
     pub bounds: BTreeMap<ShardId, [Rc<Hit>; 2]>,
-    /// The hit before the last one of each shard.
-    pub previous: BTreeMap<ShardId, Rc<Hit>>,
+    /// The latest hits without keys, by time and position.
+    pub keyless: BTreeMap<(u64, Position), Rc<Hit>>,
     /// For an archive, the times at which it has all shards.
     pub covered_ms: Option<Vec<RangeInclusive<u64>>>,
     /// Up to this time, one shard held all keys, whatever its slots.
@@ -110,7 +119,7 @@ impl Search {
             hits: BTreeSet::new(),
             has_more: false,
             bounds: BTreeMap::new(),
-            previous: BTreeMap::new(),
+            keyless: BTreeMap::new(),
             covered_ms: None,
             server_until_ms: None,
         }
@@ -122,16 +131,17 @@ impl Search {
         match &record.body {
             Body::Slots(change) => {
                 (cursor.hidden, cursor.flush) = (change.state.hidden(), None);
-                cursor.slots = change.state.owned().len();
+                cursor.slots = change.state.owned().ranges().collect();
             }
             Body::Effects(_) if record.time_ms.is_some_and(|it| it < self.query.since_ms) => {}
             Body::Effects(effects) => each_effect(effects, |effect| {
                 let previous = cursor.flush.take();
-                if let Some(hit) = self.examine(cursor, record, effect).map(Rc::new) {
-                    let repeats =
-                        previous.is_some_and(|it| (it.db, &it.words) == (hit.db, &hit.words));
+                if let Some(mut hit) = self.examine(cursor, record, effect) {
+                    let includes = |it: Rc<Hit>| it.words[0] == b"FLUSHALL" || it.is_like(&hit);
+                    hit.repeats = effect.is_flush() && previous.is_some_and(includes);
+                    let hit = Rc::new(hit);
                     cursor.flush = effect.is_flush().then(|| hit.clone());
-                    self.insert(hit, repeats);
+                    self.insert(hit);
                 }
                 Ok(())
             })
@@ -174,26 +184,36 @@ impl Search {
             db: effect.db,
             words: abbreviated(argv),
             slots: match Some(cursor.time_ms) <= self.server_until_ms {
-                true => SLOTS.into(),
-                false => cursor.slots,
+                true => [(0, SLOTS - 1)].into(),
+                false => cursor.slots.clone(),
             },
             keys: can_be_named.then(|| keys.iter().map(|key| key.to_vec()).collect()),
             can_be_undone: cursor.snapshot.is_some_and(|index| index < record.index),
+            repeats: false,
         })
     }
 
-    fn insert(&mut self, hit: Rc<Hit>, repeats: bool) {
+    fn insert(&mut self, hit: Rc<Hit>) {
         let bounds = self.bounds.entry(hit.position.shard);
         let [first, last] = bounds.or_insert_with(|| [hit.clone(), hit.clone()]);
         if hit < *first {
             *first = hit.clone();
-        } else if hit > *last && !repeats {
-            let previous = std::mem::replace(last, hit.clone());
-            self.previous.insert(hit.position.shard, previous);
+        } else if hit > *last && !hit.repeats {
+            *last = hit.clone();
+        }
+        if hit.is_keyless() {
+            let known = self.keyless.entry((hit.time_ms, hit.position));
+            let known = known.or_insert_with(|| hit.clone());
+            *known = known.clone().max(hit.clone());
+            if self.keyless.len() > KEYLESS_MAX {
+                self.keyless.pop_first();
+            }
         }
         self.hits.insert(Hit {
             words: hit.words.clone(),
+            slots: Rc::default(),
             keys: None,
+            repeats: false,
             ..*hit
         });
         if self.hits.len() > self.query.limit {

@@ -1,13 +1,13 @@
 //! Formats the shell commands that undo the writes that a search has found.
 
+use super::rounds::rounds;
 use super::search::{Hit, Search};
 use super::sources::{HISTORY_HINT, Source};
 use holdfast_archive::{Location, format_time};
-use holdfast_ids::SLOTS;
+use holdfast_ids::{SLOTS, SlotSet};
 
-/// A command without keys reaches each shard separately. Occurrences on different shards count as
-/// one if they are at most this far apart.
-const SPREAD_MS_MAX: u64 = 300_000;
+/// The number of flushes before the last one for which a restore is printed.
+const EARLIER_FLUSHES_MAX: usize = 3;
 
 /// Commands with keys that can be undone without overwriting any.
 const DELETIONS: [&[u8]; 3] = [b"DEL", b"UNLINK", b"MOVE"];
@@ -28,7 +28,13 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let Some(last) = search.bounds.values().map(|it| &*it[1]).max() else {
         return Vec::new();
     };
-    let lasts = occurrences(search, last);
+    let mut rounds = rounds(search, last);
+    rounds.truncate(if last.words[0].starts_with(b"FLUSH") {
+        1 + EARLIER_FLUSHES_MAX
+    } else {
+        1
+    });
+    let lasts = &rounds[0];
     let name = last.words[0].escape_ascii();
     if let Some(hit) = lasts.iter().find(|it| !it.can_be_undone) {
         return vec![format!(
@@ -37,24 +43,24 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
             hit.position.shard
         )];
     }
-    if !is_covered(search, &lasts) {
+    if !is_covered(search, lasts) {
         return vec![format!(
             "\nThe last {name} cannot be undone from this archive, which lacks some shards at that \
              time.\n{HISTORY_HINT}."
         )];
     }
     let given = &search.query.patterns.0;
-    let (title, restore) = suggest(last, &lasts, given);
+    let (title, restore) = suggest(last, lasts, given);
     let mut lines = Vec::new();
     if lasts.len() > 1 {
-        let [from, until] = [earliest_ms(&lasts), last.time_ms].map(format_time);
+        let [from, until] = [earliest_ms(lasts), last.time_ms].map(format_time);
         lines.push(format!(
             "\nThe matches on {} shards from {from} to {until} count as one {name}.",
             lasts.len()
         ));
     }
     lines.push(format!("\n{title}:\n"));
-    lines.extend(commands(source, &lasts, &restore));
+    lines.extend(commands(source, lasts, &restore));
     lines.push(
         match restore.replaces {
             true => "\nA restore with --replace also discards all later writes to these keys.",
@@ -63,7 +69,17 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         .into(),
     );
     lines.push("It deletes nothing, so keys that did not exist before remain.".into());
-    if firsts != lasts && is_covered(search, &firsts) && firsts.iter().all(|it| it.can_be_undone) {
+    let is_restorable =
+        |hits: &[&Hit]| is_covered(search, hits) && hits.iter().all(|it| it.can_be_undone);
+    for round in rounds[1..].iter().filter(|it| is_restorable(it)) {
+        lines.push(format!(
+            "\nThat does not bring back what the earlier {name} at {} deleted.\nIf it was a mistake \
+             too, then restore the state before it:\n",
+            format_time(earliest_ms(round))
+        ));
+        lines.extend(commands(source, round, &restore));
+    }
+    if !rounds.contains(&firsts) && is_restorable(&firsts) {
         lines.push(format!(
             "\nTo go back before the first match instead (--since narrows the search). This \
              restores\n{} of all databases, including those deleted on purpose since:\n",
@@ -90,33 +106,21 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     lines
 }
 
-/// Returns `last`, and the hits on other shards that belong to the same cluster-wide command.
-fn occurrences<'a>(search: &'a Search, last: &'a Hit) -> Vec<&'a Hit> {
-    if !last.is_keyless() {
-        return vec![last];
-    }
-    let is_same =
-        |it: &Hit| it.words[0] == last.words[0] && (it.db == last.db || it.words[0] != b"FLUSHDB");
-    let lasts = search
-        .bounds
-        .values()
-        .map(|it| &*it[1])
-        .filter(|it| is_same(it));
-    // If a shard received the command twice, the other shards' hits belong to the closer one.
-    let midpoints = lasts.clone().filter_map(|hit| {
-        let previous = search.previous.get(&hit.position.shard)?;
-        is_same(previous).then(|| previous.time_ms.midpoint(hit.time_ms))
-    });
-    let since_ms = midpoints.fold(last.time_ms.saturating_sub(SPREAD_MS_MAX), u64::max);
-    lasts.filter(|it| it.time_ms >= since_ms).collect()
-}
-
 fn earliest_ms(hits: &[&Hit]) -> u64 {
     hits.iter().map(|it| it.time_ms).min().unwrap_or(0)
 }
 
+fn slots_of(hits: &[&Hit]) -> usize {
+    SlotSet::from_ranges(hits.iter().flat_map(|it| it.slots.iter().copied())).len()
+}
+
 fn have_all_slots(hits: &[&Hit]) -> bool {
-    hits.iter().map(|it| it.slots).sum::<usize>() >= usize::from(SLOTS)
+    slots_of(hits) == usize::from(SLOTS)
+}
+
+/// Returns whether a slot moved between two hits, so that both affected it.
+fn overlap(hits: &[&Hit]) -> bool {
+    hits.chunks(1).map(slots_of).sum::<usize>() > slots_of(hits)
 }
 
 /// A restore needs the shards without a hit at the time of the earliest hit.
@@ -143,9 +147,13 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
         (b"FLUSHALL" | b"FLUSHDB", _) => {
             restore.db = (command == b"FLUSHDB").then_some(last.db);
             match have_all_slots(hits) {
+                _ if overlap(hits) => format!(
+                    "Some slots moved during the last {name}, and were flushed twice. This restores \
+                     the state\nbefore it{scope}, without the writes to those slots in between"
+                ),
                 true => undo,
                 false => format!(
-                    "The last {name} was found on only some shards. This restores the state before \
+                    "The last {name} reached only some shards or slots. This restores the state before \
                      it{scope}\non all shards, including keys deleted on purpose since"
                 ),
             }
@@ -349,6 +357,25 @@ mod tests {
         let twice = [(2, "FLUSHALL"), (5, "SET a 1"), (9, "FLUSHALL")];
         let text = advise("FLUSHALL", &[&twice, &[(3, "FLUSHALL")]]);
         assert!(text.contains("HOST:PORT 1@9 A restore"), "{text}");
+    }
+
+    #[test]
+    fn each_of_two_flushes_is_undone_although_only_one_shard_was_written_in_between() {
+        let busy = [(2, "FLUSHALL"), (4, "SET a 1"), (5, "FLUSHALL")];
+        let text = advise("FLUSHALL", &[&busy, &[(4, "FLUSHALL"), (9, "FLUSHALL")]]);
+        assert!(text.contains("HOST:PORT 1@5 2@9 A restore"), "{text}");
+        assert!(
+            text.ends_with("before it: holdfast restore a --to HOST:PORT 1@2 2@4"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn a_flush_that_deleted_nothing_is_skipped() {
+        let log = [(2, "FLUSHALL ASYNC"), (3, "FLUSHALL"), (4, "FLUSHDB")];
+        let text = advise("FLUSH*", &[&log, &log]);
+        assert!(text.contains("HOST:PORT 1@2 2@2 A restore"), "{text}");
+        assert!(!text.contains("earlier"), "{text}");
     }
 
     #[test]

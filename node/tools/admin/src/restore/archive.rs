@@ -166,15 +166,15 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
         started.elapsed().as_secs_f64()
     ));
     let flushes = summary.shards.iter().filter_map(|it| it.last_flush);
-    let flushes = flushes.filter(|(_, time_ms)| match point {
+    let flushes = flushes.filter(|(flush, time_ms)| match point {
         Point::Latest => true,
         Point::Until(until_ms) => until_ms.abs_diff(*time_ms) <= RECENT_FLUSH_MS,
-        Point::Before(_) => false,
+        Point::Before(positions) => positions.iter().all(|it| it.shard != flush.shard),
     });
     for (position, time_ms) in flushes {
         screen.line(&format!(
-            "Note: this includes a FLUSHALL or FLUSHDB at {}. To exclude it, use \
-             --before {position}",
+            "Note: this includes a FLUSHALL or FLUSHDB at {} ({position}). 'holdfast log find' \
+             prints the restore that excludes it on all shards.",
             format_time(time_ms)
         ));
     }

@@ -1,0 +1,71 @@
+//! Groups the hits of a command without keys, which reaches each shard separately. A *round* has
+//! the hits that belong to one cluster-wide execution, at most one per shard.
+
+use super::search::{Hit, Search};
+use holdfast_ids::ShardId;
+use std::collections::BTreeMap;
+
+/// The hits of a round are at most this far apart.
+const SPREAD_MS_MAX: u64 = 300_000;
+
+type Round<'a> = BTreeMap<ShardId, &'a Hit>;
+
+/// Returns the rounds of the same command as `last`, newest first. There is at least one.
+pub fn rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
+    let hits = search.keyless.values().map(|it| &**it);
+    let hits: Vec<&Hit> = hits
+        .filter(|it| last.is_keyless() && it.is_like(last))
+        .collect();
+    let mut rounds: Vec<Round<'_>> = Vec::new();
+    for round in divide(&hits) {
+        if round.values().all(|it| it.repeats) {
+            continue;
+        }
+        // A flush of some shards that is soon repeated on more of them counts as one.
+        let is_repeated_in = |later: &&mut Round<'_>| {
+            round.iter().all(|(shard, hit)| {
+                let again = later.get(shard);
+                again.is_some_and(|it| it.repeats && it.time_ms - hit.time_ms <= SPREAD_MS_MAX)
+            })
+        };
+        match rounds.last_mut().filter(is_repeated_in) {
+            Some(later) => later.extend(round),
+            None => rounds.push(round),
+        }
+    }
+    if rounds.is_empty() {
+        return vec![vec![last]];
+    }
+    Vec::from_iter(rounds.into_iter().map(|it| it.into_values().collect()))
+}
+
+/// Divides hits that are ordered by time into the fewest rounds, newest first. Among such
+/// divisions, it selects the one whose rounds are shortest.
+fn divide<'a>(hits: &[&'a Hit]) -> Vec<Round<'a>> {
+    // For each prefix: the number of rounds, their total duration, and the start of the last.
+    let mut best = vec![(0, 0, 0)];
+    for (end, last) in hits.iter().enumerate() {
+        let mut round = Round::new();
+        let starts = (0..=end).rev().map_while(|start| {
+            let (hit, (count, total_ms, _)) = (hits[start], best[start]);
+            let spread_ms = last.time_ms - hit.time_ms;
+            let fits =
+                spread_ms <= SPREAD_MS_MAX && round.insert(hit.position.shard, hit).is_none();
+            fits.then_some((count + 1, total_ms + spread_ms, start))
+        });
+        let choice = starts.min().expect("a single hit is a round");
+        best.push(choice);
+    }
+    let (mut rounds, mut end) = (Vec::new(), hits.len());
+    while end > 0 {
+        let (_, _, start) = best[end];
+        rounds.push(
+            hits[start..end]
+                .iter()
+                .map(|&it| (it.position.shard, it))
+                .collect(),
+        );
+        end = start;
+    }
+    rounds
+}
