@@ -107,7 +107,7 @@ pub fn add_shard(cluster: &Cluster, names: &[String]) -> Result<Shape, String> {
         let witnesses = cluster.nodes.values().filter(|node| node.peer.is_witness);
         let best = witnesses.min_by_key(|&witness| {
             let voters = Voters::of(nodes.iter().copied().chain([witness]));
-            let flaws = Domain::ALL.map(|domain| voters.critical(domain).is_some());
+            let flaws = Domain::ALL.map(|domain| voters.critical(domain).len());
             // A witness that is shared already is meant for sharing.
             (
                 !witness.answers(),

@@ -3,6 +3,10 @@
 use crate::cluster::{Cluster, Node, Shard};
 use crate::compatibility::{self, Transfer};
 use crate::report::Peer;
+use std::collections::BTreeSet;
+
+/// [`Voters::can_lose`] or [`Voters::can_lose_and_write`].
+type Margin<'a> = fn(&Voters<'a>) -> Option<usize>;
 
 /// A group of nodes that can fail together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,25 +112,22 @@ impl<'a> Voters<'a> {
         !self.available.is_empty() && self.available.iter().all(survives)
     }
 
-    /// Returns a zone or host whose loss would stop the shard or its writes. Nodes without one count
-    /// as being in the same one, whose name is empty. Named ones take precedence.
-    pub fn critical(&self, domain: Domain) -> Option<&'a str> {
-        // No placement helps if `min-replicas-to-write` needs every data node.
-        let for_writes = self.critical_for(domain, Voters::can_lose_and_write);
-        self.critical_for(domain, Voters::can_lose)
-            .or(for_writes.filter(|_| self.can_lose_and_write() > Some(0)))
+    /// Returns the zones or hosts whose loss would stop the shard or its writes. Nodes without one
+    /// count as being in the same one, whose name is empty.
+    pub fn critical(&self, domain: Domain) -> BTreeSet<&'a str> {
+        match self.can_lose_and_write() {
+            Some(1..) => self.critical_for(domain, Voters::can_lose_and_write),
+            // No placement helps if `min-replicas-to-write` needs every data node.
+            _ => self.critical_for(domain, Voters::can_lose),
+        }
     }
 
-    /// Returns a zone or host without which `margin` is `None`.
-    pub fn critical_for(
-        &self,
-        domain: Domain,
-        margin: fn(&Self) -> Option<usize>,
-    ) -> Option<&'a str> {
+    /// Returns the zones or hosts without which `margin` is `None`.
+    pub fn critical_for(&self, domain: Domain, margin: Margin<'a>) -> BTreeSet<&'a str> {
         let places = self.available.iter().map(|node| domain.of(node));
         places
             .filter(|place| margin(&self.clone().without(|it| domain.of(it) == *place)).is_none())
-            .min_by_key(|place| place.is_empty())
+            .collect()
     }
 
     /// Returns whether the zone or host of every available voter is known.
@@ -172,11 +173,22 @@ impl<'a> Voters<'a> {
             if let (None, Some(place)) = (before.only(domain), self.only(domain)) {
                 return Some(format!("have all data nodes in {}", name(place)));
             }
-            for margin in [Voters::can_lose, Voters::can_lose_and_write] {
-                if let [None, Some(place)] =
-                    [before, self].map(|it| it.critical_for(domain, margin))
+            let margins: [(Margin<'a>, &str); 2] = [
+                (Voters::can_lose, "survive"),
+                (
+                    Voters::can_lose_and_write,
+                    "satisfy 'min-replicas-to-write' after",
+                ),
+            ];
+            // A shard that tolerates no failure must be able to grow node by node.
+            for (margin, verb) in margins.into_iter().filter(|it| it.0(before) > Some(0)) {
+                let [old, new] = [before, self].map(|it| it.critical_for(domain, margin));
+                if let Some(place) = new
+                    .difference(&old)
+                    .last()
+                    .filter(|_| new.len() > old.len())
                 {
-                    return Some(format!("not survive the loss of {}", name(place)));
+                    return Some(format!("not {verb} the loss of {}", name(place)));
                 }
             }
             (domain == Domain::Zone && before.is_placed(domain) && !self.is_placed(domain))

@@ -287,7 +287,16 @@ fn placement(view: &View<'_>, shard: &Shard, domain: Domain) -> Option<Problem> 
     if let Some(problem) = missing_zone(view, shard).filter(|_| domain == Domain::Zone) {
         return Some(problem);
     }
-    let place = voters.critical(domain).filter(|it| !it.is_empty())?;
+    let critical = Vec::from_iter(
+        voters
+            .critical(domain)
+            .into_iter()
+            .filter(|it| !it.is_empty()),
+    );
+    if critical.is_empty() {
+        return None;
+    }
+    let place = critical.join(" or ");
     let noun = domain.name();
     let places = |with_witnesses: bool| {
         let peers = cluster.nodes.values().map(|node| &node.peer);
@@ -299,16 +308,16 @@ fn placement(view: &View<'_>, shard: &Shard, domain: Domain) -> Option<Problem> 
             .collect::<BTreeSet<_>>()
             .len()
     };
-    let has_all_data = voters.only(domain) == Some(place);
+    let has_all_data = voters.only(domain).is_some_and(|it| !it.is_empty());
     let subject = view.subject(shard);
-    let text = match has_all_data {
+    let text = match has_all_data && critical.len() == 1 {
         true => format!("{subject} has all its data nodes in {noun} {place}"),
         false => format!("{subject} does not survive the loss of {noun} {place}"),
     };
     let severity = Severity::warning_if(places(true) >= 3 || has_all_data && places(false) >= 2);
-    let goal = match voters.critical_for(domain, Voters::can_lose) {
-        Some(_) => format!("Spread its voters evenly over three {noun}s"),
-        None => format!("min-replicas-to-write needs more data nodes in other {noun}s"),
+    let goal = match voters.critical_for(domain, Voters::can_lose).is_empty() {
+        false => format!("Spread its voters evenly over three {noun}s"),
+        true => format!("min-replicas-to-write needs more data nodes in other {noun}s"),
     };
     let remedy = format!("{goal}: holdfast node replace OLD --with NEW");
     (places(true) > 1).then(|| severity.problem("placement", text, remedy))

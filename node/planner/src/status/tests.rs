@@ -556,3 +556,12 @@ fn a_zone_is_critical_if_writes_need_its_replicas() {
     assert!(weakening(&flawed, &without_quorum).contains("loss of zone a"));
     check(flawed, AtRisk, "placement");
 }
+
+#[test]
+fn one_critical_zone_does_not_hide_another() {
+    let [one, two] = ["a1 a2 b1", "a1 a2 b1 b2"].map(|it| World::cluster(&[it]));
+    assert_eq!(weakening(&one, &two), "not survive the loss of zone b");
+    assert!(Status::of(&two.observe()).to_json().contains("zone a or b"));
+    let [single, pair] = ["a1", "a1 b1"].map(|it| World::cluster(&[it]));
+    assert_eq!(weakening(&single, &pair), "");
+}

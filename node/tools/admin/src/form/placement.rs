@@ -84,7 +84,7 @@ pub fn remarks(data: &[Node], witnesses: &[Node], order: &[usize], shards: usize
                 Some(place) => ("has all its data nodes in", place),
                 None => (
                     "does not survive the loss of",
-                    voters.critical(domain).unwrap_or(""),
+                    voters.critical(domain).pop_last().unwrap_or(""),
                 ),
             };
             if !place.is_empty() {
