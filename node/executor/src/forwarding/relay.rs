@@ -10,7 +10,7 @@ use crate::connection::forward_queue::lane::{Lane, Marks, Opened};
 use crate::connection::forwarded_client::{End, LinkId, WINDOW_BYTES};
 use crate::connection::output::HeldKind;
 use crate::connection::side::Side;
-use crate::connection::{Close, ConnId, Connection, State};
+use crate::connection::{Close, ConnId, Connection, State, WAITING_QUERY_BYTES_MAX};
 use crate::core::Core;
 use crate::journal::JournalPos;
 use crate::scripts::Cache;
@@ -258,6 +258,9 @@ impl Forwarding {
     /// can send more. Waits until at least `ROOM_STEP_BYTES` have accumulated and the client has
     /// read most of them. Bytes in an inbox do not count, so the window also bounds the inbox.
     fn confirm_replies(&mut self, c: &mut Connection) {
+        // Many clients read nothing until they have sent their whole pipeline. Holding back both
+        // their input and their replies would deadlock, so replies then accumulate as on a primary.
+        let is_still_sending = c.unexecuted_bytes() >= WAITING_QUERY_BYTES_MAX;
         let Some(Side::Client(passed)) = c.forwarding.as_deref_mut() else {
             return;
         };
@@ -266,7 +269,7 @@ impl Forwarding {
             let Some(opened) = lane.session.filter(|_| bytes >= ROOM_STEP_BYTES) else {
                 continue;
             };
-            if c.out.pending_bytes() as u64 >= ROOM_STEP_BYTES {
+            if c.out.pending_bytes() as u64 >= ROOM_STEP_BYTES && !is_still_sending {
                 if !std::mem::replace(&mut passed.is_owing, true) {
                     self.owing.push(c.conn);
                 }

@@ -442,6 +442,29 @@ fn unsuitable_servers_and_options_are_reported() {
 }
 
 #[test]
+fn a_client_can_send_a_large_pipeline_before_it_reads() {
+    const COMMANDS: usize = 3000;
+    let (cluster, [seed, _, witness]) = Cluster::durable_server();
+    let proxy = Proxy::spawn(&format!("127.0.0.1:{}", cluster.port(seed)), "");
+    proxy.wait_for("/readyz", "200 OK");
+    // Requests and replies both exceed all socket buffers.
+    let word = "x".repeat(16_000);
+    for mut client in [proxy.client(), cluster.client(witness)] {
+        client.ok(&format!("SET {word} {word}"));
+        let limit = Some(crate::harness::cluster::TIME_LIMIT);
+        client.socket().set_write_timeout(limit).expect("a socket");
+        for _ in 0..COMMANDS {
+            client
+                .send(&[b"GET", word.as_bytes()])
+                .expect("no deadlock");
+        }
+        for _ in 0..COMMANDS {
+            assert!(client.receive().expect("a reply").as_bytes() == Some(word.as_bytes()));
+        }
+    }
+}
+
+#[test]
 fn a_stopping_proxy_delivers_replies_to_a_client_that_still_sends() {
     let (cluster, [seed, ..]) = Cluster::durable_server();
     let mut proxy = Proxy::spawn(&format!("127.0.0.1:{}", cluster.port(seed)), "");
