@@ -46,7 +46,7 @@ impl Executor {
             token,
             read,
             done,
-            pools: self.listeners.log_memory.pools.clone(),
+            pools: self.listeners.log_memory.stream.clone(),
             cancelled,
         };
         self.core.control.send(ToControl::ReadLog(Box::new(read)));
@@ -74,7 +74,7 @@ impl Executor {
 
     /// Frees the memory of readers that are idle, or that starve others.
     pub(crate) fn reclaim_from_readers(&mut self, now_ms: u64) {
-        self.listeners.waiting.readers.expire_kept(now_ms);
+        self.listeners.waiting.readers.kept.expire(now_ms);
         let pending = |id| {
             let c = self.core.conns.get(id).filter(|c| c.close != Close::Now)?;
             Some(c.out.pending_bytes())

@@ -20,7 +20,7 @@ pub(super) fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         (None, Err(error)) => ex.core.reply_error(id, &error.to_string()),
         (None, Ok(request)) => {
             ex.listeners.log_memory.release_sent();
-            let pools = ex.listeners.log_memory.pools.clone();
+            let pools = ex.listeners.log_memory.archive.clone();
             let token = ex.core.await_answer(id);
             ex.core
                 .control

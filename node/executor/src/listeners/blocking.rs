@@ -423,7 +423,6 @@ impl Waiting {
 
     /// Unblocks a client without a reply, because its connection is closing.
     pub(crate) fn unblock_quietly(&mut self, core: &mut Core, id: ConnId) {
-        self.readers.forget_kept(id);
         self.stop_waiting(core, id);
     }
 

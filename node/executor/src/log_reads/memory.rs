@@ -90,7 +90,7 @@ impl Drop for Charge {
     }
 }
 
-/// The pools of a node. They are separate so that large reads do not delay small ones.
+/// The pools of one kind of reader. They are separate so that large reads do not delay small ones.
 #[derive(Clone, Debug)]
 pub struct Pools {
     /// For entries that are only read to validate a position.
@@ -123,20 +123,21 @@ struct Unsent {
 /// The executor's side of the accounting.
 #[derive(Debug, Default)]
 pub(crate) struct ReaderMemory {
-    pub pools: Pools,
+    /// For the change stream.
+    pub stream: Pools,
+    /// For `HOLDFAST LOG`, so that stream readers cannot delay a backup.
+    pub archive: Pools,
     unsent: Vec<Unsent>,
 }
 
 impl ReaderMemory {
     /// Returns the memory in use, with a margin for the allocator's size classes.
     pub fn bytes(&self) -> u64 {
-        let Pools {
-            lookups,
-            ordinary,
-            large,
-        } = &self.pools;
-        let bytes =
-            lookups.bytes.load(Relaxed) + ordinary.bytes.load(Relaxed) + large.bytes.load(Relaxed);
+        let bytes: usize = [&self.stream, &self.archive]
+            .into_iter()
+            .flat_map(|it| [&it.lookups, &it.ordinary, &it.large])
+            .map(|it| it.bytes.load(Relaxed))
+            .sum();
         (bytes + bytes / 4) as u64
     }
 
@@ -197,7 +198,7 @@ mod tests {
     #[test]
     fn only_a_slow_client_that_starves_others_is_stalled() {
         let (mut memory, id) = (ReaderMemory::default(), ConnId::SCRIPT);
-        let pools = memory.pools.clone();
+        let pools = memory.stream.clone();
         let reply = memory.track(id, vec![0; 100], pools.large.charge(0), 0);
         let _other = pools.ordinary.starve();
         assert_eq!(memory.stalled(PACE_MS, |_| Some(2 * PACE_BYTES)), []);

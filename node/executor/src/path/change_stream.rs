@@ -122,7 +122,7 @@ impl Executor {
                 let page = progress(
                     applied,
                     slots,
-                    self.listeners.log_memory.pools.ordinary.charge(0),
+                    self.listeners.log_memory.stream.ordinary.charge(0),
                 );
                 let c = &mut self.core.conns[id];
                 let (head, body, _) = page.into_reply(key, c.proto);
@@ -157,7 +157,7 @@ impl Executor {
         };
         let readers = &mut self.listeners.waiting.readers;
         if let Start::At(position) = start
-            && let Some(cursor) = readers.take_kept(id, position, rights)
+            && let Some(cursor) = readers.kept.take(position, rights)
         {
             readers.insert(id, reader, Stage::Scanning(cursor));
         } else {
@@ -260,7 +260,9 @@ impl Executor {
             if !page.copy_step() {
                 return readers.insert(id, reader, Stage::Copying(cursor, page));
             } else if !page.is_empty() {
-                readers.keep(id, cursor, reader.rights, self.core.now.mono_ms());
+                readers
+                    .kept
+                    .insert(cursor, reader.rights, self.core.now.mono_ms());
                 self.send_page(id, page);
             } else if cursor.is_done() {
                 self.on_no_changes(id, reader, &cursor);

@@ -458,21 +458,28 @@ fn stalled_readers_neither_evict_keys_nor_starve_others() {
     ));
 
     let xread = format!("XREAD STREAMS {STREAM} {}", reader.id);
-    let _stalled = [&xread, "HOLDFAST LOG READ FIRST"].map(|line| {
-        let mut client = cluster.client(primary);
+    let stall = |mut client: Client, line: &str, calls| {
         let argv: Vec<_> = line.split(' ').map(str::as_bytes).collect();
-        (0..8).for_each(|_| client.send(&argv).unwrap());
+        (0..calls).for_each(|_| client.send(&argv).unwrap());
         client
-    });
+    };
+    let _stalled = [(); 2].map(|()| stall(cluster.client(primary), &xread, 1));
     cluster.wait("the replies to pile up", |_| {
         c.ok("SET small 1");
         memory(&mut c, "mem_clients_normal") > 24 * MIB
     });
+    // An archiver does not have to wait until these clients are disconnected.
+    let log_read = "HOLDFAST LOG READ FIRST";
+    assert!(c.run(log_read).as_bytes().unwrap().len() > value.len());
+    assert_eq!(c.ask("CLIENT LIST").matches("cmd=xread").count(), 3);
+
+    let _pipelined = [&xread, log_read].map(|line| stall(cluster.client(primary), line, 8));
     reader.send("COUNT 1");
     assert!(reader.first_change().argv()[2] == value);
     c.ok("SET small 1");
     assert_eq!(c.info("stats", "evicted_keys").unwrap(), "0");
-    assert!(memory(&mut c, "used_memory_peak") < limit + 128 * MIB);
+    // Each of the two budgets allows a full pool, a record and its copy.
+    assert!(memory(&mut c, "used_memory_peak") < limit + 2 * 80 * MIB);
 }
 
 #[test]
@@ -515,6 +522,8 @@ fn slot_moves_order_the_shards_of_a_cluster() {
         has_moved
     });
     c.ok("SET end{b} 1");
+    assert_eq!(target.first_change().summary(), "slot-clear 0-8191");
+    target.send("COUNT 1 BLOCK 0");
     let (slot_in, slot_out) = (target.first_change(), source.drain().pop().unwrap());
     assert_eq!(
         [slot_out.summary(), slot_in.summary()],
@@ -559,6 +568,7 @@ fn slot_moves_order_the_shards_of_a_cluster() {
     );
     source.client.ok("FLUSHALL");
     assert_eq!(source.drain()[0].get("slots"), "0-3299,3301-16383");
+    check_redis_py(cluster.port(second), &["moves"], "");
 }
 
 #[test]

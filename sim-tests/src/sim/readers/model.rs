@@ -65,6 +65,9 @@ impl Model {
         let id = event.text("move");
         match event.text("event") {
             "progress" => {}
+            "slot-clear" => {
+                self.engine.flush_slots(&slots(&event));
+            }
             "slot-out" => {
                 let (slots, mut keys) = (slots(&event), empty_engine());
                 copy(&self.engine, &slots, &mut keys)?;

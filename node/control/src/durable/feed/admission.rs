@@ -1,10 +1,10 @@
 //! Delays reads until the readers' memory has room ([`holdfast_executor::log_reads::Pool`]).
 
-use super::{POLL, WAIT};
+use super::POLL;
 use holdfast_executor::durable::MIB;
 use holdfast_executor::log_reads::Pool;
 use tokio::sync::SemaphorePermit;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 /// The charge for entries while they are being read and their size is unknown.
 pub const READING_BYTES: usize = 4 * MIB;
@@ -16,11 +16,9 @@ pub async fn admit(pool: &Pool) -> SemaphorePermit<'_> {
         .acquire()
         .await
         .expect("a pool is never closed");
-    let (began, mut starved) = (Instant::now(), None);
+    let mut starved = None;
     while pool.is_full() {
-        if began.elapsed() >= WAIT {
-            starved.get_or_insert_with(|| pool.starve());
-        }
+        starved.get_or_insert_with(|| pool.starve());
         sleep(POLL).await;
     }
     permit

@@ -21,8 +21,10 @@ use tokio::time::sleep;
 
 /// What a read in progress holds of the readers' memory.
 struct Share<'a> {
-    /// The permit for ordinary entries. The read gives it up before it waits for anything else.
+    /// The read gives its permit up before it waits for anything else.
     permit: Option<SemaphorePermit<'a>>,
+    /// Whether the next entry ends a unit, so that the permit must be for a large read.
+    is_at_unit: bool,
     /// The charge for the batch's records.
     charge: Charge,
 }
@@ -55,11 +57,16 @@ impl Feed {
             let last = self.applied()?;
             let mut share = Share {
                 permit: None,
+                is_at_unit: false,
                 charge: self.pools.ordinary.charge(0),
             };
             while batch.next.index < last && budget > 0 {
                 if share.permit.is_none() {
-                    share.permit = Some(admit(&self.pools.ordinary).await);
+                    let pool = match share.is_at_unit {
+                        true => &self.pools.large,
+                        false => &self.pools.ordinary,
+                    };
+                    share.permit = Some(admit(pool).await);
                 }
                 let may_skip = read.start == Start::First;
                 budget = self
@@ -125,7 +132,19 @@ impl Feed {
                 .sum(),
         );
         for entry in entries {
-            let record = match self.record(&entry, &span.slots, share).await {
+            let decoded = self.decode(&entry)?;
+            let is_unit = matches!(
+                decoded.as_ref().map(|it| &it.body),
+                Some(entry::Body::Unit { .. })
+            );
+            if is_unit && !share.is_at_unit {
+                // The wait for a large read can be long. Release the entries and deliver the
+                // records first, unless the batch may have to restart after the unit.
+                (share.permit, share.is_at_unit) = (None, true);
+                let continues = may_skip || batch.records.is_empty();
+                return Ok(if continues { budget } else { 0 });
+            }
+            let record = match self.record(&entry, decoded, &span.slots, share).await {
                 Err(FeedError::TooOld(_)) if may_skip => {
                     batch.records.clear();
                     share.charge.set(0);
@@ -157,10 +176,11 @@ impl Feed {
             batch.next = self.position(entry.id());
             span.to = span.to.max(entry.index);
             budget = budget.saturating_sub((bytes + Record::HEADER_BYTES) as u64);
-            if share.permit.is_none() && !batch.records.is_empty() {
+            if is_unit {
+                (share.permit, share.is_at_unit) = (None, false);
                 // A unit ends the batch, since waiting for more memory could now deadlock.
-                return Ok(0);
-            } else if budget == 0 || share.permit.is_none() {
+                return Ok(if batch.records.is_empty() { budget } else { 0 });
+            } else if budget == 0 {
                 break;
             }
         }
@@ -177,10 +197,11 @@ impl Feed {
     async fn record(
         &self,
         entry: &Committed,
+        decoded: Option<Entry>,
         slots: &ShardSlots,
         share: &mut Share<'_>,
     ) -> Result<Option<Record>> {
-        let Some(Entry { body, metadata, .. }) = self.decode(entry)? else {
+        let Some(Entry { body, metadata, .. }) = decoded else {
             return Ok(None);
         };
         let index = entry.index;
@@ -196,7 +217,6 @@ impl Feed {
                 (!effects.is_empty()).then(|| Body::Effects(Bytes::copy_from_slice(&effects)))
             }
             entry::Body::Unit { unit, pieces } => {
-                share.permit = None;
                 let (effects, charge) = self
                     .assemble(entry.id(), unit, pieces, metadata.parts_len)
                     .await?;

@@ -2,7 +2,7 @@
 //!
 //! A reader can start between the parts, so they are collected backwards from the final entry.
 
-use super::admission::{READING_BYTES, admit};
+use super::admission::READING_BYTES;
 use super::positions::{STEP_BYTES, too_old};
 use super::{Feed, Result, unreadable};
 use crate::blocking::run_blocking;
@@ -18,6 +18,8 @@ const WINDOW_MAX: u64 = 1024;
 impl Feed {
     /// Returns the effects of the unit that ends at entry `last`. `parts_len` is `None` if an older
     /// version wrote it. The search then continues to the start of that leader's entries.
+    ///
+    /// The caller must hold the permit of the pool for large reads.
     pub async fn assemble(
         &self,
         last: EntryId,
@@ -25,7 +27,6 @@ impl Feed {
         pieces: Vec<Piece>,
         parts_len: Option<u64>,
     ) -> Result<(Bytes, Charge)> {
-        let _permit = admit(&self.pools.large).await;
         let len = unit::len_of(&pieces);
         let charge = self
             .pools

@@ -28,6 +28,8 @@ pub(crate) const STEP_COMMANDS: usize = 1024;
 const BYTES_PER_COMMAND: usize = 512;
 /// How much of a command is parsed at a time, apart from one long argument.
 const PARSE_BYTES: usize = 64 << 10;
+/// The charge for a cursor itself, which limits their number.
+const CURSOR_BYTES: usize = 8 << 10;
 
 /// A visible effect that is not an entry yet.
 #[derive(Debug, Default)]
@@ -87,12 +89,14 @@ pub(crate) struct Cursor {
     parser: RequestParser,
     /// The charge for the batch.
     pub charge: Charge,
-    /// The charge for the locations of a command's words.
+    /// The charge for the cursor, and for the locations of a command's words.
     spans_charge: Charge,
     /// The position after the batch.
     pub end: Position,
     /// Whether the log continued after the batch when it was read.
     pub has_more: bool,
+    /// Monotonic time of the first reply from this batch.
+    pub first_reply_ms: Option<u64>,
 }
 
 impl Cursor {
@@ -116,6 +120,7 @@ impl Cursor {
             charge,
             end: batch.next,
             has_more: batch.has_more,
+            first_reply_ms: None,
         }
     }
 
@@ -160,7 +165,8 @@ impl Cursor {
             .map_or(0, |it| it.words.capacity());
         self.parser.give_back();
         let spans = pending + 2 * self.parser.argc();
-        self.spans_charge.set(spans * size_of::<Range<usize>>());
+        self.spans_charge
+            .set(CURSOR_BYTES + spans * size_of::<Range<usize>>());
         page
     }
 
@@ -300,7 +306,8 @@ impl Cursor {
         *slots = Slots::new(change.state.clone());
         // No record both gains and loses slots.
         let (event, moved) = match (change.gained.is_empty(), change.lost.is_empty()) {
-            (true, true) => return,
+            (true, true) if change.emptied.is_empty() => return,
+            (true, true) => ("slot-clear", &change.emptied),
             (true, false) => ("slot-out", &change.lost),
             (false, _) => ("slot-in", &change.gained),
         };
@@ -311,13 +318,14 @@ impl Cursor {
         let migration = change.job.zip(change.peer).filter(|_| has_keys);
         let job = migration.map(|(job, _)| job.to_string());
         let peer = migration.map(|(_, peer)| peer.to_string());
+        let is_drained = !change.lost.is_empty() && change.state.owned().is_empty();
         let fields = [
             ("event", Some(event.as_bytes())),
             ("time", bytes(&time)),
             ("slots", Some(moved.as_bytes())),
             ("move", bytes(&job)),
             ("peer", bytes(&peer)),
-            ("drained", change.state.owned().is_empty().then_some(b"1")),
+            ("drained", is_drained.then_some(b"1")),
         ];
         let id = record.end(self.end.shard);
         page.entry(id, &fields, 0);

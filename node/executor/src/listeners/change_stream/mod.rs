@@ -7,6 +7,7 @@
 
 pub(crate) mod causes;
 pub(crate) mod cursor;
+mod kept;
 pub(crate) mod page;
 pub(crate) mod request;
 #[cfg(test)]
@@ -17,12 +18,10 @@ use crate::connection::ConnId;
 use crate::log_reads::ReadGuard;
 use cursor::Cursor;
 use holdfast_acl::UserId;
-use holdfast_feed::{Position, Start};
+use holdfast_feed::Start;
+use kept::KeptCursors;
 use page::Page;
 use std::collections::{BTreeMap, VecDeque};
-
-/// How long a partly read batch is kept for its client's next `XREAD`.
-const KEEP_MS: u64 = 5000;
 
 /// A user, and the version of the ACL rules by which its changes are filtered.
 pub(crate) type Rights = (UserId, u64);
@@ -53,21 +52,13 @@ pub(crate) struct Reader {
     pub progress_ms: u64,
 }
 
-/// The rest of a batch. Without it, a small `COUNT` would read and parse a large entry many times.
-#[derive(Debug)]
-struct Kept {
-    cursor: Box<Cursor>,
-    rights: Rights,
-    until_ms: u64,
-}
-
 /// The clients that read the change stream.
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
     active: BTreeMap<ConnId, (Reader, Stage)>,
     /// The readers that have work to do. Some may have been unblocked since.
     ready: VecDeque<ConnId>,
-    kept: BTreeMap<ConnId, Kept>,
+    pub kept: KeptCursors,
     last_seq: u64,
 }
 
@@ -113,39 +104,5 @@ impl Readers {
                 return Some((id, reader, stage));
             }
         }
-    }
-
-    pub fn keep(&mut self, id: ConnId, cursor: Box<Cursor>, rights: Rights, now_ms: u64) {
-        if !cursor.is_done() && !cursor.charge.starves_others() {
-            let until_ms = now_ms + KEEP_MS;
-            self.kept.insert(
-                id,
-                Kept {
-                    cursor,
-                    rights,
-                    until_ms,
-                },
-            );
-        }
-    }
-
-    /// Returns the client's kept cursor if it continues after `position`.
-    pub fn take_kept(
-        &mut self,
-        id: ConnId,
-        position: Position,
-        rights: Rights,
-    ) -> Option<Box<Cursor>> {
-        let kept = self.kept.remove(&id)?;
-        (kept.rights == rights && kept.cursor.delivered() == Some(position)).then_some(kept.cursor)
-    }
-
-    pub fn forget_kept(&mut self, id: ConnId) {
-        self.kept.remove(&id);
-    }
-
-    pub fn expire_kept(&mut self, now_ms: u64) {
-        self.kept
-            .retain(|_, it| now_ms < it.until_ms && !it.cursor.charge.starves_others());
     }
 }

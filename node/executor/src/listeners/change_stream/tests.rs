@@ -1,9 +1,10 @@
 use super::causes;
 use super::cursor::{Cursor, STEP_COMMANDS};
+use super::kept::{IDLE_MS, KeptCursors, TURN_MS_PER_MIB};
 use super::view::View;
 use crate::log_reads::Pools;
 use crate::table::Table;
-use holdfast_acl::Users;
+use holdfast_acl::{UserId, Users};
 use holdfast_engine::{Cause, Effects, key_slot};
 use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, Start, Tag};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
@@ -142,4 +143,31 @@ fn a_command_with_many_arguments_is_parsed_and_encoded_in_steps() {
         .collect();
     let (_, reply, charge) = page.into_reply(b"name", Proto::Resp2);
     assert!(reply.ends_with(fields.concat().as_bytes()) && charge.bytes() >= reply.capacity());
+}
+
+#[test]
+fn a_cursor_that_starves_others_is_kept_for_one_turn() {
+    let (pool, rights) = (Pools::default().large, (UserId::DEFAULT, 0));
+    let at = Position::after(SHARD, 4, Tag(7));
+    // Returns when a reader that calls at this interval loses its cursor.
+    let lost_ms = |mib: usize, interval_ms: u64| {
+        let mut kept = KeptCursors::default();
+        let cursor = Cursor::new(batch(), pool.charge(mib << 20), Start::At(at), false);
+        kept.insert(Box::new(cursor), rights, 0);
+        assert!(kept.take(at, (rights.0, 1)).is_none() && kept.take(at.at(1), rights).is_none());
+        (1..1000).map(|i| i * interval_ms).find(|&now_ms| {
+            kept.expire(now_ms);
+            let Some(cursor) = kept.take(at, rights) else {
+                return true;
+            };
+            kept.insert(cursor, rights, now_ms);
+            false
+        })
+    };
+    assert_eq!(lost_ms(40, IDLE_MS), None);
+    assert_eq!(lost_ms(1, IDLE_MS), Some(IDLE_MS));
+    let _starved = pool.starve();
+    assert_eq!(lost_ms(40, 100), Some(40 * TURN_MS_PER_MIB));
+    assert_eq!(lost_ms(80, 100), Some(80 * TURN_MS_PER_MIB));
+    assert_eq!(lost_ms(80, IDLE_MS), Some(IDLE_MS));
 }
