@@ -181,7 +181,9 @@ impl<'a> Voters<'a> {
                 ),
             ];
             // A shard that tolerates no failure must be able to grow node by node.
-            for (margin, verb) in margins.into_iter().filter(|it| it.0(before) > Some(0)) {
+            let applies =
+                |margin: Margin<'a>| margin(before) > Some(0) || self.total <= before.total;
+            for (margin, verb) in margins.into_iter().filter(|it| applies(it.0)) {
                 let [old, new] = [before, self].map(|it| it.critical_for(domain, margin));
                 if let Some(place) = new
                     .difference(&old)
