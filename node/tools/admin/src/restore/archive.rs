@@ -22,7 +22,7 @@ use std::time::Instant;
 
 /// The memory for the keys of one partition. With buffers, downloads and the allocator's free
 /// memory, the process stays below 200 MB.
-const MEMORY_BYTES: usize = 24 << 20;
+const MEMORY_BYTES: usize = 40 << 20;
 
 /// A flush this shortly before `--until` may be the one that the user meant to exclude.
 const RECENT_FLUSH_MS: u64 = 300_000;

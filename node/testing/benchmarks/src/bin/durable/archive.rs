@@ -147,15 +147,21 @@ pub fn follow() {
     );
 }
 
-/// Restores a snapshot followed by as many random overwrites as it has keys.
 pub fn restore() {
+    restore_after(20, 3_000_000);
     let megabytes = setting("MEGABYTES", 200);
-    table(&format!("Restoring {megabytes} MB"), &["Holdfast"]);
+    restore_after(megabytes, megabytes * 1_000_000 / KEY_BYTES);
+}
+
+/// Restores a snapshot that is followed by random overwrites.
+fn restore_after(megabytes: u64, writes: u64) {
+    let title = format!("Restoring {megabytes} MB and {writes} writes");
+    table(&title, &["Holdfast"]);
     let (server, keys) = (Server::start(), megabytes * 1_000_000 / KEY_BYTES);
     server.write(0..keys);
     let mut archiver = server.start_archiver();
     let mut numbers = Numbers(1);
-    server.write((0..keys).map(|_| numbers.below(keys)));
+    server.write((0..writes).map(|_| numbers.below(keys)));
     server.catch_up(&mut archiver);
     let peak = peak_bytes(archiver.0.id()).expect("the archiver runs");
     row("archiver: peak memory (MB)", &[peak as f64 / 1e6]);
@@ -188,7 +194,7 @@ pub fn restore() {
         row(&format!("{case}: time (s)"), &[seconds]);
         row(
             &format!("{case}: logged writes (1/s)"),
-            &[keys as f64 / seconds],
+            &[writes as f64 / seconds],
         );
         row(&format!("{case}: peak memory (MB)"), &[peak as f64 / 1e6]);
     }
