@@ -180,10 +180,9 @@ impl<'a> Voters<'a> {
                     "satisfy 'min-replicas-to-write' after",
                 ),
             ];
-            // A shard that tolerates no failure must be able to grow node by node.
-            let applies =
-                |margin: Margin<'a>| margin(before) > Some(0) || self.total <= before.total;
-            for (margin, verb) in margins.into_iter().filter(|it| applies(it.0)) {
+            // A shard that tolerates no failure depends on the place of each node, and must still be
+            // able to grow and to spread out.
+            for (margin, verb) in margins.into_iter().filter(|it| it.0(before) > Some(0)) {
                 let [old, new] = [before, self].map(|it| it.critical_for(domain, margin));
                 if let Some(place) = new
                     .difference(&old)

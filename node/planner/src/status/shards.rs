@@ -251,7 +251,7 @@ fn redundancy(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         let remedy = format!("Do not stop its other nodes. It is waiting for {names}.");
         return Some(Warning.problem("no_spare_voter", text, remedy));
     }
-    let text = match shard.voters().count() {
+    let text = match configured.data_nodes() {
         1 => format!("{subject} has its data on one node only"),
         _ => format!("{subject} has too few voters to survive the loss of a node"),
     };

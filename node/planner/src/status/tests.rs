@@ -564,10 +564,5 @@ fn one_critical_zone_does_not_hide_another() {
     assert!(Status::of(&two.observe()).to_json().contains("zone a or b"));
     let [single, pair] = ["a1", "a1 b1"].map(|it| World::cluster(&[it]));
     assert_eq!(weakening(&single, &pair), "");
-    let together = World::cluster(&["a1 w1 w2"]);
-    let apart = in_zones(together.clone(), &[("w2", "c")]);
-    assert_eq!(
-        weakening(&apart, &together),
-        "not survive the loss of zone w"
-    );
+    assert_eq!(weakening(&World::cluster(&["a1 a2"]), &pair), "");
 }
