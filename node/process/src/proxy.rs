@@ -14,6 +14,8 @@ use holdfast_os::resources::{refuse_huge_pages, return_memory};
 use holdfast_os::{file_limit, runtime_files};
 use holdfast_raft_log::Credentials;
 use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixStream;
 use std::sync::{Arc, mpsc};
 
 /// Where the proxy gets its password.
@@ -62,6 +64,7 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
             "--port 0 needs --tls-port or --unixsocket",
         ));
     }
+    check_socket_path(config.get("unixsocket"))?;
     let login = login(options.user, options.password)?;
     logging::init(&config)?;
     logging::abort_on_panic();
@@ -117,6 +120,16 @@ fn login(user: String, password: Password) -> io::Result<Login> {
             password: current.unwrap_or_else(|| initial.clone()),
         }
     }))
+}
+
+/// Listening replaces whatever is at the path, which is right only for a dead process's socket.
+fn check_socket_path(path: &str) -> io::Result<()> {
+    let problem = match std::fs::metadata(path) {
+        Ok(file) if !file.file_type().is_socket() => "exists, and is not a socket",
+        Ok(_) if UnixStream::connect(path).is_ok() => "is in use by another process",
+        _ => return Ok(()),
+    };
+    Err(io::Error::other(format!("--unixsocket {path} {problem}")))
 }
 
 /// Starts the control thread. If it fails, it sends the reason and then stops the executor.

@@ -510,6 +510,18 @@ fn tls_and_unix_clients_are_served_until_a_graceful_stop() {
     let mut secure = TlsClient::connect(tls_port, &config).expect("a TLS connection");
     assert!(secure.ask("SET n 41").expect("a reply").contains("OK"));
 
+    for (path, error) in [
+        (&socket, "in use"),
+        (&authority.path("ca.crt"), "not a socket"),
+    ] {
+        let (port, path) = (cluster.port(seed), path.display());
+        assert_fails(
+            &format!("127.0.0.1:{port} --unixsocket {path}"),
+            "",
+            1,
+            error,
+        );
+    }
     let mut local = UnixStream::connect(&socket).expect("a connection");
     // More blocking commands than the shutdown has timer ticks.
     let pipeline = "BRPOP jobs 0\r\n".repeat(100) + "INCR n\r\n";
