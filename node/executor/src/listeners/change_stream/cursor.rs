@@ -133,6 +133,13 @@ impl Cursor {
         self.delivered
     }
 
+    /// Omits the entries up to `position`, which must be in the record of [`Cursor::delivered`].
+    pub fn skip_to(&mut self, position: Position) {
+        if self.delivered.replace(position) != Some(position) {
+            self.scan.pending.take_if(|it| it.place <= position.place);
+        }
+    }
+
     /// Returns up to `count` entries, and subtracts the work from `budget`. The page may be empty
     /// although the cursor is not done.
     pub fn step(&mut self, view: &View<'_>, count: usize, budget: &mut usize) -> Page {

@@ -59,11 +59,16 @@ impl KeptCursors {
         }
     }
 
-    /// Removes and returns a cursor that continues after `position`.
+    /// Removes and returns a cursor that continues after `position`. It may have been left earlier
+    /// in the same record, by a reader that has used another node since.
     pub fn take(&mut self, position: Position, rights: Rights) -> Option<Box<Cursor>> {
-        let mut candidates = self.cursors.range((position, 0)..=(position, u64::MAX));
+        let mut candidates = self
+            .cursors
+            .range((position.at(0), 0)..=(position, u64::MAX));
         let (&key, _) = candidates.rfind(|(_, it)| it.rights == rights)?;
-        self.cursors.remove(&key).map(|it| it.cursor)
+        let mut cursor = self.cursors.remove(&key)?.cursor;
+        cursor.skip_to(position);
+        Some(cursor)
     }
 
     pub fn expire(&mut self, now_ms: u64) {

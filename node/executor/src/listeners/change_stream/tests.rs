@@ -111,6 +111,33 @@ fn a_reader_resumes_after_any_entry_with_any_budget() {
 }
 
 #[test]
+fn a_kept_cursor_skips_what_its_reader_received_from_another_node() {
+    let table = Table::shared();
+    let users = Users::new(table, true);
+    let view = View {
+        user: users.default_user(),
+        table,
+        databases: 16,
+    };
+    let (all, rights) = (entries(Start::First, 100), (UserId::DEFAULT, 0));
+    for (left, resumed) in (0..4).flat_map(|left| (left..4).map(move |it| (left, it))) {
+        let charge = Pools::default().ordinary.charge(0);
+        let mut cursor = Box::new(Cursor::new(batch(), charge, Start::First, true));
+        cursor.step(&view, left + 1, &mut 1000);
+        let mut kept = KeptCursors::default();
+        kept.insert(cursor, rights, 0);
+        let mut cursor = kept.take(all[resumed].0, rights).unwrap();
+        for (_, expected) in &all[resumed + 1..] {
+            let page = cursor.step(&view, 1, &mut 1000);
+            assert_eq!(
+                page.into_reply(b"name", Proto::Resp2).1,
+                expected.as_bytes()
+            );
+        }
+    }
+}
+
+#[test]
 fn a_command_with_many_arguments_is_parsed_and_encoded_in_steps() {
     const ARGC: usize = 200_000;
     let table = Table::shared();
