@@ -94,7 +94,8 @@ fn find(mut source: Source, query: Query) -> Result<(), String> {
     screen.line(&format!("Searched {extent}."));
     if let Source::Archive(_) = source {
         screen.line(
-            "For later writes, retry once the archiver has stored them, or search with --from.",
+            "For other writes, wait for the archiver, or copy the nodes' logs with 'holdfast backup \
+             --history'.",
         );
     }
     if search.hits.is_empty() {

@@ -59,6 +59,12 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
             lasts.len()
         ));
     }
+    if last.words[0].starts_with(b"FLUSH") && !have_all_slots(lasts) {
+        lines.push(format!(
+            "\nWarning: if the {name} was sent to all shards, this log does not have all of it yet, \
+             and the\ncommand below would miss writes. Search again in a few seconds."
+        ));
+    }
     lines.push(format!("\n{title}:\n"));
     lines.extend(commands(source, lasts, &restore));
     lines.push(

@@ -169,7 +169,10 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
     let flushes = flushes.filter(|(flush, time_ms)| match point {
         Point::Latest => true,
         Point::Until(until_ms) => until_ms.abs_diff(*time_ms) <= RECENT_FLUSH_MS,
-        Point::Before(positions) => positions.iter().all(|it| it.shard != flush.shard),
+        // A position without its last part includes the whole entry.
+        Point::Before(positions) => {
+            (positions.iter()).all(|it| it.shard != flush.shard || it.index == flush.index)
+        }
     });
     for (position, time_ms) in flushes {
         screen.line(&format!(
