@@ -112,21 +112,26 @@ fn login(user: String, password: Password) -> io::Result<Login> {
             (read(&path).map_err(unusable)?, Some(path))
         }
     };
+    let latest = std::sync::Mutex::new(initial);
     Ok(Arc::new(move || {
+        let mut password = latest.lock().expect("a panic aborts the process");
         // The file may be missing briefly while it is replaced.
-        let current = path.as_deref().and_then(|path| read(path).ok());
+        if let Some(Ok(current)) = path.as_deref().map(read) {
+            *password = current;
+        }
         Credentials {
             user: user.clone(),
-            password: current.unwrap_or_else(|| initial.clone()),
+            password: password.clone(),
         }
     }))
 }
 
 /// Listening replaces whatever is at the path, which is right only for a dead process's socket.
 fn check_socket_path(path: &str) -> io::Result<()> {
+    let is_dead = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     let problem = match std::fs::metadata(path) {
         Ok(file) if !file.file_type().is_socket() => "exists, and is not a socket",
-        Ok(_) if UnixStream::connect(path).is_ok() => "is in use by another process",
+        Ok(_) if !UnixStream::connect(path).is_err_and(is_dead) => "is in use by another process",
         _ => return Ok(()),
     };
     Err(io::Error::other(format!("--unixsocket {path} {problem}")))

@@ -290,6 +290,11 @@ impl Forwarding {
         lines.find_map(|(to, line)| (line.link == link).then_some(*to))
     }
 
+    /// Returns the node to which `link` leads, if it is a forwarding link that has not opened.
+    pub(super) fn dialling(&self, link: LinkId) -> Option<NodeId> {
+        self.end_of(link).filter(|to| !self.lines[to].is_open)?
+    }
+
     pub(crate) fn has_sessions(&self, to: Option<NodeId>) -> bool {
         let all = (to, Session(0))..=(to, Session(u64::MAX));
         self.sessions.range(all).next().is_some()

@@ -121,6 +121,7 @@ impl Executor {
 
     fn on_link_lost(&mut self, link: LinkId, has_refused: bool) {
         let now_ms = self.core.now.mono_ms();
+        self.forwarding.distrust_feed(link);
         self.forwarding.lose_asking(link, has_refused, now_ms);
         let to = self.forwarding.lose_link(&mut self.core, link, has_refused);
         self.drop_forwarded_clients(link);

@@ -465,6 +465,34 @@ fn a_client_can_send_a_large_pipeline_before_it_reads() {
 }
 
 #[test]
+fn a_proxy_whose_login_is_rejected_after_a_failover_is_not_ready() {
+    let (mut cluster, [.., witness]) = Cluster::durable_server();
+    let set_password = |cluster: &Cluster, nodes: &[_], word: &str| {
+        let rules = format!("ACL SETUSER px on resetpass >{word} +holdfast|nodes +psync");
+        nodes
+            .iter()
+            .for_each(|node| cluster.client(*node).ok(&rules));
+    };
+    let (primary, mut nodes) = (cluster.primary(), Vec::from_iter(cluster.nodes()));
+    set_password(&cluster, &nodes, "old");
+    let seed = format!("127.0.0.1:{}", cluster.port(witness));
+    let proxy = Proxy::spawn(&format!("{seed} --user px --failover-timeout 2"), "old");
+    proxy.wait_for("/metrics", "proxy_connected_nodes 3");
+    set_password(&cluster, &nodes, "new");
+    cluster.kill(primary);
+    nodes.retain(|node| *node != primary);
+    cluster.wait("a new primary", |it| {
+        it.client(witness).run("SET a 1").is_ok()
+    });
+    assert!(proxy.client().error("GET a").contains("LOADING"));
+    proxy.wait_for("/metrics", "proxy_all_slots_served 0");
+    proxy.wait_for("/readyz", "503");
+    set_password(&cluster, &nodes, "old");
+    proxy.wait_for("/readyz", "200 OK");
+    assert_eq!(proxy.client().ask("GET a"), "1");
+}
+
+#[test]
 fn a_stopping_proxy_delivers_replies_to_a_client_that_still_sends() {
     let (cluster, [seed, ..]) = Cluster::durable_server();
     let mut proxy = Proxy::spawn(&format!("127.0.0.1:{}", cluster.port(seed)), "");

@@ -468,6 +468,19 @@ impl Forwarding {
         }
     }
 
+    /// Closes the feed link of a node to which the forwarding link `failed` could not be opened,
+    /// for example because the password has changed. The node must not keep counting as reachable.
+    pub(crate) fn distrust_feed(&mut self, failed: LinkId) {
+        if let Some(node) = self.dialling(failed)
+            && let Some(proxy) = self.proxy_mut()
+            && let Some((_, feed)) = proxy.nodes.get(&node)
+            && let Some(link) = feed.link.filter(|_| feed.answered > 0)
+        {
+            proxy.on_lost(link);
+            self.hang_up(link);
+        }
+    }
+
     /// Dials the nodes that have no feed link.
     pub(crate) fn dial_feeds(&mut self) {
         let (Some(proxy), Some(links)) = (&mut self.peers.proxy, &self.links) else {
