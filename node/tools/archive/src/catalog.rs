@@ -90,6 +90,9 @@ pub struct Chain {
     pub(crate) writers: BTreeMap<u64, u64>,
     /// When the shard last gained slots from each other shard. The key is empty for an assignment.
     pub(crate) gains_ms: BTreeMap<String, u64>,
+    /// The ID of the last migration from or to each other shard.
+    #[serde(default)]
+    pub(crate) last_moves: BTreeMap<String, String>,
 }
 
 /// A point in a shard's history.

@@ -62,11 +62,42 @@ impl Catalog {
         backup.chains.iter().filter_map(|id| self.chain(*id))
     }
 
-    /// Returns whether slots came back after `since_ms` from a shard that was never archived.
-    fn has_missed_shard(&self, backup: &Backup, since_ms: u64) -> bool {
-        let is_known = |peer: &str| self.chains.iter().any(|it| it.shard.to_string() == peer);
-        let mut gains = self.chains_in(backup).flat_map(|it| &it.gains_ms);
-        gains.any(|(peer, gain_ms)| *gain_ms > since_ms && !peer.is_empty() && !is_known(peer))
+    /// Returns the last gain of each shard from each other shard: its time, and the chains of the
+    /// source that had started by then, each with whether it has reached the move.
+    fn gains<'a>(&'a self, backup: &'a Backup) -> Vec<(u64, Vec<(&'a Chain, bool)>)> {
+        let mut gains = Vec::new();
+        let names = Vec::from_iter(self.chains.iter().map(|it| it.shard.to_string()));
+        for target in self.chains_in(backup) {
+            for (peer, &gain_ms) in target.gains_ms.iter().filter(|it| !it.0.is_empty()) {
+                let sources = self.chains.iter().zip(&names).filter(|it| it.1 == peer);
+                let sources = sources.filter_map(|(source, _)| {
+                    let job = source.last_moves.get(&target.shard.to_string());
+                    let has_job = job.is_some() && job == target.last_moves.get(peer);
+                    let first = source.snapshots.first();
+                    let had_started = first.is_none_or(|it| it.mark.time_ms <= gain_ms);
+                    had_started.then_some((source, has_job || source.end.time_ms >= gain_ms))
+                });
+                gains.push((gain_ms, sources.collect()));
+            }
+        }
+        gains
+    }
+
+    /// Returns whether slots came from a shard that looks empty only because its chain is behind.
+    fn awaits_source(&self, backup: &Backup) -> bool {
+        let mut sources = self.gains(backup).into_iter().flat_map(|(_, it)| it);
+        sources.any(|(chain, has_move)| {
+            !has_move && chain.state == ChainState::Following && !self.serves_keys(&chain.end)
+        })
+    }
+
+    /// Returns whether slots came, after the end of `open`, from a shard that was not being archived.
+    fn has_missed_shard(&self, backup: &Backup, open: &Backup) -> bool {
+        let covers = |&(chain, has_move): &(&Chain, bool)| {
+            chain.state == ChainState::Following || has_move && open.chains.contains(&chain.id)
+        };
+        let mut gains = self.gains(backup).into_iter();
+        gains.any(|(gain_ms, sources)| gain_ms > open.until_ms && !sources.iter().any(covers))
     }
 
     /// Returns the earliest end that the open backup may get. It moves back only with the clock of
@@ -96,6 +127,7 @@ impl Catalog {
     /// Extends the open backup, or opens one. Returns whether the list of backups has changed.
     pub(crate) fn extend_backup(&mut self) -> bool {
         let covered = self.coverage(Kind::Continuous);
+        let covered = covered.filter(|it| !self.awaits_source(it));
         let Some(at) = self.backups.iter().rposition(|it| it.is_open) else {
             return covered.is_some_and(|backup| self.start_backup(backup));
         };
@@ -104,7 +136,7 @@ impl Catalog {
         let Some(covered) = covered.filter(|it| it.until_ms >= self.earliest_end_ms(open)) else {
             return false;
         };
-        if self.has_missed_shard(&covered, open.until_ms) {
+        if self.has_missed_shard(&covered, open) {
             self.record_gap();
             self.start_backup(covered);
             return true;

@@ -49,6 +49,8 @@ pub struct Tip {
     next_segment: u64,
     log_bytes: u64,
     gains_ms: BTreeMap<String, u64>,
+    #[serde(default)]
+    last_moves: BTreeMap<String, String>,
 }
 
 fn header(content: &[u8]) -> String {
@@ -105,6 +107,7 @@ impl Manifest {
             next_segment: chain.next_segment,
             log_bytes: chain.log_bytes,
             gains_ms: chain.gains_ms.clone(),
+            last_moves: chain.last_moves.clone(),
         };
         let unfinished = catalog
             .chains
@@ -127,6 +130,7 @@ impl Manifest {
         for chain in &mut catalog.chains {
             if let Some(tip) = self.tips.get(&chain.id).cloned() {
                 (chain.end, chain.gains_ms) = (tip.end, tip.gains_ms);
+                chain.last_moves = tip.last_moves;
                 (chain.next_segment, chain.log_bytes) = (tip.next_segment, tip.log_bytes);
             }
         }

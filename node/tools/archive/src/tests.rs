@@ -465,6 +465,19 @@ fn a_shard_that_came_and_went_unseen_leaves_a_gap() {
     assert_eq!(dir.archive().catalog().log_gaps().pop(), Some(20..40));
 }
 
+#[test]
+fn an_empty_shard_that_held_slots_unseen_leaves_a_gap() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let shard = Shard::follow(&writer, 1, ALL, 10).write(20);
+    let empty = Shard::follow(&writer, 2, &[], 10);
+    writer.commit().unwrap();
+    shard.own(30, HIGH, 2).own(40, ALL, 2).write(50);
+    assert_eq!(dir.ranges(&writer), [(10, 20)]);
+    writer.close_chain(empty.1);
+    assert_eq!(dir.ranges(&writer), [(10, 20), (40, 50)]);
+}
+
 /// The files in `tests/format-1` must stay readable.
 #[test]
 fn reads_format_1() {

@@ -160,6 +160,7 @@ impl Writer {
                 log_bytes: 0,
                 writers: BTreeMap::new(),
                 gains_ms: BTreeMap::new(),
+                last_moves: BTreeMap::new(),
             });
             catalog.last_chain_id
         })
@@ -413,6 +414,12 @@ fn advance(chain: &mut Chain, batch: &Batch) {
     for record in &batch.records {
         if let Body::Slots(change) = &record.body {
             chain.end.slots = Arc::clone(&change.state);
+            if let Some(peer) = change.peer
+                && !(change.gained.is_empty() && change.lost.is_empty())
+            {
+                let job = change.job.map(|it| it.to_string()).unwrap_or_default();
+                chain.last_moves.insert(peer.to_string(), job);
+            }
             if !change.gained.is_empty() {
                 let peer = change.peer.map(|it| it.to_string()).unwrap_or_default();
                 let time_ms = record.time_ms.unwrap_or(chain.end.time_ms);
