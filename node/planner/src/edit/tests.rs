@@ -15,7 +15,7 @@ const NODES: [&str; 13] = [
 /// The IDs of the members of each shard that is in use.
 type Members = BTreeSet<BTreeSet<String>>;
 
-/// Returns two shards in various states, with the spare `a7`, the stranger `a8` that has keys, and
+/// Returns two shards in various states, with the spare `a7`, the non-member `a8` that has keys, and
 /// the empty nodes `a9`, `b9` and `w9`. Only wiped nodes have started recently.
 fn clusters() -> BTreeMap<&'static str, Cluster> {
     let base = World::cluster(&["a1 b1 w1", "a2 b2 c2 w2"])
@@ -93,7 +93,7 @@ fn for_all(lists: &[Vec<&str>], check: impl Fn(&Case) -> Option<()>) -> Vec<Stri
     accepted
 }
 
-/// Returns the names of possible members. The driver itself rejects a stranger in that position.
+/// Returns the names of possible members. The driver rejects a non-member in that position.
 fn singles() -> Vec<Vec<&'static str>> {
     let names = NODES.into_iter().filter(|it| *it != "a8");
     names.chain(["#b1", "#w1"]).map(|it| vec![it]).collect()

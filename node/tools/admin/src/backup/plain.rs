@@ -148,7 +148,7 @@ fn available(input: &mut impl BufRead) -> Result<&[u8], ClientError> {
     }
 }
 
-/// Passes on the file that follows `$LENGTH`, or follows `$EOF:MARKER` and precedes the marker.
+/// Copies the file that follows `$LENGTH`, or follows `$EOF:MARKER` and precedes the marker.
 fn receive(
     header: &str,
     input: &mut impl BufRead,
