@@ -21,6 +21,8 @@ static USED: AtomicIsize = AtomicIsize::new(0);
 
 thread_local! {
     static PENDING: Cell<isize> = const { Cell::new(0) };
+    /// The thread's contribution to [`USED`].
+    static FLUSHED: Cell<isize> = const { Cell::new(0) };
 }
 
 #[inline]
@@ -33,9 +35,15 @@ fn count(bytes: isize) {
             pending.set(sum);
         } else {
             pending.set(0);
-            USED.fetch_add(sum, Ordering::Relaxed);
+            flush(sum);
         }
     });
+}
+
+#[inline]
+fn flush(bytes: isize) {
+    USED.fetch_add(bytes, Ordering::Relaxed);
+    let _ = FLUSHED.try_with(|total| total.set(total.get().wrapping_add(bytes)));
 }
 
 /// Estimates the size of glibc's block for `layout`: 8 bytes of overhead, rounded up to a multiple
@@ -104,15 +112,30 @@ pub fn used() -> usize {
     let _ = PENDING.try_with(|pending| {
         let bytes = pending.replace(0);
         if bytes != 0 {
-            USED.fetch_add(bytes, Ordering::Relaxed);
+            flush(bytes);
         }
     });
     usize::try_from(USED.load(Ordering::Relaxed)).unwrap_or(0)
 }
 
+/// Returns the bytes that the calling thread has allocated, minus those that it has freed. The
+/// count can wrap, so only differences are meaningful.
+pub fn thread_balance() -> isize {
+    FLUSHED.get().wrapping_add(PENDING.get())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn balance_excludes_other_threads() {
+        let before = thread_balance();
+        count(1 << 20);
+        count(100);
+        std::thread::spawn(|| count(-(1 << 20))).join().unwrap();
+        assert_eq!(thread_balance() - before, (1 << 20) + 100);
+    }
 
     #[test]
     fn rounding_is_close() {

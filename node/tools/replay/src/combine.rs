@@ -138,7 +138,7 @@ pub fn restore(
         }
     }
     at_targets.append(at_sources)?;
-    evaluator.evaluate(at_targets, &mut |key| {
+    evaluator.evaluate(vec![at_targets], &mut |key| {
         output.key(key).map_err(Error::Output)
     })?;
     Ok(summary)

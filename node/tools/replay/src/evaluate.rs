@@ -12,7 +12,7 @@
 
 use crate::groups::Groups;
 use crate::spool::{Action, Spool, Step};
-use crate::{Error, Key};
+use crate::{Error, Key, parallel};
 use holdfast_engine::derived::WalkCursor;
 use holdfast_engine::{ApplyState, Engine, EngineConfig};
 use holdfast_ids::SlotSet;
@@ -20,7 +20,7 @@ use holdfast_rdb::DumpCodec;
 
 /// Bounds on the number of partitions in one division. Each has a buffer of one block.
 const PARTITIONS_MIN: u64 = 8;
-const PARTITIONS_MAX: u64 = 256;
+pub(crate) const PARTITIONS_MAX: u64 = 256;
 
 /// The assumed ratio between the memory of keys and the size of the steps that create them.
 const EXPANSION: u64 = 4;
@@ -60,6 +60,12 @@ struct Lineage {
     is_entangled: bool,
 }
 
+impl Lineage {
+    fn can_divide(self, spool: &Spool<'_>) -> bool {
+        spool.totals.has_several_keys && self.stalls < STALLS_MAX
+    }
+}
+
 impl Evaluator {
     pub fn engine(self) -> Engine {
         let config = EngineConfig {
@@ -69,33 +75,51 @@ impl Evaluator {
         Engine::new(config, Box::new(DumpCodec::default()))
     }
 
-    /// Passes each resulting key to `emit`, once.
-    pub fn evaluate(self, spool: Spool<'_>, emit: Emit<'_>) -> Result<(), Error> {
+    /// Passes each key that results from these independent spools to `emit`, once.
+    pub fn evaluate(self, spools: Vec<Spool<'_>>, emit: Emit<'_>) -> Result<(), Error> {
         let lineage = Lineage {
             depth: 0,
             stalls: 0,
             slices: u64::MAX,
             is_entangled: false,
         };
-        self.solve(spool, lineage, emit)
+        self.solve(spools.into_iter().map(|it| (it, lineage)).collect(), emit)
     }
 
-    fn solve(
-        self,
-        mut spool: Spool<'_>,
-        mut lineage: Lineage,
-        emit: Emit<'_>,
-    ) -> Result<(), Error> {
-        let (totals, budget) = (spool.totals, spool.workspace.memory_bytes);
-        if totals.keyed == 0 {
+    fn solve(self, mut parts: Vec<(Spool<'_>, Lineage)>, emit: Emit<'_>) -> Result<(), Error> {
+        parts.retain(|(spool, _)| spool.totals.keyed > 0);
+        let Some(workspace) = parts.first().map(|(spool, _)| spool.workspace) else {
             return Ok(());
+        };
+        // Only one partition at a time may exceed the budget.
+        let (bounded, large): (Vec<_>, Vec<_>) = parts.into_iter().partition(|(spool, lineage)| {
+            lineage.can_divide(spool) && spool.totals.largest_payload <= workspace.memory_bytes / 16
+        });
+        let mut oversized = Vec::new();
+        for (parts, threads) in [(bounded, workspace.threads), (large, 0)] {
+            parallel::map(
+                parts,
+                threads,
+                |(mut spool, lineage)| (self.apply_all(&mut spool, lineage), spool, lineage),
+                |(engine, spool, lineage)| match engine? {
+                    Some(engine) => {
+                        drop(spool);
+                        emit_keys(&engine, emit)
+                    }
+                    None => {
+                        oversized.push((spool, lineage));
+                        Ok(())
+                    }
+                },
+            )?;
         }
-        let is_divisible = totals.has_several_keys && lineage.stalls < STALLS_MAX;
-        let limit = if is_divisible { budget } else { usize::MAX };
-        if let Some(engine) = self.apply_all(&mut spool, limit)? {
-            drop(spool);
-            return emit_keys(&engine, emit);
-        }
+        oversized
+            .into_iter()
+            .try_for_each(|(spool, lineage)| self.divide(spool, lineage, emit))
+    }
+
+    fn divide(self, spool: Spool<'_>, mut lineage: Lineage, emit: Emit<'_>) -> Result<(), Error> {
+        let (totals, budget) = (spool.totals, spool.workspace.memory_bytes);
         let pieces = totals.bytes * EXPANSION / budget as u64;
         lineage.depth += 1;
         lineage.slices = lineage.slices.min(2 * pieces + EXTRA_SLICES);
@@ -105,7 +129,7 @@ impl Evaluator {
         let count = pieces.clamp(PARTITIONS_MIN, PARTITIONS_MAX) as usize;
         let (parts, linked_keys) = divide_by_key(spool, count, lineage.depth)?;
         let is_most = |part: u64, all: u64| part * 4 > all * 3;
-        parts.into_iter().try_for_each(|part| {
+        let parts = parts.into_iter().map(|part| {
             let has_stalled = is_most(part.totals.keyed, totals.keyed);
             let lineage = Lineage {
                 stalls: if has_stalled { lineage.stalls + 1 } else { 0 },
@@ -113,8 +137,9 @@ impl Evaluator {
                     && is_most(part.totals.joins, totals.joins),
                 ..lineage
             };
-            self.solve(part, lineage, emit)
-        })
+            (part, lineage)
+        });
+        self.solve(parts.collect(), emit)
     }
 
     fn divide_by_time(
@@ -136,13 +161,13 @@ impl Evaluator {
             is_entangled: false,
             ..lineage
         };
-        self.solve(first, lineage, &mut |key| resumed.push_key(key))?;
+        self.solve(vec![(first, lineage)], &mut |key| resumed.push_key(key))?;
         resumed.append(second)?;
-        self.solve(resumed, lineage, emit)
+        self.solve(vec![(resumed, lineage)], emit)
     }
 
-    /// Applies all steps to a new engine. Returns `None` if it needs more than `limit` bytes.
-    fn apply_all(self, spool: &mut Spool<'_>, limit: usize) -> Result<Option<Engine>, Error> {
+    /// Applies all steps to a new engine. Returns `None` if the spool must be divided.
+    fn apply_all(self, spool: &mut Spool<'_>, lineage: Lineage) -> Result<Option<Engine>, Error> {
         let workspace = spool.workspace;
         // One table is faster than a table per slot. Slots matter only if they are emptied, and for
         // time series, whose links cannot cross them.
@@ -150,17 +175,19 @@ impl Evaluator {
         let mut engine = Evaluator { is_cluster, ..self }.engine();
         let mut state = ApplyState::default();
         let baseline = (workspace.allocated)();
-        let fits = spool.scan(|step| {
-            self.apply(&mut engine, &mut state, step)?;
+        let (can_divide, mut peak) = (lineage.can_divide(spool), 0);
+        let fits = spool.scan_batches(|action, db, payload| {
+            self.apply(&mut engine, &mut state, action, db, payload)?;
             if engine.pending_free() > 0 {
                 while engine.free_step(4096) {}
             }
-            let used = (workspace.allocated)().saturating_sub(baseline)
+            let used = usize::try_from((workspace.allocated)().wrapping_sub(baseline)).unwrap_or(0)
                 + engine.entry_bytes()
                 + engine.unused_bytes().saturating_sub(SLACK_BYTES);
-            workspace.peak_bytes.update(|peak| peak.max(used));
-            Ok(used <= limit)
+            peak = peak.max(used);
+            Ok(used <= workspace.memory_bytes || !can_divide)
         })?;
+        workspace.record_peak(peak);
         Ok(fits.then_some(engine))
     }
 
@@ -168,22 +195,24 @@ impl Evaluator {
         self,
         engine: &mut Engine,
         state: &mut ApplyState,
-        step: Step<'_>,
+        action: Action,
+        db: u16,
+        payload: &[u8],
     ) -> Result<(), Error> {
-        engine.make_database(step.db);
-        state.db = step.db;
-        match step.action {
-            Action::Load => {
+        engine.make_database(db);
+        state.db = db;
+        match action {
+            Action::Load | Action::LoadSimple => {
                 engine
-                    .load_chunk(step.db, step.payload, self.now_ms, |_, _| Ok(()), None)
+                    .load_chunk(db, payload, self.now_ms, |_, _| Ok(()), None)
                     .map_err(Error::Data)?;
             }
-            Action::Apply => engine
-                .apply(step.payload, state, self.now_ms)
+            Action::Apply | Action::ApplySimple => engine
+                .apply(payload, state, self.now_ms)
                 .map_err(Error::data)?,
             Action::EmptySlots => {
                 let slot = u16::from_le_bytes;
-                let ranges = step.payload.as_chunks().0.iter();
+                let ranges = payload.as_chunks().0.iter();
                 let ranges = ranges.map(|&[a, b, c, d]| (slot([a, b]), slot([c, d])));
                 engine.flush_slots(&SlotSet::from_ranges(ranges));
             }
@@ -210,12 +239,21 @@ fn divide_by_key(
         })?;
     }
     let mut parts: Vec<Spool<'_>> = (0..count).map(|_| Spool::new(spool.workspace)).collect();
-    spool.drain(|step| match step.keys.first() {
-        Some(key) => parts[groups.partition(*key, count)].push(step),
-        None => parts.iter_mut().try_for_each(|part| part.push(step)),
-    })?;
+    spool.drain(|step| distribute(step, &mut groups, &mut parts))?;
     parts.iter_mut().try_for_each(Spool::flush)?;
     Ok((parts, groups.linked_keys))
+}
+
+/// Adds a step to the partition of its keys, or to all partitions if it has none.
+pub(crate) fn distribute(
+    step: Step<'_>,
+    groups: &mut Groups,
+    parts: &mut [Spool<'_>],
+) -> Result<(), Error> {
+    match step.keys.first() {
+        Some(key) => parts[groups.partition(*key, parts.len())].push(step),
+        None => parts.iter_mut().try_for_each(|part| part.push(step)),
+    }
 }
 
 pub(crate) fn emit_keys(engine: &Engine, emit: Emit<'_>) -> Result<(), Error> {

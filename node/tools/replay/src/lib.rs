@@ -6,7 +6,8 @@
 //! reproduces everything that one shard stored.
 //!
 //! The input ([`History`]), the scratch space ([`Workspace`]) and the result ([`Output`]) are
-//! arguments. The crate has no files, threads or clocks, and also runs in the simulator.
+//! arguments. The crate has no files or clocks, and starts threads only if the workspace allows it,
+//! so it also runs in the simulator.
 
 #![forbid(unsafe_code)]
 
@@ -15,8 +16,10 @@ mod effects;
 mod evaluate;
 mod groups;
 mod history;
+mod intake;
 mod output;
 mod owners;
+mod parallel;
 mod replay;
 mod shard;
 mod spool;

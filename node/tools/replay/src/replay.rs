@@ -2,7 +2,8 @@
 
 use crate::effects::Effect;
 use crate::evaluate::{Emit, Evaluator};
-use crate::spool::{Action, KeyHash, Spool, Step, hash_of};
+use crate::intake::Intake;
+use crate::spool::{Action, KeyEncoder, KeyHash, Step, hash_of};
 use crate::{Error, Key, Workspace};
 use holdfast_engine::catalog::Catalog;
 use holdfast_engine::{ApplyState, CommandSpec, Engine, KEYS_EFFECT, ValueCodec};
@@ -16,7 +17,8 @@ const CHUNK_HEADER: &[u8] = b"VALKEY080";
 const CHUNK_FOOTER: &[u8] = b"\xff\0\0\0\0\0\0\0\0";
 
 pub(crate) struct Replay<'w> {
-    pub spool: Spool<'w>,
+    steps: Intake<'w>,
+    encoder: KeyEncoder,
     evaluator: Evaluator,
     /// Holds the functions and search definitions. It has no keys, so nothing is indexed.
     definitions: Engine,
@@ -28,7 +30,8 @@ pub(crate) struct Replay<'w> {
 impl<'w> Replay<'w> {
     pub fn new(workspace: &'w Workspace, evaluator: Evaluator) -> Replay<'w> {
         Replay {
-            spool: Spool::new(workspace),
+            steps: Intake::new(workspace),
+            encoder: KeyEncoder::default(),
             evaluator,
             definitions: evaluator.engine(),
             hint: Vec::new(),
@@ -52,12 +55,12 @@ impl<'w> Replay<'w> {
                     expire_at_ms,
                     value,
                     ..
-                } => self.spool.push_key(Key {
+                } => self.steps.push(self.encoder.step(Key {
                     db: into.map_or(u16::try_from(db), Ok).map_err(Error::data)?,
                     name: &key,
                     expire_at_ms,
                     value: value.as_ref(),
-                })?,
+                }))?,
                 Event::Definition(kind, text) => {
                     let stored = self.definitions.catalog.put(kind, &text);
                     stored.map_err(|_| Error::Data(format!("a {} has no name", kind.title())))?;
@@ -73,7 +76,7 @@ impl<'w> Replay<'w> {
             return Ok(());
         }
         let bounds = slots.ranges().flat_map(|(first, last)| [first, last]);
-        self.spool.push(Step {
+        self.steps.push(Step {
             action: Action::EmptySlots,
             db: 0,
             keys: &[],
@@ -106,8 +109,8 @@ impl<'w> Replay<'w> {
             write::array(&mut command, 1 + args.len());
             write::bulk(&mut command, name.as_bytes());
             args.iter().for_each(|arg| write::bulk(&mut command, arg));
-            self.spool.push(Step {
-                action: Action::Apply,
+            self.steps.push(Step {
+                action: action_of(spec),
                 db: effect.db,
                 keys: &[hash_of(args[0])],
                 payload: &command,
@@ -162,21 +165,33 @@ impl<'w> Replay<'w> {
             hashes.fill(hash_of(effect.bytes));
         }
         let mut step = Step {
-            action: Action::Apply,
+            action: action_of(spec),
             db: effect.db,
             keys: hashes,
             payload: effect.bytes,
         };
         if is_global {
             let state = &mut ApplyState::default();
-            self.evaluator.apply(&mut self.definitions, state, step)?;
+            self.evaluator.apply(
+                &mut self.definitions,
+                state,
+                step.action,
+                step.db,
+                step.payload,
+            )?;
         } else if !self.hint.is_empty() {
             self.hint.extend_from_slice(effect.bytes);
-            step.payload = &self.hint;
+            (step.action, step.payload) = (Action::Apply, &self.hint);
         }
-        self.spool.push(step)?;
+        self.steps.push(step)?;
         self.hint.clear();
         Ok(())
+    }
+
+    /// Frees the buffers, so that a shard that waits for its evaluation occupies little memory.
+    pub fn flush(&mut self) -> Result<(), Error> {
+        self.encoder = KeyEncoder::default();
+        self.steps.flush()
     }
 
     /// Returns the definitions after the effects so far.
@@ -186,6 +201,17 @@ impl<'w> Replay<'w> {
 
     /// Applies everything, and passes each resulting key to `emit`.
     pub fn finish(self, emit: Emit<'_>) -> Result<(), Error> {
-        self.evaluator.evaluate(self.spool, emit)
+        self.evaluator.evaluate(self.steps.finish()?, emit)
+    }
+}
+
+/// Returns the action for a command, after [`Replay::apply`] has split it by key. A command that is
+/// not listed is only slower to replay. One that can allocate much, such as `SETBIT`, must not be.
+fn action_of(spec: &CommandSpec) -> Action {
+    match spec.name {
+        "set" | "mset" | "del" | "unlink" | "incr" | "incrby" | "decr" | "decrby" | "pexpireat"
+        | "hset" | "hdel" | "hincrby" | "sadd" | "srem" | "zadd" | "zincrby" | "zrem" | "lpush"
+        | "rpush" | "lpop" | "rpop" => Action::ApplySimple,
+        _ => Action::Apply,
     }
 }

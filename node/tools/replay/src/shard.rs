@@ -68,7 +68,7 @@ impl<'w> Shard<'w> {
             Cut::Time(until_ms) => shard.read_until(history, until_ms)?,
             Cut::Before(position) => shard.read_before(history, position)?,
         }
-        shard.replay.spool.flush()?;
+        shard.replay.flush()?;
         Ok(shard)
     }
 

@@ -7,7 +7,7 @@
 //! Integers are little-endian. A step may span blocks. The format never outlives the process.
 
 use crate::{Error, Key, Workspace};
-use holdfast_engine::KeyHasher;
+use holdfast_engine::{KeyHasher, ValueRef};
 use holdfast_rdb::KeyChunk;
 
 const HEADER_BYTES: usize = 15;
@@ -26,10 +26,30 @@ pub(crate) fn hash_of(key: &[u8]) -> KeyHash {
 pub(crate) enum Action {
     /// Stores the key in a [`KeyChunk`].
     Load,
+    /// Like `Load`, for a string.
+    LoadSimple,
     /// Applies an effect in RESP.
     Apply,
+    /// Like `Apply`, for an effect on one key that allocates memory in proportion to its own size.
+    ApplySimple,
     /// Deletes the keys of slot ranges, each encoded as its first and last slot.
     EmptySlots,
+}
+
+impl Action {
+    /// Indexed by discriminant.
+    const ALL: [Action; 5] = [
+        Action::Load,
+        Action::LoadSimple,
+        Action::Apply,
+        Action::ApplySimple,
+        Action::EmptySlots,
+    ];
+
+    /// Returns whether several such steps can run between two checks of the memory usage.
+    pub fn is_simple(self) -> bool {
+        matches!(self, Action::LoadSimple | Action::ApplySimple)
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -57,7 +77,7 @@ impl<'a> Step<'a> {
         let (keys, rest) = rest.split_at_checked(keys_len)?;
         let (payload, rest) = rest.split_at_checked(u64::from_le_bytes(*len) as usize)?;
         let step = Step {
-            action: [Action::Load, Action::Apply, Action::EmptySlots][usize::from(*action)],
+            action: Action::ALL[usize::from(*action)],
             db: u16::from_le_bytes(*db),
             keys: keys.as_chunks().0,
             payload,
@@ -66,10 +86,38 @@ impl<'a> Step<'a> {
     }
 }
 
+/// Reusable buffers for the steps that store keys.
+#[derive(Default)]
+pub(crate) struct KeyEncoder {
+    chunk: KeyChunk,
+    hashes: Vec<KeyHash>,
+}
+
+impl KeyEncoder {
+    pub fn step(&mut self, key: Key<'_>) -> Step<'_> {
+        self.chunk.clear();
+        self.chunk.push(key.name, key.expire_at_ms, key.value);
+        let linked = holdfast_series::linked_keys(key.value).filter(|name| *name != key.name);
+        self.hashes.clear();
+        self.hashes.push(hash_of(key.name));
+        self.hashes.extend(linked.map(hash_of));
+        Step {
+            action: match key.value {
+                ValueRef::Str(_) => Action::LoadSimple,
+                _ => Action::Load,
+            },
+            db: key.db,
+            keys: &self.hashes,
+            payload: self.chunk.as_bytes(),
+        }
+    }
+}
+
 /// Totals over the steps of a spool.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Totals {
     pub bytes: u64,
+    pub largest_payload: usize,
     /// Steps that name a key.
     pub keyed: u64,
     /// See [`Step::is_join`].
@@ -81,6 +129,36 @@ pub(crate) struct Totals {
     last_key: Option<KeyHash>,
 }
 
+impl Totals {
+    fn of(step: Step<'_>) -> Totals {
+        Totals {
+            bytes: (HEADER_BYTES + size_of_val(step.keys) + step.payload.len()) as u64,
+            largest_payload: step.payload.len(),
+            keyed: (!step.keys.is_empty()).into(),
+            joins: step.is_join().into(),
+            links: step.keys.len().saturating_sub(1) as u64,
+            has_several_keys: step.keys.len() > 1,
+            empties_slots: step.action == Action::EmptySlots,
+            last_key: step.keys.first().copied(),
+        }
+    }
+
+    fn add(&mut self, other: Totals) {
+        self.bytes += other.bytes;
+        self.largest_payload = self.largest_payload.max(other.largest_payload);
+        self.keyed += other.keyed;
+        self.joins += other.joins;
+        self.links += other.links;
+        let differ = self
+            .last_key
+            .zip(other.last_key)
+            .is_some_and(|(a, b)| a != b);
+        self.has_several_keys |= other.has_several_keys || differ;
+        self.empties_slots |= other.empties_slots;
+        self.last_key = other.last_key.or(self.last_key);
+    }
+}
+
 pub(crate) struct Spool<'w> {
     pub workspace: &'w Workspace,
     pub totals: Totals,
@@ -88,8 +166,7 @@ pub(crate) struct Spool<'w> {
     blocks: Vec<(u32, u32)>,
     /// The bytes after the last block.
     tail: Vec<u8>,
-    chunk: KeyChunk,
-    hashes: Vec<KeyHash>,
+    encoder: KeyEncoder,
 }
 
 impl<'w> Spool<'w> {
@@ -99,21 +176,12 @@ impl<'w> Spool<'w> {
             totals: Totals::default(),
             blocks: Vec::new(),
             tail: Vec::new(),
-            chunk: KeyChunk::default(),
-            hashes: Vec::new(),
+            encoder: KeyEncoder::default(),
         }
     }
 
     pub fn push(&mut self, step: Step<'_>) -> Result<(), Error> {
-        if let Some((key, others)) = step.keys.split_first() {
-            let totals = &mut self.totals;
-            totals.keyed += 1;
-            totals.joins += u64::from(step.is_join());
-            totals.links += others.len() as u64;
-            let previous = totals.last_key.replace(*key);
-            totals.has_several_keys |= !others.is_empty() || previous.is_some_and(|it| it != *key);
-        }
-        self.totals.empties_slots |= step.action == Action::EmptySlots;
+        self.totals.add(Totals::of(step));
         let mut header = [step.action as u8; HEADER_BYTES];
         header[1..3].copy_from_slice(&step.db.to_le_bytes());
         header[3..7].copy_from_slice(&(step.keys.len() as u32).to_le_bytes());
@@ -125,32 +193,23 @@ impl<'w> Spool<'w> {
 
     /// Adds a step that stores `key`, replacing any earlier value.
     pub fn push_key(&mut self, key: Key<'_>) -> Result<(), Error> {
-        let mut chunk = std::mem::take(&mut self.chunk);
-        let mut hashes = std::mem::take(&mut self.hashes);
-        chunk.push(key.name, key.expire_at_ms, key.value);
-        let linked = holdfast_series::linked_keys(key.value).filter(|name| *name != key.name);
-        hashes.push(hash_of(key.name));
-        hashes.extend(linked.map(hash_of));
-        self.push(Step {
-            action: Action::Load,
-            db: key.db,
-            keys: &hashes,
-            payload: chunk.as_bytes(),
-        })?;
-        chunk.clear();
-        hashes.clear();
-        (self.chunk, self.hashes) = (chunk, hashes);
+        let mut encoder = std::mem::take(&mut self.encoder);
+        self.push(encoder.step(key))?;
+        self.encoder = encoder;
         Ok(())
     }
 
-    /// Moves all steps of `other` to the end of this spool.
-    pub fn append(&mut self, other: Spool<'_>) -> Result<(), Error> {
-        other.drain(|step| self.push(step))
+    /// Moves all steps of `other` to the end of this spool, without copying them.
+    pub fn append(&mut self, mut other: Spool<'w>) -> Result<(), Error> {
+        self.write_tail()?;
+        other.write_tail()?;
+        self.blocks.append(&mut other.blocks);
+        self.totals.add(other.totals);
+        Ok(())
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         let block_bytes = self.workspace.block_bytes;
-        self.totals.bytes += bytes.len() as u64;
         self.tail.reserve_exact(block_bytes - self.tail.len());
         while let Some((head, rest)) = bytes.split_at_checked(block_bytes - self.tail.len()) {
             self.tail.extend_from_slice(head);
@@ -173,7 +232,7 @@ impl<'w> Spool<'w> {
     /// Writes and frees the buffers, so that a waiting spool occupies no memory.
     pub fn flush(&mut self) -> Result<(), Error> {
         self.write_tail()?;
-        (self.tail, self.chunk) = Default::default();
+        (self.tail, self.encoder) = Default::default();
         Ok(())
     }
 
@@ -184,6 +243,33 @@ impl<'w> Spool<'w> {
     ) -> Result<bool, Error> {
         self.flush()?;
         self.read(&self.blocks, false, each)
+    }
+
+    /// Like [`Spool::scan`], but concatenates the payloads of consecutive simple steps, so that the
+    /// engine can prefetch their keys. `each` receives the action, the database and the payload.
+    pub fn scan_batches(
+        &mut self,
+        mut each: impl FnMut(Action, u16, &[u8]) -> Result<bool, Error>,
+    ) -> Result<bool, Error> {
+        let bytes_max = self.workspace.block_bytes / 4;
+        let (mut action, mut db, mut batch) = (Action::ApplySimple, 0, Vec::new());
+        let is_complete = self.scan(|step| {
+            let fits = (step.action, step.db) == (action, db)
+                && batch.len() + step.payload.len() <= bytes_max;
+            if !fits && !batch.is_empty() {
+                if !each(action, db, &batch)? {
+                    return Ok(false);
+                }
+                batch.clear();
+            }
+            (action, db) = (step.action, step.db);
+            if !action.is_simple() || step.payload.len() > bytes_max {
+                return each(action, db, step.payload);
+            }
+            batch.extend_from_slice(step.payload);
+            Ok(true)
+        })?;
+        Ok(is_complete && (batch.is_empty() || each(action, db, &batch)?))
     }
 
     /// Visits all steps. Their blocks are released on the way, so a copy needs no additional space.

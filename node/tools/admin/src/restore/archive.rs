@@ -14,15 +14,18 @@ use holdfast_archive::{Archive, Location, format_time};
 use holdfast_engine::catalog::Kind;
 use holdfast_executor::persist::provenance::SLOTS_FIELD;
 use holdfast_ids::SlotRanges;
-use holdfast_replay::{Base, Error, History, Key, Output, RdbOutput, Records, Summary, Workspace};
+use holdfast_replay::{
+    Base, Cut, Error, History, Key, Output, RdbOutput, Records, Summary, Workspace,
+};
 use std::cell::RefCell;
 use std::fs::File;
 use std::io::{self, Read};
 use std::time::Instant;
 
-/// The memory for the keys of one partition. With buffers, downloads and the allocator's free
-/// memory, the process stays below 200 MB.
-const MEMORY_BYTES: usize = 40 << 20;
+/// The memory for the keys of one partition, and the threads that compute further partitions. With
+/// buffers, downloads and the allocator's free memory, the process stays below 200 MB.
+const MEMORY_BYTES: usize = 20 << 20;
+const THREADS: usize = 2;
 
 /// A flush this shortly before `--until` may be the one that the user meant to exclude.
 const RECENT_FLUSH_MS: u64 = 300_000;
@@ -82,11 +85,22 @@ pub fn replay(
         "Computing the data as of {}",
         format_time(plan.time_ms)
     ));
+    let by_time = plan
+        .shards
+        .iter()
+        .filter(|(_, cut)| matches!(cut, Cut::Time(_)));
+    if let (Point::Before(_), count @ 1..) = (&input.point, by_time.count()) {
+        screen.line(&format!(
+            "Note: that time applies to {} without a --before position.",
+            counted(count as u64, "shard")
+        ));
+    }
     let workspace = Workspace::new(
         temporary_file(input)?,
         MEMORY_BYTES,
-        holdfast_os::memory::used,
-    );
+        holdfast_os::memory::thread_balance,
+    )
+    .with_threads(THREADS);
     let mut fields = vec![("ctime", (plan.time_ms / 1000).to_string())];
     fields.extend(
         plan.is_cluster

@@ -1,6 +1,7 @@
 //! Keys encoded for sending, and batches of them.
 
 use super::source::Key;
+use bytes::{Bytes, BytesMut};
 use holdfast_client::Address;
 use holdfast_engine::AccessNote;
 use holdfast_rdb::DumpCodec;
@@ -27,16 +28,36 @@ pub enum Aim {
     Replace,
 }
 
+/// Packs short names and payloads into shared blocks. The sending threads would otherwise contend
+/// for the allocator's lock to free each of them.
+#[derive(Default)]
+pub struct Arena(BytesMut);
+
+impl Arena {
+    const BLOCK_BYTES: usize = 64 << 10;
+
+    fn store(&mut self, bytes: Vec<u8>) -> Bytes {
+        if bytes.len() > Arena::BLOCK_BYTES / 16 {
+            return bytes.into();
+        }
+        if bytes.len() > self.0.capacity() {
+            self.0 = BytesMut::with_capacity(Arena::BLOCK_BYTES);
+        }
+        self.0.extend_from_slice(&bytes);
+        self.0.split().freeze()
+    }
+}
+
 /// A key that has not received a final reply yet.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    pub key: Vec<u8>,
+    pub key: Bytes,
     pub slot: u16,
     /// See [`Key::memory_bytes`].
     pub memory_bytes: u64,
     expire_at_ms: Option<u64>,
     access: Option<AccessNote>,
-    payload: Vec<u8>,
+    payload: Bytes,
     /// Whether an earlier attempt may have been executed.
     pub is_uncertain: bool,
     /// The node to which the next attempt is sent, preceded by `ASKING`.
@@ -44,12 +65,12 @@ pub struct Entry {
 }
 
 impl Entry {
-    pub fn new(key: Key, codec: &DumpCodec) -> Entry {
+    pub fn new(key: Key, codec: &DumpCodec, arena: &mut Arena) -> Entry {
         Entry {
             slot: key.slot,
             memory_bytes: key.memory_bytes(),
-            payload: codec.encode(key.value.as_ref()),
-            key: key.name,
+            payload: arena.store(codec.encode(key.value.as_ref())),
+            key: arena.store(key.name),
             expire_at_ms: key.expire_at_ms,
             access: key.access,
             is_uncertain: false,
@@ -148,7 +169,7 @@ mod tests {
             access: Some(AccessNote::IdleSeconds(7)),
             value: Value::Str(StrValue::new(b"v")),
         };
-        let mut entry = Entry::new(key, &DumpCodec::default());
+        let mut entry = Entry::new(key, &DumpCodec::default(), &mut Arena::default());
         let mut out = Vec::new();
         entry.write(Aim::Replace, &mut out).expect("written");
         let mut expected = Vec::new();

@@ -32,8 +32,10 @@ pub struct Inventory {
     pub databases: BTreeSet<u32>,
     /// User-facing descriptions of the data that cannot be restored.
     pub missing: Vec<String>,
-    /// The number of keys in each slot, and their estimated memory.
-    by_slot: Vec<(u64, u64)>,
+    /// The estimated memory of the keys.
+    pub memory: SlotBytes,
+    /// The number of keys in each slot.
+    by_slot: Vec<u64>,
     /// Slots with keys in more than one file.
     shared: SlotSet,
     /// Slots that a node was still importing when it wrote its file. That file's keys in these
@@ -57,7 +59,7 @@ impl Inventory {
     ) -> Result<Inventory, String> {
         check_headers(selection)?;
         let mut inventory = Inventory {
-            by_slot: vec![(0, 0); SLOTS.into()],
+            by_slot: vec![0; SLOTS.into()],
             ..Inventory::default()
         };
         for source in &mut selection.sources {
@@ -101,13 +103,9 @@ impl Inventory {
 
     /// Returns the slots that have keys to restore.
     pub fn slots(&self) -> SlotSet {
-        self.memory().into_keys().collect()
-    }
-
-    /// Returns the estimated memory of the keys.
-    pub fn memory(&self) -> SlotBytes {
-        let used = (0..).zip(&self.by_slot).filter(|(_, (keys, _))| *keys > 0);
-        used.map(|(slot, (_, bytes))| (slot, *bytes)).collect()
+        (0..SLOTS)
+            .filter(|slot| self.by_slot[usize::from(*slot)] > 0)
+            .collect()
     }
 
     /// Scans one file. Returns whether it has a checksum.
@@ -122,9 +120,8 @@ impl Inventory {
                     let slot = key.slot;
                     self.keys += 1;
                     self.databases.insert(key.db);
-                    let (keys, bytes) = &mut self.by_slot[usize::from(slot)];
-                    *keys += 1;
-                    *bytes += key.memory_bytes();
+                    self.by_slot[usize::from(slot)] += 1;
+                    self.memory.add(slot, key.memory_bytes());
                     if earlier.contains(slot) {
                         self.shared.insert(slot);
                     }
@@ -162,7 +159,7 @@ impl Inventory {
         for slot in self.shared.iter() {
             let group = groups.entry(keys / COMPARED_KEYS_MAX).or_default();
             group.insert(slot);
-            keys += self.by_slot[usize::from(slot)].0;
+            keys += self.by_slot[usize::from(slot)];
         }
         groups.into_values().collect()
     }

@@ -32,7 +32,7 @@ use crate::common::command_line::environment;
 use crate::common::facts::{Facts, Role, Software};
 use crate::common::peer::{Peer, PeerError, Server, TIME_LIMIT};
 use crate::common::screen::{Screen, counted};
-use batch::{Aim, Batch, Entry};
+use batch::{Aim, Arena, Batch, Entry};
 use definitions::Definitions;
 use holdfast_engine::catalog::Kind;
 use holdfast_rdb::{DumpCodec, RdbVersion};
@@ -47,7 +47,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use tally::Tally;
+use tally::{SlotBytes, Tally};
 
 pub use options::command;
 
@@ -179,18 +179,14 @@ impl Restore {
             return Ok(());
         }
         self.primaries.survey_replicas(&mut self.screen)?;
-        if self
-            .primaries
-            .check_memory(&self.inventory.memory())
-            .is_ok()
-        {
+        if self.primaries.check_memory(&self.inventory.memory).is_ok() {
             return Ok(());
         }
         // The files do not fit if every key is new. Find out which keys already exist, for example
         // after an interrupted restore, and check again without those, since they need no
         // additional memory.
-        let (tally, _) = self.pass(Aim::Look)?;
-        self.primaries.check_memory(&tally.absent)
+        let (_, _, absent) = self.pass(Aim::Look)?;
+        self.primaries.check_memory(&absent)
     }
 
     /// Performs the restore. Returns descriptions of the data that is missing from the server.
@@ -201,7 +197,7 @@ impl Restore {
             (false, false) => Aim::Keep,
         };
         let started = Instant::now();
-        let (tally, definitions) = self.pass(aim)?;
+        let (tally, definitions, _) = self.pass(aim)?;
         let mut missing = std::mem::take(&mut self.inventory.missing);
         if aim != Aim::Look {
             let lost = self.verify(&definitions);
@@ -241,8 +237,8 @@ impl Restore {
         Ok(lost)
     }
 
-    /// Sends one command for each key in the files.
-    fn pass(&mut self, aim: Aim) -> Result<(Tally, Definitions), String> {
+    /// Sends one command for each key in the files. [`Aim::Look`] also measures the absent keys.
+    fn pass(&mut self, aim: Aim) -> Result<(Tally, Definitions, SlotBytes), String> {
         let to = Destination {
             target: self.options.to.target.clone(),
             aim,
@@ -267,7 +263,7 @@ impl Restore {
             read
         })?;
         self.sources = sources;
-        let tally = queue.into_tally();
+        let (tally, absent) = queue.into_totals();
         if tally.keys() != self.inventory.keys {
             return Err(format!(
                 "the files have changed since they were checked: they had {} keys, and now have {}",
@@ -275,7 +271,7 @@ impl Restore {
                 tally.keys()
             ));
         }
-        Ok((tally, definitions))
+        Ok((tally, definitions, absent))
     }
 
     /// Sends the contents of one file and waits until every key has a final reply.
@@ -295,7 +291,7 @@ impl Restore {
         };
         let stops_on_eviction = to.aim != Aim::Look && !self.options.ignore_maxmemory;
         let mut checked = Instant::now();
-        let mut batch = Batch::default();
+        let (mut batch, mut arena) = (Batch::default(), Arena::default());
         let mut items = source.items();
         loop {
             let key = match items.next() {
@@ -319,7 +315,7 @@ impl Restore {
                 continue;
             }
             let db = key.db;
-            let entry = Entry::new(key, &self.codec);
+            let entry = Entry::new(key, &self.codec, &mut arena);
             if entry.payload_bytes() > self.payload_bytes_max {
                 let mb = entry.payload_bytes() >> 20;
                 let reason =

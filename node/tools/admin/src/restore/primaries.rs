@@ -180,7 +180,7 @@ impl Primaries {
             ..
         } in &self.all
         {
-            let bytes: u64 = slots.iter().filter_map(|slot| added.get(&slot)).sum();
+            let bytes: u64 = slots.iter().map(|slot| added.get(slot)).sum();
             if bytes > 0 {
                 let needed = facts.memory.used + bytes + bytes.min(BUFFER_BYTES_MAX);
                 for node in std::iter::once(facts).chain(replicas) {

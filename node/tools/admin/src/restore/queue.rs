@@ -1,7 +1,7 @@
 //! The queue of batches between the file reader and the sending connections.
 
 use super::batch::Batch;
-use super::tally::Tally;
+use super::tally::{SlotBytes, Tally};
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,6 +21,8 @@ struct State {
     /// Total size of all queued and in-flight batches.
     bytes: usize,
     tally: Tally,
+    /// The sums of the batches' [`Tally::absent`].
+    absent: SlotBytes,
     /// The reason for the current retry, if any.
     trouble: Option<String>,
     /// The fatal error that stopped the restore, if any.
@@ -45,7 +47,7 @@ impl Queue {
         let mut state = self.state();
         state.bytes += batch.bytes;
         state.waiting.push_back(batch);
-        self.changed.notify_all();
+        self.changed.notify_one();
     }
 
     /// Updates the tally for keys that were handled without contacting the server.
@@ -96,7 +98,10 @@ impl Queue {
         let mut state = self.state();
         state.bytes -= bytes;
         match result {
-            Ok(tally) => {
+            Ok(mut tally) => {
+                for (slot, bytes) in tally.absent.drain(..) {
+                    state.absent.add(slot, bytes);
+                }
                 state.tally.add(tally);
                 state.trouble = None;
             }
@@ -126,8 +131,10 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    pub fn into_tally(self) -> Tally {
+    /// Returns the outcomes, and the memory of the absent keys.
+    pub fn into_totals(self) -> (Tally, SlotBytes) {
         let state = self.state.into_inner();
-        state.unwrap_or_else(PoisonError::into_inner).tally
+        let state = state.unwrap_or_else(PoisonError::into_inner);
+        (state.tally, state.absent)
     }
 }

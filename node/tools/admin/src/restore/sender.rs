@@ -245,7 +245,7 @@ impl<'a> Sender<'a> {
                     tally.restored += 1;
                     tally.bytes += entry.payload_bytes() as u64;
                     if self.to.aim == Aim::Look {
-                        *tally.absent.entry(entry.slot).or_default() += entry.memory_bytes;
+                        tally.absent.push((entry.slot, entry.memory_bytes));
                     }
                 }
                 Answer::Kept if entry.is_uncertain => tally.kept_or_restored += 1,

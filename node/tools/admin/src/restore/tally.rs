@@ -1,6 +1,6 @@
 //! Counts the outcomes of the restored keys.
 
-use std::collections::BTreeMap;
+use holdfast_ids::SLOTS;
 
 /// Maximum number of rejected keys listed by name.
 const NAMED_MAX: usize = 20;
@@ -8,7 +8,23 @@ const NAMED_MAX: usize = 20;
 const NAME_BYTES_MAX: usize = 100;
 
 /// Byte counts by slot.
-pub type SlotBytes = BTreeMap<u16, u64>;
+pub struct SlotBytes(Vec<u64>);
+
+impl Default for SlotBytes {
+    fn default() -> SlotBytes {
+        SlotBytes(vec![0; SLOTS.into()])
+    }
+}
+
+impl SlotBytes {
+    pub fn get(&self, slot: u16) -> u64 {
+        self.0[usize::from(slot)]
+    }
+
+    pub fn add(&mut self, slot: u16, bytes: u64) {
+        self.0[usize::from(slot)] += bytes;
+    }
+}
 
 /// Formats a key and its database for a message.
 pub fn show_key(db: u32, key: &[u8]) -> String {
@@ -26,8 +42,9 @@ pub struct Tally {
     pub restored: u64,
     /// Total size of the restored values.
     pub bytes: u64,
-    /// In a lookup-only pass, the estimated memory of the keys that the server lacks.
-    pub absent: SlotBytes,
+    /// In a lookup-only pass, the slot and estimated memory of each key of a batch that the server
+    /// lacks.
+    pub absent: Vec<(u16, u64)>,
     /// Keys that already existed.
     pub kept: u64,
     /// Keys that existed when they were retried. The first attempt may have created them.
@@ -52,9 +69,7 @@ impl Tally {
     pub fn add(&mut self, other: Tally) {
         self.restored += other.restored;
         self.bytes += other.bytes;
-        for (slot, bytes) in other.absent {
-            *self.absent.entry(slot).or_default() += bytes;
-        }
+        self.absent.extend(other.absent);
         self.kept += other.kept;
         self.kept_or_restored += other.kept_or_restored;
         self.expired += other.expired;

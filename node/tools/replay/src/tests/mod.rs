@@ -150,7 +150,7 @@ impl Primary {
 }
 
 fn workspace(memory_bytes: usize) -> Workspace {
-    Workspace::new(Cursor::new(Vec::new()), memory_bytes, || 0)
+    Workspace::new(Cursor::new(Vec::new()), memory_bytes, || 0).with_threads(2)
 }
 
 fn engine() -> Engine {

@@ -59,6 +59,26 @@ fn memory_stays_within_the_budget_however_keys_are_linked() {
 }
 
 #[test]
+fn steps_keep_their_order_around_the_first_that_has_no_single_key() {
+    for line in ["FLUSHDB", "SWAPDB 0 1", "RENAME key:1 key:2"] {
+        let mut primary = Primary::new(1, false);
+        for n in 0..6000 {
+            let key = n % 2500;
+            primary.node.db = (n / 1000) % 2;
+            primary.run(&format!(
+                "INCR key:{key}; APPEND key:{key} 1; INCR key:{key}"
+            ));
+            if n == 4500 {
+                primary.run(line);
+            }
+        }
+        for budget in [BUDGET, 32 * BUDGET, 1024 * BUDGET] {
+            primary.check(budget);
+        }
+    }
+}
+
+#[test]
 fn a_chunk_of_imported_keys_is_divided() {
     let (mut primary, mut chunk) = (Primary::new(1, false), KeyChunk::default());
     for n in 0..2000 {

@@ -42,15 +42,18 @@ impl Server {
         Client::connect_within(self.port, TIME_LIMIT).expect("a connection")
     }
 
+    fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
     fn archive(&self) -> PathBuf {
         self.cluster.dir().join("archive")
     }
 
-    /// Starts a `holdfast` command on the archive. The last option receives the server's address.
+    /// Starts a `holdfast` command on the archive.
     fn spawn(&self, name: &str, options: &[&str]) -> Process {
         let mut command = Command::new(server_program().with_file_name("holdfast"));
         command.arg(name).arg(self.archive()).args(options);
-        command.arg(format!("127.0.0.1:{}", self.port));
         command.env("TMPDIR", self.cluster.dir());
         Process(
             command
@@ -61,7 +64,10 @@ impl Server {
     }
 
     fn start_archiver(&self) -> Process {
-        let mut archiver = self.spawn("backup", &["--follow", "--name", "archive", "--from"]);
+        let mut archiver = self.spawn(
+            "backup",
+            &["--follow", "--name", "archive", "--from", &self.address()],
+        );
         self.catch_up(&mut archiver);
         archiver
     }
@@ -178,9 +184,17 @@ fn restore_after(megabytes: u64, writes: u64) {
     let before = sample();
     server.client().ok("FLUSHALL ASYNC");
 
+    let file = server
+        .cluster
+        .dir()
+        .join("replayed.rdb")
+        .display()
+        .to_string();
+    let address = server.address();
     let cases = [
-        ("replay and checks", &["--dry-run", "--to"][..]),
-        ("whole restore", &["--to"]),
+        ("replay to a file", &["--output", &file][..]),
+        ("dry run", &["--dry-run", "--to", &address]),
+        ("whole restore", &["--to", &address]),
     ];
     for (case, options) in cases {
         let (begin, mut peak) = (Instant::now(), 0);
