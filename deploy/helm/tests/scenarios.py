@@ -144,6 +144,7 @@ def backup(release):
     check(release.cli(pod, "-c", "set", "precious", "kept") == "OK", "the key was not written")
     check(release.cli(pod, "-c", "getdel", "precious") == "kept", "the key was not deleted")
     found = wait("the deletion", lambda: holdfast("log", "find", "DEL", "/archive/test"))
+    check("--before" in found, f"no restore was suggested:\n{found}")
     values = {
         "restore.enabled": True,
         "restore.before": re.findall(r"--before (\S+)", found),

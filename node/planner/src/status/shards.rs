@@ -104,8 +104,9 @@ fn archive(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     Some(Warning.problem(
         kind,
         text,
-        "Check that holdfast backup --follow runs, and can write to its destination. If it has \
-         stopped for good: holdfast backup unregister",
+        "Check that holdfast backup --follow runs, and can write to its destination. INFO \
+         durability on the primary lists the archives. If one has stopped for good: holdfast \
+         backup unregister",
     ))
 }
 

@@ -240,7 +240,7 @@ fn follows_a_server_through_failovers_and_its_own_crash() {
     archiver.wait_for(RESTORABLE);
     let seed = cluster.port(witness);
     archive.fails(&format!("backup --from {seed}"), "another process");
-    archive.fails("backup prune --keep 1s", "another process");
+    archive.fails("backup prune --keep 1s", "pass --keep");
 
     let load = Load::start(&cluster, "key", 2);
     load.wait_for(50, TIME_LIMIT);
@@ -402,6 +402,43 @@ fn open_slot(cluster: &mut Cluster, from: NodeRef, to: NodeRef) {
     }
     let migrate = format!("MIGRATE 127.0.0.1 {} {{b}}1 0 60000", cluster.port(to));
     cluster.client(from).ok(&migrate);
+}
+
+#[test]
+fn an_aborted_migration_to_a_shard_that_was_not_archived_leaves_a_gap() {
+    let (mut cluster, [source, target]) = shards(&["durability quorum"]);
+    let (port, mut client) = (cluster.port(source), cluster.client(source));
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(port, "");
+    archiver.wait_for(RESTORABLE);
+    archiver.stop();
+    client.ok("SET {b}1 1");
+    open_slot(&mut cluster, source, target);
+    let forget = format!("CLUSTER FORGET {}", cluster.id(target));
+    cluster.kill(target);
+    let mut once = Archive::new(&cluster, "once").spawn(&format!("backup --from {port}"));
+    once.wait_for("slot 3300 is migrating");
+    drop(once);
+    client.ok("CLUSTER SETSLOT 3300 STABLE");
+    client.ok(&forget);
+
+    let mut archiver = archive.follow(port, "");
+    archiver.wait_for("has a gap from");
+    assert_eq!(archive.kinds(), ["continuous", "GAP", "continuous"]);
+}
+
+#[test]
+fn a_search_waits_for_the_archiver() {
+    let (mut cluster, nodes @ [a, b]) = shards(&["durability quorum"]);
+    move_slots(&mut cluster, a, b);
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(cluster.port(a), "--interval 1s");
+    archiver.wait_for(RESTORABLE);
+    for node in nodes {
+        cluster.client(node).ok("FLUSHALL");
+    }
+    let output = archive.ok("log find FLUSHALL");
+    assert_eq!(output.matches("--before").count(), 2, "{output}");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! What an archive contains. These types are stored as JSON, so their fields cannot be renamed.
 
+use crate::moves::Moves;
 use crate::{Error, format_time, names, text};
 use holdfast_feed::{Position, ShardSlots};
 use holdfast_ids::{ShardId, SlotRanges};
@@ -88,11 +89,8 @@ pub struct Chain {
     pub log_bytes: u64,
     /// The generation of each writer, by the number of its first segment.
     pub(crate) writers: BTreeMap<u64, u64>,
-    /// When the shard last gained slots from each other shard. The key is empty for an assignment.
-    pub(crate) gains_ms: BTreeMap<String, u64>,
-    /// The ID of the last migration from or to each other shard.
-    #[serde(default)]
-    pub(crate) last_moves: BTreeMap<String, String>,
+    #[serde(flatten)]
+    pub(crate) moves: Moves,
 }
 
 /// A point in a shard's history.

@@ -12,6 +12,7 @@ mod error;
 mod listing;
 mod location;
 mod manifest;
+mod moves;
 mod names;
 mod reader;
 mod retention;

@@ -9,6 +9,7 @@
 //!
 //! followed by a newline. The hash covers the bytes of `<JSON>`.
 
+use crate::moves::Moves;
 use crate::store::{Store, Version};
 use crate::{Backup, Catalog, Chain, ChainState, Error, Mark, names, text};
 use bytes::Bytes;
@@ -48,9 +49,8 @@ pub struct Tip {
     pub end: Mark,
     next_segment: u64,
     log_bytes: u64,
-    gains_ms: BTreeMap<String, u64>,
-    #[serde(default)]
-    last_moves: BTreeMap<String, String>,
+    #[serde(flatten)]
+    moves: Moves,
 }
 
 fn header(content: &[u8]) -> String {
@@ -106,8 +106,7 @@ impl Manifest {
             end: chain.end.clone(),
             next_segment: chain.next_segment,
             log_bytes: chain.log_bytes,
-            gains_ms: chain.gains_ms.clone(),
-            last_moves: chain.last_moves.clone(),
+            moves: chain.moves.clone(),
         };
         let unfinished = catalog
             .chains
@@ -129,8 +128,7 @@ impl Manifest {
         let mut catalog = base.catalog.filter(|_| is_own).ok_or_else(foreign)?;
         for chain in &mut catalog.chains {
             if let Some(tip) = self.tips.get(&chain.id).cloned() {
-                (chain.end, chain.gains_ms) = (tip.end, tip.gains_ms);
-                chain.last_moves = tip.last_moves;
+                (chain.end, chain.moves) = (tip.end, tip.moves);
                 (chain.next_segment, chain.log_bytes) = (tip.next_segment, tip.log_bytes);
             }
         }

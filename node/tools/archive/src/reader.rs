@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// The size of each request for a snapshot.
 const RANGE_BYTES: u64 = 8 << 20;
-/// Limits for the segments that one iterator downloads ahead, to hide the latency of S3.
+/// Limits for the segments that one iterator downloads ahead, to hide the storage's latency.
 const PREFETCH_BYTES_MAX: u64 = 32 << 20;
 const PREFETCH_SEGMENTS_MAX: u64 = 32;
 
@@ -34,6 +34,7 @@ impl Tally {
 pub struct Archive {
     store: Store,
     id: u64,
+    is_closed: bool,
     catalog: Catalog,
 }
 
@@ -62,12 +63,21 @@ impl Archive {
             manifest = newer;
         };
         catalog.drop_unused_chains(|_| false);
-        let id = manifest.archive;
-        Ok(Archive { store, id, catalog })
+        Ok(Archive {
+            store,
+            id: manifest.archive,
+            is_closed: manifest.is_closed,
+            catalog,
+        })
     }
 
     pub fn location(&self) -> &Location {
         &self.store.location
+    }
+
+    /// Returns whether the last writer has exited normally. If not, it is running or has crashed.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed
     }
 
     /// Returns the complete backups and their chains.
@@ -91,6 +101,7 @@ impl Archive {
             object: snapshot.object.clone(),
             offset: 0,
             hash: Box::default(),
+            next: None,
             unread: Bytes::new(),
         })
     }
@@ -170,6 +181,8 @@ pub struct SnapshotReader<'a> {
     /// The number of bytes that have been downloaded.
     offset: u64,
     hash: Box<Xxh3>,
+    /// The download of the range at `offset`.
+    next: Option<Download>,
     unread: Bytes,
 }
 
@@ -180,10 +193,14 @@ impl SnapshotReader<'_> {
         let end = (self.offset + RANGE_BYTES).min(*bytes);
         let mut chunk = Bytes::new();
         if self.offset < end {
-            chunk = self.store.get_range(name, self.offset..end)?;
+            chunk = self
+                .store
+                .get_range(name, self.offset..end, self.next.take())?;
             if chunk.len() as u64 != end - self.offset {
                 return Err(self.store.damaged(name, "it is truncated"));
             }
+            let next = end..(end + RANGE_BYTES).min(*bytes);
+            self.next = (!next.is_empty()).then(|| self.store.prefetch_range(name, next));
             self.hash.update(&chunk);
             self.offset = end;
         }

@@ -23,10 +23,7 @@ type StoreResult<T> = object_store::Result<T>;
 pub type Version = Option<String>;
 
 /// See [`Store::prefetch`].
-pub enum Download {
-    File(std::path::PathBuf),
-    Running(JoinHandle<Option<Bytes>>),
-}
+pub struct Download(JoinHandle<Option<Bytes>>);
 
 pub struct Store {
     pub location: Location,
@@ -117,18 +114,41 @@ impl Store {
         Ok(self.run(name, self.objects.head(&name.into()))?.size)
     }
 
-    pub fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
-        self.run(name, self.objects.get_range(&name.into(), range))
+    /// Starts to download a part of an object.
+    pub fn prefetch_range(&self, name: &str, range: Range<u64>) -> Download {
+        let (objects, path) = (Arc::clone(&self.objects), Path::from(name));
+        Download(
+            self.runtime
+                .spawn(async move { objects.get_range(&path, range).await.ok() }),
+        )
     }
 
-    /// Starts a download. An object of more than `bytes_max` is left to [`Store::finish`]. So is a
-    /// file, because the allocator would retain memory for each thread that reads one.
+    /// Returns a part of an object, from `started` unless that download has failed.
+    pub fn get_range(
+        &self,
+        name: &str,
+        range: Range<u64>,
+        started: Option<Download>,
+    ) -> Result<Bytes, Error> {
+        match started.and_then(|it| self.wait(it)) {
+            Some(content) => Ok(content),
+            None => self.run(name, self.objects.get_range(&name.into(), range)),
+        }
+    }
+
+    /// Starts a download. An object of more than `bytes_max` is left to [`Store::finish`].
     pub fn prefetch(&self, name: &str, bytes_max: u64) -> Download {
+        // Files are read on the runtime's only worker instead of its blocking pool, because the
+        // allocator would retain memory for each thread that reads one.
         if let Location::Directory(root) = &self.location {
-            return Download::File(root.join(name));
+            let path = root.join(name);
+            return Download(self.runtime.spawn(async move {
+                path.metadata().ok().filter(|it| it.len() <= bytes_max)?;
+                fs::read(path).ok().map(Bytes::from)
+            }));
         }
         let (objects, path) = (Arc::clone(&self.objects), Path::from(name));
-        Download::Running(self.runtime.spawn(async move {
+        Download(self.runtime.spawn(async move {
             let found = objects.get(&path).await.ok();
             found
                 .filter(|it| it.meta.size <= bytes_max)?
@@ -140,11 +160,12 @@ impl Store {
 
     /// Returns the content. A failed download is repeated once.
     pub fn finish(&self, name: &str, download: Download) -> Result<Bytes, Error> {
-        let content = match download {
-            Download::File(path) => fs::read(path).ok().map(Bytes::from),
-            Download::Running(task) => self.runtime.block_on(task).ok().flatten(),
-        };
-        content.map_or_else(|| Ok(self.get(name)?.0), Ok)
+        self.wait(download)
+            .map_or_else(|| Ok(self.get(name)?.0), Ok)
+    }
+
+    fn wait(&self, download: Download) -> Option<Bytes> {
+        self.runtime.block_on(download.0).ok().flatten()
     }
 
     pub fn put(&self, name: &str, payload: impl Into<PutPayload>) -> Result<Version, Error> {

@@ -478,6 +478,35 @@ fn an_empty_shard_that_held_slots_unseen_leaves_a_gap() {
     assert_eq!(dir.ranges(&writer), [(10, 20), (40, 50)]);
 }
 
+#[test]
+fn an_aborted_migration_leaves_a_gap_only_if_its_target_was_not_archived() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let (slot, node) = (7, NodeId([9; 20]));
+    let source = Shard::follow(&writer, 1, ALL, 10).write(20);
+    let target = Shard::follow(&writer, 2, &[], 10);
+    writer.commit().unwrap();
+    let abort = |at| {
+        source.mark(at, SlotRecord::SetMigrating { slot, node });
+        source
+            .mark(at + 10, SlotRecord::SetStable { slot })
+            .write(at + 20);
+    };
+    abort(30);
+    assert_eq!(dir.ranges(&writer), [(10, 20)]);
+    target.mark(29, SlotRecord::SetImporting { slot, node });
+    target.mark(41, SlotRecord::SetStable { slot });
+    assert_eq!(dir.ranges(&writer), [(10, 50)]);
+
+    abort(60);
+    assert_eq!(dir.ranges(&writer), [(10, 50)]);
+    let target = target.1;
+    drop(writer);
+    let writer = dir.writer();
+    writer.close_chain(target);
+    assert_eq!(dir.ranges(&writer), [(10, 50), (70, 80)]);
+}
+
 /// The files in `tests/format-1` must stay readable.
 #[test]
 fn reads_format_1() {

@@ -5,6 +5,7 @@
 //! therefore leaves at most unreferenced objects, which [`Writer::sweep`] deletes.
 
 use crate::manifest::{FORMAT, Manifest};
+use crate::moves::Moves;
 use crate::names::{self, Name};
 use crate::store::{self, Store, Version};
 use crate::{Backup, Catalog, Chain, ChainState, Error, Kind, Location, Mark, Retention};
@@ -159,8 +160,7 @@ impl Writer {
                 next_segment: 0,
                 log_bytes: 0,
                 writers: BTreeMap::new(),
-                gains_ms: BTreeMap::new(),
-                last_moves: BTreeMap::new(),
+                moves: Moves::default(),
             });
             catalog.last_chain_id
         })
@@ -401,7 +401,7 @@ fn wait_until_abandoned(store: &Store, last: &mut (Manifest, Version)) -> Result
 fn has_had_slots(chain: &Chain) -> bool {
     let mut marks = chain.snapshots.iter().map(|it| &it.mark);
     let owns = |mark: &Mark| !mark.slots.owned().is_empty();
-    !chain.gains_ms.is_empty() || owns(&chain.end) || marks.any(owns)
+    !chain.moves.gains_ms.is_empty() || owns(&chain.end) || marks.any(owns)
 }
 
 /// Moves the end of a chain past a stored batch.
@@ -413,18 +413,9 @@ fn advance(chain: &mut Chain, batch: &Batch) {
     chain.end.position = batch.next;
     for record in &batch.records {
         if let Body::Slots(change) = &record.body {
+            let time_ms = record.time_ms.unwrap_or(chain.end.time_ms);
+            chain.moves.on_change(&chain.end.slots, change, time_ms);
             chain.end.slots = Arc::clone(&change.state);
-            if let Some(peer) = change.peer
-                && !(change.gained.is_empty() && change.lost.is_empty())
-            {
-                let job = change.job.map(|it| it.to_string()).unwrap_or_default();
-                chain.last_moves.insert(peer.to_string(), job);
-            }
-            if !change.gained.is_empty() {
-                let peer = change.peer.map(|it| it.to_string()).unwrap_or_default();
-                let time_ms = record.time_ms.unwrap_or(chain.end.time_ms);
-                chain.gains_ms.insert(peer, time_ms);
-            }
         }
     }
 }

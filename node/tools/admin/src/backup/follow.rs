@@ -6,7 +6,7 @@ use super::output::{RetryLog, log, now_ms};
 use super::session::{Flag, Session, stop_on_signals, wait};
 use super::source::{Source, Topology};
 use super::workers::Workers;
-use holdfast_archive::{Error as ArchiveError, format_time};
+use holdfast_archive::{Error as ArchiveError, Kind, Writer, format_time};
 use std::thread;
 use std::time::Duration;
 
@@ -73,8 +73,7 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
     thread::scope(|scope| {
         let mut workers = Workers::new(scope, session, options);
         let mut retries = RetryLog::new("source");
-        let (mut has_started, mut announced) = (false, None);
-        let mut open_slot = None;
+        let (mut has_started, mut ranges) = (false, RangeLog::new(&session.writer));
         while !session.stop.is_set() {
             let result = observe(session, &mut source).and_then(|topology| {
                 // Nothing is deleted before the archive is known to belong to this cluster.
@@ -83,15 +82,7 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
                 }
                 workers.update(&topology);
                 topology.check_complete()?;
-                // The target's log may be one read behind the source's.
-                let previous = std::mem::replace(&mut open_slot, workers.slot_without_target());
-                match open_slot {
-                    Some(slot) if previous == open_slot => Err(Error::NotReady(format!(
-                        "the backup cannot advance, because slot {slot} is migrating and no \
-                         reachable shard imports it"
-                    ))),
-                    _ => Ok(()),
-                }
+                workers.check_targets()
             });
             match result {
                 Ok(()) => retries.on_success(),
@@ -99,15 +90,8 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
                 Err(error) => session.on_failure(&mut retries, &error),
             }
             wait(OBSERVE_INTERVAL, || {
-                let from_ms = session.writer.committed_backup().map(|it| it.from_ms);
-                if has_started
-                    && let Some(from_ms) = from_ms
-                    && announced.replace(from_ms) != Some(from_ms)
-                {
-                    log(format!(
-                        "the continuous backup can be restored from {}",
-                        format_time(from_ms)
-                    ));
+                if has_started {
+                    ranges.update(&session.writer);
                 }
                 session.stop.is_set()
             });
@@ -116,6 +100,55 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
             log("WARNING stopping before the end of every shard's log");
         }
     });
+}
+
+/// Logs each new start of the continuous backup, and the gap before it, whatever its cause.
+struct RangeLog {
+    from_ms: Option<u64>,
+    /// The start of the last gap that needs no further message.
+    gap_ms: Option<u64>,
+}
+
+impl RangeLog {
+    fn new(writer: &Writer) -> RangeLog {
+        RangeLog {
+            from_ms: None,
+            gap_ms: writer
+                .committed_backup()
+                .and_then(|it| gap_before(writer, it.from_ms)),
+        }
+    }
+
+    fn update(&mut self, writer: &Writer) {
+        let Some(from_ms) = writer.committed_backup().map(|it| it.from_ms) else {
+            return;
+        };
+        if self.from_ms.replace(from_ms) == Some(from_ms) {
+            return;
+        }
+        let from = format_time(from_ms);
+        if let Some(gap_ms) = gap_before(writer, from_ms)
+            && self.gap_ms.replace(gap_ms) != Some(gap_ms)
+        {
+            log(format!(
+                "WARNING the continuous backup has a gap from {} to {from}, because it lacks a \
+                 part of some shard's history",
+                format_time(gap_ms)
+            ));
+        }
+        log(format!("the continuous backup can be restored from {from}"));
+    }
+}
+
+/// Returns the end of the last continuous backup that precedes `from_ms`.
+fn gap_before(writer: &Writer, from_ms: u64) -> Option<u64> {
+    writer.view(|catalog| {
+        let backups = catalog
+            .backups
+            .iter()
+            .filter(|it| it.kind == Kind::Continuous);
+        backups.map(|it| it.until_ms).rfind(|ms| *ms < from_ms)
+    })
 }
 
 fn keep_pruning(session: &Session, options: &Options) {

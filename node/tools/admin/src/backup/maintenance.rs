@@ -7,7 +7,7 @@ use super::source::{self, Source, Topology};
 use crate::common::age::span;
 use crate::common::screen::{bytes, counted};
 use holdfast_archive::{Archive, Backup, Catalog, Chain, HEARTBEAT, Kind, Location, Retention};
-use holdfast_archive::{ChainState, Snapshot, format_time};
+use holdfast_archive::{ChainState, Error as ArchiveError, Snapshot, format_time};
 use holdfast_client::Reply;
 use holdfast_feed::Request;
 use std::collections::BTreeSet;
@@ -150,7 +150,14 @@ pub fn prune(location: &Location, retention: Retention, dry_run: bool) -> Result
             bytes(before - total_size(&catalog))
         ));
     } else {
-        catalog = Session::open(location, &stop_on_signals()?)?.run(HEARTBEAT, |session| {
+        let session = Session::open(location, &stop_on_signals()?).map_err(|error| match error {
+            Error::Archive(ArchiveError::Busy(_)) => Error::Failed(format!(
+                "another process is writing to {location}. Stop it, or pass --keep or --keep-last \
+                 to 'holdfast backup' itself"
+            )),
+            other => other,
+        })?;
+        catalog = session.run(HEARTBEAT, |session| {
             session.prune(retention)?;
             session.stop.check()?;
             Ok(session.writer.view(Catalog::clone))

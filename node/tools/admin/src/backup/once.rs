@@ -109,6 +109,9 @@ fn copy(
                 return Ok(backup);
             }
             session.stop.check()?;
+            if let Err(error) = workers.check_targets() {
+                session.on_failure(&mut retries, &error);
+            }
             session.check_progress(options.timeout)?;
             match source
                 .observe()

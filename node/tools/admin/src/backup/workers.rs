@@ -1,5 +1,6 @@
 //! Starts a thread for each shard that appears, and stops it when the shard is removed.
 
+use super::Error;
 use super::options::Options;
 use super::output::{log, short};
 use super::session::{Session, lock};
@@ -23,6 +24,8 @@ pub struct Workers<'scope, 'env> {
     session: &'env Session,
     options: &'env Options,
     started: Instant,
+    /// The slot that lacked a target at the previous check.
+    open_slot: Option<u16>,
     threads: BTreeMap<ShardId, (Arc<Control>, ScopedJoinHandle<'scope, ()>)>,
 }
 
@@ -37,6 +40,7 @@ impl<'scope, 'env> Workers<'scope, 'env> {
             session,
             options,
             started: Instant::now(),
+            open_slot: None,
             threads: BTreeMap::new(),
         }
     }
@@ -52,9 +56,23 @@ impl<'scope, 'env> Workers<'scope, 'env> {
     }
 
     /// Returns a slot that is migrating key by key to a shard that is not being copied.
-    pub fn slot_without_target(&self) -> Option<u16> {
+    fn slot_without_target(&self) -> Option<u16> {
         let state = self.options.chain_state();
         self.session.writer.view(|it| it.slot_without_target(state))
+    }
+
+    /// Fails if a migrating slot has lacked a target in two consecutive checks. One check does not
+    /// suffice, because the target's log may be one read behind the source's.
+    pub fn check_targets(&mut self) -> Result<(), Error> {
+        let previous = self.open_slot;
+        self.open_slot = self.slot_without_target();
+        match self.open_slot {
+            Some(slot) if previous == Some(slot) => Err(Error::NotReady(format!(
+                "the backup cannot advance, because slot {slot} is migrating and no reachable \
+                 shard imports it"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     pub fn update(&mut self, topology: &Topology) {

@@ -94,8 +94,7 @@ fn find(mut source: Source, query: Query) -> Result<(), String> {
     screen.line(&format!("Searched {extent}."));
     if let Source::Archive(_) = source {
         screen.line(
-            "For other writes, wait for the archiver, or copy the nodes' logs with 'holdfast backup \
-             --history'.",
+            "For writes at other times, copy the nodes' logs with 'holdfast backup --history'.",
         );
     }
     if search.hits.is_empty() {

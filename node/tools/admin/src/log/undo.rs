@@ -61,8 +61,9 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     }
     if last.words[0].starts_with(b"FLUSH") && !have_all_slots(lasts) {
         lines.push(format!(
-            "\nWarning: if the {name} was sent to all shards, this log does not have all of it yet, \
-             and the\ncommand below would miss writes. Search again in a few seconds."
+            "\nWarning: if the {name} was sent to all shards, this log does not have all of it, \
+             and the\ncommand below would miss writes. Search a log that reaches past the last \
+             shard's {name}."
         ));
     }
     lines.push(format!("\n{title}:\n"));
@@ -327,6 +328,7 @@ mod tests {
             text.contains("only some shards") && !text.contains("To undo"),
             "{text}"
         );
+        assert!(text.contains("would miss writes"), "{text}");
         assert!(text.ends_with("HOST:PORT 1@2 2@901 3@2"), "{text}");
     }
 

@@ -38,7 +38,10 @@ fn change(name: &'static str, summary: &'static str, details: &'static str) -> C
         .args([
             flag("dry-run", "Show the plan without changing anything"),
             flag("yes", "Do not ask for confirmation").short('y'),
-            flag("force", "Proceed even if this reduces redundancy"),
+            flag(
+                "force",
+                "Proceed even if this reduces redundancy, or leaves a gap in an archive",
+            ),
             option(
                 "timeout",
                 "DURATION",
