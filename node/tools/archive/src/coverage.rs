@@ -68,11 +68,11 @@ impl Catalog {
         let mut gains = Vec::new();
         let names = Vec::from_iter(self.chains.iter().map(|it| it.shard.to_string()));
         for target in self.chains_in(backup) {
-            for (peer, &gain_ms) in target.moves.gains_ms.iter().filter(|it| !it.0.is_empty()) {
+            for (peer, &gain_ms) in target.gains_ms.iter().filter(|it| !it.0.is_empty()) {
                 let sources = self.chains.iter().zip(&names).filter(|it| it.1 == peer);
                 let sources = sources.filter_map(|(source, _)| {
-                    let job = source.moves.last_moves.get(&target.shard.to_string());
-                    let has_job = job.is_some() && job == target.moves.last_moves.get(peer);
+                    let job = source.last_moves.get(&target.shard.to_string());
+                    let has_job = job.is_some() && job == target.last_moves.get(peer);
                     let first = source.snapshots.first();
                     let had_started = first.is_none_or(|it| it.mark.time_ms <= gain_ms);
                     had_started.then_some((source, has_job || source.end.time_ms >= gain_ms))
@@ -91,27 +91,13 @@ impl Catalog {
         })
     }
 
-    /// Returns whether the target of an aborted migration may be a shard whose chain is behind.
-    fn awaits_target(&self, backup: &Backup) -> bool {
-        let is_following = |it: &&Chain| it.state == ChainState::Following;
-        let chains = Vec::from_iter(self.chains_in(backup));
-        last_unseen_import_ms(&chains).is_some_and(|until_ms| {
-            let mut following = self.chains.iter().filter(is_following);
-            self.open_backup()
-                .is_some_and(|open| open.until_ms < until_ms)
-                && following.any(|it| it.snapshots.is_empty() || it.end.time_ms < until_ms)
-        })
-    }
-
-    /// Returns whether keys were, after the end of `open`, in a shard that was not being archived.
+    /// Returns whether slots came, after the end of `open`, from a shard that was not being archived.
     fn has_missed_shard(&self, backup: &Backup, open: &Backup) -> bool {
         let covers = |&(chain, has_move): &(&Chain, bool)| {
             chain.state == ChainState::Following || has_move && open.chains.contains(&chain.id)
         };
         let mut gains = self.gains(backup).into_iter();
-        let chains = Vec::from_iter(self.chains_in(backup).chain(self.chains_in(open)));
         gains.any(|(gain_ms, sources)| gain_ms > open.until_ms && !sources.iter().any(covers))
-            || last_unseen_import_ms(&chains) > Some(open.until_ms)
     }
 
     /// Returns the earliest end that the open backup may get. It moves back only with the clock of
@@ -130,21 +116,18 @@ impl Catalog {
         let starts = starts
             .filter(|it| self.serves_keys(it))
             .map(|it| it.time_ms);
-        let gains = chains.iter().flat_map(|it| &it.moves.gains_ms);
+        let gains = chains.iter().flat_map(|it| &it.gains_ms);
         let gains = gains.map(|(peer, &gain_ms)| {
             let peer = chains.iter().find(|it| it.shard.to_string() == *peer);
             peer.map_or(gain_ms, |peer| gain_ms.min(start(peer).time_ms))
         });
-        starts
-            .chain(gains)
-            .chain(last_unseen_import_ms(chains))
-            .max()
+        starts.chain(gains).max()
     }
 
     /// Extends the open backup, or opens one. Returns whether the list of backups has changed.
     pub(crate) fn extend_backup(&mut self) -> bool {
         let covered = self.coverage(Kind::Continuous);
-        let covered = covered.filter(|it| !self.awaits_source(it) && !self.awaits_target(it));
+        let covered = covered.filter(|it| !self.awaits_source(it));
         let Some(at) = self.backups.iter().rposition(|it| it.is_open) else {
             return covered.is_some_and(|backup| self.start_backup(backup));
         };
@@ -210,19 +193,6 @@ fn slot_without_target(chains: &[&Chain]) -> Option<u16> {
             })
         })
     })
-}
-
-/// Returns the end of the last aborted key-by-key migration whose target is not among `chains`.
-fn last_unseen_import_ms(chains: &[&Chain]) -> Option<u64> {
-    let unseen = chains.iter().flat_map(|source| {
-        source.moves.aborts.values().filter(|abort| {
-            let mut others = chains.iter().filter(|it| it.shard != source.shard);
-            !others.any(|it| {
-                it.moves.has_imported(abort) || it.end.slots.importing(abort.slot).is_some()
-            })
-        })
-    });
-    unseen.map(|it| it.until_ms).max()
 }
 
 fn start(chain: &Chain) -> &Mark {

@@ -1,21 +1,19 @@
 //! Combines the replays of all shards into one data set.
 //!
 //! A slot that is migrating key by key (an *open* slot) has keys on two shards. They are merged,
-//! and the source's copy wins, as it does for clients. A key may also have left the source before
-//! its cut and reached the target after its cut, so the target's later imports count too.
-//! They add nothing newer, because no key is created at the source of an open slot.
+//! and the source's copy wins, as it does for clients. Keys that neither shard has at its cut are
+//! [in transit](crate::transit).
 
 use crate::evaluate::Evaluator;
 use crate::owners::{self, Holdings, Origin, is_importing};
 use crate::shard::{SKEW_MS_MAX, Shard};
 use crate::spool::Spool;
-use crate::{Cut, Error, History, Key, Output, Reached, Workspace, each_effect};
+use crate::transit::Transit;
+use crate::{Cut, Error, History, Output, Reached, Workspace};
 use holdfast_engine::catalog::Kind;
-use holdfast_engine::{ValueCodec, key_slot};
+use holdfast_engine::key_slot;
 use holdfast_feed::{Body, Position};
 use holdfast_ids::{SLOTS, SlotSet};
-use holdfast_rdb::DumpCodec;
-use holdfast_resp::parse_i64;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The outcome of [`restore`].
@@ -99,8 +97,14 @@ pub fn restore(
     let latest_ms = summary.shards.iter().map(|it| it.time_ms).max();
     let until_ms = latest_ms.unwrap_or(0).saturating_add(SKEW_MS_MAX);
     summary.without_target = open.clone();
+    let mut transit = Transit::default();
     for (at, ((history, _), shard)) in input.iter().zip(&shards).enumerate() {
-        let imported = add_arrivals(*history, shard, open.clone(), until_ms, &mut at_targets)?;
+        let is_source = |&slot: &u16| origin_of(slot).is_some_and(|it| it.shard == at);
+        transit.add_departures(*history, shard, &open.iter().filter(is_source).collect())?;
+    }
+    for (at, ((history, _), shard)) in input.iter().zip(&shards).enumerate() {
+        let imported =
+            transit.add_arrivals(*history, shard, open.clone(), until_ms, &mut at_targets)?;
         let state = &shard.holdings.state;
         let is_target = |&slot: &u16| {
             origin_of(slot).is_some_and(|it| it.shard != at)
@@ -180,57 +184,6 @@ fn holdings_after(history: &dyn History, base: usize) -> Result<Holdings, Error>
         }
     }
     Ok(holdings)
-}
-
-/// Adds the keys that a shard imported into the `open` slots after its cut. Returns the slots that
-/// it was importing in that time.
-fn add_arrivals(
-    history: &dyn History,
-    shard: &Shard<'_>,
-    mut open: SlotSet,
-    until_ms: u64,
-    spool: &mut Spool<'_>,
-) -> Result<SlotSet, Error> {
-    let mut imported = SlotSet::new();
-    let (cut, mut state) = (shard.reached.position, shard.holdings.state.clone());
-    open.subtract(state.owned());
-    if open.is_empty() {
-        return Ok(imported);
-    }
-    for record in history.records(shard.base) {
-        let record = record?;
-        match &record.body {
-            _ if record.index < cut.index => {}
-            _ if open.is_empty() || record.time_ms > Some(until_ms) => break,
-            Body::Slots(change) => {
-                open.remove_all(&change.gained);
-                state = change.state.clone();
-                for (slot, _) in state.all_importing() {
-                    imported.insert(slot);
-                }
-            }
-            Body::Effects(effects) => each_effect(effects, |effect| {
-                if let Some((name, payload)) = effect.restored()
-                    && (record.index, effect.place) >= (cut.index, cut.place)
-                    && open.contains(key_slot(name))
-                    && is_importing(&state, key_slot(name))
-                {
-                    let value = DumpCodec::default().load_applied(payload);
-                    let value = value.map_err(|error| Error::Data(format!("{error:?}")))?;
-                    // An effect's expiry is absolute, or 0 if there is none.
-                    let expiry = parse_i64(effect.argv[2]).filter(|at_ms| *at_ms > 0);
-                    spool.push_key(Key {
-                        db: effect.db,
-                        name,
-                        expire_at_ms: expiry.map(i64::unsigned_abs),
-                        value: value.as_ref(),
-                    })?;
-                }
-                Ok(())
-            })?,
-        }
-    }
-    Ok(imported)
 }
 
 fn write_definitions<'a>(

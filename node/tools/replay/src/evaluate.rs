@@ -126,7 +126,9 @@ impl Evaluator {
         if lineage.is_entangled && totals.joins > 1 && lineage.slices > 1 {
             return self.divide_by_time(spool, lineage, emit);
         }
-        let count = pieces.clamp(PARTITIONS_MIN, PARTITIONS_MAX) as usize;
+        let count = pieces
+            .min(affordable_partitions(totals.bytes, totals.shared_bytes))
+            .clamp(PARTITIONS_MIN, PARTITIONS_MAX) as usize;
         let (parts, linked_keys) = divide_by_key(spool, count, lineage.depth)?;
         let is_most = |part: u64, all: u64| part * 4 > all * 3;
         let parts = parts.into_iter().map(|part| {
@@ -219,6 +221,11 @@ impl Evaluator {
         }
         Ok(())
     }
+}
+
+/// Returns the number of partitions whose copies of the steps without keys add a quarter to `bytes`.
+pub(crate) fn affordable_partitions(bytes: u64, shared_bytes: u64) -> u64 {
+    (bytes / 4).checked_div(shared_bytes).unwrap_or(u64::MAX)
 }
 
 /// Returns `count` independent partitions, and [`Groups::linked_keys`].

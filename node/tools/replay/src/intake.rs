@@ -3,7 +3,7 @@
 //! Until a step names several keys or none, all keys are independent. Such steps go directly to
 //! their partitions, which saves a pass over the scratch file.
 
-use crate::evaluate::{PARTITIONS_MAX, distribute};
+use crate::evaluate::{PARTITIONS_MAX, affordable_partitions, distribute};
 use crate::groups::Groups;
 use crate::spool::{Spool, Step};
 use crate::{Error, Workspace};
@@ -49,7 +49,10 @@ impl<'w> Intake<'w> {
             rest,
         } = self;
         let bytes: u64 = parts.iter().map(|it| it.totals.bytes).sum();
-        if rest.totals.links == 0 && bytes > rest.workspace.memory_bytes as u64 / 2 {
+        if rest.totals.links == 0
+            && bytes > rest.workspace.memory_bytes as u64 / 2
+            && parts.len() as u64 <= affordable_partitions(bytes, rest.totals.shared_bytes)
+        {
             rest.drain(|step| distribute(step, &mut groups, &mut parts))?;
             parts.iter_mut().try_for_each(Spool::flush)?;
             return Ok(parts);

@@ -25,6 +25,7 @@ mod shard;
 mod spool;
 #[cfg(test)]
 mod tests;
+mod transit;
 mod workspace;
 
 pub use combine::{Summary, replay_shard, restore};

@@ -118,6 +118,8 @@ impl KeyEncoder {
 pub(crate) struct Totals {
     pub bytes: u64,
     pub largest_payload: usize,
+    /// The size of the steps without keys, which every partition needs.
+    pub shared_bytes: u64,
     /// Steps that name a key.
     pub keyed: u64,
     /// See [`Step::is_join`].
@@ -131,8 +133,10 @@ pub(crate) struct Totals {
 
 impl Totals {
     fn of(step: Step<'_>) -> Totals {
+        let bytes = (HEADER_BYTES + size_of_val(step.keys) + step.payload.len()) as u64;
         Totals {
-            bytes: (HEADER_BYTES + size_of_val(step.keys) + step.payload.len()) as u64,
+            bytes,
+            shared_bytes: if step.keys.is_empty() { bytes } else { 0 },
             largest_payload: step.payload.len(),
             keyed: (!step.keys.is_empty()).into(),
             joins: step.is_join().into(),
@@ -145,6 +149,7 @@ impl Totals {
 
     fn add(&mut self, other: Totals) {
         self.bytes += other.bytes;
+        self.shared_bytes += other.shared_bytes;
         self.largest_payload = self.largest_payload.max(other.largest_payload);
         self.keyed += other.keyed;
         self.joins += other.joins;

@@ -136,6 +136,21 @@ fn an_effect_that_cannot_be_applied_fails_the_replay() {
 }
 
 #[test]
+fn frequent_flushes_do_not_multiply_the_scratch_space() {
+    let mut primary = Primary::new(1, false);
+    for n in 0..2000 {
+        primary.run(&format!("SET key:{n} {n:0100}"));
+    }
+    primary.node.db = 1;
+    for _ in 0..1000 {
+        primary.run("SET a 1; FLUSHDB");
+    }
+    let scratch = Cursor::new(vec![0; 1 << 20].into_boxed_slice());
+    let engine = primary.replay(Cut::End, &Workspace::new(scratch, 8 * BUDGET, || 0));
+    assert_eq!(engine.unwrap().stored_len(), 2000);
+}
+
+#[test]
 fn a_full_scratch_file_fails_the_replay() {
     let mut primary = Primary::new(1, false);
     primary.run("SET a 1; SET b 2");

@@ -146,6 +146,31 @@ fn the_source_of_an_open_slot_wins() {
 }
 
 #[test]
+fn a_later_restore_into_an_open_slot_counts_only_for_a_key_in_transit() {
+    let (mut shards, slot) = (cluster(), key_slot(b"m"));
+    let [source, target] = &mut shards;
+    let mut client = Primary::new(3, true);
+    client.run("SET {m}1 later; SET {m}new later");
+    target.change(SlotRecord::SetImporting { slot, node: NODE });
+    source.change(SlotRecord::SetMigrating { slot, node: NODE });
+    copy("{m}1", source, target);
+    source.run("DEL {m}1");
+    let cut = Cut::Before(target.run("DEL {m}1"));
+    copy("{m}2", source, target);
+    source.run("UNLINK {m}2");
+    copy("{m}1", &client, target);
+    copy("{m}new", &client, target);
+    assert_eq!(
+        names(&restored(&shards, [Cut::End, cut]).0),
+        "stays {m}2 {m}3"
+    );
+
+    // A snapshot hides the deletion, but the key must not be lost.
+    shards[0].snapshot();
+    assert!(names(&restored(&shards, [Cut::End, cut]).0).contains("{m}2"));
+}
+
+#[test]
 fn without_the_log_of_the_source_only_a_complete_import_counts() {
     let mut shards = cluster();
     migrate_atomically(&mut shards);
