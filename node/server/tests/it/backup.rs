@@ -405,7 +405,7 @@ fn open_slot(cluster: &mut Cluster, from: NodeRef, to: NodeRef) {
 }
 
 #[test]
-fn an_aborted_migration_to_a_shard_that_was_not_archived_leaves_a_gap() {
+fn an_aborted_migration_to_a_shard_that_was_not_archived_is_listed() {
     let (mut cluster, [source, target]) = shards(&["durability quorum"]);
     let (port, mut client) = (cluster.port(source), cluster.client(source));
     let archive = Archive::new(&cluster, "archive");
@@ -423,8 +423,19 @@ fn an_aborted_migration_to_a_shard_that_was_not_archived_leaves_a_gap() {
     client.ok(&forget);
 
     let mut archiver = archive.follow(port, "");
-    archiver.wait_for("has a gap from");
-    assert_eq!(archive.kinds(), ["continuous", "GAP", "continuous"]);
+    archiver.wait(|_| archive.ok("backup list").contains("were aborted"));
+    let list = archive.ok("backup list");
+    let period = list
+        .split_once("importing the slots.")
+        .expect("a warning")
+        .1;
+    let from = period.split_whitespace().next().expect("a time");
+    archive.fails(
+        &format!("restore --to {port} --until {from}"),
+        "no shard in the archive",
+    );
+    archiver.stop();
+    assert_eq!(archive.restore(digest), digest(port));
 }
 
 #[test]
@@ -461,6 +472,7 @@ fn a_gap_is_reported_and_expires_with_retention() {
 
     let mut archiver = archive.follow(port, "");
     archiver.wait_for("fell too far behind");
+    archiver.wait_for("has a gap from");
     archiver.wait(|_| archive.kinds() == ["continuous", "GAP", "continuous"]);
     archiver.stop();
     archive.fails("log find FLUSHALL", "writes in the gap from");

@@ -58,6 +58,17 @@ impl Catalog {
         ))
     }
 
+    /// Returns the parts of a backup during which a key-by-key migration was open that was later
+    /// aborted. Its target may have no chain, which only a replay can determine.
+    pub fn aborted_migrations(&self, backup: &Backup) -> Vec<[u64; 2]> {
+        let all = self.chains_in(backup).flat_map(|it| &it.moves.aborts_ms);
+        let within =
+            all.map(|&[from, until]| [from.max(backup.from_ms), until.min(backup.until_ms)]);
+        let mut ranges = Vec::from_iter(within.filter(|[from, until]| from <= until));
+        ranges.sort_unstable();
+        ranges
+    }
+
     fn chains_in<'a>(&'a self, backup: &'a Backup) -> impl Iterator<Item = &'a Chain> {
         backup.chains.iter().filter_map(|id| self.chain(*id))
     }
@@ -68,11 +79,11 @@ impl Catalog {
         let mut gains = Vec::new();
         let names = Vec::from_iter(self.chains.iter().map(|it| it.shard.to_string()));
         for target in self.chains_in(backup) {
-            for (peer, &gain_ms) in target.gains_ms.iter().filter(|it| !it.0.is_empty()) {
+            for (peer, &gain_ms) in target.moves.gains_ms.iter().filter(|it| !it.0.is_empty()) {
                 let sources = self.chains.iter().zip(&names).filter(|it| it.1 == peer);
                 let sources = sources.filter_map(|(source, _)| {
-                    let job = source.last_moves.get(&target.shard.to_string());
-                    let has_job = job.is_some() && job == target.last_moves.get(peer);
+                    let job = source.moves.last_moves.get(&target.shard.to_string());
+                    let has_job = job.is_some() && job == target.moves.last_moves.get(peer);
                     let first = source.snapshots.first();
                     let had_started = first.is_none_or(|it| it.mark.time_ms <= gain_ms);
                     had_started.then_some((source, has_job || source.end.time_ms >= gain_ms))
@@ -116,7 +127,7 @@ impl Catalog {
         let starts = starts
             .filter(|it| self.serves_keys(it))
             .map(|it| it.time_ms);
-        let gains = chains.iter().flat_map(|it| &it.gains_ms);
+        let gains = chains.iter().flat_map(|it| &it.moves.gains_ms);
         let gains = gains.map(|(peer, &gain_ms)| {
             let peer = chains.iter().find(|it| it.shard.to_string() == *peer);
             peer.map_or(gain_ms, |peer| gain_ms.min(start(peer).time_ms))

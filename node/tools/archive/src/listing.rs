@@ -10,10 +10,13 @@ impl Archive {
         let backup = |backup: &Backup| {
             let chains = backup.chains.iter().filter_map(|id| catalog.chain(*id));
             let shards = chains.map(|chain| self.shard(chain, backup.kind != Kind::Plain));
+            let period = |[from, until]: [u64; 2]| json!({ "from": format_time(from), "until": format_time(until) });
+            let aborted = catalog.aborted_migrations(backup).into_iter().map(period);
             json!({
                 "kind": backup.kind,
                 "from": format_time(backup.from_ms),
                 "until": format_time(backup.until_ms),
+                "aborted_migrations": aborted.collect::<Value>(),
                 "shards": shards.collect::<Value>(),
             })
         };

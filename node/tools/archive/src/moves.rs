@@ -1,11 +1,12 @@
 //! Summarizes a chain's slot records, so that keys that passed through a shard without a chain are
 //! detected without reading the log. These types are stored as JSON.
 
-use crate::text;
 use holdfast_feed::{ShardSlots, SlotChange};
-use holdfast_ids::SlotRanges;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+/// Beyond this number of aborted migrations, the two oldest periods are merged.
+const ABORTS_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -14,22 +15,10 @@ pub struct Moves {
     pub gains_ms: BTreeMap<String, u64>,
     /// The ID of the last migration from or to each other shard.
     pub last_moves: BTreeMap<String, String>,
-    /// The last key-by-key migration to each node that ended without a change of owner.
-    pub aborts: BTreeMap<String, Abort>,
+    /// The start and end of each period with a key-by-key migration that did not change the owner.
+    pub aborts_ms: Vec<[u64; 2]>,
     /// Since when some slot has been `MIGRATING`, or 0 if that precedes the chain.
     migrating_ms: u64,
-    /// The slots that have been `IMPORTING`, and when that state last ended.
-    #[serde(with = "text")]
-    imported: SlotRanges,
-    imported_ms: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Abort {
-    pub slot: u16,
-    /// The migration did not start before this time.
-    from_ms: u64,
-    pub until_ms: u64,
 }
 
 impl Moves {
@@ -48,27 +37,15 @@ impl Moves {
         if before.all_migrating().next().is_none() {
             self.migrating_ms = time_ms;
         }
-        for (slot, node) in before.all_migrating() {
-            if after.owns(slot) && after.migrating(slot) != Some(node) {
-                let abort = Abort {
-                    slot,
-                    from_ms: self.migrating_ms,
-                    until_ms: time_ms,
-                };
-                self.aborts.insert(node.to_string(), abort);
-            }
+        let is_aborted = |(slot, node)| after.owns(slot) && after.migrating(slot) != Some(node);
+        if before.all_migrating().any(is_aborted) {
+            self.aborts_ms
+                .pop_if(|[from_ms, _]| *from_ms == self.migrating_ms);
+            self.aborts_ms.push([self.migrating_ms, time_ms]);
         }
-        for (slot, _) in before.all_importing() {
-            if after.importing(slot).is_none() {
-                let mut slots = self.imported.to_set();
-                slots.insert(slot);
-                (self.imported, self.imported_ms) = (slots.to_ranges(), time_ms);
-            }
+        if self.aborts_ms.len() > ABORTS_MAX {
+            let [from_ms, _] = self.aborts_ms.remove(0);
+            self.aborts_ms[0][0] = from_ms;
         }
-    }
-
-    /// Returns whether one of this shard's past imports matches another shard's aborted migration.
-    pub fn has_imported(&self, abort: &Abort) -> bool {
-        self.imported.contains(abort.slot) && self.imported_ms >= abort.from_ms
     }
 }

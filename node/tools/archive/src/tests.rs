@@ -479,32 +479,25 @@ fn an_empty_shard_that_held_slots_unseen_leaves_a_gap() {
 }
 
 #[test]
-fn an_aborted_migration_leaves_a_gap_only_if_its_target_was_not_archived() {
+fn aborted_migrations_are_listed_in_bounded_space() {
     let dir = Directory::new();
     let writer = dir.writer();
     let (slot, node) = (7, NodeId([9; 20]));
-    let source = Shard::follow(&writer, 1, ALL, 10).write(20);
-    let target = Shard::follow(&writer, 2, &[], 10);
+    let source = Shard::follow(&writer, 1, ALL, 10);
     writer.commit().unwrap();
-    let abort = |at| {
+    for at in (100..=2000).step_by(100) {
         source.mark(at, SlotRecord::SetMigrating { slot, node });
-        source
-            .mark(at + 10, SlotRecord::SetStable { slot })
-            .write(at + 20);
-    };
-    abort(30);
-    assert_eq!(dir.ranges(&writer), [(10, 20)]);
-    target.mark(29, SlotRecord::SetImporting { slot, node });
-    target.mark(41, SlotRecord::SetStable { slot });
-    assert_eq!(dir.ranges(&writer), [(10, 50)]);
-
-    abort(60);
-    assert_eq!(dir.ranges(&writer), [(10, 50)]);
-    let target = target.1;
-    drop(writer);
-    let writer = dir.writer();
-    writer.close_chain(target);
-    assert_eq!(dir.ranges(&writer), [(10, 50), (70, 80)]);
+        source.mark(at + 10, SlotRecord::SetStable { slot });
+    }
+    source
+        .mark(3000, SlotRecord::SetMigrating { slot, node })
+        .own(3010, HIGH, 2);
+    Shard::follow(&writer, 2, &[], 10).own(3010, LOW, 1);
+    assert_eq!(dir.ranges(&writer), [(10, 3010)]);
+    let catalog = dir.archive().catalog().clone();
+    let aborted = catalog.aborted_migrations(&catalog.backups[0]);
+    assert_eq!(aborted[..2], [[100, 510], [600, 610]]);
+    assert_eq!(aborted[15..], [[2000, 2010]]);
 }
 
 /// The files in `tests/format-1` must stay readable.

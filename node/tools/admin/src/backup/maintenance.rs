@@ -81,6 +81,21 @@ fn print_backups(catalog: &Catalog) {
             &shards(catalog, backup).len().to_string(),
         );
     }
+    let aborted = Vec::from_iter(
+        catalog
+            .backups
+            .iter()
+            .flat_map(|it| catalog.aborted_migrations(it)),
+    );
+    if !aborted.is_empty() {
+        print(
+            "\nWarning: key-by-key migrations were aborted in these periods. A restore to such a time \
+             is\nrefused unless the archive has a shard that was importing the slots.",
+        );
+    }
+    for [from, until] in aborted.into_iter().map(|it| it.map(format_time)) {
+        row("", &from, &until, "");
+    }
     print(format!(
         "\n{}, {}. The newest ends {} ago.",
         counted(catalog.backups.len() as u64, "backup"),
