@@ -8,10 +8,11 @@
 //! 2. *By time.* A long log can link most keys, as `RENAME tmp key:N` does. Its first half links
 //!    fewer. That half is evaluated on its own, and its result is the snapshot for the second half.
 //!
-//! Data that neither way divides, such as a single large value, may exceed the budget.
+//! Data that neither way divides at a reasonable cost may exceed the budget: a single large value,
+//! or values that the log combines again and again.
 
 use crate::groups::Groups;
-use crate::spool::{Action, Spool, Step};
+use crate::spool::{Action, Spool, Step, Totals};
 use crate::{Error, Key, parallel};
 use holdfast_engine::derived::WalkCursor;
 use holdfast_engine::{ApplyState, Engine, EngineConfig};
@@ -33,6 +34,9 @@ const HALVED_KEYS_MIN: u64 = 4;
 
 /// The number of time slices allowed in addition to those that a spool's size justifies.
 const EXTRA_SLICES: u64 = 32;
+
+/// A division by time may be expected to reload at most this multiple of a spool's size.
+const RELOADS_MAX: u64 = 16;
 
 /// The free space in the engine's pages that does not count against the budget.
 const SLACK_BYTES: usize = 8 << 20;
@@ -56,7 +60,8 @@ struct Lineage {
     /// The number of time slices into which the spool may still be divided. This bounds the work,
     /// because each slice may have to load and store the same large values.
     slices: u64,
-    /// Whether the last division by key left most multi-key effects in this spool.
+    /// Whether the last division by key left most multi-key effects in this spool, and a division
+    /// by time is likely to separate them.
     is_entangled: bool,
 }
 
@@ -135,7 +140,7 @@ impl Evaluator {
             let has_stalled = is_most(part.totals.keyed, totals.keyed);
             let lineage = Lineage {
                 stalls: if has_stalled { lineage.stalls + 1 } else { 0 },
-                is_entangled: linked_keys >= HALVED_KEYS_MIN
+                is_entangled: is_worth_slicing(part.totals, linked_keys)
                     && is_most(part.totals.joins, totals.joins),
                 ..lineage
             };
@@ -221,6 +226,14 @@ impl Evaluator {
         }
         Ok(())
     }
+}
+
+/// Groups fall apart only in time slices that link each key about once, and each slice loads and
+/// stores its keys again.
+fn is_worth_slicing(totals: Totals, linked_keys: u64) -> bool {
+    linked_keys >= HALVED_KEYS_MIN
+        && (2 * totals.joins / linked_keys).saturating_mul(totals.loaded_bytes)
+            <= RELOADS_MAX * totals.bytes
 }
 
 /// Returns the number of partitions whose copies of the steps without keys add a quarter to `bytes`.

@@ -32,7 +32,7 @@ pub use combine::{Summary, replay_shard, restore};
 pub use effects::{Effect, each_effect};
 pub use history::{Base, Cut, History, MemoryHistory, Records};
 pub use output::{Key, Output, RdbOutput};
-pub use shard::{Reached, time_of};
+pub use shard::{Reached, base_for, time_of};
 pub use workspace::{Scratch, Workspace};
 
 // Effects and snapshots may contain values of any module type.

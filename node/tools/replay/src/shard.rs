@@ -185,7 +185,10 @@ fn usable_time(history: &dyn History, record: &Record) -> Option<u64> {
 }
 
 /// Returns the newest snapshot that precedes the cut.
-fn base_for(history: &dyn History, cut: Cut) -> Result<usize, Error> {
+///
+/// # Errors
+/// There is none.
+pub fn base_for(history: &dyn History, cut: Cut) -> Result<usize, Error> {
     let found = history.bases().iter().rposition(|base| match cut {
         Cut::End => true,
         Cut::Time(until_ms) => base.time_ms <= until_ms,

@@ -120,6 +120,8 @@ pub(crate) struct Totals {
     pub largest_payload: usize,
     /// The size of the steps without keys, which every partition needs.
     pub shared_bytes: u64,
+    /// The size of the steps that store whole keys.
+    pub loaded_bytes: u64,
     /// Steps that name a key.
     pub keyed: u64,
     /// See [`Step::is_join`].
@@ -137,6 +139,10 @@ impl Totals {
         Totals {
             bytes,
             shared_bytes: if step.keys.is_empty() { bytes } else { 0 },
+            loaded_bytes: match step.action {
+                Action::Load | Action::LoadSimple => bytes,
+                Action::Apply | Action::ApplySimple | Action::EmptySlots => 0,
+            },
             largest_payload: step.payload.len(),
             keyed: (!step.keys.is_empty()).into(),
             joins: step.is_join().into(),
@@ -149,6 +155,7 @@ impl Totals {
 
     fn add(&mut self, other: Totals) {
         self.bytes += other.bytes;
+        self.loaded_bytes += other.loaded_bytes;
         self.shared_bytes += other.shared_bytes;
         self.largest_payload = self.largest_payload.max(other.largest_payload);
         self.keyed += other.keyed;

@@ -4,6 +4,7 @@ use super::*;
 use holdfast_engine::{KEYS_EFFECT, Rng, StrValue, Value};
 use holdfast_fixtures::calls::Calls;
 use holdfast_rdb::KeyChunk;
+use std::io::{self, Read, Seek, SeekFrom, Write};
 
 const BUDGET: usize = 8 << 10;
 
@@ -148,6 +149,52 @@ fn frequent_flushes_do_not_multiply_the_scratch_space() {
     let scratch = Cursor::new(vec![0; 1 << 20].into_boxed_slice());
     let engine = primary.replay(Cut::End, &Workspace::new(scratch, 8 * BUDGET, || 0));
     assert_eq!(engine.unwrap().stored_len(), 2000);
+}
+
+/// A scratch file that fails after a total number of written bytes.
+struct Quota(Cursor<Vec<u8>>, usize);
+
+impl Read for Quota {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        self.0.read(bytes)
+    }
+}
+
+impl Write for Quota {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.1 = self
+            .1
+            .checked_sub(bytes.len())
+            .ok_or(io::ErrorKind::QuotaExceeded)?;
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Seek for Quota {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.0.seek(to)
+    }
+}
+
+#[test]
+fn values_that_keep_exchanging_elements_are_not_reloaded_endlessly() {
+    let (mut primary, mut rng) = (Primary::new(1, false), Rng::new(1));
+    for n in 0..2000 {
+        primary.run(&format!("RPUSH list:{} x{n:0500}", n % 20));
+    }
+    primary.snapshot();
+    for _ in 0..1000 {
+        let [from, to] = [(); 2].map(|()| rng.below(20));
+        primary.run(&format!("LMOVE list:{from} list:{to} LEFT RIGHT"));
+    }
+    let workspace = Workspace::new(Quota(Cursor::default(), 8 << 20), 100, || 0);
+    let engine = primary.replay(Cut::End, &workspace).unwrap();
+    assert_eq!(contents(&engine), contents(&primary.node.engine));
+    assert!(workspace.peak_bytes() > 100);
 }
 
 #[test]
