@@ -133,8 +133,18 @@ pub struct LogReport {
     pub upstream: Option<String>,
     /// The lag of the slowest registered archive, if there is one. Only the primary's is exact.
     pub archive_lag_ms: Option<u64>,
+    /// That archive's name.
+    pub slowest_archive: Option<String>,
     /// Whether an archive has yet to store the last change of the shard's slots.
     pub awaits_archive: bool,
+}
+
+impl LogReport {
+    /// Names the slowest archive in a message.
+    pub(crate) fn describe_archive(&self) -> String {
+        let name = self.slowest_archive.as_ref();
+        name.map_or("an archive".into(), |name| format!("the archive '{name}'"))
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

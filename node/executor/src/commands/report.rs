@@ -125,6 +125,8 @@ impl Executor {
         let me = status.members.iter().find(|it| Some(it.node) == me);
         let held = self.held_slots();
         let origin = self.core.shard.journal.origin();
+        let (archive_lag_ms, slowest_archive) =
+            journal.slowest_archive(self.core.now.unix_ms()).unzip();
         let log = LogReport {
             is_serving: held.is_some()
                 && journal.group().is_some_and(|it| {
@@ -135,7 +137,8 @@ impl Executor {
             open_slots: open_slots(slots),
             held_keys: held.iter().flatten().map(|it| it.keys as u64).sum(),
             upstream: origin.map(|it| join_address(&it.host, it.port)),
-            archive_lag_ms: journal.archive_lag_ms(self.core.now.unix_ms()),
+            archive_lag_ms,
+            slowest_archive,
             awaits_archive: journal.awaits_archive(),
             ..log_report(slots.shard(), &status)
         };

@@ -62,11 +62,16 @@ impl QuorumJournal {
         }
     }
 
-    /// Returns the lag of the slowest archive, or `None` if none is registered.
-    pub(crate) fn archive_lag_ms(&self, now_ms: u64) -> Option<u64> {
+    /// Returns the lag in milliseconds and the name of the slowest archive, if any is registered.
+    pub(crate) fn slowest_archive(&self, now_ms: u64) -> Option<(u64, String)> {
         let history = self.replica().history();
-        let marks = archives(&history).map(|(name, logged)| self.progress_of(name, logged));
-        marks.map(|mark| now_ms.abs_diff(mark.time_ms)).max()
+        let lags = archives(&history).map(|(name, logged)| {
+            (
+                now_ms.abs_diff(self.progress_of(name, logged).time_ms),
+                name,
+            )
+        });
+        lags.max().map(|(lag_ms, name)| (lag_ms, name.clone()))
     }
 
     /// Returns whether an archive has yet to store the last change of the shard's slots.
@@ -97,7 +102,7 @@ impl QuorumJournal {
                 "durability_archive{number}:name={name},index={index},lag_ms={lag_ms}\r\n"
             );
         }
-        let worst_ms = self.archive_lag_ms(now_ms).unwrap_or(0);
+        let worst_ms = self.slowest_archive(now_ms).map_or(0, |it| it.0);
         let _ = write!(out, "durability_archive_lag_ms:{worst_ms}\r\n");
     }
 }

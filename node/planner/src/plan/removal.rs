@@ -169,8 +169,9 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
     }
     if shard.log.awaits_archive && !matched.shape.force {
         return Err(format!(
-            "the archive lacks the last writes of shard {name}. If its archiver has stopped, start \
-             it or run 'holdfast backup unregister'"
+            "{} lacks the last writes of shard {name}. If its archiver has stopped, start \
+             it or run 'holdfast backup unregister'",
+            shard.log.describe_archive()
         ));
     }
     if matched.is_founded() {

@@ -518,9 +518,12 @@ fn a_drained_shard_stays_until_the_archive_has_its_end() {
     assert!(is_drained(&shape, &cluster));
     for shard in &mut cluster.shards {
         shard.log.awaits_archive = true;
+        shard.log.slowest_archive = Some("old".into());
     }
     assert!(!is_drained(&shape, &cluster));
-    assert!(matches!(next_step(&shape, &cluster), Next::Wait(why) if why.contains("archive")));
+    assert!(
+        matches!(next_step(&shape, &cluster), Next::Wait(why) if why.contains("archive 'old'"))
+    );
     assert_eq!(preview(&shape, &cluster).end, Next::Done);
 }
 

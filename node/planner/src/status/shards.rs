@@ -93,7 +93,11 @@ fn archive(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     let (kind, text) = match shard.log.archive_lag_ms {
         Some(ms) if ms > ARCHIVE_LAG_MS_MAX => (
             "archive_behind",
-            format!("an archive of {subject} is {} s behind", ms / 1000),
+            format!(
+                "{} of {subject} is {} s behind",
+                shard.log.describe_archive(),
+                ms / 1000
+            ),
         ),
         None if !shard.slots.is_empty() && view.shards.iter().any(is_archived) => (
             "archive_missing",
@@ -104,9 +108,8 @@ fn archive(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     Some(Warning.problem(
         kind,
         text,
-        "Check that holdfast backup --follow runs, and can write to its destination. INFO \
-         durability on the primary lists the archives. If one has stopped for good: holdfast \
-         backup unregister",
+        "Check that holdfast backup --follow runs, and can write to its destination. If it has \
+         stopped for good: holdfast backup unregister",
     ))
 }
 
