@@ -6,7 +6,8 @@ use std::path::PathBuf;
 
 const CLUSTER_DETAILS: &str = "\
 Starts one process per node, and keeps them running until Ctrl-C. A second run with the same --dir \
-restarts the same cluster, under 'durability quorum' with its data.";
+restarts the same cluster, under 'durability quorum' with its data. Each node also listens on its \
+port plus 10000 for the cluster bus, and normally plus 3000 for the status page.";
 
 const SERVER_DETAILS: &str = "\
 Starts two data nodes and a witness, which clients use as one server without a cluster, and keeps \
