@@ -439,6 +439,35 @@ fn an_aborted_migration_to_a_shard_that_was_not_archived_is_listed() {
 }
 
 #[test]
+fn a_damaged_snapshot_can_be_skipped_and_a_lost_one_is_replaced() {
+    let (cluster, [node]) = shards(&["durability quorum"]);
+    let (port, mut client) = (cluster.port(node), cluster.client(node));
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(port, "--snapshot-every 500ms");
+    archiver.wait(|it| {
+        client.run("INCR counter");
+        it.output().matches(": stored ").count() >= 3
+    });
+    archiver.stop();
+    let (mut snapshots, expected) = (archive.files("rdb"), digest(port));
+    snapshots.sort();
+    snapshots[1..].iter().for_each(|it| flip_a_bit(it));
+    client.ok("FLUSHALL");
+    archive.fails(&format!("restore --to {port}"), "is damaged");
+    archive.ok(&format!("restore --damaged --to {port}"));
+    assert_eq!(digest(port), expected);
+
+    snapshots
+        .iter()
+        .for_each(|it| fs::remove_file(it).expect("removed"));
+    archive.fails(&format!("restore --damaged --to {port}"), "is missing");
+    let mut archiver = archive.follow(port, "");
+    archiver.wait_for(RESTORABLE);
+    assert!(archiver.output().contains("has lost a snapshot"));
+    assert_eq!(archive.restore(digest), expected);
+}
+
+#[test]
 fn a_search_waits_for_the_archiver() {
     let (mut cluster, nodes @ [a, b]) = shards(&["durability quorum"]);
     move_slots(&mut cluster, a, b);

@@ -90,12 +90,7 @@ impl Archive {
     /// # Errors
     /// The object is missing or has the wrong size.
     pub fn snapshot(&self, snapshot: &Snapshot) -> Result<SnapshotReader<'_>, Error> {
-        let Object { name, bytes, .. } = &snapshot.object;
-        let size = self.store.size(name)?;
-        if size != *bytes {
-            let reason = format!("it has {size} bytes instead of {bytes}");
-            return Err(self.store.damaged(name, reason));
-        }
+        self.store.check_size(&snapshot.object)?;
         Ok(SnapshotReader {
             store: &self.store,
             object: snapshot.object.clone(),
@@ -210,7 +205,11 @@ impl SnapshotReader<'_> {
         Ok(chunk)
     }
 
-    fn verify(mut self) -> Result<u64, Error> {
+    /// Reads the rest, and returns the size.
+    ///
+    /// # Errors
+    /// The snapshot is damaged or cannot be read.
+    pub fn verify(mut self) -> Result<u64, Error> {
         while !self.download()?.is_empty() {}
         Ok(self.offset)
     }

@@ -1,7 +1,7 @@
 //! Blocking access to the objects of a directory or bucket. Every write is atomic and durable.
 
 use crate::location::s3_client;
-use crate::{Error, Location, names};
+use crate::{Error, Location, Object, names};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use object_store::local::LocalFileSystem;
@@ -85,7 +85,10 @@ impl Store {
         use object_store::Error::{NotFound, PermissionDenied, Unauthenticated};
         let (object, reason) = (self.location.describe(name), root_cause(error));
         match error {
-            _ if reason.contains("NoSuchBucket") => Error::Denied { object, reason },
+            _ if reason.contains("NoSuchBucket") => Error::Denied {
+                object,
+                reason: "the bucket does not exist (NoSuchBucket)".into(),
+            },
             NotFound { .. } => Error::Missing(object),
             PermissionDenied { .. } | Unauthenticated { .. } => Error::Denied { object, reason },
             _ => Error::Unavailable { object, reason },
@@ -110,8 +113,15 @@ impl Store {
         })
     }
 
-    pub fn size(&self, name: &str) -> Result<u64, Error> {
-        Ok(self.run(name, self.objects.head(&name.into()))?.size)
+    /// Fails unless the object exists and has its recorded size.
+    pub fn check_size(&self, Object { name, bytes, .. }: &Object) -> Result<(), Error> {
+        match self
+            .run(name, self.objects.head(&name.as_str().into()))?
+            .size
+        {
+            size if size == *bytes => Ok(()),
+            size => Err(self.damaged(name, format!("it has {size} bytes instead of {bytes}"))),
+        }
     }
 
     /// Starts to download a part of an object.

@@ -237,6 +237,15 @@ impl Writer {
         });
     }
 
+    /// Checks that a chain's newest snapshot still exists and has its size.
+    ///
+    /// # Errors
+    /// It is missing or damaged, or the storage fails.
+    pub fn check_snapshot(&self, chain: u64) -> Result<(), Error> {
+        let newest = self.view_chain(chain, |it| Some(it.snapshots.last()?.object.clone()));
+        newest.map_or(Ok(()), |it| self.store.check_size(&it))
+    }
+
     /// Ends a chain. If its shard still owned slots, this also ends the open backup.
     pub fn close_chain(&self, id: u64) {
         self.edit(|catalog| {

@@ -105,6 +105,8 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
 /// Logs each new start of the continuous backup, and the gap before it, whatever its cause.
 struct RangeLog {
     from_ms: Option<u64>,
+    /// The end of the open backup when the archiver started.
+    resumed_ms: Option<u64>,
     /// The start of the last gap that needs no further message.
     gap_ms: Option<u64>,
 }
@@ -113,6 +115,7 @@ impl RangeLog {
     fn new(writer: &Writer) -> RangeLog {
         RangeLog {
             from_ms: None,
+            resumed_ms: writer.committed_backup().map(|it| it.until_ms),
             gap_ms: writer
                 .committed_backup()
                 .and_then(|it| gap_before(writer, it.from_ms)),
@@ -120,7 +123,11 @@ impl RangeLog {
     }
 
     fn update(&mut self, writer: &Writer) {
-        let Some(from_ms) = writer.committed_backup().map(|it| it.from_ms) else {
+        // A resumed backup is announced only once it advances, which follows the snapshots' check.
+        let backup = writer
+            .committed_backup()
+            .filter(|it| Some(it.until_ms) != self.resumed_ms);
+        let Some(from_ms) = backup.map(|it| it.from_ms) else {
             return;
         };
         if self.from_ms.replace(from_ms) == Some(from_ms) {

@@ -10,7 +10,7 @@ use super::snapshot::Pinned;
 use super::{Error, source};
 use crate::common::log_client::{LogClient, LogError};
 use crate::common::screen::bytes;
-use holdfast_archive::{Chain, Mark, Object, Snapshot, format_time};
+use holdfast_archive::{Chain, Error as ArchiveError, Mark, Object, Snapshot, format_time};
 use holdfast_client::Target;
 use holdfast_feed::{self as feed, Batch, FeedError, LogInfo, Position, Read, Request, Start};
 use holdfast_ids::ShardId;
@@ -28,6 +28,8 @@ const READ_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const READ_TIMEOUT_MAX: Duration = Duration::from_secs(320);
 /// The interval of reads while a shard exports slots, after which it may be removed at once.
 const EXPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the existence of a chain's newest snapshot is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// To bound the time of a restore, a snapshot is also due when the log since the previous one
 /// exceeds this size and this multiple of that snapshot's size.
 const REPLAY_BYTES: u64 = 1 << 30;
@@ -124,7 +126,7 @@ impl Context<'_> {
                 Err(error) => error,
             };
             writer.close_chain(chain);
-            is_oldest &= !(options.follow && is_gap(&error));
+            is_oldest &= !(options.follow && (is_usable || is_gap(&error)));
             if options.follow && is_usable {
                 failures = 0;
                 self.log_gap(&error, end_ms);
@@ -144,6 +146,7 @@ impl Context<'_> {
     fn log_gap(&self, error: &Error, end_ms: u64) {
         let cause = match error {
             Error::Node(LogError::Feed(FeedError::TooOld(_))) => "the archive fell too far behind",
+            Error::Archive(_) => "the archive has lost a snapshot",
             _ => "the shard's history has changed",
         };
         log(format!(
@@ -194,6 +197,8 @@ struct Copier<'scope, 'env> {
     upload_start: (u64, u64),
     /// A stored snapshot that the chain has not reached yet.
     uploaded: Option<Copied>,
+    /// When the newest snapshot was last checked.
+    checked: Option<Instant>,
 }
 
 impl<'scope, 'env> Copier<'scope, 'env> {
@@ -233,6 +238,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             upload_failures: 0,
             upload_start: (0, 0),
             uploaded: None,
+            checked: None,
         }
     }
 
@@ -247,6 +253,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
         } = self.context;
         loop {
             control.cancel.check()?;
+            self.check_snapshot()?;
             let is_last = session.stop.is_set();
             let batch = match self.read() {
                 Ok(batch) => batch,
@@ -271,6 +278,23 @@ impl<'scope, 'env> Copier<'scope, 'env> {
                     control.cancel.sleep(RETRY_DELAY)?;
                 }
             }
+        }
+    }
+
+    /// Fails if the newest snapshot is lost, for example to a bucket's expiry rule. A shard without
+    /// writes would otherwise never get another one.
+    fn check_snapshot(&mut self) -> Result<(), Error> {
+        let interval = CHECK_INTERVAL.min(self.context.options.snapshot_every);
+        if self.checked.is_some_and(|at| at.elapsed() < interval) {
+            return Ok(());
+        }
+        self.checked = Some(Instant::now());
+        match self.context.session.writer.check_snapshot(self.chain) {
+            Err(error @ (ArchiveError::Missing(_) | ArchiveError::Damaged { .. })) => {
+                Err(error.into())
+            }
+            // The next commit reports an outage.
+            _ => Ok(()),
         }
     }
 

@@ -165,7 +165,7 @@ impl Topology {
         match missing.iter().next() {
             None => Ok(()),
             Some(slot) => Err(Error::NotReady(format!(
-                "{} of {SLOTS} slots have no reachable primary, such as slot {slot}",
+                "{} of {SLOTS} slots are moving or have no reachable primary, such as slot {slot}",
                 missing.len()
             ))),
         }

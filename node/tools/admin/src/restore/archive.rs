@@ -40,7 +40,13 @@ pub fn with_plan<T>(
     then: impl FnOnce(&Plan<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
     let archive = Archive::open(location).map_err(|e| e.to_string())?;
-    then(&Plan::new(&archive, &input.point).map_err(|e| e.to_string())?)
+    let mut plan = Plan::new(&archive, &input.point).map_err(|e| e.to_string())?;
+    for (log, cut) in plan.shards.iter_mut().filter(|_| input.damaged) {
+        for fault in log.skip_damaged(*cut) {
+            Screen::new().line(&format!("Warning: {fault}. Using an older snapshot."));
+        }
+    }
+    then(&plan)
 }
 
 /// Returns temporary RDB files with the planned data.
@@ -163,7 +169,8 @@ pub fn replay(
         let [time, last] = [plan.time_ms, last_ms].map(format_time);
         let hint = match input.point {
             Point::Latest => format!(" To exclude them, use --until {time}"),
-            Point::Until(_) | Point::Before(_) => String::new(),
+            Point::Before(_) => " Each stops before its position.".into(),
+            Point::Until(_) => String::new(),
         };
         screen.line(&format!(
             "Note: some shards include later writes, up to {last}.{hint}"

@@ -84,7 +84,8 @@ pub fn command() -> Command {
         ),
         flag(
             "damaged",
-            "Restore what precedes the damage in a corrupt file",
+            "Restore what precedes the damage in a corrupt file. In an archive, replace a damaged \
+             snapshot with an older one and the log",
         ),
         flag(
             "ignore-maxmemory",
@@ -189,9 +190,6 @@ fn input(matches: &ArgMatches) -> Result<Input, String> {
         (Some(archive), [_, _, ..]) => Err(format!(
             "{archive} is an archive, and must be the only source"
         )),
-        (Some(_), _) if damaged => {
-            Err("--damaged applies only to RDB files. Use --until to stop before the damage".into())
-        }
         (None, [path, ..]) if point != Point::Latest => Err(format!(
             "--until and --before need an archive of 'holdfast backup', and there is none at {}",
             path.display()

@@ -3,7 +3,7 @@
 use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, format_time};
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
-use holdfast_replay::{Base, Cut, Error, History, Records, time_of};
+use holdfast_replay::{Base, Cut, Error, History, Records, base_for, time_of};
 use std::io::Read;
 
 /// The state to restore.
@@ -21,6 +21,8 @@ pub struct Log<'a> {
     archive: &'a Archive,
     pub chain: &'a Chain,
     bases: Vec<Base>,
+    /// The snapshot of each base.
+    snapshots: Vec<&'a Snapshot>,
 }
 
 impl<'a> Log<'a> {
@@ -36,7 +38,26 @@ impl<'a> Log<'a> {
             archive,
             chain,
             bases,
+            snapshots: chain.snapshots.iter().collect(),
         }
+    }
+
+    /// Ignores missing or damaged snapshots before `cut` while there is an older one. Returns their
+    /// faults.
+    pub fn skip_damaged(&mut self, cut: Cut) -> Vec<holdfast_archive::Error> {
+        use holdfast_archive::Error::{Damaged, Missing};
+        let mut faults = Vec::new();
+        while let Ok(base @ 1..) = base_for(self, cut)
+            && let Err(fault @ (Missing(_) | Damaged { .. })) = self
+                .archive
+                .snapshot(self.snapshots[base])
+                .and_then(|it| it.verify())
+        {
+            self.bases.remove(base);
+            self.snapshots.remove(base);
+            faults.push(fault);
+        }
+        faults
     }
 }
 
@@ -46,14 +67,12 @@ impl History for Log<'_> {
     }
 
     fn snapshot(&self, base: usize) -> Result<Box<dyn Read + '_>, Error> {
-        let reader = self.archive.snapshot(&self.chain.snapshots[base]);
+        let reader = self.archive.snapshot(self.snapshots[base]);
         Ok(Box::new(reader.map_err(Error::input)?))
     }
 
     fn records(&self, base: usize) -> Records<'_> {
-        let records = self
-            .archive
-            .records(self.chain, &self.chain.snapshots[base]);
+        let records = self.archive.records(self.chain, self.snapshots[base]);
         Box::new(records.map(|record| record.map_err(Error::input)))
     }
 
