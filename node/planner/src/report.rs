@@ -139,14 +139,6 @@ pub struct LogReport {
     pub awaits_archive: bool,
 }
 
-impl LogReport {
-    /// Names the slowest archive in a message.
-    pub(crate) fn describe_archive(&self) -> String {
-        let name = self.slowest_archive.as_ref();
-        name.map_or("an archive".into(), |name| format!("the archive '{name}'"))
-    }
-}
-
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Member {
@@ -214,6 +206,21 @@ impl Usage {
 }
 
 impl LogReport {
+    /// Names the slowest archive in a message.
+    pub(crate) fn describe_archive(&self) -> String {
+        let name = self.slowest_archive.as_ref();
+        name.map_or("an archive".into(), |name| format!("the archive '{name}'"))
+    }
+
+    /// Returns the command that unregisters the slowest archive.
+    pub(crate) fn unregister_command(&self) -> String {
+        let option = self
+            .slowest_archive
+            .as_ref()
+            .map(|name| format!(" --name {name}"));
+        format!("holdfast backup unregister{}", option.unwrap_or_default())
+    }
+
     /// Returns whether the latest migration to this shard failed at `maxmemory`.
     pub fn import_lacked_memory(&self) -> bool {
         self.import_error

@@ -170,8 +170,9 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
     if shard.log.awaits_archive && !matched.shape.force {
         return Err(format!(
             "{} lacks the last writes of shard {name}. If its archiver has stopped, start \
-             it or run 'holdfast backup unregister'",
-            shard.log.describe_archive()
+             it or run '{}'",
+            shard.log.describe_archive(),
+            shard.log.unregister_command()
         ));
     }
     if matched.is_founded() {

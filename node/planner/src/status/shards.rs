@@ -108,8 +108,11 @@ fn archive(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     Some(Warning.problem(
         kind,
         text,
-        "Check that holdfast backup --follow runs, and can write to its destination. If it has \
-         stopped for good: holdfast backup unregister",
+        format!(
+            "Check that holdfast backup --follow runs, and can write to its destination. If it \
+             has stopped for good: {}",
+            shard.log.unregister_command()
+        ),
     ))
 }
 
