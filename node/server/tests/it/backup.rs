@@ -453,7 +453,7 @@ fn a_damaged_snapshot_can_be_skipped_and_a_lost_one_is_replaced() {
     snapshots.sort();
     snapshots[1..].iter().for_each(|it| flip_a_bit(it));
     client.ok("FLUSHALL");
-    archive.fails(&format!("restore --to {port}"), "is damaged");
+    archive.fails(&format!("restore --to {port}"), "--damaged uses an older");
     archive.ok(&format!("restore --damaged --to {port}"));
     assert_eq!(digest(port), expected);
 
@@ -465,6 +465,47 @@ fn a_damaged_snapshot_can_be_skipped_and_a_lost_one_is_replaced() {
     archiver.wait_for(RESTORABLE);
     assert!(archiver.output().contains("has lost a snapshot"));
     assert_eq!(archive.restore(digest), expected);
+}
+
+#[test]
+fn the_error_for_a_lost_segment_names_points_that_work() {
+    let (cluster, [node]) = shards(&["durability quorum"]);
+    let (port, mut client) = (cluster.port(node), cluster.client(node));
+    let archive = Archive::new(&cluster, "archive");
+    client.ok("SET key 0");
+    let mut archiver = archive.follow(port, "");
+    archiver.wait_for(RESTORABLE);
+    for value in 1..=3 {
+        client.ok(&format!("SET key {value}"));
+        archiver.catch_up(cluster.client(node));
+    }
+    archiver.stop();
+    let mut segments = archive.files("seg");
+    segments.sort();
+    let restore = format!("restore --replace --to {port}");
+    let advice = |label: &str| {
+        let (_, output) = tools::run(&mut archive.command(&restore), TIME_LIMIT);
+        let rest = output.split_once(label).expect(&output).1;
+        rest.split(' ')
+            .next()
+            .expect("a word")
+            .trim_end_matches(['.', ':'])
+            .to_owned()
+    };
+    fs::remove_file(&segments[2]).expect("removed");
+    let until = advice("--until ");
+    assert!(
+        archive
+            .ok(&format!("log find SET --until {until}"))
+            .contains("SET key 1")
+    );
+    archive.ok(&format!("{restore} --until {until}"));
+    assert_eq!(client.ask("GET key"), "1");
+    archive.ok(&format!("{restore} --before {}", advice("intact up to ")));
+    assert_eq!(client.ask("GET key"), "2");
+    fs::remove_file(&segments[0]).expect("removed");
+    archive.ok(&format!("{restore} --before {}", advice("intact up to ")));
+    assert_eq!(client.ask("GET key"), "0");
 }
 
 #[test]

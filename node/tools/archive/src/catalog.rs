@@ -206,11 +206,18 @@ impl Catalog {
     /// Returns the chains that have an entry with the position's index, and a snapshot before it,
     /// newest first. If the shard was rebuilt, only the record's tag shows which one is meant.
     pub fn chains_with(&self, position: &Position) -> impl Iterator<Item = &Chain> + use<'_> {
-        let Position { shard, index, .. } = *position;
+        let Position {
+            shard,
+            index,
+            place,
+            ..
+        } = *position;
+        // The end of an entry can be a snapshot's own position.
+        let excluded = index.saturating_add((place == Position::END).into());
         self.chains.iter().rev().filter(move |it| {
             it.shard == shard
                 && index <= it.end.position.index
-                && it.snapshot_before(index).is_some()
+                && it.snapshot_before(excluded).is_some()
         })
     }
 

@@ -28,6 +28,8 @@ pub struct Summary {
     pub without_target: SlotSet,
     /// The number of omitted keys that shards retained from slots they no longer owned.
     pub held_keys: u64,
+    /// The number of imports after a cut that were included, because they may have been in transit.
+    pub late_imports: u64,
 }
 
 /// Outputs everything that one shard stored at `cut`, including the keys of hidden slots.
@@ -114,6 +116,7 @@ pub fn restore(
             .without_target
             .subtract(&open.iter().filter(is_target).collect());
     }
+    summary.late_imports = at_targets.totals.keyed;
     let mut finish = |shard: Shard<'_>, at: usize, before: Option<Position>| {
         let (held, state) = (shard.holdings.held(), &shard.holdings.state);
         shard.replay.finish(&mut |key| {

@@ -182,7 +182,7 @@ impl Evaluator {
         let mut engine = Evaluator { is_cluster, ..self }.engine();
         let mut state = ApplyState::default();
         let baseline = (workspace.allocated)();
-        let (can_divide, mut peak) = (lineage.can_divide(spool), 0);
+        let can_divide = lineage.can_divide(spool);
         let fits = spool.scan_batches(|action, db, payload| {
             self.apply(&mut engine, &mut state, action, db, payload)?;
             if engine.pending_free() > 0 {
@@ -191,10 +191,9 @@ impl Evaluator {
             let used = usize::try_from((workspace.allocated)().wrapping_sub(baseline)).unwrap_or(0)
                 + engine.entry_bytes()
                 + engine.unused_bytes().saturating_sub(SLACK_BYTES);
-            peak = peak.max(used);
+            workspace.record_peak(used);
             Ok(used <= workspace.memory_bytes || !can_divide)
         })?;
-        workspace.record_peak(peak);
         Ok(fits.then_some(engine))
     }
 

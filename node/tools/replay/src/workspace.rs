@@ -17,6 +17,7 @@ pub struct Workspace {
     /// The scratch file is divided into blocks of this size, which are reused once they are free.
     pub(crate) block_bytes: usize,
     peak_bytes: AtomicUsize,
+    alarm: (usize, fn()),
     blocks: Mutex<Blocks>,
 }
 
@@ -40,6 +41,7 @@ impl Workspace {
             memory_bytes: memory_bytes.max(1),
             allocated,
             threads: 0,
+            alarm: (usize::MAX, || {}),
             block_bytes: (memory_bytes / 256).clamp(256, 64 << 10),
             peak_bytes: AtomicUsize::new(0),
             blocks: Mutex::new(Blocks {
@@ -56,13 +58,27 @@ impl Workspace {
         Workspace { threads, ..self }
     }
 
+    /// Calls `alarm` once, as soon as keys that cannot be divided occupy more than `bytes`.
+    pub fn with_alarm(self, bytes: usize, alarm: fn()) -> Workspace {
+        Workspace {
+            alarm: (bytes, alarm),
+            ..self
+        }
+    }
+
     /// Returns the most memory that the keys of one partition have occupied so far.
     pub fn peak_bytes(&self) -> usize {
         self.peak_bytes.load(Relaxed)
     }
 
     pub(crate) fn record_peak(&self, bytes: usize) {
-        self.peak_bytes.fetch_max(bytes, Relaxed);
+        let (limit, alarm) = self.alarm;
+        if bytes > self.peak_bytes()
+            && self.peak_bytes.fetch_max(bytes, Relaxed) <= limit
+            && bytes > limit
+        {
+            alarm();
+        }
     }
 
     /// Stores at most one block of bytes, and returns the block's number.

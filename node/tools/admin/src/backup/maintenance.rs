@@ -144,7 +144,10 @@ pub fn verify(location: &Location) -> Result<(), Error> {
     })?;
     if faults > 0 {
         let objects = counted(faults, "missing or damaged object");
-        return Err(Error::Failed(format!("the archive has {objects}")));
+        return Err(Error::Failed(format!(
+            "the archive has {objects}. 'holdfast restore --dry-run' shows whether a point needs \
+             them"
+        )));
     }
     print_backups(archive.catalog());
     print(format!(

@@ -4,6 +4,7 @@ pub mod age;
 pub mod archive;
 mod catch_up;
 pub mod command_line;
+pub mod damage;
 pub mod data_files;
 pub mod facts;
 pub mod formation;

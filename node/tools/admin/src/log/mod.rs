@@ -47,6 +47,7 @@ pub fn command() -> Command {
                 "since",
                 "Only writes from this time on, such as 2026-03-01T14:30:00Z",
             ),
+            time_arg("until", "Only writes up to this time"),
             option("limit", "COUNT", "How many of the latest writes to list")
                 .value_parser(value_parser!(u32).range(1..=100_000))
                 .default_value("20"),
@@ -83,6 +84,7 @@ fn parse(matches: &ArgMatches) -> Result<(Source, Query), String> {
         command: value(matches, "command").expect("a required argument"),
         patterns: Patterns::from_matches(matches),
         since_ms: value(matches, "since").unwrap_or(0),
+        until_ms: value(matches, "until").unwrap_or(u64::MAX),
         limit: value::<u32>(matches, "limit").expect("a default") as usize,
     };
     Ok((source, query))

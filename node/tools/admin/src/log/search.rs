@@ -25,6 +25,7 @@ pub struct Query {
     pub command: String,
     pub patterns: Patterns,
     pub since_ms: u64,
+    pub until_ms: u64,
     pub limit: usize,
 }
 
@@ -133,7 +134,10 @@ impl Search {
                 (cursor.hidden, cursor.flush) = (change.state.hidden(), None);
                 cursor.slots = change.state.owned().ranges().collect();
             }
-            Body::Effects(_) if record.time_ms.is_some_and(|it| it < self.query.since_ms) => {}
+            Body::Effects(_)
+                if record.time_ms.is_some_and(|it| {
+                    !(self.query.since_ms..=self.query.until_ms).contains(&it)
+                }) => {}
             Body::Effects(effects) => each_effect(effects, |effect| {
                 let previous = cursor.flush.take();
                 if let Some(mut hit) = self.examine(cursor, record, effect) {

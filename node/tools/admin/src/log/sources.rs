@@ -2,6 +2,7 @@
 
 use super::search::{Cursor, Search};
 use crate::common::command_line::parse_place;
+use crate::common::damage;
 use crate::common::log_client::{self, LogClient, LogError};
 use crate::common::observer::Observer;
 use crate::common::screen::counted;
@@ -106,12 +107,19 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
         .filter(|it| it.end.time_ms >= since_ms)
     {
         let oldest = &chain.snapshots[0];
+        if oldest.mark.time_ms > search.query.until_ms {
+            continue;
+        }
         let start = chain
             .snapshot_at(since_ms.saturating_sub(1))
             .unwrap_or(oldest);
         let mut cursor = Cursor::new(chain.shard, &start.mark.slots, Some(oldest.mark.position));
-        for record in archive.records(chain, start) {
-            search.add(&mut cursor, &record.map_err(|e| e.to_string())?)?;
+        for record in damage::records(&archive, chain, start) {
+            let record = record?;
+            if record.time_ms > Some(search.query.until_ms) {
+                break;
+            }
+            search.add(&mut cursor, &record)?;
         }
     }
     Ok(extent)

@@ -277,6 +277,7 @@ mod tests {
             command: command.into(),
             patterns: Default::default(),
             since_ms: 0,
+            until_ms: u64::MAX,
             limit: 1,
         });
         search.covered_ms = Some(vec![0..=1_000_000, 2_000_000..=3_000_000]);

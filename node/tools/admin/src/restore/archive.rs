@@ -26,6 +26,8 @@ use std::time::Instant;
 /// buffers, downloads and the allocator's free memory, the process stays below 200 MB.
 const MEMORY_BYTES: usize = 20 << 20;
 const THREADS: usize = 2;
+/// With a larger partition, the process may exceed that limit.
+const ALARM_BYTES: usize = 5 * MEMORY_BYTES;
 
 /// A flush this shortly before `--until` may be the one that the user meant to exclude.
 const RECENT_FLUSH_MS: u64 = 300_000;
@@ -106,7 +108,8 @@ pub fn replay(
         MEMORY_BYTES,
         holdfast_os::memory::thread_balance,
     )
-    .with_threads(THREADS);
+    .with_threads(THREADS)
+    .with_alarm(ALARM_BYTES, warn_of_memory);
     let mut fields = vec![("ctime", (plan.time_ms / 1000).to_string())];
     fields.extend(
         plan.is_cluster
@@ -202,12 +205,27 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
             format_time(time_ms)
         ));
     }
+    if summary.late_imports > 0 {
+        screen.line(&format!(
+            "Warning: up to {} came from imports shortly after that point, because a key-by-key \
+             migration may have had them in transit.",
+            counted(summary.late_imports, "key")
+        ));
+    }
     if summary.held_keys > 0 {
         screen.line(&format!(
             "Warning: skipped {} that a shard held in slots it did not own.",
             counted(summary.held_keys, "key")
         ));
     }
+}
+
+/// Runs before the memory is used, in case the process is then killed.
+fn warn_of_memory() {
+    Screen::new().line(
+        "Warning: this restore may need more than 200 MB of memory, for a large value or for values \
+         that commands such as LMOVE keep combining.",
+    );
 }
 
 fn temporary_file(input: &Input) -> Result<File, String> {

@@ -1,10 +1,13 @@
 //! Finds the logs in an archive that contain the requested point, and where to cut each of them.
 
-use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, format_time};
+use crate::common::damage;
+use holdfast_archive::{
+    Archive, Backup, Catalog, Chain, Kind, Snapshot, SnapshotReader, format_time,
+};
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
 use holdfast_replay::{Base, Cut, Error, History, Records, base_for, time_of};
-use std::io::Read;
+use std::io::{self, Read};
 
 /// The state to restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,16 +71,36 @@ impl History for Log<'_> {
 
     fn snapshot(&self, base: usize) -> Result<Box<dyn Read + '_>, Error> {
         let reader = self.archive.snapshot(self.snapshots[base]);
-        Ok(Box::new(reader.map_err(Error::input)?))
+        let has_older = base > 0;
+        let reader =
+            reader.map_err(|it| Error::Input(damage::describe_snapshot(&it, has_older)))?;
+        Ok(Box::new(Advised { reader, has_older }))
     }
 
     fn records(&self, base: usize) -> Records<'_> {
-        let records = self.archive.records(self.chain, self.snapshots[base]);
+        let records = damage::records(self.archive, self.chain, self.snapshots[base]);
         Box::new(records.map(|record| record.map_err(Error::input)))
     }
 
     fn end_ms(&self) -> u64 {
         self.chain.end.time_ms
+    }
+}
+
+/// A snapshot whose errors include [advice](damage::describe_snapshot).
+struct Advised<'a> {
+    reader: SnapshotReader<'a>,
+    has_older: bool,
+}
+
+impl Read for Advised<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.reader
+            .read(buffer)
+            .map_err(|error| match error.downcast() {
+                Ok(fault) => io::Error::other(damage::describe_snapshot(&fault, self.has_older)),
+                Err(error) => error,
+            })
     }
 }
 

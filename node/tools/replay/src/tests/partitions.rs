@@ -5,6 +5,7 @@ use holdfast_engine::{KEYS_EFFECT, Rng, StrValue, Value};
 use holdfast_fixtures::calls::Calls;
 use holdfast_rdb::KeyChunk;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 const BUDGET: usize = 8 << 10;
 
@@ -191,10 +192,12 @@ fn values_that_keep_exchanging_elements_are_not_reloaded_endlessly() {
         let [from, to] = [(); 2].map(|()| rng.below(20));
         primary.run(&format!("LMOVE list:{from} list:{to} LEFT RIGHT"));
     }
-    let workspace = Workspace::new(Quota(Cursor::default(), 8 << 20), 100, || 0);
+    static ALARMS: AtomicU32 = AtomicU32::new(0);
+    let workspace = Workspace::new(Quota(Cursor::default(), 8 << 20), 100, || 0)
+        .with_alarm(200, || _ = ALARMS.fetch_add(1, Relaxed));
     let engine = primary.replay(Cut::End, &workspace).unwrap();
     assert_eq!(contents(&engine), contents(&primary.node.engine));
-    assert!(workspace.peak_bytes() > 100);
+    assert_eq!(ALARMS.load(Relaxed), 1);
 }
 
 #[test]

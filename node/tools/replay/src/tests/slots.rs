@@ -164,6 +164,7 @@ fn a_later_restore_into_an_open_slot_counts_only_for_a_key_in_transit() {
         names(&restored(&shards, [Cut::End, cut]).0),
         "stays {m}2 {m}3"
     );
+    assert_eq!(restored(&shards, [Cut::End, cut]).1.late_imports, 1);
 
     // A snapshot hides the deletion, but the key must not be lost.
     shards[0].snapshot();

@@ -1,0 +1,57 @@
+//! Adds to an archive's errors what can still be restored.
+
+use holdfast_archive::{Archive, Chain, Error, Snapshot, format_time};
+use holdfast_feed::Record;
+
+/// Like [`Archive::records`]. A fault says how far the log is intact, and where it resumes.
+pub fn records<'a>(
+    archive: &'a Archive,
+    chain: &'a Chain,
+    after: &Snapshot,
+) -> impl Iterator<Item = Result<Record, String>> + use<'a> {
+    let (mut position, mut time_ms) = (after.mark.position, after.mark.time_ms);
+    archive
+        .records(chain, after)
+        .map(move |record| match record {
+            Ok(record) => {
+                (position, time_ms) = (record.end(chain.shard), record.time_ms.unwrap_or(time_ms));
+                Ok(record)
+            }
+            Err(fault @ (Error::Missing(_) | Error::Damaged { .. })) => {
+                let mut text = format!("{fault}. The shard's history is intact up to {position}");
+                // A replay to a time stops only when it has read a later record.
+                if time_ms > chain.snapshots[0].mark.time_ms {
+                    text += &format!(
+                        ": pass that to 'restore --before', or use --until {}",
+                        format_time(time_ms - 1)
+                    );
+                }
+                if let Some(next) = chain
+                    .snapshots
+                    .iter()
+                    .find(|it| it.mark.position.index > position.index)
+                {
+                    text += &format!(
+                        ". Its next snapshot is from {}",
+                        format_time(next.mark.time_ms)
+                    );
+                }
+                Err(text)
+            }
+            Err(error) => Err(error.to_string()),
+        })
+}
+
+/// Describes a failure to read one of a chain's snapshots.
+pub fn describe_snapshot(error: &Error, has_older: bool) -> String {
+    let advice = match error {
+        Error::Missing(_) | Error::Damaged { .. } if has_older => {
+            ". --damaged uses an older snapshot instead"
+        }
+        Error::Missing(_) | Error::Damaged { .. } => {
+            ". --until can select another backup, if 'holdfast backup list' shows one"
+        }
+        _ => "",
+    };
+    format!("{error}{advice}")
+}
