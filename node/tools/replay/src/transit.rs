@@ -25,9 +25,9 @@ type KeyId = (u16, KeyHash);
 pub(crate) struct Transit {
     /// The keys that sources deleted from migrating slots before their cuts.
     departed: BTreeSet<KeyId>,
-    /// The slots for which `departed` may be incomplete. All their arrivals count, so that no key
-    /// is lost.
-    uncertain: SlotSet,
+    /// The slots for which `departed` may be incomplete. All their arrivals up to the given time
+    /// count, so that no key is lost.
+    uncertain_ms: BTreeMap<u16, u64>,
 }
 
 impl Transit {
@@ -44,25 +44,20 @@ impl Transit {
         let (base, cut) = (&history.bases()[shard.base], shard.reached.position);
         let mut state = base.slots.clone();
         // Deletions that precede the snapshot are unknown.
-        if shard.reached.time_ms <= base.time_ms.saturating_add(SKEW_MS_MAX) {
-            let may_have_started =
-                |&slot: &u16| state.migrating(slot).is_some() || !state.owns(slot);
-            self.uncertain
-                .extend(&open.iter().filter(may_have_started).collect());
-        }
+        let started = open
+            .iter()
+            .filter(|&it| state.migrating(it).is_some() || !state.owns(it));
+        let until_ms = base.time_ms.saturating_add(SKEW_MS_MAX);
+        self.uncertain_ms
+            .extend(started.map(|slot| (slot, until_ms)));
         for record in history.records(shard.base) {
             let record = record?;
             match &record.body {
                 _ if record.index > cut.index => break,
                 Body::Slots(change) => {
                     state = change.state.clone();
-                    self.uncertain.subtract(
-                        &change
-                            .gained
-                            .iter()
-                            .filter(|it| open.contains(*it))
-                            .collect(),
-                    );
+                    self.uncertain_ms
+                        .retain(|&it, _| !(open.contains(it) && change.gained.contains(it)));
                 }
                 Body::Effects(_) if state.all_migrating().next().is_none() => {}
                 Body::Effects(effects) => each_effect(effects, |effect| {
@@ -81,10 +76,11 @@ impl Transit {
 
     fn add_deletion(&mut self, effect: Effect<'_>, is_open: impl Fn(u16) -> bool) {
         for name in effect.argv[1..].iter().filter(|it| is_open(key_slot(it))) {
-            match self.departed.len() < DEPARTED_MAX {
-                true => self.departed.insert((effect.db, hash_of(name))),
-                false => self.uncertain.insert(key_slot(name)),
-            };
+            if self.departed.len() < DEPARTED_MAX {
+                self.departed.insert((effect.db, hash_of(name)));
+            } else {
+                self.uncertain_ms.insert(key_slot(name), u64::MAX);
+            }
         }
     }
 
@@ -110,7 +106,7 @@ impl Transit {
         // The departed keys that arrived before the cut, for each import that is running there.
         let mut arrived = BTreeMap::<u16, BTreeSet<KeyId>>::new();
         for record in history.records(shard.base) {
-            let record = record?;
+            let record = record.map_err(look_ahead_failed)?;
             let is_later = |place| (record.index, place) >= (cut.index, cut.place);
             match &record.body {
                 _ if open.is_empty() || (is_later(0) && record.time_ms > Some(until_ms)) => break,
@@ -135,11 +131,13 @@ impl Transit {
                         arrived.entry(slot).or_default(),
                         self.departed.contains(&id),
                     );
+                    let is_uncertain = self
+                        .uncertain_ms
+                        .get(&slot)
+                        .is_some_and(|ms| record.time_ms <= Some(*ms));
                     if !is_later(effect.place) {
                         arrived.extend(has_departed.then_some(id));
-                    } else if (has_departed || self.uncertain.contains(slot))
-                        && !arrived.contains(&id)
-                    {
+                    } else if (has_departed || is_uncertain) && !arrived.contains(&id) {
                         store(effect, name, payload, spool)?;
                     }
                     Ok(())
@@ -148,6 +146,13 @@ impl Transit {
         }
         Ok(imported)
     }
+}
+
+fn look_ahead_failed(error: Error) -> Error {
+    Error::Input(format!(
+        "{error}. However, a slot was migrating key by key at the requested point, so the next \
+         minute of the log is needed too: choose a time before that migration, or a minute earlier"
+    ))
 }
 
 /// Adds the key of a `RESTORE`.

@@ -168,6 +168,8 @@ fn a_later_restore_into_an_open_slot_counts_only_for_a_key_in_transit() {
 
     // A snapshot hides the deletion, but the key must not be lost.
     shards[0].snapshot();
+    shards[0].run("INCR stays");
+    shards[0].history.records.last_mut().unwrap().time_ms = Some(100_000);
     assert!(names(&restored(&shards, [Cut::End, cut]).0).contains("{m}2"));
 }
 
