@@ -462,8 +462,16 @@ fn a_damaged_snapshot_can_be_skipped_and_a_lost_one_is_replaced() {
         .for_each(|it| fs::remove_file(it).expect("removed"));
     archive.fails(&format!("restore --damaged --to {port}"), "is missing");
     let mut archiver = archive.follow(port, "");
-    archiver.wait_for(RESTORABLE);
-    assert!(archiver.output().contains("has lost a snapshot"));
+    archiver.wait_for(": stored ");
+    archiver.stop();
+    assert!(!archive.ok("backup list").contains("GAP"));
+    assert_eq!(archive.restore(digest), expected);
+
+    // The same without any write since the lost snapshot.
+    fs::remove_file(&archive.files("rdb")[0]).expect("removed");
+    let mut archiver = archive.follow(port, "");
+    archiver.wait_for(": stored ");
+    archiver.stop();
     assert_eq!(archive.restore(digest), expected);
 }
 
@@ -506,6 +514,11 @@ fn the_error_for_a_lost_segment_names_points_that_work() {
     fs::remove_file(&segments[0]).expect("removed");
     archive.ok(&format!("{restore} --before {}", advice("intact up to ")));
     assert_eq!(client.ask("GET key"), "0");
+
+    let mut archiver = archive.follow(port, "");
+    archiver.wait_for(": stored ");
+    archiver.stop();
+    assert_eq!(archive.restore(digest), digest(port));
 }
 
 #[test]

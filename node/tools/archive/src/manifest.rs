@@ -89,14 +89,21 @@ impl Manifest {
 
     /// Reads the archive's manifest. Returns `None` if the location has no trace of an archive.
     pub fn current(store: &Store) -> Result<Option<(Manifest, Version)>, Error> {
+        let advise = |fault: Error| {
+            Error::Invalid(format!(
+                "{fault}. To recover, copy the archive, and there copy the newest file in 'catalogs' \
+                 to that name. This can lose the writes since the latest snapshot"
+            ))
+        };
         match Manifest::read(store, names::MANIFEST) {
             Err(missing @ Error::Missing(_)) => {
                 let mut objects = store.list(names::CATALOGS).chain(store.list(names::SHARDS));
                 objects
                     .next()
                     .transpose()?
-                    .map_or(Ok(None), |_| Err(missing))
+                    .map_or(Ok(None), |_| Err(advise(missing)))
             }
+            Err(fault @ Error::Damaged { .. }) => Err(advise(fault)),
             found => found.map(Some),
         }
     }

@@ -1,6 +1,7 @@
 //! Reads and verifies an archive. A reader takes no lock, and sees the archive as of its opening.
 
 use crate::manifest::Manifest;
+use crate::retention::Survivor;
 use crate::store::{Download, Store};
 use crate::{Catalog, Chain, Error, Location, Object, Snapshot, names, segment};
 use bytes::{Buf, Bytes};
@@ -107,6 +108,7 @@ impl Archive {
         Records {
             segments: Some(self.segments(chain, after.segment)),
             after: after.mark.position,
+            next_segment: after.segment,
             name: String::new(),
             unread: Bytes::new(),
         }
@@ -120,6 +122,23 @@ impl Archive {
             downloads: VecDeque::new(),
             allowance: PREFETCH_BYTES_MAX / 4,
         }
+    }
+
+    /// Reads what retention relies on. Returns early once `is_cancelled`.
+    pub(crate) fn verify_survivor(
+        &self,
+        it: &Survivor<'_>,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<(), Error> {
+        let mut snapshot = self.snapshot(it.snapshot)?;
+        while !is_cancelled() && !snapshot.download()?.is_empty() {}
+        let segments = it
+            .log
+            .iter()
+            .flat_map(|chain| self.segments(chain, it.snapshot.segment));
+        segments
+            .take_while(|_| !is_cancelled())
+            .try_for_each(|it| it.map(drop))
     }
 
     /// Reads every object, and reports those that are missing or damaged. Counts the intact ones.
@@ -269,12 +288,18 @@ pub struct Records<'a> {
     /// `None` after an error.
     segments: Option<Segments<'a>>,
     after: Position,
+    next_segment: u64,
     /// The current segment.
     name: String,
     unread: Bytes,
 }
 
 impl Records<'_> {
+    /// Returns the number of the first segment that the iteration has not reached.
+    pub fn next_segment(&self) -> u64 {
+        self.next_segment
+    }
+
     fn read(&mut self) -> Result<Option<Record>, Error> {
         let Some(segments) = &mut self.segments else {
             return Ok(None);
@@ -292,7 +317,10 @@ impl Records<'_> {
                 }
             }
             match segments.next() {
-                Some(segment) => (self.name, self.unread) = segment?,
+                Some(segment) => {
+                    self.next_segment += 1;
+                    (self.name, self.unread) = segment?;
+                }
                 None => return Ok(None),
             }
         }

@@ -1,6 +1,6 @@
 //! Removes old backups and snapshots from a catalog. The writer then deletes their objects.
 
-use crate::{Catalog, Chain, ChainState, Kind};
+use crate::{Catalog, Chain, ChainState, Kind, Snapshot};
 
 /// What to keep. A backup stays if either rule selects it, and the newest one always stays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -9,6 +9,13 @@ pub struct Retention {
     pub keep_ms: Option<u64>,
     /// The number of newest backups to keep, whatever their age.
     pub keep_last: usize,
+}
+
+/// A snapshot that must be intact before older data is deleted.
+pub(crate) struct Survivor<'a> {
+    pub snapshot: &'a Snapshot,
+    /// Its chain, if the log after it must be intact too.
+    pub log: Option<&'a Chain>,
 }
 
 impl Catalog {
@@ -30,6 +37,31 @@ impl Catalog {
             }
         }
         self.drop_unused_chains(|chain| chain.state != ChainState::Closed);
+    }
+
+    /// Returns what replaces the data that retention has removed from `before`: the first snapshot
+    /// of each shortened chain, and the newest state if whole backups are gone.
+    pub(crate) fn survivors(&self, before: &Catalog) -> Vec<Survivor<'_>> {
+        let firsts = self.chains.iter().filter_map(|chain| {
+            let snapshot = chain.snapshots.first()?;
+            let is_new = before.chain(chain.id)?.snapshots.first() != Some(snapshot);
+            is_new.then_some(Survivor {
+                snapshot,
+                log: None,
+            })
+        });
+        let newest = self
+            .backups
+            .last()
+            .filter(|_| self.backups.len() < before.backups.len());
+        let chains = newest.into_iter().flat_map(|it| self.chains_of(it));
+        let lasts = chains.filter_map(|it| {
+            Some(Survivor {
+                snapshot: it.snapshots.last()?,
+                log: Some(it),
+            })
+        });
+        firsts.chain(lasts).collect()
     }
 
     /// Drops the part of a continuous chain that only restores before `horizon_ms` would need.

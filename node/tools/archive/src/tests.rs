@@ -374,8 +374,8 @@ fn retention_keeps_the_whole_period_restorable() {
     assert!(manifest_bytes() < before + 10, "only numbers grow");
 
     let reader = dir.archive();
-    assert!(!writer.retain(keep(202), 401));
-    assert!(writer.retain(keep(102), u64::MAX));
+    assert!(!writer.retain(keep(202), 401, || false).unwrap());
+    assert!(writer.retain(keep(102), u64::MAX, || false).unwrap());
     assert_eq!(writer.sweep(|| false).unwrap().objects, 3);
     assert_eq!(dir.ranges(&writer), [(200, 401)]);
     assert_eq!(dir.indexes(0), Ok(vec![201, 300, 301, 400, 401]));
@@ -391,18 +391,43 @@ fn retention_keeps_what_either_rule_selects() {
         writer.finish_backup(Kind::Full, at).unwrap();
     }
     for (keep_ms, keep_last, left) in [(300, 1, 4), (1, 3, 3), (100, 0, 2), (1, 0, 1)] {
-        writer.retain(
-            Retention {
-                keep_last,
-                ..keep(keep_ms)
-            },
-            1000,
-        );
+        writer
+            .retain(
+                Retention {
+                    keep_last,
+                    ..keep(keep_ms)
+                },
+                1000,
+                || false,
+            )
+            .unwrap();
         writer.sweep(|| false).unwrap();
         assert_eq!(dir.objects().len(), left + 2);
         assert_eq!(dir.faults(), [""; 0]);
     }
     assert_eq!(dir.ranges(&writer), [(400, 400)]);
+}
+
+#[test]
+fn retention_deletes_nothing_while_the_replacement_is_damaged() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let refuses = |name: &str| {
+        let (before, intact) = (dir.ranges(&writer), fs::read(dir.path(name)).unwrap());
+        fs::write(dir.path(name), vec![0; intact.len()]).unwrap();
+        let error = writer.retain(keep(1), 1000, || false).unwrap_err();
+        assert!(error.to_string().contains(name), "{error}");
+        assert_eq!(dir.ranges(&writer), before);
+        fs::write(dir.path(name), intact).unwrap();
+    };
+    let shard = Shard::follow(&writer, 1, ALL, 100).write(200).snapshot();
+    refuses(&shard.write(300).chain().snapshots[1].object.name);
+    let full = Shard::start(&writer, ChainState::Copying, 1, ALL, 400).write(401);
+    writer.finish_backup(Kind::Full, 400).unwrap();
+    refuses(&full.chain().snapshots[0].object.name);
+    refuses(&full.chain().segment_name(0));
+    assert_eq!(writer.retain(keep(1), 1000, || true), Ok(false));
+    assert_eq!(writer.retain(keep(1), 1000, || false), Ok(true));
 }
 
 #[test]
@@ -427,7 +452,7 @@ fn resumed_chains_become_the_newest_backup_only_after_catching_up() {
     writer.commit().unwrap();
     Shard::start(&writer, ChainState::Copying, 1, ALL, 100);
     writer.finish_backup(Kind::Full, 100).unwrap();
-    writer.retain(keep(5), 100);
+    writer.retain(keep(5), 100, || false).unwrap();
     assert_eq!(dir.ranges(&writer), [(100, 100)]);
     resumed.write(110);
     assert_eq!(dir.ranges(&writer), [(100, 100), (10, 110)]);

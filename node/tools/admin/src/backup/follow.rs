@@ -2,7 +2,7 @@
 
 use super::Error;
 use super::options::Options;
-use super::output::{RetryLog, log, now_ms};
+use super::output::{RetryLog, log};
 use super::session::{Flag, Session, stop_on_signals, wait};
 use super::source::{Source, Topology};
 use super::workers::Workers;
@@ -168,9 +168,10 @@ fn keep_pruning(session: &Session, options: &Options) {
     // The previous writer may have left unreferenced objects.
     let mut has_garbage = true;
     loop {
-        has_garbage |= options
-            .retention
-            .is_some_and(|it| session.writer.retain(it, now_ms()));
+        match options.retention.map_or(Ok(false), |it| session.retain(it)) {
+            Ok(has_removed) => has_garbage |= has_removed,
+            Err(error) => session.on_failure(&mut retries, &error),
+        }
         if has_garbage {
             match session.sweep() {
                 Ok(()) => {

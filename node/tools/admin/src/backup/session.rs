@@ -193,9 +193,16 @@ impl Session {
         Ok(Permit(&self.uploads))
     }
 
+    /// See [`Writer::retain`].
+    pub fn retain(&self, retention: Retention) -> Result<bool, Error> {
+        Ok(self
+            .writer
+            .retain(retention, now_ms(), || self.stop.is_set())?)
+    }
+
     /// Applies retention while no shard is being copied.
     pub fn prune(&self, retention: Retention) -> Result<(), Error> {
-        self.writer.retain(retention, now_ms());
+        self.retain(retention)?;
         self.writer.discard_unused();
         self.sweep()
     }

@@ -146,7 +146,7 @@ impl Context<'_> {
     fn log_gap(&self, error: &Error, end_ms: u64) {
         let cause = match error {
             Error::Node(LogError::Feed(FeedError::TooOld(_))) => "the archive fell too far behind",
-            Error::Archive(_) => "the archive has lost a snapshot",
+            Error::Archive(_) => "the archive has lost an object",
             _ => "the shard's history has changed",
         };
         log(format!(
@@ -199,6 +199,8 @@ struct Copier<'scope, 'env> {
     uploaded: Option<Copied>,
     /// When the newest snapshot was last checked.
     checked: Option<Instant>,
+    /// A fault that keeps the chain's end from being restored, until it has another snapshot.
+    fault: Option<ArchiveError>,
 }
 
 impl<'scope, 'env> Copier<'scope, 'env> {
@@ -239,6 +241,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             upload_start: (0, 0),
             uploaded: None,
             checked: None,
+            fault: None,
         }
     }
 
@@ -253,7 +256,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
         } = self.context;
         loop {
             control.cancel.check()?;
-            self.check_snapshot()?;
+            self.check_stored();
             let is_last = session.stop.is_set();
             let batch = match self.read() {
                 Ok(batch) => batch,
@@ -281,20 +284,25 @@ impl<'scope, 'env> Copier<'scope, 'env> {
         }
     }
 
-    /// Fails if the newest snapshot is lost, for example to a bucket's expiry rule. A shard without
-    /// writes would otherwise never get another one.
-    fn check_snapshot(&mut self) -> Result<(), Error> {
+    /// Detects the loss of the newest snapshot, for example to a bucket's expiry rule, and damage at
+    /// the end of a resumed chain.
+    fn check_stored(&mut self) {
         let interval = CHECK_INTERVAL.min(self.context.options.snapshot_every);
-        if self.checked.is_some_and(|at| at.elapsed() < interval) {
-            return Ok(());
+        if self.fault.is_some() || self.checked.is_some_and(|at| at.elapsed() < interval) {
+            return;
         }
-        self.checked = Some(Instant::now());
-        match self.context.session.writer.check_snapshot(self.chain) {
-            Err(error @ (ArchiveError::Missing(_) | ArchiveError::Damaged { .. })) => {
-                Err(error.into())
-            }
-            // The next commit reports an outage.
-            _ => Ok(()),
+        let writer = &self.context.session.writer;
+        let mut result = writer.check_snapshot(self.chain);
+        if self.checked.replace(Instant::now()).is_none() {
+            result = result.and_then(|()| writer.check_last_segment(self.chain));
+        }
+        // The next commit reports an outage.
+        if let Err(fault @ (ArchiveError::Missing(_) | ArchiveError::Damaged { .. })) = result {
+            log(format!(
+                "WARNING {}: {fault}, so some times cannot be restored; copying a new snapshot",
+                self.context.name()
+            ));
+            self.fault = Some(fault);
         }
     }
 
@@ -444,8 +452,16 @@ impl<'scope, 'env> Copier<'scope, 'env> {
         }
         self.add_snapshot();
         let is_idle = self.upload.is_none() && self.uploaded.is_none();
-        if options.follow && is_idle && self.view(|it| is_snapshot_due(it, options.snapshot_every))
-        {
+        // A chain cannot have two snapshots at one position, so an idle shard needs a new chain.
+        let ends_at_snapshot = self.view(|it| {
+            it.snapshots.last().map(|it| it.mark.position.index) == Some(it.end.position.index)
+        });
+        if let Some(fault) = self.fault.take_if(|_| ends_at_snapshot || !options.follow) {
+            return Err(fault.into());
+        }
+        let is_due =
+            self.fault.is_some() || self.view(|it| is_snapshot_due(it, options.snapshot_every));
+        if options.follow && is_idle && is_due {
             self.upload_start = self.view(|it| (it.next_segment, it.log_bytes));
             let (context, chain, cancel) = (self.context, self.chain, self.cancel_upload.clone());
             let delay = backoff(self.upload_failures) - backoff(0);
@@ -504,6 +520,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             log_bytes,
         };
         session.writer.add_snapshot(self.chain, snapshot);
+        self.fault = None;
         control.ready_ms.store(self.marker_ms.unwrap_or(0), SeqCst);
     }
 }

@@ -10,9 +10,9 @@ pub fn records<'a>(
     after: &Snapshot,
 ) -> impl Iterator<Item = Result<Record, String>> + use<'a> {
     let (mut position, mut time_ms) = (after.mark.position, after.mark.time_ms);
-    archive
-        .records(chain, after)
-        .map(move |record| match record {
+    let mut records = archive.records(chain, after);
+    std::iter::from_fn(move || {
+        Some(match records.next()? {
             Ok(record) => {
                 (position, time_ms) = (record.end(chain.shard), record.time_ms.unwrap_or(time_ms));
                 Ok(record)
@@ -29,17 +29,16 @@ pub fn records<'a>(
                 if let Some(next) = chain
                     .snapshots
                     .iter()
-                    .find(|it| it.mark.position.index > position.index)
+                    .find(|it| it.segment >= records.next_segment())
                 {
-                    text += &format!(
-                        ". Its next snapshot is from {}",
-                        format_time(next.mark.time_ms)
-                    );
+                    let time = format_time(next.mark.time_ms + 1);
+                    text += &format!(". It resumes at {time}, which 'log find --since' accepts");
                 }
                 Err(text)
             }
             Err(error) => Err(error.to_string()),
         })
+    })
 }
 
 /// Describes a failure to read one of a chain's snapshots.

@@ -87,6 +87,9 @@ fn parse(matches: &ArgMatches) -> Result<(Source, Query), String> {
         until_ms: value(matches, "until").unwrap_or(u64::MAX),
         limit: value::<u32>(matches, "limit").expect("a default") as usize,
     };
+    if query.since_ms > query.until_ms {
+        return Err("--since is later than --until".into());
+    }
     Ok((source, query))
 }
 

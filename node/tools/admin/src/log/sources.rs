@@ -86,7 +86,7 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
         false => Some(u64::MAX),
     };
     let mut gaps = catalog.log_gaps();
-    gaps.retain(|it| it.end >= since_ms);
+    gaps.retain(|it| it.end >= since_ms && it.start < search.query.until_ms);
     let hidden = gaps.len().saturating_sub(GAPS_SHOWN_MAX);
     for gap in &gaps[hidden..] {
         let [from, until] = [gap.start, gap.end].map(format_time);
