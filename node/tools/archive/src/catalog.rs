@@ -87,6 +87,9 @@ pub struct Chain {
     pub next_segment: u64,
     /// The total size of all segments so far, including deleted ones.
     pub log_bytes: u64,
+    /// Why the end cannot be restored until the chain has another snapshot.
+    #[serde(default)]
+    pub fault: Option<String>,
     /// The generation of each writer, by the number of its first segment.
     pub(crate) writers: BTreeMap<u64, u64>,
     #[serde(flatten)]

@@ -1,7 +1,6 @@
 //! Reads and verifies an archive. A reader takes no lock, and sees the archive as of its opening.
 
 use crate::manifest::Manifest;
-use crate::retention::Survivor;
 use crate::store::{Download, Store};
 use crate::{Catalog, Chain, Error, Location, Object, Snapshot, names, segment};
 use bytes::{Buf, Bytes};
@@ -124,18 +123,18 @@ impl Archive {
         }
     }
 
-    /// Reads what retention relies on. Returns early once `is_cancelled`.
-    pub(crate) fn verify_survivor(
+    /// Verifies a snapshot, and the `log` after it if given. Returns early once `is_cancelled`.
+    pub(crate) fn verify_from(
         &self,
-        it: &Survivor<'_>,
+        snapshot: &Snapshot,
+        log: Option<&Chain>,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<(), Error> {
-        let mut snapshot = self.snapshot(it.snapshot)?;
-        while !is_cancelled() && !snapshot.download()?.is_empty() {}
-        let segments = it
-            .log
-            .iter()
-            .flat_map(|chain| self.segments(chain, it.snapshot.segment));
+        let mut reader = self.snapshot(snapshot)?;
+        while !is_cancelled() && !reader.download()?.is_empty() {}
+        let segments = log
+            .into_iter()
+            .flat_map(|it| self.segments(it, snapshot.segment));
         segments
             .take_while(|_| !is_cancelled())
             .try_for_each(|it| it.map(drop))

@@ -11,19 +11,17 @@ pub struct Retention {
     pub keep_last: usize,
 }
 
-/// A snapshot that must be intact before older data is deleted.
-pub(crate) struct Survivor<'a> {
-    pub snapshot: &'a Snapshot,
-    /// Its chain, if the log after it must be intact too.
-    pub log: Option<&'a Chain>,
-}
-
 impl Catalog {
     /// Removes what `retention` does not require.
     ///
     /// Ages are measured from the end of the newest backup if that is before `now_ms`, so that an
     /// archive does not expire while backups fail, or because this machine's clock is ahead.
     pub fn retain(&mut self, retention: Retention, now_ms: u64) {
+        self.retain_except(retention, now_ms, &[]);
+    }
+
+    /// Like [`Catalog::retain`], but does not shorten the `spared` chains.
+    pub(crate) fn retain_except(&mut self, retention: Retention, now_ms: u64, spared: &[u64]) {
         let newest_ms = self.backups.last().map_or(0, |it| it.until_ms.min(now_ms));
         let horizon_ms = retention.keep_ms.map(|ms| newest_ms.saturating_sub(ms));
         let mut newer = self.backups.len();
@@ -33,35 +31,22 @@ impl Catalog {
         });
         if let Some(horizon_ms) = horizon_ms {
             for at in 0..self.chains.len() {
-                self.shorten(at, horizon_ms);
+                if !spared.contains(&self.chains[at].id) {
+                    self.shorten(at, horizon_ms);
+                }
             }
         }
         self.drop_unused_chains(|chain| chain.state != ChainState::Closed);
     }
 
-    /// Returns what replaces the data that retention has removed from `before`: the first snapshot
-    /// of each shortened chain, and the newest state if whole backups are gone.
-    pub(crate) fn survivors(&self, before: &Catalog) -> Vec<Survivor<'_>> {
-        let firsts = self.chains.iter().filter_map(|chain| {
+    /// Returns the chains that retention has shortened since `before`, with their first snapshots.
+    pub(crate) fn new_starts(&self, before: &Catalog) -> Vec<(u64, Snapshot)> {
+        let starts = self.chains.iter().filter_map(|chain| {
             let snapshot = chain.snapshots.first()?;
             let is_new = before.chain(chain.id)?.snapshots.first() != Some(snapshot);
-            is_new.then_some(Survivor {
-                snapshot,
-                log: None,
-            })
+            is_new.then(|| (chain.id, snapshot.clone()))
         });
-        let newest = self
-            .backups
-            .last()
-            .filter(|_| self.backups.len() < before.backups.len());
-        let chains = newest.into_iter().flat_map(|it| self.chains_of(it));
-        let lasts = chains.filter_map(|it| {
-            Some(Survivor {
-                snapshot: it.snapshots.last()?,
-                log: Some(it),
-            })
-        });
-        firsts.chain(lasts).collect()
+        starts.collect()
     }
 
     /// Drops the part of a continuous chain that only restores before `horizon_ms` would need.

@@ -409,7 +409,7 @@ fn retention_keeps_what_either_rule_selects() {
 }
 
 #[test]
-fn retention_deletes_nothing_while_the_replacement_is_damaged() {
+fn retention_keeps_data_whose_replacement_is_damaged() {
     let dir = Directory::new();
     let writer = dir.writer();
     let refuses = |name: &str| {
@@ -422,12 +422,47 @@ fn retention_deletes_nothing_while_the_replacement_is_damaged() {
     };
     let shard = Shard::follow(&writer, 1, ALL, 100).write(200).snapshot();
     refuses(&shard.write(300).chain().snapshots[1].object.name);
+    refuses(&shard.chain().segment_name(1));
+    assert_eq!(writer.retain(keep(1), 1000, || false), Ok(true));
     let full = Shard::start(&writer, ChainState::Copying, 1, ALL, 400).write(401);
     writer.finish_backup(Kind::Full, 400).unwrap();
     refuses(&full.chain().snapshots[0].object.name);
     refuses(&full.chain().segment_name(0));
     assert_eq!(writer.retain(keep(1), 1000, || true), Ok(false));
     assert_eq!(writer.retain(keep(1), 1000, || false), Ok(true));
+}
+
+#[test]
+fn a_fault_at_the_end_stops_retention_until_the_next_snapshot() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let [a, b] = [(1, LOW), (2, HIGH)].map(|(id, slots)| {
+        Shard::follow(&writer, id, slots, 100)
+            .write(200)
+            .snapshot()
+            .write(300)
+    });
+    writer.commit().unwrap();
+    fs::remove_file(dir.path(&a.chain().snapshots[1].object.name)).unwrap();
+    assert!(writer.retain(keep(1), 1000, || false).is_err());
+    assert_eq!([a, b].map(|it| it.chain().snapshots.len()), [2, 2]);
+    assert_eq!(b.chain().fault, None);
+    fs::remove_file(dir.path(&b.chain().segment_name(1))).unwrap();
+    writer.check_end(b.1, true);
+    let chains = [a.1, b.write(400).1];
+    writer.close().unwrap();
+
+    let writer = dir.writer();
+    for shard in chains.map(|it| Shard(&writer, it)) {
+        assert!(shard.chain().fault.unwrap().contains("is missing"));
+        assert_eq!(shard.snapshot().chain().fault, None);
+    }
+    // The missing snapshot would become the first of its chain.
+    assert!(writer.retain(keep(1), 250, || false).is_err());
+    assert_eq!(
+        chains.map(|it| Shard(&writer, it).chain().snapshots.len()),
+        [3, 2]
+    );
 }
 
 #[test]

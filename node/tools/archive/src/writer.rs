@@ -4,15 +4,17 @@
 //! next [`Writer::commit`]. It is deleted only after a commit without it. A crash at any point
 //! therefore leaves at most unreferenced objects, which [`Writer::sweep`] deletes.
 
+mod checks;
+
 use crate::manifest::{FORMAT, Manifest};
 use crate::moves::Moves;
 use crate::names::{self, Name};
 use crate::store::{self, Store, Version};
-use crate::{Archive, FormerServer, Snapshot, Tally, Upload, segment};
-use crate::{Backup, Catalog, Chain, ChainState, Error, Kind, Location, Mark, Retention};
+use crate::{Backup, Catalog, Chain, ChainState, Error, Kind, Location, Mark};
+use crate::{FormerServer, Snapshot, Tally, Upload, segment};
 use holdfast_feed::{Batch, Body, Position};
 use holdfast_ids::SlotRanges;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -161,6 +163,7 @@ impl Writer {
                 log_bytes: 0,
                 writers: BTreeMap::new(),
                 moves: Moves::default(),
+                fault: None,
             });
             catalog.last_chain_id
         })
@@ -231,38 +234,11 @@ impl Writer {
             let previous = chain.snapshots.last().map(|it| it.mark.position.index);
             assert!(previous < Some(index) && index <= chain.end.position.index);
             chain.snapshots.push(snapshot);
+            chain.fault = None;
             if previous.is_none() && serves_keys && chain.state == ChainState::Following {
                 catalog.record_gap();
             }
         });
-    }
-
-    /// Checks that a chain's newest snapshot still exists and has its size.
-    ///
-    /// # Errors
-    /// It is missing or damaged, or the storage fails.
-    pub fn check_snapshot(&self, chain: u64) -> Result<(), Error> {
-        let newest = self.view_chain(chain, |it| Some(it.snapshots.last()?.object.clone()));
-        newest.map_or(Ok(()), |it| self.store.check_size(&it))
-    }
-
-    /// Reads a chain's last segment, unless a snapshot has replaced it.
-    ///
-    /// # Errors
-    /// It is missing or damaged, or the storage fails.
-    pub fn check_last_segment(&self, chain: u64) -> Result<(), Error> {
-        let name = self.view_chain(chain, |it| {
-            let number = (it.snapshots.last()?.segment..it.next_segment).next_back()?;
-            Some(it.segment_name(number))
-        });
-        match name {
-            Some(name)
-                if segment::verify(self.archive, &name, &self.store.get(&name)?.0).is_none() =>
-            {
-                Err(self.store.damaged(&name, "its checksum is wrong"))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Ends a chain. If its shard still owned slots, this also ends the open backup.
@@ -297,42 +273,6 @@ impl Writer {
         draft.catalog.backups.push(backup.clone());
         draft.revision += 1;
         Some(backup)
-    }
-
-    /// Applies [`Catalog::retain`], after reading the objects that replace the removed ones. Returns
-    /// whether anything was removed, which is not the case once `is_cancelled`.
-    ///
-    /// # Errors
-    /// One of those objects is missing or damaged, or the storage fails. Nothing is removed.
-    pub fn retain(
-        &self,
-        retention: Retention,
-        now_ms: u64,
-        is_cancelled: impl Fn() -> bool,
-    ) -> Result<bool, Error> {
-        let mut verified = BTreeSet::new();
-        // Other threads can change the catalog while objects are read.
-        while !is_cancelled() {
-            let mut draft = lock(&self.draft);
-            let mut kept = draft.catalog.clone();
-            kept.retain(retention, now_ms);
-            let mut survivors = kept.survivors(&draft.catalog);
-            survivors
-                .retain(|it| verified.insert((it.snapshot.object.name.clone(), it.log.is_some())));
-            if survivors.is_empty() {
-                let has_changed = draft.catalog != kept;
-                draft.catalog = kept;
-                draft.revision += u64::from(has_changed);
-                return Ok(has_changed);
-            }
-            drop(draft);
-            let archive = Archive::open(&self.store.location)?;
-            let result = survivors
-                .iter()
-                .try_for_each(|it| archive.verify_survivor(it, &is_cancelled));
-            result.map_err(|it| Error::Invalid(format!("older data is kept, because {it}")))?;
-        }
-        Ok(false)
     }
 
     /// Discards all chains that belong to no backup. No thread may be extending one.

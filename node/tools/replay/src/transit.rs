@@ -150,8 +150,8 @@ impl Transit {
 
 fn look_ahead_failed(error: Error) -> Error {
     Error::Input(format!(
-        "{error}. However, a slot was migrating key by key at the requested point, so the next \
-         minute of the log is needed too: choose a time before that migration, or a minute earlier"
+        "a slot was migrating key by key at that point, so the next minute of the log is needed too. \
+         Choose a time before the migration, or a minute before any that this error names: {error}"
     ))
 }
 

@@ -105,7 +105,7 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
 /// Logs each new start of the continuous backup, and the gap before it, whatever its cause.
 struct RangeLog {
     from_ms: Option<u64>,
-    /// The end of the open backup when the archiver started.
+    /// The start of the open backup when the archiver started.
     resumed_ms: Option<u64>,
     /// The start of the last gap that needs no further message.
     gap_ms: Option<u64>,
@@ -115,7 +115,7 @@ impl RangeLog {
     fn new(writer: &Writer) -> RangeLog {
         RangeLog {
             from_ms: None,
-            resumed_ms: writer.committed_backup().map(|it| it.until_ms),
+            resumed_ms: writer.committed_backup().map(|it| it.from_ms),
             gap_ms: writer
                 .committed_backup()
                 .and_then(|it| gap_before(writer, it.from_ms)),
@@ -123,11 +123,7 @@ impl RangeLog {
     }
 
     fn update(&mut self, writer: &Writer) {
-        // A resumed backup is announced only once it advances, which follows the snapshots' check.
-        let backup = writer
-            .committed_backup()
-            .filter(|it| Some(it.until_ms) != self.resumed_ms);
-        let Some(from_ms) = backup.map(|it| it.from_ms) else {
+        let Some(from_ms) = writer.committed_backup().map(|it| it.from_ms) else {
             return;
         };
         if self.from_ms.replace(from_ms) == Some(from_ms) {
@@ -143,7 +139,11 @@ impl RangeLog {
                 format_time(gap_ms)
             ));
         }
-        log(format!("the continuous backup can be restored from {from}"));
+        // The objects of an earlier writer have not been verified.
+        log(match self.resumed_ms == Some(from_ms) {
+            true => format!("extending the continuous backup that starts at {from}"),
+            false => format!("the continuous backup can be restored from {from}"),
+        });
     }
 }
 
@@ -168,18 +168,13 @@ fn keep_pruning(session: &Session, options: &Options) {
     // The previous writer may have left unreferenced objects.
     let mut has_garbage = true;
     loop {
-        match options.retention.map_or(Ok(false), |it| session.retain(it)) {
-            Ok(has_removed) => has_garbage |= has_removed,
+        let retained = options.retention.map_or(Ok(false), |it| session.retain(it));
+        has_garbage |= !matches!(retained, Ok(false));
+        let swept = if has_garbage { session.sweep() } else { Ok(()) };
+        has_garbage = swept.is_err();
+        match swept.and(retained) {
+            Ok(_) => retries.on_success(),
             Err(error) => session.on_failure(&mut retries, &error),
-        }
-        if has_garbage {
-            match session.sweep() {
-                Ok(()) => {
-                    has_garbage = false;
-                    retries.on_success();
-                }
-                Err(error) => session.on_failure(&mut retries, &error),
-            }
         }
         if session
             .stop

@@ -202,9 +202,9 @@ impl Session {
 
     /// Applies retention while no shard is being copied.
     pub fn prune(&self, retention: Retention) -> Result<(), Error> {
-        self.retain(retention)?;
+        let retained = self.retain(retention);
         self.writer.discard_unused();
-        self.sweep()
+        self.sweep().and(retained.map(drop))
     }
 
     /// Deletes expired objects and the remains of interrupted backups.

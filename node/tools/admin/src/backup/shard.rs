@@ -199,8 +199,8 @@ struct Copier<'scope, 'env> {
     uploaded: Option<Copied>,
     /// When the newest snapshot was last checked.
     checked: Option<Instant>,
-    /// A fault that keeps the chain's end from being restored, until it has another snapshot.
-    fault: Option<ArchiveError>,
+    /// The last [`Chain::fault`] that was logged.
+    fault: Option<String>,
 }
 
 impl<'scope, 'env> Copier<'scope, 'env> {
@@ -288,16 +288,13 @@ impl<'scope, 'env> Copier<'scope, 'env> {
     /// the end of a resumed chain.
     fn check_stored(&mut self) {
         let interval = CHECK_INTERVAL.min(self.context.options.snapshot_every);
-        if self.fault.is_some() || self.checked.is_some_and(|at| at.elapsed() < interval) {
-            return;
+        if self.checked.is_none_or(|at| at.elapsed() >= interval) {
+            let is_first = self.checked.replace(Instant::now()).is_none();
+            self.context.session.writer.check_end(self.chain, is_first);
         }
-        let writer = &self.context.session.writer;
-        let mut result = writer.check_snapshot(self.chain);
-        if self.checked.replace(Instant::now()).is_none() {
-            result = result.and_then(|()| writer.check_last_segment(self.chain));
-        }
-        // The next commit reports an outage.
-        if let Err(fault @ (ArchiveError::Missing(_) | ArchiveError::Damaged { .. })) = result {
+        if self.fault.is_none()
+            && let Some(fault) = self.view(|it| it.fault.clone())
+        {
             log(format!(
                 "WARNING {}: {fault}, so some times cannot be restored; copying a new snapshot",
                 self.context.name()
@@ -457,7 +454,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             it.snapshots.last().map(|it| it.mark.position.index) == Some(it.end.position.index)
         });
         if let Some(fault) = self.fault.take_if(|_| ends_at_snapshot || !options.follow) {
-            return Err(fault.into());
+            return Err(ArchiveError::Invalid(fault).into());
         }
         let is_due =
             self.fault.is_some() || self.view(|it| is_snapshot_due(it, options.snapshot_every));
