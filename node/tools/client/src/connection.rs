@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 /// Default limit for the size of one reply.
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes requested from the stream per read.
-const READ_BYTES: usize = 16 << 10;
+/// Bytes requested from the stream per read. The size doubles whenever a read fills it, because an
+/// incomplete reply is parsed again after each read.
+const READ_BYTES_MIN: usize = 16 << 10;
+const READ_BYTES_MAX: usize = 512 << 10;
 
 /// The first bytes of a TLS alert record, with which some servers reject plaintext.
 const TLS_ALERT: &[u8] = b"\x15\x03";
@@ -23,6 +25,8 @@ pub struct Connection {
     stream: Stream,
     /// Bytes that were received and not yet returned as a reply.
     received: Vec<u8>,
+    /// The buffer for one read.
+    chunk: Vec<u8>,
     timeout: Duration,
     reply_bytes_max: usize,
     /// Whether this is a plain TCP connection on which nothing has been received yet.
@@ -35,6 +39,7 @@ impl Connection {
             may_need_tls: matches!(stream, Stream::Tcp(_)),
             stream,
             received: Vec::new(),
+            chunk: vec![0; READ_BYTES_MIN],
             timeout,
             reply_bytes_max: REPLY_BYTES_MAX,
         }
@@ -114,8 +119,8 @@ impl Connection {
     }
 
     fn read(&mut self) -> Result<(), ClientError> {
-        let mut chunk = [0; READ_BYTES];
-        let read = self.stream.read(&mut chunk);
+        let chunk = &mut self.chunk;
+        let read = self.stream.read(chunk);
         let is_rejected = match &read {
             Ok(bytes) => *bytes == 0 || chunk.starts_with(TLS_ALERT),
             Err(error) => error.kind() == ErrorKind::ConnectionReset,
@@ -128,7 +133,12 @@ impl Connection {
         self.may_need_tls &= read.is_err();
         match read {
             Ok(0) => return Err(ClientError::Io("the connection was closed".into())),
-            Ok(bytes) => self.received.extend_from_slice(&chunk[..bytes]),
+            Ok(bytes) => {
+                self.received.extend_from_slice(&chunk[..bytes]);
+                if bytes == chunk.len() {
+                    chunk.resize((2 * bytes).min(READ_BYTES_MAX), 0);
+                }
+            }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Err(error.into()),
         }
