@@ -175,6 +175,19 @@ impl Catalog {
         self.last_chains(backup, |_| true)
     }
 
+    /// Like [`Catalog::chains_of`], without the drained shards that were removed before its end.
+    pub fn chains_at_end(&self, backup: &Backup) -> Vec<&Chain> {
+        let mut chains = self.chains_of(backup);
+        if backup.kind == Kind::Continuous {
+            chains.retain(|it| {
+                it.state != ChainState::Closed
+                    || it.end.time_ms >= backup.until_ms
+                    || self.serves_keys(&it.end)
+            });
+        }
+        chains
+    }
+
     fn last_chains(&self, backup: &Backup, filter: impl Fn(&&Chain) -> bool) -> Vec<&Chain> {
         let chains = backup.chains.iter().filter_map(|id| self.chain(*id));
         let last: BTreeMap<_, _> = chains.filter(filter).map(|it| (it.shard, it)).collect();

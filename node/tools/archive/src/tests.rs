@@ -326,6 +326,7 @@ fn a_backup_advances_only_while_all_slots_are_covered() {
     assert_eq!(dir.ranges(&writer), [(20, 60)]);
     let at = |ms| dir.archive().catalog().at(ms).map(|it| it.len());
     assert_eq!([40, 48, 60].map(at), [Ok(2), Ok(3), Ok(2)]);
+    assert_eq!(writer.view(|it| it.chains_at_end(&it.backups[0]).len()), 2);
 
     // A shard falls behind, and starts again.
     writer.close_chain(c.1);

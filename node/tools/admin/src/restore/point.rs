@@ -127,7 +127,7 @@ impl<'a> Plan<'a> {
             Point::Latest => latest.until_ms,
         };
         let (chains, cut) = match point {
-            Point::Latest if latest.is_exact => (catalog.chains_of(latest), Cut::End),
+            Point::Latest if latest.is_exact => (catalog.chains_at_end(latest), Cut::End),
             _ => (
                 catalog.at(time_ms).map_err(Error::input)?,
                 Cut::Time(time_ms),

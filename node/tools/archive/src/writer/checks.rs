@@ -29,7 +29,7 @@ impl Writer {
             .backups
             .last()
             .into_iter()
-            .flat_map(|it| kept.chains_of(it))
+            .flat_map(|it| kept.chains_at_end(it))
         {
             let snapshot = chain.snapshots.last().expect("a chain of a backup has one");
             match archive.verify_from(snapshot, Some(chain), &is_cancelled) {
@@ -46,7 +46,9 @@ impl Writer {
         for start in starts {
             match archive.verify_from(&start.1, None, &is_cancelled) {
                 Ok(()) => intact.push(start),
-                Err(error) => result = Err(refusal(error)),
+                Err(error) => {
+                    result = Err(Error::Invalid(format!("one shard's {}", refusal(error))))
+                }
             }
         }
         // Other threads may have changed the catalog meanwhile.
