@@ -202,10 +202,21 @@ impl Catalog {
         self.latest()?;
         let distance =
             |it: &&Backup| it.from_ms.saturating_sub(time_ms) + time_ms.saturating_sub(it.until_ms);
-        if let Some(backup) = self.backups.iter().rfind(|it| distance(it) == 0) {
-            return Ok(self.last_chains(backup, |chain| {
-                chain.snapshot_at(time_ms).is_some() && time_ms <= chain.end.time_ms
-            }));
+        let has_time = |it: &&Chain| it.snapshot_at(time_ms).is_some() && time_ms <= it.end.time_ms;
+        let mut covering = self.backups.iter().filter(|it| distance(it) == 0);
+        if let Some(last) = covering.next_back() {
+            // A one-time backup with newer snapshots bypasses damage in the log before them.
+            let full = covering
+                .filter(|it| it.kind == Kind::Full)
+                .map(|it| self.chains_of(it));
+            let complete = full.filter(|chains| chains.iter().all(has_time));
+            let newest = complete
+                .chain([self.last_chains(last, has_time)])
+                .max_by_key(|chains| {
+                    let snapshots = chains.iter().filter_map(|it| it.snapshot_at(time_ms));
+                    snapshots.map(|it| it.mark.time_ms).max()
+                });
+            return Ok(newest.unwrap_or_default());
         }
         let mut nearest: Vec<_> = self.backups.iter().collect();
         nearest.sort_by_key(distance);

@@ -39,6 +39,22 @@ impl Catalog {
         self.drop_unused_chains(|chain| chain.state != ChainState::Closed);
     }
 
+    /// Returns the snapshots from which the latest state is restored.
+    pub(crate) fn latest_bases(&self) -> Vec<(&Chain, &Snapshot)> {
+        let Some(latest) = self.backups.last() else {
+            return Vec::new();
+        };
+        let until_ms = if latest.is_exact {
+            u64::MAX
+        } else {
+            latest.until_ms
+        };
+        let chains = self.chains_at_end(latest).into_iter();
+        chains
+            .filter_map(|it| Some((it, it.snapshot_at(until_ms)?)))
+            .collect()
+    }
+
     /// Returns the chains that retention has shortened since `before`, with their first snapshots.
     pub(crate) fn new_starts(&self, before: &Catalog) -> Vec<(u64, Snapshot)> {
         let starts = self.chains.iter().filter_map(|chain| {

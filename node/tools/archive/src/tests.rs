@@ -467,6 +467,21 @@ fn a_fault_at_the_end_stops_retention_until_the_next_snapshot() {
 }
 
 #[test]
+fn retention_verifies_the_snapshot_before_the_end_of_the_range() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    Shard::start(&writer, ChainState::Copying, 1, ALL, 10);
+    writer.finish_backup(Kind::Full, 10).unwrap();
+    let shard = Shard::follow(&writer, 1, ALL, 100).write(110);
+    writer.commit().unwrap();
+    shard.own(120, HIGH, 2).snapshot();
+    fs::remove_file(dir.path(&shard.chain().snapshots[0].object.name)).unwrap();
+    writer.commit().unwrap();
+    assert!(writer.retain(keep(1), 1000, || false).is_err());
+    assert_eq!(dir.ranges(&writer), [(10, 10), (100, 110)]);
+}
+
+#[test]
 fn an_archive_with_slots_never_leaves_cluster_mode() {
     let dir = Directory::new();
     let writer = dir.writer();
@@ -492,6 +507,8 @@ fn resumed_chains_become_the_newest_backup_only_after_catching_up() {
     assert_eq!(dir.ranges(&writer), [(100, 100)]);
     resumed.write(110);
     assert_eq!(dir.ranges(&writer), [(100, 100), (10, 110)]);
+    let chain_at = |ms| writer.view(|it| it.at(ms).unwrap()[0].id);
+    assert_eq!([99, 100, 101].map(chain_at), [1, 2, 1]);
     assert_eq!(dir.archive().catalog().log_gaps(), []);
 }
 

@@ -10,6 +10,7 @@ pub fn records<'a>(
     after: &Snapshot,
 ) -> impl Iterator<Item = Result<Record, String>> + use<'a> {
     let (mut position, mut time_ms) = (after.mark.position, after.mark.time_ms);
+    let start_ms = time_ms;
     let mut records = archive.records(chain, after);
     std::iter::from_fn(move || {
         Some(match records.next()? {
@@ -18,13 +19,13 @@ pub fn records<'a>(
                 Ok(record)
             }
             Err(fault @ (Error::Missing(_) | Error::Damaged { .. })) => {
-                let mut text = format!("{fault}. The shard's history is intact up to {position}");
+                let mut text = format!(
+                    "{fault}. The shard's history is intact up to {position}: pass that to \
+                     'restore --before'"
+                );
                 // A replay to a time stops only when it has read a later record.
-                if time_ms > chain.snapshots[0].mark.time_ms {
-                    text += &format!(
-                        ": pass that to 'restore --before', or use --until {}",
-                        format_time(time_ms - 1)
-                    );
+                if time_ms > start_ms {
+                    text += &format!(", or use --until {}", format_time(time_ms - 1));
                 }
                 if let Some(next) = chain
                     .snapshots

@@ -25,13 +25,7 @@ impl Writer {
         let archive = Archive::open(&self.store.location)?;
         let refusal = |error| Error::Invalid(format!("older data is kept, because {error}"));
         let (mut intact, mut result) = (Vec::new(), Ok(()));
-        for chain in kept
-            .backups
-            .last()
-            .into_iter()
-            .flat_map(|it| kept.chains_at_end(it))
-        {
-            let snapshot = chain.snapshots.last().expect("a chain of a backup has one");
+        for (chain, snapshot) in kept.latest_bases() {
             match archive.verify_from(snapshot, Some(chain), &is_cancelled) {
                 Ok(()) => intact.push((chain.id, snapshot.clone())),
                 Err(error) => {
