@@ -1,7 +1,7 @@
 //! Collects the steps of a shard, and partitions them on arrival where that is possible.
 //!
 //! Until a step names several keys or none, all keys are independent. Such steps go directly to
-//! their partitions, which saves a pass over the scratch file.
+//! their partitions, so the scratch file is not rewritten to partition them.
 
 use crate::evaluate::{PARTITIONS_MAX, affordable_partitions, distribute};
 use crate::groups::Groups;

@@ -2,7 +2,8 @@
 //!
 //! `MIGRATE` is logged as a `RESTORE` at the target and a deletion at the source. Shards share no
 //! clock, so the deletion can precede the source's cut while the `RESTORE` follows the target's.
-//! Such a `RESTORE` must be included. Any other one after the cut is a later write.
+//! Such a `RESTORE` must be included. Records do not distinguish `MIGRATE` from a client's own
+//! deletion or `RESTORE`, so a later write to a deleted key can be included too.
 
 use crate::owners::is_importing;
 use crate::shard::{SKEW_MS_MAX, Shard};
