@@ -75,6 +75,7 @@ impl Executor {
     /// Frees the memory of readers that are idle, or that starve others.
     pub(crate) fn reclaim_from_readers(&mut self, now_ms: u64) {
         self.listeners.waiting.readers.kept.expire(now_ms);
+        self.listeners.waiting.readers.tail.expire(now_ms);
         let pending = |id| {
             let c = self.core.conns.get(id).filter(|c| c.close != Close::Now)?;
             Some(c.out.pending_bytes())

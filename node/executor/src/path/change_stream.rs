@@ -7,13 +7,14 @@ use crate::executor::Executor;
 use crate::listeners::change_stream::cursor::{Cursor, STEP_COMMANDS, progress};
 use crate::listeners::change_stream::page::Page;
 use crate::listeners::change_stream::request::{After, Name, Request};
+use crate::listeners::change_stream::tail::applied_position;
 use crate::listeners::change_stream::view::View;
 use crate::listeners::change_stream::{Reader, Rights, Stage};
 use crate::log_reads::Fetched;
 use crate::table::Entry;
 use crate::texts::LOADING;
 use holdfast_engine::{Block, Command, Type, Wakes};
-use holdfast_feed::{Position, Read, Start, Tag};
+use holdfast_feed::{Position, Read, Start};
 use std::time::Duration;
 
 /// How much of the log a reader requests at a time.
@@ -96,12 +97,8 @@ impl Executor {
             return Err(NO_PERMISSION);
         }
         let journal = self.core.shard.journal.quorum().ok_or(OTHER_SHARD)?;
-        let (shard, last) = (
-            journal.replica().slots().shard(),
-            journal.replica().last_applied(),
-        );
-        let last = last.ok_or(LOADING)?;
-        let applied = Position::after(shard, last.index, Tag::of(shard, last.term, last.leader));
+        let applied = applied_position(journal.replica()).ok_or(LOADING)?;
+        let shard = applied.shard;
         match name {
             Name::Plain if self.core.settings.mode.is_cluster() => return Err(NEEDS_SHARD),
             Name::Shard(named) if named != shard => return Err(OTHER_SHARD),
@@ -190,6 +187,14 @@ impl Executor {
 
     /// Requests the next batch, and waits for a record until the monotonic time `until_ms`.
     fn fetch_changes(&mut self, conn: ConnId, reader: Reader, start: Start, until_ms: u64) {
+        if let Some(stage) = self.scan_tail(reader, start) {
+            return self.listeners.waiting.readers.insert(conn, reader, stage);
+        }
+        self.listeners
+            .waiting
+            .readers
+            .tail
+            .renew(self.core.now.mono_ms());
         let seq = self.listeners.waiting.readers.next_seq();
         let read = Read {
             start,
@@ -200,7 +205,23 @@ impl Executor {
         self.listeners
             .waiting
             .readers
-            .insert(conn, reader, Stage::Fetching { seq, _guard });
+            .insert(conn, reader, Stage::Fetching { seq, start, _guard });
+    }
+
+    /// Starts to scan the records from `start`, if they need no read of the log.
+    fn scan_tail(&self, reader: Reader, start: Start) -> Option<Stage> {
+        let Start::At(start) = start else { return None };
+        let applied = applied_position(self.core.shard.journal.quorum()?.replica())?;
+        let pool = &self.listeners.log_memory.stream.ordinary;
+        let (batch, charge) = self
+            .listeners
+            .waiting
+            .readers
+            .tail
+            .read(start, applied, pool)?;
+        let is_cluster = self.core.settings.mode.is_cluster();
+        let cursor = Cursor::new(batch, charge, reader.start, is_cluster);
+        Some(Stage::Scanning(Box::new(cursor)))
     }
 
     fn on_changes_fetched(&mut self, token: DeferredToken, batch: Fetched) {
@@ -251,7 +272,8 @@ impl Executor {
                     (cursor, page)
                 }
                 Stage::Copying(cursor, page) => (cursor, page),
-                Stage::Fetching { .. } => {
+                Stage::Fetching { start, .. } => {
+                    let stage = self.scan_tail(reader, start).unwrap_or(stage);
                     self.listeners.waiting.readers.insert(id, reader, stage);
                     continue;
                 }

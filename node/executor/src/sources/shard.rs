@@ -138,7 +138,13 @@ impl Executor {
             }
             match applied {
                 Ok(Effect::Nothing) => {}
-                Ok(Effect::Mine(upto)) => durable = Some(upto),
+                Ok(Effect::Mine(upto)) => {
+                    durable = Some(upto);
+                    self.listeners
+                        .waiting
+                        .readers
+                        .on_committed(entry, journal.replica());
+                }
                 Ok(Effect::MyPart(unit, len)) => parts.push((unit, len)),
                 Ok(Effect::Record(record)) => {
                     self.snapshot.note_record(&record);

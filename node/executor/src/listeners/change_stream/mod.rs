@@ -10,6 +10,7 @@ pub(crate) mod cursor;
 mod kept;
 pub(crate) mod page;
 pub(crate) mod request;
+pub(crate) mod tail;
 #[cfg(test)]
 mod tests;
 pub(crate) mod view;
@@ -19,9 +20,12 @@ use crate::log_reads::ReadGuard;
 use cursor::Cursor;
 use holdfast_acl::UserId;
 use holdfast_feed::Start;
+use holdfast_raft_log::Committed;
+use holdfast_shard::replica::Replica;
 use kept::KeptCursors;
 use page::Page;
 use std::collections::{BTreeMap, VecDeque};
+use tail::Tail;
 
 /// A user, and the version of the ACL rules by which its changes are filtered.
 pub(crate) type Rights = (UserId, u64);
@@ -31,6 +35,7 @@ pub(crate) enum Stage {
     /// The read of the log with this sequence number is in progress.
     Fetching {
         seq: u64,
+        start: Start,
         _guard: ReadGuard,
     },
     Scanning(Box<Cursor>),
@@ -59,6 +64,7 @@ pub(crate) struct Readers {
     /// The readers that have work to do. Some may have been unblocked since.
     ready: VecDeque<ConnId>,
     pub kept: KeptCursors,
+    pub tail: Tail,
     last_seq: u64,
 }
 
@@ -69,6 +75,17 @@ impl Readers {
 
     pub fn has_work(&self) -> bool {
         !self.ready.is_empty()
+    }
+
+    /// Offers a write of this primary to the waiting readers. If others are still being served, they
+    /// get it from their reads of the log.
+    pub fn on_committed(&mut self, entry: &Committed, replica: &Replica) {
+        if self.tail.is_kept() {
+            self.tail.add(entry, replica);
+            if self.ready.is_empty() {
+                self.ready.extend(self.active.keys());
+            }
+        }
     }
 
     pub fn next_seq(&mut self) -> u64 {

@@ -1,6 +1,7 @@
 use super::causes;
 use super::cursor::{Cursor, STEP_COMMANDS};
 use super::kept::{IDLE_MS, KeptCursors, TURN_MS_PER_MIB};
+use super::tail::{KEEP_MS, TAIL_BYTES, Tail};
 use super::view::View;
 use crate::log_reads::Pools;
 use crate::table::Table;
@@ -197,4 +198,42 @@ fn a_cursor_that_starves_others_is_kept_for_one_turn() {
     assert_eq!(lost_ms(40, 100), Some(40 * TURN_MS_PER_MIB));
     assert_eq!(lost_ms(80, 100), Some(80 * TURN_MS_PER_MIB));
     assert_eq!(lost_ms(80, IDLE_MS), Some(IDLE_MS));
+}
+
+#[test]
+fn the_tail_serves_only_complete_runs_of_its_own_history() {
+    let (mut tail, pool, batch) = (Tail::default(), Pools::default().ordinary, batch());
+    let end = |index| Position::after(SHARD, index, Tag(7));
+    let push = |tail: &mut Tail, index| {
+        tail.push(
+            Record {
+                index,
+                ..batch.records[0].clone()
+            },
+            &batch.slots,
+        )
+    };
+    let read = |tail: &Tail, start, applied| {
+        let (batch, _) = tail.read(start, end(applied), &pool)?;
+        Some(Vec::from_iter(batch.records.iter().map(|it| it.index)))
+    };
+    tail.renew(0);
+    // Entry 3 is not a write.
+    for index in [1, 2, 4, 5, 6] {
+        push(&mut tail, index);
+    }
+    assert_eq!(read(&tail, end(4), 6).unwrap(), [5, 6]);
+    assert_eq!(read(&tail, end(6).at(1), 6).unwrap(), [6]);
+    let foreign = Position::after(SHARD, 5, Tag(8));
+    for start in [end(2), end(3), end(4).at(1), end(6), end(7), foreign] {
+        assert_eq!(read(&tail, start, 6), None, "{start}");
+    }
+    assert_eq!(read(&tail, end(5), 7), None);
+
+    let last = 6 + TAIL_BYTES as u64 / 5000;
+    (7..=last).for_each(|index| push(&mut tail, index));
+    assert_eq!(read(&tail, end(5), last), None);
+    assert_eq!(read(&tail, end(last - 1), last).unwrap(), [last]);
+    tail.expire(KEEP_MS);
+    assert_eq!(read(&tail, end(last - 1), last), None);
 }

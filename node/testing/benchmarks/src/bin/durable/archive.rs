@@ -1,36 +1,32 @@
-//! The archiver, restores and the change stream, on a durable server with a directory archive.
+//! The archiver and restores, on a durable server with a directory archive.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use holdfast_bench::plan::{Load, Pace, Plan, Until};
 use holdfast_benchmarks::beside::while_loaded;
 use holdfast_benchmarks::data_sets::{key, text as value};
-use holdfast_benchmarks::harness::client::Reply;
 use holdfast_benchmarks::harness::cluster::{TIME_LIMIT, server_program};
-use holdfast_benchmarks::harness::{Client, Cluster, text};
+use holdfast_benchmarks::harness::{Client, Cluster};
 use holdfast_benchmarks::pipe::{Numbers, Pipe};
 use holdfast_benchmarks::process::peak_bytes;
-use holdfast_benchmarks::{loads, output_dir, percentile, setting, until};
+use holdfast_benchmarks::{loads, output_dir, setting, until};
 
 use crate::rates::{compare, load};
 use crate::{Process, round_duration, row, table};
 
 /// The size of a key and its value in `restore`.
 const KEY_BYTES: u64 = 200;
-/// The number of writes whose delivery `changes` times.
-const PROBES: usize = 1000;
 
-struct Server {
+pub struct Server {
     cluster: Cluster,
     /// The primary's port.
     port: u16,
 }
 
 impl Server {
-    fn start() -> Server {
+    pub fn start() -> Server {
         let mut cluster = Cluster::in_dir(&output_dir());
         cluster.add_durable_server();
         let primary = cluster.primary();
@@ -38,7 +34,7 @@ impl Server {
         Server { cluster, port }
     }
 
-    fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         Client::connect_within(self.port, TIME_LIMIT).expect("a connection")
     }
 
@@ -86,7 +82,7 @@ impl Server {
     }
 
     /// Returns a load of `rate` writes per second.
-    fn paced(&self, rate: f64) -> Plan {
+    pub fn paced(&self, rate: f64) -> Plan {
         let load = Load {
             pace: Pace::Open {
                 rate,
@@ -213,67 +209,4 @@ fn restore_after(megabytes: u64, writes: u64) {
         row(&format!("{case}: peak memory (MB)"), &[peak as f64 / 1e6]);
     }
     assert!(sample() == before, "the restored data differs");
-}
-
-/// Times the delivery of an `XADD` to readers of the change stream and of the stream itself.
-pub fn changes() {
-    let columns = ["change stream", "ordinary stream", "ratio"];
-    table("From acknowledgement to reader", &columns);
-    let server = Server::start();
-    for rate in [1000.0, 30_000.0] {
-        let case = format!("{rate} writes per second");
-        compare(&case, ["p99 (ms)", "longest (ms)"], |side| {
-            let stream = ["__changes__", "probe"][side];
-            let delays = while_loaded(&server.paced(rate), || delays(&server, stream));
-            [99.0, 100.0].map(|percent| percentile(&delays, percent).as_secs_f64() * 1e3)
-        });
-    }
-}
-
-/// Returns the sorted delays of [`PROBES`] writes.
-fn delays(server: &Server, stream: &str) -> Vec<Duration> {
-    let (mut reader, mut writer) = (server.client(), server.client());
-    writer.ask("DEL probe");
-    let (mut last, mut received) = ("$".to_owned(), Vec::new());
-    let mut read = |block_ms: u64| {
-        let reply = reader.run(&format!("XREAD BLOCK {block_ms} STREAMS {stream} {last}"));
-        let now = Instant::now();
-        if last == "$" {
-            last = "0".into();
-        }
-        for entry in items(&reply).iter().flat_map(|it| items(&items(it)[1])) {
-            last = text(&items(entry)[0]).expect("an ID");
-            let mut words = items(&items(entry)[1]).iter();
-            received.extend(
-                words
-                    .any(|it| it.as_bytes() == Some(b"timed"))
-                    .then_some(now),
-            );
-        }
-        received.len()
-    };
-    read(1);
-    let acknowledged: Vec<Instant> = scope(|scope| {
-        scope.spawn(|| while read(0) < PROBES {});
-        let write = |_| {
-            sleep(Duration::from_millis(2));
-            writer.ask("XADD probe * timed 1");
-            Instant::now()
-        };
-        (0..PROBES).map(write).collect()
-    });
-    let pairs = received.into_iter().zip(acknowledged);
-    let mut delays: Vec<_> = pairs
-        .map(|(at, since)| at.saturating_duration_since(since))
-        .collect();
-    delays.sort();
-    delays
-}
-
-fn items(reply: &Reply) -> &[Reply] {
-    match reply {
-        Reply::Array(items) => items,
-        Reply::Null => &[],
-        other => panic!("unexpected reply: {other:?}"),
-    }
 }

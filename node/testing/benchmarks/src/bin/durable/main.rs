@@ -13,6 +13,7 @@
 //! | `MEGABYTES` | 200 | size of the data for `restore` |
 
 mod archive;
+mod changes;
 mod etcd;
 mod links;
 mod rates;
@@ -33,7 +34,7 @@ const PARTS: [(&str, fn()); 8] = [
     ("proxy", rates::proxy),
     ("archive", archive::follow),
     ("restore", archive::restore),
-    ("changes", archive::changes),
+    ("changes", changes::changes),
 ];
 
 fn main() {
