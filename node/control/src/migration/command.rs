@@ -11,6 +11,7 @@ use bytes::Bytes;
 use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle};
 use holdfast_executor::migrate::command::{Dumped, Migrate, MigrateFailure};
 use holdfast_executor::requests::{CollectKeys, FinishMigrate, NoteSockets};
+use holdfast_feed::migrated::{Checksum, checksum_of};
 use holdfast_net::tls::Link;
 use holdfast_net::tls::peer::PeerStream;
 use holdfast_resp::reply::Reply;
@@ -80,7 +81,8 @@ pub async fn run(
         }
     }
     loop {
-        let finish = FinishMigrate(token, db, gone.clone(), answer.clone(), sockets.count());
+        let (keys, checksums) = gone.iter().cloned().unzip();
+        let finish = FinishMigrate(token, db, keys, checksums, answer.clone(), sockets.count());
         // If the executor has exited, no client is waiting for the reply.
         if executor.run(finish).await != Ok(false) {
             return;
@@ -97,9 +99,12 @@ async fn expire(executor: ExecutorHandle, sockets: Arc<Sockets>, number: u64) {
     let _ = executor.run(NoteSockets(sockets.count())).await;
 }
 
+/// A key that the target has stored, and the checksum of its value.
+type Stored = (Vec<u8>, Checksum);
+
 /// The keys that the target acknowledged, the error if any, and the connection's number if it was
 /// cached.
-type Sent = (Vec<Vec<u8>>, Option<String>, Option<u64>);
+type Sent = (Vec<Stored>, Option<String>, Option<u64>);
 
 /// Runs `sending`, but aborts it once another node may have become the shard's leader.
 ///
@@ -157,7 +162,7 @@ async fn send(command: &Migrate, dumped: &[Dumped], asking: bool, sockets: &Sock
 
 /// A transfer that failed with a connection error or a timeout.
 struct Broken {
-    there: Vec<Vec<u8>>,
+    there: Vec<Stored>,
     error: String,
     /// Whether the peer has replied or may still do so, in which case a retry is unsafe.
     heard: bool,
@@ -222,7 +227,7 @@ async fn send_on(
                 if let Some(d) = i.checked_sub(before).and_then(|i| dumped.get(i))
                     && !misplaced
                 {
-                    there.push(d.key.clone());
+                    there.push((d.key.clone(), checksum_of(&d.payload)));
                 }
             }
             Ok(Err(_)) | Err(_) => {

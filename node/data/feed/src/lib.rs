@@ -6,6 +6,7 @@
 
 mod codec;
 mod error;
+pub mod migrated;
 mod position;
 mod record;
 mod replies;

@@ -36,7 +36,7 @@ fn a_key_that_has_been_given_to_another_node_is_not_deleted_by_a_migrate() {
     t.entries();
     t.ex.core.conns[a].state = State::Deferred(7);
     let sent = [b"k".to_vec()];
-    t.ex.finish_migrate(token, 0, &sent, b"+OK\r\n");
+    t.ex.finish_migrate(token, 0, &sent, &[], b"+OK\r\n");
     t.pass(1);
     assert_eq!(t.entries(), Vec::<String>::new());
     assert!(
@@ -60,7 +60,7 @@ fn a_migrate_that_began_without_leadership_deletes_nothing() {
     assert_eq!(sent, Err(MigrateFailure::NotLeading));
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     t.entries();
-    t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
+    t.ex.finish_migrate(token, 0, &keys, &[], b"+OK\r\n");
     t.pass(1);
     assert_eq!(t.entries(), Vec::<String>::new());
 }
@@ -76,7 +76,7 @@ fn wait_after_migrate_covers_the_deletion() {
     let keys = [b"k".to_vec()];
     assert!(t.ex.collect_keys(token, 0, &keys).is_ok());
     t.ex.core.conns[a].state = State::Deferred(7);
-    t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
+    t.ex.finish_migrate(token, 0, &keys, &[], b"+OK\r\n");
     t.pass(1);
     assert!(!t.ex.core.key_exists(0, b"k"));
     assert_eq!(
@@ -116,7 +116,7 @@ fn a_key_is_sent_by_one_migrate_at_a_time() {
     assert_eq!(sent.map(|sent| sent.len()), Ok(1));
     let sent = t.ex.collect_keys(second, 0, &keys);
     assert_eq!(sent, Err(MigrateFailure::Paused));
-    t.ex.finish_migrate(first, 0, &keys, b"+OK\r\n");
+    t.ex.finish_migrate(first, 0, &keys, &[], b"+OK\r\n");
     assert_eq!(t.ex.collect_keys(second, 0, &keys), Ok(Vec::new()));
 }
 
@@ -142,10 +142,10 @@ fn a_migrate_waits_while_writes_do() {
     assert!(t.ex.collect_keys(token, 0, &keys).is_ok());
 
     t.send(a, "CLIENT PAUSE 1000 WRITE\n");
-    assert!(!t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n"));
+    assert!(!t.ex.finish_migrate(token, 0, &keys, &[], b"+OK\r\n"));
     assert!(t.ex.core.key_exists(0, b"k"));
     t.pass(1001);
-    assert!(t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n"));
+    assert!(t.ex.finish_migrate(token, 0, &keys, &[], b"+OK\r\n"));
     assert!(!t.ex.core.key_exists(0, b"k"));
 }
 
@@ -197,7 +197,7 @@ fn a_migrate_finds_no_key_once_its_deletion_is_committed() {
     t.send(b, "DEL k\n");
     let token = DeferredToken { conn: a, seq: 7 };
     t.ex.core.conns[a].state = State::Deferred(7);
-    t.ex.finish_migrate(token, 0, &[], b"+NOKEY\r\n");
+    t.ex.finish_migrate(token, 0, &[], &[], b"+NOKEY\r\n");
     t.pass(1);
     assert_eq!(t.read(a), "");
     t.commit_all();
@@ -228,7 +228,7 @@ fn no_data_is_taken_and_no_key_deleted_while_a_shard_is_handed_over() {
 
     t.ex.pause_slots(PauseId::HandOver, &SlotRanges::all());
     t.send(link, "SET k v\n");
-    t.ex.finish_migrate(token, 0, &sent, b"+OK\r\n");
+    t.ex.finish_migrate(token, 0, &sent, &[], b"+OK\r\n");
     t.pass(1);
     assert_eq!(t.entries(), Vec::<String>::new());
     assert!(t.read(client).contains("not deleted here"));

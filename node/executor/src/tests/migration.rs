@@ -916,7 +916,7 @@ fn keys_of_a_move_back_that_was_given_up_are_deleted_by_a_migrate() {
     let conn = t.connect();
     let token = DeferredToken { conn, seq: 7 };
     t.ex.pause_slots(PauseId::Command(token), &SlotRanges::single(slot));
-    t.ex.finish_migrate(token, 0, &[b"a".to_vec()], b"+OK\r\n");
+    t.ex.finish_migrate(token, 0, &[b"a".to_vec()], &[], b"+OK\r\n");
     assert!(!t.ex.core.key_exists(0, b"a"));
 }
 

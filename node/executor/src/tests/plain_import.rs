@@ -313,7 +313,7 @@ fn a_migrate_deletes_nothing_once_this_node_has_had_a_primary() {
             t.ex.follow_in_cluster("primary".into(), 6379, false);
             t.ex.lead_in_cluster(false);
         }
-        t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
+        t.ex.finish_migrate(token, 0, &keys, &[], b"+OK\r\n");
         assert_eq!(t.ex.core.key_exists(0, b"k"), follows);
     }
 }
@@ -328,7 +328,7 @@ fn a_migrate_deletes_nothing_once_the_process_ends() {
     let token = DeferredToken { conn, seq: 7 };
     assert!(t.ex.collect_keys(token, 0, &keys).is_ok());
     t.ex.core.set_ending(Ending::Stopping);
-    t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
+    t.ex.finish_migrate(token, 0, &keys, &[], b"+OK\r\n");
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 

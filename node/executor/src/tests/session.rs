@@ -33,7 +33,7 @@ fn client_reply_off_suppresses_deferred_replies() {
             };
             let token = DeferredToken { conn: a, seq };
             if is_migrate {
-                t.ex.finish_migrate(token, 0, &[], b"+OK\r\n");
+                t.ex.finish_migrate(token, 0, &[], &[], b"+OK\r\n");
             } else {
                 let bytes = b"+OK\r\n".to_vec();
                 t.ex.on_message(ToExecutor::Reply { token, bytes });

@@ -127,6 +127,105 @@ fn the_printed_commands_undo_a_flush_of_three_shards_without_an_archive() {
 }
 
 #[test]
+fn keys_that_migrate_has_in_transit_are_restored_as_they_were_sent() {
+    let mut cluster = Cluster::new();
+    let nodes = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
+    cluster.start_all();
+    cluster.add_slots(nodes[0], 0, 9999);
+    cluster.add_slots(nodes[1], 10000, 16383);
+    cluster.meet_all();
+    cluster.wait_healthy();
+    let [mut source, mut target] = nodes.map(|it| cluster.client(it));
+    let [from, to] = nodes.map(|it| cluster.id(it));
+    let port = cluster.port(nodes[1]);
+    source.ok("MSET {b}1 sent {b}3 later");
+    source.ok("SET {b}2 expiring EX 1000");
+    let later = source.run("DUMP {b}3");
+    target.ok(&format!("CLUSTER SETSLOT 3300 IMPORTING {from}"));
+    source.ok(&format!("CLUSTER SETSLOT 3300 MIGRATING {to}"));
+    target.ask("INCR a");
+    source.ask("DEL {b}3");
+    // The key argument is empty.
+    let migrate = format!("MIGRATE 127.0.0.1 {port}  0 30000 KEYS {{b}}1 {{b}}2");
+    let reply = source.try_call(&Vec::from_iter(migrate.split(' ').map(str::as_bytes)));
+    assert_eq!(reply.unwrap().as_bytes(), Some(&b"OK"[..]));
+    source.ask("INCR c");
+    for key in [b"{b}1", b"{b}3"] {
+        let reply = target
+            .try_call(&[
+                b"RESTORE-ASKING",
+                key,
+                b"0",
+                later.as_bytes().unwrap(),
+                b"REPLACE",
+            ])
+            .unwrap();
+        assert_eq!(reply.as_bytes(), Some(&b"OK"[..]));
+    }
+
+    succeeds(
+        &cluster,
+        &format!("holdfast backup archive --history --from {port}"),
+    );
+    let [first, second] = ["a", "c"].map(|key| {
+        let found = succeeds(
+            &cluster,
+            &format!("holdfast log find INCR archive --match {key}"),
+        );
+        first_hit(&found)[1].to_owned()
+    });
+    let plain = cluster.add_node(&PLAIN);
+    cluster.start(plain);
+    let to = cluster.port(plain);
+    let output = succeeds(
+        &cluster,
+        &format!("holdfast restore archive --to {to} --before {first} --before {second}"),
+    );
+    assert!(!output.contains("Warning"), "{output}");
+    let found = ["GET {b}1", "GET {b}2", "DBSIZE"].map(|it| cluster.client(plain).ask(it));
+    assert_eq!(found, ["sent", "expiring", "2"]);
+}
+
+#[test]
+fn a_damaged_backup_is_replaced_by_another_that_includes_the_point() {
+    let mut cluster = Cluster::new();
+    cluster.add_durable_server();
+    let primary = cluster.primary();
+    let (port, mut client) = (cluster.port(primary), cluster.client(primary));
+    client.ok("SET key kept");
+    client.ok("FLUSHALL");
+    let backup = format!("holdfast backup archive --history --from {port}");
+    let objects = || files_in(&cluster.dir().join("archive/shards"));
+    succeeds(&cluster, &backup);
+    let older = objects();
+    succeeds(&cluster, &backup);
+    let found = succeeds(&cluster, "holdfast log find FLUSHALL archive");
+    let restore = format!(
+        "holdfast restore archive --output out.rdb --replace --before {}",
+        first_hit(&found)[1]
+    );
+    let newer = Vec::from_iter(objects().into_iter().filter(|it| !older.contains(it)));
+    assert_eq!(newer.len(), 2, "a snapshot and a segment");
+    for file in newer {
+        let intact = fs::read(&file).unwrap();
+        fs::write(&file, vec![0; intact.len()]).unwrap();
+        fails(&cluster, &restore, "--damaged tries it");
+        succeeds(
+            &cluster,
+            &format!("{restore} --damaged; holdfast restore out.rdb --to {port}"),
+        );
+        assert_eq!(client.ask("GETDEL key"), "kept");
+        // The older backup lacks the latest state.
+        fails(
+            &cluster,
+            "holdfast restore archive --output latest.rdb --damaged",
+            "is damaged",
+        );
+        fs::write(&file, intact).unwrap();
+    }
+}
+
+#[test]
 fn a_server_is_restored_to_a_time_or_a_position_unless_the_archive_is_damaged() {
     let mut cluster = Cluster::new();
     cluster.add_durable_server();

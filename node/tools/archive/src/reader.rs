@@ -58,7 +58,13 @@ impl Archive {
             // The writer may have replaced the base since the manifest was read.
             let (newer, _) = Manifest::read(&store, names::MANIFEST)?;
             if newer.base == manifest.base {
-                return Err(error);
+                return Err(match error {
+                    Error::Missing(_) | Error::Damaged { .. } => Error::Invalid(format!(
+                        "{error}. Without it, only the snapshots can be restored: pass each shard's \
+                         newest .rdb file to 'holdfast restore'"
+                    )),
+                    _ => error,
+                });
             }
             manifest = newer;
         };
@@ -83,6 +89,14 @@ impl Archive {
     /// Returns the complete backups and their chains.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
+    }
+
+    /// Hides the backups that include a chain.
+    pub fn exclude(&mut self, chain: u64) {
+        self.catalog
+            .backups
+            .retain(|it| !it.chains.contains(&chain));
+        self.catalog.drop_unused_chains(|_| false);
     }
 
     /// Opens a snapshot. Its content is verified only once it has been read to the end.

@@ -6,9 +6,9 @@
 
 use crate::evaluate::Evaluator;
 use crate::owners::{self, Holdings, Origin, is_importing};
-use crate::shard::{SKEW_MS_MAX, Shard};
+use crate::shard::Shard;
 use crate::spool::Spool;
-use crate::transit::Transit;
+use crate::transit::{Party, Transit};
 use crate::{Cut, Error, History, Output, Reached, Workspace};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::key_slot;
@@ -28,8 +28,9 @@ pub struct Summary {
     pub without_target: SlotSet,
     /// The number of omitted keys that shards retained from slots they no longer owned.
     pub held_keys: u64,
-    /// The number of imports after a cut that were included, because they may have been in transit.
-    pub late_imports: u64,
+    /// The number of imports after a cut that were included because they may have been in transit,
+    /// and the key of one of them.
+    pub unpaired: Option<(u64, Vec<u8>)>,
 }
 
 /// Outputs everything that one shard stored at `cut`, including the keys of hidden slots.
@@ -80,9 +81,6 @@ pub fn restore(
     summary.unowned = (0..SLOTS)
         .filter(|slot| origin_of(*slot).is_none())
         .collect();
-    let open: SlotSet = (0..SLOTS)
-        .filter(|slot| origin_of(*slot).is_some_and(|it| it.is_open))
-        .collect();
     let used: BTreeSet<_> = origins
         .iter()
         .flatten()
@@ -95,28 +93,26 @@ pub fn restore(
         .filter(|(at, _)| used.iter().any(|it| it.0 == *at));
     write_definitions(serving.map(|(_, shard)| shard), output)?;
 
-    let (mut at_targets, mut at_sources) = (Spool::new(workspace), Spool::new(workspace));
-    let latest_ms = summary.shards.iter().map(|it| it.time_ms).max();
-    let until_ms = latest_ms.unwrap_or(0).saturating_add(SKEW_MS_MAX);
-    summary.without_target = open.clone();
-    let mut transit = Transit::default();
-    for (at, ((history, _), shard)) in input.iter().zip(&shards).enumerate() {
-        let is_source = |&slot: &u16| origin_of(slot).is_some_and(|it| it.shard == at);
-        transit.add_departures(*history, shard, &open.iter().filter(is_source).collect())?;
-    }
-    for (at, ((history, _), shard)) in input.iter().zip(&shards).enumerate() {
-        let imported =
-            transit.add_arrivals(*history, shard, open.clone(), until_ms, &mut at_targets)?;
-        let state = &shard.holdings.state;
-        let is_target = |&slot: &u16| {
-            origin_of(slot).is_some_and(|it| it.shard != at)
-                && (imported.contains(slot) || state.owns(slot) || is_importing(state, slot))
-        };
-        summary
-            .without_target
-            .subtract(&open.iter().filter(is_target).collect());
-    }
-    summary.late_imports = at_targets.totals.keyed;
+    let parties = shards.iter().enumerate().map(|(at, shard)| {
+        let is_source =
+            |&slot: &u16| origin_of(slot).is_some_and(|it| it.is_open && it.shard == at);
+        Party {
+            history: input[at].0,
+            shard,
+            sends: (0..SLOTS).filter(is_source).collect(),
+        }
+    });
+    let mut transit = Transit {
+        paired: Spool::new(workspace),
+        unpaired: Spool::new(workspace),
+        first_unpaired: None,
+    };
+    summary.without_target = transit.find(&Vec::from_iter(parties))?;
+    summary.unpaired = transit
+        .first_unpaired
+        .map(|name| (transit.unpaired.totals.keyed, name));
+    // Within and between these, a later copy of a key replaces an earlier one.
+    let (mut at_targets, mut at_sources) = (transit.unpaired, transit.paired);
     let mut finish = |shard: Shard<'_>, at: usize, before: Option<Position>| {
         let (held, state) = (shard.holdings.held(), &shard.holdings.state);
         shard.replay.finish(&mut |key| {

@@ -472,7 +472,12 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let at = format_i64(at.unwrap_or(0) as i64);
         let idle = idle_s.map(|idle_s| format_i64(idle_s as i64));
         let freq = freq.map(|freq| format_i64(i64::from(freq)));
-        let mut argv: Vec<&[u8]> = vec![b"RESTORE", key, at.as_bytes(), call.arg(3)];
+        // A restore from the log recognizes `MIGRATE` by the name `RESTORE-ASKING`.
+        let name = match call.arg_is(0, "RESTORE-ASKING") {
+            true => "RESTORE-ASKING",
+            false => "RESTORE",
+        };
+        let mut argv: Vec<&[u8]> = vec![name.as_bytes(), key, at.as_bytes(), call.arg(3)];
         if replace {
             argv.push(b"REPLACE");
         }

@@ -383,7 +383,11 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             && (has_snapshot || !end.slots.owned().is_empty())
         {
             position = end.position;
-            let backup = session.writer.committed_backup();
+            // After a fault, no later time can be restored until there is a new snapshot.
+            let backup = session
+                .writer
+                .committed_backup()
+                .filter(|_| self.fault.is_none());
             if let Some(backup) = backup.filter(|it| it.chains.contains(&self.chain)) {
                 time_ms = if backup.is_exact {
                     end.time_ms

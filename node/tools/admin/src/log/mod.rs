@@ -97,7 +97,7 @@ fn find(mut source: Source, query: Query) -> Result<(), String> {
     let (mut screen, mut search) = (Screen::new(), Search::new(query));
     let extent = source.read(&mut search)?;
     screen.line(&format!("Searched {extent}."));
-    if let Source::Archive(_) = source {
+    if matches!(source, Source::Archive(_)) && !extent.contains(sources::HISTORY_HINT) {
         screen.line(
             "For writes at other times, copy the nodes' logs with 'holdfast backup --history'.",
         );

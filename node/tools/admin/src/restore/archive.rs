@@ -6,7 +6,7 @@ use super::filter::Filter;
 use super::inventory::describe_slots;
 use super::is_due;
 use super::options::Input;
-use super::point::{Log, Plan, Point};
+use super::point::{Backups, Log, Plan, Point};
 use super::selection::Selection;
 use super::source::Source;
 use crate::common::screen::{Screen, counted};
@@ -32,23 +32,44 @@ const ALARM_BYTES: usize = 5 * MEMORY_BYTES;
 /// A flush this shortly before `--until` may be the one that the user meant to exclude.
 const RECENT_FLUSH_MS: u64 = 300_000;
 
+const NAME_BYTES_SHOWN: usize = 100;
+
 /// The number of keys between two reads of the clock.
 const PROGRESS_KEYS: u64 = 1024;
 
-/// Opens the archive, and calls `then` with the plan for the requested point.
+/// Opens the archive, and calls `then` with the plan for the requested point. With `--damaged`, a
+/// call that fails to read a backup is repeated for the next one that includes the point.
 pub fn with_plan<T>(
     location: &Location,
     input: &Input,
-    then: impl FnOnce(&Plan<'_>) -> Result<T, String>,
+    mut then: impl FnMut(&Plan<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
-    let archive = Archive::open(location).map_err(|e| e.to_string())?;
-    let mut plan = Plan::new(&archive, &input.point).map_err(|e| e.to_string())?;
+    let mut backups = Backups::new(Archive::open(location).map_err(|e| e.to_string())?);
+    loop {
+        match plan(&backups, input).and_then(|it| then(&it)) {
+            Err(error) if backups.fall_back(&input.point) => match input.damaged {
+                true => Screen::new().line(&format!(
+                    "Warning: {error}.\nUsing another backup that includes the requested point."
+                )),
+                false => {
+                    return Err(format!(
+                        "{error}. Another backup includes the requested point, and --damaged tries it"
+                    ));
+                }
+            },
+            result => return result,
+        }
+    }
+}
+
+fn plan<'a>(backups: &'a Backups, input: &Input) -> Result<Plan<'a>, String> {
+    let mut plan = Plan::new(backups, &input.point).map_err(|e| e.to_string())?;
     for (log, cut) in plan.shards.iter_mut().filter(|_| input.damaged) {
         for fault in log.skip_damaged(*cut) {
             Screen::new().line(&format!("Warning: {fault}. Using an older snapshot."));
         }
     }
-    then(&plan)
+    Ok(plan)
 }
 
 /// Returns temporary RDB files with the planned data.
@@ -205,11 +226,12 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
             format_time(time_ms)
         ));
     }
-    if summary.late_imports > 0 {
+    if let Some((count, name)) = &summary.unpaired {
         screen.line(&format!(
-            "Warning: up to {} came from imports shortly after that point, because a key-by-key \
-             migration may have had them in transit.",
-            counted(summary.late_imports, "key")
+            "Warning: included up to {} that MIGRATE delivered shortly after that point, such as \
+             \"{}\". The log does not show when they left their source.",
+            counted(*count, "key"),
+            name[..name.len().min(NAME_BYTES_SHOWN)].escape_ascii()
         ));
     }
     if summary.held_keys > 0 {

@@ -10,7 +10,7 @@ use crate::common::screen::Screen;
 use holdfast_replay::{Key, Output, RdbOutput};
 use std::collections::HashMap;
 use std::fs::File;
-use std::io;
+use std::io::{self, Seek};
 use std::path::Path;
 
 /// Writes the file. Returns descriptions of the data that it lacks.
@@ -36,14 +36,20 @@ pub fn run(export: &Export) -> Result<Vec<String>, String> {
     let (file, screen) = (partial.as_file_mut(), &mut Screen::new());
     let (keys, missing) = match &input.archive {
         None => merge(selection::select(&input.files)?, input, file, screen)?,
-        Some(location) => archive::with_plan(location, input, |plan| match plan.is_plain {
-            true => merge(
-                archive::select(location, plan, input, screen)?,
-                input,
-                file,
-                screen,
-            ),
-            false => Ok((archive::replay(plan, input, file, screen)?, Vec::new())),
+        Some(location) => archive::with_plan(location, input, |plan| {
+            // Discard the output of an attempt with another backup.
+            file.set_len(0)
+                .and_then(|()| file.rewind())
+                .map_err(failed)?;
+            match plan.is_plain {
+                true => merge(
+                    archive::select(location, plan, input, screen)?,
+                    input,
+                    file,
+                    screen,
+                ),
+                false => Ok((archive::replay(plan, input, file, screen)?, Vec::new())),
+            }
         })?,
     };
     input.filter.check_found(keys)?;

@@ -84,8 +84,8 @@ pub fn command() -> Command {
         ),
         flag(
             "damaged",
-            "Restore what precedes the damage in a corrupt file. In an archive, replace a damaged \
-             snapshot with an older one and the log",
+            "Restore what precedes the damage in a corrupt file. In an archive, compute the same \
+             data from an older snapshot or another backup",
         ),
         flag(
             "ignore-maxmemory",

@@ -7,6 +7,7 @@ use holdfast_archive::{
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
 use holdfast_replay::{Base, Cut, Error, History, Records, base_for, time_of};
+use std::cell::Cell;
 use std::io::{self, Read};
 
 /// The state to restore.
@@ -19,9 +20,38 @@ pub enum Point {
     Before(Vec<Position>),
 }
 
+/// An archive that remembers which chain could not be read.
+pub struct Backups {
+    archive: Archive,
+    failed_chain: Cell<Option<u64>>,
+}
+
+impl Backups {
+    pub fn new(archive: Archive) -> Backups {
+        Backups {
+            archive,
+            failed_chain: Cell::default(),
+        }
+    }
+
+    /// Hides the backups in which a read has failed. Returns whether another one includes `point`.
+    pub fn fall_back(&mut self, point: &Point) -> bool {
+        let latest = self.archive.catalog().latest().cloned().ok();
+        while let Some(chain) = self.failed_chain.take() {
+            self.archive.exclude(chain);
+            let is_same_point =
+                *point != Point::Latest || self.archive.catalog().latest().ok() == latest.as_ref();
+            if is_same_point && Plan::new(self, point).is_ok() {
+                return true;
+            }
+        }
+        false
+    }
+}
+
 /// One shard's snapshots and records in an archive.
 pub struct Log<'a> {
-    archive: &'a Archive,
+    backups: &'a Backups,
     pub chain: &'a Chain,
     bases: Vec<Base>,
     /// The snapshot of each base.
@@ -29,7 +59,7 @@ pub struct Log<'a> {
 }
 
 impl<'a> Log<'a> {
-    fn new(archive: &'a Archive, chain: &'a Chain) -> Log<'a> {
+    fn new(backups: &'a Backups, chain: &'a Chain) -> Log<'a> {
         let base = |it: &Snapshot| Base {
             position: it.mark.position,
             time_ms: it.mark.time_ms,
@@ -38,11 +68,20 @@ impl<'a> Log<'a> {
         };
         let bases = chain.snapshots.iter().map(base).collect();
         Log {
-            archive,
+            backups,
             chain,
             bases,
             snapshots: chain.snapshots.iter().collect(),
         }
+    }
+
+    fn failed(&self, message: String) -> Error {
+        self.backups.failed_chain.set(Some(self.chain.id));
+        Error::Input(message)
+    }
+
+    fn snapshot_failed(&self, base: usize, error: &holdfast_archive::Error) -> Error {
+        self.failed(damage::describe_snapshot(error, base > 0))
     }
 
     /// Ignores missing or damaged snapshots before `cut` while there is an older one. Returns their
@@ -52,6 +91,7 @@ impl<'a> Log<'a> {
         let mut faults = Vec::new();
         while let Ok(base @ 1..) = base_for(self, cut)
             && let Err(fault @ (Missing(_) | Damaged { .. })) = self
+                .backups
                 .archive
                 .snapshot(self.snapshots[base])
                 .and_then(|it| it.verify())
@@ -70,16 +110,18 @@ impl History for Log<'_> {
     }
 
     fn snapshot(&self, base: usize) -> Result<Box<dyn Read + '_>, Error> {
-        let reader = self.archive.snapshot(self.snapshots[base]);
-        let has_older = base > 0;
-        let reader =
-            reader.map_err(|it| Error::Input(damage::describe_snapshot(&it, has_older)))?;
-        Ok(Box::new(Advised { reader, has_older }))
+        let reader = self.backups.archive.snapshot(self.snapshots[base]);
+        let reader = reader.map_err(|it| self.snapshot_failed(base, &it))?;
+        Ok(Box::new(Advised {
+            reader,
+            log: self,
+            base,
+        }))
     }
 
     fn records(&self, base: usize) -> Records<'_> {
-        let records = damage::records(self.archive, self.chain, self.snapshots[base]);
-        Box::new(records.map(|record| record.map_err(Error::input)))
+        let records = damage::records(&self.backups.archive, self.chain, self.snapshots[base]);
+        Box::new(records.map(|record| record.map_err(|it| self.failed(it))))
     }
 
     fn end_ms(&self) -> u64 {
@@ -90,7 +132,8 @@ impl History for Log<'_> {
 /// A snapshot whose errors include [advice](damage::describe_snapshot).
 struct Advised<'a> {
     reader: SnapshotReader<'a>,
-    has_older: bool,
+    log: &'a Log<'a>,
+    base: usize,
 }
 
 impl Read for Advised<'_> {
@@ -98,7 +141,7 @@ impl Read for Advised<'_> {
         self.reader
             .read(buffer)
             .map_err(|error| match error.downcast() {
-                Ok(fault) => io::Error::other(damage::describe_snapshot(&fault, self.has_older)),
+                Ok(fault) => io::Error::other(self.log.snapshot_failed(self.base, &fault)),
                 Err(error) => error,
             })
     }
@@ -118,11 +161,11 @@ pub struct Plan<'a> {
 impl<'a> Plan<'a> {
     /// # Errors
     /// The archive does not contain the point for all shards.
-    pub fn new(archive: &'a Archive, point: &Point) -> Result<Plan<'a>, Error> {
-        let catalog = archive.catalog();
+    pub fn new(backups: &'a Backups, point: &Point) -> Result<Plan<'a>, Error> {
+        let catalog = backups.archive.catalog();
         let latest = catalog.latest().map_err(Error::input)?;
         let time_ms = match point {
-            Point::Before(positions) => return before(archive, positions),
+            Point::Before(positions) => return before(backups, positions),
             Point::Until(time_ms) => *time_ms,
             Point::Latest => latest.until_ms,
         };
@@ -147,7 +190,7 @@ impl<'a> Plan<'a> {
         Ok(Plan {
             shards: chains
                 .into_iter()
-                .map(|it| (Log::new(archive, it), cut))
+                .map(|it| (Log::new(backups, it), cut))
                 .collect(),
             time_ms,
             is_cluster,
@@ -167,8 +210,8 @@ fn server_at(catalog: &Catalog, time_ms: u64) -> Option<ShardId> {
 
 /// Uses the newest backup that has all positions. Backups may overlap, and a rebuilt shard reuses
 /// log indexes.
-fn before<'a>(archive: &'a Archive, positions: &[Position]) -> Result<Plan<'a>, Error> {
-    let catalog = archive.catalog();
+fn before<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>, Error> {
+    let catalog = backups.archive.catalog();
     for position in positions {
         catalog.chain_with(position).map_err(Error::input)?;
     }
@@ -181,7 +224,7 @@ fn before<'a>(archive: &'a Archive, positions: &[Position]) -> Result<Plan<'a>, 
         };
         let named = positions.iter().map(|it| Some((in_backup(it)?, *it)));
         if let Some(named) = named.collect::<Option<Vec<_>>>() {
-            match before_in(archive, backup, &named) {
+            match before_in(backups, backup, &named) {
                 Err(error @ Error::Cut(_)) => failure = failure.or(Some(error)),
                 result => return result,
             }
@@ -192,14 +235,14 @@ fn before<'a>(archive: &'a Archive, positions: &[Position]) -> Result<Plan<'a>, 
 
 /// Cuts the shards without a position at the time of the earliest position.
 fn before_in<'a>(
-    archive: &'a Archive,
+    backups: &'a Backups,
     backup: &Backup,
     named: &[(&'a Chain, Position)],
 ) -> Result<Plan<'a>, Error> {
-    let catalog = archive.catalog();
+    let catalog = backups.archive.catalog();
     let (mut shards, mut times) = (Vec::new(), Vec::new());
     for &(chain, position) in named {
-        let log = Log::new(archive, chain);
+        let log = Log::new(backups, chain);
         times.push(time_of(&log, position)?);
         shards.push((log, Cut::Before(position)));
     }
@@ -219,7 +262,7 @@ fn before_in<'a>(
         let has = |time_ms| chain.snapshot_at(time_ms).is_some() && time_ms <= chain.end.time_ms;
         let reason = match earliest_ms {
             Some(time_ms) if has(time_ms) => {
-                shards.push((Log::new(archive, chain), Cut::Time(time_ms)));
+                shards.push((Log::new(backups, chain), Cut::Time(time_ms)));
                 continue;
             }
             // The shard had no slots then. The replay verifies that every slot has an owner.

@@ -2,6 +2,7 @@
 
 use super::*;
 use holdfast_engine::key_slot;
+use holdfast_feed::migrated;
 use holdfast_ids::{JobId, NodeId};
 
 const JOB: JobId = JobId([9; 20]);
@@ -27,20 +28,47 @@ fn cluster() -> [Primary; 2] {
     [source, Primary::new(2, true)]
 }
 
+/// Writes a key of `source` to `target` with `RESTORE` or `RESTORE-ASKING`.
+fn send(
+    command: &[u8],
+    key: &str,
+    source: &Primary,
+    target: &mut Primary,
+) -> Option<migrated::Checksum> {
+    let (value, expiry) = source.node.engine.stored(0, key.as_bytes())?;
+    let (payload, at) = (
+        DumpCodec::default().encode(value),
+        expiry.unwrap_or(0).to_string(),
+    );
+    target.apply(&[&[
+        command,
+        key.as_bytes(),
+        at.as_bytes(),
+        &payload,
+        b"REPLACE",
+        b"ABSTTL",
+    ]]);
+    Some(migrated::checksum_of(&payload))
+}
+
 fn copy(key: &str, source: &Primary, target: &mut Primary) {
-    if let Some((value, expiry)) = source.node.engine.stored(0, key.as_bytes()) {
-        let (payload, at) = (
-            DumpCodec::default().encode(value),
-            expiry.unwrap_or(0).to_string(),
-        );
-        target.apply(&[&[
-            b"RESTORE",
-            key.as_bytes(),
-            at.as_bytes(),
-            &payload,
-            b"ABSTTL",
-        ]]);
-    }
+    send(b"RESTORE", key, source, target);
+}
+
+fn migrate(key: &str, source: &mut Primary, target: &mut Primary) {
+    let sent = migrated::encode(&[send(b"RESTORE-ASKING", key, source, target).unwrap()]);
+    source.apply(&[
+        &[b"MULTI"],
+        &[b"DEL", key.as_bytes()],
+        &[b"PING", &sent],
+        &[b"EXEC"],
+    ]);
+}
+
+fn open(source: &mut Primary, target: &mut Primary) {
+    let slot = key_slot(b"m");
+    target.change(SlotRecord::SetImporting { slot, node: NODE });
+    source.change(SlotRecord::SetMigrating { slot, node: NODE });
 }
 
 fn hand_off([source, target]: &mut [Primary; 2]) {
@@ -74,13 +102,9 @@ fn migrate_atomically(shards: &mut [Primary; 2]) {
 }
 
 fn migrate_key_by_key(shards: &mut [Primary; 2]) {
-    let ([source, target], slot) = (&mut *shards, key_slot(b"m"));
-    target.change(SlotRecord::SetImporting { slot, node: NODE });
-    source.change(SlotRecord::SetMigrating { slot, node: NODE });
-    for key in KEYS {
-        copy(key, source, target);
-        source.run(&format!("DEL {key}"));
-    }
+    let [source, target] = shards;
+    open(source, target);
+    KEYS.iter().for_each(|key| migrate(key, source, target));
     target.change(SlotRecord::Claim {
         job: JOB,
         slots: moving(),
@@ -146,31 +170,69 @@ fn the_source_of_an_open_slot_wins() {
 }
 
 #[test]
-fn a_later_restore_into_an_open_slot_counts_only_for_a_key_in_transit() {
-    let (mut shards, slot) = (cluster(), key_slot(b"m"));
+fn a_key_in_transit_has_the_value_that_left_the_source() {
+    let (mut shards, mut client) = (cluster(), Primary::new(3, true));
     let [source, target] = &mut shards;
-    let mut client = Primary::new(3, true);
-    client.run("SET {m}1 later; SET {m}new later");
-    target.change(SlotRecord::SetImporting { slot, node: NODE });
-    source.change(SlotRecord::SetMigrating { slot, node: NODE });
-    copy("{m}1", source, target);
-    source.run("DEL {m}1");
-    let cut = Cut::Before(target.run("DEL {m}1"));
-    copy("{m}2", source, target);
-    source.run("UNLINK {m}2");
-    copy("{m}1", &client, target);
-    copy("{m}new", &client, target);
-    assert_eq!(
-        names(&restored(&shards, [Cut::End, cut]).0),
-        "stays {m}2 {m}3"
-    );
-    assert_eq!(restored(&shards, [Cut::End, cut]).1.late_imports, 1);
+    open(source, target);
+    send(b"RESTORE-ASKING", "{m}1", source, target);
+    let cut = Cut::Before(target.position());
+    source.run("INCR {m}1; DEL {m}2");
+    let expected = contents(&source.node.engine);
+    migrate("{m}1", source, target);
+    client.run("SET {m}1 later; SET {m}2 1; SET {m}new later");
+    for key in ["{m}1", "{m}2", "{m}new"] {
+        copy(key, &client, target);
+        migrate(key, &mut client, target);
+    }
+    let (engine, summary) = restored(&shards, [Cut::End, cut]);
+    assert_eq!((contents(&engine), summary.unpaired), (expected, None));
+}
 
-    // A snapshot hides the deletion, but the key must not be lost.
-    shards[0].snapshot();
-    shards[0].run("INCR stays");
-    shards[0].history.records.last_mut().unwrap().time_ms = Some(100_000);
-    assert!(names(&restored(&shards, [Cut::End, cut]).0).contains("{m}2"));
+#[test]
+fn a_retried_migration_adds_nothing_to_an_earlier_point() {
+    for snapshots in [&[][..], &[0], &[1], &[0, 1]] {
+        let mut shards = cluster();
+        let [source, target] = &mut shards;
+        open(source, target);
+        migrate("{m}1", source, target);
+        source.run("DEL {m}2");
+        target.run("DEL {m}1");
+        snapshots.iter().for_each(|at| shards[*at].snapshot());
+        let cuts = shards.each_ref().map(|it| Cut::Before(it.position()));
+        let [source, target] = &mut shards;
+        source.change(SlotRecord::SetStable {
+            slot: key_slot(b"m"),
+        });
+        source.run("INCR {m}1; INCR {m}2; INCR {m}new");
+        open(source, target);
+        copy("{m}new", source, target);
+        KEYS.iter().for_each(|key| migrate(key, source, target));
+        let (engine, summary) = restored(&shards, cuts);
+        assert_eq!(
+            (&*names(&engine), summary.unpaired),
+            ("stays {m}3", None),
+            "{snapshots:?}"
+        );
+    }
+}
+
+#[test]
+fn a_key_whose_departure_is_unknown_is_included_and_reported() {
+    let by_older_version = |it: &mut Primary| it.history.records.last_mut().unwrap().time_ms = None;
+    for hide in [Primary::snapshot, by_older_version] {
+        let mut shards = cluster();
+        let [source, target] = &mut shards;
+        open(source, target);
+        let cut = Cut::Before(target.position());
+        send(b"RESTORE-ASKING", "{m}2", source, target);
+        source.run("DEL {m}2");
+        hide(source);
+        let (engine, summary) = restored(&shards, [Cut::End, cut]);
+        assert_eq!(
+            (&*names(&engine), summary.unpaired),
+            (ALL, Some((1, b"{m}2".into())))
+        );
+    }
 }
 
 #[test]
