@@ -250,12 +250,12 @@ requests! { ex:
         token: DeferredToken,
         db: u16,
         gone: Vec<Vec<u8>>,
-        checksums: Vec<holdfast_feed::migrated::Checksum>,
+        fingerprints: Vec<holdfast_feed::migrated::Fingerprint>,
         answer: Vec<u8>,
         sockets: usize,
     ) -> bool {
         ex.migrate.set_sockets(sockets);
-        ex.finish_migrate(token, db, &gone, &checksums, &answer)
+        ex.finish_migrate(token, db, &gone, &fingerprints, &answer)
     }
     NoteSockets(sockets: usize) -> () { ex.migrate.set_sockets(sockets); }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle};
 use holdfast_executor::migrate::command::{Dumped, Migrate, MigrateFailure};
 use holdfast_executor::requests::{CollectKeys, FinishMigrate, NoteSockets};
-use holdfast_feed::migrated::{Checksum, checksum_of};
+use holdfast_feed::migrated::{Fingerprint, fingerprint};
 use holdfast_net::tls::Link;
 use holdfast_net::tls::peer::PeerStream;
 use holdfast_resp::reply::Reply;
@@ -81,8 +81,15 @@ pub async fn run(
         }
     }
     loop {
-        let (keys, checksums) = gone.iter().cloned().unzip();
-        let finish = FinishMigrate(token, db, keys, checksums, answer.clone(), sockets.count());
+        let (keys, fingerprints) = gone.iter().cloned().unzip();
+        let finish = FinishMigrate(
+            token,
+            db,
+            keys,
+            fingerprints,
+            answer.clone(),
+            sockets.count(),
+        );
         // If the executor has exited, no client is waiting for the reply.
         if executor.run(finish).await != Ok(false) {
             return;
@@ -99,8 +106,8 @@ async fn expire(executor: ExecutorHandle, sockets: Arc<Sockets>, number: u64) {
     let _ = executor.run(NoteSockets(sockets.count())).await;
 }
 
-/// A key that the target has stored, and the checksum of its value.
-type Stored = (Vec<u8>, Checksum);
+/// A key that the target has stored, and the fingerprint of its value.
+type Stored = (Vec<u8>, Fingerprint);
 
 /// The keys that the target acknowledged, the error if any, and the connection's number if it was
 /// cached.
@@ -227,7 +234,7 @@ async fn send_on(
                 if let Some(d) = i.checked_sub(before).and_then(|i| dumped.get(i))
                     && !misplaced
                 {
-                    there.push((d.key.clone(), checksum_of(&d.payload)));
+                    there.push((d.key.clone(), fingerprint(command.db as u16, &d.payload)));
                 }
             }
             Ok(Err(_)) | Err(_) => {

@@ -609,8 +609,8 @@ impl Effects {
         self.encode(self.sinks, db, argv, replaced);
     }
 
-    /// Appends a pub/sub message for replicas to deliver to their clients. The append-only file
-    /// omits it; see [`for_file`](Self::for_file).
+    /// Appends a message that changes no data, such as a `PUBLISH` for the clients of replicas. The
+    /// append-only file omits it; see [`for_file`](Self::for_file).
     pub fn propagate_message(&mut self, db: u16, argv: &[&[u8]]) {
         let sinks = Sinks {
             file: false,

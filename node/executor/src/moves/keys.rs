@@ -10,7 +10,7 @@ use crate::migrate::command::{Dumped, MigrateFailure, dump_keys, execute_own};
 use crate::migrate::exec::{PauseId, have_moved};
 use crate::migrate::held::{DropStep, foreign_slots};
 use holdfast_engine::{Cause, Mode};
-use holdfast_feed::migrated::{self, Checksum};
+use holdfast_feed::migrated::{self, Fingerprint};
 use holdfast_ids::{SLOTS, ShardRole, SlotRanges};
 use holdfast_resp::{parse_i64, write};
 use holdfast_slot_migration::SlotRecord;
@@ -53,7 +53,7 @@ impl Executor {
     }
 
     /// Completes `MIGRATE`: deletes the keys that the target now has, replies, and resumes writes.
-    /// `checksums` identifies the value that was sent for each of them.
+    /// `fingerprints` identifies the value that was sent for each of them.
     ///
     /// Returns `false` without deleting anything during a client pause, since another node may be
     /// taking over.
@@ -62,7 +62,7 @@ impl Executor {
         token: DeferredToken,
         db: u16,
         gone: &[Vec<u8>],
-        checksums: &[Checksum],
+        fingerprints: &[Fingerprint],
         answer: &[u8],
     ) -> bool {
         let may_delete = !gone.is_empty()
@@ -111,7 +111,7 @@ impl Executor {
                     self.core.fx.note_cause(Cause::Migration);
                     let mode = self.core.settings.mode;
                     if mode.is_durable() && mode.is_cluster() {
-                        let sent = migrated::encode(checksums);
+                        let sent = migrated::encode(fingerprints);
                         self.core.fx.propagate_message(db, &[b"PING", &sent]);
                     }
                 }

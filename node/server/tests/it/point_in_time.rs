@@ -209,7 +209,7 @@ fn a_damaged_backup_is_replaced_by_another_that_includes_the_point() {
     for file in newer {
         let intact = fs::read(&file).unwrap();
         fs::write(&file, vec![0; intact.len()]).unwrap();
-        fails(&cluster, &restore, "--damaged tries it");
+        fails(&cluster, &restore, "first try --damaged");
         succeeds(
             &cluster,
             &format!("{restore} --damaged; holdfast restore out.rdb --to {port}"),

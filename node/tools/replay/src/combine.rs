@@ -26,6 +26,8 @@ pub struct Summary {
     /// The slots that were migrating key by key to a shard that is not in the input. The keys that
     /// had already moved are missing.
     pub without_target: SlotSet,
+    /// The slots from which `MIGRATE` had sent keys that no shard's log shows arriving.
+    pub undelivered: SlotSet,
     /// The number of omitted keys that shards retained from slots they no longer owned.
     pub held_keys: u64,
     /// The number of imports after a cut that were included because they may have been in transit,
@@ -105,12 +107,9 @@ pub fn restore(
     let mut transit = Transit {
         paired: Spool::new(workspace),
         unpaired: Spool::new(workspace),
-        first_unpaired: None,
+        summary: &mut summary,
     };
-    summary.without_target = transit.find(&Vec::from_iter(parties))?;
-    summary.unpaired = transit
-        .first_unpaired
-        .map(|name| (transit.unpaired.totals.keyed, name));
+    transit.find(&Vec::from_iter(parties))?;
     // Within and between these, a later copy of a key replaces an earlier one.
     let (mut at_targets, mut at_sources) = (transit.unpaired, transit.paired);
     let mut finish = |shard: Shard<'_>, at: usize, before: Option<Position>| {

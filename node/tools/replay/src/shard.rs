@@ -143,7 +143,8 @@ impl<'w> Shard<'w> {
                 if effect.place >= end {
                     return Ok(());
                 }
-                self.reached.writes += u64::from(!effect.is("multi") && !effect.is("exec"));
+                self.reached.writes +=
+                    u64::from(!["multi", "exec", "ping"].iter().any(|it| effect.is(it)));
                 if effect.is_flush() {
                     let position = self.reached.position.at(effect.place);
                     self.reached.last_flush = Some((position, self.reached.time_ms));

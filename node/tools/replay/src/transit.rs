@@ -1,24 +1,24 @@
 //! Finds the keys that are between two shards in a key-by-key migration.
 //!
-//! `MIGRATE` is logged as an *arrival* (`RESTORE-ASKING`) at the target, and then as a *departure*
-//! ([`migrated`]) at the source. Shards share no clock, so the departure can precede the source's
-//! cut while the arrival follows the target's. Such an arrival must be included. The two are paired
-//! by the key and the checksum of its value, so no later value is included.
+//! `MIGRATE` is logged as an *arrival* (`RESTORE-ASKING`) on one shard, and then as a *departure*
+//! ([`migrated`]) on the other. Shards share no clock, so the departure can precede one shard's cut
+//! while the arrival follows the other's. Such an arrival must be included. The two are paired by
+//! the key, the fingerprint of its value and the direction, so no later value is included.
 //!
-//! Departures are unknown if they precede the source's snapshot, or if an older version logged them.
-//! An arrival without a departure may then have been in transit, and is included as *unpaired*.
+//! Departures are unknown if they precede the snapshot, or if an older version logged them. An
+//! arrival without a departure may then have been in transit, and is included as *unpaired*.
 
 use crate::owners::is_importing;
 use crate::shard::{SKEW_MS_MAX, Shard};
 use crate::spool::{KeyHash, Spool, hash_of};
-use crate::{Effect, Error, History, Key, each_effect};
+use crate::{Effect, Error, History, Key, Summary, each_effect};
 use holdfast_engine::{ValueCodec, key_slot};
-use holdfast_feed::migrated::{self, Checksum};
-use holdfast_feed::{Body, Record};
+use holdfast_feed::migrated::{self, Fingerprint};
+use holdfast_feed::{Body, Record, ShardSlots, SlotChange};
 use holdfast_ids::SlotSet;
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::parse_i64;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The number of departures per pass over the logs, which bounds their memory to about 30 MB.
 const DEPARTURES_MAX: usize = if cfg!(test) { 2 } else { 300_000 };
@@ -32,18 +32,16 @@ pub(crate) struct Party<'a, 'w> {
 }
 
 /// The keys in transit.
-pub(crate) struct Transit<'w> {
+pub(crate) struct Transit<'a, 'w> {
     /// These values are newer than any copy at the target.
     pub paired: Spool<'w>,
     /// These values apply only if neither shard has the key.
     pub unpaired: Spool<'w>,
-    /// The name of the first key in `unpaired`.
-    pub first_unpaired: Option<Vec<u8>>,
+    pub summary: &'a mut Summary,
 }
 
-impl Transit<'_> {
-    /// Adds the keys in transit. Returns the open slots that no shard was importing.
-    pub fn find(&mut self, parties: &[Party<'_, '_>]) -> Result<SlotSet, Error> {
+impl Transit<'_, '_> {
+    pub fn find(&mut self, parties: &[Party<'_, '_>]) -> Result<(), Error> {
         let latest_ms = parties.iter().map(|it| it.shard.reached.time_ms).max();
         let until_ms = latest_ms.unwrap_or(0).saturating_add(SKEW_MS_MAX);
         let open: SlotSet = parties.iter().flat_map(|it| it.sends.iter()).collect();
@@ -52,27 +50,30 @@ impl Transit<'_> {
             .iter()
             .filter(|slot| !parties.iter().any(|it| it.receives(*slot)))
             .collect();
-        let mut without_target = unclaimed.clone();
+        let involved = parties.iter().map(|party| {
+            let state = &party.shard.holdings.state;
+            let is_involved = |&it: &u16| {
+                party.sends.contains(it) || unclaimed.contains(it) || is_importing(state, it)
+            };
+            (party, open.iter().filter(is_involved).collect::<SlotSet>())
+        });
+        let involved = Vec::from_iter(involved.filter(|(_, slots)| !slots.is_empty()));
+        self.summary.without_target = unclaimed;
         let mut passes = vec![Pass::default()];
         while let Some(mut pass) = passes.pop() {
-            for source in parties.iter().filter(|it| !it.sends.is_empty()) {
-                pass.read_source(source, until_ms.saturating_add(SKEW_MS_MAX))?;
+            for (party, slots) in &involved {
+                pass.read_departures(party, slots.clone(), until_ms.saturating_add(SKEW_MS_MAX))?;
             }
             if pass.is_full() {
                 passes.extend(pass.split());
                 continue;
             }
-            for target in parties {
-                let is_expected = |&slot: &u16| unclaimed.contains(slot) || target.receives(slot);
-                let mut slots: SlotSet = open.iter().filter(is_expected).collect();
-                slots.subtract(&target.sends);
-                slots.subtract(target.shard.holdings.state.owned());
-                if !slots.is_empty() {
-                    without_target.subtract(&pass.read_target(target, slots, until_ms, self)?);
-                }
+            for (party, slots) in &involved {
+                pass.read_arrivals(party, slots.clone(), until_ms, self)?;
             }
+            self.summary.undelivered.extend(&pass.undelivered());
         }
-        Ok(without_target)
+        Ok(())
     }
 }
 
@@ -81,6 +82,28 @@ impl Party<'_, '_> {
     fn receives(&self, slot: u16) -> bool {
         let state = &self.shard.holdings.state;
         !self.sends.contains(slot) && (state.owns(slot) || is_importing(state, slot))
+    }
+
+    fn route_out(&self, slot: u16) -> Route {
+        Route {
+            slot,
+            is_forward: self.sends.contains(slot),
+        }
+    }
+
+    fn route_in(&self, slot: u16) -> Route {
+        Route {
+            slot,
+            is_forward: !self.sends.contains(slot),
+        }
+    }
+
+    /// Returns whether the slot's migration may have begun in `state`.
+    fn has_begun(&self, state: &ShardSlots, slot: u16) -> bool {
+        match self.sends.contains(slot) {
+            true => state.migrating(slot).is_some() || !state.owns(slot),
+            false => is_importing(state, slot),
+        }
     }
 
     fn is_after_cut(&self, record: &Record, place: u32) -> bool {
@@ -98,21 +121,29 @@ impl Party<'_, '_> {
     }
 }
 
+/// Keys move forward from a slot's source to its target, or back when an operator reverts that.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Route {
+    slot: u16,
+    is_forward: bool,
+}
+
 /// One value of a key that `MIGRATE` has sent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Transfer {
-    slot: u16,
-    db: u16,
+    route: Route,
     key: KeyHash,
-    checksum: Checksum,
+    fingerprint: Fingerprint,
 }
 
 /// A value can depart repeatedly if a migration is aborted and retried.
 #[derive(Default)]
 struct Departures {
-    is_before_cut: bool,
+    /// The time of the last one before the cut.
+    before_cut_ms: Option<u64>,
     /// The number of those after the cut that have not been paired.
     after_cut: u32,
+    has_arrived: bool,
 }
 
 /// Pairs the transfers whose hashes end with the `bits` lowest bits of `suffix`.
@@ -121,8 +152,10 @@ struct Pass {
     bits: u32,
     suffix: u64,
     departures: BTreeMap<Transfer, Departures>,
-    /// For each slot with unknown departures, the latest possible time of their arrivals.
-    unknown_ms: BTreeMap<u16, u64>,
+    /// For each route with unknown departures, the latest possible time of their arrivals.
+    unknown_ms: BTreeMap<Route, u64>,
+    /// For each route, the time up to which the receiver's snapshot and log cover its departures.
+    delivered_ms: BTreeMap<Route, u64>,
 }
 
 impl Pass {
@@ -142,43 +175,50 @@ impl Pass {
         })
     }
 
-    fn read_source(&mut self, source: &Party<'_, '_>, until_ms: u64) -> Result<(), Error> {
-        let (base, open) = (&source.history.bases()[source.shard.base], &source.sends);
+    fn read_departures(
+        &mut self,
+        party: &Party<'_, '_>,
+        mut open: SlotSet,
+        until_ms: u64,
+    ) -> Result<(), Error> {
+        let base = &party.history.bases()[party.shard.base];
         let mut state = base.slots.clone();
-        let started = open
-            .iter()
-            .filter(|&it| state.migrating(it).is_some() || !state.owns(it));
+        let begun = open.iter().filter(|it| party.has_begun(&state, *it));
         let arrived_ms = base.time_ms.saturating_add(SKEW_MS_MAX);
-        self.unknown_ms.extend(started.map(|it| (it, arrived_ms)));
-        let mut remaining = open.clone();
-        for record in source.records(until_ms) {
+        self.unknown_ms
+            .extend(begun.map(|it| (party.route_out(it), arrived_ms)));
+        for record in party.records(until_ms) {
             let record = record?;
             match &record.body {
-                _ if self.is_full() || remaining.is_empty() => break,
-                // A slot that returns later belongs to another migration.
-                Body::Slots(change) if source.is_after_cut(&record, 0) => {
-                    remaining.remove_all(&change.lost);
-                    remaining.remove_all(&change.gained);
-                }
+                _ if self.is_full() || open.is_empty() => break,
+                Body::Slots(change) if party.is_after_cut(&record, 0) => close(&mut open, change),
                 Body::Slots(change) => {
                     state = change.state.clone();
-                    if change.gained.iter().any(|it| open.contains(it)) {
-                        let is_kept = |slot| !(open.contains(slot) && change.gained.contains(slot));
-                        self.unknown_ms.retain(|slot, _| is_kept(*slot));
-                        self.departures.retain(|it, _| is_kept(it.slot));
+                    // Forget the departures of the slot's earlier migrations.
+                    let gained = change.gained.iter().filter(|it| party.sends.contains(*it));
+                    let lost = change.lost.iter().filter(|it| !party.sends.contains(*it));
+                    let renewed: SlotSet =
+                        gained.chain(lost).filter(|it| open.contains(*it)).collect();
+                    if !renewed.is_empty() {
+                        let is_kept = |it: Route| {
+                            !renewed.contains(it.slot) || it != party.route_out(it.slot)
+                        };
+                        self.unknown_ms.retain(|it, _| is_kept(*it));
+                        self.departures.retain(|it, _| is_kept(it.route));
                     }
                 }
                 // Versions that log no commit time do not log departures either.
                 Body::Effects(_) if record.time_ms.is_none() => {
                     let slots = state.all_migrating().filter(|it| open.contains(it.0));
-                    self.unknown_ms.extend(slots.map(|it| (it.0, u64::MAX)));
+                    self.unknown_ms
+                        .extend(slots.map(|it| (party.route_out(it.0), u64::MAX)));
                 }
-                Body::Effects(effects) => each_departure(effects, |transfer, place| {
-                    if remaining.contains(transfer.slot) && self.includes(&transfer) {
+                Body::Effects(effects) => each_departure(party, effects, |transfer, place| {
+                    if open.contains(transfer.route.slot) && self.includes(&transfer) {
                         let departures = self.departures.entry(transfer).or_default();
-                        match source.is_after_cut(&record, place) {
+                        match party.is_after_cut(&record, place) {
                             true => departures.after_cut += 1,
-                            false => departures.is_before_cut = true,
+                            false => departures.before_cut_ms = record.time_ms,
                         }
                     }
                 })?,
@@ -187,74 +227,113 @@ impl Pass {
         Ok(())
     }
 
-    /// Adds the keys in transit to the `open` slots of a shard. Returns the slots that it imports
-    /// after its cut.
-    fn read_target(
+    fn read_arrivals(
         &mut self,
-        target: &Party<'_, '_>,
+        party: &Party<'_, '_>,
         mut open: SlotSet,
         until_ms: u64,
-        transit: &mut Transit<'_>,
-    ) -> Result<SlotSet, Error> {
-        let mut imported = SlotSet::new();
-        // The departures that arrived before the cut, in an import that is still running there.
-        let mut arrived = BTreeMap::<u16, BTreeSet<Transfer>>::new();
-        for record in target.records(until_ms) {
+        transit: &mut Transit<'_, '_>,
+    ) -> Result<(), Error> {
+        let base_ms = party.history.bases()[party.shard.base].time_ms;
+        open.iter()
+            .for_each(|it| self.note_delivered(party.route_in(it), base_ms));
+        for record in party.records(until_ms) {
             let record = record?;
             match &record.body {
                 _ if open.is_empty() => break,
-                Body::Slots(change) if target.is_after_cut(&record, 0) => {
-                    open.remove_all(&change.gained);
+                Body::Slots(change) if party.is_after_cut(&record, 0) => {
+                    close(&mut open, change);
                     let slots = change.state.all_importing().map(|(slot, _)| slot);
-                    imported.extend(&slots.filter(|it| open.contains(*it)).collect());
+                    let slots = slots.filter(|it| open.contains(*it) && !party.sends.contains(*it));
+                    transit.summary.without_target.subtract(&slots.collect());
                 }
-                Body::Slots(change) => arrived.retain(|slot, _| is_importing(&change.state, *slot)),
+                Body::Slots(_) => {}
                 Body::Effects(effects) => each_effect(effects, |effect| {
-                    let Some(transfer) = arrival(&record, effect)
-                        .filter(|it| open.contains(it.slot) && self.includes(it))
+                    let Some(transfer) = arrival(party, &record, effect)
+                        .filter(|it| open.contains(it.route.slot) && self.includes(it))
                     else {
                         return Ok(());
                     };
-                    let arrived = arrived.entry(transfer.slot).or_default();
-                    let unknown_ms = self.unknown_ms.get(&transfer.slot).copied();
-                    match self.departures.get_mut(&transfer) {
-                        found if !target.is_after_cut(&record, effect.place) => {
-                            arrived.extend(found.map(|_| transfer));
-                        }
-                        Some(it) if it.after_cut > 0 => it.after_cut -= 1,
-                        Some(it) if it.is_before_cut && arrived.insert(transfer) => {
-                            store(effect, &mut transit.paired)?;
-                        }
-                        None if unknown_ms.is_some() && record.time_ms <= unknown_ms => {
-                            let name = || effect.argv[1].to_vec();
-                            transit.first_unpaired.get_or_insert_with(name);
-                            store(effect, &mut transit.unpaired)?;
-                        }
-                        _ => {}
+                    self.note_arrived(&transfer);
+                    match party.is_after_cut(&record, effect.place) {
+                        true => self.pair(&transfer, record.time_ms, effect, transit),
+                        false => Ok(()),
                     }
-                    Ok(())
                 })?,
             }
         }
-        Ok(imported)
+        Ok(())
+    }
+
+    /// Includes an arrival after the cut if it was in transit. An earlier arrival of the same value
+    /// does not rule that out, because `MIGRATE` can deliver a key and fail to delete it.
+    fn pair(
+        &mut self,
+        transfer: &Transfer,
+        time_ms: Option<u64>,
+        effect: Effect<'_>,
+        transit: &mut Transit<'_, '_>,
+    ) -> Result<(), Error> {
+        let unknown_ms = self.unknown_ms.get(&transfer.route);
+        match self.departures.get_mut(transfer) {
+            Some(it) if it.after_cut > 0 => it.after_cut -= 1,
+            Some(it) if it.before_cut_ms.is_some() => store(effect, &mut transit.paired)?,
+            None if unknown_ms.is_some_and(|it| time_ms <= Some(*it)) => {
+                let first = || (0, effect.argv[1].to_vec());
+                transit.summary.unpaired.get_or_insert_with(first).0 += 1;
+                store(effect, &mut transit.unpaired)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn note_arrived(&mut self, transfer: &Transfer) {
+        if let Some(departures) = self.departures.get_mut(transfer) {
+            departures.has_arrived = true;
+            let time_ms = departures.before_cut_ms.unwrap_or(u64::MAX);
+            self.note_delivered(transfer.route, time_ms.saturating_sub(1));
+        }
+    }
+
+    fn note_delivered(&mut self, route: Route, time_ms: u64) {
+        let delivered_ms = self.delivered_ms.entry(route).or_default();
+        *delivered_ms = time_ms.max(*delivered_ms);
+    }
+
+    /// Returns the slots with departures whose arrivals follow the end of the receiver's log.
+    fn undelivered(&self) -> SlotSet {
+        let missing = self.departures.iter().filter(|(transfer, it)| {
+            let delivered_ms = self.delivered_ms.get(&transfer.route);
+            !it.has_arrived && delivered_ms.is_some_and(|ms| it.before_cut_ms > Some(*ms))
+        });
+        missing.map(|(transfer, _)| transfer.route.slot).collect()
     }
 }
 
+/// Removes the slots whose migration ends. Their later transfers belong to another one.
+fn close(open: &mut SlotSet, change: &SlotChange) {
+    open.remove_all(&change.lost);
+    open.remove_all(&change.gained);
+}
+
 /// Calls `each` with every departure in a record's effects, and its place.
-fn each_departure(effects: &[u8], mut each: impl FnMut(Transfer, u32)) -> Result<(), Error> {
+fn each_departure(
+    party: &Party<'_, '_>,
+    effects: &[u8],
+    mut each: impl FnMut(Transfer, u32),
+) -> Result<(), Error> {
     let mut deleted = Vec::new();
     each_effect(effects, |effect| {
-        let (db, checksums) = (effect.db, migrated::parse(effect.argv).unwrap_or_default());
-        for ((slot, key), &checksum) in deleted.drain(..).zip(checksums) {
-            each(
-                Transfer {
-                    slot,
-                    db,
-                    key,
-                    checksum,
-                },
-                effect.place,
-            );
+        let fingerprints = migrated::parse(effect.argv).unwrap_or_default();
+        for ((slot, key), &fingerprint) in deleted.drain(..).zip(fingerprints) {
+            let route = party.route_out(slot);
+            let transfer = Transfer {
+                route,
+                key,
+                fingerprint,
+            };
+            each(transfer, effect.place);
         }
         if effect.is("del") {
             deleted.extend(
@@ -267,14 +346,13 @@ fn each_departure(effects: &[u8], mut each: impl FnMut(Transfer, u32)) -> Result
     })
 }
 
-fn arrival(record: &Record, effect: Effect<'_>) -> Option<Transfer> {
+fn arrival(party: &Party<'_, '_>, record: &Record, effect: Effect<'_>) -> Option<Transfer> {
     let (name, payload) = effect.restored()?;
     // Versions that log no commit time use `RESTORE` for a key that expires.
     (effect.is("restore-asking") || record.time_ms.is_none()).then(|| Transfer {
-        slot: key_slot(name),
-        db: effect.db,
+        route: party.route_in(key_slot(name)),
         key: hash_of(name),
-        checksum: migrated::checksum_of(payload),
+        fingerprint: migrated::fingerprint(effect.db, payload),
     })
 }
 

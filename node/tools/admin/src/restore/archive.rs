@@ -53,7 +53,7 @@ pub fn with_plan<T>(
                 )),
                 false => {
                     return Err(format!(
-                        "{error}. Another backup includes the requested point, and --damaged tries it"
+                        "{error}.\nAnother backup includes the requested point, so first try --damaged"
                     ));
                 }
             },
@@ -232,6 +232,13 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
              \"{}\". The log does not show when they left their source.",
             counted(*count, "key"),
             name[..name.len().min(NAME_BYTES_SHOWN)].escape_ascii()
+        ));
+    }
+    if !summary.undelivered.is_empty() {
+        screen.line(&format!(
+            "Warning: keys of the slots {} may be missing. MIGRATE had sent them, and the archive \
+             does not show them arriving. An earlier point includes them.",
+            describe_slots(&summary.undelivered)
         ));
     }
     if summary.held_keys > 0 {

@@ -37,6 +37,7 @@ impl Backups {
     /// Hides the backups in which a read has failed. Returns whether another one includes `point`.
     pub fn fall_back(&mut self, point: &Point) -> bool {
         let latest = self.archive.catalog().latest().cloned().ok();
+        // Planning reads the log too, so it can reveal that the next backup is damaged.
         while let Some(chain) = self.failed_chain.take() {
             self.archive.exclude(chain);
             let is_same_point =

@@ -34,7 +34,7 @@ fn send(
     key: &str,
     source: &Primary,
     target: &mut Primary,
-) -> Option<migrated::Checksum> {
+) -> Option<migrated::Fingerprint> {
     let (value, expiry) = source.node.engine.stored(0, key.as_bytes())?;
     let (payload, at) = (
         DumpCodec::default().encode(value),
@@ -48,7 +48,7 @@ fn send(
         b"REPLACE",
         b"ABSTTL",
     ]]);
-    Some(migrated::checksum_of(&payload))
+    Some(migrated::fingerprint(0, &payload))
 }
 
 fn copy(key: &str, source: &Primary, target: &mut Primary) {
@@ -135,6 +135,7 @@ fn every_pair_of_cuts_in_a_migration_yields_all_keys() {
                     assert_eq!(contents(&engine), expected, "{cuts:?}");
                     assert!(summary.unowned.is_empty() && summary.held_keys == 0);
                     assert!(summary.without_target.is_empty(), "{cuts:?}");
+                    assert!(summary.undelivered.is_empty(), "{cuts:?}");
                 }
             }
         }
@@ -214,6 +215,39 @@ fn a_retried_migration_adds_nothing_to_an_earlier_point() {
             "{snapshots:?}"
         );
     }
+}
+
+#[test]
+fn a_key_that_is_sent_repeatedly_or_back_survives_every_pair_of_cuts() {
+    let mut shards = cluster();
+    let [source, target] = &mut shards;
+    open(source, target);
+    send(b"RESTORE-ASKING", "{m}3", source, target);
+    let first = source.run("PERSIST {m}3").index;
+    let expected = contents(&source.node.engine);
+    for _ in 0..2 {
+        migrate("{m}3", source, target);
+        migrate("{m}3", target, source);
+    }
+    let [source, target] = shards.each_ref().map(Primary::position);
+    for index in first..=source.index {
+        for cuts in (0..=target.index).map(|time| [index, time].map(Cut::Time)) {
+            assert_eq!(contents(&restored(&shards, cuts).0), expected, "{cuts:?}");
+        }
+    }
+}
+
+#[test]
+fn a_key_that_arrives_after_the_end_of_the_log_is_reported() {
+    let mut shards = cluster();
+    let [source, target] = &mut shards;
+    open(source, target);
+    KEYS.iter().for_each(|key| migrate(key, source, target));
+    target.history.records.pop();
+    assert_eq!(
+        restored(&shards, [Cut::End; 2]).1.undelivered,
+        moving().to_set()
+    );
 }
 
 #[test]
