@@ -5,6 +5,7 @@ use crate::tools;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::mpsc;
 use std::time::Duration;
 
 const PLAIN: [&str; 2] = ["cluster-enabled no", "save \"\""];
@@ -126,8 +127,8 @@ fn the_printed_commands_undo_a_flush_of_three_shards_without_an_archive() {
     fails(&cluster, &early, "no key matches");
 }
 
-#[test]
-fn keys_that_migrate_has_in_transit_are_restored_as_they_were_sent() {
+/// Starts a shard with the keys `b` and `c`, and one with `a`.
+fn two_shards() -> (Cluster, [NodeRef; 2]) {
     let mut cluster = Cluster::new();
     let nodes = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
     cluster.start_all();
@@ -135,6 +136,37 @@ fn keys_that_migrate_has_in_transit_are_restored_as_they_were_sent() {
     cluster.add_slots(nodes[1], 10000, 16383);
     cluster.meet_all();
     cluster.wait_healthy();
+    (cluster, nodes)
+}
+
+#[test]
+fn a_backup_of_a_busy_cluster_can_be_restored_to_its_listed_times() {
+    let (cluster, nodes) = two_shards();
+    let (port, mut client) = (cluster.port(nodes[0]), cluster.client(nodes[0]));
+    let backups = std::thread::scope(|scope| {
+        let (_running, stopped) = mpsc::channel::<()>();
+        // The idle shard's log is read to its end before the busy one has written a snapshot.
+        scope.spawn(move || {
+            while stopped.try_recv() == Err(mpsc::TryRecvError::Empty) {
+                client.ask("INCR b");
+            }
+        });
+        [(); 3].map(|()| succeeds(&cluster, &format!("holdfast backup archive --from {port}")))
+    });
+    for output in backups {
+        let (_, range) = output.split_once("covering ").expect(&output);
+        for time in range.trim().split(" to ") {
+            let restore =
+                format!("holdfast restore archive --output out.rdb --replace --until {time}");
+            let output = succeeds(&cluster, &restore);
+            assert!(!output.contains("later writes"), "{output}");
+        }
+    }
+}
+
+#[test]
+fn keys_that_migrate_has_in_transit_are_restored_as_they_were_sent() {
+    let (mut cluster, nodes) = two_shards();
     let [mut source, mut target] = nodes.map(|it| cluster.client(it));
     let [from, to] = nodes.map(|it| cluster.id(it));
     let port = cluster.port(nodes[1]);
@@ -215,6 +247,16 @@ fn a_damaged_backup_is_replaced_by_another_that_includes_the_point() {
             &format!("{restore} --damaged; holdfast restore out.rdb --to {port}"),
         );
         assert_eq!(client.ask("GETDEL key"), "kept");
+        if file.extension().unwrap() == "seg" {
+            fails(
+                &cluster,
+                "holdfast log find FLUSHALL archive",
+                "--damaged skips",
+            );
+            let partial = succeeds(&cluster, "holdfast log find FLUSHALL archive --damaged");
+            assert!(partial.contains("may not be listed"), "{partial}");
+            assert_eq!(first_hit(&partial), first_hit(&found));
+        }
         // The older backup lacks the latest state.
         fails(
             &cluster,

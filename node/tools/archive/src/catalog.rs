@@ -203,7 +203,10 @@ impl Catalog {
         let distance =
             |it: &&Backup| it.from_ms.saturating_sub(time_ms) + time_ms.saturating_sub(it.until_ms);
         let has_time = |it: &&Chain| it.snapshot_at(time_ms).is_some() && time_ms <= it.end.time_ms;
-        let mut covering = self.backups.iter().filter(|it| distance(it) == 0);
+        let mut covering = self
+            .backups
+            .iter()
+            .filter(|it| distance(it) == 0 && self.has_common_time(it));
         if let Some(last) = covering.next_back() {
             // A one-time backup with newer snapshots bypasses damage in the log before them.
             let full = covering

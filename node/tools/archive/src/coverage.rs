@@ -51,6 +51,19 @@ impl Catalog {
         (owned.len() == usize::from(SLOTS)).then_some(backup)
     }
 
+    /// Returns whether the chains of a backup have a time in common. A one-time backup has none if
+    /// the shards' clocks differ much, and can then be restored only to the ends of its chains.
+    pub fn has_common_time(&self, backup: &Backup) -> bool {
+        let chains = Vec::from_iter(self.chains_in(backup));
+        backup.kind != Kind::Full || self.covered_from_ms(&chains) <= Some(backup.until_ms)
+    }
+
+    /// Returns whether the running one-time backup covers all slots, but has no common time yet.
+    pub fn awaits_common_time(&self) -> bool {
+        self.coverage(Kind::Full)
+            .is_some_and(|it| it.from_ms > it.until_ms)
+    }
+
     /// Returns a slot that is migrating key by key to a shard that has no chain in this state.
     pub fn slot_without_target(&self, state: ChainState) -> Option<u16> {
         slot_without_target(&Vec::from_iter(

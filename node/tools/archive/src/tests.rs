@@ -361,6 +361,17 @@ fn a_one_time_backup_waits_for_a_moving_slot() {
 }
 
 #[test]
+fn chains_without_a_common_time_are_not_cut_by_time() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    Shard::start(&writer, ChainState::Copying, 1, LOW, 10).write(20);
+    Shard::start(&writer, ChainState::Copying, 2, HIGH, 30);
+    assert!(writer.view(|it| it.awaits_common_time()));
+    let backup = writer.finish_backup(Kind::Full, 30).unwrap();
+    assert!(writer.view(|it| it.at(backup.until_ms).is_err()));
+}
+
+#[test]
 fn retention_keeps_the_whole_period_restorable() {
     let dir = Directory::new();
     let writer = dir.writer();

@@ -358,8 +358,9 @@ fn arrival(party: &Party<'_, '_>, record: &Record, effect: Effect<'_>) -> Option
 
 fn look_ahead_failed(error: Error) -> Error {
     Error::Input(format!(
-        "{error}. A slot was migrating key by key at the requested point, and any such point needs \
-         up to two more minutes of the log"
+        "a slot was migrating key by key at that point, so up to two more minutes of the log are \
+         needed. If they are damaged, choose a time before the migration, or two minutes before any \
+         that is suggested here: {error}"
     ))
 }
 

@@ -8,11 +8,15 @@ use super::workers::Workers;
 use super::{Error, maintenance, plain};
 use crate::common::log_client::LogError;
 use crate::common::screen::{bytes, counted};
-use holdfast_archive::{Backup, HEARTBEAT, Kind};
+use holdfast_archive::{Backup, Catalog, HEARTBEAT, Kind};
 use holdfast_feed::FeedError;
 use std::sync::atomic::Ordering::SeqCst;
 use std::thread;
 use std::time::Instant;
+
+/// For how many intervals a complete backup waits until its shards have a time in common. One is
+/// enough unless their clocks differ.
+const COMMON_TIME_INTERVALS: u32 = 3;
 
 pub fn run(options: &Options, mut source: Source) -> Result<(), Error> {
     let stop = stop_on_signals()?;
@@ -98,11 +102,21 @@ fn copy(
     thread::scope(|scope| {
         let mut workers = Workers::new(scope, session, options);
         let mut retries = RetryLog::new("source");
+        let mut ready = None;
         loop {
             workers.update(&topology);
             let mut backup = None;
             wait(options.interval, || {
-                backup = finish(session, &workers, &topology);
+                backup = ready_ms(&workers, &topology).and_then(|start_ms| {
+                    let waited = ready.get_or_insert_with(Instant::now).elapsed();
+                    if waited < options.interval * COMMON_TIME_INTERVALS
+                        && session.writer.view(Catalog::awaits_common_time)
+                    {
+                        session.on_progress();
+                        return None;
+                    }
+                    session.writer.finish_backup(Kind::Full, start_ms)
+                });
                 backup.is_some() || session.stop.is_set()
             });
             if let Some(backup) = backup {
@@ -124,8 +138,9 @@ fn copy(
     })
 }
 
-/// Waits for every reachable shard, because one without slots may have had some in the past.
-fn finish(session: &Session, workers: &Workers<'_, '_>, topology: &Topology) -> Option<Backup> {
+/// Returns the time at which the last shard's log was first read to its end. Every reachable shard
+/// counts, because one without slots may have had some in the past.
+fn ready_ms(workers: &Workers<'_, '_>, topology: &Topology) -> Option<u64> {
     let mut start_ms = None;
     let shards = topology.shards.iter().filter(|it| it.has_primary);
     for control in shards.filter_map(|it| workers.control(it.id)) {
@@ -134,5 +149,5 @@ fn finish(session: &Session, workers: &Workers<'_, '_>, topology: &Topology) -> 
             ready_ms => start_ms = start_ms.max(Some(ready_ms)),
         }
     }
-    session.writer.finish_backup(Kind::Full, start_ms?)
+    start_ms
 }

@@ -19,12 +19,19 @@ pub fn records<'a>(
                 Ok(record)
             }
             Err(fault @ (Error::Missing(_) | Error::Damaged { .. })) => {
-                let mut text = format!(
-                    "{fault}. The shard's history is intact up to {position}: pass that to \
-                     'restore --before'"
-                );
+                let catalog = archive.catalog();
+                let backup = catalog
+                    .backups
+                    .iter()
+                    .find(|it| it.chains.contains(&chain.id));
+                let from_ms = backup.map_or(0, |it| it.from_ms);
+                let mut text = format!("{fault}. The shard's history is intact up to {position}");
+                // The other shards' histories can start later.
+                if time_ms >= from_ms {
+                    text += ": pass that to 'restore --before'";
+                }
                 // A replay to a time stops only when it has read a later record.
-                if time_ms > start_ms {
+                if time_ms > start_ms.max(from_ms) {
                     text += &format!(", or use --until {}", format_time(time_ms - 1));
                 }
                 if let Some(next) = chain
@@ -46,10 +53,7 @@ pub fn records<'a>(
 pub fn describe_snapshot(error: &Error, has_older: bool) -> String {
     let advice = match error {
         Error::Missing(_) | Error::Damaged { .. } if has_older => {
-            ". --damaged uses an older snapshot instead"
-        }
-        Error::Missing(_) | Error::Damaged { .. } => {
-            ". --until can select another backup, if 'holdfast backup list' shows one"
+            ". --damaged uses an older snapshot, if one is intact"
         }
         _ => "",
     };

@@ -12,7 +12,7 @@ use crate::common::observer::{self, Observer};
 use crate::common::screen::Screen;
 use crate::common::selectors::{Patterns, time_arg};
 use holdfast_archive::format_time;
-use holdfast_args::{Arg, ArgMatches, Command, option, value, value_parser};
+use holdfast_args::{Arg, ArgMatches, Command, flag, option, value, value_parser};
 use holdfast_client::Place;
 use search::{Query, Search};
 use sources::Source;
@@ -48,6 +48,7 @@ pub fn command() -> Command {
                 "Only writes from this time on, such as 2026-03-01T14:30:00Z",
             ),
             time_arg("until", "Only writes up to this time"),
+            flag("damaged", "Skip the damaged parts of an archive").requires("archive"),
             option("limit", "COUNT", "How many of the latest writes to list")
                 .value_parser(value_parser!(u32).range(1..=100_000))
                 .default_value("20"),
@@ -85,6 +86,7 @@ fn parse(matches: &ArgMatches) -> Result<(Source, Query), String> {
         patterns: Patterns::from_matches(matches),
         since_ms: value(matches, "since").unwrap_or(0),
         until_ms: value(matches, "until").unwrap_or(u64::MAX),
+        skips_damage: matches.get_flag("damaged"),
         limit: value::<u32>(matches, "limit").expect("a default") as usize,
     };
     if query.since_ms > query.until_ms {
@@ -97,11 +99,6 @@ fn find(mut source: Source, query: Query) -> Result<(), String> {
     let (mut screen, mut search) = (Screen::new(), Search::new(query));
     let extent = source.read(&mut search)?;
     screen.line(&format!("Searched {extent}."));
-    if matches!(source, Source::Archive(_)) && !extent.contains(sources::HISTORY_HINT) {
-        screen.line(
-            "For writes at other times, copy the nodes' logs with 'holdfast backup --history'.",
-        );
-    }
     if search.hits.is_empty() {
         return Err(
             "no write matches. Some commands are logged under other names: use '*' with \

@@ -27,6 +27,7 @@ pub struct Query {
     pub since_ms: u64,
     pub until_ms: u64,
     pub limit: usize,
+    pub skips_damage: bool,
 }
 
 /// A matching write. Hits are ordered by time.

@@ -6,7 +6,7 @@ use crate::common::damage;
 use crate::common::log_client::{self, LogClient, LogError};
 use crate::common::observer::Observer;
 use crate::common::screen::counted;
-use holdfast_archive::{Archive, Kind, Location, format_time};
+use holdfast_archive::{Archive, Chain, Kind, Location, format_time};
 use holdfast_client::Target;
 use holdfast_feed::{FeedError, LogInfo, Read, Start};
 use holdfast_planner::cluster::Shard;
@@ -98,31 +98,53 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
             counted(hidden as u64, "earlier gap")
         );
     }
-    if !gaps.is_empty() {
-        extent += &format!(".\n{HISTORY_HINT}");
-    }
-    for chain in catalog
-        .chains
-        .iter()
-        .filter(|it| it.end.time_ms >= since_ms)
-    {
-        let oldest = &chain.snapshots[0];
-        if oldest.mark.time_ms > search.query.until_ms {
-            continue;
-        }
-        let start = chain
-            .snapshot_at(since_ms.saturating_sub(1))
-            .unwrap_or(oldest);
-        let mut cursor = Cursor::new(chain.shard, &start.mark.slots, Some(oldest.mark.position));
-        for record in damage::records(&archive, chain, start) {
-            let record = record?;
-            if record.time_ms > Some(search.query.until_ms) {
-                break;
+    for chain in &catalog.chains {
+        if chain.end.time_ms >= since_ms && chain.snapshots[0].mark.time_ms <= search.query.until_ms
+        {
+            for fault in read_chain(&archive, chain, search)? {
+                extent += &format!(".\nWarning: some writes may not be listed, because {fault}");
             }
-            search.add(&mut cursor, &record)?;
         }
     }
-    Ok(extent)
+    let hint = match gaps.is_empty() {
+        true => "For writes at other times, copy the nodes' logs with 'holdfast backup --history'",
+        false => HISTORY_HINT,
+    };
+    Ok(format!("{extent}.\n{hint}"))
+}
+
+/// Searches one chain. Returns the faults that it has skipped, each up to the next snapshot.
+fn read_chain(
+    archive: &Archive,
+    chain: &Chain,
+    search: &mut Search,
+) -> Result<Vec<String>, String> {
+    let (oldest, mut faults) = (&chain.snapshots[0], Vec::new());
+    let mut next = chain
+        .snapshot_at(search.query.since_ms.saturating_sub(1))
+        .or(Some(oldest));
+    while let Some(start) = next.take() {
+        let mut cursor = Cursor::new(chain.shard, &start.mark.slots, Some(oldest.mark.position));
+        let mut index = start.mark.position.index;
+        for record in damage::records(archive, chain, start) {
+            match record {
+                Ok(record) if record.time_ms > Some(search.query.until_ms) => break,
+                Ok(record) => {
+                    index = record.index;
+                    search.add(&mut cursor, &record)?;
+                }
+                Err(fault) if search.query.skips_damage => {
+                    faults.push(fault);
+                    next = chain
+                        .snapshots
+                        .iter()
+                        .find(|it| it.mark.position.index > index);
+                }
+                Err(fault) => return Err(format!("{fault}.\n--damaged skips what cannot be read")),
+            }
+        }
+    }
+    Ok(faults)
 }
 
 fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Result<String, String> {

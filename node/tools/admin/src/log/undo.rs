@@ -279,6 +279,7 @@ mod tests {
             since_ms: 0,
             until_ms: u64::MAX,
             limit: 1,
+            skips_damage: false,
         });
         search.covered_ms = Some(vec![0..=1_000_000, 2_000_000..=3_000_000]);
         for (id, log) in (1..).zip(logs) {

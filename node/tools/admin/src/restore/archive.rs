@@ -57,7 +57,12 @@ pub fn with_plan<T>(
                     ));
                 }
             },
-            result => return result,
+            result => {
+                return result.map_err(|error| match backups.alternative() {
+                    Some(it) => format!("{error}.\nThe newest other backup covers {}", it.range()),
+                    None => error,
+                });
+            }
         }
     }
 }
@@ -192,9 +197,11 @@ pub fn replay(
     if let Some(last_ms) = last_ms.filter(|ms| *ms > plan.time_ms) {
         let [time, last] = [plan.time_ms, last_ms].map(format_time);
         let hint = match input.point {
-            Point::Latest => format!(" To exclude them, use --until {time}"),
+            Point::Latest if plan.outside.is_none() => {
+                format!(" To exclude them, use --until {time}")
+            }
             Point::Before(_) => " Each stops before its position.".into(),
-            Point::Until(_) => String::new(),
+            Point::Latest | Point::Until(_) => String::new(),
         };
         screen.line(&format!(
             "Note: some shards include later writes, up to {last}.{hint}"

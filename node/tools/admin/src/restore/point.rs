@@ -24,6 +24,7 @@ pub enum Point {
 pub struct Backups {
     archive: Archive,
     failed_chain: Cell<Option<u64>>,
+    has_hidden: bool,
 }
 
 impl Backups {
@@ -31,6 +32,7 @@ impl Backups {
         Backups {
             archive,
             failed_chain: Cell::default(),
+            has_hidden: false,
         }
     }
 
@@ -40,6 +42,7 @@ impl Backups {
         // Planning reads the log too, so it can reveal that the next backup is damaged.
         while let Some(chain) = self.failed_chain.take() {
             self.archive.exclude(chain);
+            self.has_hidden = true;
             let is_same_point =
                 *point != Point::Latest || self.archive.catalog().latest().ok() == latest.as_ref();
             if is_same_point && Plan::new(self, point).is_ok() {
@@ -47,6 +50,15 @@ impl Backups {
             }
         }
         false
+    }
+
+    /// Returns the newest backup that is not hidden, if any has been hidden.
+    pub fn alternative(&self) -> Option<&Backup> {
+        self.archive
+            .catalog()
+            .backups
+            .last()
+            .filter(|_| self.has_hidden)
     }
 }
 
@@ -172,10 +184,15 @@ impl<'a> Plan<'a> {
         };
         let (chains, cut) = match point {
             Point::Latest if latest.is_exact => (catalog.chains_at_end(latest), Cut::End),
-            _ => (
-                catalog.at(time_ms).map_err(Error::input)?,
-                Cut::Time(time_ms),
-            ),
+            _ => match (
+                catalog.at(time_ms),
+                catalog.backups.iter().rfind(|it| it.until_ms == time_ms),
+            ) {
+                (Ok(chains), _) => (chains, Cut::Time(time_ms)),
+                // The listed time only identifies a backup whose chains have no time in common.
+                (Err(_), Some(backup)) => (catalog.chains_at_end(backup), Cut::End),
+                (Err(error), None) => return Err(Error::input(error)),
+            },
         };
         let is_selected = |it: &&Backup| chains.iter().any(|chain| it.chains.contains(&chain.id));
         let plain = catalog
@@ -196,7 +213,7 @@ impl<'a> Plan<'a> {
             time_ms,
             is_cluster,
             is_plain: plain.is_some(),
-            outside: None,
+            outside: catalog.at(time_ms).err(),
         })
     }
 }
