@@ -213,7 +213,8 @@ fn keys_that_migrate_has_in_transit_are_restored_as_they_were_sent() {
         &cluster,
         &format!("holdfast restore archive --to {to} --before {first} --before {second}"),
     );
-    assert!(!output.contains("Warning"), "{output}");
+    assert_eq!(output.matches("Warning").count(), 1, "{output}");
+    assert!(output.contains("3300 were migrating"), "{output}");
     let found = ["GET {b}1", "GET {b}2", "DBSIZE"].map(|it| cluster.client(plain).ask(it));
     assert_eq!(found, ["sent", "expiring", "2"]);
 }

@@ -23,6 +23,8 @@ pub struct Summary {
     pub shards: Vec<Reached>,
     /// The slots that no shard is known to have had. Their keys, if any, are missing.
     pub unowned: SlotSet,
+    /// The slots whose keys were merged from two shards.
+    pub open: SlotSet,
     /// The slots that were migrating key by key to a shard that is not in the input. The keys that
     /// had already moved are missing.
     pub without_target: SlotSet,

@@ -101,7 +101,11 @@ pub(crate) fn origin(shards: &[&Holdings], slot: u16) -> Option<Origin> {
         Some((shard, it)) => Some(Origin {
             before: None,
             shard,
-            is_open: it.state.migrating(slot).is_some(),
+            // While a migration is being reverted, only its target still marks the slot.
+            is_open: it.state.migrating(slot).is_some()
+                || shards
+                    .iter()
+                    .any(|it| !it.state.owns(slot) && it.state.importing(slot).is_some()),
         }),
         None => origin_in_transit(shards, slot),
     }

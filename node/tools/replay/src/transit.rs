@@ -59,6 +59,7 @@ impl Transit<'_, '_> {
         });
         let involved = Vec::from_iter(involved.filter(|(_, slots)| !slots.is_empty()));
         self.summary.without_target = unclaimed;
+        self.summary.open = open;
         let mut passes = vec![Pass::default()];
         while let Some(mut pass) = passes.pop() {
             for (party, slots) in &involved {
@@ -291,6 +292,7 @@ impl Pass {
     fn note_arrived(&mut self, transfer: &Transfer) {
         if let Some(departures) = self.departures.get_mut(transfer) {
             departures.has_arrived = true;
+            // Keys arrive in the order in which they depart, so all earlier ones have arrived too.
             let time_ms = departures.before_cut_ms.unwrap_or(u64::MAX);
             self.note_delivered(transfer.route, time_ms.saturating_sub(1));
         }

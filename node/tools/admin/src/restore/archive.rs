@@ -185,13 +185,7 @@ pub fn replay(
             describe_slots(&summary.unowned)
         ));
     }
-    if !summary.without_target.is_empty() {
-        return Err(format!(
-            "the slots {} were migrating key by key at that point, and no shard in the archive was \
-             importing them: choose another time",
-            describe_slots(&summary.without_target)
-        ));
-    }
+    check_migrations(&summary, plan, screen)?;
     report(&summary, &input.point, started, screen);
     let last_ms = summary.shards.iter().map(|it| it.time_ms).max();
     if let Some(last_ms) = last_ms.filter(|ms| *ms > plan.time_ms) {
@@ -208,6 +202,39 @@ pub fn replay(
         ));
     }
     Ok(written)
+}
+
+/// Only one `MIGRATE` of a key is followed between two cuts, and positions can be far apart.
+fn check_migrations(summary: &Summary, plan: &Plan<'_>, screen: &mut Screen) -> Result<(), String> {
+    let positions = plan
+        .shards
+        .iter()
+        .filter(|(_, cut)| matches!(cut, Cut::Before(_)));
+    let common = (positions.count() > 1).then(|| {
+        format!(
+            "--until {} stops all shards at one time",
+            format_time(plan.time_ms.saturating_sub(1))
+        )
+    });
+    if !summary.without_target.is_empty() {
+        return Err(format!(
+            "the slots {} were migrating key by key at that point, and no shard in the archive was \
+             importing them where it stops: {}",
+            describe_slots(&summary.without_target),
+            common.as_deref().unwrap_or("choose another time")
+        ));
+    }
+    if !summary.open.is_empty() {
+        let slots = describe_slots(&summary.open);
+        screen.line(&match common {
+            Some(common) => format!(
+                "Warning: the slots {slots} were migrating key by key. A key may be missing if it \
+                 moved between the positions more than once, or by a copy and a deletion. {common}."
+            ),
+            None => format!("Note: the slots {slots} were migrating key by key, so their keys come from two shards."),
+        });
+    }
+    Ok(())
 }
 
 fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Screen) {

@@ -238,6 +238,18 @@ fn a_key_that_is_sent_repeatedly_or_back_survives_every_pair_of_cuts() {
 }
 
 #[test]
+fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
+    let mut shards = cluster();
+    let [source, target] = &mut shards;
+    open(source, target);
+    migrate("{m}1", source, target);
+    let slot = key_slot(b"m");
+    source.change(SlotRecord::SetStable { slot });
+    let (engine, summary) = restored(&shards, [Cut::End; 2]);
+    assert_eq!((&*names(&engine), summary.open), (ALL, moving().to_set()));
+}
+
+#[test]
 fn a_key_that_arrives_after_the_end_of_the_log_is_reported() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
