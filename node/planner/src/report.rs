@@ -218,7 +218,10 @@ impl LogReport {
             .slowest_archive
             .as_ref()
             .map(|name| format!(" --name {name}"));
-        format!("holdfast backup unregister{}", option.unwrap_or_default())
+        format!(
+            "holdfast backup unregister{} --from HOST:PORT",
+            option.unwrap_or_default()
+        )
     }
 
     /// Returns whether the latest migration to this shard failed at `maxmemory`.

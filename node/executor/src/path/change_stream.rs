@@ -14,7 +14,7 @@ use crate::log_reads::Fetched;
 use crate::table::Entry;
 use crate::texts::LOADING;
 use holdfast_engine::{Block, Command, Type, Wakes};
-use holdfast_feed::{Position, Read, Start};
+use holdfast_feed::{FeedError, Position, Read, Start};
 use std::time::Duration;
 
 /// How much of the log a reader requests at a time.
@@ -28,6 +28,7 @@ const NOT_NESTED: &str = "ERR The change stream cannot be read in a transaction 
 const NEEDS_SHARD: &str = "ERR Each shard of a cluster has its own change stream: read \
                            __changes__{TAG} or __changes__:SHARD-ID";
 const OTHER_SHARD: &str = "NOLOG This node is not a data node of that shard: see CLUSTER SHARDS";
+const MAY_HAVE_MOVED: &str = ". If the tag's slot has moved, read the shard that issued the ID";
 const CUT_OFF: &str = "TRYAGAIN This node has lost contact with the shard's primary";
 const NO_PERMISSION: &str = "NOPERM The change stream also requires the 'scan' and 'dump' commands";
 
@@ -147,6 +148,7 @@ impl Executor {
         let reader = Reader {
             start,
             count: request.count,
+            is_routed: name == Name::Tagged && self.core.settings.mode.is_cluster(),
             rights,
             applied: applied.index,
             deadline_ms: block_ms.map_or(0, |_| blocked.deadline_ms.unwrap_or(u64::MAX)),
@@ -243,7 +245,14 @@ impl Executor {
             }
             Err(error) => {
                 let mut reply = Vec::new();
-                holdfast_resp::write::error(&mut reply, error.to_string().as_bytes());
+                // An ID does not name its shard, and that of a trimmed entry cannot be checked.
+                let hint = match error {
+                    FeedError::TooOld(_) | FeedError::OtherHistory(_) if reader.is_routed => {
+                        MAY_HAVE_MOVED
+                    }
+                    _ => "",
+                };
+                holdfast_resp::write::error(&mut reply, format!("{error}{hint}").as_bytes());
                 waiting.unblock_with(&mut self.core, id, &reply);
             }
         }

@@ -532,7 +532,8 @@ fn slot_moves_order_the_shards_of_a_cluster() {
     assert_eq!([slot_in.get("peer"), slot_out.get("peer")], shards);
     assert_eq!([slot_out.get("drained"), slot_in.get("drained")], ["1", ""]);
     assert_eq!(slot_in.0["move"], slot_out.0["move"]);
-    assert!(tagged.error().starts_with("LOGHISTORY"));
+    let error = tagged.error();
+    assert!(error.starts_with("LOGHISTORY") && error.contains("slot has moved"));
     let printed: String = (1..=writes).map(|i| format!("SET b {i}\n")).collect();
     check_redis_py(cluster.port(second), &[&start[0], &start[1]], &printed);
     check_redis_py(cluster.port(second), &[&start[1]], &printed);

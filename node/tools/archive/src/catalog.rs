@@ -227,7 +227,7 @@ impl Catalog {
         nearest.sort_by_key(|it| it.from_ms);
         let ranges: Vec<_> = nearest.into_iter().map(Backup::range).collect();
         Err(Error::Invalid(format!(
-            "{} is outside the archive, which covers {}",
+            "{} is outside the archive. The nearest backups cover {}",
             format_time(time_ms),
             ranges.join(", and ")
         )))

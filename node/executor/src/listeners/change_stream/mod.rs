@@ -48,6 +48,8 @@ pub(crate) enum Stage {
 pub(crate) struct Reader {
     pub start: Start,
     pub count: usize,
+    /// Whether the name is routed by a hash tag, so that it can come to mean another shard.
+    pub is_routed: bool,
     pub rights: Rights,
     /// The last applied entry when the command arrived. The reader has not caught up before it.
     pub applied: u64,

@@ -20,7 +20,7 @@ pub(crate) enum Name {
 impl Name {
     pub fn parse(key: &[u8]) -> Option<Name> {
         match key.strip_prefix(PREFIX)? {
-            [] => Some(Name::Plain),
+            [] | b"{}" => Some(Name::Plain),
             [b'{', _, .., b'}'] => Some(Name::Tagged),
             [b':', id @ ..] => str::from_utf8(id).ok()?.parse().ok().map(Name::Shard),
             _ => None,
