@@ -6,7 +6,7 @@
 
 use crate::evaluate::Evaluator;
 use crate::owners::{self, Holdings, Origin, is_importing};
-use crate::shard::Shard;
+use crate::shard::{SKEW_MS_MAX, Shard};
 use crate::spool::Spool;
 use crate::transit::{Party, Transit};
 use crate::{Cut, Error, History, Output, Reached, Workspace};
@@ -23,7 +23,7 @@ pub struct Summary {
     pub shards: Vec<Reached>,
     /// The slots that no shard is known to have had. Their keys, if any, are missing.
     pub unowned: SlotSet,
-    /// The slots whose keys were merged from two shards.
+    /// The slots that were migrating key by key at or between the cuts.
     pub open: SlotSet,
     /// The slots that were migrating key by key to a shard that is not in the input. The keys that
     /// had already moved are missing.
@@ -56,7 +56,7 @@ pub fn replay_shard(
 }
 
 /// Outputs the data that clients saw when each shard was at its cut. If shards disagree about a
-/// definition, the first one wins. See [`replay_shard`] for `now_ms`.
+/// definition, the first one wins. `now_ms` is the time of the earliest cut.
 pub fn restore(
     input: &[(&dyn History, Cut)],
     is_cluster: bool,
@@ -80,7 +80,8 @@ pub fn restore(
     let mut shards = shards.collect::<Result<Vec<_>, _>>()?;
     summary.shards = shards.iter().map(|it| it.reached).collect();
 
-    let origins = find_origins(input, &mut shards)?;
+    let mut origins = find_origins(input, &mut shards)?;
+    let aborted = open_aborted(&mut origins, &shards, now_ms);
     let origin_of = |slot: u16| origins[usize::from(slot)];
     summary.unowned = (0..SLOTS)
         .filter(|slot| origin_of(*slot).is_none())
@@ -114,6 +115,7 @@ pub fn restore(
     transit.find(&Vec::from_iter(parties))?;
     // Within and between these, a later copy of a key replaces an earlier one.
     let (mut at_targets, mut at_sources) = (transit.unpaired, transit.paired);
+    summary.without_target.subtract(&aborted);
     let mut finish = |shard: Shard<'_>, at: usize, before: Option<Position>| {
         let (held, state) = (shard.holdings.held(), &shard.holdings.state);
         shard.replay.finish(&mut |key| {
@@ -171,6 +173,22 @@ fn find_origins(
         .collect())
 }
 
+/// Opens the slots whose migration may have been aborted between the cuts, and returns them. No
+/// shard marks them at its own cut, but their keys can be in transit.
+fn open_aborted(origins: &mut [Option<Origin>], shards: &[Shard<'_>], earliest_ms: u64) -> SlotSet {
+    let mut opened = SlotSet::new();
+    for (&slot, time_ms) in shards.iter().flat_map(|it| &it.holdings.aborts_ms) {
+        if time_ms.saturating_add(SKEW_MS_MAX) >= earliest_ms
+            && let Some(origin) = &mut origins[usize::from(slot)]
+            && !origin.is_open
+        {
+            origin.is_open = true;
+            opened.insert(slot);
+        }
+    }
+    opened
+}
+
 /// Reads the slot records between the snapshot `base` and the next one.
 fn holdings_after(history: &dyn History, base: usize) -> Result<Holdings, Error> {
     let end = history.bases()[base + 1].position;
@@ -179,7 +197,9 @@ fn holdings_after(history: &dyn History, base: usize) -> Result<Holdings, Error>
         let record = record?;
         match &record.body {
             _ if record.index > end.index => break,
-            Body::Slots(change) => holdings.on_change(record.end(end.shard), change),
+            Body::Slots(change) => {
+                holdings.on_change(record.end(end.shard), record.time_ms.unwrap_or(0), change)
+            }
             Body::Effects(_) => {}
         }
     }

@@ -20,6 +20,8 @@ pub(crate) struct Holdings {
     is_cut_by_position: bool,
     /// The latest loss of each slot.
     losses: BTreeMap<u16, Loss>,
+    /// When the shard last aborted a key-by-key migration of each slot.
+    pub aborts_ms: BTreeMap<u16, u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -45,10 +47,18 @@ impl Holdings {
             state,
             is_cut_by_position,
             losses: BTreeMap::new(),
+            aborts_ms: BTreeMap::new(),
         }
     }
 
-    pub fn on_change(&mut self, record: Position, change: &SlotChange) {
+    pub fn on_change(&mut self, record: Position, time_ms: u64, change: &SlotChange) {
+        let (before, after) = (&self.state, &change.state);
+        for (slot, _) in before.all_migrating().chain(before.all_importing()) {
+            let is_marked = after.migrating(slot).is_some() || is_importing(after, slot);
+            if !is_marked && before.owns(slot) == after.owns(slot) {
+                self.aborts_ms.insert(slot, time_ms);
+            }
+        }
         for slot in change.lost.iter() {
             let loss = Loss {
                 record,

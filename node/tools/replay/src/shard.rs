@@ -153,7 +153,8 @@ impl<'w> Shard<'w> {
             }),
             Body::Slots(_) if end == 0 => Ok(()),
             Body::Slots(change) => {
-                self.holdings.on_change(self.reached.position, change);
+                self.holdings
+                    .on_change(self.reached.position, self.reached.time_ms, change);
                 self.replay.empty_slots(&change.emptied.to_set())
             }
         }

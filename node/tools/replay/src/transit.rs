@@ -43,7 +43,9 @@ pub(crate) struct Transit<'a, 'w> {
 impl Transit<'_, '_> {
     pub fn find(&mut self, parties: &[Party<'_, '_>]) -> Result<(), Error> {
         let latest_ms = parties.iter().map(|it| it.shard.reached.time_ms).max();
-        let until_ms = latest_ms.unwrap_or(0).saturating_add(SKEW_MS_MAX);
+        // An arrival can be late by the skew, and its departure by as much again. Both are read up to
+        // the same time, or the departure of a retry would claim an earlier arrival.
+        let until_ms = latest_ms.unwrap_or(0).saturating_add(2 * SKEW_MS_MAX);
         let open: SlotSet = parties.iter().flat_map(|it| it.sends.iter()).collect();
         // The import of these slots may start after the cut of any shard.
         let unclaimed: SlotSet = open
@@ -63,7 +65,7 @@ impl Transit<'_, '_> {
         let mut passes = vec![Pass::default()];
         while let Some(mut pass) = passes.pop() {
             for (party, slots) in &involved {
-                pass.read_departures(party, slots.clone(), until_ms.saturating_add(SKEW_MS_MAX))?;
+                pass.read_departures(party, slots.clone(), until_ms)?;
             }
             if pass.is_full() {
                 passes.extend(pass.split());

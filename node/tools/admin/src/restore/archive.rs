@@ -231,7 +231,8 @@ fn check_migrations(summary: &Summary, plan: &Plan<'_>, screen: &mut Screen) -> 
                 "Warning: the slots {slots} were migrating key by key. A key may be missing if it \
                  moved between the positions more than once, or by a copy and a deletion. {common}."
             ),
-            None => format!("Note: the slots {slots} were migrating key by key, so their keys come from two shards."),
+            None => format!("Note: the slots {slots} were migrating key by key around that point. The keys of a \
+                 shard that was importing them are included, even if clients could not reach them."),
         });
     }
     Ok(())

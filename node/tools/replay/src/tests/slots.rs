@@ -238,6 +238,35 @@ fn a_key_that_is_sent_repeatedly_or_back_survives_every_pair_of_cuts() {
 }
 
 #[test]
+fn every_pair_of_cuts_in_a_reverted_migration_yields_all_keys() {
+    for pause_ms in [0, 90_000, 200_000] {
+        let (mut shards, slot) = (cluster(), key_slot(b"m"));
+        let [source, target] = &mut shards;
+        open(source, target);
+        migrate("{m}1", source, target);
+        source.change(SlotRecord::SetStable { slot });
+        migrate("{m}1", target, source);
+        target.change(SlotRecord::SetStable { slot });
+        let ends = shards.each_ref().map(|it| it.position().index);
+        migrate_key_by_key(&mut shards);
+        for (shard, end) in shards.iter_mut().zip(ends) {
+            for record in &mut shard.history.records[end as usize..] {
+                record.time_ms = Some(record.index + pause_ms);
+            }
+        }
+        for index in SETUP..=ends[0] {
+            for cuts in (0..=ends[1]).map(|time| [index, time].map(Cut::Time)) {
+                assert_eq!(
+                    names(&restored(&shards, cuts).0),
+                    ALL,
+                    "{pause_ms} {cuts:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
 fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
