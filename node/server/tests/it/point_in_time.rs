@@ -165,6 +165,33 @@ fn a_backup_of_a_busy_cluster_can_be_restored_to_its_listed_times() {
 }
 
 #[test]
+fn a_stray_migration_mark_does_not_prevent_an_undo() {
+    let (mut cluster, nodes) = two_shards();
+    let (port, mut client) = (cluster.port(nodes[0]), cluster.client(nodes[0]));
+    client.ok(&format!(
+        "CLUSTER SETSLOT 1 MIGRATING {}",
+        cluster.id(nodes[1])
+    ));
+    client.ok("SET b kept");
+    client.ok("FLUSHALL");
+    client.ok("CLUSTER SETSLOT 1 STABLE");
+    let found = succeeds(
+        &cluster,
+        &format!(
+            "holdfast backup archive --history --from {port}; holdfast log find FLUSHALL archive"
+        ),
+    );
+    let restore = format!(
+        "holdfast restore archive --to {port} --before {}",
+        first_hit(&found)[1]
+    );
+    fails(&cluster, &restore, "--damaged omits");
+    let output = succeeds(&cluster, &format!("{restore} --damaged"));
+    assert!(output.contains("had moved are missing"), "{output}");
+    assert_eq!(client.ask("GET b"), "kept");
+}
+
+#[test]
 fn keys_that_migrate_has_in_transit_are_restored_as_they_were_sent() {
     let (mut cluster, nodes) = two_shards();
     let [mut source, mut target] = nodes.map(|it| cluster.client(it));

@@ -32,6 +32,9 @@ const ALARM_BYTES: usize = 5 * MEMORY_BYTES;
 /// A flush this shortly before `--until` may be the one that the user meant to exclude.
 const RECENT_FLUSH_MS: u64 = 300_000;
 
+/// The logs of a healthy archive end within this time of each other.
+const STALL_MS: u64 = 5000;
+
 const NAME_BYTES_SHOWN: usize = 100;
 
 /// The number of keys between two reads of the clock.
@@ -185,8 +188,22 @@ pub fn replay(
             describe_slots(&summary.unowned)
         ));
     }
-    check_migrations(&summary, plan, screen)?;
+    check_migrations(&summary, plan, input, screen)?;
     report(&summary, &input.point, started, screen);
+    let end_ms = plan
+        .shards
+        .iter()
+        .filter(|(_, cut)| *cut != Cut::End)
+        .map(|(log, _)| log.end_ms())
+        .max();
+    if let Some(end_ms) =
+        end_ms.filter(|ms| input.point == Point::Latest && *ms > plan.time_ms + STALL_MS)
+    {
+        screen.line(&format!(
+            "Warning: some logs continue until {}, but not for all slots. Their later writes are omitted.",
+            format_time(end_ms)
+        ));
+    }
     let last_ms = summary.shards.iter().map(|it| it.time_ms).max();
     if let Some(last_ms) = last_ms.filter(|ms| *ms > plan.time_ms) {
         let [time, last] = [plan.time_ms, last_ms].map(format_time);
@@ -205,7 +222,12 @@ pub fn replay(
 }
 
 /// Only one `MIGRATE` of a key is followed between two cuts, and positions can be far apart.
-fn check_migrations(summary: &Summary, plan: &Plan<'_>, screen: &mut Screen) -> Result<(), String> {
+fn check_migrations(
+    summary: &Summary,
+    plan: &Plan<'_>,
+    input: &Input,
+    screen: &mut Screen,
+) -> Result<(), String> {
     let positions = plan
         .shards
         .iter()
@@ -217,11 +239,19 @@ fn check_migrations(summary: &Summary, plan: &Plan<'_>, screen: &mut Screen) -> 
         )
     });
     if !summary.without_target.is_empty() {
-        return Err(format!(
+        let fault = format!(
             "the slots {} were migrating key by key at that point, and no shard in the archive was \
-             importing them where it stops: {}",
-            describe_slots(&summary.without_target),
-            common.as_deref().unwrap_or("choose another time")
+             importing them where it stops",
+            describe_slots(&summary.without_target)
+        );
+        if !input.damaged {
+            let other = common.as_deref().unwrap_or("Another time may work");
+            return Err(format!(
+                "{fault}. {other}, and --damaged omits any keys that had moved"
+            ));
+        }
+        screen.line(&format!(
+            "Warning: {fault}. Any keys that had moved are missing."
         ));
     }
     if !summary.open.is_empty() {
@@ -232,7 +262,7 @@ fn check_migrations(summary: &Summary, plan: &Plan<'_>, screen: &mut Screen) -> 
                  moved between the positions more than once, or by a copy and a deletion. {common}."
             ),
             None => format!("Note: the slots {slots} were migrating key by key around that point. The keys of a \
-                 shard that was importing them are included, even if clients could not reach them."),
+                 shard that was still importing them are included, even if clients could not reach them."),
         });
     }
     Ok(())
