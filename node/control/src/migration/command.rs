@@ -234,7 +234,7 @@ async fn send_on(
                 if let Some(d) = i.checked_sub(before).and_then(|i| dumped.get(i))
                     && !misplaced
                 {
-                    there.push((d.key.clone(), fingerprint(command.db as u16, &d.payload)));
+                    there.push((d.key.clone(), fingerprint(command.db, &d.payload)));
                 }
             }
             Ok(Err(_)) | Err(_) => {

@@ -166,7 +166,7 @@ fn a_backup_of_a_busy_cluster_can_be_restored_to_its_listed_times() {
 
 #[test]
 fn a_stray_migration_mark_does_not_prevent_an_undo() {
-    let (mut cluster, nodes) = two_shards();
+    let (cluster, nodes) = two_shards();
     let (port, mut client) = (cluster.port(nodes[0]), cluster.client(nodes[0]));
     client.ok(&format!(
         "CLUSTER SETSLOT 1 MIGRATING {}",

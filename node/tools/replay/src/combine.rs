@@ -9,7 +9,7 @@ use crate::owners::{self, Holdings, Origin, is_importing};
 use crate::shard::{SKEW_MS_MAX, Shard};
 use crate::spool::Spool;
 use crate::transit::{Party, Transit};
-use crate::{Cut, Error, History, Output, Reached, Workspace};
+use crate::{Cut, Error, History, Output, Reached, Workspace, each_effect};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::key_slot;
 use holdfast_feed::{Body, Position};
@@ -81,7 +81,7 @@ pub fn restore(
     summary.shards = shards.iter().map(|it| it.reached).collect();
 
     let mut origins = find_origins(input, &mut shards)?;
-    let aborted = open_aborted(&mut origins, &shards, now_ms);
+    let unmarked = open_unmarked(&mut origins, &shards, now_ms);
     let origin_of = |slot: u16| origins[usize::from(slot)];
     summary.unowned = (0..SLOTS)
         .filter(|slot| origin_of(*slot).is_none())
@@ -115,7 +115,7 @@ pub fn restore(
     transit.find(&Vec::from_iter(parties))?;
     // Within and between these, a later copy of a key replaces an earlier one.
     let (mut at_targets, mut at_sources) = (transit.unpaired, transit.paired);
-    summary.without_target.subtract(&aborted);
+    summary.without_target.subtract(&unmarked);
     let mut finish = |shard: Shard<'_>, at: usize, before: Option<Position>| {
         let (held, state) = (shard.holdings.held(), &shard.holdings.state);
         shard.replay.finish(&mut |key| {
@@ -173,14 +173,18 @@ fn find_origins(
         .collect())
 }
 
-/// Opens the slots whose migration may have been aborted between the cuts, and returns them. No
-/// shard marks them at its own cut, but their keys can be in transit.
-fn open_aborted(origins: &mut [Option<Origin>], shards: &[Shard<'_>], earliest_ms: u64) -> SlotSet {
+/// Opens the slots that are migrating without a mark at their source, and returns them.
+fn open_unmarked(
+    origins: &mut [Option<Origin>],
+    shards: &[Shard<'_>],
+    earliest_ms: u64,
+) -> SlotSet {
+    let holdings = Vec::from_iter(shards.iter().map(|it| &it.holdings));
+    let since_ms = earliest_ms.saturating_sub(SKEW_MS_MAX);
     let mut opened = SlotSet::new();
-    for (&slot, time_ms) in shards.iter().flat_map(|it| &it.holdings.aborts_ms) {
-        if time_ms.saturating_add(SKEW_MS_MAX) >= earliest_ms
-            && let Some(origin) = &mut origins[usize::from(slot)]
-            && !origin.is_open
+    for (slot, origin) in (0..SLOTS).zip(origins) {
+        if let Some(origin) = origin.as_mut().filter(|it| !it.is_open)
+            && owners::is_open_without_mark(&holdings, origin.shard, slot, since_ms)
         {
             origin.is_open = true;
             opened.insert(slot);
@@ -189,7 +193,7 @@ fn open_aborted(origins: &mut [Option<Origin>], shards: &[Shard<'_>], earliest_m
     opened
 }
 
-/// Reads the slot records between the snapshot `base` and the next one.
+/// Reads the records between the snapshot `base` and the next one.
 fn holdings_after(history: &dyn History, base: usize) -> Result<Holdings, Error> {
     let end = history.bases()[base + 1].position;
     let mut holdings = Holdings::new(history.bases()[base].slots.clone(), false);
@@ -200,7 +204,10 @@ fn holdings_after(history: &dyn History, base: usize) -> Result<Holdings, Error>
             Body::Slots(change) => {
                 holdings.on_change(record.end(end.shard), record.time_ms.unwrap_or(0), change)
             }
-            Body::Effects(_) => {}
+            Body::Effects(effects) => each_effect(effects, |effect| {
+                holdings.on_effect(effect, record.time_ms.unwrap_or(0));
+                Ok(())
+            })?,
         }
     }
     Ok(holdings)

@@ -8,7 +8,9 @@
 //! - Without an owner, the slot comes from its last owner, just before the loss. If that log does
 //!   not reach back far enough, it comes from a target that has received all keys.
 
-use holdfast_feed::{Position, ShardSlots, SlotChange};
+use crate::Effect;
+use holdfast_engine::key_slot;
+use holdfast_feed::{Position, ShardSlots, SlotChange, migrated};
 use holdfast_ids::{SlotEpoch, SlotSet};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,7 +23,11 @@ pub(crate) struct Holdings {
     /// The latest loss of each slot.
     losses: BTreeMap<u16, Loss>,
     /// When the shard last aborted a key-by-key migration of each slot.
-    pub aborts_ms: BTreeMap<u16, u64>,
+    aborts_ms: BTreeMap<u16, u64>,
+    /// When `MIGRATE` last removed a key from each slot, since the shard gained it.
+    departures_ms: BTreeMap<u16, u64>,
+    /// The slot of the previous effect, if that was a `DEL`. One `MIGRATE` has only one slot.
+    deleted_slot: Option<u16>,
 }
 
 #[derive(Clone, Copy)]
@@ -48,6 +54,8 @@ impl Holdings {
             is_cut_by_position,
             losses: BTreeMap::new(),
             aborts_ms: BTreeMap::new(),
+            departures_ms: BTreeMap::new(),
+            deleted_slot: None,
         }
     }
 
@@ -58,6 +66,9 @@ impl Holdings {
             if !is_marked && before.owns(slot) == after.owns(slot) {
                 self.aborts_ms.insert(slot, time_ms);
             }
+        }
+        for slot in change.gained.iter() {
+            self.departures_ms.remove(&slot);
         }
         for slot in change.lost.iter() {
             let loss = Loss {
@@ -70,10 +81,23 @@ impl Holdings {
         self.state = change.state.clone();
     }
 
-    /// Adds the losses from an earlier part of the same log.
+    pub fn on_effect(&mut self, effect: Effect<'_>, time_ms: u64) {
+        if let (Some(slot), Some(_)) = (self.deleted_slot, migrated::parse(effect.argv)) {
+            self.departures_ms.insert(slot, time_ms);
+        }
+        let key = effect.argv.get(1).filter(|_| effect.is("del"));
+        self.deleted_slot = key.map(|it| key_slot(it));
+    }
+
+    /// Adds the losses and departures from an earlier part of the same log.
     pub fn prepend(&mut self, mut earlier: Holdings) {
         earlier.losses.append(&mut self.losses);
         self.losses = earlier.losses;
+        earlier
+            .departures_ms
+            .retain(|slot, _| !self.state.owns(*slot));
+        earlier.departures_ms.append(&mut self.departures_ms);
+        self.departures_ms = earlier.departures_ms;
     }
 
     /// Returns the slots whose keys the shard only retains for an operator to recover.
@@ -90,6 +114,24 @@ impl Holdings {
 /// Returns whether a shard is receiving the slot key by key.
 pub(crate) fn is_importing(state: &ShardSlots, slot: u16) -> bool {
     state.importing(slot).is_some() || state.claims().values().any(|it| it.slots.contains(slot))
+}
+
+/// Returns whether keys may have left a slot's `source` although it does not mark the slot: the
+/// operator has removed the mark, or never set it. Events since `since_ms` may lie between the cuts.
+pub(crate) fn is_open_without_mark(
+    shards: &[&Holdings],
+    source: usize,
+    slot: u16,
+    since_ms: u64,
+) -> bool {
+    let departure_ms = shards[source].departures_ms.get(&slot);
+    let aborts_ms = shards.iter().filter_map(|it| it.aborts_ms.get(&slot));
+    let mut others = shards.iter().enumerate().filter(|(at, _)| *at != source);
+    aborts_ms.chain(departure_ms).any(|ms| *ms >= since_ms)
+        || others.any(|(_, it)| match it.state.owns(slot) {
+            true => departure_ms.is_some(),
+            false => is_importing(&it.state, slot),
+        })
 }
 
 /// Returns the origin of a slot, or `None` if no shard is known to have its latest keys.
@@ -111,11 +153,7 @@ pub(crate) fn origin(shards: &[&Holdings], slot: u16) -> Option<Origin> {
         Some((shard, it)) => Some(Origin {
             before: None,
             shard,
-            // While a migration is being reverted, only its target still marks the slot.
-            is_open: it.state.migrating(slot).is_some()
-                || shards
-                    .iter()
-                    .any(|it| !it.state.owns(slot) && it.state.importing(slot).is_some()),
+            is_open: it.state.migrating(slot).is_some(),
         }),
         None => origin_in_transit(shards, slot),
     }

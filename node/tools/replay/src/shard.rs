@@ -149,6 +149,7 @@ impl<'w> Shard<'w> {
                     let position = self.reached.position.at(effect.place);
                     self.reached.last_flush = Some((position, self.reached.time_ms));
                 }
+                self.holdings.on_effect(effect, self.reached.time_ms);
                 self.replay.apply(effect)
             }),
             Body::Slots(_) if end == 0 => Ok(()),

@@ -107,7 +107,7 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
         }
     }
     let hint = match gaps.is_empty() {
-        true => "For writes that it lacks, copy the nodes' logs with 'holdfast backup --history'",
+        true => "For writes that it lacks, use 'holdfast backup DIR --from HOST:PORT --history'",
         false => HISTORY_HINT,
     };
     Ok(format!("{extent}.\n{hint}"))

@@ -63,7 +63,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         lines.push(format!(
             "\nWarning: if the {name} was sent to all shards, this log does not have all of it, \
              and the\ncommand below would miss writes. Search a log that reaches past the last \
-             shard's {name}."
+             shard's {name}.\nThis does not apply if slots moved to a shard after its {name}."
         ));
     }
     lines.push(format!("\n{title}:\n"));

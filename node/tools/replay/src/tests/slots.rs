@@ -102,8 +102,15 @@ fn migrate_atomically(shards: &mut [Primary; 2]) {
 }
 
 fn migrate_key_by_key(shards: &mut [Primary; 2]) {
-    let [source, target] = shards;
-    open(source, target);
+    let slot = key_slot(b"m");
+    shards[0].change(SlotRecord::SetMigrating { slot, node: NODE });
+    migrate_unmarked(shards);
+}
+
+/// The source does not mark the slot.
+fn migrate_unmarked(shards: &mut [Primary; 2]) {
+    let ([source, target], slot) = (&mut *shards, key_slot(b"m"));
+    target.change(SlotRecord::SetImporting { slot, node: NODE });
     KEYS.iter().for_each(|key| migrate(key, source, target));
     target.change(SlotRecord::Claim {
         job: JOB,
@@ -123,14 +130,18 @@ fn restored(shards: &[Primary; 2], cuts: [Cut; 2]) -> (Engine, Summary) {
 
 #[test]
 fn every_pair_of_cuts_in_a_migration_yields_all_keys() {
-    for migrate in [migrate_atomically, migrate_key_by_key] {
+    for migrate in [migrate_atomically, migrate_key_by_key, migrate_unmarked] {
         let mut shards = cluster();
         let expected = contents(&shards[0].node.engine);
         migrate(&mut shards);
         let [source, target] = shards.each_ref().map(Primary::position);
         for index in SETUP..=source.index {
             for first in [Cut::Time(index), Cut::Before(Position { index, ..source })] {
-                for cuts in (0..=target.index).map(|time| [first, Cut::Time(time)]) {
+                let both = |index| [Cut::Time(index), Cut::Before(Position { index, ..target })];
+                for cuts in (0..=target.index)
+                    .flat_map(both)
+                    .map(|second| [first, second])
+                {
                     let (engine, summary) = restored(&shards, cuts);
                     assert_eq!(contents(&engine), expected, "{cuts:?}");
                     assert!(summary.unowned.is_empty() && summary.held_keys == 0);
