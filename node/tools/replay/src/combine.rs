@@ -30,6 +30,8 @@ pub struct Summary {
     pub without_target: SlotSet,
     /// The slots from which `MIGRATE` had sent keys that no shard's log shows arriving.
     pub undelivered: SlotSet,
+    /// The fault that ended the search for keys in transit. The `open` slots may then be inexact.
+    pub unread: Option<String>,
     /// The number of omitted keys that shards retained from slots they no longer owned.
     pub held_keys: u64,
     /// The number of imports after a cut that were included because they may have been in transit,
@@ -105,6 +107,7 @@ pub fn restore(
             history: input[at].0,
             shard,
             sends: (0..SLOTS).filter(is_source).collect(),
+            fault: Default::default(),
         }
     });
     let mut transit = Transit {

@@ -18,6 +18,7 @@ use holdfast_feed::{Body, Record, ShardSlots, SlotChange};
 use holdfast_ids::SlotSet;
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::parse_i64;
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 /// The number of departures per pass over the logs, which bounds their memory to about 30 MB.
@@ -29,6 +30,8 @@ pub(crate) struct Party<'a, 'w> {
     pub shard: &'a Shard<'w>,
     /// The open slots of which it is the source.
     pub sends: SlotSet,
+    /// Why its log could not be read far enough.
+    pub fault: OnceCell<Error>,
 }
 
 /// The keys in transit.
@@ -76,6 +79,10 @@ impl Transit<'_, '_> {
             }
             self.summary.undelivered.extend(&pass.undelivered());
         }
+        self.summary.unread = parties
+            .iter()
+            .find_map(|it| it.fault.get())
+            .map(Error::to_string);
         Ok(())
     }
 }
@@ -114,13 +121,13 @@ impl Party<'_, '_> {
         (record.index, place) >= (cut.index, cut.place)
     }
 
-    /// Returns the records from the snapshot to the cut, and on to `until_ms`.
-    fn records(&self, until_ms: u64) -> impl Iterator<Item = Result<Record, Error>> {
+    /// Returns the records from the snapshot to the cut, and on to `until_ms` or a fault.
+    fn records(&self, until_ms: u64) -> impl Iterator<Item = Record> {
         let is_late = move |it: &Record| self.is_after_cut(it, 0) && it.time_ms > Some(until_ms);
         let records = self.history.records(self.shard.base);
         records
-            .take_while(move |it| !it.as_ref().is_ok_and(is_late))
-            .map(|it| it.map_err(look_ahead_failed))
+            .map_while(|it| it.map_err(|error| self.fault.set(error)).ok())
+            .take_while(move |it| !is_late(it))
     }
 }
 
@@ -191,7 +198,6 @@ impl Pass {
         self.unknown_ms
             .extend(begun.map(|it| (party.route_out(it), arrived_ms)));
         for record in party.records(until_ms) {
-            let record = record?;
             match &record.body {
                 _ if self.is_full() || open.is_empty() => break,
                 Body::Slots(change) if party.is_after_cut(&record, 0) => close(&mut open, change),
@@ -241,7 +247,6 @@ impl Pass {
         open.iter()
             .for_each(|it| self.note_delivered(party.route_in(it), base_ms));
         for record in party.records(until_ms) {
-            let record = record?;
             match &record.body {
                 _ if open.is_empty() => break,
                 Body::Slots(change) if party.is_after_cut(&record, 0) => {
@@ -358,14 +363,6 @@ fn arrival(party: &Party<'_, '_>, record: &Record, effect: Effect<'_>) -> Option
         key: hash_of(name),
         fingerprint: migrated::fingerprint(effect.db, payload),
     })
-}
-
-fn look_ahead_failed(error: Error) -> Error {
-    Error::Input(format!(
-        "a slot was migrating key by key at that point, so up to two more minutes of the log are \
-         needed. If they are damaged, choose a time before the migration, or two minutes before any \
-         that is suggested here: {error}"
-    ))
 }
 
 /// Adds the key of an arrival.

@@ -238,6 +238,19 @@ fn check_migrations(
             format_time(plan.time_ms.saturating_sub(1))
         )
     });
+    if let Some(fault) = &summary.unread {
+        let slots = describe_slots(&summary.open);
+        if !input.damaged {
+            return Err(format!(
+                "{fault}.\nThe log is intact up to the requested point, but MIGRATE may have had keys \
+                 of the slots {slots} in transit there. --damaged accepts that those may be wrong"
+            ));
+        }
+        screen.line(&format!(
+            "Warning: keys of the slots {slots} that MIGRATE had in transit may be missing or wrong, \
+             because the log after that point cannot be read."
+        ));
+    }
     if !summary.without_target.is_empty() {
         let fault = format!(
             "the slots {} were migrating key by key at that point, and no shard in the archive was \

@@ -278,6 +278,38 @@ fn every_pair_of_cuts_in_a_reverted_migration_yields_all_keys() {
 }
 
 #[test]
+fn damage_after_the_cut_of_an_open_slot_is_reported() {
+    struct Truncated<'a>(&'a MemoryHistory);
+    impl History for Truncated<'_> {
+        fn bases(&self) -> &[Base] {
+            self.0.bases()
+        }
+        fn snapshot(&self, base: usize) -> Result<Box<dyn std::io::Read + '_>, Error> {
+            self.0.snapshot(base)
+        }
+        fn records(&self, base: usize) -> Records<'_> {
+            Box::new(self.0.records(base).chain([Err(Error::input("damaged"))]))
+        }
+        fn end_ms(&self) -> u64 {
+            self.0.end_ms()
+        }
+    }
+    let [source, target] = &mut cluster();
+    open(source, target);
+    migrate("{m}1", source, target);
+    let input: [(&dyn History, _); 2] = [
+        (&source.history, Cut::End),
+        (&Truncated(&target.history), Cut::Before(target.position())),
+    ];
+    let mut engine = engine();
+    let summary = restore(&input, true, 1, &workspace(1 << 20), &mut engine).unwrap();
+    assert_eq!(
+        (&*names(&engine), summary.unread.as_deref()),
+        (ALL, Some("damaged"))
+    );
+}
+
+#[test]
 fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
