@@ -62,20 +62,29 @@ impl Transit<'_, '_> {
             };
             (party, open.iter().filter(is_involved).collect::<SlotSet>())
         });
-        let involved = Vec::from_iter(involved.filter(|(_, slots)| !slots.is_empty()));
+        let involved = Vec::from_iter(involved);
         self.summary.without_target = unclaimed;
         self.summary.open = open;
         let mut passes = vec![Pass::default()];
         while let Some(mut pass) = passes.pop() {
-            for (party, slots) in &involved {
+            for (party, slots) in involved.iter().filter(|it| !it.1.is_empty()) {
                 pass.read_departures(party, slots.clone(), until_ms)?;
             }
             if pass.is_full() {
                 passes.extend(pass.split());
                 continue;
             }
-            for (party, slots) in &involved {
+            for (party, slots) in involved.iter().filter(|it| !it.1.is_empty()) {
                 pass.read_arrivals(party, slots.clone(), until_ms, self)?;
+            }
+            // A shard that marks a slot need not be the one to which its keys went.
+            let undelivered = pass.undelivered();
+            for (party, searched) in &involved {
+                let mut slots = undelivered.clone();
+                slots.subtract(searched);
+                if !slots.is_empty() {
+                    pass.read_arrivals(party, slots, until_ms, self)?;
+                }
             }
             self.summary.undelivered.extend(&pass.undelivered());
         }

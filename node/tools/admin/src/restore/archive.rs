@@ -41,32 +41,53 @@ const NAME_BYTES_SHOWN: usize = 100;
 const PROGRESS_KEYS: u64 = 1024;
 
 /// Opens the archive, and calls `then` with the plan for the requested point. With `--damaged`, a
-/// call that fails to read a backup is repeated for the next one that includes the point.
+/// call that fails to read a backup is repeated for the next one that includes the point. An
+/// inexact result is the last resort.
 pub fn with_plan<T>(
     location: &Location,
     input: &Input,
     mut then: impl FnMut(&Plan<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
+    let mut is_inexact = false;
+    let result = try_backups(location, input, |plan| {
+        then(&plan).inspect_err(|_| is_inexact |= plan.is_inexact.get())
+    });
+    if result.is_ok() || !(is_inexact && input.damaged) {
+        return result;
+    }
+    try_backups(location, input, |plan| {
+        then(&Plan {
+            may_be_inexact: true,
+            ..plan
+        })
+    })
+}
+
+fn try_backups<T>(
+    location: &Location,
+    input: &Input,
+    mut then: impl FnMut(Plan<'_>) -> Result<T, String>,
+) -> Result<T, String> {
     let mut backups = Backups::new(Archive::open(location).map_err(|e| e.to_string())?);
     loop {
-        match plan(&backups, input).and_then(|it| then(&it)) {
-            Err(error) if backups.fall_back(&input.point) => match input.damaged {
-                true => Screen::new().line(&format!(
-                    "Warning: {error}.\nUsing another backup that includes the requested point."
-                )),
-                false => {
-                    return Err(format!(
-                        "{error}.\nAnother backup includes the requested point, so first try --damaged"
-                    ));
-                }
-            },
-            result => {
-                return result.map_err(|error| match backups.alternative() {
-                    Some(it) => format!("{error}.\nThe newest other backup covers {}", it.range()),
-                    None => error,
-                });
-            }
+        let error = match plan(&backups, input).and_then(&mut then) {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        if !backups.fall_back(&input.point) {
+            return Err(match backups.alternative() {
+                Some(it) => format!("{error}.\nThe newest other backup covers {}", it.range()),
+                None => error,
+            });
         }
+        if !input.damaged {
+            return Err(format!(
+                "{error}.\nAnother backup includes the requested point, so first try --damaged"
+            ));
+        }
+        Screen::new().line(&format!(
+            "Warning: {error}.\nUsing another backup that includes the requested point."
+        ));
     }
 }
 
@@ -240,7 +261,8 @@ fn check_migrations(
     });
     if let Some(fault) = &summary.unread {
         let slots = describe_slots(&summary.open);
-        if !input.damaged {
+        if !plan.may_be_inexact {
+            plan.is_inexact.set(true);
             return Err(format!(
                 "{fault}.\nThe log is intact up to the requested point, but MIGRATE may have had keys \
                  of the slots {slots} in transit there. --damaged accepts that those may be wrong"
@@ -272,7 +294,8 @@ fn check_migrations(
         screen.line(&match common {
             Some(common) => format!(
                 "Warning: the slots {slots} were migrating key by key. A key may be missing if it \
-                 moved between the positions more than once, or by a copy and a deletion. {common}."
+                 moved between the positions more than once, or by a copy and a deletion, which a \
+                 single reshard does not cause. {common}."
             ),
             None => format!("Note: the slots {slots} were migrating key by key around that point. The keys of a \
                  shard that was still importing them are included, even if clients could not reach them."),

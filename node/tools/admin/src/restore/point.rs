@@ -169,6 +169,10 @@ pub struct Plan<'a> {
     pub is_plain: bool,
     /// Set if no backup includes `time_ms`. Positions can still be restored if no slot is missing.
     pub outside: Option<holdfast_archive::Error>,
+    /// Whether the log after the point may be unreadable, although keys in transit need it.
+    pub may_be_inexact: bool,
+    /// Set by a replay that failed only because `may_be_inexact` is not.
+    pub is_inexact: Cell<bool>,
 }
 
 impl<'a> Plan<'a> {
@@ -214,6 +218,8 @@ impl<'a> Plan<'a> {
             is_cluster,
             is_plain: plain.is_some(),
             outside: catalog.at(time_ms).err(),
+            may_be_inexact: false,
+            is_inexact: Cell::default(),
         })
     }
 }
@@ -303,5 +309,7 @@ fn before_in<'a>(
         time_ms: earliest_ms.unwrap_or(backup.from_ms),
         is_plain: false,
         outside: earliest_ms.and_then(|ms| catalog.at(ms).err()),
+        may_be_inexact: false,
+        is_inexact: Cell::default(),
     })
 }

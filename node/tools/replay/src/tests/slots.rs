@@ -310,6 +310,25 @@ fn damage_after_the_cut_of_an_open_slot_is_reported() {
 }
 
 #[test]
+fn a_stray_mark_does_not_hide_the_real_target() {
+    let ([source, target], mut third) = (&mut cluster(), Primary::new(3, true));
+    open(source, &mut third);
+    open(source, target);
+    migrate("{m}1", source, target);
+    let input: [(&dyn History, _); 3] = [
+        (&source.history, Cut::End),
+        (&target.history, Cut::Time(0)),
+        (&third.history, Cut::End),
+    ];
+    let mut engine = engine();
+    let summary = restore(&input, true, 1, &workspace(1 << 20), &mut engine).unwrap();
+    assert_eq!(
+        (&*names(&engine), summary.undelivered),
+        (ALL, Default::default())
+    );
+}
+
+#[test]
 fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
