@@ -107,6 +107,7 @@ pub fn restore(
             history: input[at].0,
             shard,
             sends: (0..SLOTS).filter(is_source).collect(),
+            has_late_snapshot: input[at].0.bases()[shard.base].time_ms > now_ms,
             fault: Default::default(),
         }
     });

@@ -30,6 +30,8 @@ pub(crate) struct Party<'a, 'w> {
     pub shard: &'a Shard<'w>,
     /// The open slots of which it is the source.
     pub sends: SlotSet,
+    /// Whether its snapshot is later than another shard's cut, and can hide any departure since.
+    pub has_late_snapshot: bool,
     /// Why its log could not be read far enough.
     pub fault: OnceCell<Error>,
 }
@@ -202,7 +204,9 @@ impl Pass {
     ) -> Result<(), Error> {
         let base = &party.history.bases()[party.shard.base];
         let mut state = base.slots.clone();
-        let begun = open.iter().filter(|it| party.has_begun(&state, *it));
+        let begun = open
+            .iter()
+            .filter(|it| party.has_late_snapshot || party.has_begun(&state, *it));
         let arrived_ms = base.time_ms.saturating_add(SKEW_MS_MAX);
         self.unknown_ms
             .extend(begun.map(|it| (party.route_out(it), arrived_ms)));

@@ -356,7 +356,12 @@ fn a_key_that_arrives_after_the_end_of_the_log_is_reported() {
 #[test]
 fn a_key_whose_departure_is_unknown_is_included_and_reported() {
     let by_older_version = |it: &mut Primary| it.history.records.last_mut().unwrap().time_ms = None;
-    for hide in [Primary::snapshot, by_older_version] {
+    let by_unmarked_snapshot = |it: &mut Primary| {
+        let slot = key_slot(b"m");
+        it.change(SlotRecord::SetStable { slot });
+        it.snapshot();
+    };
+    for hide in [Primary::snapshot, by_older_version, by_unmarked_snapshot] {
         let mut shards = cluster();
         let [source, target] = &mut shards;
         open(source, target);
