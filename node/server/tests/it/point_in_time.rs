@@ -186,8 +186,15 @@ fn a_stray_migration_mark_does_not_prevent_an_undo() {
         first_hit(&found)[1]
     );
     fails(&cluster, &restore, "--damaged omits");
-    let output = succeeds(&cluster, &format!("{restore} --damaged"));
-    assert!(output.contains("had moved are missing"), "{output}");
+    let export = restore.replace(&format!("--to {port}"), "--output out.rdb");
+    for command in [restore, export] {
+        fails(
+            &cluster,
+            &format!("{command} --damaged"),
+            "keys that had moved",
+        );
+    }
+    assert!(cluster.dir().join("out.rdb").exists());
     assert_eq!(client.ask("GET b"), "kept");
 }
 

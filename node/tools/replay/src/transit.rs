@@ -21,7 +21,7 @@ use holdfast_resp::parse_i64;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-/// The number of departures per pass over the logs, which bounds their memory to about 30 MB.
+/// The most departures that are kept in memory. More are divided among several [`Pass`]es.
 const DEPARTURES_MAX: usize = if cfg!(test) { 2 } else { 300_000 };
 
 /// A shard's part in the open slots.
@@ -256,9 +256,15 @@ impl Pass {
         until_ms: u64,
         transit: &mut Transit<'_, '_>,
     ) -> Result<(), Error> {
-        let base_ms = party.history.bases()[party.shard.base].time_ms;
-        open.iter()
-            .for_each(|it| self.note_delivered(party.route_in(it), base_ms));
+        let base = &party.history.bases()[party.shard.base];
+        for slot in open.iter() {
+            // Only the snapshot of a shard that takes part in the migration can hide arrivals.
+            let takes_part = party.sends.contains(slot)
+                || party.receives(slot)
+                || party.has_begun(&base.slots, slot);
+            let hidden_ms = if takes_part { base.time_ms } else { 0 };
+            self.note_delivered(party.route_in(slot), hidden_ms);
+        }
         for record in party.records(until_ms) {
             match &record.body {
                 _ if open.is_empty() => break,

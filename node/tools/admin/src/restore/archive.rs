@@ -4,11 +4,11 @@
 
 use super::filter::Filter;
 use super::inventory::describe_slots;
-use super::is_due;
 use super::options::Input;
 use super::point::{Backups, Log, Plan, Point};
 use super::selection::Selection;
 use super::source::Source;
+use super::{is_due, migrations};
 use crate::common::screen::{Screen, counted};
 use holdfast_archive::{Archive, Location, format_time};
 use holdfast_engine::catalog::Kind;
@@ -34,8 +34,6 @@ const RECENT_FLUSH_MS: u64 = 300_000;
 
 /// The logs of a healthy archive end within this time of each other.
 const STALL_MS: u64 = 5000;
-
-const NAME_BYTES_SHOWN: usize = 100;
 
 /// The number of keys between two reads of the clock.
 const PROGRESS_KEYS: u64 = 1024;
@@ -124,7 +122,7 @@ pub fn select(
         }
     } else {
         let mut file = temporary_file(input)?;
-        replay(plan, input, &mut file, screen)?;
+        (_, selection.missing) = replay(plan, input, &mut file, screen)?;
         selection
             .sources
             .push(Source::from_file(file, location.to_string().as_ref())?);
@@ -132,13 +130,14 @@ pub fn select(
     Ok(selection)
 }
 
-/// Replays the logs, and writes the selected data to `file`. Returns the number of keys.
+/// Replays the logs, and writes the selected data to `file`. Returns the number of keys, and
+/// what is missing.
 pub fn replay(
     plan: &Plan<'_>,
     input: &Input,
     file: &mut File,
     screen: &mut Screen,
-) -> Result<u64, String> {
+) -> Result<(u64, Vec<String>), String> {
     screen.line(&format!(
         "Computing the data as of {}",
         format_time(plan.time_ms)
@@ -209,7 +208,7 @@ pub fn replay(
             describe_slots(&summary.unowned)
         ));
     }
-    check_migrations(&summary, plan, input, screen)?;
+    let missing = migrations::check(&summary, plan, input, screen)?;
     report(&summary, &input.point, started, screen);
     let end_ms = plan
         .shards
@@ -239,69 +238,7 @@ pub fn replay(
             "Note: some shards include later writes, up to {last}.{hint}"
         ));
     }
-    Ok(written)
-}
-
-/// Only one `MIGRATE` of a key is followed between two cuts, and positions can be far apart.
-fn check_migrations(
-    summary: &Summary,
-    plan: &Plan<'_>,
-    input: &Input,
-    screen: &mut Screen,
-) -> Result<(), String> {
-    let positions = plan
-        .shards
-        .iter()
-        .filter(|(_, cut)| matches!(cut, Cut::Before(_)));
-    let common = (positions.count() > 1).then(|| {
-        format!(
-            "--until {} stops all shards at one time",
-            format_time(plan.time_ms.saturating_sub(1))
-        )
-    });
-    if let Some(fault) = &summary.unread {
-        let slots = describe_slots(&summary.open);
-        if !plan.may_be_inexact {
-            plan.is_inexact.set(true);
-            return Err(format!(
-                "{fault}.\nThe log is intact up to the requested point, but MIGRATE may have had keys \
-                 of the slots {slots} in transit there. --damaged accepts that those may be wrong"
-            ));
-        }
-        screen.line(&format!(
-            "Warning: keys of the slots {slots} that MIGRATE had in transit may be missing or wrong, \
-             because the log after that point cannot be read."
-        ));
-    }
-    if !summary.without_target.is_empty() {
-        let fault = format!(
-            "the slots {} were migrating key by key at that point, and no shard in the archive was \
-             importing them where it stops",
-            describe_slots(&summary.without_target)
-        );
-        if !input.damaged {
-            let other = common.as_deref().unwrap_or("Another time may work");
-            return Err(format!(
-                "{fault}. {other}, and --damaged omits any keys that had moved"
-            ));
-        }
-        screen.line(&format!(
-            "Warning: {fault}. Any keys that had moved are missing."
-        ));
-    }
-    if !summary.open.is_empty() {
-        let slots = describe_slots(&summary.open);
-        screen.line(&match common {
-            Some(common) => format!(
-                "Warning: the slots {slots} were migrating key by key. A key may be missing if it \
-                 moved between the positions more than once, or by a copy and a deletion, which a \
-                 single reshard does not cause. {common}."
-            ),
-            None => format!("Note: the slots {slots} were migrating key by key around that point. The keys of a \
-                 shard that was still importing them are included, even if clients could not reach them."),
-        });
-    }
-    Ok(())
+    Ok((written, missing))
 }
 
 fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Screen) {
@@ -325,21 +262,6 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
             "Note: this includes a FLUSHALL or FLUSHDB at {} ({position}). 'holdfast log find' \
              prints the restore that excludes it on all shards.",
             format_time(time_ms)
-        ));
-    }
-    if let Some((count, name)) = &summary.unpaired {
-        screen.line(&format!(
-            "Warning: included up to {} that MIGRATE delivered shortly after that point, such as \
-             \"{}\". The log does not show when they left their source.",
-            counted(*count, "key"),
-            name[..name.len().min(NAME_BYTES_SHOWN)].escape_ascii()
-        ));
-    }
-    if !summary.undelivered.is_empty() {
-        screen.line(&format!(
-            "Warning: keys of the slots {} may be missing. MIGRATE had sent them, and the archive \
-             does not show them arriving. An earlier point includes them.",
-            describe_slots(&summary.undelivered)
         ));
     }
     if summary.held_keys > 0 {

@@ -48,7 +48,7 @@ pub fn run(export: &Export) -> Result<Vec<String>, String> {
                     file,
                     screen,
                 ),
-                false => Ok((archive::replay(plan, input, file, screen)?, Vec::new())),
+                false => archive::replay(plan, input, file, screen),
             }
         })?,
     };

@@ -18,6 +18,7 @@ mod definitions;
 mod export;
 mod filter;
 mod inventory;
+mod migrations;
 mod options;
 mod point;
 mod primaries;
@@ -156,7 +157,8 @@ impl Restore {
                 archive::select(location, plan, input, &mut screen)
             })?;
         }
-        let inventory = take_inventory(&mut selection, input, &mut screen)?;
+        let mut inventory = take_inventory(&mut selection, input, &mut screen)?;
+        inventory.missing.append(&mut selection.missing);
         let mut primaries = Primaries::survey(&options.to, facts.is_clustered, inventory.slots())?;
         primaries.check_databases(&inventory.databases)?;
         let mut restore = Restore {

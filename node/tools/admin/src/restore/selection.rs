@@ -24,6 +24,8 @@ pub struct Selection {
     pub has_open_slots: bool,
     /// Messages for the user.
     pub notes: Vec<String>,
+    /// Descriptions of data that the files are known to lack.
+    pub missing: Vec<String>,
 }
 
 /// Resolves `paths` and opens the files.

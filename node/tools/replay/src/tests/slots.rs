@@ -329,6 +329,18 @@ fn a_stray_mark_does_not_hide_the_real_target() {
 }
 
 #[test]
+fn the_snapshot_of_an_unrelated_shard_does_not_count_as_a_delivery() {
+    let ([source, target], mut third) = (&mut cluster(), Primary::new(3, true));
+    open(source, target);
+    migrate("{m}1", source, target);
+    target.history.records.pop();
+    third.history.bases[0].time_ms = 1000;
+    let input = [source, target, &mut third].map(|it| (&it.history as &dyn History, Cut::End));
+    let summary = restore(&input, true, 1000, &workspace(1 << 20), &mut engine()).unwrap();
+    assert_eq!(summary.undelivered, moving().to_set());
+}
+
+#[test]
 fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
     let mut shards = cluster();
     let [source, target] = &mut shards;

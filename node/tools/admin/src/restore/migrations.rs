@@ -1,0 +1,89 @@
+//! Reports how key-by-key migrations affect a restore from an archive.
+
+use super::inventory::describe_slots;
+use super::options::Input;
+use super::point::Plan;
+use crate::common::screen::{Screen, counted};
+use holdfast_archive::format_time;
+use holdfast_replay::{Cut, Summary};
+
+const NAME_BYTES_SHOWN: usize = 100;
+
+/// Returns descriptions of the keys that `--damaged` allows the result to lack.
+pub fn check(
+    summary: &Summary,
+    plan: &Plan<'_>,
+    input: &Input,
+    screen: &mut Screen,
+) -> Result<Vec<String>, String> {
+    let mut missing = Vec::new();
+    let positions = plan
+        .shards
+        .iter()
+        .filter(|(_, cut)| matches!(cut, Cut::Before(_)));
+    let common = (positions.count() > 1).then(|| {
+        format!(
+            "--until {} stops all shards at one time",
+            format_time(plan.time_ms.saturating_sub(1))
+        )
+    });
+    if let Some(fault) = &summary.unread {
+        let slots = describe_slots(&summary.open);
+        if !plan.may_be_inexact {
+            plan.is_inexact.set(true);
+            return Err(format!(
+                "{fault}.\nThe log is intact up to the requested point, but MIGRATE may have had keys \
+                 of the slots {slots} in transit there. --damaged accepts that those may be wrong"
+            ));
+        }
+        missing.push(format!(
+            "any keys of the slots {slots} that MIGRATE had in transit, because the log after that \
+             point cannot be read. Such keys may also have a wrong value"
+        ));
+    }
+    if !summary.without_target.is_empty() {
+        let fault = format!(
+            "the slots {} were migrating key by key at that point, and no shard in the archive was \
+             importing them where it stops",
+            describe_slots(&summary.without_target)
+        );
+        if !input.damaged {
+            let other = common.as_deref().unwrap_or("Another time may work");
+            return Err(format!(
+                "{fault}. {other}, and --damaged omits any keys that had moved"
+            ));
+        }
+        missing.push(format!("any keys that had moved: {fault}"));
+    }
+    if !summary.open.is_empty() {
+        let slots = describe_slots(&summary.open);
+        screen.line(&match common {
+            Some(common) => format!(
+                "Warning: the slots {slots} were migrating key by key. A key may be missing if it \
+                 moved between the positions more than once, or by a copy and a deletion, which a \
+                 single reshard does not cause. {common}."
+            ),
+            None => format!(
+                "Note: the slots {slots} were migrating key by key around that point. The keys of \
+                 a shard that was still importing them are included, even if clients could not \
+                 reach them."
+            ),
+        });
+    }
+    if let Some((count, name)) = &summary.unpaired {
+        screen.line(&format!(
+            "Warning: included up to {} that MIGRATE delivered shortly after that point, such as \
+             \"{}\". The log does not show when they left their source.",
+            counted(*count, "key"),
+            name[..name.len().min(NAME_BYTES_SHOWN)].escape_ascii()
+        ));
+    }
+    if !summary.undelivered.is_empty() {
+        screen.line(&format!(
+            "Warning: keys of the slots {} may be missing. MIGRATE had sent them, and the archive \
+             does not show them arriving. An earlier point includes them.",
+            describe_slots(&summary.undelivered)
+        ));
+    }
+    Ok(missing)
+}
