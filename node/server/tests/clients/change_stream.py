@@ -15,9 +15,10 @@ import redis
 from redis.crc import key_slot
 
 page = Path(__file__).parents[4] / "docs/change-stream.md"
-documented = {}
+documented = {"SEEDS": [("127.0.0.1", int(sys.argv[1]))]}
 for code in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL):
     exec(code, documented)  # noqa: S102 - the code is from this repository
+read = documented["read"]
 
 
 def connect(port):
@@ -38,11 +39,6 @@ def port_of(shard):
     shards = map(pairs, client.execute_command("CLUSTER", "SHARDS"))
     nodes = map(pairs, next(it for it in shards if it["id"] == shard)["nodes"])
     return next(it for it in nodes if it["role"] == "master")["port"]
-
-
-def read(shard, last):
-    reply = connect(port_of(shard)).xread({f"__changes__:{shard}": last}, count=2)
-    return reply[0][1] if reply else []
 
 
 def outcome(logs, shards):
