@@ -72,7 +72,7 @@ fn observe(session: &Session, source: &mut Source) -> Result<Topology, Error> {
 fn follow(session: &Session, options: &Options, mut source: Source) {
     thread::scope(|scope| {
         let mut workers = Workers::new(scope, session, options);
-        let mut retries = RetryLog::new("source");
+        let mut retries = RetryLog::new("source").with_grace();
         let (mut has_started, mut ranges) = (false, RangeLog::new(&session.writer));
         while !session.stop.is_set() {
             let result = observe(session, &mut source).and_then(|topology| {

@@ -81,7 +81,7 @@ fn print_backups(catalog: &Catalog) {
             &shards(catalog, backup).len().to_string(),
         );
     }
-    let aborted = Vec::from_iter(
+    let aborted = BTreeSet::from_iter(
         catalog
             .backups
             .iter()
@@ -118,8 +118,10 @@ pub fn list(location: &Location, json: bool) -> Result<(), Error> {
     let row = |shard: &str, time: &str, size: &str, id: &str, file: &str| {
         print(format!("{shard:8}  {time:24}  {size:9}  {id:28}  {file}"));
     };
-    print("Its latest snapshots (--json lists all):\n");
-    row("SHARD", "TIME", "SIZE", "STREAM ID", "FILE");
+    print(
+        "A restore accepts any time from FROM to UNTIL. The latest snapshots (--json lists all):\n",
+    );
+    row("SHARD", "LAST ENTRY", "SIZE", "STREAM ID", "FILE");
     for chain in shards(catalog, newest) {
         let hidden = chain.snapshots.len().saturating_sub(SNAPSHOTS_SHOWN_MAX);
         for Snapshot { object, mark, .. } in &chain.snapshots[hidden..] {

@@ -61,7 +61,7 @@ pub fn wait_complete(
     options: &Options,
     stop: &Flag,
 ) -> Result<Topology, Error> {
-    let (started, mut retries) = (Instant::now(), RetryLog::new("source"));
+    let (started, mut retries) = (Instant::now(), RetryLog::new("source").with_grace());
     loop {
         match source
             .observe()

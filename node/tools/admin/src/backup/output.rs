@@ -11,6 +11,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 /// How often a lasting failure is logged if its message changes, and if it does not.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(5);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// A failover, a slot hand-off or the removal of a shard normally ends within this time.
+const GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 pub fn now_ms() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |it| it.as_millis() as u64)
@@ -36,6 +38,9 @@ pub fn short(shard: ShardId) -> String {
 /// Logs the failures of a retried activity at a limited rate, and its recovery.
 pub struct RetryLog {
     subject: String,
+    /// How long a failure must last to be logged, and when the current one began.
+    grace: Duration,
+    since: Option<Instant>,
     last: Option<(String, Instant)>,
 }
 
@@ -43,7 +48,17 @@ impl RetryLog {
     pub fn new(subject: impl Into<String>) -> RetryLog {
         RetryLog {
             subject: subject.into(),
+            grace: Duration::ZERO,
+            since: None,
             last: None,
+        }
+    }
+
+    /// Omits the brief failures that routine changes of a cluster cause.
+    pub fn with_grace(self) -> RetryLog {
+        RetryLog {
+            grace: GRACE_PERIOD,
+            ..self
         }
     }
 
@@ -54,7 +69,8 @@ impl RetryLog {
             true => at.elapsed() >= REPEAT_INTERVAL,
             false => at.elapsed() >= CHANGE_INTERVAL,
         };
-        if self.last.as_ref().is_none_or(is_due) {
+        let has_lasted = self.since.get_or_insert_with(Instant::now).elapsed() >= self.grace;
+        if has_lasted && self.last.as_ref().is_none_or(is_due) {
             log(format!("WARNING {text}; retrying"));
             self.last = Some((text.clone(), Instant::now()));
         }
@@ -62,6 +78,7 @@ impl RetryLog {
     }
 
     pub fn on_success(&mut self) {
+        self.since = None;
         if self.last.take().is_some() {
             log(format!("{}: recovered", self.subject));
         }
