@@ -439,6 +439,34 @@ fn an_aborted_migration_to_a_shard_that_was_not_archived_is_listed() {
 }
 
 #[test]
+fn a_backup_that_cannot_advance_shows_in_the_log_the_lag_and_a_restore() {
+    let (mut cluster, [a, b]) = shards(&["durability quorum"]);
+    move_slots(&mut cluster, a, b);
+    let (port, mut client) = (cluster.port(a), cluster.client(a));
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(port, "");
+    archiver.wait_for(RESTORABLE);
+    client.ok(&format!(
+        "CLUSTER SETSLOT 16000 MIGRATING {}",
+        cluster.id(b)
+    ));
+    archiver.wait_for("slot 16000 is migrating");
+    client.ok("SET a late");
+    archiver.wait(|_| {
+        let info = client.info("durability", "durability_archive0").unwrap();
+        let lag_ms = info.split(',').find_map(|it| it.strip_prefix("lag_ms="));
+        lag_ms.expect(&info).parse::<u64>().unwrap() > 5000
+    });
+    let restore = format!("restore --dry-run --to {port}");
+    archiver.wait(|_| archive.ok(&restore).contains("later writes are omitted"));
+
+    client.ok("CLUSTER SETSLOT 16000 STABLE");
+    archiver.wait_for("source: recovered");
+    archiver.stop();
+    assert_eq!(archive.restore(digest), digest(port));
+}
+
+#[test]
 fn a_damaged_snapshot_can_be_skipped_and_a_lost_one_is_replaced() {
     let (cluster, [node]) = shards(&["durability quorum"]);
     let (port, mut client) = (cluster.port(node), cluster.client(node));
@@ -519,6 +547,44 @@ fn the_error_for_a_lost_segment_names_points_that_work() {
     archiver.wait_for(": stored ");
     archiver.stop();
     assert_eq!(archive.restore(digest), digest(port));
+}
+
+#[test]
+fn a_flush_is_undone_as_far_as_each_log_is_intact() {
+    let (mut cluster, nodes @ [a, b]) = shards(&["durability quorum"]);
+    move_slots(&mut cluster, a, b);
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(cluster.port(a), "");
+    archiver.wait_for(RESTORABLE);
+    let mut router = cluster.router();
+    router.run("SET b intact");
+    archiver.catch_up(cluster.client(b));
+    let intact = archive.files("seg");
+    router.run("SET b lost");
+    router.run("SET a last");
+    for node in nodes {
+        assert_eq!(cluster.client(node).ask("DBSIZE"), "1");
+        cluster.client(node).ok("FLUSHALL");
+    }
+    archiver.stop();
+    let shard = cluster.client(b).ask("CLUSTER MYSHARDID");
+    for file in archive.files("seg") {
+        if file.to_string_lossy().contains(&shard) && !intact.contains(&file) {
+            flip_a_bit(&file);
+        }
+    }
+
+    let found = archive.ok("log find FLUSHALL --damaged");
+    assert!(found.contains("omits its later writes"), "{found}");
+    assert!(
+        !found.contains("To undo") && !found.contains("only some"),
+        "{found}"
+    );
+    let options = found.split_once("--to HOST:PORT").expect(&found).1;
+    let options = options.split("\n\n").next().unwrap().replace('\\', "");
+    archive.ok(&format!("restore --to {} {options}", cluster.port(a)));
+    assert_eq!(cluster.client(a).ask("GET a"), "last");
+    assert_eq!(cluster.client(b).ask("GET b"), "intact");
 }
 
 #[test]

@@ -251,6 +251,14 @@ fn keys_that_migrate_has_in_transit_are_restored_as_they_were_sent() {
     assert!(output.contains("3300 were migrating"), "{output}");
     let found = ["GET {b}1", "GET {b}2", "DBSIZE"].map(|it| cluster.client(plain).ask(it));
     assert_eq!(found, ["sent", "expiring", "2"]);
+
+    let found = succeeds(&cluster, "holdfast log find DEL archive");
+    assert!(found.contains("{b}3") && !found.contains("{b}1"), "{found}");
+    let found = succeeds(&cluster, "holdfast log find MIGRATE archive");
+    assert!(
+        found.contains("MIGRATE {b}1 {b}2") && !found.contains("To undo"),
+        "{found}"
+    );
 }
 
 #[test]

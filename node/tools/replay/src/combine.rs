@@ -25,6 +25,8 @@ pub struct Summary {
     pub unowned: SlotSet,
     /// The slots that were migrating key by key at or between the cuts.
     pub open: SlotSet,
+    /// The `open` slots that their source had not marked as migrating.
+    pub unmarked: SlotSet,
     /// The slots that were migrating key by key to a shard that is not in the input. The keys that
     /// had already moved are missing.
     pub without_target: SlotSet,
@@ -32,8 +34,10 @@ pub struct Summary {
     pub undelivered: SlotSet,
     /// The fault that ended the search for keys in transit. The `open` slots may then be inexact.
     pub unread: Option<String>,
-    /// The number of omitted keys that shards retained from slots they no longer owned.
+    /// The number of omitted keys that shards retained from slots they no longer owned, and
+    /// those slots.
     pub held_keys: u64,
+    pub held: SlotSet,
     /// The number of imports after a cut that were included because they may have been in transit,
     /// and the key of one of them.
     pub unpaired: Option<(u64, Vec<u8>)>,
@@ -83,7 +87,7 @@ pub fn restore(
     summary.shards = shards.iter().map(|it| it.reached).collect();
 
     let mut origins = find_origins(input, &mut shards)?;
-    let unmarked = open_unmarked(&mut origins, &shards, now_ms);
+    summary.unmarked = open_unmarked(&mut origins, &shards, now_ms);
     let origin_of = |slot: u16| origins[usize::from(slot)];
     summary.unowned = (0..SLOTS)
         .filter(|slot| origin_of(*slot).is_none())
@@ -119,7 +123,7 @@ pub fn restore(
     transit.find(&Vec::from_iter(parties))?;
     // Within and between these, a later copy of a key replaces an earlier one.
     let (mut at_targets, mut at_sources) = (transit.unpaired, transit.paired);
-    summary.without_target.subtract(&unmarked);
+    summary.without_target.subtract(&summary.unmarked);
     let mut finish = |shard: Shard<'_>, at: usize, before: Option<Position>| {
         let (held, state) = (shard.holdings.held(), &shard.holdings.state);
         shard.replay.finish(&mut |key| {
@@ -134,7 +138,11 @@ pub fn restore(
                     at_targets.push_key(key)?;
                 }
                 Some(it) if it.shard == at => {}
-                _ => summary.held_keys += u64::from(held.contains(slot)),
+                _ if held.contains(slot) => {
+                    summary.held_keys += 1;
+                    summary.held.insert(slot);
+                }
+                _ => {}
             }
             Ok(())
         })

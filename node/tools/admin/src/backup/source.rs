@@ -3,7 +3,7 @@
 use super::Error;
 use crate::common::command_line::parse_place;
 use crate::common::log_client::LogClient;
-use crate::common::observer::Observer;
+use crate::common::observer::{Observer, explain_silence};
 use holdfast_archive::{Catalog, ChainState, Kind, Writer};
 use holdfast_client::Target;
 use holdfast_feed::LogInfo;
@@ -93,7 +93,7 @@ impl Source {
     fn explain(&self, cluster: &Cluster) -> Error {
         let seed = &self.seeds[0];
         match cluster.reports().next() {
-            None if cluster.is_denied(seed) => Error::Failed(cluster.silence(seed)),
+            None if cluster.is_denied(seed) => Error::Failed(explain_silence(cluster, seed)),
             None => holdfast_client::ClientError::Io(cluster.silence(seed)).into(),
             Some(node) if node.is_cluster => Error::NotReady("no shard serves any slots".into()),
             Some(node) if node.me.is_durable => Error::NotReady("the server has no primary".into()),

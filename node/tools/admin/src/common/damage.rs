@@ -1,16 +1,60 @@
 //! Adds to an archive's errors what can still be restored.
 
 use holdfast_archive::{Archive, Chain, Error, Snapshot, format_time};
-use holdfast_feed::Record;
+use holdfast_feed::{Position, Record};
 
-/// Like [`Archive::records`]. A fault says how far the log is intact, and where it resumes.
+/// The point at which a chain's log cannot be read.
+pub struct Fault<'a> {
+    pub error: Error,
+    /// The end of the last intact record or snapshot, and its time.
+    pub position: Position,
+    pub time_ms: u64,
+    /// The first snapshot from which the log can be read again.
+    pub resumes: Option<&'a Snapshot>,
+    /// The times of the snapshot at which the read began, and of the backup's start.
+    start_ms: u64,
+    from_ms: u64,
+}
+
+impl Fault<'_> {
+    /// Returns whether an object is lost, as opposed to temporarily unavailable.
+    pub fn is_damage(&self) -> bool {
+        matches!(self.error, Error::Missing(_) | Error::Damaged { .. })
+    }
+
+    /// Returns the error and, on a second line, the points that can still be restored.
+    pub fn describe(&self) -> String {
+        let (error, position) = (&self.error, self.position);
+        if !self.is_damage() {
+            return error.to_string();
+        }
+        let mut text = format!("{error}.\nThe shard's history is intact up to {position}");
+        // The other shards' histories can start later.
+        if self.time_ms >= self.from_ms {
+            text += ": pass that to 'restore --before'";
+        }
+        // A replay to a time stops only when it has read a later record.
+        if self.time_ms > self.start_ms.max(self.from_ms) {
+            text += &format!(", or use --until {}", format_time(self.time_ms - 1));
+        }
+        if let Some(next) = self.resumes {
+            let time = format_time(next.mark.time_ms + 1);
+            text += &format!(". It resumes at {time}, which 'log find --since' accepts");
+        }
+        text
+    }
+}
+
+/// Like [`Archive::records`], but an error says how far the log is intact, and where it resumes.
 pub fn records<'a>(
     archive: &'a Archive,
     chain: &'a Chain,
     after: &Snapshot,
-) -> impl Iterator<Item = Result<Record, String>> + use<'a> {
+) -> impl Iterator<Item = Result<Record, Box<Fault<'a>>>> + use<'a> {
     let (mut position, mut time_ms) = (after.mark.position, after.mark.time_ms);
     let start_ms = time_ms;
+    let mut backups = archive.catalog().backups.iter();
+    let backup = backups.find(|it| it.chains.contains(&chain.id));
     let mut records = archive.records(chain, after);
     std::iter::from_fn(move || {
         Some(match records.next()? {
@@ -18,33 +62,14 @@ pub fn records<'a>(
                 (position, time_ms) = (record.end(chain.shard), record.time_ms.unwrap_or(time_ms));
                 Ok(record)
             }
-            Err(fault @ (Error::Missing(_) | Error::Damaged { .. })) => {
-                let catalog = archive.catalog();
-                let backup = catalog
-                    .backups
-                    .iter()
-                    .find(|it| it.chains.contains(&chain.id));
-                let from_ms = backup.map_or(0, |it| it.from_ms);
-                let mut text = format!("{fault}. The shard's history is intact up to {position}");
-                // The other shards' histories can start later.
-                if time_ms >= from_ms {
-                    text += ": pass that to 'restore --before'";
-                }
-                // A replay to a time stops only when it has read a later record.
-                if time_ms > start_ms.max(from_ms) {
-                    text += &format!(", or use --until {}", format_time(time_ms - 1));
-                }
-                if let Some(next) = chain
-                    .snapshots
-                    .iter()
-                    .find(|it| it.segment >= records.next_segment())
-                {
-                    let time = format_time(next.mark.time_ms + 1);
-                    text += &format!(". It resumes at {time}, which 'log find --since' accepts");
-                }
-                Err(text)
-            }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(Box::new(Fault {
+                error,
+                position,
+                time_ms,
+                resumes: (chain.snapshots.iter()).find(|it| it.segment >= records.next_segment()),
+                start_ms,
+                from_ms: backup.map_or(0, |it| it.from_ms),
+            })),
         })
     })
 }

@@ -20,6 +20,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+pub const LOGIN_REMEDY: &str = "Check --user and --password, or HOLDFAST_PASSWORD";
+
 /// The address that is used if the operator names none.
 pub const DEFAULT_SEED: &str = "127.0.0.1:6379";
 
@@ -109,6 +111,15 @@ pub struct Observer {
     /// Holds at most one answer per entry of `queries`.
     answers: Receiver<Answer>,
     sender: Sender<Answer>,
+}
+
+/// Says why the node at a given address has no report, and how to fix a rejected login.
+pub fn explain_silence(cluster: &Cluster, seed: &str) -> String {
+    let text = cluster.silence(seed);
+    match cluster.is_denied(seed) {
+        true => format!("{}. {LOGIN_REMEDY}", text.trim_end_matches('.')),
+        false => text,
+    }
 }
 
 impl Observer {

@@ -3,6 +3,8 @@
 
 mod rounds;
 mod search;
+mod shell;
+mod skipped;
 mod sources;
 mod undo;
 

@@ -6,7 +6,7 @@ use holdfast_ids::ShardId;
 use std::collections::BTreeMap;
 
 /// The hits of a round are at most this far apart.
-const SPREAD_MS_MAX: u64 = 300_000;
+pub const SPREAD_MS_MAX: u64 = 300_000;
 
 type Round<'a> = BTreeMap<ShardId, &'a Hit>;
 

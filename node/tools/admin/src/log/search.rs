@@ -1,10 +1,12 @@
 //! Collects the writes that match a query, in bounded memory.
 
+use super::skipped::Skipped;
 use crate::common::selectors::Patterns;
 use holdfast_engine::{KEYS_EFFECT, Key, glob, key_slot};
-use holdfast_feed::{Body, Position, Record, ShardSlots};
+use holdfast_feed::{Body, Position, Record, ShardSlots, migrated};
 use holdfast_ids::{SLOTS, ShardId, SlotSet};
 use holdfast_replay::{Effect, each_effect};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -66,6 +68,10 @@ impl Hit {
         self.words[0] == other.words[0] && (self.db == other.db || self.words[0] != b"FLUSHDB")
     }
 
+    pub fn is_flush(&self) -> bool {
+        self.words[0].starts_with(b"FLUSH")
+    }
+
     /// Returns whether the command has no keys. In a cluster, it is then sent to each shard.
     pub fn is_keyless(&self) -> bool {
         self.keys.as_ref().is_some_and(Vec::is_empty)
@@ -79,7 +85,7 @@ pub struct Cursor {
     snapshot: Option<u64>,
     /// Writes to these slots are copies from another shard.
     hidden: SlotSet,
-    slots: Rc<[(u16, u16)]>,
+    pub slots: Rc<[(u16, u16)]>,
     time_ms: u64,
     /// The previous write, if it was a matching flush.
     flush: Option<Rc<Hit>>,
@@ -112,6 +118,7 @@ pub struct Search {
     pub covered_ms: Option<Vec<RangeInclusive<u64>>>,
     /// Up to this time, one shard held all keys, whatever its slots.
     pub server_until_ms: Option<u64>,
+    pub skipped: Skipped,
 }
 
 impl Search {
@@ -124,6 +131,7 @@ impl Search {
             keyless: BTreeMap::new(),
             covered_ms: None,
             server_until_ms: None,
+            skipped: Skipped::default(),
         }
     }
 
@@ -139,25 +147,38 @@ impl Search {
                 if record.time_ms.is_some_and(|it| {
                     !(self.query.since_ms..=self.query.until_ms).contains(&it)
                 }) => {}
-            Body::Effects(effects) => each_effect(effects, |effect| {
-                let previous = cursor.flush.take();
-                if let Some(mut hit) = self.examine(cursor, record, effect) {
-                    let includes = |it: Rc<Hit>| it.words[0] == b"FLUSHALL" || it.is_like(&hit);
-                    hit.repeats = effect.is_flush() && previous.is_some_and(includes);
-                    let hit = Rc::new(hit);
-                    cursor.flush = effect.is_flush().then(|| hit.clone());
-                    self.insert(hit);
-                }
-                Ok(())
-            })
-            .map_err(|error| format!("{}: {error}", record.end(cursor.shard)))?,
+            Body::Effects(effects) => {
+                let departures = LazyCell::new(|| departures(effects));
+                each_effect(effects, |effect| {
+                    let previous = cursor.flush.take();
+                    let name = match effect.is("del") && departures.contains(&effect.place) {
+                        true => b"MIGRATE",
+                        false => effect.argv[0],
+                    };
+                    if let Some(mut hit) = self.examine(cursor, record, name, effect) {
+                        let includes = |it: Rc<Hit>| it.words[0] == b"FLUSHALL" || it.is_like(&hit);
+                        hit.repeats = effect.is_flush() && previous.is_some_and(includes);
+                        let hit = Rc::new(hit);
+                        cursor.flush = effect.is_flush().then(|| hit.clone());
+                        self.insert(hit);
+                    }
+                    Ok(())
+                })
+                .map_err(|error| format!("{}: {error}", record.end(cursor.shard)))?;
+            }
         }
         Ok(())
     }
 
-    fn examine(&self, cursor: &Cursor, record: &Record, effect: Effect<'_>) -> Option<Hit> {
+    fn examine(
+        &self,
+        cursor: &Cursor,
+        record: &Record,
+        name: &[u8],
+        effect: Effect<'_>,
+    ) -> Option<Hit> {
         let (argv, patterns) = (effect.argv, &self.query.patterns);
-        if !glob::matches_nocase(self.query.command.as_bytes(), argv[0])
+        if !glob::matches_nocase(self.query.command.as_bytes(), name)
             || INTERNAL.iter().any(|name| effect.is(name))
         {
             return None;
@@ -187,7 +208,7 @@ impl Search {
             position: record.end(cursor.shard).at(effect.place),
             has_time: record.time_ms.is_some(),
             db: effect.db,
-            words: abbreviated(argv),
+            words: abbreviated(name, argv),
             slots: match Some(cursor.time_ms) <= self.server_until_ms {
                 true => [(0, SLOTS - 1)].into(),
                 false => cursor.slots.clone(),
@@ -228,13 +249,25 @@ impl Search {
     }
 }
 
-fn abbreviated(argv: &[&[u8]]) -> Vec<Vec<u8>> {
+/// Returns the places of the deletions that `MIGRATE` has logged.
+fn departures(effects: &[u8]) -> BTreeSet<u32> {
+    let (mut places, mut previous) = (BTreeSet::new(), 0);
+    // The caller reports malformed effects.
+    let _ = each_effect(effects, |effect| {
+        places.extend(migrated::parse(effect.argv).map(|_| previous));
+        previous = effect.place;
+        Ok(())
+    });
+    places
+}
+
+fn abbreviated(name: &[u8], argv: &[&[u8]]) -> Vec<Vec<u8>> {
     let shorten = |word: &&[u8]| match word.len() > WORD_BYTES_MAX {
         true => [&word[..WORD_BYTES_MAX], b"..."].concat(),
         false => word.to_vec(),
     };
     let mut words: Vec<_> = argv.iter().take(WORDS_MAX).map(shorten).collect();
-    words[0].make_ascii_uppercase();
+    words[0] = name.to_ascii_uppercase();
     words.extend((argv.len() > WORDS_MAX).then(|| b"...".to_vec()));
     words
 }

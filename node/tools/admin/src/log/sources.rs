@@ -1,10 +1,11 @@
 //! Reads the logs of all shards, from an archive or from their nodes.
 
 use super::search::{Cursor, Search};
+use super::skipped::Break;
 use crate::common::command_line::parse_place;
 use crate::common::damage;
 use crate::common::log_client::{self, LogClient, LogError};
-use crate::common::observer::Observer;
+use crate::common::observer::{Observer, explain_silence};
 use crate::common::screen::counted;
 use holdfast_archive::{Archive, Chain, Kind, Location, format_time};
 use holdfast_client::Target;
@@ -102,7 +103,7 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
         if chain.end.time_ms >= since_ms && chain.snapshots[0].mark.time_ms <= search.query.until_ms
         {
             for fault in read_chain(&archive, chain, search)? {
-                extent += &format!(".\nWarning: some writes may not be listed, because {fault}");
+                extent += &format!(".\nWarning: {fault}");
             }
         }
     }
@@ -125,24 +126,39 @@ fn read_chain(
         .or(Some(oldest));
     while let Some(start) = next.take() {
         let mut cursor = Cursor::new(chain.shard, &start.mark.slots, Some(oldest.mark.position));
-        let mut index = start.mark.position.index;
+        let mut end_ms = chain.end.time_ms;
         for record in damage::records(archive, chain, start) {
             match record {
                 Ok(record) if record.time_ms > Some(search.query.until_ms) => break,
-                Ok(record) => {
-                    index = record.index;
-                    search.add(&mut cursor, &record)?;
+                Ok(record) => search.add(&mut cursor, &record)?,
+                Err(fault) if !fault.is_damage() => return Err(fault.describe()),
+                Err(fault) if !search.query.skips_damage => {
+                    return Err(format!(
+                        "{}.\n--damaged skips what cannot be read",
+                        fault.error
+                    ));
                 }
-                Err(fault) if search.query.skips_damage => {
-                    faults.push(fault);
-                    next = chain
-                        .snapshots
-                        .iter()
-                        .find(|it| it.mark.position.index > index);
+                Err(fault) => {
+                    (next, end_ms) = (fault.resumes, fault.time_ms);
+                    let until_ms = next.map_or(chain.end.time_ms, |it| it.mark.time_ms);
+                    let [from, until] = [end_ms, until_ms].map(format_time);
+                    faults.push(format!(
+                        "{}.\nThat shard's writes from {from} to {until} may not be listed",
+                        fault.error
+                    ));
+                    search.skipped.breaks.push(Break {
+                        position: fault.position,
+                        from_ms: end_ms,
+                        until_ms,
+                        slots: cursor.slots.clone(),
+                    });
                 }
-                Err(fault) => return Err(format!("{fault}.\n--damaged skips what cannot be read")),
             }
         }
+        search
+            .skipped
+            .intact
+            .push((chain.shard, start.mark.time_ms..end_ms));
     }
     Ok(faults)
 }
@@ -150,7 +166,7 @@ fn read_chain(
 fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Result<String, String> {
     let cluster = observer.observe(&[seed.to_owned()]);
     if cluster.nodes.is_empty() {
-        return Err(cluster.silence(seed));
+        return Err(explain_silence(&cluster, seed));
     }
     let is_needed = |it: &&Shard| cluster.is_server() || !it.slots.is_empty();
     let is_readable = |it: &&Shard| it.is_durable && it.primary.is_some();

@@ -1,10 +1,11 @@
-//! Formats the shell commands that undo the writes that a search has found.
+//! Selects and describes the restores that undo the writes that a search has found.
 
 use super::rounds::rounds;
 use super::search::{Hit, Search};
+use super::shell::{Restore, commands, literal_pattern};
 use super::sources::{HISTORY_HINT, Source};
-use holdfast_archive::{Location, format_time};
-use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_archive::format_time;
+use holdfast_ids::SlotSet;
 
 /// The number of flushes before the last one for which a restore is printed.
 const EARLIER_FLUSHES_MAX: usize = 3;
@@ -12,15 +13,8 @@ const EARLIER_FLUSHES_MAX: usize = 3;
 /// Commands with keys that can be undone without overwriting any.
 const DELETIONS: [&[u8]; 3] = [b"DEL", b"UNLINK", b"MOVE"];
 
-/// The options of a suggested restore.
-#[derive(Default)]
-struct Restore {
-    patterns: Vec<Vec<u8>>,
-    db: Option<u16>,
-    replaces: bool,
-    /// Whether it writes a file instead of changing the server.
-    is_export: bool,
-}
+/// The two halves of a key's migration, which a restore does not move back.
+const TRANSFERS: [&[u8]; 2] = [b"MIGRATE", b"RESTORE-ASKING"];
 
 /// Returns the lines to print after the hits.
 pub fn advice(search: &Search, source: &Source) -> Vec<String> {
@@ -29,7 +23,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         return Vec::new();
     };
     let mut rounds = rounds(search, last);
-    rounds.truncate(if last.words[0].starts_with(b"FLUSH") {
+    rounds.truncate(if last.is_flush() {
         1 + EARLIER_FLUSHES_MAX
     } else {
         1
@@ -50,7 +44,8 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         )];
     }
     let given = &search.query.patterns.0;
-    let (title, restore) = suggest(last, lasts, given);
+    let stops = search.skipped.stops(lasts);
+    let (title, restore) = suggest(last, lasts, given, !stops.is_empty());
     let mut lines = Vec::new();
     if lasts.len() > 1 {
         let [from, until] = [earliest_ms(lasts), last.time_ms].map(format_time);
@@ -59,7 +54,9 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
             lasts.len()
         ));
     }
-    if last.words[0].starts_with(b"FLUSH") && !have_all_slots(lasts) {
+    let mut known = SlotSet::from_ranges(stops.iter().flat_map(|it| it.slots.iter().copied()));
+    known.extend(&slots_of(lasts));
+    if last.is_flush() && known != SlotSet::full() {
         lines.push(format!(
             "\nWarning: if the {name} was sent to all shards, this log does not have all of it, \
              and the\ncommand below would miss writes. Search a log that reaches past the last \
@@ -67,7 +64,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         ));
     }
     lines.push(format!("\n{title}:\n"));
-    lines.extend(commands(source, lasts, &restore));
+    lines.extend(commands(search, source, lasts, &restore));
     lines.push(
         match restore.replaces {
             true => "\nA restore with --replace also discards all later writes to these keys.",
@@ -84,12 +81,13 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
              too, then restore the state before it:\n",
             format_time(earliest_ms(round))
         ));
-        lines.extend(commands(source, round, &restore));
+        lines.extend(commands(search, source, round, &restore));
     }
     if !rounds.contains(&firsts) && is_restorable(&firsts) {
         lines.push(format!(
             "\nTo go back before the first match instead (--since narrows the search). This \
-             restores\n{} of all databases, including those deleted on purpose since:\n",
+             restores\n{} of all databases, including those deleted on purpose since.\nAdd \
+             --replace to also revert the keys that still exist:\n",
             if given.is_empty() {
                 "all keys"
             } else {
@@ -100,7 +98,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
             patterns: given.clone(),
             ..Restore::default()
         };
-        lines.extend(commands(source, &firsts, &restore));
+        lines.extend(commands(search, source, &firsts, &restore));
     }
     if let Source::Nodes { observer, .. } = source {
         lines.push(
@@ -117,17 +115,17 @@ fn earliest_ms(hits: &[&Hit]) -> u64 {
     hits.iter().map(|it| it.time_ms).min().unwrap_or(0)
 }
 
-fn slots_of(hits: &[&Hit]) -> usize {
-    SlotSet::from_ranges(hits.iter().flat_map(|it| it.slots.iter().copied())).len()
+fn slots_of(hits: &[&Hit]) -> SlotSet {
+    SlotSet::from_ranges(hits.iter().flat_map(|it| it.slots.iter().copied()))
 }
 
 fn have_all_slots(hits: &[&Hit]) -> bool {
-    slots_of(hits) == usize::from(SLOTS)
+    slots_of(hits) == SlotSet::full()
 }
 
 /// Returns whether a slot moved between two hits, so that both affected it.
 fn overlap(hits: &[&Hit]) -> bool {
-    hits.chunks(1).map(slots_of).sum::<usize>() > slots_of(hits)
+    hits.chunks(1).map(|it| slots_of(it).len()).sum::<usize>() > slots_of(hits).len()
 }
 
 /// A restore needs the shards without a hit at the time of the earliest hit.
@@ -138,7 +136,7 @@ fn is_covered(search: &Search, hits: &[&Hit]) -> bool {
 
 /// Returns a restore and its description, which says "undo" only if it selects exactly the keys
 /// that `last` affected. `hits` has that command's occurrence on each shard.
-fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
+fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>], is_damaged: bool) -> (String, Restore) {
     let (command, name) = (&last.words[0][..], last.words[0].escape_ascii());
     let scope = if given.is_empty() {
         ""
@@ -154,6 +152,10 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
         (b"FLUSHALL" | b"FLUSHDB", _) => {
             restore.db = (command == b"FLUSHDB").then_some(last.db);
             match have_all_slots(hits) {
+                _ if is_damaged => format!(
+                    "This restores the state before the last {name}{scope} on all shards, as far as \
+                     their logs\nare intact, including keys deleted on purpose since"
+                ),
                 _ if overlap(hits) => format!(
                     "Some slots moved during the last {name}, and were flushed twice. This restores \
                      the state\nbefore it{scope}, without the writes to those slots in between"
@@ -165,7 +167,7 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
                 ),
             }
         }
-        (_, Some(keys @ [_, ..])) => {
+        (_, Some(keys @ [_, ..])) if !TRANSFERS.contains(&command) => {
             restore.patterns = keys.iter().map(|key| literal_pattern(key)).collect();
             (restore.db, restore.replaces) = (Some(last.db), !DELETIONS.contains(&command));
             undo
@@ -174,6 +176,7 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
             restore.is_export = true;
             let hint = match command {
                 b"SWAPDB" => "Repeat it to swap the databases back",
+                _ if TRANSFERS.contains(&command) => "It moved keys between servers or shards",
                 _ => "--db and --match select keys",
             };
             format!(
@@ -185,88 +188,11 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
     (title, restore)
 }
 
-fn commands(source: &Source, hits: &[&Hit], options: &Restore) -> Vec<String> {
-    let Restore {
-        patterns,
-        db,
-        replaces,
-        is_export,
-    } = options;
-    let quote = |text: &dyn ToString| quoted(text.to_string().as_bytes());
-    let mut lines = Vec::new();
-    let (archive, place) = match source {
-        Source::Archive(location) => (quote(location), "HOST:PORT".into()),
-        Source::Nodes { seed, .. } => {
-            let (dir, place) = (format!("undo-{}", hits[0].time_ms), quote(seed));
-            lines.push(format!(
-                "    holdfast backup {dir} --from {place} --history"
-            ));
-            (dir, place)
-        }
-    };
-    let mut restore = match is_export {
-        true => format!("    holdfast restore {archive} --output before.rdb"),
-        false => format!("    holdfast restore {archive} --to {place}"),
-    };
-    if let Source::Archive(Location::S3 { options, .. }) = source {
-        restore.extend(
-            options
-                .endpoint
-                .iter()
-                .map(|url| format!(" --s3-endpoint {}", quote(url))),
-        );
-        restore.extend(
-            options
-                .instance_credentials
-                .then_some(" --s3-instance-credentials"),
-        );
-    }
-    restore.extend(db.map(|db| format!(" --db {db}")));
-    restore.extend(patterns.iter().map(|it| format!(" --match {}", quoted(it))));
-    restore.extend(replaces.then_some(" --replace"));
-    restore.extend(
-        hits.iter()
-            .map(|it| format!(" \\\n        --before {}", it.position)),
-    );
-    lines.push(restore);
-    lines
-}
-
-/// Returns the pattern that matches only `key`.
-fn literal_pattern(key: &[u8]) -> Vec<u8> {
-    let escape = |byte: &u8| {
-        b"*?[\\"
-            .contains(byte)
-            .then_some(b'\\')
-            .into_iter()
-            .chain([*byte])
-    };
-    // A leading dash would look like an option.
-    let start = key.starts_with(b"-").then_some(b'\\');
-    start
-        .into_iter()
-        .chain(key.iter().flat_map(escape))
-        .collect()
-}
-
-/// Quotes a word for the shell. Clients choose key names, so no byte may keep a special meaning.
-fn quoted(word: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(byte);
-    let text = String::from_utf8_lossy(word);
-    if !word.is_empty() && word.iter().all(is_plain) {
-        text.into_owned()
-    } else if word.iter().all(|byte| matches!(byte, b' '..=b'~')) {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    } else {
-        let escaped: String = word.iter().map(|byte| format!("\\x{byte:02x}")).collect();
-        format!("$'{escaped}'")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::search::{Cursor, Query};
     use super::*;
+    use holdfast_archive::Location;
     use holdfast_feed::{Body, Position, Record, ShardSlots, Tag};
     use holdfast_ids::ShardId;
 

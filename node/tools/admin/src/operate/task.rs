@@ -150,7 +150,7 @@ pub fn check_subjects(cluster: &Cluster, entry: &str, members: &[String]) -> Res
     const REMEDY: &str = "Name a running member with --node";
     let Some(report) = cluster.find(entry).and_then(|node| node.report.as_ref()) else {
         let remedy = match cluster.is_denied(entry) {
-            true => "Check --user and --password, or HOLDFAST_PASSWORD",
+            true => crate::common::observer::LOGIN_REMEDY,
             false => REMEDY,
         };
         return Err(format!(

@@ -257,7 +257,7 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
             (positions.iter()).all(|it| it.shard != flush.shard || it.index == flush.index)
         }
     });
-    for (position, time_ms) in flushes {
+    if let Some((position, time_ms)) = flushes.max_by_key(|it| it.1) {
         screen.line(&format!(
             "Note: this includes a FLUSHALL or FLUSHDB at {} ({position}). 'holdfast log find' \
              prints the restore that excludes it on all shards.",
@@ -266,8 +266,9 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
     }
     if summary.held_keys > 0 {
         screen.line(&format!(
-            "Warning: skipped {} that a shard held in slots it did not own.",
-            counted(summary.held_keys, "key")
+            "Warning: skipped {} that a shard held in slots it did not own: {}",
+            counted(summary.held_keys, "key"),
+            describe_slots(&summary.held)
         ));
     }
 }

@@ -9,7 +9,7 @@ use holdfast_replay::{Cut, Summary};
 
 const NAME_BYTES_SHOWN: usize = 100;
 
-/// Returns descriptions of the keys that `--damaged` allows the result to lack.
+/// Returns descriptions of the keys that the result may lack.
 pub fn check(
     summary: &Summary,
     plan: &Plan<'_>,
@@ -31,6 +31,8 @@ pub fn check(
         let slots = describe_slots(&summary.open);
         if !plan.may_be_inexact {
             plan.is_inexact.set(true);
+            // The second line would suggest the point that was requested.
+            let fault = fault.split(".\n").next().unwrap_or_default();
             return Err(format!(
                 "{fault}.\nThe log is intact up to the requested point, but MIGRATE may have had keys \
                  of the slots {slots} in transit there. --damaged accepts that those may be wrong"
@@ -79,11 +81,20 @@ pub fn check(
         ));
     }
     if !summary.undelivered.is_empty() {
-        screen.line(&format!(
-            "Warning: keys of the slots {} may be missing. MIGRATE had sent them, and the archive \
-             does not show them arriving. An earlier point includes them.",
+        let keys = format!(
+            "keys of the slots {} that MIGRATE had sent, and that the archive does not show arriving. \
+             An earlier point includes them",
             describe_slots(&summary.undelivered)
-        ));
+        );
+        // Without a mark, the keys may have left the cluster on purpose.
+        match summary
+            .undelivered
+            .iter()
+            .all(|it| summary.unmarked.contains(it))
+        {
+            true => screen.line(&format!("Warning: this omits any {keys}.")),
+            false => missing.push(format!("any {keys}")),
+        }
     }
     Ok(missing)
 }

@@ -134,7 +134,7 @@ impl History for Log<'_> {
 
     fn records(&self, base: usize) -> Records<'_> {
         let records = damage::records(&self.backups.archive, self.chain, self.snapshots[base]);
-        Box::new(records.map(|record| record.map_err(|it| self.failed(it))))
+        Box::new(records.map(|record| record.map_err(|it| self.failed(it.describe()))))
     }
 
     fn end_ms(&self) -> u64 {

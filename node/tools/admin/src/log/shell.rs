@@ -1,0 +1,103 @@
+//! Formats a restore as shell commands.
+
+use super::search::{Hit, Search};
+use super::sources::Source;
+use holdfast_archive::{Location, format_time};
+
+/// The options of a suggested restore.
+#[derive(Default)]
+pub struct Restore {
+    pub patterns: Vec<Vec<u8>>,
+    pub db: Option<u16>,
+    pub replaces: bool,
+    /// Whether it writes a file instead of changing the server.
+    pub is_export: bool,
+}
+
+/// Returns the commands that restore the state before `hits`.
+pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Restore) -> Vec<String> {
+    let Restore {
+        patterns,
+        db,
+        replaces,
+        is_export,
+    } = options;
+    let quote = |text: &dyn ToString| quoted(text.to_string().as_bytes());
+    let mut lines = Vec::new();
+    let (archive, place) = match source {
+        Source::Archive(location) => (quote(location), "HOST:PORT".into()),
+        Source::Nodes { seed, .. } => {
+            let (dir, place) = (format!("undo-{}", hits[0].time_ms), quote(seed));
+            lines.push(format!(
+                "    holdfast backup {dir} --from {place} --history"
+            ));
+            (dir, place)
+        }
+    };
+    let mut restore = match is_export {
+        true => format!("    holdfast restore {archive} --output before.rdb"),
+        false => format!("    holdfast restore {archive} --to {place}"),
+    };
+    if let Source::Archive(Location::S3 { options, .. }) = source {
+        restore.extend(
+            options
+                .endpoint
+                .iter()
+                .map(|url| format!(" --s3-endpoint {}", quote(url))),
+        );
+        restore.extend(
+            options
+                .instance_credentials
+                .then_some(" --s3-instance-credentials"),
+        );
+    }
+    restore.extend(db.map(|db| format!(" --db {db}")));
+    restore.extend(patterns.iter().map(|it| format!(" --match {}", quoted(it))));
+    restore.extend(replaces.then_some(" --replace"));
+    restore.extend((!search.skipped.breaks.is_empty()).then_some(" --damaged"));
+    let stops = search.skipped.stops(hits);
+    let positions = hits.iter().map(|it| it.position);
+    let positions = positions.chain(stops.iter().map(|it| it.position));
+    restore.extend(positions.map(|it| format!(" \\\n        --before {it}")));
+    lines.push(restore);
+    lines.extend(stops.iter().map(|it| {
+        format!(
+            "\nWarning: this stops shard {} at {},\nwhere its log is damaged, and omits its later \
+             writes. Shards without a position stop no later.",
+            it.position.shard,
+            format_time(it.from_ms)
+        )
+    }));
+    lines
+}
+
+/// Returns the pattern that matches only `key`.
+pub fn literal_pattern(key: &[u8]) -> Vec<u8> {
+    let escape = |byte: &u8| {
+        b"*?[\\"
+            .contains(byte)
+            .then_some(b'\\')
+            .into_iter()
+            .chain([*byte])
+    };
+    // A leading dash would look like an option.
+    let start = key.starts_with(b"-").then_some(b'\\');
+    start
+        .into_iter()
+        .chain(key.iter().flat_map(escape))
+        .collect()
+}
+
+/// Quotes a word for the shell. Clients choose key names, so no byte may keep a special meaning.
+fn quoted(word: &[u8]) -> String {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(byte);
+    let text = String::from_utf8_lossy(word);
+    if !word.is_empty() && word.iter().all(is_plain) {
+        text.into_owned()
+    } else if word.iter().all(|byte| matches!(byte, b' '..=b'~')) {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    } else {
+        let escaped: String = word.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+        format!("$'{escaped}'")
+    }
+}
