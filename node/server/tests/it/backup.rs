@@ -550,15 +550,18 @@ fn the_error_for_a_lost_segment_names_points_that_work() {
 }
 
 #[test]
-fn a_flush_is_undone_as_far_as_each_log_is_intact() {
+fn a_search_offers_the_state_before_damage_that_hides_a_flush() {
     let (mut cluster, nodes @ [a, b]) = shards(&["durability quorum"]);
     move_slots(&mut cluster, a, b);
     let archive = Archive::new(&cluster, "archive");
     let mut archiver = archive.follow(cluster.port(a), "");
     archiver.wait_for(RESTORABLE);
     let mut router = cluster.router();
-    router.run("SET b intact");
-    archiver.catch_up(cluster.client(b));
+    // A restore to a time needs a later record.
+    for line in ["SET a earlier", "SET b intact", "SET b intact"] {
+        router.run(line);
+        archiver.catch_up(cluster.client(b));
+    }
     let intact = archive.files("seg");
     router.run("SET b lost");
     router.run("SET a last");
@@ -575,7 +578,7 @@ fn a_flush_is_undone_as_far_as_each_log_is_intact() {
     }
 
     let found = archive.ok("log find FLUSHALL --damaged");
-    assert!(found.contains("omits its later writes"), "{found}");
+    assert!(found.contains("before the damage"), "{found}");
     assert!(
         !found.contains("To undo") && !found.contains("only some"),
         "{found}"
@@ -583,7 +586,7 @@ fn a_flush_is_undone_as_far_as_each_log_is_intact() {
     let options = found.split_once("--to HOST:PORT").expect(&found).1;
     let options = options.split("\n\n").next().unwrap().replace('\\', "");
     archive.ok(&format!("restore --to {} {options}", cluster.port(a)));
-    assert_eq!(cluster.client(a).ask("GET a"), "last");
+    assert_eq!(cluster.client(a).ask("GET a"), "earlier");
     assert_eq!(cluster.client(b).ask("GET b"), "intact");
 }
 

@@ -23,6 +23,8 @@ pub struct Summary {
     pub shards: Vec<Reached>,
     /// The slots that no shard is known to have had. Their keys, if any, are missing.
     pub unowned: SlotSet,
+    /// The slots that several shards own at their cuts. Only one shard's keys are used.
+    pub moved: SlotSet,
     /// The slots that were migrating key by key at or between the cuts.
     pub open: SlotSet,
     /// The `open` slots that their source had not marked as migrating.
@@ -92,6 +94,8 @@ pub fn restore(
     summary.unowned = (0..SLOTS)
         .filter(|slot| origin_of(*slot).is_none())
         .collect();
+    let owners = |slot| shards.iter().filter(move |it| it.holdings.state.owns(slot));
+    summary.moved = (0..SLOTS).filter(|it| owners(*it).count() > 1).collect();
     let used: BTreeSet<_> = origins
         .iter()
         .flatten()

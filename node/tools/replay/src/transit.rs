@@ -215,6 +215,12 @@ impl Pass {
                 _ if self.is_full() || open.is_empty() => break,
                 Body::Slots(change) if party.is_after_cut(&record, 0) => close(&mut open, change),
                 Body::Slots(change) => {
+                    // The target of an aborted migration may show no trace of it.
+                    for (slot, _) in state.all_migrating() {
+                        if change.state.migrating(slot).is_none() && change.state.owns(slot) {
+                            self.note_delivered(party.route_out(slot), record.time_ms.unwrap_or(0));
+                        }
+                    }
                     state = change.state.clone();
                     // Forget the departures of the slot's earlier migrations.
                     let gained = change.gained.iter().filter(|it| party.sends.contains(*it));

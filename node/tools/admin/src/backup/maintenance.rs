@@ -119,7 +119,7 @@ pub fn list(location: &Location, json: bool) -> Result<(), Error> {
         print(format!("{shard:8}  {time:24}  {size:9}  {id:28}  {file}"));
     };
     print(
-        "A restore accepts any time from FROM to UNTIL. The latest snapshots (--json lists all):\n",
+        "For 'restore --until', choose a time between FROM and UNTIL.\n\nThe latest snapshots (--json lists all):\n",
     );
     row("SHARD", "LAST ENTRY", "SIZE", "STREAM ID", "FILE");
     for chain in shards(catalog, newest) {

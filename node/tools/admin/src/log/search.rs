@@ -85,7 +85,7 @@ pub struct Cursor {
     snapshot: Option<u64>,
     /// Writes to these slots are copies from another shard.
     hidden: SlotSet,
-    pub slots: Rc<[(u16, u16)]>,
+    slots: Rc<[(u16, u16)]>,
     time_ms: u64,
     /// The previous write, if it was a matching flush.
     flush: Option<Rc<Hit>>,

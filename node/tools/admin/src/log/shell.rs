@@ -12,6 +12,8 @@ pub struct Restore {
     pub replaces: bool,
     /// Whether it writes a file instead of changing the server.
     pub is_export: bool,
+    /// A time to restore instead of the positions.
+    pub until_ms: Option<u64>,
 }
 
 /// Returns the commands that restore the state before `hits`.
@@ -21,6 +23,7 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
         db,
         replaces,
         is_export,
+        until_ms,
     } = options;
     let quote = |text: &dyn ToString| quoted(text.to_string().as_bytes());
     let mut lines = Vec::new();
@@ -55,19 +58,14 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     restore.extend(patterns.iter().map(|it| format!(" --match {}", quoted(it))));
     restore.extend(replaces.then_some(" --replace"));
     restore.extend((!search.skipped.breaks.is_empty()).then_some(" --damaged"));
-    let stops = search.skipped.stops(hits);
-    let positions = hits.iter().map(|it| it.position);
-    let positions = positions.chain(stops.iter().map(|it| it.position));
-    restore.extend(positions.map(|it| format!(" \\\n        --before {it}")));
+    match until_ms {
+        Some(time_ms) => restore += &format!(" --until {}", format_time(*time_ms)),
+        None => restore.extend(
+            hits.iter()
+                .map(|it| format!(" \\\n        --before {}", it.position)),
+        ),
+    }
     lines.push(restore);
-    lines.extend(stops.iter().map(|it| {
-        format!(
-            "\nWarning: this stops shard {} at {},\nwhere its log is damaged, and omits its later \
-             writes. Shards without a position stop no later.",
-            it.position.shard,
-            format_time(it.from_ms)
-        )
-    }));
     lines
 }
 

@@ -4,15 +4,12 @@ use super::rounds::SPREAD_MS_MAX;
 use super::search::Hit;
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
-use std::collections::BTreeMap;
 use std::ops::Range;
-use std::rc::Rc;
 
 /// A period in which one chain cannot be read.
 pub struct Break {
-    /// The last intact position, and the slots that the shard owned there.
+    /// The last intact position.
     pub position: Position,
-    pub slots: Rc<[(u16, u16)]>,
     pub from_ms: u64,
     pub until_ms: u64,
 }
@@ -25,24 +22,45 @@ pub struct Skipped {
 }
 
 impl Skipped {
-    /// Returns where the shards without a hit must stop, if their logs cannot be read at the time
-    /// of `hits`, or if the damage may hide their part of the same flush.
-    pub fn stops(&self, hits: &[&Hit]) -> Vec<&Break> {
-        let Some(first) = hits.iter().min() else {
-            return Vec::new();
+    /// Returns a time that precedes both `hits` and the damage that affects them, or `None` if there
+    /// is no such damage. It affects them if it hides a shard's state at their time, or if it may
+    /// hide a part of the same flush.
+    pub fn intact_before_ms(&self, hits: &[&Hit]) -> Option<u64> {
+        let first = hits.iter().min()?;
+        let spread_ms = if first.is_flush() { SPREAD_MS_MAX } else { 0 };
+        let from_ms = first.time_ms.saturating_sub(spread_ms);
+        let affects = |it: &&Break| match hits
+            .iter()
+            .find(|hit| hit.position.shard == it.position.shard)
+        {
+            Some(hit) if hit.position.index <= it.position.index => false,
+            Some(hit) => self.hides(it, from_ms, hit.time_ms),
+            None => self.hides(it, from_ms, first.time_ms + spread_ms),
         };
-        let latest_ms = first.time_ms + if first.is_flush() { SPREAD_MS_MAX } else { 0 };
-        let mut stops = BTreeMap::new();
-        for it in &self.breaks {
-            let (shard, needed_ms) = (it.position.shard, first.time_ms.max(it.from_ms));
-            let mut periods = self.intact.iter().filter(|it| it.0 == shard);
-            if needed_ms <= it.until_ms.min(latest_ms)
-                && hits.iter().all(|hit| hit.position.shard != shard)
-                && !periods.any(|it| it.1.contains(&needed_ms))
-            {
-                stops.entry(shard).or_insert(it);
-            }
+        let start_ms = self
+            .breaks
+            .iter()
+            .filter(affects)
+            .map(|it| it.from_ms)
+            .min()?;
+        let mut time_ms = start_ms.min(first.time_ms).saturating_sub(1);
+        while time_ms > 0
+            && let Some(it) = self
+                .breaks
+                .iter()
+                .find(|it| self.hides(it, time_ms, time_ms))
+        {
+            time_ms = it.from_ms.saturating_sub(1);
         }
-        stops.into_values().collect()
+        Some(time_ms)
+    }
+
+    /// Returns whether the break includes a part of the period that no other backup has.
+    fn hides(&self, it: &Break, from_ms: u64, until_ms: u64) -> bool {
+        let (from_ms, until_ms) = (from_ms.max(it.from_ms), until_ms.min(it.until_ms));
+        let covers = |(shard, period): &(ShardId, Range<u64>)| {
+            *shard == it.position.shard && period.contains(&from_ms) && period.contains(&until_ms)
+        };
+        from_ms <= until_ms && !self.intact.iter().any(covers)
     }
 }

@@ -143,14 +143,14 @@ fn read_chain(
                     let until_ms = next.map_or(chain.end.time_ms, |it| it.mark.time_ms);
                     let [from, until] = [end_ms, until_ms].map(format_time);
                     faults.push(format!(
-                        "{}.\nThat shard's writes from {from} to {until} may not be listed",
-                        fault.error
+                        "{}.\nThat shard's writes from {from} to {until} may not be listed.\nIts \
+                         last intact position is {}",
+                        fault.error, fault.position
                     ));
                     search.skipped.breaks.push(Break {
                         position: fault.position,
                         from_ms: end_ms,
                         until_ms,
-                        slots: cursor.slots.clone(),
                     });
                 }
             }

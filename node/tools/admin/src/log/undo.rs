@@ -44,8 +44,10 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         )];
     }
     let given = &search.query.patterns.0;
-    let stops = search.skipped.stops(lasts);
-    let (title, restore) = suggest(last, lasts, given, !stops.is_empty());
+    let (title, restore) = suggest(last, lasts, given);
+    if let Some(time_ms) = search.skipped.intact_before_ms(lasts) {
+        return before_damage(search, source, lasts, restore, time_ms);
+    }
     let mut lines = Vec::new();
     if lasts.len() > 1 {
         let [from, until] = [earliest_ms(lasts), last.time_ms].map(format_time);
@@ -54,9 +56,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
             lasts.len()
         ));
     }
-    let mut known = SlotSet::from_ranges(stops.iter().flat_map(|it| it.slots.iter().copied()));
-    known.extend(&slots_of(lasts));
-    if last.is_flush() && known != SlotSet::full() {
+    if last.is_flush() && !have_all_slots(lasts) {
         lines.push(format!(
             "\nWarning: if the {name} was sent to all shards, this log does not have all of it, \
              and the\ncommand below would miss writes. Search a log that reaches past the last \
@@ -76,6 +76,14 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let is_restorable =
         |hits: &[&Hit]| is_covered(search, hits) && hits.iter().all(|it| it.can_be_undone);
     for round in rounds[1..].iter().filter(|it| is_restorable(it)) {
+        if search.skipped.intact_before_ms(round).is_some() {
+            lines.push(format!(
+                "\nThat does not bring back what the earlier {name} at {} deleted.\nThe log is \
+                 damaged around that time. A search with --until shows what can be restored.",
+                format_time(earliest_ms(round))
+            ));
+            continue;
+        }
         lines.push(format!(
             "\nThat does not bring back what the earlier {name} at {} deleted.\nIf it was a mistake \
              too, then restore the state before it:\n",
@@ -83,7 +91,8 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         ));
         lines.extend(commands(search, source, round, &restore));
     }
-    if !rounds.contains(&firsts) && is_restorable(&firsts) {
+    // Damage can hide the first match.
+    if !rounds.contains(&firsts) && is_restorable(&firsts) && search.skipped.breaks.is_empty() {
         lines.push(format!(
             "\nTo go back before the first match instead (--since narrows the search). This \
              restores\n{} of all databases, including those deleted on purpose since.\nAdd \
@@ -108,6 +117,45 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
             lines.push("Add your login and TLS options to both commands.".into());
         }
     }
+    lines
+}
+
+/// Suggests one time for all shards. Stopping only the damaged shard early would restore outdated
+/// keys for the slots that it has handed off since.
+fn before_damage(
+    search: &Search,
+    source: &Source,
+    hits: &[&Hit],
+    restore: Restore,
+    time_ms: u64,
+) -> Vec<String> {
+    let name = hits[0].words[0].escape_ascii();
+    let mut lines = vec![format!(
+        "\nNo undo is offered, because the log is damaged around the last {name}.\nIf the damage \
+         ends before the {name} began, search again with --since.\n{HISTORY_HINT}."
+    )];
+    if search
+        .covered_ms
+        .iter()
+        .flatten()
+        .any(|it| it.contains(&time_ms))
+    {
+        lines.push(format!(
+            "\nThis restores the state before the damage, without any shard's writes after {}:\n",
+            format_time(time_ms)
+        ));
+        let restore = Restore {
+            replaces: false,
+            until_ms: Some(time_ms),
+            ..restore
+        };
+        lines.extend(commands(search, source, hits, &restore));
+    }
+    lines.push(
+        "\nTo keep the other shards' later writes, pass 'restore' a --before position for each \
+         shard,\nand for a damaged shard its last intact one. Check the warnings with --dry-run first."
+            .into(),
+    );
     lines
 }
 
@@ -136,7 +184,7 @@ fn is_covered(search: &Search, hits: &[&Hit]) -> bool {
 
 /// Returns a restore and its description, which says "undo" only if it selects exactly the keys
 /// that `last` affected. `hits` has that command's occurrence on each shard.
-fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>], is_damaged: bool) -> (String, Restore) {
+fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
     let (command, name) = (&last.words[0][..], last.words[0].escape_ascii());
     let scope = if given.is_empty() {
         ""
@@ -152,10 +200,6 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>], is_damaged: bool) -> (S
         (b"FLUSHALL" | b"FLUSHDB", _) => {
             restore.db = (command == b"FLUSHDB").then_some(last.db);
             match have_all_slots(hits) {
-                _ if is_damaged => format!(
-                    "This restores the state before the last {name}{scope} on all shards, as far as \
-                     their logs\nare intact, including keys deleted on purpose since"
-                ),
                 _ if overlap(hits) => format!(
                     "Some slots moved during the last {name}, and were flushed twice. This restores \
                      the state\nbefore it{scope}, without the writes to those slots in between"
@@ -191,6 +235,7 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>], is_damaged: bool) -> (S
 #[cfg(test)]
 mod tests {
     use super::super::search::{Cursor, Query};
+    use super::super::skipped::Break;
     use super::*;
     use holdfast_archive::Location;
     use holdfast_feed::{Body, Position, Record, ShardSlots, Tag};
@@ -199,6 +244,11 @@ mod tests {
     /// Searches one log per shard, whose records are `(index and seconds, command)`. Each log has a
     /// snapshot at index 1. Returns the advice with the positions as `SHARD@INDEX`.
     fn advise(command: &str, logs: &[&[(u64, &str)]]) -> String {
+        advise_damaged(command, logs, &[])
+    }
+
+    /// Each break has its shard, its last intact index, and the index at which the log resumes.
+    fn advise_damaged(command: &str, logs: &[&[(u64, &str)]], breaks: &[(u8, u64, u64)]) -> String {
         let mut search = Search::new(Query {
             command: command.into(),
             patterns: Default::default(),
@@ -208,6 +258,14 @@ mod tests {
             skips_damage: false,
         });
         search.covered_ms = Some(vec![0..=1_000_000, 2_000_000..=3_000_000]);
+        search
+            .skipped
+            .breaks
+            .extend(breaks.iter().map(|&(id, from, until)| Break {
+                position: Position::after(ShardId([id; 20]), from, Tag(0)),
+                from_ms: from * 1000,
+                until_ms: until * 1000,
+            }));
         for (id, log) in (1..).zip(logs) {
             let shard = ShardId([id; 20]);
             let snapshot = Position::after(shard, 1, Tag(0));
@@ -312,6 +370,32 @@ mod tests {
         let text = advise("FLUSH*", &[&log, &log]);
         assert!(text.contains("HOST:PORT 1@2 2@2 A restore"), "{text}");
         assert!(!text.contains("earlier"), "{text}");
+    }
+
+    #[test]
+    fn damage_that_affects_a_write_moves_the_restore_before_it() {
+        let (flush, set): (&[_], &[_]) = (&[(500, "FLUSHALL")], &[(500, "SET a 1")]);
+        let before = |seconds: u64| format!("--until {}", format_time(seconds * 1000 - 1));
+        for (logs, breaks, expected) in [
+            ([flush, &[]], &[(2, 490, 510)][..], before(490)),
+            ([flush, &[]], &[(2, 490, 499)], before(490)),
+            ([flush, &[]], &[(2, 501, 510)], before(500)),
+            ([flush, flush], &[(2, 490, 499)], before(490)),
+            (
+                [flush, flush],
+                &[(2, 500, 510), (1, 5, 9)],
+                "1@500 2@500".into(),
+            ),
+            ([set, &[]], &[(2, 490, 499), (2, 501, 510)], "1@500".into()),
+            ([set, &[]], &[(2, 490, 510), (1, 480, 495)], before(480)),
+        ] {
+            let text = advise_damaged("*", &logs, breaks);
+            assert!(
+                text.contains(&format!("--damaged {expected}")),
+                "{breaks:?}: {text}"
+            );
+            assert!(!text.contains("--replace --damaged --until"), "{text}");
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reports how key-by-key migrations affect a restore from an archive.
+//! Reports how slot migrations affect a restore from an archive.
 
 use super::inventory::describe_slots;
 use super::options::Input;
@@ -57,13 +57,20 @@ pub fn check(
         }
         missing.push(format!("any keys that had moved: {fault}"));
     }
+    if !summary.moved.is_empty() && common.is_some() {
+        screen.line(&format!(
+            "Warning: the slots {} changed owner between the positions. Their keys come from the \
+             earlier owner's position, and lack all later writes, also those on the new owner.",
+            describe_slots(&summary.moved)
+        ));
+    }
     if !summary.open.is_empty() {
         let slots = describe_slots(&summary.open);
         screen.line(&match common {
             Some(common) => format!(
-                "Warning: the slots {slots} were migrating key by key. A key may be missing if it \
-                 moved between the positions more than once, or by a copy and a deletion, which a \
-                 single reshard does not cause. {common}."
+                "Warning: the slots {slots} were migrating key by key. A key that moved between the \
+                 positions can have its earlier value. It may be missing if it moved more than \
+                 once, or by a copy and a deletion, which a single reshard does not cause. {common}."
             ),
             None => format!(
                 "Note: the slots {slots} were migrating key by key around that point. The keys of \
@@ -92,7 +99,7 @@ pub fn check(
             .iter()
             .all(|it| summary.unmarked.contains(it))
         {
-            true => screen.line(&format!("Warning: this omits any {keys}.")),
+            true => screen.line(&format!("Warning: this may omit {keys}.")),
             false => missing.push(format!("any {keys}")),
         }
     }

@@ -341,6 +341,41 @@ fn the_snapshot_of_an_unrelated_shard_does_not_count_as_a_delivery() {
 }
 
 #[test]
+fn the_keys_of_an_aborted_migration_are_not_expected_at_the_next_target() {
+    let ([source, target], mut third) = (&mut cluster(), Primary::new(3, true));
+    open(source, target);
+    migrate("{m}1", source, target);
+    migrate("{m}1", target, source);
+    for shard in [&mut *source, &mut *target] {
+        shard.change(SlotRecord::SetStable {
+            slot: key_slot(b"m"),
+        });
+    }
+    target.snapshot();
+    open(source, &mut third);
+    let input = [source, target, &mut third].map(|it| (&it.history as &dyn History, Cut::End));
+    let mut engine = engine();
+    let summary = restore(&input, true, 1000, &workspace(1 << 20), &mut engine).unwrap();
+    assert_eq!(
+        (&*names(&engine), summary.undelivered),
+        (ALL, Default::default())
+    );
+}
+
+#[test]
+fn a_slot_that_changes_owner_between_the_positions_is_reported() {
+    let mut shards = cluster();
+    let early = Cut::Before(shards[0].position());
+    migrate_atomically(&mut shards);
+    let late = shards.each_ref().map(|it| Cut::Before(it.position()));
+    assert_eq!(
+        restored(&shards, [early, late[1]]).1.moved,
+        moving().to_set()
+    );
+    assert!(restored(&shards, late).1.moved.is_empty());
+}
+
+#[test]
 fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
