@@ -506,10 +506,11 @@ impl Persistence {
         merge: bool,
     ) -> Result<(), String> {
         let loading = self.loading.as_ref();
-        // Keep expired keys in two cases. A replica leaves expiry to its primary. And when loading
-        // the append-only file, a later command may extend the key's TTL.
-        let keeps_expired =
-            following.may_be_copy(core) || loading.is_some_and(|l| l.purpose.is_log());
+        // A later command may extend an expired key's TTL: from the primary, the append-only file or
+        // an import source.
+        let keeps_expired = following.may_be_copy(core)
+            || loading.is_some_and(|l| l.purpose.is_log())
+            || core.settings.import_mode;
         let how = LoadMode {
             now_ms: core.now.unix_ms(),
             keeps_expired,

@@ -407,6 +407,39 @@ fn a_server_is_restored_to_a_time_or_a_position_unless_the_archive_is_damaged() 
 }
 
 #[test]
+fn a_copy_in_import_mode_receives_expired_keys() {
+    let mut cluster = Cluster::new().common("import-mode yes");
+    let nodes @ [loaded, restored] = [(); 2].map(|()| cluster.add_node(&PLAIN));
+    cluster.start_all();
+    let mut client = cluster.client(loaded);
+    for line in [
+        "SET key 1 PXAT 1",
+        "HSETEX hash PXAT 1 FIELDS 1 field 2",
+        "SAVE",
+    ] {
+        client.ask(line);
+    }
+    cluster.stop(loaded);
+    cluster.start(loaded);
+    let (dir, port) = (cluster.node_dir(loaded).display(), cluster.port(restored));
+    succeeds(
+        &cluster,
+        &format!("holdfast restore {dir}/dump.rdb --to {port}"),
+    );
+    for node in nodes {
+        let mut client = cluster.client(node);
+        client.ok("CLIENT IMPORT-SOURCE ON");
+        client.ask("PERSIST key");
+        client.run("HPERSIST hash FIELDS 1 field");
+        client.ok("CONFIG SET import-mode no");
+        assert_eq!(
+            ["GET key", "HGET hash field"].map(|it| client.ask(it)),
+            ["1", "2"]
+        );
+    }
+}
+
+#[test]
 fn match_selects_keys_from_backups_without_a_log() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&PLAIN);

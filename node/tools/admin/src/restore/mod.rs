@@ -117,6 +117,8 @@ struct Restore {
     inventory: Inventory,
     primaries: Primaries,
     is_cluster: bool,
+    /// Whether expired keys are sent too, because an import source may yet extend their TTLs.
+    sends_expired: bool,
     codec: DumpCodec,
     /// The largest payload that the server accepts.
     payload_bytes_max: usize,
@@ -165,6 +167,7 @@ impl Restore {
             options,
             sources: selection.sources,
             inventory,
+            sends_expired: primaries.are_importing()?,
             primaries,
             is_cluster: facts.is_clustered,
             codec,
@@ -312,7 +315,7 @@ impl Restore {
                 Err(damage) => return Err(damage),
             };
             definitions.flush(to)?;
-            if has_passed(&key) {
+            if !self.sends_expired && has_passed(&key) {
                 queue.count(|tally| tally.expired += 1);
                 continue;
             }

@@ -157,6 +157,20 @@ impl Primaries {
         Ok(())
     }
 
+    /// Returns whether all primaries have `import-mode yes`, which suspends expiry.
+    ///
+    /// # Errors
+    /// Fails if a primary cannot be queried.
+    pub fn are_importing(&mut self) -> Result<bool, String> {
+        for Primary { peer, .. } in &mut self.all {
+            let mode = peer.directive("import-mode");
+            if mode.map_err(|e| format!("{}: {e}", peer.place))?.as_deref() != Some("yes") {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Queries the replicas, whose `maxmemory` applies after a failover.
     ///
     /// # Errors
