@@ -165,6 +165,30 @@ fn a_backup_of_a_busy_cluster_can_be_restored_to_its_listed_times() {
 }
 
 #[test]
+fn a_search_of_the_nodes_reports_a_removed_shard() {
+    let (cluster, nodes) = two_shards();
+    let [kept, removed] = nodes.map(|it| format!("127.0.0.1:{}", cluster.port(it)));
+    for node in nodes {
+        cluster.client(node).ok("FLUSHALL");
+    }
+    succeeds(
+        &cluster,
+        &format!("holdfast shard remove {removed} --node {kept} --yes"),
+    );
+    let find = "holdfast log find FLUSHALL --from";
+    let found = succeeds(&cluster, &format!("{find} {kept}"));
+    assert!(
+        found.contains("is removed") && found.contains("cannot be undone"),
+        "{found}"
+    );
+    fails(
+        &cluster,
+        &format!("{find} {removed}"),
+        "no shard with slots",
+    );
+}
+
+#[test]
 fn a_stray_migration_mark_does_not_prevent_an_undo() {
     let (cluster, nodes) = two_shards();
     let (port, mut client) = (cluster.port(nodes[0]), cluster.client(nodes[0]));

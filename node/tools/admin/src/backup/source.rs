@@ -95,7 +95,9 @@ impl Source {
         match cluster.reports().next() {
             None if cluster.is_denied(seed) => Error::Failed(explain_silence(cluster, seed)),
             None => holdfast_client::ClientError::Io(cluster.silence(seed)).into(),
-            Some(node) if node.is_cluster => Error::NotReady("no shard serves any slots".into()),
+            Some(node) if node.is_cluster => Error::NotReady(format!(
+                "no shard serves any slots. If {seed} has left the cluster, name another member"
+            )),
             Some(node) if node.me.is_durable => Error::NotReady("the server has no primary".into()),
             Some(_) => Error::Failed(format!("{seed} is a replica: back up its primary")),
         }

@@ -114,10 +114,12 @@ pub struct Search {
     pub bounds: BTreeMap<ShardId, [Rc<Hit>; 2]>,
     /// The latest hits without keys, by time and position.
     pub keyless: BTreeMap<(u64, Position), Rc<Hit>>,
-    /// For an archive, the times at which it has all shards.
+    /// The times at which the source has all shards.
     pub covered_ms: Option<Vec<RangeInclusive<u64>>>,
     /// Up to this time, one shard held all keys, whatever its slots.
     pub server_until_ms: Option<u64>,
+    /// When each shard last handed slots to one whose log was searched.
+    pub hand_offs_ms: BTreeMap<ShardId, u64>,
     pub skipped: Skipped,
 }
 
@@ -131,6 +133,7 @@ impl Search {
             keyless: BTreeMap::new(),
             covered_ms: None,
             server_until_ms: None,
+            hand_offs_ms: BTreeMap::new(),
             skipped: Skipped::default(),
         }
     }
@@ -142,6 +145,10 @@ impl Search {
             Body::Slots(change) => {
                 (cursor.hidden, cursor.flush) = (change.state.hidden(), None);
                 cursor.slots = change.state.owned().ranges().collect();
+                if let Some(peer) = change.peer.filter(|_| !change.gained.is_empty()) {
+                    let time_ms = self.hand_offs_ms.entry(peer).or_default();
+                    *time_ms = cursor.time_ms.max(*time_ms);
+                }
             }
             Body::Effects(_)
                 if record.time_ms.is_some_and(|it| {

@@ -169,6 +169,11 @@ fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Resul
         return Err(explain_silence(&cluster, seed));
     }
     let is_needed = |it: &&Shard| cluster.is_server() || !it.slots.is_empty();
+    if !cluster.shards.iter().any(|it| is_needed(&it)) {
+        return Err(format!(
+            "{seed} knows no shard with slots. Name a member of the cluster"
+        ));
+    }
     let is_readable = |it: &&Shard| it.is_durable && it.primary.is_some();
     let shards = Vec::from_iter(
         cluster
@@ -202,12 +207,22 @@ fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Resul
             .map_err(|e| format!("shard {}: {e}", shard.id))?;
         from_ms = from_ms.max(first_ms);
     }
-    let since = from_ms.map(|it| format!(", back to at least {}", format_time(it)));
-    Ok(format!(
-        "the log of {}{}",
-        counted(shards.len() as u64, "shard"),
-        since.unwrap_or_default()
-    ))
+    let mut extent = format!("the log of {}", counted(shards.len() as u64, "shard"));
+    extent.extend(from_ms.map(|it| format!(", back to at least {}", format_time(it))));
+    let is_absent = |id: String| shards.iter().all(|it| it.id != id);
+    let absent = search
+        .hand_offs_ms
+        .iter()
+        .filter(|it| is_absent(it.0.to_string()));
+    if let Some((shard, &time_ms)) = absent.max_by_key(|it| it.1) {
+        extent += &format!(
+            ".\nWarning: shard {shard} had slots until {}, and is removed or unreachable.\nIts \
+             writes are not listed",
+            format_time(time_ms)
+        );
+        search.covered_ms = Some(vec![time_ms..=u64::MAX]);
+    }
+    Ok(extent)
 }
 
 /// Reads the primary's log, and that of a member with more history. Returns the earliest time.

@@ -38,9 +38,13 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         )];
     }
     if !is_covered(search, lasts) {
+        let (log, hint) = match source {
+            Source::Archive(_) => ("archive", HISTORY_HINT),
+            Source::Nodes { .. } => ("log", "Use a backup"),
+        };
         return vec![format!(
-            "\nThe last {name} cannot be undone from this archive, which lacks some shards at that \
-             time.\n{HISTORY_HINT}."
+            "\nThe last {name} cannot be undone from this {log}, which lacks some shards at that \
+             time.\n{hint}."
         )];
     }
     let given = &search.query.patterns.0;
@@ -111,7 +115,8 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     }
     if let Source::Nodes { observer, .. } = source {
         lines.push(
-            "\nTake the backup now, because the nodes keep their history only briefly.".into(),
+            "\nTake the backup now, because the nodes keep their history only briefly.\nThe restore is \
+             refused if any shard no longer has its state of that time.".into(),
         );
         if observer.login().password.is_some() || observer.login().tls.is_some() {
             lines.push("Add your login and TLS options to both commands.".into());
@@ -206,8 +211,8 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
                 ),
                 true => undo,
                 false => format!(
-                    "The last {name} reached only some shards or slots. This restores the state before \
-                     it{scope}\non all shards, including keys deleted on purpose since"
+                    "The last {name} was found on only some shards or slots. This restores the state \
+                     before it{scope}\non all shards, including keys deleted on purpose since"
                 ),
             }
         }

@@ -299,7 +299,7 @@ fn before_in<'a>(
             None => "the position has no usable commit time".to_owned(),
         };
         return Err(Error::Cut(format!(
-            "{reason}. Add a position for shard {}",
+            "{reason}. Choose another point, or add a position for shard {}",
             chain.shard
         )));
     }
