@@ -77,6 +77,10 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         .into(),
     );
     lines.push("It deletes nothing, so keys that did not exist before remain.".into());
+    if !search.skipped.breaks.is_empty() {
+        lines
+            .push("It is refused unless one backup is intact for all shards at that point.".into());
+    }
     let is_restorable =
         |hits: &[&Hit]| is_covered(search, hits) && hits.iter().all(|it| it.can_be_undone);
     for round in rounds[1..].iter().filter(|it| is_restorable(it)) {
@@ -136,8 +140,8 @@ fn before_damage(
 ) -> Vec<String> {
     let name = hits[0].words[0].escape_ascii();
     let mut lines = vec![format!(
-        "\nNo undo is offered, because the log is damaged around the last {name}.\nIf the damage \
-         ends before the {name} began, search again with --since.\n{HISTORY_HINT}."
+        "\nNo undo is offered, because the log is damaged around the last {name}.\nIf you know \
+         that the damaged part has no {name}, search after it with --since.\n{HISTORY_HINT}."
     )];
     if search
         .covered_ms
@@ -145,8 +149,13 @@ fn before_damage(
         .flatten()
         .any(|it| it.contains(&time_ms))
     {
+        let effect = match restore.is_export {
+            true => "It only writes a file",
+            false => "It keeps existing keys, unless you add --replace",
+        };
         lines.push(format!(
-            "\nThis restores the state before the damage, without any shard's writes after {}:\n",
+            "\nThis restores the state before the damage, without any shard's writes after \
+             {}.\n{effect}:\n",
             format_time(time_ms)
         ));
         let restore = Restore {

@@ -259,7 +259,7 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
     });
     if let Some((position, time_ms)) = flushes.max_by_key(|it| it.1) {
         screen.line(&format!(
-            "Note: this includes a FLUSHALL or FLUSHDB at {} ({position}). 'holdfast log find' \
+            "Note: this includes a FLUSHALL or FLUSHDB, or several, up to {} ({position}). 'holdfast log find' \
              prints the restore that excludes it on all shards.",
             format_time(time_ms)
         ));
