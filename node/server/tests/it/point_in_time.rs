@@ -165,8 +165,16 @@ fn a_backup_of_a_busy_cluster_can_be_restored_to_its_listed_times() {
 }
 
 #[test]
-fn a_search_of_the_nodes_reports_a_removed_shard() {
-    let (cluster, nodes) = two_shards();
+fn a_removed_shard_is_reported_by_a_search_and_a_restore() {
+    let (mut cluster, nodes) = two_shards();
+    let (mut client, target) = (cluster.client(nodes[0]), cluster.id(nodes[1]));
+    client.ok("SET b outdated");
+    client.ok("SET c kept");
+    client.ok(&format!(
+        "CLUSTER MIGRATESLOTS SLOTSRANGE 3300 3300 NODE {target}"
+    ));
+    cluster.wait("the migration", |it| it.primary_of(3300) == nodes[1]);
+    cluster.router().run("SET b newer");
     let [kept, removed] = nodes.map(|it| format!("127.0.0.1:{}", cluster.port(it)));
     for node in nodes {
         cluster.client(node).ok("FLUSHALL");
@@ -186,6 +194,24 @@ fn a_search_of_the_nodes_reports_a_removed_shard() {
         &format!("{find} {removed}"),
         "no shard with slots",
     );
+
+    succeeds(
+        &cluster,
+        &format!("holdfast backup archive --history --from {kept}"),
+    );
+    let restore = format!(
+        "holdfast restore archive --to {kept} --before {}",
+        first_hit(&found)[1]
+    );
+    for (option, keys) in [("", "0"), ("--damaged", "1")] {
+        fails(
+            &cluster,
+            &format!("{restore} {option}"),
+            "slots 3300-3300 10000-16383",
+        );
+        assert_eq!(client.ask("DBSIZE"), keys);
+    }
+    assert_eq!(client.ask("GET c"), "kept");
 }
 
 #[test]

@@ -88,7 +88,7 @@ pub fn restore(
     let mut shards = shards.collect::<Result<Vec<_>, _>>()?;
     summary.shards = shards.iter().map(|it| it.reached).collect();
 
-    let mut origins = find_origins(input, &mut shards)?;
+    let mut origins = find_origins(input, &mut shards, now_ms)?;
     summary.unmarked = open_unmarked(&mut origins, &shards, now_ms);
     let origin_of = |slot: u16| origins[usize::from(slot)];
     summary.unowned = (0..SLOTS)
@@ -170,6 +170,7 @@ pub fn restore(
 fn find_origins(
     input: &[(&dyn History, Cut)],
     shards: &mut [Shard<'_>],
+    now_ms: u64,
 ) -> Result<Vec<Option<Origin>>, Error> {
     let mut owned = SlotSet::new();
     shards
@@ -185,7 +186,7 @@ fn find_origins(
     }
     let holdings: Vec<&Holdings> = shards.iter().map(|it| &it.holdings).collect();
     Ok((0..SLOTS)
-        .map(|slot| owners::origin(&holdings, slot))
+        .map(|slot| owners::origin(&holdings, slot, now_ms))
         .collect())
 }
 
@@ -212,7 +213,7 @@ fn open_unmarked(
 /// Reads the records between the snapshot `base` and the next one.
 fn holdings_after(history: &dyn History, base: usize) -> Result<Holdings, Error> {
     let end = history.bases()[base + 1].position;
-    let mut holdings = Holdings::new(history.bases()[base].slots.clone(), false);
+    let mut holdings = Holdings::new(&history.bases()[base], false);
     for record in history.records(base) {
         let record = record?;
         match &record.body {

@@ -7,11 +7,13 @@
 //!   being undone.
 //! - Without an owner, the slot comes from its last owner, just before the loss. If that log does
 //!   not reach back far enough, it comes from a target that has received all keys.
+//! - A loss before the restored time counts only if the receiver's log reaches back to it. The slot
+//!   may otherwise have been written since, on a shard whose history is missing.
 
-use crate::Effect;
+use crate::{Base, Effect};
 use holdfast_engine::key_slot;
 use holdfast_feed::{Position, ShardSlots, SlotChange, migrated};
-use holdfast_ids::{SlotEpoch, SlotSet};
+use holdfast_ids::{ShardId, SlotEpoch, SlotSet};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +22,8 @@ use std::sync::Arc;
 pub(crate) struct Holdings {
     pub state: Arc<ShardSlots>,
     is_cut_by_position: bool,
+    /// The time from which the log was read.
+    since_ms: u64,
     /// The latest loss of each slot.
     losses: BTreeMap<u16, Loss>,
     /// When the shard last aborted a key-by-key migration of each slot.
@@ -33,6 +37,8 @@ pub(crate) struct Holdings {
 #[derive(Clone, Copy)]
 struct Loss {
     record: Position,
+    time_ms: u64,
+    receiver: Option<ShardId>,
     epoch: SlotEpoch,
     was_open: bool,
 }
@@ -48,9 +54,10 @@ pub(crate) struct Origin {
 }
 
 impl Holdings {
-    pub fn new(state: Arc<ShardSlots>, is_cut_by_position: bool) -> Holdings {
+    pub fn new(base: &Base, is_cut_by_position: bool) -> Holdings {
         Holdings {
-            state,
+            state: base.slots.clone(),
+            since_ms: base.time_ms,
             is_cut_by_position,
             losses: BTreeMap::new(),
             aborts_ms: BTreeMap::new(),
@@ -73,6 +80,8 @@ impl Holdings {
         for slot in change.lost.iter() {
             let loss = Loss {
                 record,
+                time_ms,
+                receiver: change.peer,
                 epoch: self.state.epoch(slot),
                 was_open: self.state.migrating(slot).is_some(),
             };
@@ -91,6 +100,7 @@ impl Holdings {
 
     /// Adds the losses and departures from an earlier part of the same log.
     pub fn prepend(&mut self, mut earlier: Holdings) {
+        self.since_ms = earlier.since_ms;
         earlier.losses.append(&mut self.losses);
         self.losses = earlier.losses;
         earlier
@@ -135,7 +145,7 @@ pub(crate) fn is_open_without_mark(
 }
 
 /// Returns the origin of a slot, or `None` if no shard is known to have its latest keys.
-pub(crate) fn origin(shards: &[&Holdings], slot: u16) -> Option<Origin> {
+pub(crate) fn origin(shards: &[&Holdings], slot: u16, now_ms: u64) -> Option<Origin> {
     let owners = shards
         .iter()
         .enumerate()
@@ -155,11 +165,11 @@ pub(crate) fn origin(shards: &[&Holdings], slot: u16) -> Option<Origin> {
             shard,
             is_open: it.state.migrating(slot).is_some(),
         }),
-        None => origin_in_transit(shards, slot),
+        None => origin_in_transit(shards, slot, now_ms),
     }
 }
 
-fn origin_in_transit(shards: &[&Holdings], slot: u16) -> Option<Origin> {
+fn origin_in_transit(shards: &[&Holdings], slot: u16, now_ms: u64) -> Option<Origin> {
     // Each trace of the slot has the epoch of its source. A trace without an origin still proves
     // that those with lower epochs are outdated. Among equal epochs, a loss ranks highest.
     let mut traces: Vec<(SlotEpoch, Option<Origin>)> = Vec::new();
@@ -190,7 +200,12 @@ fn origin_in_transit(shards: &[&Holdings], slot: u16) -> Option<Origin> {
                 shard,
                 is_open: loss.was_open,
             };
-            traces.push((loss.epoch, Some(origin)));
+            let mut receivers = shards
+                .iter()
+                .filter(|it| Some(it.state.shard()) == loss.receiver);
+            let is_latest =
+                loss.time_ms >= now_ms || receivers.any(|it| it.since_ms <= loss.time_ms);
+            traces.push((loss.epoch, is_latest.then_some(origin)));
         }
     }
     traces.into_iter().max()?.1

@@ -45,8 +45,8 @@ impl<'w> Shard<'w> {
         let Base {
             position,
             time_ms,
-            slots,
             emptied,
+            ..
         } = history.bases()[base].clone();
         let mut shard = Shard {
             replay: Replay::new(workspace, evaluator),
@@ -57,7 +57,7 @@ impl<'w> Shard<'w> {
                 writes: 0,
                 last_flush: None,
             },
-            holdings: Holdings::new(slots, matches!(cut, Cut::Before(_))),
+            holdings: Holdings::new(&history.bases()[base], matches!(cut, Cut::Before(_))),
         };
         shard.read_snapshot(history)?;
         shard.replay.empty_slots(&emptied.to_set())?;

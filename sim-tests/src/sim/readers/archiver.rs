@@ -162,7 +162,12 @@ fn check_cluster(
         let histories = current.iter().map(|it| &it.history as &dyn History);
         let input: Vec<_> = histories.map(|history| (history, cut)).collect();
         let mut engine = empty_engine();
-        match restore(&input, true, 0, &workspace(), &mut engine) {
+        let now_ms = if let Cut::Time(time_ms) = cut {
+            time_ms
+        } else {
+            0
+        };
+        match restore(&input, true, now_ms, &workspace(), &mut engine) {
             Ok(summary) if summary.unowned.is_empty() => Ok(Digest::of(&engine, None).stored),
             Ok(summary) => Err(format!("{cut:?}: no shard has {:?}", summary.unowned)),
             Err(error) => Err(format!("{cut:?}: {error}")),

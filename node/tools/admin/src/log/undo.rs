@@ -44,7 +44,8 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         };
         return vec![format!(
             "\nThe last {name} cannot be undone from this {log}, which lacks some shards at that \
-             time.\n{hint}."
+             time.\n{hint}.\nOtherwise, 'restore --damaged' with a --before position for each remaining \
+             shard may restore their slots."
         )];
     }
     let given = &search.query.patterns.0;
@@ -416,7 +417,7 @@ mod tests {
     fn no_restore_is_suggested_for_a_write_in_a_gap() {
         let text = advise("FLUSHALL", &[&[(1500, "FLUSHALL")]]);
         assert!(
-            text.contains("--history") && !text.contains("restore"),
+            text.contains("--history") && !text.contains("holdfast restore"),
             "{text}"
         );
     }

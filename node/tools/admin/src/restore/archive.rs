@@ -198,17 +198,20 @@ pub fn replay(
         ),
         Error::Input(_) | Error::Cut(_) | Error::Data(_) => error.to_string(),
     })?;
-    if !summary.unowned.is_empty() {
+    let unowned = (!summary.unowned.is_empty()).then(|| describe_slots(&summary.unowned));
+    if let Some(slots) = unowned.as_ref().filter(|_| !input.damaged) {
         let reason = match &plan.outside {
             Some(error) => error.to_string(),
             None => "They were moving or unassigned: choose another time".into(),
         };
         return Err(format!(
-            "the archive lacks the slots {} at that point. {reason}",
-            describe_slots(&summary.unowned)
+            "the archive lacks the slots {slots} at that point. {reason}. --damaged restores the \
+             other slots"
         ));
     }
-    let missing = migrations::check(&summary, plan, input, screen)?;
+    let mut missing = migrations::check(&summary, plan, input, screen)?;
+    missing
+        .extend(unowned.map(|it| format!("the slots {it}, which the archive lacks at that point")));
     report(&summary, &input.point, started, screen);
     let end_ms = plan
         .shards

@@ -85,7 +85,8 @@ pub fn command() -> Command {
         flag(
             "damaged",
             "Restore what precedes the damage in a corrupt file. In an archive, compute the same \
-             data from an older snapshot or another backup, and accept that migrating keys may be missing",
+             data from an older snapshot or another backup, and accept that migrating keys or whole \
+             slots may be missing",
         ),
         flag(
             "ignore-maxmemory",

@@ -376,6 +376,28 @@ fn a_slot_that_changes_owner_between_the_positions_is_reported() {
 }
 
 #[test]
+fn a_slot_whose_owner_is_missing_does_not_come_from_an_earlier_owner() {
+    let mut shards = cluster();
+    migrate_atomically(&mut shards);
+    let [first, second] = shards;
+    let mut shards = [second, Primary::new(3, true)];
+    migrate_atomically(&mut shards);
+    // The second owner's history starts after it has handed the slot on.
+    let second = &mut shards[0].history;
+    second.bases.remove(0);
+    second.files.remove(0);
+    let input: [(&dyn History, _); 2] = [(&first.history, Cut::End), (second, Cut::End)];
+    for input in [&input[..1], &input] {
+        let mut engine = engine();
+        let summary = restore(input, true, 1000, &workspace(1 << 20), &mut engine).unwrap();
+        assert_eq!(
+            (&*names(&engine), summary.unowned),
+            ("stays", moving().to_set())
+        );
+    }
+}
+
+#[test]
 fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
