@@ -472,10 +472,16 @@ fn a_copy_in_import_mode_receives_expired_keys() {
     cluster.stop(loaded);
     cluster.start(loaded);
     let (dir, port) = (cluster.node_dir(loaded).display(), cluster.port(restored));
-    succeeds(
-        &cluster,
-        &format!("holdfast restore {dir}/dump.rdb --to {port}"),
-    );
+    for keys in [2, 0] {
+        let output = succeeds(
+            &cluster,
+            &format!("holdfast restore {dir}/dump.rdb --to {port}"),
+        );
+        assert!(
+            output.contains(&format!("Keys restored: {keys} ")),
+            "{output}"
+        );
+    }
     for node in nodes {
         let mut client = cluster.client(node);
         client.ok("CLIENT IMPORT-SOURCE ON");

@@ -176,18 +176,24 @@ fn find_origins(
     shards
         .iter()
         .for_each(|it| owned.extend(it.holdings.state.owned()));
+    let mut fault = None;
     if owned != SlotSet::full() {
         // A shard may have lost a slot just before the snapshot from which it was replayed.
         for ((history, _), shard) in input.iter().zip(&mut *shards) {
             if let Some(previous) = shard.base.checked_sub(1) {
-                shard.holdings.prepend(holdings_after(*history, previous)?);
+                match holdings_after(*history, previous) {
+                    Ok(earlier) => shard.holdings.prepend(earlier),
+                    Err(error) => fault = Some(error),
+                }
             }
         }
     }
     let holdings: Vec<&Holdings> = shards.iter().map(|it| &it.holdings).collect();
-    Ok((0..SLOTS)
-        .map(|slot| owners::origin(&holdings, slot, now_ms))
-        .collect())
+    let origins = Vec::from_iter((0..SLOTS).map(|slot| owners::origin(&holdings, slot, now_ms)));
+    match fault {
+        Some(error) if origins.contains(&None) => Err(error),
+        _ => Ok(origins),
+    }
 }
 
 /// Opens the slots that are migrating without a mark at their source, and returns them.

@@ -141,7 +141,7 @@ fn read_chain(
                 Err(fault) => {
                     (next, end_ms) = (fault.resumes, fault.time_ms);
                     let until_ms = next.map_or(chain.end.time_ms, |it| it.mark.time_ms);
-                    let [from, until] = [end_ms, until_ms].map(format_time);
+                    let [from, until] = [end_ms, until_ms + 1].map(format_time);
                     faults.push(format!(
                         "{}.\nThat shard's writes from {from} to {until} may not be listed.\nIts \
                          last intact position is {}",

@@ -51,7 +51,12 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let given = &search.query.patterns.0;
     let (title, restore) = suggest(last, lasts, given);
     if let Some(time_ms) = search.skipped.intact_before_ms(lasts) {
-        return before_damage(search, source, lasts, restore, time_ms);
+        let mut lines = before_damage(search, source, lasts, restore, time_ms);
+        lines.extend((rounds.len() > 1).then(|| format!(
+            "\nWarning: to bring back what an earlier {name} deleted, search with an --until just \
+             after it."
+        )));
+        return lines;
     }
     let mut lines = Vec::new();
     if lasts.len() > 1 {

@@ -248,6 +248,7 @@ impl Restore {
             target: self.options.to.target.clone(),
             aim,
             is_cluster: self.is_cluster,
+            is_import_source: self.sends_expired,
         };
         let (started, queue) = (Instant::now(), Queue::default());
         let mut definitions = Definitions::default();

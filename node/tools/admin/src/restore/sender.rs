@@ -34,6 +34,8 @@ pub struct Destination {
     pub target: Target,
     pub aim: Aim,
     pub is_cluster: bool,
+    /// Whether connections see expired keys, so that those count as existing.
+    pub is_import_source: bool,
 }
 
 /// Describes a retryable failure of a node or its connection.
@@ -154,7 +156,8 @@ impl<'a> Sender<'a> {
 
     /// Connects to `node` if necessary and selects database `db`.
     ///
-    /// The inner error is retryable. The outer error is fatal: the node does not have the database.
+    /// The inner error is retryable. The outer error is fatal: the node does not have the database,
+    /// or has left import mode.
     fn select(&mut self, node: &Address, db: u32) -> Result<Result<(), PeerError>, String> {
         if !self.links.contains_key(node) {
             match self.to.target.at(node.clone()).connect() {
@@ -162,6 +165,18 @@ impl<'a> Sender<'a> {
                     // Discard unsent data on close, so that it cannot arrive after the same keys
                     // were retried.
                     link.stream().reset_on_close();
+                    if self.to.is_import_source {
+                        match link.call(&["CLIENT", "IMPORT-SOURCE", "ON"]) {
+                            Ok(reply) if reply.is_ok() => {}
+                            Ok(reply) => {
+                                let reason = String::from_utf8_lossy(error_of(&reply));
+                                return Err(format!(
+                                    "{node} refuses CLIENT IMPORT-SOURCE: {reason}"
+                                ));
+                            }
+                            Err(e) => return Ok(Err(format!("{node}: {e}"))),
+                        }
+                    }
                     self.links.insert(node.clone(), (link, 0))
                 }
                 Err(e) => return Ok(Err(e.to_string())),

@@ -398,6 +398,24 @@ fn a_slot_whose_owner_is_missing_does_not_come_from_an_earlier_owner() {
 }
 
 #[test]
+fn damage_before_a_snapshot_matters_only_if_a_slot_is_not_found() {
+    let (mut shards, mut third) = (cluster(), Primary::new(3, true));
+    migrate_atomically(&mut shards);
+    third.run("FLUSHALL");
+    third.snapshot();
+    third.history.records[0].body = holdfast_feed::Body::Effects("damaged".into());
+    let input: [(&dyn History, _); 3] = [
+        (&shards[0].history, Cut::End),
+        (&shards[1].history, Cut::Time(0)),
+        (&third.history, Cut::End),
+    ];
+    let mut engine = engine();
+    restore(&input, true, 1, &workspace(1 << 20), &mut engine).unwrap();
+    assert_eq!(names(&engine), ALL);
+    assert!(restore(&input[1..], true, 1, &workspace(1 << 20), &mut engine).is_err());
+}
+
+#[test]
 fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
