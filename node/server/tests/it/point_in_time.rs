@@ -179,6 +179,8 @@ fn a_removed_shard_is_reported_by_a_search_and_a_restore() {
     for node in nodes {
         cluster.client(node).ok("FLUSHALL");
     }
+    let complete = format!("holdfast backup complete --history --from {kept}");
+    succeeds(&cluster, &complete);
     succeeds(
         &cluster,
         &format!("holdfast shard remove {removed} --node {kept} --yes"),
@@ -211,7 +213,20 @@ fn a_removed_shard_is_reported_by_a_search_and_a_restore() {
         );
         assert_eq!(client.ask("DBSIZE"), keys);
     }
+    let export = restore.replace(&format!("--to {kept}"), "--output out.rdb");
+    for command in [&restore, &export] {
+        fails(
+            &cluster,
+            &format!("{command} --damaged --match b"),
+            "slots 3300-3300",
+        );
+    }
     assert_eq!(client.ask("GET c"), "kept");
+
+    // A newer backup that lacks the shard does not hide an older one that has it.
+    succeeds(&cluster, &complete);
+    succeeds(&cluster, &restore.replace("archive", "complete"));
+    assert_eq!(client.ask("GET b"), "newer");
 }
 
 #[test]

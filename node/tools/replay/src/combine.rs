@@ -178,12 +178,18 @@ fn find_origins(
         .for_each(|it| owned.extend(it.holdings.state.owned()));
     let mut fault = None;
     if owned != SlotSet::full() {
-        // A shard may have lost a slot just before the snapshot from which it was replayed.
+        // Snapshots hide the moves of slots, so read back to one that precedes all cuts.
         for ((history, _), shard) in input.iter().zip(&mut *shards) {
-            if let Some(previous) = shard.base.checked_sub(1) {
-                match holdings_after(*history, previous) {
+            for base in (0..shard.base).rev() {
+                match holdings_after(*history, base) {
                     Ok(earlier) => shard.holdings.prepend(earlier),
-                    Err(error) => fault = Some(error),
+                    Err(error) => {
+                        fault = Some(error);
+                        break;
+                    }
+                }
+                if history.bases()[base].time_ms < now_ms.saturating_sub(SKEW_MS_MAX) {
+                    break;
                 }
             }
         }

@@ -7,8 +7,9 @@
 //!   being undone.
 //! - Without an owner, the slot comes from its last owner, just before the loss. If that log does
 //!   not reach back far enough, it comes from a target that has received all keys.
-//! - A loss before the restored time counts only if the receiver's log reaches back to it. The slot
-//!   may otherwise have been written since, on a shard whose history is missing.
+//! - A loss counts only if the receiver's log reaches back to it, because the receiver may have
+//!   changed the keys and handed the slot on. Without that shard, the loss must not precede the
+//!   restored time.
 
 use crate::{Base, Effect};
 use holdfast_engine::key_slot;
@@ -200,11 +201,13 @@ fn origin_in_transit(shards: &[&Holdings], slot: u16, now_ms: u64) -> Option<Ori
                 shard,
                 is_open: loss.was_open,
             };
-            let mut receivers = shards
+            let is_latest = match shards
                 .iter()
-                .filter(|it| Some(it.state.shard()) == loss.receiver);
-            let is_latest =
-                loss.time_ms >= now_ms || receivers.any(|it| it.since_ms <= loss.time_ms);
+                .find(|it| Some(it.state.shard()) == loss.receiver)
+            {
+                Some(receiver) => receiver.since_ms <= loss.time_ms,
+                None => loss.time_ms >= now_ms,
+            };
             traces.push((loss.epoch, is_latest.then_some(origin)));
         }
     }

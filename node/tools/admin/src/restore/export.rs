@@ -52,7 +52,9 @@ pub fn run(export: &Export) -> Result<Vec<String>, String> {
             }
         })?,
     };
-    input.filter.check_found(keys)?;
+    if missing.is_empty() {
+        input.filter.check_found(keys)?;
+    }
     file.sync_all().map_err(failed)?;
     let persisted = match replace {
         true => partial.persist(path),

@@ -101,7 +101,8 @@ fn take_inventory(
     for source in &mut selection.sources {
         source.filter = input.filter.clone();
     }
-    let inventory = Inventory::take(selection, input.damaged, screen)?;
+    let mut inventory = Inventory::take(selection, input.damaged, screen)?;
+    inventory.missing.append(&mut selection.missing);
     for note in &selection.notes {
         screen.line(note);
     }
@@ -159,8 +160,7 @@ impl Restore {
                 archive::select(location, plan, input, &mut screen)
             })?;
         }
-        let mut inventory = take_inventory(&mut selection, input, &mut screen)?;
-        inventory.missing.append(&mut selection.missing);
+        let inventory = take_inventory(&mut selection, input, &mut screen)?;
         let mut primaries = Primaries::survey(&options.to, facts.is_clustered, inventory.slots())?;
         primaries.check_databases(&inventory.databases)?;
         let mut restore = Restore {

@@ -1,9 +1,7 @@
 //! Finds the logs in an archive that contain the requested point, and where to cut each of them.
 
 use crate::common::damage;
-use holdfast_archive::{
-    Archive, Backup, Catalog, Chain, Kind, Snapshot, SnapshotReader, format_time,
-};
+use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, SnapshotReader};
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
 use holdfast_replay::{Base, Cut, Error, History, Records, base_for, time_of};
@@ -232,15 +230,19 @@ fn server_at(catalog: &Catalog, time_ms: u64) -> Option<ShardId> {
         .map(|it| it.shard)
 }
 
-/// Uses the newest backup that has all positions. Backups may overlap, and a rebuilt shard reuses
-/// log indexes.
+/// Uses the newest backup that has all positions, preferably with all shards at their time. Backups
+/// may overlap, and a rebuilt shard reuses log indexes.
 fn before<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>, Error> {
     let catalog = backups.archive.catalog();
     for position in positions {
         catalog.chain_with(position).map_err(Error::input)?;
     }
-    let mut failure = None;
+    let (mut failure, mut partial) = (None, None);
     for backup in catalog.backups.iter().rev() {
+        let covers = |plan: &Plan<'_>| (backup.from_ms..=backup.until_ms).contains(&plan.time_ms);
+        if !partial.as_ref().is_none_or(covers) {
+            continue;
+        }
         let in_backup = |it| {
             catalog
                 .chains_with(it)
@@ -250,11 +252,14 @@ fn before<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>, 
         if let Some(named) = named.collect::<Option<Vec<_>>>() {
             match before_in(backups, backup, &named) {
                 Err(error @ Error::Cut(_)) => failure = failure.or(Some(error)),
+                Ok(plan) if !covers(&plan) => partial = Some(plan),
                 result => return result,
             }
         }
     }
-    Err(failure.unwrap_or_else(|| Error::input("the positions belong to different backups")))
+    partial.ok_or_else(|| {
+        failure.unwrap_or_else(|| Error::input("the positions belong to different backups"))
+    })
 }
 
 /// Cuts the shards without a position at the time of the earliest position.
@@ -273,7 +278,6 @@ fn before_in<'a>(
     let earliest_ms = times.into_iter().min().flatten();
     let server = earliest_ms.and_then(|ms| server_at(catalog, ms));
     let is_cluster = catalog.is_cluster && named.iter().any(|it| Some(it.1.shard) != server);
-    let is_covered = earliest_ms.is_some_and(|it| (backup.from_ms..=backup.until_ms).contains(&it));
     for chain in backup
         .chains
         .iter()
@@ -284,24 +288,19 @@ fn before_in<'a>(
             continue;
         }
         let has = |time_ms| chain.snapshot_at(time_ms).is_some() && time_ms <= chain.end.time_ms;
-        let reason = match earliest_ms {
+        match earliest_ms {
             Some(time_ms) if has(time_ms) => {
-                shards.push((Log::new(backups, chain), Cut::Time(time_ms)));
-                continue;
+                shards.push((Log::new(backups, chain), Cut::Time(time_ms)))
             }
-            // The shard had no slots then. The replay verifies that every slot has an owner.
-            _ if is_covered || chain.end.slots.owned().is_empty() => continue,
-            Some(time_ms) => format!(
-                "the archive covers all shards only for {}, and the position is from {}",
-                backup.range(),
-                format_time(time_ms)
-            ),
-            None => "the position has no usable commit time".to_owned(),
-        };
-        return Err(Error::Cut(format!(
-            "{reason}. Choose another point, or add a position for shard {}",
-            chain.shard
-        )));
+            None if !chain.end.slots.owned().is_empty() => {
+                return Err(Error::Cut(format!(
+                    "the position has no usable commit time. Add a position for shard {}",
+                    chain.shard
+                )));
+            }
+            // The shard may have had no slots then. The replay verifies that every slot has an owner.
+            _ => {}
+        }
     }
     Ok(Plan {
         is_cluster,

@@ -91,9 +91,9 @@ impl Primary {
 
     fn change(&mut self, record: SlotRecord) {
         let mut lost = self.slots.owned().clone();
-        let emptied = match self.slots.apply(&record).unwrap() {
-            Applied::HandedOff(_, job) => job.slots,
-            _ => SlotRanges::default(),
+        let (emptied, peer) = match self.slots.apply(&record).unwrap() {
+            Applied::HandedOff(_, job) => (job.slots, Some(job.target)),
+            _ => Default::default(),
         };
         self.node.engine.flush_slots(&emptied.to_set());
         let mut gained = self.slots.owned().clone();
@@ -104,7 +104,7 @@ impl Primary {
             gained: gained.to_ranges(),
             lost: lost.to_ranges(),
             emptied,
-            peer: None,
+            peer,
             job: None,
         }));
     }

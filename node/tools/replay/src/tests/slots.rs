@@ -416,6 +416,33 @@ fn damage_before_a_snapshot_matters_only_if_a_slot_is_not_found() {
 }
 
 #[test]
+fn a_slot_that_moves_twice_between_the_cuts_comes_from_its_last_owner() {
+    let mut shards = cluster();
+    migrate_atomically(&mut shards);
+    let [first, mut second] = shards;
+    second.run("SET {m}new 1");
+    let mut shards = [second, Primary::new(3, true)];
+    migrate_atomically(&mut shards);
+    let [mut second, third] = shards;
+    second.run("FLUSHALL");
+    second.snapshot();
+    let keys = |second: &Primary| {
+        let input: [(&dyn History, _); 3] = [
+            (&first.history, Cut::End),
+            (&second.history, Cut::End),
+            (&third.history, Cut::Time(0)),
+        ];
+        let mut engine = engine();
+        restore(&input, true, 0, &workspace(1 << 20), &mut engine)
+            .ok()
+            .map(|_| names(&engine))
+    };
+    assert_eq!(keys(&second), Some(format!("{ALL} {{m}}new")));
+    second.history.records[1].body = holdfast_feed::Body::Effects("damaged".into());
+    assert_eq!(keys(&second), None);
+}
+
+#[test]
 fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
