@@ -23,8 +23,10 @@ pub struct Summary {
     pub shards: Vec<Reached>,
     /// The slots that no shard is known to have had. Their keys, if any, are missing.
     pub unowned: SlotSet,
-    /// The slots that several shards own at their cuts. Only one shard's keys are used.
+    /// The slots that have several owners at the cuts, or none. At most one owner's keys are used.
     pub moved: SlotSet,
+    /// A fault in an earlier part of a log, which may hide a later owner of the `moved` slots.
+    pub untraced: Option<String>,
     /// The slots that were migrating key by key at or between the cuts.
     pub open: SlotSet,
     /// The `open` slots that their source had not marked as migrating.
@@ -88,14 +90,15 @@ pub fn restore(
     let mut shards = shards.collect::<Result<Vec<_>, _>>()?;
     summary.shards = shards.iter().map(|it| it.reached).collect();
 
-    let mut origins = find_origins(input, &mut shards, now_ms)?;
+    let (mut origins, fault) = find_origins(input, &mut shards, now_ms);
+    summary.untraced = fault.map(|it| it.to_string());
     summary.unmarked = open_unmarked(&mut origins, &shards, now_ms);
     let origin_of = |slot: u16| origins[usize::from(slot)];
     summary.unowned = (0..SLOTS)
         .filter(|slot| origin_of(*slot).is_none())
         .collect();
     let owners = |slot| shards.iter().filter(move |it| it.holdings.state.owns(slot));
-    summary.moved = (0..SLOTS).filter(|it| owners(*it).count() > 1).collect();
+    summary.moved = (0..SLOTS).filter(|it| owners(*it).count() != 1).collect();
     let used: BTreeSet<_> = origins
         .iter()
         .flatten()
@@ -166,12 +169,12 @@ pub fn restore(
     Ok(summary)
 }
 
-/// Returns the origin of each slot.
+/// Returns the origin of each slot, and any fault that limited the search.
 fn find_origins(
     input: &[(&dyn History, Cut)],
     shards: &mut [Shard<'_>],
     now_ms: u64,
-) -> Result<Vec<Option<Origin>>, Error> {
+) -> (Vec<Option<Origin>>, Option<Error>) {
     let mut owned = SlotSet::new();
     shards
         .iter()
@@ -196,10 +199,7 @@ fn find_origins(
     }
     let holdings: Vec<&Holdings> = shards.iter().map(|it| &it.holdings).collect();
     let origins = Vec::from_iter((0..SLOTS).map(|slot| owners::origin(&holdings, slot, now_ms)));
-    match fault {
-        Some(error) if origins.contains(&None) => Err(error),
-        _ => Ok(origins),
-    }
+    (origins, fault)
 }
 
 /// Opens the slots that are migrating without a mark at their source, and returns them.

@@ -80,12 +80,10 @@ fn try_backups<T>(
         }
         if !input.damaged {
             return Err(format!(
-                "{error}.\nAnother backup includes the requested point, so first try --damaged"
+                "{error}.\nAnother backup may include the requested point, so first try --damaged"
             ));
         }
-        Screen::new().line(&format!(
-            "Warning: {error}.\nUsing another backup that includes the requested point."
-        ));
+        Screen::new().line(&format!("Warning: {error}.\nTrying another backup."));
     }
 }
 
@@ -198,6 +196,7 @@ pub fn replay(
         ),
         Error::Input(_) | Error::Cut(_) | Error::Data(_) => error.to_string(),
     })?;
+    let mut missing = migrations::check(&summary, plan, input, screen)?;
     let unowned = (!summary.unowned.is_empty()).then(|| describe_slots(&summary.unowned));
     if let Some(slots) = unowned.as_ref().filter(|_| !input.damaged) {
         let reason = match &plan.outside {
@@ -209,7 +208,6 @@ pub fn replay(
              other slots"
         ));
     }
-    let mut missing = migrations::check(&summary, plan, input, screen)?;
     missing
         .extend(unowned.map(|it| format!("the slots {it}, which the archive lacks at that point")));
     report(&summary, &input.point, started, screen);

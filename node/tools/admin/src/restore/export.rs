@@ -52,9 +52,13 @@ pub fn run(export: &Export) -> Result<Vec<String>, String> {
             }
         })?,
     };
-    if missing.is_empty() {
-        input.filter.check_found(keys)?;
-    }
+    input
+        .filter
+        .check_found(keys)
+        .map_err(|error| match missing.is_empty() {
+            true => error,
+            false => format!("{error}, but some data is missing: {}", missing.join("; ")),
+        })?;
     file.sync_all().map_err(failed)?;
     let persisted = match replace {
         true => partial.persist(path),

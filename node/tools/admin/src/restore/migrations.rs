@@ -27,20 +27,30 @@ pub fn check(
             format_time(plan.time_ms.saturating_sub(1))
         )
     });
-    if let Some(fault) = &summary.unread {
-        let slots = describe_slots(&summary.open);
+    for (fault, slots, doubt) in [
+        (&summary.unread, &summary.open, "MIGRATE had in transit"),
+        (
+            &summary.untraced,
+            &summary.moved,
+            "changed while they moved between shards",
+        ),
+    ] {
+        // The second line of a fault suggests a point that is of no use here.
+        let Some(fault) = fault.as_ref().and_then(|it| it.split(".\n").next()) else {
+            continue;
+        };
+        let keys = format!(
+            "any keys of the slots {} that {doubt}",
+            describe_slots(slots)
+        );
         if !plan.may_be_inexact {
             plan.is_inexact.set(true);
-            // The second line would suggest the point that was requested.
-            let fault = fault.split(".\n").next().unwrap_or_default();
             return Err(format!(
-                "{fault}.\nThe log is intact up to the requested point, but MIGRATE may have had keys \
-                 of the slots {slots} in transit there. --damaged accepts that those may be wrong"
+                "{fault}.\nIt is needed only for {keys}. --damaged accepts that those may be wrong"
             ));
         }
         missing.push(format!(
-            "any keys of the slots {slots} that MIGRATE had in transit, because the log after that \
-             point cannot be read. Such keys may also have a wrong value"
+            "{keys}, because {fault}. Such keys may also have a wrong value"
         ));
     }
     if !summary.without_target.is_empty() {
@@ -57,11 +67,14 @@ pub fn check(
         }
         missing.push(format!("any keys that had moved: {fault}"));
     }
-    if !summary.moved.is_empty() && common.is_some() {
+    let mut moved = summary.moved.clone();
+    moved.subtract(&summary.unowned);
+    if !moved.is_empty() && common.is_some() {
         screen.line(&format!(
-            "Warning: the slots {} changed owner between the positions. Their keys come from the \
-             earlier owner's position, and lack all later writes, also those on the new owner.",
-            describe_slots(&summary.moved)
+            "Warning: the slots {} changed owner between the positions. Their keys come from an \
+             earlier owner, and can lack writes from after {}, also those on the new owner.",
+            describe_slots(&moved),
+            format_time(plan.time_ms)
         ));
     }
     if !summary.open.is_empty() {
@@ -69,8 +82,8 @@ pub fn check(
         screen.line(&match common {
             Some(common) => format!(
                 "Warning: the slots {slots} were migrating key by key. A key that moved between the \
-                 positions can have its earlier value. It may be missing if it moved more than \
-                 once, or by a copy and a deletion, which a single reshard does not cause. {common}."
+                 positions can have its earlier value. It may be missing if its slot moved more \
+                 than once, or if it moved by a copy and a deletion, which a single reshard does not cause. {common}."
             ),
             None => format!(
                 "Note: the slots {slots} were migrating key by key around that point. The keys of \

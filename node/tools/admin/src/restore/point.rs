@@ -167,7 +167,7 @@ pub struct Plan<'a> {
     pub is_plain: bool,
     /// Set if no backup includes `time_ms`. Positions can still be restored if no slot is missing.
     pub outside: Option<holdfast_archive::Error>,
-    /// Whether the log after the point may be unreadable, although keys in transit need it.
+    /// Whether parts of the log that only moving keys need may be unreadable.
     pub may_be_inexact: bool,
     /// Set by a replay that failed only because `may_be_inexact` is not.
     pub is_inexact: Cell<bool>,

@@ -398,7 +398,7 @@ fn a_slot_whose_owner_is_missing_does_not_come_from_an_earlier_owner() {
 }
 
 #[test]
-fn damage_before_a_snapshot_matters_only_if_a_slot_is_not_found() {
+fn damage_that_may_hide_a_later_owner_is_reported() {
     let (mut shards, mut third) = (cluster(), Primary::new(3, true));
     migrate_atomically(&mut shards);
     third.run("FLUSHALL");
@@ -410,9 +410,9 @@ fn damage_before_a_snapshot_matters_only_if_a_slot_is_not_found() {
         (&third.history, Cut::End),
     ];
     let mut engine = engine();
-    restore(&input, true, 1, &workspace(1 << 20), &mut engine).unwrap();
-    assert_eq!(names(&engine), ALL);
-    assert!(restore(&input[1..], true, 1, &workspace(1 << 20), &mut engine).is_err());
+    let summary = restore(&input, true, 1, &workspace(1 << 20), &mut engine).unwrap();
+    assert_eq!((&*names(&engine), summary.moved), (ALL, moving().to_set()));
+    assert!(summary.untraced.is_some());
 }
 
 #[test]
@@ -434,8 +434,10 @@ fn a_slot_that_moves_twice_between_the_cuts_comes_from_its_last_owner() {
         ];
         let mut engine = engine();
         restore(&input, true, 0, &workspace(1 << 20), &mut engine)
-            .ok()
-            .map(|_| names(&engine))
+            .unwrap()
+            .unowned
+            .is_empty()
+            .then(|| names(&engine))
     };
     assert_eq!(keys(&second), Some(format!("{ALL} {{m}}new")));
     second.history.records[1].body = holdfast_feed::Body::Effects("damaged".into());
