@@ -22,8 +22,8 @@ const GAPS_SHOWN_MAX: usize = 5;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_LAG_MS_MAX: u64 = 60_000;
 
-pub const HISTORY_HINT: &str = "The nodes may still have that history: run 'holdfast backup DIR \
-                                --from HOST:PORT --history' now, and search DIR";
+pub const HISTORY_HINT: &str = "The nodes may still have that history. Unless you already \
+    have, run 'holdfast backup DIR --from HOST:PORT --history' now, and search DIR";
 
 pub enum Source {
     Archive(Location),

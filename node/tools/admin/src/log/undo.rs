@@ -10,6 +10,9 @@ use holdfast_ids::SlotSet;
 /// The number of flushes before the last one for which a restore is printed.
 const EARLIER_FLUSHES_MAX: usize = 3;
 
+/// Writes on different shards count as simultaneous within this time, because clocks differ.
+const SIMULTANEOUS_MS: u64 = 1000;
+
 /// Commands with keys that can be undone without overwriting any.
 const DELETIONS: [&[u8]; 3] = [b"DEL", b"UNLINK", b"MOVE"];
 
@@ -18,7 +21,6 @@ const TRANSFERS: [&[u8]; 2] = [b"MIGRATE", b"RESTORE-ASKING"];
 
 /// Returns the lines to print after the hits.
 pub fn advice(search: &Search, source: &Source) -> Vec<String> {
-    let firsts = Vec::from_iter(search.bounds.values().map(|it| &*it[0]));
     let Some(last) = search.bounds.values().map(|it| &*it[1]).max() else {
         return Vec::new();
     };
@@ -105,6 +107,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         ));
         lines.extend(commands(search, source, round, &restore));
     }
+    let firsts = first_match(search);
     // Damage can hide the first match.
     if !rounds.contains(&firsts) && is_restorable(&firsts) && search.skipped.breaks.is_empty() {
         lines.push(format!(
@@ -179,6 +182,26 @@ fn before_damage(
     lines
 }
 
+/// Returns the earliest hit, and those of other shards that belong to it. A shard's own first hit
+/// can be much later.
+fn first_match(search: &Search) -> Vec<&Hit> {
+    let firsts = search.bounds.values().map(|it| &*it[0]);
+    let first = firsts.clone().min().expect("the search has a hit");
+    let round = rounds(search, first)
+        .pop()
+        .filter(|it| first.is_keyless() && it.contains(&first));
+    let belongs = |hit: &&Hit| match &round {
+        Some(round) => {
+            hit.time_ms == first.time_ms
+                || round
+                    .iter()
+                    .any(|it| it.position.shard == hit.position.shard)
+        }
+        None => hit.time_ms <= first.time_ms + SIMULTANEOUS_MS,
+    };
+    firsts.filter(belongs).collect()
+}
+
 fn earliest_ms(hits: &[&Hit]) -> u64 {
     hits.iter().map(|it| it.time_ms).min().unwrap_or(0)
 }
@@ -199,7 +222,14 @@ fn overlap(hits: &[&Hit]) -> bool {
 /// A restore needs the shards without a hit at the time of the earliest hit.
 fn is_covered(search: &Search, hits: &[&Hit]) -> bool {
     let (ranges, time_ms) = (search.covered_ms.as_ref(), earliest_ms(hits));
-    have_all_slots(hits) || ranges.is_none_or(|all| all.iter().any(|it| it.contains(&time_ms)))
+    // The hits can have all slots although such a shard had some of them at that time.
+    let has_handed_off = search.hand_offs_ms.iter().any(|(shard, &at_ms)| {
+        at_ms >= time_ms
+            && hits.iter().any(|it| it.time_ms >= at_ms)
+            && hits.iter().all(|it| it.position.shard != *shard)
+    });
+    (have_all_slots(hits) && !has_handed_off)
+        || ranges.is_none_or(|all| all.iter().any(|it| it.contains(&time_ms)))
 }
 
 /// Returns a restore and its description, which says "undo" only if it selects exactly the keys
@@ -335,7 +365,16 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("would miss writes"), "{text}");
-        assert!(text.ends_with("HOST:PORT 1@2 2@901 3@2"), "{text}");
+        assert!(text.ends_with("HOST:PORT 1@2 3@2"), "{text}");
+    }
+
+    #[test]
+    fn going_back_before_the_first_match_ignores_later_matches_on_other_shards() {
+        let text = advise(
+            "SET",
+            &[&[(2, "SET a 1")], &[(2, "SET b 1")], &[(9, "SET c 1")]],
+        );
+        assert!(text.ends_with("HOST:PORT 1@2 2@2"), "{text}");
     }
 
     #[test]
