@@ -188,7 +188,7 @@ fn a_removed_shard_is_reported_by_a_search_and_a_restore() {
     let find = "holdfast log find FLUSHALL --from";
     let found = succeeds(&cluster, &format!("{find} {kept}"));
     assert!(
-        found.contains("is removed") && found.contains("cannot be undone"),
+        found.contains("its log is missing") && found.contains("cannot be undone"),
         "{found}"
     );
     fails(
@@ -201,6 +201,8 @@ fn a_removed_shard_is_reported_by_a_search_and_a_restore() {
         &cluster,
         &format!("holdfast backup archive --history --from {kept}"),
     );
+    let archived = succeeds(&cluster, "holdfast log find FLUSHALL archive");
+    assert!(archived.contains("its log is missing"), "{archived}");
     let restore = format!(
         "holdfast restore archive --to {kept} --before {}",
         first_hit(&found)[1]
@@ -227,6 +229,28 @@ fn a_removed_shard_is_reported_by_a_search_and_a_restore() {
     succeeds(&cluster, &complete);
     succeeds(&cluster, &restore.replace("archive", "complete"));
     assert_eq!(client.ask("GET b"), "newer");
+}
+
+#[test]
+fn the_history_of_a_drained_node_is_copied() {
+    let (mut cluster, [kept, drained]) = two_shards();
+    let spare = cluster.add_node(&["durability quorum"]);
+    cluster.start(spare);
+    cluster.meet_all();
+    let (mut client, target) = (cluster.client(drained), cluster.id(kept));
+    client.ok("SET a 1");
+    client.ok("FLUSHALL");
+    client.ok(&format!(
+        "CLUSTER MIGRATESLOTS SLOTSRANGE 10000 16383 NODE {target}"
+    ));
+    cluster.wait("the migration", |it| it.primary_of(10000) == kept);
+    cluster.client(kept).ok("FLUSHALL");
+    let found = succeeds(
+        &cluster,
+        &format!("holdfast log find FLUSHALL --from {}", cluster.port(kept)),
+    );
+    succeeds(&cluster, undo_commands(&found));
+    assert_eq!(cluster.client(kept).ask("GET a"), "1");
 }
 
 #[test]

@@ -87,8 +87,8 @@ impl<'scope, 'env> Workers<'scope, 'env> {
             self.remove_absent(topology);
         }
         let followed = session.writer.view(followed_chains);
-        // The target of a migration can be a node that is still empty.
-        let lacks_target = self.slot_without_target().is_some();
+        // An empty node can have had slots before, or be the target of a migration.
+        let needs_empty = options.history || self.slot_without_target().is_some();
         let read_bytes = READ_BYTES_TOTAL / topology.shards.len().max(1) as u64;
         for shard in topology.shards.iter().filter(|it| it.is_durable) {
             let running = self.threads.get(&shard.id);
@@ -103,7 +103,7 @@ impl<'scope, 'env> Workers<'scope, 'env> {
             let chain = followed
                 .iter()
                 .find(|it| options.follow && it.0 == shard.id);
-            let is_needed = shard.is_in_use || (lacks_target && shard.has_primary);
+            let is_needed = shard.is_in_use || (needs_empty && shard.has_primary);
             if running.is_none() && (is_needed || chain.is_some()) {
                 let (id, chain, shared) = (shard.id, chain.map(|it| it.1), Arc::clone(&control));
                 let thread = scope.spawn(move || {

@@ -10,6 +10,7 @@ use crate::common::screen::counted;
 use holdfast_archive::{Archive, Chain, Kind, Location, format_time};
 use holdfast_client::Target;
 use holdfast_feed::{FeedError, LogInfo, Read, Start};
+use holdfast_ids::ShardId;
 use holdfast_planner::cluster::Shard;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -107,6 +108,8 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
             }
         }
     }
+    let has_log = |id| catalog.chains.iter().any(|it| it.shard == id);
+    warn_of_absent_shard(search, has_log, &mut extent);
     let hint = match gaps.is_empty() {
         true => "For writes that it lacks, use 'holdfast backup DIR --from HOST:PORT --history'",
         false => HISTORY_HINT,
@@ -209,20 +212,27 @@ fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Resul
     }
     let mut extent = format!("the log of {}", counted(shards.len() as u64, "shard"));
     extent.extend(from_ms.map(|it| format!(", back to at least {}", format_time(it))));
-    let is_absent = |id: String| shards.iter().all(|it| it.id != id);
-    let absent = search
-        .hand_offs_ms
-        .iter()
-        .filter(|it| is_absent(it.0.to_string()));
-    if let Some((shard, &time_ms)) = absent.max_by_key(|it| it.1) {
-        extent += &format!(
-            ".\nWarning: shard {shard} had slots until {}, and is removed or unreachable.\nIts \
-             writes are not listed",
-            format_time(time_ms)
-        );
+    let has_log = |id: ShardId| shards.iter().any(|it| it.id == id.to_string());
+    if let Some(time_ms) = warn_of_absent_shard(search, has_log, &mut extent) {
         search.covered_ms = Some(vec![time_ms..=u64::MAX]);
     }
     Ok(extent)
+}
+
+/// Adds a warning if slots came from a shard without a log. Returns the last time that happened.
+fn warn_of_absent_shard(
+    search: &Search,
+    has_log: impl Fn(ShardId) -> bool,
+    extent: &mut String,
+) -> Option<u64> {
+    let absent = search.hand_offs_ms.iter().filter(|it| !has_log(*it.0));
+    let (shard, &time_ms) = absent.max_by_key(|it| it.1)?;
+    *extent += &format!(
+        ".\nWarning: shard {shard} had slots until {}, but its log is missing.\nIts writes, \
+         including any flush, are neither listed nor undone",
+        format_time(time_ms)
+    );
+    Some(time_ms)
 }
 
 /// Reads the primary's log, and that of a member with more history. Returns the earliest time.
