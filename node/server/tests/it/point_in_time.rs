@@ -229,6 +229,8 @@ fn a_removed_shard_is_reported_by_a_search_and_a_restore() {
     succeeds(&cluster, &complete);
     succeeds(&cluster, &restore.replace("archive", "complete"));
     assert_eq!(client.ask("GET b"), "newer");
+    let archived = succeeds(&cluster, "holdfast log find FLUSHALL complete");
+    assert!(archived.contains("its log is missing"), "{archived}");
 }
 
 #[test]

@@ -87,8 +87,10 @@ impl<'scope, 'env> Workers<'scope, 'env> {
             self.remove_absent(topology);
         }
         let followed = session.writer.view(followed_chains);
-        // An empty node can have had slots before, or be the target of a migration.
-        let needs_empty = options.history || self.slot_without_target().is_some();
+        // An empty node can have had slots before, or be the target of a migration. An archiver
+        // does not follow it for its history, because a stopped spare could then hold it back.
+        let needs_empty =
+            (options.history && !options.follow) || self.slot_without_target().is_some();
         let read_bytes = READ_BYTES_TOTAL / topology.shards.len().max(1) as u64;
         for shard in topology.shards.iter().filter(|it| it.is_durable) {
             let running = self.threads.get(&shard.id);

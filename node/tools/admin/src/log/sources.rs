@@ -108,7 +108,11 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
             }
         }
     }
-    let has_log = |id| catalog.chains.iter().any(|it| it.shard == id);
+    // A chain that ends with slots before the hand-off belongs to an older backup.
+    let has_log = |id, time_ms| {
+        let mut chains = catalog.chains.iter().filter(|it| it.shard == id);
+        chains.any(|it| it.end.time_ms >= time_ms || it.end.slots.owned().is_empty())
+    };
     warn_of_absent_shard(search, has_log, &mut extent);
     let hint = match gaps.is_empty() {
         true => "For writes that it lacks, use 'holdfast backup DIR --from HOST:PORT --history'",
@@ -212,7 +216,7 @@ fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Resul
     }
     let mut extent = format!("the log of {}", counted(shards.len() as u64, "shard"));
     extent.extend(from_ms.map(|it| format!(", back to at least {}", format_time(it))));
-    let has_log = |id: ShardId| shards.iter().any(|it| it.id == id.to_string());
+    let has_log = |id: ShardId, _| shards.iter().any(|it| it.id == id.to_string());
     if let Some(time_ms) = warn_of_absent_shard(search, has_log, &mut extent) {
         search.covered_ms = Some(vec![time_ms..=u64::MAX]);
     }
@@ -222,13 +226,16 @@ fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Resul
 /// Adds a warning if slots came from a shard without a log. Returns the last time that happened.
 fn warn_of_absent_shard(
     search: &Search,
-    has_log: impl Fn(ShardId) -> bool,
+    has_log: impl Fn(ShardId, u64) -> bool,
     extent: &mut String,
 ) -> Option<u64> {
-    let absent = search.hand_offs_ms.iter().filter(|it| !has_log(*it.0));
+    let absent = search
+        .hand_offs_ms
+        .iter()
+        .filter(|it| !has_log(*it.0, *it.1));
     let (shard, &time_ms) = absent.max_by_key(|it| it.1)?;
     *extent += &format!(
-        ".\nWarning: shard {shard} had slots until {}, but its log is missing.\nIts writes, \
+        ".\nWarning: shard {shard} had slots until {}, but its log is missing.\nIts last writes, \
          including any flush, are neither listed nor undone",
         format_time(time_ms)
     );
