@@ -56,7 +56,9 @@ fn sentinel_fails_over_and_demotes_the_returning_primary() {
 
     let mut client = cluster.client(sentinel);
     // Use short periods, so that Sentinel detects and corrects problems quickly.
-    client.ok("SENTINEL DEBUG info-period 300 publish-period 100 ping-period 100");
+    // During a failover, it requests `INFO` only once per second, and rejects replicas whose last
+    // reply is older than five ping periods.
+    client.ok("SENTINEL DEBUG info-period 300 publish-period 100 ping-period 500");
     client.ok(&format!("SENTINEL MONITOR shard 127.0.0.1 {port} 1"));
     // With a shorter time, Sentinel takes a busy primary for dead and fails over a second time.
     client.ok("SENTINEL SET shard down-after-milliseconds 3000 failover-timeout 6000");
