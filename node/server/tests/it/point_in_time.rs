@@ -513,6 +513,16 @@ fn a_copy_in_import_mode_receives_expired_keys() {
     cluster.stop(loaded);
     cluster.start(loaded);
     let (dir, port) = (cluster.node_dir(loaded).display(), cluster.port(restored));
+    cluster
+        .client(restored)
+        .ok("ACL SETUSER limited on >secret ~* +@all -client");
+    let output = succeeds(
+        &cluster,
+        &format!(
+            "holdfast restore {dir}/dump.rdb --to {port} --match key --user limited --password secret"
+        ),
+    );
+    assert!(output.contains("Expired keys skipped: 1"), "{output}");
     for keys in [2, 0] {
         let output = succeeds(
             &cluster,

@@ -157,7 +157,8 @@ impl Primaries {
         Ok(())
     }
 
-    /// Returns whether all primaries have `import-mode yes`, which suspends expiry.
+    /// Returns whether all primaries have `import-mode yes`, which suspends expiry, and accept
+    /// this user as an import source.
     ///
     /// # Errors
     /// Fails if a primary cannot be queried.
@@ -166,6 +167,11 @@ impl Primaries {
             let mode = peer.directive("import-mode");
             if mode.map_err(|e| format!("{}: {e}", peer.place))?.as_deref() != Some("yes") {
                 return Ok(false);
+            }
+            match peer.call(&["CLIENT", "IMPORT-SOURCE", "ON"]) {
+                Ok(_) => {}
+                Err(PeerError::Refused(_)) => return Ok(false),
+                Err(error) => return Err(format!("{}: {error}", peer.place)),
             }
         }
         Ok(true)
