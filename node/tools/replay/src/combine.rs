@@ -91,7 +91,7 @@ pub fn restore(
     summary.shards = shards.iter().map(|it| it.reached).collect();
 
     let (mut origins, fault) = find_origins(input, &mut shards, now_ms);
-    summary.untraced = fault.map(|it| it.to_string());
+    summary.untraced = fault.map(|it| it.fault());
     summary.unmarked = open_unmarked(&mut origins, &shards, now_ms);
     let origin_of = |slot: u16| origins[usize::from(slot)];
     summary.unowned = (0..SLOTS)

@@ -44,6 +44,9 @@ pub enum Error {
     /// A [`History`] could not supply a snapshot or a record.
     #[error("{0}")]
     Input(String),
+    /// A [`History`] has lost a record. `advice` names the points that do not need it.
+    #[error("{fault}.\n{advice}")]
+    Lost { fault: String, advice: String },
     /// The history does not contain the requested point.
     #[error("{0}")]
     Cut(String),
@@ -59,6 +62,14 @@ pub enum Error {
 impl Error {
     pub fn input(error: impl ToString) -> Error {
         Error::Input(error.to_string())
+    }
+
+    /// Returns the message without advice.
+    fn fault(&self) -> String {
+        match self {
+            Error::Lost { fault, .. } => fault.clone(),
+            other => other.to_string(),
+        }
     }
 
     fn data(error: impl ToString) -> Error {

@@ -93,7 +93,7 @@ impl Transit<'_, '_> {
         self.summary.unread = parties
             .iter()
             .find_map(|it| it.fault.get())
-            .map(Error::to_string);
+            .map(Error::fault);
         Ok(())
     }
 }

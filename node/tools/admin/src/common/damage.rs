@@ -22,13 +22,9 @@ impl Fault<'_> {
         matches!(self.error, Error::Missing(_) | Error::Damaged { .. })
     }
 
-    /// Returns the error and, on a second line, the points that can still be restored.
-    pub fn describe(&self) -> String {
-        let (error, position) = (&self.error, self.position);
-        if !self.is_damage() {
-            return error.to_string();
-        }
-        let mut text = format!("{error}.\nThe shard's history is intact up to {position}");
+    /// Describes the points that can be restored despite the damage.
+    pub fn advice(&self) -> String {
+        let mut text = format!("The shard's history is intact up to {}", self.position);
         // The other shards' histories can start later.
         if self.time_ms >= self.from_ms {
             text += ": pass that to 'restore --before'";

@@ -2,6 +2,7 @@
 
 use super::search::{Cursor, Search};
 use super::skipped::Break;
+use crate::common::age::span;
 use crate::common::command_line::parse_place;
 use crate::common::damage;
 use crate::common::log_client::{self, LogClient, LogError};
@@ -49,9 +50,8 @@ impl Source {
 
 /// Opens the archive once its archiver has stored the writes so far. Shards are archived
 /// separately, so a search right after a flush could otherwise find it on only some of them.
-fn open_current(location: &Location) -> Result<Archive, holdfast_archive::Error> {
+fn open_current(location: &Location, now_ms: u64) -> Result<Archive, holdfast_archive::Error> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    let now_ms = UNIX_EPOCH.elapsed().map_or(0, |it| it.as_millis() as u64);
     let recent_ms = now_ms.saturating_sub(CATCH_UP_LAG_MS_MAX)..=now_ms;
     loop {
         let archive = Archive::open(location)?;
@@ -65,9 +65,10 @@ fn open_current(location: &Location) -> Result<Archive, holdfast_archive::Error>
 }
 
 fn read_archive(location: &Location, search: &mut Search) -> Result<String, String> {
-    let archive = open_current(location).map_err(|e| e.to_string())?;
+    let now_ms = UNIX_EPOCH.elapsed().map_or(0, |it| it.as_millis() as u64);
+    let archive = open_current(location, now_ms).map_err(|e| e.to_string())?;
     let (catalog, since_ms) = (archive.catalog(), search.query.since_ms);
-    catalog.latest().map_err(|e| e.to_string())?;
+    let latest = catalog.latest().map_err(|e| e.to_string())?;
     let backups = Vec::from_iter(catalog.backups.iter().filter(|it| it.kind != Kind::Plain));
     let mut extent = match backups[..] {
         [] => {
@@ -82,6 +83,12 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
             last.range()
         ),
     };
+    if latest.kind == Kind::Continuous && latest.until_ms < now_ms.min(search.query.until_ms) {
+        extent += &format!(
+            ".\nWarning: the archive lacks the last {}. Its archiver has stopped or is behind",
+            span((now_ms - latest.until_ms).div_ceil(1000))
+        );
+    }
     search.covered_ms = Some(backups.iter().map(|it| it.from_ms..=it.until_ms).collect());
     search.server_until_ms = match catalog.is_cluster {
         true => catalog.server.map(|it| it.until_ms),
@@ -138,7 +145,7 @@ fn read_chain(
             match record {
                 Ok(record) if record.time_ms > Some(search.query.until_ms) => break,
                 Ok(record) => search.add(&mut cursor, &record)?,
-                Err(fault) if !fault.is_damage() => return Err(fault.describe()),
+                Err(fault) if !fault.is_damage() => return Err(fault.error.to_string()),
                 Err(fault) if !search.query.skips_damage => {
                     return Err(format!(
                         "{}.\n--damaged skips what cannot be read",

@@ -194,7 +194,7 @@ pub fn replay(
             "{error}. Temporary files are in {}, and --temp-dir selects another directory",
             input.temp_dir.display()
         ),
-        Error::Input(_) | Error::Cut(_) | Error::Data(_) => error.to_string(),
+        Error::Input(_) | Error::Lost { .. } | Error::Cut(_) | Error::Data(_) => error.to_string(),
     })?;
     let mut missing = migrations::check(&summary, plan, input, screen)?;
     let unowned = (!summary.unowned.is_empty()).then(|| describe_slots(&summary.unowned));
@@ -260,8 +260,8 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
     });
     if let Some((position, time_ms)) = flushes.max_by_key(|it| it.1) {
         screen.line(&format!(
-            "Note: this includes a FLUSHALL or FLUSHDB, or several, up to {} ({position}). 'holdfast log find' \
-             prints the restore that excludes it on all shards.",
+            "Note: this includes a FLUSHALL or FLUSHDB, or several, up to {} ({position}). If that \
+             is unintended, 'holdfast log find' prints the restore that excludes it on all shards.",
             format_time(time_ms)
         ));
     }

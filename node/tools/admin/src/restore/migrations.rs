@@ -35,8 +35,7 @@ pub fn check(
             "changed while they moved between shards",
         ),
     ] {
-        // The second line of a fault suggests a point that is of no use here.
-        let Some(fault) = fault.as_ref().and_then(|it| it.split(".\n").next()) else {
+        let Some(fault) = fault else {
             continue;
         };
         let keys = format!(

@@ -86,13 +86,20 @@ impl<'a> Log<'a> {
         }
     }
 
-    fn failed(&self, message: String) -> Error {
+    fn record_failed(&self, fault: &damage::Fault<'_>) -> Error {
         self.backups.failed_chain.set(Some(self.chain.id));
-        Error::Input(message)
+        match fault.is_damage() {
+            true => Error::Lost {
+                fault: fault.error.to_string(),
+                advice: fault.advice(),
+            },
+            false => Error::input(&fault.error),
+        }
     }
 
     fn snapshot_failed(&self, base: usize, error: &holdfast_archive::Error) -> Error {
-        self.failed(damage::describe_snapshot(error, base > 0))
+        self.backups.failed_chain.set(Some(self.chain.id));
+        Error::Input(damage::describe_snapshot(error, base > 0))
     }
 
     /// Ignores missing or damaged snapshots before `cut` while there is an older one. Returns their
@@ -132,7 +139,7 @@ impl History for Log<'_> {
 
     fn records(&self, base: usize) -> Records<'_> {
         let records = damage::records(&self.backups.archive, self.chain, self.snapshots[base]);
-        Box::new(records.map(|record| record.map_err(|it| self.failed(it.describe()))))
+        Box::new(records.map(|record| record.map_err(|it| self.record_failed(&it))))
     }
 
     fn end_ms(&self) -> u64 {
