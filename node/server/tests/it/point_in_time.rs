@@ -123,6 +123,11 @@ fn the_printed_commands_undo_a_flush_of_three_shards_without_an_archive() {
         &format!("holdfast restore undo-* --to {to} --before {position}"),
     );
     assert_eq!(cluster.client(plain).ask("GET b"), "last");
+    let again = format!("holdfast restore undo-* --to {to} --before {position} --match");
+    for (pattern, part) in [("b", "'b' in database 0"), ("list:*", "and 25 more")] {
+        let output = succeeds(&cluster, &format!("{again} '{pattern}'"));
+        assert!(output.contains(part), "{output}");
+    }
     let early = format!("holdfast restore undo-* --to {to} --before {first_write} --match list:0");
     fails(&cluster, &early, "no key matches");
 }

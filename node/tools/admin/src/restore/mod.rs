@@ -161,7 +161,12 @@ impl Restore {
             })?;
         }
         let inventory = take_inventory(&mut selection, input, &mut screen)?;
-        let mut primaries = Primaries::survey(&options.to, facts.is_clustered, inventory.slots())?;
+        let mut primaries = Primaries::survey(
+            &options.to,
+            facts.is_clustered,
+            inventory.slots(),
+            &mut screen,
+        )?;
         primaries.check_databases(&inventory.databases)?;
         let mut restore = Restore {
             options,
@@ -213,7 +218,7 @@ impl Restore {
 
     /// Returns user-facing descriptions of any data that the primaries lost during the restore.
     fn verify(&mut self, definitions: &Definitions) -> Result<Vec<String>, String> {
-        let changes = self.primaries.changes()?;
+        let changes = self.primaries.changes(&mut self.screen)?;
         let mut lost = changes.evictions;
         if self.options.ignore_maxmemory {
             for text in lost.drain(..) {
@@ -406,8 +411,11 @@ impl Restore {
             line(&kept, definitions.kept[kind as usize]);
         }
         if tally.kept > 0 && !replaces {
-            let text = "Existing keys may differ from the backup. --replace overwrites them.";
+            let text = "Existing keys may differ from the backup. --replace overwrites them:";
             lines.push(text.to_owned());
+            lines.extend(tally.kept_names.iter().map(|key| format!("  {key}")));
+            let others = tally.kept - tally.kept_names.len() as u64;
+            lines.extend((others > 0).then(|| format!("  and {others} more")));
         }
         for text in lines {
             self.screen.line(&text);

@@ -55,22 +55,33 @@ impl Primaries {
     ///
     /// # Errors
     /// Fails if a slot has no reachable primary.
-    pub fn survey(entry: &Server, is_cluster: bool, slots: SlotSet) -> Result<Primaries, String> {
+    pub fn survey(
+        entry: &Server,
+        is_cluster: bool,
+        slots: SlotSet,
+        screen: &mut Screen,
+    ) -> Result<Primaries, String> {
         let mut primaries = Primaries {
             all: Vec::new(),
             entry: entry.clone(),
             slots,
             seeds: Vec::from_iter(is_cluster.then(|| entry.target.address.clone())),
         };
-        primaries.all = primaries.find()?;
+        primaries.all = primaries.find(screen)?;
         Ok(primaries)
     }
 
-    fn find(&mut self) -> Result<Vec<Primary>, String> {
-        let deadline = Instant::now() + SURVEY_TIMEOUT;
+    fn find(&mut self, screen: &mut Screen) -> Result<Vec<Primary>, String> {
+        let (deadline, mut is_first) = (Instant::now() + SURVEY_TIMEOUT, true);
         loop {
             match self.try_to_find() {
-                Err(_) if Instant::now() < deadline => sleep(SURVEY_PAUSE),
+                Err(reason) if Instant::now() < deadline => {
+                    if std::mem::take(&mut is_first) {
+                        let seconds = SURVEY_TIMEOUT.as_secs();
+                        screen.line(&format!("Waiting up to {seconds} s: {reason}"));
+                    }
+                    sleep(SURVEY_PAUSE);
+                }
                 found => return found,
             }
         }
@@ -233,8 +244,8 @@ impl Primaries {
     ///
     /// # Errors
     /// Fails if a slot has no reachable primary.
-    pub fn changes(&mut self) -> Result<Changes, String> {
-        let now = self.find()?;
+    pub fn changes(&mut self, screen: &mut Screen) -> Result<Changes, String> {
+        let now = self.find(screen)?;
         let mut changes = Changes::default();
         for Primary { facts, .. } in &self.all {
             match now.iter().find(|it| it.facts.run == facts.run) {

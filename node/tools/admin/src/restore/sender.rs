@@ -264,7 +264,7 @@ impl<'a> Sender<'a> {
                     }
                 }
                 Answer::Kept if entry.is_uncertain => tally.kept_or_restored += 1,
-                Answer::Kept => tally.kept += 1,
+                Answer::Kept => tally.keep(db, &entry.key),
                 Answer::Refused(reason) => tally.refuse(db, &entry.key, &reason),
                 Answer::Stop(reason) => return Err(format!("{node}: {reason}")),
                 Answer::Later {

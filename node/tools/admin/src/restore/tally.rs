@@ -4,6 +4,8 @@ use holdfast_ids::SLOTS;
 
 /// Maximum number of rejected keys listed by name.
 const NAMED_MAX: usize = 20;
+/// Maximum number of existing keys listed by name.
+const KEPT_NAMED_MAX: usize = 5;
 /// Maximum number of bytes shown of a key name.
 const NAME_BYTES_MAX: usize = 100;
 
@@ -45,8 +47,9 @@ pub struct Tally {
     /// In a lookup-only pass, the slot and estimated memory of each key of a batch that the server
     /// lacks.
     pub absent: Vec<(u16, u64)>,
-    /// Keys that already existed.
+    /// Keys that already existed, and a sample of their names.
     pub kept: u64,
+    pub kept_names: Vec<String>,
     /// Keys that existed when they were retried. The first attempt may have created them.
     pub kept_or_restored: u64,
     pub expired: u64,
@@ -59,6 +62,13 @@ pub struct Tally {
 }
 
 impl Tally {
+    pub fn keep(&mut self, db: u32, key: &[u8]) {
+        self.kept += 1;
+        if self.kept_names.len() < KEPT_NAMED_MAX {
+            self.kept_names.push(show_key(db, key));
+        }
+    }
+
     pub fn refuse(&mut self, db: u32, key: &[u8], reason: &str) {
         self.refused += 1;
         if self.named.len() < NAMED_MAX {
@@ -71,6 +81,8 @@ impl Tally {
         self.bytes += other.bytes;
         self.absent.extend(other.absent);
         self.kept += other.kept;
+        self.kept_names.extend(other.kept_names);
+        self.kept_names.truncate(KEPT_NAMED_MAX);
         self.kept_or_restored += other.kept_or_restored;
         self.expired += other.expired;
         self.arriving += other.arriving;
