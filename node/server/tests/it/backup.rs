@@ -602,6 +602,16 @@ fn a_search_waits_for_the_archiver() {
     }
     let output = archive.ok("log find FLUSHALL");
     assert_eq!(output.matches("--before").count(), 2, "{output}");
+    assert!(!output.contains("Warning"), "{output}");
+
+    archiver.stop();
+    let output = archive.ok("log find FLUSHALL");
+    assert!(output.contains("archiver has stopped"), "{output}");
+    let listed = archive.ok("backup list");
+    let (_, name) = listed.split_once("registers as ").expect(&listed);
+    let (name, _) = name.split_once('.').expect(&listed);
+    let info = cluster.client(a).ask("INFO durability");
+    assert!(info.contains(&format!("name={name},")), "{name}: {info}");
 }
 
 #[test]

@@ -77,6 +77,11 @@ impl Archive {
         })
     }
 
+    /// See [`Writer::archive_id`](crate::Writer::archive_id).
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
     pub fn location(&self) -> &Location {
         &self.store.location
     }

@@ -1,6 +1,7 @@
 //! The subcommands `list`, `verify`, `prune` and `unregister`.
 
 use super::Error;
+use super::options::default_name;
 use super::output::{now_ms, print, short};
 use super::session::{Session, stop_on_signals};
 use super::source::{self, Source, Topology};
@@ -115,6 +116,10 @@ pub fn list(location: &Location, json: bool) -> Result<(), Error> {
     let Some(newest) = catalog.backups.last() else {
         return Ok(());
     };
+    if catalog.backups.iter().any(|it| it.kind == Kind::Continuous) {
+        let name = default_name(archive.id());
+        print(format!("Without --name, its archiver registers as {name}."));
+    }
     let row = |shard: &str, time: &str, size: &str, id: &str, file: &str| {
         print(format!("{shard:8}  {time:24}  {size:9}  {id:28}  {file}"));
     };
@@ -162,8 +167,8 @@ pub fn verify(location: &Location) -> Result<(), Error> {
 pub fn prune(location: &Location, retention: Retention, dry_run: bool) -> Result<(), Error> {
     // Unlike a writer, a reader does not create an archive at a mistyped location.
     let mut catalog = Archive::open(location)?.catalog().clone();
+    let before = total_size(&catalog);
     if dry_run {
-        let before = total_size(&catalog);
         catalog.retain(retention, now_ms());
         print(format!(
             "Would delete {}, and keep:\n",
@@ -182,6 +187,9 @@ pub fn prune(location: &Location, retention: Retention, dry_run: bool) -> Result
             session.stop.check()?;
             Ok(session.writer.view(Catalog::clone))
         })?;
+        if total_size(&catalog) == before {
+            print("No backup has expired.\n");
+        }
     }
     print_backups(&catalog);
     Ok(())

@@ -175,10 +175,15 @@ pub(super) struct Options {
     pub retention: Option<Retention>,
 }
 
+/// The name is unique, so that one archive's progress cannot hide another's lag.
+pub(super) fn default_name(archive_id: u64) -> String {
+    format!("archive-{:08x}", archive_id as u32)
+}
+
 impl Options {
-    /// The default is unique, so that one archive's progress cannot hide another's lag.
+    /// Returns the name under which the archive is registered with the nodes.
     pub fn name(&self, writer: &Writer) -> String {
-        let default = || format!("archive-{:08x}", writer.archive_id() as u32);
+        let default = || default_name(writer.archive_id());
         self.name.clone().unwrap_or_else(default)
     }
 

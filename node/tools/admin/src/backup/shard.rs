@@ -102,15 +102,19 @@ impl Context<'_> {
         let is_new_shard = options.follow && writer.committed_backup().is_some();
         let mut is_oldest = options.history || is_new_shard;
         let (mut failures, mut retries) = (0, RetryLog::new(self.name()));
+        let mut pin_retries = RetryLog::new(self.name()).with_grace();
         while !control.cancel.is_set() {
             let (chain, first) = match resumed.take() {
                 Some(chain) => (chain, None),
                 None if session.stop.is_set() => return,
                 None => match Pinned::new(self, is_oldest, &control.cancel) {
-                    Ok(pinned) => (self.start_chain(&pinned), Some(pinned)),
+                    Ok(pinned) => {
+                        pin_retries.on_success();
+                        (self.start_chain(&pinned), Some(pinned))
+                    }
                     Err(Error::Interrupted) => return,
                     Err(error) => {
-                        session.on_failure(&mut retries, &error);
+                        session.on_failure(&mut pin_retries, &error);
                         thread::sleep(RETRY_DELAY);
                         continue;
                     }
@@ -179,7 +183,8 @@ struct Copier<'scope, 'env> {
     /// The connection to the primary.
     client: Option<LogClient>,
     read_timeout: Duration,
-    retries: RetryLog,
+    read_retries: RetryLog,
+    store_retries: RetryLog,
     /// The earliest time that the log has shown, and the first progress marker.
     first_ms: Option<u64>,
     marker_ms: Option<u64>,
@@ -228,7 +233,8 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             chain,
             client: None,
             read_timeout: READ_TIMEOUT_MIN,
-            retries: RetryLog::new(&name).with_grace(),
+            read_retries: RetryLog::new(&name).with_grace(),
+            store_retries: RetryLog::new(&name),
             first_ms: None,
             marker_ms: None,
             acknowledged: None,
@@ -262,11 +268,12 @@ impl<'scope, 'env> Copier<'scope, 'env> {
                 Ok(batch) => batch,
                 Err(error) if is_gap(&error) => return Err(error),
                 Err(error) => {
-                    session.on_failure(&mut self.retries, &error);
+                    session.on_failure(&mut self.read_retries, &error);
                     control.cancel.sleep(RETRY_DELAY)?;
                     continue;
                 }
             };
+            self.read_retries.on_success();
             let (has_more, is_complete) = (batch.has_more, batch.complete_ms.is_some());
             self.store(batch)?;
             self.acknowledge(!self.is_ack_confirmed);
@@ -354,10 +361,10 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             session, control, ..
         } = self.context;
         while let Err(error) = session.writer.append(self.chain, &batch) {
-            session.on_failure(&mut self.retries, &error.into());
+            session.on_failure(&mut self.store_retries, &error.into());
             control.cancel.sleep(RETRY_DELAY)?;
         }
-        self.retries.on_success();
+        self.store_retries.on_success();
         let before_records = batch.records.iter().find_map(|it| Some(it.time_ms? - 1));
         self.first_ms = self.first_ms.or(before_records).or(batch.complete_ms);
         self.marker_ms = self.marker_ms.or(batch.complete_ms);
