@@ -186,10 +186,11 @@ fn a_removed_shard_is_reported_by_a_search_and_a_restore() {
     }
     let complete = format!("holdfast backup complete --history --from {kept}");
     succeeds(&cluster, &complete);
-    succeeds(
+    let plan = succeeds(
         &cluster,
         &format!("holdfast shard remove {removed} --node {kept} --yes"),
     );
+    assert!(plan.contains("deletes a shard's log"), "{plan}");
     let find = "holdfast log find FLUSHALL --from";
     let found = succeeds(&cluster, &format!("{find} {kept}"));
     assert!(
@@ -258,6 +259,33 @@ fn the_history_of_a_drained_node_is_copied() {
     );
     succeeds(&cluster, undo_commands(&found));
     assert_eq!(cluster.client(kept).ask("GET a"), "1");
+}
+
+#[test]
+fn a_backup_of_a_spare_does_not_count_as_its_later_log() {
+    let (mut cluster, [kept, _]) = two_shards();
+    let spare = cluster.add_node(&["durability quorum"]);
+    cluster.start(spare);
+    cluster.meet_all();
+    let [port, removed] = [kept, spare].map(|it| cluster.port(it));
+    let backup = format!("holdfast backup archive --history --from {port}");
+    succeeds(&cluster, &backup);
+    for (from, to) in [(kept, spare), (spare, kept)] {
+        let line = format!(
+            "CLUSTER MIGRATESLOTS SLOTSRANGE 0 9 NODE {}",
+            cluster.id(to)
+        );
+        cluster.wait("the start", |it| it.client(from).run(&line).is_ok());
+        cluster.wait("the migration", |it| it.primary_of(0) == to);
+    }
+    let remove = format!("holdfast node remove {removed} --node {port} --yes");
+    let output = succeeds(&cluster, &format!("{remove}; {backup}"));
+    assert!(output.contains("deletes a shard's log"), "{output}");
+    fails(
+        &cluster,
+        "holdfast log find FLUSHALL archive",
+        "its log is missing",
+    );
 }
 
 #[test]
@@ -523,11 +551,9 @@ fn a_copy_in_import_mode_receives_expired_keys() {
         .ok("ACL SETUSER limited on >secret ~* +@all -client");
     let output = succeeds(
         &cluster,
-        &format!(
-            "holdfast restore {dir}/dump.rdb --to {port} --match key --user limited --password secret"
-        ),
+        &format!("holdfast restore {dir}/dump.rdb --to {port} --user limited --password secret"),
     );
-    assert!(output.contains("Expired keys skipped: 1"), "{output}");
+    assert!(output.contains("Expired keys skipped: 2"), "{output}");
     for keys in [2, 0] {
         let output = succeeds(
             &cluster,

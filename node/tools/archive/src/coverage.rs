@@ -1,7 +1,7 @@
 //! Decides when the chains of several shards form a backup, and for which range of time.
 
 use crate::{Backup, Catalog, Chain, ChainState, Kind, Mark};
-use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_ids::{SLOTS, ShardId, SlotSet};
 
 impl Catalog {
     /// Returns whether clients can reach keys in the shard. The target of a key-by-key migration
@@ -95,8 +95,7 @@ impl Catalog {
             for (peer, &gain_ms) in target.moves.gains_ms.iter().filter(|it| !it.0.is_empty()) {
                 let sources = self.chains.iter().zip(&names).filter(|it| it.1 == peer);
                 let sources = sources.filter_map(|(source, _)| {
-                    let job = source.moves.last_moves.get(&target.shard.to_string());
-                    let has_job = job.is_some() && job == target.moves.last_moves.get(peer);
+                    let has_job = have_same_move(source, target);
                     let first = source.snapshots.first();
                     let had_started = first.is_none_or(|it| it.mark.time_ms <= gain_ms);
                     had_started.then_some((source, has_job || source.end.time_ms >= gain_ms))
@@ -105,6 +104,19 @@ impl Catalog {
             }
         }
         gains
+    }
+
+    /// Returns whether a chain of `source` reaches a move that its target logged at `gain_ms`. The
+    /// chain can end just before that time, if the shard was then removed.
+    pub fn reaches_move(&self, source: ShardId, gain_ms: u64) -> bool {
+        let name = source.to_string();
+        let is_target = |it: &&Chain| it.moves.gains_ms.get(&name) >= Some(&gain_ms);
+        let mut chains = self.chains.iter().filter(|it| it.shard == source);
+        chains.any(|chain| {
+            let mut targets = self.chains.iter().filter(is_target);
+            chain.end.time_ms >= gain_ms
+                || !self.serves_keys(&chain.end) && targets.any(|it| have_same_move(chain, it))
+        })
     }
 
     /// Returns whether slots came from a shard that looks empty only because its chain is behind.
@@ -204,6 +216,12 @@ impl Catalog {
             (backup.is_open, backup.is_exact) = (false, false);
         }
     }
+}
+
+/// Returns whether two chains agree on the last migration between their shards.
+fn have_same_move(a: &Chain, b: &Chain) -> bool {
+    let job = a.moves.last_moves.get(&b.shard.to_string());
+    job.is_some() && job == b.moves.last_moves.get(&a.shard.to_string())
 }
 
 fn slot_without_target(chains: &[&Chain]) -> Option<u16> {

@@ -104,7 +104,7 @@ fn find(mut source: Source, query: Query) -> Result<(), String> {
     if search.hits.is_empty() {
         return Err(
             "no write matches. Some commands are logged under other names: use '*' with \
-                    --match to list all writes to a key"
+             --match to list all writes to a key, or 'FT.*' for changes to indexes"
                 .to_owned(),
         );
     }

@@ -44,9 +44,12 @@ pub struct Hit {
     pub words: Vec<Vec<u8>>,
     /// The ranges of slots that the shard owned.
     pub slots: Rc<[(u16, u16)]>,
-    /// The selected keys that it may have changed in `db`. `None` if a command line cannot name
-    /// them, or if they may be in another database.
+    /// The selected keys in `db` that it may have changed, or that earlier commands of the same name
+    /// in its transaction may have. `None` if a command line cannot name them, or if they may be in
+    /// another database.
     pub keys: Option<Vec<Vec<u8>>>,
+    /// Whether it is one of several effects of a transaction, a script or a single command.
+    pub is_in_transaction: bool,
     /// Whether a snapshot precedes the write.
     pub can_be_undone: bool,
     /// Whether this is a flush that deleted nothing, because it repeats the shard's previous write.
@@ -76,6 +79,23 @@ impl Hit {
     pub fn is_keyless(&self) -> bool {
         self.keys.as_ref().is_some_and(Vec::is_empty)
     }
+
+    /// Adds the keys of an earlier hit.
+    fn include(&mut self, earlier: &Hit) {
+        let both = earlier.keys.clone().zip(self.keys.take());
+        self.keys = both.and_then(|(mut all, mut keys)| {
+            keys.retain(|key| !all.contains(key));
+            all.extend(keys);
+            (earlier.db == self.db && can_be_named(&all)).then_some(all)
+        });
+    }
+}
+
+/// Returns whether the keys fit in a command line, whose arguments cannot contain a NUL byte.
+fn can_be_named(keys: &[impl AsRef<[u8]>]) -> bool {
+    keys.len() <= KEYS_MAX
+        && keys.iter().all(|key| !key.as_ref().contains(&0))
+        && keys.iter().map(|it| it.as_ref().len()).sum::<usize>() <= KEY_BYTES_MAX
 }
 
 /// The state of the search in one shard's log.
@@ -89,6 +109,8 @@ pub struct Cursor {
     time_ms: u64,
     /// The previous write, if it was a matching flush.
     flush: Option<Rc<Hit>>,
+    /// Within a transaction, its last hit with keys for each command name.
+    transaction: Option<BTreeMap<Vec<u8>, Rc<Hit>>>,
 }
 
 impl Cursor {
@@ -100,7 +122,21 @@ impl Cursor {
             slots: slots.owned().ranges().collect(),
             time_ms: 0,
             flush: None,
+            transaction: None,
         }
+    }
+
+    /// A restore cannot stop within a transaction, so an undo covers its earlier hits too.
+    fn join_transaction(&mut self, mut hit: Hit) -> Rc<Hit> {
+        let Some(hits) = self.transaction.as_mut().filter(|_| !hit.is_keyless()) else {
+            return Rc::new(hit);
+        };
+        if let Some(earlier) = hits.get(&hit.words[0]) {
+            hit.include(earlier);
+        }
+        let hit = Rc::new(hit);
+        hits.insert(hit.words[0].clone(), hit.clone());
+        hit
     }
 }
 
@@ -157,6 +193,9 @@ impl Search {
             Body::Effects(effects) => {
                 let departures = LazyCell::new(|| departures(effects));
                 each_effect(effects, |effect| {
+                    if effect.is("multi") || effect.is("exec") {
+                        cursor.transaction = effect.is("multi").then(BTreeMap::new);
+                    }
                     let previous = cursor.flush.take();
                     let name = match effect.is("del") && departures.contains(&effect.place) {
                         true => b"MIGRATE",
@@ -165,7 +204,7 @@ impl Search {
                     if let Some(mut hit) = self.examine(cursor, record, name, effect) {
                         let includes = |it: Rc<Hit>| it.words[0] == b"FLUSHALL" || it.is_like(&hit);
                         hit.repeats = effect.is_flush() && previous.is_some_and(includes);
-                        let hit = Rc::new(hit);
+                        let hit = cursor.join_transaction(hit);
                         cursor.flush = effect.is_flush().then(|| hit.clone());
                         self.insert(hit);
                     }
@@ -205,11 +244,7 @@ impl Search {
         keys.retain(|key| patterns.select(key));
         let names_db =
             effect.is("copy") && argv.iter().skip(3).any(|it| it.eq_ignore_ascii_case(b"db"));
-        // An argument of a program cannot contain a NUL byte.
-        let can_be_named = !names_db
-            && keys.len() <= KEYS_MAX
-            && keys.iter().all(|key| !key.contains(&0))
-            && keys.iter().map(|it| it.len()).sum::<usize>() <= KEY_BYTES_MAX;
+        let has_names = !names_db && can_be_named(&keys);
         is_selected.then(|| Hit {
             time_ms: cursor.time_ms,
             position: record.end(cursor.shard).at(effect.place),
@@ -220,7 +255,8 @@ impl Search {
                 true => [(0, SLOTS - 1)].into(),
                 false => cursor.slots.clone(),
             },
-            keys: can_be_named.then(|| keys.iter().map(|key| key.to_vec()).collect()),
+            keys: has_names.then(|| keys.iter().map(|key| key.to_vec()).collect()),
+            is_in_transaction: cursor.transaction.is_some(),
             can_be_undone: cursor.snapshot.is_some_and(|index| index < record.index),
             repeats: false,
         })

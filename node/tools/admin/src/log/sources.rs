@@ -50,9 +50,13 @@ impl Source {
 
 /// Opens the archive once its archiver has stored the writes so far. Shards are archived
 /// separately, so a search right after a flush could otherwise find it on only some of them.
-fn open_current(location: &Location, now_ms: u64) -> Result<Archive, holdfast_archive::Error> {
+fn open_current(
+    location: &Location,
+    now_ms: u64,
+    until_ms: u64,
+) -> Result<Archive, holdfast_archive::Error> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    let recent_ms = now_ms.saturating_sub(CATCH_UP_LAG_MS_MAX)..=now_ms;
+    let recent_ms = now_ms.saturating_sub(CATCH_UP_LAG_MS_MAX)..=now_ms.min(until_ms);
     loop {
         let archive = Archive::open(location)?;
         let open = archive.catalog().open_backup();
@@ -66,7 +70,8 @@ fn open_current(location: &Location, now_ms: u64) -> Result<Archive, holdfast_ar
 
 fn read_archive(location: &Location, search: &mut Search) -> Result<String, String> {
     let now_ms = UNIX_EPOCH.elapsed().map_or(0, |it| it.as_millis() as u64);
-    let archive = open_current(location, now_ms).map_err(|e| e.to_string())?;
+    let archive =
+        open_current(location, now_ms, search.query.until_ms).map_err(|e| e.to_string())?;
     let (catalog, since_ms) = (archive.catalog(), search.query.since_ms);
     let latest = catalog.latest().map_err(|e| e.to_string())?;
     let backups = Vec::from_iter(catalog.backups.iter().filter(|it| it.kind != Kind::Plain));
@@ -115,11 +120,7 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
             }
         }
     }
-    // A chain that ends with slots before the hand-off belongs to an older backup.
-    let has_log = |id, time_ms| {
-        let mut chains = catalog.chains.iter().filter(|it| it.shard == id);
-        chains.any(|it| it.end.time_ms >= time_ms || it.end.slots.owned().is_empty())
-    };
+    let has_log = |id, time_ms| catalog.reaches_move(id, time_ms);
     warn_of_absent_shard(search, has_log, &mut extent);
     let hint = match gaps.is_empty() {
         true => "For writes that it lacks, use 'holdfast backup DIR --from HOST:PORT --history'",
@@ -138,12 +139,14 @@ fn read_chain(
     let mut next = chain
         .snapshot_at(search.query.since_ms.saturating_sub(1))
         .or(Some(oldest));
+    // A time after the end of the chain comes from a wrong clock, and must not end the search.
+    let later_ms = search.query.until_ms.saturating_add(1)..=chain.end.time_ms;
     while let Some(start) = next.take() {
         let mut cursor = Cursor::new(chain.shard, &start.mark.slots, Some(oldest.mark.position));
         let mut end_ms = chain.end.time_ms;
         for record in damage::records(archive, chain, start) {
             match record {
-                Ok(record) if record.time_ms > Some(search.query.until_ms) => break,
+                Ok(record) if record.time_ms.is_some_and(|it| later_ms.contains(&it)) => break,
                 Ok(record) => search.add(&mut cursor, &record)?,
                 Err(fault) if !fault.is_damage() => return Err(fault.error.to_string()),
                 Err(fault) if !search.query.skips_damage => {

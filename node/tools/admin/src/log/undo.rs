@@ -77,14 +77,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     }
     lines.push(format!("\n{title}:\n"));
     lines.extend(commands(search, source, lasts, &restore));
-    lines.push(
-        match restore.replaces {
-            true => "\nA restore with --replace also discards all later writes to these keys.",
-            false => "\nA restore keeps existing keys. --replace discards later writes to them.",
-        }
-        .into(),
-    );
-    lines.push("It deletes nothing, so keys that did not exist before remain.".into());
+    lines.extend(caveats(last, &restore));
     if !search.skipped.breaks.is_empty() {
         lines
             .push("It is refused unless one backup is intact for all shards at that point.".into());
@@ -134,6 +127,28 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         if observer.login().password.is_some() || observer.login().tls.is_some() {
             lines.push("Add your login and TLS options to both commands.".into());
         }
+    }
+    lines
+}
+
+/// Describes what a suggested restore does not revert, or reverts in addition.
+fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
+    let mut lines = Vec::new();
+    if !restore.is_export {
+        let existing = match restore.replaces {
+            true => "\nA restore with --replace also discards all later writes to these keys.",
+            false => "\nA restore keeps existing keys. --replace discards later writes to them.",
+        };
+        lines.push(existing.into());
+        lines.push("It deletes nothing, so keys that did not exist before remain.".into());
+    }
+    if last.is_in_transaction {
+        lines.push(
+            "\nNote: that write belongs to a transaction, a script or a command with several \
+             effects.\nThe restored state precedes all of it. A search for '*' shows what else it \
+             changed."
+                .into(),
+        );
     }
     lines
 }
@@ -322,7 +337,12 @@ mod tests {
             let mut cursor = Cursor::new(shard, &ShardSlots::new(shard), Some(snapshot));
             for &(index, line) in *log {
                 let mut effects = Vec::new();
-                holdfast_resp::write::command(&mut effects, &Vec::from_iter(line.split(' ')));
+                for command in line.split(';') {
+                    holdfast_resp::write::command(
+                        &mut effects,
+                        &Vec::from_iter(command.split(' ')),
+                    );
+                }
                 let record = Record {
                     index,
                     tag: Tag(0),
@@ -402,6 +422,32 @@ mod tests {
             assert_eq!(text.contains("To undo"), options.is_some(), "{text}");
             let options = options.unwrap_or("--output before.rdb");
             assert!(text.contains(&format!("{options} 1@2")), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_undo_covers_the_same_commands_of_its_transaction() {
+        for (line, options, has_note) in [
+            (
+                "DEL x;MULTI;DEL a;SET y 1;DEL b a;EXEC",
+                "--db 0 --match a --match b",
+                true,
+            ),
+            (
+                "MULTI;DEL x;EXEC;MULTI;DEL a;EXEC",
+                "--db 0 --match a",
+                true,
+            ),
+            ("MULTI;DEL x;EXEC;DEL a", "--db 0 --match a", false),
+            (
+                "MULTI;DEL a;SELECT 1;DEL b;DEL c;EXEC",
+                "--output before.rdb",
+                true,
+            ),
+        ] {
+            let text = advise("*", &[&[(2, line)]]);
+            assert!(text.contains(&format!("{options} 1@2")), "{text}");
+            assert_eq!(text.contains("a transaction"), has_note, "{text}");
         }
     }
 

@@ -59,9 +59,6 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
         true => screen.line("There is nothing to change."),
         false => proposal::show(&mut screen, &steps, &cluster),
     }
-    if matches!(task, Task::RemoveShard(_)) && !is_done {
-        screen.line("This deletes the shard's log. Only an archive can then undo its writes.");
-    }
     if matches!(task, Task::Restart(_)) {
         proposal::warn_of_restart(&mut screen, &shape, &cluster);
     }

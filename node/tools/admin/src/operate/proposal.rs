@@ -169,6 +169,23 @@ pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
     if steps.iter().any(fills_cache) {
         screen.line("A shard that reaches 'maxmemory' evicts keys, as 'maxmemory-policy' allows.");
     }
+    if cluster.shards.iter().any(|it| deletes_log(&steps, it)) {
+        screen.line("This deletes a shard's log. Only an archive can then undo its writes.");
+    }
+}
+
+/// Returns whether the steps remove all data nodes of a shard, and add none.
+fn deletes_log(steps: &[&Step], shard: &Shard) -> bool {
+    let (mut removed, mut grows) = (Vec::new(), false);
+    for step in steps {
+        match step {
+            Step::Reset { node } | Step::Forget { node, .. } => removed.push(node),
+            Step::Join { primary, .. } => grows |= shard.member(primary).is_some(),
+            _ => {}
+        }
+    }
+    let mut members = shard.data_members().peekable();
+    !grows && members.peek().is_some() && members.all(|it| removed.contains(&&it.id))
 }
 
 /// Warns of the nodes that a restart skips, and of the settings that it reverts.

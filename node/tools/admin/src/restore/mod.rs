@@ -35,6 +35,7 @@ use crate::common::peer::{Peer, PeerError, Server, TIME_LIMIT};
 use crate::common::screen::{Screen, counted};
 use batch::{Aim, Arena, Batch, Entry};
 use definitions::Definitions;
+use holdfast_engine::ValueRef;
 use holdfast_engine::catalog::Kind;
 use holdfast_rdb::{DumpCodec, RdbVersion};
 use inventory::Inventory;
@@ -321,7 +322,7 @@ impl Restore {
                 Err(damage) => return Err(damage),
             };
             definitions.flush(to)?;
-            if !self.sends_expired && has_passed(&key) {
+            if !self.sends_expired && has_expired(&key) {
                 queue.count(|tally| tally.expired += 1);
                 continue;
             }
@@ -486,10 +487,12 @@ fn codec_for(facts: &Facts) -> Result<DumpCodec, String> {
     })
 }
 
-fn has_passed(key: &Key) -> bool {
+/// A hash expires with its last field. With `REPLACE`, restoring it would delete the existing key.
+fn has_expired(key: &Key) -> bool {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now_ms = now.map_or(0, |now| now.as_millis() as u64);
     key.expire_at_ms.is_some_and(|at| at <= now_ms)
+        || matches!(key.value.as_ref(), ValueRef::Hash(it) if it.live(now_ms).next().is_none())
 }
 
 /// Returns whether [`PROGRESS_PERIOD`] has elapsed since `shown`, and resets `shown` if so.
