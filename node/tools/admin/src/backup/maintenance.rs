@@ -2,10 +2,10 @@
 
 use super::Error;
 use super::options::default_name;
-use super::output::{now_ms, print, short};
+use super::output::{print, short};
 use super::session::{Session, stop_on_signals};
 use super::source::{self, Source, Topology};
-use crate::common::age::span;
+use crate::common::age::{now_ms, span};
 use crate::common::screen::{bytes, counted};
 use holdfast_archive::{Archive, Backup, Catalog, Chain, HEARTBEAT, Kind, Location, Retention};
 use holdfast_archive::{ChainState, Error as ArchiveError, Snapshot, format_time};
@@ -241,7 +241,7 @@ pub fn unregister(mut source: Source, name: Option<String>) -> Result<(), Error>
     }
     if shards == 0 {
         return Err(Error::Failed(format!(
-            "no shard has an archive named '{name}'"
+            "no shard has an archive named '{name}'. INFO durability lists the names"
         )));
     }
     print(format!(

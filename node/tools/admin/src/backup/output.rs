@@ -1,22 +1,19 @@
 //! Plain lines on standard output. A closed output does not stop a backup.
 
+use crate::common::age::now_ms;
 use crate::common::inspection::printable;
 use holdfast_archive::format_time;
 use holdfast_ids::ShardId;
 use holdfast_planner::cluster::short_id;
 use std::fmt::Display;
 use std::io::Write;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 /// How often a lasting failure is logged if its message changes, and if it does not.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(5);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// A failover, a slot hand-off or the removal of a shard normally ends within this time.
 const GRACE_PERIOD: Duration = Duration::from_secs(4);
-
-pub fn now_ms() -> u64 {
-    UNIX_EPOCH.elapsed().map_or(0, |it| it.as_millis() as u64)
-}
 
 pub fn print(text: impl Display) {
     let _ = writeln!(std::io::stdout(), "{text}");

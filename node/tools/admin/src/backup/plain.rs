@@ -4,11 +4,12 @@
 //! between, so each primary's slots are compared before and after.
 
 use super::options::Options;
-use super::output::{RetryLog, log, now_ms, short};
+use super::output::{RetryLog, log, short};
 use super::session::{RETRY_DELAY, Session};
 use super::snapshot::RdbUpload;
 use super::source::{Source, SourceShard, Topology};
 use super::{Error, once};
+use crate::common::age::now_ms;
 use crate::common::log_client::LogError;
 use crate::common::screen::bytes;
 use holdfast_archive::{Backup, ChainState, Kind, Mark, Snapshot};

@@ -1,7 +1,8 @@
 //! What the threads of a backup share: the writer, cancellation, and the record of progress.
 
 use super::Error;
-use super::output::{RetryLog, log, now_ms};
+use super::output::{RetryLog, log};
+use crate::common::age::now_ms;
 use crate::common::screen::{bytes, counted};
 use holdfast_archive::{Error as ArchiveError, HEARTBEAT, Location, Retention};
 use holdfast_archive::{TAKEOVER_DELAY, Writer};

@@ -19,6 +19,11 @@ pub fn unix_s(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs())
 }
 
+/// Returns the current Unix time in milliseconds.
+pub fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |it| it.as_millis() as u64)
+}
+
 /// Formats a duration in human-readable units.
 pub fn span(seconds: u64) -> String {
     match seconds {

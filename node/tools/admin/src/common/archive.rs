@@ -1,7 +1,14 @@
-//! The options of the commands that use an archive.
+//! Finds and opens the archive that a command line names.
 
-use holdfast_archive::{Location, S3Options};
+use super::age::now_ms;
+use holdfast_archive::{Archive, Location, S3Options};
 use holdfast_args::{Arg, ArgMatches, flag, option, value};
+use std::time::{Duration, Instant};
+
+/// How long a reader waits for a running archiver, and the lag beyond which it does not wait.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_LAG_MS_MAX: u64 = 60_000;
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(200);
 
 /// The options for archives in S3.
 pub fn args() -> [Arg; 2] {
@@ -29,4 +36,22 @@ pub fn location(matches: &ArgMatches, text: &str) -> Result<Location, String> {
         instance_credentials: matches.get_flag("s3-instance-credentials"),
     };
     Location::parse(text, options)
+}
+
+/// Opens an archive. If its archiver is running, first waits briefly for it to pass `time_ms`.
+///
+/// # Errors
+/// Returns a message for the user.
+pub fn open_after(location: &Location, time_ms: u64) -> Result<Archive, String> {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let behind_ms = now_ms().saturating_sub(CATCH_UP_LAG_MS_MAX)..=time_ms.min(now_ms());
+    loop {
+        let archive = Archive::open(location).map_err(|e| e.to_string())?;
+        let open = archive.catalog().open_backup();
+        let is_behind = open.is_some_and(|it| behind_ms.contains(&it.until_ms));
+        if !is_behind || archive.is_closed() || Instant::now() >= deadline {
+            return Ok(archive);
+        }
+        std::thread::sleep(CATCH_UP_PAUSE);
+    }
 }

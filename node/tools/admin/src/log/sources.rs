@@ -2,27 +2,24 @@
 
 use super::search::{Cursor, Search};
 use super::skipped::Break;
-use crate::common::age::span;
+use crate::common::age::{now_ms, span};
 use crate::common::command_line::parse_place;
-use crate::common::damage;
 use crate::common::log_client::{self, LogClient, LogError};
 use crate::common::observer::{Observer, explain_silence};
 use crate::common::screen::counted;
+use crate::common::{archive, damage};
 use holdfast_archive::{Archive, Chain, Kind, Location, format_time};
 use holdfast_client::Target;
 use holdfast_feed::{FeedError, LogInfo, Read, Start};
 use holdfast_ids::ShardId;
 use holdfast_planner::cluster::Shard;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::Duration;
 
 /// How often a read is repeated after a temporary error, or after the log was compacted.
 const RETRIES_MAX: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The number of latest gaps that are listed.
 const GAPS_SHOWN_MAX: usize = 5;
-/// How long a search waits for a running archiver, and the lag beyond which it does not wait.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-const CATCH_UP_LAG_MS_MAX: u64 = 60_000;
 
 pub const HISTORY_HINT: &str = "The nodes may still have that history. Unless you already \
     have, run 'holdfast backup DIR --from HOST:PORT --history' now, and search DIR";
@@ -48,30 +45,10 @@ impl Source {
     }
 }
 
-/// Opens the archive once its archiver has stored the writes so far. Shards are archived
-/// separately, so a search right after a flush could otherwise find it on only some of them.
-fn open_current(
-    location: &Location,
-    now_ms: u64,
-    until_ms: u64,
-) -> Result<Archive, holdfast_archive::Error> {
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    let recent_ms = now_ms.saturating_sub(CATCH_UP_LAG_MS_MAX)..=now_ms.min(until_ms);
-    loop {
-        let archive = Archive::open(location)?;
-        let open = archive.catalog().open_backup();
-        let is_behind = open.is_some_and(|it| recent_ms.contains(&it.until_ms));
-        if !is_behind || archive.is_closed() || Instant::now() >= deadline {
-            return Ok(archive);
-        }
-        std::thread::sleep(2 * RETRY_PAUSE);
-    }
-}
-
 fn read_archive(location: &Location, search: &mut Search) -> Result<String, String> {
-    let now_ms = UNIX_EPOCH.elapsed().map_or(0, |it| it.as_millis() as u64);
-    let archive =
-        open_current(location, now_ms, search.query.until_ms).map_err(|e| e.to_string())?;
+    let now_ms = now_ms();
+    // Shards are archived separately, so a search right after a flush could find only a part of it.
+    let archive = archive::open_after(location, now_ms.min(search.query.until_ms))?;
     let (catalog, since_ms) = (archive.catalog(), search.query.since_ms);
     let latest = catalog.latest().map_err(|e| e.to_string())?;
     let backups = Vec::from_iter(catalog.backups.iter().filter(|it| it.kind != Kind::Plain));

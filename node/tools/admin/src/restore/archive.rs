@@ -9,10 +9,12 @@ use super::point::{Backups, Log, Plan, Point};
 use super::selection::Selection;
 use super::source::Source;
 use super::{is_due, migrations};
+use crate::common::archive::open_after;
 use crate::common::screen::{Screen, counted};
 use holdfast_archive::{Archive, Location, format_time};
 use holdfast_engine::catalog::Kind;
 use holdfast_executor::persist::provenance::SLOTS_FIELD;
+use holdfast_feed::Position;
 use holdfast_ids::SlotRanges;
 use holdfast_replay::{
     Base, Cut, Error, History, Key, Output, RdbOutput, Records, Summary, Workspace,
@@ -66,7 +68,10 @@ fn try_backups<T>(
     input: &Input,
     mut then: impl FnMut(Plan<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
-    let mut backups = Backups::new(Archive::open(location).map_err(|e| e.to_string())?);
+    let mut backups = Backups::new(match input.point {
+        Point::Until(time_ms) => open_after(location, time_ms)?,
+        Point::Latest | Point::Before(_) => Archive::open(location).map_err(|e| e.to_string())?,
+    });
     loop {
         let error = match plan(&backups, input).and_then(&mut then) {
             Ok(value) => return Ok(value),
@@ -136,20 +141,7 @@ pub fn replay(
     file: &mut File,
     screen: &mut Screen,
 ) -> Result<(u64, Vec<String>), String> {
-    screen.line(&format!(
-        "Computing the data as of {}",
-        format_time(plan.time_ms)
-    ));
-    let by_time = plan
-        .shards
-        .iter()
-        .filter(|(_, cut)| matches!(cut, Cut::Time(_)));
-    if let (Point::Before(_), count @ 1..) = (&input.point, by_time.count()) {
-        screen.line(&format!(
-            "Note: that time applies to {} without a --before position.",
-            counted(count as u64, "shard")
-        ));
-    }
+    announce(plan, &input.point, screen);
     let workspace = Workspace::new(
         temporary_file(input)?,
         MEMORY_BYTES,
@@ -232,7 +224,7 @@ pub fn replay(
             Point::Latest if plan.outside.is_none() => {
                 format!(" To exclude them, use --until {time}")
             }
-            Point::Before(_) => " Each stops before its position.".into(),
+            Point::Before(_) => " Each stops at its position.".into(),
             Point::Latest | Point::Until(_) => String::new(),
         };
         screen.line(&format!(
@@ -240,6 +232,34 @@ pub fn replay(
         ));
     }
     Ok((written, missing))
+}
+
+/// Prints the point that is being restored.
+fn announce(plan: &Plan<'_>, point: &Point, screen: &mut Screen) {
+    screen.line(&format!(
+        "Computing the data as of {}",
+        format_time(plan.time_ms)
+    ));
+    let by_time = plan
+        .shards
+        .iter()
+        .filter(|(_, cut)| matches!(cut, Cut::Time(_)));
+    if let (Point::Before(_), count @ 1..) = (point, by_time.count()) {
+        screen.line(&format!(
+            "Note: that time applies to {} without a --before position.",
+            counted(count as u64, "shard")
+        ));
+    }
+    for (_, cut) in &plan.shards {
+        if let Cut::Before(position) = cut
+            && position.place == Position::END
+        {
+            screen.line(&format!(
+                "Warning: {position} has no fourth field, so the writes of that log entry are \
+                 included. To exclude a write, copy its whole position from 'holdfast log find'."
+            ));
+        }
+    }
 }
 
 fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Screen) {

@@ -29,6 +29,7 @@ mod source;
 mod tally;
 mod trailer;
 
+use crate::common::age::now_ms;
 use crate::common::command_line::environment;
 use crate::common::facts::{Facts, Role, Software};
 use crate::common::peer::{Peer, PeerError, Server, TIME_LIMIT};
@@ -48,7 +49,7 @@ use source::{Item, Key, Source};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tally::{SlotBytes, Tally};
 
 pub use options::command;
@@ -136,6 +137,12 @@ impl Restore {
         {
             options.to = to;
         }
+        let (login, mut screen) = (&options.to.target, Screen::new());
+        if let (Some(user), None, None) = (&login.user, &login.password, &login.password_file) {
+            screen.line(&format!(
+                "Warning: not logging in as '{user}', because --password is missing."
+            ));
+        }
         let input = &options.input;
         let mut selection = Selection::default();
         if input.archive.is_none() {
@@ -154,7 +161,6 @@ impl Restore {
         let longest = peer.directive("proto-max-bulk-len").map_err(failed)?;
         let longest = longest.and_then(|bytes| bytes.parse().ok());
 
-        let mut screen = Screen::new();
         // A replay can take minutes, so it starts only after the server has responded.
         if let Some(location) = &input.archive {
             selection = archive::with_plan(location, input, |plan| {
@@ -208,7 +214,10 @@ impl Restore {
             (false, false) => Aim::Keep,
         };
         let started = Instant::now();
-        let (tally, definitions, _) = self.pass(aim)?;
+        let (tally, definitions, _) = self.pass(aim).map_err(|reason| match aim {
+            Aim::Look => reason,
+            Aim::Keep | Aim::Replace => format!("{reason}\nAnything restored so far remains."),
+        })?;
         let mut missing = std::mem::take(&mut self.inventory.missing);
         if aim != Aim::Look {
             let lost = self.verify(&definitions);
@@ -489,8 +498,7 @@ fn codec_for(facts: &Facts) -> Result<DumpCodec, String> {
 
 /// A hash expires with its last field. With `REPLACE`, restoring it would delete the existing key.
 fn has_expired(key: &Key) -> bool {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now_ms = now.map_or(0, |now| now.as_millis() as u64);
+    let now_ms = now_ms();
     key.expire_at_ms.is_some_and(|at| at <= now_ms)
         || matches!(key.value.as_ref(), ValueRef::Hash(it) if it.live(now_ms).next().is_none())
 }

@@ -189,7 +189,8 @@ fn input(matches: &ArgMatches) -> Result<Input, String> {
             Err("which file? Specify an archive, an RDB file, or a directory of RDB files".into())
         }
         (Some(archive), [_, _, ..]) => Err(format!(
-            "{archive} is an archive, and must be the only source"
+            "{archive} is an archive, and must be the only source. Repeat --before or --match for \
+             each value, and quote patterns"
         )),
         (None, [path, ..]) if point != Point::Latest => Err(format!(
             "--until and --before need an archive of 'holdfast backup', and there is none at {}",
