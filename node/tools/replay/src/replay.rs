@@ -6,7 +6,7 @@ use crate::intake::Intake;
 use crate::spool::{Action, KeyEncoder, KeyHash, Step, hash_of};
 use crate::{Error, Key, Workspace};
 use holdfast_engine::catalog::Catalog;
-use holdfast_engine::{ApplyState, CommandSpec, Engine, KEYS_EFFECT, ValueCodec};
+use holdfast_engine::{ApplyState, CommandSpec, Engine, KEYS_EFFECT, StrRef, ValueCodec, ValueRef};
 use holdfast_ids::SlotSet;
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_rdb::{DumpCodec, Event, RdbReader};
@@ -47,7 +47,19 @@ impl<'w> Replay<'w> {
         into: Option<u16>,
     ) -> Result<(), Error> {
         reader.feed(bytes);
-        while let Some(event) = reader.poll().map_err(Error::data)? {
+        let database = |db: u32| into.map_or(u16::try_from(db), Ok).map_err(Error::data);
+        loop {
+            while let Some((head, value)) = reader.poll_string() {
+                self.steps.push(self.encoder.step(Key {
+                    db: database(head.db)?,
+                    name: head.key,
+                    expire_at_ms: head.expire_at_ms,
+                    value: ValueRef::Str(StrRef::Bytes(value)),
+                }))?;
+            }
+            let Some(event) = reader.poll().map_err(Error::data)? else {
+                return Ok(());
+            };
             match event {
                 Event::Key {
                     db,
@@ -56,7 +68,7 @@ impl<'w> Replay<'w> {
                     value,
                     ..
                 } => self.steps.push(self.encoder.step(Key {
-                    db: into.map_or(u16::try_from(db), Ok).map_err(Error::data)?,
+                    db: database(db)?,
                     name: &key,
                     expire_at_ms,
                     value: value.as_ref(),
@@ -68,7 +80,6 @@ impl<'w> Replay<'w> {
                 _ => {}
             }
         }
-        Ok(())
     }
 
     pub fn empty_slots(&mut self, slots: &SlotSet) -> Result<(), Error> {

@@ -23,7 +23,7 @@ impl RdbReader {
     ) -> Result<Option<Event>, RdbError> {
         let from = self.offset();
         loop {
-            if matches!(self.state, State::Record) && !self.failed && self.buf.len() >= self.need {
+            if self.is_at_record() {
                 self.read_small_keys(batch, size, from);
             }
             if batch.len() >= size.keys || self.offset() - from >= size.bytes {
@@ -49,6 +49,30 @@ impl RdbReader {
                 other => return Ok(other),
             }
         }
+    }
+
+    /// Reads the next record without allocating, if it is a key with a short, uncompressed string.
+    /// Otherwise consumes nothing, and the caller continues with [`poll`](Self::poll).
+    pub fn poll_string(&mut self) -> Option<(LoadHead<'_>, &[u8])> {
+        if !self.is_at_record() {
+            return None;
+        }
+        let mut input = Input {
+            bytes: &self.buf,
+            at: self.at,
+            string_max: self.options.string_bytes_max,
+        };
+        let mut attributes = self.attributes;
+        if read_attributes(&mut input, &mut attributes).ok()? != kind::STRING {
+            return None;
+        }
+        let (key, value) = (input.plain_string()?, input.plain_string()?);
+        (self.at, self.attributes) = (input.at, Attributes::default());
+        Some((attributes.head(self.db, key), value))
+    }
+
+    fn is_at_record(&self) -> bool {
+        matches!(self.state, State::Record) && !self.failed && self.buf.len() >= self.need
     }
 
     /// Fast path that reads consecutive small keys. Stops before any other or incomplete record.
@@ -85,6 +109,30 @@ impl RdbReader {
     }
 }
 
+impl Attributes {
+    fn head(self, db: u32, key: &[u8]) -> LoadHead<'_> {
+        LoadHead {
+            db,
+            key,
+            expire_at_ms: self.expire_at_ms,
+            access: access_note(self.idle_s, self.frequency),
+        }
+    }
+}
+
+/// Reads the attributes that precede a key, and returns the type or opcode after them.
+#[inline(always)]
+fn read_attributes(input: &mut Input<'_>, attributes: &mut Attributes) -> Result<u8, Stop> {
+    loop {
+        match input.byte()? {
+            op::EXPIRETIME_MS => attributes.expire_at_ms = Some(milliseconds(input.u64_le()?)),
+            op::IDLE => attributes.idle_s = Some(input.length()?),
+            op::FREQ => attributes.frequency = Some(input.byte()?),
+            other => return Ok(other),
+        }
+    }
+}
+
 fn access_note(idle_s: Option<u64>, frequency: Option<u8>) -> Option<AccessNote> {
     let frequency = frequency.map(AccessNote::Frequency);
     frequency.or(idle_s.map(AccessNote::IdleSeconds))
@@ -100,20 +148,13 @@ fn read_small_key(
     limits: &TypeLimits,
     batch: &mut LoadBatch,
 ) -> Result<bool, Stop> {
-    let kind = loop {
-        match input.byte()? {
-            kind @ (kind::STRING
-            | kind::HASH_LISTPACK
-            | kind::ZSET_LISTPACK
-            | kind::SET_LISTPACK
-            | kind::SET_INTSET) => break kind,
-            op::EXPIRETIME_MS => {
-                attributes.expire_at_ms = Some(milliseconds(input.u64_le()?));
-            }
-            op::IDLE => attributes.idle_s = Some(input.length()?),
-            op::FREQ => attributes.frequency = Some(input.byte()?),
-            _ => return Ok(false),
-        }
+    let kind @ (kind::STRING
+    | kind::HASH_LISTPACK
+    | kind::ZSET_LISTPACK
+    | kind::SET_LISTPACK
+    | kind::SET_INTSET) = read_attributes(input, &mut attributes)?
+    else {
+        return Ok(false);
     };
     let number;
     let key: &[u8] = match input.text(key_scratch)? {
@@ -124,12 +165,7 @@ fn read_small_key(
         }
         Text::Unpacked => key_scratch,
     };
-    let head = LoadHead {
-        db,
-        key,
-        expire_at_ms: attributes.expire_at_ms,
-        access: access_note(attributes.idle_s, attributes.frequency),
-    };
+    let head = attributes.head(db, key);
     if kind == kind::STRING
         && let Some(bytes) = input.plain_string()
     {
@@ -152,4 +188,53 @@ fn read_small_key(
         Text::Unpacked => batch.push_str(&head, scratch),
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{RdbVersion, RdbWriter};
+    use holdfast_engine::{StrRef, ValueRef};
+
+    #[test]
+    fn strings_are_read_in_place_wherever_the_input_is_split() {
+        let keys = [
+            (0, "a", Some(5), "x"),
+            (0, "b", None, "y"),
+            (0, "c", Some(6), "1"),
+            (2, "d", None, ""),
+        ];
+        let mut writer = RdbWriter::new(RdbVersion::V80);
+        for (db, key, expiry, value) in keys {
+            let value = ValueRef::Str(StrRef::Bytes(value.as_bytes()));
+            writer.key_piece(db, key.as_bytes(), expiry, value, 0);
+        }
+        writer.finish();
+        let file = writer.take();
+        for size in 1..=file.len() {
+            let (mut reader, mut read, mut in_place) = (RdbReader::default(), Vec::new(), 0);
+            for chunk in file.chunks(size) {
+                reader.feed(chunk);
+                loop {
+                    while let Some((head, value)) = reader.poll_string() {
+                        assert_eq!(value, keys[read.len()].3.as_bytes());
+                        read.push((head.db, head.key.to_vec(), head.expire_at_ms));
+                        in_place += 1;
+                    }
+                    match reader.poll().expect("a valid file") {
+                        Some(Event::Key {
+                            db,
+                            key,
+                            expire_at_ms,
+                            ..
+                        }) => read.push((db, key, expire_at_ms)),
+                        Some(_) => {}
+                        None => break,
+                    }
+                }
+            }
+            assert_eq!(read, keys.map(|it| (it.0, Vec::from(it.1), it.2)), "{size}");
+            assert!(reader.is_finished() && (size < file.len() || in_place == 3));
+        }
+    }
 }

@@ -21,7 +21,7 @@ use holdfast_replay::{
 };
 use std::cell::RefCell;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::time::Instant;
 
 /// The memory for the keys of one partition, and the threads that compute further partitions. With
@@ -138,7 +138,7 @@ pub fn select(
 pub fn replay(
     plan: &Plan<'_>,
     input: &Input,
-    file: &mut File,
+    file: &mut dyn Write,
     screen: &mut Screen,
 ) -> Result<(u64, Vec<String>), String> {
     announce(plan, &input.point, screen);

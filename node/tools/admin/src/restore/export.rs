@@ -7,10 +7,11 @@ use super::selection::{self, Selection};
 use super::source::Item;
 use super::{archive, take_inventory};
 use crate::common::screen::Screen;
+use holdfast_raft_log::disk::{Taken, write_back_parts};
 use holdfast_replay::{Key, Output, RdbOutput};
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, Seek};
+use std::io::{self, Seek, Write};
 use std::path::Path;
 
 /// Writes the file. Returns descriptions of the data that it lacks.
@@ -35,12 +36,18 @@ pub fn run(export: &Export) -> Result<Vec<String>, String> {
         tempfile::NamedTempFile::with_prefix_in("restore-partial-", dir).map_err(failed)?;
     let (file, screen) = (partial.as_file_mut(), &mut Screen::new());
     let (keys, missing) = match &input.archive {
-        None => merge(selection::select(&input.files)?, input, file, screen)?,
+        None => merge(
+            selection::select(&input.files)?,
+            input,
+            &mut Writeback::new(file),
+            screen,
+        )?,
         Some(location) => archive::with_plan(location, input, |plan| {
             // Discard the output of an attempt with another backup.
             file.set_len(0)
                 .and_then(|()| file.rewind())
                 .map_err(failed)?;
+            let file = &mut Writeback::new(file);
             match plan.is_plain {
                 true => merge(
                     archive::select(location, plan, input, screen)?,
@@ -72,11 +79,35 @@ pub fn run(export: &Export) -> Result<Vec<String>, String> {
     Ok(missing)
 }
 
+/// Sends a new file to the disk while it is being computed, so that the final sync is short.
+struct Writeback<'a>(&'a File, Taken);
+
+impl Writeback<'_> {
+    fn new(file: &File) -> Writeback<'_> {
+        Writeback(file, Taken::default())
+    }
+}
+
+impl Write for Writeback<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Writeback(file, taken) = self;
+        let len = file.write(bytes)?;
+        if let Some(parts) = taken.add(len) {
+            write_back_parts(file, parts)?;
+        }
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Checks RDB files and copies their data. Returns the number of keys, and what is missing.
 fn merge(
     mut selection: Selection,
     input: &Input,
-    file: &mut File,
+    file: &mut dyn Write,
     screen: &mut Screen,
 ) -> Result<(u64, Vec<String>), String> {
     let mut missing = take_inventory(&mut selection, input, screen)?.missing;
