@@ -8,7 +8,7 @@ use super::selection::Selection;
 use super::source::{Item, Source};
 use super::tally::{SlotBytes, show_key};
 use super::{completeness, is_due};
-use crate::common::age::ago;
+use crate::common::age::{ago, unix_s};
 use crate::common::screen::{Screen, counted};
 use crate::common::unsupported::UnsupportedList;
 use holdfast_engine::catalog::{Kind, Scoped};
@@ -66,11 +66,7 @@ impl Inventory {
             let before = inventory.keys;
             let added = inventory.add(source, screen);
             let path = source.path.display();
-            screen.line(&format!(
-                "{path}: {}, written {}",
-                counted(inventory.keys - before, "key"),
-                ago(source.header.created_s, SystemTime::now())
-            ));
+            screen.line(&describe(source, inventory.keys - before));
             match added {
                 Ok(true) => {}
                 Ok(false) => selection.notes.push(format!(
@@ -180,6 +176,20 @@ impl Inventory {
             self.missing.push(text.to_owned());
         }
     }
+}
+
+/// Returns the name, key count and age of a file. A node's snapshot has no time in its header.
+fn describe(source: &Source, keys: u64) -> String {
+    let (path, now) = (source.path.display(), SystemTime::now());
+    let (keys, age) = (counted(keys, "key"), ago(source.header.created_s, now));
+    let mut text = format!("{path}: {keys}, written {age}");
+    if let (None, Some(time)) = (source.header.created_s, source.modified) {
+        text += &format!(", file modified {}", ago(Some(unix_s(time)), now));
+    }
+    if !source.filter.selects_all() {
+        text += " (counting only the selected keys)";
+    }
+    text
 }
 
 /// Checks that the files' headers describe distinct shards.

@@ -35,7 +35,7 @@ pub struct Source {
     pub filter: Filter,
     file: File,
     /// The modification time when the file was opened.
-    modified: Option<SystemTime>,
+    pub modified: Option<SystemTime>,
 }
 
 /// The auxiliary fields at the start of a file. All of them are optional.
