@@ -135,7 +135,8 @@ impl RangeLog {
         {
             log(format!(
                 "WARNING the continuous backup has a gap from {} to {from}, because it lacks a \
-                 part of some shard's history",
+                 part of some shard's history. To undo a mistake from that time, run \
+                 'holdfast backup DIR --from HOST:PORT --history' now",
                 format_time(gap_ms)
             ));
         }

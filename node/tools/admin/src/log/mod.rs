@@ -103,8 +103,8 @@ fn find(mut source: Source, query: Query) -> Result<(), String> {
     screen.line(&format!("Searched {extent}."));
     if search.hits.is_empty() {
         return Err(
-            "no write matches. Some commands are logged under other names: use '*' with \
-             --match to list all writes to a key, or 'FT.*' for changes to indexes"
+            "no write matches. Scripts and some commands are logged under other names: use '*' \
+             with --match to list all writes to a key, or 'FT.*' for changes to indexes"
                 .to_owned(),
         );
     }

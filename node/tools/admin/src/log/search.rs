@@ -22,6 +22,9 @@ const KEYLESS_MAX: usize = 4096;
 /// Log commands that are not writes of clients.
 const INTERNAL: [&[u8]; 5] = [b"MULTI", b"EXEC", b"PING", b"REPLCONF", KEYS_EFFECT];
 
+/// Commands that only remove keys from their database.
+const DELETIONS: [&str; 3] = ["del", "unlink", "move"];
+
 pub struct Query {
     /// A pattern for the command's name.
     pub command: String,
@@ -44,10 +47,11 @@ pub struct Hit {
     pub words: Vec<Vec<u8>>,
     /// The ranges of slots that the shard owned.
     pub slots: Rc<[(u16, u16)]>,
-    /// The selected keys in `db` that it may have changed, or that earlier commands of the same name
-    /// in its transaction may have. `None` if a command line cannot name them, or if they may be in
-    /// another database.
+    /// The selected keys in `db` that it or earlier hits of its transaction may have changed. `None`
+    /// if a command line cannot name them, or if they may be in another database.
     pub keys: Option<Vec<Vec<u8>>>,
+    /// Whether those keys were only deleted, so that an undo need not overwrite any.
+    pub only_deletes: bool,
     /// Whether it is one of several effects of a transaction, a script or a single command.
     pub is_in_transaction: bool,
     /// Whether a snapshot precedes the write.
@@ -82,6 +86,7 @@ impl Hit {
 
     /// Adds the keys of an earlier hit.
     fn include(&mut self, earlier: &Hit) {
+        self.only_deletes &= earlier.only_deletes;
         let both = earlier.keys.clone().zip(self.keys.take());
         self.keys = both.and_then(|(mut all, mut keys)| {
             keys.retain(|key| !all.contains(key));
@@ -109,8 +114,9 @@ pub struct Cursor {
     time_ms: u64,
     /// The previous write, if it was a matching flush.
     flush: Option<Rc<Hit>>,
-    /// Within a transaction, its last hit with keys for each command name.
-    transaction: Option<BTreeMap<Vec<u8>, Rc<Hit>>>,
+    is_in_transaction: bool,
+    /// The current transaction's last hit with keys.
+    joined: Option<Rc<Hit>>,
 }
 
 impl Cursor {
@@ -122,21 +128,20 @@ impl Cursor {
             slots: slots.owned().ranges().collect(),
             time_ms: 0,
             flush: None,
-            transaction: None,
+            is_in_transaction: false,
+            joined: None,
         }
     }
 
     /// A restore cannot stop within a transaction, so an undo covers its earlier hits too.
     fn join_transaction(&mut self, mut hit: Hit) -> Rc<Hit> {
-        let Some(hits) = self.transaction.as_mut().filter(|_| !hit.is_keyless()) else {
+        if !self.is_in_transaction || hit.is_keyless() {
             return Rc::new(hit);
-        };
-        if let Some(earlier) = hits.get(&hit.words[0]) {
+        }
+        if let Some(earlier) = &self.joined {
             hit.include(earlier);
         }
-        let hit = Rc::new(hit);
-        hits.insert(hit.words[0].clone(), hit.clone());
-        hit
+        self.joined.insert(Rc::new(hit)).clone()
     }
 }
 
@@ -194,7 +199,7 @@ impl Search {
                 let departures = LazyCell::new(|| departures(effects));
                 each_effect(effects, |effect| {
                     if effect.is("multi") || effect.is("exec") {
-                        cursor.transaction = effect.is("multi").then(BTreeMap::new);
+                        (cursor.is_in_transaction, cursor.joined) = (effect.is("multi"), None);
                     }
                     let previous = cursor.flush.take();
                     let name = match effect.is("del") && departures.contains(&effect.place) {
@@ -256,7 +261,8 @@ impl Search {
                 false => cursor.slots.clone(),
             },
             keys: has_names.then(|| keys.iter().map(|key| key.to_vec()).collect()),
-            is_in_transaction: cursor.transaction.is_some(),
+            only_deletes: DELETIONS.iter().any(|it| effect.is(it)),
+            is_in_transaction: cursor.is_in_transaction,
             can_be_undone: cursor.snapshot.is_some_and(|index| index < record.index),
             repeats: false,
         })

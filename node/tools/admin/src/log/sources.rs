@@ -46,9 +46,9 @@ impl Source {
 }
 
 fn read_archive(location: &Location, search: &mut Search) -> Result<String, String> {
-    let now_ms = now_ms();
+    let wanted_ms = now_ms().min(search.query.until_ms);
     // Shards are archived separately, so a search right after a flush could find only a part of it.
-    let archive = archive::open_after(location, now_ms.min(search.query.until_ms))?;
+    let archive = archive::open_after(location, wanted_ms)?;
     let (catalog, since_ms) = (archive.catalog(), search.query.since_ms);
     let latest = catalog.latest().map_err(|e| e.to_string())?;
     let backups = Vec::from_iter(catalog.backups.iter().filter(|it| it.kind != Kind::Plain));
@@ -65,10 +65,11 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
             last.range()
         ),
     };
-    if latest.kind == Kind::Continuous && latest.until_ms < now_ms.min(search.query.until_ms) {
+    let had_archiver = backups.iter().any(|it| it.kind == Kind::Continuous);
+    if had_archiver && latest.until_ms < wanted_ms {
         extent += &format!(
             ".\nWarning: the archive lacks the last {}. Its archiver has stopped or is behind",
-            span((now_ms - latest.until_ms).div_ceil(1000))
+            span(now_ms().saturating_sub(latest.until_ms).div_ceil(1000))
         );
     }
     search.covered_ms = Some(backups.iter().map(|it| it.from_ms..=it.until_ms).collect());

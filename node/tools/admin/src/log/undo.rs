@@ -13,9 +13,6 @@ const EARLIER_FLUSHES_MAX: usize = 3;
 /// Writes on different shards count as simultaneous within this time, because clocks differ.
 const SIMULTANEOUS_MS: u64 = 1000;
 
-/// Commands with keys that can be undone without overwriting any.
-const DELETIONS: [&[u8]; 3] = [b"DEL", b"UNLINK", b"MOVE"];
-
 /// The two halves of a key's migration, which a restore does not move back.
 const TRANSFERS: [&[u8]; 2] = [b"MIGRATE", b"RESTORE-ASKING"];
 
@@ -133,20 +130,19 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
 
 /// Describes what a suggested restore does not revert, or reverts in addition.
 fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
-    let mut lines = Vec::new();
-    if !restore.is_export {
-        let existing = match restore.replaces {
-            true => "\nA restore with --replace also discards all later writes to these keys.",
-            false => "\nA restore keeps existing keys. --replace discards later writes to them.",
-        };
-        lines.push(existing.into());
-        lines.push("It deletes nothing, so keys that did not exist before remain.".into());
-    }
+    let existing = match restore.replaces {
+        _ if restore.is_export => return Vec::new(),
+        true => "\nA restore with --replace also discards all later writes to these keys.",
+        false => "\nA restore keeps existing keys. --replace discards later writes to them.",
+    };
+    let mut lines = vec![
+        existing.into(),
+        "It deletes nothing, so keys that did not exist before remain.".into(),
+    ];
     if last.is_in_transaction {
         lines.push(
             "\nNote: that write belongs to a transaction, a script or a command with several \
-             effects.\nThe restored state precedes all of it. A search for '*' shows what else it \
-             changed."
+             effects.\nAny changes that it made to other keys or databases remain."
                 .into(),
         );
     }
@@ -278,14 +274,20 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
         }
         (_, Some(keys @ [_, ..])) if !TRANSFERS.contains(&command) => {
             restore.patterns = keys.iter().map(|key| literal_pattern(key)).collect();
-            (restore.db, restore.replaces) = (Some(last.db), !DELETIONS.contains(&command));
-            undo
+            (restore.db, restore.replaces) = (Some(last.db), !last.only_deletes);
+            match last.is_in_transaction {
+                true => undo + ", with any other matches in its transaction",
+                false => undo,
+            }
         }
         _ => {
             restore.is_export = true;
             let hint = match command {
                 b"SWAPDB" => "Repeat it to swap the databases back",
                 _ if TRANSFERS.contains(&command) => "It moved keys between servers or shards",
+                _ if last.keys.is_none() => {
+                    "Its keys do not fit in one command, so select them with --db and --match"
+                }
                 _ => "--db and --match select keys",
             };
             format!(
@@ -426,10 +428,15 @@ mod tests {
     }
 
     #[test]
-    fn an_undo_covers_the_same_commands_of_its_transaction() {
+    fn an_undo_covers_the_other_matches_of_its_transaction() {
         for (line, options, has_note) in [
             (
                 "DEL x;MULTI;DEL a;SET y 1;DEL b a;EXEC",
+                "--db 0 --match a --match y --match b --replace",
+                true,
+            ),
+            (
+                "MULTI;DEL a;UNLINK b;EXEC",
                 "--db 0 --match a --match b",
                 true,
             ),
@@ -442,7 +449,7 @@ mod tests {
             (
                 "MULTI;DEL a;SELECT 1;DEL b;DEL c;EXEC",
                 "--output before.rdb",
-                true,
+                false,
             ),
         ] {
             let text = advise("*", &[&[(2, line)]]);

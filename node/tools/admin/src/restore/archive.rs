@@ -256,7 +256,7 @@ fn announce(plan: &Plan<'_>, point: &Point, screen: &mut Screen) {
         {
             screen.line(&format!(
                 "Warning: {position} has no fourth field, so the writes of that log entry are \
-                 included. To exclude a write, copy its whole position from 'holdfast log find'."
+                 included. If it comes from the list of 'holdfast log find', it was cut short."
             ));
         }
     }
