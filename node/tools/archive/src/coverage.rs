@@ -110,7 +110,15 @@ impl Catalog {
     /// chain can end just before that time, if the shard was then removed.
     pub fn reaches_move(&self, source: ShardId, gain_ms: u64) -> bool {
         let name = source.to_string();
-        let is_target = |it: &&Chain| it.moves.gains_ms.get(&name) >= Some(&gain_ms);
+        // A move without an ID cannot be told from an earlier one.
+        let is_target = |it: &&Chain| {
+            it.moves.gains_ms.get(&name) >= Some(&gain_ms)
+                && it
+                    .moves
+                    .last_moves
+                    .get(&name)
+                    .is_some_and(|id| !id.is_empty())
+        };
         let mut chains = self.chains.iter().filter(|it| it.shard == source);
         chains.any(|chain| {
             let mut targets = self.chains.iter().filter(is_target);

@@ -188,7 +188,7 @@ pub fn prune(location: &Location, retention: Retention, dry_run: bool) -> Result
             Ok(session.writer.view(Catalog::clone))
         })?;
         if total_size(&catalog) == before {
-            print("No backup has expired.\n");
+            print("The remaining backups need all snapshots and segments.\n");
         }
     }
     print_backups(&catalog);

@@ -6,6 +6,7 @@ mod search;
 mod shell;
 mod skipped;
 mod sources;
+mod transactions;
 mod undo;
 
 use crate::common::archive;

@@ -1,6 +1,7 @@
 //! Collects the writes that match a query, in bounded memory.
 
 use super::skipped::Skipped;
+use super::transactions::{Reach, reaches};
 use crate::common::selectors::Patterns;
 use holdfast_engine::{KEYS_EFFECT, Key, glob, key_slot};
 use holdfast_feed::{Body, Position, Record, ShardSlots, migrated};
@@ -52,8 +53,8 @@ pub struct Hit {
     pub keys: Option<Vec<Vec<u8>>>,
     /// Whether those keys were only deleted, so that an undo need not overwrite any.
     pub only_deletes: bool,
-    /// Whether it is one of several effects of a transaction, a script or a single command.
-    pub is_in_transaction: bool,
+    /// Set if it is one of several effects of a transaction, a script or a single command.
+    pub transaction: Option<Reach>,
     /// Whether a snapshot precedes the write.
     pub can_be_undone: bool,
     /// Whether this is a flush that deleted nothing, because it repeats the shard's previous write.
@@ -114,7 +115,6 @@ pub struct Cursor {
     time_ms: u64,
     /// The previous write, if it was a matching flush.
     flush: Option<Rc<Hit>>,
-    is_in_transaction: bool,
     /// The current transaction's last hit with keys.
     joined: Option<Rc<Hit>>,
 }
@@ -128,14 +128,13 @@ impl Cursor {
             slots: slots.owned().ranges().collect(),
             time_ms: 0,
             flush: None,
-            is_in_transaction: false,
             joined: None,
         }
     }
 
     /// A restore cannot stop within a transaction, so an undo covers its earlier hits too.
     fn join_transaction(&mut self, mut hit: Hit) -> Rc<Hit> {
-        if !self.is_in_transaction || hit.is_keyless() {
+        if hit.transaction.is_none() || hit.is_keyless() {
             return Rc::new(hit);
         }
         if let Some(earlier) = &self.joined {
@@ -197,9 +196,16 @@ impl Search {
                 }) => {}
             Body::Effects(effects) => {
                 let departures = LazyCell::new(|| departures(effects));
+                let reaches = LazyCell::new(|| reaches(effects));
+                let (mut numbers, mut transaction) = (0.., None);
                 each_effect(effects, |effect| {
                     if effect.is("multi") || effect.is("exec") {
-                        (cursor.is_in_transaction, cursor.joined) = (effect.is("multi"), None);
+                        transaction = if effect.is("multi") {
+                            numbers.next()
+                        } else {
+                            None
+                        };
+                        cursor.joined = None;
                     }
                     let previous = cursor.flush.take();
                     let name = match effect.is("del") && departures.contains(&effect.place) {
@@ -209,6 +215,7 @@ impl Search {
                     if let Some(mut hit) = self.examine(cursor, record, name, effect) {
                         let includes = |it: Rc<Hit>| it.words[0] == b"FLUSHALL" || it.is_like(&hit);
                         hit.repeats = effect.is_flush() && previous.is_some_and(includes);
+                        hit.transaction = transaction.map(|number: usize| reaches[number]);
                         let hit = cursor.join_transaction(hit);
                         cursor.flush = effect.is_flush().then(|| hit.clone());
                         self.insert(hit);
@@ -262,7 +269,7 @@ impl Search {
             },
             keys: has_names.then(|| keys.iter().map(|key| key.to_vec()).collect()),
             only_deletes: DELETIONS.iter().any(|it| effect.is(it)),
-            is_in_transaction: cursor.is_in_transaction,
+            transaction: None,
             can_be_undone: cursor.snapshot.is_some_and(|index| index < record.index),
             repeats: false,
         })

@@ -4,6 +4,7 @@ use super::rounds::rounds;
 use super::search::{Hit, Search};
 use super::shell::{Restore, commands, literal_pattern};
 use super::sources::{HISTORY_HINT, Source};
+use super::transactions::Reach;
 use holdfast_archive::format_time;
 use holdfast_ids::SlotSet;
 
@@ -139,7 +140,7 @@ fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
         existing.into(),
         "It deletes nothing, so keys that did not exist before remain.".into(),
     ];
-    if last.is_in_transaction {
+    if last.transaction.is_some() {
         lines.push(
             "\nNote: that write belongs to a transaction, a script or a command with several \
              effects.\nAny changes that it made to other keys or databases remain."
@@ -258,7 +259,7 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
         ..Restore::default()
     };
     let title = match (command, last.keys.as_deref()) {
-        (b"FLUSHALL" | b"FLUSHDB", _) => {
+        (b"FLUSHALL" | b"FLUSHDB", _) if last.transaction <= Some(Reach::Flush) => {
             restore.db = (command == b"FLUSHDB").then_some(last.db);
             match have_all_slots(hits) {
                 _ if overlap(hits) => format!(
@@ -272,21 +273,29 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
                 ),
             }
         }
-        (_, Some(keys @ [_, ..])) if !TRANSFERS.contains(&command) => {
+        (_, Some(keys @ [_, ..]))
+            if !TRANSFERS.contains(&command) && last.transaction <= Some(Reach::Keys) =>
+        {
             restore.patterns = keys.iter().map(|key| literal_pattern(key)).collect();
             (restore.db, restore.replaces) = (Some(last.db), !last.only_deletes);
-            match last.is_in_transaction {
-                true => undo + ", with any other matches in its transaction",
-                false => undo,
+            match last.transaction {
+                Some(_) => format!(
+                    "To restore these keys as they were before the last {name}'s transaction"
+                ),
+                None => undo,
             }
         }
         _ => {
             restore.is_export = true;
             let hint = match command {
+                _ if last.transaction == Some(Reach::Swap) => "Its transaction swapped databases",
+                _ if last.transaction == Some(Reach::Flush) => {
+                    "Its transaction has a flush, which a search for 'FLUSH*' finds"
+                }
                 b"SWAPDB" => "Repeat it to swap the databases back",
                 _ if TRANSFERS.contains(&command) => "It moved keys between servers or shards",
                 _ if last.keys.is_none() => {
-                    "Its keys do not fit in one command, so select them with --db and --match"
+                    "Its keys are in several databases or do not fit in a command, so select them with --db and --match"
                 }
                 _ => "--db and --match select keys",
             };
@@ -445,6 +454,23 @@ mod tests {
                 "--db 0 --match a",
                 true,
             ),
+            ("MULTI;FLUSHDB;SET a 1;EXEC", "--output before.rdb", false),
+            (
+                "MULTI;SWAPDB 0 1;SET a 1;EXEC",
+                "--output before.rdb",
+                false,
+            ),
+            (
+                "MULTI;SWAPDB 0 1;FLUSHDB;EXEC",
+                "--output before.rdb",
+                false,
+            ),
+            ("MULTI;SET a 1;FLUSHDB;EXEC", "--db 0", true),
+            (
+                "MULTI;FLUSHDB;EXEC;MULTI;DEL a;EXEC",
+                "--db 0 --match a",
+                true,
+            ),
             ("MULTI;DEL x;EXEC;DEL a", "--db 0 --match a", false),
             (
                 "MULTI;DEL a;SELECT 1;DEL b;DEL c;EXEC",
@@ -456,6 +482,8 @@ mod tests {
             assert!(text.contains(&format!("{options} 1@2")), "{text}");
             assert_eq!(text.contains("a transaction"), has_note, "{text}");
         }
+        let text = advise("SET", &[&[(2, "MULTI;SET a 1;SWAPDB 0 1;EXEC")]]);
+        assert!(text.contains("swapped databases"), "{text}");
     }
 
     #[test]

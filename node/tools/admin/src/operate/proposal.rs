@@ -169,7 +169,11 @@ pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
     if steps.iter().any(fills_cache) {
         screen.line("A shard that reaches 'maxmemory' evicts keys, as 'maxmemory-policy' allows.");
     }
-    if cluster.shards.iter().any(|it| deletes_log(&steps, it)) {
+    if cluster
+        .shards
+        .iter()
+        .any(|it| it.is_durable && deletes_log(&steps, it))
+    {
         screen.line("This deletes a shard's log. Only an archive can then undo its writes.");
     }
 }
