@@ -130,8 +130,8 @@ fn the_printed_commands_undo_a_flush_of_three_shards_without_an_archive() {
     }
     let (entry, _) = position.rsplit_once(':').expect(position);
     let doubtful = format!("holdfast restore undo-* --to {to} --before {entry} --user nobody");
-    let output = succeeds(&cluster, &doubtful);
-    for part in ["no fourth field", "not logging in as 'nobody'"] {
+    let output = succeeds(&cluster, &format!("(cd undo-*; : >other.rdb); {doubtful}"));
+    for part in ["other.rdb", "no fourth field", "not logging in as 'nobody'"] {
         assert!(output.contains(part), "{output}");
     }
     let early = format!("holdfast restore undo-* --to {to} --before {first_write} --match list:0");

@@ -68,6 +68,29 @@ impl Location {
         }
     }
 
+    /// Returns a name in the directory that does not belong to an archive, if there is one.
+    pub fn foreign_entry(&self) -> Option<String> {
+        let Location::Directory(path) = self else {
+            return None;
+        };
+        let is_expected = |name: &str| {
+            // The store writes a file under its name followed by `#` and a number.
+            let name = name.split_once('#').map_or(name, |it| it.0);
+            name.starts_with('.')
+                || [
+                    names::MANIFEST,
+                    names::CATALOGS,
+                    names::SHARDS,
+                    names::LOCK,
+                    "lost+found",
+                ]
+                .contains(&name)
+        };
+        let entries = path.read_dir().ok()?.flatten();
+        let names = entries.map(|it| it.file_name().to_string_lossy().into_owned());
+        names.filter(|name| !is_expected(name)).min()
+    }
+
     /// Returns the full path or URL of an object.
     pub fn describe(&self, name: &str) -> String {
         format!("{}/{name}", self.to_string().trim_end_matches('/'))

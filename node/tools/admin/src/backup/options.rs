@@ -161,7 +161,7 @@ fn parse_duration(text: &str) -> Result<Duration, &'static str> {
         let number: u32 = text.strip_suffix(unit)?.parse().ok()?;
         (number > 0).then(|| Duration::from_millis(u64::from(number) * ms))
     });
-    parsed.ok_or("not a duration such as 500ms, 30s, 10m, 6h or 7d")
+    parsed.ok_or("not a duration above zero, such as 500ms, 30s, 10m, 6h or 7d")
 }
 
 pub(super) struct Options {
@@ -261,7 +261,21 @@ pub(super) fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: Environment,
 ) -> Result<Task, Error> {
-    holdfast_args::parse(command(), args, |matches| {
+    let (args, command) = (Vec::from_iter(args), command());
+    // Two words without an option between them can only be a subcommand and its archive.
+    if let [first, second, ..] = &args[..]
+        && [first, second]
+            .iter()
+            .all(|it| !it.as_encoded_bytes().starts_with(b"-"))
+        && first != "help"
+        && command.find_subcommand(first).is_none()
+    {
+        let reason = format!(
+            "{first:?} is not list, verify, prune or unregister. A backup takes one DEST, and its server as --from"
+        );
+        return holdfast_args::parse(command, [first], |_| Err(reason));
+    }
+    holdfast_args::parse(command, args, |matches| {
         Ok(match matches.subcommand() {
             None => Task::Write(options(matches)?, source(matches, env)?),
             Some(("list", matches)) => Task::List {
@@ -316,6 +330,7 @@ mod tests {
             ("dir --from 7000 --follow --keep-last 3", "add --keep"),
             ("dir --from 7000 --follow --name a/b", "Invalid name"),
             ("list gs://bucket", "neither a directory"),
+            ("verfy dir --from 7000", "\"verfy\" is not list"),
             ("prune dir", "needs --keep"),
             ("prune dir --keep-last 0", "--keep-last"),
         ] {

@@ -3,6 +3,7 @@
 use super::Error;
 use super::output::{RetryLog, log};
 use crate::common::age::now_ms;
+use crate::common::archive::foreign_files;
 use crate::common::screen::{bytes, counted};
 use holdfast_archive::{Error as ArchiveError, HEARTBEAT, Location, Retention};
 use holdfast_archive::{TAKEOVER_DELAY, Writer};
@@ -105,6 +106,9 @@ impl Drop for Permit<'_> {
 
 impl Session {
     pub fn open(location: &Location, stop: &Flag) -> Result<Session, Error> {
+        if let Some(text) = foreign_files(location) {
+            log(format!("WARNING {text}"));
+        }
         let seconds = TAKEOVER_DELAY.as_secs();
         let on_wait = || {
             log(format!(

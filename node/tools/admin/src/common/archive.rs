@@ -55,3 +55,12 @@ pub fn open_after(location: &Location, time_ms: u64) -> Result<Archive, String> 
         std::thread::sleep(CATCH_UP_PAUSE);
     }
 }
+
+/// Returns a warning if the directory has other files, which may be a newer backup by another tool.
+pub fn foreign_files(location: &Location) -> Option<String> {
+    let name = location.foreign_entry()?;
+    Some(format!(
+        "{location} has files that are not part of the archive, such as {name:?}. A restore of \
+         this directory ignores them"
+    ))
+}

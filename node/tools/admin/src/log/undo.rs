@@ -143,7 +143,7 @@ fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
     if last.transaction.is_some() {
         lines.push(
             "\nNote: that write belongs to a transaction, a script or a command with several \
-             effects.\nAny changes that it made to other keys or databases remain."
+             effects.\nThe restored keys include none of its writes, and other keys keep them."
                 .into(),
         );
     }

@@ -9,7 +9,7 @@ use super::point::{Backups, Log, Plan, Point};
 use super::selection::Selection;
 use super::source::Source;
 use super::{is_due, migrations};
-use crate::common::archive::open_after;
+use crate::common::archive::{foreign_files, open_after};
 use crate::common::screen::{Screen, counted};
 use holdfast_archive::{Archive, Location, format_time};
 use holdfast_engine::catalog::Kind;
@@ -48,6 +48,9 @@ pub fn with_plan<T>(
     input: &Input,
     mut then: impl FnMut(&Plan<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
+    if let Some(text) = foreign_files(location) {
+        Screen::new().line(&format!("Warning: {text}."));
+    }
     let mut is_inexact = false;
     let result = try_backups(location, input, |plan| {
         then(&plan).inspect_err(|_| is_inexact |= plan.is_inexact.get())
@@ -196,7 +199,7 @@ pub fn replay(
             None => "They were moving or unassigned: choose another time".into(),
         };
         return Err(format!(
-            "the archive lacks the slots {slots} at that point. {reason}. --damaged restores the \
+            "the archive lacks the slots {slots} at that point. {reason}. --damaged restores any \
              other slots"
         ));
     }

@@ -51,7 +51,7 @@ pub fn command() -> Command {
             "POSITION",
             "Restore the state before this write. Can be repeated, once per shard",
         )
-        .value_parser(|text: &str| text.parse::<Position>())
+        .value_parser(|text: &str| text.parse::<Position>().map_err(|it| format!("{it}. Copy the whole position from 'holdfast log find'")))
         .action(ArgAction::Append)
         .conflicts_with("until"),
         Patterns::arg("Restore only keys that match, and no functions or indexes. Can be repeated"),

@@ -160,7 +160,7 @@ impl Primaries {
                     false => "'databases'",
                 };
                 return Err(format!(
-                    "{place} does not have all databases of the files. It lacks {}. See {directive}",
+                    "{place} does not have all databases of the files. It lacks {}. See {directive}, or select one with --db",
                     lacking.join(", ")
                 ));
             }
