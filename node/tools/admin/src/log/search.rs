@@ -160,6 +160,9 @@ pub struct Search {
     pub server_until_ms: Option<u64>,
     /// When each shard last handed slots to one whose log was searched.
     pub hand_offs_ms: BTreeMap<ShardId, u64>,
+    /// The time of the last `SWAPDB`, whether or not it matches. Before it, database numbers meant
+    /// other databases, so no restore from then may be sent to the server.
+    pub swap_ms: Option<u64>,
     pub skipped: Skipped,
 }
 
@@ -174,6 +177,7 @@ impl Search {
             covered_ms: None,
             server_until_ms: None,
             hand_offs_ms: BTreeMap::new(),
+            swap_ms: None,
             skipped: Skipped::default(),
         }
     }
@@ -206,6 +210,9 @@ impl Search {
                             None
                         };
                         cursor.joined = None;
+                    }
+                    if effect.is("swapdb") {
+                        self.swap_ms = self.swap_ms.max(Some(cursor.time_ms));
                     }
                     let previous = cursor.flush.take();
                     let name = match effect.is("del") && departures.contains(&effect.place) {

@@ -37,8 +37,12 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
             (dir, place)
         }
     };
+    let times = hits.iter().map(|it| it.time_ms).chain(*until_ms);
+    let point_ms = times.min().expect("a restore has a hit");
+    let swap_ms = search.swap_ms.filter(|it| *it >= point_ms);
+    let is_export = *is_export || swap_ms.is_some();
     let mut restore = match is_export {
-        true => format!("    holdfast restore {archive} --output before.rdb"),
+        true => format!("    holdfast restore {archive} --output before-{point_ms}.rdb"),
         false => format!("    holdfast restore {archive} --to {place}"),
     };
     if let Source::Archive(Location::S3 { options, .. }) = source {
@@ -56,7 +60,7 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     }
     restore.extend(db.map(|db| format!(" --db {db}")));
     restore.extend(patterns.iter().map(|it| format!(" --match {}", quoted(it))));
-    restore.extend(replaces.then_some(" --replace"));
+    restore.extend((*replaces && !is_export).then_some(" --replace"));
     restore.extend((!search.skipped.breaks.is_empty()).then_some(" --damaged"));
     match until_ms {
         Some(time_ms) => restore += &format!(" --until {}", format_time(*time_ms)),
@@ -66,6 +70,13 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
         ),
     }
     lines.push(restore);
+    lines.extend(swap_ms.map(|it| {
+        format!(
+            "\nThis only writes a file, because of a SWAPDB at {}. To restore it, first swap the\n\
+         databases back to where they were at that point.",
+            format_time(it)
+        )
+    }));
     lines
 }
 

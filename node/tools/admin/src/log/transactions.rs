@@ -6,11 +6,9 @@ use holdfast_replay::each_effect;
 /// The widest effect of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
-    /// It changes only the keys that it names.
+    /// It deletes only keys that it names.
     Keys,
     Flush,
-    /// It has a `SWAPDB`, so its database numbers may mean other databases before it.
-    Swap,
 }
 
 /// Returns the reach of each transaction, in order.
@@ -21,12 +19,8 @@ pub fn reaches(effects: &[u8]) -> Vec<Reach> {
         if effect.is("multi") || effect.is("exec") {
             is_open = effect.is("multi");
             all.extend(is_open.then_some(Reach::Keys));
-        } else if let Some(reach) = all.last_mut().filter(|_| is_open) {
-            if effect.is("swapdb") {
-                *reach = Reach::Swap;
-            } else if effect.is_flush() {
-                *reach = Reach::Flush.max(*reach);
-            }
+        } else if let Some(reach) = all.last_mut().filter(|_| is_open && effect.is_flush()) {
+            *reach = Reach::Flush;
         }
         Ok(())
     });

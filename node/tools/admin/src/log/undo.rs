@@ -49,7 +49,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         )];
     }
     let given = &search.query.patterns.0;
-    let (title, restore) = suggest(last, lasts, given);
+    let (title, restore) = suggest(search, last, lasts);
     if let Some(time_ms) = search.skipped.intact_before_ms(lasts) {
         let mut lines = before_damage(search, source, lasts, restore, time_ms);
         lines.extend((rounds.len() > 1).then(|| format!(
@@ -117,6 +117,12 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         };
         lines.extend(commands(search, source, &firsts, &restore));
     }
+    // Only a server can swap databases.
+    if search.server_until_ms > Some(search.query.until_ms) {
+        lines.push(
+            "\nIf a SWAPDB followed --until, swap the databases back before a restore.".into(),
+        );
+    }
     if let Source::Nodes { observer, .. } = source {
         lines.push(
             "\nTake the backup now, because the nodes keep their history only briefly.\nThe restore is \
@@ -143,7 +149,7 @@ fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
     if last.transaction.is_some() {
         lines.push(
             "\nNote: that write belongs to a transaction, a script or a command with several \
-             effects.\nThe restored keys include none of its writes, and other keys keep them."
+             effects.\nThe restored keys include none of its writes, and other keys keep them.\nA key that it renamed or moved must be selected by its earlier name and database."
                 .into(),
         );
     }
@@ -246,20 +252,25 @@ fn is_covered(search: &Search, hits: &[&Hit]) -> bool {
 
 /// Returns a restore and its description, which says "undo" only if it selects exactly the keys
 /// that `last` affected. `hits` has that command's occurrence on each shard.
-fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
+fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
+    let given = &search.query.patterns.0;
+    let is_swapped = search.swap_ms >= Some(earliest_ms(hits));
     let (command, name) = (&last.words[0][..], last.words[0].escape_ascii());
     let scope = if given.is_empty() {
         ""
     } else {
         " for the matching keys"
     };
-    let undo = format!("To undo the last {name}{scope}");
+    let undo = match hits.iter().any(|it| it.transaction.is_some()) {
+        true => format!("To restore the selected keys from before the last {name}'s transaction"),
+        false => format!("To undo the last {name}{scope}"),
+    };
     let mut restore = Restore {
         patterns: given.to_vec(),
         ..Restore::default()
     };
     let title = match (command, last.keys.as_deref()) {
-        (b"FLUSHALL" | b"FLUSHDB", _) if last.transaction <= Some(Reach::Flush) => {
+        (b"FLUSHALL" | b"FLUSHDB", _) if !is_swapped => {
             restore.db = (command == b"FLUSHDB").then_some(last.db);
             match have_all_slots(hits) {
                 _ if overlap(hits) => format!(
@@ -274,21 +285,17 @@ fn suggest(last: &Hit, hits: &[&Hit], given: &[Vec<u8>]) -> (String, Restore) {
             }
         }
         (_, Some(keys @ [_, ..]))
-            if !TRANSFERS.contains(&command) && last.transaction <= Some(Reach::Keys) =>
+            if !TRANSFERS.contains(&command)
+                && !is_swapped
+                && last.transaction != Some(Reach::Flush) =>
         {
             restore.patterns = keys.iter().map(|key| literal_pattern(key)).collect();
             (restore.db, restore.replaces) = (Some(last.db), !last.only_deletes);
-            match last.transaction {
-                Some(_) => format!(
-                    "To restore these keys as they were before the last {name}'s transaction"
-                ),
-                None => undo,
-            }
+            undo
         }
         _ => {
             restore.is_export = true;
             let hint = match command {
-                _ if last.transaction == Some(Reach::Swap) => "Its transaction swapped databases",
                 _ if last.transaction == Some(Reach::Flush) => {
                     "Its transaction has a flush, which a search for 'FLUSH*' finds"
                 }
@@ -431,7 +438,7 @@ mod tests {
         ] {
             let text = advise("*", &[&[(2, line)]]);
             assert_eq!(text.contains("To undo"), options.is_some(), "{text}");
-            let options = options.unwrap_or("--output before.rdb");
+            let options = options.unwrap_or("--output before-2000.rdb");
             assert!(text.contains(&format!("{options} 1@2")), "{text}");
         }
     }
@@ -454,15 +461,19 @@ mod tests {
                 "--db 0 --match a",
                 true,
             ),
-            ("MULTI;FLUSHDB;SET a 1;EXEC", "--output before.rdb", false),
+            (
+                "MULTI;FLUSHDB;SET a 1;EXEC",
+                "--output before-2000.rdb",
+                false,
+            ),
             (
                 "MULTI;SWAPDB 0 1;SET a 1;EXEC",
-                "--output before.rdb",
+                "--output before-2000.rdb",
                 false,
             ),
             (
                 "MULTI;SWAPDB 0 1;FLUSHDB;EXEC",
-                "--output before.rdb",
+                "--output before-2000.rdb",
                 false,
             ),
             ("MULTI;SET a 1;FLUSHDB;EXEC", "--db 0", true),
@@ -474,7 +485,7 @@ mod tests {
             ("MULTI;DEL x;EXEC;DEL a", "--db 0 --match a", false),
             (
                 "MULTI;DEL a;SELECT 1;DEL b;DEL c;EXEC",
-                "--output before.rdb",
+                "--output before-2000.rdb",
                 false,
             ),
         ] {
@@ -483,7 +494,23 @@ mod tests {
             assert_eq!(text.contains("a transaction"), has_note, "{text}");
         }
         let text = advise("SET", &[&[(2, "MULTI;SET a 1;SWAPDB 0 1;EXEC")]]);
-        assert!(text.contains("swapped databases"), "{text}");
+        assert!(text.contains("because of a SWAPDB"), "{text}");
+    }
+
+    #[test]
+    fn no_restore_from_before_a_swap_changes_the_server() {
+        for line in ["SET a 1", "FLUSHDB"] {
+            let name = line.split(' ').next().unwrap();
+            let text = advise(name, &[&[(2, line), (3, "SWAPDB 0 1")]]);
+            assert!(
+                !text.contains("--to") && !text.contains("To undo"),
+                "{text}"
+            );
+            let text = advise(name, &[&[(2, line), (3, "SWAPDB 0 1"), (4, line)]]);
+            let (last, earlier) = text.split_once("1@4").expect(&text);
+            assert!(last.contains("--to") && !earlier.contains("--to"), "{text}");
+            assert!(earlier.contains("--output before-2000.rdb"), "{text}");
+        }
     }
 
     #[test]
