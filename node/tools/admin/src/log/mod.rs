@@ -92,6 +92,11 @@ fn parse(matches: &ArgMatches) -> Result<(Source, Query), String> {
         skips_damage: matches.get_flag("damaged"),
         limit: value::<u32>(matches, "limit").expect("a default") as usize,
     };
+    if let Some((name, _)) = query.command.split_once(' ') {
+        return Err(format!(
+            "give only the command's name, '{name}'. --match selects keys"
+        ));
+    }
     if query.since_ms > query.until_ms {
         return Err("--since is later than --until".into());
     }

@@ -302,7 +302,7 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
                 b"SWAPDB" => "Repeat it to swap the databases back",
                 _ if TRANSFERS.contains(&command) => "It moved keys between servers or shards",
                 _ if last.keys.is_none() => {
-                    "Its keys are in several databases or do not fit in a command, so select them with --db and --match"
+                    "Its keys are in several databases, or cannot all be named in a command"
                 }
                 _ => "--db and --match select keys",
             };

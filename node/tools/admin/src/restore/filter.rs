@@ -32,8 +32,10 @@ impl Filter {
         match (keys, self.patterns.is_empty(), self.db) {
             (1.., ..) | (_, true, None) => Ok(()),
             (_, true, Some(db)) => Err(format!("the source has no key in database {db}")),
-            (_, false, Some(db)) => Err(format!("no key matches --match in database {db}")),
-            (_, false, None) => Err("no key matches --match".into()),
+            (_, false, Some(db)) => Err(format!(
+                "no key matches --match in database {db} of the state being restored"
+            )),
+            (_, false, None) => Err("no key matches --match in the state being restored".into()),
         }
     }
 }
