@@ -21,10 +21,13 @@ const KEY_BYTES_MAX: usize = 8 << 10;
 const KEYLESS_MAX: usize = 4096;
 
 /// Log commands that are not writes of clients.
-const INTERNAL: [&[u8]; 5] = [b"MULTI", b"EXEC", b"PING", b"REPLCONF", KEYS_EFFECT];
+const INTERNAL: [&[u8]; 3] = [b"PING", b"REPLCONF", KEYS_EFFECT];
 
 /// Commands that only remove keys from their database.
 const DELETIONS: [&str; 3] = ["del", "unlink", "move"];
+
+/// Commands that can be undone for only some of their keys. Others may move data between keys.
+const SEPARABLE: [&str; 6] = ["del", "unlink", "mset", "msetnx", "json.mset", "ts.madd"];
 
 pub struct Query {
     /// A pattern for the command's name.
@@ -210,6 +213,7 @@ impl Search {
                             None
                         };
                         cursor.joined = None;
+                        return Ok(());
                     }
                     if effect.is("swapdb") {
                         self.swap_ms = self.swap_ms.max(Some(cursor.time_ms));
@@ -260,7 +264,9 @@ impl Search {
             Some(_) => keys.iter().any(|key| patterns.select(key)),
             None => patterns.is_empty() || effect.is_flush() || effect.is("swapdb"),
         };
-        keys.retain(|key| patterns.select(key));
+        if SEPARABLE.iter().any(|it| effect.is(it)) {
+            keys.retain(|key| patterns.select(key));
+        }
         let names_db =
             effect.is("copy") && argv.iter().skip(3).any(|it| it.eq_ignore_ascii_case(b"db"));
         let has_names = !names_db && can_be_named(&keys);

@@ -73,7 +73,7 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     lines.extend(swap_ms.map(|it| {
         format!(
             "\nThis only writes a file, because of a SWAPDB at {}. To restore it, first swap the\n\
-         databases back to where they were at that point.",
+         databases back to where they were at that point. A search for SWAPDB lists the swaps.",
             format_time(it)
         )
     }));

@@ -176,7 +176,7 @@ fn before_damage(
         .flatten()
         .any(|it| it.contains(&time_ms))
     {
-        let effect = match restore.is_export {
+        let effect = match restore.is_export || search.swap_ms >= Some(time_ms) {
             true => "It only writes a file",
             false => "It keeps existing keys, unless you add --replace",
         };
@@ -256,13 +256,17 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
     let given = &search.query.patterns.0;
     let is_swapped = search.swap_ms >= Some(earliest_ms(hits));
     let (command, name) = (&last.words[0][..], last.words[0].escape_ascii());
-    let scope = if given.is_empty() {
-        ""
-    } else {
-        " for the matching keys"
+    let mut keys = last.keys.iter().flatten();
+    let is_wider = keys.any(|it| !search.query.patterns.select(it));
+    let scope = match given.is_empty() {
+        true => "",
+        false => " for the matching keys",
     };
     let undo = match hits.iter().any(|it| it.transaction.is_some()) {
         true => format!("To restore the selected keys from before the last {name}'s transaction"),
+        false if is_wider => {
+            format!("To undo the last {name}, also for its keys that do not match")
+        }
         false => format!("To undo the last {name}{scope}"),
     };
     let mut restore = Restore {
@@ -296,7 +300,7 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
         _ => {
             restore.is_export = true;
             let hint = match command {
-                _ if last.transaction == Some(Reach::Flush) => {
+                _ if last.transaction == Some(Reach::Flush) && !last.is_flush() => {
                     "Its transaction has a flush, which a search for 'FLUSH*' finds"
                 }
                 b"SWAPDB" => "Repeat it to swap the databases back",
@@ -320,6 +324,7 @@ mod tests {
     use super::super::search::{Cursor, Query};
     use super::super::skipped::Break;
     use super::*;
+    use crate::common::selectors::Patterns;
     use holdfast_archive::Location;
     use holdfast_feed::{Body, Position, Record, ShardSlots, Tag};
     use holdfast_ids::ShardId;
@@ -332,9 +337,10 @@ mod tests {
 
     /// Each break has its shard, its last intact index, and the index at which the log resumes.
     fn advise_damaged(command: &str, logs: &[&[(u64, &str)]], breaks: &[(u8, u64, u64)]) -> String {
+        let mut words = command.split(" --match ");
         let mut search = Search::new(Query {
-            command: command.into(),
-            patterns: Default::default(),
+            command: words.next().unwrap().into(),
+            patterns: Patterns(words.map(Vec::from).collect()),
             since_ms: 0,
             until_ms: u64::MAX,
             limit: 1,
@@ -514,6 +520,21 @@ mod tests {
     }
 
     #[test]
+    fn a_pattern_narrows_an_undo_only_if_its_keys_are_independent() {
+        for (line, keys) in [
+            ("MSET a 1 b 2", "b"),
+            ("LMOVE a b LEFT LEFT", "a --match b"),
+        ] {
+            let text = advise("* --match b", &[&[(2, line)]]);
+            assert!(
+                text.contains(&format!("--db 0 --match {keys} --replace")),
+                "{text}"
+            );
+            assert_eq!(text.contains("do not match"), keys != "b", "{text}");
+        }
+    }
+
+    #[test]
     fn a_second_flush_of_one_shard_is_not_combined_with_the_first_of_all() {
         let twice = [(2, "FLUSHALL"), (5, "SET a 1"), (9, "FLUSHALL")];
         let text = advise("FLUSHALL", &[&twice, &[(3, "FLUSHALL")]]);
@@ -533,7 +554,11 @@ mod tests {
 
     #[test]
     fn a_flush_that_deleted_nothing_is_skipped() {
-        let log = [(2, "FLUSHALL ASYNC"), (3, "FLUSHALL"), (4, "FLUSHDB")];
+        let log = [
+            (2, "FLUSHALL ASYNC"),
+            (3, "MULTI;FLUSHALL;EXEC"),
+            (4, "FLUSHDB"),
+        ];
         let text = advise("FLUSH*", &[&log, &log]);
         assert!(text.contains("HOST:PORT 1@2 2@2 A restore"), "{text}");
         assert!(!text.contains("earlier"), "{text}");
