@@ -560,6 +560,7 @@ fn a_copy_in_import_mode_receives_expired_keys() {
         &format!("holdfast restore {dir}/dump.rdb --to {port} --user limited --password secret"),
     );
     assert!(output.contains("Expired keys skipped: 2"), "{output}");
+    assert!(output.contains("is in import mode, but"), "{output}");
     for keys in [2, 0] {
         let output = succeeds(
             &cluster,

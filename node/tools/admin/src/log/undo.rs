@@ -14,6 +14,9 @@ const EARLIER_FLUSHES_MAX: usize = 3;
 /// Writes on different shards count as simultaneous within this time, because clocks differ.
 const SIMULTANEOUS_MS: u64 = 1000;
 
+/// The commands that expiry logs. An archive does not record what caused them.
+const EXPIRIES: [&[u8]; 3] = [b"DEL", b"UNLINK", b"HDEL"];
+
 /// The two halves of a key's migration, which a restore does not move back.
 const TRANSFERS: [&[u8]; 2] = [b"MIGRATE", b"RESTORE-ASKING"];
 
@@ -101,15 +104,18 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let firsts = first_match(search);
     // Damage can hide the first match.
     if !rounds.contains(&firsts) && is_restorable(&firsts) && search.skipped.breaks.is_empty() {
+        let keys = if given.is_empty() {
+            "all keys"
+        } else {
+            "the matching keys"
+        };
+        let option = match search.swap_ms >= Some(earliest_ms(&firsts)) {
+            true => "",
+            false => ".\nAdd --replace to also revert the keys that still exist",
+        };
         lines.push(format!(
             "\nTo go back before the first match instead (--since narrows the search). This \
-             restores\n{} of all databases, including those deleted on purpose since.\nAdd \
-             --replace to also revert the keys that still exist:\n",
-            if given.is_empty() {
-                "all keys"
-            } else {
-                "the matching keys"
-            }
+             restores\n{keys} of all databases, including those deleted on purpose since{option}:\n"
         ));
         let restore = Restore {
             patterns: given.clone(),
@@ -146,6 +152,10 @@ fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
         existing.into(),
         "It deletes nothing, so keys that did not exist before remain.".into(),
     ];
+    if EXPIRIES.contains(&&last.words[0][..]) {
+        lines.push("\nNote: an expiry looks the same, but this does not undo one, because expired data is\n\
+             skipped. In that case, undo the write that set the TTL, such as PEXPIREAT.".into());
+    }
     if last.transaction.is_some() {
         lines.push(
             "\nNote: that write belongs to a transaction, a script or a command with several \
@@ -303,6 +313,9 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
                 _ if last.transaction == Some(Reach::Flush) && !last.is_flush() => {
                     "Its transaction has a flush, which a search for 'FLUSH*' finds"
                 }
+                b"FUNCTION" | b"FT._DEFINE" => {
+                    "Restore this file into a spare server, and copy from there with FUNCTION DUMP or FT._EXPORT"
+                }
                 b"SWAPDB" => "Repeat it to swap the databases back",
                 _ if TRANSFERS.contains(&command) => "It moved keys between servers or shards",
                 _ if last.keys.is_none() => {
@@ -320,291 +333,4 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::search::{Cursor, Query};
-    use super::super::skipped::Break;
-    use super::*;
-    use crate::common::selectors::Patterns;
-    use holdfast_archive::Location;
-    use holdfast_feed::{Body, Position, Record, ShardSlots, Tag};
-    use holdfast_ids::ShardId;
-
-    /// Searches one log per shard, whose records are `(index and seconds, command)`. Each log has a
-    /// snapshot at index 1. Returns the advice with the positions as `SHARD@INDEX`.
-    fn advise(command: &str, logs: &[&[(u64, &str)]]) -> String {
-        advise_damaged(command, logs, &[])
-    }
-
-    /// Each break has its shard, its last intact index, and the index at which the log resumes.
-    fn advise_damaged(command: &str, logs: &[&[(u64, &str)]], breaks: &[(u8, u64, u64)]) -> String {
-        let mut words = command.split(" --match ");
-        let mut search = Search::new(Query {
-            command: words.next().unwrap().into(),
-            patterns: Patterns(words.map(Vec::from).collect()),
-            since_ms: 0,
-            until_ms: u64::MAX,
-            limit: 1,
-            skips_damage: false,
-        });
-        search.covered_ms = Some(vec![0..=1_000_000, 2_000_000..=3_000_000]);
-        search
-            .skipped
-            .breaks
-            .extend(breaks.iter().map(|&(id, from, until)| Break {
-                position: Position::after(ShardId([id; 20]), from, Tag(0)),
-                from_ms: from * 1000,
-                until_ms: until * 1000,
-            }));
-        for (id, log) in (1..).zip(logs) {
-            let shard = ShardId([id; 20]);
-            let snapshot = Position::after(shard, 1, Tag(0));
-            let mut cursor = Cursor::new(shard, &ShardSlots::new(shard), Some(snapshot));
-            for &(index, line) in *log {
-                let mut effects = Vec::new();
-                for command in line.split(';') {
-                    holdfast_resp::write::command(
-                        &mut effects,
-                        &Vec::from_iter(command.split(' ')),
-                    );
-                }
-                let record = Record {
-                    index,
-                    tag: Tag(0),
-                    time_ms: Some(index * 1000),
-                    body: Body::Effects(effects.into()),
-                    causes: Default::default(),
-                };
-                search.add(&mut cursor, &record).unwrap();
-            }
-        }
-        let text = advice(&search, &Source::Archive(Location::Directory("a".into()))).join("\n");
-        let words = text
-            .split_whitespace()
-            .filter(|it| !["\\", "--before"].contains(it));
-        let short = |word: &str| match word.parse::<Position>() {
-            Ok(it) => format!("{}@{}", it.shard.0[0], it.index),
-            Err(_) => word.to_owned(),
-        };
-        Vec::from_iter(words.map(short)).join(" ")
-    }
-
-    #[test]
-    fn a_flush_is_undone_on_each_shard_that_received_it() {
-        let text = advise(
-            "flush*",
-            &[
-                &[
-                    (2, "FLUSHALL"),
-                    (3, "SET a 1"),
-                    (900, "FLUSHALL"),
-                    (902, "FLUSHALL"),
-                ],
-                &[(901, "flushall")],
-                &[(2, "FLUSHALL")],
-            ],
-        );
-        assert!(text.contains("HOST:PORT 1@900 2@901 A restore"), "{text}");
-        assert!(
-            text.contains("only some shards") && !text.contains("To undo"),
-            "{text}"
-        );
-        assert!(text.contains("would miss writes"), "{text}");
-        assert!(text.ends_with("HOST:PORT 1@2 3@2"), "{text}");
-    }
-
-    #[test]
-    fn going_back_before_the_first_match_ignores_later_matches_on_other_shards() {
-        let text = advise(
-            "SET",
-            &[&[(2, "SET a 1")], &[(2, "SET b 1")], &[(9, "SET c 1")]],
-        );
-        assert!(text.ends_with("HOST:PORT 1@2 2@2"), "{text}");
-    }
-
-    #[test]
-    fn a_write_is_undone_only_for_its_keys() {
-        let text = advise("*", &[&[(2, "SET a 1")], &[(3, "MSET it's* 1 \n 2")]]);
-        let expected = r"--match 'it'\''s\*' --match $'\x0a' --replace 2@3 A restore with";
-        assert!(text.contains(expected), "{text}");
-    }
-
-    #[test]
-    fn only_a_restore_of_exactly_the_changed_keys_is_called_an_undo() {
-        let many = format!("MSET{}", " key 1".repeat(101));
-        for (line, options) in [
-            ("SUNIONSTORE a b c", Some("--db 0 --match a --replace")),
-            ("RENAME a b", Some("--db 0 --match a --match b --replace")),
-            ("DEL -a", Some(r"--db 0 --match '\-a'")),
-            ("MOVE a 1", Some("--db 0 --match a")),
-            ("COPY a b DB 1 REPLACE", None),
-            ("SWAPDB 0 1", None),
-            ("FUNCTION FLUSH", None),
-            ("SET \0 1", None),
-            (&many, None),
-        ] {
-            let text = advise("*", &[&[(2, line)]]);
-            assert_eq!(text.contains("To undo"), options.is_some(), "{text}");
-            let options = options.unwrap_or("--output before-2000.rdb");
-            assert!(text.contains(&format!("{options} 1@2")), "{text}");
-        }
-    }
-
-    #[test]
-    fn an_undo_covers_the_other_matches_of_its_transaction() {
-        for (line, options, has_note) in [
-            (
-                "DEL x;MULTI;DEL a;SET y 1;DEL b a;EXEC",
-                "--db 0 --match a --match y --match b --replace",
-                true,
-            ),
-            (
-                "MULTI;DEL a;UNLINK b;EXEC",
-                "--db 0 --match a --match b",
-                true,
-            ),
-            (
-                "MULTI;DEL x;EXEC;MULTI;DEL a;EXEC",
-                "--db 0 --match a",
-                true,
-            ),
-            (
-                "MULTI;FLUSHDB;SET a 1;EXEC",
-                "--output before-2000.rdb",
-                false,
-            ),
-            (
-                "MULTI;SWAPDB 0 1;SET a 1;EXEC",
-                "--output before-2000.rdb",
-                false,
-            ),
-            (
-                "MULTI;SWAPDB 0 1;FLUSHDB;EXEC",
-                "--output before-2000.rdb",
-                false,
-            ),
-            ("MULTI;SET a 1;FLUSHDB;EXEC", "--db 0", true),
-            (
-                "MULTI;FLUSHDB;EXEC;MULTI;DEL a;EXEC",
-                "--db 0 --match a",
-                true,
-            ),
-            ("MULTI;DEL x;EXEC;DEL a", "--db 0 --match a", false),
-            (
-                "MULTI;DEL a;SELECT 1;DEL b;DEL c;EXEC",
-                "--output before-2000.rdb",
-                false,
-            ),
-        ] {
-            let text = advise("*", &[&[(2, line)]]);
-            assert!(text.contains(&format!("{options} 1@2")), "{text}");
-            assert_eq!(text.contains("a transaction"), has_note, "{text}");
-        }
-        let text = advise("SET", &[&[(2, "MULTI;SET a 1;SWAPDB 0 1;EXEC")]]);
-        assert!(text.contains("because of a SWAPDB"), "{text}");
-    }
-
-    #[test]
-    fn no_restore_from_before_a_swap_changes_the_server() {
-        for line in ["SET a 1", "FLUSHDB"] {
-            let name = line.split(' ').next().unwrap();
-            let text = advise(name, &[&[(2, line), (3, "SWAPDB 0 1")]]);
-            assert!(
-                !text.contains("--to") && !text.contains("To undo"),
-                "{text}"
-            );
-            let text = advise(name, &[&[(2, line), (3, "SWAPDB 0 1"), (4, line)]]);
-            let (last, earlier) = text.split_once("1@4").expect(&text);
-            assert!(last.contains("--to") && !earlier.contains("--to"), "{text}");
-            assert!(earlier.contains("--output before-2000.rdb"), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_pattern_narrows_an_undo_only_if_its_keys_are_independent() {
-        for (line, keys) in [
-            ("MSET a 1 b 2", "b"),
-            ("LMOVE a b LEFT LEFT", "a --match b"),
-        ] {
-            let text = advise("* --match b", &[&[(2, line)]]);
-            assert!(
-                text.contains(&format!("--db 0 --match {keys} --replace")),
-                "{text}"
-            );
-            assert_eq!(text.contains("do not match"), keys != "b", "{text}");
-        }
-    }
-
-    #[test]
-    fn a_second_flush_of_one_shard_is_not_combined_with_the_first_of_all() {
-        let twice = [(2, "FLUSHALL"), (5, "SET a 1"), (9, "FLUSHALL")];
-        let text = advise("FLUSHALL", &[&twice, &[(3, "FLUSHALL")]]);
-        assert!(text.contains("HOST:PORT 1@9 A restore"), "{text}");
-    }
-
-    #[test]
-    fn each_of_two_flushes_is_undone_although_only_one_shard_was_written_in_between() {
-        let busy = [(2, "FLUSHALL"), (4, "SET a 1"), (5, "FLUSHALL")];
-        let text = advise("FLUSHALL", &[&busy, &[(4, "FLUSHALL"), (9, "FLUSHALL")]]);
-        assert!(text.contains("HOST:PORT 1@5 2@9 A restore"), "{text}");
-        assert!(
-            text.ends_with("before it: holdfast restore a --to HOST:PORT 1@2 2@4"),
-            "{text}"
-        );
-    }
-
-    #[test]
-    fn a_flush_that_deleted_nothing_is_skipped() {
-        let log = [
-            (2, "FLUSHALL ASYNC"),
-            (3, "MULTI;FLUSHALL;EXEC"),
-            (4, "FLUSHDB"),
-        ];
-        let text = advise("FLUSH*", &[&log, &log]);
-        assert!(text.contains("HOST:PORT 1@2 2@2 A restore"), "{text}");
-        assert!(!text.contains("earlier"), "{text}");
-    }
-
-    #[test]
-    fn damage_that_affects_a_write_moves_the_restore_before_it() {
-        let (flush, set): (&[_], &[_]) = (&[(500, "FLUSHALL")], &[(500, "SET a 1")]);
-        let before = |seconds: u64| format!("--until {}", format_time(seconds * 1000 - 1));
-        for (logs, breaks, expected) in [
-            ([flush, &[]], &[(2, 490, 510)][..], before(490)),
-            ([flush, &[]], &[(2, 490, 499)], before(490)),
-            ([flush, &[]], &[(2, 501, 510)], before(500)),
-            ([flush, flush], &[(2, 490, 499)], before(490)),
-            (
-                [flush, flush],
-                &[(2, 500, 510), (1, 5, 9)],
-                "1@500 2@500".into(),
-            ),
-            ([set, &[]], &[(2, 490, 499), (2, 501, 510)], "1@500".into()),
-            ([set, &[]], &[(2, 490, 510), (1, 480, 495)], before(480)),
-        ] {
-            let text = advise_damaged("*", &logs, breaks);
-            assert!(
-                text.contains(&format!("--damaged {expected}")),
-                "{breaks:?}: {text}"
-            );
-            assert!(!text.contains("--replace --damaged --until"), "{text}");
-        }
-    }
-
-    #[test]
-    fn no_restore_is_suggested_for_a_write_in_a_gap() {
-        let text = advise("FLUSHALL", &[&[(1500, "FLUSHALL")]]);
-        assert!(
-            text.contains("--history") && !text.contains("holdfast restore"),
-            "{text}"
-        );
-    }
-
-    #[test]
-    fn a_write_before_the_oldest_snapshot_cannot_be_undone() {
-        let text = advise("FLUSHALL", &[&[(1, "FLUSHALL")], &[(2, "FLUSHALL")]]);
-        assert!(
-            text.contains("cannot be undone") && !text.contains("holdfast"),
-            "{text}"
-        );
-    }
-}
+mod tests;

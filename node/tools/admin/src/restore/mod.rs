@@ -179,7 +179,7 @@ impl Restore {
             options,
             sources: selection.sources,
             inventory,
-            sends_expired: primaries.are_importing()?,
+            sends_expired: primaries.are_importing(&mut screen)?,
             primaries,
             is_cluster: facts.is_clustered,
             codec,

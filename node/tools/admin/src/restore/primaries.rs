@@ -173,7 +173,7 @@ impl Primaries {
     ///
     /// # Errors
     /// Fails if a primary cannot be queried.
-    pub fn are_importing(&mut self) -> Result<bool, String> {
+    pub fn are_importing(&mut self, screen: &mut Screen) -> Result<bool, String> {
         for Primary { peer, .. } in &mut self.all {
             let mode = peer.directive("import-mode");
             if mode.map_err(|e| format!("{}: {e}", peer.place))?.as_deref() != Some("yes") {
@@ -181,7 +181,13 @@ impl Primaries {
             }
             match peer.call(&["CLIENT", "IMPORT-SOURCE", "ON"]) {
                 Ok(_) => {}
-                Err(PeerError::Refused(_)) => return Ok(false),
+                Err(PeerError::Refused(reason)) => {
+                    screen.line(&format!(
+                        "Warning: {} is in import mode, but expired keys are skipped: {reason}",
+                        peer.place
+                    ));
+                    return Ok(false);
+                }
                 Err(error) => return Err(format!("{}: {error}", peer.place)),
             }
         }
