@@ -7,7 +7,7 @@ use holdfast_engine::{KEYS_EFFECT, Key, glob, key_slot};
 use holdfast_feed::{Body, Position, Record, ShardSlots, migrated};
 use holdfast_ids::{SLOTS, ShardId, SlotSet};
 use holdfast_replay::{Effect, each_effect};
-use std::cell::LazyCell;
+use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -37,6 +37,23 @@ pub struct Query {
     pub until_ms: u64,
     pub limit: usize,
     pub skips_damage: bool,
+}
+
+impl Query {
+    fn has_name(&self, name: &[u8]) -> bool {
+        glob::matches_nocase(self.command.as_bytes(), name)
+    }
+
+    /// Returns whether an effect writes a key that no hit for it would name.
+    fn omits(&self, effect: Effect<'_>) -> bool {
+        let keys = written_keys(effect);
+        let mut selected = keys.iter().map(|key| self.patterns.select(key));
+        let is_named = match is_one_of(effect, &SEPARABLE) {
+            true => selected.all(|it| it),
+            false => selected.any(|it| it),
+        };
+        !(keys.is_empty() || is_named && self.has_name(effect.argv[0]))
+    }
 }
 
 /// A matching write. Hits are ordered by time.
@@ -163,9 +180,8 @@ pub struct Search {
     pub server_until_ms: Option<u64>,
     /// When each shard last handed slots to one whose log was searched.
     pub hand_offs_ms: BTreeMap<ShardId, u64>,
-    /// The time of the last `SWAPDB`, whether or not it matches. Before it, database numbers meant
-    /// other databases, so no restore from then may be sent to the server.
-    pub swap_ms: Option<u64>,
+    /// The time and position of the last `SWAPDB`, whether or not it matches.
+    swap: Option<(u64, Position)>,
     pub skipped: Skipped,
 }
 
@@ -180,9 +196,22 @@ impl Search {
             covered_ms: None,
             server_until_ms: None,
             hand_offs_ms: BTreeMap::new(),
-            swap_ms: None,
+            swap: None,
             skipped: Skipped::default(),
         }
+    }
+
+    /// Returns the time of a `SWAPDB` after `until_ms` or the point before `hits`. Database numbers
+    /// then meant other databases, so that state must not be sent to the server.
+    pub fn swap_after(&self, hits: &[&Hit], until_ms: Option<u64>) -> Option<u64> {
+        let swap @ (time_ms, _) = self.swap?;
+        let start = |hit: &Hit| match hit.transaction {
+            Some(_) => (hit.time_ms, hit.position.at(0)),
+            None => (hit.time_ms, hit.position),
+        };
+        let follows =
+            until_ms.is_some_and(|it| it < time_ms) || hits.iter().any(|it| start(it) <= swap);
+        follows.then_some(time_ms)
     }
 
     /// Examines the next record of a log. Logs may overlap.
@@ -203,7 +232,7 @@ impl Search {
                 }) => {}
             Body::Effects(effects) => {
                 let departures = LazyCell::new(|| departures(effects));
-                let reaches = LazyCell::new(|| reaches(effects));
+                let all = OnceCell::new();
                 let (mut numbers, mut transaction) = (0.., None);
                 each_effect(effects, |effect| {
                     if effect.is("multi") || effect.is("exec") {
@@ -216,7 +245,8 @@ impl Search {
                         return Ok(());
                     }
                     if effect.is("swapdb") {
-                        self.swap_ms = self.swap_ms.max(Some(cursor.time_ms));
+                        let position = record.end(cursor.shard).at(effect.place);
+                        self.swap = self.swap.max(Some((cursor.time_ms, position)));
                     }
                     let previous = cursor.flush.take();
                     let name = match effect.is("del") && departures.contains(&effect.place) {
@@ -226,7 +256,9 @@ impl Search {
                     if let Some(mut hit) = self.examine(cursor, record, name, effect) {
                         let includes = |it: Rc<Hit>| it.words[0] == b"FLUSHALL" || it.is_like(&hit);
                         hit.repeats = effect.is_flush() && previous.is_some_and(includes);
-                        hit.transaction = transaction.map(|number: usize| reaches[number]);
+                        hit.transaction = transaction.map(|number: usize| {
+                            all.get_or_init(|| reaches(effects, |it| self.query.omits(it)))[number]
+                        });
                         let hit = cursor.join_transaction(hit);
                         cursor.flush = effect.is_flush().then(|| hit.clone());
                         self.insert(hit);
@@ -247,24 +279,16 @@ impl Search {
         effect: Effect<'_>,
     ) -> Option<Hit> {
         let (argv, patterns) = (effect.argv, &self.query.patterns);
-        if !glob::matches_nocase(self.query.command.as_bytes(), name)
-            || INTERNAL.iter().any(|name| effect.is(name))
-        {
+        if !self.query.has_name(name) || is_one_of(effect, &INTERNAL) {
             return None;
         }
-        let mut keys: Vec<&[u8]> = Vec::new();
-        if let Some(spec) = effect.spec() {
-            // This fails only after the last key, if optional ones are absent.
-            let _ = spec.each_key(argv, &mut |at, flags| {
-                keys.extend(argv.get(at).filter(|_| !flags.has(Key::RO)));
-            });
-        }
+        let mut keys = written_keys(effect);
         let is_selected = match keys.first() {
             Some(key) if cursor.hidden.contains(key_slot(key)) => false,
             Some(_) => keys.iter().any(|key| patterns.select(key)),
             None => patterns.is_empty() || effect.is_flush() || effect.is("swapdb"),
         };
-        if SEPARABLE.iter().any(|it| effect.is(it)) {
+        if is_one_of(effect, &SEPARABLE) {
             keys.retain(|key| patterns.select(key));
         }
         let names_db =
@@ -281,7 +305,7 @@ impl Search {
                 false => cursor.slots.clone(),
             },
             keys: has_names.then(|| keys.iter().map(|key| key.to_vec()).collect()),
-            only_deletes: DELETIONS.iter().any(|it| effect.is(it)),
+            only_deletes: is_one_of(effect, &DELETIONS),
             transaction: None,
             can_be_undone: cursor.snapshot.is_some_and(|index| index < record.index),
             repeats: false,
@@ -316,6 +340,21 @@ impl Search {
             self.has_more = true;
         }
     }
+}
+
+fn is_one_of(effect: Effect<'_>, names: &[impl AsRef<[u8]>]) -> bool {
+    names.iter().any(|name| effect.is(name))
+}
+
+fn written_keys(effect: Effect<'_>) -> Vec<&[u8]> {
+    let mut keys = Vec::new();
+    if let Some(spec) = effect.spec() {
+        // This fails only after the last key, if optional ones are absent.
+        let _ = spec.each_key(effect.argv, &mut |at, flags| {
+            keys.extend(effect.argv.get(at).filter(|_| !flags.has(Key::RO)));
+        });
+    }
+    keys
 }
 
 /// Returns the places of the deletions that `MIGRATE` has logged.

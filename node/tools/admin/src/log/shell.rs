@@ -39,7 +39,7 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     };
     let times = hits.iter().map(|it| it.time_ms).chain(*until_ms);
     let point_ms = times.min().expect("a restore has a hit");
-    let swap_ms = search.swap_ms.filter(|it| *it >= point_ms);
+    let swap_ms = search.swap_after(hits, *until_ms);
     let is_export = *is_export || swap_ms.is_some();
     let mut restore = match is_export {
         true => format!("    holdfast restore {archive} --output before-{point_ms}.rdb"),

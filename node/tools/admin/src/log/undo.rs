@@ -47,7 +47,8 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         };
         return vec![format!(
             "\nThe last {name} cannot be undone from this {log}, which lacks some shards at that \
-             time.\n{hint}.\nOtherwise, 'restore --damaged' with a --before position for each remaining \
+             time.\n{hint}.\nOtherwise, 'restore --damaged' with a --before position for each \
+             remaining \
              shard may restore their slots."
         )];
     }
@@ -109,7 +110,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         } else {
             "the matching keys"
         };
-        let option = match search.swap_ms >= Some(earliest_ms(&firsts)) {
+        let option = match search.swap_after(&firsts, None).is_some() {
             true => "",
             false => ".\nAdd --replace to also revert the keys that still exist",
         };
@@ -131,8 +132,10 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     }
     if let Source::Nodes { observer, .. } = source {
         lines.push(
-            "\nTake the backup now, because the nodes keep their history only briefly.\nThe restore is \
-             refused if any shard no longer has its state of that time.".into(),
+            "\nTake the backup now, because the nodes keep their history only briefly.\nThe \
+             restore is \
+             refused if any shard no longer has its state of that time."
+                .into(),
         );
         if observer.login().password.is_some() || observer.login().tls.is_some() {
             lines.push("Add your login and TLS options to both commands.".into());
@@ -145,7 +148,10 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
 fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
     let existing = match restore.replaces {
         _ if restore.is_export => return Vec::new(),
-        true => "\nA restore with --replace also discards all later writes to these keys.",
+        true => {
+            "\nA restore with --replace also discards all later writes to these keys, \
+             including\nany data that was moved into them from other keys."
+        }
         false => "\nA restore keeps existing keys. --replace discards later writes to them.",
     };
     let mut lines = vec![
@@ -153,13 +159,18 @@ fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
         "It deletes nothing, so keys that did not exist before remain.".into(),
     ];
     if EXPIRIES.contains(&&last.words[0][..]) {
-        lines.push("\nNote: an expiry looks the same, but this does not undo one, because expired data is\n\
-             skipped. In that case, undo the write that set the TTL, such as PEXPIREAT.".into());
+        lines.push(
+            "\nNote: an expiry looks the same, but this does not undo one, because expired \
+        data is\n\
+             skipped. In that case, undo the write that set the TTL, such as PEXPIREAT."
+                .into(),
+        );
     }
     if last.transaction.is_some() {
         lines.push(
             "\nNote: that write belongs to a transaction, a script or a command with several \
-             effects.\nThe restored keys include none of its writes, and other keys keep them.\nA key that it renamed or moved must be selected by its earlier name and database."
+             effects.\nThe restored keys include none of its writes, and other keys keep them.\nA \
+             key that it renamed or moved must be selected by its earlier name and database."
                 .into(),
         );
     }
@@ -186,7 +197,7 @@ fn before_damage(
         .flatten()
         .any(|it| it.contains(&time_ms))
     {
-        let effect = match restore.is_export || search.swap_ms >= Some(time_ms) {
+        let effect = match restore.is_export || search.swap_after(hits, Some(time_ms)).is_some() {
             true => "It only writes a file",
             false => "It keeps existing keys, unless you add --replace",
         };
@@ -204,7 +215,8 @@ fn before_damage(
     }
     lines.push(
         "\nTo keep the other shards' later writes, pass 'restore' a --before position for each \
-         shard,\nand for a damaged shard its last intact one. Check the warnings with --dry-run first."
+         shard,\nand for a damaged shard its last intact one. Check the warnings with --dry-run \
+         first."
             .into(),
     );
     lines
@@ -264,7 +276,12 @@ fn is_covered(search: &Search, hits: &[&Hit]) -> bool {
 /// that `last` affected. `hits` has that command's occurrence on each shard.
 fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
     let given = &search.query.patterns.0;
-    let is_swapped = search.swap_ms >= Some(earliest_ms(hits));
+    let is_swapped = search.swap_after(hits, None).is_some();
+    let is_separable = match last.transaction {
+        None | Some(Reach::Matches) => true,
+        Some(Reach::Others) => last.only_deletes,
+        Some(Reach::Flush) => false,
+    };
     let (command, name) = (&last.words[0][..], last.words[0].escape_ascii());
     let mut keys = last.keys.iter().flatten();
     let is_wider = keys.any(|it| !search.query.patterns.select(it));
@@ -273,6 +290,9 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
         false => " for the matching keys",
     };
     let undo = match hits.iter().any(|it| it.transaction.is_some()) {
+        true if is_wider => format!(
+            "To restore these keys, not all of which match, from before the last {name}'s transaction"
+        ),
         true => format!("To restore the selected keys from before the last {name}'s transaction"),
         false if is_wider => {
             format!("To undo the last {name}, also for its keys that do not match")
@@ -299,9 +319,7 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
             }
         }
         (_, Some(keys @ [_, ..]))
-            if !TRANSFERS.contains(&command)
-                && !is_swapped
-                && last.transaction != Some(Reach::Flush) =>
+            if !TRANSFERS.contains(&command) && !is_swapped && is_separable =>
         {
             restore.patterns = keys.iter().map(|key| literal_pattern(key)).collect();
             (restore.db, restore.replaces) = (Some(last.db), !last.only_deletes);
@@ -309,20 +327,7 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
         }
         _ => {
             restore.is_export = true;
-            let hint = match command {
-                _ if last.transaction == Some(Reach::Flush) && !last.is_flush() => {
-                    "Its transaction has a flush, which a search for 'FLUSH*' finds"
-                }
-                b"FUNCTION" | b"FT._DEFINE" => {
-                    "Restore this file into a spare server, and copy from there with FUNCTION DUMP or FT._EXPORT"
-                }
-                b"SWAPDB" => "Repeat it to swap the databases back",
-                _ if TRANSFERS.contains(&command) => "It moved keys between servers or shards",
-                _ if last.keys.is_none() => {
-                    "Its keys are in several databases, or cannot all be named in a command"
-                }
-                _ => "--db and --match select keys",
-            };
+            let hint = alternative(last);
             format!(
                 "No restore reverts only the last {name}. {hint}.\nThis writes the state of all \
                  databases before it{scope} to a file"
@@ -330,6 +335,30 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
         }
     };
     (title, restore)
+}
+
+/// Says why no restore undoes a write, or what to do instead.
+fn alternative(last: &Hit) -> &'static str {
+    let command = &last.words[0][..];
+    match command {
+        _ if last.transaction == Some(Reach::Flush) && !last.is_flush() => {
+            "Its transaction has a flush, which a search for 'FLUSH*' finds"
+        }
+        b"FUNCTION" | b"FT._DEFINE" => {
+            "Restore this file into a spare server, and copy from there with FUNCTION DUMP or \
+             FT._EXPORT"
+        }
+        b"SWAPDB" => "Repeat it to swap the databases back",
+        _ if TRANSFERS.contains(&command) => "It moved keys between servers or shards",
+        _ if last.keys.is_none() => {
+            "Its keys are in several databases, or cannot all be named in a command"
+        }
+        _ if last.transaction == Some(Reach::Others) => {
+            "Its transaction has other writes. To undo them all, search for '*' with its time as \
+             --until, and no --match"
+        }
+        _ => "--db and --match select keys",
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,3 @@
-
 use super::super::search::{Cursor, Query};
 use super::super::skipped::Break;
 use super::*;
@@ -284,6 +283,37 @@ fn a_write_before_the_oldest_snapshot_cannot_be_undone() {
     let text = advise("FLUSHALL", &[&[(1, "FLUSHALL")], &[(2, "FLUSHALL")]]);
     assert!(
         text.contains("cannot be undone") && !text.contains("holdfast"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_part_of_a_transaction_is_not_overwritten() {
+    for (query, line, is_offered) in [
+        (
+            "* --match c",
+            "LMOVE a b LEFT LEFT;LMOVE b c LEFT LEFT",
+            false,
+        ),
+        (
+            "* --match b",
+            "LMOVE a b LEFT LEFT;LMOVE b c LEFT LEFT",
+            true,
+        ),
+        ("SET", "SET b 1;DEL a", false),
+        ("* --match b", "MSET a 1 b 2;INCR b", false),
+        ("DEL", "SET b 1;DEL a", true),
+    ] {
+        let text = advise(query, &[&[(2, &format!("MULTI;{line};EXEC"))]]);
+        assert_eq!(text.contains("--db 0"), is_offered, "{text}");
+    }
+}
+
+#[test]
+fn a_swap_just_before_a_write_does_not_prevent_its_undo() {
+    let text = advise("DEL", &[&[(2, "SWAPDB 0 1;DEL a")]]);
+    assert!(
+        text.contains("To undo") && !text.contains("SWAPDB"),
         "{text}"
     );
 }
