@@ -44,6 +44,13 @@ fn undo_commands(output: &str) -> &str {
         .expect(output)
 }
 
+/// Returns those commands for a server, and the one that restores their file, if they write one.
+fn undo_at(output: &str, port: u16) -> String {
+    let second = output.split('\'').find(|it| it.contains("restore FILE"));
+    let second = second.unwrap_or_default().replace("FILE", "before-*.rdb");
+    format!("{}\n{second}", undo_commands(output)).replace("HOST:PORT", &port.to_string())
+}
+
 /// Returns the time and the position of the first write that `log find` lists.
 fn first_hit(output: &str) -> [&str; 2] {
     let mut words = output
@@ -512,10 +519,7 @@ fn a_server_is_restored_to_a_time_or_a_position_unless_the_archive_is_damaged() 
         &cluster,
         &format!("holdfast log find SET archive --match 'c*' --since {time}"),
     );
-    succeeds(
-        &cluster,
-        &undo_commands(&found).replace("HOST:PORT", &from.to_string()),
-    );
+    succeeds(&cluster, &undo_at(&found, from));
     assert_eq!(
         [client.ask("GET counter"), client.ask("DBSIZE")],
         ["2", "2"]
@@ -654,8 +658,7 @@ fn an_undo_changes_only_its_database_and_logs_in_from_the_environment() {
     // The first restore must ignore the password, which the server does not have yet.
     for (command, expected) in [("FLUSHDB", "bad"), ("SET", "good")] {
         let found = succeeds(&cluster, &format!("holdfast log find {command} archive"));
-        assert!(found.contains("To undo"), "{found}");
-        let undo = undo_commands(&found).replace("HOST:PORT", &port.to_string());
+        let undo = undo_at(&found, port);
         succeeds(
             &cluster,
             &format!("export HOLDFAST_PASSWORD=secret\n{undo}"),

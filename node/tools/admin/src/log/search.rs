@@ -7,7 +7,7 @@ use holdfast_engine::{KEYS_EFFECT, Key, glob, key_slot};
 use holdfast_feed::{Body, Position, Record, ShardSlots, migrated};
 use holdfast_ids::{SLOTS, ShardId, SlotSet};
 use holdfast_replay::{Effect, each_effect};
-use std::cell::{LazyCell, OnceCell};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -27,7 +27,15 @@ const INTERNAL: [&[u8]; 3] = [b"PING", b"REPLCONF", KEYS_EFFECT];
 const DELETIONS: [&str; 3] = ["del", "unlink", "move"];
 
 /// Commands that can be undone for only some of their keys. Others may move data between keys.
-const SEPARABLE: [&str; 6] = ["del", "unlink", "mset", "msetnx", "json.mset", "ts.madd"];
+const SEPARABLE: [&str; 7] = [
+    "del",
+    "unlink",
+    "mset",
+    "msetex",
+    "msetnx",
+    "json.mset",
+    "ts.madd",
+];
 
 pub struct Query {
     /// A pattern for the command's name.
@@ -37,23 +45,6 @@ pub struct Query {
     pub until_ms: u64,
     pub limit: usize,
     pub skips_damage: bool,
-}
-
-impl Query {
-    fn has_name(&self, name: &[u8]) -> bool {
-        glob::matches_nocase(self.command.as_bytes(), name)
-    }
-
-    /// Returns whether an effect writes a key that no hit for it would name.
-    fn omits(&self, effect: Effect<'_>) -> bool {
-        let keys = written_keys(effect);
-        let mut selected = keys.iter().map(|key| self.patterns.select(key));
-        let is_named = match is_one_of(effect, &SEPARABLE) {
-            true => selected.all(|it| it),
-            false => selected.any(|it| it),
-        };
-        !(keys.is_empty() || is_named && self.has_name(effect.argv[0]))
-    }
 }
 
 /// A matching write. Hits are ordered by time.
@@ -232,7 +223,7 @@ impl Search {
                 }) => {}
             Body::Effects(effects) => {
                 let departures = LazyCell::new(|| departures(effects));
-                let all = OnceCell::new();
+                let reaches = LazyCell::new(|| reaches(effects));
                 let (mut numbers, mut transaction) = (0.., None);
                 each_effect(effects, |effect| {
                     if effect.is("multi") || effect.is("exec") {
@@ -256,9 +247,7 @@ impl Search {
                     if let Some(mut hit) = self.examine(cursor, record, name, effect) {
                         let includes = |it: Rc<Hit>| it.words[0] == b"FLUSHALL" || it.is_like(&hit);
                         hit.repeats = effect.is_flush() && previous.is_some_and(includes);
-                        hit.transaction = transaction.map(|number: usize| {
-                            all.get_or_init(|| reaches(effects, |it| self.query.omits(it)))[number]
-                        });
+                        hit.transaction = transaction.map(|number: usize| reaches[number]);
                         let hit = cursor.join_transaction(hit);
                         cursor.flush = effect.is_flush().then(|| hit.clone());
                         self.insert(hit);
@@ -279,7 +268,9 @@ impl Search {
         effect: Effect<'_>,
     ) -> Option<Hit> {
         let (argv, patterns) = (effect.argv, &self.query.patterns);
-        if !self.query.has_name(name) || is_one_of(effect, &INTERNAL) {
+        if !glob::matches_nocase(self.query.command.as_bytes(), name)
+            || is_one_of(effect, &INTERNAL)
+        {
             return None;
         }
         let mut keys = written_keys(effect);

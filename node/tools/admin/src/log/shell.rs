@@ -4,12 +4,12 @@ use super::search::{Hit, Search};
 use super::sources::Source;
 use holdfast_archive::{Location, format_time};
 
-/// The options of a suggested restore.
+/// The options of a suggested restore. It never has `--replace`: the log does not show whether the
+/// later writes that this would discard are wanted.
 #[derive(Default)]
 pub struct Restore {
     pub patterns: Vec<Vec<u8>>,
     pub db: Option<u16>,
-    pub replaces: bool,
     /// Whether it writes a file instead of changing the server.
     pub is_export: bool,
     /// A time to restore instead of the positions.
@@ -21,7 +21,6 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     let Restore {
         patterns,
         db,
-        replaces,
         is_export,
         until_ms,
     } = options;
@@ -60,7 +59,6 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     }
     restore.extend(db.map(|db| format!(" --db {db}")));
     restore.extend(patterns.iter().map(|it| format!(" --match {}", quoted(it))));
-    restore.extend((*replaces && !is_export).then_some(" --replace"));
     restore.extend((!search.skipped.breaks.is_empty()).then_some(" --damaged"));
     match until_ms {
         Some(time_ms) => restore += &format!(" --until {}", format_time(*time_ms)),

@@ -20,6 +20,23 @@ const EXPIRIES: [&[u8]; 3] = [b"DEL", b"UNLINK", b"HDEL"];
 /// The two halves of a key's migration, which a restore does not move back.
 const TRANSFERS: [&[u8]; 2] = [b"MIGRATE", b"RESTORE-ASKING"];
 
+const KEEP_NOTE: &str = "
+A restore keeps existing keys. --replace discards later writes to them.";
+
+const REPLACE_NOTE: &str = "
+To put these values back, run 'holdfast restore FILE --to HOST:PORT --replace'. That discards
+everything written to these keys since, including data moved in from other keys. A key whose
+earlier TTL has passed is not put back: check that with --dry-run first.";
+
+const EXPIRY_NOTE: &str = "
+Note: an expiry looks the same, but this does not undo one, because expired data is
+skipped. In that case, search for the write that set the TTL, such as PEXPIREAT.";
+
+const TRANSACTION_NOTE: &str = "
+Note: that write belongs to a transaction, a script or a command with several effects.
+The selected keys have none of its writes, and other keys keep them. If it moved data, also
+select the keys that had that data before. A search for '*' lists them.";
+
 /// Returns the lines to print after the hits.
 pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let Some(last) = search.bounds.values().map(|it| &*it[1]).max() else {
@@ -48,8 +65,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         return vec![format!(
             "\nThe last {name} cannot be undone from this {log}, which lacks some shards at that \
              time.\n{hint}.\nOtherwise, 'restore --damaged' with a --before position for each \
-             remaining \
-             shard may restore their slots."
+             remaining shard may restore their slots."
         )];
     }
     let given = &search.query.patterns.0;
@@ -133,8 +149,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     if let Source::Nodes { observer, .. } = source {
         lines.push(
             "\nTake the backup now, because the nodes keep their history only briefly.\nThe \
-             restore is \
-             refused if any shard no longer has its state of that time."
+             restore is refused if any shard no longer has its state of that time."
                 .into(),
         );
         if observer.login().password.is_some() || observer.login().tls.is_some() {
@@ -144,37 +159,21 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     lines
 }
 
-/// Describes what a suggested restore does not revert, or reverts in addition.
+/// Describes what a suggested restore does not revert.
 fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
-    let existing = match restore.replaces {
-        _ if restore.is_export => return Vec::new(),
-        true => {
-            "\nA restore with --replace also discards all later writes to these keys, \
-             including\nany data that was moved into them from other keys."
-        }
-        false => "\nA restore keeps existing keys. --replace discards later writes to them.",
-    };
-    let mut lines = vec![
-        existing.into(),
-        "It deletes nothing, so keys that did not exist before remain.".into(),
-    ];
-    if EXPIRIES.contains(&&last.words[0][..]) {
-        lines.push(
-            "\nNote: an expiry looks the same, but this does not undo one, because expired \
-        data is\n\
-             skipped. In that case, undo the write that set the TTL, such as PEXPIREAT."
-                .into(),
-        );
-    }
-    if last.transaction.is_some() {
-        lines.push(
-            "\nNote: that write belongs to a transaction, a script or a command with several \
-             effects.\nThe restored keys include none of its writes, and other keys keep them.\nA \
-             key that it renamed or moved must be selected by its earlier name and database."
-                .into(),
-        );
-    }
-    lines
+    let mut lines = vec![match restore.is_export {
+        true if restore.db.is_none() => return Vec::new(),
+        true => REPLACE_NOTE,
+        false => KEEP_NOTE,
+    }];
+    lines.push("A restore deletes nothing, so keys that did not exist before remain.");
+    lines.extend(
+        EXPIRIES
+            .contains(&&last.words[0][..])
+            .then_some(EXPIRY_NOTE),
+    );
+    lines.extend(last.transaction.map(|_| TRANSACTION_NOTE));
+    lines.into_iter().map(String::from).collect()
 }
 
 /// Suggests one time for all shards. Stopping only the damaged shard early would restore outdated
@@ -207,7 +206,6 @@ fn before_damage(
             format_time(time_ms)
         ));
         let restore = Restore {
-            replaces: false,
             until_ms: Some(time_ms),
             ..restore
         };
@@ -277,26 +275,13 @@ fn is_covered(search: &Search, hits: &[&Hit]) -> bool {
 fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
     let given = &search.query.patterns.0;
     let is_swapped = search.swap_after(hits, None).is_some();
-    let is_separable = match last.transaction {
-        None | Some(Reach::Matches) => true,
-        Some(Reach::Others) => last.only_deletes,
-        Some(Reach::Flush) => false,
-    };
     let (command, name) = (&last.words[0][..], last.words[0].escape_ascii());
-    let mut keys = last.keys.iter().flatten();
-    let is_wider = keys.any(|it| !search.query.patterns.select(it));
     let scope = match given.is_empty() {
         true => "",
         false => " for the matching keys",
     };
     let undo = match hits.iter().any(|it| it.transaction.is_some()) {
-        true if is_wider => format!(
-            "To restore these keys, not all of which match, from before the last {name}'s transaction"
-        ),
         true => format!("To restore the selected keys from before the last {name}'s transaction"),
-        false if is_wider => {
-            format!("To undo the last {name}, also for its keys that do not match")
-        }
         false => format!("To undo the last {name}{scope}"),
     };
     let mut restore = Restore {
@@ -319,11 +304,18 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
             }
         }
         (_, Some(keys @ [_, ..]))
-            if !TRANSFERS.contains(&command) && !is_swapped && is_separable =>
+            if !TRANSFERS.contains(&command)
+                && !is_swapped
+                && last.transaction != Some(Reach::Flush) =>
         {
             restore.patterns = keys.iter().map(|key| literal_pattern(key)).collect();
-            (restore.db, restore.replaces) = (Some(last.db), !last.only_deletes);
-            undo
+            (restore.db, restore.is_export) = (Some(last.db), !last.only_deletes);
+            match last.only_deletes {
+                true => undo,
+                false => {
+                    format!("To write these keys to a file as they were before the last {name}")
+                }
+            }
         }
         _ => {
             restore.is_export = true;
@@ -352,10 +344,6 @@ fn alternative(last: &Hit) -> &'static str {
         _ if TRANSFERS.contains(&command) => "It moved keys between servers or shards",
         _ if last.keys.is_none() => {
             "Its keys are in several databases, or cannot all be named in a command"
-        }
-        _ if last.transaction == Some(Reach::Others) => {
-            "Its transaction has other writes. To undo them all, search for '*' with its time as \
-             --until, and no --match"
         }
         _ => "--db and --match select keys",
     }

@@ -181,11 +181,11 @@ impl Inventory {
 /// Returns the name, key count and age of a file. A node's snapshot has no time in its header.
 fn describe(source: &Source, keys: u64) -> String {
     let (path, now) = (source.path.display(), SystemTime::now());
-    let (keys, age) = (counted(keys, "key"), ago(source.header.created_s, now));
-    let mut text = format!("{path}: {keys}, written {age}");
-    if let (None, Some(time)) = (source.header.created_s, source.modified) {
-        text += &format!(", file modified {}", ago(Some(unix_s(time)), now));
-    }
+    let age = match (source.header.created_s, source.modified) {
+        (None, Some(time)) => format!("written or copied {}", ago(Some(unix_s(time)), now)),
+        (created_s, _) => format!("written {}", ago(created_s, now)),
+    };
+    let mut text = format!("{path}: {}, {age}", counted(keys, "key"));
     if !source.filter.selects_all() {
         text += " (counting only the selected keys)";
     }

@@ -427,6 +427,10 @@ impl Restore {
             let others = tally.kept - tally.kept_names.len() as u64;
             lines.extend((others > 0).then(|| format!("  and {others} more")));
         }
+        if tally.expired > 0 && replaces {
+            let text = "Warning: if the server has a key of a skipped name, it is not replaced.";
+            lines.push(text.to_owned());
+        }
         for text in lines {
             self.screen.line(&text);
         }

@@ -52,6 +52,8 @@ fn advise_damaged(command: &str, logs: &[&[(u64, &str)]], breaks: &[(u8, u64, u6
         }
     }
     let text = advice(&search, &Source::Archive(Location::Directory("a".into()))).join("\n");
+    let mut commands = text.lines().filter(|it| it.starts_with("    "));
+    assert!(commands.all(|it| !it.contains("--replace")), "{text}");
     let words = text
         .split_whitespace()
         .filter(|it| !["\\", "--before"].contains(it));
@@ -98,7 +100,7 @@ fn going_back_before_the_first_match_ignores_later_matches_on_other_shards() {
 #[test]
 fn a_write_is_undone_only_for_its_keys() {
     let text = advise("*", &[&[(2, "SET a 1")], &[(3, "MSET it's* 1 \n 2")]]);
-    let expected = r"--match 'it'\''s\*' --match $'\x0a' --replace 2@3 A restore with";
+    let expected = r"--match 'it'\''s\*' --match $'\x0a' 2@3 To put these values back";
     assert!(text.contains(expected), "{text}");
 }
 
@@ -106,8 +108,8 @@ fn a_write_is_undone_only_for_its_keys() {
 fn only_a_restore_of_exactly_the_changed_keys_is_called_an_undo() {
     let many = format!("MSET{}", " key 1".repeat(101));
     for (line, options) in [
-        ("SUNIONSTORE a b c", Some("--db 0 --match a --replace")),
-        ("RENAME a b", Some("--db 0 --match a --match b --replace")),
+        ("SUNIONSTORE a b c", Some(".rdb --db 0 --match a")),
+        ("RENAME a b", Some(".rdb --db 0 --match a --match b")),
         ("DEL -a", Some(r"--db 0 --match '\-a'")),
         ("MOVE a 1", Some("--db 0 --match a")),
         ("COPY a b DB 1 REPLACE", None),
@@ -117,7 +119,11 @@ fn only_a_restore_of_exactly_the_changed_keys_is_called_an_undo() {
         (&many, None),
     ] {
         let text = advise("*", &[&[(2, line)]]);
-        assert_eq!(text.contains("To undo"), options.is_some(), "{text}");
+        assert_eq!(
+            text.contains("To undo"),
+            options.is_some_and(|it| !it.contains(".rdb")),
+            "{text}"
+        );
         assert_eq!(
             text.contains("an expiry"),
             line.starts_with("DEL"),
@@ -133,7 +139,7 @@ fn an_undo_covers_the_other_matches_of_its_transaction() {
     for (line, options, has_note) in [
         (
             "DEL x;MULTI;DEL a;SET y 1;DEL b a;EXEC",
-            "--db 0 --match a --match y --match b --replace",
+            ".rdb --db 0 --match a --match y --match b",
             true,
         ),
         (
@@ -184,7 +190,7 @@ fn an_undo_covers_the_other_matches_of_its_transaction() {
 
 #[test]
 fn no_restore_from_before_a_swap_changes_the_server() {
-    for line in ["SET a 1", "FLUSHDB"] {
+    for line in ["DEL a", "FLUSHDB"] {
         let name = line.split(' ').next().unwrap();
         let text = advise(name, &[&[(2, line), (3, "SWAPDB 0 1")]]);
         assert!(
@@ -206,10 +212,9 @@ fn a_pattern_narrows_an_undo_only_if_its_keys_are_independent() {
     ] {
         let text = advise("* --match b", &[&[(2, line)]]);
         assert!(
-            text.contains(&format!("--db 0 --match {keys} --replace")),
+            text.contains(&format!(".rdb --db 0 --match {keys} 1@2")),
             "{text}"
         );
-        assert_eq!(text.contains("do not match"), keys != "b", "{text}");
     }
 }
 
@@ -265,7 +270,6 @@ fn damage_that_affects_a_write_moves_the_restore_before_it() {
             text.contains(&format!("--damaged {expected}")),
             "{breaks:?}: {text}"
         );
-        assert!(!text.contains("--replace --damaged --until"), "{text}");
     }
 }
 
@@ -285,28 +289,6 @@ fn a_write_before_the_oldest_snapshot_cannot_be_undone() {
         text.contains("cannot be undone") && !text.contains("holdfast"),
         "{text}"
     );
-}
-
-#[test]
-fn a_part_of_a_transaction_is_not_overwritten() {
-    for (query, line, is_offered) in [
-        (
-            "* --match c",
-            "LMOVE a b LEFT LEFT;LMOVE b c LEFT LEFT",
-            false,
-        ),
-        (
-            "* --match b",
-            "LMOVE a b LEFT LEFT;LMOVE b c LEFT LEFT",
-            true,
-        ),
-        ("SET", "SET b 1;DEL a", false),
-        ("* --match b", "MSET a 1 b 2;INCR b", false),
-        ("DEL", "SET b 1;DEL a", true),
-    ] {
-        let text = advise(query, &[&[(2, &format!("MULTI;{line};EXEC"))]]);
-        assert_eq!(text.contains("--db 0"), is_offered, "{text}");
-    }
 }
 
 #[test]
