@@ -66,6 +66,8 @@ pub struct Hit {
     pub only_deletes: bool,
     /// Set if it is one of several effects of a transaction, a script or a single command.
     pub transaction: Option<Reach>,
+    /// Where a restore before it stops: its position, or that of its `MULTI`.
+    pub start: Position,
     /// Whether a snapshot precedes the write.
     pub can_be_undone: bool,
     /// Whether this is a flush that deleted nothing, because it repeats the shard's previous write.
@@ -196,12 +198,8 @@ impl Search {
     /// then meant other databases, so that state must not be sent to the server.
     pub fn swap_after(&self, hits: &[&Hit], until_ms: Option<u64>) -> Option<u64> {
         let swap @ (time_ms, _) = self.swap?;
-        let start = |hit: &Hit| match hit.transaction {
-            Some(_) => (hit.time_ms, hit.position.at(0)),
-            None => (hit.time_ms, hit.position),
-        };
-        let follows =
-            until_ms.is_some_and(|it| it < time_ms) || hits.iter().any(|it| start(it) <= swap);
+        let follows = until_ms.is_some_and(|it| it < time_ms)
+            || hits.iter().any(|it| (it.time_ms, it.start) <= swap);
         follows.then_some(time_ms)
     }
 
@@ -224,11 +222,11 @@ impl Search {
             Body::Effects(effects) => {
                 let departures = LazyCell::new(|| departures(effects));
                 let reaches = LazyCell::new(|| reaches(effects));
-                let (mut numbers, mut transaction) = (0.., None);
+                let (mut numbers, mut transaction) = (0_usize.., None);
                 each_effect(effects, |effect| {
                     if effect.is("multi") || effect.is("exec") {
                         transaction = if effect.is("multi") {
-                            numbers.next()
+                            numbers.next().zip(Some(effect.place))
                         } else {
                             None
                         };
@@ -247,7 +245,10 @@ impl Search {
                     if let Some(mut hit) = self.examine(cursor, record, name, effect) {
                         let includes = |it: Rc<Hit>| it.words[0] == b"FLUSHALL" || it.is_like(&hit);
                         hit.repeats = effect.is_flush() && previous.is_some_and(includes);
-                        hit.transaction = transaction.map(|number: usize| reaches[number]);
+                        if let Some((number, place)) = transaction {
+                            (hit.transaction, hit.start) =
+                                (Some(reaches[number]), hit.position.at(place));
+                        }
                         let hit = cursor.join_transaction(hit);
                         cursor.flush = effect.is_flush().then(|| hit.clone());
                         self.insert(hit);
@@ -285,9 +286,10 @@ impl Search {
         let names_db =
             effect.is("copy") && argv.iter().skip(3).any(|it| it.eq_ignore_ascii_case(b"db"));
         let has_names = !names_db && can_be_named(&keys);
+        let position = record.end(cursor.shard).at(effect.place);
         is_selected.then(|| Hit {
             time_ms: cursor.time_ms,
-            position: record.end(cursor.shard).at(effect.place),
+            position,
             has_time: record.time_ms.is_some(),
             db: effect.db,
             words: abbreviated(name, argv),
@@ -298,6 +300,7 @@ impl Search {
             keys: has_names.then(|| keys.iter().map(|key| key.to_vec()).collect()),
             only_deletes: is_one_of(effect, &DELETIONS),
             transaction: None,
+            start: position,
             can_be_undone: cursor.snapshot.is_some_and(|index| index < record.index),
             repeats: false,
         })

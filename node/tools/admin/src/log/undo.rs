@@ -25,12 +25,16 @@ A restore keeps existing keys. --replace discards later writes to them.";
 
 const REPLACE_NOTE: &str = "
 To put these values back, run 'holdfast restore FILE --to HOST:PORT --replace'. That discards
-everything written to these keys since, including data moved in from other keys. A key whose
-earlier TTL has passed is not put back: check that with --dry-run first.";
+everything written to these keys since, including data moved in from other keys. Data whose
+earlier TTL has passed is not put back: such a key stays as it is, and such a hash field is
+removed. --dry-run counts only the keys.";
 
 const EXPIRY_NOTE: &str = "
 Note: an expiry looks the same, but this does not undo one, because expired data is
 skipped. In that case, search for the write that set the TTL, such as PEXPIREAT.";
+
+const SWAP_NOTE: &str = "
+If a SWAPDB followed --until, swap the databases back before a restore.";
 
 const TRANSACTION_NOTE: &str = "
 Note: that write belongs to a transaction, a script or a command with several effects.
@@ -70,12 +74,16 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     }
     let given = &search.query.patterns.0;
     let (title, restore) = suggest(search, last, lasts);
+    // Only a server can swap databases.
+    let may_swap = search.server_until_ms > Some(search.query.until_ms);
+    let unseen_swaps = may_swap.then(|| SWAP_NOTE.to_owned());
     if let Some(time_ms) = search.skipped.intact_before_ms(lasts) {
         let mut lines = before_damage(search, source, lasts, restore, time_ms);
         lines.extend((rounds.len() > 1).then(|| format!(
             "\nWarning: to bring back what an earlier {name} deleted, search with an --until just \
              after it."
         )));
+        lines.extend(unseen_swaps);
         return lines;
     }
     let mut lines = Vec::new();
@@ -119,8 +127,11 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         lines.extend(commands(search, source, round, &restore));
     }
     let firsts = first_match(search);
+    let has_keys = !last.is_keyless() && restore.db.is_some();
+    let is_offered =
+        rounds.contains(&firsts) || has_keys && firsts.iter().all(|it| it.start == last.start);
     // Damage can hide the first match.
-    if !rounds.contains(&firsts) && is_restorable(&firsts) && search.skipped.breaks.is_empty() {
+    if !is_offered && is_restorable(&firsts) && search.skipped.breaks.is_empty() {
         let keys = if given.is_empty() {
             "all keys"
         } else {
@@ -140,12 +151,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         };
         lines.extend(commands(search, source, &firsts, &restore));
     }
-    // Only a server can swap databases.
-    if search.server_until_ms > Some(search.query.until_ms) {
-        lines.push(
-            "\nIf a SWAPDB followed --until, swap the databases back before a restore.".into(),
-        );
-    }
+    lines.extend(unseen_swaps);
     if let Source::Nodes { observer, .. } = source {
         lines.push(
             "\nTake the backup now, because the nodes keep their history only briefly.\nThe \

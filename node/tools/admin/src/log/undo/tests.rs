@@ -299,3 +299,13 @@ fn a_swap_just_before_a_write_does_not_prevent_its_undo() {
         "{text}"
     );
 }
+
+#[test]
+fn a_transaction_starts_at_its_multi() {
+    let text = advise("DEL", &[&[(2, "SWAPDB 0 1;MULTI;DEL a;DEL b;EXEC")]]);
+    assert!(
+        text.contains("HOST:PORT --db 0 --match a --match b"),
+        "{text}"
+    );
+    assert!(!text.contains("first match"), "{text}");
+}
