@@ -26,8 +26,8 @@ A restore keeps existing keys. --replace discards later writes to them.";
 const REPLACE_NOTE: &str = "
 To put these values back, run 'holdfast restore FILE --to HOST:PORT --replace'. That discards
 everything written to these keys since, including data moved in from other keys. Data whose
-earlier TTL has passed is not put back: such a key stays as it is, and such a hash field is
-removed. --dry-run counts only the keys.";
+earlier TTL has passed is not put back: such a key stays as it is, and such a hash field can
+be removed. --dry-run counts only the keys.";
 
 const EXPIRY_NOTE: &str = "
 Note: an expiry looks the same, but this does not undo one, because expired data is
@@ -47,6 +47,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         return Vec::new();
     };
     let mut rounds = rounds(search, last);
+    rounds.dedup_by(|a, b| a.iter().map(|it| it.start).eq(b.iter().map(|it| it.start)));
     rounds.truncate(if last.is_flush() {
         1 + EARLIER_FLUSHES_MAX
     } else {

@@ -421,7 +421,7 @@ impl Restore {
             line(&kept, definitions.kept[kind as usize]);
         }
         if tally.kept > 0 && !replaces {
-            let text = "Existing keys may differ from the backup. --replace overwrites them:";
+            let text = "Existing keys may differ from the backup. --replace discards their current values:";
             lines.push(text.to_owned());
             lines.extend(tally.kept_names.iter().map(|key| format!("  {key}")));
             let others = tally.kept - tally.kept_names.len() as u64;

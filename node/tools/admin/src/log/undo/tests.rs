@@ -309,3 +309,9 @@ fn a_transaction_starts_at_its_multi() {
     );
     assert!(!text.contains("first match"), "{text}");
 }
+
+#[test]
+fn two_flushes_in_one_transaction_count_as_one() {
+    let text = advise("FLUSHDB", &[&[(2, "MULTI;FLUSHDB;SET a 1;FLUSHDB;EXEC")]]);
+    assert_eq!(text.matches("--db 0").count(), 1, "{text}");
+}
