@@ -29,7 +29,7 @@ pub fn run(options: &Options, source: Source) -> Result<(), Error> {
         options.name(&session.writer)
     ));
     if options.retention.is_none() {
-        log("nothing will be deleted from the archive, because --keep is not set");
+        log("no backup will expire, because --keep is not set");
     }
     let latest = session.run(options.interval, |session| {
         follow(session, options, source);

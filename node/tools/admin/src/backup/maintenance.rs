@@ -54,6 +54,10 @@ fn shards<'a>(catalog: &'a Catalog, backup: &Backup) -> Vec<&'a Chain> {
     chains
 }
 
+fn has_continuous(backups: &[Backup]) -> bool {
+    backups.iter().any(|it| it.kind == Kind::Continuous)
+}
+
 fn print_backups(catalog: &Catalog) {
     let Some(newest) = catalog.backups.last() else {
         return print("The archive has no complete backup.");
@@ -62,19 +66,21 @@ fn print_backups(catalog: &Catalog) {
         print(format!("{kind:10}  {from:24}  {until:24}  {shards}").trim_end());
     };
     row("KIND", "FROM", "UNTIL", "SHARDS");
-    let mut followed_ms = None;
-    for backup in &catalog.backups {
+    let mut covered_ms = 0;
+    for (at, backup) in catalog.backups.iter().enumerate() {
         let [from, until] = [backup.from_ms, backup.until_ms].map(format_time);
         let kind = match backup.kind {
             Kind::Full => "full",
             Kind::Plain => "plain",
             Kind::Continuous => "continuous",
         };
-        let followed = (backup.kind == Kind::Continuous).then_some(backup.until_ms);
-        if let Some(gap_ms) = followed.and(followed_ms) {
-            row("GAP", &format_time(gap_ms), &from, "");
+        // One-time backups can fill a part of the gap between two continuous ones.
+        let is_between =
+            has_continuous(&catalog.backups[..at]) && has_continuous(&catalog.backups[at..]);
+        if is_between && covered_ms < backup.from_ms {
+            row("GAP", &format_time(covered_ms), &from, "");
         }
-        followed_ms = followed;
+        covered_ms = covered_ms.max(backup.until_ms);
         row(
             kind,
             &from,
@@ -116,7 +122,7 @@ pub fn list(location: &Location, json: bool) -> Result<(), Error> {
     let Some(newest) = catalog.backups.last() else {
         return Ok(());
     };
-    if catalog.backups.iter().any(|it| it.kind == Kind::Continuous) {
+    if has_continuous(&catalog.backups) {
         let name = default_name(archive.id());
         print(format!("Without --name, its archiver registers as {name}."));
     }

@@ -13,11 +13,53 @@ type Round<'a> = BTreeMap<ShardId, &'a Hit>;
 /// Returns the rounds of the same command as `last`, newest first. There is at least one.
 pub fn rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
     let hits = search.keyless.values().map(|it| &**it);
-    let hits: Vec<&Hit> = hits
+    let mut hits: Vec<&Hit> = hits
         .filter(|it| last.is_keyless() && it.is_like(last))
         .collect();
+    hits.dedup_by_key(|it| it.start);
+    let bursts = hits.chunk_by(|a, b| b.time_ms - a.time_ms <= SPREAD_MS_MAX);
+    let rounds = bursts.rev().flat_map(fewest_rounds);
+    let mut rounds = Vec::from_iter(rounds.map(|it| it.into_values().collect()));
+    if rounds.is_empty() {
+        rounds.push(vec![last]);
+    }
+    rounds
+}
+
+/// Rounds normally follow each other, but they interleave if a client repeats the command on one
+/// shard before it turns to the next. The first of the simplest explanations wins.
+fn fewest_rounds<'a>(hits: &[&'a Hit]) -> Vec<Round<'a>> {
+    let effective = Vec::from_iter(hits.iter().copied().filter(|it| !it.repeats));
+    let divisions = [
+        Some(divide(hits)),
+        by_ordinal(hits),
+        Some(divide(&effective)),
+    ];
+    let candidates = divisions.into_iter().flatten().map(merge_repeats);
+    candidates.min_by_key(Vec::len).expect("a division")
+}
+
+/// Makes a round of each shard's n-th hit, newest first, if all shards have equally many.
+fn by_ordinal<'a>(hits: &[&'a Hit]) -> Option<Vec<Round<'a>>> {
     let mut rounds: Vec<Round<'_>> = Vec::new();
-    for round in divide(&hits) {
+    for &hit in hits.iter().rev() {
+        let at = rounds.partition_point(|it| it.contains_key(&hit.position.shard));
+        rounds.resize_with(rounds.len().max(at + 1), Round::new);
+        if rounds[at]
+            .values()
+            .any(|it| it.time_ms - hit.time_ms > SPREAD_MS_MAX)
+        {
+            return None;
+        }
+        rounds[at].insert(hit.position.shard, hit);
+    }
+    (rounds.first()?.len() == rounds.last()?.len()).then_some(rounds)
+}
+
+/// Omits the rounds that deleted nothing.
+fn merge_repeats(division: Vec<Round<'_>>) -> Vec<Round<'_>> {
+    let mut rounds: Vec<Round<'_>> = Vec::new();
+    for round in division {
         if round.values().all(|it| it.repeats) {
             continue;
         }
@@ -33,10 +75,7 @@ pub fn rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
             None => rounds.push(round),
         }
     }
-    if rounds.is_empty() {
-        return vec![vec![last]];
-    }
-    Vec::from_iter(rounds.into_iter().map(|it| it.into_values().collect()))
+    rounds
 }
 
 /// Divides hits that are ordered by time into the fewest rounds, newest first. Among such

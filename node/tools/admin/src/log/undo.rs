@@ -47,7 +47,6 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         return Vec::new();
     };
     let mut rounds = rounds(search, last);
-    rounds.dedup_by(|a, b| a.iter().map(|it| it.start).eq(b.iter().map(|it| it.start)));
     rounds.truncate(if last.is_flush() {
         1 + EARLIER_FLUSHES_MAX
     } else {
@@ -99,7 +98,8 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         lines.push(format!(
             "\nWarning: if the {name} was sent to all shards, this log does not have all of it, \
              and the\ncommand below would miss writes. Search a log that reaches past the last \
-             shard's {name}.\nThis does not apply if slots moved to a shard after its {name}."
+             shard's {name}.\nThis does not apply if slots moved to a shard after its {name}, \
+             or if a shard\nreceived it twice. In that case, also run the restores for the earlier ones."
         ));
     }
     lines.push(format!("\n{title}:\n"));
@@ -111,7 +111,14 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     }
     let is_restorable =
         |hits: &[&Hit]| is_covered(search, hits) && hits.iter().all(|it| it.can_be_undone);
-    for round in rounds[1..].iter().filter(|it| is_restorable(it)) {
+    for round in &rounds[1..] {
+        if !is_restorable(round) {
+            let time = format_time(earliest_ms(round));
+            lines.push(format!(
+                "\nThe earlier {name} at {time} cannot be undone from this log."
+            ));
+            continue;
+        }
         if search.skipped.intact_before_ms(round).is_some() {
             lines.push(format!(
                 "\nThat does not bring back what the earlier {name} at {} deleted.\nThe log is \

@@ -315,3 +315,23 @@ fn two_flushes_in_one_transaction_count_as_one() {
     let text = advise("FLUSHDB", &[&[(2, "MULTI;FLUSHDB;SET a 1;FLUSHDB;EXEC")]]);
     assert_eq!(text.matches("--db 0").count(), 1, "{text}");
 }
+
+#[test]
+fn a_flush_that_is_repeated_on_each_shard_in_turn_is_undone_on_all() {
+    let (flush, twice, busy) = (
+        "FLUSHALL",
+        "MULTI;FLUSHALL;FLUSHALL;EXEC",
+        "SET a 1;FLUSHALL",
+    );
+    for (first, seconds, expected) in [
+        (twice, ["PING"; 3], &["1@2 2@4 3@6"][..]),
+        (flush, [flush; 3], &["1@2 2@4 3@6"]),
+        (flush, ["PING", flush, "PING"], &["1@2 2@4 3@6"]),
+        (flush, [busy; 3], &["1@3 2@5 3@7", "1@2 2@4 3@6"]),
+    ] {
+        let [a, b, c] = [2, 4, 6].map(|at| [(at, first), (at + 1, seconds[at as usize / 2 - 1])]);
+        let text = advise("FLUSHALL", &[&a, &b, &c]);
+        let restores = text.split("HOST:PORT ").skip(1).map(|it| &it[..11]);
+        assert_eq!(Vec::from_iter(restores), expected, "{text}");
+    }
+}
