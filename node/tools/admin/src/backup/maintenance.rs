@@ -77,8 +77,15 @@ fn print_backups(catalog: &Catalog) {
         // One-time backups can fill a part of the gap between two continuous ones.
         let is_between =
             has_continuous(&catalog.backups[..at]) && has_continuous(&catalog.backups[at..]);
-        if is_between && covered_ms < backup.from_ms {
-            row("GAP", &format_time(covered_ms), &from, "");
+        // Backups are ordered by their ends, so a later one can start earlier.
+        let resumed_ms = catalog.backups[at..].iter().map(|it| it.from_ms).min();
+        if let Some(resumed_ms) = resumed_ms.filter(|ms| is_between && covered_ms < *ms) {
+            row(
+                "GAP",
+                &format_time(covered_ms),
+                &format_time(resumed_ms),
+                "",
+            );
         }
         covered_ms = covered_ms.max(backup.until_ms);
         row(

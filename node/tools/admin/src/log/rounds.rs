@@ -3,7 +3,7 @@
 
 use super::search::{Hit, Search};
 use holdfast_ids::ShardId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The hits of a round are at most this far apart.
 pub const SPREAD_MS_MAX: u64 = 300_000;
@@ -18,7 +18,7 @@ pub fn rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
         .collect();
     hits.dedup_by_key(|it| it.start);
     let bursts = hits.chunk_by(|a, b| b.time_ms - a.time_ms <= SPREAD_MS_MAX);
-    let rounds = bursts.rev().flat_map(fewest_rounds);
+    let rounds = bursts.rev().flat_map(rounds_of_burst);
     let mut rounds = Vec::from_iter(rounds.map(|it| it.into_values().collect()));
     if rounds.is_empty() {
         rounds.push(vec![last]);
@@ -27,16 +27,18 @@ pub fn rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
 }
 
 /// Rounds normally follow each other, but they interleave if a client repeats the command on one
-/// shard before it turns to the next. The first of the simplest explanations wins.
-fn fewest_rounds<'a>(hits: &[&'a Hit]) -> Vec<Round<'a>> {
+/// shard before it turns to the next. That is assumed only if it gives every round all shards.
+fn rounds_of_burst<'a>(hits: &[&'a Hit]) -> Vec<Round<'a>> {
     let effective = Vec::from_iter(hits.iter().copied().filter(|it| !it.repeats));
     let divisions = [
         Some(divide(hits)),
         by_ordinal(hits),
         Some(divide(&effective)),
     ];
+    let shards = BTreeSet::from_iter(hits.iter().map(|it| it.position.shard)).len();
+    let is_partial = |rounds: &Vec<Round<'_>>| rounds.iter().any(|it| it.len() < shards);
     let candidates = divisions.into_iter().flatten().map(merge_repeats);
-    candidates.min_by_key(Vec::len).expect("a division")
+    candidates.min_by_key(is_partial).expect("a division")
 }
 
 /// Makes a round of each shard's n-th hit, newest first, if all shards have equally many.

@@ -47,6 +47,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         return Vec::new();
     };
     let mut rounds = rounds(search, last);
+    let has_older = last.is_flush() && rounds.len() > 1 + EARLIER_FLUSHES_MAX;
     rounds.truncate(if last.is_flush() {
         1 + EARLIER_FLUSHES_MAX
     } else {
@@ -88,7 +89,8 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     }
     let mut lines = Vec::new();
     if lasts.len() > 1 {
-        let [from, until] = [earliest_ms(lasts), last.time_ms].map(format_time);
+        let latest_ms = lasts.iter().map(|it| it.time_ms).max().unwrap_or(0);
+        let [from, until] = [earliest_ms(lasts), latest_ms].map(format_time);
         lines.push(format!(
             "\nThe matches on {} shards from {from} to {until} count as one {name}.",
             lasts.len()
@@ -129,11 +131,12 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         }
         lines.push(format!(
             "\nThat does not bring back what the earlier {name} at {} deleted.\nIf it was a mistake \
-             too, then restore the state before it:\n",
+             too, and is not undone yet, restore the state before it:\n",
             format_time(earliest_ms(round))
         ));
         lines.extend(commands(search, source, round, &restore));
     }
+    lines.extend(has_older.then(|| "\nFor still earlier flushes, search with --until.".into()));
     let firsts = first_match(search);
     let has_keys = !last.is_keyless() && restore.db.is_some();
     let is_offered =

@@ -335,3 +335,14 @@ fn a_flush_that_is_repeated_on_each_shard_in_turn_is_undone_on_all() {
         assert_eq!(Vec::from_iter(restores), expected, "{text}");
     }
 }
+
+#[test]
+fn complete_flushes_stay_apart_although_they_deleted_keys_on_different_shards() {
+    let (idle, busy) = ("FLUSHALL", "SET a 1;FLUSHALL");
+    let (a, b) = (
+        [(2, busy), (5, busy), (9, idle)],
+        [(2, busy), (5, idle), (9, busy)],
+    );
+    let text = advise("FLUSHALL", &[&a, &b]);
+    assert!(text.contains("HOST:PORT 1@9 2@9 A restore"), "{text}");
+}
