@@ -175,6 +175,9 @@ pub struct Search {
     pub hand_offs_ms: BTreeMap<ShardId, u64>,
     /// The time and position of the last `SWAPDB`, whether or not it matches.
     swap: Option<(u64, Position)>,
+    /// The time of the last `FLUSHDB` of each database, and under `None` of the last `FLUSHALL`,
+    /// whether or not they match.
+    pub flushes_ms: BTreeMap<Option<u16>, u64>,
     pub skipped: Skipped,
 }
 
@@ -190,6 +193,7 @@ impl Search {
             server_until_ms: None,
             hand_offs_ms: BTreeMap::new(),
             swap: None,
+            flushes_ms: BTreeMap::new(),
             skipped: Skipped::default(),
         }
     }
@@ -236,6 +240,11 @@ impl Search {
                     if effect.is("swapdb") {
                         let position = record.end(cursor.shard).at(effect.place);
                         self.swap = self.swap.max(Some((cursor.time_ms, position)));
+                    }
+                    if effect.is_flush() {
+                        let db = effect.is("flushdb").then_some(effect.db);
+                        let time_ms = self.flushes_ms.entry(db).or_default();
+                        *time_ms = cursor.time_ms.max(*time_ms);
                     }
                     let previous = cursor.flush.take();
                     let name = match effect.is("del") && departures.contains(&effect.place) {

@@ -1,6 +1,6 @@
 //! Selects and describes the restores that undo the writes that a search has found.
 
-use super::rounds::rounds;
+use super::rounds::{SPREAD_MS_MAX, rounds};
 use super::search::{Hit, Search};
 use super::shell::{Restore, commands, literal_pattern};
 use super::sources::{HISTORY_HINT, Source};
@@ -8,8 +8,9 @@ use super::transactions::Reach;
 use holdfast_archive::format_time;
 use holdfast_ids::SlotSet;
 
-/// The number of flushes before the last one for which a restore is printed.
-const EARLIER_FLUSHES_MAX: usize = 3;
+/// The number of flushes for which a restore is printed. A client that retries can cause more in
+/// a short time, and those are included up to the search's limit.
+const FLUSHES_SHOWN: usize = 4;
 
 /// Writes on different shards count as simultaneous within this time, because clocks differ.
 const SIMULTANEOUS_MS: u64 = 1000;
@@ -47,12 +48,14 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         return Vec::new();
     };
     let mut rounds = rounds(search, last);
-    let has_older = last.is_flush() && rounds.len() > 1 + EARLIER_FLUSHES_MAX;
-    rounds.truncate(if last.is_flush() {
-        1 + EARLIER_FLUSHES_MAX
-    } else {
-        1
-    });
+    let recent_ms = last.time_ms.saturating_sub(SPREAD_MS_MAX);
+    let recent = rounds.iter().filter(|it| earliest_ms(it) >= recent_ms);
+    let shown = recent.take(search.query.limit).count().max(FLUSHES_SHOWN);
+    let mut omissions = Vec::new();
+    if last.is_flush() {
+        omissions = omitted_flushes(search, last, rounds.get(shown));
+    }
+    rounds.truncate(if last.is_flush() { shown } else { 1 });
     let lasts = &rounds[0];
     let name = last.words[0].escape_ascii();
     if let Some(hit) = lasts.iter().find(|it| !it.can_be_undone) {
@@ -136,7 +139,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         ));
         lines.extend(commands(search, source, round, &restore));
     }
-    lines.extend(has_older.then(|| "\nFor still earlier flushes, search with --until.".into()));
+    lines.extend(omissions);
     let firsts = first_match(search);
     let has_keys = !last.is_keyless() && restore.db.is_some();
     let is_offered =
@@ -174,6 +177,25 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Names the flushes without a restore: the round `next`, and recent ones that differ from `last`.
+fn omitted_flushes(search: &Search, last: &Hit, next: Option<&Vec<&Hit>>) -> Vec<String> {
+    let own = (last.words[0] == b"FLUSHDB").then_some(last.db);
+    let next_ms = next.into_iter().flatten().map(|it| it.time_ms).max();
+    let all = search
+        .flushes_ms
+        .iter()
+        .map(|(&db, &time_ms)| (db, time_ms));
+    let others = all.filter(|it| it.0 != own && it.1 + SPREAD_MS_MAX >= last.time_ms);
+    let omitted = next_ms.map(|it| (own, it)).into_iter().chain(others);
+    Vec::from_iter(omitted.map(|(db, time_ms)| {
+        let name = db.map_or("FLUSHALL".into(), |db| format!("FLUSHDB of database {db}"));
+        format!(
+            "\nThe log also has a {name}. For its restore, search for it with --until {}",
+            format_time(time_ms)
+        )
+    }))
 }
 
 /// Describes what a suggested restore does not revert.

@@ -346,3 +346,15 @@ fn complete_flushes_stay_apart_although_they_deleted_keys_on_different_shards() 
     let text = advise("FLUSHALL", &[&a, &b]);
     assert!(text.contains("HOST:PORT 1@9 2@9 A restore"), "{text}");
 }
+
+#[test]
+fn flushes_without_a_restore_are_named() {
+    let mut log = [2, 3, 4, 5, 6, 7].map(|at| (at, "SET a 1;FLUSHALL"));
+    log[0].1 = "FLUSHDB";
+    let text = advise("FLUSHALL", &[&log]);
+    for (name, time_ms) in [("FLUSHDB of database 0", 2000), ("FLUSHALL", 3000)] {
+        let time = format_time(time_ms);
+        let line = format!("{name}. For its restore, search for it with --until {time}");
+        assert!(text.contains(&line), "{text}");
+    }
+}
