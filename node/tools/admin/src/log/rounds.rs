@@ -26,6 +26,18 @@ pub fn rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
     rounds
 }
 
+/// Returns the round of the flush `last`, and then those of all other flushes, newest first. A
+/// restore keeps existing keys, so this order leaves each key with its latest value.
+pub fn flush_rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
+    let hits = search.keyless.values();
+    let others = hits.filter(|it| it.is_flush() && !it.repeats && !it.is_like(last));
+    let kinds = BTreeMap::from_iter(others.map(|it| (it.flushed_db(), it)));
+    let mut all = rounds(search, last);
+    all.extend(kinds.into_values().flat_map(|it| rounds(search, it)));
+    all[1..].sort_by(|a, b| b.iter().max().cmp(&a.iter().max()));
+    all
+}
+
 /// Rounds normally follow each other, but they interleave if a client repeats the command on one
 /// shard before it turns to the next. That is assumed only if it gives every round all shards.
 fn rounds_of_burst<'a>(hits: &[&'a Hit]) -> Vec<Round<'a>> {

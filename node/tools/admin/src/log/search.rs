@@ -89,6 +89,11 @@ impl Hit {
         self.words[0] == other.words[0] && (self.db == other.db || self.words[0] != b"FLUSHDB")
     }
 
+    /// Returns the database of a `FLUSHDB`.
+    pub fn flushed_db(&self) -> Option<u16> {
+        (self.words[0] == b"FLUSHDB").then_some(self.db)
+    }
+
     pub fn is_flush(&self) -> bool {
         self.words[0].starts_with(b"FLUSH")
     }
@@ -175,9 +180,8 @@ pub struct Search {
     pub hand_offs_ms: BTreeMap<ShardId, u64>,
     /// The time and position of the last `SWAPDB`, whether or not it matches.
     swap: Option<(u64, Position)>,
-    /// The time of the last `FLUSHDB` of each database, and under `None` of the last `FLUSHALL`,
-    /// whether or not they match.
-    pub flushes_ms: BTreeMap<Option<u16>, u64>,
+    /// The time of the last flush that does not match.
+    pub other_flush_ms: Option<u64>,
     pub skipped: Skipped,
 }
 
@@ -193,7 +197,7 @@ impl Search {
             server_until_ms: None,
             hand_offs_ms: BTreeMap::new(),
             swap: None,
-            flushes_ms: BTreeMap::new(),
+            other_flush_ms: None,
             skipped: Skipped::default(),
         }
     }
@@ -241,11 +245,6 @@ impl Search {
                         let position = record.end(cursor.shard).at(effect.place);
                         self.swap = self.swap.max(Some((cursor.time_ms, position)));
                     }
-                    if effect.is_flush() {
-                        let db = effect.is("flushdb").then_some(effect.db);
-                        let time_ms = self.flushes_ms.entry(db).or_default();
-                        *time_ms = cursor.time_ms.max(*time_ms);
-                    }
                     let previous = cursor.flush.take();
                     let name = match effect.is("del") && departures.contains(&effect.place) {
                         true => b"MIGRATE",
@@ -261,6 +260,8 @@ impl Search {
                         let hit = cursor.join_transaction(hit);
                         cursor.flush = effect.is_flush().then(|| hit.clone());
                         self.insert(hit);
+                    } else if effect.is_flush() {
+                        self.other_flush_ms = self.other_flush_ms.max(Some(cursor.time_ms));
                     }
                     Ok(())
                 })

@@ -1,6 +1,6 @@
 //! Selects and describes the restores that undo the writes that a search has found.
 
-use super::rounds::{SPREAD_MS_MAX, rounds};
+use super::rounds::{SPREAD_MS_MAX, flush_rounds, rounds};
 use super::search::{Hit, Search};
 use super::shell::{Restore, commands, literal_pattern};
 use super::sources::{HISTORY_HINT, Source};
@@ -37,6 +37,14 @@ skipped. In that case, search for the write that set the TTL, such as PEXPIREAT.
 const SWAP_NOTE: &str = "
 If a SWAPDB followed --until, swap the databases back before a restore.";
 
+const OTHER_FLUSH_NOTE: &str = "
+Warning: the log has both a FLUSHALL and a FLUSHDB. If both were mistakes, search for 'FLUSH*'
+instead, which prints their restores in the right order.";
+
+const OLDER_NOTE: &str = "
+Still earlier flushes have no restore here. Raise --limit for those within five minutes of the
+last one, and use --until for the others.";
+
 const TRANSACTION_NOTE: &str = "
 Note: that write belongs to a transaction, a script or a command with several effects.
 The selected keys have none of its writes, and other keys keep them. If it moved data, also
@@ -47,14 +55,14 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let Some(last) = search.bounds.values().map(|it| &*it[1]).max() else {
         return Vec::new();
     };
-    let mut rounds = rounds(search, last);
+    let mut rounds = match last.is_flush() {
+        true => flush_rounds(search, last),
+        false => rounds(search, last),
+    };
     let recent_ms = last.time_ms.saturating_sub(SPREAD_MS_MAX);
     let recent = rounds.iter().filter(|it| earliest_ms(it) >= recent_ms);
     let shown = recent.take(search.query.limit).count().max(FLUSHES_SHOWN);
-    let mut omissions = Vec::new();
-    if last.is_flush() {
-        omissions = omitted_flushes(search, last, rounds.get(shown));
-    }
+    let has_older = last.is_flush() && rounds.len() > shown;
     rounds.truncate(if last.is_flush() { shown } else { 1 });
     let lasts = &rounds[0];
     let name = last.words[0].escape_ascii();
@@ -84,13 +92,16 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     if let Some(time_ms) = search.skipped.intact_before_ms(lasts) {
         let mut lines = before_damage(search, source, lasts, restore, time_ms);
         lines.extend((rounds.len() > 1).then(|| format!(
-            "\nWarning: to bring back what an earlier {name} deleted, search with an --until just \
+            "\nWarning: to bring back what an earlier flush deleted, search with an --until just \
              after it."
         )));
         lines.extend(unseen_swaps);
         return lines;
     }
     let mut lines = Vec::new();
+    if last.is_flush() && search.other_flush_ms >= Some(recent_ms) {
+        lines.push(OTHER_FLUSH_NOTE.into());
+    }
     if lasts.len() > 1 {
         let latest_ms = lasts.iter().map(|it| it.time_ms).max().unwrap_or(0);
         let [from, until] = [earliest_ms(lasts), latest_ms].map(format_time);
@@ -117,6 +128,12 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let is_restorable =
         |hits: &[&Hit]| is_covered(search, hits) && hits.iter().all(|it| it.can_be_undone);
     for round in &rounds[1..] {
+        let name = round[0].words[0].escape_ascii();
+        let restore = Restore {
+            patterns: given.clone(),
+            db: round[0].flushed_db(),
+            ..Restore::default()
+        };
         if !is_restorable(round) {
             let time = format_time(earliest_ms(round));
             lines.push(format!(
@@ -139,7 +156,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         ));
         lines.extend(commands(search, source, round, &restore));
     }
-    lines.extend(omissions);
+    lines.extend(has_older.then(|| OLDER_NOTE.into()));
     let firsts = first_match(search);
     let has_keys = !last.is_keyless() && restore.db.is_some();
     let is_offered =
@@ -177,25 +194,6 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         }
     }
     lines
-}
-
-/// Names the flushes without a restore: the round `next`, and recent ones that differ from `last`.
-fn omitted_flushes(search: &Search, last: &Hit, next: Option<&Vec<&Hit>>) -> Vec<String> {
-    let own = (last.words[0] == b"FLUSHDB").then_some(last.db);
-    let next_ms = next.into_iter().flatten().map(|it| it.time_ms).max();
-    let all = search
-        .flushes_ms
-        .iter()
-        .map(|(&db, &time_ms)| (db, time_ms));
-    let others = all.filter(|it| it.0 != own && it.1 + SPREAD_MS_MAX >= last.time_ms);
-    let omitted = next_ms.map(|it| (own, it)).into_iter().chain(others);
-    Vec::from_iter(omitted.map(|(db, time_ms)| {
-        let name = db.map_or("FLUSHALL".into(), |db| format!("FLUSHDB of database {db}"));
-        format!(
-            "\nThe log also has a {name}. For its restore, search for it with --until {}",
-            format_time(time_ms)
-        )
-    }))
 }
 
 /// Describes what a suggested restore does not revert.
@@ -329,7 +327,7 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
     };
     let title = match (command, last.keys.as_deref()) {
         (b"FLUSHALL" | b"FLUSHDB", _) if !is_swapped => {
-            restore.db = (command == b"FLUSHDB").then_some(last.db);
+            restore.db = last.flushed_db();
             match have_all_slots(hits) {
                 _ if overlap(hits) => format!(
                     "Some slots moved during the last {name}, and were flushed twice. This restores \

@@ -352,9 +352,25 @@ fn flushes_without_a_restore_are_named() {
     let mut log = [2, 3, 4, 5, 6, 7].map(|at| (at, "SET a 1;FLUSHALL"));
     log[0].1 = "FLUSHDB";
     let text = advise("FLUSHALL", &[&log]);
-    for (name, time_ms) in [("FLUSHDB of database 0", 2000), ("FLUSHALL", 3000)] {
-        let time = format_time(time_ms);
-        let line = format!("{name}. For its restore, search for it with --until {time}");
-        assert!(text.contains(&line), "{text}");
-    }
+    assert!(
+        text.contains("search for 'FLUSH*'") && text.contains("Still earlier"),
+        "{text}"
+    );
+}
+
+#[test]
+fn flushes_of_several_kinds_are_undone_newest_first() {
+    let log = [
+        (2, "FLUSHALL"),
+        (3, "SET a 1;FLUSHDB;SELECT 1;FLUSHDB"),
+        (4, "FLUSHALL"),
+    ];
+    let text = advise("FLUSH*", &[&log]);
+    let restores = text.split("HOST:PORT ").skip(1);
+    let options = restores.map(|it| &it[..it.find('@').unwrap() + 2]);
+    assert_eq!(
+        Vec::from_iter(options),
+        ["1@4", "--db 1 1@3", "--db 0 1@3", "1@2"],
+        "{text}"
+    );
 }
