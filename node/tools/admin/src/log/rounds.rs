@@ -27,7 +27,8 @@ pub fn rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
 }
 
 /// Returns the round of the flush `last`, and then those of all other flushes, newest first. A
-/// restore keeps existing keys, so this order leaves each key with its latest value.
+/// restore keeps existing keys, so this order leaves each key with its latest value, unless the
+/// rounds [`interleave`].
 pub fn flush_rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
     let hits = search.keyless.values();
     let others = hits.filter(|it| it.is_flush() && !it.repeats && !it.is_like(last));
@@ -36,6 +37,17 @@ pub fn flush_rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> 
     all.extend(kinds.into_values().flat_map(|it| rounds(search, it)));
     all[1..].sort_by(|a, b| b.iter().max().cmp(&a.iter().max()));
     all
+}
+
+/// Returns whether a `FLUSHALL` and a `FLUSHDB` overlap in time. `rounds` is newest first.
+pub fn interleave(rounds: &[Vec<&Hit>]) -> bool {
+    rounds.iter().enumerate().any(|(at, newer)| {
+        let mut others = rounds[at..].iter().filter(|it| !it[0].is_like(newer[0]));
+        others.any(|older| {
+            let dbs = older[0].flushed_db().zip(newer[0].flushed_db());
+            dbs.is_none() && older.iter().max() > newer.iter().min()
+        })
+    })
 }
 
 /// Rounds normally follow each other, but they interleave if a client repeats the command on one

@@ -1,6 +1,6 @@
 //! Selects and describes the restores that undo the writes that a search has found.
 
-use super::rounds::{SPREAD_MS_MAX, flush_rounds, rounds};
+use super::rounds::{SPREAD_MS_MAX, flush_rounds, interleave, rounds};
 use super::search::{Hit, Search};
 use super::shell::{Restore, commands, literal_pattern};
 use super::sources::{HISTORY_HINT, Source};
@@ -39,7 +39,11 @@ If a SWAPDB followed --until, swap the databases back before a restore.";
 
 const OTHER_FLUSH_NOTE: &str = "
 Warning: the log has both a FLUSHALL and a FLUSHDB. If both were mistakes, search for 'FLUSH*'
-instead, which prints their restores in the right order.";
+instead, which prints their restores newest first.";
+
+const INTERLEAVED_NOTE: &str = "
+Warning: a FLUSHALL and a FLUSHDB overlapped in time, so these restores can give a key an older
+value. Restore into spare servers to compare the keys that a later restore leaves unchanged.";
 
 const OLDER_NOTE: &str = "
 Still earlier flushes have no restore here. Raise --limit for those within five minutes of the
@@ -99,7 +103,12 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         return lines;
     }
     let mut lines = Vec::new();
-    if last.is_flush() && search.other_flush_ms >= Some(recent_ms) {
+    lines.extend(interleave(&rounds).then(|| INTERLEAVED_NOTE.into()));
+    let from_ms = rounds
+        .iter()
+        .map(|it| earliest_ms(it))
+        .fold(recent_ms, u64::min);
+    if last.is_flush() && search.other_flush_ms >= Some(from_ms) {
         lines.push(OTHER_FLUSH_NOTE.into());
     }
     if lasts.len() > 1 {

@@ -374,3 +374,12 @@ fn flushes_of_several_kinds_are_undone_newest_first() {
         "{text}"
     );
 }
+
+#[test]
+fn overlapping_flushes_of_two_kinds_cause_a_warning() {
+    let both = [(2, "FLUSHALL"), (4, "SET a 1;FLUSHDB")];
+    for at in [3, 5] {
+        let text = advise("FLUSH*", &[&both, &[(at, "FLUSHALL")]]);
+        assert_eq!(text.contains("overlapped"), at == 5, "{text}");
+    }
+}
