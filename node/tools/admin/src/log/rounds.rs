@@ -13,10 +13,13 @@ type Round<'a> = BTreeMap<ShardId, &'a Hit>;
 /// Returns the rounds of the same command as `last`, newest first. There is at least one.
 pub fn rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
     let hits = search.keyless.values().map(|it| &**it);
-    let mut hits: Vec<&Hit> = hits
+    let hits: Vec<&Hit> = hits
         .filter(|it| last.is_keyless() && it.is_like(last))
         .collect();
-    hits.dedup_by_key(|it| it.start);
+    // The hits of a transaction count as one, which repeats only if all of them do.
+    let transactions = hits.chunk_by(|a, b| a.start == b.start);
+    let hits = transactions.filter_map(|all| all.iter().min_by_key(|it| it.repeats));
+    let hits = Vec::from_iter(hits.copied());
     let bursts = hits.chunk_by(|a, b| b.time_ms - a.time_ms <= SPREAD_MS_MAX);
     let rounds = bursts.rev().flat_map(rounds_of_burst);
     let mut rounds = Vec::from_iter(rounds.map(|it| it.into_values().collect()));

@@ -70,7 +70,7 @@ pub struct Hit {
     pub start: Position,
     /// Whether a snapshot precedes the write.
     pub can_be_undone: bool,
-    /// Whether this is a flush that deleted nothing, because it repeats the shard's previous write.
+    /// Whether this is a flush that deleted nothing, because only flushes followed an earlier one.
     pub repeats: bool,
 }
 
@@ -131,8 +131,8 @@ pub struct Cursor {
     hidden: SlotSet,
     slots: Rc<[(u16, u16)]>,
     time_ms: u64,
-    /// The previous write, if it was a matching flush.
-    flush: Option<Rc<Hit>>,
+    /// The [`Hit::flushed_db`] of each matching flush since the last write other than a flush.
+    flushed: BTreeSet<Option<u16>>,
     /// The current transaction's last hit with keys.
     joined: Option<Rc<Hit>>,
 }
@@ -145,7 +145,7 @@ impl Cursor {
             hidden: slots.hidden(),
             slots: slots.owned().ranges().collect(),
             time_ms: 0,
-            flush: None,
+            flushed: BTreeSet::new(),
             joined: None,
         }
     }
@@ -216,7 +216,8 @@ impl Search {
         cursor.time_ms = record.time_ms.unwrap_or(cursor.time_ms);
         match &record.body {
             Body::Slots(change) => {
-                (cursor.hidden, cursor.flush) = (change.state.hidden(), None);
+                cursor.hidden = change.state.hidden();
+                cursor.flushed.clear();
                 cursor.slots = change.state.owned().ranges().collect();
                 if let Some(peer) = change.peer.filter(|_| !change.gained.is_empty()) {
                     let time_ms = self.hand_offs_ms.entry(peer).or_default();
@@ -245,21 +246,22 @@ impl Search {
                         let position = record.end(cursor.shard).at(effect.place);
                         self.swap = self.swap.max(Some((cursor.time_ms, position)));
                     }
-                    let previous = cursor.flush.take();
+                    if !effect.is_flush() {
+                        cursor.flushed.clear();
+                    }
                     let name = match effect.is("del") && departures.contains(&effect.place) {
                         true => b"MIGRATE",
                         false => effect.argv[0],
                     };
                     if let Some(mut hit) = self.examine(cursor, record, name, effect) {
-                        let includes = |it: Rc<Hit>| it.words[0] == b"FLUSHALL" || it.is_like(&hit);
-                        hit.repeats = effect.is_flush() && previous.is_some_and(includes);
+                        hit.repeats = effect.is_flush()
+                            && (cursor.flushed.contains(&None)
+                                || !cursor.flushed.insert(hit.flushed_db()));
                         if let Some((number, place)) = transaction {
                             (hit.transaction, hit.start) =
                                 (Some(reaches[number]), hit.position.at(place));
                         }
-                        let hit = cursor.join_transaction(hit);
-                        cursor.flush = effect.is_flush().then(|| hit.clone());
-                        self.insert(hit);
+                        self.insert(cursor.join_transaction(hit));
                     } else if effect.is_flush() {
                         self.other_flush_ms = self.other_flush_ms.max(Some(cursor.time_ms));
                     }

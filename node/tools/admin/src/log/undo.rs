@@ -124,7 +124,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
             "\nWarning: if the {name} was sent to all shards, this log does not have all of it, \
              and the\ncommand below would miss writes. Search a log that reaches past the last \
              shard's {name}.\nThis does not apply if slots moved to a shard after its {name}, \
-             or if a shard\nreceived it twice. In that case, also run the restores for the earlier ones."
+             or if a shard\nreceived it twice. In that case, also run the restores that follow."
         ));
     }
     lines.push(format!("\n{title}:\n"));

@@ -383,3 +383,30 @@ fn overlapping_flushes_of_two_kinds_cause_a_warning() {
         assert_eq!(text.contains("overlapped"), at == 5, "{text}");
     }
 }
+
+#[test]
+fn a_repeated_flush_of_several_databases_is_skipped() {
+    let text = advise(
+        "FLUSHDB",
+        &[&[2, 3].map(|at| (at, "FLUSHDB;SELECT 1;FLUSHDB"))],
+    );
+    assert!(
+        text.contains("--db 1 1@2") && !text.contains("1@3"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_transaction_that_starts_with_a_repeat_keeps_its_place() {
+    let log = [
+        (2, "FLUSHDB"),
+        (3, "FLUSHALL"),
+        (4, "MULTI;FLUSHDB;SET a 1;FLUSHDB;EXEC"),
+    ];
+    let text = advise("FLUSH*", &[&log]);
+    assert!(
+        ["1@4", "1@3", "1@2"]
+            .map(|it| text.find(it).expect(&text))
+            .is_sorted()
+    );
+}
