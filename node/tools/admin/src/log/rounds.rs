@@ -29,7 +29,7 @@ pub fn rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
     rounds
 }
 
-/// Returns the round of the flush `last`, and then those of all other flushes, newest first. A
+/// Returns the rounds of the flush `last` and of all other kinds of flush, newest first. A
 /// restore keeps existing keys, so this order leaves each key with its latest value, unless the
 /// rounds [`interleave`].
 pub fn flush_rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> {
@@ -38,7 +38,7 @@ pub fn flush_rounds<'a>(search: &'a Search, last: &'a Hit) -> Vec<Vec<&'a Hit>> 
     let kinds = BTreeMap::from_iter(others.map(|it| (it.flushed_db(), it)));
     let mut all = rounds(search, last);
     all.extend(kinds.into_values().flat_map(|it| rounds(search, it)));
-    all[1..].sort_by(|a, b| b.iter().max().cmp(&a.iter().max()));
+    all.sort_by(|a, b| b.iter().max().cmp(&a.iter().max()));
     all
 }
 

@@ -3,6 +3,7 @@
 use super::search::{Hit, Search};
 use super::sources::Source;
 use holdfast_archive::{Location, format_time};
+use holdfast_feed::Position;
 
 /// The options of a suggested restore. It never has `--replace`: the log does not show whether the
 /// later writes that this would discard are wanted.
@@ -40,10 +41,11 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     let point_ms = times.min().expect("a restore has a hit");
     let swap_ms = search.swap_after(hits, *until_ms);
     let is_export = *is_export || swap_ms.is_some();
-    let suffix = hits[0].flushed_db().filter(|db| *db > 0);
-    let suffix = suffix.map_or(String::new(), |db| format!("-db{db}"));
+    let Position { index, place, .. } = hits[0].position;
     let mut restore = match is_export {
-        true => format!("    holdfast restore {archive} --output before-{point_ms}{suffix}.rdb"),
+        true => {
+            format!("    holdfast restore {archive} --output before-{point_ms}-{index}-{place}.rdb")
+        }
         false => format!("    holdfast restore {archive} --to {place}"),
     };
     if let Source::Archive(Location::S3 { options, .. }) = source {

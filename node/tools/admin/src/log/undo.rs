@@ -9,7 +9,7 @@ use holdfast_archive::format_time;
 use holdfast_ids::SlotSet;
 
 /// The number of flushes for which a restore is printed. A client that retries can cause more in
-/// a short time, and those are included up to the search's limit.
+/// a short time, and those are all included.
 const FLUSHES_SHOWN: usize = 4;
 
 /// Writes on different shards count as simultaneous within this time, because clocks differ.
@@ -46,8 +46,7 @@ Warning: a FLUSHALL and a FLUSHDB overlapped in time, so these restores can give
 value. Restore into spare servers to compare the keys that a later restore leaves unchanged.";
 
 const OLDER_NOTE: &str = "
-Still earlier flushes have no restore here. Raise --limit for those within five minutes of the
-last one, and use --until for the others.";
+Still earlier flushes have no restore here. Afterwards, search for them with --until.";
 
 const TRANSACTION_NOTE: &str = "
 Note: that write belongs to a transaction, a script or a command with several effects.
@@ -63,9 +62,11 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         true => flush_rounds(search, last),
         false => rounds(search, last),
     };
+    // The last match may have deleted nothing, and then belongs to no round.
+    let last = *rounds[0].iter().max().expect("a round has a hit");
     let recent_ms = last.time_ms.saturating_sub(SPREAD_MS_MAX);
     let recent = rounds.iter().filter(|it| earliest_ms(it) >= recent_ms);
-    let shown = recent.take(search.query.limit).count().max(FLUSHES_SHOWN);
+    let shown = recent.count().max(FLUSHES_SHOWN);
     let has_older = last.is_flush() && rounds.len() > shown;
     rounds.truncate(if last.is_flush() { shown } else { 1 });
     let lasts = &rounds[0];
@@ -164,14 +165,17 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
             format_time(earliest_ms(round))
         ));
         lines.extend(commands(search, source, round, &restore));
+        if round.iter().any(|it| it.transaction.is_some()) {
+            lines.push("\nThat state precedes the whole transaction of the flush.".into());
+        }
     }
     lines.extend(has_older.then(|| OLDER_NOTE.into()));
     let firsts = first_match(search);
     let has_keys = !last.is_keyless() && restore.db.is_some();
     let is_offered =
         rounds.contains(&firsts) || has_keys && firsts.iter().all(|it| it.start == last.start);
-    // Damage can hide the first match.
-    if !is_offered && is_restorable(&firsts) && search.skipped.breaks.is_empty() {
+    // Damage can hide the first match, and its values would block those of omitted flushes.
+    if !is_offered && !has_older && is_restorable(&firsts) && search.skipped.breaks.is_empty() {
         let keys = if given.is_empty() {
             "all keys"
         } else {

@@ -59,6 +59,7 @@ fn advise_damaged(command: &str, logs: &[&[(u64, &str)]], breaks: &[(u8, u64, u6
         .filter(|it| !["\\", "--before"].contains(it));
     let short = |word: &str| match word.parse::<Position>() {
         Ok(it) => format!("{}@{}", it.shard.0[0], it.index),
+        Err(_) if word.starts_with("before-2000-2-") => "before-2000.rdb".into(),
         Err(_) => word.to_owned(),
     };
     Vec::from_iter(words.map(short)).join(" ")
@@ -349,9 +350,10 @@ fn complete_flushes_stay_apart_although_they_deleted_keys_on_different_shards() 
 
 #[test]
 fn flushes_without_a_restore_are_named() {
-    let mut log = [2, 3, 4, 5, 6, 7].map(|at| (at, "SET a 1;FLUSHALL"));
-    log[0].1 = "FLUSHDB";
+    let mut log = [2, 402, 403, 404, 405, 406, 407].map(|at| (at, "SET a 1;FLUSHALL"));
+    log[1].1 = "FLUSHDB";
     let text = advise("FLUSHALL", &[&log]);
+    assert_eq!(text.matches("HOST:PORT").count(), 5, "{text}");
     assert!(
         text.contains("search for 'FLUSH*'") && text.contains("Still earlier"),
         "{text}"
