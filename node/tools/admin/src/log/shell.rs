@@ -27,7 +27,7 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     } = options;
     let quote = |text: &dyn ToString| quoted(text.to_string().as_bytes());
     let mut lines = Vec::new();
-    let (archive, place) = match source {
+    let (archive, address) = match source {
         Source::Archive(location) => (quote(location), "HOST:PORT".into()),
         Source::Nodes { seed, .. } => {
             let (dir, place) = (format!("undo-{}", hits[0].time_ms), quote(seed));
@@ -46,7 +46,7 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
         true => {
             format!("    holdfast restore {archive} --output before-{point_ms}-{index}-{place}.rdb")
         }
-        false => format!("    holdfast restore {archive} --to {place}"),
+        false => format!("    holdfast restore {archive} --to {address}"),
     };
     if let Source::Archive(Location::S3 { options, .. }) = source {
         restore.extend(
