@@ -172,6 +172,8 @@ pub struct Search {
     pub bounds: BTreeMap<ShardId, [Rc<Hit>; 2]>,
     /// The latest hits without keys, by time and position.
     pub keyless: BTreeMap<(u64, Position), Rc<Hit>>,
+    /// Whether an earlier flush did not fit in `keyless`.
+    pub has_dropped_flush: bool,
     /// The times at which the source has all shards.
     pub covered_ms: Option<Vec<RangeInclusive<u64>>>,
     /// Up to this time, one shard held all keys, whatever its slots.
@@ -193,6 +195,7 @@ impl Search {
             has_more: false,
             bounds: BTreeMap::new(),
             keyless: BTreeMap::new(),
+            has_dropped_flush: false,
             covered_ms: None,
             server_until_ms: None,
             hand_offs_ms: BTreeMap::new(),
@@ -331,7 +334,8 @@ impl Search {
             let known = known.or_insert_with(|| hit.clone());
             *known = known.clone().max(hit.clone());
             if self.keyless.len() > KEYLESS_MAX {
-                self.keyless.pop_first();
+                let dropped = self.keyless.pop_first();
+                self.has_dropped_flush |= dropped.is_some_and(|it| it.1.is_flush());
             }
         }
         self.hits.insert(Hit {

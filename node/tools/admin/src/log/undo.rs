@@ -67,7 +67,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let recent_ms = last.time_ms.saturating_sub(SPREAD_MS_MAX);
     let recent = rounds.iter().filter(|it| earliest_ms(it) >= recent_ms);
     let shown = recent.count().max(FLUSHES_SHOWN);
-    let has_older = last.is_flush() && rounds.len() > shown;
+    let has_older = last.is_flush() && (rounds.len() > shown || search.has_dropped_flush);
     rounds.truncate(if last.is_flush() { shown } else { 1 });
     let lasts = &rounds[0];
     let name = last.words[0].escape_ascii();

@@ -412,3 +412,10 @@ fn a_transaction_that_starts_with_a_repeat_keeps_its_place() {
             .is_sorted()
     );
 }
+
+#[test]
+fn flushes_that_the_search_cannot_keep_are_mentioned() {
+    let line = "FLUSHALL;".repeat(5000) + "SET a 1;FLUSHALL";
+    let text = advise("FLUSHALL", &[&[(2, &line)]]);
+    assert!(text.contains("Still earlier"), "{text}");
+}
