@@ -45,6 +45,9 @@ const INTERLEAVED_NOTE: &str = "
 Warning: a FLUSHALL and a FLUSHDB overlapped in time, so these restores can give a key an older
 value. Restore into spare servers to compare the keys that a later restore leaves unchanged.";
 
+const BEFORE_DAMAGE_NOTE: &str = "
+Warning: to bring back what an earlier flush deleted, search with an --until just after it.";
+
 const OLDER_NOTE: &str = "
 Still earlier flushes have no restore here. Afterwards, search for them with --until.";
 
@@ -96,10 +99,7 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let unseen_swaps = may_swap.then(|| SWAP_NOTE.to_owned());
     if let Some(time_ms) = search.skipped.intact_before_ms(lasts) {
         let mut lines = before_damage(search, source, lasts, restore, time_ms);
-        lines.extend((rounds.len() > 1).then(|| format!(
-            "\nWarning: to bring back what an earlier flush deleted, search with an --until just \
-             after it."
-        )));
+        lines.extend((rounds.len() > 1).then(|| BEFORE_DAMAGE_NOTE.into()));
         lines.extend(unseen_swaps);
         return lines;
     }
