@@ -110,7 +110,7 @@ impl Catalog {
     /// chain can end just before that time, if the shard was then removed.
     pub fn reaches_move(&self, source: ShardId, gain_ms: u64) -> bool {
         let name = source.to_string();
-        // A move without an ID cannot be told from an earlier one.
+        // Migrations without an ID are indistinguishable from each other.
         let is_target = |it: &&Chain| {
             it.moves.gains_ms.get(&name) >= Some(&gain_ms)
                 && it
