@@ -206,6 +206,8 @@ restore:
   # A time with a zone, or positions from `holdfast log find`. Defaults to the end of the archive.
   until: ""
   before: []
+  # Positions of flushes. Restores only what they deleted.
+  undoFlush: []
   # For example: [--replace, "--match=cart:*"]
   extraArgs: []
 

@@ -3,8 +3,8 @@
 {{- /* As a part of the release, the Job would run again in a rollback. */}}
 {{- if or .Release.IsUpgrade (lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt") }}
   {{- fail "restore.enabled is only for `helm template`: see \"Back up and restore\" in docs/kubernetes.md" }}
-{{- else if and $restore.until $restore.before }}
-  {{- fail "set restore.until or restore.before, but not both" }}
+{{- else if gt (list $restore.until $restore.before $restore.undoFlush | compact | len) 1 }}
+  {{- fail "set only one of restore.until, restore.before and restore.undoFlush" }}
 {{- end }}
 {{- $source := $restore.source | default .Values.backup.destination }}
 {{- include "holdfast.checkArchive" (list . "restore.source" $source) }}
@@ -29,6 +29,7 @@ spec:
       {{- $more := prepend ($restore.extraArgs | default list) $source }}
       {{- with $restore.until }}{{ $more = append $more (print "--until=" .) }}{{ end }}
       {{- range $restore.before }}{{ $more = append $more (print "--before=" .) }}{{ end }}
+      {{- range $restore.undoFlush }}{{ $more = append $more (print "--undo-flush=" .) }}{{ end }}
       {{- $args := printf "restore --to %s:%d" (include "holdfast.host" .) (int .Values.service.port) }}
       {{- include "holdfast.toolPod" (dict "root" . "args" $args "moreArgs" $more "archive" .Values.backup) | nindent 6 }}
 {{- end }}

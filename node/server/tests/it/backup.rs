@@ -579,14 +579,12 @@ fn a_search_offers_the_state_before_damage_that_hides_a_flush() {
 
     let found = archive.ok("log find FLUSHALL --damaged");
     assert!(found.contains("before the damage"), "{found}");
-    assert!(
-        !found.contains("To undo") && !found.contains("only some"),
-        "{found}"
-    );
-    let options = found.split_once("--to HOST:PORT").expect(&found).1;
-    let options = options.split("\n\n").next().unwrap().replace('\\', "");
-    archive.ok(&format!("restore --to {} {options}", cluster.port(a)));
-    assert_eq!(cluster.client(a).ask("GET a"), "earlier");
+    assert!(found.contains("may hide further flushes"), "{found}");
+    for options in found.split("--to HOST:PORT").skip(1) {
+        let options = options.split("\n\n").next().unwrap().replace('\\', "");
+        archive.ok(&format!("restore --to {} {options}", cluster.port(a)));
+    }
+    assert_eq!(cluster.client(a).ask("GET a"), "last");
     assert_eq!(cluster.client(b).ask("GET b"), "intact");
 }
 
@@ -601,7 +599,7 @@ fn a_search_waits_for_the_archiver() {
         cluster.client(node).ok("FLUSHALL");
     }
     let output = archive.ok("log find FLUSHALL");
-    assert_eq!(output.matches("--before").count(), 2, "{output}");
+    assert_eq!(output.matches("--undo-flush").count(), 2, "{output}");
     assert!(!output.contains("Warning"), "{output}");
 
     archiver.stop();

@@ -46,8 +46,10 @@ fn undo_commands(output: &str) -> &str {
 
 /// Returns those commands for a server, and the one that restores their file, if they write one.
 fn undo_at(output: &str, port: u16) -> String {
-    let second = output.split('\'').find(|it| it.contains("restore FILE"));
-    let second = second.unwrap_or_default().replace("FILE", "before-*.rdb");
+    let second = output
+        .split('\'')
+        .find(|it| it.starts_with("holdfast restore before-"));
+    let second = second.unwrap_or_default();
     format!("{}\n{second}", undo_commands(output)).replace("HOST:PORT", &port.to_string())
 }
 
@@ -112,12 +114,25 @@ fn the_printed_commands_undo_a_flush_of_three_shards_without_an_archive() {
         &cluster,
         &format!("holdfast log find flushall --from {port}"),
     );
-    assert!(found.contains("To undo the last FLUSHALL"), "{found}");
+    assert!(
+        found.contains("To undo the 3 flushes on 3 shards"),
+        "{found}"
+    );
     let output = succeeds(&cluster, undo_commands(&found));
     assert!(output.contains("Keys restored: 33 "), "{output}");
-    assert!(output.contains("include later writes"), "{output}");
     assert_eq!(router.run("GETDEL newer").as_bytes(), Some(&b"1"[..]));
     assert_eq!(nodes.map(|node| digest(&cluster, node)), digests[..]);
+
+    let export = undo_commands(&found).replace("--undo-flush", "--before");
+    let (_, positions) = export.split_once('\\').expect(&export);
+    let output = succeeds(
+        &cluster,
+        &format!("holdfast restore undo-* --output all.rdb \\{positions}"),
+    );
+    assert!(
+        output.contains("all.rdb: 33") && output.contains("include later writes"),
+        "{output}"
+    );
 
     // With one position, the other shards are cut at its time. The target has another layout.
     let plain = cluster.add_node(&PLAIN);
@@ -155,6 +170,50 @@ fn two_shards() -> (Cluster, [NodeRef; 2]) {
     cluster.meet_all();
     cluster.wait_healthy();
     (cluster, nodes)
+}
+
+#[test]
+fn one_restore_undoes_repeated_flushes_around_a_migration() {
+    let (mut cluster, nodes) = two_shards();
+    let [mut first, mut second] = nodes.map(|it| cluster.client(it));
+    first.ok("FT.CREATE index SCHEMA name TAG");
+    for line in [
+        "MSET b old {b}1 1",
+        "SET c 1",
+        "FLUSHALL",
+        "MSET b new {b}2 2",
+    ] {
+        first.ok(line);
+    }
+    let target = cluster.id(nodes[1]);
+    first.ok(&format!(
+        "CLUSTER MIGRATESLOTS SLOTSRANGE 3300 3300 NODE {target}"
+    ));
+    cluster.wait("the migration", |it| it.primary_of(3300) == nodes[1]);
+    cluster.router().run("SET {b}deleted 1");
+    assert_eq!(second.ask("DEL {b}deleted"), "1");
+    for line in [
+        "SET a old",
+        "FLUSHDB",
+        "SET {b}3 3",
+        "FLUSHALL",
+        "SET a live",
+    ] {
+        second.ok(line);
+    }
+    let port = cluster.port(nodes[0]);
+    let found = succeeds(
+        &cluster,
+        &format!("holdfast log find 'FLUSH*' --from {port}"),
+    );
+    let output = succeeds(&cluster, undo_commands(&found));
+    for part in ["Keys restored: 5 ", "omits 1 earlier value"] {
+        assert!(output.contains(part), "{output}");
+    }
+    let values = ["a", "b", "{b}1", "{b}2", "{b}3"].map(|it| second.ask(&format!("GET {it}")));
+    assert_eq!(values, ["live", "new", "1", "2", "3"]);
+    assert_eq!(first.ask("GET c"), "1");
+    second.ok("FT.DROPINDEX index");
 }
 
 #[test]
@@ -207,7 +266,7 @@ fn a_removed_shard_is_reported_by_a_search_and_a_restore() {
     let find = "holdfast log find FLUSHALL --from";
     let found = succeeds(&cluster, &format!("{find} {kept}"));
     assert!(
-        found.contains("its log is missing") && found.contains("cannot be undone"),
+        found.contains("its log is missing") && found.contains("9999 of the 16384 slots"),
         "{found}"
     );
     fails(

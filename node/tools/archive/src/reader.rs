@@ -61,7 +61,8 @@ impl Archive {
                 return Err(match error {
                     Error::Missing(_) | Error::Damaged { .. } => Error::Invalid(format!(
                         "{error}. Without it, only the snapshots can be restored: pass each shard's \
-                         newest .rdb file to 'holdfast restore'"
+                         newest .rdb file from before any mistake to one 'holdfast restore', omitting \
+                         removed shards. That loses the later writes"
                     )),
                     _ => error,
                 });

@@ -35,6 +35,11 @@ impl<'w> Intake<'w> {
         }
     }
 
+    /// Returns all steps, and leaves this empty.
+    pub fn take(&mut self) -> Intake<'w> {
+        std::mem::replace(self, Intake::new(self.rest.workspace))
+    }
+
     /// See [`Spool::flush`].
     pub fn flush(&mut self) -> Result<(), Error> {
         self.parts.iter_mut().try_for_each(Spool::flush)?;

@@ -3,7 +3,7 @@
 //!
 //! Effects are applied to local engines exactly as a member of the shard applies them, so nothing
 //! expires during a replay. [`restore`] combines the shards of a deployment, and [`replay_shard`]
-//! reproduces everything that one shard stored.
+//! reproduces everything that one shard stored. [`flushed_data`] yields what flushes deleted.
 //!
 //! The input ([`History`]), the scratch space ([`Workspace`]) and the result ([`Output`]) are
 //! arguments. The crate has no files or clocks, and starts threads only if the workspace allows it,
@@ -14,6 +14,7 @@
 mod combine;
 mod effects;
 mod evaluate;
+mod flushes;
 mod groups;
 mod history;
 mod intake;
@@ -30,6 +31,7 @@ mod workspace;
 
 pub use combine::{Summary, replay_shard, restore};
 pub use effects::{Effect, each_effect};
+pub use flushes::{Flushed, Flushes, Selector, flushed_data};
 pub use history::{Base, Cut, History, MemoryHistory, Records};
 pub use output::{Key, Output, RdbOutput};
 pub use shard::{Reached, base_for, time_of};

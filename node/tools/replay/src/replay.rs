@@ -210,6 +210,20 @@ impl<'w> Replay<'w> {
         &self.definitions.catalog
     }
 
+    /// Applies everything so far, and moves the keys of the selected databases to `emit`.
+    pub fn take_databases(
+        &mut self,
+        is_selected: impl Fn(u16) -> bool,
+        emit: Emit<'_>,
+    ) -> Result<(), Error> {
+        let spools = self.steps.take().finish()?;
+        self.evaluator
+            .evaluate(spools, &mut |key| match is_selected(key.db) {
+                true => emit(key),
+                false => self.steps.push(self.encoder.step(key)),
+            })
+    }
+
     /// Applies everything, and passes each resulting key to `emit`.
     pub fn finish(self, emit: Emit<'_>) -> Result<(), Error> {
         self.evaluator.evaluate(self.steps.finish()?, emit)

@@ -134,7 +134,7 @@ impl<'w> Shard<'w> {
     }
 
     /// Adds a record, or only its commands before the place `end`.
-    fn add(&mut self, record: &Record, end: Option<u32>) -> Result<(), Error> {
+    pub fn add(&mut self, record: &Record, end: Option<u32>) -> Result<(), Error> {
         let end = end.unwrap_or(Position::END);
         self.reached.position = record.end(self.reached.position.shard).at(end);
         self.reached.time_ms = record.time_ms.unwrap_or(self.reached.time_ms);

@@ -1,7 +1,7 @@
 //! `holdfast log find`: searches an archive or the nodes' own logs for a write, and prints the
 //! commands that undo it.
 
-mod rounds;
+mod flushes;
 mod search;
 mod shell;
 mod skipped;
@@ -87,7 +87,7 @@ fn parse(matches: &ArgMatches) -> Result<(Source, Query), String> {
     let query = Query {
         command: value(matches, "command").expect("a required argument"),
         patterns: Patterns::from_matches(matches),
-        since_ms: value(matches, "since").unwrap_or(0),
+        since_ms: value(matches, "since"),
         until_ms: value(matches, "until").unwrap_or(u64::MAX),
         skips_damage: matches.get_flag("damaged"),
         limit: value::<u32>(matches, "limit").expect("a default") as usize,
@@ -97,7 +97,10 @@ fn parse(matches: &ArgMatches) -> Result<(Source, Query), String> {
             "give only the command's name, '{name}'. --match selects keys"
         ));
     }
-    if query.since_ms > query.until_ms {
+    if query.command.contains('/') {
+        return Err("give the command's name first, and then the archive".into());
+    }
+    if query.since_ms > Some(query.until_ms) {
         return Err("--since is later than --until".into());
     }
     Ok((source, query))
@@ -109,8 +112,9 @@ fn find(mut source: Source, query: Query) -> Result<(), String> {
     screen.line(&format!("Searched {extent}."));
     if search.hits.is_empty() {
         return Err(
-            "no write matches. Scripts and some commands are logged under other names: use '*' \
-             with --match to list all writes to a key, or 'FT.*' for changes to indexes"
+            "no write matches. Scripts and some commands are logged under other names, such as \
+             PEXPIREAT for EXPIRE: use '*' with --match to list all writes to a key, or 'FT.*' for \
+             changes to indexes"
                 .to_owned(),
         );
     }

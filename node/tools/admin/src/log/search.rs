@@ -1,7 +1,8 @@
 //! Collects the writes that match a query, in bounded memory.
 
+use super::flushes::Flushes;
 use super::skipped::Skipped;
-use super::transactions::{Reach, reaches};
+use super::transactions::{Transaction, transactions};
 use crate::common::selectors::Patterns;
 use holdfast_engine::{KEYS_EFFECT, Key, glob, key_slot};
 use holdfast_feed::{Body, Position, Record, ShardSlots, migrated};
@@ -17,8 +18,9 @@ const WORDS_MAX: usize = 6;
 const WORD_BYTES_MAX: usize = 48;
 const KEYS_MAX: usize = 100;
 const KEY_BYTES_MAX: usize = 8 << 10;
-/// The number of hits without keys that are kept.
-const KEYLESS_MAX: usize = 4096;
+
+/// A command without keys is sent to each shard separately, presumably within this time.
+pub const SPREAD_MS_MAX: u64 = 300_000;
 
 /// Log commands that are not writes of clients.
 const INTERNAL: [&[u8]; 3] = [b"PING", b"REPLCONF", KEYS_EFFECT];
@@ -41,7 +43,7 @@ pub struct Query {
     /// A pattern for the command's name.
     pub command: String,
     pub patterns: Patterns,
-    pub since_ms: u64,
+    pub since_ms: Option<u64>,
     pub until_ms: u64,
     pub limit: usize,
     pub skips_damage: bool,
@@ -65,7 +67,7 @@ pub struct Hit {
     /// Whether those keys were only deleted, so that an undo need not overwrite any.
     pub only_deletes: bool,
     /// Set if it is one of several effects of a transaction, a script or a single command.
-    pub transaction: Option<Reach>,
+    pub transaction: Option<Transaction>,
     /// Where a restore before it stops: its position, or that of its `MULTI`.
     pub start: Position,
     /// Whether a snapshot precedes the write.
@@ -82,11 +84,6 @@ impl Hit {
             .map(|it| it.escape_ascii().to_string())
             .collect();
         words.join(" ")
-    }
-
-    /// Returns whether two hits without keys are the same command, apart from options.
-    pub fn is_like(&self, other: &Hit) -> bool {
-        self.words[0] == other.words[0] && (self.db == other.db || self.words[0] != b"FLUSHDB")
     }
 
     /// Returns the database of a `FLUSHDB`.
@@ -170,10 +167,7 @@ pub struct Search {
     /// The first and the last hit of each shard. A flush that repeats the previous write deletes
     /// nothing, and does not count.
     pub bounds: BTreeMap<ShardId, [Rc<Hit>; 2]>,
-    /// The latest hits without keys, by time and position.
-    pub keyless: BTreeMap<(u64, Position), Rc<Hit>>,
-    /// Whether an earlier flush did not fit in `keyless`.
-    pub has_dropped_flush: bool,
+    pub flushes: Flushes,
     /// The times at which the source has all shards.
     pub covered_ms: Option<Vec<RangeInclusive<u64>>>,
     /// Up to this time, one shard held all keys, whatever its slots.
@@ -182,8 +176,6 @@ pub struct Search {
     pub hand_offs_ms: BTreeMap<ShardId, u64>,
     /// The time and position of the last `SWAPDB`, whether or not it matches.
     swap: Option<(u64, Position)>,
-    /// The time of the last flush that does not match.
-    pub other_flush_ms: Option<u64>,
     pub skipped: Skipped,
 }
 
@@ -194,13 +186,11 @@ impl Search {
             hits: BTreeSet::new(),
             has_more: false,
             bounds: BTreeMap::new(),
-            keyless: BTreeMap::new(),
-            has_dropped_flush: false,
+            flushes: Flushes::default(),
             covered_ms: None,
             server_until_ms: None,
             hand_offs_ms: BTreeMap::new(),
             swap: None,
-            other_flush_ms: None,
             skipped: Skipped::default(),
         }
     }
@@ -229,11 +219,11 @@ impl Search {
             }
             Body::Effects(_)
                 if record.time_ms.is_some_and(|it| {
-                    !(self.query.since_ms..=self.query.until_ms).contains(&it)
+                    !(self.query.since_ms.unwrap_or(0)..=self.query.until_ms).contains(&it)
                 }) => {}
             Body::Effects(effects) => {
                 let departures = LazyCell::new(|| departures(effects));
-                let reaches = LazyCell::new(|| reaches(effects));
+                let transactions = LazyCell::new(|| transactions(effects));
                 let (mut numbers, mut transaction) = (0_usize.., None);
                 each_effect(effects, |effect| {
                     if effect.is("multi") || effect.is("exec") {
@@ -262,11 +252,12 @@ impl Search {
                                 || !cursor.flushed.insert(hit.flushed_db()));
                         if let Some((number, place)) = transaction {
                             (hit.transaction, hit.start) =
-                                (Some(reaches[number]), hit.position.at(place));
+                                (Some(transactions[number]), hit.position.at(place));
                         }
                         self.insert(cursor.join_transaction(hit));
                     } else if effect.is_flush() {
-                        self.other_flush_ms = self.other_flush_ms.max(Some(cursor.time_ms));
+                        self.flushes.unmatched_ms =
+                            self.flushes.unmatched_ms.max(Some(cursor.time_ms));
                     }
                     Ok(())
                 })
@@ -329,14 +320,8 @@ impl Search {
         } else if hit > *last && !hit.repeats {
             *last = hit.clone();
         }
-        if hit.is_keyless() {
-            let known = self.keyless.entry((hit.time_ms, hit.position));
-            let known = known.or_insert_with(|| hit.clone());
-            *known = known.clone().max(hit.clone());
-            if self.keyless.len() > KEYLESS_MAX {
-                let dropped = self.keyless.pop_first();
-                self.has_dropped_flush |= dropped.is_some_and(|it| it.1.is_flush());
-            }
+        if hit.is_flush() {
+            self.flushes.insert(&hit);
         }
         self.hits.insert(Hit {
             words: hit.words.clone(),

@@ -13,17 +13,45 @@ pub struct Restore {
     pub db: Option<u16>,
     /// Whether it writes a file instead of changing the server.
     pub is_export: bool,
-    /// A time to restore instead of the positions.
-    pub until_ms: Option<u64>,
+    pub point: Point,
 }
 
-/// Returns the commands that restore the state before `hits`.
+/// The data that a restore selects, given some hits.
+#[derive(Clone, Copy, Default)]
+pub enum Point {
+    /// The state before them.
+    #[default]
+    Before,
+    /// What they deleted.
+    Flushed,
+    /// The state at an earlier time.
+    Until(u64),
+}
+
+impl Point {
+    fn until_ms(self) -> Option<u64> {
+        match self {
+            Point::Until(time_ms) => Some(time_ms),
+            Point::Before | Point::Flushed => None,
+        }
+    }
+}
+
+/// Returns the name of the file that an export writes.
+pub fn file_name(hits: &[&Hit], point: Point) -> String {
+    let times = hits.iter().map(|it| it.time_ms).chain(point.until_ms());
+    let point_ms = times.min().expect("a restore has a hit");
+    let Position { index, place, .. } = hits[0].position;
+    format!("before-{point_ms}-{index}-{place}.rdb")
+}
+
+/// Returns the commands of a restore.
 pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Restore) -> Vec<String> {
     let Restore {
         patterns,
         db,
         is_export,
-        until_ms,
+        point,
     } = options;
     let quote = |text: &dyn ToString| quoted(text.to_string().as_bytes());
     let mut lines = Vec::new();
@@ -37,15 +65,12 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
             (dir, place)
         }
     };
-    let times = hits.iter().map(|it| it.time_ms).chain(*until_ms);
-    let point_ms = times.min().expect("a restore has a hit");
-    let swap_ms = search.swap_after(hits, *until_ms);
-    let is_export = *is_export || swap_ms.is_some();
-    let Position { index, place, .. } = hits[0].position;
-    let mut restore = match is_export {
-        true => {
-            format!("    holdfast restore {archive} --output before-{point_ms}-{index}-{place}.rdb")
-        }
+    let swap_ms = search.swap_after(hits, point.until_ms());
+    let mut restore = match *is_export || swap_ms.is_some() {
+        true => format!(
+            "    holdfast restore {archive} --output {}",
+            file_name(hits, *point)
+        ),
         false => format!("    holdfast restore {archive} --to {address}"),
     };
     if let Source::Archive(Location::S3 { options, .. }) = source {
@@ -64,12 +89,14 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     restore.extend(db.map(|db| format!(" --db {db}")));
     restore.extend(patterns.iter().map(|it| format!(" --match {}", quoted(it))));
     restore.extend((!search.skipped.breaks.is_empty()).then_some(" --damaged"));
-    match until_ms {
-        Some(time_ms) => restore += &format!(" --until {}", format_time(*time_ms)),
-        None => restore.extend(
-            hits.iter()
-                .map(|it| format!(" \\\n        --before {}", it.position)),
-        ),
+    let positions = |name| {
+        hits.iter()
+            .map(move |it| format!(" \\\n        {name} {}", it.position))
+    };
+    match point {
+        Point::Before => restore.extend(positions("--before")),
+        Point::Flushed => restore.extend(positions("--undo-flush")),
+        Point::Until(time_ms) => restore += &format!(" --until {}", format_time(*time_ms)),
     }
     lines.push(restore);
     lines.extend(swap_ms.map(|it| {

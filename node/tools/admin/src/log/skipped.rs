@@ -1,7 +1,6 @@
 //! The damaged parts of an archive that a search has skipped.
 
-use super::rounds::SPREAD_MS_MAX;
-use super::search::Hit;
+use super::search::{Hit, SPREAD_MS_MAX};
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
 use std::ops::Range;
@@ -22,20 +21,25 @@ pub struct Skipped {
 }
 
 impl Skipped {
-    /// Returns a time that precedes both `hits` and the damage that affects them, or `None` if there
-    /// is no such damage. It affects them if it hides a shard's state at their time, or if it may
-    /// hide a part of the same flush.
+    /// Returns a time that precedes the damage that affects `hits`, or `None` if there is no such
+    /// damage. It affects them if it hides a shard's state at their time, or if it may hide a part
+    /// of the same flush. The time also precedes the hits.
     pub fn intact_before_ms(&self, hits: &[&Hit]) -> Option<u64> {
-        let first = hits.iter().min()?;
-        let spread_ms = if first.is_flush() { SPREAD_MS_MAX } else { 0 };
-        let from_ms = first.time_ms.saturating_sub(spread_ms);
+        let (first, last) = hits.iter().min().zip(hits.iter().max())?;
+        let (from_ms, until_ms) = match first.is_flush() {
+            true => (
+                first.time_ms.saturating_sub(SPREAD_MS_MAX),
+                last.time_ms + SPREAD_MS_MAX,
+            ),
+            false => (first.time_ms, first.time_ms),
+        };
         let affects = |it: &&Break| match hits
             .iter()
-            .find(|hit| hit.position.shard == it.position.shard)
+            .rfind(|hit| hit.position.shard == it.position.shard)
         {
             Some(hit) if hit.position.index <= it.position.index => false,
             Some(hit) => self.hides(it, from_ms, hit.time_ms),
-            None => self.hides(it, from_ms, first.time_ms + spread_ms),
+            None => self.hides(it, from_ms, until_ms),
         };
         let start_ms = self
             .breaks

@@ -49,7 +49,7 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
     let wanted_ms = now_ms().min(search.query.until_ms);
     // Shards are archived separately, so a search right after a flush could find only a part of it.
     let archive = archive::open_after(location, wanted_ms)?;
-    let (catalog, since_ms) = (archive.catalog(), search.query.since_ms);
+    let (catalog, since_ms) = (archive.catalog(), search.query.since_ms.unwrap_or(0));
     let latest = catalog.latest().map_err(|e| e.to_string())?;
     let backups = Vec::from_iter(catalog.backups.iter().filter(|it| it.kind != Kind::Plain));
     let mut extent = match backups[..] {
@@ -100,11 +100,13 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
     }
     let has_log = |id, time_ms| catalog.reaches_move(id, time_ms);
     warn_of_absent_shard(search, has_log, &mut extent);
-    let hint = match gaps.is_empty() {
-        true => "For writes that it lacks, use 'holdfast backup DIR --from HOST:PORT --history'",
-        false => HISTORY_HINT,
-    };
-    Ok(format!("{extent}.\n{hint}"))
+    if !gaps.is_empty() {
+        extent += &format!(".\n{HISTORY_HINT}");
+    } else if search.hits.is_empty() || had_archiver && latest.until_ms < wanted_ms {
+        extent +=
+            ".\nFor writes that it lacks, use 'holdfast backup DIR --from HOST:PORT --history'";
+    }
+    Ok(extent)
 }
 
 /// Searches one chain. Returns the faults that it has skipped, each up to the next snapshot.
@@ -115,7 +117,7 @@ fn read_chain(
 ) -> Result<Vec<String>, String> {
     let (oldest, mut faults) = (&chain.snapshots[0], Vec::new());
     let mut next = chain
-        .snapshot_at(search.query.since_ms.saturating_sub(1))
+        .snapshot_at(search.query.since_ms.unwrap_or(0).saturating_sub(1))
         .or(Some(oldest));
     // A time after the end of the chain comes from a wrong clock, and must not end the search.
     let later_ms = search.query.until_ms.saturating_add(1)..=chain.end.time_ms;

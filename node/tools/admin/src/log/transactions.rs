@@ -3,24 +3,26 @@
 
 use holdfast_replay::each_effect;
 
-/// The widest effect of a transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
-    /// It deletes only keys that it names.
-    Keys,
-    Flush,
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Transaction {
+    pub has_flush: bool,
+    pub has_key_write: bool,
 }
 
-/// Returns the reach of each transaction, in order.
-pub fn reaches(effects: &[u8]) -> Vec<Reach> {
+/// Returns the transactions in a record's effects, in order.
+pub fn transactions(effects: &[u8]) -> Vec<Transaction> {
     let (mut all, mut is_open) = (Vec::new(), false);
     // The caller reports malformed effects.
     let _ = each_effect(effects, |effect| {
         if effect.is("multi") || effect.is("exec") {
             is_open = effect.is("multi");
-            all.extend(is_open.then_some(Reach::Keys));
-        } else if let Some(reach) = all.last_mut().filter(|_| is_open && effect.is_flush()) {
-            *reach = Reach::Flush;
+            all.extend(is_open.then(Transaction::default));
+        } else if let Some(open) = all.last_mut().filter(|_| is_open) {
+            open.has_flush |= effect.is_flush();
+            open.has_key_write |= effect
+                .spec()
+                .and_then(|it| it.first_key(effect.argv))
+                .is_some();
         }
         Ok(())
     });

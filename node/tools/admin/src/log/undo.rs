@@ -1,16 +1,11 @@
 //! Selects and describes the restores that undo the writes that a search has found.
 
-use super::rounds::{SPREAD_MS_MAX, flush_rounds, interleave, rounds};
-use super::search::{Hit, Search};
-use super::shell::{Restore, commands, literal_pattern};
+use super::flushes;
+use super::search::{Hit, SPREAD_MS_MAX, Search};
+use super::shell::{Point, Restore, commands, file_name, literal_pattern};
 use super::sources::{HISTORY_HINT, Source};
-use super::transactions::Reach;
 use holdfast_archive::format_time;
 use holdfast_ids::SlotSet;
-
-/// The number of flushes for which a restore is printed. A client that retries can cause more in
-/// a short time, and those are all included.
-const FLUSHES_SHOWN: usize = 4;
 
 /// Writes on different shards count as simultaneous within this time, because clocks differ.
 const SIMULTANEOUS_MS: u64 = 1000;
@@ -24,11 +19,10 @@ const TRANSFERS: [&[u8]; 2] = [b"MIGRATE", b"RESTORE-ASKING"];
 const KEEP_NOTE: &str = "
 A restore keeps existing keys. --replace discards later writes to them.";
 
-const REPLACE_NOTE: &str = "
-To put these values back, run 'holdfast restore FILE --to HOST:PORT --replace'. That discards
-everything written to these keys since, including data moved in from other keys. Data whose
-earlier TTL has passed is not put back: such a key stays as it is, and such a hash field can
-be removed. --dry-run counts only the keys.";
+const REPLACE_NOTE: &str = "\
+That discards everything written to these keys since, including data moved in from other keys.
+Data whose earlier TTL has passed is not put back: such a key stays as it is, and such a hash
+field can be removed. --dry-run counts only the keys.";
 
 const EXPIRY_NOTE: &str = "
 Note: an expiry looks the same, but this does not undo one, because expired data is
@@ -36,20 +30,6 @@ skipped. In that case, search for the write that set the TTL, such as PEXPIREAT.
 
 const SWAP_NOTE: &str = "
 If a SWAPDB followed --until, swap the databases back before a restore.";
-
-const OTHER_FLUSH_NOTE: &str = "
-Warning: the log has both a FLUSHALL and a FLUSHDB. If both were mistakes, search for 'FLUSH*'
-instead, which prints their restores newest first.";
-
-const INTERLEAVED_NOTE: &str = "
-Warning: a FLUSHALL and a FLUSHDB overlapped in time, so these restores can give a key an older
-value. Restore into spare servers to compare the keys that a later restore leaves unchanged.";
-
-const BEFORE_DAMAGE_NOTE: &str = "
-Warning: to bring back what an earlier flush deleted, search with an --until just after it.";
-
-const OLDER_NOTE: &str = "
-Still earlier flushes have no restore here. Afterwards, search for them with --until.";
 
 const TRANSACTION_NOTE: &str = "
 Note: that write belongs to a transaction, a script or a command with several effects.
@@ -61,18 +41,53 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     let Some(last) = search.bounds.values().map(|it| &*it[1]).max() else {
         return Vec::new();
     };
-    let mut rounds = match last.is_flush() {
-        true => flush_rounds(search, last),
-        false => rounds(search, last),
+    let mut lines = match last.is_flush() {
+        true => undo_flushes(search, source, last),
+        false => undo_write(search, source, last),
     };
-    // The last match may have deleted nothing, and then belongs to no round.
-    let last = *rounds[0].iter().max().expect("a round has a hit");
-    let recent_ms = last.time_ms.saturating_sub(SPREAD_MS_MAX);
-    let recent = rounds.iter().filter(|it| earliest_ms(it) >= recent_ms);
-    let shown = recent.count().max(FLUSHES_SHOWN);
-    let has_older = last.is_flush() && (rounds.len() > shown || search.has_dropped_flush);
-    rounds.truncate(if last.is_flush() { shown } else { 1 });
-    let lasts = &rounds[0];
+    if !lines.iter().any(|it| it.starts_with("    holdfast")) {
+        return lines;
+    }
+    // Only a server can swap databases.
+    let may_swap = search.server_until_ms > Some(search.query.until_ms);
+    lines.extend(may_swap.then(|| SWAP_NOTE.into()));
+    if let Source::Nodes { observer, .. } = source {
+        lines.push(
+            "\nTake the backup now, because the nodes keep their history only briefly.\nThe \
+             restore is refused if a shard no longer has the state that it needs."
+                .into(),
+        );
+        if observer.login().password.is_some() || observer.login().tls.is_some() {
+            lines.push("Add your login and TLS options to both commands.".into());
+        }
+    }
+    lines
+}
+
+fn undo_flushes(search: &Search, source: &Source, last: &Hit) -> Vec<String> {
+    let hits = flushes::select(search, last);
+    let mut lines = flushes::advice(search, source, &hits);
+    if let Some(time_ms) = search.skipped.intact_before_ms(&hits) {
+        lines.push(format!(
+            "\nWarning: the damage may hide further flushes, which that does not undo.\n\
+             {HISTORY_HINT}.\nOtherwise, if keys are still missing, restore an earlier state \
+             afterwards."
+        ));
+        let is_common = |db: &u16| hits.iter().all(|it| it.flushed_db() == Some(*db));
+        let restore = Restore {
+            patterns: search.query.patterns.0.clone(),
+            db: last.flushed_db().filter(is_common),
+            ..Restore::default()
+        };
+        lines.extend(before_damage(search, source, &hits, restore, time_ms));
+    }
+    lines
+}
+
+/// Returns the advice for a last match that is not a flush.
+fn undo_write(search: &Search, source: &Source, last: &Hit) -> Vec<String> {
+    let lasts = search.bounds.values().map(|it| &*it[1]);
+    let lasts = &Vec::from_iter(lasts.filter(|it| *it == last || is_same_command(it, last)));
     let name = last.words[0].escape_ascii();
     if let Some(hit) = lasts.iter().find(|it| !it.can_be_undone) {
         return vec![format!(
@@ -92,40 +107,20 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
              remaining shard may restore their slots."
         )];
     }
-    let given = &search.query.patterns.0;
     let (title, restore) = suggest(search, last, lasts);
-    // Only a server can swap databases.
-    let may_swap = search.server_until_ms > Some(search.query.until_ms);
-    let unseen_swaps = may_swap.then(|| SWAP_NOTE.to_owned());
     if let Some(time_ms) = search.skipped.intact_before_ms(lasts) {
-        let mut lines = before_damage(search, source, lasts, restore, time_ms);
-        lines.extend((rounds.len() > 1).then(|| BEFORE_DAMAGE_NOTE.into()));
-        lines.extend(unseen_swaps);
+        let mut lines = vec![format!(
+            "\nNo undo is offered, because the log is damaged around the last {name}.\n{HISTORY_HINT}."
+        )];
+        lines.extend(before_damage(search, source, lasts, restore, time_ms));
         return lines;
     }
     let mut lines = Vec::new();
-    lines.extend(interleave(&rounds).then(|| INTERLEAVED_NOTE.into()));
-    let from_ms = rounds
-        .iter()
-        .map(|it| earliest_ms(it))
-        .fold(recent_ms, u64::min);
-    if last.is_flush() && search.other_flush_ms >= Some(from_ms) {
-        lines.push(OTHER_FLUSH_NOTE.into());
-    }
     if lasts.len() > 1 {
-        let latest_ms = lasts.iter().map(|it| it.time_ms).max().unwrap_or(0);
-        let [from, until] = [earliest_ms(lasts), latest_ms].map(format_time);
+        let [from, until] = [earliest_ms(lasts), last.time_ms].map(format_time);
         lines.push(format!(
             "\nThe matches on {} shards from {from} to {until} count as one {name}.",
             lasts.len()
-        ));
-    }
-    if last.is_flush() && !have_all_slots(lasts) {
-        lines.push(format!(
-            "\nWarning: if the {name} was sent to all shards, this log does not have all of it, \
-             and the\ncommand below would miss writes. Search a log that reaches past the last \
-             shard's {name}.\nThis does not apply if slots moved to a shard after its {name}, \
-             or if a shard\nreceived it twice. In that case, also run the restores that follow."
         ));
     }
     lines.push(format!("\n{title}:\n"));
@@ -134,78 +129,36 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
     if !search.skipped.breaks.is_empty() {
         lines
             .push("It is refused unless one backup is intact for all shards at that point.".into());
+        // The damage can hide the first match.
+        return lines;
     }
-    let is_restorable =
-        |hits: &[&Hit]| is_covered(search, hits) && hits.iter().all(|it| it.can_be_undone);
-    for round in &rounds[1..] {
-        let name = round[0].words[0].escape_ascii();
-        let restore = Restore {
-            patterns: given.clone(),
-            db: round[0].flushed_db(),
-            ..Restore::default()
-        };
-        if !is_restorable(round) {
-            let time = format_time(earliest_ms(round));
-            lines.push(format!(
-                "\nThe earlier {name} at {time} cannot be undone from this log."
-            ));
-            continue;
-        }
-        if search.skipped.intact_before_ms(round).is_some() {
-            lines.push(format!(
-                "\nThat does not bring back what the earlier {name} at {} deleted.\nThe log is \
-                 damaged around that time. A search with --until shows what can be restored.",
-                format_time(earliest_ms(round))
-            ));
-            continue;
-        }
-        lines.push(format!(
-            "\nThat does not bring back what the earlier {name} at {} deleted.\nIf it was a mistake \
-             too, and is not undone yet, restore the state before it:\n",
-            format_time(earliest_ms(round))
-        ));
-        lines.extend(commands(search, source, round, &restore));
-        if round.iter().any(|it| it.transaction.is_some()) {
-            lines.push("\nThat state precedes the whole transaction of the flush.".into());
-        }
-    }
-    lines.extend(has_older.then(|| OLDER_NOTE.into()));
     let firsts = first_match(search);
-    let has_keys = !last.is_keyless() && restore.db.is_some();
     let is_offered =
-        rounds.contains(&firsts) || has_keys && firsts.iter().all(|it| it.start == last.start);
-    // Damage can hide the first match, and its values would block those of omitted flushes.
-    if !is_offered && !has_older && is_restorable(&firsts) && search.skipped.breaks.is_empty() {
-        let keys = if given.is_empty() {
-            "all keys"
-        } else {
-            "the matching keys"
-        };
-        let option = match search.swap_after(&firsts, None).is_some() {
-            true => "",
-            false => ".\nAdd --replace to also revert the keys that still exist",
-        };
-        lines.push(format!(
-            "\nTo go back before the first match instead (--since narrows the search). This \
-             restores\n{keys} of all databases, including those deleted on purpose since{option}:\n"
-        ));
-        let restore = Restore {
-            patterns: given.clone(),
-            ..Restore::default()
-        };
-        lines.extend(commands(search, source, &firsts, &restore));
+        firsts == *lasts || restore.db.is_some() && firsts.iter().all(|it| it.start == last.start);
+    if !is_offered && is_covered(search, &firsts) && firsts.iter().all(|it| it.can_be_undone) {
+        lines.extend(before_first(search, source, &firsts));
     }
-    lines.extend(unseen_swaps);
-    if let Source::Nodes { observer, .. } = source {
-        lines.push(
-            "\nTake the backup now, because the nodes keep their history only briefly.\nThe \
-             restore is refused if any shard no longer has its state of that time."
-                .into(),
-        );
-        if observer.login().password.is_some() || observer.login().tls.is_some() {
-            lines.push("Add your login and TLS options to both commands.".into());
-        }
-    }
+    lines
+}
+
+fn before_first(search: &Search, source: &Source, firsts: &[&Hit]) -> Vec<String> {
+    let restore = Restore {
+        patterns: search.query.patterns.0.clone(),
+        ..Restore::default()
+    };
+    let keys = match restore.patterns.is_empty() {
+        true => "all keys",
+        false => "the matching keys",
+    };
+    let option = match search.swap_after(firsts, None).is_some() {
+        true => "",
+        false => ".\nAdd --replace to also revert the keys that still exist",
+    };
+    let mut lines = vec![format!(
+        "\nTo go back before the first match instead (--since narrows the search). This \
+         restores\n{keys} of all databases, including those deleted on purpose since{option}:\n"
+    )];
+    lines.extend(commands(search, source, firsts, &restore));
     lines
 }
 
@@ -213,17 +166,21 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
 fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
     let mut lines = vec![match restore.is_export {
         true if restore.db.is_none() => return Vec::new(),
-        true => REPLACE_NOTE,
-        false => KEEP_NOTE,
+        true => format!(
+            "\nTo put these values back, run 'holdfast restore {} --to HOST:PORT --replace'.\n\
+             {REPLACE_NOTE}",
+            file_name(&[last], restore.point)
+        ),
+        false => KEEP_NOTE.into(),
     }];
-    lines.push("A restore deletes nothing, so keys that did not exist before remain.");
+    lines.push("A restore deletes nothing, so keys that did not exist before remain.".into());
     lines.extend(
         EXPIRIES
             .contains(&&last.words[0][..])
-            .then_some(EXPIRY_NOTE),
+            .then(|| EXPIRY_NOTE.into()),
     );
-    lines.extend(last.transaction.map(|_| TRANSACTION_NOTE));
-    lines.into_iter().map(String::from).collect()
+    lines.extend(last.transaction.map(|_| TRANSACTION_NOTE.into()));
+    lines
 }
 
 /// Suggests one time for all shards. Stopping only the damaged shard early would restore outdated
@@ -235,11 +192,7 @@ fn before_damage(
     restore: Restore,
     time_ms: u64,
 ) -> Vec<String> {
-    let name = hits[0].words[0].escape_ascii();
-    let mut lines = vec![format!(
-        "\nNo undo is offered, because the log is damaged around the last {name}.\nIf you know \
-         that the damaged part has no {name}, search after it with --since.\n{HISTORY_HINT}."
-    )];
+    let mut lines = Vec::new();
     if search
         .covered_ms
         .iter()
@@ -248,7 +201,7 @@ fn before_damage(
     {
         let effect = match restore.is_export || search.swap_after(hits, Some(time_ms)).is_some() {
             true => "It only writes a file",
-            false => "It keeps existing keys, unless you add --replace",
+            false => "It keeps existing keys, and brings back those deleted on purpose since",
         };
         lines.push(format!(
             "\nThis restores the state before the damage, without any shard's writes after \
@@ -256,7 +209,7 @@ fn before_damage(
             format_time(time_ms)
         ));
         let restore = Restore {
-            until_ms: Some(time_ms),
+            point: Point::Until(time_ms),
             ..restore
         };
         lines.extend(commands(search, source, hits, &restore));
@@ -275,36 +228,22 @@ fn before_damage(
 fn first_match(search: &Search) -> Vec<&Hit> {
     let firsts = search.bounds.values().map(|it| &*it[0]);
     let first = firsts.clone().min().expect("the search has a hit");
-    let round = rounds(search, first)
-        .pop()
-        .filter(|it| first.is_keyless() && it.contains(&first));
-    let belongs = |hit: &&Hit| match &round {
-        Some(round) => {
-            hit.time_ms == first.time_ms
-                || round
-                    .iter()
-                    .any(|it| it.position.shard == hit.position.shard)
-        }
-        None => hit.time_ms <= first.time_ms + SIMULTANEOUS_MS,
-    };
-    firsts.filter(belongs).collect()
+    firsts
+        .filter(|it| it.time_ms <= first.time_ms + SIMULTANEOUS_MS || is_same_command(it, first))
+        .collect()
+}
+
+/// Returns whether two hits seem to be one command without keys that was sent to both shards.
+fn is_same_command(a: &Hit, b: &Hit) -> bool {
+    a.is_keyless() && a.words == b.words && a.time_ms.abs_diff(b.time_ms) <= SPREAD_MS_MAX
 }
 
 fn earliest_ms(hits: &[&Hit]) -> u64 {
     hits.iter().map(|it| it.time_ms).min().unwrap_or(0)
 }
 
-fn slots_of(hits: &[&Hit]) -> SlotSet {
-    SlotSet::from_ranges(hits.iter().flat_map(|it| it.slots.iter().copied()))
-}
-
 fn have_all_slots(hits: &[&Hit]) -> bool {
-    slots_of(hits) == SlotSet::full()
-}
-
-/// Returns whether a slot moved between two hits, so that both affected it.
-fn overlap(hits: &[&Hit]) -> bool {
-    hits.chunks(1).map(|it| slots_of(it).len()).sum::<usize>() > slots_of(hits).len()
+    SlotSet::from_ranges(hits.iter().flat_map(|it| it.slots.iter().copied())) == SlotSet::full()
 }
 
 /// A restore needs the shards without a hit at the time of the earliest hit.
@@ -338,25 +277,11 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
         patterns: given.to_vec(),
         ..Restore::default()
     };
-    let title = match (command, last.keys.as_deref()) {
-        (b"FLUSHALL" | b"FLUSHDB", _) if !is_swapped => {
-            restore.db = last.flushed_db();
-            match have_all_slots(hits) {
-                _ if overlap(hits) => format!(
-                    "Some slots moved during the last {name}, and were flushed twice. This restores \
-                     the state\nbefore it{scope}, without the writes to those slots in between"
-                ),
-                true => undo,
-                false => format!(
-                    "The last {name} was found on only some shards or slots. This restores the state \
-                     before it{scope}\non all shards, including keys deleted on purpose since"
-                ),
-            }
-        }
-        (_, Some(keys @ [_, ..]))
+    let title = match last.keys.as_deref() {
+        Some(keys @ [_, ..])
             if !TRANSFERS.contains(&command)
                 && !is_swapped
-                && last.transaction != Some(Reach::Flush) =>
+                && !last.transaction.is_some_and(|it| it.has_flush) =>
         {
             restore.patterns = keys.iter().map(|key| literal_pattern(key)).collect();
             (restore.db, restore.is_export) = (Some(last.db), !last.only_deletes);
@@ -383,7 +308,7 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
 fn alternative(last: &Hit) -> &'static str {
     let command = &last.words[0][..];
     match command {
-        _ if last.transaction == Some(Reach::Flush) && !last.is_flush() => {
+        _ if last.transaction.is_some_and(|it| it.has_flush) => {
             "Its transaction has a flush, which a search for 'FLUSH*' finds"
         }
         b"FUNCTION" | b"FT._DEFINE" => {

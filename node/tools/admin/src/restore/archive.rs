@@ -3,21 +3,19 @@
 //! Temporary files have no name, so an interrupted restore leaves nothing behind.
 
 use super::filter::Filter;
-use super::inventory::describe_slots;
 use super::options::Input;
 use super::point::{Backups, Log, Plan, Point};
 use super::selection::Selection;
 use super::source::Source;
-use super::{is_due, migrations};
+use super::{flushes, is_due, report};
 use crate::common::archive::{foreign_files, open_after};
-use crate::common::screen::{Screen, counted};
+use crate::common::screen::Screen;
 use holdfast_archive::{Archive, Location, format_time};
 use holdfast_engine::catalog::Kind;
 use holdfast_executor::persist::provenance::SLOTS_FIELD;
-use holdfast_feed::Position;
 use holdfast_ids::SlotRanges;
 use holdfast_replay::{
-    Base, Cut, Error, History, Key, Output, RdbOutput, Records, Summary, Workspace,
+    Base, Error, Flushed, History, Key, Output, RdbOutput, Records, Summary, Workspace,
 };
 use std::cell::RefCell;
 use std::fs::File;
@@ -30,12 +28,6 @@ const MEMORY_BYTES: usize = 20 << 20;
 const THREADS: usize = 2;
 /// With a larger partition, the process may exceed that limit.
 const ALARM_BYTES: usize = 5 * MEMORY_BYTES;
-
-/// A flush this shortly before `--until` may be the one that the user meant to exclude.
-const RECENT_FLUSH_MS: u64 = 300_000;
-
-/// The logs of a healthy archive end within this time of each other.
-const STALL_MS: u64 = 5000;
 
 /// The number of keys between two reads of the clock.
 const PROGRESS_KEYS: u64 = 1024;
@@ -73,7 +65,7 @@ fn try_backups<T>(
 ) -> Result<T, String> {
     let mut backups = Backups::new(match input.point {
         Point::Until(time_ms) => open_after(location, time_ms)?,
-        Point::Latest | Point::Before(_) => Archive::open(location).map_err(|e| e.to_string())?,
+        _ => Archive::open(location).map_err(|e| e.to_string())?,
     });
     loop {
         let error = match plan(&backups, input).and_then(&mut then) {
@@ -144,7 +136,7 @@ pub fn replay(
     file: &mut dyn Write,
     screen: &mut Screen,
 ) -> Result<(u64, Vec<String>), String> {
-    announce(plan, &input.point, screen);
+    report::announce(plan, &input.point, screen);
     let workspace = Workspace::new(
         temporary_file(input)?,
         MEMORY_BYTES,
@@ -162,11 +154,7 @@ pub fn replay(
     let logs: Vec<_> = plan
         .shards
         .iter()
-        .map(|(log, cut)| (Watched { log, progress }, *cut))
-        .collect();
-    let shards: Vec<_> = logs
-        .iter()
-        .map(|(log, cut)| (log as &dyn History, *cut))
+        .map(|(log, _)| Watched { log, progress })
         .collect();
     let mut output = Selected {
         rdb: RdbOutput::new(file, &fields),
@@ -175,126 +163,45 @@ pub fn replay(
         seen: 0,
         written: 0,
     };
-    let result = holdfast_replay::restore(
-        &shards,
-        plan.is_cluster,
-        plan.time_ms,
-        &workspace,
-        &mut output,
-    );
+    let logs = logs.iter().map(|it| it as &dyn History);
+    let result = if let Point::Flushed(_) = input.point {
+        let shards = Vec::from_iter(logs.zip(&plan.flushes));
+        let selects = &|db: u16, key: &[u8]| input.filter.selects_key(db.into(), key);
+        holdfast_replay::flushed_data(&shards, selects, plan.time_ms, &workspace, &mut output)
+            .map(|it| Outcome::Flushed(Box::new(it)))
+    } else {
+        let shards = Vec::from_iter(logs.zip(plan.shards.iter().map(|(_, cut)| *cut)));
+        holdfast_replay::restore(
+            &shards,
+            plan.is_cluster,
+            plan.time_ms,
+            &workspace,
+            &mut output,
+        )
+        .map(|it| Outcome::State(Box::new(it)))
+    };
     let Selected { rdb, written, .. } = output;
-    let result = result.and_then(|summary| rdb.finish().map(|()| summary).map_err(Error::Output));
-    let summary = result.map_err(|error| match error {
+    let result = result.and_then(|outcome| rdb.finish().map(|()| outcome).map_err(Error::Output));
+    let outcome = result.map_err(|error| match error {
         Error::Scratch(_) | Error::Output(_) => format!(
             "{error}. Temporary files are in {}, and --temp-dir selects another directory",
             input.temp_dir.display()
         ),
         Error::Input(_) | Error::Lost { .. } | Error::Cut(_) | Error::Data(_) => error.to_string(),
     })?;
-    let mut missing = migrations::check(&summary, plan, input, screen)?;
-    let unowned = (!summary.unowned.is_empty()).then(|| describe_slots(&summary.unowned));
-    if let Some(slots) = unowned.as_ref().filter(|_| !input.damaged) {
-        let reason = match &plan.outside {
-            Some(error) => error.to_string(),
-            None => "They were moving or unassigned: choose another time".into(),
-        };
-        return Err(format!(
-            "the archive lacks the slots {slots} at that point. {reason}. --damaged restores any \
-             other slots"
-        ));
-    }
-    missing
-        .extend(unowned.map(|it| format!("the slots {it}, which the archive lacks at that point")));
-    report(&summary, &input.point, started, screen);
-    let end_ms = plan
-        .shards
-        .iter()
-        .filter(|(_, cut)| *cut != Cut::End)
-        .map(|(log, _)| log.end_ms())
-        .max();
-    if let Some(end_ms) =
-        end_ms.filter(|ms| input.point == Point::Latest && *ms > plan.time_ms + STALL_MS)
-    {
-        screen.line(&format!(
-            "Warning: some logs continue until {}, but not for all slots. Their later writes are omitted.",
-            format_time(end_ms)
-        ));
-    }
-    let last_ms = summary.shards.iter().map(|it| it.time_ms).max();
-    if let Some(last_ms) = last_ms.filter(|ms| *ms > plan.time_ms) {
-        let [time, last] = [plan.time_ms, last_ms].map(format_time);
-        let hint = match input.point {
-            Point::Latest if plan.outside.is_none() => {
-                format!(" To exclude them, use --until {time}")
-            }
-            Point::Before(_) => " Each stops at its position.".into(),
-            Point::Latest | Point::Until(_) => String::new(),
-        };
-        screen.line(&format!(
-            "Note: some shards include later writes, up to {last}.{hint}"
-        ));
-    }
+    let missing = match outcome {
+        Outcome::State(summary) => report::check(&summary, plan, input, started, screen)?,
+        Outcome::Flushed(flushed) => {
+            flushes::report(&flushed, screen);
+            Vec::new()
+        }
+    };
     Ok((written, missing))
 }
 
-/// Prints the point that is being restored.
-fn announce(plan: &Plan<'_>, point: &Point, screen: &mut Screen) {
-    screen.line(&format!(
-        "Computing the data as of {}",
-        format_time(plan.time_ms)
-    ));
-    let by_time = plan
-        .shards
-        .iter()
-        .filter(|(_, cut)| matches!(cut, Cut::Time(_)));
-    if let (Point::Before(_), count @ 1..) = (point, by_time.count()) {
-        screen.line(&format!(
-            "Note: that time applies to {} without a --before position.",
-            counted(count as u64, "shard")
-        ));
-    }
-    for (_, cut) in &plan.shards {
-        if let Cut::Before(position) = cut
-            && position.place == Position::END
-        {
-            screen.line(&format!(
-                "Warning: {position} has no fourth field, so the writes of that log entry are \
-                 included. If it comes from the list of 'holdfast log find', it was cut short."
-            ));
-        }
-    }
-}
-
-fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Screen) {
-    screen.line(&format!(
-        "Replayed {} on {} in {:.1} s",
-        counted(summary.shards.iter().map(|it| it.writes).sum(), "write"),
-        counted(summary.shards.len() as u64, "snapshot"),
-        started.elapsed().as_secs_f64()
-    ));
-    let flushes = summary.shards.iter().filter_map(|it| it.last_flush);
-    let flushes = flushes.filter(|(flush, time_ms)| match point {
-        Point::Latest => true,
-        Point::Until(until_ms) => until_ms.abs_diff(*time_ms) <= RECENT_FLUSH_MS,
-        // A position without its last part includes the whole entry.
-        Point::Before(positions) => {
-            (positions.iter()).all(|it| it.shard != flush.shard || it.index == flush.index)
-        }
-    });
-    if let Some((position, time_ms)) = flushes.max_by_key(|it| it.1) {
-        screen.line(&format!(
-            "Note: this includes a FLUSHALL or FLUSHDB, or several, up to {} ({position}). If that \
-             is unintended, 'holdfast log find' prints the restore that excludes it on all shards.",
-            format_time(time_ms)
-        ));
-    }
-    if summary.held_keys > 0 {
-        screen.line(&format!(
-            "Warning: skipped {} that a shard held in slots it did not own: {}",
-            counted(summary.held_keys, "key"),
-            describe_slots(&summary.held)
-        ));
-    }
+enum Outcome {
+    State(Box<Summary>),
+    Flushed(Box<Flushed>),
 }
 
 /// Runs before the memory is used, in case the process is then killed.

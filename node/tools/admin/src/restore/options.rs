@@ -11,6 +11,7 @@ use holdfast_args::{
     Arg, ArgAction, ArgMatches, Command, Error, flag, option, value, value_parser, values,
 };
 use holdfast_feed::Position;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -51,9 +52,17 @@ pub fn command() -> Command {
             "POSITION",
             "Restore the state before this write. Can be repeated, once per shard",
         )
-        .value_parser(|text: &str| text.parse::<Position>().map_err(|it| format!("{it}. Copy the whole position from 'holdfast log find'")))
+        .value_parser(parse_position)
         .action(ArgAction::Append)
         .conflicts_with("until"),
+        option(
+            "undo-flush",
+            "POSITION",
+            "Restore only what this FLUSHALL or FLUSHDB deleted on its shard. Can be repeated",
+        )
+        .value_parser(parse_position)
+        .action(ArgAction::Append)
+        .conflicts_with_all(["until", "before"]),
         Patterns::arg("Restore only keys that match, and no functions or indexes. Can be repeated"),
         option(
             "db",
@@ -94,6 +103,11 @@ pub fn command() -> Command {
         ),
     ])
     .args(archive::args())
+}
+
+fn parse_position(text: &str) -> Result<Position, String> {
+    text.parse()
+        .map_err(|it| format!("{it}. Copy the whole position from 'holdfast log find'"))
 }
 
 /// What to restore.
@@ -189,11 +203,12 @@ fn input(matches: &ArgMatches) -> Result<Input, String> {
             Err("which file? Specify an archive, an RDB file, or a directory of RDB files".into())
         }
         (Some(archive), [_, _, ..]) => Err(format!(
-            "{archive} is an archive, and must be the only source. Repeat --before or --match for \
+            "{archive} is an archive, and must be the only source. Repeat an option for \
              each value, and quote patterns"
         )),
         (None, [path, ..]) if point != Point::Latest => Err(format!(
-            "--until and --before need an archive of 'holdfast backup', and there is none at {}",
+            "--until, --before and --undo-flush need an archive of 'holdfast backup', and there is \
+             none at {}",
             path.display()
         )),
         _ => Ok(Input {
@@ -211,6 +226,10 @@ fn input(matches: &ArgMatches) -> Result<Input, String> {
 }
 
 fn point(matches: &ArgMatches) -> Result<Point, String> {
+    let flushes = BTreeSet::from_iter(values::<Position>(matches, "undo-flush"));
+    if !flushes.is_empty() {
+        return Ok(Point::Flushed(flushes.into_iter().collect()));
+    }
     let mut positions: Vec<Position> = values(matches, "before");
     positions.sort_unstable();
     if let Some(pair) = positions.windows(2).find(|it| it[0].shard == it[1].shard) {
@@ -271,6 +290,10 @@ mod tests {
             ("a --to 7000 --until 2026-03-01T14:30:00Z", "none at a"),
             ("a --to 7000 --before 5", "SHARD:INDEX:TAG"),
             ("a --to 7000 --before POSITION --before POSITION", "twice"),
+            (
+                "a --to 7000 --before POSITION --undo-flush POSITION",
+                "cannot be used with",
+            ),
         ] {
             match read(line) {
                 Err(error) => assert!(error.to_string().contains(part), "{line}: {error}"),

@@ -4,7 +4,7 @@ use crate::common::damage;
 use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, SnapshotReader};
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
-use holdfast_replay::{Base, Cut, Error, History, Records, base_for, time_of};
+use holdfast_replay::{Base, Cut, Error, Flushes, History, Records, base_for, time_of};
 use std::cell::Cell;
 use std::io::{self, Read};
 
@@ -16,6 +16,8 @@ pub enum Point {
     Until(u64),
     /// At least one position, and at most one per shard.
     Before(Vec<Position>),
+    /// Only what the flushes at these positions deleted. They are sorted and distinct.
+    Flushed(Vec<Position>),
 }
 
 /// An archive that remembers which chain could not be read.
@@ -32,6 +34,10 @@ impl Backups {
             failed_chain: Cell::default(),
             has_hidden: false,
         }
+    }
+
+    pub fn catalog(&self) -> &Catalog {
+        self.archive.catalog()
     }
 
     /// Hides the backups in which a read has failed. Returns whether another one includes `point`.
@@ -70,7 +76,7 @@ pub struct Log<'a> {
 }
 
 impl<'a> Log<'a> {
-    fn new(backups: &'a Backups, chain: &'a Chain) -> Log<'a> {
+    pub fn new(backups: &'a Backups, chain: &'a Chain) -> Log<'a> {
         let base = |it: &Snapshot| Base {
             position: it.mark.position,
             time_ms: it.mark.time_ms,
@@ -168,6 +174,8 @@ impl Read for Advised<'_> {
 /// A [`Point`] in a particular archive.
 pub struct Plan<'a> {
     pub shards: Vec<(Log<'a>, Cut)>,
+    /// For [`Point::Flushed`], the flushes in each of `shards`, whose cut precedes them.
+    pub flushes: Vec<Flushes>,
     pub time_ms: u64,
     pub is_cluster: bool,
     /// Whether the backup has only an RDB file per shard, and no log.
@@ -184,10 +192,11 @@ impl<'a> Plan<'a> {
     /// # Errors
     /// The archive does not contain the point for all shards.
     pub fn new(backups: &'a Backups, point: &Point) -> Result<Plan<'a>, Error> {
-        let catalog = backups.archive.catalog();
+        let catalog = backups.catalog();
         let latest = catalog.latest().map_err(Error::input)?;
         let time_ms = match point {
             Point::Before(positions) => return before(backups, positions),
+            Point::Flushed(positions) => return super::flushes::plan(backups, positions),
             Point::Until(time_ms) => *time_ms,
             Point::Latest => latest.until_ms,
         };
@@ -223,6 +232,7 @@ impl<'a> Plan<'a> {
             is_cluster,
             is_plain: plain.is_some(),
             outside: catalog.at(time_ms).err(),
+            flushes: Vec::new(),
             may_be_inexact: false,
             is_inexact: Cell::default(),
         })
@@ -230,7 +240,7 @@ impl<'a> Plan<'a> {
 }
 
 /// Returns the shard that held all keys at a time before it became a cluster.
-fn server_at(catalog: &Catalog, time_ms: u64) -> Option<ShardId> {
+pub fn server_at(catalog: &Catalog, time_ms: u64) -> Option<ShardId> {
     catalog
         .server
         .filter(|it| time_ms <= it.until_ms)
@@ -240,7 +250,7 @@ fn server_at(catalog: &Catalog, time_ms: u64) -> Option<ShardId> {
 /// Uses the newest backup that has all positions, preferably with all shards at their time. Backups
 /// may overlap, and a rebuilt shard reuses log indexes.
 fn before<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>, Error> {
-    let catalog = backups.archive.catalog();
+    let catalog = backups.catalog();
     for position in positions {
         catalog.chain_with(position).map_err(Error::input)?;
     }
@@ -275,7 +285,7 @@ fn before_in<'a>(
     backup: &Backup,
     named: &[(&'a Chain, Position)],
 ) -> Result<Plan<'a>, Error> {
-    let catalog = backups.archive.catalog();
+    let catalog = backups.catalog();
     let (mut shards, mut times) = (Vec::new(), Vec::new());
     for &(chain, position) in named {
         let log = Log::new(backups, chain);
@@ -315,6 +325,7 @@ fn before_in<'a>(
         time_ms: earliest_ms.unwrap_or(backup.from_ms),
         is_plain: false,
         outside: earliest_ms.and_then(|ms| catalog.at(ms).err()),
+        flushes: Vec::new(),
         may_be_inexact: false,
         is_inexact: Cell::default(),
     })

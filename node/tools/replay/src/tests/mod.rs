@@ -1,6 +1,7 @@
 //! Compares replays with the engines that wrote their logs.
 
 mod cuts;
+mod flushes;
 mod partitions;
 mod slots;
 

@@ -543,3 +543,25 @@ fn an_open_slot_without_its_target_is_reported() {
     let (_, summary) = restored(&shards, [Cut::End; 2]);
     assert_eq!(summary.without_target, moving().to_set());
 }
+
+#[test]
+fn a_flushed_import_counts_only_if_clients_could_read_it() {
+    for (is_atomic, expected) in [(true, ""), (false, "{m}1")] {
+        let [mut source, mut target] = cluster();
+        match is_atomic {
+            true => target.change(SlotRecord::Stage {
+                job: JOB,
+                slots: moving(),
+                source: source.slots.shard(),
+                source_node: NODE,
+                epochs: source.slots.epochs_of(&moving()),
+            }),
+            false => open(&mut source, &mut target),
+        }
+        copy("{m}1", &source, &mut target);
+        copy("stays", &source, &mut target);
+        let flush = target.apply(&[&[b"FLUSHALL"]]).at(0);
+        let (found, outcome) = super::flushes::undo(&[(&target, &[flush])], 1 << 20).unwrap();
+        assert_eq!((&*names(&found), outcome.held_keys), (expected, 1));
+    }
+}

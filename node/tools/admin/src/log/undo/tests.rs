@@ -14,11 +14,12 @@ fn advise(command: &str, logs: &[&[(u64, &str)]]) -> String {
 
 /// Each break has its shard, its last intact index, and the index at which the log resumes.
 fn advise_damaged(command: &str, logs: &[&[(u64, &str)]], breaks: &[(u8, u64, u64)]) -> String {
+    let (command, since) = command.split_once(" --since ").unwrap_or((command, ""));
     let mut words = command.split(" --match ");
     let mut search = Search::new(Query {
         command: words.next().unwrap().into(),
         patterns: Patterns(words.map(Vec::from).collect()),
-        since_ms: 0,
+        since_ms: since.parse().ok().map(|it: u64| it * 1000),
         until_ms: u64::MAX,
         limit: 1,
         skips_damage: false,
@@ -56,37 +57,13 @@ fn advise_damaged(command: &str, logs: &[&[(u64, &str)]], breaks: &[(u8, u64, u6
     assert!(commands.all(|it| !it.contains("--replace")), "{text}");
     let words = text
         .split_whitespace()
-        .filter(|it| !["\\", "--before"].contains(it));
+        .filter(|it| !["\\", "--before", "--undo-flush"].contains(it));
     let short = |word: &str| match word.parse::<Position>() {
         Ok(it) => format!("{}@{}", it.shard.0[0], it.index),
         Err(_) if word.starts_with("before-2000-2-") => "before-2000.rdb".into(),
         Err(_) => word.to_owned(),
     };
     Vec::from_iter(words.map(short)).join(" ")
-}
-
-#[test]
-fn a_flush_is_undone_on_each_shard_that_received_it() {
-    let text = advise(
-        "flush*",
-        &[
-            &[
-                (2, "FLUSHALL"),
-                (3, "SET a 1"),
-                (900, "FLUSHALL"),
-                (902, "FLUSHALL"),
-            ],
-            &[(901, "flushall")],
-            &[(2, "FLUSHALL")],
-        ],
-    );
-    assert!(text.contains("HOST:PORT 1@900 2@901 A restore"), "{text}");
-    assert!(
-        text.contains("only some shards") && !text.contains("To undo"),
-        "{text}"
-    );
-    assert!(text.contains("would miss writes"), "{text}");
-    assert!(text.ends_with("HOST:PORT 1@2 3@2"), "{text}");
 }
 
 #[test]
@@ -168,7 +145,6 @@ fn an_undo_covers_the_other_matches_of_its_transaction() {
             "--output before-2000.rdb",
             false,
         ),
-        ("MULTI;SET a 1;FLUSHDB;EXEC", "--db 0", true),
         (
             "MULTI;FLUSHDB;EXEC;MULTI;DEL a;EXEC",
             "--db 0 --match a",
@@ -201,7 +177,12 @@ fn no_restore_from_before_a_swap_changes_the_server() {
         let text = advise(name, &[&[(2, line), (3, "SWAPDB 0 1"), (4, line)]]);
         let (last, earlier) = text.split_once("1@4").expect(&text);
         assert!(last.contains("--to") && !earlier.contains("--to"), "{text}");
-        assert!(earlier.contains("--output before-2000.rdb"), "{text}");
+        let hint = if name == "DEL" {
+            "--output before-2000.rdb"
+        } else {
+            "Earlier flushes"
+        };
+        assert!(earlier.contains(hint) && !last.contains("1@2"), "{text}");
     }
 }
 
@@ -217,36 +198,6 @@ fn a_pattern_narrows_an_undo_only_if_its_keys_are_independent() {
             "{text}"
         );
     }
-}
-
-#[test]
-fn a_second_flush_of_one_shard_is_not_combined_with_the_first_of_all() {
-    let twice = [(2, "FLUSHALL"), (5, "SET a 1"), (9, "FLUSHALL")];
-    let text = advise("FLUSHALL", &[&twice, &[(3, "FLUSHALL")]]);
-    assert!(text.contains("HOST:PORT 1@9 A restore"), "{text}");
-}
-
-#[test]
-fn each_of_two_flushes_is_undone_although_only_one_shard_was_written_in_between() {
-    let busy = [(2, "FLUSHALL"), (4, "SET a 1"), (5, "FLUSHALL")];
-    let text = advise("FLUSHALL", &[&busy, &[(4, "FLUSHALL"), (9, "FLUSHALL")]]);
-    assert!(text.contains("HOST:PORT 1@5 2@9 A restore"), "{text}");
-    assert!(
-        text.ends_with("before it: holdfast restore a --to HOST:PORT 1@2 2@4"),
-        "{text}"
-    );
-}
-
-#[test]
-fn a_flush_that_deleted_nothing_is_skipped() {
-    let log = [
-        (2, "FLUSHALL ASYNC"),
-        (3, "MULTI;FLUSHALL;EXEC"),
-        (4, "FLUSHDB"),
-    ];
-    let text = advise("FLUSH*", &[&log, &log]);
-    assert!(text.contains("HOST:PORT 1@2 2@2 A restore"), "{text}");
-    assert!(!text.contains("earlier"), "{text}");
 }
 
 #[test]
@@ -276,18 +227,9 @@ fn damage_that_affects_a_write_moves_the_restore_before_it() {
 
 #[test]
 fn no_restore_is_suggested_for_a_write_in_a_gap() {
-    let text = advise("FLUSHALL", &[&[(1500, "FLUSHALL")]]);
+    let text = advise("DEL", &[&[(1500, "DEL a")]]);
     assert!(
         text.contains("--history") && !text.contains("holdfast restore"),
-        "{text}"
-    );
-}
-
-#[test]
-fn a_write_before_the_oldest_snapshot_cannot_be_undone() {
-    let text = advise("FLUSHALL", &[&[(1, "FLUSHALL")], &[(2, "FLUSHALL")]]);
-    assert!(
-        text.contains("cannot be undone") && !text.contains("holdfast"),
         "{text}"
     );
 }
@@ -312,110 +254,72 @@ fn a_transaction_starts_at_its_multi() {
 }
 
 #[test]
-fn two_flushes_in_one_transaction_count_as_one() {
-    let text = advise("FLUSHDB", &[&[(2, "MULTI;FLUSHDB;SET a 1;FLUSHDB;EXEC")]]);
-    assert_eq!(text.matches("--db 0").count(), 1, "{text}");
+fn a_write_before_the_oldest_snapshot_cannot_be_undone() {
+    for line in ["DEL a", "FLUSHALL"] {
+        let text = advise("*", &[&[(1, line)]]);
+        assert!(
+            text.contains("cannot be undone") && !text.contains("holdfast"),
+            "{text}"
+        );
+    }
+    let text = advise("*", &[&[(1, "FLUSHALL")], &[(2, "FLUSHALL")]]);
+    assert!(
+        text.contains("cannot be undone") && text.contains("PORT 2@2 This"),
+        "{text}"
+    );
 }
 
 #[test]
-fn a_flush_that_is_repeated_on_each_shard_in_turn_is_undone_on_all() {
-    let (flush, twice, busy) = (
-        "FLUSHALL",
-        "MULTI;FLUSHALL;FLUSHALL;EXEC",
-        "SET a 1;FLUSHALL",
-    );
-    for (first, seconds, expected) in [
-        (twice, ["PING"; 3], &["1@2 2@4 3@6"][..]),
-        (flush, [flush; 3], &["1@2 2@4 3@6"]),
-        (flush, ["PING", flush, "PING"], &["1@2 2@4 3@6"]),
-        (flush, [busy; 3], &["1@3 2@5 3@7", "1@2 2@4 3@6"]),
+fn one_restore_undoes_the_recent_flushes_or_all_since_a_time() {
+    let busy = [2, 900, 902].map(|at| (at, "SET a 1;FLUSHALL"));
+    let logs = [&busy[..], &[(901, "flushdb")], &[(3, "FLUSHALL")]];
+    let earlier = format!("--until {}", format_time(3000));
+    for (query, positions, notes) in [
+        ("flush*", "1@900 2@901 1@902", [true, true, false]),
+        ("flushall", "1@900 1@902", [true, true, true]),
+        (
+            "flush* --since 3",
+            "3@3 1@900 2@901 1@902",
+            [false, true, false],
+        ),
+        ("flush* --since 901", "2@901 1@902", [false, false, false]),
     ] {
-        let [a, b, c] = [2, 4, 6].map(|at| [(at, first), (at + 1, seconds[at as usize / 2 - 1])]);
-        let text = advise("FLUSHALL", &[&a, &b, &c]);
-        let restores = text.split("HOST:PORT ").skip(1).map(|it| &it[..11]);
-        assert_eq!(Vec::from_iter(restores), expected, "{text}");
+        let text = advise(query, &logs);
+        assert!(text.contains(&format!("PORT {positions} This")), "{text}");
+        let found = [&earlier, "more than once", "'FLUSH*'"].map(|it| text.contains(it));
+        assert_eq!(found, notes, "{text}");
     }
 }
 
 #[test]
-fn complete_flushes_stay_apart_although_they_deleted_keys_on_different_shards() {
-    let (idle, busy) = ("FLUSHALL", "SET a 1;FLUSHALL");
-    let (a, b) = (
-        [(2, busy), (5, busy), (9, idle)],
-        [(2, busy), (5, idle), (9, busy)],
-    );
-    let text = advise("FLUSHALL", &[&a, &b]);
-    assert!(text.contains("HOST:PORT 1@9 2@9 A restore"), "{text}");
-}
-
-#[test]
-fn flushes_without_a_restore_are_named() {
-    let mut log = [2, 402, 403, 404, 405, 406, 407].map(|at| (at, "SET a 1;FLUSHALL"));
-    log[1].1 = "FLUSHDB";
-    let text = advise("FLUSHALL", &[&log]);
-    assert_eq!(text.matches("HOST:PORT").count(), 5, "{text}");
-    assert!(
-        text.contains("search for 'FLUSH*'") && text.contains("Still earlier"),
-        "{text}"
-    );
-}
-
-#[test]
-fn flushes_of_several_kinds_are_undone_newest_first() {
+fn a_flush_that_deleted_nothing_is_skipped() {
     let log = [
-        (2, "FLUSHALL"),
-        (3, "SET a 1;FLUSHDB;SELECT 1;FLUSHDB"),
+        (2, "FLUSHDB;SELECT 1;FLUSHDB"),
+        (3, "FLUSHDB"),
         (4, "FLUSHALL"),
+        (900, "FLUSHDB"),
     ];
     let text = advise("FLUSH*", &[&log]);
-    let restores = text.split("HOST:PORT ").skip(1);
-    let options = restores.map(|it| &it[..it.find('@').unwrap() + 2]);
-    assert_eq!(
-        Vec::from_iter(options),
-        ["1@4", "--db 1 1@3", "--db 0 1@3", "1@2"],
-        "{text}"
-    );
+    assert!(text.contains("PORT 1@2 1@2 1@4 This"), "{text}");
 }
 
 #[test]
-fn overlapping_flushes_of_two_kinds_cause_a_warning() {
-    let both = [(2, "FLUSHALL"), (4, "SET a 1;FLUSHDB")];
-    for at in [3, 5] {
-        let text = advise("FLUSH*", &[&both, &[(at, "FLUSHALL")]]);
-        assert_eq!(text.contains("overlapped"), at == 5, "{text}");
+fn the_other_writes_of_a_flushing_transaction_are_mentioned() {
+    for (other, has_note) in [("DEL a", true), ("FLUSHDB", false)] {
+        let text = advise(
+            "FLUSHALL",
+            &[&[(2, &format!("MULTI;{other};FLUSHALL;EXEC"))]],
+        );
+        assert_eq!(text.contains("are not undone"), has_note, "{text}");
     }
-}
-
-#[test]
-fn a_repeated_flush_of_several_databases_is_skipped() {
-    let text = advise(
-        "FLUSHDB",
-        &[&[2, 3].map(|at| (at, "FLUSHDB;SELECT 1;FLUSHDB"))],
-    );
-    assert!(
-        text.contains("--db 1 1@2") && !text.contains("1@3"),
-        "{text}"
-    );
-}
-
-#[test]
-fn a_transaction_that_starts_with_a_repeat_keeps_its_place() {
-    let log = [
-        (2, "FLUSHDB"),
-        (3, "FLUSHALL"),
-        (4, "MULTI;FLUSHDB;SET a 1;FLUSHDB;EXEC"),
-    ];
-    let text = advise("FLUSH*", &[&log]);
-    assert!(
-        ["1@4", "1@3", "1@2"]
-            .map(|it| text.find(it).expect(&text))
-            .is_sorted()
-    );
 }
 
 #[test]
 fn flushes_that_the_search_cannot_keep_are_mentioned() {
-    let line = "FLUSHALL;".repeat(5000) + "SET a 1;FLUSHALL";
-    let text = advise("FLUSHALL", &[&[(2, &line)]]);
-    assert!(text.contains("Still earlier"), "{text}");
+    let line = ["SET a 1;FLUSHALL"; 1000].join(";");
+    let text = advise("FLUSHALL", &[&[(2, "FLUSHALL"), (3, &line)]]);
+    assert!(
+        text.contains("Earlier flushes") && !text.contains("1@2"),
+        "{text}"
+    );
 }
