@@ -5,7 +5,8 @@ use super::exec::{ExecMigrations, PauseId};
 use crate::core::Core;
 use crate::core::control::DeferredToken;
 use crate::upstream::Following;
-use holdfast_engine::{Call, Engine, Mode, Outcome, key_slot};
+use holdfast_engine::{Call, Engine, Mode, Outcome, ValueRef, key_slot};
+use holdfast_rdb::DumpCodec;
 use holdfast_resp::reply::Reply;
 use holdfast_resp::{Proto, parse_i64, reply};
 use std::time::Duration;
@@ -177,6 +178,16 @@ pub(crate) fn dump_keys(
         let Some(Reply::Bulk(payload)) = execute_own(core, db, Mode::Replica, &[b"DUMP", key])
         else {
             continue;
+        };
+        // `DUMP` omits links such as compaction rules. In a cluster, linked keys share a slot, so
+        // they move together.
+        let payload = match core.engine.stored(db, key) {
+            Some((value @ ValueRef::Boxed(boxed), _))
+                if boxed.links_keys() && core.settings.mode.is_cluster() =>
+            {
+                DumpCodec::default().encode(value)
+            }
+            _ => payload,
         };
         let ttl_ms = match execute_own(core, db, Mode::Replica, &[b"PTTL", key]) {
             Some(Reply::Int(ttl)) if ttl >= 0 => ttl.max(1),

@@ -458,6 +458,40 @@ fn keys_that_migrate_has_in_transit_are_restored_as_they_were_sent() {
 }
 
 #[test]
+fn a_compaction_rule_survives_migrate_and_an_undone_flush() {
+    let (mut cluster, nodes) = two_shards();
+    let [mut source, mut target] = nodes.map(|it| cluster.client(it));
+    let [from, to] = nodes.map(|it| cluster.id(it));
+    let port = cluster.port(nodes[1]);
+    for line in [
+        "TS.CREATE b",
+        "TS.CREATE {b}sum",
+        "TS.CREATERULE b {b}sum AGGREGATION sum 10",
+    ] {
+        source.ok(line);
+    }
+    source.ask("TS.ADD b 1 5");
+    target.ok(&format!("CLUSTER SETSLOT 3300 IMPORTING {from}"));
+    source.ok(&format!("CLUSTER SETSLOT 3300 MIGRATING {to}"));
+    for key in ["b", "{b}sum"] {
+        source.ok(&format!("MIGRATE 127.0.0.1 {port} {key} 0 30000"));
+    }
+    for client in [&mut target, &mut source] {
+        client.ok(&format!("CLUSTER SETSLOT 3300 NODE {to}"));
+    }
+    cluster.wait("the migration", |it| it.primary_of(3300) == nodes[1]);
+    target.ask("TS.ADD b 11 5");
+    target.ok("FLUSHALL");
+    let found = succeeds(
+        &cluster,
+        &format!("holdfast log find FLUSHALL --from {port}"),
+    );
+    succeeds(&cluster, undo_commands(&found));
+    target.ask("TS.ADD b 21 5");
+    assert_eq!(target.ask("TS.DEL {b}sum 0 100"), "2");
+}
+
+#[test]
 fn a_damaged_backup_is_replaced_by_another_that_includes_the_point() {
     let mut cluster = Cluster::new();
     cluster.add_durable_server();
