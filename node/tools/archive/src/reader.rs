@@ -60,7 +60,8 @@ impl Archive {
             if newer.base == manifest.base {
                 return Err(match error {
                     Error::Missing(_) | Error::Damaged { .. } => Error::Invalid(format!(
-                        "{error}. Without it, only the snapshots can be restored: pass each shard's \
+                        "{error}. An archiver that is still running replaces it within about a minute. \
+                         Without it, only the snapshots can be restored: pass each shard's \
                          newest .rdb file from before any mistake to one 'holdfast restore', omitting \
                          removed shards. That loses the later writes"
                     )),

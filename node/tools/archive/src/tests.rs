@@ -603,3 +603,21 @@ fn reads_format_1() {
     let last = archive.records(chain, &chain.snapshots[0]).last();
     assert_eq!(last, Some(Ok(record(12, Body::Effects("write".into())))));
 }
+
+#[test]
+fn a_writer_replaces_a_lost_catalog() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    Shard::follow(&writer, 1, ALL, 10);
+    let ranges = dir.ranges(&writer);
+    for damage in [fs::remove_file, |path| fs::write(path, "x")] {
+        assert!(writer.check_catalog().is_none());
+        let name = dir
+            .objects()
+            .into_iter()
+            .find(|it| it.starts_with(names::CATALOGS));
+        damage(dir.path(&name.unwrap())).unwrap();
+        assert!(writer.check_catalog().is_some());
+        assert_eq!(dir.ranges(&writer), ranges);
+    }
+}

@@ -131,7 +131,9 @@ pub fn list(location: &Location, json: bool) -> Result<(), Error> {
     };
     if has_continuous(&catalog.backups) {
         let name = default_name(archive.id());
-        print(format!("Without --name, its archiver registers as {name}."));
+        print(format!(
+            "The archiver of this destination by default registers as {name}."
+        ));
     }
     let row = |shard: &str, time: &str, size: &str, id: &str, file: &str| {
         print(format!("{shard:8}  {time:24}  {size:9}  {id:28}  {file}"));

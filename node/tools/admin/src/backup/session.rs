@@ -19,6 +19,8 @@ const POLL: Duration = Duration::from_millis(25);
 pub const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The process exits this long after a signal, which is within Kubernetes' default grace period.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often the stored catalog is read back.
+const CATALOG_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Bounds the memory for snapshots, and the load on the cluster.
 const UPLOADS_MAX: usize = 3;
 
@@ -137,6 +139,7 @@ impl Session {
             done.set();
             result
         });
+        self.check_catalog();
         let closed = self.writer.close();
         let value = self.fatal.into_inner().map_or(result, Err)?;
         Ok(closed.map(|()| value)?)
@@ -146,17 +149,30 @@ impl Session {
     fn keep_committing(&self, interval: Duration, done: &Flag) {
         let mut retries = RetryLog::new("manifest");
         let period = (interval * 5 / 4).min(HEARTBEAT);
+        let mut checked = Instant::now();
         while done.sleep(period / 4).is_ok() {
             wait(period * 3 / 4, || {
                 done.is_set() || self.writer.have_all_advanced()
             });
             match self.writer.commit() {
-                Ok(()) => retries.on_success(),
+                Ok(()) => {
+                    retries.on_success();
+                    if checked.elapsed() >= CATALOG_CHECK_INTERVAL {
+                        self.check_catalog();
+                        checked = Instant::now();
+                    }
+                }
                 Err(error @ (ArchiveError::Unavailable { .. } | ArchiveError::Denied { .. })) => {
                     self.on_failure(&mut retries, &error.into());
                 }
                 Err(error) => return self.fail(error.into()),
             }
+        }
+    }
+
+    fn check_catalog(&self) {
+        if let Some(fault) = self.writer.check_catalog() {
+            log(format!("WARNING {fault}; storing the catalog again"));
         }
     }
 

@@ -83,6 +83,15 @@ impl Writer {
         }
     }
 
+    /// Returns the fault if the stored catalog is missing or damaged. The next commit then stores
+    /// it again. An outage is ignored.
+    pub fn check_catalog(&self) -> Option<Error> {
+        let fault = lock(&self.stored).manifest.resolve(&self.store).err();
+        fault
+            .filter(|it| matches!(it, Error::Missing(_) | Error::Damaged { .. }))
+            .inspect(|_| self.edit(|_| {}))
+    }
+
     fn check_segment(&self, name: &str) -> Result<(), Error> {
         let records = segment::verify(self.archive, name, &self.store.get(name)?.0);
         records
