@@ -102,7 +102,8 @@ impl<'w> Collector<'w> {
             let record = records.next().transpose()?;
             let Some(record) = record.filter(|it| it.index <= next.index) else {
                 return Err(Error::Cut(format!(
-                    "the log has no FLUSHALL or FLUSHDB at the position {next}"
+                    "the log has no FLUSHALL or FLUSHDB at the position {next}. Copy the whole \
+                     position from 'holdfast log find'"
                 )));
             };
             match &record.body {
@@ -132,9 +133,9 @@ impl<'w> Collector<'w> {
         time_ms: u64,
         is_cluster: bool,
     ) -> Result<(), Error> {
-        let is_flushed = |db| flush.is("flushall") || db == flush.db;
+        let db = flush.is("flushdb").then_some(flush.db);
         for (name, text) in shard.replay.catalog().of(Kind::Search).with_prefix(b"") {
-            if Scoped::parse(text).is_some_and(|it| is_flushed(it.db))
+            if Scoped::parse(text).is_some_and(|it| db.is_none_or(|db| db == it.db))
                 && self.definitions.get(name).is_none_or(|it| it.0 <= time_ms)
             {
                 self.definitions.insert(name.into(), (time_ms, text.into()));
@@ -145,7 +146,7 @@ impl<'w> Collector<'w> {
             false => Default::default(),
         };
         let mut keys = Spool::new(self.workspace);
-        shard.replay.take_databases(is_flushed, &mut |key| {
+        shard.replay.take_keys(db, &mut |key| {
             match key_slot(key.name) {
                 _ if !(self.selects)(key.db, key.name) => {}
                 slot if held.contains(slot) => {

@@ -7,6 +7,7 @@ use crate::evaluate::{PARTITIONS_MAX, affordable_partitions, distribute};
 use crate::groups::Groups;
 use crate::spool::{Spool, Step};
 use crate::{Error, Workspace};
+use std::collections::BTreeSet;
 
 pub(crate) struct Intake<'w> {
     groups: Groups,
@@ -14,6 +15,10 @@ pub(crate) struct Intake<'w> {
     parts: Vec<Spool<'w>>,
     /// All later steps.
     rest: Spool<'w>,
+    /// The databases that [`Intake::take`] was asked for. Unless there are none, the steps of all
+    /// others are `deferred`, so that repeated calls do not evaluate them again.
+    taken: BTreeSet<u16>,
+    deferred: Spool<'w>,
 }
 
 impl<'w> Intake<'w> {
@@ -25,19 +30,38 @@ impl<'w> Intake<'w> {
             groups: Groups::new(0, 0),
             parts: (0..count).map(|_| Spool::new(workspace)).collect(),
             rest: Spool::new(workspace),
+            taken: BTreeSet::new(),
+            deferred: Spool::new(workspace),
         }
     }
 
     pub fn push(&mut self, step: Step<'_>) -> Result<(), Error> {
+        if !self.taken.is_empty() && !self.taken.contains(&step.db) {
+            return self.deferred.push(step);
+        }
         match (step.keys, self.rest.totals.bytes) {
             ([_], 0) => distribute(step, &mut self.groups, &mut self.parts),
             _ => self.rest.push(step),
         }
     }
 
-    /// Returns all steps, and leaves this empty.
-    pub fn take(&mut self) -> Intake<'w> {
-        std::mem::replace(self, Intake::new(self.rest.workspace))
+    /// Must precede a step that can affect several databases.
+    pub fn stop_deferring(&mut self) -> Result<(), Error> {
+        self.taken.clear();
+        let deferred = std::mem::replace(&mut self.deferred, Spool::new(self.rest.workspace));
+        deferred.drain(|step| self.push(step))
+    }
+
+    /// Like [`Intake::finish`], but with `db`, this may keep the steps of other databases.
+    pub fn take(&mut self, db: Option<u16>) -> Result<Vec<Spool<'w>>, Error> {
+        let mut next = Intake::new(self.rest.workspace);
+        if let Some(db) = db {
+            next.taken.clone_from(&self.taken);
+            if !next.taken.insert(db) {
+                std::mem::swap(&mut self.deferred, &mut next.deferred);
+            }
+        }
+        std::mem::replace(self, next).finish()
     }
 
     /// See [`Spool::flush`].
@@ -47,11 +71,13 @@ impl<'w> Intake<'w> {
     }
 
     /// Returns spools that can be evaluated independently.
-    pub fn finish(self) -> Result<Vec<Spool<'w>>, Error> {
+    pub fn finish(mut self) -> Result<Vec<Spool<'w>>, Error> {
+        self.stop_deferring()?;
         let Intake {
             mut groups,
             mut parts,
             rest,
+            ..
         } = self;
         let bytes: u64 = parts.iter().map(|it| it.totals.bytes).sum();
         if rest.totals.links == 0

@@ -86,6 +86,7 @@ impl<'w> Replay<'w> {
         if slots.is_empty() {
             return Ok(());
         }
+        self.steps.stop_deferring()?;
         let bounds = slots.ranges().flat_map(|(first, last)| [first, last]);
         self.steps.push(Step {
             action: Action::EmptySlots,
@@ -175,6 +176,9 @@ impl<'w> Replay<'w> {
         if injected("replay_misplaces_effect") {
             hashes.fill(hash_of(effect.bytes));
         }
+        if matches!(spec.name, "flushall" | "swapdb" | "move" | "copy") {
+            self.steps.stop_deferring()?;
+        }
         let mut step = Step {
             action: action_of(spec),
             db: effect.db,
@@ -210,15 +214,11 @@ impl<'w> Replay<'w> {
         &self.definitions.catalog
     }
 
-    /// Applies everything so far, and moves the keys of the selected databases to `emit`.
-    pub fn take_databases(
-        &mut self,
-        is_selected: impl Fn(u16) -> bool,
-        emit: Emit<'_>,
-    ) -> Result<(), Error> {
-        let spools = self.steps.take().finish()?;
+    /// Moves the current keys of one database, or of all, to `emit`.
+    pub fn take_keys(&mut self, db: Option<u16>, emit: Emit<'_>) -> Result<(), Error> {
+        let spools = self.steps.take(db)?;
         self.evaluator
-            .evaluate(spools, &mut |key| match is_selected(key.db) {
+            .evaluate(spools, &mut |key| match db.is_none_or(|db| db == key.db) {
                 true => emit(key),
                 false => self.steps.push(self.encoder.step(key)),
             })

@@ -3,8 +3,8 @@
 //! `restore --undo-flush` treats each flush on each shard independently. It is therefore not
 //! necessary to know which of them a client sent together, which the log does not record.
 
-use super::search::{Hit, SPREAD_MS_MAX, Search};
-use super::shell::{Point, Restore, commands};
+use super::search::{Hit, Point, SPREAD_MS_MAX, Search};
+use super::shell::{Restore, commands};
 use super::sources::Source;
 use crate::common::screen::counted;
 use holdfast_archive::format_time;
@@ -35,8 +35,8 @@ Note: a flush shared its transaction or script with other writes. Those are not 
 pub struct Flushes {
     /// The latest matches that may have deleted something, by time and position.
     latest: BTreeMap<(u64, Position), Rc<Hit>>,
-    /// The time of the last match that did not fit in `latest`.
-    dropped_ms: Option<u64>,
+    /// The last match that did not fit in `latest`.
+    dropped: Option<Rc<Hit>>,
     /// Each shard's last match that [repeats](Hit::repeats) another.
     repeats: BTreeMap<ShardId, Rc<Hit>>,
     /// The time of the last flush that does not match.
@@ -56,7 +56,7 @@ impl Flushes {
         *known = known.clone().max(hit.clone());
         if self.latest.len() > FLUSHES_MAX {
             let dropped = self.latest.pop_first();
-            self.dropped_ms = self.dropped_ms.max(dropped.map(|(_, it)| it.time_ms));
+            self.dropped = self.dropped.take().max(dropped.map(|(_, it)| it));
         }
     }
 }
@@ -66,12 +66,13 @@ impl Flushes {
 pub fn select<'a>(search: &'a Search, last: &'a Hit) -> Vec<&'a Hit> {
     let earlier = search.flushes.latest.range(..(last.time_ms, last.position));
     let earlier = earlier.map(|(_, it)| &**it).filter(|it| {
-        it.time_ms >= start_ms(search, last) && search.swap_after(&[it], None).is_none()
+        it.time_ms >= start_ms(search, last) && search.swap_after(&[it], Point::Flushed).is_none()
     });
     earlier.chain([last]).collect()
 }
 
-fn start_ms(search: &Search, last: &Hit) -> u64 {
+/// Returns the time from which flushes are selected.
+pub fn start_ms(search: &Search, last: &Hit) -> u64 {
     let recent_ms = last.time_ms.saturating_sub(SPREAD_MS_MAX);
     search.query.since_ms.unwrap_or(recent_ms)
 }
@@ -107,11 +108,22 @@ pub fn advice(search: &Search, source: &Source, selected: &[&Hit]) -> Vec<String
     }
 
     let mut earlier = flushes.latest.range(..(first.time_ms, first.position));
-    let earlier_ms = earlier.next_back().map(|(_, it)| it.time_ms);
-    lines.extend(earlier_ms.or(flushes.dropped_ms).map(|time_ms| {
+    let earlier = earlier
+        .next_back()
+        .map(|(_, it)| it)
+        .or(flushes.dropped.as_ref());
+    lines.extend(earlier.map(|hit| {
+        let time = format_time(hit.time_ms);
+        let hint = match search.swap_after(&[hit], Point::Flushed) {
+            Some(_) => {
+                "A SWAPDB followed. Before you undo one of them, swap the databases back to \
+                        where they were then"
+            }
+            None => "A search with that time as --until prints the command",
+        };
         format!(
-            "\nEarlier flushes are not included. To undo those too, afterwards search with\n--until {}",
-            format_time(time_ms)
+            "\nEarlier flushes, up to {time}, are not included. To undo those too,\npass their \
+             positions to --undo-flush afterwards.\n{hint}."
         )
     }));
     lines
@@ -134,7 +146,7 @@ fn undo(search: &Search, source: &Source, hits: &[&Hit]) -> Vec<String> {
         point: Point::Flushed,
         ..Restore::default()
     };
-    let is_swapped = search.swap_after(hits, None).is_some();
+    let is_swapped = search.swap_after(hits, Point::Flushed).is_some();
     lines.push(match (is_swapped, restore.patterns.is_empty()) {
         (true, _) => format!("\nTo save keys that {subject} deleted:\n"),
         (false, true) => format!("\nTo undo {subject}:\n"),

@@ -112,6 +112,18 @@ impl Hit {
     }
 }
 
+/// The data that a restore selects, given some hits.
+#[derive(Clone, Copy, Default)]
+pub enum Point {
+    /// The state before them.
+    #[default]
+    Before,
+    /// What they deleted.
+    Flushed,
+    /// The state at this time.
+    Until(u64),
+}
+
 /// Returns whether the keys fit in a command line, whose arguments cannot contain a NUL byte.
 fn can_be_named(keys: &[impl AsRef<[u8]>]) -> bool {
     keys.len() <= KEYS_MAX
@@ -195,12 +207,15 @@ impl Search {
         }
     }
 
-    /// Returns the time of a `SWAPDB` after `until_ms` or the point before `hits`. Database numbers
-    /// then meant other databases, so that state must not be sent to the server.
-    pub fn swap_after(&self, hits: &[&Hit], until_ms: Option<u64>) -> Option<u64> {
+    /// Returns the time of a `SWAPDB` after `point`. Database numbers then meant other databases,
+    /// so that data must not be sent to the server.
+    pub fn swap_after(&self, hits: &[&Hit], point: Point) -> Option<u64> {
         let swap @ (time_ms, _) = self.swap?;
-        let follows = until_ms.is_some_and(|it| it < time_ms)
-            || hits.iter().any(|it| (it.time_ms, it.start) <= swap);
+        let follows = match point {
+            Point::Before => hits.iter().any(|it| (it.time_ms, it.start) <= swap),
+            Point::Flushed => hits.iter().any(|it| (it.time_ms, it.position) <= swap),
+            Point::Until(until_ms) => until_ms < time_ms,
+        };
         follows.then_some(time_ms)
     }
 

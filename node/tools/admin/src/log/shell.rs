@@ -1,6 +1,6 @@
 //! Formats a restore as shell commands.
 
-use super::search::{Hit, Search};
+use super::search::{Hit, Point, Search};
 use super::sources::Source;
 use holdfast_archive::{Location, format_time};
 use holdfast_feed::Position;
@@ -16,31 +16,12 @@ pub struct Restore {
     pub point: Point,
 }
 
-/// The data that a restore selects, given some hits.
-#[derive(Clone, Copy, Default)]
-pub enum Point {
-    /// The state before them.
-    #[default]
-    Before,
-    /// What they deleted.
-    Flushed,
-    /// The state at an earlier time.
-    Until(u64),
-}
-
-impl Point {
-    fn until_ms(self) -> Option<u64> {
-        match self {
-            Point::Until(time_ms) => Some(time_ms),
-            Point::Before | Point::Flushed => None,
-        }
-    }
-}
-
 /// Returns the name of the file that an export writes.
 pub fn file_name(hits: &[&Hit], point: Point) -> String {
-    let times = hits.iter().map(|it| it.time_ms).chain(point.until_ms());
-    let point_ms = times.min().expect("a restore has a hit");
+    let point_ms = match point {
+        Point::Until(time_ms) => time_ms,
+        Point::Before | Point::Flushed => hits.iter().min().expect("a restore has a hit").time_ms,
+    };
     let Position { index, place, .. } = hits[0].position;
     format!("before-{point_ms}-{index}-{place}.rdb")
 }
@@ -65,7 +46,7 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
             (dir, place)
         }
     };
-    let swap_ms = search.swap_after(hits, point.until_ms());
+    let swap_ms = search.swap_after(hits, *point);
     let mut restore = match *is_export || swap_ms.is_some() {
         true => format!(
             "    holdfast restore {archive} --output {}",

@@ -1,8 +1,9 @@
 //! The damaged parts of an archive that a search has skipped.
 
-use super::search::{Hit, SPREAD_MS_MAX};
+use super::search::Hit;
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// A period in which one chain cannot be read.
@@ -21,25 +22,17 @@ pub struct Skipped {
 }
 
 impl Skipped {
-    /// Returns a time that precedes the damage that affects `hits`, or `None` if there is no such
-    /// damage. It affects them if it hides a shard's state at their time, or if it may hide a part
-    /// of the same flush. The time also precedes the hits.
+    /// Returns a time that precedes `hits` and any damage that hides a shard's state at their
+    /// time, or `None` if there is no such damage.
     pub fn intact_before_ms(&self, hits: &[&Hit]) -> Option<u64> {
-        let (first, last) = hits.iter().min().zip(hits.iter().max())?;
-        let (from_ms, until_ms) = match first.is_flush() {
-            true => (
-                first.time_ms.saturating_sub(SPREAD_MS_MAX),
-                last.time_ms + SPREAD_MS_MAX,
-            ),
-            false => (first.time_ms, first.time_ms),
-        };
+        let first_ms = hits.iter().min()?.time_ms;
         let affects = |it: &&Break| match hits
             .iter()
-            .rfind(|hit| hit.position.shard == it.position.shard)
+            .find(|hit| hit.position.shard == it.position.shard)
         {
             Some(hit) if hit.position.index <= it.position.index => false,
-            Some(hit) => self.hides(it, from_ms, hit.time_ms),
-            None => self.hides(it, from_ms, until_ms),
+            Some(hit) => self.hides(it, first_ms, hit.time_ms),
+            None => self.hides(it, first_ms, first_ms),
         };
         let start_ms = self
             .breaks
@@ -47,7 +40,22 @@ impl Skipped {
             .filter(affects)
             .map(|it| it.from_ms)
             .min()?;
-        let mut time_ms = start_ms.min(first.time_ms).saturating_sub(1);
+        Some(self.last_intact_before(start_ms.min(first_ms)))
+    }
+
+    /// Returns the last intact time before each break that hides writes since `from_ms`.
+    pub fn before_breaks_ms(&self, from_ms: u64) -> BTreeSet<u64> {
+        let breaks = self
+            .breaks
+            .iter()
+            .filter(|it| self.hides(it, from_ms, u64::MAX));
+        breaks
+            .map(|it| self.last_intact_before(it.from_ms))
+            .collect()
+    }
+
+    fn last_intact_before(&self, end_ms: u64) -> u64 {
+        let mut time_ms = end_ms.saturating_sub(1);
         while time_ms > 0
             && let Some(it) = self
                 .breaks
@@ -56,7 +64,7 @@ impl Skipped {
         {
             time_ms = it.from_ms.saturating_sub(1);
         }
-        Some(time_ms)
+        time_ms
     }
 
     /// Returns whether the break includes a part of the period that no other backup has.

@@ -1,8 +1,8 @@
 //! Selects and describes the restores that undo the writes that a search has found.
 
 use super::flushes;
-use super::search::{Hit, SPREAD_MS_MAX, Search};
-use super::shell::{Point, Restore, commands, file_name, literal_pattern};
+use super::search::{Hit, Point, SPREAD_MS_MAX, Search};
+use super::shell::{Restore, commands, file_name, literal_pattern};
 use super::sources::{HISTORY_HINT, Source};
 use holdfast_archive::format_time;
 use holdfast_ids::SlotSet;
@@ -30,6 +30,10 @@ skipped. In that case, search for the write that set the TTL, such as PEXPIREAT.
 
 const SWAP_NOTE: &str = "
 If a SWAPDB followed --until, swap the databases back before a restore.";
+
+const POSITIONS_NOTE: &str = "
+To get every intact write, pass 'restore' a --before position for each shard instead, and for a
+damaged shard its last intact one. Check the warnings with --dry-run first.";
 
 const TRANSACTION_NOTE: &str = "
 Note: that write belongs to a transaction, a script or a command with several effects.
@@ -67,19 +71,23 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
 fn undo_flushes(search: &Search, source: &Source, last: &Hit) -> Vec<String> {
     let hits = flushes::select(search, last);
     let mut lines = flushes::advice(search, source, &hits);
-    if let Some(time_ms) = search.skipped.intact_before_ms(&hits) {
+    let times_ms = search
+        .skipped
+        .before_breaks_ms(flushes::start_ms(search, last));
+    if !times_ms.is_empty() {
         lines.push(format!(
             "\nWarning: the damage may hide further flushes, which that does not undo.\n\
-             {HISTORY_HINT}.\nOtherwise, if keys are still missing, restore an earlier state \
-             afterwards."
+             {HISTORY_HINT}.\nOtherwise, if keys are still missing, continue as follows. Keys that \
+             a hidden flush deleted\ncan then have outdated values."
         ));
-        let is_common = |db: &u16| hits.iter().all(|it| it.flushed_db() == Some(*db));
-        let restore = Restore {
-            patterns: search.query.patterns.0.clone(),
-            db: last.flushed_db().filter(is_common),
-            ..Restore::default()
-        };
-        lines.extend(before_damage(search, source, &hits, restore, time_ms));
+        for time_ms in times_ms.into_iter().rev() {
+            let restore = Restore {
+                patterns: search.query.patterns.0.clone(),
+                ..Restore::default()
+            };
+            lines.extend(before_damage(search, source, &hits, restore, time_ms));
+        }
+        lines.push(POSITIONS_NOTE.into());
     }
     lines
 }
@@ -113,6 +121,7 @@ fn undo_write(search: &Search, source: &Source, last: &Hit) -> Vec<String> {
             "\nNo undo is offered, because the log is damaged around the last {name}.\n{HISTORY_HINT}."
         )];
         lines.extend(before_damage(search, source, lasts, restore, time_ms));
+        lines.push(POSITIONS_NOTE.into());
         return lines;
     }
     let mut lines = Vec::new();
@@ -150,7 +159,7 @@ fn before_first(search: &Search, source: &Source, firsts: &[&Hit]) -> Vec<String
         true => "all keys",
         false => "the matching keys",
     };
-    let option = match search.swap_after(firsts, None).is_some() {
+    let option = match search.swap_after(firsts, Point::Before).is_some() {
         true => "",
         false => ".\nAdd --replace to also revert the keys that still exist",
     };
@@ -199,10 +208,11 @@ fn before_damage(
         .flatten()
         .any(|it| it.contains(&time_ms))
     {
-        let effect = match restore.is_export || search.swap_after(hits, Some(time_ms)).is_some() {
-            true => "It only writes a file",
-            false => "It keeps existing keys, and brings back those deleted on purpose since",
-        };
+        let effect =
+            match restore.is_export || search.swap_after(hits, Point::Until(time_ms)).is_some() {
+                true => "It only writes a file",
+                false => "It keeps existing keys, and brings back those deleted on purpose since",
+            };
         lines.push(format!(
             "\nThis restores the state before the damage, without any shard's writes after \
              {}.\n{effect}:\n",
@@ -214,12 +224,6 @@ fn before_damage(
         };
         lines.extend(commands(search, source, hits, &restore));
     }
-    lines.push(
-        "\nTo keep the other shards' later writes, pass 'restore' a --before position for each \
-         shard,\nand for a damaged shard its last intact one. Check the warnings with --dry-run \
-         first."
-            .into(),
-    );
     lines
 }
 
@@ -263,7 +267,7 @@ fn is_covered(search: &Search, hits: &[&Hit]) -> bool {
 /// that `last` affected. `hits` has that command's occurrence on each shard.
 fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
     let given = &search.query.patterns.0;
-    let is_swapped = search.swap_after(hits, None).is_some();
+    let is_swapped = search.swap_after(hits, Point::Before).is_some();
     let (command, name) = (&last.words[0][..], last.words[0].escape_ascii());
     let scope = match given.is_empty() {
         true => "",

@@ -114,7 +114,8 @@ impl Definitions {
             };
             let name = show_key(it.db.into(), it.name.get(1..).unwrap_or_default());
             self.refuse(format!(
-                "the search index or alias {name}: {reason}. --replace overwrites it"
+                "the search index or alias {name}: {reason}. Drop it and run the command again. \
+                 --replace overwrites it too, but also the existing keys"
             ));
             conflicts += 1;
         }

@@ -61,7 +61,7 @@ pub fn report(flushed: &Flushed, screen: &mut Screen) {
     if flushed.superseded > 0 {
         screen.line(&format!(
             "Note: a key that was flushed repeatedly gets its latest value, which omits {}. To get \
-             those, undo only the earlier flushes, in a spare server or with --replace.",
+             those, undo only the earlier flushes in a spare server.",
             counted(flushed.superseded, "earlier value")
         ));
     }

@@ -96,8 +96,8 @@ pub fn announce(plan: &Plan<'_>, point: &Point, screen: &mut Screen) {
         {
             screen.line(&format!(
                 "Note: {position} has no fourth field, so the writes of that log entry are \
-                 included. That is right for a last intact position, but one from the table of \
-                 'holdfast log find' was cut short."
+                 included. If you meant to exclude a write, copy its whole position from the table \
+                 of 'holdfast log find'."
             ));
         }
     }

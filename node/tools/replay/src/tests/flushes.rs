@@ -37,12 +37,14 @@ fn each_key_has_the_value_that_the_last_selected_flush_deleted() {
                 ..primary.position()
             };
             for at in 0..=rng.below(8) as u32 {
-                let (db, key) = (rng.below(2) as u16, rng.below(20));
-                let line = match rng.below(24) {
+                let (db, key) = (rng.below(3) as u16, rng.below(20));
+                let line = match rng.below(40) {
                     0 => "FLUSHALL".to_owned(),
-                    1 | 2 => "FLUSHDB".to_owned(),
+                    1 | 2 | 10..14 => "FLUSHDB".to_owned(),
                     3 | 4 => format!("DEL {key}"),
-                    5 | 6 => format!("COPY {key} copy REPLACE"),
+                    5 => format!("COPY {key} copy DB {} REPLACE", rng.below(3)),
+                    6 => format!("MOVE {key} {}", (db + 1) % 3),
+                    7 => "SWAPDB 0 1".to_owned(),
                     _ => format!("APPEND {key} {time_ms},"),
                 };
                 if line.starts_with("FLUSH") && rng.below(3) > 0 {

@@ -141,7 +141,7 @@ fn an_undo_covers_the_other_matches_of_its_transaction() {
             false,
         ),
         (
-            "MULTI;SWAPDB 0 1;FLUSHDB;EXEC",
+            "MULTI;FLUSHDB;SWAPDB 0 1;EXEC",
             "--output before-2000.rdb",
             false,
         ),
@@ -180,7 +180,7 @@ fn no_restore_from_before_a_swap_changes_the_server() {
         let hint = if name == "DEL" {
             "--output before-2000.rdb"
         } else {
-            "Earlier flushes"
+            "A SWAPDB followed"
         };
         assert!(earlier.contains(hint) && !last.contains("1@2"), "{text}");
     }
@@ -207,7 +207,8 @@ fn damage_that_affects_a_write_moves_the_restore_before_it() {
     for (logs, breaks, expected) in [
         ([flush, &[]], &[(2, 490, 510)][..], before(490)),
         ([flush, &[]], &[(2, 490, 499)], before(490)),
-        ([flush, &[]], &[(2, 501, 510)], before(500)),
+        ([flush, &[]], &[(2, 501, 510)], before(501)),
+        ([flush, flush], &[(2, 502, 510)], before(502)),
         ([flush, flush], &[(2, 490, 499)], before(490)),
         (
             [flush, flush],
@@ -236,11 +237,13 @@ fn no_restore_is_suggested_for_a_write_in_a_gap() {
 
 #[test]
 fn a_swap_just_before_a_write_does_not_prevent_its_undo() {
-    let text = advise("DEL", &[&[(2, "SWAPDB 0 1;DEL a")]]);
-    assert!(
-        text.contains("To undo") && !text.contains("SWAPDB"),
-        "{text}"
-    );
+    for line in ["SWAPDB 0 1;DEL a", "MULTI;SWAPDB 0 1;FLUSHDB;EXEC"] {
+        let text = advise("[DF]*", &[&[(2, line)]]);
+        assert!(
+            text.contains("To undo") && !text.contains("SWAPDB"),
+            "{text}"
+        );
+    }
 }
 
 #[test]
@@ -273,7 +276,7 @@ fn a_write_before_the_oldest_snapshot_cannot_be_undone() {
 fn one_restore_undoes_the_recent_flushes_or_all_since_a_time() {
     let busy = [2, 900, 902].map(|at| (at, "SET a 1;FLUSHALL"));
     let logs = [&busy[..], &[(901, "flushdb")], &[(3, "FLUSHALL")]];
-    let earlier = format!("--until {}", format_time(3000));
+    let earlier = format!("up to {}", format_time(3000));
     for (query, positions, notes) in [
         ("flush*", "1@900 2@901 1@902", [true, true, false]),
         ("flushall", "1@900 1@902", [true, true, true]),
