@@ -5,6 +5,7 @@
 use super::filter::Filter;
 use super::options::Input;
 use super::point::{Backups, Log, Plan, Point};
+use super::scratch::ScratchFile;
 use super::selection::Selection;
 use super::source::Source;
 use super::{flushes, is_due, report};
@@ -138,7 +139,7 @@ pub fn replay(
 ) -> Result<(u64, Vec<String>), String> {
     report::announce(plan, &input.point, screen);
     let workspace = Workspace::new(
-        temporary_file(input)?,
+        ScratchFile::new(temporary_file(input)?),
         MEMORY_BYTES,
         holdfast_os::memory::thread_balance,
     )

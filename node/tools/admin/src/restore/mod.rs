@@ -25,6 +25,7 @@ mod point;
 mod primaries;
 mod queue;
 mod report;
+mod scratch;
 mod selection;
 mod sender;
 mod source;
