@@ -520,6 +520,8 @@ fn a_damaged_backup_is_replaced_by_another_that_includes_the_point() {
             &format!("{restore} --damaged; holdfast restore out.rdb --to {port}"),
         );
         assert_eq!(client.ask("GETDEL key"), "kept");
+        succeeds(&cluster, &undo_at(&found, port));
+        assert_eq!(client.ask("GETDEL key"), "kept");
         if file.extension().unwrap() == "seg" {
             fails(
                 &cluster,
@@ -735,7 +737,7 @@ fn an_undo_changes_only_its_database_and_logs_in_from_the_environment() {
     );
     for line in [
         "SELECT 1",
-        "FT.CREATE index SCHEMA name TAG",
+        "FT.CREATE index TEMPORARY 3600 SCHEMA name TAG",
         "SET key good",
         "SET key bad",
         "FLUSHDB",
@@ -752,9 +754,14 @@ fn an_undo_changes_only_its_database_and_logs_in_from_the_environment() {
     for (command, expected) in [("FLUSHDB", "bad"), ("SET", "good")] {
         let found = succeeds(&cluster, &format!("holdfast log find {command} archive"));
         let undo = undo_at(&found, port);
-        succeeds(
+        let output = succeeds(
             &cluster,
             &format!("export HOLDFAST_PASSWORD=secret\n{undo}"),
+        );
+        assert_eq!(
+            output.contains("is TEMPORARY"),
+            command == "FLUSHDB",
+            "{output}"
         );
         assert_eq!(
             [

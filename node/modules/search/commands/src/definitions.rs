@@ -158,6 +158,13 @@ pub(crate) fn index_in<'a>(text: &Scoped<'a>) -> Option<&'a [u8]> {
     text.name.strip_prefix(&[INDEX])
 }
 
+/// Returns the index name if the catalog entry defines an index that deletes its documents when it
+/// expires.
+pub fn deleting_index_in<'a>(text: &Scoped<'a>) -> Option<&'a [u8]> {
+    let (name, schema) = (index_in(text)?, schema_in(text.body)?);
+    (schema.temporary.is_some() && !schema.skip_initial_scan).then_some(name)
+}
+
 /// The definitions of one database.
 #[derive(Clone, Copy)]
 pub(crate) struct Definitions<'a> {

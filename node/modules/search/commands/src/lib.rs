@@ -43,7 +43,7 @@ mod state;
 mod suggest;
 mod view;
 
-pub use definitions::is_version_record;
+pub use definitions::{deleting_index_in, is_version_record};
 
 use holdfast_engine::boxed::{Module, TypeRow};
 use holdfast_engine::derived::{DERIVED, Derived};

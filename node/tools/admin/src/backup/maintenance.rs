@@ -168,7 +168,7 @@ pub fn verify(location: &Location) -> Result<(), Error> {
         let objects = counted(faults, "missing or damaged object");
         return Err(Error::Failed(format!(
             "the archive has {objects}. 'holdfast restore --dry-run' shows whether a point needs \
-             them"
+             them. If the latest state does, take a new backup now"
         )));
     }
     print_backups(archive.catalog());

@@ -20,6 +20,9 @@ const OTHER_FLUSH_NOTE: &str = "
 Warning: the log has both a FLUSHALL and a FLUSHDB. If both were mistakes, search for 'FLUSH*'
 instead, so that each key gets its latest value.";
 
+const REPEAT_NOTE: &str = "
+Some flushes only repeated an earlier one, and need no undo.";
+
 const SEVERAL_NOTE: &str = "
 Warning: a shard was flushed more than once. If one of these flushes was intended or is already
 undone, omit its position, or narrow the search with --since and --until.";
@@ -85,6 +88,7 @@ pub fn advice(search: &Search, source: &Source, selected: &[&Hit]) -> Vec<String
     lines.extend((flushes.unmatched_ms >= Some(from_ms)).then(|| OTHER_FLUSH_NOTE.into()));
 
     let repeats = flushes.repeats.values().filter(|it| it.time_ms >= from_ms);
+    lines.extend(repeats.clone().next().map(|_| REPEAT_NOTE.into()));
     let all = selected.iter().copied().chain(repeats.map(|it| &**it));
     let slots = SlotSet::from_ranges(all.flat_map(|it| it.slots.iter().copied())).len();
     if slots < SLOTS.into() {

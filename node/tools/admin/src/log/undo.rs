@@ -32,7 +32,7 @@ const SWAP_NOTE: &str = "
 If a SWAPDB followed --until, swap the databases back before a restore.";
 
 const POSITIONS_NOTE: &str = "
-To get every intact write, pass 'restore' a --before position for each shard instead, and for a
+To get every intact write, pass 'restore' a --before position for each shard, and for a
 damaged shard its last intact one. Check the warnings with --dry-run first.";
 
 const TRANSACTION_NOTE: &str = "
@@ -75,11 +75,12 @@ fn undo_flushes(search: &Search, source: &Source, last: &Hit) -> Vec<String> {
         .skipped
         .before_breaks_ms(flushes::start_ms(search, last));
     if !times_ms.is_empty() {
-        lines.push(format!(
-            "\nWarning: the damage may hide further flushes, which that does not undo.\n\
-             {HISTORY_HINT}.\nOtherwise, if keys are still missing, continue as follows. Keys that \
-             a hidden flush deleted\ncan then have outdated values."
+        lines.insert(0, format!(
+            "\nWarning: the damage may hide further flushes, so the commands below can give keys \
+             outdated\nvalues, which a later restore would keep. Try another log first.\n\
+             {HISTORY_HINT}."
         ));
+        lines.push("\nIf keys are still missing after that, restore an earlier state.".into());
         for time_ms in times_ms.into_iter().rev() {
             let restore = Restore {
                 patterns: search.query.patterns.0.clone(),
@@ -159,13 +160,14 @@ fn before_first(search: &Search, source: &Source, firsts: &[&Hit]) -> Vec<String
         true => "all keys",
         false => "the matching keys",
     };
+    let time = format_time(earliest_ms(firsts));
     let option = match search.swap_after(firsts, Point::Before).is_some() {
         true => "",
         false => ".\nAdd --replace to also revert the keys that still exist",
     };
     let mut lines = vec![format!(
-        "\nTo go back before the first match instead (--since narrows the search). This \
-         restores\n{keys} of all databases, including those deleted on purpose since{option}:\n"
+        "\nTo go back before the first match instead, at {time} (--since narrows the search).\n\
+         This restores {keys} of all databases, including those deleted on purpose since{option}:\n"
     )];
     lines.extend(commands(search, source, firsts, &restore));
     lines

@@ -4,6 +4,7 @@ use super::answer::Answer;
 use super::batch::Aim;
 use super::sender::{Destination, Sender};
 use super::tally::show_key;
+use crate::common::screen::Screen;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_rdb::crc64;
 use std::collections::HashMap;
@@ -126,5 +127,15 @@ impl Definitions {
         if !self.refused.contains(&text) {
             self.refused.push(text);
         }
+    }
+}
+
+pub fn warn_if_temporary(definition: &Scoped<'_>, screen: &mut Screen) {
+    if let Some(name) = holdfast_search::deleting_index_in(definition) {
+        screen.line(&format!(
+            "Warning: the index {} is TEMPORARY. When it expires, it deletes all its documents, \
+             including newer ones. FT.DROPINDEX prevents that, and --match '*' restores no index.",
+            show_key(definition.db.into(), name)
+        ));
     }
 }

@@ -10,16 +10,16 @@ use std::collections::BTreeMap;
 /// Groups sorted positions by the snapshot that precedes them. They may be in different backups.
 pub fn plan<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>, Error> {
     let catalog = backups.catalog();
-    let mut groups = BTreeMap::new();
+    let (mut groups, mut intact) = (BTreeMap::new(), BTreeMap::new());
     for &position in positions {
-        let log = log_with(backups, position)?;
+        let log = log_with(backups, position, &mut intact)?;
         let snapshot = (log.chain.id, base_for(&log, Cut::Before(position))?);
         let (_, group) = groups.entry(snapshot).or_insert((log, Vec::new()));
         group.push(position);
     }
     let (mut shards, mut flushes, mut latest_ms) = (Vec::new(), Vec::new(), 0);
     for (log, positions) in groups.into_values() {
-        let time_ms = time_of(&log, positions[positions.len() - 1])?;
+        let time_ms = time_of_flush(&log, positions[positions.len() - 1])?;
         let time_ms = time_ms.unwrap_or(log.chain.end.time_ms);
         latest_ms = latest_ms.max(time_ms);
         shards.push((log, Cut::Before(positions[0])));
@@ -40,21 +40,46 @@ pub fn plan<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>
     })
 }
 
-/// Returns the newest log with `position`. Its index is not enough, because a rebuilt shard reuses
-/// indexes.
-fn log_with(backups: &Backups, position: Position) -> Result<Log<'_>, Error> {
+/// Returns the newest log that can be read up to `position`, preferably from an intact snapshot.
+/// `intact` caches the checks of snapshots, by chain and base.
+fn log_with<'a>(
+    backups: &'a Backups,
+    position: Position,
+    intact: &mut BTreeMap<(u64, usize), bool>,
+) -> Result<Log<'a>, Error> {
     let catalog = backups.catalog();
-    let mut log = Log::new(
-        backups,
-        catalog.chain_with(&position).map_err(Error::input)?,
-    );
-    for older in catalog.chains_with(&position).skip(1) {
-        match time_of(&log, position) {
-            Err(Error::Cut(_)) => log = Log::new(backups, older),
-            result => return result.map(|_| log),
+    let newest = catalog.chain_with(&position).map_err(Error::input)?;
+    let mut readable = None;
+    if catalog.chains_with(&position).count() > 1 {
+        let logs = catalog
+            .chains_with(&position)
+            .map(|it| Log::new(backups, it));
+        // This also compares the tag, because a rebuilt shard reuses indexes.
+        for log in logs.filter(|it| time_of(it, position).is_ok()) {
+            let base = base_for(&log, Cut::Before(position))?;
+            if *intact
+                .entry((log.chain.id, base))
+                .or_insert_with(|| log.verify(base).is_ok())
+            {
+                return Ok(log);
+            }
+            readable = readable.or(Some(log));
         }
     }
-    Ok(log)
+    Ok(readable.unwrap_or_else(|| Log::new(backups, newest)))
+}
+
+fn time_of_flush(log: &Log<'_>, position: Position) -> Result<Option<u64>, Error> {
+    time_of(log, position).map_err(|error| match error {
+        Error::Lost { fault, .. } => Error::Lost {
+            fault,
+            advice: format!(
+                "The flush at {position} needs it. 'holdfast log find' with --damaged shows what can \
+                 be restored"
+            ),
+        },
+        other => other,
+    })
 }
 
 pub fn report(flushed: &Flushed, screen: &mut Screen) {

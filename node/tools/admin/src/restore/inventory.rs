@@ -4,6 +4,7 @@
 //! keys. Such files are detected by their headers if these identify the writer, and otherwise by a
 //! key that occurs in both.
 
+use super::definitions::warn_if_temporary;
 use super::selection::Selection;
 use super::source::{Item, Source};
 use super::tally::{SlotBytes, show_key};
@@ -127,8 +128,10 @@ impl Inventory {
                     self.arriving.insert(slot);
                 }
                 Item::Definition(Kind::Search, text) => {
-                    let db = Scoped::parse(&text).map(|it| u32::from(it.db));
-                    self.databases.extend(db);
+                    if let Some(definition) = Scoped::parse(&text) {
+                        self.databases.insert(definition.db.into());
+                        warn_if_temporary(&definition, screen);
+                    }
                 }
                 Item::Unmatched(slot) => _ = self.unmatched.insert(slot),
                 Item::Unsupported(it) => self.unsupported.add(&it),

@@ -42,6 +42,10 @@ impl Backups {
 
     /// Hides the backups in which a read has failed. Returns whether another one includes `point`.
     pub fn fall_back(&mut self, point: &Point) -> bool {
+        // The plan for flushes has already compared the backups, for each position.
+        if let Point::Flushed(_) = point {
+            return false;
+        }
         let latest = self.archive.catalog().latest().cloned().ok();
         // Planning reads the log too, so it can reveal that the next backup is damaged.
         while let Some(chain) = self.failed_chain.take() {
@@ -108,17 +112,21 @@ impl<'a> Log<'a> {
         Error::Input(damage::describe_snapshot(error, base > 0))
     }
 
+    /// Reads a snapshot, and returns its size.
+    pub fn verify(&self, base: usize) -> Result<u64, holdfast_archive::Error> {
+        self.backups
+            .archive
+            .snapshot(self.snapshots[base])?
+            .verify()
+    }
+
     /// Ignores missing or damaged snapshots before `cut` while there is an older one. Returns their
     /// faults.
     pub fn skip_damaged(&mut self, cut: Cut) -> Vec<holdfast_archive::Error> {
         use holdfast_archive::Error::{Damaged, Missing};
         let mut faults = Vec::new();
         while let Ok(base @ 1..) = base_for(self, cut)
-            && let Err(fault @ (Missing(_) | Damaged { .. })) = self
-                .backups
-                .archive
-                .snapshot(self.snapshots[base])
-                .and_then(|it| it.verify())
+            && let Err(fault @ (Missing(_) | Damaged { .. })) = self.verify(base)
         {
             self.bases.remove(base);
             self.snapshots.remove(base);
