@@ -27,6 +27,7 @@ const ONLY_XREAD: &str = "ERR The change stream supports only XREAD, without oth
 const NOT_NESTED: &str = "ERR The change stream cannot be read in a transaction or a script";
 const NEEDS_SHARD: &str = "ERR Each shard of a cluster has its own change stream: read \
                            __changes__{TAG} or __changes__:SHARD-ID";
+const NEEDS_FULL_ID: &str = "ERR The change stream needs the full shard ID: see CLUSTER SHARDS";
 const OTHER_SHARD: &str = "NOLOG This node is not a data node of that shard: see CLUSTER SHARDS";
 const MAY_HAVE_MOVED: &str = ". If the tag's slot has moved, read the shard that issued the ID";
 const CUT_OFF: &str = "TRYAGAIN This node has lost contact with the shard's primary";
@@ -48,6 +49,7 @@ impl Executor {
         }
         let begun = match Name::of_read(entry, argv) {
             _ if !self.core.settings.mode.is_durable() => Err(NO_LOG),
+            None if argv.iter().any(|it| self.abbreviates_stream(it)) => Err(NEEDS_FULL_ID),
             None => Err(ONLY_XREAD),
             Some(_) if !may_block => Err(NOT_NESTED),
             Some(name) => self.begin_change_read(id, name, argv),
@@ -78,8 +80,16 @@ impl Executor {
             "xgroup|create",
         ];
         (entry.spec.name == "xread" || is_durable && misleads.contains(&&entry.full_name[..]))
-            && (self.named_keys(id, entry, argv).keys.iter())
-                .any(|(db, key)| Name::parse(key).is_some() && !self.core.key_exists(*db, key))
+            && (self.named_keys(id, entry, argv).keys.iter()).any(|(db, key)| {
+                (Name::parse(key).is_some() || self.abbreviates_stream(key))
+                    && !self.core.key_exists(*db, key)
+            })
+    }
+
+    fn abbreviates_stream(&self, key: &[u8]) -> bool {
+        let routing = self.core.shard.routing.iter();
+        let mut shards = routing.flat_map(|it| &it.shard_primaries);
+        shards.any(|(shard, _)| Name::abbreviates(key, *shard))
     }
 
     fn begin_change_read(

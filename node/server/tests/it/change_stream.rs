@@ -506,6 +506,8 @@ fn slot_moves_order_the_shards_of_a_cluster() {
             .error()
             .starts_with("NOLOG")
     );
+    let short = format!("XREAD STREAMS {} 0", &source.name[..20]);
+    assert!(c.error(&short).contains("full shard ID"));
 
     run_all(&mut c, "SET b 1; SET b 2");
     assert_eq!(tagged.summaries(), ["write SET b 1", "write SET b 2"]);

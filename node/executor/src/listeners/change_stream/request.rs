@@ -27,6 +27,12 @@ impl Name {
         }
     }
 
+    /// Whether `key` has only the start of this shard's ID, as in the output of `holdfast status`.
+    pub fn abbreviates(key: &[u8], shard: ShardId) -> bool {
+        matches!(key.strip_prefix(PREFIX), Some([b':', id @ ..])
+            if (8..40).contains(&id.len()) && shard.to_string().as_bytes().starts_with(id))
+    }
+
     /// Returns the name in an `XREAD` of only the change stream.
     pub fn of_read(entry: &Entry, argv: &[&[u8]]) -> Option<Name> {
         match (entry.spec.name, argv) {
