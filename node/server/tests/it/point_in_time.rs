@@ -214,6 +214,12 @@ fn one_restore_undoes_repeated_flushes_around_a_migration() {
     assert_eq!(values, ["live", "new", "1", "2", "3"]);
     assert_eq!(first.ask("GET c"), "1");
     second.ok("FT.DROPINDEX index");
+    first.ok("FLUSHALL");
+    let found = succeeds(&cluster, &format!("holdfast log find '*' --from {port}"));
+    assert!(
+        found.contains("FT._DEFINE DELETE index\n") && found.contains("--undo-flush"),
+        "{found}"
+    );
 }
 
 #[test]

@@ -176,7 +176,8 @@ impl<'w> Replay<'w> {
         if injected("replay_misplaces_effect") {
             hashes.fill(hash_of(effect.bytes));
         }
-        if matches!(spec.name, "flushall" | "swapdb" | "move" | "copy") {
+        let copies_to_db = spec.name == "copy" && effect.argv.len() > 4;
+        if copies_to_db || matches!(spec.name, "flushall" | "swapdb" | "move") {
             self.steps.stop_deferring()?;
         }
         let mut step = Step {

@@ -161,7 +161,9 @@ fn parse_duration(text: &str) -> Result<Duration, &'static str> {
         let number: u32 = text.strip_suffix(unit)?.parse().ok()?;
         (number > 0).then(|| Duration::from_millis(u64::from(number) * ms))
     });
-    parsed.ok_or("not a positive number with a unit, such as 500ms, 30s, 10m, 6h or 7d")
+    parsed.ok_or(
+        "not a duration: give a positive number with a unit, such as 500ms, 30s, 10m, 6h or 7d",
+    )
 }
 
 pub(super) struct Options {

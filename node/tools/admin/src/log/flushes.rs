@@ -47,6 +47,12 @@ pub struct Flushes {
 }
 
 impl Flushes {
+    /// Returns the time of the last flush, whether or not it matches.
+    pub fn last_ms(&self) -> Option<u64> {
+        let matched = self.latest.values().next_back();
+        matched.map(|it| it.time_ms).max(self.unmatched_ms)
+    }
+
     pub fn insert(&mut self, hit: &Rc<Hit>) {
         let known = match hit.repeats {
             true => self

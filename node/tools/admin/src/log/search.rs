@@ -4,6 +4,7 @@ use super::flushes::Flushes;
 use super::skipped::Skipped;
 use super::transactions::{Transaction, transactions};
 use crate::common::selectors::Patterns;
+use holdfast_engine::catalog::Scoped;
 use holdfast_engine::{KEYS_EFFECT, Key, glob, key_slot};
 use holdfast_feed::{Body, Position, Record, ShardSlots, migrated};
 use holdfast_ids::{SLOTS, ShardId, SlotSet};
@@ -250,6 +251,9 @@ impl Search {
                         cursor.joined = None;
                         return Ok(());
                     }
+                    if is_version_change(effect.argv) {
+                        return Ok(());
+                    }
                     if effect.is("swapdb") {
                         let position = record.end(cursor.shard).at(effect.place);
                         self.swap = self.swap.max(Some((cursor.time_ms, position)));
@@ -356,6 +360,24 @@ fn is_one_of(effect: Effect<'_>, names: &[impl AsRef<[u8]>]) -> bool {
     names.iter().any(|name| effect.is(name))
 }
 
+/// Returns the search definition that a command stores or deletes.
+fn definition_in<'a>(argv: &[&'a [u8]]) -> Option<Scoped<'a>> {
+    match *argv {
+        [b"FT._DEFINE", b"LOAD", _, text] => Scoped::parse(text),
+        [b"FT._DEFINE", b"DELETE", name] => Scoped::split_name(name).map(|(db, name)| Scoped {
+            db,
+            name,
+            body: b"",
+        }),
+        _ => None,
+    }
+}
+
+/// A cluster logs a new version of its search definitions after each change, including a flush.
+fn is_version_change(argv: &[&[u8]]) -> bool {
+    definition_in(argv).is_some_and(|it| holdfast_search::is_version_record(&it))
+}
+
 fn written_keys(effect: Effect<'_>) -> Vec<&[u8]> {
     let mut keys = Vec::new();
     if let Some(spec) = effect.spec() {
@@ -380,6 +402,9 @@ fn departures(effects: &[u8]) -> BTreeSet<u32> {
 }
 
 fn abbreviated(name: &[u8], argv: &[&[u8]]) -> Vec<Vec<u8>> {
+    // A definition is binary, and its name starts with a type tag.
+    let readable = definition_in(argv).and_then(|it| Some([name, argv[1], it.name.get(1..)?]));
+    let argv = readable.as_ref().map_or(argv, |it| it);
     let shorten = |word: &&[u8]| match word.len() > WORD_BYTES_MAX {
         true => [&word[..WORD_BYTES_MAX], b"..."].concat(),
         false => word.to_vec(),

@@ -69,7 +69,7 @@ pub fn commands(search: &Search, source: &Source, hits: &[&Hit], options: &Resto
     }
     restore.extend(db.map(|db| format!(" --db {db}")));
     restore.extend(patterns.iter().map(|it| format!(" --match {}", quoted(it))));
-    restore.extend((!search.skipped.breaks.is_empty()).then_some(" --damaged"));
+    restore.extend(search.query.skips_damage.then_some(" --damaged"));
     let positions = |name| {
         hits.iter()
             .map(move |it| format!(" \\\n        {name} {}", it.position))

@@ -49,6 +49,21 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         true => undo_flushes(search, source, last),
         false => undo_write(search, source, last),
     };
+    let since_ms = flushes::start_ms(search, last);
+    if let Some(time_ms) = search
+        .flushes
+        .last_ms()
+        .filter(|it| !last.is_flush() && *it >= since_ms)
+    {
+        lines.insert(
+            0,
+            format!(
+                "\nNote: the log also has a flush at {}, which deletes keys and indexes.\nTo undo \
+             that, search for 'FLUSH*'.",
+                format_time(time_ms)
+            ),
+        );
+    }
     if !lines.iter().any(|it| it.starts_with("    holdfast")) {
         return lines;
     }

@@ -174,7 +174,10 @@ pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
         .iter()
         .any(|it| it.is_durable && deletes_log(&steps, it))
     {
-        screen.line("This deletes a shard's log. Only an archive can then undo its writes.");
+        screen.line(
+            "This deletes a shard's log, including any changes that stream readers have not \
+             received. Only an archive can then undo its writes.",
+        );
     }
 }
 

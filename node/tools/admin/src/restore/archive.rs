@@ -193,7 +193,7 @@ pub fn replay(
     let missing = match outcome {
         Outcome::State(summary) => report::check(&summary, plan, input, started, screen)?,
         Outcome::Flushed(flushed) => {
-            flushes::report(&flushed, screen);
+            flushes::report(&flushed, written, screen);
             Vec::new()
         }
     };

@@ -3,29 +3,34 @@
 use super::point::{Backups, Log, Plan, server_at};
 use crate::common::screen::{Screen, counted};
 use holdfast_feed::Position;
-use holdfast_replay::{Cut, Error, Flushed, Flushes, base_for, time_of};
+use holdfast_replay::{Cut, Error, Flushed, Flushes, History, base_for, time_of};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-/// Groups sorted positions by the snapshot that precedes them. They may be in different backups.
+/// Groups sorted positions by the snapshot that precedes them, and by cluster mode. They may be in
+/// different backups.
 pub fn plan<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>, Error> {
     let catalog = backups.catalog();
     let (mut groups, mut intact) = (BTreeMap::new(), BTreeMap::new());
     for &position in positions {
         let log = log_with(backups, position, &mut intact)?;
-        let snapshot = (log.chain.id, base_for(&log, Cut::Before(position))?);
-        let (_, group) = groups.entry(snapshot).or_insert((log, Vec::new()));
+        let base = base_for(&log, Cut::Before(position))?;
+        let was_server = |time_ms| server_at(catalog, time_ms).is_some();
+        let precedes_cluster = was_server(log.bases()[base].time_ms)
+            && time_of_flush(&log, position)?.is_none_or(was_server);
+        let key = (log.chain.id, base, catalog.is_cluster && !precedes_cluster);
+        let (_, group) = groups.entry(key).or_insert((log, Vec::new()));
         group.push(position);
     }
     let (mut shards, mut flushes, mut latest_ms) = (Vec::new(), Vec::new(), 0);
-    for (log, positions) in groups.into_values() {
+    for ((.., is_cluster), (log, positions)) in groups {
         let time_ms = time_of_flush(&log, positions[positions.len() - 1])?;
         let time_ms = time_ms.unwrap_or(log.chain.end.time_ms);
         latest_ms = latest_ms.max(time_ms);
         shards.push((log, Cut::Before(positions[0])));
         flushes.push(Flushes {
             positions,
-            is_cluster: catalog.is_cluster && server_at(catalog, time_ms).is_none(),
+            is_cluster,
         });
     }
     Ok(Plan {
@@ -82,7 +87,12 @@ fn time_of_flush(log: &Log<'_>, position: Position) -> Result<Option<u64>, Error
     })
 }
 
-pub fn report(flushed: &Flushed, screen: &mut Screen) {
+pub fn report(flushed: &Flushed, keys: u64, screen: &mut Screen) {
+    if keys == 0 {
+        screen.line(
+            "Note: these flushes deleted none of the selected keys. An earlier flush may have.",
+        );
+    }
     if flushed.superseded > 0 {
         screen.line(&format!(
             "Note: a key that was flushed repeatedly gets its latest value, which omits {}. To get \

@@ -123,7 +123,7 @@ fn report(summary: &Summary, point: &Point, started: Instant, screen: &mut Scree
     if let Some((position, time_ms)) = flushes.max_by_key(|it| it.1) {
         screen.line(&format!(
             "Note: this includes a FLUSHALL or FLUSHDB, or several, up to {} ({position}). If that \
-             is unintended, 'holdfast log find' prints the restore that undoes it.",
+             is unintended and not undone yet, 'holdfast log find' prints the undo.",
             format_time(time_ms)
         ));
     }

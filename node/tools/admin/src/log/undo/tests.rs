@@ -22,7 +22,7 @@ fn advise_damaged(command: &str, logs: &[&[(u64, &str)]], breaks: &[(u8, u64, u6
         since_ms: since.parse().ok().map(|it: u64| it * 1000),
         until_ms: u64::MAX,
         limit: 1,
-        skips_damage: false,
+        skips_damage: !breaks.is_empty(),
     });
     search.covered_ms = Some(vec![0..=1_000_000, 2_000_000..=3_000_000]);
     search
@@ -325,4 +325,12 @@ fn flushes_that_the_search_cannot_keep_are_mentioned() {
         text.contains("Earlier flushes") && !text.contains("1@2"),
         "{text}"
     );
+}
+
+#[test]
+fn a_recent_flush_is_mentioned_with_other_writes() {
+    for (query, at, has_note) in [("*", 3, true), ("SET", 3, true), ("*", 900, false)] {
+        let text = advise(query, &[&[(2, "FLUSHALL"), (at, "SET a 1")]]);
+        assert_eq!(text.contains("also has a flush"), has_note, "{text}");
+    }
 }
