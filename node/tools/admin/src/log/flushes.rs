@@ -24,8 +24,9 @@ const REPEAT_NOTE: &str = "
 Some flushes only repeated an earlier one, and need no undo.";
 
 const SEVERAL_NOTE: &str = "
-Warning: a shard was flushed more than once. If one of these flushes was intended or is already
-undone, omit its position, or narrow the search with --since and --until.";
+Warning: a shard was flushed more than once. A key that clients recreated in between gets only
+its later value. If one of these flushes was intended or is already undone, omit its position,
+or narrow the search with --since and --until.";
 
 const EFFECT_NOTE: &str = "
 This brings back only what was flushed. Keys that exist again are kept, and --replace would

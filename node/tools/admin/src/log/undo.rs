@@ -28,6 +28,10 @@ const EXPIRY_NOTE: &str = "
 Note: an expiry looks the same, but this does not undo one, because expired data is
 skipped. In that case, search for the write that set the TTL, such as PEXPIREAT.";
 
+const DOCUMENTS_NOTE: &str = "
+Note: FT.DROPINDEX with DD deletes the documents first, so this file can lack them. To get them
+back, search for UNLINK with --match and --since, and go back before the first match.";
+
 const SWAP_NOTE: &str = "
 If a SWAPDB followed --until, swap the databases back before a restore.";
 
@@ -191,7 +195,9 @@ fn before_first(search: &Search, source: &Source, firsts: &[&Hit]) -> Vec<String
 /// Describes what a suggested restore does not revert.
 fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
     let mut lines = vec![match restore.is_export {
-        true if restore.db.is_none() => return Vec::new(),
+        true if restore.db.is_none() => {
+            return Vec::from_iter((last.words[0] == b"FT._DEFINE").then(|| DOCUMENTS_NOTE.into()));
+        }
         true => format!(
             "\nTo put these values back, run 'holdfast restore {} --to HOST:PORT --replace'.\n\
              {REPLACE_NOTE}",

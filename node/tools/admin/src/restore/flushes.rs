@@ -2,7 +2,7 @@
 
 use super::point::{Backups, Log, Plan, server_at};
 use crate::common::screen::{Screen, counted};
-use holdfast_feed::Position;
+use holdfast_feed::{Position, Record};
 use holdfast_replay::{Cut, Error, Flushed, Flushes, History, base_for, time_of};
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -45,7 +45,7 @@ pub fn plan<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>
     })
 }
 
-/// Returns the newest log that can be read up to `position`, preferably from an intact snapshot.
+/// Returns the newest log that can be read up to `position`, preferably from its nearest snapshot.
 /// `intact` caches the checks of snapshots, by chain and base.
 fn log_with<'a>(
     backups: &'a Backups,
@@ -62,13 +62,21 @@ fn log_with<'a>(
         // This also compares the tag, because a rebuilt shard reuses indexes.
         for log in logs.filter(|it| time_of(it, position).is_ok()) {
             let base = base_for(&log, Cut::Before(position))?;
-            if *intact
-                .entry((log.chain.id, base))
-                .or_insert_with(|| log.verify(base).is_ok())
-            {
+            let mut is_intact = |base| {
+                *intact
+                    .entry((log.chain.id, base))
+                    .or_insert_with(|| log.verify(base).is_ok())
+            };
+            if is_intact(base) {
                 return Ok(log);
             }
-            readable = readable.or(Some(log));
+            // `--damaged` would start from the newest intact snapshot.
+            if let Some(older) = (0..base).rfind(|it| readable.is_none() && is_intact(*it)) {
+                let is_end =
+                    |it: &Result<Record, _>| !matches!(it, Ok(it) if it.index < position.index);
+                let is_reached = matches!(log.records(older).find(is_end), Some(Ok(_)));
+                readable = is_reached.then_some(log);
+            }
         }
     }
     Ok(readable.unwrap_or_else(|| Log::new(backups, newest)))
