@@ -168,7 +168,8 @@ pub fn verify(location: &Location) -> Result<(), Error> {
         let objects = counted(faults, "missing or damaged object");
         return Err(Error::Failed(format!(
             "the archive has {objects}. 'holdfast restore --dry-run' shows whether a point needs \
-             them. If the latest state does, take a new backup now"
+             them. If the latest state does, start a new archive now. 'restore --damaged' \
+             may still work"
         )));
     }
     print_backups(archive.catalog());

@@ -162,8 +162,9 @@ fn undo_write(search: &Search, source: &Source, last: &Hit) -> Vec<String> {
         return lines;
     }
     let firsts = first_match(search);
-    let is_offered =
-        firsts == *lasts || restore.db.is_some() && firsts.iter().all(|it| it.start == last.start);
+    let is_offered = firsts == *lasts
+        || (restore.db.is_some() || last.is_keyless())
+            && firsts.iter().all(|it| it.start == last.start);
     if !is_offered && is_covered(search, &firsts) && firsts.iter().all(|it| it.can_be_undone) {
         lines.extend(before_first(search, source, &firsts));
     }
@@ -304,12 +305,15 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
         patterns: given.to_vec(),
         ..Restore::default()
     };
+    let is_separate = !TRANSFERS.contains(&command)
+        && !is_swapped
+        && !last.transaction.is_some_and(|it| it.has_flush);
     let title = match last.keys.as_deref() {
-        Some(keys @ [_, ..])
-            if !TRANSFERS.contains(&command)
-                && !is_swapped
-                && !last.transaction.is_some_and(|it| it.has_flush) =>
-        {
+        None if is_separate && last.only_deletes && !given.is_empty() => format!(
+            "To restore the matching keys of all databases from before the last {name}, including \
+             any\nthat were deleted on purpose since"
+        ),
+        Some(keys @ [_, ..]) if is_separate => {
             restore.patterns = keys.iter().map(|key| literal_pattern(key)).collect();
             (restore.db, restore.is_export) = (Some(last.db), !last.only_deletes);
             match last.only_deletes {
@@ -323,8 +327,8 @@ fn suggest(search: &Search, last: &Hit, hits: &[&Hit]) -> (String, Restore) {
             restore.is_export = true;
             let hint = alternative(last);
             format!(
-                "No restore reverts only the last {name}. {hint}.\nThis writes the state of all \
-                 databases before it{scope} to a file"
+                "No restore reverts only the last {name}. {hint}.\nThis writes a file with the \
+                 state of all databases before it{scope}"
             )
         }
     };
@@ -339,13 +343,13 @@ fn alternative(last: &Hit) -> &'static str {
             "Its transaction has a flush, which a search for 'FLUSH*' finds"
         }
         b"FUNCTION" | b"FT._DEFINE" => {
-            "Restore this file into a spare server, and copy from there with FUNCTION DUMP or \
+            "Restore the file below into a spare server, and copy from there with FUNCTION DUMP or \
              FT._EXPORT"
         }
         b"SWAPDB" => "Repeat it to swap the databases back",
         _ if TRANSFERS.contains(&command) => "It moved keys between servers or shards",
         _ if last.keys.is_none() => {
-            "Its keys are in several databases, or cannot all be named in a command"
+            "Its keys are in several databases, or are too many or too unusual for a command line"
         }
         _ => "--db and --match select keys",
     }

@@ -334,3 +334,12 @@ fn a_recent_flush_is_mentioned_with_other_writes() {
         assert_eq!(text.contains("also has a flush"), has_note, "{text}");
     }
 }
+
+#[test]
+fn a_deletion_of_many_keys_is_restored_by_its_pattern() {
+    let line = format!("DEL{}", " key".repeat(101));
+    for (query, options) in [("DEL --match k*", "PORT --match 'k*'"), ("DEL", ".rdb")] {
+        let text = advise(query, &[&[(2, &line)]]);
+        assert!(text.contains(&format!("{options} 1@2")), "{text}");
+    }
+}
