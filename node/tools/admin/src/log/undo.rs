@@ -32,6 +32,9 @@ const DOCUMENTS_NOTE: &str = "
 Note: FT.DROPINDEX with DD deletes the documents first, so this file can lack them. To get them
 back, search for UNLINK with --match and --since, and go back before the first match.";
 
+const OTHER_WRITES_NOTE: &str = "
+To undo one of the other listed writes, search for its command.";
+
 const SWAP_NOTE: &str = "
 If a SWAPDB followed --until, swap the databases back before a restore.";
 
@@ -90,6 +93,8 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
 fn undo_flushes(search: &Search, source: &Source, last: &Hit) -> Vec<String> {
     let hits = flushes::select(search, last);
     let mut lines = flushes::advice(search, source, &hits);
+    let has_others = search.hits.iter().any(|it| !it.is_flush());
+    lines.extend(has_others.then(|| OTHER_WRITES_NOTE.into()));
     let times_ms = search
         .skipped
         .before_breaks_ms(flushes::start_ms(search, last));
@@ -197,7 +202,8 @@ fn before_first(search: &Search, source: &Source, firsts: &[&Hit]) -> Vec<String
 fn caveats(last: &Hit, restore: &Restore) -> Vec<String> {
     let mut lines = vec![match restore.is_export {
         true if restore.db.is_none() => {
-            return Vec::from_iter((last.words[0] == b"FT._DEFINE").then(|| DOCUMENTS_NOTE.into()));
+            let is_drop = last.text().starts_with("FT._DEFINE DELETE");
+            return Vec::from_iter(is_drop.then(|| DOCUMENTS_NOTE.into()));
         }
         true => format!(
             "\nTo put these values back, run 'holdfast restore {} --to HOST:PORT --replace'.\n\
