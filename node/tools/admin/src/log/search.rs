@@ -82,7 +82,10 @@ impl Hit {
         let words: Vec<_> = self
             .words
             .iter()
-            .map(|it| it.escape_ascii().to_string())
+            .map(|it| match it.is_empty() || it.contains(&b' ') {
+                true => format!("\"{}\"", it.escape_ascii()),
+                false => it.escape_ascii().to_string(),
+            })
             .collect();
         words.join(" ")
     }

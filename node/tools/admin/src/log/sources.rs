@@ -50,7 +50,9 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
     // Shards are archived separately, so a search right after a flush could find only a part of it.
     let archive = archive::open_after(location, wanted_ms)?;
     let (catalog, since_ms) = (archive.catalog(), search.query.since_ms.unwrap_or(0));
-    let latest = catalog.latest().map_err(|e| e.to_string())?;
+    let latest = catalog
+        .latest()
+        .map_err(|e| format!("{e}.\n{HISTORY_HINT}"))?;
     let backups = Vec::from_iter(catalog.backups.iter().filter(|it| it.kind != Kind::Plain));
     let mut extent = match backups[..] {
         [] => {
