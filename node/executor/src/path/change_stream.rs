@@ -27,7 +27,8 @@ const ONLY_XREAD: &str = "ERR The change stream supports only XREAD, without oth
 const NOT_NESTED: &str = "ERR The change stream cannot be read in a transaction or a script";
 const NEEDS_SHARD: &str = "ERR Each shard of a cluster has its own change stream: read \
                            __changes__{TAG} or __changes__:SHARD-ID";
-const NEEDS_FULL_ID: &str = "ERR The change stream needs the full shard ID: see CLUSTER SHARDS";
+const NEEDS_FULL_ID: &str = "ERR The change stream needs the full shard ID from CLUSTER SHARDS. \
+                             Outside a cluster, read __changes__";
 const OTHER_SHARD: &str = "NOLOG This node is not a data node of that shard: see CLUSTER SHARDS";
 const MAY_HAVE_MOVED: &str = ". If the tag's slot has moved, read the shard that issued the ID";
 const CUT_OFF: &str = "TRYAGAIN This node has lost contact with the shard's primary";

@@ -53,6 +53,7 @@ pub fn flushed_data(
         workspace,
         selects,
         keys: Vec::new(),
+        previous: None,
         definitions: BTreeMap::new(),
         outcome: Flushed::default(),
     };
@@ -81,6 +82,8 @@ struct Collector<'w> {
     selects: Selector<'w>,
     /// The time and the keys of each flush.
     keys: Vec<(u64, Spool<'w>)>,
+    /// The position and the time of the last one.
+    previous: Option<(Position, u64)>,
     /// The time of the flush and the text, by name.
     definitions: BTreeMap<Vec<u8>, (u64, Vec<u8>)>,
     outcome: Flushed,
@@ -97,7 +100,10 @@ impl<'w> Collector<'w> {
         let base = base_for(history, Cut::Before(pending[0]))?;
         let start = history.bases()[base].position;
         let mut shard = Shard::read(history, Cut::Before(start), evaluator, self.workspace)?;
-        let (mut records, mut time_ms) = (history.records(base), 0);
+        let previous = self
+            .previous
+            .filter(|(it, _)| it.shard == start.shard && *it < pending[0]);
+        let (mut records, mut time_ms) = (history.records(base), previous.map_or(0, |it| it.1));
         while let Some(next) = pending.first() {
             let record = records.next().transpose()?;
             let Some(record) = record.filter(|it| it.index <= next.index) else {
@@ -114,6 +120,7 @@ impl<'w> Collector<'w> {
                         let position = record.end(start.shard).at(effect.place);
                         if effect.is_flush() && pending.first() == Some(&position) {
                             pending = &pending[1..];
+                            self.previous = Some((position, time_ms));
                             self.collect(&mut shard, effect, time_ms, flushes.is_cluster)?;
                         }
                         shard.replay.apply(effect)

@@ -100,8 +100,8 @@ pub fn advice(search: &Search, source: &Source, selected: &[&Hit]) -> Vec<String
     let slots = SlotSet::from_ranges(all.flat_map(|it| it.slots.iter().copied())).len();
     if slots < SLOTS.into() {
         lines.push(format!(
-            "\nNote: the flushed shards had {slots} of the {SLOTS} slots. If other shards were \
-             flushed too, search\na log that includes those flushes, and undo them as well."
+            "\nNote: the flushed shards had {slots} of the {SLOTS} slots. That is expected if slots \
+             were moving.\nIf other shards were flushed too, search a log that includes those flushes."
         ));
     }
 

@@ -110,6 +110,13 @@ fn find(mut source: Source, query: Query) -> Result<(), String> {
     let (mut screen, mut search) = (Screen::new(), Search::new(query));
     let extent = source.read(&mut search)?;
     screen.line(&format!("Searched {extent}."));
+    if search.hits.is_empty() && !search.skipped.breaks.is_empty() {
+        return Err(
+            "no write matches, but the damage may hide one. 'holdfast restore' accepts a time \
+             before the damage, or the last intact position"
+                .to_owned(),
+        );
+    }
     if search.hits.is_empty() {
         return Err(
             "no write matches. Scripts and some commands are logged under other names, such as \

@@ -65,8 +65,8 @@ pub fn advice(search: &Search, source: &Source) -> Vec<String> {
         lines.insert(
             0,
             format!(
-                "\nNote: the log also has a flush at {}, which deletes keys and indexes.\nTo undo \
-             that, search for 'FLUSH*'.",
+                "\nNote: the log also has a flush at {}, which deletes keys and indexes.\nIf it \
+             still needs an undo, search for 'FLUSH*'.",
                 format_time(time_ms)
             ),
         );

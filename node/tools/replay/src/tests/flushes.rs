@@ -89,3 +89,18 @@ fn a_position_must_be_that_of_a_flush() {
         assert!(matches!(undo(wrong), Err(Error::Cut(_))), "{wrong}");
     }
 }
+
+#[test]
+fn the_flushes_of_a_shard_keep_their_order_if_its_clock_steps_back() {
+    let (mut primary, mut expected) = (Primary::new(1, false), BTreeMap::new());
+    let [first, second] = [20, 10].map(|time_ms| {
+        primary.run(&format!("SET a {time_ms}"));
+        primary.snapshot();
+        expected = contents(&primary.node.engine);
+        let position = primary.apply(&[&[b"FLUSHALL"]]).at(0);
+        primary.history.records.last_mut().unwrap().time_ms = Some(time_ms);
+        position
+    });
+    let (found, _) = undo(&[(&primary, &[first]), (&primary, &[second])], 1 << 20).unwrap();
+    assert_eq!(contents(&found), expected);
+}
