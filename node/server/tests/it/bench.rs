@@ -140,13 +140,20 @@ fn cluster_mode_follows_slot_moves() {
     .stdout(Stdio::piped())
     .spawn()
     .expect("the program runs");
-    std::thread::sleep(Duration::from_millis(1500));
+    let mut client = cluster.client(source);
+    cluster.wait("the load", |_| {
+        client.info("commandstats", "cmdstat_get").is_some()
+    });
+    let redirects = client.info("errorstats", "errorstat_MOVED");
     let id = cluster.id(target);
     cluster.client(source).ok(&format!(
         "CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {id}"
     ));
     cluster.wait("the slot to be on the target", |cluster| {
         cluster.primary_of(slot) == target
+    });
+    cluster.wait("a redirect", |_| {
+        client.info("errorstats", "errorstat_MOVED") != redirects
     });
     let output = interrupted(child);
     assert!(output.status.success());
