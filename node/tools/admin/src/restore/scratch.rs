@@ -9,7 +9,7 @@ use std::thread::{self, JoinHandle};
 
 const BUFFER_BYTES: usize = 2 << 20;
 
-/// A failed write is reported by a later call, at the latest by the next read.
+/// A failed write fails all later reads, so that no thread of the replay reads the gap.
 pub struct ScratchFile {
     file: Arc<File>,
     offset: u64,
@@ -17,6 +17,7 @@ pub struct ScratchFile {
     buffer: Vec<u8>,
     /// The write of the previous buffer, which returns that buffer.
     pending: Option<JoinHandle<io::Result<Vec<u8>>>>,
+    failure: Option<ErrorKind>,
 }
 
 impl ScratchFile {
@@ -26,14 +27,18 @@ impl ScratchFile {
             offset: 0,
             buffer: Vec::new(),
             pending: None,
+            failure: None,
         }
     }
 
     /// Waits for the pending write, and returns an empty buffer.
     fn wait(&mut self) -> io::Result<Vec<u8>> {
         match self.pending.take() {
-            Some(write) => write.join().expect("no thread has panicked"),
-            None => Ok(Vec::new()),
+            Some(write) => {
+                let result = write.join().expect("no thread has panicked");
+                result.inspect_err(|error| self.failure = Some(error.kind()))
+            }
+            None => self.failure.map_or(Ok(Vec::new()), |kind| Err(kind.into())),
         }
     }
 }
@@ -108,12 +113,14 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_background_write_fails_the_next_read() {
+    fn a_failed_background_write_fails_all_later_reads() {
         let path = tempfile::NamedTempFile::new().unwrap();
         let mut file = ScratchFile::new(File::open(&path).unwrap());
         file.write_all(&vec![0; BUFFER_BYTES]).unwrap();
         file.write_all(b"x").unwrap();
         file.buffer.clear();
-        assert!(file.read(&mut [0]).is_err());
+        for _ in 0..2 {
+            assert!(file.read(&mut [0]).is_err());
+        }
     }
 }
