@@ -13,7 +13,7 @@ use holdfast_feed::{Body, Position};
 use holdfast_ids::SlotSet;
 use std::collections::BTreeMap;
 
-/// Flushes that one pass over a shard's log reaches.
+/// Flushes of one shard that are replayed from the same snapshot.
 #[derive(Clone, Debug)]
 pub struct Flushes {
     /// In ascending order, and not empty.

@@ -165,9 +165,9 @@ fn undo(search: &Search, source: &Source, hits: &[&Hit]) -> Vec<String> {
     });
     lines.extend(commands(search, source, hits, &restore));
     lines.extend((!is_swapped).then(|| EFFECT_NOTE.into()));
-    let has_company = hits
+    let has_other_writes = hits
         .iter()
         .any(|it| it.transaction.is_some_and(|it| it.has_key_write));
-    lines.extend(has_company.then(|| TRANSACTION_NOTE.into()));
+    lines.extend(has_other_writes.then(|| TRANSACTION_NOTE.into()));
     lines
 }
