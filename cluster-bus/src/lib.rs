@@ -14,6 +14,7 @@ mod conf;
 mod injected;
 mod node;
 mod rng;
+mod upgrade;
 mod view;
 pub mod wire;
 
@@ -27,5 +28,6 @@ pub use conf::{ConfError, ConfNode, NodesConf};
 #[cfg(madsim)]
 pub use injected::inject;
 pub use node::NO_OWNER;
+pub use upgrade::UpgradeStage;
 pub use view::{LinkView, NodeView, Reach};
 pub use wire::Membership;

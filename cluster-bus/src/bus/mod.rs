@@ -322,12 +322,14 @@ impl Bus {
         me.is_holdfast = true;
         me.witness = Some(cfg.witness);
         let followed = me.is_followed();
+        let upgrade = me.holdfast.as_ref().map(|it| it.upgrade);
         me.holdfast = Some(crate::wire::HoldfastInfo {
             witness: cfg.witness,
             quorum: cfg.quorum,
             removed: me.is_removed(),
             followed,
             sentinel_port: cfg.sentinel_port,
+            upgrade: upgrade.unwrap_or_default(),
         });
         if !cfg.server {
             let named = cfg.admission_digest.map(Membership::NamedCluster);

@@ -222,6 +222,7 @@ fn every_extension_round_trips() {
             removed: true,
             followed: true,
             sentinel_port: 26379,
+            upgrade: holdfast_cluster_bus::UpgradeStage::Finalized,
         }),
         line: (1 << 56) - 2,
         claims: vec![SlotClaim {

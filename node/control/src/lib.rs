@@ -24,5 +24,6 @@ mod shared_settings;
 mod startup;
 pub mod survivor;
 pub mod sync_files;
+mod upgrade;
 
 pub use event_loop::{ControlError, Parts, is_needed, run};

@@ -44,6 +44,7 @@ use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log::{Committed, Leadership};
 use holdfast_rdb::{RdbSink, RdbVersion};
 use holdfast_resp::write;
+use holdfast_shard::finalized::Finalized;
 use holdfast_shard::history::ReaderNote;
 use holdfast_shard::replica::{RecordId, Replica};
 use holdfast_slot_migration::{ImportNotice, LinkMessage, SlotError, SlotRecord};
@@ -406,6 +407,8 @@ requests! { ex:
     SetLogsView(view: LogsView) -> () { ex.core.shard.health.logs = Some(view); }
     /// Sets what the node reports while the control thread opens the logs, or ends that phase.
     SetStarting(starting: Option<Box<Starting>>) -> () { ex.reporting.starting = starting; }
+    /// Shares the control plane's flag. Sent at startup, before any client is accepted.
+    ShareFinalized(finalized: Finalized) -> () { ex.core.finalized = finalized; }
     /// Asks for the equivalent of `HOLDFAST REPORT`.
     SendReport(to: oneshot::Sender<OwnReport>) -> () { ex.send_report(to); }
     /// Records whether the Raft log that this node keeps for a shard, as a witness (a voter without

@@ -26,6 +26,9 @@ pub struct NodeReport {
     /// Changes whenever the process restarts.
     pub run_id: String,
     pub version: String,
+    /// Whether the node uses formats that prevent a rollback to the previous release. `None` if its
+    /// release has no rollback period.
+    pub is_finalized: Option<bool>,
     /// Whether a tool derived the report from `INFO`, because the node has no `HOLDFAST` command.
     pub is_derived: bool,
     /// `cluster-enabled`.
@@ -54,6 +57,8 @@ pub struct NodeReport {
     pub is_routing: bool,
     /// The other nodes on the cluster bus, except those whose handshake is incomplete.
     pub peers: Vec<Peer>,
+    /// Why the node accepts bus messages without authentication, although it has a password.
+    pub open_bus: Option<String>,
     /// One entry per log that the node keeps. Only a witness has several.
     pub logs: Vec<LogReport>,
     pub usage: Usage,
@@ -67,6 +72,8 @@ pub struct NodeReport {
     pub tls_error: Option<String>,
     /// The directives that `CONFIG SET` has changed on this node, and that it has not saved.
     pub unsaved: Vec<String>,
+    /// The directives whose password in the node's files no longer works.
+    pub stale_passwords: Vec<String>,
     /// The enabled users that a new node would not receive from this one, such as those in files.
     pub local_users: Vec<String>,
     /// Whether `maxmemory` has a replicated value. `None` if the node does not replicate settings.
@@ -177,6 +184,8 @@ pub struct Usage {
     pub dataset_bytes: u64,
     pub maxmemory_bytes: u64,
     pub system_memory_bytes: u64,
+    /// The memory of the container or else the machine, or 0 if unknown.
+    pub memory_limit_bytes: u64,
     /// The part of `memory_bytes` that does not count against `maxmemory`, such as log buffers.
     pub uncounted_bytes: u64,
     /// An estimate of what `maxmemory-policy` allows the node to evict. `None` if it is unknown.

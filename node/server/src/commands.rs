@@ -3,7 +3,7 @@
 use crate::{generate, proxy};
 use holdfast_admin::{
     backup, config, enable_tls, form, local_cluster, log, make_cluster, make_durable, migrate,
-    operate, restore, status,
+    operate, restore, status, upgrade,
 };
 use holdfast_args::{Arg, Command, ValueHint, flag, option};
 use holdfast_offline::{check_aof, check_rdb, log_entry, rebuild};
@@ -52,6 +52,7 @@ static TOOLS: &[Tool] = &[
     tool("node", operate::node_command, |_, args| operate::run(operate::node_command(), args)),
     tool("rebalance", operate::rebalance_command, |_, args| operate::run(operate::rebalance_command(), args)),
     tool("restart", operate::restart_command, |_, args| operate::run(operate::restart_command(), args)),
+    tool("upgrade", upgrade::command, |_, args| upgrade::run(args)),
     tool("config", config::command, |_, args| config::run(args)),
     tool("form", form::command, |_, args| form::run(args)),
     tool("enable-tls", enable_tls::command, |_, args| enable_tls::run(args)),

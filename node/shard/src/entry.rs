@@ -72,8 +72,13 @@ impl Level {
     pub const REDIS_8: Level = Level(8);
     /// Entries and snapshots hold the replies of forwarded commands ([`crate::receipts`]).
     pub const RECEIPTS: Level = Level(9);
+    /// The upgrade is [finalized](crate::finalized). This level adds no entry kinds. Raising the
+    /// log to it keeps out the previous release, which cannot read the node's other formats.
+    pub const FINALIZED: Level = Level(10);
+    /// The newest level that the previous release supports.
+    pub const PREVIOUS: Level = Level::RECEIPTS;
     /// The newest level that this version supports.
-    pub const NEWEST: Level = Level::RECEIPTS;
+    pub const NEWEST: Level = Level::FINALIZED;
 }
 
 impl std::fmt::Display for Level {

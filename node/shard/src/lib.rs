@@ -2,6 +2,7 @@
 //! no threads, clocks or clients.
 //!
 //! - [`entry`] defines the encoding of an entry, and the format levels.
+//! - [`finalized`] says whether the newest level and other new formats may be used.
 //! - [`replica`] tracks what this node has executed, how much of that is committed, and whether its
 //!   in-memory state is valid.
 //! - [`apply`] applies a committed entry to the engine and the slot state.
@@ -17,6 +18,7 @@
 pub mod apply;
 pub mod entry;
 pub mod fields;
+pub mod finalized;
 pub mod history;
 pub mod origin;
 mod position;

@@ -459,6 +459,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "unixsocket": Str => "", IMMUTABLE;
     acts  "unixsocketgroup": Str => "", IMMUTABLE;
     acts  "unixsocketperm": Octal { max: 511 } => "0", IMMUTABLE;
+    acts  "upgrade-finalize-seconds": int(0, 2147483647) => "604800", OWN;
     moot  "use-exit-on-panic": Bool => "no", HIDDEN;
     moot  "vset-force-single-threaded-execution": Bool => "no";
     idle("the software watchdog is not supported") "watchdog-period": int(0, 2147483647) => "0", HIDDEN;

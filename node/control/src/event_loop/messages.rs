@@ -50,6 +50,14 @@ impl Control {
             self.list_nodes(*token);
             return Ok(());
         }
+        if let ToControl::Command { token, argv, .. } = &message
+            && let [name, subcommand] = &argv[..]
+            && name.eq_ignore_ascii_case(b"holdfast")
+            && subcommand.eq_ignore_ascii_case(b"finalize")
+        {
+            self.upgrade.request(*token);
+            return Ok(());
+        }
         let message = match message {
             ToControl::Command {
                 token,

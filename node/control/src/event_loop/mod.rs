@@ -38,6 +38,7 @@ use crate::requests::Requests;
 use crate::requests::quorum::QuorumShard;
 use crate::startup::readiness;
 use crate::sync_files::SyncFiles;
+use crate::upgrade::Upgrade;
 use committed_slots::{CommittedSlots, ShardReport};
 use holdfast_cluster_bus::Bus;
 use holdfast_executor::config::Config;
@@ -50,6 +51,7 @@ use holdfast_net::tls::Tls;
 use holdfast_raft_log as raft;
 use holdfast_raft_log::Group;
 use holdfast_raft_log::disk::Disk;
+use holdfast_shard::finalized::Finalized;
 use inbox::Inbox;
 use settings::Settings;
 use slot_ownership::PlainMoves;
@@ -210,6 +212,9 @@ pub(crate) struct Control {
     pub requests: Requests,
     pub committed: CommittedSlots,
     pub watchdog: Watchdog,
+    pub upgrade: Upgrade,
+    /// Whether formats that the previous release cannot read may be used.
+    pub finalized: Finalized,
     pub disk: Arc<dyn Disk>,
     pub files: Arc<dyn SyncFiles>,
 }
@@ -241,54 +246,55 @@ impl Control {
                 continue;
             }
             tokio::select! {
-                            biased;
-                            event = self.members.recv(), if self.context.is_some() => {
-                                if let Some(event) = event {
-                                    self.on_member(event).await?;
-                                }
-                            }
-                            changes = self.news.next() => self.on_changes(changes),
-                            completion = self.requests.completions.recv() => {
-                                if let Some(completion) = completion {
-                                    self.on_completion(completion).await?;
-                                }
-                            }
-                            answer = self.committed.truth.next() => {
-                                let (number, spoken) = answer?;
-                                self.on_truth(number, spoken).await?;
-                            }
-                            Some(silent) = self.watchdog.silence.recv() => self.on_silence(silent),
-                            wish = self.plain.next_wish() => self.on_wish(wish),
-                            event = next_host_event(&mut self.host) => {
-                                if matches!(event, HostEvent::Bus(BusEvent::Tick)) {
-                                    self.show_members();
-                                    self.show_server();
-                                    self.hand_over_if_slow();
-            self.hand_over_to_preferred_zone();
-                                }
-                                self.show_standing();
-                                if let Some(host) = &mut self.host {
-                                    match self.settings.quorum {
-                                        true => host.on_event(event, &mut self.shard),
-                                        false => host.on_event(event, &mut AsyncShard),
-                                    }
-                                }
-                            }
-                            message = inbox.next() => match message {
-                                None => return Ok(()),
-                                Some(ToControl::Shutdown) => {
-                                    self.shut_down().await;
-                                    return Ok(());
-                                }
-                                Some(message) => {
-                                    let bus = self.host.as_mut().map(|host| &mut host.node.bus);
-                                    match bus.is_some_and(Bus::show_news) {
-                                        true => held = Some(message),
-                                        false => self.on_message(message)?,
-                                    }
-                                }
-                            },
+                biased;
+                event = self.members.recv(), if self.context.is_some() => {
+                    if let Some(event) = event {
+                        self.on_member(event).await?;
+                    }
+                }
+                changes = self.news.next() => self.on_changes(changes),
+                completion = self.requests.completions.recv() => {
+                    if let Some(completion) = completion {
+                        self.on_completion(completion).await?;
+                    }
+                }
+                answer = self.committed.truth.next() => {
+                    let (number, spoken) = answer?;
+                    self.on_truth(number, spoken).await?;
+                }
+                Some(silent) = self.watchdog.silence.recv() => self.on_silence(silent),
+                wish = self.plain.next_wish() => self.on_wish(wish),
+                () = self.upgrade.expiry() => {}
+                event = next_host_event(&mut self.host) => {
+                    if matches!(event, HostEvent::Bus(BusEvent::Tick)) {
+                        self.show_members();
+                        self.show_server();
+                        self.hand_over_if_slow();
+                        self.hand_over_to_preferred_zone();
+                    }
+                    self.show_standing();
+                    if let Some(host) = &mut self.host {
+                        match self.settings.quorum {
+                            true => host.on_event(event, &mut self.shard),
+                            false => host.on_event(event, &mut AsyncShard),
                         }
+                    }
+                }
+                message = inbox.next() => match message {
+                    None => return Ok(()),
+                    Some(ToControl::Shutdown) => {
+                        self.shut_down().await;
+                        return Ok(());
+                    }
+                    Some(message) => {
+                        let bus = self.host.as_mut().map(|host| &mut host.node.bus);
+                        match bus.is_some_and(Bus::show_news) {
+                            true => held = Some(message),
+                            false => self.on_message(message)?,
+                        }
+                    }
+                },
+            }
         }
     }
 
@@ -339,6 +345,7 @@ impl Control {
                 host.node.end_wait();
             }
         }
+        self.advance_upgrade().await;
         self.ask_for_line();
         self.give_way();
         self.settle_claims();

@@ -30,6 +30,8 @@ pub struct Settings {
     pub raft_dir: PathBuf,
     /// The file that records the node ID under which the logs were written.
     pub name_file: PathBuf,
+    /// The newest log format level that this node supports.
+    pub format_level: Level,
     /// Applies the configured values to a group's settings.
     pub tune: Arc<dyn Fn(&mut GroupConfig) + Send + Sync>,
     /// Credentials for connecting to other nodes' client ports.
@@ -178,6 +180,7 @@ impl Settings {
             server_file: server_file(config),
             name_file: raft_dir.join("node"),
             raft_dir,
+            format_level,
             tune: Arc::new(tune),
             credentials: credentials(config),
             migration_limits: migration_limits(config),

@@ -20,6 +20,7 @@ use holdfast_raft_log::{
     StartError, spawn, ticks,
 };
 use holdfast_shard::entry::Level;
+use holdfast_shard::finalized::Finalized;
 use holdfast_shard::replica::Replica;
 use holdfast_slot_migration::ShardSlots;
 use std::collections::BTreeMap;
@@ -75,6 +76,7 @@ pub struct Context {
     /// Whether enough of the nodes in `durable-nodes` have joined for clients to be served. `None`
     /// if that directive is not set.
     pub is_formed: Option<Arc<AtomicBool>>,
+    pub finalized: Finalized,
 }
 
 /// An event that a group reports to the control thread.
@@ -247,6 +249,7 @@ impl Context {
         let replica = replica.skipping(skipped.clone());
         let journal = QuorumJournal::new(replica, cell.clone())
             .loading(true)
+            .reversible_until(self.finalized.clone())
             .forming(self.is_formed.clone());
         self.executor.run(EnterShard(Box::new(journal))).await?;
         let state = Shard {
@@ -460,6 +463,7 @@ impl Context {
             events,
             news: News::default(),
             is_formed: None,
+            finalized: Finalized::default(),
         }
     }
 }

@@ -27,11 +27,14 @@ use crate::requests::Requests;
 use crate::requests::quorum::{self, QuorumShard};
 use crate::sentinel::Sentinel;
 use crate::shared_settings::Replicator;
+use crate::upgrade::Upgrade;
 use holdfast_executor::config::Config;
+use holdfast_executor::requests::ShareFinalized;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log as raft;
 use holdfast_raft_log::RaftServer;
 use holdfast_raft_log::disk::{self, Disk};
+use holdfast_shard::finalized::Finalized;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -258,6 +261,8 @@ impl Control {
         let mut control = Control {
             committed: CommittedSlots::new(executor.clone()),
             watchdog: Watchdog::start(&executor, limit_ms, is_watched),
+            upgrade: Upgrade::new(),
+            finalized: Finalized::new(!settings.quorum),
             executor: executor.clone(),
             config: config.clone(),
             host: None,
@@ -309,7 +314,16 @@ impl Control {
             let id = named.unwrap_or_else(|| NodeId(rand::random()));
             (id, None)
         };
-        if !control.settings.quorum {
+        if control.settings.quorum {
+            let upgrade = control
+                .upgrade
+                .restore(&*disk, &control.settings, named.is_none());
+            if upgrade.await? {
+                control.finalized.set();
+            }
+            let shared = ShareFinalized(control.finalized.clone());
+            executor.begin_now(shared).await.map(drop)?;
+        } else {
             control.start_plain_migrations();
             if !control.settings.cluster {
                 return Ok(control);
@@ -363,6 +377,7 @@ impl Control {
             events,
             news: control.news.clone(),
             is_formed: control.server.forming.as_ref().map(Forming::is_formed),
+            finalized: control.finalized.clone(),
         };
         control
             .start_groups(context, named, shard, had_conf)

@@ -65,6 +65,13 @@ fn nodes(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     ex.core.reply_error(id, error);
 }
 
+fn finalize(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    match ex.core.finalized.get() {
+        true => write::ok(ex.core.out(id)),
+        false => ex.core.defer(id, argv),
+    }
+}
+
 fn tls_check(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     ex.core.defer(id, argv);
 }
@@ -178,6 +185,15 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             ..SUBCOMMAND
         },
         super::log::log as ServerFn,
+    ),
+    Command::new(
+        CommandSpec {
+            name: "finalize",
+            arity: 2,
+            summary: "Ends the period in which an upgrade can be rolled back.",
+            ..SUBCOMMAND
+        },
+        finalize as ServerFn,
     ),
     Command::new(
         CommandSpec {

@@ -32,6 +32,7 @@ use current::Current;
 use holdfast_config::{Config, Settings};
 use holdfast_engine::derived::Clock;
 use holdfast_engine::{Effects, Engine, Rng, ValueCodec};
+use holdfast_shard::finalized::Finalized;
 use holding::Holding;
 use host::{Host, Now};
 use observer::Observer;
@@ -128,6 +129,8 @@ pub struct Core {
     pub(crate) next_deferred: u64,
     /// This node's state in its shard and cluster.
     pub shard: Shard,
+    /// Whether formats that the previous release cannot read may be used.
+    pub finalized: Finalized,
     /// The events that listeners currently need.
     pub(crate) interest: Interest,
     /// Whether changed keys, ready keys or keyspace events are being tracked.
@@ -167,6 +170,7 @@ impl Core {
         };
         Core {
             shard,
+            finalized: Finalized::default(),
             clock: ticks.for_commands(),
             observer: Observer::new(ticks, &settings.observed),
             config,

@@ -16,6 +16,7 @@ use holdfast_raft_log::{
     Condition, GroupStatus, Leadership, LeadershipId, Moment, ProposeError, Role,
 };
 use holdfast_shard::entry::Level;
+use holdfast_shard::finalized::Finalized;
 use holdfast_shard::history::Mark;
 use holdfast_shard::origin::Reached;
 use holdfast_shard::replica::{Proposal, RecordId, Replica};
@@ -79,6 +80,7 @@ pub struct QuorumJournal {
     /// Whether the nodes of the durable server have found each other and formed one Raft group. If
     /// this is present and false, clients are rejected. See [`QuorumJournal::forming`].
     is_formed: Option<Arc<AtomicBool>>,
+    finalized: Finalized,
     /// The latest check with the quorum that this node still leads: the leadership being checked,
     /// and when the check started.
     round: Option<(LeadershipId, Moment)>,
@@ -99,6 +101,7 @@ impl QuorumJournal {
             banished: false,
             loading: false,
             is_formed: None,
+            finalized: Finalized::default(),
             recoveries: Recoveries::default(),
             round: None,
             reported: None,
@@ -116,6 +119,7 @@ impl QuorumJournal {
             banished: self.banished,
             loading: self.loading,
             is_formed: self.is_formed.clone(),
+            finalized: self.finalized.clone(),
             recoveries: self.recoveries,
             round: None,
             reported: None,
@@ -193,6 +197,12 @@ impl QuorumJournal {
         self
     }
 
+    /// Keeps the log readable by the previous release until `finalized` is set.
+    pub fn reversible_until(mut self, finalized: Finalized) -> QuorumJournal {
+        self.finalized = finalized;
+        self
+    }
+
     /// Returns whether this node has replayed its log but is still waiting for the configured nodes
     /// to form one Raft group.
     pub fn awaits_server(&self) -> bool {
@@ -235,13 +245,17 @@ impl QuorumJournal {
         Some(id)
     }
 
-    /// Returns the newest log format version that all members support. The result is never lower
-    /// than the version in use.
+    /// Returns the newest log format version that all members support and this node may write. The
+    /// result is never lower than the version in use.
     fn members_know(&self) -> Level {
         if injected("level_raised_too_early") {
             return self.replica.knows();
         }
-        let (in_force, newest) = (self.replica.level(), self.replica.knows());
+        let in_force = self.replica.level();
+        let newest = match self.finalized.get() {
+            true => self.replica.knows(),
+            false => self.replica.knows().min(Level::PREVIOUS),
+        };
         let group = self.group.get();
         group.map_or(in_force, |group| Level(group.level(in_force.0, newest.0)))
     }

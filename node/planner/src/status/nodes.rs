@@ -2,7 +2,7 @@
 
 use super::Severity::{self, Note, Warning};
 use super::unlisted::Unlisted;
-use super::{NodeStatus, Problem, Role, View, percent};
+use super::{NodeStatus, Problem, Role, View, list, percent};
 use crate::cluster::{Node, Shard, is_denial};
 use crate::report::{DOWN, NodeReport, READY, split_address};
 
@@ -181,6 +181,8 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
     let resources = report.into_iter().flat_map(|it| {
         [
             memory(view, node, it),
+            memory_limit(node, it),
+            passwords(node, it),
             disk(node, it),
             directory(node, it),
             databases(node, it),
@@ -328,6 +330,37 @@ fn memory(view: &View<'_>, node: &NodeStatus, report: &NodeReport) -> Option<Pro
     };
     let text = format!("{} uses {used}% of {limit}", node.name);
     Some(severity.problem("low_memory", text, format!("{remedy}, {other}")))
+}
+
+fn memory_limit(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
+    let (maxmemory, limit) = (
+        report.usage.maxmemory_bytes,
+        report.usage.memory_limit_bytes,
+    );
+    (node.role != Role::Witness && limit > 0 && maxmemory > limit).then(|| {
+        Warning.problem(
+            "maxmemory_above_limit",
+            format!(
+                "maxmemory is {} MiB on {}, whose container or machine has only {} MiB",
+                maxmemory >> 20,
+                node.name,
+                limit >> 20
+            ),
+            "The system would kill the node first. Add memory, or run CONFIG SET maxmemory 75%",
+        )
+    })
+}
+
+fn passwords(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
+    let stale = list(&report.stale_passwords);
+    (!stale.is_empty()).then(|| {
+        Warning.problem(
+            "stale_password",
+            format!("the password in {stale} of {} no longer works", node.name),
+            "Put the current password in the node's files. It needs them to join after a loss of \
+             its disk.",
+        )
+    })
 }
 
 fn directory(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {

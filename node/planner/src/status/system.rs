@@ -96,6 +96,8 @@ pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> 
         Note.problem("interrupted", text, remedy)
     }));
     problems.extend(preferred_zone(view));
+    problems.extend(upgrade(view));
+    problems.extend(open_bus(view));
     problems.extend(notes(view));
     problems
 }
@@ -128,6 +130,27 @@ fn preferred_zone(view: &View<'_>) -> Option<Problem> {
             "Set it to the availability-zone of a data node.",
         )
     })
+}
+
+fn upgrade(view: &View<'_>) -> Option<Problem> {
+    let durable = || members(view).filter(|(_, it)| it.me.is_durable);
+    let pending = durable().filter(|(_, it)| it.is_finalized == Some(false));
+    let pending = list(pending.map(|(node, _)| &node.name));
+    let text = match durable().any(|(_, it)| it.is_finalized == Some(true)) {
+        true => format!("the upgrade is finalized, but not yet on {pending}"),
+        false => "the upgrade is not finalized, and can be rolled back".into(),
+    };
+    let remedy = "When all nodes are upgraded and will stay so: holdfast upgrade finalize";
+    (!pending.is_empty()).then(|| Note.problem("upgrade_not_finalized", text, remedy))
+}
+
+fn open_bus(view: &View<'_>) -> Option<Problem> {
+    let reason = members(view).find_map(|(_, it)| it.open_bus.as_ref())?;
+    Some(Note.problem(
+        "bus_open",
+        format!("the cluster bus is open to nodes without the password, because {reason}"),
+        "It closes by itself afterwards. Until then, let only the nodes reach the cluster ports.",
+    ))
 }
 
 /// Returns the answering nodes that belong to a shard, and have not been replaced.

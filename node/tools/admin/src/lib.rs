@@ -17,3 +17,4 @@ pub mod migrate;
 pub mod operate;
 pub mod restore;
 pub mod status;
+pub mod upgrade;

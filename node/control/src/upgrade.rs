@@ -1,0 +1,236 @@
+//! Decides when a durable node starts to use formats that the previous release cannot read.
+//!
+//! Each node saves its [`UpgradeStage`] in `raft/upgrade`, and announces it on the bus. An upgraded
+//! node stays reversible until `HOLDFAST FINALIZE` or `upgrade-finalize-seconds`, and the others
+//! follow it. An empty node takes the stage of the system that it joins, so that replacing a disk
+//! or adding a shard does not prevent a rollback.
+
+use crate::event_loop::Control;
+use crate::event_loop::messages::reply;
+use crate::event_loop::settings::Settings;
+use crate::membership::id_files;
+use holdfast_cluster_bus::UpgradeStage::{self, Finalized, Installed, New, Old, Reversible};
+use holdfast_executor::mailbox::DeferredToken;
+use holdfast_ids::NodeId;
+use holdfast_raft_log::disk::Disk;
+use holdfast_shard::entry::Level;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+use tracing::{info, warn};
+
+/// How each stage is written in the file.
+const NAMES: [(UpgradeStage, &str); 4] = [
+    (New, "new"),
+    (Reversible, "reversible"),
+    (Installed, "installed"),
+    (Finalized, "finalized"),
+];
+/// The delay after a failure to save the stage.
+const RETRY: Duration = Duration::from_secs(10);
+
+pub(crate) struct Upgrade {
+    stage: UpgradeStage,
+    /// The start of this process, or when it last knew a node of an earlier release. The timer does
+    /// not use the wall clock, which may be wrong.
+    since: Instant,
+    /// When the stage must be decided again, even if nothing else happens.
+    due: Option<Instant>,
+    failed_at: Option<Instant>,
+    /// The clients that wait for the reply to `HOLDFAST FINALIZE`.
+    requests: Vec<DeferredToken>,
+}
+
+impl Upgrade {
+    /// Returns the state of a plain node, which has no rollback period.
+    pub fn new() -> Upgrade {
+        Upgrade {
+            stage: Installed,
+            since: Instant::now(),
+            due: None,
+            failed_at: None,
+            requests: Vec::new(),
+        }
+    }
+
+    /// Reads a durable node's stage. `is_empty` is whether the node has never run. Returns whether
+    /// the stage is final.
+    pub async fn restore(
+        &mut self,
+        disk: &dyn Disk,
+        settings: &Settings,
+        is_empty: bool,
+    ) -> io::Result<bool> {
+        // A damaged file counts as missing. The node then follows its peers again.
+        let saved = id_files::read::<String>(disk, &file(settings)).await;
+        let saved = saved.ok().flatten();
+        let saved = NAMES.iter().find(|it| Some(it.1) == saved.as_deref());
+        self.stage = match saved {
+            _ if settings.format_level < Level::NEWEST => Old,
+            Some((stage, _)) if !is_empty => *stage,
+            None if !is_empty => Reversible,
+            _ => {
+                let stage = if settings.has_bus { New } else { Installed };
+                save(disk, settings, stage).await?;
+                stage
+            }
+        };
+        Ok(self.stage.is_final())
+    }
+
+    pub fn request(&mut self, token: DeferredToken) {
+        self.requests.push(token);
+    }
+
+    /// Waits until the timer expires.
+    pub async fn expiry(&self) {
+        match self.due {
+            Some(due) => sleep_until(due).await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+fn file(settings: &Settings) -> PathBuf {
+    settings.raft_dir.join("upgrade")
+}
+
+async fn save(disk: &dyn Disk, settings: &Settings, stage: UpgradeStage) -> io::Result<()> {
+    let name = NAMES.iter().find(|it| it.0 == stage);
+    let name = name.expect("the stage of a current release").1;
+    disk.create_dir_all(&settings.raft_dir).await?;
+    holdfast_raft_log::disk::replace(disk, &file(settings), format!("{name}\n").into()).await
+}
+
+/// Returns a node's next stage. `peers` are the stages of the other durable nodes, where known.
+/// `has_slots` is whether the node's shard is in service. `is_due` is whether an operator or the
+/// timer asks to finalize.
+fn next_stage(
+    stage: UpgradeStage,
+    peers: &[Option<UpgradeStage>],
+    has_slots: bool,
+    is_due: bool,
+) -> UpgradeStage {
+    let any = |stage| peers.contains(&Some(stage));
+    let are_current = !peers.contains(&None) && !any(Old);
+    let are_final = !peers.is_empty() && peers.iter().all(|it| it.is_some_and(|it| it.is_final()));
+    match stage {
+        New if any(Old) || any(Reversible) => Reversible,
+        New if any(Installed) || any(Finalized) => Installed,
+        New if are_current && (has_slots || is_due) => Installed,
+        // One `Installed` peer proves nothing, because it may come from another system.
+        Reversible if any(Finalized) && !any(Old) || are_final => Finalized,
+        Reversible if are_current && is_due => Finalized,
+        unchanged => unchanged,
+    }
+}
+
+impl Control {
+    /// Moves to the next stage if its conditions hold, and answers `HOLDFAST FINALIZE`.
+    pub(crate) async fn advance_upgrade(&mut self) {
+        let mut refusal = "this node runs as an earlier release".to_owned();
+        if matches!(self.upgrade.stage, New | Reversible) {
+            refusal = self.try_next_stage().await.err().unwrap_or_default();
+        }
+        if let Some(host) = self.host.as_mut().filter(|_| self.settings.quorum) {
+            host.node.bus.set_upgrade_stage(self.upgrade.stage);
+        }
+        for token in std::mem::take(&mut self.upgrade.requests) {
+            let text = match self.upgrade.stage.is_final() {
+                true => "+OK\r\n".into(),
+                false => format!("-ERR Cannot finalize the upgrade: {refusal}\r\n"),
+            };
+            reply(&self.executor, token, text.into_bytes());
+        }
+    }
+
+    /// # Errors
+    /// Returns what prevents the node from finalizing on request.
+    async fn try_next_stage(&mut self) -> Result<(), String> {
+        let bus = self.host.as_ref().map(|host| &host.node.bus);
+        let (ids, peers): (Vec<NodeId>, Vec<_>) =
+            bus.into_iter().flat_map(|it| it.upgrade_stages()).unzip();
+        let (has_slots, now) = (self.is_in_service(), Instant::now());
+        let upgrade = &mut self.upgrade;
+        if peers.contains(&Some(Old)) {
+            upgrade.since = now;
+        }
+        let delay = Duration::from_secs(self.config.size("upgrade-finalize-seconds") as u64);
+        let is_timed = upgrade.stage == Reversible && !delay.is_zero();
+        let end = is_timed.then(|| upgrade.since + delay);
+        let is_requested = !upgrade.requests.is_empty();
+        let is_due = is_requested || end.is_some_and(|end| end <= now);
+        let next = next_stage(upgrade.stage, &peers, has_slots, is_due);
+        let retry = upgrade.failed_at.map(|at| at + RETRY);
+        upgrade.due = end.max(retry).filter(|due| *due > now);
+        if next != upgrade.stage && (is_requested || retry.is_none_or(|at| at <= now)) {
+            // The stage is saved first, so that a crash cannot leave new formats on a node that
+            // reports that it can be rolled back.
+            if let Err(error) = save(&*self.disk, &self.settings, next).await {
+                let error = format!("{}: {error}", file(&self.settings).display());
+                warn!("Cannot save the stage of the upgrade: {error}");
+                (upgrade.failed_at, upgrade.due) = (Some(now), Some(now + RETRY));
+                return Err(error);
+            }
+            (upgrade.stage, upgrade.due) = (next, None);
+            if next == Finalized {
+                info!("The upgrade is finalized, and can no longer be rolled back");
+            }
+            if next.is_final() {
+                self.finalized.set();
+            }
+        }
+        let find = |stage| ids.iter().zip(&peers).find(|it| *it.1 == stage);
+        match (find(Some(Old)), find(None)) {
+            (Some((id, _)), _) => Err(format!("node {id} runs an earlier release")),
+            (None, Some((id, _))) => Err(format!("the release of node {id} is unknown")),
+            (None, None) => Err("this node has just joined, so try again".into()),
+        }
+    }
+
+    /// Returns whether a new node's shard serves slots. A node of a durable server has them all
+    /// while it is alone, but may still join another.
+    fn is_in_service(&self) -> bool {
+        let has_slots = self.links.as_ref().map(|it| it.settings_view().has_slots);
+        self.upgrade.stage == New
+            && has_slots == Some(true)
+            && (self.settings.cluster
+                || self.config.server_nodes().len() == 1
+                || self
+                    .own_group()
+                    .is_some_and(|it| it.member_names().len() > 1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_node_takes_the_stage_of_its_system() {
+        let next = |peers: &[_], has_slots| next_stage(New, peers, has_slots, false);
+        assert_eq!(next(&[Some(New)], false), New);
+        assert_eq!(next(&[Some(New)], true), Installed);
+        assert_eq!(next(&[None], true), New);
+        assert_eq!(next(&[None, Some(Finalized)], false), Installed);
+        assert_eq!(next(&[Some(Old), Some(Installed)], true), Reversible);
+        assert_eq!(next(&[Some(Reversible)], true), Reversible);
+    }
+
+    #[test]
+    fn an_upgrade_is_finalized_only_on_purpose() {
+        let next = |peers: &[_], is_due| next_stage(Reversible, peers, true, is_due);
+        assert_eq!(next(&[], false), Reversible);
+        assert_eq!(next(&[], true), Finalized);
+        assert_eq!(
+            next(&[Some(Reversible), Some(Installed)], false),
+            Reversible
+        );
+        assert_eq!(next(&[Some(Reversible), Some(Finalized)], false), Finalized);
+        assert_eq!(next(&[Some(Installed)], false), Finalized);
+        for blocker in [None, Some(Old)] {
+            assert_eq!(next(&[Some(Reversible), blocker], true), Reversible);
+        }
+    }
+}

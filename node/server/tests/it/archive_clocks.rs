@@ -1,0 +1,1 @@
+//! Tests for archives whose times are disordered.

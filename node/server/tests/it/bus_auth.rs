@@ -1,0 +1,1 @@
+//! Tests for the authentication of the cluster bus and slot migration.

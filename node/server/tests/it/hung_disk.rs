@@ -1,0 +1,1 @@
+//! Tests for nodes whose disk does not complete its syncs.

@@ -1,0 +1,1 @@
+//! Tests that revoked access stays revoked.
