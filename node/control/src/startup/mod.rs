@@ -1,6 +1,7 @@
 //! Control thread startup: validates the node's files, then starts its Raft groups and slot
 //! migrations.
 
+mod cluster_port;
 pub(crate) mod readiness;
 
 use crate::bus::CONF_MAX_BYTES;
@@ -335,7 +336,6 @@ impl Control {
         let server = raft_server(&config, links.clone());
         if let Some(host) = &control.host {
             links.on_view(&host.node.bus);
-            host.node.serve_shards(server.clone());
             let (to, taken) = (executor.clone(), server.clone());
             #[cfg(not(madsim))]
             let forwarding = links_out.map(|out| Forwarding::start(to, taken, links.clone(), out));
@@ -359,6 +359,8 @@ impl Control {
         if settings.quorum && settings.has_bus {
             Replicator::restore(&config, &disk, &executor, &server, &links).await?;
         }
+        control.serve_cluster_port(&server, &links).await?;
+        let settings = &control.settings;
         control.report_starting(name).await?;
         on_listening();
         control.links = Some(links);
