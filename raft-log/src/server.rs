@@ -8,6 +8,8 @@
 mod authenticated;
 mod calls;
 mod entries;
+#[cfg(not(madsim))]
+mod gate;
 mod sender;
 mod snapshot;
 
@@ -82,6 +84,9 @@ struct Shared {
     /// [`RaftServer::clients`].
     clients: OnceLock<mpsc::Sender<Carried>>,
     takes_clients: AtomicBool,
+    /// See [`RaftServer::open_gate`].
+    #[cfg(not(madsim))]
+    gate: OnceLock<gate::Gate>,
     /// See [`RaftServer::settings`].
     settings: OnceLock<mpsc::Sender<Carried>>,
     scrub: crate::scrub::Counters,
@@ -219,6 +224,7 @@ impl RaftServer {
             proven,
             refused: Mutex::default(),
             cluster_secret: OnceLock::new(),
+            gate: OnceLock::new(),
             over: watch::channel(false).0,
             lines: Mutex::default(),
             clients: OnceLock::new(),
@@ -298,7 +304,11 @@ impl RaftServer {
     /// Returns the reason for the rejection.
     #[cfg(not(madsim))]
     pub async fn accept(&self, stream: Carried, from: IpAddr) -> Result<(), String> {
+        let (gate, called) = (self.shared.gate.get(), OnceLock::new());
         let known = |shard: &ShardId| {
+            if gate::is_proxy(called.get_or_init(|| *shard)) {
+                return Some(gate?.known(shard));
+            }
             if *shard == RaftServer::CLUSTER {
                 return Some(Known {
                     me: Default::default(),
@@ -321,8 +331,16 @@ impl RaftServer {
             })
         };
         let links = &self.shared.links;
-        let admission = |user: &str, from| links.admission(user, from);
+        let admission = |user: &str, from| {
+            let special = || gate?.admission(called.get()?, user, from);
+            special().unwrap_or_else(|| links.admission(user, from))
+        };
         match handshake::accept(stream, from, known, admission).await {
+            Ok((proven, stream)) if called.get().is_some_and(gate::is_proxy) => {
+                gate.ok_or("proxies are not accepted")?
+                    .take(proven, stream)
+                    .await
+            }
             Ok((
                 handshake::Proven::Member(RaftServer::CLUSTER)
                 | handshake::Proven::Entries(RaftServer::CLUSTER)
