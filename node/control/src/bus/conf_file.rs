@@ -1,5 +1,6 @@
 //! Writes `nodes.conf`. Because a disk can hang, callers choose how long to wait for a write.
 
+use crate::startup::nodes_conf::seal;
 use bytes::Bytes;
 use holdfast_raft_log::disk::{self, Disk};
 use std::io;
@@ -59,6 +60,7 @@ impl ConfFile {
     /// for free space.
     pub async fn replace(&mut self, text: Bytes, waits_for_room: bool) -> io::Result<()> {
         self.end().await;
+        let text = seal(&text).into();
         match waits_for_room {
             true => disk::replace_retrying_if_full(&*self.disk, &self.path, text).await,
             false => disk::replace(&*self.disk, &self.path, text).await,
@@ -69,6 +71,7 @@ impl ConfFile {
     /// write continue in the background.
     pub async fn replace_within(&mut self, text: Bytes, limit: Duration) -> io::Result<()> {
         let (disk, path) = (self.disk.clone(), self.path.clone());
+        let text = seal(&text).into();
         let write = async {
             self.end().await;
             let (tell, told) = oneshot::channel();

@@ -2,6 +2,7 @@
 //! migrations.
 
 mod cluster_port;
+pub(crate) mod nodes_conf;
 pub(crate) mod readiness;
 
 use crate::bus::CONF_MAX_BYTES;
@@ -29,7 +30,7 @@ use crate::requests::quorum::{self, QuorumShard};
 use crate::sentinel::Sentinel;
 use crate::shared_settings::Replicator;
 use crate::upgrade::Upgrade;
-use holdfast_executor::config::Config;
+use holdfast_executor::config::{Config, plain_text};
 use holdfast_executor::requests::ShareFinalized;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log as raft;
@@ -38,6 +39,7 @@ use holdfast_raft_log::disk::{self, Disk};
 use holdfast_shard::finalized::Finalized;
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tracing::{error, info, warn};
@@ -110,7 +112,9 @@ async fn check_roles(
         let dir = context.dir(*shard);
         let what = match (raft::role_of(&*context.disk, &dir).await, is_witness) {
             (Ok(Some(raft::Role::Witness)), false) => "a witness: start it with 'witness yes'",
-            (Ok(Some(raft::Role::Data)), true) => "a data node: start it without 'witness yes'",
+            (Ok(Some(raft::Role::Data)), true) => {
+                "a data node: start it without 'witness yes', and remove it from 'witness-nodes'"
+            }
             // The role matches, or the log is unreadable. Damage is not handled here: it is
             // reported when the log is opened, and a witness can keep running without that log.
             _ => continue,
@@ -138,6 +142,24 @@ async fn enter_cluster(disk: &dyn Disk, settings: &Settings) -> io::Result<()> {
         info!("This node was part of a durable server and is now part of a cluster");
     }
     id_files::clear(disk, from).await
+}
+
+/// Refuses to start with a `nodes.conf` that fails its checksum.
+async fn check_conf(disk: &dyn Disk, path: &Path) -> Result<(), ControlError> {
+    // The bus reports a file that cannot be read.
+    let file = disk::read_all(disk, path, CONF_MAX_BYTES).await;
+    let file = file.unwrap_or_default();
+    if !nodes_conf::is_damaged(&String::from_utf8_lossy(
+        plain_text(&file).unwrap_or_default(),
+    )) {
+        return Ok(());
+    }
+    Err(ControlError::Files(format!(
+        "{} is damaged: it is truncated, or does not match its checksum. If you have edited it, \
+         delete 'checksum' and its value from the last line. Otherwise replace this node. See \
+         docs/recovery.md",
+        path.display()
+    )))
 }
 
 /// Returns this node's ID according to its logs, for a node whose ID file is missing. Returns
@@ -300,6 +322,7 @@ impl Control {
         let conf = disk.stat(&settings.nodes_conf).await?;
         let had_conf = conf.is_some_and(|file| file.len > 0);
         let (name, shard) = if settings.has_bus {
+            check_conf(&*disk, &settings.nodes_conf).await?;
             let id = named.filter(|_| settings.quorum);
             let host = ClusterHost::start(&config, disk.clone(), executor.clone(), id, tls.clone())
                 .await?;
