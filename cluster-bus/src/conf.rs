@@ -7,7 +7,7 @@
 //! <id> <ip>:<port>@<bus port>,<hostname>[,<name>=<value>]* <flags> <primary|-> <ping> <pong> <epoch> <link> <slots>*
 //! vars currentEpoch <n> lastVoteEpoch <n> [metNobody 1]
 //!      [slotsVacated <first>-<last>[,<first>-<last>]*] [slotsTaken <claim>[,<claim>]*]
-//!      [sentinelPort <id>:<port>]*
+//!      [slotsAdded <first>-<last>[,<first>-<last>]*] [sentinelPort <id>:<port>]*
 //! ```
 //!
 //! Slots are written as `7` or `0-99`. This node's line may also contain `[7->-<node>]` (migrating)
@@ -97,6 +97,8 @@ pub struct NodesConf {
     pub has_met_nobody: bool,
     /// Slots that this node's shard has lost. Their keys may still be in the node's data files.
     pub vacated: SlotSet,
+    /// Slots that an operator has added to this node, and that still need new epochs.
+    pub added: SlotSet,
     /// Claims to slots that an operator reassigned. The previous owner may not know about them yet.
     pub taken: SlotClaims,
     /// The `sentinel-port` of each node that has one.
@@ -105,6 +107,17 @@ pub struct NodesConf {
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, &'static str> {
     text.parse().map_err(|_| "not a number in the valid range")
+}
+
+/// Parses `<first>-<last>[,<first>-<last>]*`.
+fn slot_runs(text: &str) -> Option<SlotSet> {
+    let run = |run: &str| {
+        let (first, last) = run.split_once('-')?;
+        let (first, last) = (number::<u16>(first).ok()?, number::<u16>(last).ok()?);
+        (first <= last && last < SLOTS).then_some((first, last))
+    };
+    let runs: Option<Vec<_>> = text.split(',').map(run).collect();
+    runs.map(SlotSet::from_ranges)
 }
 
 /// Parses a claim; see the module documentation for the format.
@@ -203,14 +216,9 @@ impl NodesConf {
             } else if name.eq_ignore_ascii_case("metNobody") {
                 self.has_met_nobody = number::<u64>(value)? != 0;
             } else if name.eq_ignore_ascii_case("slotsVacated") {
-                for run in value.split(',') {
-                    let (first, last) = run.split_once('-').ok_or("bad vacated slots")?;
-                    let (first, last) = (number::<u16>(first)?, number::<u16>(last)?);
-                    if first > last || last >= SLOTS {
-                        return Err("bad vacated slots");
-                    }
-                    self.vacated.extend(&SlotSet::from_ranges([(first, last)]));
-                }
+                self.vacated = slot_runs(value).ok_or("bad vacated slots")?;
+            } else if name.eq_ignore_ascii_case("slotsAdded") {
+                self.added = slot_runs(value).ok_or("bad added slots")?;
             } else if name.eq_ignore_ascii_case("sentinelPort") {
                 let (id, port) = value.split_once(':').ok_or("bad Sentinel port")?;
                 let id = id.parse().map_err(|_| "bad node id for a Sentinel port")?;
@@ -484,9 +492,14 @@ pub(crate) fn text(bus: &Bus, now: Now) -> String {
     if bus.has_met_nobody() {
         out.push_str(" metNobody 1");
     }
-    for (i, (first, last)) in bus.vacated().ranges().enumerate() {
-        let before = if i == 0 { " slotsVacated " } else { "," };
-        let _ = write!(out, "{before}{first}-{last}");
+    for (name, slots) in [
+        (" slotsVacated ", bus.vacated()),
+        (" slotsAdded ", bus.added()),
+    ] {
+        for (i, (first, last)) in slots.ranges().enumerate() {
+            let before = if i == 0 { name } else { "," };
+            let _ = write!(out, "{before}{first}-{last}");
+        }
     }
     write_taken(bus.slot_claims(), &mut out);
     for (_, node) in table.iter() {

@@ -237,6 +237,9 @@ impl Bus {
                 }
             }
         }
+        if self.has_unsettled_slots() {
+            down = Some(DownReason::NotCovered);
+        }
         if !has_majority && !self.cfg.quorum {
             down = Some(DownReason::Minority);
             self.health.minority_at = Some(now.mono_ms);

@@ -133,7 +133,8 @@ struct Todo {
 /// Why the cluster is down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DownReason {
-    /// A slot has no owner, and `cluster-require-full-coverage` is on.
+    /// A slot has no owner, and `cluster-require-full-coverage` is on. Also used while the
+    /// ownership of slots that were added to this node is not settled.
     NotCovered,
     /// The owner of a slot has failed, and `cluster-require-full-coverage` is on.
     OwnerFailed,
@@ -243,6 +244,7 @@ impl Bus {
             // previous process may have exited before deleting them, or the data file may predate
             // the deletion.
             bus.moves.vacated.clone_from(&conf.vacated);
+            (bus.moves.added, bus.moves.added_at) = (conf.added.clone(), now.mono_ms);
         }
         bus
     }
@@ -641,6 +643,10 @@ impl Bus {
 
     pub(crate) fn open_in_log(&self) -> &OpenSlots {
         &self.moves.open_in_log
+    }
+
+    pub(crate) fn added(&self) -> &SlotSet {
+        &self.moves.added
     }
 
     pub(crate) fn vacated(&self) -> &SlotSet {

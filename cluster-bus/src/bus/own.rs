@@ -51,9 +51,9 @@ pub(super) struct SlotMoves {
     pub(super) granted: BTreeMap<u16, ShardId>,
     /// Under `durability async`: slots added by an operator that may turn out to have another
     /// owner.
-    added: SlotSet,
+    pub(super) added: SlotSet,
     /// When slots were last inserted into `added`.
-    added_at: u64,
+    pub(super) added_at: u64,
     /// Slots that have recently migrated to this node, each with its source shard. An entry is
     /// removed once that shard stops claiming the slot.
     pub(super) gained: BTreeMap<u16, ShardId>,
@@ -481,6 +481,7 @@ impl Bus {
             return;
         }
         let added = std::mem::take(&mut self.moves.added);
+        self.changed(true);
         let added: SlotSet = added
             .iter()
             .filter(|slot| self.my().slots.contains(*slot))
@@ -509,13 +510,32 @@ impl Bus {
     /// has never contacted this node, other nodes report its claim once they see ours, which takes
     /// at most one node timeout.
     ///
-    /// The wait for an owner that is down is bounded, because it may never return. Waiting also has
-    /// a risk: until the slots have a new epoch, a shard that the operator gave up as lost could
-    /// return and take them back.
+    /// The wait for an owner that is down is bounded, because it may never return.
     fn awaits_owners(&self, now: Now) -> bool {
         let is_told = now.since(self.moves.added_at) >= self.cfg.node_timeout_ms;
         let is_told = is_told && self.reaches_majority();
         self.newcomer(now).is_some() || !is_told && self.unknown_peer().is_some()
+    }
+
+    /// Returns whether a durable shard that was given up as lost could still return and take back
+    /// slots that an operator has added. This node must not accept writes until then.
+    pub(super) fn has_unsettled_slots(&self) -> bool {
+        self.forgotten.has_log && self.moves.added.intersects(&self.my().slots)
+    }
+
+    /// Under `durability quorum`: returns the replicas of this leader that could be elected while
+    /// the shard is down, although they may lack acknowledged writes. Holdfast nodes neither stand
+    /// nor vote in such an election, so it needs a majority of other servers.
+    pub fn electable_replicas(&self) -> Vec<NodeId> {
+        let is_foreign = |node: &Node| node.heard && !node.is_holdfast;
+        let replicas = self.table.replicas(self.me).map(|(_, node)| node);
+        let standing = replicas.filter(|it| is_foreign(it) && !it.has(flags::NOFAILOVER));
+        let voters = || self.table.iter().filter(|(_, node)| node.votes());
+        let foreign = voters().filter(|(_, node)| is_foreign(node)).count();
+        match self.cfg.quorum && self.my().votes() && foreign > voters().count() / 2 {
+            true => standing.map(|node| node.id).collect(),
+            false => Vec::new(),
+        }
     }
 
     /// Unassigns slots in this node's view, regardless of their owner. Under `durability quorum`,

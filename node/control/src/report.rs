@@ -44,6 +44,7 @@ impl Control {
             is_witness: node.witness,
             is_durable: node.quorum || node.witness,
             is_primary: !node.replica && !node.witness,
+            is_electable: self.electable.contains(&node.id),
             // The reply to a handshake sets `membership`, but not `heard`.
             is_connected: node.connected
                 && (node.heard || node.membership != Membership::Starting)

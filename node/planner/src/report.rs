@@ -47,6 +47,8 @@ pub struct NodeReport {
     pub databases_in_use: u32,
     /// The value of `durability_health`.
     pub condition: String,
+    /// `durability_clock_error_ms`.
+    pub clock_error_ms: i64,
     /// The error with which the node rejects writes for lack of memory, replicas or a working disk.
     pub write_error: Option<String>,
     /// The remaining time of a pause of writes, or 0.
@@ -103,6 +105,8 @@ pub struct Peer {
     /// Whether the node is known to use `durability quorum`.
     pub is_durable: bool,
     pub is_primary: bool,
+    /// Whether it is a Valkey replica that could be elected in place of the reporting durable node.
+    pub is_electable: bool,
     /// Whether the reporting node has a link to it, and does not suspect it of having failed.
     pub is_connected: bool,
     /// Time since the reporting node last received a message from it.

@@ -221,6 +221,31 @@ fn returning_shard_yields_to_plain_node() {
     comes_back_without_slots(world);
 }
 
+/// The new owner restarts before it has taken epochs for the slots. It must take them afterwards,
+/// and accept no write until then.
+#[test]
+fn returning_shard_yields_to_node_that_restarted_at_once() {
+    let mut world = one_durable_shard(3);
+    world.kill(0);
+    let now = world.now;
+    for n in [1, 2] {
+        world.buses[n].forget(&name(0), now).unwrap();
+    }
+    world.run(2000);
+    world.kill(1);
+    world.kill(2);
+    world.restart(2);
+    world.buses[2].add_slots(&half(true), world.now).unwrap();
+    world.run(100);
+    assert!(world.buses[2].down_reason().is_some());
+    world.kill(2);
+    world.restart(1);
+    world.restart(2);
+    world.run(3000);
+    assert_eq!(world.buses[2].down_reason(), None);
+    comes_back_without_slots(world);
+}
+
 /// A lost shard that returns must give up its reassigned slots even if their new owner has never
 /// known it. Here the shard was forgotten before that owner joined.
 #[test]

@@ -212,6 +212,8 @@ pub(crate) struct Control {
     pub requests: Requests,
     pub committed: CommittedSlots,
     pub watchdog: Watchdog,
+    /// The Valkey replicas that could be elected in place of this shard.
+    pub electable: Vec<holdfast_ids::NodeId>,
     pub upgrade: Upgrade,
     /// Whether formats that the previous release cannot read may be used.
     pub finalized: Finalized,
@@ -270,6 +272,7 @@ impl Control {
                         self.show_members();
                         self.show_server();
                         self.hand_over_if_slow();
+                        self.warn_of_electable_replicas();
                         self.hand_over_to_preferred_zone();
                     }
                     self.show_standing();

@@ -285,6 +285,7 @@ impl Control {
             committed: CommittedSlots::new(executor.clone()),
             watchdog: Watchdog::start(&executor, limit_ms, is_watched),
             upgrade: Upgrade::new(),
+            electable: Vec::new(),
             finalized: Finalized::new(!settings.quorum),
             executor: executor.clone(),
             config: config.clone(),

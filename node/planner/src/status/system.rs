@@ -85,6 +85,7 @@ pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> 
         problems.extend(view.cluster.orphans.iter().map(|name| orphan(name)));
         problems.extend(routing(view));
         problems.extend(links(view));
+        problems.extend(electable(view));
     }
     problems.extend(settings(view));
     problems.extend(operation.filter(|it| !it.is_running).map(|it| {
@@ -128,6 +129,20 @@ fn preferred_zone(view: &View<'_>) -> Option<Problem> {
             "preferred_zone_unknown",
             "durability-preferred-zone matches no data node, and has no effect",
             "Set it to the availability-zone of a data node.",
+        )
+    })
+}
+
+fn electable(view: &View<'_>) -> Option<Problem> {
+    let peers = view.cluster.reports().flat_map(|it| &it.peers);
+    let electable = peers.filter(|it| it.is_electable);
+    let nodes = electable.filter_map(|it| view.cluster.nodes.get(&it.id));
+    let names = list(nodes.map(|node| &node.name));
+    (!names.is_empty()).then(|| {
+        Warning.problem(
+            "plain_replica_electable",
+            format!("{names} can be elected in place of a durable shard, and lack its writes"),
+            "Run this on each, and save it: CONFIG SET cluster-replica-no-failover yes",
         )
     })
 }

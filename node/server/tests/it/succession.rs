@@ -265,6 +265,32 @@ fn shard_follows_the_successor_of_its_primary() {
     }
 }
 
+/// Valkey primaries that have the majority can elect a Valkey replica of a durable shard.
+#[test]
+fn a_replica_that_valkey_could_elect_is_reported() {
+    let Some(valkey) = tools::valkey("a Valkey replica of a durable shard") else {
+        return;
+    };
+    let mut cluster = Cluster::new();
+    let [a, b, replica] = [(); 3].map(|()| cluster.add_program(valkey.clone(), &PLAIN, false));
+    let durable = cluster.add_node(&["durability quorum"]);
+    cluster.start_all();
+    cluster.add_slots(a, 0, 99);
+    cluster.add_slots(b, 100, 199);
+    cluster.add_slots(durable, 200, 16383);
+    cluster.meet_all();
+    cluster.replicate(replica, durable);
+    let is_reported = |cluster: &Cluster| {
+        let report = cluster.client(durable).ask("HOLDFAST REPORT");
+        report.contains("\"is_electable\":true")
+    };
+    cluster.wait("the warning", |cluster| is_reported(cluster));
+    assert!(cluster.log(durable).contains("cluster-replica-no-failover"));
+    let remedy = "CONFIG SET cluster-replica-no-failover yes";
+    cluster.client(replica).ok(remedy);
+    cluster.wait("the warning to end", |cluster| !is_reported(cluster));
+}
+
 /// Starts a plain primary and a single-node durable shard that replicates from it.
 fn followed_primary() -> (Cluster, [NodeRef; 2]) {
     let mut cluster = Cluster::new();
