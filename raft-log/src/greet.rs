@@ -3,7 +3,7 @@
 //!
 //! A member does not vote until enough others have responded. See [`crate::incarnations`]. It then
 //! periodically reports how far its log extends, so that they can recognize a stale copy of its
-//! directory.
+//! directory. The replies carry the members' clocks. See [`crate::shard_time`].
 //!
 //! It greets all members again every few seconds, and more often while there is no leader. This is
 //! the only way for a node that was removed while offline to find out, since it no longer receives
@@ -116,6 +116,7 @@ pub async fn greet(core: Arc<Core>) {
         if leads && is_settled && members == 1 {
             core.context.incarnations.forget_others().await;
         }
+        core.compare_clocks();
         let held = core.held();
         let grown = !told.covers(held) && told_at.elapsed() > POSITION_REPORT_INTERVAL;
         let condition = Some(core.condition(&metrics));
@@ -239,6 +240,7 @@ async fn one(core: &Arc<Core>, id: MemberId, name: NodeId) -> (MemberId, Answer)
     let answer = greeted(core, id, name).await;
     if matches!(answer, Answer::Silent) {
         core.context.kept.forget(&id);
+        core.forget_clock(&id);
     }
     (id, answer)
 }
@@ -260,11 +262,13 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         repairing: core.repair.is_pending(),
     };
     let limit = core.context.time_limit(PROBE_TIMEOUT) * 2;
+    let sent = core.clock.now();
     let answer = timeout(limit, client.greet(request)).await;
     match answer {
         Ok(Ok(reply)) => {
             core.context.kept.keep_greeted(id, client);
             let reply = reply.into_inner();
+            core.on_clock_readings(id, sent, (reply.clock_ms, reply.agreed_ms));
             // The reply lists the ids of shard histories that were abandoned when an operator
             // rebuilt the shard. Persist them before this node may vote, because it could become
             // the last surviving member that knows them.
@@ -389,11 +393,11 @@ impl Core {
     }
 
     pub fn note_met(&self, member: MemberId) {
-        self.introductions
-            .met
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
-            .insert(member);
+        let met = self.introductions.met.lock();
+        if met.unwrap_or_else(|it| it.into_inner()).insert(member) {
+            // A leader may be waiting for this before it serves.
+            self.wake.notify_one();
+        }
     }
 
     fn heard(&self) -> MutexGuard<'_, StoredMembership> {

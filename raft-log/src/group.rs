@@ -31,6 +31,7 @@ use crate::raft::{LeaderId, Malformed, Membership, Types};
 use crate::rebuild::Excluded;
 use crate::repair::Repair;
 use crate::server::RaftServer;
+use crate::shard_time::MemberClocks;
 use crate::sm::{Applied, StateMachine};
 use crate::snapshots::{Snapshots, Stored};
 use crate::types::{GroupConfig, Leadership, Member, Role};
@@ -82,6 +83,7 @@ pub(crate) struct Core {
     /// Permanently excluded members, whose messages are all rejected.
     pub excluded: Excluded,
     pub introductions: Introductions,
+    pub member_clocks: MemberClocks,
     pub records: MemberRecords,
     ended: Mutex<Ended>,
     /// The format level of what this node writes to the log; see [`Group::level`].

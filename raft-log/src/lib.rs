@@ -101,7 +101,7 @@
 //!   keeps its promise up to `election_max` longer than necessary.
 //! - *Clock drift* is safe up to the ratio of `lease_margin` to `election_max`, 15 % by default. A
 //!   quartz oscillator drifts by less than 0.01 %.
-//! - *Wall clock jumps* have no effect, because the wall clock is not used.
+//! - *Wall clock jumps* have no effect, because leases do not use the wall clock.
 //! - *A hypervisor pausing a virtual machine together with its clocks* is **not safe** until the
 //!   next leader's first message arrives, and cannot be detected inside the machine. The same
 //!   applies to suspension on systems other than Linux, which have no clock that includes it. Reads
@@ -181,6 +181,7 @@ mod rt;
 mod scrub;
 mod secret;
 mod server;
+mod shard_time;
 mod skipped;
 mod slowness;
 mod sm;
@@ -211,6 +212,7 @@ pub use rt::spawn;
 pub use scrub::ScrubStats;
 pub use secret::{SECRET_FILE, hash_secret};
 pub use server::RaftServer;
+pub use shard_time::{ShardTime, WallClock};
 pub use skipped::{Skipped, read_entry};
 pub use slowness::SlowLeader;
 pub use types::{

@@ -162,6 +162,8 @@ pub struct GroupConfig {
     pub role: Role,
     /// The highest format level that this node supports.
     pub level: u32,
+    /// The clock that this node compares with those of the other members, if any.
+    pub wall_clock: Option<crate::WallClock>,
     /// Set if the caller knows that this node has been a member before. A missing log is then
     /// considered lost, and startup fails with [`crate::StartError::Identity`].
     pub must_exist: bool,
@@ -213,6 +215,7 @@ impl GroupConfig {
             me,
             role,
             level: 1,
+            wall_clock: None,
             must_exist: false,
             dir,
             heartbeat: Duration::from_millis(80),
@@ -330,6 +333,8 @@ pub struct GroupStatus {
     /// Whether this node has verified, through recent contact with a quorum, that it has applied
     /// all but the most recently committed entries.
     pub is_current: bool,
+    /// How far this node's wall clock is ahead of the shard's time. Negative if it is behind.
+    pub clock_error_ms: i64,
     /// The highest term that this node has seen.
     pub term: u64,
     /// The leader, if known. `None` on a follower that has had no contact with it for two election

@@ -72,6 +72,9 @@ pub struct Plan {
     pub changes: Vec<PlannedChange>,
     /// Wall clock offset of each node, in ms.
     pub skew_ms: Vec<i64>,
+    /// In runs where one node's wall clock jumps far, and all others are right: the largest error
+    /// of that clock, in ms.
+    pub wrong_clock_ms: Option<u64>,
     /// Minimum and maximum sync latency in µs.
     pub sync_us: (u64, u64),
     /// For `Subject::Log`: whether the leader crashes once more after all faults are healed, while
@@ -199,6 +202,7 @@ impl Plan {
             faults: Vec::new(),
             changes: Vec::new(),
             skew_ms: Vec::new(),
+            wrong_clock_ms: None,
             sync_us: *rng.pick(&[(0, 0), (100, 300), (200, 2_000), (1_000, 8_000)]),
             ends_slowly: false,
             is_upgraded: false,
@@ -248,6 +252,9 @@ impl Plan {
         if subject == Subject::Node && !plan.moves_by_hand {
             plan.draw_migrations(&mut root.derive("migrations", 0));
         }
+        if matches!(subject, Subject::Node | Subject::Server) {
+            plan.draw_wrong_clock(&mut root.derive("wrong clock", 0));
+        }
         plan.draw_rot(&mut root.derive("rot", subject as u64));
         plan
     }
@@ -258,6 +265,28 @@ impl Plan {
         let has_copy = self.changes.iter().any(|c| c.change == Change::Twice);
         let has_outsider = matches!(self.subject, Subject::Following | Subject::Forwarding);
         self.nodes() + usize::from(has_copy || has_outsider)
+    }
+
+    /// In some runs, replaces all clock faults with large jumps of one node's wall clock.
+    fn draw_wrong_clock(&mut self, rng: &mut Rng) {
+        if !rng.chance(0.5) {
+            return;
+        }
+        self.skew_ms.fill(0);
+        let is_clock =
+            |it: &Fault| matches!(it, Fault::ClockJump { .. } | Fault::ClockDrift { .. });
+        self.faults.retain(|(_, fault)| !is_clock(fault));
+        let node = rng.index(self.nodes());
+        let max_ms = *rng.pick(&[3_000, 60_000, 86_400_000]);
+        let (mut at_us, mut error_ms) = (rng.range(500, 2_000) * 1000, 0);
+        while at_us < self.chaos_us {
+            let next_ms = rng.range(0, 2 * max_ms) as i64 - max_ms as i64;
+            let ms = next_ms - std::mem::replace(&mut error_ms, next_ms);
+            self.faults.push((at_us, Fault::ClockJump { node, ms }));
+            at_us += rng.range(200, 3_000) * 1000;
+        }
+        self.faults.sort_by_key(|(at, _)| *at);
+        self.wrong_clock_ms = Some(max_ms);
     }
 
     /// In some runs, schedules a rolling restart that upgrades all nodes.

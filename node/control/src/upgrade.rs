@@ -129,7 +129,7 @@ fn next_stage(
 impl Control {
     /// Moves to the next stage if its conditions hold, and answers `HOLDFAST FINALIZE`.
     pub(crate) async fn advance_upgrade(&mut self) {
-        let mut refusal = "this node runs as an earlier release".to_owned();
+        let mut refusal = "this node runs an earlier release".to_owned();
         if matches!(self.upgrade.stage, New | Reversible) {
             refusal = self.try_next_stage().await.err().unwrap_or_default();
         }

@@ -79,7 +79,7 @@ impl Executor {
         }
     }
 
-    fn is_witness(&self) -> bool {
+    pub(crate) fn is_witness(&self) -> bool {
         self.core.config.yes("witness")
     }
 
@@ -88,6 +88,15 @@ impl Executor {
         let view = self.core.shard.health.logs.as_ref();
         let view = view.filter(|_| self.is_witness());
         view.map_or_else(Vec::new, |view| view())
+    }
+
+    /// Returns how far this machine's clock is ahead of the time of its shard. A witness of several
+    /// shards reports the largest difference.
+    pub(crate) fn clock_error_ms(&self) -> i64 {
+        let own = self.core.shard.journal.quorum().and_then(|it| it.status());
+        let logs = own.into_iter().chain(self.witness_logs());
+        let errors = logs.map(|log| log.clock_error_ms);
+        errors.max_by_key(|ms| ms.unsigned_abs()).unwrap_or(0)
     }
 
     /// Returns the part of the condition that only the executor knows.

@@ -130,6 +130,11 @@ pub trait Journal: Send {
         usize::MAX
     }
 
+    /// Receives this machine's Unix time, and returns the time by which the data expires.
+    fn on_time(&mut self, own_ms: u64) -> holdfast_raft_log::ShardTime {
+        holdfast_raft_log::ShardTime::certain(own_ms)
+    }
+
     /// Returns the log format version that all members support, which limits what may be logged.
     /// Returns `None` without a replicated log.
     fn level(&self) -> Option<Level> {

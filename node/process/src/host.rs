@@ -28,6 +28,8 @@ use std::time::Duration;
 /// The production implementation of the executor's [`Host`].
 #[derive(Debug, Clone, Default)]
 pub struct StdHost {
+    /// The clock of the driver.
+    pub clock: holdfast_control::clock::Clock,
     /// The current TLS configuration.
     pub tls: Tls,
     /// The executor's queue, through which background threads wake it.
@@ -41,6 +43,10 @@ pub struct StdHost {
 impl Host for StdHost {
     fn sleep(&self, time: Duration) {
         std::thread::sleep(time);
+    }
+
+    fn now(&self) -> Option<holdfast_executor::executor::Now> {
+        Some(self.clock.now())
     }
 
     fn memory(&self) -> (u64, u64) {

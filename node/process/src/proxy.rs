@@ -79,13 +79,14 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
     let (handle, parts, links) = prepare()?;
     let (control, inbox) = control_queue();
     let host = StdHost {
+        clock,
         tls: tls.clone(),
         executor: Some(handle.clone()),
         arguments: Vec::new(),
         oom_score: Default::default(),
         build,
     };
-    let mut executor = crate::run::executor(config.clone(), control, clock, host)?;
+    let mut executor = crate::run::executor(config.clone(), control, host)?;
     executor.become_proxy(options.splits_commands);
     watch_signals(handle.clone())?;
     let driver = MioDriver::new(parts, executor, clock, tls.clone())?;

@@ -240,13 +240,14 @@ fn start(
         control_inbox = Some(inbox);
     }
     let host = StdHost {
+        clock,
         tls: tls.clone(),
         executor: Some(handle.clone()),
         arguments,
         oom_score: OomScore::default(),
         build,
     };
-    let mut executor = executor(config.clone(), control, clock, host)?;
+    let mut executor = executor(config.clone(), control, host)?;
     executor.core.engine.config_mut().collate = collation::current();
     let directory = crate::ldap::open(&config, &handle).map_err(io::Error::other)?;
     executor.access.set_directory(directory);
@@ -322,16 +323,12 @@ fn proc_title(config: &Config, program: &str) -> Option<ProcTitle> {
 ///
 /// # Errors
 /// Fails if the configuration names unknown commands.
-pub fn executor(
-    config: Config,
-    control: ControlOut,
-    clock: Clock,
-    host: StdHost,
-) -> io::Result<Executor> {
+pub fn executor(config: Config, control: ControlOut, host: StdHost) -> io::Result<Executor> {
+    let now = host.clock.now();
     let settings = holdfast_executor::config::Settings::of(&config);
     let limits = holdfast_executor::executor::engine_config(&config, &settings, [0; 2]).limits;
     let codec = Box::new(holdfast_executor::persist::dump_codec(&config, limits));
-    Executor::new(config, codec, control, Box::new(host), clock.now()).map_err(io::Error::other)
+    Executor::new(config, codec, control, Box::new(host), now).map_err(io::Error::other)
 }
 
 fn write_pid_file(config: &Config) {

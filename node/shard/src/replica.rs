@@ -137,8 +137,10 @@ pub struct Replica {
     skipped: Arc<BTreeSet<u64>>,
     /// Whether some keys still hold the results of proposals that were never committed.
     is_repairing: bool,
-    /// The commit time for new proposals.
+    /// The current Unix time.
     now_ms: Option<u64>,
+    /// The commit time of the latest proposal.
+    proposed_ms: u64,
 }
 
 /// An encoded entry, ready to be submitted to the Raft group.
@@ -256,6 +258,7 @@ impl Replica {
             skipped: Arc::default(),
             is_repairing: false,
             now_ms: None,
+            proposed_ms: 0,
         }
     }
 
@@ -640,7 +643,7 @@ impl Replica {
         };
         let entry = Entry {
             metadata: Metadata {
-                time_ms: self.now_ms,
+                time_ms: self.next_time_ms(),
                 reader: self.next_metadata.reader.take(),
                 ..metadata
             },

@@ -442,6 +442,12 @@ pub struct GreetReply {
     /// Only set for a sender that is repairing its log. Not set by older versions.
     #[prost(message, optional, tag = "4")]
     pub log: ::core::option::Option<LogState>,
+    /// The receiver's wall clock, as Unix time in milliseconds. Not set by older versions.
+    #[prost(uint64, tag = "5")]
+    pub clock_ms: u64,
+    /// The time that the voters agree on, as far as the receiver knows it, or 0.
+    #[prost(uint64, tag = "6")]
+    pub agreed_ms: u64,
 }
 /// Nested message and enum types in `GreetReply`.
 pub mod greet_reply {

@@ -209,7 +209,9 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
         true => next_opening(core, leader_term),
         false => core.applied.first_index_of(leader_term),
     };
-    let Some(first_index) = first_index else {
+    // A node can win an election before its own greetings are answered. It does not know the shard's
+    // time until they are.
+    let Some(first_index) = first_index.filter(|_| core.is_introduced()) else {
         return;
     };
     let id = LeadershipId {

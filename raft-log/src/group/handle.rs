@@ -466,6 +466,12 @@ impl Group {
         self.core.leases.read.followed_since(leadership.term)
     }
 
+    /// Returns the time that the voters agree on, given that this node's wall clock shows `own_ms`.
+    /// `passed_ms` is the time of the latest commit, or 0.
+    pub fn time(&self, own_ms: u64, passed_ms: u64) -> crate::ShardTime {
+        self.core.shard_time(own_ms, passed_ms)
+    }
+
     /// Returns the clock that [`Group::followed_since`] uses.
     pub fn clock(&self) -> Clock {
         self.core.clock

@@ -331,6 +331,7 @@ impl Group {
             server: server.clone(),
             excluded,
             introductions: Introductions::default(),
+            member_clocks: Default::default(),
             records: MemberRecords::default(),
             ended: Mutex::new(Ended::from_disk(ended)),
             level: AtomicU32::new(0),

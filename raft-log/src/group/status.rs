@@ -289,6 +289,7 @@ impl Core {
                 && !self.removed.get()
                 && failed.is_none(),
             is_current: self.is_verified_current(&metrics),
+            clock_error_ms: self.clock_error_ms(),
             term: metrics.current_term,
             leader,
             is_followed: leader.is_some() && (leads || is_told),

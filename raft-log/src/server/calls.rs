@@ -197,7 +197,10 @@ impl RaftService for Service {
         }
         core.on_greeted(from, known, held, request.repairing);
         core.note_condition(from, request.condition, held);
+        let (clock_ms, agreed_ms) = core.clock_readings();
         Ok(Response::new(wire::GreetReply {
+            clock_ms,
+            agreed_ms,
             standing: standing as i32,
             member: Some(member_to_wire(&core.config.me, &core.self_member())),
             ended_lines: core.lines().into_iter().skip(1).collect(),

@@ -235,17 +235,17 @@ pub struct Expiring {
     pub ttl_us: u64,
 }
 
-/// Checks one read of an expiring key, given that node clocks differ by at most `skew_us`.
+/// Checks one read of an expiring key, which may expire `early_us` early or `late_us` late.
 pub fn expiry(
     w: &Expiring,
     read_call_us: u64,
     read_ret_us: u64,
     present: bool,
-    skew_us: u64,
+    (early_us, late_us): (u64, u64),
 ) -> Result<(), Broken> {
     if present {
         // The key expires at most one TTL after the write executed, measured by the slowest clock.
-        let last = w.ret_us.map(|r| r + w.ttl_us + skew_us);
+        let last = w.ret_us.map(|r| r + w.ttl_us + late_us);
         if last.is_some_and(|last| read_call_us > last) {
             return Err(format!(
                 "a key was still there {} µs after it must have expired",
@@ -253,7 +253,7 @@ pub fn expiry(
             ));
         }
     } else if w.ret_us.is_some_and(|r| r < read_call_us)
-        && read_ret_us + skew_us < w.call_us + w.ttl_us
+        && read_ret_us + early_us < w.call_us + w.ttl_us
     {
         return Err(format!(
             "an acknowledged key was gone {} µs before it could expire",

@@ -203,11 +203,11 @@ fn expiries() {
         ret_us: Some(110),
         ttl_us: 1000,
     };
-    assert!(oracle::expiry(&w, 200, 210, true, 50).is_ok());
-    assert!(oracle::expiry(&w, 200, 210, false, 50).is_err());
-    assert!(oracle::expiry(&w, 1120, 1130, true, 50).is_ok());
-    assert!(oracle::expiry(&w, 1200, 1210, true, 50).is_err());
-    assert!(oracle::expiry(&w, 1200, 1210, false, 50).is_ok());
+    assert!(oracle::expiry(&w, 200, 210, true, (50, 50)).is_ok());
+    assert!(oracle::expiry(&w, 200, 210, false, (50, 50)).is_err());
+    assert!(oracle::expiry(&w, 1120, 1130, true, (50, 50)).is_ok());
+    assert!(oracle::expiry(&w, 1200, 1210, true, (50, 50)).is_err());
+    assert!(oracle::expiry(&w, 1200, 1210, false, (50, 50)).is_ok());
 }
 
 /// Generates a random linearizable history in which clients overlap, replies get lost, and

@@ -12,6 +12,9 @@ use std::time::Duration;
 /// Maximum clock difference between two nodes in µs: the plan's skew plus a few jumps.
 pub const SKEW_US: u64 = 1_500_000;
 
+/// How early a key may expire if only one voter has a wrong clock, in µs.
+const EARLY_MAX_US: u64 = 1_000_000;
+
 /// Number of objects (groups of test keys that share a slot) that also get expiring keys. These are
 /// the objects numbered from 0.
 pub const OBJECTS: u32 = 6;
@@ -21,6 +24,11 @@ pub const CLIENT: usize = 90;
 
 /// Writes and reads expiring keys until the fault phase ends.
 pub async fn client(world: World, clients: Clients, mut rng: Rng) {
+    // While two restarted voters disagree, TTLs are extended by the difference.
+    let errors_us = match world.plan.wrong_clock_ms {
+        Some(max_ms) => (EARLY_MAX_US, SKEW_US + 2_000 * max_ms),
+        None => (SKEW_US, SKEW_US),
+    };
     let mut n = 0;
     while !world.chaos_over() {
         n += 1;
@@ -57,7 +65,7 @@ pub async fn client(world: World, clients: Clients, mut rng: Rng) {
                 _ => continue,
             };
             world.note_of(CLIENT, format_args!("look {key}: {present}"));
-            let judged = oracle::expiry(&w, asked, world.now_us(), present, SKEW_US);
+            let judged = oracle::expiry(&w, asked, world.now_us(), present, errors_us);
             let returned = present && gone && ret_us.is_some();
             gone |= !present;
             if let Err(broken) = judged {

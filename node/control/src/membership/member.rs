@@ -219,6 +219,7 @@ impl Context {
         let mut config = GroupConfig::new(shard, self.name, me, role, dir);
         (self.tune)(&mut config);
         config.must_exist = must_exist;
+        config.wall_clock = Some(holdfast_raft_log::WallClock(self.now_ms.clone()));
         Ok(config)
     }
 

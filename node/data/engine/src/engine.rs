@@ -127,6 +127,8 @@ pub struct Engine {
     pub(crate) evictable: Pool,
     /// Whether access tracking is suspended; see [`set_no_touch`](Self::set_no_touch).
     no_touch: bool,
+    /// See [`set_ttl_margin`](Self::set_ttl_margin).
+    ttl_margin_ms: u64,
     /// Whether commands are being executed by a script; see [`set_in_script`](Self::set_in_script).
     pub(crate) in_script: bool,
     /// Filter on the keys that the current command may access without naming them in its arguments;
@@ -172,6 +174,7 @@ impl Engine {
             codec,
             evictable: Pool::default(),
             no_touch: false,
+            ttl_margin_ms: 0,
             in_script: false,
             shown: None,
             finding: Default::default(),
@@ -258,6 +261,20 @@ impl Engine {
     /// previous setting.
     pub fn set_no_touch(&mut self, on: bool) -> bool {
         std::mem::replace(&mut self.no_touch, on)
+    }
+
+    /// Extends the relative TTLs of subsequent commands, because their time may be `ms` too early.
+    pub fn set_ttl_margin(&mut self, ms: u64) {
+        self.ttl_margin_ms = ms;
+    }
+
+    /// Adds the margin to an expiry time that was computed from `base_ms`, which is the current
+    /// time for a relative TTL and 0 for an absolute one. A TTL of zero still deletes at once.
+    pub(crate) fn with_ttl_margin(&self, at_ms: u64, base_ms: u64) -> u64 {
+        match base_ms > 0 && at_ms > base_ms {
+            true => (at_ms + self.ttl_margin_ms).min(i64::MAX as u64),
+            false => at_ms,
+        }
     }
 
     /// Sets whether subsequent commands are executed by a script. Scripts must not observe an

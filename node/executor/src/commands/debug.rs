@@ -118,7 +118,7 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .and_then(|s| s.parse::<f64>().ok())
         {
             Some(s) if (0.0..1e6).contains(&s) => {
-                ex.core.sleep(Duration::from_secs_f64(s));
+                ex.core.host.sleep(Duration::from_secs_f64(s));
                 write::ok(ex.core.out(id));
             }
             // Valkey treats a non-numeric argument as zero.

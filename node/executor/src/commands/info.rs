@@ -658,6 +658,7 @@ fn durability(ex: &Executor, out: &mut String) {
         lines!(out, "durability_slots" = slots.len(),);
     }
     if ex.core.settings.mode.is_durable() {
+        lines!(out, "durability_clock_error_ms" = ex.clock_error_ms(),);
         witness_logs(ex, out);
         damage(ex, out);
     }

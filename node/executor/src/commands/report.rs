@@ -58,6 +58,7 @@ impl Executor {
             databases: u32::from(self.core.settings.databases),
             databases_in_use: databases_in_use(self),
             condition: self.condition().name().to_owned(),
+            clock_error_ms: self.clock_error_ms(),
             write_error: self.cannot_take(true, |_| true).map(str::to_owned),
             // A pause without an end belongs to a failover or a shutdown.
             pause_ms: (self.core.pause().filter(|it| it.until_ms < u64::MAX))

@@ -12,7 +12,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The timestamp of a turn (one iteration of the executor's event loop).
+/// A reading of both clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Now {
     /// Wall-clock time since the Unix epoch. May jump.
@@ -38,6 +38,11 @@ impl Now {
 pub trait Host: Send {
     /// Blocks the executor for `time` (`DEBUG SLEEP`).
     fn sleep(&self, time: Duration);
+
+    /// Reads the clocks that the driver uses. Returns `None` if no time passes within a turn.
+    fn now(&self) -> Option<Now> {
+        None
+    }
 
     /// Returns the used and resident memory of the process, in bytes.
     fn memory(&self) -> (u64, u64);

@@ -23,6 +23,7 @@ pub mod served;
 pub(crate) mod setup;
 pub(crate) mod shard;
 pub(crate) mod switches;
+mod time;
 
 use crate::connection::dirty::Dirty;
 use crate::connection::{Close, ConnId, Connections, State};
@@ -40,7 +41,6 @@ use observer::stats::Stats;
 use postponed::Postponed;
 use setup::engine_config;
 use shard::Shard;
-use std::time::Duration;
 use switches::Switches;
 
 /// An active client pause.
@@ -119,8 +119,10 @@ pub struct Core {
     pub control: ControlOut,
     /// Operating system services provided by the driver.
     pub host: Box<dyn Host>,
-    /// The time of the current turn.
+    /// The time of the current command, or of the turn.
     pub now: Now,
+    /// When `now` must be read again, by the observer's clock.
+    stale_at_ns: u64,
     started: Now,
     /// Switches set by `DEBUG`.
     pub(crate) switches: Switches,
@@ -137,8 +139,6 @@ pub struct Core {
     pub(crate) tracking: bool,
     /// 40 random hex digits, regenerated at each start.
     pub run_id: String,
-    /// Time that the current command has spent sleeping.
-    slept_us: u64,
     /// Pending changes for the driver to apply.
     pub for_driver: ForDriver,
 }
@@ -191,6 +191,7 @@ impl Core {
             host,
             now,
             started: now,
+            stale_at_ns: 0,
             switches: Switches::default(),
             ending: Ending::Running,
             next_client_id,
@@ -199,7 +200,6 @@ impl Core {
             interest: Interest::default(),
             tracking: false,
             run_id,
-            slept_us: 0,
         }
     }
 
@@ -318,22 +318,6 @@ impl Core {
     /// Schedules a client to resume at the end of the turn.
     pub(crate) fn resume_later(&mut self, id: ConnId) {
         self.postponed.unblock(id);
-    }
-
-    /// Blocks the executor for `time`. Commands after the current one see the advanced clock.
-    pub(crate) fn sleep(&mut self, time: Duration) {
-        self.host.sleep(time);
-        self.slept_us += u64::try_from(time.as_micros()).unwrap_or(u64::MAX / 2);
-    }
-
-    /// Advances the turn's clock by the time that the current command slept.
-    #[inline]
-    pub(crate) fn wake(&mut self) {
-        if self.slept_us > 0 {
-            let slept_us = std::mem::take(&mut self.slept_us);
-            self.now.unix_us += slept_us;
-            self.now.mono_us += slept_us;
-        }
     }
 
     /// Returns whether total memory usage exceeds `maxmemory`, without excluding any buffers.

@@ -13,7 +13,7 @@ use holdfast_ids::{MemberId, NodeId};
 use holdfast_raft_log::Group;
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{
-    Condition, GroupStatus, Leadership, LeadershipId, Moment, ProposeError, Role,
+    Condition, GroupStatus, Leadership, LeadershipId, Moment, ProposeError, Role, ShardTime,
 };
 use holdfast_shard::entry::Level;
 use holdfast_shard::finalized::Finalized;
@@ -374,6 +374,15 @@ impl Journal for QuorumJournal {
             Err(_) => panic!("{NOT_SERVING}"),
         }
         self.replica.position()
+    }
+
+    fn on_time(&mut self, own_ms: u64) -> ShardTime {
+        let time = match self.group.get() {
+            Some(group) => group.time(own_ms, self.replica.latest_time_ms()),
+            None => ShardTime::certain(own_ms),
+        };
+        self.replica.set_time(time.now_ms);
+        time
     }
 
     fn level(&self) -> Option<Level> {

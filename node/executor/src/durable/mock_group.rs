@@ -107,6 +107,10 @@ impl Group {
         in_force.max(newest)
     }
 
+    pub fn time(&self, own_ms: u64, _: u64) -> holdfast_raft_log::ShardTime {
+        holdfast_raft_log::ShardTime::certain(own_ms)
+    }
+
     pub fn is_stopping(&self) -> bool {
         false
     }

@@ -122,7 +122,10 @@ pub fn retention(core: &Core) -> Option<Retention> {
         .filter(|it| age_ms(it) < STREAM_RETENTION_MS);
     let readers = archives(&history).map(|(_, mark)| mark).chain(stream);
     let undo_ms = core.config.size("raft-log-undo-seconds") as u64 * 1000;
-    let flushes = history.flushes.iter().filter(|it| age_ms(it) < undo_ms);
+    // Flushes have commit times, which are ahead of a clock that was set back.
+    let now_ms = core.now.unix_ms().max(history.time_ms.unwrap_or(0));
+    let flushes = history.flushes.iter();
+    let flushes = flushes.filter(|it| now_ms.abs_diff(it.time_ms) < undo_ms);
     Some(Retention {
         after: readers.map(|mark| mark.index).min(),
         undoable: flushes.map(|mark| mark.index).collect(),

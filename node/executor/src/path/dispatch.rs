@@ -44,6 +44,7 @@ impl Executor {
         entry: Option<&'static Entry>,
         argv: &[&[u8]],
     ) {
+        self.core.refresh_time();
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
@@ -220,7 +221,6 @@ impl Executor {
         // after the reply has been marked as waiting for its commit. A push that was written
         // earlier would cause the reply to be sent too soon.
         self.core.current.end();
-        self.core.wake();
         if self.core.current.keeps_pushes() {
             self.core.deliver_self_pushes(id);
         }

@@ -14,11 +14,8 @@ use crate::upkeep::shutdown::ShutdownOptions;
 impl Executor {
     /// Starts a turn at time `now`.
     pub fn begin_turn(&mut self, now: Now) {
-        self.core.now = now;
-        if let Some(replica) = self.replica() {
-            replica.set_time(now.unix_ms());
-        }
         self.core.observe_turn();
+        self.core.set_time(now);
     }
 
     /// Handles a message from the control thread.

@@ -16,6 +16,8 @@ const DENIED: &str = "denied";
 const FULL_PERCENT: u64 = 90;
 /// A nearly full disk is no risk while it has this much space, plus room for two snapshots.
 const DISK_RESERVE_BYTES: u64 = 2 << 30;
+/// A clock that is further from the time of its shard is reported, as the server log does.
+const CLOCK_ERROR_MAX_MS: u64 = 500;
 
 pub(super) const LOGIN_REMEDY: &str = "Check --user and --password, or HOLDFAST_PASSWORD. The user must be allowed to run HOLDFAST \
      REPORT on every node.";
@@ -183,6 +185,7 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
             memory(view, node, it),
             memory_limit(node, it),
             passwords(node, it),
+            clock(node, it),
             disk(node, it),
             directory(node, it),
             databases(node, it),
@@ -359,6 +362,22 @@ fn passwords(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
             format!("the password in {stale} of {} no longer works", node.name),
             "Put the current password in the node's files. It needs them to join after a loss of \
              its disk.",
+        )
+    })
+}
+
+fn clock(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
+    let error_ms = report.clock_error_ms;
+    (error_ms.unsigned_abs() > CLOCK_ERROR_MAX_MS).then(|| {
+        let side = if error_ms > 0 { "ahead of" } else { "behind" };
+        let seconds = error_ms.unsigned_abs() as f64 / 1000.0;
+        Warning.problem(
+            "wrong_clock",
+            format!(
+                "the clock of {} is {seconds:.1} s {side} the other voters",
+                node.name
+            ),
+            "Correct it, for example with NTP. A second wrong clock can make keys expire early.",
         )
     })
 }

@@ -228,6 +228,38 @@ fn placement_and_resources() {
 }
 
 #[test]
+fn findings_that_a_node_reports() {
+    let with = |edit: fn(&mut crate::NodeReport)| cluster().with("b1", edit);
+    check(with(|it| it.clock_error_ms = -400), Healthy, "");
+    check(with(|it| it.clock_error_ms = -600), AtRisk, "wrong_clock");
+    check(
+        with(|it| (it.usage.maxmemory_bytes, it.usage.memory_limit_bytes) = (900, 512)),
+        AtRisk,
+        "maxmemory_above_limit",
+    );
+    check(
+        with(|it| it.stale_passwords = vec!["requirepass".into()]),
+        AtRisk,
+        "stale_password",
+    );
+    check(
+        with(|it| it.peers[0].is_electable = true),
+        AtRisk,
+        "plain_replica_electable",
+    );
+    check(
+        with(|it| it.open_bus = Some("x".into())),
+        Healthy,
+        "bus_open",
+    );
+    check(
+        with(|it| it.is_finalized = Some(false)),
+        Healthy,
+        "upgrade_not_finalized",
+    );
+}
+
+#[test]
 fn rejected_writes_are_an_outage() {
     let rejecting = |node| cluster().with(node, |it| it.write_error = Some("OOM full".into()));
     check(rejecting("a1"), NotServing, "writes_rejected");

@@ -31,7 +31,7 @@ fn call(client: &mut Client, request: Request) -> Result<Vec<u8>, FeedError> {
     }
 }
 
-fn info(client: &mut Client) -> LogInfo {
+pub fn info(client: &mut Client) -> LogInfo {
     LogInfo::decode(call(client, Request::Info).unwrap().into()).unwrap()
 }
 
@@ -41,7 +41,7 @@ fn read(client: &mut Client, from: Position) -> Result<Batch, FeedError> {
 }
 
 #[track_caller]
-fn records_after(client: &mut Client, mut from: Position) -> Vec<Record> {
+pub fn records_after(client: &mut Client, mut from: Position) -> Vec<Record> {
     let mut records = Vec::new();
     loop {
         let batch = read(client, from).unwrap();

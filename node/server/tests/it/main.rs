@@ -17,6 +17,7 @@ mod bus_interop;
 mod change_stream;
 mod cli;
 mod clients;
+mod clocks;
 mod config;
 mod containers;
 mod damage;

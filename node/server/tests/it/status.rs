@@ -16,7 +16,7 @@ fn holdfast(cluster: &Cluster, line: &str, nodes: &[NodeRef]) -> (Option<i32>, S
 }
 
 /// Repeats a command until it exits with `code` and prints `part`.
-fn expect(cluster: &mut Cluster, line: &str, node: NodeRef, code: i32, part: &str) {
+pub fn expect(cluster: &mut Cluster, line: &str, node: NodeRef, code: i32, part: &str) {
     let mut previous = String::new();
     cluster.wait(&format!("'{line}' to print '{part}'"), |cluster| {
         let (found, text) = holdfast(cluster, line, &[node]);

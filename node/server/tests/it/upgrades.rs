@@ -9,11 +9,15 @@ use crate::harness::client::Reply;
 use crate::harness::cluster::{TIME_LIMIT, tail};
 use crate::harness::*;
 use crate::migration::flat;
+use crate::status::expect;
 
 const OLDER: &str = "debug-format-level 1";
 const NEWEST: &str = "debug-format-level 0";
+const PREVIOUS: &str = "debug-format-level 9";
 /// The log level that `INFO durability` reports once all members run the newest version.
-const NEWEST_LEVEL: &str = "9";
+const UPGRADED_LEVEL: &str = "9";
+/// The log level of a new installation, and after an upgrade is finalized.
+const NEWEST_LEVEL: &str = "10";
 /// A value size that exceeds the entry size limit of level 1.
 const LARGE: usize = 40 << 20;
 
@@ -78,7 +82,7 @@ fn a_shard_is_upgraded_node_by_node_under_load() {
         restart_with(&mut cluster, node, NEWEST);
         cluster.wait_healthy();
     }
-    wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
+    wait_for_level(&mut cluster, &[a, b], UPGRADED_LEVEL);
     assert!(set_large(&mut cluster, "{t}large").is_ok());
     let primary = cluster.primary_of(0);
     patient(&cluster, primary).ok("JSON.SET {t}document . 1");
@@ -109,7 +113,7 @@ fn stream_state_of_redis_8_waits_for_all_members() {
         cluster.configure(node, NEWEST);
     }
     cluster.start_all();
-    wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
+    wait_for_level(&mut cluster, &[a, b], UPGRADED_LEVEL);
     for line in gated {
         let reply = cluster.router().run(line);
         assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
@@ -158,6 +162,52 @@ fn the_level_rises_when_all_nodes_are_upgraded_at_once() {
         cluster.configure(node, NEWEST);
     }
     cluster.start_all();
+    wait_for_level(&mut cluster, &[a, b], UPGRADED_LEVEL);
+}
+
+#[test]
+fn an_upgrade_can_be_rolled_back_until_it_is_finalized() {
+    let mut cluster = Cluster::new().common(PREVIOUS);
+    let nodes @ [a, b, witness] = cluster.add_durable_server();
+    for node in [a, b] {
+        restart_with(&mut cluster, node, NEWEST);
+    }
+    expect(
+        &mut cluster,
+        "upgrade finalize",
+        a,
+        1,
+        "runs an earlier release",
+    );
+    restart_with(&mut cluster, witness, NEWEST);
+    expect(&mut cluster, "status", a, 0, "can be rolled back");
+
+    // A node with a new disk must not end the period.
+    cluster.kill(b);
+    cluster.wipe(b);
+    cluster.start(b);
+    expect(&mut cluster, "status", a, 0, "can be rolled back");
+    for version in [PREVIOUS, NEWEST] {
+        for node in nodes {
+            restart_with(&mut cluster, node, version);
+            cluster.wait_complete(3);
+        }
+        wait_for_level(&mut cluster, &[a, b], UPGRADED_LEVEL);
+    }
+    expect(&mut cluster, "upgrade finalize", a, 0, "inalized");
+    wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
+}
+
+#[test]
+fn one_timer_finalizes_the_upgrade_on_all_nodes() {
+    let mut cluster = Cluster::new().common(PREVIOUS);
+    let nodes @ [a, b, witness] = cluster.add_durable_shard();
+    cluster.configure(witness, "upgrade-finalize-seconds 1");
+    for node in nodes.into_iter().rev() {
+        wait_for_level(&mut cluster, &[a, b], UPGRADED_LEVEL);
+        restart_with(&mut cluster, node, NEWEST);
+        cluster.wait_healthy();
+    }
     wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
 }
 
@@ -215,7 +265,7 @@ fn slots_move_to_a_shard_of_an_older_version_unless_they_have_epochs() {
     let [new, old, older] =
         [NEWEST, OLDER, OLDER].map(|version| cluster.add_node(&["durability quorum", version]));
     cluster.start_all();
-    wait_for_level(&mut cluster, &[new], NEWEST_LEVEL);
+    wait_for_level(&mut cluster, &[new], UPGRADED_LEVEL);
     cluster.add_slots(new, 0, 5000);
     cluster.add_slots(old, 5001, 10000);
     cluster.add_slots(older, 10001, 16383);

@@ -7,9 +7,22 @@ use holdfast_slot_migration::{Applied, SlotError, SlotRecord};
 use std::borrow::Cow;
 
 impl Replica {
-    /// Sets the Unix time that new proposals carry as their commit time.
+    /// Sets the current Unix time.
     pub fn set_time(&mut self, now_ms: u64) {
         self.now_ms = Some(now_ms);
+    }
+
+    /// Returns the commit time of the latest entry that is applied or proposed, or 0.
+    pub fn latest_time_ms(&self) -> u64 {
+        let applied = self.state().history.as_ref().and_then(|it| it.time_ms);
+        applied.unwrap_or(0).max(self.proposed_ms)
+    }
+
+    /// Returns the commit time for a new entry. After the shard's time was set back, commit times
+    /// stand still instead of decreasing.
+    pub(super) fn next_time_ms(&mut self) -> Option<u64> {
+        self.proposed_ms = self.now_ms?.max(self.latest_time_ms());
+        Some(self.proposed_ms)
     }
 
     pub fn history(&self) -> Cow<'_, History> {

@@ -97,7 +97,7 @@ fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bo
     let at = at
         .and_then(|ms| ms.checked_add(base_ms as i64))
         .ok_or_else(|| CmdError::invalid_expire(call.arg(0)))?;
-    let at = at.max(0) as u64;
+    let at = engine.with_ttl_margin(at.max(0) as u64, base_ms);
     let place = engine.place(call, key);
     let Some(current) = engine.live(call, place, key).map(|e| e.expiry()) else {
         call.reply_int(0);

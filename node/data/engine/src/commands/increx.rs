@@ -163,10 +163,10 @@ impl<'a> Options<'a> {
         Ok((lower, upper))
     }
 
-    fn ttl(&self, call: &Call<'_>) -> Result<Ttl, CmdError> {
+    fn ttl(&self, engine: &Engine, call: &Call<'_>) -> Result<Ttl, CmdError> {
         match self.time {
             Some((text, seconds, absolute)) => {
-                expire_time(call, text, seconds, absolute).map(Ttl::At)
+                expire_time(engine, call, text, seconds, absolute).map(Ttl::At)
             }
             None if self.keeps_expiry => {
                 Err(CmdError::Static("ERR ENX flag requires an expiration"))
@@ -193,7 +193,7 @@ fn increment<N: Number>(
     let by = N::named("Increment", options.increment.unwrap_or(b"1"))?
         .finite_or("ERR BYFLOAT increment cannot be Infinity")?;
     let (lower, upper) = options.bounds::<N>()?;
-    let ttl = options.ttl(call)?;
+    let ttl = options.ttl(engine, call)?;
     let key = call.arg(1);
     let place = engine.place(call, key);
     let (stored, expires) = match engine.live(call, place, key) {

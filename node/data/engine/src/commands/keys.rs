@@ -436,11 +436,10 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let at = match ttl {
         0 => None,
         ttl if absolute => Some(ttl as u64),
-        ttl => Some(
-            (ttl as u64)
-                .saturating_add(call.now_ms)
-                .min(i64::MAX as u64),
-        ),
+        ttl => {
+            let at = (ttl as u64).saturating_add(call.now_ms);
+            Some(engine.with_ttl_margin(at.min(i64::MAX as u64), call.now_ms))
+        }
     };
     if at.is_some_and(|at| has_passed(call, at)) {
         if replace && engine.delete_and_report(call, key) {

@@ -113,7 +113,7 @@ fn options<'a>(
         i += 1;
     }
     if let Some((text, seconds, absolute)) = time {
-        let ms = expire_time(call, text, seconds, absolute)?;
+        let ms = expire_time(engine, call, text, seconds, absolute)?;
         found.expiry = Expiry::At { ms, absolute };
     }
     Ok(found)
@@ -121,6 +121,7 @@ fn options<'a>(
 
 /// Converts an expiry argument to Unix milliseconds.
 pub(super) fn expire_time(
+    engine: &Engine,
     call: &Call<'_>,
     text: &[u8],
     seconds: bool,
@@ -132,14 +133,10 @@ pub(super) fn expire_time(
     } else {
         Some(value)
     };
-    let ms = ms.filter(|ms| *ms > 0);
-    let ms = if absolute {
-        ms
-    } else {
-        ms.and_then(|ms| ms.checked_add(call.now_ms as i64))
-    };
+    let base_ms = if absolute { 0 } else { call.now_ms };
     ms.filter(|ms| *ms > 0)
-        .map(|ms| ms as u64)
+        .and_then(|ms| ms.checked_add(base_ms as i64))
+        .map(|ms| engine.with_ttl_margin(ms as u64, base_ms))
         .ok_or_else(|| CmdError::invalid_expire(call.arg(0)))
 }
 
@@ -288,7 +285,7 @@ fn setnx(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn set_expiring(engine: &mut Engine, call: &mut Call<'_>, seconds: bool) -> CmdResult {
-    let ms = expire_time(call, call.arg(2), seconds, false)?;
+    let ms = expire_time(engine, call, call.arg(2), seconds, false)?;
     let expiry = Expiry::At {
         ms,
         absolute: false,

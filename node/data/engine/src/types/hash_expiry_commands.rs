@@ -221,7 +221,7 @@ fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bo
     let list = field_list::locate(engine, call, Family::Expire)?;
     let wanted = expire_options(call, (3..list.start).chain(list.end..call.argv.len()))?;
     let fields = field_list::items(call, &list, Family::Expire)?;
-    let at = instant(call, 2, base_ms, seconds)?;
+    let at = engine.with_ttl_margin(instant(call, 2, base_ms, seconds)?, base_ms);
     let (now, past) = (fields_now(call), has_passed(call, at));
     let Some(hash) = engine.write::<HashValue>(call, key)? else {
         call.reply_array(fields.len());

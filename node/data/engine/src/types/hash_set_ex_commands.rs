@@ -153,7 +153,7 @@ fn options(call: &Call<'_>, list: &Range<usize>, setting: bool) -> Result<Option
 
 impl Expiry {
     /// Returns the expiry time in Unix milliseconds, if one was given.
-    fn instant(self, call: &Call<'_>) -> Result<Option<u64>, CmdError> {
+    fn instant(self, engine: &Engine, call: &Call<'_>) -> Result<Option<u64>, CmdError> {
         let Expiry::Given {
             index,
             seconds,
@@ -163,7 +163,8 @@ impl Expiry {
             return Ok(None);
         };
         let base_ms = if absolute { 0 } else { call.now_ms };
-        instant(call, index, base_ms, seconds).map(Some)
+        let at = instant(call, index, base_ms, seconds)?;
+        Ok(Some(engine.with_ttl_margin(at, base_ms)))
     }
 }
 
@@ -182,7 +183,7 @@ fn hgetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     // A `WRONGTYPE` error takes precedence over an invalid time.
     let there = engine.read::<HashValue>(call, key)?.is_some();
-    let at = options.expiry.instant(call)?;
+    let at = options.expiry.instant(engine, call)?;
     let (now, past) = (fields_now(call), at.is_some_and(|at| has_passed(call, at)));
     if !there {
         call.reply_array(fields.len());
@@ -248,8 +249,10 @@ fn hsetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_int(0);
         return DONE;
     }
-    let at = options.expiry.instant(call)?;
-    if (options.fnx || options.fxx) && pairs.chunks_exact(2).any(|pair| field_refused(pair[0])) {
+    let is_refused =
+        (options.fnx || options.fxx) && pairs.chunks_exact(2).any(|pair| field_refused(pair[0]));
+    let at = options.expiry.instant(engine, call)?;
+    if is_refused {
         call.reply_int(0);
         return DONE;
     }

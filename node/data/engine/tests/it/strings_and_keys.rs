@@ -972,3 +972,24 @@ fn replies_match_recorded_valkey_replies() {
         Node::new(false, 5).script(keys);
     }
 }
+
+#[test]
+fn a_margin_extends_every_relative_ttl_and_no_other() {
+    let mut node = holdfast_fixtures::Node::new(false, 1);
+    node.engine.set_ttl_margin(5000);
+    let at = node.now_ms + 1000;
+    for (line, query, ms) in [
+        ("SET k v PX 1000", "PTTL k", 6000),
+        ("PSETEX k 1000 v", "PTTL k", 6000),
+        ("EXPIRE k 1", "PTTL k", 6000),
+        ("GETEX k EX 2", "PTTL k", 7000),
+        (&format!("PEXPIREAT k {at}"), "PTTL k", 1000),
+        ("EXPIRE k 0", "PTTL k", -2),
+        ("HSETEX h EX 1 FIELDS 1 f v", "HPTTL h FIELDS 1 f", 6000),
+        ("HEXPIRE h 2 FIELDS 1 f", "HPTTL h FIELDS 1 f", 7000),
+    ] {
+        node.run(line);
+        let reply = node.run(query);
+        assert!(reply.contains(&ms.to_string()), "{line}: {reply}");
+    }
+}

@@ -1,0 +1,152 @@
+//! Tests for the time that commands see, and for nodes whose wall clock is wrong.
+
+use crate::harness::client::words;
+use crate::harness::cluster::TIME_LIMIT;
+use crate::harness::{Cluster, NodeRef};
+use crate::log_reader::{info, records_after};
+use crate::status::expect;
+use crate::tools;
+use std::fs;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Adds an hour to the wall clock while the file `$AHEAD` exists, and subtracts one for `$BEHIND`.
+const SHIM: &str = r#"
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+static int has(const char *name) { return access(getenv(name), F_OK) == 0; }
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    int shift = clock == CLOCK_REALTIME ? has("AHEAD") - has("BEHIND") : 0;
+    int result = syscall(SYS_clock_gettime, clock, time);
+    time->tv_sec += 3600 * shift;
+    return result;
+}
+"#;
+const HOUR_MS: i64 = 3_600_000;
+
+fn flag(cluster: &Cluster, node: NodeRef, name: &str) -> PathBuf {
+    cluster.dir().join(format!("{name}-{}", cluster.port(node)))
+}
+
+/// Sets a node's clock `hours` ahead: -1, 0 or 1.
+fn shift(cluster: &Cluster, node: NodeRef, hours: i64) {
+    for (name, is_set) in [("AHEAD", hours > 0), ("BEHIND", hours < 0)] {
+        match is_set {
+            true => fs::write(flag(cluster, node, name), "").expect("written"),
+            false => drop(fs::remove_file(flag(cluster, node, name))),
+        }
+    }
+}
+
+fn spawn(cluster: &mut Cluster, node: NodeRef) {
+    let mut command = cluster.command(node);
+    command.env("LD_PRELOAD", cluster.dir().join("clock.so"));
+    command.envs(["AHEAD", "BEHIND"].map(|name| (name, flag(cluster, node, name))));
+    cluster.spawn_by(node, command);
+}
+
+/// Returns a durable server, with its primary, replica and witness.
+fn server() -> (Cluster, [NodeRef; 3]) {
+    let mut cluster = Cluster::new();
+    fs::write(cluster.dir().join("clock.c"), SHIM).expect("written");
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-o", "clock.so", "clock.c"]);
+    let (success, output) = tools::run(cc.current_dir(cluster.dir()), TIME_LIMIT);
+    assert!(success, "{output}");
+    let nodes = cluster.plan_durable_server();
+    nodes.into_iter().for_each(|node| spawn(&mut cluster, node));
+    cluster.wait_complete(3);
+    let primary = cluster.primary();
+    let replica = nodes[usize::from(primary == nodes[0])];
+    (cluster, [primary, replica, nodes[2]])
+}
+
+/// Takes a lock for ten minutes. Returns by how many hours its start is ahead of the true time.
+fn lock(cluster: &mut Cluster, key: &str) -> i64 {
+    let primary = cluster.primary();
+    let mut client = cluster.client(primary);
+    client.ok(&format!("SET {key} 1 EX 600"));
+    let start_ms = client.ask(&format!("PEXPIRETIME {key}"));
+    let start_ms = start_ms.parse::<i64>().expect("a time") - 600_000;
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("a time");
+    (start_ms - now.as_millis() as i64 + HOUR_MS / 2).div_euclid(HOUR_MS)
+}
+
+fn exists(cluster: &mut Cluster, key: &str) -> bool {
+    let primary = cluster.primary();
+    cluster.client(primary).ask(&format!("EXISTS {key}")) == "1"
+}
+
+#[test]
+fn a_command_sees_the_time_at_which_it_executes() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["cluster-enabled no"]);
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    let pipeline = b"SET token 1 PX 10\r\nDEBUG SLEEP 0.05\r\nEXISTS token\r\n";
+    client.socket().write_all(pipeline).expect("sent");
+    let replies = [(); 3].map(|()| words(&client.receive().expect("a reply")));
+    assert_eq!(replies, ["OK", "OK", "0"]);
+}
+
+#[test]
+fn one_wrong_clock_is_reported_and_ends_no_lock() {
+    let (mut cluster, [primary, replica, witness]) = server();
+    shift(&cluster, primary, -1);
+    assert_eq!(lock(&mut cluster, "lock"), 0);
+    expect(
+        &mut cluster,
+        "status",
+        witness,
+        1,
+        "s behind the other voters",
+    );
+    shift(&cluster, primary, 0);
+    expect(&mut cluster, "status", witness, 0, "HEALTHY");
+
+    shift(&cluster, replica, 1);
+    expect(
+        &mut cluster,
+        "status",
+        witness,
+        1,
+        "s ahead of the other voters",
+    );
+    cluster.kill(primary);
+    assert!(exists(&mut cluster, "lock"));
+    assert_eq!(lock(&mut cluster, "lock"), 0);
+
+    // After a restart of both, nothing shows which of the two clocks is right.
+    for node in [replica, witness] {
+        cluster.kill(node);
+    }
+    for node in [replica, witness] {
+        spawn(&mut cluster, node);
+    }
+    assert!(exists(&mut cluster, "lock"));
+    assert_eq!(lock(&mut cluster, "disputed"), 1);
+    spawn(&mut cluster, primary);
+    cluster.wait("the third clock to decide", |it| lock(it, "other") == 0);
+}
+
+#[test]
+fn a_change_of_two_clocks_is_followed_and_commit_times_do_not_decrease() {
+    let (mut cluster, [primary, replica, witness]) = server();
+    let first = info(&mut cluster.client(primary)).last;
+    for hours in [1, 0] {
+        for node in [replica, witness] {
+            shift(&cluster, node, hours);
+        }
+        cluster.wait("the majority's time", |it| lock(it, "lock") == hours);
+    }
+    let primary = cluster.primary();
+    let records = records_after(&mut cluster.client(primary), first);
+    let times: Vec<u64> = records.iter().filter_map(|it| it.time_ms).collect();
+    assert!(times.len() > 1 && times.is_sorted(), "{times:?}");
+}
