@@ -26,12 +26,10 @@
 //! itself first, so an attacker who connects obtains nothing for an offline password attack.
 //!
 //! An attacker that a joining node connects to can run such an attack, because it knows every input
-//! of the session except the password. A stronger protocol would not help: during slot migration,
-//! nodes send each other the same password with `AUTH`, as in Valkey. TLS prevents both attacks
-//! (`tls-cluster`, `tls-replication`).
+//! of the session except the password. A long password prevents that, as does `tls-cluster`.
 //!
 //! An attacker can relay the handshake between two members. It does not need to be on the network
-//! path, because the cluster bus trusts any claim that a node has moved. All traffic after the
+//! path, because an open cluster bus trusts any claim that a node has moved. All traffic after the
 //! handshake is therefore encrypted with keys derived from the session ([`crate::channel`]). This
 //! also applies inside TLS, where any client certificate is enough to relay a connection. A relay
 //! can do no more than disconnect the two members.
@@ -83,11 +81,11 @@ pub const MAGIC: [u8; 4] = *b"HfS1";
 pub const PASSWORDS: u32 = 6;
 
 /// Length of the first message, excluding the magic and the user name.
-const HELLO: usize = 74;
+pub const HELLO: usize = 74;
 /// Field offsets within the first message.
-const SHARD_AT: usize = 1;
-const TO_AT: usize = 21;
-const KEY_AT: usize = 41;
+pub const SHARD_AT: usize = 1;
+pub const TO_AT: usize = 21;
+pub const KEY_AT: usize = 41;
 /// Length of the AEAD authentication tag.
 const TAG: usize = 16;
 
@@ -242,7 +240,7 @@ impl From<ring::error::Unspecified> for Failure {
 /// The X25519 shared secret.
 type Shared = [u8; 32];
 
-fn shared(own: EphemeralPrivateKey, theirs: &[u8]) -> Result<Shared, Failure> {
+pub fn shared(own: EphemeralPrivateKey, theirs: &[u8]) -> Result<Shared, Failure> {
     let theirs = UnparsedPublicKey::new(&X25519, theirs);
     Ok(agree_ephemeral(own, &theirs, |common| {
         let mut shared = [0; 32];
@@ -252,13 +250,13 @@ fn shared(own: EphemeralPrivateKey, theirs: &[u8]) -> Result<Shared, Failure> {
 }
 
 /// The session state that both sides derive from the key exchange.
-struct Session {
+pub struct Session {
     key: hmac::Key,
-    policy: KeyPolicy,
+    pub policy: KeyPolicy,
 }
 
 impl Session {
-    fn new(known: &[u8; 32], shared: &Shared, transcript: &[&[u8]]) -> Session {
+    pub fn new(known: &[u8; 32], shared: &Shared, transcript: &[&[u8]]) -> Session {
         let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, known));
         context.update(shared);
         for part in transcript {
@@ -270,13 +268,13 @@ impl Session {
         }
     }
 
-    fn proof(&self, of: &[u8]) -> [u8; 32] {
+    pub fn proof(&self, of: &[u8]) -> [u8; 32] {
         let mut proof = [0; 32];
         proof.copy_from_slice(hmac::sign(&self.key, of).as_ref());
         proof
     }
 
-    fn proves(&self, of: &[u8], proof: &[u8]) -> bool {
+    pub fn proves(&self, of: &[u8], proof: &[u8]) -> bool {
         hmac::verify(&self.key, of, proof).is_ok()
     }
 
@@ -306,20 +304,20 @@ impl Session {
     }
 
     /// Wraps `stream` to encrypt all further traffic.
-    fn seal(&self, stream: Carried, reads: &[u8], writes: &[u8]) -> Result<Carried, Failure> {
+    pub fn seal(&self, stream: Carried, reads: &[u8], writes: &[u8]) -> Result<Carried, Failure> {
         let channel = Channel::new(stream, &self.proof(reads), &self.proof(writes), self.policy)?;
         Ok(Carried::Other(Box::new(channel)))
     }
 }
 
-const CALLER: &[u8] = b"caller";
-const RECEIVER: &[u8] = b"receiver";
+pub const CALLER: &[u8] = b"caller";
+pub const RECEIVER: &[u8] = b"receiver";
 /// The label that the receiver uses in its proof instead of [`RECEIVER`], to accept the caller's
 /// offer of key rotation ([`OFFER`]).
 const RECEIVER_ROTATES: &[u8] = b"receiver that rotates keys";
 /// Labels for deriving the record keys, one per sending side.
-const BY_CALLER: &[u8] = b"records of the caller";
-const BY_RECEIVER: &[u8] = b"records of the receiver";
+pub const BY_CALLER: &[u8] = b"records of the caller";
+pub const BY_RECEIVER: &[u8] = b"records of the receiver";
 /// The pre-shared value used when there is no password.
 const NO_PASSWORD: PasswordHash = [0; 32];
 
@@ -554,7 +552,23 @@ pub struct Known {
     pub takes_clients: bool,
 }
 
-/// Performs the receiver's side of the handshake after [`MAGIC`] has been read, and returns the
+/// The caller's first message, after [`MAGIC`].
+pub struct Hello {
+    pub fixed: [u8; HELLO],
+    user: Vec<u8>,
+}
+
+impl Hello {
+    pub async fn read(stream: &mut Carried) -> io::Result<Hello> {
+        let mut fixed = [0; HELLO];
+        stream.read_exact(&mut fixed).await?;
+        let mut user = vec![0; usize::from(fixed[HELLO - 1])];
+        stream.read_exact(&mut user).await?;
+        Ok(Hello { fixed, user })
+    }
+}
+
+/// Performs the receiver's side of the handshake after the first message, and returns the
 /// connection, encrypted if negotiated.
 ///
 /// A caller that knows only a secret from before a rebuild of the shard completes the handshake,
@@ -565,14 +579,11 @@ pub struct Known {
 /// See [`Failure`]. On a refusal, the caller has been sent the reason.
 pub async fn accept(
     mut stream: Carried,
+    Hello { fixed: hello, user }: Hello,
     from: IpAddr,
     known: impl Fn(&ShardId) -> Option<Known>,
     admission: impl Fn(&str, IpAddr) -> Admission,
 ) -> Result<(Proven, Carried), Failure> {
-    let mut hello = [0; HELLO];
-    stream.read_exact(&mut hello).await?;
-    let mut user = vec![0; usize::from(hello[HELLO - 1])];
-    stream.read_exact(&mut user).await?;
     // The slices have the right length, so the default ids are never used.
     let shard = ShardId::from_slice(&hello[SHARD_AT..TO_AT]).unwrap_or_default();
     let Some(purpose) = Purpose::of(hello[0] & !ENCRYPTS) else {

@@ -171,6 +171,7 @@ mod links;
 mod log;
 mod members;
 mod net;
+pub mod node_channel;
 mod promises;
 mod propose;
 mod raft;

@@ -32,14 +32,18 @@ use crate::error::ChangeError;
 use crate::frames;
 use crate::group::{Core, Group};
 #[cfg(not(madsim))]
-use crate::handshake::{self, Failure, Known, PASSWORDS, Refusal};
-use crate::links::{Carried, ConnectionKind, Credentials, Links};
+use crate::handshake::{self, Failure, Hello, Known, PASSWORDS, Refusal};
+use crate::links::{Carried, ConnectionKind, Credentials, Links, password_hash};
 #[cfg(not(madsim))]
 use crate::net::known_level;
 use crate::net::{MESSAGE_MAX, WINDOW};
-use crate::raft::Malformed;
 #[cfg(not(madsim))]
-use crate::secret::{Secret, Secrets};
+use crate::node_channel::IncomingCall;
+use crate::node_channel::Key;
+use crate::raft::Malformed;
+use crate::secret::Secret;
+#[cfg(not(madsim))]
+use crate::secret::Secrets;
 #[cfg(not(madsim))]
 use authenticated::Proven;
 pub use sender::is_superseded;
@@ -298,12 +302,27 @@ impl RaftServer {
 
     /// Authenticates a connection to the inter-node port, whose [`crate::MAGIC`] prefix has already
     /// been read. Returns once the connection is being served or has been rejected. The caller must
-    /// apply a timeout and limit concurrency.
+    /// apply a timeout and limit concurrency. A [call between nodes](crate::node_channel) is
+    /// returned for the caller to answer.
     ///
     /// # Errors
     /// Returns the reason for the rejection.
     #[cfg(not(madsim))]
-    pub async fn accept(&self, stream: Carried, from: IpAddr) -> Result<(), String> {
+    pub async fn accept(
+        &self,
+        mut stream: Carried,
+        from: IpAddr,
+    ) -> Result<Option<IncomingCall>, String> {
+        let hello = Hello::read(&mut stream).await;
+        let hello = hello.map_err(|error| error.to_string())?;
+        if IncomingCall::begins_with(&hello) {
+            return Ok(Some(IncomingCall { stream, hello }));
+        }
+        self.serve(stream, hello, from).await.map(|()| None)
+    }
+
+    #[cfg(not(madsim))]
+    async fn serve(&self, stream: Carried, hello: Hello, from: IpAddr) -> Result<(), String> {
         let (gate, called) = (self.shared.gate.get(), OnceLock::new());
         let known = |shard: &ShardId| {
             if gate::is_proxy(called.get_or_init(|| *shard)) {
@@ -335,7 +354,7 @@ impl RaftServer {
             let special = || gate?.admission(called.get()?, user, from);
             special().unwrap_or_else(|| links.admission(user, from))
         };
-        match handshake::accept(stream, from, known, admission).await {
+        match handshake::accept(stream, hello, from, known, admission).await {
             Ok((proven, stream)) if called.get().is_some_and(gate::is_proxy) => {
                 gate.ok_or("proxies are not accepted")?
                     .take(proven, stream)
@@ -503,6 +522,17 @@ impl RaftServer {
             .get(shard)
             .cloned()
             .map(Group::from_core)
+    }
+
+    /// Returns the key with which the members of `shard` authenticate
+    /// [calls between nodes](crate::node_channel), if this process is one of them.
+    pub fn shard_key(&self, shard: &ShardId) -> Option<Key> {
+        let core = self.shared.groups().get(shard).cloned()?;
+        let secret = &core.context.secrets.get()?.present;
+        // Anyone can derive this secret from the shard's ID.
+        let is_public = *secret == Secret::of_old_shard(*shard);
+        let labeled = [b"holdfast node channel", &secret.0[..]].concat();
+        (!is_public).then(|| password_hash(&labeled))
     }
 
     /// Returns all groups of this process, ordered by shard id.

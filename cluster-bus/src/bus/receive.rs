@@ -6,6 +6,7 @@ use crate::wire::{
     Body, DropReason, Header, Message, MessageType, PingBody, decode, max_taken, mflags, type_of,
 };
 use bytes::Bytes;
+use holdfast_ids::NodeId;
 use std::net::IpAddr;
 use tracing::{debug, info};
 
@@ -49,6 +50,35 @@ impl Bus {
             self.count_dropped(reason);
         }
         taken
+    }
+
+    /// Returns the node that a link belongs to, unless its handshake is incomplete.
+    pub fn node_of(&self, link: LinkId) -> Option<NodeId> {
+        let node = self.table.node(self.links.get(&link)?.node?);
+        (!node.has(flags::HANDSHAKE)).then_some(node.id)
+    }
+
+    /// Returns the other nodes whose handshake is complete.
+    pub fn other_ids(&self) -> impl Iterator<Item = NodeId> {
+        let nodes = self.table.iter().map(|(_, node)| node);
+        let others = nodes.filter(|node| !node.has(flags::MYSELF | flags::HANDSHAKE));
+        others.map(|node| node.id)
+    }
+
+    /// Returns whether a link was opened for an operator's `CLUSTER MEET` that is still unanswered.
+    /// A durable server sends `MEET` on its own.
+    pub fn is_invitation(&self, link: LinkId) -> bool {
+        let node = self.links.get(&link).and_then(|link| link.node);
+        let node = node.map(|ix| self.table.node(ix));
+        !self.cfg.server && node.is_some_and(|it| it.has(flags::HANDSHAKE) && it.has(flags::MEET))
+    }
+
+    /// Reports that an outbound link has reached a different node than [`Bus::node_of`].
+    pub fn on_wrong_node(&mut self, link: LinkId, now: Now) {
+        if let Some(ix) = self.links.get(&link).and_then(|link| link.node) {
+            self.lose_address(ix);
+        }
+        self.on_disconnected(link, now);
     }
 
     /// Swaps the two client ports in a message if the sender lists its plain and TLS ports in the

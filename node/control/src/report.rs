@@ -69,8 +69,8 @@ impl Control {
         name: NodeId,
     ) -> impl Future<Output = Result<(), ExecutorGone>> + use<> {
         let topology = self.topology(Some(name)).filter(|_| self.settings.quorum);
-        let (executor, mut auth) = (self.executor.clone(), Vec::new());
-        self.settings.credentials.write(&mut auth);
+        let executor = self.executor.clone();
+        let auth = self.settings.credentials.for_other_thread();
         let request = SetStarting(topology.map(|topology| Box::new(Starting { topology, auth })));
         async move { executor.begin_now(request).await.map(drop) }
     }
@@ -80,6 +80,7 @@ impl Control {
         let (witness_logs, disk) = (self.witness_logs(), self.disk_space());
         let (executor, migration) = (self.executor.clone(), self.migration.clone());
         let credentials = self.settings.credentials.clone();
+        let open_bus = self.host.as_ref().and_then(|host| host.node.why_open());
         spawn(async move {
             let disk = disk.await.unwrap_or_default();
             // Read the jobs before the log, so that a job that ends in between is not missing from
@@ -97,22 +98,20 @@ impl Control {
             if let Some(topology) = topology {
                 topology.add_to(&mut report);
             }
+            report.open_bus = open_bus;
             report.logs.extend(witness_logs);
             report.usage.disk_bytes = disk.size_bytes.saturating_sub(disk.reserved_bytes);
             report.usage.disk_available_bytes = disk.available_bytes;
-            let mut bytes = Vec::new();
             match to {
                 ReportTo::Client(token) => {
+                    let mut bytes = Vec::new();
                     write::bulk(&mut bytes, report.encode().as_bytes());
                     reply(&executor, token, bytes);
                 }
                 ReportTo::Thread(sender) => {
-                    credentials.write(&mut bytes);
+                    let auth = credentials.for_other_thread();
                     // The receiver may have timed out.
-                    let _ = sender.send(OwnReport {
-                        report,
-                        auth: bytes,
-                    });
+                    let _ = sender.send(OwnReport { report, auth });
                 }
             }
         });

@@ -15,6 +15,8 @@ use crate::routing::Routing;
 use bytes::Bytes;
 use holdfast_queue::WakeFlag;
 use std::fmt;
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
@@ -54,6 +56,9 @@ pub enum ToExecutor {
     Read { read: Read, now: bool },
     /// Wakes the executor so that it runs its end-of-turn work.
     Wake,
+    /// A client connection that another node has opened through the cluster port, and that node's
+    /// address. The driver takes it.
+    Client(UnixStream, SocketAddr),
     /// Gives tests and the simulator full access to the executor.
     #[cfg(any(test, madsim))]
     Visit(Visit),
@@ -88,6 +93,7 @@ impl fmt::Debug for ToExecutor {
             ToExecutor::Request { request, .. } => return request.fmt(f),
             ToExecutor::Read { .. } => "Read",
             ToExecutor::Wake => "Wake",
+            ToExecutor::Client(..) => "Client",
             #[cfg(any(test, madsim))]
             ToExecutor::Visit(_) => "Visit",
             ToExecutor::Forwarding(_) => "Passing",

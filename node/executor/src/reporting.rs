@@ -1,6 +1,6 @@
 //! State for the `HOLDFAST` command, and the conversion of a log's status for its report.
 
-pub use crate::core::control::{OwnReport, ReportTo};
+pub use crate::core::control::{OwnReport, PeerLogin, ReportTo};
 
 use holdfast_ids::ShardId;
 use holdfast_planner::NodeReport;
@@ -24,8 +24,7 @@ pub(crate) struct Reporting {
 /// What the control thread knows before it opens the logs.
 pub struct Starting {
     pub topology: Topology,
-    /// See [`OwnReport::auth`].
-    pub auth: Vec<u8>,
+    pub auth: PeerLogin,
 }
 
 /// This node and the others, as the control thread knows them.

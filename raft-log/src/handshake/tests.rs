@@ -61,7 +61,8 @@ async fn receive(
         })
     };
     let from = IpAddr::from([127, 0, 0, 1]);
-    accept(stream, from, known, |_, _| admission.clone()).await
+    let hello = Hello::read(&mut stream).await?;
+    accept(stream, hello, from, known, |_, _| admission.clone()).await
 }
 
 /// Runs both sides of a handshake and returns their results.

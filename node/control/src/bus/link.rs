@@ -1,20 +1,21 @@
 //! Cluster bus connections. Each link runs as its own task.
 
+use super::guard::{Guard, Refusal, Stance};
 use super::{Accepted, BusEvent};
 use bytes::{Buf, Bytes, BytesMut};
 use holdfast_cluster_bus::LinkId;
 use holdfast_cluster_bus::wire::{DropReason, frame_len};
 use holdfast_executor::mailbox::CountedBytes;
+use holdfast_ids::NodeId;
 #[cfg(not(madsim))]
 use holdfast_net::listen::{BACKLOG, listen_tcp};
-use holdfast_net::tls::peer::{PeerStream, set_low_latency};
+use holdfast_net::tls::peer::set_low_latency;
 use holdfast_net::tls::{Link, Tls};
-use holdfast_raft_log::{RaftServer, ticks};
+use holdfast_raft_log::node_channel::{NodeFailure, Service};
+use holdfast_raft_log::{Carried, RaftServer, ticks};
 use std::collections::VecDeque;
 use std::io;
-use std::net::IpAddr;
-#[cfg(not(madsim))]
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -48,6 +49,33 @@ const UNKNOWN_PEER_LIMIT: Duration = Duration::from_secs(10);
 /// spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// The start of a frame that is not a bus message. One byte follows, the sender's [`Stance`]. Only
+/// authenticated links carry it.
+const STANCE: [u8; 4] = *b"HfSt";
+
+/// What is known about the other end of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    Connecting,
+    /// It has not authenticated. Holds the time of the last attempt.
+    Anonymous(Instant),
+    /// It has not authenticated, but an operator has named its address in `CLUSTER MEET`.
+    Invited,
+    /// Holds its stance, once it has sent one.
+    Authenticated(NodeId, Option<Stance>),
+}
+
+/// How to authenticate an outbound link.
+pub(super) struct Authentication {
+    pub guard: Arc<Guard>,
+    /// Whether the link is for an operator's `CLUSTER MEET`.
+    pub is_invitation: bool,
+}
+
+pub(super) fn stance_frame(stance: Stance) -> Bytes {
+    [&STANCE[..], &[stance as u8]].concat().into()
+}
+
 /// A message in a link's send queue.
 #[derive(Debug)]
 struct Waiting {
@@ -64,6 +92,7 @@ pub(super) struct LinkTask {
     trusted: Arc<AtomicBool>,
     task: JoinHandle<()>,
     inbound: bool,
+    pub access: Access,
     /// When the connection was accepted, or `None` once the peer is known.
     unknown_peer_since: Option<Instant>,
 }
@@ -109,28 +138,16 @@ impl LinkTask {
         id: LinkId,
         (host, port): (String, u16),
         by_ipv6: bool,
-        tls: Tls,
+        (tls, authentication): (Tls, Option<Authentication>),
         limit: Duration,
         events: mpsc::Sender<BusEvent>,
     ) -> LinkTask {
         LinkTask::spawn(false, move |sends, queued, trusted| async move {
-            let dial = async {
-                let stream = reach(&tls, &host, port, by_ipv6).await?;
-                set_low_latency(&stream);
-                let peer = stream.peer_addr().ok().map(|addr| addr.ip());
-                let local = stream.local_addr().ok().map(|addr| addr.ip());
-                let stream = tls
-                    .connect(Link::Cluster, stream)
-                    .await
-                    .inspect_err(|error| {
-                        debug!("Error connecting to cluster node at {host}:{port}: {error}");
-                    })?;
-                Ok::<_, io::Error>((stream, peer, local))
-            };
+            let dial = dial((&host, port), by_ipv6, &tls, authentication);
             let end = match tokio::time::timeout(limit, dial).await {
-                Ok(Ok((stream, peer, local))) => {
+                Ok(Ok((stream, peer, local, node))) => {
                     if events
-                        .send(BusEvent::Connected(id, peer, local))
+                        .send(BusEvent::Connected(id, peer, local, node))
                         .await
                         .is_err()
                     {
@@ -175,6 +192,7 @@ impl LinkTask {
             trusted,
             task,
             inbound,
+            access: Access::Connecting,
             unknown_peer_since: inbound.then(Instant::now),
         }
     }
@@ -207,6 +225,62 @@ impl LinkTask {
     pub fn unknown_peer_since(&self) -> Option<Instant> {
         self.unknown_peer_since
     }
+}
+
+/// An outbound connection, its remote and local addresses, and the node that has authenticated.
+type Dialed = (Carried, Option<IpAddr>, Option<IpAddr>, Option<NodeId>);
+
+/// Opens an outbound link. If the peer does not authenticate and need not, connects again without.
+async fn dial(
+    (host, port): (&str, u16),
+    by_ipv6: bool,
+    tls: &Tls,
+    authentication: Option<Authentication>,
+) -> io::Result<Dialed> {
+    if let Some(Authentication {
+        guard,
+        is_invitation,
+    }) = authentication
+    {
+        let (stream, peer, local, _) = open((host, port), by_ipv6, tls).await?;
+        let why = match guard.call(stream, Service::Bus).await {
+            Ok(channel) => return Ok((channel.stream, peer, local, Some(channel.peer))),
+            Err(NodeFailure::Io(error)) => return Err(error),
+            Err(why) => why,
+        };
+        let is_wrong = matches!(why, NodeFailure::WrongPassword);
+        let is_refused = guard.is_closed() && (is_wrong || !is_invitation);
+        if is_wrong || is_refused {
+            let message = format_args!("Cannot authenticate the node at {host}:{port}: {why}");
+            guard.log_refusal(Refusal::Outgoing, message);
+        }
+        if is_refused {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+    }
+    open((host, port), by_ipv6, tls).await
+}
+
+async fn open((host, port): (&str, u16), by_ipv6: bool, tls: &Tls) -> io::Result<Dialed> {
+    let stream = reach(tls, host, port, by_ipv6).await?;
+    set_low_latency(&stream);
+    let peer = stream.peer_addr().ok().map(|addr| addr.ip());
+    let local = stream.local_addr().ok().map(|addr| addr.ip());
+    let stream = tls.connect(Link::Cluster, stream).await;
+    let stream = stream.inspect_err(|error| {
+        debug!("Error connecting to cluster node at {host}:{port}: {error}");
+    })?;
+    Ok((stream.into(), peer, local, None))
+}
+
+/// Tries in the background to exchange tickets with the node at an address.
+pub(super) fn probe(guard: Arc<Guard>, tls: Tls, host: String, port: u16) {
+    tokio::task::spawn(tokio::time::timeout(UNKNOWN_PEER_LIMIT, async move {
+        if let Ok((stream, ..)) = open((&host, port), false, &tls).await {
+            // The guard keeps the ticket. After a failure, the node is probed again.
+            let _ = guard.call(stream, Service::Tickets).await;
+        }
+    }));
 }
 
 /// Resolves `host` and connects to it. IPv6 addresses are tried first if `by_ipv6` is set, and IPv4
@@ -247,7 +321,7 @@ fn end_of(id: LinkId, error: &io::Error) -> BusEvent {
 /// bytes that were already read.
 async fn serve(
     (id, trusted, permits): (LinkId, Arc<AtomicBool>, LongMessagePermits),
-    stream: PeerStream,
+    stream: Carried,
     head: &[u8],
     sends: mpsc::UnboundedReceiver<Waiting>,
     queued: Arc<AtomicU64>,
@@ -270,6 +344,13 @@ async fn read<R: tokio::io::AsyncRead + Unpin>(
     let mut buffer = BytesMut::from(head);
     let mut long_message_permit = None;
     loop {
+        if let Some(&[stance, ..]) = buffer.strip_prefix(&STANCE) {
+            buffer.advance(STANCE.len() + 1);
+            if events.send(BusEvent::Stance(id, stance)).await.is_err() {
+                return BusEvent::Closed(id);
+            }
+            continue;
+        }
         match take_packet(&mut buffer, trusted) {
             Ok(Some(packet)) => {
                 if events.send(BusEvent::Packet(id, packet)).await.is_err() {
@@ -313,6 +394,9 @@ async fn read<R: tokio::io::AsyncRead + Unpin>(
 
 /// Splits the first message off the buffer if it is complete.
 fn take_packet(buffer: &mut BytesMut, trusted: &AtomicBool) -> Result<Option<Bytes>, DropReason> {
+    if STANCE.starts_with(buffer) {
+        return Ok(None);
+    }
     Ok(match frame_len(buffer)? {
         Some(len) if len > UNKNOWN_PEERS_MESSAGE_MAX && !trusted.load(Ordering::Relaxed) => {
             return Err(DropReason::BadLength);
@@ -349,7 +433,7 @@ async fn write<W: tokio::io::AsyncWrite + Unpin>(
 pub(super) struct Dispatcher {
     tls: Tls,
     events: mpsc::Sender<BusEvent>,
-    shards: Arc<OnceLock<RaftServer>>,
+    nodes: Arc<OnceLock<(RaftServer, Option<Arc<Guard>>)>>,
 }
 
 impl std::fmt::Debug for Dispatcher {
@@ -363,16 +447,16 @@ impl Dispatcher {
         Dispatcher {
             tls,
             events,
-            shards: Arc::default(),
+            nodes: Arc::default(),
         }
     }
 
-    pub fn serve_shards(&self, server: RaftServer) {
+    pub fn serve_nodes(&self, server: RaftServer, guard: Option<Arc<Guard>>) {
         // There is only one Raft server per process.
-        let _ = self.shards.set(server);
+        let _ = self.nodes.set((server, guard));
     }
 
-    async fn open(self, stream: TcpStream, peer: IpAddr) -> io::Result<()> {
+    async fn open(self, stream: TcpStream, peer: SocketAddr) -> io::Result<()> {
         set_low_latency(&stream);
         // Enable TCP keepalive to detect a peer that vanished without closing the connection. If
         // that peer returns, it opens a new connection, so this one would otherwise stay open
@@ -383,28 +467,59 @@ impl Dispatcher {
         let mut stream = self.tls.accept(Link::Cluster, stream).await?;
         let mut head = [0; 4];
         stream.read_exact(&mut head).await?;
+        let accepted = Accepted {
+            stream: stream.into(),
+            head: head.to_vec(),
+            peer: peer.ip(),
+            local,
+            node: None,
+        };
         #[cfg(not(madsim))]
         if head == holdfast_raft_log::MAGIC {
-            let shards = self.shards.get();
-            let shards =
-                shards.ok_or_else(|| io::Error::other("this node is not in a shard yet"))?;
-            return shards
-                .accept(stream.into(), peer)
-                .await
-                .map_err(io::Error::other);
+            return self.authenticate(accepted, peer).await;
         }
-        let accepted = Accepted {
-            stream,
-            head,
-            peer,
-            local,
-        };
+        self.hand_to_bus(accepted).await
+    }
+
+    async fn hand_to_bus(&self, accepted: Accepted) -> io::Result<()> {
+        let event = BusEvent::Accepted(Box::new(accepted));
         // The receiver is only dropped when the process exits.
-        let _ = self
-            .events
-            .send(BusEvent::Accepted(Box::new(accepted)))
-            .await;
+        let _ = self.events.send(event).await;
         Ok(())
+    }
+
+    #[cfg(not(madsim))]
+    async fn authenticate(&self, accepted: Accepted, from: SocketAddr) -> io::Result<()> {
+        // A caller would take a closed connection to mean that this node cannot authenticate.
+        let (server, guard) = loop {
+            match self.nodes.get() {
+                Some(nodes) => break nodes,
+                None => tokio::time::sleep(ACCEPT_PAUSE).await,
+            }
+        };
+        let call = server.accept(accepted.stream, from.ip()).await;
+        let Some(call) = call.map_err(io::Error::other)? else {
+            return Ok(());
+        };
+        let Some(guard) = guard else {
+            return call.decline().await;
+        };
+        let from = SocketAddr::new(from.ip().to_canonical(), from.port());
+        let channel = guard.answer(call, from.ip()).await;
+        let channel = channel.map_err(io::Error::other)?;
+        match channel.service {
+            Service::Tickets => Ok(()),
+            Service::Commands => guard.serve_tunnel(channel.stream, from).await,
+            Service::Bus => {
+                let accepted = Accepted {
+                    stream: channel.stream,
+                    head: Vec::new(),
+                    node: Some(channel.peer),
+                    ..accepted
+                };
+                self.hand_to_bus(accepted).await
+            }
+        }
     }
 }
 
@@ -434,10 +549,8 @@ pub(super) async fn accept(listener: TcpListener, dispatcher: Dispatcher) {
                 }
                 let dispatcher = dispatcher.clone();
                 unknown_peers.push_back(tokio::task::spawn(async move {
-                    let opened = tokio::time::timeout(
-                        UNKNOWN_PEER_LIMIT,
-                        dispatcher.open(stream, peer.ip()),
-                    );
+                    let opened =
+                        tokio::time::timeout(UNKNOWN_PEER_LIMIT, dispatcher.open(stream, peer));
                     // Log at debug level, as Valkey does, because anyone can connect repeatedly.
                     match opened.await {
                         Ok(Ok(())) => {}

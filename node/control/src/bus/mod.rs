@@ -14,17 +14,21 @@
 //!
 //! All traffic between nodes shares one port. The first bytes of a connection distinguish bus links
 //! from connections between shard members, which go to the Raft server (see [`link::Dispatcher`]).
+//! Durable nodes with a password authenticate their links (`guard`, `access`).
 //!
 //! Each connection has a task that splits the stream into messages. All tasks feed one bounded
 //! queue, so a flood of messages applies backpressure only to the senders. Outgoing messages wait
 //! in a per-link queue, bounded by `cluster-link-sendbuf-limit` and [`queue_max`].
 
+mod access;
 mod addresses;
 mod conf_file;
+pub(crate) mod guard;
 mod link;
 
 use bytes::Bytes;
 use conf_file::ConfFile;
+use guard::{Guard, Stance};
 use holdfast_cluster_bus::bus::TICK_MS;
 use holdfast_cluster_bus::wire::{DropReason, MessageType, type_of};
 use holdfast_cluster_bus::{Action, Bus, BusConfig, LinkId, NodesConf, Now};
@@ -33,10 +37,9 @@ use holdfast_executor::mailbox::LinkBytes;
 use holdfast_ids::{NodeId, ShardId, SlotSet};
 use holdfast_net::listen::is_absent;
 use holdfast_net::tls::Tls;
-use holdfast_net::tls::peer::PeerStream;
 use holdfast_raft_log::disk::{self, Disk};
-use holdfast_raft_log::{Clock, Moment, RaftServer, ticks};
-use link::{Dispatcher, LinkTask, LongMessagePermits, UNKNOWN_PEERS_MAX};
+use holdfast_raft_log::{Carried, Clock, Moment, ticks};
+use link::{Access, Dispatcher, LinkTask, LongMessagePermits, UNKNOWN_PEERS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -92,9 +95,12 @@ pub enum BusEvent {
     Tick,
     /// A peer connected and speaks the bus protocol.
     Accepted(Box<Accepted>),
-    /// An outbound connection was established. Holds the remote and local addresses.
-    Connected(LinkId, Option<IpAddr>, Option<IpAddr>),
+    /// An outbound connection was established. Holds the remote and local addresses, and the
+    /// node that has authenticated, if any.
+    Connected(LinkId, Option<IpAddr>, Option<IpAddr>, Option<NodeId>),
     Packet(LinkId, Bytes),
+    /// The peer on an authenticated link has reported whether its bus is closed.
+    Stance(LinkId, u8),
     Foreign(LinkId, DropReason),
     /// A connection closed or could not be established.
     Closed(LinkId),
@@ -105,13 +111,20 @@ pub enum BusEvent {
 }
 
 /// An inbound connection that was dispatched to the bus.
-#[derive(Debug)]
 pub struct Accepted {
-    stream: PeerStream,
+    stream: Carried,
     /// The bytes already read from the stream.
-    head: [u8; 4],
+    head: Vec<u8>,
     peer: IpAddr,
     local: Option<IpAddr>,
+    /// The node that has authenticated, if any.
+    node: Option<NodeId>,
+}
+
+impl std::fmt::Debug for Accepted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Accepted({})", self.peer)
+    }
 }
 
 /// A request from the bus to the rest of the server.
@@ -216,6 +229,7 @@ pub struct BusNode {
     tls: Tls,
     dispatcher: Dispatcher,
     permits: LongMessagePermits,
+    guard: Option<Arc<Guard>>,
 }
 
 impl Drop for BusNode {
@@ -304,6 +318,7 @@ impl BusNode {
             unresolved: addresses::UnresolvedNames::default(),
             dispatcher: Dispatcher::new(tls.clone(), node_events),
             permits: LongMessagePermits::default(),
+            guard: None,
             tls,
         };
         let mut listening = 0;
@@ -331,11 +346,6 @@ impl BusNode {
         node.helpers
             .push(tokio::task::spawn(link::tick(node.events_in.clone())));
         Ok(node)
-    }
-
-    /// Starts dispatching connections from shard members to `server`.
-    pub fn serve_shards(&self, server: RaftServer) {
-        self.dispatcher.serve_shards(server);
     }
 
     /// Returns the current time in the bus's representation.
@@ -430,8 +440,11 @@ impl BusNode {
                 if self.unwritten.is_some_and(|at| at.elapsed() > CONF_RETRY) {
                     self.bus.save_again();
                 }
+                self.review_access();
+                self.probe();
                 self.bus.on_tick(now);
             }
+            BusEvent::Accepted(accepted) if !self.admits(&accepted) => {}
             BusEvent::Accepted(accepted) => {
                 // Evict the oldest unknown peer, so that unknown peers cannot lock out real nodes.
                 if let (Some((oldest, _)), UNKNOWN_PEERS_MAX..) = self.unknown_peers() {
@@ -445,23 +458,46 @@ impl BusNode {
                 let peer = accepted.peer.to_string();
                 let id = self.bus.on_accepted(&peer, &local.unwrap_or_default(), now);
                 self.accepted += 1;
+                let access = match accepted.node {
+                    Some(node) => Access::Authenticated(node, None),
+                    None => Access::Anonymous(Instant::now()),
+                };
                 let task =
                     LinkTask::accepted(id, *accepted, self.permits.clone(), self.events_in.clone());
                 self.links.insert(id, task);
+                self.set_access(id, access);
             }
-            BusEvent::Connected(id, peer, local) => {
+            BusEvent::Connected(id, peer, local, node) => {
+                if !self.on_established(id, node) {
+                    self.end_link(id);
+                    return self.bus.on_disconnected(id, now);
+                }
                 let text = |ip: Option<IpAddr>| ip.map(|ip| ip.to_string()).unwrap_or_default();
                 self.bus.on_connected(id, &text(peer), &text(local), now);
             }
-            BusEvent::Packet(id, packet) => match self.bus.on_packet(id, &packet, now) {
-                Ok(()) if self.bus.is_of_known_node(id) => {
-                    if let Some(link) = self.links.get_mut(&id) {
-                        link.trust();
+            BusEvent::Packet(id, packet) => {
+                match self.bus.on_packet(id, &packet, now) {
+                    Ok(()) if self.bus.is_of_known_node(id) => {
+                        if let Some(link) = self.links.get_mut(&id) {
+                            link.trust();
+                        }
+                    }
+                    Ok(()) => {}
+                    Err(reason) => self.log_drop(reason),
+                }
+                self.note_invited(id, &packet);
+            }
+            BusEvent::Stance(id, byte) => {
+                if let Some(link) = self.links.get_mut(&id)
+                    && let Access::Authenticated(_, stance) = &mut link.access
+                {
+                    *stance = Some(Stance::of_byte(byte));
+                    // A joining node must close before the peer's next message finalizes it.
+                    if !self.is_closed() && Stance::of_byte(byte).is_closed() {
+                        self.review_access();
                     }
                 }
-                Ok(()) => {}
-                Err(reason) => self.log_drop(reason),
-            },
+            }
             BusEvent::Foreign(id, reason) => {
                 self.bus.count_dropped(reason);
                 self.log_drop(reason);
@@ -556,7 +592,7 @@ impl BusNode {
                         link,
                         (host, port),
                         by_ipv6,
-                        self.tls.clone(),
+                        (self.tls.clone(), self.authentication(link)),
                         Duration::from_millis(limit_ms),
                         self.events_in.clone(),
                     );
@@ -957,8 +993,9 @@ mod tests {
         let unknown_peer = unknown_peer.expect("a connection");
         let (stream, peer) = listener.accept().await.expect("the same");
         let accepted = Accepted {
-            stream: stream.into(),
-            head: holdfast_cluster_bus::wire::SIGNATURE,
+            stream: Carried::Tcp(stream),
+            head: holdfast_cluster_bus::wire::SIGNATURE.to_vec(),
+            node: None,
             peer: peer.ip(),
             local: None,
         };

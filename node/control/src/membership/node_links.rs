@@ -4,6 +4,7 @@
 //! The control loop updates it from the bus and the configuration. The groups query it again for
 //! each connection.
 
+use crate::bus::guard::Guard;
 use crate::shared_settings::{Replicator, View};
 use holdfast_cluster_bus::{Bus, NodeView};
 use holdfast_executor::config::Config;
@@ -13,7 +14,9 @@ use holdfast_ids::{NodeId, ShardId};
 use holdfast_net::tls::peer::set_low_latency;
 use holdfast_net::tls::{Link, Tls};
 use holdfast_raft_log::injected_bugs::injected;
-use holdfast_raft_log::{Admission, Credentials, Dialing, Links, Place, password_hash};
+use holdfast_raft_log::{
+    Admission, Credentials, Dialing, Links, PasswordHash, Place, password_hash,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -46,6 +49,9 @@ struct Known {
     displaced: BTreeSet<NodeId>,
     replicator: Weak<Replicator>,
     settings: Arc<View>,
+    guard: Option<Arc<Guard>>,
+    /// The node at each client address.
+    client_addresses: BTreeMap<(String, u16), NodeId>,
 }
 
 impl Known {
@@ -177,6 +183,47 @@ impl NodeLinks {
             .then_some(Credentials { user, password })
     }
 
+    /// Returns whether the default user needs a password, or `None` until the users are known.
+    pub(crate) fn has_password(&self) -> Option<bool> {
+        let logins = &self.lock().logins;
+        (!logins.are_unknown()).then(|| logins.of(b"default") != Some(Login::Free))
+    }
+
+    /// Returns the current logins that have a password.
+    pub(crate) fn passwords(&self) -> Vec<Credentials> {
+        let mut logins = self.current_logins();
+        logins.extend(self.default_login().filter(|it| !logins.contains(it)));
+        logins.retain(|it| !it.password.is_empty());
+        logins
+    }
+
+    /// Returns the hashes of the passwords with which another node can authenticate as `user`. A
+    /// node that has no users with passwords yet recognizes its cluster by its own login.
+    pub(crate) fn password_hashes(&self, user: &str) -> Vec<PasswordHash> {
+        let name = if user.is_empty() { "default" } else { user };
+        if let Some(Login::Passwords(hashes)) = self.lock().logins.of(name.as_bytes()) {
+            return hashes;
+        }
+        let mut own = self.passwords();
+        own.retain(|it| it.user == user && self.has_password() != Some(true));
+        let hashes = own.iter().map(|it| password_hash(it.password.as_bytes()));
+        hashes.collect()
+    }
+
+    pub(crate) fn set_guard(&self, guard: Arc<Guard>) {
+        self.lock().guard = Some(guard);
+    }
+
+    pub(crate) fn guard(&self) -> Option<Arc<Guard>> {
+        self.lock().guard.clone()
+    }
+
+    /// Returns the node that announces a client address.
+    pub(crate) fn node_at(&self, host: &str, port: u16) -> Option<NodeId> {
+        let address = (host.to_owned(), port);
+        self.lock().client_addresses.get(&address).copied()
+    }
+
     fn update_settings_view(&self, bus: &Bus, nodes: &[NodeView]) {
         let others = || nodes.iter().filter(|it| !it.myself && !it.handshake);
         let reachable = others().filter(|it| !bus.has_no_log(&it.id) && !it.failed && !it.suspect);
@@ -244,6 +291,21 @@ impl NodeLinks {
         let may_have_log = |node: &&NodeView| !node.witness && !bus.has_no_log(&node.id);
         let logged = nodes.iter().filter(may_have_log);
         let logged = logged.map(|node| (node.id, node.shard)).collect();
+        let mut client_addresses = BTreeMap::new();
+        // A node that has lost its address to another must not hide it.
+        let (live, lost): (Vec<_>, Vec<_>) = nodes.iter().partition(|it| !it.failed && !it.suspect);
+        for node in lost.into_iter().chain(live).filter(|it| !it.handshake) {
+            let hosts = [
+                &node.ip,
+                &node.hostname,
+                &node.client_ipv4,
+                &node.client_ipv6,
+            ];
+            for host in hosts {
+                let ports = [node.port, node.tls_port];
+                client_addresses.extend(ports.map(|port| ((host.clone(), port), node.id)));
+            }
+        }
         let places = nodes.into_iter().map(|node| {
             // Fall back to loopback for a node that has not learned its own address yet.
             let ip = Some(node.ip).filter(|ip| !ip.is_empty());
@@ -262,6 +324,7 @@ impl NodeLinks {
             places.append(&mut known.places);
         }
         known.places = places;
+        known.client_addresses = client_addresses;
         known.shards = shards;
         known.logged = logged;
     }

@@ -5,25 +5,31 @@
 //! is deleted only if no write can have intervened: if the pause ends early because this node loses
 //! leadership, the command fails and the keys remain on both sides.
 
-use super::peer::{Credentials, connect_from_any, read_reply};
+use super::peer::{Credentials, read_reply};
 use super::sockets::{KEPT_FOR, Sockets};
 use bytes::Bytes;
 use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle};
-use holdfast_executor::migrate::command::{Dumped, Migrate, MigrateFailure};
+use holdfast_executor::migrate::command::{
+    Dumped, Migrate, MigrateFailure, RESTORE_LATE, RESTORE_WITHIN,
+};
 use holdfast_executor::requests::{CollectKeys, FinishMigrate, NoteSockets};
 use holdfast_feed::migrated::{Fingerprint, fingerprint};
-use holdfast_net::tls::Link;
-use holdfast_net::tls::peer::PeerStream;
+use holdfast_raft_log::Carried;
 use holdfast_resp::reply::Reply;
 use holdfast_resp::write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// Number of attempts to make while the primary is briefly without a lease.
 const LEASE_TRIES: u32 = 100;
 /// Delay between these attempts.
 const LEASE_WAIT: Duration = Duration::from_millis(10);
+/// The first deadline for a transfer between durable shards, and the transfer rate by which it grows
+/// for large values. It normally passes before a crashed source can have a successor.
+const WINDOW_MIN: Duration = Duration::from_millis(250);
+const BYTES_PER_MS: usize = 50_000;
 
 /// The error returned when sending is aborted because leadership may have been lost.
 const REPLACED: &str =
@@ -156,8 +162,7 @@ async fn send(command: &Migrate, dumped: &[Dumped], asking: bool, sockets: &Sock
             Ok(sent) => return sent,
         }
     }
-    let way = (&sockets.tls, Link::Cluster);
-    let Ok(stream) = connect_from_any(host, port, way, command.timeout).await else {
+    let Ok(stream) = sockets.connect(command).await else {
         let error = "IOERR error or timeout connecting to the client";
         return (Vec::new(), Some(error.into()), None);
     };
@@ -175,80 +180,183 @@ struct Broken {
     heard: bool,
 }
 
+/// One connection's transfer, and its result so far.
+struct Transfer<'a> {
+    stream: Carried,
+    command: &'a Migrate,
+    /// Commands that have not been written yet.
+    out: Vec<u8>,
+    /// Received bytes that have not been parsed yet.
+    buf: Vec<u8>,
+    there: Vec<Stored>,
+    /// The first error reply.
+    refused: Option<String>,
+    heard: bool,
+}
+
+impl Transfer<'_> {
+    async fn flush(&mut self) -> Result<(), &'static str> {
+        let out = std::mem::take(&mut self.out);
+        let writing = async {
+            self.stream.write_all(&out).await?;
+            self.stream.flush().await
+        };
+        let written = timeout(self.command.timeout, writing).await;
+        self.heard |= written.is_err();
+        let written = written.ok().and_then(Result::ok);
+        written.ok_or("IOERR error or timeout writing to target instance")
+    }
+
+    /// Reads a reply, and returns its text if it is an error.
+    async fn next_error(&mut self) -> Result<Option<String>, &'static str> {
+        let reading = read_reply(&mut self.stream, &mut self.buf);
+        let reply = timeout(self.command.timeout, reading).await;
+        self.heard |= !matches!(reply, Ok(Err(_)));
+        match reply {
+            Ok(Ok(Reply::Error(error))) => Ok(Some(String::from_utf8_lossy(&error).into_owned())),
+            Ok(Ok(_)) => Ok(None),
+            Ok(Err(_)) | Err(_) => Err("IOERR error or timeout reading to target instance"),
+        }
+    }
+
+    fn note_error(&mut self, text: &str) {
+        let error = || format!("ERR Target instance replied with error: {text}");
+        self.refused.get_or_insert_with(error);
+    }
+
+    fn queue_keys(&mut self, word: &[u8], keys: &[Dumped]) {
+        for key in keys {
+            let ttl = key.ttl_ms.to_string();
+            let mut argv: Vec<&[u8]> = vec![word, &key.key, ttl.as_bytes(), &key.payload];
+            if self.command.replace {
+                argv.push(b"REPLACE");
+            }
+            write::command(&mut self.out, &argv);
+        }
+    }
+
+    /// Writes the queued commands, and reads the replies to the first `count`, which prepare the
+    /// connection. Returns whether they have succeeded.
+    async fn prepare(&mut self, count: usize) -> Result<bool, &'static str> {
+        self.flush().await?;
+        let mut is_ready = true;
+        for _ in 0..count {
+            if let Some(text) = self.next_error().await? {
+                self.note_error(&text);
+                is_ready = false;
+            }
+        }
+        Ok(is_ready)
+    }
+
+    /// Sends keys after `before` queued commands. Returns those that have missed their deadline.
+    async fn send_keys<'k>(
+        &mut self,
+        before: usize,
+        word: &[u8],
+        keys: &'k [Dumped],
+    ) -> Result<&'k [Dumped], &'static str> {
+        self.queue_keys(word, keys);
+        // If `AUTH` or `SELECT` has failed, the keys do not reach the intended database.
+        let is_placed = self.prepare(before).await?;
+        let mut first_late = keys.len();
+        for (at, key) in keys.iter().enumerate() {
+            match self.next_error().await? {
+                Some(text) if text == RESTORE_LATE => first_late = first_late.min(at),
+                Some(text) => self.note_error(&text),
+                None if is_placed => {
+                    let stored = fingerprint(self.command.db, &key.payload);
+                    self.there.push((key.key.clone(), stored));
+                }
+                None => {}
+            }
+        }
+        Ok(&keys[first_late..])
+    }
+
+    /// Sends keys such that the target cannot store one after this function has returned.
+    ///
+    /// The target first confirms a deadline, which it measures on its own monotonic clock. If the
+    /// transfer then breaks, the write pause lasts until that deadline has passed. The deadline is
+    /// short to keep that pause short, and keys that miss it are sent again with a longer one.
+    async fn send_with_deadline(
+        &mut self,
+        mut before: usize,
+        mut keys: &[Dumped],
+        is_node: bool,
+    ) -> Result<(), &'static str> {
+        let bytes: usize = keys.iter().map(|key| key.payload.len()).sum();
+        let mut window = WINDOW_MIN + Duration::from_millis((bytes / BYTES_PER_MS) as u64);
+        while !keys.is_empty() {
+            window = window.min(self.command.timeout);
+            let capability = format!("{RESTORE_WITHIN}{}", window.as_millis());
+            write::command(&mut self.out, &["CLIENT", "CAPA", &capability]);
+            let is_ready = self.prepare(std::mem::take(&mut before)).await?;
+            // Other servers may not know the command.
+            let denial = self.next_error().await?.filter(|_| is_node);
+            if let Some(text) = denial.as_ref().filter(|it| it.starts_with("NOPERM")) {
+                self.note_error(text);
+                return Ok(());
+            } else if !is_ready {
+                return Ok(());
+            }
+            let deadline = Instant::now() + window;
+            let sent = self.send_keys(0, b"RESTORE-ASKING", keys).await;
+            if sent.is_err() {
+                sleep_until(deadline).await;
+            }
+            let late = sent?;
+            if late.len() == keys.len() && window == self.command.timeout {
+                self.note_error(RESTORE_LATE);
+                break;
+            }
+            (keys, window) = (late, window * 2);
+        }
+        Ok(())
+    }
+}
+
 async fn send_on(
-    mut stream: PeerStream,
+    stream: Carried,
     command: &Migrate,
     dumped: &[Dumped],
     asking: bool,
     sockets: &Sockets,
 ) -> Result<Sent, Broken> {
-    let mut there = Vec::new();
-    let mut out = Vec::new();
+    let mut it = Transfer {
+        stream,
+        command,
+        out: Vec::new(),
+        buf: Vec::new(),
+        there: Vec::new(),
+        refused: None,
+        heard: false,
+    };
     let credentials = Credentials {
         user: command.user.clone(),
         password: command.password.clone(),
         ..Credentials::default()
     };
-    let mut before = usize::from(credentials.write(&mut out));
-    write::command(&mut out, &["SELECT", &command.db.to_string()]);
-    before += 1;
-    let word: &[u8] = if asking {
-        b"RESTORE-ASKING"
+    let before = usize::from(credentials.write(&mut it.out)) + 1;
+    write::command(&mut it.out, &["SELECT", &command.db.to_string()]);
+    let sent = if asking && sockets.is_durable() {
+        let is_node = sockets.is_node(&command.host, command.port);
+        it.send_with_deadline(before, dumped, is_node).await
     } else {
-        b"RESTORE"
+        let word = if asking { "RESTORE-ASKING" } else { "RESTORE" };
+        it.send_keys(before, word.as_bytes(), dumped)
+            .await
+            .map(drop)
     };
-    for d in dumped {
-        let ttl = d.ttl_ms.to_string();
-        let mut argv: Vec<&[u8]> = vec![word, &d.key, ttl.as_bytes(), &d.payload];
-        if command.replace {
-            argv.push(b"REPLACE");
-        }
-        write::command(&mut out, &argv);
-    }
-    let writing = async {
-        stream.write_all(&out).await?;
-        stream.flush().await
-    };
-    let written = tokio::time::timeout(command.timeout, writing).await;
-    if !matches!(written, Ok(Ok(()))) {
+    if let Err(error) = sent {
         return Err(Broken {
-            there,
-            error: "IOERR error or timeout writing to target instance".into(),
-            heard: written.is_err(),
+            there: it.there,
+            error: it.refused.unwrap_or_else(|| error.into()),
+            heard: it.heard,
         });
     }
-    let mut refused: Option<String> = None;
-    let mut misplaced = false;
-    let mut buf = Vec::new();
-    for i in 0..before + dumped.len() {
-        let reply = tokio::time::timeout(command.timeout, read_reply(&mut stream, &mut buf)).await;
-        match reply {
-            Ok(Ok(Reply::Error(error))) => {
-                let text = String::from_utf8_lossy(&error).into_owned();
-                refused.get_or_insert(format!("ERR Target instance replied with error: {text}"));
-                // If `AUTH` or `SELECT` failed, the keys that follow do not reach the intended
-                // database.
-                misplaced |= i < before;
-            }
-            Ok(Ok(_)) => {
-                if let Some(d) = i.checked_sub(before).and_then(|i| dumped.get(i))
-                    && !misplaced
-                {
-                    there.push((d.key.clone(), fingerprint(command.db, &d.payload)));
-                }
-            }
-            Ok(Err(_)) | Err(_) => {
-                let error = "IOERR error or timeout reading to target instance";
-                return Err(Broken {
-                    there,
-                    error: refused.unwrap_or_else(|| error.into()),
-                    heard: reply.is_err() || i > 0,
-                });
-            }
-        }
-    }
-    let kept = sockets.keep(&command.host, command.port, stream);
-    Ok((there, refused, Some(kept)))
+    let kept = sockets.keep(&command.host, command.port, it.stream);
+    Ok((it.there, it.refused, Some(kept)))
 }
 
 #[cfg(all(test, not(madsim)))]

@@ -105,7 +105,7 @@ async fn run(
     (mut rx, shared): (mpsc::UnboundedReceiver<Vec<u8>>, &Shared),
     event: &(impl Fn(LinkEvent) + Send + Sync),
 ) -> Result<(), String> {
-    let mut stream = connect_to(peer, &credentials.tls, connect_limit).await?;
+    let mut stream = connect_to(peer, credentials, connect_limit).await?;
     let mut buf = Vec::new();
     let mut auth = Vec::new();
     if credentials.write(&mut auth) {

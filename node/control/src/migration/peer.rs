@@ -1,11 +1,15 @@
 //! Requests to other nodes. Each uses a new connection for one command and its reply.
 
 use super::directory::Peer;
+use crate::bus::guard::Guard;
 use crate::membership::NodeLinks;
+use holdfast_executor::reporting::PeerLogin;
 use holdfast_net::tls::peer::PeerStream;
 use holdfast_net::tls::{Link, Tls};
+use holdfast_raft_log::Carried;
 use holdfast_resp::{reply::Reply, write};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -26,7 +30,7 @@ pub struct Credentials {
     pub password: Option<String>,
     /// The TLS configuration for these connections.
     pub tls: Tls,
-    /// Supplies this node's key once the password has been retired.
+    /// Supplies tunnels, and this node's key once the password has been retired.
     pub links: Option<NodeLinks>,
 }
 
@@ -57,6 +61,41 @@ impl Credentials {
         true
     }
 
+    /// Returns what opens tunnels. A node without a password may log in with its TLS certificate,
+    /// which a tunnel does not present.
+    fn guard(&self) -> Option<Arc<Guard>> {
+        let has_only_certificate = self.password.is_none() && self.tls.is_for(Link::Replication);
+        self.links
+            .as_ref()?
+            .guard()
+            .filter(|_| !has_only_certificate)
+    }
+
+    /// Returns what another thread needs to log in to the nodes of this cluster.
+    pub fn for_other_thread(&self) -> PeerLogin {
+        let mut login = PeerLogin::default();
+        self.write(&mut login.command);
+        let credentials = self.clone();
+        login.tunnel = Some(Arc::new(move |host: &str, port| {
+            let (credentials, host) = (credentials.clone(), host.to_owned());
+            Box::pin(async move { credentials.tunnel_at(&host, port).await })
+        }));
+        login
+    }
+
+    /// Opens a tunnel to the node with this client address. A closed bus knows all nodes, so any
+    /// other address must not get the password.
+    async fn tunnel_at(&self, host: &str, port: u16) -> Result<Option<Carried>, String> {
+        let (Some(links), Some(guard)) = (&self.links, self.guard()) else {
+            return Ok(None);
+        };
+        match links.node_at(host, port) {
+            Some(node) => guard.tunnel(node, &self.tls, CONNECT_LIMIT).await,
+            None if guard.is_closed() => Err("no known node has this address".into()),
+            None => Ok(None),
+        }
+    }
+
     /// Appends `AUTH` if a password is set. Returns whether it did.
     pub fn write_configured(&self, out: &mut Vec<u8>) -> bool {
         let Some(password) = &self.password else {
@@ -70,17 +109,27 @@ impl Credentials {
     }
 }
 
-/// Connects to a node's client port.
+/// Opens a client connection to a node: through its cluster port if it authenticates there, and
+/// otherwise on its client port.
 ///
 /// # Errors
 /// Returns a user-facing message.
-pub async fn connect_to(peer: &Peer, tls: &Tls, limit: Duration) -> Result<PeerStream, String> {
-    let link = Link::Replication;
+pub async fn connect_to(
+    peer: &Peer,
+    credentials: &Credentials,
+    limit: Duration,
+) -> Result<Carried, String> {
+    let (tls, link) = (&credentials.tls, Link::Replication);
+    if let Some(guard) = credentials.guard()
+        && let Some(stream) = guard.tunnel(peer.node, tls, limit).await?
+    {
+        return Ok(stream);
+    }
     let port = match tls.is_for(link) {
         true => peer.tls_port,
         false => peer.port,
     };
-    connect(&peer.host, port, (tls, link), limit).await
+    Ok(connect(&peer.host, port, (tls, link), limit).await?.into())
 }
 
 /// Opens a connection, using TLS if it is configured for this kind of `link`.
@@ -121,17 +170,21 @@ async fn shake_hands(
     };
     // Disable Nagle's algorithm. A failure only costs latency.
     let _ = stream.set_nodelay(true);
-    // Reset the connection on close, discarding unsent data. Otherwise the kernel would keep
-    // retransmitting for minutes after a network failure. A late command could then deliver a key
-    // that clients have since deleted, or lift a write pause that a later attempt relies on.
-    #[cfg(not(madsim))]
-    let _ = socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO));
+    reset_on_close(&stream);
     let handshake = tls.connect(link, stream);
     match tokio::time::timeout(limit, handshake).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(format!("TLS: {error}")),
         Err(_) => Err("timed out".into()),
     }
+}
+
+/// Makes closing the connection discard unsent data. Otherwise the kernel would keep retransmitting
+/// for minutes after a network failure. A late command could then deliver a key that clients have
+/// since deleted, or lift a write pause that a later attempt relies on.
+pub(crate) fn reset_on_close(_stream: &TcpStream) {
+    #[cfg(not(madsim))]
+    let _ = socket2::SockRef::from(_stream).set_linger(Some(Duration::ZERO));
 }
 
 /// Reads one reply, leaving any further bytes in `buf`.
@@ -170,7 +223,7 @@ pub async fn call(
     credentials: &Credentials,
     argv: &[Vec<u8>],
 ) -> Result<Reply, String> {
-    let mut stream = connect_to(peer, &credentials.tls, CONNECT_LIMIT).await?;
+    let mut stream = connect_to(peer, credentials, CONNECT_LIMIT).await?;
     let talk = async {
         let mut out = Vec::new();
         let authenticates = credentials.write(&mut out);

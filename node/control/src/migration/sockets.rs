@@ -1,11 +1,14 @@
 //! The `MIGRATE` connection cache, which reuses connections for further keys to the same server.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use holdfast_net::tls::Tls;
-use holdfast_net::tls::peer::PeerStream;
+use super::peer::connect_from_any;
+use crate::membership::NodeLinks;
+use holdfast_executor::migrate::command::Migrate;
+use holdfast_net::tls::{Link, Tls};
+use holdfast_raft_log::Carried;
 
 /// Maximum number of cached connections.
 const KEPT_MAX: usize = 64;
@@ -16,17 +19,19 @@ pub const KEPT_FOR: Duration = Duration::from_secs(10);
 type Place = (String, u16);
 
 /// A cache of idle connections, at most one per server.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Sockets {
     /// The TLS configuration for new connections.
-    pub tls: Tls,
+    tls: Tls,
+    /// Set on a durable node that has a bus.
+    links: OnceLock<NodeLinks>,
     kept: Mutex<Kept>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Kept {
     /// Each connection has a sequence number that orders it by age.
-    streams: BTreeMap<Place, (u64, PeerStream)>,
+    streams: BTreeMap<Place, (u64, Carried)>,
     next: u64,
 }
 
@@ -34,8 +39,42 @@ impl Sockets {
     pub fn new(tls: Tls) -> Sockets {
         Sockets {
             tls,
-            kept: Mutex::default(),
+            ..Sockets::default()
         }
+    }
+
+    pub(crate) fn set_links(&self, links: NodeLinks) {
+        // There is only one set of links per process.
+        let _ = self.links.set(links);
+    }
+
+    /// Whether this node is durable and has a bus.
+    pub fn is_durable(&self) -> bool {
+        self.links.get().is_some()
+    }
+
+    /// Whether the address is that of a node of this node's cluster.
+    pub fn is_node(&self, host: &str, port: u16) -> bool {
+        let links = self.links.get();
+        links.is_some_and(|links| links.node_at(host, port).is_some())
+    }
+
+    /// Opens a new connection: a tunnel if the address is that of a node that authenticates.
+    ///
+    /// # Errors
+    /// Returns a user-facing message.
+    pub async fn connect(&self, command: &Migrate) -> Result<Carried, String> {
+        let (host, port, limit) = (&command.host, command.port, command.timeout);
+        // Without a password, the login may be this node's certificate.
+        let needs_tls = command.password.is_none() && self.tls.is_for(Link::Cluster);
+        if let Some(links) = self.links.get().filter(|_| !needs_tls)
+            && let (Some(node), Some(guard)) = (links.node_at(host, port), links.guard())
+            && let Some(stream) = guard.tunnel(node, &self.tls, limit).await?
+        {
+            return Ok(stream);
+        }
+        let stream = connect_from_any(host, port, (&self.tls, Link::Cluster), limit).await;
+        stream.map(Carried::from)
     }
 
     fn lock(&self) -> MutexGuard<'_, Kept> {
@@ -48,14 +87,14 @@ impl Sockets {
     }
 
     /// Removes and returns the cached connection to a server, if there is one.
-    pub fn take(&self, host: &str, port: u16) -> Option<PeerStream> {
+    pub fn take(&self, host: &str, port: u16) -> Option<Carried> {
         let found = self.lock().streams.remove(&(host.to_string(), port));
         found.map(|(_, stream)| stream)
     }
 
     /// Caches a connection that has no outstanding replies. Returns the number to pass to
     /// [`expire`](Self::expire) after the idle timeout.
-    pub fn keep(&self, host: &str, port: u16, stream: PeerStream) -> u64 {
+    pub fn keep(&self, host: &str, port: u16, stream: Carried) -> u64 {
         let mut kept = self.lock();
         let number = kept.next;
         kept.next += 1;

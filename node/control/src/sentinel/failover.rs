@@ -5,8 +5,10 @@
 //! here and over the same kind of connection. The primary authorizes it and logs denials.
 
 use super::view::{ClientRoute, Node};
+use crate::bus::guard::Guard;
 use holdfast_net::tls::peer::PeerStream;
 use holdfast_net::tls::{Link, Tls};
+use holdfast_raft_log::Carried;
 use holdfast_resp::reply::{self, Reply};
 use holdfast_resp::write;
 use std::io;
@@ -25,16 +27,19 @@ pub type Login = Vec<Vec<u8>>;
 ///
 /// # Errors
 /// Returns the error reply for the client, including its error code.
-pub async fn request(
+pub(super) async fn request(
     primary: &Node,
     way: &ClientRoute,
     login: &Login,
-    tls: &Tls,
+    (tls, guard): (&Tls, Option<&Guard>),
 ) -> Result<(), String> {
     let (host, port) = primary.place(way);
     let advice = format!("Send FAILOVER to the primary at {host}:{port}");
     let exchange = async {
-        let mut stream = connect(primary, way, tls).await?;
+        let mut stream = match tunnel(primary, way, tls, guard).await? {
+            Some(stream) => stream,
+            None => connect(primary, way, tls).await?.into(),
+        };
         // This node's certificate may authenticate the connection as a user. `RESET` drops that
         // identity.
         if way.reach.tls {
@@ -79,6 +84,26 @@ fn refusal(error: &str, advice: &str) -> String {
     }
 }
 
+/// Opens a tunnel to the primary if the password would otherwise travel in plaintext. A closed bus
+/// implies a password, so protected mode does not apply.
+async fn tunnel(
+    primary: &Node,
+    way: &ClientRoute,
+    tls: &Tls,
+    guard: Option<&Guard>,
+) -> io::Result<Option<Carried>> {
+    let is_plaintext = !way.reach.tls && primary.ports[0] != 0;
+    let Some(guard) = guard.filter(|it| is_plaintext && it.is_closed()) else {
+        return Ok(None);
+    };
+    let node = primary
+        .id
+        .parse()
+        .map_err(|_| io::ErrorKind::InvalidInput)?;
+    let tunnel = guard.tunnel(node, tls, TIMEOUT).await;
+    tunnel.map_err(io::Error::other)
+}
+
 /// Connects to the primary, but only if that gives the client no more privileges than its own
 /// connection would.
 async fn connect(primary: &Node, way: &ClientRoute, tls: &Tls) -> io::Result<PeerStream> {
@@ -106,7 +131,7 @@ async fn connect(primary: &Node, way: &ClientRoute, tls: &Tls) -> io::Result<Pee
     }
 }
 
-async fn call(stream: &mut PeerStream, words: &[&[u8]]) -> io::Result<Reply> {
+async fn call(stream: &mut Carried, words: &[&[u8]]) -> io::Result<Reply> {
     let mut bytes = Vec::new();
     write::command(&mut bytes, words);
     stream.write_all(&bytes).await?;

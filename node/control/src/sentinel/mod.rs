@@ -9,6 +9,7 @@ mod commands;
 mod failover;
 mod view;
 
+use crate::bus::guard::Guard;
 use commands::{Client, Next};
 use holdfast_cluster_bus::{Bus, Reach};
 use holdfast_executor::config::Config;
@@ -18,8 +19,8 @@ use holdfast_net::tls::Tls;
 use holdfast_raft_log::Group;
 use holdfast_resp::{Limits, Parse, RequestParser, write};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -43,6 +44,7 @@ pub struct Sentinel {
     view: watch::Sender<Arc<View>>,
     /// Whether clients are given host names instead of IP addresses.
     by_name: bool,
+    guard: Arc<OnceLock<Arc<Guard>>>,
 }
 
 /// State shared by all connections.
@@ -51,6 +53,7 @@ struct Shared {
     names: Arc<[String]>,
     view: watch::Receiver<Arc<View>>,
     tls: Tls,
+    guard: Arc<OnceLock<Arc<Guard>>>,
     clients: Arc<AtomicU64>,
 }
 
@@ -73,6 +76,7 @@ impl Sentinel {
                 .collect(),
             view: shown,
             tls: tls.clone(),
+            guard: Arc::default(),
             clients: Arc::default(),
         };
         let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -80,7 +84,17 @@ impl Sentinel {
             tokio::spawn(accept(listener, shared.clone(), room.clone()));
         }
         let by_name = config.get("cluster-preferred-endpoint-type") == "hostname";
-        Ok(Some(Sentinel { view, by_name }))
+        Ok(Some(Sentinel {
+            view,
+            by_name,
+            guard: shared.guard,
+        }))
+    }
+
+    /// Lets `SENTINEL FAILOVER` reach the primary through its cluster port.
+    pub(crate) fn set_guard(&self, guard: Arc<Guard>) {
+        // There is only one guard per process.
+        let _ = self.guard.set(guard);
     }
 
     /// Updates the published view from the state of the cluster bus and the shard's log.
@@ -235,9 +249,10 @@ impl Shared {
             }
         };
         let mut replaced = std::pin::pin!(replaced);
+        let guard = self.guard.get().map(|guard| &**guard);
         tokio::select! {
             biased;
-            result = failover::request(&primary, client.way(), client.login(), &self.tls) => result?,
+            result = failover::request(&primary, client.way(), client.login(), (&self.tls, guard)) => result?,
             // Another node has become the primary in the meantime, for example by an election
             // because the old one did not answer. That counts as success.
             () = &mut replaced => return Ok(()),

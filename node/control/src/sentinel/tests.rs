@@ -325,6 +325,7 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
 async fn handles_fragmented_commands_and_events() {
     let (shown, seen) = watch::channel(Arc::new(view(1, &[2])));
     let shared = Shared {
+        guard: Arc::default(),
         names: ["mymaster".to_owned()].into(),
         view: seen,
         tls: Tls::default(),

@@ -335,6 +335,10 @@ fn client_capa(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if redirects {
         ex.core.conns[id].options.enable_capa_redirect();
     }
+    if let Some(ms) = crate::migrate::command::restore_window_ms(argv[2]) {
+        let until_ms = ex.core.now.mono_ms().saturating_add(ms);
+        ex.core.conns[id].options.restore_until(until_ms);
+    }
     write::ok(ex.core.out(id));
 }
 

@@ -25,6 +25,9 @@ pub struct Options {
     import_source: bool,
     /// Set by `CLIENT CAPA redirect`.
     capa_redirect: bool,
+    /// The monotonic time after which `RESTORE-ASKING` is refused, or 0. See
+    /// [`RESTORE_WITHIN`](crate::migrate::command::RESTORE_WITHIN).
+    restore_until_ms: u64,
     /// Set by `CLIENT MAINT_NOTIFICATIONS`.
     notifications: Notifications,
     /// How many bytes the client had sent when it was last notified of a change.
@@ -68,6 +71,14 @@ impl Options {
     /// Records `CLIENT CAPA redirect`, which cannot be withdrawn.
     pub(crate) fn enable_capa_redirect(&mut self) {
         self.capa_redirect = true;
+    }
+
+    pub(crate) fn restore_until(&mut self, mono_ms: u64) {
+        self.restore_until_ms = mono_ms.max(1);
+    }
+
+    pub(crate) fn is_restore_late(&self, mono_ms: u64) -> bool {
+        self.restore_until_ms != 0 && mono_ms >= self.restore_until_ms
     }
 
     #[inline]

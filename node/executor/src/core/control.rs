@@ -11,11 +11,13 @@ use holdfast_cluster_bus::Reach;
 use holdfast_config::Config;
 use holdfast_ids::NodeId;
 use holdfast_planner::NodeReport;
+use holdfast_raft_log::Carried;
 use holdfast_resp::Proto;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
@@ -62,8 +64,20 @@ pub enum ReportTo {
 /// This node's report, for a thread that also wants those of the other nodes.
 pub struct OwnReport {
     pub report: NodeReport,
-    /// The encoded `AUTH` command for other nodes, which is empty if they need none.
-    pub auth: Vec<u8>,
+    pub auth: PeerLogin,
+}
+
+/// Connects to a client address through the cluster port. Resolves to `None` if the node must be
+/// reached on the client port itself.
+pub type OpenTunnel = dyn Fn(&str, u16) -> Tunneling + Send + Sync;
+pub type Tunneling = Pin<Box<dyn Future<Output = Result<Option<Carried>, String>> + Send>>;
+
+/// How to log in to other nodes.
+#[derive(Clone, Default)]
+pub struct PeerLogin {
+    /// The encoded `AUTH` command, which is empty if they need none.
+    pub command: Vec<u8>,
+    pub tunnel: Option<Arc<OpenTunnel>>,
 }
 
 impl fmt::Debug for OwnReport {

@@ -43,6 +43,18 @@ impl std::fmt::Debug for Migrate {
 /// slots are paused and nothing expires or is evicted, even if the client has disconnected.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
+/// The prefix of a `CLIENT CAPA` argument, which a number of milliseconds follows. After that time,
+/// the node refuses `RESTORE-ASKING` on the connection with [`RESTORE_LATE`]. Other servers ignore
+/// it.
+pub const RESTORE_WITHIN: &str = "restore-within-ms=";
+pub const RESTORE_LATE: &str = "TRYAGAIN The key has arrived after the deadline of its MIGRATE";
+
+/// Parses the argument that begins with [`RESTORE_WITHIN`].
+pub(crate) fn restore_window_ms(capability: &[u8]) -> Option<u64> {
+    let ms = parse_i64(capability.strip_prefix(RESTORE_WITHIN.as_bytes())?)?;
+    u64::try_from(ms).ok()
+}
+
 const SYNTAX: &str = "ERR syntax error";
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 

@@ -418,6 +418,9 @@ impl Executor {
             return Err(Elsewhere::Soon);
         };
         let asking = c.options.asking() || entry.spec.flags.has(Flags::ASKING);
+        if asking && c.options.is_restore_late(self.core.now.mono_ms()) {
+            return Err(Elsewhere::Refused(crate::migrate::command::RESTORE_LATE));
+        }
         let is_forwarded_client = (self.core.conns.get(self.core.client_behind(id)))
             .is_some_and(|it| it.is_forwarded_client());
         let query = Query {

@@ -24,7 +24,7 @@ impl Executor {
             return;
         };
         match message {
-            ToExecutor::Wake => {}
+            ToExecutor::Wake | ToExecutor::Client(..) => {}
             ToExecutor::Routing(table) => {
                 let before = self.core.shard.routing.clone();
                 let is_same = before.as_ref().is_some_and(|it| it.shares_runs(&table));
@@ -111,6 +111,7 @@ impl Executor {
             ToExecutor::Request { now: true, .. }
             | ToExecutor::Read { now: true, .. }
             | ToExecutor::Wake
+            | ToExecutor::Client(..)
             | ToExecutor::Durable { .. }
             | ToExecutor::Publish { .. }
             | ToExecutor::Reply { .. }

@@ -27,6 +27,9 @@ use holdfast_resp::Limits;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use std::collections::VecDeque;
 use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -290,10 +293,11 @@ impl MioDriver {
                 // Handle at most one queue's worth of messages, so that senders cannot starve
                 // clients.
                 for _ in 0..holdfast_executor::mailbox::TO_EXECUTOR_MAX {
-                    let Some(message) = self.inbox.try_next() else {
-                        break;
-                    };
-                    self.executor.on_message(message);
+                    match self.inbox.try_next() {
+                        Some(ToExecutor::Client(socket, peer)) => self.add_tunneled(socket, peer),
+                        Some(message) => self.executor.on_message(message),
+                        None => break,
+                    }
                 }
                 if self.executor.is_draining() {
                     // Clients that reconnect would otherwise keep the shutdown from completing.
@@ -444,6 +448,18 @@ impl MioDriver {
             }
         }
         self.accept_pending = pending;
+    }
+
+    /// Adds a client whose traffic the control thread relays from another node.
+    fn add_tunneled(&mut self, socket: UnixStream, peer: SocketAddr) {
+        let info = AcceptInfo {
+            peer: Some(peer),
+            fd: socket.as_raw_fd(),
+            ..AcceptInfo::default()
+        };
+        if !self.executor.is_draining() {
+            self.add(Stream::Unix(mio::net::UnixStream::from_std(socket)), info);
+        }
     }
 
     fn add(&mut self, mut stream: Stream, info: AcceptInfo) {

@@ -5,7 +5,7 @@
 
 use holdfast_control::migration::peer::{connect, read_reply};
 use holdfast_executor::mailbox::ExecutorHandle;
-use holdfast_executor::reporting::OwnReport;
+use holdfast_executor::reporting::{OwnReport, PeerLogin};
 use holdfast_executor::requests::SendReport;
 use holdfast_net::tls::{Link, Tls};
 use holdfast_planner::report::{Peer, split_address};
@@ -116,7 +116,7 @@ impl Gatherer {
     }
 
     /// Queries the nodes that the observation leads to.
-    async fn probe_all(&self, observation: &mut Observation, auth: Arc<[u8]>) {
+    async fn probe_all(&self, observation: &mut Observation, auth: Arc<PeerLogin>) {
         let deadline = Instant::now() + TOTAL_TIMEOUT;
         let room = Arc::new(Semaphore::new(PROBES_MAX));
         while Instant::now() < deadline {
@@ -154,20 +154,29 @@ async fn probe(
     address: &str,
     ip: &mut String,
     tls: &Tls,
-    auth: &[u8],
+    auth: &PeerLogin,
 ) -> Result<NodeReport, String> {
     let (host, port) = split_address(address).ok_or("invalid address")?;
     let resolved = tokio::net::lookup_host((host, port)).await;
     let resolved = resolved.ok().and_then(|mut it| it.next());
     *ip = resolved.ok_or("unknown host")?.ip().to_string();
-    let connected = connect(host, port, (tls, Link::Replication), NODE_TIMEOUT).await;
-    let mut stream = connected.map_err(without_code)?;
-    let mut request = auth.to_vec();
+    let tunnel = match &auth.tunnel {
+        Some(open) => open(host, port).await.map_err(without_code)?,
+        None => None,
+    };
+    let mut stream = match tunnel {
+        Some(stream) => stream,
+        None => {
+            let connected = connect(host, port, (tls, Link::Replication), NODE_TIMEOUT).await;
+            connected.map_err(without_code)?.into()
+        }
+    };
+    let mut request = auth.command.clone();
     write::command(&mut request, &["HOLDFAST", "REPORT"]);
     let sent = stream.write_all(&request).await.and(stream.flush().await);
     sent.map_err(|error| without_code(error.to_string()))?;
     let mut buf = Vec::new();
-    if !auth.is_empty() {
+    if !auth.command.is_empty() {
         // If the login has failed and was needed, the next reply says so.
         read_reply(&mut stream, &mut buf)
             .await

@@ -1,1 +1,206 @@
 //! Tests for the authentication of the cluster bus and slot migration.
+
+use crate::harness::{Cluster, NodeRef};
+use crate::shared_settings::{check, reply, wait};
+use holdfast_planner::NodeReport;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::mpsc;
+use std::time::Duration;
+
+const REFUSED: &str = "Refused a cluster bus connection from 127.0.0.1";
+
+/// Waits until each node gives a reason that contains `why`, or with `None` until it gives none.
+#[track_caller]
+fn wait_open(cluster: &mut Cluster, nodes: &[NodeRef], why: Option<&str>) {
+    cluster.wait(&format!("the bus to be open for {why:?}"), |cluster| {
+        nodes.iter().all(|node| {
+            let report = reply(cluster, *node, "AUTH pw; HOLDFAST REPORT");
+            NodeReport::decode(report.as_bytes()).is_ok_and(|it| match (it.open_bus, why) {
+                (Some(reason), Some(why)) => reason.contains(why),
+                (reason, why) => reason.is_none() && why.is_none() && it.condition != "loading",
+            })
+        })
+    });
+}
+
+#[track_caller]
+fn wait_log(cluster: &mut Cluster, node: NodeRef, text: &str) {
+    cluster.wait(text, |cluster| cluster.log(node).contains(text));
+}
+
+fn meet(cluster: &mut Cluster, node: NodeRef, other: NodeRef) {
+    let meet = format!("CLUSTER MEET 127.0.0.1 {}", cluster.port(other));
+    wait(cluster, &[node], &format!("AUTH pw; {meet}"), "OK");
+}
+
+/// Starts two durable shards of one node each. `a` has slot 3300, which holds the key `b`.
+fn two_shards(cluster: &mut Cluster, [a, b]: [NodeRef; 2]) {
+    for (node, slots) in [(a, "0 8191"), (b, "8192 16383")] {
+        cluster.spawn(node);
+        let add = format!("AUTH pw; CLUSTER ADDSLOTSRANGE {slots}");
+        wait(cluster, &[node], &add, "OK");
+    }
+    meet(cluster, b, a);
+    wait(cluster, &[a, b], "AUTH pw; CLUSTER INFO", "state:ok");
+    wait(cluster, &[a], "AUTH pw; SET b value", "OK");
+}
+
+#[test]
+fn a_closed_bus_admits_only_the_password_and_invited_nodes() {
+    let mut cluster = Cluster::new();
+    let config = [
+        "durability quorum",
+        "requirepass pw",
+        "replicate-settings no",
+    ];
+    let both @ [a, b] = [(); 2].map(|()| cluster.add_node(&config));
+    let wrong = cluster.add_node(&["durability quorum", "requirepass other"]);
+    let plain = cluster.add_node(&[]);
+    two_shards(&mut cluster, both);
+    wait_open(&mut cluster, &both, None);
+
+    cluster.start(plain);
+    meet(&mut cluster, plain, a);
+    wait_log(&mut cluster, a, "it does not authenticate");
+    cluster.spawn(wrong);
+    meet(&mut cluster, b, wrong);
+    wait_log(&mut cluster, b, "no password in common");
+    for node in both {
+        let nodes = reply(&cluster, node, "AUTH pw; CLUSTER NODES");
+        let known = nodes.lines().filter(|it| !it.contains("handshake"));
+        assert_eq!(known.count(), 2, "{nodes}");
+    }
+    assert_eq!(cluster.log(a).matches(REFUSED).count(), 1);
+    cluster.kill(wrong);
+
+    meet(&mut cluster, b, plain);
+    wait_open(
+        &mut cluster,
+        &both,
+        Some("is a Valkey node or is not durable"),
+    );
+    let forget = format!("AUTH pw; CLUSTER FORGET {}", cluster.id(plain));
+    cluster.kill(plain);
+    check(&cluster, &both, &forget, "OK");
+    wait_open(&mut cluster, &both, None);
+
+    // The nodes have neither a password nor a shard in common after this restart.
+    cluster.wait("the files to be saved", |cluster| {
+        let file = |node| std::fs::read_to_string(cluster.node_dir(node).join("raft/bus"));
+        both.iter()
+            .all(|it| file(*it).is_ok_and(|it| it.contains("closed")))
+    });
+    cluster.configure(b, "requirepass new");
+    both.iter().for_each(|node| cluster.kill(*node));
+    both.iter().for_each(|node| cluster.spawn(*node));
+    cluster.wait("the nodes to find each other", |cluster| {
+        let report = reply(cluster, a, "AUTH pw; HOLDFAST REPORT");
+        let report = NodeReport::decode(report.as_bytes());
+        report.is_ok_and(|it| it.open_bus.is_none() && it.peers.iter().any(|it| it.is_connected))
+    });
+}
+
+#[test]
+fn a_running_server_closes_its_bus_when_it_gets_a_password() {
+    let (mut cluster, all @ [a, _, witness]) = Cluster::durable_server();
+    check(&cluster, &[a], "CONFIG SET requirepass pw", "OK");
+    for node in all {
+        wait_log(&mut cluster, node, "accepts only nodes that authenticate");
+    }
+    cluster.kill(witness);
+    cluster.wipe(witness);
+    cluster.spawn(witness);
+    wait_log(&mut cluster, a, REFUSED);
+    cluster.kill(witness);
+    cluster.configure(witness, "requirepass pw");
+    cluster.spawn(witness);
+    wait(&mut cluster, &all, "AUTH pw; SET k v", "OK");
+    wait_open(&mut cluster, &all, None);
+}
+
+#[test]
+fn slots_and_keys_migrate_without_the_client_port() {
+    let mut cluster = Cluster::new();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = listener.local_addr().expect("an address").port();
+    let config = ["durability quorum", "requirepass pw", "primaryauth pw"];
+    let both @ [a, b] = [(); 2].map(|()| cluster.add_node(&config));
+    cluster.configure(b, &format!("cluster-announce-port {port}"));
+    two_shards(&mut cluster, both);
+    wait_open(&mut cluster, &both, None);
+    let [source, target] = both.map(|it| reply(&cluster, it, "AUTH pw; CLUSTER MYID"));
+
+    let migrate = format!("AUTH pw; CLUSTER MIGRATESLOTS SLOTSRANGE 3300 3300 NODE {target}");
+    wait(&mut cluster, &[a], &migrate, "OK");
+    wait(&mut cluster, &[b], "AUTH pw; GET b", "value");
+
+    // The key `c` is in slot 7365.
+    check(&cluster, &[a], "AUTH pw; SET c other", "OK");
+    let open = |state, id| format!("AUTH pw; CLUSTER SETSLOT 7365 {state} {id}");
+    wait(&mut cluster, &[b], &open("IMPORTING", &source), "OK");
+    wait(&mut cluster, &[a], &open("MIGRATING", &target), "OK");
+    let migrate = format!("AUTH pw; MIGRATE 127.0.0.1 {port} c 0 10000 AUTH pw");
+    check(&cluster, &[a], &migrate, "OK");
+    check(&cluster, &[b], "AUTH pw; ASKING; GET c", "other");
+
+    listener.set_nonblocking(true).expect("an option");
+    listener.accept().expect_err("no node has connected");
+}
+
+/// Relays one connection to `port`, but holds each `RESTORE-ASKING` until `hold` returns. Sends the
+/// target's replies to the returned channel too.
+fn relay(port: u16, hold: impl Fn() + Send + 'static) -> (u16, mpsc::Receiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let own = listener.local_addr().expect("an address").port();
+    let (replies, seen) = mpsc::channel();
+    std::thread::spawn(move || -> io::Result<()> {
+        let (mut source, _) = listener.accept()?;
+        let mut target = TcpStream::connect(("127.0.0.1", port))?;
+        let (mut from, mut to) = (target.try_clone()?, source.try_clone()?);
+        std::thread::spawn(move || {
+            let mut bytes = [0; 4096];
+            while let Ok(len @ 1..) = from.read(&mut bytes) {
+                let _ = replies.send(String::from_utf8_lossy(&bytes[..len]).into_owned());
+                let _ = to.write_all(&bytes[..len]);
+            }
+        });
+        let mut bytes = [0; 4096];
+        while let Ok(len @ 1..) = source.read(&mut bytes) {
+            if String::from_utf8_lossy(&bytes[..len]).contains("RESTORE-ASKING") {
+                hold();
+            }
+            target.write_all(&bytes[..len])?;
+        }
+        target.shutdown(Shutdown::Write)
+    });
+    (own, seen)
+}
+
+#[test]
+fn a_failed_migrate_does_not_execute_later() {
+    let mut cluster = Cluster::new();
+    let both @ [a, b] = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
+    two_shards(&mut cluster, both);
+    let open = |state, id| format!("CLUSTER SETSLOT 3300 {state} {id}");
+    let (source, target) = (cluster.id(a), cluster.id(b));
+    wait(&mut cluster, &[b], &open("IMPORTING", source), "OK");
+    wait(&mut cluster, &[a], &open("MIGRATING", target), "OK");
+
+    let (release, released) = mpsc::channel::<()>();
+    let (port, replies) = relay(cluster.port(b), move || released.recv().unwrap_or_default());
+    let migrate = format!("MIGRATE 127.0.0.1 {port} b 0 1000 REPLACE");
+    check(&cluster, &[a], &migrate, "IOERR");
+    drop(release);
+    // The channel ends when the target has handled everything and closed the connection.
+    replies.iter().for_each(drop);
+    check(&cluster, &[b], "ASKING; EXISTS b", "0");
+
+    // A delay within the timeout only costs further attempts.
+    let delay = || std::thread::sleep(Duration::from_millis(300));
+    let (port, replies) = relay(cluster.port(b), delay);
+    let migrate = format!("MIGRATE 127.0.0.1 {port} b 0 10000");
+    check(&cluster, &[a], &migrate, "OK");
+    assert!(replies.try_iter().any(|it| it.contains("deadline")));
+    check(&cluster, &[b], "ASKING; GET b", "value");
+}
