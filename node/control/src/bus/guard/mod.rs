@@ -44,6 +44,7 @@ const SHARD_PROOFS_MAX: usize = 3;
 #[derive(Clone, Copy)]
 pub(super) enum Refusal {
     Unauthenticated,
+    #[cfg_attr(madsim, allow(dead_code))]
     Incoming,
     Outgoing,
 }
@@ -52,6 +53,7 @@ pub(super) enum Refusal {
 pub(crate) struct GuardParts {
     pub links: NodeLinks,
     pub server: RaftServer,
+    #[cfg_attr(madsim, allow(dead_code))]
     pub executor: ExecutorHandle,
     pub finalized: Finalized,
 }
