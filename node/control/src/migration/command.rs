@@ -294,10 +294,16 @@ impl Transfer<'_> {
             let is_ready = self.prepare(std::mem::take(&mut before)).await?;
             // Other servers may not know the command.
             let denial = self.next_error().await?.filter(|_| is_node);
-            if let Some(text) = denial.as_ref().filter(|it| it.starts_with("NOPERM")) {
-                self.note_error(text);
-                return Ok(());
-            } else if !is_ready {
+            if denial.is_some_and(|it| it.starts_with("NOPERM")) {
+                static WARNED: std::sync::Once = std::sync::Once::new();
+                WARNED.call_once(|| {
+                    tracing::warn!(
+                        "The user of MIGRATE lacks '+client|capa' on the target. If a transfer \
+                         fails, its keys can therefore arrive late, and overwrite newer ones"
+                    );
+                });
+            }
+            if !is_ready {
                 return Ok(());
             }
             let deadline = Instant::now() + window;
