@@ -7,6 +7,7 @@ use super::messages::{Links, ToLinks};
 use super::peers::{Peers, Watcher};
 use super::relay::LaneId;
 use super::scripts::Sharing;
+use super::silence::Silence;
 use crate::connection::ConnId;
 use crate::connection::forward_queue::lane::Lane;
 use crate::connection::forwarded_client::{LinkId, Session};
@@ -51,8 +52,9 @@ pub(super) struct Dropped {
 /// An outgoing link over which client commands can be forwarded.
 #[derive(Debug)]
 pub(super) struct Line {
-    link: LinkId,
+    pub link: LinkId,
     is_open: bool,
+    pub silence: Silence,
     offer: Offer,
     /// Version of the routing table that was last checked for the node's slots.
     table: Option<u64>,
@@ -142,9 +144,9 @@ pub(crate) struct Forwarding {
     /// Callback for the Raft status of the shard. A witness (a voter without data) needs it,
     /// because its executor has no direct access to the Raft log.
     shard: Option<ShardView>,
-    dialled: u64,
+    pub(super) dialled: u64,
     /// Forwarding links by destination. `None` is this node.
-    lines: BTreeMap<Option<NodeId>, Line>,
+    pub(super) lines: BTreeMap<Option<NodeId>, Line>,
     barred: BTreeMap<NodeId, Barred>,
     primary_link: PrimaryLink,
     /// The error returned to clients while the server is not ready to serve them.
@@ -266,6 +268,7 @@ impl Forwarding {
         let line = |link, is_open| Line {
             link,
             is_open,
+            silence: Silence::default(),
             offer: Offer::Wait,
             table: None,
             had_slots: false,
@@ -285,7 +288,7 @@ impl Forwarding {
     }
 
     /// Returns the destination of `link`, if it is a forwarding link.
-    pub(super) fn end_of(&self, link: LinkId) -> Option<Option<NodeId>> {
+    pub(crate) fn end_of(&self, link: LinkId) -> Option<Option<NodeId>> {
         let mut lines = self.lines.iter();
         lines.find_map(|(to, line)| (line.link == link).then_some(*to))
     }
@@ -518,13 +521,8 @@ impl Forwarding {
         ended
     }
 
-    /// Removes a lost link. Returns its destination if it was a forwarding link.
-    pub(crate) fn lose_link(
-        &mut self,
-        core: &mut Core,
-        link: LinkId,
-        has_refused: bool,
-    ) -> Option<Option<NodeId>> {
+    /// Removes a lost link.
+    pub(crate) fn lose_link(&mut self, core: &mut Core, link: LinkId, has_refused: bool) {
         self.ports.remove(&link);
         self.peers.on_lost(link, core.now.mono_ms());
         let to = self.end_of(link);
@@ -544,7 +542,6 @@ impl Forwarding {
             self.barred.insert(node, barred);
         }
         self.note_interest(core);
-        to
     }
 }
 

@@ -5,6 +5,9 @@ use crate::core::control::CountedBytes;
 use holdfast_ids::NodeId;
 use tokio::sync::mpsc;
 
+/// Outgoing links with numbers from this one up to [`FIRST_PEER_LINK`] only test whether a
+/// [silent](super::silence) node is alive.
+pub(super) const FIRST_PROBE_LINK: u64 = 1 << 46;
 /// Outgoing links with numbers from this one up to [`FIRST_ASKING_LINK`] carry [status
 /// updates](super::peers) between the nodes of a durable server.
 pub(super) const FIRST_PEER_LINK: u64 = 1 << 47;
@@ -15,7 +18,11 @@ pub(super) const FIRST_ASKING_LINK: u64 = 1 << 48;
 impl LinkId {
     /// Whether this node forwards its clients' commands over this link.
     pub fn is_for_forwarding(self) -> bool {
-        matches!(self, LinkId::Dialled(..FIRST_PEER_LINK))
+        matches!(self, LinkId::Dialled(..FIRST_PROBE_LINK))
+    }
+
+    pub(crate) fn is_probe(self) -> bool {
+        matches!(self, LinkId::Dialled(FIRST_PROBE_LINK..FIRST_PEER_LINK))
     }
 
     /// Whether this node receives another node's status updates over this link, such as its

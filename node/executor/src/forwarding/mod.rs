@@ -9,6 +9,7 @@
 //! - [`placement`]: which commands the primary executes.
 //! - [`sending`] and [`relay`]: a client's commands and their replies.
 //! - [`outcomes`]: what happens to unanswered commands when the primary changes.
+//! - [`silence`]: notices a primary whose packets are lost.
 //! - [`recovery`]: asks the next primary which of them were committed.
 //! - [`forwarded_clients`]: forwarded clients on the primary, which are connections without a
 //!   socket.
@@ -46,6 +47,7 @@ pub(crate) mod recovery;
 pub(crate) mod relay;
 pub(crate) mod scripts;
 pub(crate) mod sending;
+pub(crate) mod silence;
 pub(crate) mod subscribers;
 
 pub use crate::connection::forwarded_client::LinkId;

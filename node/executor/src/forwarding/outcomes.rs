@@ -149,11 +149,20 @@ impl Forwarding {
         }
     }
 
-    /// Ends all sessions with a node that will send no more replies.
-    pub(crate) fn end_sessions(&mut self, core: &mut Core, to: Option<NodeId>) {
+    /// Ends all sessions with a node that will send no more replies. If it has been
+    /// [silent](super::silence), that time counts against the commands' timeout.
+    pub(crate) fn end_sessions(
+        &mut self,
+        core: &mut Core,
+        to: Option<NodeId>,
+        silent_since_ms: Option<u64>,
+    ) {
         let lost = self.sessions.extract_if(.., |(node, _), _| *node == to);
         for (_, at) in lost.collect::<Vec<_>>() {
             self.on_session_over(core, at, None);
+            if let Some((lane, since_ms)) = at.get_mut(core).zip(silent_since_ms) {
+                lane.unsent_since_ms = (lane.unsent_since_ms).min(since_ms.max(lane.sent_since_ms));
+            }
         }
     }
 

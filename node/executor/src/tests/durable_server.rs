@@ -35,6 +35,8 @@ pub(crate) struct Node {
     pub is_alive: bool,
     /// Whether the node rejects incoming links.
     pub refuses: bool,
+    /// Whether the node accepts links although it is not alive, as during a long command.
+    pub is_busy: bool,
 }
 
 /// The two ends of a link, each as a node index and that node's link id.
@@ -80,6 +82,7 @@ impl Server {
                 links,
                 is_alive: true,
                 refuses: false,
+                is_busy: false,
             }
         };
         Server {
@@ -178,7 +181,7 @@ impl Server {
             ToLinks::Dial { link, node } => {
                 let link = LinkId::Dialled(link);
                 let to = (0..3).find(|i| name(*i) == node).expect("a node");
-                if !self.nodes[to].is_alive {
+                if !self.nodes[to].is_alive && !self.nodes[to].is_busy {
                     return self.tell(from, FromLinks::Lost { link });
                 }
                 if self.nodes[to].refuses {

@@ -147,6 +147,40 @@ fn clients_wait_for_keys_at_the_primary() {
 }
 
 #[test]
+fn commands_for_a_silent_primary_end_within_the_timeout() {
+    let wait = |server: &mut Server, ms: u64| (0..ms / 100).for_each(|_| server.pass(100));
+    let mut server = Server::new();
+    let [writer, reader, blocked] = [1, 1, 2].map(|node| server.connect(node));
+    server.ask(writer, "CLIENT DURABILITY quorum\nINCR n\n");
+    server.ask(blocked, "BLPOP l 0\n");
+    wait(&mut server, 5000);
+    assert!(!server.is_closed(blocked), "the primary answers pings");
+
+    server.nodes[0].is_alive = false;
+    server.ask(writer, "INCR n\n");
+    server.ask(reader, "GET n\n");
+    wait(&mut server, 700);
+    assert_eq!(server.read(writer) + &server.read(reader), "");
+    wait(&mut server, 400);
+    assert!(server.read(writer).starts_with("-UNCERTAIN "));
+    assert!(server.read(reader).starts_with("-LOADING "));
+    assert!(server.is_closed(blocked));
+}
+
+#[test]
+fn a_primary_that_executes_a_long_command_is_not_silent() {
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.ask(client, "BLPOP l 0\n");
+    (server.nodes[0].is_alive, server.nodes[0].is_busy) = (false, true);
+    (0..50).for_each(|_| server.pass(100));
+    server.nodes[0].is_alive = true;
+    let direct = server.connect(0);
+    server.ask(direct, "RPUSH l v\n");
+    assert_eq!(server.read(client), "*2\n$1\nl\n$1\nv\n");
+}
+
+#[test]
 fn a_waiting_client_can_be_unblocked_at_its_own_node() {
     let mut server = Server::new();
     let (a, b) = (server.connect(1), server.connect(1));

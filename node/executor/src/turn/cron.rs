@@ -353,7 +353,7 @@ impl Executor {
             self.explain_outage();
         }
         if self.forwarding.is_active() {
-            self.forwarding.expire_unsent(&mut self.core, &self.migrate);
+            self.expire_forwarded();
         }
         self.reclaim_from_readers(now);
         self.check_clients();

@@ -91,7 +91,18 @@ impl Executor {
         }
     }
 
+    /// Closes the links to silent nodes, and fails the commands whose time is up. Called
+    /// periodically.
+    pub(super) fn expire_forwarded(&mut self) {
+        for node in self.forwarding.silent_nodes(&self.core) {
+            tracing::warn!("Closing the link to {node}, which does not respond");
+            self.close_line(Some(node));
+        }
+        self.forwarding.expire_unsent(&mut self.core, &self.migrate);
+    }
+
     fn close_line(&mut self, to: Option<NodeId>) {
+        let silent_since_ms = self.forwarding.silent_since_ms(to);
         if !self.forwarding.remove_line(&mut self.core, to) {
             return;
         }
@@ -100,10 +111,13 @@ impl Executor {
                 .into_iter()
                 .for_each(|end| self.drop_forwarded_clients(end));
         }
-        self.forwarding.end_sessions(&mut self.core, to);
+        (self.forwarding).end_sessions(&mut self.core, to, silent_since_ms);
     }
 
     pub(crate) fn on_forwarding(&mut self, news: FromLinks) {
+        if let FromLinks::Open { link } | FromLinks::Bytes { link, .. } = news {
+            (self.forwarding).on_sign_of_life(link, self.core.now.mono_ms());
+        }
         match news {
             FromLinks::Open { link } => {
                 let settings = &self.core.settings;
@@ -121,12 +135,15 @@ impl Executor {
 
     fn on_link_lost(&mut self, link: LinkId, has_refused: bool) {
         let now_ms = self.core.now.mono_ms();
+        let to = self.forwarding.end_of(link);
+        let silent_since_ms = to.and_then(|to| self.forwarding.silent_since_ms(to));
+        self.forwarding.on_probe_lost(link);
         self.forwarding.distrust_feed(link);
         self.forwarding.lose_asking(link, has_refused, now_ms);
-        let to = self.forwarding.lose_link(&mut self.core, link, has_refused);
+        self.forwarding.lose_link(&mut self.core, link, has_refused);
         self.drop_forwarded_clients(link);
         if let Some(to) = to {
-            self.forwarding.end_sessions(&mut self.core, to);
+            (self.forwarding).end_sessions(&mut self.core, to, silent_since_ms);
         }
     }
 

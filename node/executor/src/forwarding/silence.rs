@@ -1,0 +1,125 @@
+//! Detects a forwarding link whose other end has fallen silent.
+//!
+//! A missing reply proves nothing, because a command may block or run for any time. A link with
+//! unanswered commands therefore looks for other signs of life:
+//!
+//! 1. It sends a ping, which the other executor answers unless it is busy with a long command.
+//! 2. It dials *probe* links, which the other node's control thread accepts even then.
+//!
+//! After `durability-timeout` without any sign, the link is closed. Whatever closes a silent link,
+//! its commands' timeout counts from the start of the silence.
+
+use super::frames::{NO_CLIENT, Recover, Ticket};
+use super::links::Forwarding;
+use super::messages::{FIRST_PROBE_LINK, ToLinks};
+use crate::connection::forward_queue::lane::Lane;
+use crate::connection::forwarded_client::{LinkId, Session};
+use crate::core::Core;
+use holdfast_ids::{NodeId, ShardId};
+
+/// The silence before the ping, and again before the first probe, is this fraction of the timeout.
+const STEPS: u64 = 8;
+const STEP_MS_MAX: u64 = 500;
+
+/// The signs of life of one link's other end. Times are monotonic.
+#[derive(Debug, Default)]
+pub(super) struct Silence {
+    /// The last sign of life, or the last time at which none was expected.
+    since_ms: u64,
+    pinged_ms: Option<u64>,
+    /// When the first probe of this silence was dialled.
+    probed_ms: Option<u64>,
+    /// The probe that is being dialled.
+    probe: Option<LinkId>,
+}
+
+impl Silence {
+    fn starting(since_ms: u64) -> Silence {
+        Silence {
+            since_ms,
+            ..Silence::default()
+        }
+    }
+}
+
+/// Asks for the recovery of a session that cannot exist, which has an answer and no effect.
+fn put_ping(out: &mut Vec<u8>) {
+    let ticket = Ticket {
+        shard: ShardId::default(),
+        index: 0,
+        nonce: 0,
+    };
+    let (answered, user) = (0, Box::default());
+    let request = Recover {
+        ticket,
+        answered,
+        user,
+    };
+    request.put(out, NO_CLIENT);
+}
+
+impl Forwarding {
+    /// Records that a link has opened or delivered bytes. A probe is closed again.
+    pub(crate) fn on_sign_of_life(&mut self, link: LinkId, now_ms: u64) {
+        let mut lines = self.lines.values_mut();
+        if let Some(line) = lines.find(|it| it.link == link || it.silence.probe == Some(link)) {
+            line.silence = Silence::starting(now_ms);
+        }
+        if link.is_probe() {
+            self.hang_up(link);
+        }
+    }
+
+    pub(crate) fn on_probe_lost(&mut self, link: LinkId) {
+        for line in self.lines.values_mut() {
+            line.silence.probe.take_if(|it| *it == link);
+        }
+    }
+
+    /// Returns when the link to a node fell silent, if a ping is unanswered.
+    pub(crate) fn silent_since_ms(&self, to: Option<NodeId>) -> Option<u64> {
+        let silence = &self.lines.get(&to)?.silence;
+        silence.pinged_ms.map(|_| silence.since_ms)
+    }
+
+    /// Sends the pings and probes that are due, and returns the nodes whose links must be closed.
+    /// Called periodically.
+    pub(crate) fn silent_nodes(&mut self, core: &Core) -> Vec<NodeId> {
+        let (now_ms, limit_ms) = (core.now.mono_ms(), core.settings.durability_timeout_ms);
+        let step_ms = (limit_ms / STEPS).min(STEP_MS_MAX);
+        // Each stage gets its own time, because this process may itself have been stalled.
+        let is_over = |began_ms: u64| now_ms >= began_ms + step_ms;
+        let mut silent = Vec::new();
+        for (to, line) in &mut self.lines {
+            let silence = &mut line.silence;
+            let (Some(node), Some(port)) = (*to, self.ports.get_mut(&line.link)) else {
+                continue;
+            };
+            if !is_over(silence.since_ms) {
+                continue;
+            }
+            let mut lanes = (self.sessions).range((*to, Session(0))..=(*to, Session(u64::MAX)));
+            if !lanes.any(|(_, at)| at.get(core).is_some_and(Lane::is_busy)) {
+                *silence = Silence::starting(now_ms);
+            } else if silence.probed_ms.is_some_and(is_over)
+                && now_ms >= silence.since_ms + limit_ms
+            {
+                silent.push(node);
+            } else if silence.pinged_ms.is_none() {
+                silence.pinged_ms = Some(now_ms);
+                put_ping(&mut port.out);
+            } else if silence.pinged_ms.is_some_and(is_over)
+                && silence.probe.is_none()
+                && let Some(links) = &self.links
+            {
+                self.dialled += 1;
+                let link = FIRST_PROBE_LINK + self.dialled;
+                silence.probe = Some(LinkId::Dialled(link));
+                silence.probed_ms.get_or_insert(now_ms);
+                // The driver is gone only when the process ends.
+                let _ = links.send(ToLinks::Dial { link, node });
+            }
+        }
+        silent
+    }
+}
