@@ -34,6 +34,12 @@ pub trait BoxedType: Content + Clone + Debug + Send + Sync + 'static {
     /// Whether values refer to other keys by name, so that renaming one key can modify another.
     const LINKS_KEYS: bool = false;
 
+    /// Returns whether this value refers to another key. A command that adds the first such
+    /// reference to a stored value must call [`Engine::note_link`].
+    fn has_links(&self) -> bool {
+        false
+    }
+
     /// Serializes one part of the value. `from` is 0 or the position returned by the previous call.
     /// Returns `None` after the last part.
     ///
@@ -166,6 +172,10 @@ impl<T: BoxedType> BoxedValue for T {
 
     fn links_keys(&self) -> bool {
         T::LINKS_KEYS
+    }
+
+    fn refers_to_keys(&self) -> bool {
+        self.has_links()
     }
 
     fn each_term(&self, each: &mut dyn FnMut(&[u8])) {

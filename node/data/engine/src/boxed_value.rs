@@ -24,6 +24,11 @@ pub trait BoxedValue: Content + Any + Debug + Send + Sync {
         false
     }
 
+    /// See [`BoxedType::has_links`](crate::boxed::BoxedType::has_links).
+    fn refers_to_keys(&self) -> bool {
+        false
+    }
+
     /// See [`BoxedType::has_redis8_state`](crate::boxed::BoxedType::has_redis8_state).
     fn needs_redis8(&self) -> bool {
         false

@@ -15,6 +15,7 @@ mod uncommitted;
 
 use std::collections::BTreeSet;
 
+use crate::ValueRef;
 use crate::apply::{ApplyError, ApplyState};
 use crate::catalog::Kind;
 use crate::engine::{Engine, Ttl};
@@ -100,19 +101,34 @@ impl Engine {
         if found.is_err() || spec.has_unknown_keys() || is_keyless_write {
             return Err(refused("it does not name all of its keys"));
         }
-        if keys.iter().any(|key| stale.names.contains(*key)) {
+        let is_skipped = keys.iter().any(|key| stale.names.contains(*key));
+        if is_skipped {
             keys.iter().for_each(|key| stale.insert(key));
             state.fx.logged_result = None;
         } else {
             self.apply_one(argv, state, now_ms)?;
         }
-        if FOLLOW_LINKS.contains(&spec.name) && self.dbs.iter().any(Db::may_link_keys) {
+        // Only a key that has links can be changed without being named. The type of a stale key is
+        // unknown, but the others must hold such a type for the command to follow any link.
+        let is_linkable = |key: &&[u8]| {
+            let value = self.stored(state.db, key).map(|it| it.0);
+            matches!(value, Some(ValueRef::Boxed(value)) if value.links_keys())
+        };
+        if FOLLOW_LINKS.contains(&spec.name)
+            && self.dbs.iter().any(Db::may_link_keys)
+            && (is_skipped || keys.iter().any(is_linkable))
+        {
             return Err(refused("it may access linked time series"));
         }
         match stale.exceeds_limits() {
             true => Err(refused("too many keys depend on uncommitted writes")),
             false => Ok(()),
         }
+    }
+
+    /// Records that a value in `db` has started to refer to another key.
+    pub fn note_link(&mut self, db: u16) {
+        (self.dbs.get_mut(usize::from(db)).into_iter()).for_each(Db::note_link);
     }
 
     /// Deletes the keys in `names` that have huge values and marks them as stale, so that memory

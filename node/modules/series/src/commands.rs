@@ -170,6 +170,7 @@ fn tie(
     kind: Kind,
     buckets: Buckets,
 ) {
+    engine.note_link(call.db);
     let mut known = Vec::new();
     if let Ok(Some(series)) = engine.peek::<Series>(call, from) {
         let alive = rules::alive(engine, call, series).into_iter();

@@ -22,6 +22,10 @@ impl BoxedType for Series {
     const VERSION: u16 = 8;
     const LINKS_KEYS: bool = true;
 
+    fn has_links(&self) -> bool {
+        self.source.is_some() || !self.rules.is_empty()
+    }
+
     /// Part 0 holds the metadata, and each subsequent part holds one chunk.
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         match from.checked_sub(1) {

@@ -184,7 +184,11 @@ impl Db {
 
     /// Updates `may_link_keys` for a value that is being stored.
     pub fn note_links(&mut self, value: ValueRef<'_>) {
-        self.may_link_keys |= matches!(value, ValueRef::Boxed(value) if value.links_keys());
+        self.may_link_keys |= matches!(value, ValueRef::Boxed(value) if value.refers_to_keys());
+    }
+
+    pub fn note_link(&mut self) {
+        self.may_link_keys = true;
     }
 
     pub fn terms_mut(&mut self) -> &mut TermIndex {

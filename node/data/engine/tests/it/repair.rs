@@ -100,6 +100,10 @@ fn only_dependent_keys_become_stale() {
         (sets, "SWAPDB 0 1", "SET b 1", None),
         (series, "TS.ADD a 20 1", "TS.ADD a 30 1", Some("a b")),
         (series, "DEL a", "RENAME a c", None),
+        (series, "SET x 1", "RENAME a c", None),
+        (series, "SET x 1", "SET y 1; RENAME y z", Some("x")),
+        ("TS.CREATE a", "TS.ADD a 1 1", "RENAME a c", Some("a c")),
+        ("TS.CREATE a", "SET x 1", "RENAME a c", Some("x")),
     ] {
         let stale = stale_after(shared, lost, later);
         assert_eq!(stale.as_deref(), expected, "{lost} / {later}");
