@@ -96,6 +96,10 @@ pub trait Derived: Any + Send {
     /// Estimates the memory that this state holds for deleted keys.
     fn reusable_bytes(&self) -> usize;
 
+    /// Estimates the part of [`reusable_bytes`](Self::reusable_bytes) whose keys this state has yet
+    /// to process.
+    fn pending_bytes(&self) -> usize;
+
     /// Estimates the memory that this state holds for an existing key.
     fn key_bytes(&self, db: u16, key: &[u8]) -> usize;
 
@@ -302,6 +306,12 @@ impl Engine {
     pub fn derived_reusable_bytes(&self) -> usize {
         let all = self.feed.derived.all.iter();
         all.map(|it| it.reusable_bytes()).sum()
+    }
+
+    /// Returns the sum of [`Derived::pending_bytes`].
+    pub fn derived_pending_bytes(&self) -> usize {
+        let all = self.feed.derived.all.iter();
+        all.map(|it| it.pending_bytes()).sum()
     }
 
     /// Returns the sum of [`Derived::key_bytes`] over all states.

@@ -96,7 +96,7 @@ impl Executor {
         let waiting = self.migrate.figures().bytes_underway + self.bytes_for_others();
         let notes = self.memory.eviction_bytes(self.core.now.mono_ms());
         let max = self.core.settings.memory_bytes_max;
-        max.saturating_add(waiting + notes + self.memory.index_allowance.bytes())
+        max.saturating_add(waiting + notes + self.memory.index_allowance.total_bytes())
     }
 
     fn has_room(&self) -> bool {
@@ -164,6 +164,8 @@ impl Executor {
         }
         self.note_background_writes();
         if freed > 0 {
+            (self.memory.index_allowance).refresh(&self.core.engine);
+            (self.memory.index_allowance).on_eviction(&self.core.engine, self.core.now.mono_ms());
             self.memory.note_eviction(
                 &self.core,
                 (self.core.used_memory() + freed) as i64 - begun as i64,

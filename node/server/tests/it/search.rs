@@ -89,6 +89,39 @@ fn a_lower_maxmemory_keeps_the_documents_that_fit() {
 }
 
 #[test]
+fn a_burst_evicts_only_the_documents_that_do_not_fit() {
+    const LOAD: &str = "for n = 1, 3000 do \
+        local vector = struct.pack('f', n) .. string.rep(struct.pack('f', n % 7), 31) \
+        redis.call('HSET', n, 'v', vector, 't', string.rep('x', 100)) \
+        redis.call('EXPIRE', n, 9999) end";
+    let (mut cluster, [node]) = alone(&["maxmemory-policy volatile-random"]);
+    let mut c = cluster.client(node);
+    let used = |c: &mut Client| -> u64 {
+        let value = c.info("memory", "used_memory").expect("the field exists");
+        value.parse().expect("a number")
+    };
+    c.ok("FT.CREATE i SCHEMA v VECTOR FLAT 6 TYPE FLOAT32 DIM 32 DISTANCE_METRIC L2 t TAG");
+    c.run("EVAL return 0");
+    let empty = used(&mut c);
+    c.try_call(&[b"EVAL", LOAD.as_bytes(), b"0"])
+        .expect("an answer");
+    assert_eq!(words(&c.run("FT.SEARCH i * LIMIT 0 0")), "3000");
+    let full = used(&mut c);
+    c.ok(&format!(
+        "CONFIG SET maxmemory-eviction-tenacity 100 maxmemory {}",
+        full + 50_000
+    ));
+    c.run(&format!("SETRANGE burst {} x", (full - empty) / 2));
+    let mut keys = 0;
+    cluster.wait("eviction to end", |_| {
+        let found = words(&c.run("FT.SEARCH i * LIMIT 0 0"));
+        let found: u32 = found.parse().expect("a count");
+        std::mem::replace(&mut keys, found) == found && used(&mut c) < full + 100_000
+    });
+    assert!((700..2000).contains(&keys), "{keys} keys");
+}
+
+#[test]
 fn valkey_glide_gets_flat_replies_under_resp3() {
     let (cluster, [node]) = alone(&[]);
     let mut c = cluster.client(node);

@@ -251,10 +251,18 @@ impl Live {
     /// Estimates the memory held for documents that were deleted or replaced. Each pending key
     /// counts as a document of average size.
     pub fn reusable_memory(&self) -> usize {
-        let (index, docs) = (&self.index, self.index.len());
-        let vacant = index.stats().vacant_size + index.reusable_memory();
-        let per_doc = index.memory().saturating_sub(vacant) / docs.max(1);
-        vacant + per_doc * self.pending.len().min(docs)
+        self.vacant_memory() + self.pending_memory()
+    }
+
+    fn vacant_memory(&self) -> usize {
+        self.index.stats().vacant_size + self.index.reusable_memory()
+    }
+
+    /// Estimates the memory of the documents whose keys have changed since they were indexed.
+    pub fn pending_memory(&self) -> usize {
+        let docs = self.index.len();
+        let per_doc = self.index.memory().saturating_sub(self.vacant_memory()) / docs.max(1);
+        per_doc * self.pending.len().min(docs)
     }
 
     /// Returns the mean memory per document if `key` is indexed, and 0 otherwise.
@@ -263,8 +271,7 @@ impl Live {
         if index.find(key).is_none() {
             return 0;
         }
-        let vacant = index.stats().vacant_size + index.reusable_memory();
-        index.memory().saturating_sub(vacant) / index.len()
+        index.memory().saturating_sub(self.vacant_memory()) / index.len()
     }
 
     fn exceeds_limit(&self) -> bool {

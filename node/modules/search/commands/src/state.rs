@@ -345,6 +345,11 @@ impl Derived for State {
         all.map(|it| it.live.reusable_memory()).sum()
     }
 
+    fn pending_bytes(&self) -> usize {
+        let all = self.indexes.0.values().flat_map(BTreeMap::values);
+        all.map(|it| it.live.pending_memory()).sum()
+    }
+
     fn key_bytes(&self, db: u16, key: &[u8]) -> usize {
         let all = self
             .indexes
