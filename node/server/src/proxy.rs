@@ -73,7 +73,7 @@ pub fn command() -> Command {
         option(
             "user",
             "NAME",
-            "The proxy's ACL user, which needs '+holdfast|nodes +psync'",
+            "The proxy's ACL user, which needs '+holdfast|nodes'",
         ),
         option(
             "password-file",

@@ -1,6 +1,7 @@
 //! Establishes links between nodes and hands them over to the executor's driver.
 
 use super::{Addresses, Forwarding, Nodes};
+use holdfast_executor::executor::Executor;
 use holdfast_executor::forwarding::LinkId;
 use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
 use holdfast_ids::NodeId;
@@ -62,6 +63,14 @@ async fn make(
     mut wanted: mpsc::UnboundedReceiver<(u64, NodeId)>,
 ) {
     nodes.show_shard(&driver.executor).await;
+    let Ok(gate) = driver.executor.read_now(Executor::gate).await else {
+        return;
+    };
+    let for_nodes = gate.clone();
+    let mut proxies = nodes.server.open_gate(
+        move |user, from| gate.proxy_admission(user, from),
+        move |user| for_nodes.is_node(user),
+    );
     let mut accepted = 0;
     loop {
         tokio::select! {
@@ -86,6 +95,10 @@ async fn make(
             Some(stream) = clients.recv() => {
                 accepted += 1;
                 driver.take(LinkId::Accepted(accepted), Ok(stream)).await;
+            }
+            Some(stream) = proxies.recv() => {
+                accepted += 1;
+                driver.take(LinkId::restricted(accepted), Ok(stream)).await;
             }
         }
     }

@@ -79,13 +79,16 @@ impl Dialer {
     pub(crate) async fn link(&self, server: &RaftServer, id: NodeId) -> io::Result<Carried> {
         let listing = self.listing();
         let node = listing.node(&id).ok_or(io::ErrorKind::NotFound)?;
+        let login = self.credentials();
         let shard = match listing.is_cluster {
+            #[cfg(not(madsim))]
+            _ if listing.is_restricted => RaftServer::proxy_shard(&login.user),
             true => RaftServer::CLUSTER,
             false => node.shard,
         };
         let opening = async {
             let mut stream = server.connect(shard, id).await?;
-            stream.write_all(&framed(greeting(id))).await?;
+            stream.write_all(&framed(greeting(id, &login))).await?;
             stream.flush().await.map(|()| stream)
         };
         let opened = opening.await;

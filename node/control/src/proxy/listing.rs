@@ -1,7 +1,7 @@
 //! The reply to `HOLDFAST NODES`, from which a proxy learns the nodes' addresses.
 //!
 //! ```text
-//! 1) flags, separated by spaces: `cluster`, `tls-cluster`, `ldap`
+//! 1) flags, separated by spaces: `cluster`, `tls-cluster`, `ldap`, `restricted`
 //! 2) ID SHARD IP HOSTNAME PORT TLS-PORT CLUSTER-PORT     the node that replies
 //! 3) …                                                   each other node
 //! ```
@@ -11,7 +11,7 @@
 use crate::event_loop::Control;
 use crate::event_loop::messages::reply;
 use holdfast_cluster_bus::NodeView;
-use holdfast_executor::executor::Executor;
+use holdfast_executor::executor::{ConnId, Executor};
 use holdfast_executor::mailbox::DeferredToken;
 use holdfast_executor::routing::is_local;
 use holdfast_ids::{NodeId, ShardId};
@@ -34,7 +34,10 @@ pub(super) struct Listing {
     pub is_cluster: bool,
     /// Whether the cluster ports use TLS.
     pub has_tls_links: bool,
+    /// Whether the proxy must log in to a node to verify an LDAP password.
     pub has_ldap: bool,
+    /// Whether the proxy's user lacks `+psync`.
+    pub is_restricted: bool,
     /// Ordered by ID.
     pub nodes: Vec<Listed>,
 }
@@ -69,6 +72,7 @@ impl Listing {
             is_cluster: flags.contains(&"cluster"),
             has_tls_links: flags.contains(&"tls-cluster"),
             has_ldap: flags.contains(&"ldap"),
+            is_restricted: flags.contains(&"restricted"),
             nodes,
         })
     }
@@ -83,11 +87,14 @@ impl Listing {
     }
 }
 
-fn flags(ex: &Executor) -> String {
+fn flags(ex: &Executor, caller: ConnId) -> String {
+    let is_restricted = ex.is_restricted_proxy(caller);
+    let has_ldap = !is_restricted && ex.access.directory_info().is_some();
     let flags = [
         ex.core.settings.mode.is_cluster().then_some("cluster"),
         ex.core.config.yes("tls-cluster").then_some("tls-cluster"),
-        ex.access.directory_info().map(|_| "ldap"),
+        has_ldap.then_some("ldap"),
+        is_restricted.then_some("restricted"),
     ];
     flags.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
@@ -99,10 +106,10 @@ impl Control {
         let mut nodes: Vec<NodeView> = buses.flat_map(|bus| bus.nodes()).collect();
         nodes.retain(|it| !it.handshake && it.bus_port != 0);
         nodes.sort_by_key(|it| !it.myself);
-        let executor = self.executor.clone();
+        let (executor, caller) = (self.executor.clone(), token.conn);
         holdfast_raft_log::spawn(async move {
             let Ok((flags, is_cluster)) = executor
-                .read_now(|ex| (flags(ex), ex.core.settings.mode.is_cluster()))
+                .read_now(move |ex| (flags(ex, caller), ex.core.settings.mode.is_cluster()))
                 .await
             else {
                 return;

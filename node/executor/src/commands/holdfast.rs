@@ -6,6 +6,7 @@ use crate::connection::ConnId;
 use crate::core::Core;
 use crate::core::control::{ReportTo, ToControl};
 use crate::executor::Executor;
+use crate::forwarding::proxy::vouchers;
 use crate::moves::keys::slot_of;
 use crate::texts::LOADING;
 use holdfast_engine::Mode;
@@ -50,15 +51,18 @@ fn leave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn nodes(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let (mode, logins) = (ex.core.settings.mode, ex.access.shared_logins());
-    let user = ex.access.users.get(ex.core.conns[id].auth.user());
+    let (mode, is_restricted) = (ex.core.settings.mode, ex.is_restricted_proxy(id));
     let is_forming = !ex.forwarding.knows_primary() || ex.leads_provisionally();
     let error = if !mode.is_durable() || !mode.has_bus() {
         "ERR A proxy needs 'durability quorum' with 'durable-nodes' or 'cluster-enabled yes'"
-    } else if user.is_none_or(|user| logins.of(user.name()).is_none()) {
-        "NOPERM A proxy's user also needs permission for PSYNC"
     } else if mode.is_durable_server() && is_forming {
         "LOADING This node knows no primary yet"
+    } else if is_restricted && !ex.core.finalized.get() {
+        "LOADING A proxy without '+psync' must wait until the upgrade is finalized. Run \
+         'holdfast upgrade finalize'"
+    } else if is_restricted && !vouchers::can_issue(&ex.core, &ex.access) {
+        "LOADING A proxy without '+psync' needs replicated settings, and a password for the \
+         default user"
     } else {
         return ex.core.defer(id, argv);
     };

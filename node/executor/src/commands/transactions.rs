@@ -37,7 +37,6 @@ fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return ex.core.reply_error(id, NESTED_WATCH);
     }
     ex.core.conns[id].transaction.on_watch_command();
-    ex.send_watch_marks(id, &argv[1..]);
     // If a watched key has already changed, `EXEC` will fail anyway, so skip the new keys.
     if !ex.core.conns[id].transaction.is_watch_broken() {
         for key in &argv[1..] {
@@ -45,6 +44,7 @@ fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
     }
     write::ok(ex.core.out(id));
+    ex.send_watch_marks(id, &argv[1..]);
 }
 
 fn unwatch(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {

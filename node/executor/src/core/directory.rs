@@ -4,6 +4,9 @@ use crate::connection::ConnId;
 use holdfast_acl::{PasswordHash, UserId};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
+/// Longer passwords are refused without asking the directory.
+pub(crate) const PASSWORD_BYTES_MAX: usize = 4096;
+
 /// The directory's answer to a login.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {

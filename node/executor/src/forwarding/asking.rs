@@ -29,7 +29,8 @@ const GATHERED_BYTES_MAX: usize = 1 << 30;
 
 const TOO_MUCH: &[u8] = b"-OOM The replies from the shards exceed 1 GiB on this node\r\n";
 const UNREACHABLE: &str = "cannot be reached";
-const REFUSES: &str = "rejected this node: check 'primaryauth', or it runs an older version";
+const REFUSES: &str =
+    "rejected this node: check 'primaryauth' and 'primaryuser', or it runs an older version";
 
 /// The state of the link to a node.
 #[derive(Debug)]

@@ -75,7 +75,8 @@ impl Forwarding {
     ) -> Result<(), Invalid> {
         let choices = Choices::decode(rest)?;
         let takes_clients = self.ports.get(&link).is_some_and(|it| it.takes_clients);
-        if choices.note.is_empty() && !takes_clients {
+        let is_part = !choices.note.is_empty();
+        if !is_part && !takes_clients || is_part && link.is_restricted() {
             return Err(Invalid);
         }
         let known = self.forwarded_clients.get(&(link, session)).copied();
@@ -131,7 +132,7 @@ impl Forwarding {
             let (note, is_internal) = (choices.note, choices.is_internal);
             forwarded_client.part = (!note.is_empty()).then_some(Asked { note, is_internal });
         }
-        admit_forwarded_client(core, access, id);
+        admit_forwarded_client(self, core, access, id);
         Ok(())
     }
 
@@ -268,13 +269,13 @@ impl Forwarding {
 
 /// If a forwarded client's ACL user was unknown on this node, looks it up again before the client's
 /// commands run. The user may have been created here after the session began.
-pub(crate) fn admit_again(core: &mut Core, access: &Access, id: ConnId) {
+pub(crate) fn admit_again(forwarding: &Forwarding, core: &mut Core, access: &Access, id: ConnId) {
     let forwarded_client = core
         .conns
         .get_mut(id)
         .and_then(Connection::forwarded_client_mut);
     if forwarded_client.is_some_and(|forwarded_client| forwarded_client.has_unknown_user) {
-        admit_forwarded_client(core, access, id);
+        admit_forwarded_client(forwarding, core, access, id);
     }
 }
 
@@ -282,8 +283,9 @@ pub(crate) fn admit_again(core: &mut Core, access: &Access, id: ConnId) {
 /// already authenticated the client.
 ///
 /// The user must exist and be enabled here. If it needs no password on the other node, it must need
-/// none here either, because no password has been checked.
-fn admit_forwarded_client(core: &mut Core, access: &Access, id: ConnId) {
+/// none here either, because no password has been checked. A restricted proxy must also have proven
+/// the login.
+fn admit_forwarded_client(forwarding: &Forwarding, core: &mut Core, access: &Access, id: ConnId) {
     let Some(c) = core.conns.get_mut(id) else {
         return;
     };
@@ -291,12 +293,17 @@ fn admit_forwarded_client(core: &mut Core, access: &Access, id: ConnId) {
         return;
     };
     let (name, is_free) = &forwarded_client.user;
-    let found = access.users.find(name);
+    let link = forwarded_client.link;
+    let found = (access.users.find(name)).filter(|_| forwarding.may_name(access, link, name));
     let user =
         found.filter(|(_, rules)| rules.is_enabled() && (!is_free || rules.needs_no_password()));
     let user = user.map(|(user, _)| user);
     forwarded_client.has_unknown_user = user.is_none();
-    c.auth.act_as(user.unwrap_or(UserId::DEFAULT));
+    // New commands are rejected, but a suspended transaction continues, and must not gain the
+    // default user's permissions.
+    if user.is_some() || !link.is_restricted() {
+        c.auth.act_as(user.unwrap_or(UserId::DEFAULT));
+    }
 }
 
 /// Handles a flow control frame: `bytes` of replies were delivered to the forwarded client.

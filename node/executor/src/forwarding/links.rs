@@ -3,8 +3,10 @@
 
 use super::asking::{self, Asking};
 use super::frames::Offer;
+use super::gate::Gate;
 use super::messages::{Links, ToLinks};
 use super::peers::{Peers, Watcher};
+use super::proxy::logins::ProxyLogin;
 use super::relay::LaneId;
 use super::scripts::Sharing;
 use super::silence::Silence;
@@ -107,6 +109,8 @@ pub(super) struct Port {
     /// Set if the other node has subscribed to this node's status updates, such as subscriber
     /// counts and `MONITOR` lines.
     pub watcher: Option<Watcher>,
+    /// Set if the other end is a proxy that has logged in.
+    pub login: Option<Box<ProxyLogin>>,
 }
 
 impl Port {
@@ -139,6 +143,7 @@ pub(crate) struct Forwarding {
     pub(super) links: Option<Links>,
     pub asking: Asking,
     pub peers: Peers,
+    pub gate: Gate,
     /// Whether the primary has announced on the current link that it shares its scripts.
     pub(super) primary_shares_scripts: bool,
     /// Callback for the Raft status of the shard. A witness (a voter without data) needs it,
@@ -303,6 +308,11 @@ impl Forwarding {
         self.sessions.range(all).next().is_some()
     }
 
+    /// Whether a link is open.
+    pub(crate) fn has_port(&self, link: LinkId) -> bool {
+        self.ports.contains_key(&link)
+    }
+
     pub(crate) fn hang_up(&mut self, link: LinkId) {
         self.ports.remove(&link);
         if let Some(links) = &self.links {
@@ -406,6 +416,9 @@ impl Forwarding {
                 takes_clients,
                 ..Port::default()
             };
+            if let Some(proxy) = self.proxy() {
+                proxy.put_vouchers(&mut port.out);
+            }
             if is_wanted {
                 Offer::request(&mut port.out);
             }

@@ -1,5 +1,6 @@
 //! Messages between the executor and the link driver.
 
+use super::asking;
 use crate::connection::forwarded_client::LinkId;
 use crate::core::control::CountedBytes;
 use holdfast_ids::NodeId;
@@ -15,7 +16,20 @@ pub(super) const FIRST_PEER_LINK: u64 = 1 << 47;
 /// commands that go to all shards.
 pub(super) const FIRST_ASKING_LINK: u64 = 1 << 48;
 
+/// Incoming links with numbers from this one up to the loopback link's come from
+/// [restricted](super::proxy::logins) proxies.
+const FIRST_RESTRICTED_LINK: u64 = 1 << 47;
+
 impl LinkId {
+    /// Returns the ID of an incoming link from a proxy without `+psync`.
+    pub fn restricted(number: u64) -> LinkId {
+        LinkId::Accepted(FIRST_RESTRICTED_LINK + number)
+    }
+
+    pub(crate) fn is_restricted(self) -> bool {
+        matches!(self, LinkId::Accepted(it) if (FIRST_RESTRICTED_LINK..asking::OWN).contains(&it))
+    }
+
     /// Whether this node forwards its clients' commands over this link.
     pub fn is_for_forwarding(self) -> bool {
         matches!(self, LinkId::Dialled(..FIRST_PROBE_LINK))

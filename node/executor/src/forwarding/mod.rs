@@ -14,6 +14,7 @@
 //! - [`forwarded_clients`]: forwarded clients on the primary, which are connections without a
 //!   socket.
 //! - [`links`]: the links and their destinations.
+//! - [`gate`]: which logins may open links.
 //! - [`events`]: keyspace events for subscribers on other nodes.
 //! - [`scripts`]: the script cache, which all nodes of a durable server share.
 //! - [`peers`]: links between all nodes of a durable server, for [`published`] messages, for
@@ -34,6 +35,7 @@ pub(crate) mod asking;
 pub(crate) mod events;
 pub(crate) mod forwarded_clients;
 pub(crate) mod frames;
+pub(crate) mod gate;
 pub(crate) mod gather;
 pub(crate) mod links;
 pub(crate) mod messages;
@@ -51,5 +53,6 @@ pub(crate) mod silence;
 pub(crate) mod subscribers;
 
 pub use crate::connection::forwarded_client::LinkId;
+pub use gate::Gate;
 pub use links::ShardView;
 pub use messages::{FromLinks, Links, ToLinks};

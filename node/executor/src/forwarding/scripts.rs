@@ -131,6 +131,10 @@ impl Forwarding {
 pub(crate) fn on_script(scripts: &mut Scripts, link: LinkId, rest: &[u8]) -> Result<(), Invalid> {
     let (is_pinned, rest) = rest.split_first().ok_or(Invalid)?;
     let (sha, body) = rest.split_first_chunk().ok_or(Invalid)?;
+    // Other users would run the script under that hash.
+    if link.is_restricted() && sha1(body) != *sha {
+        return Err(Invalid);
+    }
     let relays = matches!(link, LinkId::Accepted(_));
     scripts.cache.store(*sha, body, *is_pinned == 1, relays);
     Ok(())

@@ -27,6 +27,9 @@ fn code_of(kind: Kind) -> usize {
     }
 }
 
+/// A channel or pattern, with its number of subscribers.
+type Count = (Kind, Box<[u8]>, usize);
+
 /// How many subscribers each channel and pattern has at another node.
 #[derive(Debug, Default)]
 pub(crate) struct Counts([BTreeMap<Box<[u8]>, usize>; KINDS.len()]);
@@ -59,17 +62,32 @@ impl Counts {
 
     /// Applies the payload of a frame.
     pub(super) fn apply(&mut self, rest: &[u8]) -> Result<(), Invalid> {
+        if let Some((kind, name, count)) = Counts::decode(rest)? {
+            self.set(kind, name, count);
+        }
+        Ok(())
+    }
+
+    /// Decodes the payload of a frame. Returns `None` for a kind added by a later version.
+    pub(super) fn decode(rest: &[u8]) -> Result<Option<Count>, Invalid> {
         let (code, rest) = rest.split_first().ok_or(Invalid)?;
         let (count, name) = rest.split_first_chunk().ok_or(Invalid)?;
         let count = usize::try_from(u64::from_le_bytes(*count)).map_err(|_| Invalid)?;
-        // Ignore subscription kinds added by later versions.
-        if let Some(counts) = self.0.get_mut(usize::from(*code)) {
-            match count {
-                0 => counts.remove(name),
-                _ => counts.insert(name.into(), count),
-            };
-        }
-        Ok(())
+        let kind = KINDS.get(usize::from(*code));
+        Ok(kind.map(|kind| (*kind, name.into(), count)))
+    }
+
+    pub(super) fn set(&mut self, kind: Kind, name: Box<[u8]>, count: usize) {
+        let counts = &mut self.0[code_of(kind)];
+        match count {
+            0 => counts.remove(&name),
+            _ => counts.insert(name, count),
+        };
+    }
+
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Count> + use<> {
+        let all = KINDS.into_iter().zip(std::mem::take(&mut self.0));
+        all.flat_map(|(kind, counts)| counts.into_iter().map(move |(name, n)| (kind, name, n)))
     }
 }
 

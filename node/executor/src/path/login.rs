@@ -4,19 +4,18 @@
 //! Local passwords are tried first, so that nodes and local users never wait for the directory.
 
 use crate::connection::{ConnId, State};
-use crate::core::directory::Inquiry;
+use crate::core::directory::{Inquiry, PASSWORD_BYTES_MAX};
 use crate::executor::Executor;
 use crate::table::Entry;
 use std::ops::ControlFlow::{self, Break, Continue};
 
-/// Longer passwords are refused without asking the directory.
-const PASSWORD_BYTES_MAX: usize = 4096;
 /// `EXEC` is atomic, and cannot wait for the directory.
 const IN_TRANSACTION: &str = "ERR LDAP authentication is not allowed inside a transaction";
 
-/// Returns the user name and password in a command, if it has both.
-fn credentials<'a>(entry: &Entry, argv: &[&'a [u8]]) -> Option<(&'a [u8], &'a [u8])> {
+/// Returns the user name and password with which a command logs in.
+pub(super) fn credentials<'a>(entry: &Entry, argv: &[&'a [u8]]) -> Option<(&'a [u8], &'a [u8])> {
     let mut options = match (entry.spec.name, argv) {
+        ("auth", [_, password]) => return Some((b"default", password)),
         ("auth", [_, name, password]) => return Some((name, password)),
         ("hello", [_, _, options @ ..]) => options,
         _ => return None,

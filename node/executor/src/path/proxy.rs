@@ -1,6 +1,8 @@
 //! The stages of the command path that only a [proxy](crate::forwarding::proxy) has.
 
+use super::login::credentials;
 use crate::connection::{ConnId, OwnedArgv, State};
+use crate::core::directory::Verdict;
 use crate::executor::Executor;
 use crate::forwarding::placement::{
     Place, Step, is_queued, may_forward_in_transaction, watched_slot,
@@ -8,11 +10,13 @@ use crate::forwarding::placement::{
 use crate::forwarding::proxy::feeds::Need;
 use crate::forwarding::proxy::merge::{Merge, set_flags, slot_of_cursor};
 use crate::forwarding::proxy::scope::{Scope, is_for_one_shard, scope_of};
+use crate::forwarding::proxy::wire;
 use crate::forwarding::relay::wait_for_answers;
 use crate::listeners::pubsub::Kind;
 use crate::scripts::sha_of;
 use crate::table::{Entry, Special};
 use crate::texts::NO_PRIMARY;
+use holdfast_acl::PasswordHash;
 use holdfast_engine::Group;
 use holdfast_ids::SLOTS;
 use holdfast_resp::write;
@@ -20,6 +24,8 @@ use smallvec::SmallVec;
 
 /// Some client libraries recognize a standalone server by this text.
 const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
+
+const UNDECIDED: &str = "ERR The primary cannot verify this login at present, try again later";
 
 fn has_keys(entry: &Entry, argv: &[&[u8]]) -> bool {
     let mut has_keys = false;
@@ -68,6 +74,42 @@ impl Executor {
         false
     }
 
+    /// Has the primary verify a login, and then adds the password to the local copy of the user or
+    /// removes it, so that the command has the same result here. Returns `false` if the command has
+    /// been parked or rejected.
+    fn has_verdict(
+        &mut self,
+        (name, password): (&[u8], &[u8]),
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+    ) -> bool {
+        let mut encoded = Vec::new();
+        wire::put_credentials(&mut encoded, name, password);
+        let decision = self.forwarding.proxy().and_then(|it| it.decision(id));
+        if !self.is_met(Need::Login(encoded), id, entry, argv) {
+            return false;
+        }
+        let Some(decision) = decision.filter(|it| *it != Err(Verdict::Unavailable)) else {
+            self.reject(id, entry, UNDECIDED);
+            return false;
+        };
+        let Some((user, rules)) = self.access.users.find(name) else {
+            return true;
+        };
+        let hash = PasswordHash::of(password);
+        if !rules.needs_no_password() && rules.passwords().contains(&hash) != decision.is_ok() {
+            let sign = if decision.is_ok() { '#' } else { '!' };
+            let rule = format!("{sign}{}", hash.to_hex());
+            let changed = (self.access.users).set(self.core.table, name, &[rule.as_bytes()]);
+            debug_assert!(changed.is_ok());
+        }
+        if let Ok(voucher) = decision {
+            self.forwarding.keep_voucher(user, voucher);
+        }
+        true
+    }
+
     /// Replaces [`Executor::pass`] in a proxy.
     #[inline(never)]
     pub(super) fn pass_as_proxy(
@@ -91,8 +133,12 @@ impl Executor {
                 }
             }
             Scope::Connection => {
-                let need = need_of(entry, argv);
-                if need.is_some_and(|need| !self.is_met(need, id, entry, argv)) {
+                let is_restricted = self.forwarding.proxy().is_some_and(|it| it.is_restricted());
+                let is_ready = match credentials(entry, argv).filter(|_| is_restricted) {
+                    Some(login) => self.has_verdict(login, id, entry, argv),
+                    None => need_of(entry, argv).is_none_or(|it| self.is_met(it, id, entry, argv)),
+                };
+                if !is_ready {
                     Step::Done
                 } else if !is_cluster || !has_keys(entry, argv) {
                     self.pass(id, entry, argv)

@@ -59,7 +59,12 @@ impl Executor {
         rest: &[u8],
     ) -> Result<(), Invalid> {
         let request = Recover::decode(rest)?;
+        let is_permitted = self.forwarding.may_name(&self.access, link, &request.user);
         let out = self.forwarding.forwarder_out(link).ok_or(Invalid)?;
+        if !is_permitted {
+            Recovered::Unknown.put(out, session);
+            return Ok(());
+        }
         let recorder = &mut self.core.shard.recorder;
         if recorder.recoveries.len() == RECOVERIES_MAX {
             Recovered::Retry.put(out, session);

@@ -1,12 +1,14 @@
 //! Carries the watches of a forwarded client over to its next session, which may be on another
 //! primary. See `docs/internals/forwarding.md`.
 
-use crate::connection::{ConnId, DurabilityChoice};
+use crate::connection::{ConnId, Connection, DurabilityChoice};
 use crate::executor::Executor;
 use crate::forwarding::frames::{self, Invalid, Kind, WatchMark};
+use crate::forwarding::gate::may_run;
 
 impl Executor {
-    /// Reports a forwarded client's `WATCH` to its node, ahead of the reply.
+    /// Reports a forwarded client's `WATCH` to its node, ahead of the reply, which must be
+    /// complete.
     pub(crate) fn send_watch_marks(&mut self, id: ConnId, keys: &[&[u8]]) -> Option<()> {
         let core = &mut self.core;
         // A client that does not wait for commits may read a value that is then rolled back.
@@ -15,12 +17,25 @@ impl Executor {
         let (db, client) = (c.db, c.forwarded_client_mut()?);
         let ticket = client.recording.as_ref()?.id.ticket;
         let (session, command) = (client.session, client.begun - 1);
-        let out = self.forwarding.forwarder_out(client.link)?;
-        let journal = &core.shard.journal;
-        let (shard, position) = (journal.slots()?.shard(), journal.durable());
-        if !journal.shard_state()?.receipts.is_watching(ticket) {
+        let (link, journal) = (client.link, &core.shard.journal);
+        let (shard, mut position) = (journal.slots()?.shard(), journal.durable());
+        let receipts = &journal.shard_state()?.receipts;
+        let may_write = journal.refusal(true).is_none()
+            && core.pause().is_none()
+            && !core.shard.served.is_paused()
+            && !self.scripts.is_paused();
+        let starts_history = !receipts.is_any_watching() && may_write;
+        if !receipts.is_watching(ticket) {
             core.shard.recorder.mark_watching(ticket);
         }
+        if starts_history {
+            // The members' histories start after the entry with the mark. End that entry here, and
+            // hold the reply until it is committed.
+            self.append_to_stream(&[b"PING"]);
+            position = self.core.executed_position();
+            self.core.current.note_read(position);
+        }
+        let (core, out) = (&mut self.core, self.forwarding.forwarder_out(link)?);
         frames::put(out, Kind::Watched, session, |out| {
             out.extend_from_slice(&command.to_le_bytes());
             for key in keys {
@@ -44,7 +59,7 @@ impl Executor {
         let marks = WatchMark::decode_all(rest)?;
         // If a script is suspended, its earlier writes are in the history, and its later ones break
         // the restored watches.
-        let is_intact = self.are_intact(&marks);
+        let is_intact = self.may_watch(id, &marks) && self.are_intact(&marks);
         let Some(c) = self.core.conns.get_mut(id) else {
             return Ok(());
         };
@@ -59,6 +74,20 @@ impl Executor {
         }
         self.core.conns[id].db = selected;
         Ok(())
+    }
+
+    /// A restricted proxy could otherwise learn of keys that its users may not access.
+    fn may_watch(&mut self, id: ConnId, marks: &[WatchMark<'_>]) -> bool {
+        let c = self.core.conns.get_mut(id);
+        let client = c.and_then(Connection::forwarded_client_mut);
+        if !client.is_some_and(|it| it.link.is_restricted()) {
+            return true;
+        }
+        let user = self.access.users.get(self.core.conns[id].auth.user());
+        let permits = |it: &WatchMark<'_>| {
+            user.is_some_and(|user| may_run(&self.core, user, it.db, &[b"WATCH", it.key]))
+        };
+        marks.iter().all(permits)
     }
 
     fn are_intact(&mut self, marks: &[WatchMark<'_>]) -> bool {

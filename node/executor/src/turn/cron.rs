@@ -355,6 +355,7 @@ impl Executor {
         if self.forwarding.is_active() {
             self.expire_forwarded();
         }
+        self.forwarding.gate.update(&self.core, &self.access);
         self.reclaim_from_readers(now);
         self.check_clients();
         self.memory.watch(&self.core);

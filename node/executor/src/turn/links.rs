@@ -11,8 +11,11 @@ use crate::forwarding::messages::{FromLinks, Links};
 use crate::forwarding::published::Published;
 use crate::forwarding::scripts::on_script;
 use crate::sessions::parse_ahead::{READS_MAX, Read};
+use crate::table::Entry;
+use holdfast_engine::Flags;
 use holdfast_ids::NodeId;
 use holdfast_resp::{Limits, Parse, RequestParser};
+use smallvec::SmallVec;
 
 impl Executor {
     /// Processes the commands and replies that this node has forwarded to itself. Called before the
@@ -26,6 +29,7 @@ impl Executor {
     /// Sends the replies for forwarded clients and the commands of local clients. Called at the end
     /// of a turn.
     pub(crate) fn send_over_links(&mut self) {
+        let revoked = (self.forwarding).review_proxy_logins(&self.core, &self.access);
         self.retry_unblocks();
         self.tend_recovery();
         self.tend_feed_links();
@@ -61,6 +65,11 @@ impl Executor {
             );
         }
         self.forwarding.send();
+        for link in revoked {
+            tracing::info!("Closing a link of a proxy whose password or permissions have changed");
+            self.forwarding.hang_up(link);
+            self.on_link_lost(link, false);
+        }
     }
 
     /// Sends the other nodes of a durable server what they need to appear as one server: cached
@@ -158,7 +167,10 @@ impl Executor {
         match read {
             Ok(read) => self.forwarding.keep_rest(link, bytes, read),
             Err(Invalid) => {
-                tracing::warn!("Cannot parse a command forwarding message from another node");
+                // The link is already closed if a proxy's login was rejected.
+                if self.forwarding.has_port(link) {
+                    tracing::warn!("Cannot parse a command forwarding message from another node");
+                }
                 self.forwarding.hang_up(link);
                 self.on_link_lost(link, false);
             }
@@ -200,6 +212,10 @@ impl Executor {
         let mut reads: Vec<Read> = Vec::new();
         while let Some(frame) = frames::next(bytes, at)? {
             at = frame.rest.end;
+            let is_greeted = || frame.kind == Some(Kind::Proxy) || self.forwarding.has_login(link);
+            if link.is_restricted() && !is_greeted() {
+                return Err(Invalid);
+            }
             let forwarded_client = self.forwarding.forwarded_client(link, frame.session);
             if let Some(id) = forwarded_client {
                 if frame.kind == Some(Kind::Answered) {
@@ -207,7 +223,7 @@ impl Executor {
                     self.core.on_answered(id, answered);
                     continue;
                 }
-                admit_again(&mut self.core, &self.access, id);
+                admit_again(&self.forwarding, &mut self.core, &self.access, id);
             }
             if let (Some(Kind::Commands), Some(conn)) = (frame.kind, forwarded_client) {
                 if reads.len() == READS_MAX || reads.iter().any(|read| read.conn == conn) {
@@ -229,7 +245,7 @@ impl Executor {
                     frame.session,
                     rest,
                 )?,
-                (Some(Kind::Transaction), Some(id)) => self.on_transaction(id, rest)?,
+                (Some(Kind::Transaction), Some(id)) => self.on_transaction(link, id, rest)?,
                 (Some(Kind::InputOver), Some(id)) => {
                     self.on_input_over(id);
                     self.core.mark_dirty(id);
@@ -244,9 +260,9 @@ impl Executor {
                 (Some(Kind::Recover), _) => self.on_recover(link, frame.session, rest)?,
                 (Some(Kind::Room), Some(id)) => on_room(&mut self.core, id, frames::number(rest)),
                 (Some(Kind::Proxy), _) => {
-                    self.forwarding.on_proxy_message(&self.core, link, rest)?;
+                    (self.forwarding).on_proxy_message((&self.core, &self.access), link, rest)?;
                 }
-                (Some(Kind::WantEvents), _) => {
+                (Some(Kind::WantEvents), _) if !link.is_restricted() => {
                     self.forwarding.on_asked_for_events(
                         &mut self.core,
                         link,
@@ -257,8 +273,10 @@ impl Executor {
                 // The remaining frame kinds apply only to a durable server. In a cluster, each node
                 // has its own scripts, subscribers and clients.
                 _ if !self.core.settings.mode.is_durable_server() => {}
-                (Some(Kind::ShareScripts), _) => self.forwarding.on_share_scripts(link),
                 (Some(Kind::Script), _) => on_script(&mut self.scripts, link, rest)?,
+                // These act in no user's name.
+                _ if link.is_restricted() => {}
+                (Some(Kind::ShareScripts), _) => self.forwarding.on_share_scripts(link),
                 (Some(Kind::Watch), _) => self.forwarding.on_watch(link, frames::number(rest) == 1),
                 (Some(Kind::Published), _) => self.on_published(&Published::decode(rest)?),
                 (Some(Kind::Request), _) => {
@@ -290,7 +308,7 @@ impl Executor {
     }
 
     /// Executes a forwarded transaction, which the client's own node queued until `EXEC`.
-    pub(crate) fn on_transaction(&mut self, id: ConnId, rest: &[u8]) -> Result<(), Invalid> {
+    fn on_transaction(&mut self, link: LinkId, id: ConnId, rest: &[u8]) -> Result<(), Invalid> {
         let limits = Limits {
             bulk_bytes_max: usize::MAX,
             authenticated: true,
@@ -302,7 +320,13 @@ impl Executor {
             let Ok(Parse::Command { consumed }) = parser.parse(&rest[end..], &limits) else {
                 return Err(Invalid);
             };
-            queue.push(parser.args(&rest[end..]).map(Box::from).collect());
+            let argv: SmallVec<[&[u8]; 16]> = parser.args(&rest[end..]).collect();
+            // After a queued `RESET`, the other commands would run as the default user.
+            let changes_user = |it: &Entry| it.spec.flags.has(Flags::NO_AUTH);
+            if link.is_restricted() && self.core.table.find(&argv).is_some_and(changes_user) {
+                return Err(Invalid);
+            }
+            queue.push(argv.into_iter().map(Box::from).collect());
             last = end;
             end += consumed;
         }

@@ -88,6 +88,7 @@ impl Executor {
             self.core.shard.health.forming = outage;
             self.explain_outage();
         }
+        let has_new_users = settings.is_some();
         if let Some(settings) = settings {
             let was_open = self.access.needs_no_login();
             self.mirror_directives(&settings);
@@ -101,6 +102,9 @@ impl Executor {
             {
                 self.close_recent_clients(stale_ms);
             }
+        }
+        if self.forwarding.renew_vouchers(&self.access.users) || has_new_users {
+            self.review_client_logins();
         }
         if is_tick {
             self.forwarding.dial_feeds();
@@ -155,6 +159,25 @@ impl Executor {
         let loaded = loaded.or_else(|_| users.load(table, "", b"user default off"));
         let consequences = loaded.unwrap_or_default();
         (self.access).after_users_change(&mut self.core, None, &consequences);
+    }
+
+    /// Closes the clients whose login a restricted proxy cannot prove, because its voucher has
+    /// expired, their user needed no password at the time, or the proxy still had `+psync`.
+    fn review_client_logins(&mut self) {
+        let (Some(proxy), users) = (self.forwarding.proxy_mut(), &self.access.users) else {
+            return;
+        };
+        proxy.on_users_changed(users);
+        let is_unproven = |user| {
+            proxy.is_restricted()
+                && !proxy.has_voucher(user)
+                && users.get(user).is_some_and(|it| !it.needs_no_password())
+        };
+        let clients = self.core.conns.iter().filter(|c| c.auth.is_authenticated());
+        let unproven = clients.filter(|c| is_unproven(c.auth.user()));
+        for id in unproven.map(|c| c.conn).collect::<Vec<_>>() {
+            self.core.close_client(id, Close::AfterReplies);
+        }
     }
 
     fn client_ids(&self) -> Vec<ConnId> {

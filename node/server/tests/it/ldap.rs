@@ -6,6 +6,7 @@ mod slapd;
 use crate::harness::client::words;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::proxy::Proxy;
+use crate::proxy_logins::{set_user, start_proxy};
 use crate::shared_settings::{check, wait};
 use crate::tls::certificates::Authority;
 use mock::Mock;
@@ -303,10 +304,17 @@ fn clients_of_a_proxy_log_in_through_the_nodes() {
     let mock = Mock::start();
     let mut cluster = cluster_with(&mock.url);
     let [seed, ..] = cluster.add_durable_server();
-    let proxy = Proxy::start(&cluster, seed, "");
-    let mut client = proxy.client();
+    set_user(&mut cluster, "px own", "+holdfast|nodes");
+    let restricted = start_proxy(&cluster, seed, "px");
+    let proxies = [Proxy::start(&cluster, seed, ""), restricted];
+    let mut clients = proxies.each_ref().map(Proxy::client);
     // The mock accepts every password, but a node refuses an empty one.
     let commands = b"AUTH ann \"\"\r\nAUTH ann remote\r\nSET ann 1\r\nGET other\r\n";
-    client.socket().write_all(commands).unwrap();
-    expect(&mut client, &["WRONGPASS", "OK", "OK", "NOPERM"]);
+    for client in &mut clients {
+        client.socket().write_all(commands).unwrap();
+        expect(client, &["WRONGPASS", "OK", "OK", "NOPERM"]);
+    }
+    let primary = cluster.primary();
+    cluster.kill(primary);
+    clients.iter_mut().for_each(|it| it.ok("SET ann 2"));
 }

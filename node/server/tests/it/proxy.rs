@@ -24,13 +24,13 @@ fn send(client: &mut Client, commands: &str) {
 }
 
 #[track_caller]
-fn next(client: &mut Client) -> String {
+pub fn next(client: &mut Client) -> String {
     words(&client.receive().expect("a message"))
 }
 
 /// Pipelines the commands, and checks that each reply contains its text. A number must be equal.
 #[track_caller]
-fn check(client: &mut Client, cases: &[(&str, &str)]) {
+pub fn check(client: &mut Client, cases: &[(&str, &str)]) {
     let commands: Vec<&str> = cases.iter().map(|it| it.0).collect();
     send(client, &commands.join("; "));
     for (command, expected) in cases {
@@ -319,7 +319,7 @@ fn clients_log_in_as_the_users_of_a_server_that_starts_later() {
     let mut cluster = Cluster::new()
         .common("requirepass admin")
         .common("user proxy on >own +holdfast|nodes +psync")
-        .common("user ann on >old ~ann* &ann +@all -@dangerous +holdfast");
+        .common("user ann on >old ~ann* &ann +@all -@dangerous");
     let nodes = cluster.plan_durable_server();
     let seed = format!("localhost:{}", cluster.port(nodes[0]));
     let file = cluster.dir().join("password");
@@ -353,7 +353,7 @@ fn clients_log_in_as_the_users_of_a_server_that_starts_later() {
     );
     assert_fails(&seed, "", 1, "needs a password");
     assert_fails(&seed, "wrong", 1, "rejected the user name or password");
-    assert_fails(&format!("{seed} --user ann"), "old", 1, "+psync");
+    assert_fails(&format!("{seed} --user ann"), "old", 1, "+holdfast|nodes");
 
     check(
         &mut proxy.client(),

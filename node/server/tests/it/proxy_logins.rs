@@ -1,1 +1,128 @@
-//! Tests for the login of a proxy, and the logins of its clients.
+//! Tests the permissions with which proxies and cluster nodes open links, and their revocation.
+
+use crate::harness::client::words;
+use crate::harness::{Cluster, NodeRef};
+use crate::proxy::{Proxy, check, next};
+use std::io::Read;
+
+/// Changes a user, and waits until a login with `credentials` works on every node.
+pub fn set_user(cluster: &mut Cluster, credentials: &str, rules: &str) {
+    let (name, password) = credentials.split_once(' ').expect("two words");
+    let nodes: Vec<NodeRef> = cluster.nodes().collect();
+    let command = format!("ACL SETUSER {name} on >{password} {rules}");
+    cluster.wait("the change", |it| it.client(nodes[0]).run(&command).is_ok());
+    cluster.wait("the user", |it| {
+        let login = format!("AUTH {credentials}");
+        nodes
+            .iter()
+            .all(|node| it.client(*node).run(&login).is_ok())
+    });
+}
+
+pub fn start_proxy(cluster: &Cluster, seed: NodeRef, user: &str) -> Proxy {
+    let seed = format!("127.0.0.1:{}", cluster.port(seed));
+    let proxy = Proxy::spawn(&format!("{seed} --user {user}"), "own");
+    proxy.wait_for("/metrics", "holdfast_proxy_all_slots_served 1");
+    proxy
+}
+
+#[test]
+fn logins_at_a_restricted_proxy_outlast_a_new_password_and_a_failover() {
+    let (mut cluster, shards, witness) = Cluster::durable_shards(2);
+    set_user(&mut cluster, "px own", "+holdfast|nodes");
+    set_user(&mut cluster, "ann old", "~[ab] &news +@all -@dangerous");
+    cluster.client(witness).ok("ACL SETUSER default -@pubsub");
+    let proxy = start_proxy(&cluster, witness, "px");
+    let [mut ann, mut subscriber] = [(); 2].map(|()| proxy.client());
+    check(
+        &mut ann,
+        &[
+            ("AUTH ann wrong", "WRONGPASS"),
+            ("AUTH nobody old", "WRONGPASS"),
+            ("AUTH ann old", "OK"),
+            ("SET b 1", "OK"),
+            ("GET c", "NOPERM"),
+        ],
+    );
+    check(
+        &mut subscriber,
+        &[
+            ("HELLO 2 AUTH ann old", "proto"),
+            ("SUBSCRIBE news", "news 1"),
+        ],
+    );
+
+    set_user(&mut cluster, "ann new", "<old");
+    check(
+        &mut proxy.client(),
+        &[("AUTH ann old", "WRONGPASS"), ("ACL WHOAMI", "default")],
+    );
+    // Both keys are now reached over links that are newer than the password.
+    let primary = cluster.primary_of(0);
+    assert!(shards[0].contains(&primary));
+    cluster.kill(primary);
+    check(
+        &mut ann,
+        &[("INCR b", "2"), ("INCR a", "1"), ("PUBLISH news m", "1")],
+    );
+    assert_eq!(next(&mut subscriber), "message news m");
+
+    // A login cannot be proven after its password was replaced while the proxy had no links.
+    let mut admin = cluster.client(witness);
+    admin.ok("ACL SETUSER px off");
+    proxy.wait_for("/metrics", "proxy_connected_nodes 0");
+    admin.ok("ACL SETUSER ann resetpass >newer");
+    admin.ok("ACL SETUSER px on");
+    assert_eq!(subscriber.socket().read(&mut [0]).ok(), Some(0));
+}
+
+#[test]
+fn revoking_a_proxys_login_closes_its_links() {
+    let (mut cluster, [seed, ..]) = Cluster::durable_server();
+    let kinds = [("full", "+psync"), ("restricted", "-psync")];
+    let proxies = kinds.map(|(name, rule)| {
+        let rules = format!("+holdfast|nodes {rule}");
+        set_user(&mut cluster, &format!("{name} own"), &rules);
+        (name, rules, start_proxy(&cluster, seed, name))
+    });
+    let mut admin = cluster.client(seed);
+    let revocations = [
+        "SETUSER _ off",
+        "SETUSER _ resetpass >other",
+        "SETUSER _ -@all",
+        "DELUSER _",
+    ];
+    for revocation in revocations {
+        for (name, _, proxy) in &proxies {
+            proxy.wait_for("/metrics", "proxy_connected_nodes 3");
+            check(&mut proxy.client(), &[("SET a 1", "OK")]);
+            admin.run(&format!("ACL {}", revocation.replace('_', name)));
+        }
+        for (name, rules, proxy) in &proxies {
+            proxy.wait_for("/metrics", "proxy_connected_nodes 0");
+            admin.ok(&format!("ACL SETUSER {name} on >own {rules}"));
+        }
+    }
+}
+
+#[test]
+fn only_the_nodes_own_user_runs_searches_on_a_plain_cluster() {
+    let mut cluster = Cluster::new()
+        .common("user nodes on >secret +psync +cluster|syncslots")
+        .common("user other on >secret +psync +cluster|syncslots")
+        .common("primaryuser nodes")
+        .common("primaryauth secret");
+    let nodes = [(); 3].map(|()| cluster.add_node(&[]));
+    cluster.start_all();
+    cluster.add_slots(nodes[0], 0, 8191);
+    cluster.add_slots(nodes[1], 8192, 16383);
+    cluster.meet_all();
+    cluster.wait_healthy();
+    cluster.client(nodes[0]).ok("FT.CREATE i SCHEMA t TAG");
+    let mut client = cluster.client(nodes[2]);
+    client.ok("CONFIG SET primaryuser other");
+    let error = client.error("FT.SEARCH i *");
+    assert!(error.contains("'primaryuser'"), "{error}");
+    client.ok("CONFIG SET primaryuser nodes");
+    cluster.wait("the search", |_| words(&client.run("FT._LIST")) == "i");
+}

@@ -1,5 +1,7 @@
 //! A node's side of the feed links: what it knows of each proxy, and what it sends there.
 
+use super::logins::ProxyLogin;
+use super::reach::Reach;
 use super::wire::{self, Lead, MIRRORED, Type};
 use crate::connection::forwarded_client::LinkId;
 use crate::core::Core;
@@ -23,6 +25,8 @@ struct Attached {
     sync: Option<u64>,
     /// Whether the proxy has received the state in [`Proxies`].
     is_current: bool,
+    /// Set if the proxy is restricted.
+    reach: Option<Reach>,
 }
 
 /// The proxies that are attached to this node, and the state that was last sent to them.
@@ -31,6 +35,8 @@ pub(crate) struct Proxies {
     links: BTreeMap<LinkId, Attached>,
     lead: Option<Lead>,
     users_version: u64,
+    /// The version of the users against which the proxies' logins were last checked.
+    pub(super) reviewed_version: u64,
     directives: String,
     /// Whether a subscription may match keyspace events. `None` if it must be determined again.
     wants_events: Option<bool>,
@@ -49,6 +55,11 @@ impl Proxies {
     /// Whether this node must send keyspace events to a proxy.
     pub fn want_events(&self) -> bool {
         self.lead.is_some() && self.wants_events != Some(false)
+    }
+
+    pub(super) fn detach(&mut self, link: LinkId) {
+        self.links.remove(&link);
+        self.wants_events = None;
     }
 
     /// Records whether this node is a primary that can serve. Returns whether the report changed.
@@ -82,6 +93,17 @@ impl Proxies {
     }
 }
 
+/// Removes the password hashes from the users of an ACL file.
+fn without_passwords(users: &[u8]) -> Vec<u8> {
+    let line = |line: &[u8]| {
+        // The first two words are `user` and the name.
+        let words = line.split(|it| *it == b' ').enumerate();
+        let kept = words.filter(|(at, word)| *at < 2 || !word.starts_with(b"#"));
+        kept.map(|it| it.1).collect::<Vec<_>>().join(&b' ')
+    };
+    (users.split_inclusive(|it| *it == b'\n').flat_map(line)).collect()
+}
+
 fn is_overrun(port: &Port) -> bool {
     port.queued.get() > BACKLOG_BYTES_MAX
 }
@@ -90,7 +112,7 @@ impl Forwarding {
     /// Handles a message from a proxy.
     pub(crate) fn on_proxy_message(
         &mut self,
-        core: &Core,
+        (core, access): (&Core, &Access),
         link: LinkId,
         payload: &[u8],
     ) -> Result<(), Invalid> {
@@ -107,18 +129,38 @@ impl Forwarding {
             (Type::Greeting, _) => {
                 // This node may have taken over the address of another.
                 let routing = core.shard.routing.as_deref();
-                if !routing.is_some_and(|it| body.starts_with(&it.me.0)) {
-                    return Err(Invalid);
+                let rest = routing.and_then(|it| body.strip_prefix(&it.me.0));
+                let rest = rest.filter(|_| port.login.is_none()).ok_or(Invalid)?;
+                if link.is_restricted() || !rest.is_empty() {
+                    let login = ProxyLogin::new((core, access), link, wire::credentials(rest)?);
+                    let Some(login) = login else {
+                        self.hang_up(link);
+                        return Err(Invalid);
+                    };
+                    port.login = Some(Box::new(login));
                 }
                 port.takes_clients = true;
             }
+            _ if link.is_restricted() && port.login.is_none() => return Err(Invalid),
             (Type::Attach, _) => {
-                proxies.links.entry(link).or_default().tracks_keys = body.first() == Some(&1);
+                let proxy = proxies.links.entry(link).or_insert_with(|| Attached {
+                    reach: link.is_restricted().then(Reach::default),
+                    ..Attached::default()
+                });
+                proxy.tracks_keys = body.first() == Some(&1);
             }
-            (Type::Subscribers, Some(proxy)) => {
-                proxy.counts.apply(body)?;
-                proxies.wants_events = None;
+            (Type::Subscribers, Some(proxy)) => match &mut proxy.reach {
+                Some(reach) => reach.updates.push(body.into()),
+                None => {
+                    proxy.counts.apply(body)?;
+                    proxies.wants_events = None;
+                }
+            },
+            (Type::Login, Some(Attached { reach: Some(_), .. })) => {
+                let login = port.login.as_mut().ok_or(Invalid)?;
+                login.on_login(core, access, body)?;
             }
+            (Type::Voucher, _) => (port.login.as_mut().ok_or(Invalid)?).on_voucher(access, body),
             (Type::Sync, Some(proxy)) => proxy.sync = Some(frames::number(body)),
             _ => {}
         }
@@ -152,25 +194,38 @@ impl Forwarding {
         let changed = caching.take_changed_keys(core, tracks);
         let mut users = None;
         for (link, proxy) in &mut proxies.links {
-            let Some(Port { out, .. }) = self.ports.get_mut(link) else {
+            let Some(Port { out, login, .. }) = self.ports.get_mut(link) else {
                 continue;
             };
             if !std::mem::replace(&mut proxy.is_current, true) || has_changed {
                 // A proxy acts on `Lead`, so it comes last.
                 if proxies.lead.is_some() {
                     let users = users.get_or_insert_with(|| access.users.describe());
-                    wire::put(out, Type::Users, users);
+                    match login.as_deref().filter(|_| link.is_restricted()) {
+                        None => wire::put(out, Type::Users, users),
+                        Some(login) => {
+                            wire::put(out, Type::Rules, &without_passwords(users));
+                            login.put_vouchers(core, access, out);
+                        }
+                    }
                     wire::put(out, Type::Directives, proxies.directives.as_bytes());
                 }
                 wire::put_with(out, Type::Lead, |out| {
                     proxies.lead.iter().for_each(|it| it.encode(out));
                 });
             }
+            if let Some((reach, login)) = proxy.reach.as_mut().zip(login.as_deref_mut()) {
+                login.put_verdicts(core, access, out);
+                if reach.review((core, access), login, &mut proxy.counts) {
+                    proxies.wants_events = None;
+                }
+            }
+            let may_track_keys = proxy.reach.as_ref().is_none_or(|it| it.may_track_keys);
             match changed.as_ref().filter(|_| proxy.tracks_keys) {
-                Some(ChangedKeys::Some(keys)) => {
+                Some(ChangedKeys::Some(keys)) if may_track_keys || keys.is_empty() => {
                     (keys.iter()).for_each(|key| wire::put(out, Type::Changed, key));
                 }
-                Some(ChangedKeys::All) => wire::put(out, Type::AllChanged, &[]),
+                Some(_) => wire::put(out, Type::AllChanged, &[]),
                 None => {}
             }
             if let Some(number) = proxy.sync.take() {
@@ -194,8 +249,7 @@ impl Forwarding {
                 tracing::warn!("Disconnecting a proxy that does not keep up with its messages");
                 self.hang_up(link);
             }
-            self.peers.proxies.links.remove(&link);
-            self.peers.proxies.wants_events = None;
+            self.peers.proxies.detach(link);
         }
     }
 }

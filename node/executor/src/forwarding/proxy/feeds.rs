@@ -2,7 +2,8 @@
 //! the nodes have answered a sync request.
 
 use super::owners::{self, Claim};
-use super::wire::{self, Lead, Type};
+use super::vouchers;
+use super::wire::{self, Decision, Lead, Type};
 use crate::connection::forwarded_client::LinkId;
 use crate::connection::{ConnId, State};
 use crate::core::Core;
@@ -12,6 +13,7 @@ use crate::forwarding::messages::{FIRST_PEER_LINK, ToLinks};
 use crate::forwarding::subscribers::{KINDS, encode_count};
 use crate::listeners::pubsub::{Channels, Kind};
 use crate::routing::{Endpoint, Routing};
+use holdfast_acl::{UserId, Users};
 use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole, SlotSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,6 +52,8 @@ struct Feed {
     /// The node's report, and its position in the order of arrival.
     lead: Option<(Lead, u64)>,
     settings: NodeSettings,
+    /// The vouchers that the node has renewed, by user name.
+    renewed: BTreeMap<Box<[u8]>, Vec<u8>>,
 }
 
 impl Feed {
@@ -62,6 +66,8 @@ impl Feed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeSettings {
     pub users: Vec<u8>,
+    /// Whether `users` lacks the passwords, because the proxy is [restricted](super::logins).
+    pub is_restricted: bool,
     pub directives: String,
     pub databases: u16,
     pub is_cluster: bool,
@@ -74,6 +80,8 @@ pub(crate) enum Need {
     Start,
     /// The primary's current users.
     Users,
+    /// The primary's verdict on these encoded [credentials](wire::credentials).
+    Login(Vec<u8>),
     /// A known primary for every slot.
     AllShards,
     /// That the nodes report changed keys.
@@ -90,6 +98,23 @@ struct Waiter {
     since_ms: u64,
     /// Whether the need was met, once the wait is over.
     is_met: Option<bool>,
+    /// For a login, the link over which it was sent, and the answer.
+    asked: Option<LinkId>,
+    decision: Option<Decision>,
+}
+
+impl Waiter {
+    /// Appends the request for a login's verdict, unless it has been sent over this link.
+    fn put_login(&mut self, out: &mut Vec<u8>, link: Option<LinkId>) {
+        if let (Need::Login(credentials), None) = (&self.need, &self.decision)
+            && std::mem::replace(&mut self.asked, link) != link
+        {
+            wire::put_with(out, Type::Login, |out| {
+                out.extend_from_slice(&self.sync.to_le_bytes());
+                out.extend_from_slice(credentials);
+            });
+        }
+    }
 }
 
 /// The state of an executor that is a proxy.
@@ -115,6 +140,10 @@ pub(crate) struct Proxy {
     /// The settings in effect. `None` until the first contact with a primary.
     settings: Option<NodeSettings>,
     waiters: BTreeMap<ConnId, Waiter>,
+    /// The verdicts that have arrived in this turn, by the `sync` of their waiters.
+    decisions: BTreeMap<u64, Decision>,
+    /// The proofs of the clients' logins.
+    vouchers: BTreeMap<UserId, Vec<u8>>,
     /// The names whose counts have changed because of `waiters`.
     recount: Vec<Name>,
     /// The control task's explanation of why it cannot reach nodes.
@@ -213,7 +242,14 @@ impl Proxy {
         feed.silent_since_ms = None;
         match of {
             Type::Sync => feed.answered = frames::number(body),
-            Type::Users => feed.settings.users = body.into(),
+            Type::Users | Type::Rules => {
+                (feed.settings.users, feed.settings.is_restricted) =
+                    (body.into(), of == Type::Rules);
+            }
+            Type::Voucher => {
+                drop((feed.renewed).insert(vouchers::user_of(body).into(), body.into()))
+            }
+            Type::Verdict => self.decisions.extend([wire::verdict(body)?]),
             Type::Directives => feed.settings.directives = String::from_utf8_lossy(body).into(),
             Type::Lead if body.is_empty() => self.has_news |= feed.lead.take().is_some(),
             Type::Lead => {
@@ -303,6 +339,8 @@ impl Proxy {
             sync: self.sync,
             since_ms: now_ms,
             is_met: None,
+            asked: None,
+            decision: None,
         };
         self.waiters.insert(id, waiter);
         None
@@ -322,6 +360,7 @@ impl Proxy {
 
     /// Resumes the clients whose wait is over.
     pub fn resume_waiters(&mut self, core: &mut Core) {
+        let mut decisions = std::mem::take(&mut self.decisions);
         if self.waiters.is_empty() {
             return;
         }
@@ -339,6 +378,10 @@ impl Proxy {
         for (id, waiter) in &mut self.waiters {
             let is_met = match waiter.need {
                 Need::Start | Need::Users => by_home >= waiter.sync,
+                Need::Login(_) => {
+                    waiter.decision = decisions.remove(&waiter.sync).or(waiter.decision.take());
+                    waiter.decision.is_some()
+                }
                 Need::AllShards => self.covers_slots,
                 Need::Tracking | Need::Subscriptions(..) => by_all >= waiter.sync,
             };
@@ -347,6 +390,36 @@ impl Proxy {
                 waiter.is_met = Some(is_met);
                 core.retry_later(*id);
             }
+        }
+    }
+
+    /// Whether the nodes verify the clients' logins.
+    pub fn is_restricted(&self) -> bool {
+        self.settings.as_ref().is_some_and(|it| it.is_restricted)
+    }
+
+    /// Returns the verdict on the login that a client waits for.
+    pub fn decision(&self, id: ConnId) -> Option<Decision> {
+        self.waiters.get(&id)?.decision.clone()
+    }
+
+    pub fn has_voucher(&self, user: UserId) -> bool {
+        self.vouchers.contains_key(&user)
+    }
+
+    pub fn put_vouchers(&self, out: &mut Vec<u8>) {
+        (self.vouchers.values()).for_each(|it| wire::put(out, Type::Voucher, it));
+    }
+
+    /// Drops the vouchers of deleted users, and repeats the pending logins, whose verdicts may
+    /// concern the former users.
+    pub fn on_users_changed(&mut self, users: &Users) {
+        let is_restricted = self.is_restricted();
+        (self.vouchers).retain(|id, _| is_restricted && users.get(*id).is_some());
+        for waiter in self.waiters.values_mut().filter(|it| it.asked.is_some()) {
+            self.sync += 1;
+            waiter.sync = self.sync;
+            (waiter.asked, waiter.decision, waiter.is_met) = (None, None, None);
         }
     }
 
@@ -481,6 +554,38 @@ impl Forwarding {
         }
     }
 
+    /// Stores the proof of a login, and presents it on all links.
+    pub(crate) fn keep_voucher(&mut self, user: UserId, voucher: Vec<u8>) {
+        if let Some(proxy) = &mut self.peers.proxy
+            && proxy.vouchers.get(&user) != Some(&voucher)
+        {
+            (self.ports.values_mut())
+                .for_each(|it| wire::put(&mut it.out, Type::Voucher, &voucher));
+            for (_, feed) in proxy.nodes.values_mut() {
+                feed.renewed.remove(vouchers::user_of(&voucher));
+            }
+            proxy.vouchers.insert(user, voucher);
+        }
+    }
+
+    /// Adopts the vouchers that were renewed by the primary from which `users` came, and drops those
+    /// that it has rejected. Returns whether any was dropped.
+    pub(crate) fn renew_vouchers(&mut self, users: &Users) -> bool {
+        let home = (self.proxy_mut()).and_then(|it| it.nodes.get_mut(&it.home?.1));
+        let renewed = home.map(|(_, feed)| std::mem::take(&mut feed.renewed));
+        let mut has_dropped = false;
+        for (name, voucher) in renewed.unwrap_or_default() {
+            match (users.find(&name), self.proxy_mut()) {
+                (Some((user, _)), Some(proxy)) if *voucher == *name => {
+                    has_dropped |= proxy.vouchers.remove(&user).is_some();
+                }
+                (Some((user, _)), _) => self.keep_voucher(user, voucher),
+                (None, _) => {}
+            }
+        }
+        has_dropped
+    }
+
     /// Dials the nodes that have no feed link.
     pub(crate) fn dial_feeds(&mut self) {
         let (Some(proxy), Some(links)) = (&mut self.peers.proxy, &self.links) else {
@@ -514,7 +619,8 @@ impl Forwarding {
             put_count(&mut counts, (channels, &proxy.waiters), kind, &name);
         }
         let mut overrun = Vec::new();
-        for (_, feed) in proxy.nodes.values_mut() {
+        let home = proxy.home.filter(|_| proxy.is_restricted()).map(|it| it.1);
+        for (node, feed) in proxy.nodes.values_mut() {
             let Some(port) = feed.link.and_then(|link| self.ports.get_mut(&link)) else {
                 continue;
             };
@@ -529,6 +635,9 @@ impl Forwarding {
             match before {
                 Some(_) => port.out.extend_from_slice(&counts),
                 None => put_all_counts(&mut port.out, (channels, &proxy.waiters)),
+            }
+            if home == Some(node.id) {
+                (proxy.waiters.values_mut()).for_each(|it| it.put_login(&mut port.out, feed.link));
             }
             if std::mem::replace(&mut feed.asked, proxy.sync) < proxy.sync {
                 wire::put(&mut port.out, Type::Sync, &proxy.sync.to_le_bytes());

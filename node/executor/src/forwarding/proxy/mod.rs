@@ -15,15 +15,19 @@
 //! - [`wire`]: the messages.
 //! - [`attached`]: a node's side of the feed links.
 //! - [`feeds`]: the proxy's side, and the commands that wait for a round trip.
+//! - [`logins`], [`vouchers`] and [`reach`]: what a proxy's permission lets it do.
 //! - [`owners`]: derives the routing table from the nodes' reports.
 //! - [`scope`]: where each command is executed.
 //! - [`merge`]: combines the replies of a cluster's shards.
 
 pub(crate) mod attached;
 pub(crate) mod feeds;
+pub(crate) mod logins;
 pub(crate) mod merge;
 mod owners;
+mod reach;
 pub(crate) mod scope;
+pub(crate) mod vouchers;
 pub(crate) mod wire;
 
 pub use feeds::KnownNode;

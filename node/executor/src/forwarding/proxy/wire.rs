@@ -1,13 +1,16 @@
 //! The messages between a proxy and a node. Each is the payload of a [`Kind::Proxy`] frame, and
 //! starts with its [`Type`]. Numbers are little-endian. Unknown types are skipped.
 
+use crate::core::directory::Verdict;
 use crate::forwarding::frames::{self, Invalid, Kind, NO_CLIENT};
 use holdfast_ids::{NodeId, SlotSet};
+use holdfast_raft_log::Credentials;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Type {
-    /// To the node, first on every link: the ID that the proxy expects it to have.
+    /// To the node, first on every link: the ID that the proxy expects it to have, and the
+    /// proxy's [`credentials`], which earlier versions omit and ignore.
     Greeting = 1,
     /// To the node: makes this a feed link. One byte, which is 1 if changed keys are wanted.
     Attach = 2,
@@ -27,6 +30,16 @@ pub(crate) enum Type {
     AllChanged = 9,
     /// From a primary: the values of the [`MIRRORED`] directives, as `name value` lines.
     Directives = 10,
+    /// From a primary to a [restricted](super::logins) proxy: like `Users`, without passwords.
+    Rules = 11,
+    /// To a primary: a request number (8 bytes) and a client's [`credentials`].
+    Login = 12,
+    /// The answer to `Login`: its number, and one byte. That is 0 if a voucher follows, 1 for a
+    /// refusal, and 2 if the node cannot decide.
+    Verdict = 13,
+    /// Both directions: a [voucher](super::vouchers). From a primary, a bare user name means that
+    /// the user's voucher is invalid.
+    Voucher = 14,
 }
 
 /// The directives that a proxy takes from the primary, because they affect commands and checks that
@@ -66,15 +79,60 @@ pub(crate) fn open(payload: &[u8]) -> Option<(Type, &[u8])> {
         Type::Changed,
         Type::AllChanged,
         Type::Directives,
+        Type::Rules,
+        Type::Login,
+        Type::Verdict,
+        Type::Voucher,
     ];
     Some((all.into_iter().find(|it| *it as u8 == *code)?, body))
 }
 
 /// Returns the bytes with which a proxy starts each link to `node`.
-pub fn greeting(node: NodeId) -> Vec<u8> {
+pub fn greeting(node: NodeId, login: &Credentials) -> Vec<u8> {
+    let name = Some(&login.user[..]).filter(|it| !it.is_empty());
+    let name = name.unwrap_or("default").as_bytes();
     let mut out = Vec::new();
-    put(&mut out, Type::Greeting, &node.0);
+    put_with(&mut out, Type::Greeting, |out| {
+        out.extend_from_slice(&node.0);
+        put_credentials(out, name, login.password.as_bytes());
+    });
     out
+}
+
+pub(crate) fn put_credentials(out: &mut Vec<u8>, name: &[u8], password: &[u8]) {
+    out.extend_from_slice(&(name.len() as u32).to_le_bytes());
+    out.extend_from_slice(name);
+    out.extend_from_slice(password);
+}
+
+/// Decodes the length of a user name (4 bytes), the name, and a password.
+pub(crate) fn credentials(body: &[u8]) -> Result<(&[u8], &[u8]), Invalid> {
+    let (len, rest) = body.split_first_chunk().ok_or(Invalid)?;
+    (rest.split_at_checked(u32::from_le_bytes(*len) as usize)).ok_or(Invalid)
+}
+
+/// The result of a client's login: a voucher, or why there is none.
+pub(crate) type Decision = Result<Vec<u8>, Verdict>;
+
+pub(crate) fn put_verdict(out: &mut Vec<u8>, number: u64, decision: &Decision) {
+    put_with(out, Type::Verdict, |out| {
+        out.extend_from_slice(&number.to_le_bytes());
+        match decision {
+            Ok(voucher) => out.extend([0].iter().chain(voucher)),
+            Err(Verdict::Refused) => out.push(1),
+            Err(_) => out.push(2),
+        }
+    });
+}
+
+pub(crate) fn verdict(body: &[u8]) -> Result<(u64, Decision), Invalid> {
+    let (number, rest) = body.split_first_chunk().ok_or(Invalid)?;
+    let decision = match rest.split_first().ok_or(Invalid)? {
+        (0, voucher) => Ok(voucher.to_vec()),
+        (1, _) => Err(Verdict::Refused),
+        _ => Err(Verdict::Unavailable),
+    };
+    Ok((u64::from_le_bytes(*number), decision))
 }
 
 /// A node's report that it is the primary of its shard.

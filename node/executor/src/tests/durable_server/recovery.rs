@@ -1,6 +1,8 @@
 //! Tests the primary's side of exactly-once forwarding. The test plays the forwarding node and the
 //! Raft group, so it decides which frames arrive and which entries commit.
 
+mod restricted;
+
 use super::{endpoints, name};
 use crate::connection::forwarded_client::{LinkId, Session};
 use crate::core::recorder::{KEPT_BYTES_MAX, TICKET_LIFETIME_MS};
@@ -546,6 +548,29 @@ fn a_watch_survives_only_if_its_keys_are_certainly_unchanged() {
         new.commit();
         let reply = new.take(link.id, Kind::Replies).unwrap();
         assert_eq!(text(&reply), expected, "{commands:?}");
+    }
+}
+
+#[test]
+fn the_first_watch_survives_a_failover() {
+    for (write, expected) in [("", "*1 :1"), ("SET other 1", "*1 :1"), ("SET k 1", "*-1")] {
+        let mut old = Primary::new();
+        let link = old.link();
+        old.send(link, 1, "WATCH k");
+        let marks = old.take(link.id, Kind::Watched).unwrap().split_off(8);
+        assert_eq!(old.take(link.id, Kind::Replies), None, "uncommitted");
+        old.commit();
+        assert_eq!(text(&old.take(link.id, Kind::Replies).unwrap()), "+OK");
+        old.direct(write);
+        let mut new = old.successor();
+        let link = new.link();
+        new.deliver(link.id, |out| {
+            frames::put_stream(out, Kind::Rewatch, Session(1), &marks)
+        });
+        new.send(link, 1, "INCR n\nEXEC");
+        new.commit();
+        let reply = new.take(link.id, Kind::Replies).unwrap();
+        assert_eq!(text(&reply), expected, "{write}");
     }
 }
 

@@ -1,0 +1,202 @@
+//! A node's record of the logins on a proxy's link: the proxy's own, and those of its clients.
+//!
+//! A proxy without `+psync` is *restricted*. It receives no password hashes, so it asks a primary
+//! to verify each login, and gets a [voucher](super::vouchers) that it presents on all its links.
+//! A link may act only as the users that were proven on it, and those that need no password.
+
+use super::vouchers;
+use super::wire::{self, Type};
+use crate::connection::ConnId;
+use crate::connection::forwarded_client::LinkId;
+use crate::core::Core;
+use crate::core::directory::{Inquiry, PASSWORD_BYTES_MAX, Verdict};
+use crate::forwarding::frames::Invalid;
+use crate::forwarding::gate::Trust;
+use crate::forwarding::links::Forwarding;
+use crate::sessions::access::Access;
+use holdfast_acl::{PasswordHash, User, UserId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Limits on the vouchers that are kept for another attempt.
+const UNVERIFIED_MAX: usize = 4096;
+const UNVERIFIED_BYTES_MAX: usize = 1024;
+
+#[derive(Debug)]
+pub(crate) struct ProxyLogin {
+    user: UserId,
+    password: PasswordHash,
+    /// The users that have logged in through the proxy. A deleted user's ID is never reused.
+    clients: BTreeSet<UserId>,
+    /// Vouchers that may become valid when this node has the issuer's users and key, by user name.
+    unverified: BTreeMap<Box<[u8]>, Box<[u8]>>,
+    /// The logins that the LDAP directory is verifying, with their request numbers.
+    inquiries: Vec<(u64, UserId, Inquiry)>,
+    /// The request numbers of the decided logins, with the user or the reason for the failure.
+    decided: Vec<(u64, Result<UserId, Verdict>)>,
+}
+
+impl ProxyLogin {
+    /// Returns the login for a greeting's credentials, if they are valid on this link.
+    pub fn new(
+        (core, access): (&Core, &Access),
+        link: LinkId,
+        (name, password): (&[u8], &[u8]),
+    ) -> Option<ProxyLogin> {
+        let login = ProxyLogin {
+            password: PasswordHash::of(password),
+            user: access.users.find(name)?.0,
+            clients: BTreeSet::new(),
+            unverified: BTreeMap::new(),
+            inquiries: Vec::new(),
+            decided: Vec::new(),
+        };
+        Some(login).filter(|it| it.is_valid(core, access, link))
+    }
+
+    /// A link is also invalid if its user has gained `+psync`, so that a proxy's links are all of
+    /// one kind.
+    fn is_valid(&self, core: &Core, access: &Access, link: LinkId) -> bool {
+        let trust = match link.is_restricted() {
+            true => Trust::Restricted,
+            false => Trust::Full,
+        };
+        let user = access.users.get(self.user);
+        user.is_some_and(|it| it.accepts(&self.password) && Trust::of(core, it) == Some(trust))
+            && (trust == Trust::Full || core.finalized.get())
+    }
+
+    /// Returns the number of users that have logged in.
+    pub fn client_count(&self) -> usize {
+        self.clients.len()
+    }
+
+    /// Returns the users as which a restricted proxy may act.
+    pub fn users<'a>(&self, access: &'a Access) -> Vec<&'a User> {
+        let proven = self.clients.iter().filter_map(|id| access.users.get(*id));
+        let free = access.users.iter().filter(|it| is_open(it));
+        proven.chain(free).collect()
+    }
+
+    pub fn on_voucher(&mut self, access: &Access, voucher: &[u8]) {
+        let name = vouchers::user_of(voucher);
+        let users = access.users.get(self.user).zip(access.users.find(name));
+        match users {
+            Some((proxy, (id, user))) if vouchers::is_valid(access, proxy, user, voucher) => {
+                self.clients.insert(id);
+                self.unverified.remove(name);
+            }
+            _ if self.unverified.len() < UNVERIFIED_MAX
+                && voucher.len() <= UNVERIFIED_BYTES_MAX =>
+            {
+                self.unverified.insert(name.into(), voucher.into());
+            }
+            _ => {}
+        }
+    }
+
+    /// Verifies a client's login, or starts to.
+    pub fn on_login(&mut self, core: &Core, access: &Access, body: &[u8]) -> Result<(), Invalid> {
+        let (number, rest) = body.split_first_chunk().ok_or(Invalid)?;
+        let (number, (name, password)) = (u64::from_le_bytes(*number), wire::credentials(rest)?);
+        if let Some(user) = access.users.authenticate(name, password) {
+            self.decided.push((number, Ok(user)));
+        } else if let Some(directory) = &access.directory
+            && let Some(user) = access.directory_user(core, name)
+            && password.len() <= PASSWORD_BYTES_MAX
+        {
+            // No local connection waits, but the verdict's notification starts a turn.
+            let verdict = directory.verify(ConnId::SCRIPT, name, password);
+            let inquiry = Inquiry::new(user, password, verdict);
+            self.inquiries.push((number, user, inquiry));
+        } else {
+            self.decided.push((number, Err(Verdict::Refused)));
+        }
+        Ok(())
+    }
+
+    fn voucher_for(&self, core: &Core, access: &Access, user: UserId) -> Option<Vec<u8>> {
+        let users = &access.users;
+        vouchers::issue(core, access, users.get(self.user)?, users.get(user)?)
+    }
+
+    /// Appends a new voucher for each user that has logged in, and the bare names of the others
+    /// that the proxy has presented.
+    pub fn put_vouchers(&self, core: &Core, access: &Access, out: &mut Vec<u8>) {
+        let all = self.clients.iter();
+        for voucher in all.filter_map(|user| self.voucher_for(core, access, *user)) {
+            wire::put(out, Type::Voucher, &voucher);
+        }
+        for name in self.unverified.keys() {
+            if !(access.users.find(name)).is_some_and(|it| self.clients.contains(&it.0)) {
+                wire::put(out, Type::Voucher, name);
+            }
+        }
+    }
+
+    /// Appends the verdicts that have been reached.
+    pub fn put_verdicts(&mut self, core: &Core, access: &Access, out: &mut Vec<u8>) {
+        self.inquiries.retain_mut(|(number, user, inquiry)| {
+            let result = inquiry.poll().map(|verdict| match verdict {
+                Verdict::Accepted => Ok(*user),
+                failure => Err(failure),
+            });
+            self.decided.extend(result.map(|it| (*number, it)));
+            result.is_none()
+        });
+        for (number, result) in std::mem::take(&mut self.decided) {
+            let voucher = result.and_then(|id| {
+                // The user may have changed since the request.
+                let user = access.users.get(id).filter(|it| it.is_enabled());
+                user.ok_or(Verdict::Refused)?;
+                let voucher = (self.voucher_for(core, access, id)).ok_or(Verdict::Unavailable)?;
+                self.clients.insert(id);
+                Ok(voucher)
+            });
+            wire::put_verdict(out, number, &voucher);
+        }
+    }
+}
+
+fn is_open(user: &User) -> bool {
+    user.is_enabled() && user.needs_no_password()
+}
+
+impl Forwarding {
+    /// Returns whether the other end of an accepted link may act as the user `name`.
+    pub(crate) fn may_name(&self, access: &Access, link: LinkId, name: &[u8]) -> bool {
+        if !link.is_restricted() {
+            return true;
+        }
+        let login = self.ports.get(&link).and_then(|it| it.login.as_deref());
+        let found = login.zip(access.users.find(name));
+        found.is_some_and(|(login, (id, user))| login.clients.contains(&id) || is_open(user))
+    }
+
+    /// Returns whether a proxy has logged in on a link.
+    pub(crate) fn has_login(&self, link: LinkId) -> bool {
+        self.ports.get(&link).is_some_and(|it| it.login.is_some())
+    }
+
+    /// If the users have changed, returns the links of the proxies whose login was revoked. They
+    /// are detached at once, so that they do not receive the new users.
+    pub(crate) fn review_proxy_logins(&mut self, core: &Core, access: &Access) -> Vec<LinkId> {
+        let (proxies, mut revoked) = (&mut self.peers.proxies, Vec::new());
+        if std::mem::replace(&mut proxies.reviewed_version, access.version()) == access.version() {
+            return revoked;
+        }
+        for (link, port) in &mut self.ports {
+            let Some(login) = port.login.as_deref_mut() else {
+                continue;
+            };
+            if !login.is_valid(core, access, *link) {
+                proxies.detach(*link);
+                revoked.push(*link);
+            }
+            login.clients.retain(|it| access.users.get(*it).is_some());
+            for voucher in std::mem::take(&mut login.unverified).into_values() {
+                login.on_voucher(access, &voucher);
+            }
+        }
+        revoked
+    }
+}

@@ -1,0 +1,139 @@
+//! Tests what a primary lets a proxy without `+psync` do. The test plays that proxy.
+
+use super::*;
+use crate::forwarding::proxy::wire::{self, Type};
+use crate::shared_settings::node_login;
+use holdfast_acl::PasswordHash;
+use holdfast_raft_log::Credentials;
+
+const REFUSED: &str = "-NOPERM The primary does not accept the user of this connection";
+
+fn primary() -> Primary {
+    let mut p = Primary::new();
+    for rules in [
+        "px on >own +holdfast|nodes",
+        "other on >own +holdfast|nodes",
+        "ann on >a ~* &news +@all",
+        "default >admin",
+    ] {
+        let ex = &mut p.t.ex;
+        let words: Vec<&[u8]> = rules.split(' ').map(str::as_bytes).collect();
+        (ex.access.users.set(ex.core.table, words[0], &words[1..])).unwrap();
+    }
+    let keys = [(node_login(name(0)).into(), PasswordHash::of(b"key"))];
+    (p.t.ex.access).set_node_keys(&p.t.ex.core, keys.into());
+    p
+}
+
+impl Primary {
+    fn greet(&mut self, user: &str, password: &str) -> LinkId {
+        self.accepted += 1;
+        let link = LinkId::restricted(self.accepted);
+        self.t.ex.on_forwarding(FromLinks::Open { link });
+        let (user, password) = (user.into(), password.into());
+        let greeting = wire::greeting(name(0), &Credentials { user, password });
+        self.deliver(link, |out| {
+            out.extend(greeting);
+            wire::put(out, Type::Attach, &[0]);
+        });
+        link
+    }
+
+    fn message(&mut self, link: LinkId, of: Type) -> Option<Vec<u8>> {
+        let mut all = std::iter::from_fn(|| self.take(link, Kind::Proxy));
+        let found = all.find(|it| it[0] == of as u8);
+        found.map(|it| it[1..].to_vec())
+    }
+
+    fn log_in(&mut self, link: LinkId, user: &str, password: &str) -> Option<Vec<u8>> {
+        self.deliver(link, |out| {
+            wire::put_with(out, Type::Login, |out| {
+                out.extend([0; 8]);
+                wire::put_credentials(out, user.as_bytes(), password.as_bytes());
+            });
+        });
+        let verdict = self.message(link, Type::Verdict).unwrap();
+        wire::verdict(&verdict).unwrap().1.ok()
+    }
+
+    /// Forwards commands in a new session, and returns the reply.
+    fn run_as(&mut self, id: LinkId, user: &str, lines: &str) -> Option<String> {
+        let (shard, index, nonce) = (ShardId::default(), 0, 0);
+        let ticket = Ticket {
+            shard,
+            index,
+            nonce,
+        };
+        self.accepted += 1;
+        let (link, session) = (Link { id, ticket }, self.accepted);
+        self.open(link, session, |it| it.user = user.as_bytes().into());
+        self.send(link, session, lines);
+        self.take(id, Kind::Replies).map(|it| text(&it))
+    }
+
+    fn is_open(&self, link: LinkId) -> bool {
+        self.t.ex.forwarding.has_port(link)
+    }
+}
+
+#[test]
+fn a_restricted_proxy_acts_only_as_the_users_that_logged_in() {
+    let mut p = primary();
+    let link = p.greet("px", "own");
+    let rules = text(&p.message(link, Type::Rules).unwrap());
+    assert!(rules.contains("user ann on ~*") && !rules.contains('#'));
+    assert_eq!(p.log_in(link, "ann", "wrong"), None);
+    assert_eq!(p.run_as(link, "ann", "GET k").unwrap(), REFUSED);
+    let voucher = p.log_in(link, "ann", "a").unwrap();
+    assert_eq!(p.run_as(link, "ann", "GET k").unwrap(), "$-1");
+    assert_eq!(p.run_as(link, "default", "GET k").unwrap(), REFUSED);
+
+    let renamed = [b"default", &voucher[3..]].concat();
+    for (proxy, voucher, user, expected) in [
+        ("px", &voucher, "ann", "$-1"),
+        ("px", &renamed, "default", REFUSED),
+        ("other", &voucher, "ann", REFUSED),
+    ] {
+        let link = p.greet(proxy, "own");
+        p.deliver(link, |out| wire::put(out, Type::Voucher, voucher));
+        assert_eq!(p.run_as(link, user, "GET k").unwrap(), expected);
+    }
+    assert_eq!(p.run_as(link, "ann", "RESET\nFLUSHALL\nEXEC"), None);
+    assert!(!p.is_open(link));
+}
+
+#[test]
+fn a_restricted_proxy_gets_only_the_messages_of_its_users() {
+    let mut p = primary();
+    let link = p.greet("px", "own");
+    for channel in ["news", "private"] {
+        let count = [&[0, 1, 0, 0, 0, 0, 0, 0, 0], channel.as_bytes()].concat();
+        p.deliver(link, |out| wire::put(out, Type::Subscribers, &count));
+    }
+    let publish = "AUTH admin\nPUBLISH news m\nPUBLISH private m";
+    assert_eq!(p.direct(publish), "+OK :0 :0");
+    p.log_in(link, "ann", "a").unwrap();
+    assert_eq!(p.direct(publish), "+OK :1 :0");
+}
+
+#[test]
+fn a_restricted_link_needs_a_valid_login_and_honest_scripts() {
+    let mut p = primary();
+    for (user, password) in [("px", "wrong"), ("ann", "a"), ("nobody", "")] {
+        let link = p.greet(user, password);
+        assert!(!p.is_open(link), "{user}");
+    }
+    let link = p.greet("px", "own");
+    assert!(p.is_open(link));
+    let script = [&[0; 21][..], b"return 1"].concat();
+    p.deliver(link, |out| {
+        frames::put_stream(out, Kind::Script, Session(0), &script)
+    });
+    assert!(!p.is_open(link));
+
+    p.t.ex.core.finalized = holdfast_shard::finalized::Finalized::new(false);
+    let link = p.greet("px", "own");
+    assert!(!p.is_open(link));
+    let reply = p.direct("AUTH px own\nHOLDFAST NODES");
+    assert!(reply.contains("upgrade is finalized"), "{reply}");
+}
