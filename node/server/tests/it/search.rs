@@ -118,7 +118,8 @@ fn a_burst_evicts_only_the_documents_that_do_not_fit() {
         let found: u32 = found.parse().expect("a count");
         std::mem::replace(&mut keys, found) == found && used(&mut c) < full + 100_000
     });
-    assert!((700..2000).contains(&keys), "{keys} keys");
+    let unused = full.saturating_sub(used(&mut c));
+    assert!(keys > 0 && unused < (full - empty) / 20, "{keys} {unused}");
 }
 
 #[test]
