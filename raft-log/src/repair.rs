@@ -20,7 +20,9 @@
 //! that no other member received.
 //!
 //! If the floors of a majority of the voters are unknown, an acknowledged entry may be gone from
-//! every disk. The shard then stays unavailable until an operator rebuilds it.
+//! every disk. The shard then stays unavailable until an operator rebuilds it. A member that has
+//! lost only its watermark waits for all reports too, but does not count towards that majority,
+//! because nothing suggests that its log is short.
 
 mod files;
 
@@ -44,6 +46,9 @@ use crate::raft::{
 
 /// Error text for a member that cannot lead because its repair is pending.
 pub const REPAIRING: &str = "its damaged log has not been repaired yet";
+/// The [`Damage::what`] of a log that looks intact, but has no watermark. It is stored on disk.
+const UNVERIFIED: &str =
+    "the file 'synced' is missing or empty, so the end of the log cannot be verified";
 /// A member id that is never assigned.
 const NOBODY: MemberId = MemberId([0; 20]);
 /// How often the progress of a repair is checked.
@@ -134,6 +139,13 @@ impl Repair {
         self.lock().damage.is_some()
     }
 
+    /// Returns whether the log is known to have lost something, but not how much.
+    fn is_incomplete(&self) -> bool {
+        let state = self.lock();
+        let damage = state.damage.as_ref();
+        damage.is_some_and(|it| it.floor.is_none() && it.what != UNVERIFIED)
+    }
+
     /// Returns the vote and last entry that this member had before its log was damaged, or
     /// `Ok(None)` if there is no damage.
     ///
@@ -183,18 +195,20 @@ impl Repair {
 
 /// Computes an upper bound on the vote and the entries that the damaged member `me` may have lost:
 /// the maximum of what all other members report. `membership` is the newest membership that `me`
-/// knows, and `known` is its log id.
+/// knows, and `known` is its log id. `is_incomplete` is false if `me` has lost only its watermark.
 ///
 /// Returns `None` if a report is missing, if a member knows a newer membership, or if a majority of
 /// the voters has lost an unknown part of its log.
 fn reported_floor(
     reports: &BTreeMap<MemberId, Report>,
-    me: MemberId,
+    (me, is_incomplete): (MemberId, bool),
     known: Option<LogId>,
     membership: &Membership,
 ) -> Option<Floor> {
     let mut floor = Floor::NONE;
-    let mut incomplete = BTreeSet::from([me]);
+    // A log that names no other member may have lost the entries that added them.
+    let is_alone = membership.nodes().all(|(id, _)| *id == me);
+    let mut incomplete = BTreeSet::from_iter((is_incomplete || is_alone).then_some(me));
     // Learners count too, because a learner may have been promoted by an entry that no other member
     // still has.
     for (id, _) in membership.nodes().filter(|(id, _)| **id != me) {
@@ -226,7 +240,7 @@ impl Core {
             vote: Some(vote_to_wire(&uncommitted(floor.vote))),
             last: floor.last.as_ref().map(log_id_to_wire),
             membership: self.context.membership_id().as_ref().map(log_id_to_wire),
-            incomplete: lost.is_err(),
+            incomplete: self.repair.is_incomplete(),
         }
     }
 
@@ -235,7 +249,8 @@ impl Core {
     /// an entry that no other member has, it is lowered. Does nothing until enough reports have
     /// arrived.
     async fn apply_reports(&self) {
-        let me = self.config.me;
+        let is_unverified = self.repair.floor().is_err() && !self.repair.is_incomplete();
+        let me = (self.config.me, !is_unverified);
         let members = self.newest_membership();
         let reported = {
             let reports = &self.repair.lock().reports;
@@ -354,7 +369,7 @@ mod tests {
 
     fn floor(reports: &[Report], membership: &Membership) -> Option<Floor> {
         let reports = ALL[1..].iter().copied().zip(reports.iter().copied());
-        reported_floor(&reports.collect(), ALL[0], None, membership)
+        reported_floor(&reports.collect(), (ALL[0], true), None, membership)
     }
 
     #[test]

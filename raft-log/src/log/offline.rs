@@ -1,14 +1,15 @@
 //! Reads and modifies the log of a stopped node, without openraft.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use super::format::{self, Record, State};
+use super::format::{self, Record, SegmentHead, State};
 use super::identity::{self, Identity};
 use super::recover::{self, Opened};
 use super::scan::read_run;
+use super::watermark::{Watermark, WatermarkFile};
 use crate::disk::Disk;
 use crate::error::StartError;
 use crate::raft::{LogId, Membership};
@@ -39,6 +40,8 @@ pub async fn remove_log(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
 /// The log of a stopped node. Holds the log's lock until dropped.
 pub struct Offline {
     opened: Opened,
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
 }
 
 impl Offline {
@@ -50,7 +53,8 @@ impl Offline {
     pub async fn open(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Offline, StartError> {
         let owner = identity::owner_of(&**disk, dir).await?;
         let opened = recover::open(&**disk, &owner).await?;
-        Ok(Offline { opened })
+        let (disk, dir) = (disk.clone(), dir.to_owned());
+        Ok(Offline { opened, disk, dir })
     }
 
     /// Returns the content of the log's identity file.
@@ -153,9 +157,21 @@ impl Offline {
     /// # Errors
     /// Returns any disk error.
     pub async fn append(self, records: &[Record]) -> std::io::Result<()> {
-        let Some(segment) = self.opened.segments.values().next_back() else {
+        let Some((number, segment)) = self.opened.segments.last_key_value() else {
             return Err(std::io::Error::other("the log has no segment"));
         };
+        // Without a watermark, the next start would wait for the former members to verify the log.
+        let head = SegmentHead {
+            shard: self.opened.identity.shard,
+            node: self.opened.identity.node,
+            number: *number,
+            running: self.opened.running,
+            state: self.opened.state.clone(),
+            salt: segment.salt,
+        };
+        let (mut file, offset) = (WatermarkFile::default(), segment.len);
+        file.write(&*self.disk, &self.dir, Watermark { head, offset })
+            .await;
         let mut running = self.opened.running;
         let mut buf = BytesMut::new();
         let mut first = 0;

@@ -18,11 +18,12 @@ use std::sync::Arc;
 
 use openraft::storage::RaftLogStorage;
 
-use super::{Damage, Floor, uncommitted};
+use super::{Damage, Floor, UNVERIFIED, uncommitted};
 use crate::checksummed;
 use crate::disk::Disk;
 use crate::error::StartError;
-use crate::incarnations::has_met_others;
+use crate::incarnations::{self, has_met_others};
+use crate::injected_bugs::injected;
 use crate::log::{DamagedLog, Limits, LogStore, Offline, Owner, Watermark, owner_of};
 use crate::raft::{LeaderId, LogId};
 use crate::snapshots::Snapshots;
@@ -54,6 +55,9 @@ pub async fn open(
     limits: Limits,
 ) -> Result<Opened, StartError> {
     let has_peers = has_met_others(&**disk, &owner.dir).await?;
+    if Watermark::is_blank(&**disk, &owner.dir).await? {
+        note_missing_watermark(disk, owner, has_peers).await?;
+    }
     let opened = match Watermark::verify(&**disk, &owner.dir).await {
         // The `synced` file, which records where the log should end, is invalid. That normally
         // counts as damage. A sole member has no peers to repair from, so it starts anyway if its
@@ -79,6 +83,41 @@ pub async fn open(
         was_salvaged: true,
         ..opened
     })
+}
+
+/// Without its watermark, a log that has lost its end looks intact. Records that the floor is
+/// unknown, before opening the log writes a new watermark. The log itself is kept whole.
+async fn note_missing_watermark(
+    disk: &Arc<dyn Disk>,
+    owner: &Owner,
+    has_peers: bool,
+) -> Result<(), StartError> {
+    let (dir, lives) = (&owner.dir, owner.dir.join(incarnations::FILE));
+    // Every release that keeps a copy of `lives` has written a watermark before it. Members of
+    // earlier releases would not respond to a repair.
+    let had_watermark = disk.stat(&lives.with_added_extension("copy")).await?;
+    // A salvage removes the watermark after it has recorded the floor, and the injected bug never
+    // writes one.
+    if disk.stat(&lives).await?.is_none()
+        || read(&**disk, dir).await?.is_some()
+        || injected("ack_before_fsync")
+    {
+        return Ok(());
+    }
+    if !has_peers || had_watermark.is_none() {
+        tracing::warn!("{}: {UNVERIFIED}. The log is used as it is", dir.display());
+        return Ok(());
+    }
+    let what = match ends_cleanly(disk, owner).await? {
+        true => UNVERIFIED.to_owned(),
+        false => format!("{UNVERIFIED}, and its last record is incomplete"),
+    };
+    tracing::error!(
+        "{}: {what}. This node does not vote until all other members have responded. Check the disk",
+        dir.display()
+    );
+    let text = encode(&Damage { what, floor: None });
+    Ok(checksummed::replace_retrying_if_full(&**disk, &dir.join(FILE), text.into()).await?)
 }
 
 async fn ends_cleanly(disk: &Arc<dyn Disk>, owner: &Owner) -> Result<bool, StartError> {

@@ -55,7 +55,7 @@ fn scrub_often(config: &mut GroupConfig) {
 /// become leader.
 #[test]
 fn a_damaged_last_entry_is_not_lost_in_an_election() {
-    for damage in 0..3 {
+    for damage in 0..4 {
         run(async {
             let cluster = Cluster::new(|_| {});
             let [a, b, witness] = cluster.three(Role::Witness).await;
@@ -75,7 +75,10 @@ fn a_damaged_last_entry_is_not_lost_in_an_election() {
                     let at = content.windows(5).position(|it| it == b"cckno").unwrap();
                     content[at..].fill(0);
                     cluster.disk.set_content(&segment, content);
-                    flip_at(&cluster.disk, Path::new("/node1/synced"), 50);
+                    match damage {
+                        2 => flip_at(&cluster.disk, Path::new("/node1/synced"), 50),
+                        _ => lose_watermark(&cluster.disk, 1),
+                    }
                 }
             }
 
@@ -87,7 +90,8 @@ fn a_damaged_last_entry_is_not_lost_in_an_election() {
             assert!(b.group.is_repairing());
             assert_eq!(b.group.status().leader, None);
             assert_eq!(witness.group.status().leader, None);
-            assert!(!files(&cluster.disk, 1, "quarantined").is_empty());
+            // A torn write is not kept.
+            assert!(damage == 3 || !files(&cluster.disk, 1, "quarantined").is_empty());
 
             let a = cluster.start(0, Role::Data).await;
             until_repaired(&b, &items).await;
@@ -97,6 +101,47 @@ fn a_damaged_last_entry_is_not_lost_in_an_election() {
             assert_eq!(b.items(), items);
         });
     }
+}
+
+#[test]
+fn members_that_all_lost_their_watermarks_verify_each_other() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let [a, b, witness] = cluster.three(Role::Witness).await;
+        b.stop().await;
+        assert!(a.write("kept").await);
+        witness.stop().await;
+        a.stop().await;
+        (0..3).for_each(|node| lose_watermark(&cluster.disk, node));
+        let a = cluster.start(0, Role::Data).await;
+        assert!(a.group.is_repairing());
+        let b = cluster.start(1, Role::Data).await;
+        let _witness = cluster.start(2, Role::Witness).await;
+        for node in [&a, &b] {
+            until_repaired(node, &["kept".to_owned()]).await;
+        }
+    });
+}
+
+#[test]
+fn a_sole_member_and_a_member_of_an_earlier_release_need_no_watermark() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let a = cluster.one().await;
+        assert!(a.write("kept").await);
+        a.stop().await;
+        lose_watermark(&cluster.disk, 0);
+        let a = cluster.start(0, Role::Data).await;
+        until("it leads", LONG, || a.leadership().is_some()).await;
+        assert_eq!(a.items(), ["kept"]);
+
+        cluster.join(1, Role::Data).await.stop().await;
+        a.stop().await;
+        for name in ["/node0/synced", "/node0/lives.copy"] {
+            cluster.disk.remove(Path::new(name)).await.unwrap();
+        }
+        assert!(!cluster.start(0, Role::Data).await.group.is_repairing());
+    });
 }
 
 /// A damaged snapshot or segment must be repaired even while the witness is down, because a member
