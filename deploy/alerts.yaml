@@ -74,7 +74,7 @@ groups:
         expr: holdfast_durability_log_ok == 0 unless holdfast_durability_witness_shards > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: the shard's log has failed or is waiting for disk space"
+          summary: "{{ $labels.instance }}: the shard's log has failed, or its disk is full or hung"
       # The witness keeps serving its other shards, so clients are unaffected until a data node
       # fails.
       - alert: HoldfastWitnessCannotWrite

@@ -20,6 +20,7 @@ use crate::clock::promised_now;
 use crate::failover::succeed;
 use crate::greet::greet;
 use crate::group::Core;
+use crate::log::hang::{Finding, HANG, HangDetector, SAMPLE_INTERVAL};
 use crate::members;
 use crate::propose::Pending;
 use crate::repair;
@@ -51,6 +52,7 @@ pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending
     rt::spawn(greet(core.clone()));
     rt::spawn(confirm(core.clone()));
     rt::spawn(forget_promises(core.clone()));
+    rt::spawn(watch_disk(core.clone()));
 }
 
 /// Spawns the remaining tasks, once the `App` has loaded its state. Until then, a data node does
@@ -104,6 +106,27 @@ async fn forget_promises(core: Arc<Core>) {
     if let Err(error) = core.promises.forget_earlier().await {
         // Harmless: the next start only waits longer than necessary before voting.
         tracing::debug!(shard = %core.config.shard, "cannot persist the promise duration: {error}");
+    }
+}
+
+/// Detects that the log's disk hangs, and that it has recovered.
+async fn watch_disk(core: Arc<Core>) {
+    let (mut detector, shard) = (HangDetector::default(), core.config.shard);
+    while !core.stopping.load(Ordering::Relaxed) {
+        let began = core.clock.now();
+        core.doze(SAMPLE_INTERVAL).await;
+        match detector.poll(core.log.activity(), core.clock.now().since(began)) {
+            Some(Finding::ProbeIsDue) => core.log.probe(),
+            Some(Finding::Hangs) => tracing::error!(
+                %shard,
+                "The disk hangs: a write to {} has not completed in {} s. This node is not ready \
+                 until the disk recovers",
+                core.config.dir.display(),
+                HANG.as_secs()
+            ),
+            Some(Finding::Recovered) => tracing::info!(%shard, "The disk responds again"),
+            None => {}
+        }
     }
 }
 

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{RaftMetrics, ServerState};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
@@ -136,8 +136,23 @@ impl Core {
         }
     }
 
+    /// Returns openraft's metrics.
+    ///
+    /// openraft reports a new leader only once it has persisted the vote. While the disk is full or
+    /// hung, the leader is therefore taken from its messages, so that clients are sent to it.
     pub fn metrics(&self) -> Metrics {
-        self.raft.metrics().borrow_watched().clone()
+        let mut metrics = self.raft.metrics().borrow_watched().clone();
+        if let Some(vote) = self.contact.leader_after(metrics.current_term)
+            && self.log.stalled().is_some()
+        {
+            if metrics.state != ServerState::Learner {
+                metrics.state = ServerState::Follower;
+            }
+            metrics.current_leader = Some(vote.leader_id.node_id);
+            (metrics.current_term, metrics.vote) = (vote.leader_id.term, vote);
+            metrics.replication = None;
+        }
+        metrics
     }
 
     /// Returns the position of the log prefix that is both durable on this node and committed, and

@@ -51,6 +51,8 @@ pub enum Condition {
     Repairing = 75,
     /// The node's log is waiting for disk space.
     DiskFull = 80,
+    /// The node's disk has stopped completing the log's writes, without reporting an error.
+    DiskHung = 85,
     /// The node cannot write its files for a reason other than a full disk.
     DiskError = 90,
     /// The node is no longer a member of its shard.
@@ -63,7 +65,7 @@ pub enum Condition {
 
 impl Condition {
     /// All conditions, with their names and descriptions.
-    const ALL: [(Condition, &str, &str); 17] = [
+    const ALL: [(Condition, &str, &str); 18] = [
         (Self::Ready, "ready", "is ready"),
         (Self::Damaged, "damaged", "has a damaged file"),
         (Self::Indexing, "indexing", "is building an index"),
@@ -89,6 +91,7 @@ impl Condition {
         (Self::Loading, "loading", "is loading its data"),
         (Self::Repairing, "repairing", "is repairing a damaged log"),
         (Self::DiskFull, "disk_full", "has a full disk"),
+        (Self::DiskHung, "disk_hung", "has a hung disk"),
         (Self::DiskError, "disk_error", "cannot write to its disk"),
         (Self::Removed, "removed", "was removed from its shard"),
         (Self::Stopping, "stopping", "is shutting down"),
@@ -176,6 +179,8 @@ pub(crate) struct Report {
 pub(crate) struct Observed {
     pub progress: Progress,
     pub slowness: Slowness,
+    /// When this node last attempted to transfer leadership because its disk hangs.
+    pub hung_handover: Option<Moment>,
     /// The last contact with a quorum, either as leader or through the leader.
     pub contact: Option<Moment>,
     /// The application's last report.

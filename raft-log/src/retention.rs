@@ -66,7 +66,7 @@ impl Core {
 
     /// Returns whether the disk may lack the space for the next snapshot and segments.
     async fn is_disk_tight(&self) -> bool {
-        if self.log.stalled().is_some() {
+        if self.log.is_full() {
             return true;
         }
         let Some(snapshot) = self.snapshots.current().and_then(|stored| stored.file) else {

@@ -34,7 +34,7 @@ const PROMPT_MAX: u32 = 4;
 /// The number of wakeups for which a late one counts as recent.
 const RECENT: u32 = 8;
 /// Minimum time between two attempts to transfer leadership, each of which may pause writes.
-const RETRY: Duration = Duration::from_secs(10);
+pub const RETRY: Duration = Duration::from_secs(10);
 /// The first hold-down period, the factor by which it grows, and its maximum.
 const HOLD_MIN: Duration = Duration::from_secs(5 * 60);
 const HOLD_GROWTH: u32 = 4;
@@ -42,20 +42,25 @@ const HOLD_MAX: Duration = Duration::from_secs(6 * 3600);
 /// After this long without an attempt, the hold-down period starts at its minimum again.
 const HOLD_RESET: Duration = Duration::from_secs(24 * 3600);
 
-/// The decision that this node is too slow to lead. It is displayed as the reason.
+/// The decision that this node or its disk is too slow to lead. It is displayed as the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlowLeader {
     /// The node that should take over.
     pub successor: NodeId,
-    late: u32,
+    /// The number of late wakeups, or `None` if the cause is a hung disk.
+    pub(crate) late: Option<u32>,
 }
 
 impl fmt::Display for SlowLeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (late, ms) = (self.late, LATE.as_millis());
+        let Some(late) = self.late else {
+            return f.write_str("This node's disk hangs");
+        };
         write!(
             f,
-            "{late} of its last {WINDOW} wakeups were more than {ms} ms late"
+            "This process is throttled or starved of CPU ({late} of its last {WINDOW} wakeups were \
+             more than {} ms late)",
+            LATE.as_millis()
         )
     }
 }
@@ -113,7 +118,7 @@ impl Slowness {
             _ => HOLD_MIN,
         };
         self.attempt = Some((now, hold));
-        let late = self.late.count_ones();
+        let late = Some(self.late.count_ones());
         Some(SlowLeader { successor, late })
     }
 }

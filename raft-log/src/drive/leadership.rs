@@ -63,7 +63,7 @@ pub(super) async fn leadership(core: Arc<Core>) {
         }
         core.note_sleep(tick, core.clock.now().since(began));
         drop(standing.borrow_and_update());
-        let now = metrics.borrow_watched().clone();
+        let now = core.metrics();
         note_end(&core, &now);
         look(&core, &now);
         absent.look(&core, &now);

@@ -1,14 +1,16 @@
 //! Tracks the last message from a leader, and the commits that the leader reported.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use holdfast_proto::raft::AppendRequest;
 
 use crate::clock::Moment;
 use crate::lease::Freshness;
+use crate::raft::{Vote, vote_from_wire};
 use crate::types::SILENT;
 
-/// Records of the leaders' messages. Readable from any thread without a lock.
+/// Records of the leaders' messages. Readable from any thread.
 #[derive(Default)]
 pub(crate) struct LeaderContact {
     /// Detects long gaps between the leader's messages. A message that arrives right after such a
@@ -24,6 +26,10 @@ pub(crate) struct LeaderContact {
     told_commits: AtomicU64,
     /// When the last heartbeat from the accepted leader arrived. Encoded like `led_at`.
     heartbeat_accepted_at: AtomicU64,
+    /// The vote of the newest leader that has sent a message.
+    newest: Mutex<Option<Vote>>,
+    /// The term of `newest`, so that the lock is needed only when the leader changes.
+    newest_term: AtomicU64,
 }
 
 impl LeaderContact {
@@ -31,6 +37,13 @@ impl LeaderContact {
     pub fn on_append(&self, request: &AppendRequest, moment: Moment) {
         let (now, is_news) = (moment.nanos(), self.hearing.hear(moment, SILENT));
         self.led_at.store(now, Ordering::Relaxed);
+        if let Ok(vote) = vote_from_wire(request.vote.clone())
+            && vote.leader_id.term > self.newest_term.load(Ordering::Relaxed)
+        {
+            *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(vote);
+            let term = vote.leader_id.term;
+            self.newest_term.store(term, Ordering::Relaxed);
+        }
         if let Some(last) = &request.leader_commit
             && !request.unfollowed
         {
@@ -43,6 +56,15 @@ impl LeaderContact {
                 self.told_at.store(now, Ordering::Release);
             }
         }
+    }
+
+    /// Returns the vote of the newest leader that has sent a message, if its term is after `term`.
+    pub fn leader_after(&self, term: u64) -> Option<Vote> {
+        if self.newest_term.load(Ordering::Relaxed) <= term {
+            return None;
+        }
+        let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        newest.filter(|vote| vote.leader_id.term > term)
     }
 
     /// Records that this node was the leader at `moment`, so that the time does not count as

@@ -202,7 +202,8 @@ impl Core {
         let reasons = [
             (self.removed.get(), Condition::Removed),
             (has_failed, Condition::DiskError),
-            (self.log.stalled().is_some(), Condition::DiskFull),
+            (self.log.activity().is_hung(), Condition::DiskHung),
+            (self.log.is_full(), Condition::DiskFull),
             (self.repair.is_pending(), Condition::Repairing),
             (is_stopping || self.loads_snapshot(), Condition::Loading),
             (votes && self.is_cut_off(metrics), Condition::NoQuorum),

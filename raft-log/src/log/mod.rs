@@ -4,6 +4,7 @@
 //! accesses the log of a stopped node, and [`salvage`] handles damaged logs.
 
 mod format;
+pub mod hang;
 mod identity;
 mod index;
 mod offline;

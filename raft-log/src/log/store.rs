@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::format::{Salt, State};
+use super::hang::{Activity, HANG};
 use super::index::{Index, Run};
 use super::recover::{self, Opened, Owner, Segment};
 use super::scan::read_run;
@@ -54,6 +55,7 @@ pub struct Shared {
     salts: AtomicBool,
     /// Set on shutdown, so that the writer stops waiting for disk space.
     ending: AtomicBool,
+    pub activity: Activity,
 }
 
 /// The in-memory state of the log.
@@ -369,6 +371,7 @@ impl LogStore {
             cached: AtomicU64::new(0),
             salts: AtomicBool::new(false),
             ending: AtomicBool::new(false),
+            activity: Activity::default(),
         });
         let (commands, receiver) = mpsc::unbounded_channel();
         let mut writer = Writer::new(
@@ -427,9 +430,27 @@ impl LogStore {
         self.shared.salts.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the reason if the writer is currently stalled.
+    /// Returns the reason if the writer is stalled on a full or hung disk.
     pub fn stalled(&self) -> Option<String> {
-        self.shared.lock().stalled.clone()
+        match self.activity().is_hung() {
+            true => Some(format!("a disk write took over {} s", HANG.as_secs())),
+            false => self.shared.lock().stalled.clone(),
+        }
+    }
+
+    /// Returns whether the writer is waiting for disk space.
+    pub fn is_full(&self) -> bool {
+        self.shared.lock().stalled.is_some()
+    }
+
+    pub fn activity(&self) -> &Activity {
+        &self.shared.activity
+    }
+
+    /// Makes an idle writer use its disk.
+    pub fn probe(&self) {
+        // A stopped writer has nothing to verify.
+        let _ = self.send(Command::Probe);
     }
 
     pub fn last(&self) -> Option<LogId> {
@@ -544,7 +565,7 @@ impl LogStore {
             if let Ok(settled) = timeout(STALL_CHECK_INTERVAL, settled.as_mut()).await {
                 return settled;
             }
-            if let Some(why) = self.stalled() {
+            if let Some(why) = self.shared.lock().stalled.clone() {
                 let what = format!("the log is waiting for disk space: {why}");
                 return Err(io::Error::new(io::ErrorKind::StorageFull, what));
             }

@@ -5,10 +5,10 @@
 //! preserves the vote and the last log id when the records that hold them are damaged.
 //!
 //! The writer overwrites the file after each sync and before it acknowledges the batch, but syncs
-//! it only on open and close. The watermark is therefore never ahead of the log. It is exact after
-//! a process crash, and can be stale or empty after a power failure. It has a fixed length within
-//! one sector, so no crash leaves it invalid. An invalid file counts as damage, and leaves the end
-//! of the log unverified.
+//! it only after the first write, while idle and on close. The watermark is therefore never ahead
+//! of the log. It is exact after a process crash, and can be stale after a power failure. It has a
+//! fixed length within one sector, so no crash leaves it invalid or empty. Such a file counts as
+//! damage, and leaves the end of the log unverified.
 //!
 //! The content is one segment head ([`format`]). Its `synced` field is the offset, and its running
 //! checksum and state are those after the last record before that offset.
@@ -73,6 +73,11 @@ impl Watermark {
         matches!(disk.stat(&path(dir)).await, Ok(None))
     }
 
+    /// Returns whether the file is missing or empty.
+    pub async fn is_blank(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+        Ok(disk.stat(&path(dir)).await?.is_none_or(|it| it.len == 0))
+    }
+
     /// Removes the file durably. Must precede any change that shortens the log.
     pub async fn remove(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         disk::remove_if_present(disk, &path(dir)).await?;
@@ -88,29 +93,37 @@ impl Watermark {
     }
 }
 
-/// Writes the watermark file. A failed write, for example on a full disk, leaves the file empty.
+/// Writes the watermark file.
 #[derive(Default)]
-pub struct WatermarkFile(Option<Box<dyn DiskFile>>);
+pub struct WatermarkFile {
+    file: Option<Box<dyn DiskFile>>,
+    /// Whether a power failure would leave a valid watermark.
+    is_durable: bool,
+}
 
 impl WatermarkFile {
+    /// A failure, for example on a full disk, leaves the file stale or empty.
     pub async fn write(&mut self, disk: &dyn Disk, dir: &Path, watermark: Watermark) {
-        if self.0.is_none() {
-            self.0 = disk.open(&path(dir), OpenMode::Create).await.ok();
+        if self.file.is_none() {
+            self.file = disk.open(&path(dir), OpenMode::Create).await.ok();
         }
-        if let Some(file) = &self.0
-            && let Err(error) = file.write_at(0, watermark.encode()).await
-        {
+        let Some(file) = &self.file else { return };
+        if let Err(error) = file.write_at(0, watermark.encode()).await {
             tracing::debug!("failed to write the log's watermark: {error}");
-            // A partial write would look like damage.
-            let _ = file.set_len(0).await;
+            // A partial write would look like a damaged log.
+            if let Err(StartError::Corrupt { .. }) = Watermark::verify(disk, dir).await {
+                let _ = file.set_len(0).await;
+                self.is_durable = false;
+            }
+        } else if !self.is_durable {
+            self.is_durable = file.sync().await.is_ok() && disk.sync_dir(dir).await.is_ok();
         }
     }
 
-    pub async fn sync(&self) {
-        if let Some(file) = &self.0
-            && let Err(error) = file.sync().await
-        {
-            tracing::debug!("failed to sync the log's watermark: {error}");
+    pub async fn sync(&self) -> io::Result<()> {
+        match &self.file {
+            Some(file) => file.sync().await,
+            None => Ok(()),
         }
     }
 }

@@ -80,6 +80,8 @@ pub enum Command {
     },
     /// Creates the watermark file again, after it was deleted.
     RestoreWatermark,
+    /// Rewrites and syncs the watermark file, to verify that the disk responds.
+    Probe,
     /// Stops the writer, and responds once the log can be reopened.
     Close {
         done: oneshot::Sender<()>,
@@ -173,11 +175,9 @@ impl Writer {
         }
     }
 
-    /// Records the log's durable end in the `synced` file and syncs that file. Called when the log
-    /// is opened.
+    /// Durably records the log's end in the `synced` file. Called when the log is opened.
     pub async fn begin(&mut self) {
         self.write_watermark().await;
-        self.watermark.sync().await;
     }
 
     /// Runs until all senders are gone or the disk fails.
@@ -187,11 +187,16 @@ impl Writer {
                 tracing::debug!(shard = %self.owner.shard, "log writer ends");
                 return;
             };
-            if let Err(e) = self.batch(first).await {
+            self.shared.activity.begin();
+            let written = self.batch(first).await;
+            self.shared.activity.end();
+            if let Err(e) = written {
                 break e;
             }
             if let Some(done) = self.closing.take() {
-                self.watermark.sync().await;
+                if let Err(error) = self.watermark.sync().await {
+                    tracing::debug!("failed to sync the log's watermark: {error}");
+                }
                 self.shared.fail("closed".into());
                 drop(self);
                 let _ = done.send(());
@@ -217,7 +222,7 @@ impl Writer {
                     let _ = done.send(Err(refuse()));
                 }
                 Command::Truncate { .. } | Command::Purge { .. } | Command::RestoreWatermark => {}
-                Command::Flush { .. } | Command::Close { .. } => {}
+                Command::Flush { .. } | Command::Probe | Command::Close { .. } => {}
             }
         }
     }
@@ -227,7 +232,7 @@ impl Writer {
         let mut dones = Vec::new();
         let mut changes = Vec::new();
         let mut flushed_seq = None;
-        let mut restores_watermark = false;
+        let (mut restores_watermark, mut probes) = (false, false);
         // Read the commit id before draining the queue. A later value could refer to an entry that
         // is not in this batch.
         let committed = self.shared.committed();
@@ -270,6 +275,7 @@ impl Writer {
                 }
                 Command::Flush { done } => dones.push(Done::Flush(done)),
                 Command::RestoreWatermark => restores_watermark = true,
+                Command::Probe => probes = true,
                 Command::Close { done } => {
                     self.closing = Some(done);
                     break;
@@ -295,10 +301,10 @@ impl Writer {
             self.put(&mut buf, &Record::Committed(id));
             self.state.committed = Some(id);
         }
-        let result = if buf.is_empty() {
-            Ok(())
-        } else {
-            self.write(buf, &mut changes).await
+        let result = match buf.is_empty() {
+            true if probes => self.probe().await,
+            true => Ok(()),
+            false => self.write(buf, &mut changes).await,
         };
         if let Err(e) = &result {
             // Record the failure before any waiter can query the flushed position.
@@ -350,6 +356,7 @@ impl Writer {
             let _ = file.reserve(self.reserved).await;
         }
         loop {
+            self.shared.activity.begin();
             match file.write_at(self.offset, data.clone()).await {
                 Ok(()) => break,
                 Err(e) if is_full(&e) => {
@@ -374,6 +381,15 @@ impl Writer {
         self.flushed_running = self.running;
         self.write_watermark().await;
         Ok(())
+    }
+
+    /// A full disk is no failure here, because the log itself may still have preallocated space.
+    async fn probe(&mut self) -> std::io::Result<()> {
+        self.write_watermark().await;
+        match self.watermark.sync().await {
+            Err(e) if is_full(&e) => Ok(()),
+            synced => synced,
+        }
     }
 
     /// Records the log's durable end in the `synced` file. All records written so far must be
@@ -525,6 +541,7 @@ impl Writer {
         let gone = self.shared.take_segments_before(self.number);
         let any = !gone.is_empty();
         for path in gone {
+            self.shared.activity.begin();
             disk::remove_if_present(&*self.disk, &path).await?;
         }
         if any {
@@ -542,6 +559,7 @@ impl Writer {
     /// Finishes the current segment and starts the next one.
     async fn rotate(&mut self) -> std::io::Result<()> {
         let (segment, running) = loop {
+            self.shared.activity.begin();
             if self.reserved > self.offset {
                 // Only the last segment may end with preallocated space.
                 let file = self.shared.segment_file(self.number)?;
@@ -554,6 +572,7 @@ impl Writer {
                 _ => Salt::draw(),
             };
             let head = self.head(self.number + 1, salt);
+            self.shared.activity.begin();
             match recover::create_segment(&*self.disk, &self.owner.dir, &head).await {
                 Ok(created) => break created,
                 Err(e) if is_full(&e) => self.purge_or_wait(e).await?,
@@ -568,6 +587,7 @@ impl Writer {
         self.shared.add_segment(self.number, segment);
         self.identity.segment = self.number;
         loop {
+            self.shared.activity.begin();
             match recover::write_identity(&*self.disk, &self.owner.dir, &self.identity).await {
                 Ok(()) => break,
                 Err(e) if is_full(&e) => self.purge_or_wait(e).await?,

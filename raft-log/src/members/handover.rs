@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use holdfast_ids::{MemberId, NodeId};
 use openraft::ServerState;
 use openraft::raft::VoteRequest;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::STEP_TIMEOUT;
 use crate::error::ChangeError;
 use crate::group::{Core, SharedState, rand_u64};
+use crate::health::Condition;
 use crate::raft::{LeaderId, LogId, Vote};
-use crate::slowness::SlowLeader;
+use crate::slowness::{RETRY, SlowLeader};
 use crate::types::{Leadership, Role};
 
 impl Core {
@@ -38,6 +39,9 @@ impl Core {
     /// See [`Group::poll_slow_leader`](crate::Group::poll_slow_leader).
     pub fn poll_slow_leader(&self) -> Option<SlowLeader> {
         let leads = matches!(self.leadership.get(), Leadership::Leader(_));
+        if leads && self.log.activity().is_hung() {
+            return self.poll_hung_leader();
+        }
         if !leads || !self.context.health.lock().slowness.is_slow() {
             return None;
         }
@@ -51,6 +55,32 @@ impl Core {
         health.slowness.poll_handover(now, &replicas)
     }
 
+    /// Decides whether a leader with a hung disk attempts a transfer now. It cannot persist a vote,
+    /// so the other voters must form a majority. Otherwise the transfer would also stop reads.
+    fn poll_hung_leader(&self) -> Option<SlowLeader> {
+        let (membership, possible) = (self.membership(), self.possible_leaders());
+        let (mut health, now) = (self.context.health.lock(), self.clock.now());
+        if health.hung_handover.is_some_and(|at| now.since(at) < RETRY) {
+            return None;
+        }
+        let is_ready = |id: &MemberId| health.replied(id, now).is_some_and(Condition::is_ready);
+        let elects = membership.get_joint_config().iter().all(|voters| {
+            let others = voters.iter().filter(|id| **id != self.config.me);
+            others.filter(|id| is_ready(id)).count() * 2 > voters.len()
+        });
+        let fit = possible.iter().filter(|(id, _)| {
+            elects
+                && health
+                    .replied(id, now)
+                    .is_some_and(Condition::can_take_over)
+        });
+        let (next, _) = fit.max_by_key(|(_, matched)| *matched)?;
+        let successor = membership.get_node(next)?.name;
+        health.hung_handover = Some(now);
+        let late = None;
+        Some(SlowLeader { successor, late })
+    }
+
     /// Returns a random eligible successor. Leader only.
     pub fn any_next_leader(&self) -> Option<MemberId> {
         let possible = self.possible_leaders();
@@ -59,18 +89,21 @@ impl Core {
         possible.get(any as usize).map(|(id, _)| *id)
     }
 
-    /// Returns the other responsive data voters, each with its last matched log id.
+    /// Returns the other responsive data voters, each with its last matched log id. A node with a
+    /// hung disk is omitted, because it could not persist its own vote.
     fn possible_leaders(&self) -> Vec<(MemberId, Option<LogId>)> {
         let metrics = self.metrics();
         let Some(replication) = &metrics.replication else {
             return Vec::new();
         };
         let membership = metrics.membership_config.membership();
+        let now = self.clock.now();
         let may_lead = |id: &MemberId| {
             let member = membership.get_node(id);
             *id != self.config.me
                 && member.is_some_and(|member| member.role == Role::Data)
                 && self.answers(&metrics, id)
+                && self.context.health.lock().replied(id, now) != Some(Condition::DiskHung)
         };
         let others = membership.voter_ids().filter(may_lead);
         others
@@ -276,7 +309,8 @@ impl Core {
             };
             let mut request = VoteRequest::new(vote, self.log.last());
             request.leadership_transfer = true;
-            if self.raft.vote(request).await.is_err() {
+            // The vote waits for the disk, which may hang.
+            if let Ok(Err(_)) = timeout(STEP_TIMEOUT, self.raft.vote(request)).await {
                 return Err(ChangeError::Stopped);
             }
         }

@@ -1,5 +1,5 @@
-//! Transfers leadership away from a primary that is alive but rarely gets to run. The Raft group
-//! makes the decision.
+//! Transfers leadership away from a primary that is alive but rarely gets to run, or whose disk
+//! hangs. The Raft group makes the decision.
 
 use crate::event_loop::Control;
 use crate::leadership::transfer;
@@ -15,10 +15,7 @@ impl Control {
             return;
         };
         let (group, next) = (group.clone(), slow.successor);
-        warn!(
-            "This process is throttled or starved of CPU ({slow}): handing shard {} over to {next}",
-            group.shard()
-        );
+        warn!("{slow}: handing shard {} over to {next}", group.shard());
         let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
         tokio::spawn(async move {
             match transfer::hand_over(&executor, &turn, &group, next).await {

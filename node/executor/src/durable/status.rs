@@ -68,7 +68,8 @@ pub fn outage(
     let can_serve = |member: &MemberStatus| match status.condition_of(member) {
         Condition::Ready | Condition::Damaged | Condition::Indexing | Condition::Replacing => true,
         // These nodes still answer reads.
-        Condition::DiskFull | Condition::DiskError | Condition::Stopping => true,
+        Condition::DiskFull | Condition::DiskHung | Condition::DiskError => true,
+        Condition::Stopping => true,
         Condition::Busy => Some(member.node) != status.leader,
         // A leader whose own disk lags still serves, but one with unapplied entries does not.
         Condition::Behind => status.reported.get(&member.node) != Some(&Condition::Behind),
@@ -92,10 +93,10 @@ pub fn outage(
 }
 
 /// Returns an error message if too few voters can commit a write and at least one of them has a
-/// full disk.
+/// full or hung disk.
 pub fn full_disks(status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> Option<String> {
     let conditions = || status.all_voters().map(|it| status.condition_of(it));
-    if !conditions().any(|it| it == Condition::DiskFull) {
+    if !conditions().any(|it| matches!(it, Condition::DiskFull | Condition::DiskHung)) {
         return None;
     }
     let can_write = |it: &&MemberStatus| status.condition_of(it) < Condition::DiskFull;
@@ -195,7 +196,7 @@ mod tests {
 
     #[test]
     fn an_outage_names_its_cause() {
-        use Condition::{DiskFull, Indexing, Joining, Loading, Ready};
+        use Condition::{DiskFull, DiskHung, Indexing, Joining, Loading, Ready};
         let follower = Leadership::Follower {
             leader: None,
             term: 1,
@@ -213,6 +214,11 @@ mod tests {
             (
                 [Joining, Ready, Ready],
                 Some("No primary can serve: m1 has not finished joining a shard"),
+            ),
+            ([DiskHung, Ready, Ready], None),
+            (
+                [Ready, DiskHung, DiskHung],
+                Some("No quorum can store writes: m2 has a hung disk, m3 has a hung disk"),
             ),
             (
                 [DiskFull, DiskFull, Ready],

@@ -162,6 +162,10 @@ pub(super) fn explain(state: &str) -> (&'static str, &'static str) {
             "Keep the other nodes running. Check its disk, and replace the node if this recurs.",
         ),
         "disk_full" => ("has a full disk", "Free disk space, or replace the node."),
+        "disk_hung" => (
+            "has a hung disk",
+            "Its writes do not complete. Check the device or volume, or replace the node.",
+        ),
         "disk_error" => (
             "cannot write to its disk",
             "Fix the cause that its server log names, or replace the node.",

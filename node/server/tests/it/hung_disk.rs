@@ -1,1 +1,75 @@
 //! Tests for nodes whose disk does not complete its syncs.
+
+use crate::harness::cluster::TIME_LIMIT;
+use crate::harness::{Cluster, NodeRef};
+use crate::tools;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Blocks every sync for as long as the file named by `HANG_FILE` exists.
+const SHIM: &str = r#"
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+static void hang(void) { while (access(getenv("HANG_FILE"), F_OK) == 0) usleep(10000); }
+int fsync(int file) { hang(); return syscall(SYS_fsync, file); }
+int fdatasync(int file) { hang(); return syscall(SYS_fdatasync, file); }
+"#;
+
+fn build_shim(dir: &Path) -> PathBuf {
+    let (source, library) = (dir.join("hang.c"), dir.join("hang.so"));
+    fs::write(&source, SHIM).expect("written");
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-o"])
+        .args([&library, &source]);
+    let (success, output) = tools::run(&mut cc, TIME_LIMIT);
+    assert!(success, "{output}");
+    library
+}
+
+fn hang_file(cluster: &Cluster, node: NodeRef) -> PathBuf {
+    cluster.dir().join(format!("hang-{}", cluster.port(node)))
+}
+
+#[track_caller]
+fn wait_field(cluster: &mut Cluster, node: NodeRef, field: &str, value: &str) {
+    cluster.wait(&format!("{field}:{value}"), |cluster| {
+        cluster.client(node).info("durability", field).as_deref() == Some(value)
+    });
+}
+
+#[test]
+fn an_idle_primary_with_a_hung_disk_hands_over_and_recovers() {
+    if tools::find("cc").is_none() {
+        return tools::skipped("a hung disk", "there is no `cc`");
+    }
+    let mut cluster = Cluster::new();
+    let shim = build_shim(cluster.dir());
+    let nodes = cluster.plan_durable_server();
+    for node in nodes {
+        let mut command = cluster.command(node);
+        command.env("LD_PRELOAD", &shim);
+        command.env("HANG_FILE", hang_file(&cluster, node));
+        cluster.spawn_by(node, command);
+    }
+    cluster.wait_complete(3);
+    let old = cluster.primary();
+    let new = nodes[usize::from(old == nodes[0])];
+    wait_field(&mut cluster, old, "durability_voters_to_spare", "1");
+
+    fs::write(hang_file(&cluster, old), "").expect("written");
+    wait_field(&mut cluster, old, "durability_health", "disk_hung");
+    wait_field(&mut cluster, new, "durability_role", "leader");
+    wait_field(&mut cluster, new, "durability_voters_to_spare", "0");
+    let mut client = cluster.client(old);
+    let state = client.info("durability", "durability_log_state");
+    assert!(state.is_some_and(|it| it.contains("disk")));
+    // The former primary cannot persist its vote, but must still forward commands.
+    client.ok("SET key value");
+    assert!(cluster.log(old).contains("The disk hangs"));
+
+    fs::remove_file(hang_file(&cluster, old)).expect("removed");
+    wait_field(&mut cluster, old, "durability_health", "ready");
+    wait_field(&mut cluster, new, "durability_voters_to_spare", "1");
+}
