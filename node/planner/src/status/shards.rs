@@ -9,14 +9,10 @@ use holdfast_ids::SlotSet;
 use std::collections::BTreeSet;
 
 /// The conditions in which a primary rejects or delays all writes.
-const BLOCKING: [&str; 6] = [
-    "busy",
-    "disk_error",
-    "disk_full",
-    "loading",
-    "no_quorum",
-    "repairing",
-];
+const BLOCKING: [&str; 5] = ["busy", "disk_error", "loading", "no_quorum", "repairing"];
+/// The conditions in which a voter responds, but stores no writes. Even the primary can be in one,
+/// as long as the other voters are a majority.
+const DISK_FAULTS: [&str; 3] = ["disk_error", "disk_full", "disk_hung"];
 
 /// Failovers and migrations set shorter pauses, and usually end them early.
 const PAUSE_MS_MAX: u64 = 60_000;
@@ -183,6 +179,25 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         };
         return found("no_primary", "has no primary", remedy);
     };
+    let fault = |it: &Member| {
+        // The primary may reach a voter that the observer does not.
+        let seen = [cluster.condition(shard, &it.id), &it.condition];
+        let condition = seen[usize::from(!answers(it))];
+        DISK_FAULTS.into_iter().find(|fault| *fault == condition)
+    };
+    let faults = shard.voters().filter_map(|it| Some((it, fault(it)?)));
+    let faults: Vec<_> = faults.filter(|_| shard.is_durable).collect();
+    if let Some((_, first)) = faults.first()
+        && alive - faults.len() <= voters / 2
+    {
+        let causes = faults.iter().map(|(member, fault)| {
+            let name = &cluster.nodes[&member.id].name;
+            format!("{name} {}", super::nodes::explain(fault).0)
+        });
+        let causes = Vec::from_iter(causes).join(" and ");
+        let text = format!("cannot write, because {causes}");
+        return found("primary_blocked", &text, super::nodes::explain(first).1);
+    }
     if BLOCKING.contains(&primary.condition.as_str()) {
         let text = format!(
             "cannot write, because its primary reports {}",

@@ -122,10 +122,35 @@ fn only_a_ready_node_is_healthy() {
     }
     check(world("w1", "disk_error"), AtRisk, "node_not_ready");
     check(
-        world("a1", "disk_full"),
+        world("a1", "busy"),
         NotServing,
         "primary_blocked node_not_ready",
     );
+}
+
+#[test]
+fn a_shard_writes_while_a_majority_of_its_disks_work() {
+    for fault in ["disk_full", "disk_hung"] {
+        let world = |nodes: &[&str]| {
+            let spoil = |world: World, node: &&str| {
+                world.with(node, |it| {
+                    it.condition = fault.into();
+                    let own = it.logs[0].members.iter_mut().find(|it| it.id == *node);
+                    own.unwrap().condition = fault.into();
+                })
+            };
+            nodes.iter().fold(World::cluster(&["a1 b1 w1"]), spoil)
+        };
+        for node in ["a1", "b1", "w1"] {
+            let status = check(world(&[node]), AtRisk, "no_spare_voter node_not_ready");
+            assert!(status.problems[1].message.ends_with("disk"));
+        }
+        for nodes in [["a1", "b1"], ["b1", "w1"]] {
+            check(world(&nodes), NotServing, "primary_blocked node_not_ready");
+        }
+        let status = Status::of(&world(&["b1"]).without("w1").observe());
+        assert_eq!(status.verdict, NotServing);
+    }
 }
 
 #[test]
