@@ -1,11 +1,14 @@
 //! Reads the configuration from the command line, the configuration file and included files.
 
+mod node_lists;
+
 use super::conflicts::idle_warning;
 use super::modules::is_module_tuning;
 use super::{
     Config, DIRECTIVES, Kind, MULTI, absolute, has_wildcard, lookup, plain_text, quote, split_args,
     split_bytes, table, values,
 };
+use node_lists::NodeLists;
 use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -130,12 +133,12 @@ fn matching_files(pattern: &str) -> Vec<PathBuf> {
 impl Config {
     /// Reads the configuration from the command-line arguments `[file] [--directive value …]`,
     /// without the program name. Later settings override earlier ones, and arguments override the
-    /// file.
+    /// file. Lists of nodes accumulate: see `node_lists`.
     ///
     /// # Errors
     /// Returns the first invalid line or argument.
     pub fn read<S: AsRef<str>>(args: &[S], commands: &dyn Commands) -> Result<Config, ConfigError> {
-        let mut config = Config::default();
+        let (mut config, mut lists) = (Config::default(), NodeLists::default());
         let mut rest = args;
         if let Some(first) = args.first().map(AsRef::as_ref)
             && !first.starts_with("--")
@@ -143,7 +146,7 @@ impl Config {
             // As in Valkey, `-` means stdin, which cannot be rewritten.
             let is_input = first == "-";
             let path = Path::new(if is_input { "/dev/stdin" } else { first });
-            config.load_file(path, 0, commands)?;
+            config.load_file(path, 0, commands, &mut lists)?;
             config.file = (!is_input).then(|| absolute(first));
             rest = &args[1..];
         }
@@ -160,11 +163,13 @@ impl Config {
                 .ok_or_else(|| fail("Unbalanced quotes in configuration line".into()))?;
             if !words.is_empty() {
                 config.take(line, &words, 0, commands).map_err(fail)?;
+                lists.note(&config, &words[0], None);
                 if lookup(&words[0]) == lookup("replicaof") {
                     config.argument_has_primary = Some(config.has_primary());
                 }
             }
         }
+        lists.apply(&mut config);
         config.command_line = args.iter().map(|arg| arg.as_ref().to_owned()).collect();
         config.read_password_files().map_err(|reason| ConfigError {
             file: config.file.clone(),
@@ -189,6 +194,7 @@ impl Config {
         path: &Path,
         depth: usize,
         commands: &dyn Commands,
+        lists: &mut NodeLists,
     ) -> Result<(), ConfigError> {
         let unreadable = |reason: String| ConfigError {
             file: Some(path.to_path_buf()),
@@ -227,7 +233,7 @@ impl Config {
                 continue;
             }
             if words[0].eq_ignore_ascii_case("include") && words.len() == 2 {
-                let included = self.include(&words[1], depth + 1, commands);
+                let included = self.include(&words[1], depth + 1, commands, lists);
                 included.map_err(|e| match e {
                     Ok(nested) => nested,
                     Err(reason) => fail(reason),
@@ -235,6 +241,7 @@ impl Config {
                 continue;
             }
             self.take(line, &words, i + 1, commands).map_err(fail)?;
+            lists.note(self, &words[0], Some(path));
         }
         Ok(())
     }
@@ -246,6 +253,7 @@ impl Config {
         pattern: &str,
         depth: usize,
         commands: &dyn Commands,
+        lists: &mut NodeLists,
     ) -> Result<(), Result<ConfigError, String>> {
         if depth > INCLUDE_DEPTH_MAX {
             return Err(Err("Too many nested includes".into()));
@@ -255,7 +263,7 @@ impl Config {
             false => vec![pattern.into()],
         };
         for file in files {
-            self.load_file(&file, depth, commands).map_err(Ok)?;
+            self.load_file(&file, depth, commands, lists).map_err(Ok)?;
         }
         Ok(())
     }

@@ -12,6 +12,7 @@
 
 mod conflict;
 mod conflict_file;
+mod listed;
 mod replacing;
 
 use crate::cluster::{ShardRequest, Token, own_slots};
@@ -70,9 +71,13 @@ enum Standing {
 struct View {
     me: NodeId,
     is_witness: bool,
+    /// Whether this node is known to be in its own `durable-nodes`.
+    is_listed: bool,
     standing: Standing,
     /// The other nodes that respond.
     others: Vec<NodeView>,
+    /// Those of `others` that are not listed, and so will not bootstrap the server.
+    surplus: Vec<NodeId>,
     /// Number of other nodes, including unreachable ones that may return to their listed address.
     known: usize,
     /// The configured number of nodes.
@@ -106,7 +111,8 @@ enum Step {
 fn next(view: &View) -> Step {
     match view.standing {
         Standing::Starting => Step::Wait,
-        Standing::Alone => Step::Found,
+        Standing::Alone if view.is_listed => Step::Found,
+        Standing::Alone => Step::Wait,
         Standing::Member if view.blocks_replacement => Step::HandOver,
         Standing::Member => match view.replaced {
             Some((node, true)) => Step::Remove(node),
@@ -131,11 +137,12 @@ fn next(view: &View) -> Step {
             let are_free = view.others.iter().all(|it| is_free(it.membership));
             let is_complete = view.others.len() + 1 >= view.wanted;
             let data = |node: &&NodeView| !node.witness && !node.undeclared;
-            let first = view.others.iter().filter(data).map(|node| node.id).min();
+            let candidates = view.others.iter().filter(data).map(|node| node.id);
+            let first = candidates.filter(|id| !view.surplus.contains(id)).min();
             let is_first = !view.is_witness && first.is_none_or(|first| view.me < first);
             let is_declared = view.others.iter().all(|node| !node.undeclared);
             match view.standing == Standing::Free && are_free && is_complete && is_declared {
-                true if is_first => Step::Found,
+                true if is_first && view.is_listed => Step::Found,
                 _ => Step::Wait,
             }
         }
@@ -179,6 +186,8 @@ pub(crate) struct Forming {
     looking: Option<oneshot::Receiver<Found>>,
     /// The result of the latest address lookup.
     found: Found,
+    /// The entry at which this node has reached itself.
+    own_place: Option<NodePlace>,
     /// Round counter, used to rotate through the addresses of a host name.
     attempt: usize,
     /// When the next `MEET` round is due. All times here are milliseconds on the bus's clock.
@@ -211,6 +220,7 @@ impl Forming {
             is_formed: Arc::default(),
             looking: None,
             found: Vec::new(),
+            own_place: None,
             attempt: 0,
             greet_at: 0,
             answering: (0, 0),
@@ -336,6 +346,8 @@ impl Control {
         let (others, silent): (Vec<_>, Vec<_>) = others.into_iter().partition(answers);
         let lacks_some = others.len() + 1 < forming.places.len() || !silent.is_empty();
         let has_spare = others.len() + 1 > forming.places.len();
+        let is_listed = forming.is_listed(&bus.myself());
+        let seeks_itself = !is_listed && matches!(standing, Standing::Free | Standing::Alone);
         let displaced = forming.displaced(&bus.myself(), &others, &silent);
         let blocks_replacement = self.blocks_replacement(&displaced, forming.places.len());
         if let Some(links) = &self.links {
@@ -345,7 +357,8 @@ impl Control {
         // nodes, because each round resolves the listed host names, which reveals the node that is
         // not listed. Skip this during startup, because peers reject a node that cannot yet say
         // which server it belongs to.
-        if (lacks_some || has_spare || forming.is_minority) && standing != Standing::Starting {
+        let greets = lacks_some || has_spare || seeks_itself || forming.is_minority;
+        if greets && standing != Standing::Starting {
             self.greet(forming, &others);
         }
         if is_under_way || now.mono_ms < forming.step_at {
@@ -355,6 +368,8 @@ impl Control {
         let view = View {
             me,
             is_witness: self.settings.witness,
+            is_listed,
+            surplus: forming.surplus(&others),
             standing,
             has_vote: self.has_vote(),
             blocks_replacement,
@@ -611,6 +626,18 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
             .into();
     }
     let answering = view.others.len() + 1;
+    let is_next = view.standing == Standing::Alone
+        || view.standing == Standing::Free && answering >= view.wanted;
+    if is_next && !view.is_listed && !forming.found.is_empty() {
+        return format!(
+            "Waiting for the durable server: this node cannot bootstrap it, because \
+             'durable-nodes' has no entry with its address (port {}, bus port {}). Correct the \
+             list or, behind NAT, set 'cluster-announce-ip' and the announced ports{}",
+            me.port,
+            me.bus_port,
+            unresolved(&forming.found)
+        );
+    }
     if answering < view.wanted {
         let is_there = |(place, addresses): &&(NodePlace, Vec<IpAddr>)| {
             let is_at = |node: &NodeView| {
@@ -645,7 +672,9 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
         None if me.witness && view.others.iter().all(|it| it.witness) => {
             "Waiting for the durable server: all its nodes are witnesses".into()
         }
-        None => "Waiting for the durable server: another node is about to bootstrap it".into(),
+        None => "Waiting for the durable server: another node is about to bootstrap it. If this \
+                 takes long, check the logs of the other nodes"
+            .into(),
     }
 }
 
@@ -658,12 +687,12 @@ mod tests {
         NodeId([n; 20])
     }
 
-    fn ip(n: u8) -> IpAddr {
+    pub(super) fn ip(n: u8) -> IpAddr {
         IpAddr::from([10, 0, 0, n])
     }
 
     /// Returns a node that has no slots and belongs to no server.
-    fn free(n: u8) -> NodeView {
+    pub(super) fn free(n: u8) -> NodeView {
         let (shard, now) = (ShardId([n; 20]), Now::default());
         let bus = Bus::new(BusConfig::default(), id(n), shard, 0, now);
         NodeView {
@@ -694,6 +723,8 @@ mod tests {
         View {
             me: id(me),
             is_witness: false,
+            is_listed: true,
+            surplus: Vec::new(),
             standing,
             known: others.len(),
             others,
@@ -715,6 +746,18 @@ mod tests {
             ..view(1, Standing::Free, vec![free(2), free(3)])
         };
         assert_eq!(next(&of_witness), Step::Wait);
+    }
+
+    #[test]
+    fn an_unlisted_node_neither_bootstraps_nor_delays_the_others() {
+        for standing in [Standing::Free, Standing::Alone] {
+            let mut unlisted = view(1, standing, vec![free(2), free(3)]);
+            unlisted.is_listed = false;
+            assert_eq!(next(&unlisted), Step::Wait);
+        }
+        let mut listed = view(2, Standing::Free, vec![free(1), free(3), free(4)]);
+        listed.surplus = vec![id(1)];
+        assert_eq!(next(&listed), Step::Found);
     }
 
     /// Nodes must not bootstrap a new server while a member of an older one exists, because its

@@ -113,11 +113,17 @@ impl Control {
         let minority = minority.map(|group| group.shard());
         let Some(host) = &mut self.host else { return };
         let (now_ms, bus) = (host.node.now().mono_ms, &mut host.node.bus);
+        let (nodes, replies) = (bus.nodes(), bus.take_handshake_replies());
+        for ((ip, bus_port), membership) in &replies {
+            if *membership == bus.membership() && *membership != Membership::Starting {
+                forming.on_matching_reply((ip, *bus_port), &nodes);
+            }
+        }
         let (census, found) = (&mut forming.census, &forming.found);
-        for node in bus.nodes().iter().filter(|it| !it.myself && answers(it)) {
+        for node in nodes.iter().filter(|it| !it.myself && answers(it)) {
             census.on_reply(found, (&node.ip, node.bus_port), node.membership);
         }
-        for ((ip, bus_port), membership) in bus.take_handshake_replies() {
+        for ((ip, bus_port), membership) in replies {
             census.on_reply(found, (&ip, bus_port), membership);
         }
         // A node that is still starting does not know its own server yet.
