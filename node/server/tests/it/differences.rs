@@ -102,6 +102,20 @@ fn a_node_with_a_corrupt_nodes_conf_answers_no_client() {
     assert_fails_silently(&mut cluster, node, "nodes.conf");
 }
 
+#[test]
+fn a_node_with_a_damaged_but_well_formed_nodes_conf_answers_no_client() {
+    let mut cluster = Cluster::new();
+    let [first, node] = [(); 2].map(|()| cluster.add_node(&[]));
+    cluster.start(first);
+    cluster.add_slots(first, 0, 16383);
+    cluster.stop(first);
+    let [intact, file] = [first, node].map(|it| cluster.node_dir(it).join("nodes.conf"));
+    let text = std::fs::read_to_string(intact).expect("the file");
+    std::fs::create_dir_all(cluster.node_dir(node)).expect("a directory");
+    std::fs::write(file, text.replace("0-16383", "0-16382")).expect("written");
+    assert_fails_silently(&mut cluster, node, "does not match its checksum");
+}
+
 /// A hash must be deleted when its last field expires, even if the regular expiry cycle is paused
 /// after it has seen the fields once.
 #[test]
