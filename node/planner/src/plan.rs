@@ -19,6 +19,7 @@ mod removal;
 mod roles;
 mod server;
 mod slots;
+mod takeover;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -26,6 +27,7 @@ mod users;
 use crate::{Cluster, Shape, Step};
 use matching::Matched;
 pub use preview::{Preview, check, preview};
+pub use takeover::check_takeover;
 pub use users::check_joining_users;
 
 #[derive(Clone, Debug, PartialEq)]

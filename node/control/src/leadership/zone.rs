@@ -3,12 +3,19 @@
 //! Three rules prevent flapping. The voter must have been ready without interruption for two node
 //! timeouts. That delay doubles with each recent attempt. And the voter must be one that would
 //! relieve a slow leader, which excludes a node that is slow or has recently stepped down as slow.
+//!
+//! The voter must also have the primary's databases and users, and room for its data.
 
 use crate::event_loop::Control;
 use crate::leadership::transfer;
+use crate::migration::directory::{Directory, Peer};
+use crate::migration::peer::{self, Credentials};
 use holdfast_executor::executor::Executor;
 use holdfast_ids::NodeId;
+use holdfast_planner::NodeReport;
+use holdfast_planner::plan::check_takeover;
 use holdfast_raft_log::{Group, spawn};
+use holdfast_resp::reply::Reply;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,15 +40,15 @@ pub(crate) struct ZonePreference {
 }
 
 impl ZonePreference {
-    /// Records the candidates that are `ready` now. Returns one that has been ready for long enough
-    /// and `is_fit`, and then starts the delay again.
+    /// Records the candidates that are `ready` now. Returns those that have been ready for long
+    /// enough and are fit. If there are any, starts the delay again.
     fn poll(
         &mut self,
         now_ms: u64,
         delay_ms: u64,
         ready: &[NodeId],
         is_fit: impl Fn(NodeId) -> bool,
-    ) -> Option<NodeId> {
+    ) -> Vec<NodeId> {
         let doubled = |doublings: u32| delay_ms.saturating_mul(1 << doublings);
         if self.has_attempted.swap(false, Ordering::Relaxed) {
             (self.doublings, self.attempted_ms) = (DOUBLINGS_MAX.min(self.doublings + 1), now_ms);
@@ -49,13 +56,47 @@ impl ZonePreference {
             self.doublings = 0;
         }
         self.ready_since_ms.retain(|node, _| ready.contains(node));
-        let next = ready.iter().copied().find(|node| {
+        let due = ready.iter().copied().filter(|node| {
             let since_ms = *self.ready_since_ms.entry(*node).or_insert(now_ms);
             now_ms - since_ms >= doubled(self.doublings) && is_fit(*node)
-        })?;
-        self.ready_since_ms.clear();
-        Some(next)
+        });
+        let due: Vec<NodeId> = due.collect();
+        if !due.is_empty() {
+            self.ready_since_ms.clear();
+        }
+        due
     }
+}
+
+/// Checks that `peer` can serve the clients of this node, which reports `own`.
+async fn check(peer: &Peer, credentials: &Credentials, own: NodeReport) -> Result<(), String> {
+    let request = [b"HOLDFAST".to_vec(), b"REPORT".to_vec()];
+    match peer::call(peer, credentials, &request).await? {
+        Reply::Bulk(json) => check_takeover(NodeReport::decode(&json)?, own),
+        // Replication does not need this permission, so its absence must not disable the preference.
+        Reply::Error(error) if error.starts_with(b"NOPERM") => {
+            warn!(
+                "The memory and users of {} cannot be checked before it becomes the primary: \
+                 'primaryuser' lacks +holdfast|report",
+                peer.node
+            );
+            Ok(())
+        }
+        Reply::Error(error) => Err(String::from_utf8_lossy(&error).into_owned()),
+        _ => Err("its report is malformed".into()),
+    }
+}
+
+/// Returns the first of `peers` that passes [`check`].
+async fn choose(peers: &[Peer], credentials: &Credentials, own: &NodeReport) -> Option<NodeId> {
+    for peer in peers {
+        let node = peer.node;
+        match check(peer, credentials, own.clone()).await {
+            Ok(()) => return Some(node),
+            Err(why) => warn!("Not handing the shard over to {node} in the preferred zone: {why}"),
+        }
+    }
+    None
 }
 
 impl Control {
@@ -91,12 +132,22 @@ impl Control {
             .saturating_mul(DELAY_TIMEOUTS);
         let is_fit = |node| member.group.can_relieve(node);
         let zone = &mut self.handover.zone;
-        let Some(next) = zone.poll(host.node.now().mono_ms, delay_ms, &ready, is_fit) else {
+        let due = zone.poll(host.node.now().mono_ms, delay_ms, &ready, is_fit);
+        if due.is_empty() {
             return;
-        };
+        }
+        let mut peers = Directory::of(&host.node.bus, host.node.now()).into_peers();
+        peers.retain(|it| due.contains(&it.node));
+        let credentials = self.settings.credentials.clone();
         let (group, has_attempted) = (member.group.clone(), zone.has_attempted.clone());
         let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
         spawn(async move {
+            let Ok(own) = executor.read_now(Executor::partial_report).await else {
+                return;
+            };
+            let Some(next) = choose(&peers, &credentials, &own).await else {
+                return;
+            };
             if executor
                 .read_now(Executor::is_being_changed)
                 .await
@@ -122,9 +173,9 @@ mod tests {
         let mut zone = ZonePreference::default();
         let attempts = |second: &u64| {
             let ready = Vec::from_iter(is_ready(*second).then_some(NodeId([1; 20])));
-            let next = zone.poll(second * 1000, 30_000, &ready, |_| is_fit(*second));
-            zone.has_attempted.store(next.is_some(), Ordering::Relaxed);
-            next.is_some()
+            let due = zone.poll(second * 1000, 30_000, &ready, |_| is_fit(*second));
+            zone.has_attempted.store(!due.is_empty(), Ordering::Relaxed);
+            !due.is_empty()
         };
         (0..seconds).filter(attempts).collect()
     }

@@ -42,13 +42,18 @@ pub(super) fn overflow(
     })
 }
 
-/// Checks that `node` could take over the data of `primary`. A node with the same limits can,
-/// even if the primary is full.
+/// Checks that `node` could take over the data of `primary`.
 pub(super) fn check_successor(shape: &Shape, node: &Node, primary: &Node) -> Result<(), String> {
+    compatibility::check(node, primary, Transfer::Succession)?;
+    check_memory(node, primary, shape.may_evict)
+}
+
+/// Checks that the data of `primary` fits into `node`. It does if the limits are the same, even if
+/// the primary is full.
+pub(super) fn check_memory(node: &Node, primary: &Node, may_evict: bool) -> Result<(), String> {
     let (Some(report), Some(from)) = (&node.report, &primary.report) else {
         return Ok(());
     };
-    compatibility::check(node, primary, Transfer::Succession)?;
     let own = usage_after_joining(report, from);
     if node.peer.is_witness || from.usage.keys == 0 || limit(&own) >= limit(&from.usage) {
         return Ok(());
@@ -59,7 +64,7 @@ pub(super) fn check_successor(shape: &Shape, node: &Node, primary: &Node) -> Res
         evictable_bytes: from.usage.evictable_bytes.filter(|_| report.is_cache()),
         ..from.usage.clone()
     };
-    shortage(&filled, 0, shape.may_evict).map_or(Ok(()), |it| Err(format!("{} {it}", node.name)))
+    shortage(&filled, 0, may_evict).map_or(Ok(()), |it| Err(format!("{} {it}", node.name)))
 }
 
 /// Returns the node's usage, with the replicated `maxmemory` of `member` if that will raise its own.

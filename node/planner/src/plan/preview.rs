@@ -300,8 +300,13 @@ pub(super) fn apply(cluster: &mut Cluster, step: &Step) {
         Step::Restart { node } => {
             let report = report(cluster, node);
             report.run_id.push('+');
-            // The restart may be meant to add the missing databases.
+            // The restart may be meant to add the missing databases, memory or users.
             report.databases = u32::MAX;
+            let usage = &mut report.usage;
+            (usage.maxmemory_bytes, usage.system_memory_bytes) = (0, 0);
+            for report in cluster.nodes.values_mut().flat_map(|it| &mut it.report) {
+                report.local_users.clear();
+            }
         }
     }
     gossip(cluster);

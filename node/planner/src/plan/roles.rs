@@ -3,8 +3,8 @@
 use super::Next;
 use super::capacity::check_successor;
 use super::matching::{Matched, Wanted};
+use super::takeover::check_restart;
 use crate::cluster::{Cluster, Node, Shard};
-use crate::compatibility::{self, Transfer};
 use crate::redundancy::ok_to_stop;
 use crate::report::DOWN;
 use crate::{Shape, Step};
@@ -32,11 +32,10 @@ fn promotion<'a>(matched: &Matched<'a>, wanted: &Wanted<'a>) -> Result<Next, Str
         return Ok(Next::Done);
     }
     check_ready(cluster, home, node)?;
-    // A rolling restart may be meant to change the limits, and must not stop halfway.
     if shape.restarts.is_empty() {
         check_successor(shape, node, primary)?;
-    } else {
-        compatibility::check(node, primary, Transfer::Restart)?;
+    } else if let Err(reason) = check_restart(shape, node, primary) {
+        return Ok(Next::Refuse(reason));
     }
     Ok(Next::Do(Step::Promote {
         node: node.peer.id.clone(),
@@ -73,7 +72,7 @@ fn next_restart(shape: &Shape, cluster: &Cluster) -> Result<Next, String> {
             return Err(cluster.silence(&node.name));
         };
         if report.run_id == *old_run {
-            return restart(cluster, node, shape.force);
+            return restart(shape, cluster, node);
         }
         if report.condition == "loading" {
             return Err(format!("{} is loading", node.name));
@@ -88,9 +87,9 @@ fn next_restart(shape: &Shape, cluster: &Cluster) -> Result<Next, String> {
     Ok(Next::Done)
 }
 
-fn restart(cluster: &Cluster, node: &Node, force: bool) -> Result<Next, String> {
+fn restart(shape: &Shape, cluster: &Cluster, node: &Node) -> Result<Next, String> {
     let id = node.peer.id.clone();
-    if !force {
+    if !shape.force {
         ok_to_stop(cluster, &[node]).map_err(|why| format!("{} cannot stop: {why}", node.name))?;
         for shard in cluster
             .shards
@@ -120,7 +119,9 @@ fn restart(cluster: &Cluster, node: &Node, force: bool) -> Result<Next, String> 
         .collect();
     // A durable server chooses the successor itself.
     for successor in &successors {
-        compatibility::check(&cluster.nodes[&successor.id], node, Transfer::Restart)?;
+        if let Err(reason) = check_restart(shape, &cluster.nodes[&successor.id], node) {
+            return Ok(Next::Refuse(reason));
+        }
     }
     Ok(Next::Do(match successors.first() {
         Some(successor) => Step::Promote {

@@ -682,6 +682,48 @@ fn a_restart_may_change_the_databases_but_not_hide_keys() {
 }
 
 #[test]
+fn a_successor_needs_the_memory_and_users_of_its_primary() {
+    type Change = fn(&mut crate::NodeReport);
+    let changes: [(Change, &str, bool); 4] = [
+        (|it| it.usage.maxmemory_bytes = 60 << 20, "", false),
+        (|it| it.usage.maxmemory_bytes = 40 << 20, "50 MiB", true),
+        (|it| drop(it.settings.remove("user shop")), "lacks", true),
+        (
+            |it| drop(it.settings.insert("user shop".into(), "new".into())),
+            "other rules",
+            false,
+        ),
+    ];
+    for (change, obstacle, stops_restart) in changes {
+        let world = World::cluster(&TWO[..1]).with_all(|it| {
+            (it.usage.keys, it.usage.memory_bytes) = (1, 50 << 20);
+            it.usage.maxmemory_bytes = 100 << 20;
+            it.local_users = vec!["shop".into()];
+            it.settings = ["user default", "user shop"]
+                .map(|it| (it.into(), "old".into()))
+                .into();
+        });
+        let world = world.with("b1", change);
+        let cluster = world.observe();
+        let report = |id| cluster.report(id).unwrap().clone();
+        match check_takeover(report("b1"), report("a1")) {
+            Ok(()) => assert_eq!(obstacle, ""),
+            Err(why) => assert!(!obstacle.is_empty() && why.contains(obstacle), "{why}"),
+        }
+        // The restart may correct the replica, so it is checked afterwards.
+        let shape = edit::restart(&cluster).unwrap();
+        assert_eq!(preview(&shape, &cluster).end, Next::Done);
+        let world = world
+            .with("b1", |it| it.run_id.push('+'))
+            .with("w1", |it| it.run_id.push('+'));
+        match next_step(&shape, &world.observe()) {
+            Next::Refuse(why) => assert!(stops_restart && why.contains(obstacle), "{why}"),
+            next => assert!(!stops_restart && matches!(next, Next::Do(_)), "{next:?}"),
+        }
+    }
+}
+
+#[test]
 fn a_task_does_not_remove_nodes_that_arrive_while_it_runs() {
     let before = World::cluster(&TWO).observe();
     let shape = Shape::of(&before).pinned(&before);

@@ -6,38 +6,78 @@
 use crate::cluster::{Cluster, Node};
 use crate::differences::USER_PREFIX;
 use crate::{Shape, Step};
+use std::fmt;
 
-/// Checks that `node` has the unreplicated users of the primaries with slots, each with the same
-/// rules as on one of them.
-pub(super) fn check(shape: &Shape, cluster: &Cluster, node: &Node) -> Result<(), String> {
-    let report = node.report.as_ref().filter(|it| !it.settings.is_empty());
-    let Some(report) = report.filter(|it| !shape.force && !it.me.is_witness) else {
-        return Ok(());
+/// An unreplicated user of `primary` that `node` lacks, or has with other rules.
+pub(super) struct Mismatch<'a> {
+    node: &'a str,
+    primary: &'a str,
+    user: &'a str,
+    pub is_missing: bool,
+}
+
+impl fmt::Display for Mismatch<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fault = match self.is_missing {
+            true => "lacks",
+            false => "has other rules for",
+        };
+        let (node, user) = (self.node, self.user.escape_debug());
+        write!(f, "{node} {fault} the user '{user}'")
+    }
+}
+
+impl Mismatch<'_> {
+    pub fn with_remedy(&self) -> String {
+        let (user, primary) = (self.user.escape_debug(), self.primary);
+        format!(
+            "{self}. Correct its file, replicate the user by sending 'ACL SETUSER {user}' to \
+             {primary} only, or pass --force"
+        )
+    }
+}
+
+/// Compares `node` with the unreplicated users of `primaries`. It must have each of them, with the
+/// same rules as on one of the primaries.
+pub(super) fn mismatches<'a>(node: &'a Node, primaries: &[&'a Node]) -> Vec<Mismatch<'a>> {
+    let report = node.report.as_ref();
+    let Some(report) = report.filter(|it| !it.settings.is_empty() && !it.me.is_witness) else {
+        return Vec::new();
     };
-    let owners = cluster.shards.iter().filter(|it| !it.slots.is_empty());
-    let primaries = owners.filter_map(|it| cluster.primary(it));
     let primaries: Vec<_> = primaries
+        .iter()
         .filter_map(|it| Some((&it.name, it.report.as_ref()?)))
         .collect();
+    let mut found = Vec::new();
     for (primary, own) in &primaries {
         for user in &own.local_users {
             let key = format!("{USER_PREFIX}{user}");
-            let fault = match report.settings.get(&key) {
-                None => "lacks",
+            let is_missing = match report.settings.get(&key) {
+                None => true,
                 // The default user's passwords differ during a rotation.
                 Some(_) if user == "default" => continue,
                 rules if primaries.iter().any(|it| it.1.settings.get(&key) == rules) => continue,
-                Some(_) => "has other rules for",
+                Some(_) => false,
             };
-            let user = user.escape_debug();
-            return Err(format!(
-                "{} {fault} the user '{user}'. Correct its file, replicate the user by sending \
-                 'ACL SETUSER {user}' to {primary} only, or pass --force",
-                node.name
-            ));
+            found.push(Mismatch {
+                node: &node.name,
+                primary,
+                user,
+                is_missing,
+            });
         }
     }
-    Ok(())
+    found
+}
+
+/// Checks `node` against the users of the primaries with slots.
+pub(super) fn check(shape: &Shape, cluster: &Cluster, node: &Node) -> Result<(), String> {
+    let owners = cluster.shards.iter().filter(|it| !it.slots.is_empty());
+    let primaries: Vec<_> = owners.filter_map(|it| cluster.primary(it)).collect();
+    match mismatches(node, &primaries).first() {
+        Some(mismatch) if !shape.force => Err(mismatch.with_remedy()),
+        _ => Ok(()),
+    }
 }
 
 /// Checks the users of the nodes that `steps` add to shards or promote. The planner itself does
@@ -48,7 +88,7 @@ pub(super) fn check(shape: &Shape, cluster: &Cluster, node: &Node) -> Result<(),
 pub fn check_joining_users(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> Result<(), String> {
     steps.iter().try_for_each(|step| match step {
         Step::Join { node, .. } => check(shape, cluster, &cluster.nodes[node]),
-        // A rolling restart may be meant to change the users.
+        // A rolling restart checks each successor after it has restarted.
         Step::Promote { node, .. } if shape.restarts.is_empty() => {
             check(shape, cluster, &cluster.nodes[node])
         }

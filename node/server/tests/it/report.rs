@@ -71,7 +71,9 @@ fn standalone_nodes_report_and_lock() {
 
 #[test]
 fn a_server_serves_only_with_a_quorum_and_returns_to_its_preferred_zone() {
-    let mut cluster = Cluster::new().common("cluster-node-timeout 500");
+    let mut cluster = Cluster::new()
+        .common("cluster-node-timeout 500")
+        .common("replicate-settings no");
     let [a, b, witness] = cluster.plan_durable_server();
     cluster.spawn(a);
     cluster.wait("the port", |it| Client::connect(it.port(a)).is_ok());
@@ -102,7 +104,13 @@ fn a_server_serves_only_with_a_quorum_and_returns_to_its_preferred_zone() {
         lock(cluster, primary, "test", LEASE_MS) && began.elapsed() > Duration::from_secs(5)
     });
     assert!(!cluster.log(primary).contains("in the preferred zone"));
+    cluster.client(primary).ok("ACL SETUSER shop on nopass");
     assert!(lock(&cluster, primary, "test", 0));
+    cluster.wait("the missing user to be noticed", |cluster| {
+        cluster.log(primary).contains("it lacks the user 'shop'")
+    });
+    assert!(serves(&report(&cluster, primary)));
+    cluster.client(primary).ask("ACL DELUSER shop");
     wait_report(&mut cluster, replica, serves);
 
     cluster.kill(primary);

@@ -217,11 +217,12 @@ Runs a shell command for one node at a time, and waits until that node is ready 
 command, {host}, {port}, {address}, {hostname} and {id} stand for the node:
 
   holdfast restart --exec 'ssh {host} sudo systemctl restart holdfast'";
-    change("restart", "Restart all nodes without downtime", details).arg(
+    change("restart", "Restart all nodes without downtime", details).args([
         option("exec", "COMMAND", "The command that restarts a node")
             .required(true)
             .value_parser(Hook::parse),
-    )
+        allow_eviction(),
+    ])
 }
 
 /// Parses the arguments that follow the command's name.
@@ -239,14 +240,13 @@ pub fn parse(
         let request = request(&name, subcommand, matches);
         let changes = !matches!(request, Request::OkToStop(_));
         let timeout = changes.then(|| value(matches, "timeout")).flatten();
-        let moves_data = name != "restart";
         let options = Options {
             observer: Observer::from_matches(matches, env)?,
             seed: observer::seed(matches, env),
             dry_run: changes && matches.get_flag("dry-run"),
             yes: changes && matches.get_flag("yes"),
             force: changes && matches.get_flag("force"),
-            allow_eviction: changes && moves_data && matches.get_flag("allow-eviction"),
+            allow_eviction: changes && matches.get_flag("allow-eviction"),
             keep_drained: name == "apply" && matches.get_flag("keep-drained"),
             timeout: timeout.unwrap_or(DEFAULT_TIMEOUT),
         };

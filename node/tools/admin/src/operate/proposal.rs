@@ -6,6 +6,7 @@ use crate::common::screen::{Screen, bytes};
 use holdfast_client::{ClientError, Reply, Target};
 use holdfast_ids::{SLOTS, SlotSet};
 use holdfast_planner::cluster::Shard;
+use holdfast_planner::differences::differences;
 use holdfast_planner::lock::Operation;
 use holdfast_planner::plan::{Preview, check, preview};
 use holdfast_planner::report::Usage;
@@ -210,6 +211,14 @@ pub fn warn_of_restart(screen: &mut Screen, shape: &Shape, cluster: &Cluster) {
             _ => continue,
         };
         screen.line(&format!("Warning: {}.", printable(&warning)));
+    }
+    let differences = differences(cluster.nodes.values().filter(|it| !it.peer.is_witness));
+    for user in differences.iter().filter(|it| it.is_user()) {
+        screen.line(&format!(
+            "Warning: {} differs between the nodes, and the restart changes the primaries. See \
+             holdfast config diff.",
+            printable(user.name)
+        ));
     }
 }
 
