@@ -1,7 +1,7 @@
 //! What an archive contains. These types are stored as JSON, so their fields cannot be renamed.
 
 use crate::moves::Moves;
-use crate::{Error, format_time, names, text};
+use crate::{Error, Timeline, format_time, names, text};
 use holdfast_feed::{Position, ShardSlots};
 use holdfast_ids::{ShardId, SlotRanges};
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ pub struct FormerServer {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Backup {
     pub kind: Kind,
-    /// Unix times, inclusive.
+    /// Unix times, inclusive. They are in the wrong order if the shards' clocks differ much.
     pub from_ms: u64,
     pub until_ms: u64,
     /// The IDs of its chains.
@@ -94,6 +94,11 @@ pub struct Chain {
     pub(crate) writers: BTreeMap<u64, u64>,
     #[serde(flatten)]
     pub(crate) moves: Moves,
+    #[serde(default)]
+    pub timeline: Timeline,
+    /// How often this process has read the shard's log to its end since the newest chain started.
+    #[serde(skip)]
+    pub(crate) complete_reads: u32,
 }
 
 /// A point in a shard's history.
@@ -202,24 +207,22 @@ impl Catalog {
         self.latest()?;
         let distance =
             |it: &&Backup| it.from_ms.saturating_sub(time_ms) + time_ms.saturating_sub(it.until_ms);
-        let has_time = |it: &&Chain| it.snapshot_at(time_ms).is_some() && time_ms <= it.end.time_ms;
-        let mut covering = self
-            .backups
-            .iter()
-            .filter(|it| distance(it) == 0 && self.has_common_time(it));
-        if let Some(last) = covering.next_back() {
-            // A one-time backup with newer snapshots bypasses damage in the log before them.
-            let full = covering
-                .filter(|it| it.kind == Kind::Full)
-                .map(|it| self.chains_of(it));
-            let complete = full.filter(|chains| chains.iter().all(has_time));
-            let newest = complete
-                .chain([self.last_chains(last, has_time)])
-                .max_by_key(|chains| {
-                    let snapshots = chains.iter().filter_map(|it| it.snapshot_at(time_ms));
-                    snapshots.map(|it| it.mark.time_ms).max()
-                });
-            return Ok(newest.unwrap_or_default());
+        let has_time = |it: &&Chain| it.has_time(time_ms);
+        let covering = self.backups.iter();
+        let covering = covering.filter(|it| distance(it) == 0 && self.has_common_time(it));
+        let mut found = Vec::from_iter(covering.map(|it| (it, self.last_chains(it, has_time))));
+        found.retain(|(_, chains)| !chains.is_empty());
+        let last = found.pop();
+        found.retain(|(backup, chains)| chains.len() == self.chains_of(backup).len());
+        // Newer snapshots bypass damage in the log before them. They also outrank a later backup
+        // that seems to start early, because its last write has the time of a clock that was behind.
+        let candidates = found.into_iter().chain(last).map(|(_, chains)| chains);
+        let newest = candidates.max_by_key(|chains| {
+            let time = |it: &&Chain| Some(it.time_of(&it.snapshot_at(time_ms)?.mark));
+            chains.iter().filter_map(time).max()
+        });
+        if let Some(chains) = newest {
+            return Ok(chains);
         }
         let mut nearest: Vec<_> = self.backups.iter().collect();
         nearest.sort_by_key(distance);
@@ -227,7 +230,7 @@ impl Catalog {
         nearest.sort_by_key(|it| it.from_ms);
         let ranges: Vec<_> = nearest.into_iter().map(Backup::range).collect();
         Err(Error::Invalid(format!(
-            "{} is outside the archive. The nearest backups cover {}",
+            "{} is outside the archive. By the servers' clocks, the nearest backups cover {}",
             format_time(time_ms),
             ranges.join(", and ")
         )))
@@ -281,7 +284,9 @@ impl Backup {
 impl Chain {
     /// Returns the last snapshot at or before a time.
     pub fn snapshot_at(&self, time_ms: u64) -> Option<&Snapshot> {
-        self.snapshots.iter().rfind(|it| it.mark.time_ms <= time_ms)
+        self.snapshots
+            .iter()
+            .rfind(|it| self.time_of(&it.mark) <= time_ms)
     }
 
     /// Returns the last snapshot that does not include the entry at `index`.

@@ -1,7 +1,8 @@
 //! Decides when the chains of several shards form a backup, and for which range of time.
 
-use crate::{Backup, Catalog, Chain, ChainState, Kind, Mark};
+use crate::{Backup, Catalog, Chain, ChainState, Kind, Mark, names};
 use holdfast_ids::{SLOTS, ShardId, SlotSet};
+use std::cmp::Ordering;
 
 impl Catalog {
     /// Returns whether clients can reach keys in the shard. The target of a key-by-key migration
@@ -82,7 +83,7 @@ impl Catalog {
         ranges
     }
 
-    fn chains_in<'a>(&'a self, backup: &'a Backup) -> impl Iterator<Item = &'a Chain> {
+    pub(crate) fn chains_in<'a>(&'a self, backup: &'a Backup) -> impl Iterator<Item = &'a Chain> {
         backup.chains.iter().filter_map(|id| self.chain(*id))
     }
 
@@ -141,7 +142,8 @@ impl Catalog {
             chain.state == ChainState::Following || has_move && open.chains.contains(&chain.id)
         };
         let mut gains = self.gains(backup).into_iter();
-        gains.any(|(gain_ms, sources)| gain_ms > open.until_ms && !sources.iter().any(covers))
+        let seen_ms = open.until_ms.max(open.from_ms);
+        gains.any(|(gain_ms, sources)| gain_ms > seen_ms && !sources.iter().any(covers))
     }
 
     /// Returns the earliest end that the open backup may get. It moves back only with the clock of
@@ -149,7 +151,7 @@ impl Catalog {
     fn earliest_end_ms(&self, open: &Backup) -> u64 {
         let is_behind = |it: &Chain| self.serves_keys(&it.end) && it.end.time_ms < open.until_ms;
         match self.chains_in(open).any(is_behind) {
-            true => open.from_ms,
+            true => 0,
             false => open.until_ms,
         }
     }
@@ -191,8 +193,12 @@ impl Catalog {
         open.chains.sort_unstable();
         open.chains.dedup();
         // One-time backups may have been added while no archiver was following.
-        let next = self.backups.get(at + 1);
-        let has_overtaken = next.is_some_and(|it| it.until_ms < covered.until_ms);
+        let (open, next) = (&self.backups[at], self.backups.get(at + 1));
+        let has_overtaken = next.is_some_and(|next| {
+            self.compare_ends(open, next)
+                .then(open.until_ms.cmp(&next.until_ms))
+                .is_gt()
+        });
         if has_overtaken {
             self.backups.swap(at, at + 1);
             self.extend_backup();
@@ -203,8 +209,10 @@ impl Catalog {
     fn start_backup(&mut self, mut backup: Backup) -> bool {
         // The last backup counts as the newest, so chains that predate it must first catch up.
         if let Some(last) = self.backups.last()
-            && backup.until_ms < last.until_ms
-            && backup.chains.first() <= last.chains.last()
+            && self
+                .compare_ends(&backup, last)
+                .then(backup.until_ms.cmp(&last.until_ms))
+                .is_lt()
         {
             return false;
         }
@@ -213,9 +221,41 @@ impl Catalog {
         if let Some(previous) = previous.filter(|it| it.until_ms <= backup.until_ms) {
             backup.from_ms = backup.from_ms.max(previous.until_ms + 1);
         }
-        let is_valid = backup.from_ms <= backup.until_ms;
+        // Chains that have no time in common although all are current have different clocks. The
+        // first read may have begun before the newest chain did.
+        let are_current = self.chains_in(&backup).all(|it| it.complete_reads > 1);
+        let is_valid = backup.from_ms <= backup.until_ms || backup.is_exact && are_current;
         self.backups.extend(is_valid.then_some(backup));
         is_valid
+    }
+
+    /// Compares the ends of two backups by their positions. The result is `Less` if `ours` lacks any
+    /// write, and `Equal` if positions show no difference.
+    fn compare_ends(&self, ours: &Backup, theirs: &Backup) -> Ordering {
+        let (chains, mut order) = (self.chains_of(ours), Ordering::Equal);
+        if ours.chains.first() > theirs.chains.last() {
+            return Ordering::Greater;
+        }
+        for other in self
+            .chains_of(theirs)
+            .into_iter()
+            .filter(|_| theirs.kind != Kind::Plain)
+        {
+            let Some(chain) = chains.iter().find(|it| it.shard == other.shard) else {
+                continue;
+            };
+            let [end, other_end] = [chain, other].map(|it| it.end.position);
+            // A rebuilt shard reuses indexes, so a greater one from an earlier writer proves nothing.
+            let is_comparable = end.tag == other_end.tag || generation(chain) > generation(other);
+            match end.index.cmp(&other_end.index) {
+                _ if end == other_end => {}
+                _ if chain.id > other.id => order = Ordering::Greater,
+                Ordering::Greater if is_comparable => order = Ordering::Greater,
+                Ordering::Greater | Ordering::Equal => {}
+                Ordering::Less => return Ordering::Less,
+            }
+        }
+        order
     }
 
     /// Ends the open backup, because a part of some slot's history is missing.
@@ -243,6 +283,20 @@ fn slot_without_target(chains: &[&Chain]) -> Option<u16> {
             })
         })
     })
+}
+
+/// Returns the generation of the last writer that has stored an object of the chain.
+fn generation(chain: &Chain) -> Option<u64> {
+    let snapshot = chain
+        .snapshots
+        .last()
+        .and_then(|it| names::parse(&it.object.name));
+    chain
+        .writers
+        .values()
+        .next_back()
+        .copied()
+        .max(snapshot.map(|it| it.1))
 }
 
 fn start(chain: &Chain) -> &Mark {

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod catalog;
+mod clocks;
 mod coverage;
 mod error;
 mod listing;
@@ -16,11 +17,15 @@ mod moves;
 mod names;
 mod reader;
 mod retention;
+#[cfg(not(madsim))]
+mod s3;
 mod segment;
+#[cfg_attr(madsim, path = "simulated_store.rs")]
 mod store;
 #[cfg(test)]
 mod tests;
 mod text;
+mod timeline;
 mod upload;
 mod writer;
 
@@ -29,6 +34,9 @@ pub use error::Error;
 pub use location::{Location, S3Options};
 pub use reader::{Archive, Records, SnapshotReader, Tally};
 pub use retention::Retention;
+#[cfg(madsim)]
+pub use store::{Bucket, SharedBucket};
 pub use text::format_time;
+pub use timeline::{Jump, ReadTime, Timeline};
 pub use upload::Upload;
-pub use writer::{HEARTBEAT, TAKEOVER_DELAY, Writer};
+pub use writer::{Claim, HEARTBEAT, TAKEOVER_DELAY, Writer};

@@ -21,9 +21,14 @@ impl Archive {
             })
         };
         let backups: Value = catalog.backups.iter().map(backup).collect();
+        let jumps = catalog.jumps().map(|(shard, jump)| {
+            let [from, until] = jump.doubt_ms().map(format_time);
+            json!({ "shard": shard.to_string(), "from": from, "until": until })
+        });
+        let jumps: Value = jumps.collect();
         format!(
             "{:#}",
-            json!({ "is_cluster": catalog.is_cluster, "backups": backups })
+            json!({ "is_cluster": catalog.is_cluster, "backups": backups, "clock_jumps": jumps })
         )
     }
 

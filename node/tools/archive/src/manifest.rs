@@ -11,7 +11,7 @@
 
 use crate::moves::Moves;
 use crate::store::{Store, Version};
-use crate::{Backup, Catalog, Chain, ChainState, Error, Mark, names, text};
+use crate::{Backup, Catalog, Chain, ChainState, Error, Mark, Timeline, names, text};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -51,6 +51,8 @@ pub struct Tip {
     log_bytes: u64,
     #[serde(flatten)]
     moves: Moves,
+    #[serde(default)]
+    timeline: Timeline,
 }
 
 fn header(content: &[u8]) -> String {
@@ -114,6 +116,7 @@ impl Manifest {
             next_segment: chain.next_segment,
             log_bytes: chain.log_bytes,
             moves: chain.moves.clone(),
+            timeline: chain.timeline.clone(),
         };
         let unfinished = catalog
             .chains
@@ -126,7 +129,9 @@ impl Manifest {
     /// Reads the base, and applies the progress since.
     pub fn resolve(&self, store: &Store) -> Result<Catalog, Error> {
         let Some(name) = &self.base else {
-            return Ok(self.catalog.clone().unwrap_or_default());
+            let mut catalog = self.catalog.clone().unwrap_or_default();
+            catalog.chains.iter_mut().for_each(Chain::estimate_timeline);
+            return Ok(catalog);
         };
         let (base, _) = Manifest::read(store, name)?;
         let is_own =
@@ -135,9 +140,10 @@ impl Manifest {
         let mut catalog = base.catalog.filter(|_| is_own).ok_or_else(foreign)?;
         for chain in &mut catalog.chains {
             if let Some(tip) = self.tips.get(&chain.id).cloned() {
-                (chain.end, chain.moves) = (tip.end, tip.moves);
+                (chain.end, chain.moves, chain.timeline) = (tip.end, tip.moves, tip.timeline);
                 (chain.next_segment, chain.log_bytes) = (tip.next_segment, tip.log_bytes);
             }
+            chain.estimate_timeline();
         }
         let open = catalog.backups.iter_mut().find(|it| it.is_open);
         if let Some((open, current)) = open.zip(self.open_backup.clone()) {

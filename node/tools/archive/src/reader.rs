@@ -35,7 +35,7 @@ pub struct Archive {
     store: Store,
     id: u64,
     is_closed: bool,
-    catalog: Catalog,
+    pub(crate) catalog: Catalog,
 }
 
 impl Archive {
@@ -70,7 +70,10 @@ impl Archive {
             }
             manifest = newer;
         };
+        // A writer that orders backups by time may have left the newest state out of them.
+        catalog.extend_backup();
         catalog.drop_unused_chains(|_| false);
+        catalog.correct_times();
         Ok(Archive {
             store,
             id: manifest.archive,

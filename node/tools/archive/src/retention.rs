@@ -1,5 +1,9 @@
 //! Removes old backups and snapshots from a catalog. The writer then deletes their objects.
+//!
+//! Only the oldest parts by position are removed. Their age is the sum of the intervals since then,
+//! without the time that a clock has skipped.
 
+use crate::timeline::TOLERANCE_MS;
 use crate::{Catalog, Chain, ChainState, Kind, Snapshot};
 
 /// What to keep. A backup stays if either rule selects it, and the newest one always stays.
@@ -22,17 +26,27 @@ impl Catalog {
 
     /// Like [`Catalog::retain`], but does not shorten the `spared` chains.
     pub(crate) fn retain_except(&mut self, retention: Retention, now_ms: u64, spared: &[u64]) {
-        let newest_ms = self.backups.last().map_or(0, |it| it.until_ms.min(now_ms));
-        let horizon_ms = retention.keep_ms.map(|ms| newest_ms.saturating_sub(ms));
-        let mut newer = self.backups.len();
-        self.backups.retain(|backup| {
-            newer -= 1;
-            newer < retention.keep_last.max(1) || horizon_ms.is_some_and(|ms| backup.until_ms >= ms)
+        let newest_ms = self.backups.last().map_or(0, |it| it.until_ms);
+        let lead_ms = newest_ms.saturating_sub(now_ms);
+        let keep_ms = retention.keep_ms.map(|ms| ms.saturating_add(lead_ms));
+        let ends = self.backups.iter().map(|backup| {
+            let chains = self.chains_in(backup);
+            let unreliable = chains.map(|it| it.timeline.unreliable_ms(0, u64::MAX));
+            (backup.until_ms, unreliable.max().unwrap_or(0))
         });
-        if let Some(horizon_ms) = horizon_ms {
+        let mut ages_ms = ages_ms(&Vec::from_iter(ends));
+        let expired = ages_ms.partition_point(|age_ms| keep_ms.is_none_or(|ms| *age_ms > ms));
+        let expired = expired.min(ages_ms.len().saturating_sub(retention.keep_last.max(1)));
+        self.backups.drain(..expired);
+        ages_ms.drain(..expired);
+        if let Some(keep_ms) = keep_ms {
+            let horizons = self.backups.iter().zip(ages_ms);
+            let horizons = horizons
+                .map(|(it, age_ms)| it.until_ms.saturating_sub(keep_ms.saturating_sub(age_ms)));
+            let horizons_ms = Vec::from_iter(horizons);
             for at in 0..self.chains.len() {
                 if !spared.contains(&self.chains[at].id) {
-                    self.shorten(at, horizon_ms);
+                    self.shorten(at, &horizons_ms);
                 }
             }
         }
@@ -51,7 +65,7 @@ impl Catalog {
         };
         let chains = self.chains_at_end(latest).into_iter();
         chains
-            .filter_map(|it| Some((it, it.snapshot_at(until_ms)?)))
+            .filter_map(|it| Some((it, it.snapshot_at(until_ms).or(it.snapshots.last())?)))
             .collect()
     }
 
@@ -65,27 +79,32 @@ impl Catalog {
         starts.collect()
     }
 
-    /// Drops the part of a continuous chain that only restores before `horizon_ms` would need.
-    fn shorten(&mut self, at: usize, horizon_ms: u64) {
-        let chain = &mut self.chains[at];
+    /// Drops the part of a continuous chain that only restores before each backup's horizon need.
+    fn shorten(&mut self, at: usize, horizons_ms: &[u64]) {
+        let chain = &self.chains[at];
         let id = chain.id;
-        let users = self.backups.iter_mut();
-        let users = users.filter(|it| it.kind == Kind::Continuous && it.chains.contains(&id));
-        let users: Vec<_> = users.collect();
-        let needs = users
-            .iter()
-            .map(|it| horizon_ms.max(it.from_ms).min(it.until_ms));
-        let Some(needed_ms) = needs.min() else {
+        let users = self.backups.iter().enumerate();
+        let users = users.filter(|(_, it)| it.kind == Kind::Continuous && it.chains.contains(&id));
+        let users = Vec::from_iter(users.map(|(at, it)| (at, self.start_ms(it))));
+        let Some(needed_ms) = users.iter().map(|it| horizons_ms[it.0]).min() else {
             return;
         };
-        if chain.state == ChainState::Closed && chain.end.time_ms < needed_ms {
-            for backup in users {
-                backup.from_ms = backup.from_ms.max(chain.end.time_ms + 1);
-                backup.chains.retain(|it| *it != id);
+        // The shards that took over its slots have clocks of their own.
+        let name = chain.shard.to_string();
+        let gains = self
+            .chains
+            .iter()
+            .filter_map(|it| it.moves.gains_ms.get(&name));
+        let end_ms = gains.fold(chain.end.time_ms, |a, b| a.max(*b));
+        let unreliable_ms = chain.timeline.unreliable_ms(0, u64::MAX);
+        if chain.state == ChainState::Closed && end_ms.saturating_add(unreliable_ms) < needed_ms {
+            for (user, from_ms) in users {
+                self.backups[user].from_ms = from_ms.max(chain.end.time_ms + 1);
+                self.backups[user].chains.retain(|it| *it != id);
             }
-        } else if let Some(start_ms) = chain.drop_before(needed_ms) {
-            for backup in users {
-                backup.from_ms = backup.from_ms.max(start_ms);
+        } else if let Some(start_ms) = self.chains[at].drop_before(needed_ms) {
+            for (user, from_ms) in users {
+                self.backups[user].from_ms = from_ms.max(start_ms);
             }
         }
     }
@@ -94,15 +113,47 @@ impl Catalog {
 impl Chain {
     /// Drops what precedes the last snapshot at `time_ms`. Returns the new start, if it changed.
     fn drop_before(&mut self, time_ms: u64) -> Option<u64> {
-        let old = self
-            .snapshots
-            .iter()
-            .take_while(|it| it.mark.time_ms <= time_ms);
-        let dropped = old.count().checked_sub(1).filter(|count| *count > 0)?;
+        let marks = self.snapshots.iter().map(|it| &it.mark).chain([&self.end]);
+        let mut previous = 0;
+        let points = marks.map(|mark| {
+            let first = std::mem::replace(&mut previous, mark.position.index);
+            (mark.time_ms, self.timeline.unreliable_ms(first, previous))
+        });
+        let ages_ms = ages_ms(&Vec::from_iter(points));
+        // A chain that ends before that time may be behind only by its clock.
+        let keep_ms = self.end.time_ms.checked_sub(time_ms)?;
+        let old = ages_ms[..self.snapshots.len()].partition_point(|it| *it >= keep_ms);
+        let dropped = old.checked_sub(1).filter(|count| *count > 0)?;
         self.snapshots.drain(..dropped);
         if let Some((&first, _)) = self.writers.range(..=self.segments().start).next_back() {
             self.writers = self.writers.split_off(&first);
         }
-        Some(self.snapshots[0].mark.time_ms)
+        let start = &self.snapshots[0].mark;
+        self.timeline
+            .drop_before(start.position.index, start.time_ms);
+        Some(self.time_of(start))
     }
+}
+
+/// Returns how long before the last point each point is, at least. The points are in the order of
+/// their positions. Each has its time, and the part of the interval before it that may not have
+/// passed.
+fn ages_ms(points: &[(u64, u64)]) -> Vec<u64> {
+    let intervals = Vec::from_iter(points.windows(2).map(|it| [it[0].0, it[1].0]));
+    let steps_back = intervals.iter().copied().enumerate();
+    let steps_back = steps_back.filter(|(_, [high, low])| high.saturating_sub(*low) > TOLERANCE_MS);
+    let steps_back = Vec::from_iter(steps_back);
+    let mut ages_ms = vec![0_u64; points.len()];
+    for (at, &[from, until]) in intervals.iter().enumerate().rev() {
+        // A step back either undoes an earlier jump forward, or is undone by a later one.
+        let may_be_jump = steps_back.iter().any(|&(step, [high, low])| {
+            (from..=until).contains(if step < at { &high } else { &low })
+        });
+        let passed_ms = match may_be_jump {
+            true => 0,
+            false => until.saturating_sub(from).saturating_sub(points[at + 1].1),
+        };
+        ages_ms[at] = ages_ms[at + 1].saturating_add(passed_ms);
+    }
+    ages_ms
 }

@@ -1,6 +1,6 @@
 //! Blocking access to the objects of a directory or bucket. Every write is atomic and durable.
 
-use crate::location::s3_client;
+use crate::s3::s3_client;
 use crate::{Error, Location, Object, names};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -24,6 +24,9 @@ pub type Version = Option<String>;
 
 /// See [`Store::prefetch`].
 pub struct Download(JoinHandle<Option<Bytes>>);
+
+/// An object that is being stored in parts.
+pub struct Parts(Box<dyn MultipartUpload>);
 
 pub struct Store {
     pub location: Location,
@@ -96,7 +99,7 @@ impl Store {
     }
 
     /// Waits for an operation on the object `name`.
-    pub fn run<T>(
+    fn run<T>(
         &self,
         name: &str,
         operation: impl Future<Output = StoreResult<T>>,
@@ -220,8 +223,22 @@ impl Store {
         is_met.then(|| self.put(name, bytes)).transpose()
     }
 
-    pub fn start_upload(&self, name: &str) -> Result<Box<dyn MultipartUpload>, Error> {
+    pub fn start_upload(&self, name: &str) -> Result<Parts, Error> {
         self.run(name, self.objects.put_multipart(&name.into()))
+            .map(Parts)
+    }
+
+    pub fn put_part(&self, name: &str, parts: &mut Parts, part: Vec<u8>) -> Result<(), Error> {
+        self.run(name, parts.0.put_part(part.into()))
+    }
+
+    pub fn complete(&self, name: &str, parts: &mut Parts) -> Result<(), Error> {
+        self.run(name, parts.0.complete()).map(drop)
+    }
+
+    /// If this fails, the parts take up space, but never become an object.
+    pub fn abort(&self, name: &str, mut parts: Parts) {
+        let _ = self.run(name, parts.0.abort());
     }
 
     /// Lists the names and sizes of all objects under `prefix`, one page at a time.

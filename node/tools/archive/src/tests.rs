@@ -1,5 +1,7 @@
 //! Tests on a directory. An entry's index is also its time, and dropping a writer is a crash.
 
+mod clocks;
+
 use crate::*;
 use bytes::Bytes;
 use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, SlotChange, Tag};
@@ -93,6 +95,13 @@ fn record(index: u64, body: Body) -> Record {
     }
 }
 
+pub fn read_at(unix_ms: u64) -> ReadTime {
+    ReadTime {
+        monotonic_ms: unix_ms..unix_ms,
+        unix_ms,
+    }
+}
+
 #[derive(Clone, Copy)]
 struct Shard<'a>(&'a Writer, u64);
 
@@ -142,7 +151,7 @@ impl<'a> Shard<'a> {
             has_more: false,
             complete_ms: Some(at),
         };
-        self.0.append(self.1, &batch).unwrap();
+        self.0.append(self.1, &batch, read_at(at)).unwrap();
         self
     }
 

@@ -1,8 +1,7 @@
 //! Stores a snapshot of any size with bounded memory.
 
-use crate::store::Store;
+use crate::store::{Parts, Store};
 use crate::{Error, Object};
-use object_store::MultipartUpload;
 use xxhash_rust::xxh3::Xxh3;
 
 /// S3 requires parts of at least 5 MiB, and some services require them to have equal sizes.
@@ -19,7 +18,7 @@ pub struct Upload<'a> {
     part_bytes: usize,
     buffer: Vec<u8>,
     /// `None` until the first part is full.
-    parts: Option<Box<dyn MultipartUpload>>,
+    parts: Option<Parts>,
 }
 
 impl<'a> Upload<'a> {
@@ -58,8 +57,8 @@ impl<'a> Upload<'a> {
             Some(parts) => parts,
             none => none.insert(self.store.start_upload(&self.name)?),
         };
-        let part = std::mem::take(&mut self.buffer).into();
-        self.store.run(&self.name, parts.put_part(part))
+        self.store
+            .put_part(&self.name, parts, std::mem::take(&mut self.buffer))
     }
 
     /// # Errors
@@ -67,8 +66,8 @@ impl<'a> Upload<'a> {
     pub fn finish(mut self) -> Result<Object, Error> {
         let last = std::mem::take(&mut self.buffer);
         if let Some(parts) = &mut self.parts {
-            self.store.run(&self.name, parts.put_part(last.into()))?;
-            self.store.run(&self.name, parts.complete())?;
+            self.store.put_part(&self.name, parts, last)?;
+            self.store.complete(&self.name, parts)?;
             self.parts = None;
         } else {
             self.store.put(&self.name, last)?;
@@ -83,9 +82,8 @@ impl<'a> Upload<'a> {
 
 impl Drop for Upload<'_> {
     fn drop(&mut self) {
-        if let Some(parts) = &mut self.parts {
-            // If this fails, the parts take up space, but never become an object.
-            let _ = self.store.run(&self.name, parts.abort());
+        if let Some(parts) = self.parts.take() {
+            self.store.abort(&self.name, parts);
         }
     }
 }

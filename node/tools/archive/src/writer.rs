@@ -11,7 +11,7 @@ use crate::moves::Moves;
 use crate::names::{self, Name};
 use crate::store::{self, Store, Version};
 use crate::{Backup, Catalog, Chain, ChainState, Error, Kind, Location, Mark};
-use crate::{FormerServer, Snapshot, Tally, Upload, segment};
+use crate::{FormerServer, ReadTime, Snapshot, Tally, Timeline, Upload, segment};
 use holdfast_feed::{Batch, Body, Position};
 use holdfast_ids::SlotRanges;
 use std::collections::BTreeMap;
@@ -58,25 +58,61 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no thread has panicked")
 }
 
-impl Writer {
-    /// Opens or creates an archive. If the previous writer of a bucket has not closed it, calls
-    /// `on_wait` and watches the manifest for [`TAKEOVER_DELAY`].
-    ///
+/// An archive that is about to be opened for writing. [`Writer::open`] does the waiting.
+pub struct Claim {
+    store: Store,
+    file: Option<File>,
+    found: Option<(Manifest, Version)>,
+    /// When the manifest changed, if it has.
+    changed: Option<Duration>,
+}
+
+impl Claim {
     /// # Errors
-    /// [`Error::Busy`] if another writer is running. An archive whose manifest is missing or
-    /// damaged is left unchanged.
-    pub fn open(location: &Location, on_wait: impl FnOnce()) -> Result<Writer, Error> {
+    /// Those of [`Writer::open`].
+    pub fn new(location: &Location) -> Result<Claim, Error> {
         let file = store::lock(location)?;
         let store = Store::open(location)?;
-        let id = RandomState::new().hash_one(std::process::id());
-        let mut found = Manifest::current(&store)?;
-        if let Some(found) = found
-            .as_mut()
-            .filter(|it| !it.0.is_closed && file.is_none())
-        {
-            on_wait();
-            wait_until_abandoned(&store, found)?;
+        Ok(Claim {
+            found: Manifest::current(&store)?,
+            store,
+            file,
+            changed: None,
+        })
+    }
+
+    /// Returns whether the previous writer has ended, or has been silent for [`TAKEOVER_DELAY`].
+    /// `waited` is the time since [`Claim::new`].
+    pub fn is_granted(&self, waited: Duration) -> bool {
+        self.file.is_some()
+            || self.found.as_ref().is_none_or(|it| it.0.is_closed)
+            || waited >= self.changed.unwrap_or_default() + TAKEOVER_DELAY
+    }
+
+    /// Reads the manifest again.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if it shows a running writer. A single change does not, because the last
+    /// request of a killed writer can arrive late.
+    pub fn watch(&mut self, waited: Duration) -> Result<(), Error> {
+        let current = Manifest::read(&self.store, names::MANIFEST)?;
+        if self.found.as_ref() != Some(&current) {
+            if self.changed.is_some() && !current.0.is_closed {
+                return Err(Error::Busy(self.store.location.to_string()));
+            }
+            (self.found, self.changed) = (Some(current), Some(waited));
         }
+        Ok(())
+    }
+
+    /// Takes the archive over, once the claim is granted. `id` must be random.
+    ///
+    /// # Errors
+    /// Those of [`Writer::open`].
+    pub fn into_writer(self, id: u64) -> Result<Writer, Error> {
+        let Claim {
+            store, file, found, ..
+        } = self;
         let (found, version) = found.unzip();
         let mut manifest = found.unwrap_or(Manifest {
             format: FORMAT,
@@ -106,6 +142,26 @@ impl Writer {
             }),
             _lock: file,
         })
+    }
+}
+
+impl Writer {
+    /// Opens or creates an archive. If the previous writer of a bucket has not closed it, calls
+    /// `on_wait` and watches the manifest for [`TAKEOVER_DELAY`].
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if another writer is running. An archive whose manifest is missing or
+    /// damaged is left unchanged.
+    pub fn open(location: &Location, on_wait: impl FnOnce()) -> Result<Writer, Error> {
+        let (mut claim, started) = (Claim::new(location)?, Instant::now());
+        if !claim.is_granted(Duration::ZERO) {
+            on_wait();
+        }
+        while !claim.is_granted(started.elapsed()) {
+            std::thread::sleep(HEARTBEAT / 4);
+            claim.watch(started.elapsed())?;
+        }
+        claim.into_writer(RandomState::new().hash_one(std::process::id()))
     }
 
     /// Returns a random number that is constant for the life of the archive.
@@ -140,7 +196,7 @@ impl Writer {
         {
             catalog.is_cluster = is_cluster;
             let chains = catalog.chains.iter().filter(|_| is_cluster);
-            let last = chains.max_by_key(|it| it.end.time_ms);
+            let last = chains.max_by_key(|it| (it.end.position.index, it.end.time_ms));
             catalog.server = last.map(|it| FormerServer {
                 shard: it.shard,
                 until_ms: it.end.time_ms,
@@ -151,7 +207,14 @@ impl Writer {
 
     /// Starts a chain at the position of its first snapshot, which is added once it is stored.
     pub fn start_chain(&self, state: ChainState, start: Mark) -> u64 {
+        let mut timeline = Timeline::default();
+        timeline.on_mark(start.position.index, start.time_ms);
+        timeline.since = Some(start.position.index);
         self.edit(|catalog| {
+            catalog
+                .chains
+                .iter_mut()
+                .for_each(|it| it.complete_reads = 0);
             catalog.last_chain_id += 1;
             catalog.chains.push(Chain {
                 id: catalog.last_chain_id,
@@ -164,6 +227,8 @@ impl Writer {
                 writers: BTreeMap::new(),
                 moves: Moves::default(),
                 fault: None,
+                timeline,
+                complete_reads: 0,
             });
             catalog.last_chain_id
         })
@@ -175,7 +240,7 @@ impl Writer {
     /// # Errors
     /// The storage fails. The caller must then retry with the same batch or stop extending the
     /// chain, because the failed request can still take effect.
-    pub fn append(&self, chain: u64, batch: &Batch) -> Result<(), Error> {
+    pub fn append(&self, chain: u64, batch: &Batch, read: ReadTime) -> Result<(), Error> {
         let (end, number) = self.view_chain(chain, |it| (it.end.position, it.next_segment));
         assert!(batch.next.shard == end.shard && batch.next.index >= end.index);
         let mut bytes = 0;
@@ -200,7 +265,7 @@ impl Writer {
             chain.log_bytes += bytes;
         }
         let (shard, had_slots) = (chain.shard, has_had_slots(chain));
-        advance(chain, batch);
+        advance(chain, batch, read);
         // A server of one node gets its slots only when it becomes a cluster.
         if let Some(server) = &mut draft.catalog.server
             && server.shard == shard
@@ -375,23 +440,6 @@ impl Writer {
     }
 }
 
-/// Watches the manifest for signs of a running writer. A single change is not one, because the last
-/// request of a killed writer can arrive late.
-fn wait_until_abandoned(store: &Store, last: &mut (Manifest, Version)) -> Result<(), Error> {
-    let (mut since, mut has_changed) = (Instant::now(), false);
-    while since.elapsed() < TAKEOVER_DELAY && !last.0.is_closed {
-        std::thread::sleep(HEARTBEAT / 4);
-        let current = Manifest::read(store, names::MANIFEST)?;
-        if current != *last {
-            if has_changed && !current.0.is_closed {
-                return Err(Error::Busy(store.location.to_string()));
-            }
-            (*last, since, has_changed) = (current, Instant::now(), true);
-        }
-    }
-    Ok(())
-}
-
 fn has_had_slots(chain: &Chain) -> bool {
     let mut marks = chain.snapshots.iter().map(|it| &it.mark);
     let owns = |mark: &Mark| !mark.slots.owned().is_empty();
@@ -399,10 +447,22 @@ fn has_had_slots(chain: &Chain) -> bool {
 }
 
 /// Moves the end of a chain past a stored batch.
-fn advance(chain: &mut Chain, batch: &Batch) {
+fn advance(chain: &mut Chain, batch: &Batch, read: ReadTime) {
+    let timeline = &mut chain.timeline;
+    timeline.since.get_or_insert(chain.end.position.index);
+    for record in &batch.records {
+        if let Some(time_ms) = record.time_ms {
+            timeline.on_record(record.index, time_ms);
+        }
+    }
+    if let Some(time_ms) = batch.complete_ms {
+        timeline.on_marker(batch.next.index, time_ms, read);
+        chain.complete_reads = chain.complete_reads.saturating_add(1);
+    }
     // Without a progress marker, more records with the same time can follow.
     let last_ms = batch.records.iter().rev().find_map(|it| it.time_ms);
-    let partial_ms = chain.end.time_ms.max(last_ms.map_or(0, |ms| ms - 1));
+    let reached_ms = chain.time_of(&chain.end);
+    let partial_ms = last_ms.map_or(chain.end.time_ms, |ms| reached_ms.max(ms - 1));
     chain.end.time_ms = batch.complete_ms.unwrap_or(partial_ms);
     chain.end.position = batch.next;
     for record in &batch.records {

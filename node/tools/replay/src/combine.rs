@@ -13,7 +13,7 @@ use crate::{Cut, Error, History, Output, Reached, Workspace, each_effect};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::key_slot;
 use holdfast_feed::{Body, Position};
-use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_ids::{SLOTS, ShardId, SlotSet};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The outcome of [`restore`].
@@ -27,6 +27,9 @@ pub struct Summary {
     pub moved: SlotSet,
     /// A fault in an earlier part of a log, which may hide a later owner of the `moved` slots.
     pub untraced: Option<String>,
+    /// The shards whose logs could not be read back to the earliest cut. They may hide a key-by-key
+    /// migration that began and was aborted between the cuts.
+    pub unseen: Vec<ShardId>,
     /// The slots that were migrating key by key at or between the cuts.
     pub open: SlotSet,
     /// The `open` slots that their source had not marked as migrating.
@@ -92,6 +95,9 @@ pub fn restore(
 
     let (mut origins, fault) = find_origins(input, &mut shards, now_ms);
     summary.untraced = fault.map(|it| it.fault());
+    let late = shards.iter().filter(|it| it.holdings.since_ms > now_ms);
+    let late = late.filter(|it| !it.holdings.state.owned().is_empty());
+    summary.unseen = late.map(|it| it.reached.position.shard).collect();
     summary.unmarked = open_unmarked(&mut origins, &shards, now_ms);
     let origin_of = |slot: u16| origins[usize::from(slot)];
     summary.unowned = (0..SLOTS)
@@ -179,21 +185,23 @@ fn find_origins(
     shards
         .iter()
         .for_each(|it| owned.extend(it.holdings.state.owned()));
-    let mut fault = None;
-    if owned != SlotSet::full() {
-        // Snapshots hide the moves of slots, so read back to one that precedes all cuts.
-        for ((history, _), shard) in input.iter().zip(&mut *shards) {
-            for base in (0..shard.base).rev() {
-                match holdings_after(*history, base) {
-                    Ok(earlier) => shard.holdings.prepend(earlier),
-                    Err(error) => {
-                        fault = Some(error);
-                        break;
-                    }
-                }
-                if history.bases()[base].time_ms < now_ms.saturating_sub(SKEW_MS_MAX) {
+    let (mut fault, lacks_owner) = (None, owned != SlotSet::full());
+    // Snapshots hide the moves of slots and keys, so read back to one that precedes all cuts.
+    for ((history, _), shard) in input.iter().zip(&mut *shards) {
+        if !lacks_owner && shard.holdings.since_ms <= now_ms {
+            continue;
+        }
+        let start_ms = now_ms.saturating_sub(if lacks_owner { SKEW_MS_MAX } else { 0 });
+        for base in (0..shard.base).rev() {
+            match holdings_after(*history, base) {
+                Ok(earlier) => shard.holdings.prepend(earlier),
+                Err(error) => {
+                    fault = Some(error).filter(|_| lacks_owner);
                     break;
                 }
+            }
+            if history.bases()[base].time_ms < start_ms {
+                break;
             }
         }
     }

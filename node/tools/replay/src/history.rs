@@ -42,7 +42,7 @@ impl From<Snapshot> for Base {
 pub type Records<'a> = Box<dyn Iterator<Item = Result<Record, Error>> + 'a>;
 
 /// One shard's log without gaps, and snapshots within it. The caller of a replay must ensure that
-/// the log reaches the [`Cut`].
+/// the log reaches the [`Cut`], and that the times are in order around a [`Cut::Time`].
 pub trait History {
     /// Returns the snapshots, oldest first. There is at least one.
     fn bases(&self) -> &[Base];
@@ -52,9 +52,6 @@ pub trait History {
 
     /// Returns all records after `bases()[base]`.
     fn records(&self, base: usize) -> Records<'_>;
-
-    /// Returns the Unix time in milliseconds at which the log ends.
-    fn end_ms(&self) -> u64;
 }
 
 /// A [`History`] in memory.
@@ -79,10 +76,5 @@ impl History for MemoryHistory {
         let after = self.bases[base].position.index;
         let records = self.records.iter().filter(move |it| it.index > after);
         Box::new(records.cloned().map(Ok))
-    }
-
-    fn end_ms(&self) -> u64 {
-        let last = self.records.last().and_then(|it| it.time_ms);
-        last.unwrap_or(u64::MAX)
     }
 }

@@ -24,7 +24,9 @@ pub(crate) struct Holdings {
     pub state: Arc<ShardSlots>,
     is_cut_by_position: bool,
     /// The time from which the log was read.
-    since_ms: u64,
+    pub since_ms: u64,
+    /// The slots that the shard has gained since then.
+    gained: SlotSet,
     /// The latest loss of each slot.
     losses: BTreeMap<u16, Loss>,
     /// When the shard last aborted a key-by-key migration of each slot.
@@ -60,6 +62,7 @@ impl Holdings {
             state: base.slots.clone(),
             since_ms: base.time_ms,
             is_cut_by_position,
+            gained: SlotSet::new(),
             losses: BTreeMap::new(),
             aborts_ms: BTreeMap::new(),
             departures_ms: BTreeMap::new(),
@@ -76,6 +79,7 @@ impl Holdings {
             }
         }
         for slot in change.gained.iter() {
+            self.gained.insert(slot);
             self.departures_ms.remove(&slot);
         }
         for slot in change.lost.iter() {
@@ -99,14 +103,17 @@ impl Holdings {
         self.deleted_slot = key.map(|it| key_slot(it));
     }
 
-    /// Adds the losses and departures from an earlier part of the same log.
+    /// Adds the events from an earlier part of the same log.
     pub fn prepend(&mut self, mut earlier: Holdings) {
         self.since_ms = earlier.since_ms;
         earlier.losses.append(&mut self.losses);
         self.losses = earlier.losses;
+        earlier.aborts_ms.append(&mut self.aborts_ms);
+        self.aborts_ms = earlier.aborts_ms;
         earlier
             .departures_ms
-            .retain(|slot, _| !self.state.owns(*slot));
+            .retain(|slot, _| !self.gained.contains(*slot));
+        self.gained.extend(&earlier.gained);
         earlier.departures_ms.append(&mut self.departures_ms);
         self.departures_ms = earlier.departures_ms;
     }

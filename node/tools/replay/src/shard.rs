@@ -20,6 +20,8 @@ pub struct Reached {
     pub position: Position,
     /// The time of the last included record that has one, or else that of the snapshot.
     pub time_ms: u64,
+    /// The time of the record at which a [`Cut::Time`] stopped.
+    pub next_ms: Option<u64>,
     /// The number of commands that were replayed on top of the snapshot.
     pub writes: u64,
     /// The position and time of the last `FLUSHALL` or `FLUSHDB` among them.
@@ -54,6 +56,7 @@ impl<'w> Shard<'w> {
             reached: Reached {
                 position,
                 time_ms,
+                next_ms: None,
                 writes: 0,
                 last_flush: None,
             },
@@ -91,12 +94,15 @@ impl<'w> Shard<'w> {
     }
 
     fn read_until(&mut self, history: &dyn History, until_ms: u64) -> Result<(), Error> {
-        // A record without a usable time precedes the cut only if a later record does.
+        // A record without a time precedes the cut only if a later record does.
         let mut undated = None;
         for record in history.records(self.base) {
             let record = record?;
-            undated = match usable_time(history, &record) {
-                Some(time_ms) if time_ms > until_ms => break,
+            undated = match record.time_ms {
+                Some(time_ms) if time_ms > until_ms => {
+                    self.reached.next_ms = Some(time_ms);
+                    break;
+                }
                 Some(_) => None,
                 None => undated.or(Some(record.end(self.reached.position.shard))),
             };
@@ -105,8 +111,8 @@ impl<'w> Shard<'w> {
         match undated {
             None => Ok(()),
             Some(position) => Err(Error::Cut(format!(
-                "the log has no usable commit times from {position} on, because the primary ran an \
-                 older version or had a wrong clock. Choose another time, or a position"
+                "the log has no commit times from {position} on, because the primary ran an \
+                 older version. Choose another time, or a position"
             ))),
         }
     }
@@ -162,7 +168,7 @@ impl<'w> Shard<'w> {
     }
 }
 
-/// Returns the commit time of the record at `position`, if it has a usable one.
+/// Returns the commit time of the record at `position`, if it has one.
 ///
 /// # Errors
 /// The history has no such record, or cannot be read.
@@ -173,18 +179,9 @@ pub fn time_of(history: &dyn History, position: Position) -> Result<Option<u64>,
     let mut records = history.records(base_for(history, Cut::Before(position))?);
     let found = records.find(|it| !matches!(it, Ok(record) if record.index < position.index));
     match found.transpose()? {
-        Some(it) if (it.index, it.tag) == (position.index, position.tag) => {
-            Ok(usable_time(history, &it))
-        }
+        Some(it) if (it.index, it.tag) == (position.index, position.tag) => Ok(it.time_ms),
         _ => Err(not_found(position)),
     }
-}
-
-/// Ignores a time that lies well after the end of the history. Its clock was wrong, and stopping at
-/// it would drop all later writes.
-fn usable_time(history: &dyn History, record: &Record) -> Option<u64> {
-    let latest_ms = history.end_ms().saturating_add(SKEW_MS_MAX);
-    record.time_ms.filter(|time_ms| *time_ms <= latest_ms)
 }
 
 /// Returns the newest snapshot that precedes the cut.

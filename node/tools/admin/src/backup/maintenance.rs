@@ -110,6 +110,19 @@ fn print_backups(catalog: &Catalog) {
     for [from, until] in aborted.into_iter().map(|it| it.map(format_time)) {
         row("", &from, &until, "");
     }
+    for (shard, jump) in catalog.jumps() {
+        print(format!(
+            "\nWarning: the clock of shard {} {}.",
+            short(shard),
+            jump.describe()
+        ));
+    }
+    if catalog.backups.iter().any(|it| it.from_ms > it.until_ms) {
+        print(
+            "\nWarning: where FROM is after UNTIL, the clocks disagree. Only positions and the latest \
+             state\ncan be restored.",
+        );
+    }
     print(format!(
         "\n{}, {}. The newest ends {} ago.",
         counted(catalog.backups.len() as u64, "backup"),
@@ -157,7 +170,7 @@ pub fn list(location: &Location, json: bool) -> Result<(), Error> {
 }
 
 pub fn verify(location: &Location) -> Result<(), Error> {
-    let archive = Archive::open(location)?;
+    let mut archive = Archive::open(location)?;
     archive.catalog().latest()?;
     let mut faults = 0;
     let intact = archive.verify(|error| {
@@ -172,11 +185,17 @@ pub fn verify(location: &Location) -> Result<(), Error> {
              may still work"
         )));
     }
-    print_backups(archive.catalog());
-    print(format!(
-        "OK: verified the manifest and {}.",
-        counted(intact.objects, "object")
-    ));
+    archive.find_jumps(0..=u64::MAX)?;
+    let catalog = archive.catalog();
+    print_backups(catalog);
+    let objects = counted(intact.objects, "object");
+    let is_inverted = catalog.backups.iter().any(|it| it.from_ms > it.until_ms);
+    print(match is_inverted || catalog.jumps().next().is_some() {
+        true => format!(
+            "The manifest and {objects} are intact, but a wrong clock prevents restores to some times."
+        ),
+        false => format!("OK: verified the manifest and {objects}."),
+    });
     Ok(())
 }
 

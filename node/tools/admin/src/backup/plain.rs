@@ -100,6 +100,9 @@ fn copy_shard(session: &Session, shard: &SourceShard, timeout: Duration) -> Resu
     for [option, value] in [["capa", "eof"], ["rdb-only", "1"], ["version", "9.1.0"]] {
         connection.call(&["REPLCONF", option, value])?;
     }
+    // Retention compares the server's clock with this machine's, so that one wrong clock is harmless.
+    let info = connection.info("server").ok();
+    let server_ms = info.and_then(|it| Some(it.number("server_time_usec")? / 1000));
     connection.send(&["SYNC"])?;
     let mut input = BufReader::with_capacity(CHUNK_BYTES, connection.into_stream());
     let mut header = String::new();
@@ -115,7 +118,7 @@ fn copy_shard(session: &Session, shard: &SourceShard, timeout: Duration) -> Resu
     }
     let mark = Mark {
         position: Position::after(shard.id, 0, Tag(0)),
-        time_ms: now_ms(),
+        time_ms: server_ms.unwrap_or_else(now_ms),
         slots: Arc::new(ShardSlots::new(shard.id)),
     };
     let chain = writer.start_chain(ChainState::Copying, mark.clone());

@@ -8,9 +8,12 @@ use super::output::{RetryLog, log, short};
 use super::session::{Flag, RETRY_DELAY, Session, lock, wait};
 use super::snapshot::Pinned;
 use super::{Error, source};
+use crate::common::age::now_ms;
 use crate::common::log_client::{LogClient, LogError};
 use crate::common::screen::bytes;
-use holdfast_archive::{Chain, Error as ArchiveError, Mark, Object, Snapshot, format_time};
+use holdfast_archive::{
+    Chain, Error as ArchiveError, Jump, Mark, Object, ReadTime, Snapshot, format_time,
+};
 use holdfast_client::Target;
 use holdfast_feed::{self as feed, Batch, FeedError, LogInfo, Position, Read, Request, Start};
 use holdfast_ids::ShardId;
@@ -202,6 +205,8 @@ struct Copier<'scope, 'env> {
     upload_start: (u64, u64),
     /// A stored snapshot that the chain has not reached yet.
     uploaded: Option<Copied>,
+    /// When this process last added a snapshot, or started.
+    snapshot_at: Instant,
     /// When the newest snapshot was last checked.
     checked: Option<Instant>,
     /// The last [`Chain::fault`] that was logged.
@@ -246,6 +251,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             upload_failures: 0,
             upload_start: (0, 0),
             uploaded: None,
+            snapshot_at: Instant::now(),
             checked: None,
             fault: None,
         }
@@ -258,12 +264,17 @@ impl<'scope, 'env> Copier<'scope, 'env> {
     /// An error other than [`Error::Interrupted`] means that the chain cannot be continued.
     fn run(mut self) -> Result<(), Error> {
         let Context {
-            session, control, ..
+            session,
+            control,
+            started,
+            ..
         } = self.context;
         loop {
             control.cancel.check()?;
             self.check_stored();
             let is_last = session.stop.is_set();
+            let elapsed_ms = || started.elapsed().as_millis() as u64;
+            let asked_ms = elapsed_ms();
             let batch = match self.read() {
                 Ok(batch) => batch,
                 Err(error) if is_gap(&error) => return Err(error),
@@ -275,7 +286,11 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             };
             self.read_retries.on_success();
             let (has_more, is_complete) = (batch.has_more, batch.complete_ms.is_some());
-            self.store(batch)?;
+            let time = ReadTime {
+                monotonic_ms: asked_ms..elapsed_ms(),
+                unix_ms: now_ms(),
+            };
+            self.store(&batch, &time)?;
             self.acknowledge(!self.is_ack_confirmed);
             self.poll_upload()?;
             match (has_more, is_complete) {
@@ -356,15 +371,25 @@ impl<'scope, 'env> Copier<'scope, 'env> {
     }
 
     /// Nothing more is read while the storage fails, so the backlog stays in the nodes' logs.
-    fn store(&mut self, batch: Batch) -> Result<(), Error> {
+    fn store(&mut self, batch: &Batch, time: &ReadTime) -> Result<(), Error> {
         let Context {
             session, control, ..
         } = self.context;
-        while let Err(error) = session.writer.append(self.chain, &batch) {
+        let last_jump = |it: &Chain| it.timeline.jumps().last().cloned();
+        let known = self.view(last_jump);
+        while let Err(error) = session.writer.append(self.chain, batch, time.clone()) {
             session.on_failure(&mut self.store_retries, &error.into());
             control.cancel.sleep(RETRY_DELAY)?;
         }
         self.store_retries.on_success();
+        let is_new = |jump: &Jump| known.is_none_or(|it| !it.is_continued_by(jump));
+        if let Some(jump) = self.view(last_jump).filter(is_new) {
+            log(format!(
+                "WARNING {}: its clock {}",
+                self.context.name(),
+                jump.describe()
+            ));
+        }
         let before_records = batch.records.iter().find_map(|it| Some(it.time_ms? - 1));
         self.first_ms = self.first_ms.or(before_records).or(batch.complete_ms);
         self.marker_ms = self.marker_ms.or(batch.complete_ms);
@@ -467,8 +492,9 @@ impl<'scope, 'env> Copier<'scope, 'env> {
         if let Some(fault) = self.fault.take_if(|_| ends_at_snapshot || !options.follow) {
             return Err(ArchiveError::Invalid(fault).into());
         }
-        let is_due =
-            self.fault.is_some() || self.view(|it| is_snapshot_due(it, options.snapshot_every));
+        let waited = self.snapshot_at.elapsed();
+        let is_due = self.fault.is_some()
+            || self.view(|it| is_snapshot_due(it, waited, options.snapshot_every));
         if options.follow && is_idle && is_due {
             self.upload_start = self.view(|it| (it.next_segment, it.log_bytes));
             let (context, chain, cancel) = (self.context, self.chain, self.cancel_upload.clone());
@@ -528,7 +554,7 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             log_bytes,
         };
         session.writer.add_snapshot(self.chain, snapshot);
-        self.fault = None;
+        (self.fault, self.snapshot_at) = (None, Instant::now());
         control.ready_ms.store(self.marker_ms.unwrap_or(0), SeqCst);
     }
 }
@@ -539,13 +565,13 @@ impl Drop for Copier<'_, '_> {
     }
 }
 
-/// A shard without writes needs no further snapshot.
-fn is_snapshot_due(chain: &Chain, every: Duration) -> bool {
+/// A shard without writes needs no further snapshot. `waited` counts even if its times stand still.
+fn is_snapshot_due(chain: &Chain, waited: Duration, every: Duration) -> bool {
     chain.snapshots.last().is_some_and(|last| {
         let log_bytes = chain.log_bytes - last.log_bytes;
         let age = Duration::from_millis(chain.end.time_ms.abs_diff(last.mark.time_ms));
         let is_long = log_bytes > REPLAY_BYTES.max(REPLAY_FACTOR * last.object.bytes);
         let has_writes = log_bytes > 0 && chain.end.position.index > last.mark.position.index;
-        has_writes && (age >= every || is_long)
+        has_writes && (age.max(waited) >= every || is_long)
     })
 }

@@ -48,8 +48,11 @@ impl Source {
 fn read_archive(location: &Location, search: &mut Search) -> Result<String, String> {
     let wanted_ms = now_ms().min(search.query.until_ms);
     // Shards are archived separately, so a search right after a flush could find only a part of it.
-    let archive = archive::open_after(location, wanted_ms)?;
-    let (catalog, since_ms) = (archive.catalog(), search.query.since_ms.unwrap_or(0));
+    let mut archive = archive::open_after(location, wanted_ms)?;
+    let since_ms = search.query.since_ms.unwrap_or(0);
+    let found = archive.find_jumps(since_ms..=search.query.until_ms);
+    found.map_err(|e| e.to_string())?;
+    let catalog = archive.catalog();
     let latest = catalog
         .latest()
         .map_err(|e| format!("{e}.\n{HISTORY_HINT}"))?;
@@ -92,8 +95,13 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
             counted(hidden as u64, "earlier gap")
         );
     }
+    for (shard, jump) in catalog.jumps() {
+        extent += &format!(".\nWarning: the clock of shard {shard} {}", jump.describe());
+    }
     for chain in &catalog.chains {
-        if chain.end.time_ms >= since_ms && chain.snapshots[0].mark.time_ms <= search.query.until_ms
+        if has_jumps(chain)
+            || chain.end.time_ms >= since_ms
+                && chain.snapshots[0].mark.time_ms <= search.query.until_ms
         {
             for fault in read_chain(&archive, chain, search)? {
                 extent += &format!(".\nWarning: {fault}");
@@ -111,6 +119,11 @@ fn read_archive(location: &Location, search: &mut Search) -> Result<String, Stri
     Ok(extent)
 }
 
+/// If so, times cannot limit the part of the chain that a search reads.
+fn has_jumps(chain: &Chain) -> bool {
+    !chain.timeline.jumps().is_empty()
+}
+
 /// Searches one chain. Returns the faults that it has skipped, each up to the next snapshot.
 fn read_chain(
     archive: &Archive,
@@ -120,16 +133,21 @@ fn read_chain(
     let (oldest, mut faults) = (&chain.snapshots[0], Vec::new());
     let mut next = chain
         .snapshot_at(search.query.since_ms.unwrap_or(0).saturating_sub(1))
+        .filter(|_| !has_jumps(chain))
         .or(Some(oldest));
-    // A time after the end of the chain comes from a wrong clock, and must not end the search.
-    let later_ms = search.query.until_ms.saturating_add(1)..=chain.end.time_ms;
     while let Some(start) = next.take() {
         let mut cursor = Cursor::new(chain.shard, &start.mark.slots, Some(oldest.mark.position));
         let mut end_ms = chain.end.time_ms;
         for record in damage::records(archive, chain, start) {
             match record {
-                Ok(record) if record.time_ms.is_some_and(|it| later_ms.contains(&it)) => break,
-                Ok(record) => search.add(&mut cursor, &record)?,
+                Ok(record) if record.time_ms > Some(search.query.until_ms) && !has_jumps(chain) => {
+                    break;
+                }
+                Ok(mut record) => {
+                    let repair = |ms| chain.timeline.repaired_ms(record.index, ms);
+                    record.time_ms = record.time_ms.map(repair);
+                    search.add(&mut cursor, &record)?;
+                }
                 Err(fault) if !fault.is_damage() => return Err(fault.error.to_string()),
                 Err(fault) if !search.query.skips_damage => {
                     return Err(format!(

@@ -8,7 +8,7 @@ use super::point::{Backups, Log, Plan, Point};
 use super::scratch::ScratchFile;
 use super::selection::Selection;
 use super::source::Source;
-use super::{flushes, is_due, report};
+use super::{clocks, flushes, is_due, report};
 use crate::common::archive::{foreign_files, open_after};
 use crate::common::screen::Screen;
 use holdfast_archive::{Archive, Location, format_time};
@@ -68,6 +68,9 @@ fn try_backups<T>(
         Point::Until(time_ms) => open_after(location, time_ms)?,
         _ => Archive::open(location).map_err(|e| e.to_string())?,
     });
+    backups
+        .find_jumps(&input.point)
+        .map_err(|e| e.to_string())?;
     loop {
         let error = match plan(&backups, input).and_then(&mut then) {
             Ok(value) => return Ok(value),
@@ -90,6 +93,7 @@ fn try_backups<T>(
 
 fn plan<'a>(backups: &'a Backups, input: &Input) -> Result<Plan<'a>, String> {
     let mut plan = Plan::new(backups, &input.point).map_err(|e| e.to_string())?;
+    clocks::check_plan(&plan, input)?;
     for (log, cut) in plan.shards.iter_mut().filter(|_| input.damaged) {
         for fault in log.skip_damaged(*cut) {
             Screen::new().line(&format!("Warning: {fault}. Using an older snapshot."));
@@ -259,10 +263,6 @@ impl History for Watched<'_, '_> {
                     .show(|| format!("Reading the log at {}", format_time(time_ms)));
             }
         }))
-    }
-
-    fn end_ms(&self) -> u64 {
-        self.log.end_ms()
     }
 }
 

@@ -40,6 +40,7 @@ pub fn plan<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>
         is_cluster: catalog.is_cluster,
         is_plain: false,
         outside: None,
+        doubt: None,
         may_be_inexact: false,
         is_inexact: Cell::default(),
     })

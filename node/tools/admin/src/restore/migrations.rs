@@ -78,18 +78,28 @@ pub fn check(
     }
     if !summary.open.is_empty() {
         let slots = describe_slots(&summary.open);
-        screen.line(&match common {
-            Some(common) => format!(
-                "Warning: the slots {slots} were migrating key by key. A key that moved between the \
-                 positions can have its earlier value. It may be missing if its slot moved more \
-                 than once, or if it moved by a copy and a deletion, which a single reshard does not cause. {common}."
-            ),
-            None => format!(
-                "Note: the slots {slots} were migrating key by key around that point. The keys of \
-                 a shard that was still importing them are included, even if clients could not \
-                 reach them."
-            ),
-        });
+        let hint = common
+            .as_deref()
+            .unwrap_or("A point outside the migration is exact");
+        screen.line(&format!(
+            "Warning: the slots {slots} were migrating key by key. A key that moved between \
+             the shards' points can have its earlier value. It may be missing if its slot moved more than \
+             once, or if it moved by a copy and a deletion, which a single reshard does not cause. \
+             {hint}."
+        ));
+    }
+    if !summary.unmarked.is_empty() {
+        screen.line(&format!(
+            "Warning: the source of the slots {} did not mark them as migrating. Any copies on their \
+             target are included, even of keys that clients had since deleted at the source.",
+            describe_slots(&summary.unmarked)
+        ));
+    }
+    if let Some((shard, common)) = summary.unseen.first().zip(common.as_ref()) {
+        screen.line(&format!(
+            "Warning: the log of shard {shard} does not reach back to the earliest position. Keys \
+             may be missing if an aborted migration moved them between the positions. {common}."
+        ));
     }
     if let Some((count, name)) = &summary.unpaired {
         screen.line(&format!(

@@ -12,6 +12,7 @@ mod answer;
 mod append_only;
 mod archive;
 mod batch;
+mod clocks;
 mod cluster_backup;
 mod completeness;
 mod definitions;

@@ -95,7 +95,7 @@ pub fn command() -> Command {
             "damaged",
             "Restore what precedes the damage in a corrupt file. In an archive, compute the same \
              data from an older snapshot or another backup, and accept that migrating keys or whole \
-             slots may be missing",
+             slots may be missing, or that a clock was wrong at the requested time",
         ),
         flag(
             "ignore-maxmemory",

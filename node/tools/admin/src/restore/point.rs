@@ -1,7 +1,9 @@
 //! Finds the logs in an archive that contain the requested point, and where to cut each of them.
 
+use super::clocks::AHEAD_MS_MAX;
+use crate::common::age::now_ms;
 use crate::common::damage;
-use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, SnapshotReader};
+use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, SnapshotReader, Timeline};
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
 use holdfast_replay::{Base, Cut, Error, Flushes, History, Records, base_for, time_of};
@@ -38,6 +40,23 @@ impl Backups {
 
     pub fn catalog(&self) -> &Catalog {
         self.archive.catalog()
+    }
+
+    /// Looks for jumps of the clocks around the time at which `point` cuts any shard.
+    pub fn find_jumps(&mut self, point: &Point) -> Result<(), holdfast_archive::Error> {
+        let catalog = self.catalog();
+        let time_ms = match point {
+            Point::Until(time_ms) => Some(*time_ms),
+            Point::Latest => (catalog.backups.last())
+                .filter(|it| !it.is_exact)
+                .map(|it| it.until_ms),
+            Point::Before(_) if catalog.is_cluster => Plan::new(self, point)
+                .ok()
+                .filter(Plan::is_cut_by_time)
+                .map(|it| it.time_ms),
+            Point::Before(_) | Point::Flushed(_) => None,
+        };
+        time_ms.map_or(Ok(()), |ms| self.archive.find_jumps(ms..=ms))
     }
 
     /// Hides the backups in which a read has failed. Returns whether another one includes `point`.
@@ -77,13 +96,27 @@ pub struct Log<'a> {
     bases: Vec<Base>,
     /// The snapshot of each base.
     snapshots: Vec<&'a Snapshot>,
+    correct: Correction,
 }
 
+/// Corrects the time of the entry at an index.
+type Correction = fn(&Timeline, u64, u64) -> u64;
+
 impl<'a> Log<'a> {
+    /// Returns a log to cut by position.
     pub fn new(backups: &'a Backups, chain: &'a Chain) -> Log<'a> {
+        Log::with(backups, chain, Timeline::repaired_ms)
+    }
+
+    /// Returns a log whose times are in order.
+    fn ordered(backups: &'a Backups, chain: &'a Chain) -> Log<'a> {
+        Log::with(backups, chain, Timeline::ordered_ms)
+    }
+
+    fn with(backups: &'a Backups, chain: &'a Chain, correct: Correction) -> Log<'a> {
         let base = |it: &Snapshot| Base {
             position: it.mark.position,
-            time_ms: it.mark.time_ms,
+            time_ms: correct(&chain.timeline, it.mark.position.index, it.mark.time_ms),
             slots: it.mark.slots.clone(),
             emptied: it.emptied.clone(),
         };
@@ -93,6 +126,7 @@ impl<'a> Log<'a> {
             chain,
             bases,
             snapshots: chain.snapshots.iter().collect(),
+            correct,
         }
     }
 
@@ -153,11 +187,12 @@ impl History for Log<'_> {
 
     fn records(&self, base: usize) -> Records<'_> {
         let records = damage::records(&self.backups.archive, self.chain, self.snapshots[base]);
-        Box::new(records.map(|record| record.map_err(|it| self.record_failed(&it))))
-    }
-
-    fn end_ms(&self) -> u64 {
-        self.chain.end.time_ms
+        Box::new(records.map(|record| {
+            let mut record = record.map_err(|it| self.record_failed(&it))?;
+            let correct = |ms| (self.correct)(&self.chain.timeline, record.index, ms);
+            record.time_ms = record.time_ms.map(correct);
+            Ok(record)
+        }))
     }
 }
 
@@ -190,6 +225,8 @@ pub struct Plan<'a> {
     pub is_plain: bool,
     /// Set if no backup includes `time_ms`. Positions can still be restored if no slot is missing.
     pub outside: Option<holdfast_archive::Error>,
+    /// Why it is uncertain which writes precede `time_ms`, if any shard is cut there.
+    pub doubt: Option<String>,
     /// Whether parts of the log that only moving keys need may be unreadable.
     pub may_be_inexact: bool,
     /// Set by a replay that failed only because `may_be_inexact` is not.
@@ -197,6 +234,10 @@ pub struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
+    pub fn is_cut_by_time(&self) -> bool {
+        !self.is_plain && self.shards.iter().any(|it| matches!(it.1, Cut::Time(_)))
+    }
+
     /// # Errors
     /// The archive does not contain the point for all shards.
     pub fn new(backups: &'a Backups, point: &Point) -> Result<Plan<'a>, Error> {
@@ -208,16 +249,32 @@ impl<'a> Plan<'a> {
             Point::Until(time_ms) => *time_ms,
             Point::Latest => latest.until_ms,
         };
+        let doubt = catalog.doubt(time_ms);
+        // Without a reliable time in common, the replay reconciles the ends of the chains.
+        let is_ahead = |it: &&Chain| it.end.time_ms > now_ms() + AHEAD_MS_MAX;
+        let uses_ends = latest.is_exact
+            || catalog.chains_at_end(latest).iter().any(is_ahead)
+            || doubt.is_some()
+            || catalog.at(time_ms).is_err();
         let (chains, cut) = match point {
-            Point::Latest if latest.is_exact => (catalog.chains_at_end(latest), Cut::End),
+            Point::Latest if uses_ends => (catalog.chains_at_end(latest), Cut::End),
             _ => match (
                 catalog.at(time_ms),
-                catalog.backups.iter().rfind(|it| it.until_ms == time_ms),
+                catalog
+                    .backups
+                    .iter()
+                    .rfind(|it| it.until_ms == time_ms && it.kind != Kind::Continuous),
             ) {
                 (Ok(chains), _) => (chains, Cut::Time(time_ms)),
                 // The listed time only identifies a backup whose chains have no time in common.
                 (Err(_), Some(backup)) => (catalog.chains_at_end(backup), Cut::End),
-                (Err(error), None) => return Err(Error::input(error)),
+                (Err(error), None) => {
+                    let doubt = doubt.map(|it| format!(". The reason may be that {it}"));
+                    return Err(Error::Input(format!(
+                        "{error}{}",
+                        doubt.unwrap_or_default()
+                    )));
+                }
             },
         };
         let is_selected = |it: &&Backup| chains.iter().any(|chain| it.chains.contains(&chain.id));
@@ -234,12 +291,13 @@ impl<'a> Plan<'a> {
         Ok(Plan {
             shards: chains
                 .into_iter()
-                .map(|it| (Log::new(backups, it), cut))
+                .map(|it| (Log::ordered(backups, it), cut))
                 .collect(),
             time_ms,
             is_cluster,
             is_plain: plain.is_some(),
             outside: catalog.at(time_ms).err(),
+            doubt: doubt.filter(|_| is_cut_by_time),
             flushes: Vec::new(),
             may_be_inexact: false,
             is_inexact: Cell::default(),
@@ -312,14 +370,13 @@ fn before_in<'a>(
         if !is_cluster || shards.iter().any(|(it, _)| it.chain.shard == chain.shard) {
             continue;
         }
-        let has = |time_ms| chain.snapshot_at(time_ms).is_some() && time_ms <= chain.end.time_ms;
         match earliest_ms {
-            Some(time_ms) if has(time_ms) => {
-                shards.push((Log::new(backups, chain), Cut::Time(time_ms)))
+            Some(time_ms) if chain.has_time(time_ms) => {
+                shards.push((Log::ordered(backups, chain), Cut::Time(time_ms)))
             }
             None if !chain.end.slots.owned().is_empty() => {
                 return Err(Error::Cut(format!(
-                    "the position has no usable commit time. Add a position for shard {}",
+                    "the position has no commit time. Add a position for shard {}",
                     chain.shard
                 )));
             }
@@ -327,9 +384,11 @@ fn before_in<'a>(
             _ => {}
         }
     }
+    let doubt = earliest_ms.filter(|_| shards.len() > named.len());
     Ok(Plan {
         is_cluster,
         shards,
+        doubt: doubt.and_then(|ms| catalog.doubt(ms)),
         time_ms: earliest_ms.unwrap_or(backup.from_ms),
         is_plain: false,
         outside: earliest_ms.and_then(|ms| catalog.at(ms).err()),

@@ -1,14 +1,14 @@
 //! Describes the point that is restored from an archive, and checks the outcome of its replay.
 
 use super::inventory::describe_slots;
-use super::migrations;
 use super::options::Input;
 use super::point::{Plan, Point};
+use super::{clocks, migrations};
 use crate::common::screen::{Screen, counted};
 use holdfast_archive::format_time;
 use holdfast_feed::Position;
 use holdfast_ids::SlotSet;
-use holdfast_replay::{Cut, History, Summary};
+use holdfast_replay::{Cut, Summary};
 use std::time::Instant;
 
 /// A flush this shortly before `--until` may be the one that the user meant to exclude.
@@ -25,7 +25,8 @@ pub fn check(
     started: Instant,
     screen: &mut Screen,
 ) -> Result<Vec<String>, String> {
-    let mut missing = migrations::check(summary, plan, input, screen)?;
+    let mut missing = clocks::check(summary, plan, input, screen)?;
+    missing.extend(migrations::check(summary, plan, input, screen)?);
     let unowned = (!summary.unowned.is_empty()).then(|| describe_slots(&summary.unowned));
     if let Some(slots) = unowned.as_ref().filter(|_| !input.damaged) {
         let reason = match &plan.outside {
@@ -44,13 +45,14 @@ pub fn check(
         .shards
         .iter()
         .filter(|(_, cut)| *cut != Cut::End)
-        .map(|(log, _)| log.end_ms())
+        .map(|(log, _)| log.chain.end.time_ms)
         .max();
     if let Some(end_ms) =
         end_ms.filter(|ms| input.point == Point::Latest && *ms > plan.time_ms + STALL_MS)
     {
         screen.line(&format!(
-            "Warning: some logs continue until {}, but not for all slots. Their later writes are omitted.",
+            "Warning: some logs continue until {}, but not for all slots, or the shards' clocks \
+             differ. Their later writes are omitted.",
             format_time(end_ms)
         ));
     }

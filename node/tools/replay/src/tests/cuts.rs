@@ -55,15 +55,7 @@ fn a_position_cuts_within_a_record_but_not_within_a_transaction() {
 #[test]
 fn a_time_cuts_before_the_first_later_record() {
     let mut primary = Primary::new(1, false);
-    let times = [
-        Some(10),
-        Some(30),
-        Some(20),
-        Some(40),
-        None,
-        Some(1 << 50),
-        Some(50),
-    ];
+    let times = [Some(10), Some(30), Some(20), Some(40), None, None, Some(50)];
     for (key, time_ms) in ('a'..).zip(times) {
         primary.run(&format!("INCR {key}"));
         primary.history.records.last_mut().unwrap().time_ms = time_ms;
@@ -71,7 +63,7 @@ fn a_time_cuts_before_the_first_later_record() {
     check(&primary, Cut::Time(9), Ok(""));
     check(&primary, Cut::Time(29), Ok("a"));
     check(&primary, Cut::Time(30), Ok("a b c"));
-    check(&primary, Cut::Time(45), Err("no usable commit times"));
+    check(&primary, Cut::Time(45), Err("no commit times"));
     check(&primary, Cut::Time(50), Ok("a b c d e f g"));
 }
 

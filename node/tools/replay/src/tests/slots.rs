@@ -290,9 +290,6 @@ fn damage_after_the_cut_of_an_open_slot_is_reported() {
         fn records(&self, base: usize) -> Records<'_> {
             Box::new(self.0.records(base).chain([Err(Error::input("damaged"))]))
         }
-        fn end_ms(&self) -> u64 {
-            self.0.end_ms()
-        }
     }
     let [source, target] = &mut cluster();
     open(source, target);
@@ -454,6 +451,26 @@ fn a_half_reverted_migration_keeps_the_keys_at_its_target() {
     source.change(SlotRecord::SetStable { slot });
     let (engine, summary) = restored(&shards, [Cut::End; 2]);
     assert_eq!((&*names(&engine), summary.open), (ALL, moving().to_set()));
+}
+
+#[test]
+fn a_snapshot_does_not_hide_a_migration_between_the_cuts() {
+    let mut shards = cluster();
+    let [source, target] = &mut shards;
+    let cuts = [Cut::End, Cut::Before(target.position())];
+    open(source, target);
+    migrate("{m}1", source, target);
+    source.change(SlotRecord::SetStable {
+        slot: key_slot(b"m"),
+    });
+    source.snapshot();
+    let (engine, summary) = restored(&shards, cuts);
+    assert_eq!((&*names(&engine), summary.open), (ALL, moving().to_set()));
+    assert!(summary.unseen.is_empty());
+
+    shards[0].history.bases.remove(0);
+    shards[0].history.files.remove(0);
+    assert_eq!(restored(&shards, cuts).1.unseen, [shards[0].slots.shard()]);
 }
 
 #[test]

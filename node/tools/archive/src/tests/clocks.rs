@@ -1,0 +1,189 @@
+//! Archives whose times are out of order. An entry's index is its real time in seconds.
+
+use super::*;
+use crate::manifest::Manifest;
+
+const NOW: i64 = 1_000_000_000;
+const YEAR: i64 = 365 * 86_400;
+
+fn ms(seconds: i64) -> u64 {
+    (NOW + seconds) as u64 * 1000
+}
+
+impl<'a> Shard<'a> {
+    /// Starts a chain at the real time `at`, with a clock that is off by `offset`.
+    fn skewed(
+        writer: &'a Writer,
+        state: ChainState,
+        id: u8,
+        slots: Slots,
+        at: i64,
+        offset: i64,
+    ) -> Self {
+        let id = ShardId([id; 20]);
+        let start = Mark {
+            position: Position::after(id, at as u64, Tag(1)),
+            time_ms: ms(at + offset),
+            slots: owning(id, slots),
+        };
+        Shard(writer, writer.start_chain(state, start)).snapshot()
+    }
+
+    fn tick(self, at: i64, offset: i64) -> Self {
+        let Chain { shard, end, .. } = self.chain();
+        let time_ms = Some(ms(at + offset));
+        let batch = Batch {
+            slots: end.slots,
+            records: vec![Record {
+                time_ms,
+                ..record(at as u64, Body::Effects("write".into()))
+            }],
+            next: Position::after(shard, at as u64, Tag(1)),
+            has_more: false,
+            complete_ms: time_ms,
+        };
+        self.0.append(self.1, &batch, read_at(ms(at))).unwrap();
+        self.0.commit().unwrap();
+        self
+    }
+
+    fn snapshots(self) -> Vec<u64> {
+        Vec::from_iter(
+            self.chain()
+                .snapshots
+                .iter()
+                .map(|it| it.mark.position.index),
+        )
+    }
+}
+
+fn server(writer: &Writer, offset: i64) -> Shard<'_> {
+    Shard::skewed(writer, ChainState::Following, 1, ALL, 10, offset)
+}
+
+/// Rewrites the archive as a writer without timelines would have left it.
+fn downgrade(dir: &Directory, change: impl FnOnce(&mut Catalog)) {
+    let store = store::Store::open(&dir.location()).unwrap();
+    let (mut manifest, _) = Manifest::read(&store, names::MANIFEST).unwrap();
+    let mut catalog = manifest.resolve(&store).unwrap();
+    for chain in &mut catalog.chains {
+        chain.timeline = Timeline::default();
+    }
+    change(&mut catalog);
+    (manifest.catalog, manifest.base) = (Some(catalog), None);
+    store.put(names::MANIFEST, manifest.encode()).unwrap();
+}
+
+#[test]
+fn a_backup_advances_after_its_clock_is_set_back() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    server(&writer, 3600).tick(11, 3600).tick(12, 0).tick(20, 0);
+    assert_eq!(dir.ranges(&writer), [(ms(12), ms(20))]);
+    downgrade(&dir, |it| {
+        (it.backups[0].until_ms, it.backups[0].is_exact) = (ms(3611), false);
+    });
+    let mut archive = dir.archive();
+    assert!(archive.catalog().latest().unwrap().is_exact);
+    archive.find_jumps(ms(15)..=ms(15)).unwrap();
+    assert_eq!(archive.catalog().at(ms(15)).unwrap().len(), 1);
+    assert_eq!(archive.catalog().doubt(ms(15)), None);
+}
+
+#[test]
+fn jumps_are_found_in_a_log_whose_writer_did_not_record_them() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let shard = server(&writer, 0).tick(20, 0).tick(21, 3600).tick(22, 0);
+    shard.tick(30, 0).snapshot().tick(40, 0);
+    downgrade(&dir, |_| {});
+    let mut archive = dir.archive();
+    assert_eq!(archive.catalog().jumps().count(), 0);
+    archive.find_jumps(ms(25)..=ms(25)).unwrap();
+    let catalog = archive.catalog();
+    assert!(catalog.doubt(ms(21)).unwrap().contains("clock"));
+    assert_eq!(catalog.doubt(ms(25)), None);
+    assert_eq!(catalog.chains[0].timeline.ordered_ms(21, ms(3621)), ms(22));
+}
+
+#[test]
+fn shards_with_different_clocks_form_a_backup() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let a = Shard::skewed(&writer, ChainState::Following, 1, LOW, 10, 0);
+    let b = Shard::skewed(&writer, ChainState::Following, 2, HIGH, 10, 3600);
+    for at in [11, 12] {
+        assert_eq!(dir.ranges(&writer), []);
+        a.tick(at, 0);
+        b.tick(at, 3600);
+    }
+    let archive = dir.archive();
+    assert!(archive.catalog().latest().unwrap().is_exact);
+    assert!(archive.catalog().at(ms(12)).is_err());
+    let skews = [a, b].map(|it| it.chain().timeline.skew_ms(ms(12)));
+    assert_eq!(skews, [None, Some(3_600_000)]);
+}
+
+#[test]
+fn the_newest_backup_is_the_one_with_the_latest_positions() {
+    for offset in [-YEAR, YEAR] {
+        let dir = Directory::new();
+        let writer = dir.writer();
+        let resumed = server(&writer, 0).tick(20, 0);
+        Shard::skewed(&writer, ChainState::Copying, 1, ALL, 30, offset);
+        writer.finish_backup(Kind::Full, 0).unwrap();
+        let newest = || dir.archive().catalog().latest().unwrap().kind;
+        resumed.tick(25, 0);
+        assert_eq!(newest(), Kind::Full);
+        resumed.tick(35, 0);
+        assert_eq!(newest(), Kind::Continuous);
+    }
+}
+
+#[test]
+fn a_jump_does_not_shorten_the_retained_period() {
+    // The offset of the clock at the third snapshot, and afterwards.
+    for (during, after) in [(YEAR, YEAR), (YEAR, 0), (-YEAR, 0), (-YEAR, -YEAR)] {
+        let dir = Directory::new();
+        let writer = dir.writer();
+        let shard = server(&writer, 0).tick(100, 0).snapshot();
+        shard
+            .tick(200, during)
+            .snapshot()
+            .tick(201, after)
+            .tick(300, after);
+        // The archiver runs on the same machine.
+        writer
+            .retain(keep(250_000), ms(300 + after), || false)
+            .unwrap();
+        assert_eq!(shard.snapshots(), [10, 100, 200], "{during} {after}");
+        shard
+            .tick(400, after)
+            .snapshot()
+            .tick(500, after)
+            .snapshot()
+            .tick(800, after);
+        writer
+            .retain(keep(250_000), ms(800 + after), || false)
+            .unwrap();
+        assert_eq!(shard.snapshots(), [500], "{during} {after}");
+        assert_eq!(dir.ranges(&writer), [(ms(500 + after), ms(800 + after))]);
+    }
+}
+
+#[test]
+fn a_one_time_backup_with_a_wrong_time_expires_in_its_turn() {
+    for offset in [-YEAR, YEAR] {
+        let dir = Directory::new();
+        let writer = dir.writer();
+        let mut counts = Vec::new();
+        for at in (100..=700).step_by(100) {
+            let offset = if at == 200 { offset } else { 0 };
+            Shard::skewed(&writer, ChainState::Copying, 1, ALL, at, offset);
+            writer.finish_backup(Kind::Full, 0).unwrap();
+            writer.retain(keep(250_000), ms(at), || false).unwrap();
+            counts.push(dir.ranges(&writer).len());
+        }
+        assert_eq!(counts, [1, 2, 3, 4, 5, 3, 3], "{offset}");
+    }
+}
