@@ -823,20 +823,51 @@ fn migrate_does_not_finish_if_only_the_old_server_has_data() {
 }
 
 #[test]
-fn migrate_does_not_retry_until_its_sample_misses_a_difference() {
+fn migrate_finds_a_difference_in_any_value() {
     let mut cluster = Cluster::new();
     let (old, mut source) = plain(&mut cluster, &[]);
-    let config = ["enable-debug-command no", "replica-read-only no"];
-    let (new, mut target) = plain(&mut cluster, &config);
+    let (new, mut target) = plain(&mut cluster, &["enable-debug-command no"]);
     let [from, to] = [old, new].map(|node| cluster.port(node));
-    source.ok("DEBUG POPULATE 20");
+    source.ok("DEBUG POPULATE 3000");
+    let fill = b"for n = 1, 600 do server.call('RPUSH', 'list', n) server.call('SADD', 'set', n) \
+        server.call('HSET', 'hash', n, n) server.call('ZADD', 'zset', n, n) \
+        server.call('XADD', 'stream', n, 'a', n) end server.call('SETRANGE', 'text', 300000, 'a')";
+    source.try_call(&[b"EVAL", fill, b"0"]).expect("a reply");
     target.ok(&format!("REPLICAOF 127.0.0.1 {from}"));
     cluster.wait("the copy", |_| {
         target.info("replication", "master_link_status").as_deref() == Some("up")
     });
-    target.ok("SET key:7 wrong");
-    target.ok("CONFIG SET replica-read-only yes");
-    let outcome = migrate(from, to, &[]);
-    assert!(!outcome.1.contains("Not switched"), "{}", outcome.1);
-    fails(outcome, &["'key:7'"]);
+    let mut change = |lines: &str| {
+        target.ok("CONFIG SET replica-read-only no");
+        lines.split(';').for_each(|line| drop(target.run(line)));
+        target.ok("CONFIG SET replica-read-only yes");
+    };
+    for (key, damage, repair) in [
+        (
+            "key:2345",
+            "SET key:2345 value:2346",
+            "SET key:2345 value:2345",
+        ),
+        ("key:7", "EXPIRE key:7 9000", "PERSIST key:7"),
+        (
+            "text",
+            "SETRANGE text 299999 b",
+            "SETBIT text 2399993 0;SETBIT text 2399994 0;SETBIT text 2399998 0",
+        ),
+        ("list", "LSET list 590 x", "LSET list 590 591"),
+        ("set", "SREM set 590;SADD set x", "SREM set x;SADD set 590"),
+        ("hash", "HSET hash 590 x", "HSET hash 590 590"),
+        ("zset", "ZADD zset 590.5 590", "ZADD zset 590 590"),
+        ("stream", "XDEL stream 600;XADD stream 601 a 600", ""),
+    ] {
+        change(damage);
+        let outcome = migrate(from, to, &[]);
+        assert!(!outcome.1.contains("Not switched"), "{}", outcome.1);
+        fails(outcome, &[&format!("'{key}'")]);
+        if !repair.is_empty() {
+            change(repair);
+        }
+    }
+    assert_eq!(source.ask("DEL stream"), "1");
+    succeeds(migrate(from, to, &[]), &["(3005), and their values."]);
 }

@@ -796,6 +796,32 @@ fn promoted_server_stays_primary_after_a_restart() {
     }
 }
 
+/// The old server must not accept writes after a restart. If the new one could come back with stale
+/// data, the old one must not copy that either, and the user is warned instead.
+#[test]
+fn old_server_stays_a_replica_after_a_restart() {
+    let (mut cluster, both @ [old, _]) = two(&["appendonly yes"]);
+    migrated(&cluster, both, &["--yes"]);
+    cluster.kill(old);
+    // The harness writes its own configuration file for each start.
+    let saved = config_file(&cluster, old);
+    let command = cluster.command(old);
+    fs::write(command.get_args().next().expect("a file"), saved).expect("written");
+    cluster.spawn_by(old, command);
+    cluster.wait_answers(old);
+    assert_eq!(roles(&cluster, both), ["slave", "master"]);
+    migrated(&cluster, both, &["--finish", "--yes"]);
+    assert!(!names_primary(&config_file(&cluster, old)));
+
+    let (cluster, both @ [old, _]) = two(&["appendonly no"]);
+    let output = migrated(&cluster, both, &["--yes"]);
+    assert!(
+        output.contains("it accepts writes that never reach"),
+        "{output}"
+    );
+    assert!(!names_primary(&config_file(&cluster, old)));
+}
+
 /// `holdfast migrate` must not rewrite a configuration file that has no `replicaof`. Several
 /// servers may share the file, and a rewrite would pin them all to the same directory.
 #[test]

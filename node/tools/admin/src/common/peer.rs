@@ -92,7 +92,10 @@ impl Peer {
         args: &[A],
         time_limit: Duration,
     ) -> Result<Reply, PeerError> {
-        match self.exchange(args, Instant::now() + time_limit) {
+        match self
+            .connected(Instant::now() + time_limit)
+            .and_then(|it| it.call(args))
+        {
             Ok(Reply::Error(text)) => Err(PeerError::Refused(lossy(&text))),
             Ok(reply) => Ok(reply),
             Err(reason) => {
@@ -108,6 +111,20 @@ impl Peer {
     /// Any [`PeerError`].
     pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Result<Reply, PeerError> {
         self.call_within(args, TIME_LIMIT)
+    }
+
+    /// Sends several commands at once. Error replies are returned like the others.
+    ///
+    /// # Errors
+    /// [`PeerError::Silent`]
+    pub fn pipeline(&mut self, commands: &[Vec<Vec<u8>>]) -> Result<Vec<Reply>, PeerError> {
+        let replies = self
+            .connected(Instant::now() + TIME_LIMIT)
+            .and_then(|it| it.pipeline(commands));
+        replies.map_err(|reason| {
+            self.connection = None;
+            PeerError::Silent(reason.to_string())
+        })
     }
 
     /// Like [`Peer::call`], for commands that reply with a string.
@@ -136,18 +153,14 @@ impl Peer {
         Ok(NodeLine::parse_all(&self.text(&["CLUSTER", "NODES"])?))
     }
 
-    fn exchange<A: AsRef<[u8]>>(
-        &mut self,
-        args: &[A],
-        deadline: Instant,
-    ) -> Result<Reply, ClientError> {
+    fn connected(&mut self, deadline: Instant) -> Result<&mut Connection, ClientError> {
         let connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.connect()?,
         };
         let connection = self.connection.insert(connection);
         connection.set_timeout(deadline.saturating_duration_since(Instant::now()).max(TICK))?;
-        connection.call(args)
+        Ok(connection)
     }
 
     /// Opens a separate connection.
@@ -537,6 +550,14 @@ impl Peer {
     pub fn keep_leading(&mut self) -> Result<bool, PeerError> {
         let own = self.target.clone();
         self.prepare_all_for(&own)?;
+        self.forget_primary()
+    }
+
+    /// The part of [`Peer::keep_leading`] that corrects the configuration file.
+    ///
+    /// # Errors
+    /// Any [`PeerError`].
+    pub fn forget_primary(&mut self) -> Result<bool, PeerError> {
         let mut place = self.starts_as_replica()?;
         if !matches!(place.as_deref(), Some("no" | "command-line")) {
             match self.call(&["CONFIG", "REWRITE"]) {

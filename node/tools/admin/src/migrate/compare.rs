@@ -2,16 +2,16 @@
 //! replica has caught up.
 //!
 //! `DEBUG DIGEST` compares everything, but it blocks a server while it reads the whole dataset, and
-//! many servers disable it. The fallback compares key counts and a sample of keys, and requires
-//! that the replica has not rejected any command from its primary.
+//! many servers disable it. The fallback completes a [`Scan`] of all values, and requires that the
+//! replica has not rejected any command from its primary.
 
 use super::config_check::modules;
-use crate::common::facts::{Facts, Software};
+use super::values::Scan;
+use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError};
 use crate::common::screen::counted;
 use holdfast_client::Reply;
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Digests are used only for datasets up to this many keys and bytes, which take a second or two.
 const DIGEST_KEYS_MAX: u64 = 200_000;
@@ -20,27 +20,10 @@ const DIGEST_BYTES_MAX: u64 = 256 << 20;
 /// Timeout for each digest.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of keys to sample, and the time limit for sampling.
-const SAMPLES: usize = 100;
-const SAMPLING_MAX: Duration = Duration::from_secs(1);
+/// The bytes of a HyperLogLog that cache its cardinality, which `PFCOUNT` also sets on a replica.
+const HYPERLOGLOG_CACHE: std::ops::Range<usize> = 8..16;
 
-/// Sampling continues for this much longer while it has compared fewer than this many values.
-const OVERTIME_MAX: Duration = Duration::from_secs(3);
-const SAMPLES_MIN: u64 = 10;
-
-/// Time limit for finding the streams of one database.
-const STREAM_SCAN_MAX: Duration = Duration::from_millis(100);
-
-/// Limits on how much of a value is compared: string bytes, list elements and set members. Larger
-/// sets and hashes are compared by size only.
-const BYTES: &str = "9999";
-const ELEMENTS: &str = "9";
-const MEMBERS: i64 = 100;
-
-const JSON_TYPE: &[u8] = b"ReJSON-RL";
-
-/// Marks a difference that sampling found. It must not be retried, because the next sample may omit
-/// the key.
+/// Marks a difference in one key, which another attempt would find again.
 pub const KEY_DIFFERS: &str = "differs in its value";
 
 /// The result of a comparison, with a description of what was compared or what differs.
@@ -55,9 +38,10 @@ pub enum Verdict {
 ///
 /// # Errors
 /// Fails if a server does not respond.
-pub fn compare_totals(
+fn compare_totals(
     peers: [&mut Peer; 2],
     facts: [&Facts; 2],
+    scan: &Scan,
 ) -> Result<Option<Verdict>, PeerError> {
     let [a, b] = peers;
     let [of_a, of_b] = facts;
@@ -85,10 +69,9 @@ pub fn compare_totals(
                 "the digests of all keys ({total})"
             ))));
         }
-        // The digests differ. That proves nothing if the two servers use different modules, which
-        // may digest the same value differently or not at all. In that case, fall back to sampling.
+        // Different modules may digest the same value differently. The values then decide.
         let [modules, others] = [modules(a)?, modules(b)?];
-        if modules.is_empty() || others.is_empty() || modules == others {
+        if !scan.has_module_values || modules.is_empty() || others.is_empty() || modules == others {
             // Mention `PFCOUNT` as a possible false alarm. On a replica it caches the cardinality
             // inside the value, which changes only the replica's digest.
             return Ok(Some(Verdict::Differs(format!(
@@ -104,80 +87,29 @@ pub fn compare_totals(
 ///
 /// # Errors
 /// Fails if a server does not respond.
-pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, PeerError> {
-    let ([a, b], [of_a, _]) = (peers, facts);
-    if let Some(verdict) = compare_totals([a, b], facts)? {
+pub fn compare(
+    peers: [&mut Peer; 2],
+    facts: [&Facts; 2],
+    mut scan: Scan,
+) -> Result<Verdict, PeerError> {
+    let [a, b] = peers;
+    if let Some(verdict) = compare_totals([a, b], facts, &scan)? {
         return Ok(verdict);
     }
-    let deadline = Instant::now() + SAMPLING_MAX;
-    let mut compared = 0u64;
-    for db in of_a.keys.keys() {
-        let db = db.to_string();
-        a.call(&["SELECT", db.as_str()])?;
-        b.call(&["SELECT", db.as_str()])?;
-        let count = SAMPLES.div_ceil(of_a.keys.len());
-        let mut keys = sample(a, &[], count, deadline)?;
-        // Redis replicates some of the trims that version 8.2 added incorrectly.
-        if of_a.software == Software::Redis && of_a.release() >= (8, 2) {
-            let until = deadline.min(Instant::now() + STREAM_SCAN_MAX);
-            keys.extend(sample(
-                a,
-                &[b"TYPE", b"stream", b"COUNT", b"1000"],
-                count,
-                until,
-            )?);
+    Ok(match scan.settle([a, b], facts[0])? {
+        Some((db, key)) => {
+            let key = String::from_utf8_lossy(&key);
+            Verdict::Differs(format!("the key '{key}' in database {db} {KEY_DIFFERS}"))
         }
-        let mut seen = BTreeSet::new();
-        for key in keys.into_iter().filter(|key| seen.insert(key.clone())) {
-            let there = value(a, &key)?;
-            // Re-read the key, so that one that expires during the comparison is not reported.
-            if let Some(first) = &there
-                && !value(b, &key)?.is_some_and(|second| is_same(first, &second))
-                && there == value(a, &key)?
-            {
-                let key = String::from_utf8_lossy(&key);
-                return Ok(Verdict::Differs(format!(
-                    "the key '{key}' in database {db} {KEY_DIFFERS}"
-                )));
-            }
-            // Of most module types, only the name was compared.
-            compared += u64::from(there.is_some_and(|parts| parts.len() > 1));
-            let overtime = OVERTIME_MAX * u32::from(compared < SAMPLES_MIN);
-            if Instant::now() > deadline + overtime {
-                break;
-            }
+        None => {
+            let total = facts[0].keys_total();
+            Verdict::Equal(format!("the number of keys ({total}){}", scan.describe()))
         }
-    }
-    let total = of_a.keys_total();
-    Ok(Verdict::Equal(format!(
-        "the number of keys ({total}), and the values of {compared} of them"
-    )))
-}
-
-/// Returns about `count` keys from the start of a scan. They are in hash order, and a
-/// repeated run mostly gets the same ones.
-fn sample(
-    peer: &mut Peer,
-    options: &[&[u8]],
-    count: usize,
-    deadline: Instant,
-) -> Result<Vec<Vec<u8>>, PeerError> {
-    let (mut keys, mut cursor) = (Vec::new(), b"0".to_vec());
-    loop {
-        let mut words = Vec::new();
-        let scan = [&[b"SCAN".as_slice(), &cursor][..], options].concat();
-        texts(&peer.call(&scan)?, &mut words);
-        let mut words = words.into_iter();
-        cursor = words.next().unwrap_or_default();
-        keys.extend(words);
-        if cursor == b"0" || keys.len() >= count || Instant::now() > deadline {
-            return Ok(keys);
-        }
-    }
+    })
 }
 
 /// Returns an error message if the replica has rejected commands from its primary. It then lacks
-/// those writes, which comparing a sample of keys could miss.
+/// those writes, which the comparison of values could miss.
 ///
 /// Redis 6.2 is exempt, because it is expected to reject one command: the one with which Holdfast
 /// replicates a consumer group's read counter. That version has no such counter, so nothing is
@@ -220,48 +152,15 @@ fn counts(a: &Facts, b: &Facts) -> String {
     )
 }
 
-/// Returns a key's type, size and part of its value, in a canonical order. Returns `None` if the
-/// key does not exist.
-fn value(peer: &mut Peer, key: &[u8]) -> Result<Option<Vec<Vec<u8>>>, PeerError> {
-    let kind = peer.call(&[b"TYPE".as_slice(), key])?;
-    let kind = kind.as_bytes().unwrap_or_default().to_vec();
-    let (size, part): (&[u8], &[&str]) = match kind.as_slice() {
-        b"none" => return Ok(None),
-        b"string" => (b"STRLEN", &["GETRANGE", "0", BYTES]),
-        b"list" => (b"LLEN", &["LRANGE", "0", ELEMENTS]),
-        b"zset" => (b"ZCARD", &["ZRANGE", "0", ELEMENTS, "WITHSCORES"]),
-        b"stream" => (b"XLEN", &["XRANGE", "-", "+", "COUNT", ELEMENTS]),
-        b"set" => (b"SCARD", &["SMEMBERS"]),
-        b"hash" => (b"HLEN", &["HGETALL"]),
-        JSON_TYPE => {
-            let text = peer.call(&[b"JSON.GET".as_slice(), key])?;
-            let text = text.as_bytes().unwrap_or_default().to_vec();
-            return Ok(Some(vec![kind, text]));
-        }
-        // For other module types, compare only the type name.
-        _ => return Ok(Some(vec![kind])),
-    };
-    let size = match peer.call(&[size, key])? {
-        Reply::Int(size) => size,
-        _ => 0,
-    };
-    let mut found = vec![kind, size.to_string().into_bytes()];
-    if let [command, rest @ ..] = part
-        && (!rest.is_empty() || size <= MEMBERS)
-    {
-        let mut args: Vec<&[u8]> = vec![command.as_bytes(), key];
-        args.extend(rest.iter().map(|word| word.as_bytes()));
-        let begin = found.len();
-        texts(&peer.call(&args)?, &mut found);
-        normalize(command, &mut found[begin..]);
-    }
-    Ok(Some(found))
-}
-
 /// Removes the differences between servers from the reply to `command`: the order of members and
 /// fields, and the notation and last digits of scores.
-fn normalize(command: &str, words: &mut [Vec<u8>]) {
+pub fn normalize(command: &str, words: &mut [Vec<u8>]) {
     match command {
+        "GETRANGE" => {
+            for value in words.iter_mut().filter(|it| it.starts_with(b"HYLL")) {
+                value.get_mut(HYPERLOGLOG_CACHE).unwrap_or_default().fill(0);
+            }
+        }
         "SMEMBERS" => words.sort_unstable(),
         "HGETALL" => words.as_chunks_mut::<2>().0.sort_unstable(),
         "ZRANGE" => {
@@ -276,17 +175,9 @@ fn normalize(command: &str, words: &mut [Vec<u8>]) {
     }
 }
 
-/// Compares two results of [`value`].
-fn is_same(a: &[Vec<u8>], b: &[Vec<u8>]) -> bool {
-    match (a, b) {
-        ([kind, a], [other, b]) if kind == JSON_TYPE && other == JSON_TYPE => is_same_json(a, b),
-        _ => a == b,
-    }
-}
-
 /// Compares JSON texts, ignoring the notation and the last digits of floating-point numbers, which
 /// RedisJSON parses inexactly.
-fn is_same_json(a: &[u8], b: &[u8]) -> bool {
+pub fn is_same_json(a: &[u8], b: &[u8]) -> bool {
     let is_numeral = |byte: &u8| b"0123456789.eE+-".contains(byte);
     let [a, b] = [a, b].map(|text| text.chunk_by(|a, b| is_numeral(a) == is_numeral(b)));
     let float = |run: &[u8]| {

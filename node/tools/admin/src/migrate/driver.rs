@@ -3,6 +3,7 @@
 use super::dialog::{Choice, describe, explain};
 use super::step::{self, Obstacle, Step, Wait};
 use super::switch::{COPIES_DIFFER, PAUSE};
+use super::values::Scan;
 use super::way_back::check_stream_format;
 use super::{Move, TRIES, clients};
 use crate::common::facts::{Facts, Role};
@@ -184,6 +185,7 @@ impl Move {
             ));
         }
         self.attach(to.keys_total() > 0)?;
+        self.scan = None;
         state.attachments += 1;
         state.copy = CopyWatch::new(self.timeout);
         Ok(Flow::Continue)
@@ -196,6 +198,7 @@ impl Move {
         from: &Facts,
         to: &Facts,
     ) -> Result<Flow, String> {
+        self.scan = None;
         let copying = state.copy.check(from, to, Instant::now());
         copying.map_err(|error| self.give_up(error))?;
         Ok(self.wait(&explain(wait, from, to)))
@@ -230,6 +233,9 @@ impl Move {
             }
             return Ok(self.wait(&format!("{} is writing its append-only file", to.place)));
         }
+        if self.compares && self.scan.is_none() {
+            return self.scan_values(from, to);
+        }
         if !state.is_approved {
             state.is_approved = self.approves_switch(from, to, behind)?;
             return Ok(Flow::continue_if(state.is_approved));
@@ -242,11 +248,34 @@ impl Move {
             state.may_spread = self.confirm_clients_use_target(from, to)?;
             return Ok(Flow::continue_if(state.may_spread));
         }
+        if self.compares && self.scan.is_none() && !to.has_diverged() {
+            return self.scan_values(from, to);
+        }
         if !state.is_approved {
             state.is_approved = self.approves_join(from, to)?;
             return Ok(Flow::continue_if(state.is_approved));
         }
         self.try_switch(state, &Step::Join, from, to)
+    }
+
+    fn scan_values(&mut self, from: &Facts, to: &Facts) -> Result<Flow, String> {
+        let (total, mut shown) = (from.keys_total(), Instant::now());
+        let scan = Scan::run(
+            [&mut self.from, &mut self.to],
+            [from, to],
+            true,
+            &mut |count| {
+                if shown.elapsed() >= POLL {
+                    shown = Instant::now();
+                    self.screen
+                        .progress(&format!("Comparing the values: {count} of {total} keys"));
+                }
+                !self.signals.have_come()
+            },
+        );
+        let failed = |e| format!("comparing failed: {e}. Clients still use {}", from.place);
+        self.scan = Some(scan.map_err(failed)?);
+        Ok(Flow::Continue)
     }
 
     fn try_switch(
@@ -258,7 +287,14 @@ impl Move {
     ) -> Result<Flow, String> {
         self.preflight_nodes(step, from, to)?;
         let promotes = *step != Step::Join;
-        match self.hand_over(promotes, to) {
+        let outcome = self.hand_over(promotes, to);
+        self.scan.take_if(|_| {
+            outcome
+                .as_ref()
+                .err()
+                .is_none_or(|it| it.starts_with(COPIES_DIFFER))
+        });
+        match outcome {
             Ok(()) => {
                 self.serving = Some(to.clone());
                 let any = match to.has_quorum && !to.is_clustered {
@@ -315,6 +351,9 @@ impl Move {
                 ));
             }
             self.note_role();
+            if !self.finishes {
+                self.keep_following(from, to);
+            }
             // If this fails, the pause expires on its own.
             let _ = clients::end_left_pause(&mut self.from, &self.name, PAUSE);
             state.is_noted = true;

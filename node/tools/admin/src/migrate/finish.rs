@@ -49,9 +49,17 @@ impl Move {
             });
         detached.map_err(|e| format!("{}: {e}", self.from.place))?;
         self.screen.line(&format!(
-            "{} is detached, and its writes are no longer replicated. Stop it.",
+            "{} is detached, and its writes are no longer replicated. Stop it, and disable its service.",
             self.from.place
         ));
+        // The switch may have saved its role as a replica.
+        if let Err(error) = self.from.forget_primary() {
+            self.screen.line(&format!(
+                "Warning: {} cannot write its configuration file: {error}. Remove any 'replicaof' \
+                 line before you start it again.",
+                self.from.place
+            ));
+        }
         Ok(())
     }
 

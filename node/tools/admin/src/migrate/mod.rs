@@ -60,9 +60,8 @@
 //! - **`to` restarts after the switch.** Its configuration file may still make it a replica of
 //!   `from`, because Sentinels write that into a replica's file. `to` must therefore rewrite the
 //!   file. If the setting is on its command line, the user must remove it.
-//! - **`from` restarts after the switch.** It becomes a primary again unless its configuration
-//!   makes it a replica, and remaining clients could write to it. `--finish` should therefore be
-//!   run soon.
+//! - **`from` restarts after the switch.** As a primary, it would accept the writes of remaining
+//!   clients. It must therefore rewrite its configuration file, or the user is warned.
 //! - **Clients still use `from`** when it is to be detached, and would write to it. Their
 //!   connections are closed, and `from` is detached only if none reconnects.
 //! - **`from` is Redis 6.2.** It cannot read Holdfast's RDB files, and discards its data when it
@@ -92,6 +91,7 @@ mod step;
 mod successor;
 mod switch;
 mod unsupported;
+mod values;
 mod way_back;
 
 use crate::common::command_line::environment;
@@ -143,6 +143,8 @@ struct Move {
     /// `--ignore-clients`: detaches a server even if clients still use it.
     ignores_clients: bool,
     compares: bool,
+    /// The comparison of the current copy's values, which the switch completes.
+    scan: Option<values::Scan>,
     /// Whether the new server must have an AOF if the old one does.
     needs_log: bool,
     ignores_maxmemory: bool,
@@ -179,6 +181,7 @@ impl Move {
             finishes: options.finish,
             ignores_clients: options.ignore_clients,
             compares: options.compare,
+            scan: None,
             needs_log: options.needs_log,
             ignores_maxmemory: options.ignore_maxmemory,
             may_evict: false,

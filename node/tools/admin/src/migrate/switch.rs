@@ -166,11 +166,11 @@ impl Move {
     /// # Errors
     /// Fails if the data differs or cannot be compared.
     fn compare(&mut self, facts: &[Facts; 2]) -> Result<(), String> {
-        if !self.compares {
+        let Some(scan) = self.scan.clone() else {
             return Ok(());
-        }
+        };
         let [from, to] = facts;
-        let verdict = compare::compare([&mut self.from, &mut self.to], [from, to]);
+        let verdict = compare::compare([&mut self.from, &mut self.to], [from, to], scan);
         match verdict.map_err(|e| format!("comparing failed: {e}"))? {
             Verdict::Equal(what) => self.screen.line(&format!("Equal: {what}.")),
             Verdict::Differs(what) => return Err(format!("{COPIES_DIFFER}: {what}")),
@@ -301,6 +301,34 @@ impl Move {
             ),
         };
         self.screen.line(&text);
+    }
+
+    /// Persists `from`'s role as a replica. After a restart as a primary, it would accept writes
+    /// that never reach `to`.
+    pub(super) fn keep_following(&mut self, from: &Facts, to: &Facts) {
+        // A durable server has its role in its log.
+        if from.has_quorum {
+            return;
+        }
+        let reason = if !from.reads_copies() {
+            "it could not load a new copy".to_owned()
+        } else if !to.has_quorum && !to.has_log {
+            // If both restarted, it would replace its own data by the stale data of `to`.
+            format!("{} has no append-only file", to.place)
+        } else {
+            match self.from.call(&["CONFIG", "REWRITE"]) {
+                Ok(_) => return self.screen.line(&format!(
+                    "{} has rewritten its configuration file, to remain a replica after a restart.",
+                    from.place
+                )),
+                Err(error) => error.to_string(),
+            }
+        };
+        self.screen.line(&format!(
+            "Warning: if {} restarts, it accepts writes that never reach {}. Its role as a replica \
+             was not saved ({reason}). Disable its service now, as with 'systemctl disable'.",
+            from.place, to.place
+        ));
     }
 }
 

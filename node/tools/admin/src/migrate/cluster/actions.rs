@@ -7,8 +7,10 @@ use super::view::View;
 use crate::common::facts::{Facts, Role};
 use crate::common::lease::Lease;
 use crate::common::peer::{Peer, PeerError};
-use crate::migrate::compare::{Verdict, compare, compare_totals};
+use crate::common::screen::Signals;
+use crate::migrate::compare::{Verdict, compare};
 use crate::migrate::options::Options;
+use crate::migrate::values::Scan;
 use crate::migrate::way_back::{Indexes, check_loadable, match_formats};
 use holdfast_ids::SlotSet;
 use holdfast_planner::cluster::short_id;
@@ -75,6 +77,7 @@ pub struct Actions<'a> {
     pub view: &'a View,
     pub options: &'a Options,
     pub lease: &'a Lease,
+    pub signals: &'a Signals,
 }
 
 impl Actions<'_> {
@@ -278,25 +281,28 @@ impl Actions<'_> {
         if !reaches(primary, replica)? {
             return Err(Failure::Behind(format!("{} is catching up", replica.place)));
         }
+        let mut scan = None;
+        if self.options.compare {
+            let facts = [own_facts(primary)?, own_facts(replica)?];
+            let (serves_values, goes_on) =
+                (!facts[1].has_quorum, &mut |_| !self.signals.have_come());
+            scan = Some(Scan::run(
+                [primary, replica],
+                facts.each_ref(),
+                serves_values,
+                goes_on,
+            )?);
+        }
         pause(primary, CATCH_UP_TIMEOUT)?;
         catch_up(primary, replica)?;
         let began = Instant::now();
         pause(primary, PAUSE)?;
         catch_up(primary, replica)?;
-        if !self.options.compare {
+        let Some(scan) = scan else {
             return Ok("only the replication offsets".into());
-        }
-        let facts = [own_facts(primary)?, own_facts(replica)?];
-        let verdict = match facts[1].has_quorum {
-            // A shard serves no values before it has the slots.
-            true => compare_totals([primary, replica], facts.each_ref())?.unwrap_or_else(|| {
-                Verdict::Equal(format!(
-                    "the replication offsets and the number of keys ({})",
-                    facts[0].keys_total()
-                ))
-            }),
-            false => compare([primary, replica], facts.each_ref())?,
         };
+        let facts = [own_facts(primary)?, own_facts(replica)?];
+        let verdict = compare([primary, replica], facts.each_ref(), scan)?;
         match verdict {
             Verdict::Equal(compared) => Ok(compared),
             Verdict::Differs(_) if began.elapsed() >= PAUSE => Err(Failure::Transient(

@@ -107,6 +107,7 @@ impl<'a> Driver<'a> {
                 view: &view,
                 options: self.options,
                 lease,
+                signals: self.signals,
             };
             let next = next_step(self.goal, &view);
             let age = outcome.observe(next.clone(), Instant::now());
