@@ -24,7 +24,7 @@ pub struct Record {
     pub index: u64,
     pub tag: Tag,
     /// The primary's Unix time when it logged the entry, unless it ran a version without commit
-    /// times. Times can decrease, as clocks do.
+    /// times. Times from earlier versions can decrease, as clocks do.
     pub time_ms: Option<u64>,
     pub body: Body,
     /// Marks the effects that no command asked for, such as expiry. Only the change stream uses

@@ -312,7 +312,11 @@ impl Timeline {
             into.largest_ms = into.largest_ms.max(earlier.largest_ms);
         };
         match self.skews.pop_if(|it| it.is_open) {
-            Some(earlier) => merge(&mut skew, earlier),
+            Some(earlier) => {
+                merge(&mut skew, earlier);
+                // The archiver's clock may have been ahead.
+                skew.period_ms[1] = read.unix_ms;
+            }
             None if skew.is_open => {}
             None => return,
         }

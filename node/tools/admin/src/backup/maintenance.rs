@@ -6,9 +6,10 @@ use super::output::{print, short};
 use super::session::{Session, stop_on_signals};
 use super::source::{self, Source, Topology};
 use crate::common::age::{now_ms, span};
+use crate::common::archive::AHEAD_MS_MAX;
 use crate::common::screen::{bytes, counted};
 use holdfast_archive::{Archive, Backup, Catalog, Chain, HEARTBEAT, Kind, Location, Retention};
-use holdfast_archive::{ChainState, Error as ArchiveError, Snapshot, format_time};
+use holdfast_archive::{ChainState, Error as ArchiveError, Jump, Snapshot, format_time};
 use holdfast_client::Reply;
 use holdfast_feed::Request;
 use std::collections::BTreeSet;
@@ -56,6 +57,27 @@ fn shards<'a>(catalog: &'a Catalog, backup: &Backup) -> Vec<&'a Chain> {
 
 fn has_continuous(backups: &[Backup]) -> bool {
     backups.iter().any(|it| it.kind == Kind::Continuous)
+}
+
+/// Describes the signs of wrong clocks.
+fn clock_warnings(catalog: &Catalog) -> Vec<String> {
+    let describe = |(shard, jump): (_, &Jump)| {
+        format!("the clock of shard {} {}", short(shard), jump.describe())
+    };
+    let mut warnings = Vec::from_iter(catalog.jumps().map(describe));
+    if catalog.backups.iter().any(|it| it.from_ms > it.until_ms) {
+        warnings.push(
+            "where FROM is after UNTIL, the clocks disagree, and no time can be restored".into(),
+        );
+    }
+    if catalog
+        .backups
+        .iter()
+        .any(|it| it.until_ms > now_ms() + AHEAD_MS_MAX)
+    {
+        warnings.push("a backup ends at a time that this machine's clock has not reached".into());
+    }
+    warnings
 }
 
 fn print_backups(catalog: &Catalog) {
@@ -110,18 +132,8 @@ fn print_backups(catalog: &Catalog) {
     for [from, until] in aborted.into_iter().map(|it| it.map(format_time)) {
         row("", &from, &until, "");
     }
-    for (shard, jump) in catalog.jumps() {
-        print(format!(
-            "\nWarning: the clock of shard {} {}.",
-            short(shard),
-            jump.describe()
-        ));
-    }
-    if catalog.backups.iter().any(|it| it.from_ms > it.until_ms) {
-        print(
-            "\nWarning: where FROM is after UNTIL, the clocks disagree. Only positions and the latest \
-             state\ncan be restored.",
-        );
+    for warning in clock_warnings(catalog) {
+        print(format!("\nWarning: {warning}."));
     }
     print(format!(
         "\n{}, {}. The newest ends {} ago.",
@@ -189,12 +201,11 @@ pub fn verify(location: &Location) -> Result<(), Error> {
     let catalog = archive.catalog();
     print_backups(catalog);
     let objects = counted(intact.objects, "object");
-    let is_inverted = catalog.backups.iter().any(|it| it.from_ms > it.until_ms);
-    print(match is_inverted || catalog.jumps().next().is_some() {
-        true => format!(
+    print(match clock_warnings(catalog).is_empty() {
+        true => format!("OK: verified the manifest and {objects}."),
+        false => format!(
             "The manifest and {objects} are intact, but a wrong clock prevents restores to some times."
         ),
-        false => format!("OK: verified the manifest and {objects}."),
     });
     Ok(())
 }

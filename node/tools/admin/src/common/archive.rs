@@ -10,6 +10,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_LAG_MS_MAX: u64 = 60_000;
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(200);
 
+/// A commit time that is further ahead of this machine's clock shows that one of them is wrong.
+pub const AHEAD_MS_MAX: u64 = 5000;
+
 /// The options for archives in S3.
 pub fn args() -> [Arg; 2] {
     [

@@ -3,12 +3,10 @@
 use super::options::Input;
 use super::point::{Plan, Point};
 use crate::common::age::{now_ms, span};
+use crate::common::archive::AHEAD_MS_MAX;
 use crate::common::screen::Screen;
 use holdfast_archive::format_time;
 use holdfast_replay::Summary;
-
-/// A commit time that is further ahead of this machine's clock shows that one of them is wrong.
-pub const AHEAD_MS_MAX: u64 = 5000;
 
 /// Refuses a time that does not select one position, or returns what `--damaged` accepts.
 fn accept(doubt: &str, input: &Input) -> Result<String, String> {

@@ -1,7 +1,7 @@
 //! Finds the logs in an archive that contain the requested point, and where to cut each of them.
 
-use super::clocks::AHEAD_MS_MAX;
 use crate::common::age::now_ms;
+use crate::common::archive::AHEAD_MS_MAX;
 use crate::common::damage;
 use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, SnapshotReader, Timeline};
 use holdfast_feed::Position;
