@@ -1,12 +1,16 @@
 //! Readers of the committed log. For each shard, an archiver and a client of the change stream
 //! follow the log during the faults. Afterwards, the data that each can reconstruct must match the
-//! digests that were sampled from the shard's members.
+//! digests that were sampled from the shard's members. The archivers' reads are also replayed into
+//! real archive writers, which compete for one bucket.
 
 mod archiver;
+mod bucket;
 pub mod digests;
 mod link;
 mod model;
+mod stored;
 mod subscriber;
+mod writers;
 
 use super::watch::Watch;
 use super::world::World;
@@ -127,7 +131,12 @@ pub async fn during(scenario: impl Future<Output = ()>, world: World, watch: Wat
     let digests = watch.digests();
     let restores = archiver::check(&run, &archives, &digests, root.derive("restores", 0));
     let copies = model::check(&run, streams, &digests);
-    for (what, result) in [("restores", restores), ("change stream", copies)] {
+    let stored = stored::check(&run, &archives, &digests, root.derive("bucket", 0));
+    for (what, result) in [
+        ("restores", restores),
+        ("stored archive", stored),
+        ("change stream", copies),
+    ] {
         match result {
             Ok(count) => world.note(format_args!("{what}: compared {count} times")),
             Err(error) => run.problem(format!("{what}: {error}")),

@@ -12,6 +12,7 @@ use holdfast_rdb::DumpCodec;
 use holdfast_replay::{Cut, History, MemoryHistory, Workspace, replay_shard, restore};
 use madsim::time::sleep;
 use std::io::Cursor;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,8 +21,10 @@ const RESTORES: usize = 3;
 
 /// A part of a shard's log without gaps.
 pub struct Archive {
-    history: MemoryHistory,
-    end: Position,
+    pub history: MemoryHistory,
+    pub end: Position,
+    /// The batches that make up `history`, each with the time from its request to its reply, in ms.
+    pub reads: Vec<(Batch, Range<u64>)>,
 }
 
 /// Returns the archives of a shard. Each gap starts a new one.
@@ -30,7 +33,7 @@ pub(super) async fn follow(run: Rc<Run>, shard: ShardId, mut rng: Rng) -> Vec<Ar
     let mut current: Option<Archive> = None;
     while !run.is_done("archiver", shard, current.as_ref().map(|it| it.end.index)) {
         if let Ok(link) = Link::any(&run, shard, &mut rng).await
-            && let Err(error) = extend(link, shard, &mut current, &mut rng).await
+            && let Err(error) = extend(&run, link, shard, &mut current, &mut rng).await
             && loses_position(&run, &error)
         {
             archives.extend(current.take());
@@ -41,17 +44,26 @@ pub(super) async fn follow(run: Rc<Run>, shard: ShardId, mut rng: Rng) -> Vec<Ar
 }
 
 async fn extend(
+    run: &Run,
     mut link: Link,
     shard: ShardId,
     current: &mut Option<Archive>,
     rng: &mut Rng,
 ) -> Result<(), FeedError> {
-    let Archive { history, end } = match current {
+    let Archive {
+        history,
+        end,
+        reads,
+    } = match current {
         Some(archive) => archive,
         None => {
             let history = link.snapshot(shard, rng.chance(0.5)).await?;
             let end = history.bases[0].position;
-            current.insert(Archive { history, end })
+            current.insert(Archive {
+                history,
+                end,
+                reads: Vec::new(),
+            })
         }
     };
     let mut snapshot = match rng.chance(0.1) {
@@ -64,7 +76,9 @@ async fn extend(
             block_ms: *rng.pick(&[0, 100]),
             bytes: *rng.pick(&[1, 2000, 1 << 20]),
         };
+        let asked_ms = run.world.now_us() / 1000;
         let batch = link.request(Request::Read(read), Batch::decode).await?;
+        reads.push((batch.clone(), asked_ms..run.world.now_us() / 1000));
         history.records.extend(batch.records);
         *end = batch.next;
         let newer = history.bases[history.bases.len() - 1].position.index + 1..=end.index;
@@ -96,7 +110,7 @@ pub fn empty_engine() -> Engine {
 }
 
 /// Returns a workspace that is so small that a replay needs several partitions.
-fn workspace() -> Workspace {
+pub(super) fn workspace() -> Workspace {
     Workspace::new(Cursor::new(Vec::new()), 200, || 0)
 }
 
@@ -122,7 +136,7 @@ pub(super) fn check(
     mut rng: Rng,
 ) -> Result<usize, String> {
     let mut compared = 0;
-    for Archive { history, end } in archives {
+    for Archive { history, end, .. } in archives {
         let bases = history.bases.iter().map(|base| base.position);
         let positions = bases.chain(history.records.iter().map(|it| it.end(end.shard)));
         let mut samples: Vec<_> = positions

@@ -1,0 +1,277 @@
+//! Two archivers that compete for one bucket. They replay the reads of a run into real [`Writer`]s,
+//! after the run, so that they add no network traffic. Each can crash, or stall while the other
+//! takes over.
+
+use super::archiver::Archive as Source;
+use crate::rng::Rng;
+use holdfast_archive::{ChainState, Claim, Error, Location, Mark, ReadTime, Retention};
+use holdfast_archive::{Snapshot, TAKEOVER_DELAY, Writer};
+use holdfast_feed::Batch;
+use holdfast_ids::ShardId;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+const HOUR_MS: i64 = 3_600_000;
+/// An archiver that reads this much later than the recorded read is catching up, and gets no marker.
+const STALE_MS: u64 = 1500;
+
+/// A clock that is far off for short periods. Servers keep their commit times in order, but
+/// archives of earlier versions have such times.
+#[derive(Default)]
+pub struct Clock {
+    /// The periods in real time, and the offset during each.
+    faults: Vec<(Range<u64>, i64)>,
+}
+
+impl Clock {
+    pub fn new(start_ms: u64, len_ms: u64, rng: &mut Rng) -> Clock {
+        let faults = (0..rng.below(3)).map(|_| {
+            let from_ms = start_ms + rng.below(len_ms + 1);
+            let offset_ms = HOUR_MS * rng.pick(&[-9000, -24, -1, 1, 24, 9000]);
+            (from_ms..from_ms + rng.range(100, 4000), offset_ms)
+        });
+        Clock {
+            faults: faults.collect(),
+        }
+    }
+
+    pub fn shown_ms(&self, real_ms: u64) -> u64 {
+        let fault = self.faults.iter().find(|it| it.0.contains(&real_ms));
+        let shown_ms = real_ms.saturating_add_signed(fault.map_or(0, |it| it.1));
+        shown_ms.max(1)
+    }
+
+    pub fn is_wrong(&self, real_ms: u64) -> bool {
+        self.shown_ms(real_ms) != real_ms
+    }
+}
+
+/// What the archivers share.
+pub struct Setting<'a> {
+    pub location: Location,
+    pub is_cluster: bool,
+    pub sources: &'a [Source],
+    pub clocks: BTreeMap<ShardId, Clock>,
+    /// The archivers' own clock, and the Unix time at which the monotonic one starts.
+    pub own_clock: Clock,
+    pub epoch_ms: u64,
+    pub retention: Option<Retention>,
+    /// The index in `sources` of each snapshot object.
+    pub origins: BTreeMap<String, usize>,
+}
+
+/// A chain that an archiver extends.
+struct Follower {
+    chain: u64,
+    source: usize,
+    /// The next of the source's reads, and that batch once an attempt to store it has failed.
+    read: usize,
+    pending: Option<Batch>,
+    /// The next of the source's snapshots.
+    base: usize,
+}
+
+#[derive(Default)]
+pub struct Archiver {
+    /// The claim, and when it was made.
+    claim: Option<(Claim, u64)>,
+    pub writer: Option<Writer>,
+    followers: BTreeMap<ShardId, Follower>,
+    pub stalled_until_ms: u64,
+}
+
+impl Archiver {
+    /// Does the work that is due. An error other than a fault of the bucket is a bug.
+    pub fn step(
+        &mut self,
+        setting: &mut Setting<'_>,
+        now_ms: u64,
+        rng: &mut Rng,
+    ) -> Result<(), Error> {
+        let result = match self.writer {
+            _ if now_ms < self.stalled_until_ms => Ok(()),
+            None => self.open(setting, now_ms, rng),
+            Some(_) => self.follow(setting, now_ms, rng),
+        };
+        match result {
+            Err(Error::Unavailable { .. }) => {}
+            Err(Error::Busy(_)) => *self = Archiver::default(),
+            other => return other,
+        }
+        Ok(())
+    }
+
+    fn open(&mut self, setting: &Setting<'_>, now_ms: u64, rng: &mut Rng) -> Result<(), Error> {
+        let (mut claim, since_ms) = match self.claim.take() {
+            Some(claim) => claim,
+            None => (Claim::new(&setting.location)?, now_ms),
+        };
+        // Runs are short, so the delay of a takeover passes in three seconds.
+        let waited = TAKEOVER_DELAY * (now_ms - since_ms) as u32 / 3000;
+        if !claim.is_granted(Duration::ZERO) {
+            claim.watch(waited)?;
+        }
+        if !claim.is_granted(waited) {
+            self.claim = Some((claim, since_ms));
+            return Ok(());
+        }
+        let writer = claim.into_writer(rng.u64())?;
+        writer.set_cluster(setting.is_cluster);
+        let chains = writer.view(|it| it.chains.clone());
+        for chain in chains.iter().filter(|it| it.state == ChainState::Following) {
+            let source = setting.origins[&chain.snapshots[0].object.name];
+            let Source { history, reads, .. } = &setting.sources[source];
+            let last = chain.snapshots[chain.snapshots.len() - 1]
+                .mark
+                .position
+                .index;
+            let follower = Follower {
+                chain: chain.id,
+                source,
+                read: reads.partition_point(|it| it.0.next.index <= chain.end.position.index),
+                pending: None,
+                base: history
+                    .bases
+                    .partition_point(|it| it.position.index <= last),
+            };
+            self.followers.insert(chain.shard, follower);
+        }
+        self.writer = Some(writer);
+        Ok(())
+    }
+
+    fn follow(
+        &mut self,
+        setting: &mut Setting<'_>,
+        now_ms: u64,
+        rng: &mut Rng,
+    ) -> Result<(), Error> {
+        let writer = self.writer.as_ref().expect("it is open");
+        for (at, source) in setting.sources.iter().enumerate() {
+            let shard = source.end.shard;
+            let current = self.followers.get(&shard);
+            let has_begun = source.reads.first().is_some_and(|it| it.1.end <= now_ms);
+            if has_begun && current.is_none_or(|it| it.source < at) {
+                if let Some(ended) = current {
+                    writer.close_chain(ended.chain);
+                }
+                let follower = Follower {
+                    chain: writer.start_chain(ChainState::Following, setting.mark(at, 0)),
+                    source: at,
+                    read: 0,
+                    pending: None,
+                    base: 0,
+                };
+                self.followers.insert(shard, follower);
+            }
+        }
+        for follower in self.followers.values_mut() {
+            follower.extend(writer, setting, now_ms)?;
+        }
+        writer.commit()?;
+        if rng.chance(0.15) {
+            if let Some(retention) = setting.retention {
+                let own_ms = setting.own_clock.shown_ms(setting.epoch_ms + now_ms);
+                writer.retain(retention, own_ms, || false)?;
+            }
+            writer.sweep(|| false)?;
+        }
+        Ok(())
+    }
+}
+
+impl Setting<'_> {
+    fn mark(&self, source: usize, base: usize) -> Mark {
+        let Source {
+            history,
+            reads,
+            end,
+        } = &self.sources[source];
+        let base = &history.bases[base];
+        // As `holdfast backup` does, date a snapshot without a time by the log after it.
+        let later = reads
+            .iter()
+            .map(|it| &it.0)
+            .filter(|it| it.next.index >= base.position.index);
+        let mut times_ms = Some(base.time_ms)
+            .filter(|ms| *ms != u64::MAX)
+            .into_iter()
+            .chain(later.filter_map(|it| it.complete_ms));
+        Mark {
+            position: base.position,
+            time_ms: times_ms
+                .next()
+                .map_or(0, |ms| self.clocks[&end.shard].shown_ms(ms)),
+            slots: base.slots.clone(),
+        }
+    }
+}
+
+impl Follower {
+    fn extend(
+        &mut self,
+        writer: &Writer,
+        setting: &mut Setting<'_>,
+        now_ms: u64,
+    ) -> Result<(), Error> {
+        let Source {
+            history,
+            reads,
+            end,
+        } = &setting.sources[self.source];
+        while let Some(base) = history.bases.get(self.base)
+            && base.position.index <= writer.view_chain(self.chain, |it| it.end.position.index)
+        {
+            let mut upload = writer.upload(self.chain, base.position, 0);
+            upload.write(&history.files[self.base])?;
+            // Each segment has at least one record, so none up to this one follows the snapshot.
+            let earlier = writer.view_chain(self.chain, |it| {
+                let after = history.records.iter().map(|record| record.index);
+                let after = after.filter(|index| {
+                    (base.position.index + 1..=it.end.position.index).contains(index)
+                });
+                it.next_segment
+                    .saturating_sub(after.count() as u64)
+                    .max(it.segments().start)
+            });
+            let snapshot = Snapshot {
+                object: upload.finish()?,
+                mark: setting.mark(self.source, self.base),
+                emptied: base.emptied.clone(),
+                segment: earlier,
+                log_bytes: 0,
+            };
+            setting
+                .origins
+                .insert(snapshot.object.name.clone(), self.source);
+            writer.add_snapshot(self.chain, snapshot);
+            self.base += 1;
+        }
+        let clock = &setting.clocks[&end.shard];
+        while let Some((batch, read_ms)) = reads.get(self.read).filter(|it| it.1.end <= now_ms) {
+            let batch = self.pending.take().unwrap_or_else(|| {
+                let mut batch = batch.clone();
+                for record in &mut batch.records {
+                    record.time_ms = record.time_ms.map(|ms| clock.shown_ms(ms));
+                }
+                let is_current = read_ms.end + STALE_MS > now_ms || self.read + 1 == reads.len();
+                batch.complete_ms = batch
+                    .complete_ms
+                    .filter(|_| is_current)
+                    .map(|ms| clock.shown_ms(ms));
+                batch
+            });
+            let time = ReadTime {
+                monotonic_ms: read_ms.clone(),
+                unix_ms: setting.own_clock.shown_ms(setting.epoch_ms + read_ms.end),
+            };
+            if let Err(error) = writer.append(self.chain, &batch, time) {
+                self.pending = Some(batch);
+                return Err(error);
+            }
+            self.read += 1;
+        }
+        Ok(())
+    }
+}
