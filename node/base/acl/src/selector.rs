@@ -42,10 +42,12 @@ struct KeyPattern {
 }
 
 impl KeyPattern {
-    fn describe(&self, out: &mut Vec<u8>) {
+    fn describe(&self, out: &mut Vec<u8>, is_last: bool) {
         let prefix: &[u8] = match (self.access.read, self.access.write) {
             (true, false) => b"%R~",
             (false, true) => b"%W~",
+            // `~*` means `allkeys`, which no pattern may follow.
+            _ if *self.pattern == *b"*" && !is_last => b"%RW~",
             _ => b"~",
         };
         out.extend_from_slice(prefix);
@@ -281,7 +283,8 @@ impl Selector {
         if row.is_subcommand {
             return Err(RuleError::FirstArgOfSubcommand);
         }
-        if first.is_empty() {
+        // The rule is kept as text, and must be one word in a file.
+        if first.is_empty() || has_space(first) || std::str::from_utf8(first).is_err() {
             return Err(RuleError::Syntax);
         }
         if row.subcommands.is_empty() {
@@ -330,7 +333,7 @@ impl Selector {
 
     /// Records a command rule and removes the earlier rules that it overrides.
     fn note_rule(&mut self, rule: &str, allow: bool) {
-        let rule = rule.to_lowercase();
+        let rule = rule.to_ascii_lowercase();
         self.rules.retain(|(_, known)| {
             let rest = known.strip_prefix(&rule);
             !rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('|'))
@@ -497,7 +500,7 @@ impl Selector {
         let mut text = Vec::new();
         for (i, key) in self.keys.iter().enumerate() {
             text.extend_from_slice(if i > 0 { b" " } else { b"" });
-            key.describe(&mut text);
+            key.describe(&mut text, i + 1 == self.keys.len());
         }
         text
     }

@@ -1,6 +1,6 @@
 //! The table of ACL users.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_engine::{Key, KeyFilter};
 
@@ -18,6 +18,12 @@ impl UserId {
 }
 
 const DEFAULT: &[u8] = b"default";
+
+/// Starts the rule in which [`Users::describe`] lists the deletions of a user's name. It has the
+/// form of a key pattern and is followed by `reset`, so that any release can read the line.
+const DELETIONS: &[u8] = b"~after-deletions:";
+/// For how many names without a user the deletions are remembered.
+const DELETED_NAMES_MAX: usize = 10_000;
 
 /// The channel patterns that remain for a user whose channel permissions were reduced.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +59,8 @@ pub struct Users {
     users: BTreeMap<UserId, User>,
     names: BTreeMap<Box<[u8]>, UserId>,
     next: u32,
+    /// See [`Users::set_deletions`].
+    deletions: BTreeMap<Box<[u8]>, Vec<u64>>,
     /// Whether new users may use all channels (`acl-pubsub-default`).
     all_channels: bool,
     /// Whether all users are unrestricted.
@@ -66,6 +74,7 @@ impl Users {
             users: BTreeMap::new(),
             names: BTreeMap::new(),
             next: 0,
+            deletions: BTreeMap::new(),
             all_channels,
             is_plain: true,
         };
@@ -180,17 +189,8 @@ impl Users {
         name: &[u8],
         description: &[u8],
     ) -> Result<Consequences, Vec<u8>> {
-        // A pattern inside a selector may end with `)`, but no other rule starts with `(`.
-        let mut rules = vec![b"reset".to_vec()];
-        for word in description.split(|c| *c == b' ') {
-            match rules.last_mut() {
-                Some(open) if open.starts_with(b"(") && !word.starts_with(b"(") => {
-                    open.push(b' ');
-                    open.extend_from_slice(word);
-                }
-                _ => rules.push(word.to_vec()),
-            }
-        }
+        let words = description.split(|c| *c == b' ');
+        let rules = join_described(std::iter::once(&b"reset"[..]).chain(words));
         let rules: Vec<&[u8]> = rules.iter().map(Vec::as_slice).collect();
         self.set(commands, name, &rules)
     }
@@ -282,6 +282,33 @@ impl Users {
         Some(id)
     }
 
+    /// Records identifiers for the past deletions of `name`. [`Users::describe`] passes them on, so
+    /// that a copy of this table can tell a new user of that name from a changed one.
+    pub fn set_deletions(&mut self, name: &[u8], deletions: Vec<u64>) {
+        if self.deletions.len() > self.names.len() + DELETED_NAMES_MAX {
+            self.deletions.retain(|it, _| self.names.contains_key(it));
+        }
+        if !deletions.is_empty() {
+            self.deletions.insert(name.into(), deletions);
+        }
+    }
+
+    /// Groups the words of a declaration into rules. A pattern that ends with `)` makes that
+    /// ambiguous, so the reading for which [`User::describe`] gives these words comes first.
+    fn read_rules(&self, commands: &impl Commands, words: &[&[u8]]) -> Result<Vec<Vec<u8>>, usize> {
+        let (usual, described) = (join_selectors(words), join_described(words.iter().copied()));
+        let is_exact = || {
+            let mut user = User::new(commands, b"", self.all_channels);
+            let mut rules = described.iter();
+            rules.all(|rule| user.set(commands, rule, self.all_channels).is_ok())
+                && user.describe() == words.join(&b' ')
+        };
+        match usual.as_ref() != Ok(&described) && is_exact() {
+            true => Ok(described),
+            false => usual,
+        }
+    }
+
     /// Adds a user from the arguments of a `user` configuration directive.
     ///
     /// # Errors
@@ -301,7 +328,7 @@ impl Users {
         if **name != *DEFAULT && self.names.contains_key(*name) {
             return wrong(RuleError::DuplicateUser.text(), name);
         }
-        let rules = match join_selectors(rules) {
+        let rules = match self.read_rules(commands, rules) {
             Ok(rules) => rules,
             Err(at) => return wrong("Unmatched parenthesis in acl selector", rules[at]),
         };
@@ -327,6 +354,7 @@ impl Users {
     ) -> Result<Consequences, FileError> {
         let mut errors = String::new();
         let mut read: BTreeMap<Box<[u8]>, User> = BTreeMap::new();
+        let mut deletions = Vec::new();
         for (at, line) in text.split(|c| *c == b'\n').enumerate() {
             let (line, at) = (line.trim_ascii(), at + 1);
             if line.is_empty() {
@@ -349,7 +377,9 @@ impl Users {
                 errors += &format!("WARNING: Duplicate user '{shown}' found on line {at}. ");
                 continue;
             }
-            let Ok(rules) = join_selectors(rules) else {
+            let (marks, rules) = split_deletions(rules);
+            deletions.push((*name, marks));
+            let Ok(rules) = self.read_rules(commands, rules) else {
                 errors += &format!("{file}:{at}: Unmatched parenthesis in selector definition.");
                 continue;
             };
@@ -383,6 +413,14 @@ impl Users {
         for name in before.iter().filter(|name| !read.contains_key(*name)) {
             all.gone.extend(self.delete(name));
         }
+        for (name, marks) in deletions {
+            let known = self.deletions.get(name).map_or(&[][..], Vec::as_slice);
+            let known: BTreeSet<&u64> = known.iter().collect();
+            if marks.iter().any(|it| !known.contains(it)) {
+                all.gone.extend(self.delete(name));
+            }
+            self.set_deletions(name, marks);
+        }
         for user in read.into_values() {
             let old = self.find(user.name()).map(|(_, old)| old);
             let channels = old.and_then(|old| narrowed(old, &user));
@@ -394,12 +432,54 @@ impl Users {
     }
 
     /// Formats all users as an ACL file.
-    pub fn describe(&self) -> Vec<u8> {
-        let lines = self
-            .iter()
-            .map(|user| [b"user ", user.name(), b" ", &user.describe(), b"\n"].concat());
-        lines.flatten().collect()
+    pub fn to_file(&self) -> Vec<u8> {
+        self.format(|_| None)
     }
+
+    /// Formats all users for a copy of this table. If a user has been deleted and created again
+    /// since the previous text, [`Users::load`] deletes and creates it too.
+    pub fn describe(&self) -> Vec<u8> {
+        self.format(|name| self.deletions.get(name))
+    }
+
+    fn format<'a>(&self, deletions: impl Fn(&[u8]) -> Option<&'a Vec<u64>>) -> Vec<u8> {
+        let line = |user: &User| {
+            let marks = deletions(user.name()).map_or(Vec::new(), |marks| {
+                let marks: Vec<String> = marks.iter().map(u64::to_string).collect();
+                [DELETIONS, marks.join(",").as_bytes(), b" reset "].concat()
+            });
+            [b"user ", user.name(), b" ", &marks, &user.describe(), b"\n"].concat()
+        };
+        self.iter().flat_map(line).collect()
+    }
+}
+
+/// Separates the [`DELETIONS`] rule, if there is one, from the other words of a user's line.
+fn split_deletions<'a>(words: &'a [&'a [u8]]) -> (Vec<u64>, &'a [&'a [u8]]) {
+    if let [first, b"reset", rest @ ..] = words
+        && let Some(marks) = first.strip_prefix(DELETIONS)
+    {
+        let marks = String::from_utf8_lossy(marks);
+        let marks = marks.split(',').filter_map(|it| it.parse().ok());
+        return (marks.collect(), rest);
+    }
+    (Vec::new(), words)
+}
+
+/// Groups the words of [`User::describe`] into rules. A pattern inside a selector may end with `)`,
+/// but the selectors come last, and no other rule starts with `(`.
+fn join_described<'a>(words: impl Iterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
+    let mut rules: Vec<Vec<u8>> = Vec::new();
+    for word in words {
+        match rules.last_mut() {
+            Some(open) if open.starts_with(b"(") && !word.starts_with(b"(") => {
+                open.push(b' ');
+                open.extend_from_slice(word);
+            }
+            _ => rules.push(word.to_vec()),
+        }
+    }
+    rules
 }
 
 fn default_user(commands: &impl Commands) -> User {

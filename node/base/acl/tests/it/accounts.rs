@@ -258,3 +258,45 @@ fn log_groups_matching_events_newest_first() {
     log.add(event("c"), 62_001, 5);
     assert_eq!(log.entries().next().map(|e| e.id), Some(7));
 }
+
+#[test]
+fn accepted_rules_can_be_written_and_read_back() {
+    let table = Table::new();
+    for rules in [
+        &["on", "(~totals:(eu) +get)"][..],
+        &["(&news) +get)", "(~a) ~b) +set)"],
+        &["(~a) +get|0)"],
+        &["~(a", "+get|x)"],
+        &["%R~*", "~b", "%W~*"],
+    ] {
+        let mut users = Users::new(&table, false);
+        let rules: Vec<&[u8]> = rules.iter().map(|it| it.as_bytes()).collect();
+        users.set(&table, b"u", &rules).expect("valid rules");
+        let text = format!("u {}", shown(&users));
+        let words: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
+        let [mut loaded, mut configured] = [(); 2].map(|()| Users::new(&table, false));
+        loaded.load(&table, "f", &users.to_file()).expect(&text);
+        configured.configure(&table, &words).expect(&text);
+        assert_eq!(loaded.find(b"u"), users.find(b"u"), "{text}");
+        assert_eq!(configured.find(b"u"), users.find(b"u"), "{text}");
+    }
+    for rule in [&b"+get|a b"[..], b"+get|a\nuser", b"+get|\xff"] {
+        let set = Users::new(&table, false).set(&table, b"u", &[rule]);
+        assert!(set.is_err(), "{rule:?}");
+    }
+}
+
+#[test]
+fn a_copy_deletes_a_user_whose_name_was_used_again() {
+    let table = Table::new();
+    let [mut users, mut copy] = [(); 2].map(|()| Users::new(&table, false));
+    set(&mut users, &table, "on >a").expect("valid rules");
+    copy.load(&table, "f", &users.describe()).expect("its text");
+    for (deletions, is_new) in [(vec![7], true), (vec![7], false), (vec![3, 7], true)] {
+        let (id, _) = copy.find(b"u").expect("the user");
+        users.set_deletions(b"u", deletions);
+        let loaded = copy.load(&table, "f", &users.describe()).expect("its text");
+        assert_eq!(loaded.gone, Vec::from_iter(is_new.then_some(id)));
+        assert_eq!(copy.to_file(), users.to_file());
+    }
+}
