@@ -385,7 +385,7 @@ requests! { ex:
         ex.restore_settings(feed, state)
     }
     SetSettingsStanding(standing: Standing) -> () { ex.set_settings_standing(standing) }
-    MergeSettings(map: shared_settings::Map) -> () { ex.merge_settings(map) }
+    MergeSettings(map: shared_settings::Received) -> () { ex.merge_settings(map) }
     ExecuteChange(change: Change) -> Outcome { ex.execute_change(&change) }
     FinishChange(token: DeferredToken, outcome: Outcome) -> () { ex.finish_change(token, &outcome) }
 

@@ -85,6 +85,10 @@ impl Executor {
         if !executor.core.config.get("aclfile").is_empty() {
             executor.access.load_users(&executor.core)?;
         }
+        // Replicated users may still change the password, and are checked when they are applied.
+        if !executor.core.config.replicates_settings() {
+            (executor.access).warn_of_unused_passwords(&executor.core.config);
+        }
         // Until the Raft log is open, use a placeholder journal that refuses data commands. A
         // witness (a voter without data) does not need one, since it loads no keys.
         if executor.core.settings.mode.is_durable() && !executor.core.config.yes("witness") {

@@ -8,7 +8,7 @@ use super::Replicator;
 use super::exchange::{EXCHANGE_LIMIT, Exchanges, Session};
 use holdfast_executor::mailbox::ExecutorGone;
 use holdfast_executor::requests::{ExecuteChange, FinishChange};
-use holdfast_executor::shared_settings::Outcome;
+use holdfast_executor::shared_settings::{Outcome, UNCERTAIN};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{Group, spawn};
 use std::collections::BTreeSet;
@@ -20,8 +20,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const NO_QUORUM: &str = "This node cannot reach a quorum, or is still starting; nothing was \
     changed. To change only this node, first run CONFIG SET replicate-settings no";
-const UNCERTAIN: &[u8] = b"-UNCERTAIN The change is in effect on this node, but a quorum has not \
-    saved it. Repeat the command\r\n";
 
 impl Replicator {
     pub(super) async fn serve_changes(self: Arc<Self>) -> Result<(), ExecutorGone> {
@@ -38,7 +36,10 @@ impl Replicator {
                     "LOADING"
                 };
                 for change in changes {
-                    let reply = format!("-{code} {NO_QUORUM}\r\n").into_bytes();
+                    let reply = match change.is_executed() {
+                        true => UNCERTAIN.to_vec(),
+                        false => format!("-{code} {NO_QUORUM}\r\n").into_bytes(),
+                    };
                     self.executor
                         .run_now(FinishChange(
                             change.token,

@@ -3,7 +3,7 @@
 use super::Replicator;
 use super::wire::{self, Kind};
 use holdfast_executor::requests::MergeSettings;
-use holdfast_executor::shared_settings::Map;
+use holdfast_executor::shared_settings::Received;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log::{Carried, Links, RaftServer, spawn};
 use std::io;
@@ -119,12 +119,12 @@ impl Replicator {
         }
     }
 
-    async fn merge(&self, map: Map) -> io::Result<()> {
-        if map.is_empty() {
+    async fn merge(&self, received: Received) -> io::Result<()> {
+        if received.map.is_empty() {
             return Ok(());
         }
         self.executor
-            .run(MergeSettings(map))
+            .run(MergeSettings(received))
             .await
             .map_err(io::Error::other)
     }

@@ -5,10 +5,11 @@
 //! kind 1 | sender 20 | digest of its map 20 | length 4, big-endian | its map, or nothing
 //! ```
 
-use holdfast_executor::shared_settings::{MAP_BYTES_MAX, Map, Snapshot};
+use holdfast_executor::shared_settings::{MAP_BYTES_MAX, Received, Snapshot};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::Carried;
 use std::io;
+use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The limit for a message or the file. It leaves room for quoting, versions and deletions.
@@ -34,7 +35,7 @@ pub struct Message {
     pub kind: Kind,
     pub sender: NodeId,
     pub digest: [u8; 20],
-    pub map: Map,
+    pub map: Received,
 }
 
 pub async fn send(
@@ -44,7 +45,8 @@ pub async fn send(
     snapshot: &Snapshot,
     with_map: bool,
 ) -> io::Result<()> {
-    let map = if with_map { snapshot.map_text() } else { "" };
+    let map = with_map.then(|| snapshot.message(Instant::now()));
+    let map = map.unwrap_or_default();
     let len = u32::try_from(map.len()).map_err(io::Error::other)?;
     let parts = [
         &[kind as u8][..],
@@ -76,7 +78,7 @@ pub async fn receive(stream: &mut Carried) -> io::Result<Message> {
     let mut text = vec![0; len as usize];
     stream.read_exact(&mut text).await?;
     let text = String::from_utf8(text).map_err(|_| malformed())?;
-    let map = Map::decode(text.lines()).ok_or_else(malformed)?;
+    let map = Received::decode(text.lines()).ok_or_else(malformed)?;
     Ok(Message {
         kind,
         sender,

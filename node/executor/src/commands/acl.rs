@@ -133,30 +133,10 @@ fn load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     ex.change_settings(id, Verb::LoadUsers, argv);
 }
 
-/// Executes `ACL LOAD` on this node.
-pub(super) fn load_users(ex: &mut Executor, id: ConnId) -> Result<(), String> {
-    let is_protected = ex.replicates_settings() && !ex.access.needs_no_login();
-    let default = ex.access.users.default_user().describe();
-    let loaded = ex.access.load_users(&ex.core);
-    let consequences = loaded.map_err(|reason| format!("ERR {reason}"))?;
-    // One node's file may predate the password, and must not open all nodes.
-    if is_protected && ex.access.needs_no_login() {
-        let restored = ex.access.users.replace(ex.core.table, b"default", &default);
-        debug_assert!(restored.is_ok());
-        tracing::warn!(
-            "The ACL file has no password for the default user, which therefore stays unchanged. \
-             To remove its password, run ACL SETUSER default nopass"
-        );
-    }
-    ex.access
-        .after_users_change(&mut ex.core, Some(id), &consequences);
-    Ok(())
-}
-
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     match ex.access.save_users(&ex.core) {
         Ok(()) => {
-            ex.note_users_file();
+            ex.note_saved_users();
             write::ok(ex.core.out(id));
         }
         Err(reason) => ex.core.reply_error(id, &format!("ERR {reason}")),

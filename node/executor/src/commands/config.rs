@@ -100,7 +100,6 @@ pub(super) fn set_directives(
             ex.core.config = new;
             ex.apply_config();
             ex.access.take_settings(&ex.core, &names);
-            ex.note_set_passwords(&names);
             ex.take_log_settings(&names);
             ex.core.host.configure_log(&ex.core.config);
             for text in names.iter().filter_map(|n| ex.core.config.idle_warning(n)) {
@@ -258,12 +257,9 @@ pub(super) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
         Err(e) => return Err(e),
     };
-    let before = ex
-        .replicates_settings()
-        .then(|| ex.read_file_values())
-        .flatten();
-    let users = ex.users_to_write(&old, before.as_ref());
-    let new = ex.keep_credentials(&old, ex.core.config.rewritten(&old, all, &users));
+    let before = ex.read_files();
+    let (config, users) = ex.credentials_to_write(&old, before.as_ref());
+    let new = config.rewritten(&old, all, &users);
     ex.core.host.replace_file(path, new.as_bytes())?;
     ex.core.config.note_file();
     // The command line overrides the file at the next start.

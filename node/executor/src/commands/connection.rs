@@ -77,7 +77,7 @@ fn authenticate(
     match local.or(remote.filter(|_| verdict == Some(Verdict::Accepted))) {
         Some(user) => {
             let hash = || local.map(|_| PasswordHash::of(password));
-            let login = || Box::new((hash(), ex.core.now.unix_ms()));
+            let login = || Box::new((hash(), ex.core.now.mono_ms()));
             // Other nodes log in with their keys, which are not passwords of the user.
             let is_client = ex
                 .access
@@ -85,6 +85,7 @@ fn authenticate(
                 .get(user)
                 .is_some_and(|it| it.name() == name);
             let login = (is_client && ex.replicates_settings()).then(login);
+            ex.note_password(name, password);
             let c = &mut ex.core.conns[id];
             c.auth.log_in(user);
             c.auth.login = login;

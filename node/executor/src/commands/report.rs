@@ -75,7 +75,7 @@ impl Executor {
             permissions: self.access.permission_digests(&self.core).clone(),
             tls_error: self.reporting.tls_error.clone(),
             unsaved: unsaved(self),
-            stale_passwords: Vec::new(),
+            stale_passwords: self.stale_passwords(),
             local_users: local_users(self),
             is_maxmemory_shared: self
                 .replicates_settings()

@@ -2,21 +2,25 @@
 //! [replicated map](crate::shared_settings).
 
 use super::{acl, config};
+use crate::connection::deferred_transaction::InTurn;
 use crate::connection::{Close, ConnId, State};
 use crate::core::control::DeferredToken;
 use crate::executor::Executor;
 use crate::shared_settings::{
-    Change, Entry, MAP_BYTES_MAX, Outcome, Subject, Verb, node_login, user_key, values_of,
+    Change, Entry, Intent, MAP_BYTES_MAX, Outcome, UNCERTAIN, UserChange, Verb, node_login,
+    user_key,
 };
 use holdfast_acl::PasswordHash;
 use holdfast_config::{DIRECTIVES, is_replicated, lookup};
 use holdfast_resp::write;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 /// How many different commands per user are recognized when they are repeated.
 const COMMANDS_MAX: usize = 8;
 /// Limits the commands that wait for the control thread. Their clients may have disconnected.
 const WAITING_MAX: usize = 10_000;
+/// How many deletions of one command are recorded before the size of the map is checked.
+const DELETIONS_PER_CHECK: usize = 1000;
 
 /// Returns the main names of the directives in a `CONFIG SET` that apply to all nodes.
 fn shared_directives(argv: &[&[u8]]) -> Vec<&'static str> {
@@ -41,31 +45,61 @@ impl Executor {
     }
 
     /// Handles a client's command. One that concerns all nodes goes through the control thread,
-    /// except in a transaction, which cannot wait: its changes spread in the background.
+    /// except in a transaction, which is atomic: see [`Executor::confirm_transaction`].
     pub(super) fn change_settings(&mut self, id: ConnId, verb: Verb, argv: &[&[u8]]) {
         let is_shared = self.replicates_settings()
             && (verb != Verb::SetConfig || !shared_directives(argv).is_empty());
-        let waits = is_shared && !self.core.is_executing_transaction();
-        if let Some(feed) = self.shared_settings.feed.as_ref().filter(|_| waits) {
+        if let Some(feed) = self.shared_settings.feed.as_ref().filter(|_| is_shared) {
             if feed.waiting() >= WAITING_MAX {
                 return self
                     .core
                     .reply_error(id, "TRYAGAIN Too many changes of settings are waiting");
             }
-            let token = self.core.await_answer(id);
-            let argv = argv.iter().map(|word| Box::from(*word)).collect();
-            return feed.request(Change { token, verb, argv });
+            if !self.core.is_executing_transaction() {
+                let token = self.core.await_answer(id);
+                let argv = argv.iter().map(|word| Box::from(*word)).collect();
+                return feed.request(Change { token, verb, argv });
+            }
         }
         match self.run_change(id, verb, argv) {
-            Ok(reply) => self.core.out(id).extend_from_slice(&reply),
+            Ok(reply) => {
+                self.shared_settings.is_unconfirmed |= is_shared;
+                self.core.out(id).extend_from_slice(&reply);
+            }
             Err(error) => self.core.reply_error(id, &error),
         }
+    }
+
+    /// Holds the reply of a transaction that has just changed the map until a quorum has saved it.
+    #[cold]
+    pub(crate) fn confirm_transaction(&mut self, id: ConnId) {
+        let (Some(feed), Some(c)) = (&self.shared_settings.feed, self.core.conns.get_mut(id))
+        else {
+            return;
+        };
+        // The log needs the reply to a forwarded write at once, to repeat it after a failover.
+        let is_logged = c.is_forwarded_client() && self.core.current.depends().wrote;
+        if is_logged || c.close == Close::Now {
+            return;
+        }
+        let closes = std::mem::replace(&mut c.close, Close::Open) == Close::AfterReplies;
+        c.in_turn = Some(Box::new(InTurn {
+            queue: VecDeque::new(),
+            earlier: 0..0,
+            begun: Default::default(),
+            depends: Default::default(),
+            lost: None,
+        }));
+        let (token, verb) = (self.core.await_answer(id), Verb::Confirm);
+        self.shared_settings.confirming.insert(token.seq, closes);
+        let argv = Default::default();
+        feed.request(Change { token, verb, argv });
     }
 
     /// Executes a command that has waited for a quorum, unless its client has been closed.
     pub(crate) fn execute_change(&mut self, change: &Change) -> Outcome {
         let (id, mut outcome) = (change.token.conn, Outcome::default());
-        if !self.awaits_change(change.token) {
+        if change.is_executed() || !self.awaits_change(change.token) {
             return outcome;
         }
         let close = self.core.conns[id].close;
@@ -85,10 +119,21 @@ impl Executor {
 
     /// Replies to a command that went through the control thread.
     pub(crate) fn finish_change(&mut self, token: DeferredToken, outcome: &Outcome) {
-        if outcome.closes && self.awaits_change(token) {
+        let (mut reply, mut closes) = (&outcome.reply[..], outcome.closes);
+        let is_awaited = self.awaits_change(token);
+        if let Some(has_lost_access) = self.shared_settings.confirming.remove(&token.seq) {
+            if is_awaited
+                && !reply.is_empty()
+                && let Some(whole) = &mut self.core.conns[token.conn].in_turn
+            {
+                whole.lost = Some(UNCERTAIN);
+            }
+            (reply, closes) = (&[], has_lost_access);
+        }
+        if closes && is_awaited {
             self.core.close_client(token.conn, Close::AfterReplies);
         }
-        self.on_deferred_reply(token.conn, token.seq, &outcome.reply);
+        self.on_deferred_reply(token.conn, token.seq, reply);
     }
 
     fn awaits_change(&self, token: DeferredToken) -> bool {
@@ -105,11 +150,7 @@ impl Executor {
         match verb {
             Verb::SetUser => {
                 self.check_room(argv)?;
-                let (key, digest) = (user_key(argv[2]), command_digest(argv));
-                let entry = self.shared_settings.state.map.get(&key);
-                let is_repeated = entry.is_some_and(|it| it.commands.contains(&digest));
-                acl::set_user(self, id, argv, is_repeated)?;
-                self.record_user(argv[2], Some(digest), false);
+                self.set_and_record_user(id, argv)?;
             }
             Verb::DeleteUsers => {
                 self.check_room(argv).or_else(|full| {
@@ -119,12 +160,19 @@ impl Executor {
                 reply.clear();
                 write::int(&mut reply, acl::delete_users(self, id, &argv[2..])?);
                 // A user that is unknown here may exist in another node's file.
-                for name in &argv[2..] {
-                    self.record_user(name, None, false);
+                for names in argv[2..].chunks(DELETIONS_PER_CHECK) {
+                    for name in names {
+                        self.record_user(name, UserChange::default());
+                    }
+                    self.compact_settings(false);
                 }
             }
-            Verb::LoadUsers => self.load_and_record_users(id)?,
+            Verb::LoadUsers => self.load_acl_file(id).map_err(|it| format!("ERR {it}"))?,
             Verb::SetConfig => self.set_and_record_directives(id, argv)?,
+            Verb::Confirm => {}
+        }
+        if verb != Verb::SetConfig || shared_directives(argv).contains(&"requirepass") {
+            self.revoke_removed_nodes();
         }
         self.publish_settings();
         Ok(reply)
@@ -133,9 +181,9 @@ impl Executor {
     fn check_room(&self, argv: &[&[u8]]) -> Result<(), String> {
         let added: usize = argv.iter().map(|word| word.len()).sum();
         let state = &self.shared_settings.state;
-        match self.replicates_settings()
-            && state.map.bytes() + state.early.bytes() + added > MAP_BYTES_MAX
-        {
+        // The deletions among the early changes are never forgotten.
+        let early = state.early.bytes() + state.early.keys().map(Vec::len).sum::<usize>();
+        match self.replicates_settings() && state.map.bytes() + early + added > MAP_BYTES_MAX {
             true => Err(format!(
                 "ERR Replicated users and settings are limited to {MAP_BYTES_MAX} bytes"
             )),
@@ -143,19 +191,37 @@ impl Executor {
         }
     }
 
-    fn load_and_record_users(&mut self, id: ConnId) -> Result<(), String> {
-        let before = values_of(&self.core.config, &self.access.users);
-        acl::load_users(self, id)?;
-        let after = values_of(&self.core.config, &self.access.users);
-        for key in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
-            if let Subject::User(name) = Subject::of(key)
-                && before.value(key) != after.value(key)
-            {
-                self.record_user(name, None, false);
-            }
+    fn describe_user(&self, name: &[u8]) -> Option<Vec<u8>> {
+        self.access.users.find(name).map(|(_, it)| it.describe())
+    }
+
+    fn set_and_record_user(&mut self, id: ConnId, argv: &[&[u8]]) -> Result<(), String> {
+        let (name, rules, digest) = (argv[2], &argv[3..], command_digest(argv));
+        let (before, mut commands) = (self.describe_user(name), self.commands_of(name));
+        acl::set_user(self, id, argv, commands.contains(&digest))?;
+        commands.retain(|it| *it != digest);
+        commands.insert(0, digest);
+        commands.truncate(COMMANDS_MAX);
+        let change = UserChange {
+            before,
+            after: self.describe_user(name),
+            intent: Intent::of(rules),
+            has_grace: false,
+            commands,
+        };
+        self.record_user(name, change);
+        for password in rules.iter().filter_map(|it| it.strip_prefix(b">")) {
+            self.note_password(name, password);
         }
-        self.note_users_file();
         Ok(())
+    }
+
+    /// Returns the digests of the latest `ACL SETUSER` commands for a user.
+    fn commands_of(&self, name: &[u8]) -> Vec<u32> {
+        let entry = self.shared_settings.state.map.get(&user_key(name));
+        let commands =
+            entry.map(|it| &it.commands[..it.commands.len() - usize::from(it.has_stamped())]);
+        commands.unwrap_or_default().to_vec()
     }
 
     fn set_and_record_directives(&mut self, id: ConnId, argv: &[&[u8]]) -> Result<(), String> {
@@ -163,19 +229,21 @@ impl Executor {
         if !names.is_empty() {
             self.check_room(argv)?;
         }
+        let before = self.describe_user(b"default");
         config::set_for_client(self, id, argv)?;
         for name in names {
             if name == "requirepass" {
-                self.record_user(b"default", None, true);
+                let change = UserChange {
+                    before: before.clone(),
+                    after: self.describe_user(b"default"),
+                    intent: Intent::of(&[b"resetpass"]),
+                    has_grace: true,
+                    commands: self.commands_of(b"default"),
+                };
+                self.record_user(b"default", change);
             } else {
                 let value = Some(self.core.config.get(name).into());
-                self.record_setting(
-                    name.into(),
-                    Entry {
-                        value,
-                        ..Entry::default()
-                    },
-                );
+                self.record_setting(name.into(), Entry::unversioned(value));
             }
         }
         if !was_replicating {
@@ -184,42 +252,41 @@ impl Executor {
         Ok(())
     }
 
-    /// Records the current rules of a user, or its deletion.
-    fn record_user(&mut self, name: &[u8], command: Option<u32>, has_grace: bool) {
+    /// Records a change that a command has made to a user on this node.
+    pub(super) fn record_user(&mut self, name: &[u8], change: UserChange) {
         if name == b"default" {
             self.access.end_grace();
         }
-        if !self.replicates_settings() {
-            return;
+        let (shared, key) = (&self.shared_settings, user_key(name));
+        let has_fetched = shared.state.map.get(&key).is_some_and(Entry::has_stamped);
+        if self.replicates_settings() && (shared.standing.is_attached || has_fetched) {
+            return self.share_user(name, change);
         }
-        let key = user_key(name);
-        let value = self.access.users.find(name).map(|(_, it)| it.describe());
-        let old = self
-            .shared_settings
-            .state
-            .map
-            .get(&key)
-            .filter(|_| value.is_some());
-        let earlier = old
-            .iter()
-            .flat_map(|it| &it.commands)
-            .copied()
-            .filter(|it| Some(*it) != command);
-        let commands = command
-            .into_iter()
-            .chain(earlier)
-            .take(COMMANDS_MAX)
-            .collect();
-        self.record_setting(
-            key,
-            Entry {
-                version: 0,
-                value,
-                has_grace,
-                commands,
-            },
-        );
-        self.revoke_removed_nodes();
+        if change.after.is_none() && shared.feed.is_some() {
+            let deletion = self.core.host.seed();
+            self.access.users.set_deletions(name, vec![deletion]);
+        }
+        let entry = Entry {
+            version: 0,
+            value: change.after,
+            has_grace: change.has_grace,
+            commands: change.commands,
+        };
+        self.record_setting(key, entry);
+    }
+
+    /// Adds a change of a user to the map, with the revocations that it implies.
+    pub(super) fn share_user(&mut self, name: &[u8], change: UserChange) {
+        let (shared, exists) = (&mut self.shared_settings, change.after.is_some());
+        let (map, random) = (&mut shared.state.map, self.core.host.seed());
+        let keys = map.change_user(name, change, shared.writer, random);
+        if exists {
+            let now_ms = self.core.now.mono_ms() as i64;
+            shared
+                .revoked_at
+                .extend(keys.into_iter().map(|it| (it, now_ms)));
+            self.access.users.set_deletions(name, map.deletions(name));
+        }
     }
 
     /// Revokes the keys of nodes that have left, so that a new password also locks those out. A

@@ -11,7 +11,7 @@ pub struct Auth {
     authenticated: bool,
     /// Whether the client has ever been authenticated.
     was_authenticated: bool,
-    /// With replicated users, the password of the login and its Unix time in milliseconds.
+    /// With replicated users, the password of the login and its monotonic time in milliseconds.
     /// An LDAP login has no password here.
     pub(crate) login: Option<Box<(Option<PasswordHash>, u64)>>,
     /// The LDAP login in progress.

@@ -99,6 +99,7 @@ impl Executor {
             .transaction
             .begin_exec(multi.queue.len());
         self.core.fx.begin_unit();
+        self.shared_settings.is_unconfirmed = false;
         let queue = self.continue_transaction(id, std::mem::take(&mut multi.queue));
         if self.scripts.is_paused() {
             return;
@@ -106,6 +107,9 @@ impl Executor {
         // Ending the transaction may have added an `EXEC` after its writes in the log. The reply
         // must wait until that is committed too.
         self.core.settle_unit();
+        if self.shared_settings.is_unconfirmed {
+            self.confirm_transaction(id);
+        }
         if let Some(logged) = self.large_writes.executing() {
             logged.queue = queue;
         }

@@ -449,20 +449,44 @@ impl Access {
         Logins(users.chain(nodes).collect())
     }
 
-    /// Loads the users from `aclfile`.
+    /// Loads the users from `aclfile`. See [`read_users`].
     ///
     /// # Errors
     /// Fails if no ACL file is configured, or it is unreadable or invalid.
     pub(crate) fn load_users(&mut self, core: &Core) -> Result<Consequences, String> {
-        let name = acl_file(core)?;
-        let text = core
-            .host
-            .read_file(&core.config.home_path(&name))
-            .map_err(|e| format!("Error loading ACLs, opening file '{name}': {e}"))?;
-        let text =
-            plain_text(&text).map_err(|e| format!("Error loading ACLs from '{name}': {e}"))?;
-        let loaded = self.users.load(core.table, &name, text);
-        loaded.map_err(|error| error.0)
+        read_users(core, &core.config, &mut self.users).map(|it| it.consequences)
+    }
+
+    /// Returns whether a client that logs in as `name` must present a password, and may use this
+    /// one.
+    pub(crate) fn enforces(&self, name: &[u8], password: &str) -> bool {
+        self.users.find(name).is_some_and(|(_, user)| {
+            !user.needs_no_password() && user.accepts(&PasswordHash::of(password.as_bytes()))
+        })
+    }
+
+    /// Logs a warning for each password in the configuration that is not in effect.
+    pub(crate) fn warn_of_unused_passwords(&self, config: &Config) {
+        if let Some(line) = config.doubtful_comment() {
+            tracing::warn!(
+                "Line {line} of 'requirepass-file' starts with #, so it is a comment and not a \
+                 password"
+            );
+        }
+        let passwords = config.default_passwords();
+        if passwords.iter().any(|it| !self.enforces(b"default", it)) {
+            let (name, effect) = (
+                directive_for(config, "requirepass"),
+                match self.needs_no_login() {
+                    true => "clients need no password",
+                    false => "it does not admit clients",
+                },
+            );
+            tracing::warn!(
+                "The password in '{name}' is not in effect, and {effect}. A 'user default' line or \
+                 a command has changed the default user"
+            );
+        }
     }
 
     /// Saves the users to `aclfile`.
@@ -471,7 +495,7 @@ impl Access {
     /// Returns the error text for the client. The details are logged.
     pub(crate) fn save_users(&self, core: &Core) -> Result<(), String> {
         let name = acl_file(core)?;
-        let text = self.users.describe();
+        let text = self.users.to_file();
         core.host
             .replace_file(&core.config.home_path(&name), &text)
             .map_err(|e| {
@@ -483,16 +507,17 @@ impl Access {
 
     /// Returns the users as configuration file lines, or nothing if `aclfile` is set. The default
     /// user is omitted if `requirepass` fully describes it.
-    pub(crate) fn user_lines(&self, core: &Core) -> Vec<String> {
-        if !core.config.get("aclfile").is_empty() {
+    pub(crate) fn user_lines(&self, core: &Core, config: &Config) -> Vec<String> {
+        if !config.get("aclfile").is_empty() {
             return Vec::new();
         }
         let mut plain = Users::new(core.table, false);
-        plain.set_default_passwords(core.table, &core.config.default_passwords());
+        plain.set_default_passwords(core.table, &config.default_passwords());
         let users = self.users.iter();
         let users = users.filter(|user| *user != plain.default_user());
+        let is_special = |c: char| "\"'\\".contains(c) || c.is_whitespace() || c.is_control();
         let word = |word: &[u8]| match std::str::from_utf8(word) {
-            Ok(text) if !text.contains(['"', '\'', '\\']) => text.to_string(),
+            Ok(text) if !text.is_empty() && !text.contains(is_special) => text.to_string(),
             _ => quote(word),
         };
         let line = |user: &User| {
@@ -501,6 +526,56 @@ impl Access {
             words.join(" ")
         };
         users.map(line).collect()
+    }
+}
+
+/// The result of [`read_users`].
+pub(crate) struct Loaded {
+    pub consequences: Consequences,
+    /// Whether the file has a line for the default user.
+    pub has_default: bool,
+}
+
+/// Replaces `users` with those in `aclfile`. If `config` names a password, a file without a line
+/// for the default user leaves that user as it is, instead of making it open.
+///
+/// # Errors
+/// Fails if no ACL file is configured, or it is unreadable or invalid.
+pub(crate) fn read_users(
+    core: &Core,
+    config: &Config,
+    users: &mut Users,
+) -> Result<Loaded, String> {
+    let name = acl_file(core)?;
+    let text = core
+        .host
+        .read_file(&core.config.home_path(&name))
+        .map_err(|e| format!("Error loading ACLs, opening file '{name}': {e}"))?;
+    let text = plain_text(&text).map_err(|e| format!("Error loading ACLs from '{name}': {e}"))?;
+    let has_default = text.split(|c| *c == b'\n').any(|line| {
+        let words = line.trim_ascii().split(|c| *c == b' ');
+        words.take(2).eq([&b"user"[..], b"default"])
+    });
+    let mut text = text.to_vec();
+    if !has_default && !config.default_passwords().is_empty() {
+        text.extend_from_slice(b"\nuser default ");
+        text.extend(users.default_user().describe());
+    }
+    let consequences = users
+        .load(core.table, &name, &text)
+        .map_err(|error| error.0)?;
+    Ok(Loaded {
+        consequences,
+        has_default,
+    })
+}
+
+/// Returns `name`, or `name-file` if the password comes from there.
+pub(crate) fn directive_for(config: &Config, name: &str) -> String {
+    let file = format!("{name}-file");
+    match config.get(&file) {
+        "" => name.into(),
+        _ => file,
     }
 }
 

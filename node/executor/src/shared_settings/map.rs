@@ -4,8 +4,10 @@
 //! An entry is one line of text, quoted as in a configuration file:
 //!
 //! ```text
-//! "key" version has-grace "command digests" ["value"]
+//! "key" version has-grace "command digests" ["value" [age]]
 //! ```
+//!
+//! The age in milliseconds appears only in messages, and is not part of the entry.
 
 use holdfast_config::{quote, split_bytes};
 use holdfast_ids::NodeId;
@@ -14,14 +16,20 @@ use std::sync::Arc;
 
 /// The size beyond which commands may not add to the map. It is always saved and sent whole.
 pub const MAP_BYTES_MAX: usize = 4 << 20;
-/// How many deletions are remembered. A node that misses more can bring a deleted user back.
-const TOMBSTONES_MAX: usize = 10_000;
+/// The length of the tag that ends the key of a revocation.
+pub(super) const TAG_DIGITS: usize = 16;
+/// The key under which the map records which deletions it has forgotten.
+pub(super) const HORIZON: &[u8] = b"forgotten deletions";
 
 /// What a key of the map names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject<'a> {
     /// The value is the user's rules, with password hashes.
     User(&'a [u8]),
+    /// Something that this user has lost. See [`super::revocations`].
+    Revocation(&'a [u8]),
+    /// See [`super::horizon`].
+    Horizon,
     /// The value is the hash of the node's key. The whole map key is the name of its login.
     Node,
     /// A directive, or a kind of entry from a later version.
@@ -30,10 +38,16 @@ pub enum Subject<'a> {
 
 impl Subject<'_> {
     pub fn of(key: &[u8]) -> Subject<'_> {
-        match key.strip_prefix(b"user ") {
-            Some(name) => Subject::User(name),
-            None if key.starts_with(b"node ") => Subject::Node,
-            None => Subject::Directive,
+        if let Some(name) = key.strip_prefix(b"user ") {
+            Subject::User(name)
+        } else if let Some(rest) = key.strip_prefix(b"revoked ") {
+            Subject::Revocation(&rest[..rest.len().saturating_sub(TAG_DIGITS + 1)])
+        } else if key.starts_with(b"node ") {
+            Subject::Node
+        } else if key == HORIZON {
+            Subject::Horizon
+        } else {
+            Subject::Directive
         }
     }
 }
@@ -50,18 +64,38 @@ pub fn node_login(node: NodeId) -> String {
 /// The latest change of one key. The derived order decides between concurrent changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
-    /// The Unix time in milliseconds, raised if necessary to exceed the previous version.
+    /// Exceeds the previous version. For users it is a logical clock, and otherwise at least the
+    /// Unix time in milliseconds.
     pub version: u64,
     /// `None` records a deletion.
     pub value: Option<Vec<u8>>,
     /// Whether the passwords that this entry replaces stay valid briefly on other nodes.
     pub has_grace: bool,
     /// Digests of the latest `ACL SETUSER` commands, which identify a repetition at another node.
+    /// [`super::revocations`] and [`super::edits`] keep further numbers here, because it is the
+    /// one list that every release preserves.
     pub commands: Vec<u32>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Map(BTreeMap<Vec<u8>, Arc<Entry>>);
+pub struct Map(pub(super) BTreeMap<Vec<u8>, Arc<Entry>>);
+
+/// Another node's map.
+#[derive(Debug, Default)]
+pub struct Received {
+    pub map: Map,
+    /// How many milliseconds ago each revocation was made, as far as the sender knows.
+    pub ages: BTreeMap<Vec<u8>, u64>,
+}
+
+impl Entry {
+    pub(crate) fn unversioned(value: Option<Vec<u8>>) -> Entry {
+        Entry {
+            value,
+            ..Entry::default()
+        }
+    }
+}
 
 impl Map {
     pub fn is_empty(&self) -> bool {
@@ -88,12 +122,13 @@ impl Map {
         nodes.filter_map(|(key, entry)| Some((key, entry.value.as_ref()?)))
     }
 
-    /// Returns the size of the keys that are not deleted, and of their values.
+    /// Returns the size of the keys that are not deleted, and of their values. Revocations have
+    /// their own limit.
     pub fn bytes(&self) -> usize {
-        let sizes = self
-            .keys()
-            .filter_map(|key| Some(key.len() + self.value(key)?.len()));
-        sizes.sum()
+        let keys = self.keys();
+        let keys = keys.filter(|key| !matches!(Subject::of(key), Subject::Revocation(_)));
+        keys.filter_map(|key| Some(key.len() + self.value(key)?.len()))
+            .sum()
     }
 
     /// Records a change. It supersedes the current entry even if this node's clock is behind.
@@ -105,16 +140,35 @@ impl Map {
         self.0.insert(key, Arc::new(entry));
     }
 
-    /// Takes the entries of `other` that are newer, and returns their keys.
-    pub fn merge(&mut self, other: Map) -> Vec<Vec<u8>> {
-        let mut changed = Vec::new();
+    /// Takes the greater entry for each key, which is commutative, associative and idempotent.
+    pub fn merge(&mut self, other: Map) {
         for (key, entry) in other.0 {
             if self.0.get(&key).is_none_or(|own| *own < entry) {
-                self.0.insert(key.clone(), entry);
-                changed.push(key);
+                self.0.insert(key, entry);
             }
         }
-        changed
+    }
+
+    /// Returns the keys whose entries differ from those in `other`, or that only one map has.
+    pub fn differences<'a>(&'a self, other: &'a Map) -> Vec<&'a Vec<u8>> {
+        let (mut keys, mut others) = (Vec::new(), other.0.iter().peekable());
+        for (key, entry) in &self.0 {
+            while let Some((missing, _)) = others.next_if(|it| it.0 < key) {
+                keys.push(missing);
+            }
+            if others
+                .next_if(|it| it.0 == key)
+                .is_none_or(|it| it.1 != entry)
+            {
+                keys.push(key);
+            }
+        }
+        keys.extend(others.map(|it| it.0));
+        keys
+    }
+
+    pub fn remove(&mut self, key: &[u8]) {
+        self.0.remove(key);
     }
 
     pub fn retain(&mut self, keeps: impl Fn(&[u8]) -> bool) {
@@ -137,26 +191,23 @@ impl Map {
             .collect())
     }
 
-    /// Forgets the oldest deletions beyond the limit.
-    pub fn trim(&mut self) {
-        let deleted = self.0.values().filter(|entry| entry.value.is_none());
-        let mut versions: Vec<u64> = deleted.map(|entry| entry.version).collect();
-        if let Some(excess) = versions.len().checked_sub(TOMBSTONES_MAX) {
-            let oldest = *versions.select_nth_unstable(excess).1;
-            self.0
-                .retain(|_, it| it.value.is_some() || it.version >= oldest);
-        }
+    pub fn encode(&self) -> String {
+        self.encode_with(|_| None)
     }
 
-    pub fn encode(&self) -> String {
+    /// Encodes the map with the age of each key that has one.
+    pub(super) fn encode_with(&self, age_ms: impl Fn(&[u8]) -> Option<u64>) -> String {
         let mut text = String::new();
         for (key, entry) in &self.0 {
             let commands: Vec<String> = entry.commands.iter().map(u32::to_string).collect();
-            let (key, commands) = (quote(key), quote(commands.join(" ")));
+            let (age_ms, key, commands) = (age_ms(key), quote(key), quote(commands.join(" ")));
             let grace = u8::from(entry.has_grace);
             text += &format!("{key} {} {grace} {commands}", entry.version);
             if let Some(value) = &entry.value {
                 text += &format!(" {}", quote(value));
+                if let Some(age_ms) = age_ms {
+                    text += &format!(" {age_ms}");
+                }
             }
             text.push('\n');
         }
@@ -165,7 +216,15 @@ impl Map {
 
     /// Returns `None` if a line is malformed.
     pub fn decode<'a>(lines: impl Iterator<Item = &'a str>) -> Option<Map> {
-        let entry = |line: &str| {
+        Some(Received::decode(lines)?.map)
+    }
+}
+
+impl Received {
+    /// Returns `None` if a line is malformed.
+    pub fn decode<'a>(lines: impl Iterator<Item = &'a str>) -> Option<Received> {
+        let mut received = Received::default();
+        for line in lines {
             let mut words = split_bytes(line.as_bytes())?.into_iter();
             let key = words.next()?;
             let mut text = || String::from_utf8(words.next()?).ok();
@@ -177,9 +236,15 @@ impl Map {
                 commands: commands.collect::<Option<_>>()?,
                 value: words.next(),
             };
-            Some((key, Arc::new(entry)))
-        };
-        lines.map(entry).collect::<Option<_>>().map(Map)
+            let age_ms = words
+                .next()
+                .and_then(|it| String::from_utf8(it).ok()?.parse().ok());
+            if let Some(age_ms) = age_ms {
+                received.ages.insert(key.clone(), age_ms);
+            }
+            received.map.0.insert(key, Arc::new(entry));
+        }
+        Some(received)
     }
 }
 
@@ -206,8 +271,10 @@ mod tests {
         let mut a = map("tie 5 0 '' x\ngone 9 0 ''");
         let mut b = map("tie 5 0 '' y\ngone 8 0 '' on\nnew 1 0 '' z");
         let before = a.clone();
-        assert_eq!(a.merge(b.clone()), [b"new", b"tie"]);
-        assert_eq!(b.merge(before), [b"gone"]);
+        a.merge(b.clone());
+        assert_eq!(a.differences(&before), [b"new", b"tie"]);
+        assert_eq!(before.differences(&a), [b"new", b"tie"]);
+        b.merge(before);
         assert_eq!(a, b);
         assert_eq!(a.value(b"gone"), None);
     }
@@ -217,22 +284,17 @@ mod tests {
         let mut fast = map("key 1000 0 '' old");
         let mut slow = fast.clone();
         slow.put(b"key".into(), Entry::default());
-        assert_eq!(fast.merge(slow), [b"key"]);
+        fast.merge(slow);
+        assert_eq!(fast.value(b"key"), None);
     }
 
     #[test]
-    fn only_the_oldest_deletions_are_forgotten() {
-        let mut all = map("live 0 0 '' on");
-        for version in 0..=TOMBSTONES_MAX as u64 {
-            all.put(
-                version.to_string().into(),
-                Entry {
-                    version,
-                    ..Entry::default()
-                },
-            );
-        }
-        all.trim();
-        assert!(all.get(b"0").is_none() && all.get(b"1").is_some() && all.get(b"live").is_some());
+    fn ages_travel_outside_the_entries() {
+        let sent = map("a 1 0 '' x\nb 1 0 ''");
+        let text = sent.encode_with(|_| Some(250));
+        assert_eq!(text, "\"a\" 1 0 \"\" \"x\" 250\n\"b\" 1 0 \"\"\n");
+        let received = Received::decode(text.lines()).expect("a map");
+        assert_eq!(received.map, sent);
+        assert_eq!(received.ages, [(b"a".to_vec(), 250)].into());
     }
 }

@@ -3,17 +3,27 @@
 //! The executor owns the replicated [`Map`] and applies it. The control thread saves it and
 //! exchanges it with other nodes. See `docs/internals/settings.md`.
 
+mod edits;
+mod horizon;
 mod map;
+mod revocations;
+mod rules;
 mod state;
+#[cfg(test)]
+mod tests;
 
+pub(crate) use edits::{Parts, Reading};
 pub(crate) use map::{Entry, Subject};
-pub use map::{MAP_BYTES_MAX, Map, node_login, user_key};
+pub use map::{MAP_BYTES_MAX, Map, Received, node_login, user_key};
+pub(crate) use revocations::{Intent, Revoked, UserChange};
+pub(crate) use rules::Rules;
 pub(crate) use state::values_of;
 pub use state::{Snapshot, State};
 
 use crate::connection::OwnedArgv;
 use crate::core::control::DeferredToken;
 use holdfast_ids::NodeId;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -25,6 +35,8 @@ pub(crate) enum Verb {
     DeleteUsers,
     LoadUsers,
     SetConfig,
+    /// A transaction that has made its changes, and whose reply waits until a quorum has them.
+    Confirm,
 }
 
 /// A command that waits until this node has fetched the latest settings from a quorum.
@@ -33,6 +45,17 @@ pub struct Change {
     pub(crate) verb: Verb,
     pub(crate) argv: OwnedArgv,
 }
+
+impl Change {
+    /// Returns whether the change is in effect on this node already.
+    pub fn is_executed(&self) -> bool {
+        self.verb == Verb::Confirm
+    }
+}
+
+/// The reply if a change has been executed, but has not reached a quorum.
+pub const UNCERTAIN: &[u8] = b"-UNCERTAIN The change is in effect on this node, but a quorum has \
+    not saved it. Repeat the command\r\n";
 
 /// The result of a [`Change`].
 #[derive(Default)]
@@ -108,9 +131,20 @@ pub(crate) struct SharedSettings {
     pub feed: Option<Arc<Feed>>,
     pub state: State,
     pub standing: Standing,
-    /// The password directives that `CONFIG SET` has changed since the last `CONFIG REWRITE`, with
-    /// the lines that the configuration file had for them at that time.
-    pub unsaved_passwords: BTreeMap<&'static str, Vec<String>>,
+    /// A random number that distinguishes this process's revocations from all others.
+    pub writer: u64,
+    /// The monotonic time in milliseconds at which each revocation was made, if that is known. It
+    /// is negative if that was before this node's clock started.
+    pub revoked_at: BTreeMap<Vec<u8>, i64>,
+    /// Whether the running transaction has changed the map.
+    pub is_unconfirmed: bool,
+    /// The transactions that wait for a quorum, and whether their clients must then be closed.
+    pub confirming: BTreeMap<u64, bool>,
+    /// For the users with which nodes log in, the password that a client has presented last.
+    /// `CONFIG REWRITE` needs it, because the map has only hashes.
+    pub seen_passwords: BTreeMap<Vec<u8>, String>,
+    /// The result of the last check of the configured passwords, and its monotonic time.
+    pub stale_passwords: RefCell<Option<(Vec<String>, u64)>>,
 }
 
 impl SharedSettings {
@@ -120,12 +154,15 @@ impl SharedSettings {
     }
 
     /// Hands the state to the control thread, if it has changed.
-    pub fn publish(&mut self) {
+    pub fn publish(&mut self, mono_ms: u64) {
         let Some(feed) = &self.feed else { return };
-        self.state.map.trim();
         let latest = feed.latest();
         if latest.state != self.state {
-            let snapshot = Snapshot::new(latest.generation + 1, self.state.clone());
+            self.revoked_at
+                .retain(|key, _| self.state.map.get(key).is_some());
+            let ages = self.revoked_at.iter();
+            let ages = ages.map(|(key, at)| (key.clone(), (mono_ms as i64).abs_diff(*at)));
+            let snapshot = Snapshot::new(latest.generation + 1, self.state.clone(), ages.collect());
             *lock(&feed.latest) = Arc::new(snapshot);
             feed.updated.notify_one();
         }

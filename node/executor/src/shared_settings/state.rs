@@ -16,7 +16,9 @@ use super::map::{Entry, Map, Subject, user_key};
 use holdfast_acl::Users;
 use holdfast_config::{Config, DIRECTIVES, is_replicated};
 use holdfast_engine::sha1::sha1;
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
+use std::time::Instant;
 
 const PENDING: &[u8] = b"pending ";
 const LOCAL: &[u8] = b"local ";
@@ -26,8 +28,7 @@ const SETTLED: &[u8] = b"settled ";
 pub struct State {
     /// A random password with which this node logs in to the others. They know only its hash.
     pub node_key: String,
-    /// The values in the configuration files when this node last read or wrote them. A value that
-    /// differs at startup has been edited.
+    /// What this node has seen in its configuration files. See [`super::edits`].
     pub files: Map,
     pub map: Map,
     /// The changes that a cluster node received before it joined. They apply only to this node, and
@@ -67,6 +68,14 @@ impl State {
         self.map.get(key).or_else(|| self.early.get(key))
     }
 
+    /// Returns the value that [`State::change`] gives the key.
+    pub(crate) fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
+        match self.map.get(key) {
+            Some(_) => self.map.effective(key),
+            None => self.early.value(key).cloned(),
+        }
+    }
+
     /// Returns whether other nodes receive the key, or will if this node founds a cluster.
     pub(crate) fn shares(&self, key: &[u8]) -> bool {
         self.map.get(key).is_some() || !self.is_early_local && self.early.get(key).is_some()
@@ -78,7 +87,6 @@ impl State {
     pub(crate) fn settle_early_changes(&mut self, arrival: Arrival, is_replicating: bool) {
         let early = self.early.clone();
         self.early.retain(|key| self.map.get(key).is_none());
-        self.early.trim();
         self.is_early_local =
             !self.early.is_empty() && (self.is_early_local || arrival == Arrival::Joiner);
         if arrival == Arrival::Founder && is_replicating && !self.is_early_local {
@@ -88,7 +96,8 @@ impl State {
             let value = early
                 .value(key)
                 .filter(|_| Subject::of(key) == Subject::Directive);
-            self.settled.put(key.clone(), unversioned(value));
+            self.settled
+                .put(key.clone(), Entry::unversioned(value.cloned()));
         }
     }
 
@@ -101,17 +110,11 @@ impl State {
         );
         for key in settled.keys().filter(|key| map.get(key).is_some()) {
             if Subject::of(key) != Subject::Directive || map.value(key) == settled.value(key) {
-                self.early.put(key.clone(), unversioned(map.value(key)));
+                self.early
+                    .put(key.clone(), Entry::unversioned(map.effective(key)));
             }
         }
         self.is_early_local = false;
-    }
-}
-
-fn unversioned(value: Option<&Vec<u8>>) -> Entry {
-    Entry {
-        value: value.cloned(),
-        ..Entry::default()
     }
 }
 
@@ -125,14 +128,7 @@ pub(crate) fn values_of(config: &Config, users: &Users) -> Map {
     let users = users.iter().map(|it| (user_key(it.name()), it.describe()));
     let mut values = Map::default();
     for (key, value) in directives.chain(users) {
-        let value = Some(value);
-        values.put(
-            key,
-            Entry {
-                value,
-                ..Entry::default()
-            },
-        );
+        values.put(key, Entry::unversioned(Some(value)));
     }
     values
 }
@@ -143,14 +139,17 @@ pub struct Snapshot {
     /// Increases with each change. 0 until the saved state has been restored.
     pub generation: u64,
     pub state: State,
+    /// The ages of the revocations in milliseconds, and when they were measured.
+    ages: Option<(BTreeMap<Vec<u8>, u64>, Instant)>,
     encoded: OnceLock<(String, [u8; 20])>,
 }
 
 impl Snapshot {
-    pub(super) fn new(generation: u64, state: State) -> Snapshot {
+    pub(super) fn new(generation: u64, state: State, ages: BTreeMap<Vec<u8>, u64>) -> Snapshot {
         Snapshot {
             generation,
             state,
+            ages: (!ages.is_empty()).then(|| (ages, Instant::now())),
             encoded: OnceLock::new(),
         }
     }
@@ -163,8 +162,14 @@ impl Snapshot {
         })
     }
 
-    pub fn map_text(&self) -> &str {
-        &self.encoded().0
+    /// Encodes the map for another node, with the ages of its revocations at `now`.
+    pub fn message(&self, now: Instant) -> String {
+        let Some((ages, measured)) = &self.ages else {
+            return self.encoded().0.clone();
+        };
+        let since_ms = now.saturating_duration_since(*measured).as_millis() as u64;
+        let age_ms = |key: &[u8]| Some(ages.get(key)?.saturating_add(since_ms));
+        self.state.map.encode_with(age_ms)
     }
 
     pub fn map_digest(&self) -> [u8; 20] {
@@ -181,6 +186,6 @@ impl Snapshot {
         };
         let early = self.state.early.with_prefix(prefix).encode();
         let settled = self.state.settled.with_prefix(SETTLED).encode();
-        format!("{key}\n{files}{early}{settled}\n{}", self.map_text())
+        format!("{key}\n{files}{early}{settled}\n{}", self.encoded().0)
     }
 }

@@ -248,7 +248,7 @@ fn rewritten_configuration_preserves_the_default_user() {
         let admin = t.connect();
         t.send(admin, &format!("ACL SETUSER default {rules}\n"));
         assert_eq!(t.read(admin), "+OK\n");
-        let lines = t.ex.access.user_lines(&t.ex.core);
+        let lines = t.ex.access.user_lines(&t.ex.core, &t.ex.core.config);
         assert_eq!(lines.len(), 1, "{rules}: {lines:?}");
         let words = lines[0].strip_prefix("user ").expect("a user");
         let args: Vec<&str> = ["--user"].into_iter().chain(words.split(' ')).collect();
@@ -261,7 +261,11 @@ fn rewritten_configuration_preserves_the_default_user() {
     let mut t = Test::new(false);
     let admin = t.connect();
     t.send(admin, "CONFIG SET requirepass x\n");
-    assert!(t.ex.access.user_lines(&t.ex.core).is_empty());
+    assert!(
+        t.ex.access
+            .user_lines(&t.ex.core, &t.ex.core.config)
+            .is_empty()
+    );
 }
 
 /// No command may reach a database that its user may not access, whatever the position of its

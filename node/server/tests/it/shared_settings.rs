@@ -39,12 +39,12 @@ pub fn wait(cluster: &mut Cluster, nodes: &[NodeRef], commands: &str, expected: 
     });
 }
 
-fn restart(cluster: &mut Cluster, nodes: &[NodeRef]) {
+pub fn restart(cluster: &mut Cluster, nodes: &[NodeRef]) {
     nodes.iter().for_each(|node| cluster.kill(*node));
     nodes.iter().for_each(|node| cluster.spawn(*node));
 }
 
-fn config_file(cluster: &Cluster, node: NodeRef) -> std::path::PathBuf {
+pub fn config_file(cluster: &Cluster, node: NodeRef) -> std::path::PathBuf {
     cluster
         .dir()
         .join(format!("node-{}.conf", cluster.port(node)))
@@ -194,7 +194,7 @@ fn only_an_edited_file_overrides_the_replicated_value() {
     // Loading a file that lacks the default user does not remove the password.
     check(&cluster, &[witness], "ACL SETUSER default >secret", "OK");
     check(&cluster, &[witness], "AUTH secret; ACL LOAD", "OK");
-    wait(&mut cluster, &all, "AUTH shop three", "OK");
+    check(&cluster, &all, "AUTH shop four", "OK");
     check(&cluster, &all, "GET k", "NOAUTH");
 }
 
@@ -427,22 +427,16 @@ fn a_rewrite_keeps_updated_passwords_and_writes_users() {
     // Such a line would override the next edit of `requirepass`.
     assert!(!text().contains("user default"), "{}", text());
 
-    // The later of `CONFIG SET` and an edit wins.
+    // A password that does not work yet is written as given, by `CONFIG SET` or by an edit.
     check(
         &cluster,
         &[node],
         "AUTH pw-2; CONFIG SET primaryauth pw-3; CONFIG REWRITE",
         "OK",
     );
-    check(
-        &cluster,
-        &[node],
-        "AUTH pw-2; CONFIG SET primaryauth pw-4",
-        "OK",
-    );
-    fs::write(&path, text().replace("pw-3", "pw-5")).unwrap();
+    fs::write(&path, text().replace("pw-3", "pw-4")).unwrap();
     check(&cluster, &[node], "AUTH pw-2; CONFIG REWRITE", "OK");
-    assert!(text().contains("pw-5") && !text().contains("pw-4"));
+    assert!(text().contains("pw-4") && !text().contains("pw-3"));
 }
 
 #[test]

@@ -1,0 +1,297 @@
+//! Reconciles this node's files with the [replicated map](crate::shared_settings): an edit is a
+//! change like a command, and everything else in the files yields to the map.
+
+use super::settings_sources::replicated_directive;
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use crate::sessions::access::{Access, read_users};
+use crate::shared_settings::{
+    Entry, Intent, Map, Parts, Reading, Rules, Subject, UserChange, values_of,
+};
+use holdfast_acl::Consequences;
+use holdfast_config::Config;
+use std::collections::BTreeSet;
+use std::path::Path;
+use tracing::{info, warn};
+
+const DEFAULT_USER: &[u8] = b"user default";
+
+/// What a restart would read.
+pub(super) struct Files {
+    pub config: Config,
+    pub values: Map,
+}
+
+pub(super) fn is_open(rules: Option<&Vec<u8>>) -> bool {
+    rules.is_some_and(|it| it.starts_with(b"on nopass "))
+}
+
+/// Returns the change that a user's declaration makes to its `current` rules, if any.
+fn change_by(
+    map: &Map,
+    name: &[u8],
+    reading: &Reading,
+    current: Option<Vec<u8>>,
+    is_load: bool,
+) -> Option<UserChange> {
+    let after = reading.apply(current.as_ref(), &map.retired_passwords(name), is_load);
+    // One node's files must not open all nodes.
+    if name == b"default" && is_open(after.as_ref()) && !is_open(current.as_ref()) {
+        warn!(
+            "This node's files have no password for the default user, which therefore stays \
+             unchanged. To remove its password, run ACL SETUSER default nopass"
+        );
+        return None;
+    }
+    let passwords = |it: &Option<Vec<u8>>| it.as_deref().map(|it| Rules::parse(it).passwords);
+    let is_outdated = match is_load {
+        true => after != reading.value,
+        false => reading.replaces_passwords() && passwords(&after) != passwords(&reading.value),
+    };
+    if is_outdated {
+        warn!(
+            "This node's files are outdated for user '{}', and do not restore access that has been \
+             revoked. Update them, or use ACL SETUSER to grant it again",
+            String::from_utf8_lossy(name)
+        );
+    }
+    let intent = Intent {
+        is_from_file: true,
+        replaces_passwords: reading.replaces_passwords()
+            && passwords(&after) != passwords(&current),
+        ..Intent::default()
+    };
+    (after != current).then(|| UserChange {
+        before: current,
+        after,
+        intent,
+        ..UserChange::default()
+    })
+}
+
+impl Executor {
+    /// Adds the edits since the last start to the map. Called at startup, before it is applied.
+    pub(super) fn take_edits(&mut self) {
+        let values = values_of(&self.core.config, &self.access.users);
+        let state = &mut self.shared_settings.state;
+        // In earlier releases, an ACL file hid `requirepass`. Its appearance is not an edit.
+        if !self.core.config.get("aclfile").is_empty()
+            && state
+                .files
+                .get(DEFAULT_USER)
+                .is_some_and(|it| it.commands.is_empty())
+            && is_open(state.files.value(DEFAULT_USER))
+        {
+            (state.files).note_written(DEFAULT_USER, values.value(DEFAULT_USER));
+        }
+        let keys: BTreeSet<_> = state.files.keys().chain(values.keys()).cloned().collect();
+        for key in keys {
+            let is_replicating = self.replicates_settings();
+            let state = &mut self.shared_settings.state;
+            let reading = state.files.read(&key, values.value(&key), Parts::ALL);
+            if reading.edited.is_empty() {
+                continue;
+            }
+            state.early.remove(&key);
+            if is_replicating && state.map.get(&key).is_some() {
+                self.take_edit(key, &reading);
+            }
+        }
+    }
+
+    fn take_edit(&mut self, key: Vec<u8>, reading: &Reading) {
+        let map = &mut self.shared_settings.state.map;
+        let (current, shown) = (map.effective(&key), String::from_utf8_lossy(&key));
+        if let Subject::User(name) = Subject::of(&key) {
+            let Some(change) = change_by(map, name, reading, current, false) else {
+                return;
+            };
+            self.share_user(name, change);
+        } else if self.core.config.yes("witness") && key.starts_with(b"maxmemory") {
+            // A limit that suits a node without data would make the data nodes evict theirs.
+            return info!("'{shown}' was edited on a witness, which does not change other nodes");
+        } else {
+            let default = || Some(replicated_directive(&key)?.default.into());
+            let entry = Entry {
+                version: self.core.now.unix_ms(),
+                ..Entry::unversioned(reading.value.clone().or_else(default))
+            };
+            if entry.value == current {
+                return;
+            }
+            map.put(key.clone(), entry);
+        }
+        info!("'{shown}' was edited in this node's files, and now applies to all nodes");
+    }
+
+    /// Executes `ACL LOAD`.
+    pub(super) fn load_acl_file(&mut self, id: ConnId) -> Result<(), String> {
+        let mut users = self.access.users.clone();
+        let loaded = read_users(&self.core, &self.core.config, &mut users)?;
+        let old = values_of(&self.core.config, &self.access.users);
+        let new = values_of(&self.core.config, &users);
+        let (is_replicating, mut all) = (self.replicates_settings(), Consequences::default());
+        if !is_replicating {
+            (self.access.users, all) = (users, loaded.consequences);
+        }
+        let noted = self.shared_settings.state.files.keys();
+        let keys = old.keys().chain(new.keys()).chain(noted);
+        let is_durable = self.shared_settings.feed.is_some();
+        for key in &keys
+            .filter(|_| is_durable)
+            .cloned()
+            .collect::<BTreeSet<_>>()
+        {
+            let name = match Subject::of(key) {
+                Subject::User(name) if name != b"default" || loaded.has_default => name,
+                _ => continue,
+            };
+            let (state, current) = (&mut self.shared_settings.state, old.value(key).cloned());
+            let mut reading = state.files.read(key, new.value(key), Parts::ALL);
+            if !is_replicating || state.change(key).is_none() {
+                reading = Reading::of_new_file(new.value(key));
+            }
+            if is_replicating {
+                self.load_user(name, &reading, current, &mut all);
+            } else if current.is_some() && reading.value.is_none() {
+                self.record_user(name, UserChange::default());
+            }
+        }
+        self.access
+            .after_users_change(&mut self.core, Some(id), &all);
+        self.access.warn_of_unused_passwords(&self.core.config);
+        Ok(())
+    }
+
+    fn load_user(
+        &mut self,
+        name: &[u8],
+        reading: &Reading,
+        current: Option<Vec<u8>>,
+        all: &mut Consequences,
+    ) {
+        let map = &self.shared_settings.state.map;
+        if let Some(change) = change_by(map, name, reading, current, true) {
+            let users = &mut self.access.users;
+            match &change.after {
+                Some(rules) => {
+                    let replaced = users.replace(self.core.table, name, rules);
+                    debug_assert!(replaced.is_ok(), "the rules come from a loaded user");
+                    all.narrowed.extend(replaced.unwrap_or_default().narrowed);
+                }
+                None => all.gone.extend(users.delete(name)),
+            }
+            self.record_user(name, change);
+        }
+    }
+
+    /// Reads what the files say about the values that have just changed. Otherwise the next start
+    /// would take an earlier edit for the latest change, and could restore a retired password.
+    pub(super) fn discard_superseded_edits(&mut self) {
+        let published = self.shared_settings.feed.as_ref().map(|it| it.latest());
+        let Some(published) = published.filter(|it| it.generation > 0) else {
+            return;
+        };
+        let (old, new) = (&published.state, &self.shared_settings.state);
+        let keys = new
+            .map
+            .differences(&old.map)
+            .into_iter()
+            .chain(new.early.differences(&old.early));
+        let changed = keys.filter_map(|key| {
+            let before = match old.change(key) {
+                Some(_) => old.value(key),
+                None => old.files.value(key).cloned(),
+            };
+            let after = new.change(key).map(|_| new.value(key))?;
+            let is_relevant = match Subject::of(key) {
+                // Creating many users must not read the files for each one.
+                Subject::User(_) => {
+                    old.change(key).is_some() || before.is_some() || after.is_none()
+                }
+                Subject::Directive => true,
+                Subject::Revocation(_) | Subject::Horizon | Subject::Node => false,
+            };
+            is_relevant.then(|| {
+                (
+                    key.clone(),
+                    Parts::between(key, before.as_ref(), after.as_ref()),
+                )
+            })
+        });
+        let changed: Vec<_> = changed.filter(|(_, parts)| !parts.is_empty()).collect();
+        if !changed.is_empty()
+            && let Some(Files { values, .. }) = self.read_files()
+        {
+            for (key, parts) in changed {
+                (self.shared_settings.state.files).read(&key, values.value(&key), parts);
+            }
+        }
+    }
+
+    /// Returns the configuration that a restart would read. Returns `None` if a file is invalid or
+    /// cannot be read twice, such as a pipe.
+    pub(super) fn read_config(&self) -> Option<Config> {
+        let config = &self.core.config;
+        let args = config.command_line();
+        let main = args.first().filter(|it| !it.starts_with("--"));
+        let mut paths = vec![
+            config.get("requirepass-file"),
+            config.get("primaryauth-file"),
+        ];
+        paths.extend(main.map(String::as_str));
+        paths.retain(|path| !path.is_empty());
+        let has_files = !paths.is_empty() || !config.get("aclfile").is_empty();
+        if !has_files || paths.iter().any(|it| !Path::new(it).is_file()) {
+            return None;
+        }
+        crate::config::from_args(args).ok()
+    }
+
+    /// Like [`Executor::read_config`], with the users. Returns `None` on a plain node.
+    pub(super) fn read_files(&self) -> Option<Files> {
+        self.shared_settings.feed.as_ref()?;
+        let config = self.read_config()?;
+        let mut users = Access::of(&config, self.core.table).ok()?.users;
+        if !self.core.config.get("aclfile").is_empty() {
+            read_users(&self.core, &config, &mut users).ok()?;
+        }
+        let values = values_of(&config, &users);
+        Some(Files { config, values })
+    }
+
+    /// Records that `ACL SAVE` has written the current users.
+    pub(super) fn note_saved_users(&mut self) {
+        let current = values_of(&self.core.config, &self.access.users);
+        self.note_written(&current, |key| matches!(Subject::of(key), Subject::User(_)));
+    }
+
+    /// Records what `CONFIG REWRITE` has changed in the files. They are read again, because
+    /// arguments and includes override the main file.
+    pub(super) fn note_rewritten_file(&mut self, before: Option<&Files>) {
+        self.shared_settings.stale_passwords.take();
+        if let Some(Files { values, .. }) = self.read_files() {
+            let current = values_of(&self.core.config, &self.access.users);
+            self.note_written(&values, |key| match before {
+                Some(before) => before.values.value(key) != values.value(key),
+                None => current.value(key) == values.value(key),
+            });
+        }
+    }
+
+    fn note_written(&mut self, values: &Map, is_written: impl Fn(&[u8]) -> bool) {
+        if self.shared_settings.feed.is_none() {
+            return;
+        }
+        let state = &mut self.shared_settings.state;
+        let keys: BTreeSet<_> = state.files.keys().chain(values.keys()).cloned().collect();
+        for key in keys.iter().filter(|key| is_written(key)) {
+            match state.change(key) {
+                Some(_) => state.files.note_written(key, values.value(key)),
+                // Without a replicated value, no earlier text is worth knowing.
+                None => drop(state.files.read(key, values.value(key), Parts::ALL)),
+            }
+        }
+        self.publish_settings();
+    }
+}

@@ -1,0 +1,155 @@
+//! Keeps track of the passwords in a node's files while commands change the real ones.
+//!
+//! `requirepass` and `primaryauth` keep their startup values during a rotation, so the files may be
+//! more recent than they are, or both may be outdated. An emptied node needs a current one to join.
+
+use super::settings_files::{Files, is_open};
+use crate::executor::Executor;
+use crate::sessions::access::directive_for;
+use crate::shared_settings::user_key;
+use holdfast_acl::PasswordHash;
+use holdfast_config::{Config, DIRECTIVES, lookup, split_args};
+
+const PASSWORDS: [&str; 2] = ["requirepass", "primaryauth"];
+/// Reports read the files at most this often.
+const CHECK_INTERVAL_MS: u64 = 1000;
+
+fn words(line: &str) -> Vec<String> {
+    split_args(line.trim_start_matches('\u{feff}').trim()).unwrap_or_default()
+}
+
+fn is_directive(word: &str, name: &str) -> bool {
+    lookup(word).is_some_and(|id| DIRECTIVES[id].name == name)
+}
+
+fn declares_default_user(line: &str) -> bool {
+    matches!(&words(line)[..], [first, name, ..] if first.eq_ignore_ascii_case("user") && name == "default")
+}
+
+/// Returns the user whose password the directive `name` holds.
+fn user_of<'a>(config: &'a Config, name: &str) -> &'a [u8] {
+    match config.get("primaryuser") {
+        user if name == "primaryauth" && !user.is_empty() => user.as_bytes(),
+        _ => b"default",
+    }
+}
+
+impl Executor {
+    /// Remembers a password that a client has presented, if the files may need it.
+    pub(super) fn note_password(&mut self, user: &[u8], password: &[u8]) {
+        let is_needed = |name: &&str| user_of(&self.core.config, name) == user;
+        if self.is_user_replicated(user)
+            && PASSWORDS.iter().any(is_needed)
+            && let Ok(password) = std::str::from_utf8(password)
+            && self.access.enforces(user, password)
+        {
+            let seen = &mut self.shared_settings.seen_passwords;
+            seen.insert(user.into(), password.into());
+        }
+    }
+
+    fn is_user_replicated(&self, user: &[u8]) -> bool {
+        self.replicates_settings() && self.shared_settings.state.change(&user_key(user)).is_some()
+    }
+
+    /// Returns whether `CONFIG SET` has changed a directive since the file was written.
+    fn is_unsaved(&self, name: &str) -> bool {
+        let saved = self.reporting.saved_values.get(name);
+        saved.is_some_and(|it| it != self.core.config.get(name))
+    }
+
+    /// Returns the directives and the `user` lines with which to rewrite the file `old`.
+    pub(super) fn credentials_to_write(
+        &self,
+        old: &str,
+        files: Option<&Files>,
+    ) -> (Config, Vec<String>) {
+        let mut config = self.core.config.clone();
+        // A file that has been deleted is written in full.
+        if !self.replicates_settings() || old.is_empty() {
+            let users = self.access.user_lines(&self.core, &config);
+            return (config, users);
+        }
+        let has_password = match files {
+            Some(files) => !is_open(files.values.value(b"user default")),
+            None => !config.default_passwords().is_empty(),
+        };
+        for name in PASSWORDS {
+            let may_add = name == "requirepass" && !has_password;
+            let named = files.map_or(&self.core.config, |it| &it.config).get(name);
+            let value = self.password_to_write(old, name, may_add && named.is_empty());
+            config.note(name, value);
+        }
+        let mut users = self.access.user_lines(&self.core, &config);
+        // The map has the default user, and a new line would override later edits of the password.
+        // It is needed only if the file would otherwise let anyone in.
+        let is_protected = has_password || !config.default_passwords().is_empty();
+        if (is_protected || self.access.needs_no_login()) && !old.lines().any(declares_default_user)
+        {
+            users.retain(|line| !declares_default_user(line));
+        }
+        (config, users)
+    }
+
+    /// Returns the file's own value of a password directive, unless `CONFIG SET` or an argument has
+    /// replaced it. A retired password gives way to the current one, if a client has presented it.
+    fn password_to_write(&self, old: &str, name: &str, may_add: bool) -> String {
+        let (config, shared) = (&self.core.config, &self.shared_settings);
+        let mut arguments = config
+            .command_line()
+            .iter()
+            .filter_map(|it| it.strip_prefix("--"));
+        let in_line = |line| match &words(line)[..] {
+            [first, value] if is_directive(first, name) => Some(value.clone()),
+            _ => None,
+        };
+        let value = match self.is_unsaved(name) || arguments.any(|it| is_directive(it, name)) {
+            true => config.get(name).to_owned(),
+            false => old.lines().rev().find_map(in_line).unwrap_or_default(),
+        };
+        let (user, hash) = (user_of(config, name), PasswordHash::of(value.as_bytes()));
+        // Any other password that does not work yet may have been put there ahead of a rotation.
+        let is_retired = match value.is_empty() {
+            true => may_add,
+            false => {
+                value == config.get(name) && !self.is_unsaved(name)
+                    || shared.state.map.has_revoked(user, &hash.to_hex())
+            }
+        };
+        let current = shared.seen_passwords.get(user);
+        match current.filter(|it| self.access.enforces(user, it)) {
+            Some(current) if is_retired && !self.access.enforces(user, &value) => current.clone(),
+            _ => value,
+        }
+    }
+
+    /// Returns the directives in this node's files or arguments whose password does not work.
+    pub(super) fn stale_passwords(&self) -> Vec<String> {
+        let stale = |config: &Config| {
+            let is_stale = |name: &&str| {
+                let (user, password) = (user_of(config, name), config.get(name));
+                // Until a command changes its user, `primaryauth` may be meant for another server.
+                !password.is_empty()
+                    && (*name == "requirepass" || self.is_user_replicated(user))
+                    && !self.access.enforces(user, password)
+            };
+            let names = PASSWORDS.into_iter().filter(is_stale);
+            Vec::from_iter(names.map(|name| directive_for(config, name)))
+        };
+        let in_memory = stale(&self.core.config);
+        if in_memory.is_empty() && !PASSWORDS.iter().any(|name| self.is_unsaved(name)) {
+            return in_memory;
+        }
+        // The files may have been updated since the start.
+        let now_ms = self.core.now.mono_ms();
+        let mut checked = self.shared_settings.stale_passwords.borrow_mut();
+        checked.take_if(|(_, at_ms)| now_ms >= *at_ms + CHECK_INTERVAL_MS);
+        let check = || {
+            (
+                self.read_config().map_or(in_memory, |it| stale(&it)),
+                now_ms,
+            )
+        };
+        checked.get_or_insert_with(check).0.clone()
+    }
+}

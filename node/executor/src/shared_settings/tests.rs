@@ -1,0 +1,249 @@
+//! Tests of how changes of users merge, and of which changes a node's files make.
+
+use super::*;
+use proptest::prelude::*;
+
+const KEY: &[u8] = b"user u";
+
+/// Applies `ACL SETUSER` rules to a user of the map, or deletes it for `delete`.
+fn run(map: &mut Map, name: &str, command: &str, writer: u64, random: u64) {
+    let before = map.effective(&user_key(name.as_bytes()));
+    let mut rules = before.as_deref().map(Rules::parse).unwrap_or_default();
+    for word in command.split(' ') {
+        match word.split_at(1) {
+            (">", hash) => {
+                rules.passwords.retain(|it| it != hash);
+                rules.passwords.push(hash.into());
+                rules.is_open = false;
+            }
+            ("<", hash) => rules.passwords.retain(|it| it != hash),
+            _ if word == "on" || word == "off" => rules.is_on = word == "on",
+            _ if word.ends_with("pass") => {
+                (rules.is_open, rules.passwords) = (word == "nopass", Vec::new());
+            }
+            _ => rules.permissions = word.into(),
+        }
+    }
+    let words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
+    let change = UserChange {
+        before,
+        after: (command != "delete").then(|| rules.describe()),
+        intent: Intent::of(&words),
+        ..UserChange::default()
+    };
+    map.change_user(name.as_bytes(), change, writer, random);
+}
+
+fn merged(a: &Map, b: &Map) -> Map {
+    let mut both = a.clone();
+    both.receive(b.clone());
+    both
+}
+
+fn text(value: Option<Vec<u8>>) -> String {
+    value.map_or("none".into(), |it| String::from_utf8(it).expect("text"))
+}
+
+const COMMANDS: [&str; 13] = [
+    "delete",
+    "on",
+    "off",
+    "nopass",
+    "resetpass",
+    ">a",
+    ">b",
+    "<a",
+    "<b",
+    "resetpass >a",
+    "on >b",
+    "+get",
+    "-get",
+];
+
+/// Returns the kinds of access that the user has, each as the rule that grants it.
+fn access(map: &Map) -> BTreeSet<String> {
+    let Some(rules) = map.effective(KEY).as_deref().map(Rules::parse) else {
+        return BTreeSet::new();
+    };
+    let flags = [
+        ("user", true),
+        ("on", rules.is_on),
+        ("nopass", rules.is_open),
+    ];
+    let flags = flags.iter().filter(|it| it.1).map(|it| it.0.to_string());
+    flags
+        .chain(rules.passwords.iter().map(|it| format!(">{it}")))
+        .collect()
+}
+
+/// A command, with the earlier ones that its node had received.
+struct Event {
+    past: BTreeSet<usize>,
+    grants: BTreeSet<String>,
+    revokes: BTreeSet<String>,
+}
+
+proptest! {
+    #[test]
+    fn merging_is_a_join_in_which_only_a_later_grant_undoes_a_revocation(
+        steps in prop::collection::vec((0..3usize, 0..COMMANDS.len() + 6, any::<u16>()), 0..40)
+    ) {
+        let mut nodes: [(Map, BTreeSet<usize>); 3] = Default::default();
+        let mut events: Vec<Event> = Vec::new();
+        for (at, what, random) in steps {
+            if let Some(command) = COMMANDS.get(what) {
+                let (map, past) = &mut nodes[at];
+                let before = access(map);
+                run(map, "u", command, at as u64, u64::from(random) << 6 | events.len() as u64);
+                let after = access(map);
+                let mut revokes = &before - &after;
+                let ordered: &[&str] = match *command {
+                    "delete" => &["user", "on", "nopass", ">a", ">b"],
+                    "resetpass" => &["nopass", ">a", ">b"],
+                    "off" => &["on"],
+                    _ => &[],
+                };
+                revokes.extend(ordered.iter().map(|it| it.to_string()));
+                events.push(Event { past: past.clone(), grants: &after - &before, revokes });
+                past.insert(events.len() - 1);
+            } else {
+                let (map, past) = nodes[what % 3].clone();
+                nodes[at].0.receive(map);
+                nodes[at].1.extend(past);
+            }
+            let (map, known) = &nodes[at];
+            for granted in access(map) {
+                for revocation in known.iter().filter(|it| events[**it].revokes.contains(&granted)) {
+                    let mut later = known.iter().map(|it| &events[*it]);
+                    let is_deliberate =
+                        later.any(|it| it.past.contains(revocation) && it.grants.contains(&granted));
+                    prop_assert!(is_deliberate, "{granted} is back");
+                }
+            }
+        }
+        let [a, b, c] = nodes.map(|it| it.0);
+        prop_assert_eq!(merged(&a, &b), merged(&b, &a));
+        prop_assert_eq!(&merged(&a, &a), &a);
+        let mut all = merged(&merged(&a, &b), &c);
+        prop_assert_eq!(&all, &merged(&a, &merged(&b, &c)));
+        prop_assert_eq!(&Map::decode(all.encode().lines()), &Some(all.clone()));
+
+        run(&mut all, "u", "on resetpass >a +set", 0, 0);
+        prop_assert_eq!(text(merged(&b, &all).effective(KEY)), "on #a +set");
+    }
+}
+
+#[test]
+fn concurrent_changes_keep_a_way_to_log_in() {
+    for (name, here, there, expected) in [
+        (
+            "u",
+            "delete; on >new +set",
+            "<old >other; +get",
+            "on #new +set",
+        ),
+        ("u", "delete; on >new +set", "off; on", "off #new +set"),
+        ("u", ">new; <old", "+get; +set; >other", "on #new ~*"),
+        ("u", "resetpass >new", "<old >other", "on #new ~*"),
+        ("u", "resetpass >a", "resetpass >b", "on #b ~*"),
+        ("u", "nopass", "nopass", "on nopass ~*"),
+        ("u", "-set", "+get; +set", "on #old -set"),
+        ("u", "delete", "delete; on >old", "none"),
+        (
+            "default",
+            "resetpass >new",
+            &["off; on"; 20].join("; "),
+            "on #new ~*",
+        ),
+    ] {
+        let mut common = Map::default();
+        run(&mut common, name, "on >old ~*", 0, 0);
+        let [a, b] = [(1, here), (2, there)].map(|(writer, commands)| {
+            let mut map = common.clone();
+            for command in commands.split("; ") {
+                run(&mut map, name, command, writer, writer);
+            }
+            map
+        });
+        let user = merged(&a, &b).effective(&user_key(name.as_bytes()));
+        assert_eq!(text(user), expected, "{here} and {there}");
+    }
+}
+
+#[test]
+fn a_change_by_an_earlier_release_is_taken_as_it_is() {
+    let mut map = Map::default();
+    run(&mut map, "u", "off", 0, 0);
+    let entry = Entry {
+        value: Some(b"on ~*".into()),
+        version: 1_800_000_000_000,
+        ..map.get(KEY).expect("the user").clone()
+    };
+    map.put(KEY.into(), entry);
+    assert_eq!(text(map.effective(KEY)), "on ~*");
+}
+
+#[test]
+fn a_node_that_misses_any_number_of_deletions_brings_no_user_back() {
+    let mut map = Map::default();
+    for name in ["u", "edited", "kept", "deleted-there"] {
+        run(&mut map, name, "on >old ~*", 0, 0);
+    }
+    let mut absent = map.clone();
+    run(&mut absent, "edited", "<old >new", 1, 1);
+    run(&mut absent, "deleted-there", "delete", 1, 1);
+    run(&mut map, "u", "delete", 0, 0);
+    run(&mut map, "edited", "delete", 0, 0);
+    for serial in 0..12_000 {
+        run(&mut map, &serial.to_string(), "delete", 0, serial);
+        if serial % 1000 == 0 && map.needs_compaction(true) {
+            map.compact();
+        }
+    }
+    assert!(map.get(KEY).is_none() && map.keys().count() < 12_000);
+    assert!(absent.is_far_behind(&map) && !map.is_far_behind(&absent));
+    let mut all = merged(&map, &absent);
+    assert_eq!(all, merged(&absent, &map));
+    assert_eq!(all, merged(&merged(&all, &absent), &map));
+    let users = all
+        .keys()
+        .filter(|key| key.starts_with(b"user ") && all.effective(key).is_some());
+    assert!(users.eq([b"user kept"]));
+    run(&mut all, "u", "on >old ~*", 0, 0);
+    assert_eq!(text(merged(&map, &all).effective(KEY)), "on #old ~*");
+}
+
+#[test]
+fn only_edits_of_a_file_change_a_user() {
+    let value = |text: &str| (text != "none").then(|| text.as_bytes().to_vec());
+    // The first file, what a rewrite made of it, the next file, the replicated user, and the result
+    // of a restart and of `ACL LOAD`.
+    for row in [
+        "on #a ~x | on #a ~x | on #a ~x | on #b ~y | on #b ~y | on #b ~x",
+        "on #a ~x | on #b ~y | on #a ~x | off #c ~y | off #c ~y | off #c ~x",
+        "on #a ~x | on #a ~x | on #a ~z | off #b ~y | off #b ~z | off #b ~z",
+        "on #a ~x | on #a ~x | on #a #c ~x | on #b ~x | on #c ~x | on #c ~x",
+        "on #a ~x | on #a ~x | on #b ~x | on #a #b ~x | on #b ~x | on #b ~x",
+        "on #a ~x | on #a ~x | on #a ~x | on #a #b ~x | on #a #b ~x | on #a ~x",
+        "on nopass ~x | on nopass ~x | on nopass ~x | on #b ~x | on #b ~x | on #b ~x",
+        "on #a ~x | on #a ~x | on #retired ~x | on #a ~x | on #a ~x | on #a ~x",
+        "on #a ~x | on #a ~x | on #a ~z | none | none | none",
+        "on #a ~x | none | on #a ~x | none | none | none",
+        "none | none | on #a ~x | none | on #a ~x | on #a ~x",
+        "on #a ~x | on #a ~x | none | on #b ~x | none | none",
+        "none | on #a ~x | none | on #a ~x | on #a ~x | none",
+    ] {
+        let columns: Vec<&str> = row.split(" | ").collect();
+        let [first, written, next, current, restarted, loaded] = columns[..] else {
+            panic!("{row}");
+        };
+        let mut files = Map::default();
+        files.read(KEY, value(first).as_ref(), Parts::ALL);
+        files.note_written(KEY, value(written).as_ref());
+        files.read(KEY, value(written).as_ref(), Parts::ALL);
+        let reading = files.read(KEY, value(next).as_ref(), Parts::ALL);
+        let results = [false, true]
+            .map(|it| text(reading.apply(value(current).as_ref(), &["retired".into()], it)));
+        assert_eq!(results, [restarted, loaded], "{row}");
+    }
+}
