@@ -91,6 +91,7 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("replay_misplaces_effect", Subject::Server),
     ("resume_skips_entry", Subject::Server),
     ("silent_nodes_omitted", Subject::Shapes),
+    ("revocation_forgotten", Subject::Shapes),
     ("lost_session", Subject::Forwarding),
     ("recovered_for_neighbour", Subject::Forwarding),
     ("missing_fence", Subject::Forwarding),

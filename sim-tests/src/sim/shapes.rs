@@ -6,9 +6,11 @@
 //! - `safety`: invariants that hold throughout.
 //! - `verify`: decides whether a shape has been reached, without the planner or its reports.
 //! - `settings`: changes users and a directive meanwhile.
+//! - `revocations`: finally revokes a user's access during a partition.
 
 mod desired;
 mod reconciler;
+mod revocations;
 mod safety;
 mod settings;
 mod verify;
@@ -83,12 +85,14 @@ pub async fn play(world: World, clients: Clients, root: Rng) {
     let Some(last) = last else { return };
     workload::finish(world, clients, OBJECTS, root.derive("finish", 0)).await;
     let mut rng = root.derive("shapes", 1);
-    run.converge(&last, &mut rng, async || {
+    let reached = run.converge(&last, &mut rng, async || {
         verify::shape(&run, &last).await?;
         verify::copies(&run, &last).await?;
         expected.verify(&run, &last).await
-    })
-    .await;
+    });
+    if reached.await.is_some() {
+        revocations::check(&run, &last, root.derive("revocations", 0)).await;
+    }
 }
 
 impl Run {

@@ -30,7 +30,7 @@ pub struct Expected {
 pub async fn change(run: &Run, mut rng: Rng) -> Expected {
     let mut expected = Expected::default();
     for serial in (100..).take_while(|_| !run.world.chaos_over()) {
-        // Changes on different sides of a partition are ordered by the nodes' clocks.
+        // Changes of a directive on different sides of a partition are ordered by the nodes' clocks.
         sleep(Duration::from_micros(rng.range(SKEW_US, 2 * SKEW_US))).await;
         let value = serial.to_string();
         if send(run, &["CONFIG", "SET", DIRECTIVE, &value], &mut rng).await {
@@ -38,12 +38,13 @@ pub async fn change(run: &Run, mut rng: Rng) -> Expected {
         } else {
             expected.uncertain.insert(value);
         }
+        // A deleted name is not used again: that loses if the node has not seen the deletion.
         let known = expected
             .users
             .iter()
             .nth(rng.index(2 * expected.users.len()));
-        let (user, exists) =
-            known.map_or((format!("u{serial}"), false), |it| (it.0.clone(), *it.1));
+        let known = known.filter(|(_, exists)| **exists);
+        let (user, exists) = known.map_or((format!("u{serial}"), false), |it| (it.0.clone(), true));
         let words: &[&str] = match exists {
             true => &["ACL", "DELUSER", &user],
             false => &["ACL", "SETUSER", &user, "on", ">secret", "+get"],
