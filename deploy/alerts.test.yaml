@@ -51,6 +51,16 @@ tests:
           - {labels: '{alertname="HoldfastWitnessCannotWrite",instance="witness"}', value: 1}
           - {labels: '{alertname="HoldfastLogHasFailed",instance="data"}', value: 1}
           - {labels: '{alertname="HoldfastNodeIsNotReady",instance="data"}', value: 1}
+  - name: a clock that disagrees with the other voters fires an alert
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_durability_clock_error_ms{instance="behind"}', values: "-2000x10"}
+      - {series: 'holdfast_durability_clock_error_ms{instance="right"}', values: "40x10"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="HoldfastClockIsWrong",instance="behind"}', value: 1}
   - name: an archive that stops advancing fires an alert
     interval: 1m
     input_series:

@@ -108,6 +108,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the archive lacks the last {{ $value | humanizeDuration }}; check the archiver and its destination"
+      - alert: HoldfastClockIsWrong
+        expr: abs(holdfast_durability_clock_error_ms) / 1000 > 0.5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the clock differs from the other voters' by {{ $value | humanizeDuration }}"
       - alert: HoldfastCertificateExpires
         expr: min by (instance) ({__name__=~"holdfast_tls_(server|client|ca)_cert_expires_in_seconds"}) < 14 * 24 * 3600
         labels: {severity: warning}

@@ -293,6 +293,12 @@ impl Users {
         }
     }
 
+    /// Returns the identifier of the latest known deletion of `name`, or 0.
+    pub fn last_deletion(&self, name: &[u8]) -> u64 {
+        let deletions = self.deletions.get(name).into_iter().flatten();
+        deletions.copied().max().unwrap_or(0)
+    }
+
     /// Groups the words of a declaration into rules. A pattern that ends with `)` makes that
     /// ambiguous, so the reading for which [`User::describe`] gives these words comes first.
     fn read_rules(&self, commands: &impl Commands, words: &[&[u8]]) -> Result<Vec<Vec<u8>>, usize> {

@@ -259,12 +259,9 @@ fn shards_keep_working_together_after_the_password_was_rotated() {
         "OK",
     );
     check(&cluster, &[new], &format!("AUTH old; {meet}"), "OK");
-    wait(
-        &mut cluster,
-        &[a, b],
-        "AUTH new; CLUSTER INFO",
-        "cluster_known_nodes:3",
-    );
+    cluster.wait("the new node to be refused", |cluster| {
+        cluster.log(new).contains("no password in common")
+    });
     check(
         &cluster,
         &[a],
@@ -278,6 +275,7 @@ fn shards_keep_working_together_after_the_password_was_rotated() {
         "AUTH old; CONFIG SET primaryauth new",
         "OK",
     );
+    check(&cluster, &[new], &format!("AUTH old; {meet}"), "OK");
     wait(&mut cluster, &all, "AUTH shop secret", "OK");
     check(
         &cluster,

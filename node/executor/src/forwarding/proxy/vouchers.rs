@@ -6,9 +6,9 @@
 //!
 //! A tag authenticates the proxy's user, the client's user and one of that user's password hashes.
 //! Its key is the hash of the issuer's node key, which all nodes know and no restricted proxy does.
-//! A voucher is therefore useless to other proxy users, and expires with the user's passwords.
-//! Primaries renew the vouchers of attached proxies when the users change, so logins outlast a
-//! password rotation and the removal of the issuer.
+//! A voucher is therefore useless to other proxy users, and expires when the user or its passwords
+//! are deleted. Primaries renew the vouchers of attached proxies when the users change, so logins
+//! outlast a password rotation and the removal of the issuer.
 
 use crate::core::Core;
 use crate::core::logins::Login;
@@ -37,9 +37,10 @@ pub(crate) fn can_issue(core: &Core, access: &Access) -> bool {
     own_key(core, access).is_some()
 }
 
-fn tags(key: &[u8; 32], proxy: &User, user: &User) -> Vec<PasswordHash> {
+fn tags(access: &Access, key: &[u8; 32], proxy: &User, user: &User) -> Vec<PasswordHash> {
+    let deletion = access.users.last_deletion(user.name()).to_be_bytes();
     let tag = |secret: &[u8]| {
-        let subject = PasswordHash::of(&[proxy.name(), user.name(), secret].join(&b' '));
+        let subject = PasswordHash::of(&[proxy.name(), user.name(), &deletion, secret].join(&b' '));
         // The input has a fixed length, which rules out length extension.
         PasswordHash::of(&[&key[..], subject.as_bytes()].concat())
     };
@@ -53,7 +54,7 @@ fn tags(key: &[u8; 32], proxy: &User, user: &User) -> Vec<PasswordHash> {
 pub(super) fn issue(core: &Core, access: &Access, proxy: &User, user: &User) -> Option<Vec<u8>> {
     let (me, key) = own_key(core, access)?;
     let mut text = format!(" {me}");
-    for tag in tags(&key, proxy, user).iter().take(TAGS_MAX) {
+    for tag in tags(access, &key, proxy, user).iter().take(TAGS_MAX) {
         text += &format!(" {}", tag.to_hex());
     }
     Some([user.name(), text.as_bytes()].concat())
@@ -68,7 +69,7 @@ pub(super) fn is_valid(access: &Access, proxy: &User, user: &User, voucher: &[u8
     let mut words = voucher.split(|it| *it == b' ').skip(1);
     let issuer = words.next().and_then(NodeId::parse);
     issuer.and_then(|it| key_of(access, it)).is_some_and(|key| {
-        let valid = tags(&key, proxy, user);
+        let valid = tags(access, &key, proxy, user);
         let mut shown = words.take(TAGS_MAX).filter_map(PasswordHash::from_hex);
         shown.any(|tag| valid.iter().any(|it| it.matches(&tag)))
     })
