@@ -113,7 +113,8 @@ async fn note_missing_watermark(
         false => format!("{UNVERIFIED}, and its last record is incomplete"),
     };
     tracing::error!(
-        "{}: {what}. This node does not vote until all other members have responded. Check the disk",
+        "{}: {what}. This node does not vote until all other members have responded. Check the \
+         disk",
         dir.display()
     );
     let text = encode(&Damage { what, floor: None });

@@ -73,7 +73,7 @@ async fn check(peer: &Peer, credentials: &Credentials, own: NodeReport) -> Resul
     let request = [b"HOLDFAST".to_vec(), b"REPORT".to_vec()];
     match peer::call(peer, credentials, &request).await? {
         Reply::Bulk(json) => check_takeover(NodeReport::decode(&json)?, own),
-        // Replication does not need this permission, so its absence must not disable the preference.
+        // Replication does not need this permission, so the preference must work without it.
         Reply::Error(error) if error.starts_with(b"NOPERM") => {
             warn!(
                 "The memory and users of {} cannot be checked before it becomes the primary: \
