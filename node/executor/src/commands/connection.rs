@@ -258,6 +258,7 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     ex.listeners.caching.stop(&mut ex.core, id);
     ex.core.set_readonly(id, false);
     let authenticated = ex.access.needs_no_login();
+    let login = ex.open_login();
     let c = &mut ex.core.conns[id];
     c.db = 0;
     c.proto = Proto::Resp2;
@@ -268,6 +269,7 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         c.reply = ReplyMode::On;
     }
     c.auth.reset(authenticated);
+    c.auth.login = login;
     ex.forwarding.on_login(c);
     if may_answer {
         write::simple(&mut c.out.buf, "RESET");

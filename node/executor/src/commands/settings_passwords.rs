@@ -23,7 +23,10 @@ fn is_directive(word: &str, name: &str) -> bool {
 }
 
 fn declares_default_user(line: &str) -> bool {
-    matches!(&words(line)[..], [first, name, ..] if first.eq_ignore_ascii_case("user") && name == "default")
+    match &words(line)[..] {
+        [first, name, ..] => first.eq_ignore_ascii_case("user") && name == "default",
+        _ => false,
+    }
 }
 
 /// Returns the user whose password the directive `name` holds.

@@ -35,11 +35,12 @@ impl Executor {
         self.core.stats.connections += 1;
         let client = self.core.new_client_id();
         let authenticated = self.access.needs_no_login();
-        let now = self.core.now;
+        let (now, login) = (self.core.now, self.open_login());
         Ok(self.core.conns.insert(|id| {
             let mut c = Connection::new(id, client, info, now.unix_ms(), now.mono_ms());
             if authenticated {
                 c.auth.log_in(UserId::DEFAULT);
+                c.auth.login = login;
             }
             c
         }))

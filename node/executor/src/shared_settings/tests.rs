@@ -196,7 +196,7 @@ fn a_node_that_misses_any_number_of_deletions_brings_no_user_back() {
     run(&mut map, "edited", "delete", 0, 0);
     for serial in 0..12_000 {
         run(&mut map, &serial.to_string(), "delete", 0, serial);
-        if serial % 1000 == 0 && map.needs_compaction(true) {
+        if serial % 250 == 0 && map.needs_compaction(true) {
             map.compact();
         }
     }

@@ -390,14 +390,18 @@ fn a_login_with_a_revoked_password_ends_when_the_node_learns_of_it() {
     cluster.kill(witness);
     check(&cluster, &[a], "ACL SETUSER shop <old >new", "OK");
     assert_eq!(earlier.ask("ACL WHOAMI"), "shop");
+    check(&cluster, &[a], "ACL SETUSER default >first", "OK");
 
     cluster.kill(a);
     cluster.kill(b);
     cluster.spawn(witness);
     wait(&mut cluster, &[witness], "AUTH shop old", "OK");
     let [mut late, mut valid] = ["old", "kept"].map(|it| log_in(&cluster, witness, it));
+    let mut open = cluster.client(witness);
+    assert_eq!(open.ask("ACL WHOAMI"), "default");
     cluster.spawn(a);
     wait(&mut cluster, &[witness], "AUTH shop new", "OK");
+    assert!(open.try_run("ACL WHOAMI").is_err());
     assert!(late.try_run("ACL WHOAMI").is_err());
     valid.ok("AUTH shop kept");
 }
