@@ -4,7 +4,7 @@ use super::Run;
 use super::archiver::{Archive as Source, empty_engine, replay, workspace};
 use super::bucket::SimulatedBucket;
 use super::digests::{Digest, Digests};
-use super::writers::{Archiver, Clock, Setting};
+use super::writers::{Archiver, Clock, OFFSET_MS_MIN, Setting};
 use crate::rng::Rng;
 use holdfast_archive::{Archive, Chain, ChainState, Retention};
 use holdfast_feed::Record;
@@ -223,7 +223,8 @@ fn check_times(
     let (first_ms, last_ms) = (times[0], times[times.len() - 1]);
     let clock = &setting.clocks[&chain.shard];
     // A fault at either end of a log is indistinguishable from a long idle period.
-    if chain.end.position != source.end || clock.is_wrong(first_ms) || clock.is_wrong(last_ms) {
+    let ends_wrong = chain.end.time_ms.abs_diff(last_ms) >= OFFSET_MS_MIN as u64 / 2;
+    if chain.end.position != source.end || clock.is_wrong(first_ms) || ends_wrong {
         return Ok(0);
     }
     let start = history.bases[0].position;

@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-const HOUR_MS: i64 = 3_600_000;
+/// A wrong clock is off by a multiple of this.
+pub const OFFSET_MS_MIN: i64 = 3_600_000;
 /// An archiver that reads this much later than the recorded read is catching up, and gets no marker.
 const STALE_MS: u64 = 1500;
 
@@ -28,7 +29,7 @@ impl Clock {
     pub fn new(start_ms: u64, len_ms: u64, rng: &mut Rng) -> Clock {
         let faults = (0..rng.below(3)).map(|_| {
             let from_ms = start_ms + rng.below(len_ms + 1);
-            let offset_ms = HOUR_MS * rng.pick(&[-9000, -24, -1, 1, 24, 9000]);
+            let offset_ms = OFFSET_MS_MIN * rng.pick(&[-9000, -24, -1, 1, 24, 9000]);
             (from_ms..from_ms + rng.range(100, 4000), offset_ms)
         });
         Clock {
@@ -233,7 +234,7 @@ impl Follower {
                 });
                 it.next_segment
                     .saturating_sub(after.count() as u64)
-                    .max(it.segments().start)
+                    .max(it.snapshots.last().map_or(0, |it| it.segment))
             });
             let snapshot = Snapshot {
                 object: upload.finish()?,

@@ -71,9 +71,10 @@ fn markers_are_compared_with_a_monotonic_clock() {
     assert_eq!(doubts(&of_markers([0, 1, 47, 48])), [[1, 47]]);
     assert_eq!(doubts(&of_markers([0, 1, 47, 48, 4, 5])), [[1, 4]]);
     assert_eq!(doubts(&of_markers([0, 1, -900, -899, 4, 5])), [[1, 4]]);
-    // Times that never decrease, after a correction and after a clock was behind.
+    // Times that never decrease, after a correction and after a clock was behind. The first
+    // period has the ten lost seconds and the tolerance.
     let flat = || (0..=20).chain([20; 10]);
-    assert_eq!(doubts(&of_markers(flat().chain(21..30))), [[10, 20]]);
+    assert_eq!(doubts(&of_markers(flat().chain(21..30))), [[9, 20]]);
     assert_eq!(doubts(&of_markers(flat().chain(31..40))), [[20, 31]]);
 }
 
