@@ -191,26 +191,18 @@ impl Clocks {
         }
     }
 
-    /// Returns the shard's time when this node's clock shows `own_ms`. `passed_ms` is a time that
-    /// is known to be in the past, or 0.
-    fn time(&self, own_ms: u64, at: Moment, passed_ms: u64) -> ShardTime {
+    /// Returns the shard's time when this node's clock shows `own_ms`.
+    fn time(&self, own_ms: u64, at: Moment) -> ShardTime {
         let own = offset(own_ms, at);
         let unix_ms = |offset: i64| own_ms.saturating_add_signed(offset - own);
         match self.verdict {
             _ if injected("own_clock_trusted") => ShardTime::certain(own_ms),
             Verdict::Alone => ShardTime::certain(own_ms),
             Verdict::Within(range) => ShardTime::certain(unix_ms(range.limit(own))),
-            Verdict::Disputed(range) => {
-                let (early_ms, late_ms) = (unix_ms(range.min), unix_ms(range.max));
-                // A clock that is behind the last commit is the wrong one.
-                match (early_ms + CLOCK_ERROR_MAX_MS..=late_ms).contains(&passed_ms) {
-                    true => ShardTime::certain(late_ms),
-                    false => ShardTime {
-                        now_ms: early_ms,
-                        doubt_ms: late_ms - early_ms,
-                    },
-                }
-            }
+            Verdict::Disputed(range) => ShardTime {
+                now_ms: unix_ms(range.min),
+                doubt_ms: range.max.abs_diff(range.min),
+            },
         }
     }
 
@@ -240,8 +232,8 @@ impl Core {
         self.config.wall_clock.as_ref().map(|clock| clock.0())
     }
 
-    pub fn shard_time(&self, own_ms: u64, passed_ms: u64) -> ShardTime {
-        self.clocks().time(own_ms, self.clock.now(), passed_ms)
+    pub fn shard_time(&self, own_ms: u64) -> ShardTime {
+        self.clocks().time(own_ms, self.clock.now())
     }
 
     pub fn clock_error_ms(&self) -> i64 {
@@ -342,8 +334,8 @@ mod tests {
     }
 
     /// Returns the errors of the times at which keys expire and TTLs start, in whole seconds.
-    fn errors(clocks: &Clocks, own: i64, passed: i64) -> (i64, i64) {
-        let time = clocks.time((NOW + own) as u64, Moment::default(), (NOW + passed) as u64);
+    fn errors(clocks: &Clocks, own: i64) -> (i64, i64) {
+        let time = clocks.time((NOW + own) as u64, Moment::default());
         let error = time.now_ms as i64 - NOW;
         (error / 1000, (error + time.doubt_ms as i64) / 1000)
     }
@@ -353,13 +345,13 @@ mod tests {
         for wrong in [HOUR, -HOUR] {
             let mut clocks = Clocks::default();
             compare(&mut clocks, 0, &[(0, None), (0, None)]);
-            assert_eq!(errors(&clocks, wrong, 0), (0, 0), "before the next reading");
+            assert_eq!(errors(&clocks, wrong), (0, 0), "before the next reading");
             compare(&mut clocks, wrong, &[(0, None), (0, None)]);
             assert_eq!(clocks.error_ms(NOW + wrong), wrong);
             compare(&mut clocks, wrong, &[(0, None)]);
-            assert_eq!(errors(&clocks, wrong, 0), (0, 0), "with one voter down");
+            assert_eq!(errors(&clocks, wrong), (0, 0), "with one voter down");
             compare(&mut clocks, 0, &[(wrong, Some(0))]);
-            assert_eq!((errors(&clocks, 0, 0), clocks.error_ms(NOW)), ((0, 0), 0));
+            assert_eq!((errors(&clocks, 0), clocks.error_ms(NOW)), ((0, 0), 0));
         }
     }
 
@@ -368,26 +360,25 @@ mod tests {
         let mut clocks = Clocks::default();
         compare(&mut clocks, HOUR, &[(HOUR, None), (HOUR, None)]);
         compare(&mut clocks, HOUR, &[(0, None), (0, None)]);
-        assert_eq!(errors(&clocks, HOUR, HOUR), (0, 0));
+        assert_eq!(errors(&clocks, HOUR), (0, 0));
         compare(&mut clocks, -HOUR, &[(-HOUR, Some(0))]);
-        assert_eq!(errors(&clocks, -HOUR, 0), (-3600, -3600));
+        assert_eq!(errors(&clocks, -HOUR), (-3600, -3600));
     }
 
     #[test]
     fn a_restarted_node_takes_the_time_that_the_other_voter_remembers() {
         let mut clocks = Clocks::default();
         compare(&mut clocks, HOUR, &[(0, Some(0))]);
-        assert_eq!(errors(&clocks, HOUR, 0), (0, 0));
+        assert_eq!(errors(&clocks, HOUR), (0, 0));
     }
 
     #[test]
     fn a_dispute_ends_no_key_early() {
         let mut clocks = Clocks::default();
         compare(&mut clocks, HOUR, &[(0, None)]);
-        assert_eq!(errors(&clocks, HOUR, -5000), (0, 3600));
+        assert_eq!(errors(&clocks, HOUR), (0, 3600));
         compare(&mut clocks, -HOUR, &[(0, None)]);
-        assert_eq!(errors(&clocks, -HOUR, -2 * HOUR), (-3600, 0));
-        assert_eq!(errors(&clocks, -HOUR, -5000), (0, 0), "the log refutes it");
+        assert_eq!(errors(&clocks, -HOUR), (-3600, 0));
     }
 
     #[test]
@@ -398,6 +389,6 @@ mod tests {
         let clock = Range { min, max };
         clocks.on_reading(VOTERS[0], Reading { clock, agreed });
         clocks.decide(NOW + 1800, &VOTERS);
-        assert_eq!(errors(&clocks, 1800, 0), (0, 0));
+        assert_eq!(errors(&clocks, 1800), (0, 0));
     }
 }

@@ -66,7 +66,7 @@ impl Bus {
         if is_ahead && !node.clock_is_ahead {
             warn!(
                 "The clock of node {} ({}:{}) is {ahead_s} s ahead of this node's. Correct the \
-                 wrong clock: keys expire by their primary's clock",
+                 wrong clock: on plain nodes, keys expire by their primary's clock",
                 node.id, node.addr.ip, node.addr.port
             );
         }

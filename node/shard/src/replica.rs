@@ -643,7 +643,7 @@ impl Replica {
         };
         let entry = Entry {
             metadata: Metadata {
-                time_ms: self.next_time_ms(),
+                time_ms: self.next_time_ms(&body),
                 reader: self.next_metadata.reader.take(),
                 ..metadata
             },

@@ -467,9 +467,8 @@ impl Group {
     }
 
     /// Returns the time that the voters agree on, given that this node's wall clock shows `own_ms`.
-    /// `passed_ms` is the time of the latest commit, or 0.
-    pub fn time(&self, own_ms: u64, passed_ms: u64) -> crate::ShardTime {
-        self.core.shard_time(own_ms, passed_ms)
+    pub fn time(&self, own_ms: u64) -> crate::ShardTime {
+        self.core.shard_time(own_ms)
     }
 
     /// Returns the clock that [`Group::followed_since`] uses.

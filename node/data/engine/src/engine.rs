@@ -268,6 +268,10 @@ impl Engine {
         self.ttl_margin_ms = ms;
     }
 
+    pub fn ttl_margin_ms(&self) -> u64 {
+        self.ttl_margin_ms
+    }
+
     /// Adds the margin to an expiry time that was computed from `base_ms`, which is the current
     /// time for a relative TTL and 0 for an absolute one. A TTL of zero still deletes at once.
     pub(crate) fn with_ttl_margin(&self, at_ms: u64, base_ms: u64) -> u64 {

@@ -213,8 +213,10 @@ fn wait_or_answer(
 fn time(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     // A script may poll `TIME` in a loop, so its clock has to advance.
     let late = ex.scripts.late_now.filter(|_| id == ConnId::SCRIPT);
-    let mut us = late.unwrap_or(ex.core.now).unix_us;
-    // Clients compute deadlines from the reply. Only data nodes run on the shard's time.
+    // Clients compute deadlines from the reply, so it is the time at which TTLs start.
+    let margin_us = ex.core.engine.ttl_margin_ms().saturating_mul(1000);
+    let mut us = (late.unwrap_or(ex.core.now).unix_us).saturating_add(margin_us);
+    // Only data nodes run on the shard's time.
     if ex.core.settings.mode.is_durable() && !ex.core.shard.gated && ex.is_witness() {
         us = us.saturating_add_signed(ex.clock_error_ms().saturating_mul(-1000));
     }

@@ -378,10 +378,17 @@ impl Journal for QuorumJournal {
 
     fn on_time(&mut self, own_ms: u64) -> ShardTime {
         let time = match self.group.get() {
-            Some(group) => group.time(own_ms, self.replica.latest_time_ms()),
+            Some(group) => group.time(own_ms),
             None => ShardTime::certain(own_ms),
         };
-        self.replica.set_time(time.now_ms);
+        // A server's founder is alone at first. If its clock is ahead, a commit time would hold all
+        // later ones in the future.
+        let is_formed = self.is_formed.as_ref();
+        if is_formed.is_none_or(|it| it.load(Ordering::Relaxed))
+            || self.replica.latest_time_ms() > 0
+        {
+            self.replica.set_time(time.now_ms);
+        }
         time
     }
 

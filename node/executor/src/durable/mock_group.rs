@@ -107,7 +107,7 @@ impl Group {
         in_force.max(newest)
     }
 
-    pub fn time(&self, own_ms: u64, _: u64) -> holdfast_raft_log::ShardTime {
+    pub fn time(&self, own_ms: u64) -> holdfast_raft_log::ShardTime {
         holdfast_raft_log::ShardTime::certain(own_ms)
     }
 

@@ -49,8 +49,9 @@ fn spawn(cluster: &mut Cluster, node: NodeRef) {
     cluster.spawn_by(node, command);
 }
 
-/// Returns a durable server, with its primary, replica and witness.
-fn server() -> (Cluster, [NodeRef; 3]) {
+/// Returns a durable server, with its primary, replica and witness. The clock of the first listed
+/// node, which founds it, starts `hours` ahead.
+fn server(hours: i64) -> (Cluster, [NodeRef; 3]) {
     let mut cluster = Cluster::new();
     fs::write(cluster.dir().join("clock.c"), SHIM).expect("written");
     let mut cc = Command::new("cc");
@@ -58,11 +59,17 @@ fn server() -> (Cluster, [NodeRef; 3]) {
     let (success, output) = tools::run(cc.current_dir(cluster.dir()), TIME_LIMIT);
     assert!(success, "{output}");
     let nodes = cluster.plan_durable_server();
+    shift(&cluster, nodes[0], hours);
     nodes.into_iter().for_each(|node| spawn(&mut cluster, node));
     cluster.wait_complete(3);
     let primary = cluster.primary();
     let replica = nodes[usize::from(primary == nodes[0])];
     (cluster, [primary, replica, nodes[2]])
+}
+
+fn now_ms() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.expect("a time").as_millis() as i64
 }
 
 /// Takes a lock for ten minutes. Returns by how many hours its start is ahead of the true time.
@@ -72,10 +79,7 @@ fn lock(cluster: &mut Cluster, key: &str) -> i64 {
     client.ok(&format!("SET {key} 1 EX 600"));
     let start_ms = client.ask(&format!("PEXPIRETIME {key}"));
     let start_ms = start_ms.parse::<i64>().expect("a time") - 600_000;
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .expect("a time");
-    (start_ms - now.as_millis() as i64 + HOUR_MS / 2).div_euclid(HOUR_MS)
+    (start_ms - now_ms() + HOUR_MS / 2).div_euclid(HOUR_MS)
 }
 
 fn exists(cluster: &mut Cluster, key: &str) -> bool {
@@ -97,7 +101,7 @@ fn a_command_sees_the_time_at_which_it_executes() {
 
 #[test]
 fn one_wrong_clock_is_reported_and_ends_no_lock() {
-    let (mut cluster, [primary, replica, witness]) = server();
+    let (mut cluster, [primary, replica, witness]) = server(0);
     shift(&cluster, primary, -1);
     assert_eq!(lock(&mut cluster, "lock"), 0);
     expect(
@@ -137,7 +141,7 @@ fn one_wrong_clock_is_reported_and_ends_no_lock() {
 
 #[test]
 fn a_change_of_two_clocks_is_followed_and_commit_times_do_not_decrease() {
-    let (mut cluster, [primary, replica, witness]) = server();
+    let (mut cluster, [primary, replica, witness]) = server(0);
     let first = info(&mut cluster.client(primary)).last;
     for hours in [1, 0] {
         for node in [replica, witness] {
@@ -149,4 +153,15 @@ fn a_change_of_two_clocks_is_followed_and_commit_times_do_not_decrease() {
     let records = records_after(&mut cluster.client(primary), first);
     let times: Vec<u64> = records.iter().filter_map(|it| it.time_ms).collect();
     assert!(times.len() > 1 && times.is_sorted(), "{times:?}");
+}
+
+#[test]
+fn the_wrong_clock_of_a_founder_sets_no_commit_time() {
+    let (mut cluster, [primary, ..]) = server(1);
+    let first = info(&mut cluster.client(primary)).last;
+    assert_eq!(lock(&mut cluster, "lock"), 0);
+    let primary = cluster.primary();
+    let records = records_after(&mut cluster.client(primary), first);
+    let time_ms = records.last().and_then(|it| it.time_ms).expect("a write");
+    assert!(time_ms as i64 <= now_ms() + HOUR_MS / 2, "{time_ms}");
 }

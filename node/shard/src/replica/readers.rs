@@ -1,7 +1,7 @@
 //! Maintains the [`History`] for readers of the log.
 
 use super::{PendingKind, Proposal, Replica};
-use crate::entry::Level;
+use crate::entry::{Body, Level};
 use crate::history::{History, ReaderNote};
 use holdfast_slot_migration::{Applied, SlotError, SlotRecord};
 use std::borrow::Cow;
@@ -20,7 +20,11 @@ impl Replica {
 
     /// Returns the commit time for a new entry. After the shard's time was set back, commit times
     /// stand still instead of decreasing.
-    pub(super) fn next_time_ms(&mut self) -> Option<u64> {
+    pub(super) fn next_time_ms(&mut self, body: &Body) -> Option<u64> {
+        // A new node raises its log's level while it is alone, and its clock may be wrong.
+        if matches!(body, Body::Raise(_)) && self.latest_time_ms() == 0 {
+            return None;
+        }
         self.proposed_ms = self.now_ms?.max(self.latest_time_ms());
         Some(self.proposed_ms)
     }

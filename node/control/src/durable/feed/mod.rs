@@ -119,7 +119,7 @@ impl Feed {
     }
 
     fn now_ms(&self) -> u64 {
-        self.group.time((self.shard.now_ms)(), 0).now_ms
+        self.group.time((self.shard.now_ms)()).now_ms
     }
 
     fn has_lease(&self) -> bool {
