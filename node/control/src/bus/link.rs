@@ -249,7 +249,10 @@ async fn dial(
             Err(why) => why,
         };
         let is_wrong = matches!(why, NodeFailure::WrongPassword);
-        let is_refused = guard.is_closed() && (is_wrong || !is_invitation);
+        // After a rotation, this node may know only the password's hash. A node that an operator
+        // invites then authenticates when it connects back.
+        let is_refused =
+            guard.is_closed() && (!is_invitation || is_wrong && guard.knows_password());
         if is_wrong || is_refused {
             let message = format_args!("Cannot authenticate the node at {host}:{port}: {why}");
             guard.log_refusal(Refusal::Outgoing, message);

@@ -204,3 +204,55 @@ fn a_failed_migrate_does_not_execute_later() {
     assert!(replies.try_iter().any(|it| it.contains("deadline")));
     check(&cluster, &[b], "ASKING; GET b", "value");
 }
+
+#[test]
+fn nodes_that_restart_on_each_others_addresses_find_each_other() {
+    let mut cluster = Cluster::new();
+    let config = ["durability quorum", "requirepass pw", "primaryauth pw"];
+    let both @ [a, b] = [(); 2].map(|()| cluster.add_node(&config));
+    two_shards(&mut cluster, both);
+    wait_open(&mut cluster, &both, None);
+    for node in both {
+        cluster.stop(node);
+    }
+    let ([of_a, of_b], spare) = (both.map(|it| cluster.node_dir(it)), cluster.dir().join("x"));
+    for (from, to) in [(of_a, &*spare), (of_b, of_a), (&*spare, of_b)] {
+        std::fs::rename(from, to).expect("moved");
+    }
+    both.into_iter().for_each(|node| cluster.spawn(node));
+    let moved = format!("MOVED 3300 127.0.0.1:{}", cluster.port(b));
+    wait(&mut cluster, &[a], "AUTH pw; GET b", &moved);
+}
+
+#[test]
+fn a_node_can_be_invited_after_a_command_has_changed_the_password() {
+    let mut cluster = Cluster::new();
+    let config = ["durability quorum", "requirepass pw", "primaryauth pw"];
+    let both @ [a, _] = [(); 2].map(|()| cluster.add_node(&config));
+    two_shards(&mut cluster, both);
+    wait_open(&mut cluster, &both, None);
+    check(
+        &cluster,
+        &[a],
+        "AUTH pw; ACL SETUSER default >new <pw",
+        "OK",
+    );
+    let new = cluster.add_node(&["durability quorum", "requirepass new", "primaryauth new"]);
+    cluster.spawn(new);
+    let meet = format!("AUTH new; CLUSTER MEET 127.0.0.1 {}", cluster.port(new));
+    wait(&mut cluster, &[new], "AUTH new", "OK");
+    check(&cluster, &[a], &meet, "OK");
+    let all = [both[0], both[1], new];
+    wait(
+        &mut cluster,
+        &all,
+        "AUTH new; CLUSTER INFO",
+        "known_nodes:3",
+    );
+    wait(
+        &mut cluster,
+        &all,
+        "AUTH new; HOLDFAST REPORT",
+        "\"open_bus\":null",
+    );
+}

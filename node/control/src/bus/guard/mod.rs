@@ -164,6 +164,13 @@ impl Guard {
             || !self.node.links.passwords().is_empty()
     }
 
+    /// Whether this node's files have a current password, which a new node could verify.
+    pub(super) fn knows_password(&self) -> bool {
+        let key_login = holdfast_executor::shared_settings::node_login(self.me());
+        let mut logins = self.node.links.passwords().into_iter();
+        logins.any(|it| it.user != key_login)
+    }
+
     /// Records that a node no longer accepts its ticket, for example after a rollback.
     pub(super) fn drop_ticket(&self, node: NodeId) {
         if self.has_ticket(node) {
