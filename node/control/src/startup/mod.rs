@@ -323,9 +323,10 @@ impl Control {
         let conf = disk.stat(&settings.nodes_conf).await?;
         let had_conf = conf.is_some_and(|file| file.len > 0);
         let (name, shard) = if settings.has_bus {
-            // Operators of plain nodes may edit the file, as they do with Valkey.
-            if settings.quorum {
-                check_conf(&*disk, &settings.nodes_conf).await?;
+            match check_conf(&*disk, &settings.nodes_conf).await {
+                // Operators of plain nodes may edit the file, as they do with Valkey.
+                Err(damage) if !settings.quorum => warn!("{damage}"),
+                checked => checked?,
             }
             let id = named.filter(|_| settings.quorum);
             let host = ClusterHost::start(&config, disk.clone(), executor.clone(), id, tls.clone())

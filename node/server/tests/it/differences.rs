@@ -105,7 +105,7 @@ fn a_node_with_a_corrupt_nodes_conf_answers_no_client() {
 #[test]
 fn a_node_with_a_damaged_but_well_formed_nodes_conf_answers_no_client() {
     let mut cluster = Cluster::new();
-    let [first, node] = [(); 2].map(|()| cluster.add_node(&[]));
+    let [first, node] = [&[][..], &["durability quorum"]].map(|it| cluster.add_node(it));
     cluster.start(first);
     cluster.add_slots(first, 0, 16383);
     cluster.stop(first);
