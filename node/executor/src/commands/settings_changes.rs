@@ -22,6 +22,9 @@ const WAITING_MAX: usize = 10_000;
 /// How many deletions of one command are recorded before the size of the map is checked.
 const DELETIONS_PER_CHECK: usize = 1000;
 
+const NOT_JOINED: &str =
+    "LOADING This node has not joined its server, so it cannot revoke access; nothing was changed";
+
 /// Returns the main names of the directives in a `CONFIG SET` that apply to all nodes.
 fn shared_directives(argv: &[&[u8]]) -> Vec<&'static str> {
     let ids = argv[2..]
@@ -32,6 +35,13 @@ fn shared_directives(argv: &[&[u8]]) -> Vec<&'static str> {
     names
         .filter(|name| is_replicated(name) || *name == "requirepass")
         .collect()
+}
+
+/// Returns whether a command deletes or disables a user, or names a password to remove.
+fn revokes(verb: Verb, argv: &[&[u8]]) -> bool {
+    let removes =
+        |rule: &&[u8]| matches!(rule, [b'<' | b'!', ..]) || rule.eq_ignore_ascii_case(b"off");
+    verb == Verb::DeleteUsers || verb == Verb::SetUser && argv[3..].iter().any(removes)
 }
 
 fn command_digest(argv: &[&[u8]]) -> u32 {
@@ -146,6 +156,14 @@ impl Executor {
     }
 
     fn run_change(&mut self, id: ConnId, verb: Verb, argv: &[&[u8]]) -> Result<Vec<u8>, String> {
+        // The node may replace a lost one, whose server would then override the change.
+        if self.replicates_settings()
+            && self.core.settings.mode.is_durable_server()
+            && !self.shared_settings.standing.is_attached
+            && revokes(verb, argv)
+        {
+            return Err(NOT_JOINED.into());
+        }
         let mut reply = b"+OK\r\n".to_vec();
         match verb {
             Verb::SetUser => {

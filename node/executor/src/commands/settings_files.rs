@@ -88,8 +88,20 @@ impl Executor {
         for key in keys {
             let is_replicating = self.replicates_settings();
             let state = &mut self.shared_settings.state;
+            let was_declared = state.files.value(&key).is_some();
             let reading = state.files.read(&key, values.value(&key), Parts::ALL);
             if reading.edited.is_empty() {
+                if let Subject::User(name) = Subject::of(&key)
+                    && was_declared
+                    && reading.value.is_none()
+                    && state.map.effective(&key).is_some()
+                {
+                    warn!(
+                        "User '{}' is no longer in this node's file, but still exists, because a \
+                         command created it. To delete it, run ACL DELUSER",
+                        String::from_utf8_lossy(name)
+                    );
+                }
                 continue;
             }
             state.early.remove(&key);
@@ -263,7 +275,13 @@ impl Executor {
     /// Records that `ACL SAVE` has written the current users.
     pub(super) fn note_saved_users(&mut self) {
         let current = values_of(&self.core.config, &self.access.users);
-        self.note_written(&current, |key| matches!(Subject::of(key), Subject::User(_)));
+        let is_user = |key: &[u8]| matches!(Subject::of(key), Subject::User(_));
+        self.note_written(&current, is_user);
+        // Deleting a saved user's line must revoke its access, as it does with `ACL LOAD`.
+        for key in current.keys().filter(|key| is_user(key)) {
+            self.shared_settings.state.files.forget_absence(key);
+        }
+        self.publish_settings();
     }
 
     /// Records what `CONFIG REWRITE` has changed in the files. They are read again, because

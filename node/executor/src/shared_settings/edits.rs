@@ -101,7 +101,12 @@ impl Reading {
                 .cloned();
         };
         let Some(mut rules) = current.map(|it| Rules::parse(it)) else {
-            return self.value.clone().filter(|_| self.edited.has(PASSWORDS));
+            // Only a new password brings a deleted user back, and without the earlier ones.
+            let mut rules = file.clone();
+            let is_new = |it: &String| !retired.contains(it) && !self.old_passwords.contains(it);
+            rules.passwords.retain(is_new);
+            let is_usable = file.passwords.is_empty() || !rules.passwords.is_empty();
+            return (self.edited.has(PASSWORDS) && is_usable).then(|| rules.describe());
         };
         if self.edited.has(ENABLED) || is_load && !file.is_on {
             rules.is_on = file.is_on;
@@ -178,6 +183,15 @@ impl Map {
             value: value.cloned(),
             edited,
             old_passwords,
+        }
+    }
+
+    /// Makes the removal of a user that is now in the files count as an edit.
+    pub(crate) fn forget_absence(&mut self, key: &[u8]) {
+        if let Some(value) = self.value(key).cloned() {
+            let mut known = self.known(key);
+            known.retain(|it| *it != WHOLE);
+            self.set_known(key, Some(value), known);
         }
     }
 

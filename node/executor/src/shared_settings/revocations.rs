@@ -276,6 +276,8 @@ impl Map {
         let replaces = change.intent.replaces_passwords && removes_password;
         let leaps = match injected("revocation_forgotten") {
             true => 0,
+            // An edit may be older than it looks, so a command that removes a password outranks it.
+            false if change.intent.is_from_file && change.after.is_some() => leaps.min(4),
             false => leaps + 8 * u64::from(replaces) + u64::from(change.intent.narrows),
         };
         let previous = self.get(&key).map_or(0, |it| it.version).max(self.floor());

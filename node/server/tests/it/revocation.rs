@@ -138,3 +138,23 @@ fn an_acl_file_neither_hides_the_password_nor_restores_access() {
         check(&cluster, &node, "AUTH shop new", new);
     }
 }
+
+#[test]
+fn removing_a_saved_user_from_the_acl_file_deletes_it() {
+    let mut cluster = Cluster::new();
+    let all @ [a, ..] = cluster.plan_durable_server();
+    let file = cluster.dir().join("users.acl");
+    let without = "user default on nopass ~* &* +@all\n";
+    fs::write(&file, without).unwrap();
+    cluster.configure(a, &format!("aclfile {}", file.display()));
+    // A node that has not joined cannot promise a revocation.
+    cluster.spawn(a);
+    wait(&mut cluster, &[a], "ACL DELUSER ann", "has not joined");
+    cluster.start_all();
+    cluster.wait_complete(3);
+    check(&cluster, &[a], "ACL SETUSER ann on >pw; ACL SAVE", "OK");
+    cluster.stop(a);
+    fs::write(&file, without).unwrap();
+    cluster.spawn(a);
+    wait(&mut cluster, &all, "AUTH ann pw", "WRONGPASS");
+}
