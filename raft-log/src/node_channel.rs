@@ -50,7 +50,7 @@ pub enum Claim {
 pub trait Keyring: Sync {
     fn me(&self) -> NodeId;
 
-    /// Returns whether clients need a password. A rejected caller is told.
+    /// Returns whether clients need a password. A rejection reports this.
     fn has_password(&self) -> bool;
 
     /// Returns what to offer to `peer`, in order.

@@ -79,7 +79,7 @@ impl BusNode {
     pub(super) fn on_established(&mut self, id: LinkId, peer: Option<NodeId>) -> bool {
         let (expected, now) = (self.bus.node_of(id), self.now());
         let access = match peer {
-            // Send nothing to a stranger. A known node gets the ping, from which it learns this
+            // Send nothing to an unknown node. A known one gets the ping, from which it learns this
             // node's address if both have moved. The bus closes the link when it sees the reply.
             Some(peer)
                 if expected.is_some_and(|it| it != peer) && self.bus.node(&peer).is_none() =>

@@ -32,7 +32,7 @@ impl Core {
 
     #[cold]
     fn read_time(&mut self) {
-        // Time stands still within a transaction or script.
+        // Time is frozen within a transaction or script.
         if !self.is_executing_transaction()
             && let Some(now) = self.host.now()
         {

@@ -242,7 +242,7 @@ impl Map {
                 rules.passwords.retain(|it| kept.contains(it));
             }
         }
-        // Nobody has ordered that the default user be locked out.
+        // Concurrent changes must not lock out the default user, if neither would alone.
         if name == b"default"
             && had_credentials
             && !rules.has_credentials()

@@ -209,19 +209,28 @@ fn a_failed_migrate_does_not_execute_later() {
 fn nodes_that_restart_on_each_others_addresses_find_each_other() {
     let mut cluster = Cluster::new();
     let config = ["durability quorum", "requirepass pw", "primaryauth pw"];
-    let both @ [a, b] = [(); 2].map(|()| cluster.add_node(&config));
-    two_shards(&mut cluster, both);
-    wait_open(&mut cluster, &both, None);
-    for node in both {
+    let all @ [a, b, c] = [(); 3].map(|()| cluster.add_node(&config));
+    two_shards(&mut cluster, [a, b]);
+    cluster.spawn(c);
+    meet(&mut cluster, c, a);
+    cluster.wait("all links", |cluster| {
+        all.iter().all(|node| {
+            let nodes = reply(cluster, *node, "AUTH pw; CLUSTER NODES");
+            nodes.matches(" connected").count() == 3 && !nodes.contains("handshake")
+        })
+    });
+    wait_open(&mut cluster, &all, None);
+    for node in all {
         cluster.stop(node);
     }
-    let ([of_a, of_b], spare) = (both.map(|it| cluster.node_dir(it)), cluster.dir().join("x"));
-    for (from, to) in [(of_a, &*spare), (of_b, of_a), (&*spare, of_b)] {
+    let [of_a, of_b, of_c] = all.map(|it| cluster.node_dir(it));
+    let spare = &*cluster.dir().join("spare");
+    for (from, to) in [(of_c, spare), (of_b, of_c), (of_a, of_b), (spare, of_a)] {
         std::fs::rename(from, to).expect("moved");
     }
-    both.into_iter().for_each(|node| cluster.spawn(node));
+    all.into_iter().for_each(|node| cluster.spawn(node));
     let moved = format!("MOVED 3300 127.0.0.1:{}", cluster.port(b));
-    wait(&mut cluster, &[a], "AUTH pw; GET b", &moved);
+    wait(&mut cluster, &[a, c], "AUTH pw; GET b", &moved);
 }
 
 #[test]

@@ -19,7 +19,7 @@ impl Replica {
     }
 
     /// Returns the commit time for a new entry. After the shard's time was set back, commit times
-    /// stand still instead of decreasing.
+    /// stay constant instead of decreasing.
     pub(super) fn next_time_ms(&mut self, body: &Body) -> Option<u64> {
         // A new node raises its log's level while it is alone, and its clock may be wrong.
         if matches!(body, Body::Raise(_)) && self.latest_time_ms() == 0 {

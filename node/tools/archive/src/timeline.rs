@@ -276,7 +276,7 @@ impl Timeline {
     }
 
     /// Reads a progress marker. Unlike commit times, markers reveal a clock that jumps forward or
-    /// stands still, because the archiver's clocks say when they were read.
+    /// is constant, because the archiver's clocks say when they were read.
     pub(crate) fn on_marker(&mut self, index: u64, time_ms: u64, read: ReadTime) {
         self.on_mark(index, time_ms);
         self.compare_clocks(time_ms, &read);

@@ -1,5 +1,5 @@
 //! Checks that revoked access never returns. One side of a partition revokes a user's password,
-//! while the other side, whose clock is wrong, goes on changing that user.
+//! while the other side, whose clock is wrong, keeps changing that user.
 
 use super::Run;
 use super::desired::Desired;

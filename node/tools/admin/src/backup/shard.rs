@@ -565,7 +565,7 @@ impl Drop for Copier<'_, '_> {
     }
 }
 
-/// A shard without writes needs no further snapshot. `waited` counts even if its times stand still.
+/// A shard without writes needs no further snapshot. `waited` also counts constant times.
 fn is_snapshot_due(chain: &Chain, waited: Duration, every: Duration) -> bool {
     chain.snapshots.last().is_some_and(|last| {
         let log_bytes = chain.log_bytes - last.log_bytes;
