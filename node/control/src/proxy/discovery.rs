@@ -63,7 +63,10 @@ impl Failure {
         } else if is("ERR AUTH") {
             format!("{address} has no password, but the proxy was given one")
         } else if is("NOPERM") {
-            format!("the proxy's user needs the permission '+holdfast|nodes' on {address}")
+            format!(
+                "the proxy's user needs the permission '+holdfast|nodes' on {address}, and \
+                 '+psync' too if that node runs an earlier release"
+            )
         } else if is("ERR unknown command") {
             format!("{address} is not a Holdfast server, or is too old for a proxy")
         } else if is("ERR unknown subcommand") {

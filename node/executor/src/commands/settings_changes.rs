@@ -2,7 +2,6 @@
 //! [replicated map](crate::shared_settings).
 
 use super::{acl, config};
-use crate::connection::deferred_transaction::InTurn;
 use crate::connection::{Close, ConnId, State};
 use crate::core::control::DeferredToken;
 use crate::executor::Executor;
@@ -13,7 +12,7 @@ use crate::shared_settings::{
 use holdfast_acl::PasswordHash;
 use holdfast_config::{DIRECTIVES, is_replicated, lookup};
 use holdfast_resp::write;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 /// How many different commands per user are recognized when they are repeated.
 const COMMANDS_MAX: usize = 8;
@@ -50,12 +49,8 @@ fn command_digest(argv: &[&[u8]]) -> u32 {
 }
 
 impl Executor {
-    pub(super) fn replicates_settings(&self) -> bool {
-        self.shared_settings.feed.is_some() && self.core.config.replicates_settings()
-    }
-
     /// Handles a client's command. One that concerns all nodes goes through the control thread,
-    /// except in a transaction, which is atomic: see [`Executor::confirm_transaction`].
+    /// except in a transaction, which is atomic: its reply waits for the quorum instead.
     pub(super) fn change_settings(&mut self, id: ConnId, verb: Verb, argv: &[&[u8]]) {
         let is_shared = self.replicates_settings()
             && (verb != Verb::SetConfig || !shared_directives(argv).is_empty());
@@ -78,32 +73,6 @@ impl Executor {
             }
             Err(error) => self.core.reply_error(id, &error),
         }
-    }
-
-    /// Holds the reply of a transaction that has just changed the map until a quorum has saved it.
-    #[cold]
-    pub(crate) fn confirm_transaction(&mut self, id: ConnId) {
-        let (Some(feed), Some(c)) = (&self.shared_settings.feed, self.core.conns.get_mut(id))
-        else {
-            return;
-        };
-        // The log needs the reply to a forwarded write at once, to repeat it after a failover.
-        let is_logged = c.is_forwarded_client() && self.core.current.depends().wrote;
-        if is_logged || c.close == Close::Now {
-            return;
-        }
-        let closes = std::mem::replace(&mut c.close, Close::Open) == Close::AfterReplies;
-        c.in_turn = Some(Box::new(InTurn {
-            queue: VecDeque::new(),
-            earlier: 0..0,
-            begun: Default::default(),
-            depends: Default::default(),
-            lost: None,
-        }));
-        let (token, verb) = (self.core.await_answer(id), Verb::Confirm);
-        self.shared_settings.confirming.insert(token.seq, closes);
-        let argv = Default::default();
-        feed.request(Change { token, verb, argv });
     }
 
     /// Executes a command that has waited for a quorum, unless its client has been closed.

@@ -231,12 +231,6 @@ impl Executor {
         Ok(())
     }
 
-    /// Returns the login to record for a client that needs none. It counts as the empty password.
-    pub(crate) fn open_login(&self) -> Option<Box<(Option<PasswordHash>, u64)>> {
-        let login = || Box::new((Some(PasswordHash::of(b"")), self.core.now.mono_ms()));
-        (self.access.needs_no_login() && self.replicates_settings()).then(login)
-    }
-
     /// Closes the connections that could log in only because this node had missed a revocation at
     /// the monotonic time `revoked_at_ms`.
     fn close_late_logins(&mut self, name: &[u8], revoked_at_ms: i64) {

@@ -7,6 +7,7 @@ use crate::connection::{ConnId, State};
 use crate::core::directory::{Inquiry, PASSWORD_BYTES_MAX};
 use crate::executor::Executor;
 use crate::table::Entry;
+use holdfast_acl::PasswordHash;
 use std::ops::ControlFlow::{self, Break, Continue};
 
 /// `EXEC` is atomic, and cannot wait for the directory.
@@ -34,6 +35,16 @@ pub(super) fn credentials<'a>(entry: &Entry, argv: &[&'a [u8]]) -> Option<(&'a [
 }
 
 impl Executor {
+    pub(crate) fn replicates_settings(&self) -> bool {
+        self.shared_settings.feed.is_some() && self.core.config.replicates_settings()
+    }
+
+    /// Returns the login to record for a client that needs none. It counts as the empty password.
+    pub(crate) fn open_login(&self) -> Option<Box<(Option<PasswordHash>, u64)>> {
+        let login = || Box::new((Some(PasswordHash::of(b"")), self.core.now.mono_ms()));
+        (self.access.needs_no_login() && self.replicates_settings()).then(login)
+    }
+
     /// Parks or rejects a login that needs a verdict from the directory and has none yet.
     #[cold]
     pub(super) fn wait_for_directory(

@@ -151,11 +151,17 @@ fn upgrade(view: &View<'_>) -> Option<Problem> {
     let durable = || members(view).filter(|(_, it)| it.me.is_durable);
     let pending = durable().filter(|(_, it)| it.is_finalized == Some(false));
     let pending = list(pending.map(|(node, _)| &node.name));
-    let text = match durable().any(|(_, it)| it.is_finalized == Some(true)) {
+    let old = durable().filter(|(_, it)| it.is_finalized.is_none());
+    let old = list(old.map(|(node, _)| &node.name));
+    let mut text = match durable().any(|(_, it)| it.is_finalized == Some(true)) {
         true => format!("the upgrade is finalized, but not yet on {pending}"),
         false => "the upgrade is not finalized, and can be rolled back".into(),
     };
-    let remedy = "When all nodes are upgraded and will stay so: holdfast upgrade finalize";
+    if !old.is_empty() {
+        text = format!("{text}. Not upgraded: {old}");
+    }
+    let remedy = "When all nodes are upgraded, run 'holdfast upgrade finalize HOST:PORT', or wait \
+                  for upgrade-finalize-seconds.";
     (!pending.is_empty()).then(|| Note.problem("upgrade_not_finalized", text, remedy))
 }
 

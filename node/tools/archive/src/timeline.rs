@@ -249,8 +249,9 @@ impl Timeline {
 
     /// Reads the commit time of the record at `index`.
     pub(crate) fn on_record(&mut self, index: u64, time_ms: u64) {
+        // While markers arrive, they reveal a step back, so a commit may take any time.
         let is_slow_commit = time_ms < self.time_ms
-            && self.time_ms - time_ms <= COMMIT_MS_MAX
+            && (self.anchor.is_some() || self.time_ms - time_ms <= COMMIT_MS_MAX)
             && self.record_ms.saturating_sub(time_ms) <= TOLERANCE_MS;
         if !is_slow_commit {
             self.step(index.saturating_sub(1), time_ms);
@@ -278,8 +279,10 @@ impl Timeline {
     /// Reads a progress marker. Unlike commit times, markers reveal a clock that jumps forward or
     /// is constant, because the archiver's clocks say when they were read.
     pub(crate) fn on_marker(&mut self, index: u64, time_ms: u64, read: ReadTime) {
-        self.on_mark(index, time_ms);
         self.compare_clocks(time_ms, &read);
+        // Commit times stand still after the shard's time was set back, but markers do not.
+        let time_ms = time_ms.max(self.record_ms);
+        self.on_mark(index, time_ms);
         let read_ms = read.monotonic_ms;
         let (last_index, last_ms) = std::mem::replace(&mut self.marker, (index, time_ms));
         if let Some(anchor) = self.anchor.take() {

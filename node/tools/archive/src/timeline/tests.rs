@@ -65,6 +65,40 @@ fn many_entries_with_one_time_show_a_stopped_clock() {
     assert!(of_records(&[0, 45, 45, 45, 90]).jumps.is_empty());
 }
 
+/// Each second has a record and a marker, with these times.
+fn of_busy_shard(times: impl IntoIterator<Item = (i64, i64)>) -> Timeline {
+    let mut timeline = Timeline::default();
+    for (index, (record, marker)) in (1..).zip(times) {
+        timeline.on_record(index, ms(record));
+        timeline.on_marker(index, ms(marker), crate::tests::read_at(index * 1000));
+    }
+    timeline
+}
+
+#[test]
+fn markers_that_go_back_while_commit_times_stand_still_are_one_jump() {
+    let timeline = of_busy_shard((0..100).map(|now| match now {
+        20..80 => (19, now - 3600),
+        _ => (now, now),
+    }));
+    let is_in_doubt = |now: i64| timeline.jumps.iter().any(|it| it.is_in_doubt(ms(now)));
+    assert!((21..79).all(is_in_doubt), "{:?}", doubts(&timeline));
+    assert!(
+        !(0..15).chain(85..100).any(is_in_doubt),
+        "{:?}",
+        doubts(&timeline)
+    );
+}
+
+#[test]
+fn a_slow_commit_is_not_a_jump() {
+    let timeline = of_busy_shard((0..30).map(|now| match now {
+        5..=20 => (5, now),
+        _ => (now, now),
+    }));
+    assert_eq!(timeline.jumps, []);
+}
+
 #[test]
 fn markers_are_compared_with_a_monotonic_clock() {
     assert!(of_markers(0..200).jumps.is_empty());
