@@ -133,12 +133,15 @@ impl Feed {
             0 => Vec::new(),
             _ => self.entries(1, last, STEP_BYTES).await?,
         };
-        let first = entries.iter().find_map(|it| self.decode(it).transpose());
+        // The entries from before a server is formed have no time, and no writes.
+        let time_of = |it| Ok(self.decode(it)?.and_then(|it| it.metadata.time_ms));
+        let first: Option<Result<u64>> = entries.iter().find_map(|it| time_of(it).transpose());
+        let is_complete = entries.last().is_some_and(|it| it.index == last);
         Ok(Snapshot {
             id: 0,
             len: empty_file().len() as u64,
             position: self.end_of(0).await?,
-            time_ms: first.transpose()?.and_then(|it| it.metadata.time_ms),
+            time_ms: first.transpose()?.or(is_complete.then(|| self.now_ms())),
             slots: Arc::new(ShardSlots::new(self.shard.shard)),
             emptied: SlotRanges::default(),
         })
