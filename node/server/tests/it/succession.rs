@@ -3,7 +3,7 @@
 
 use crate::harness::client::Reply;
 use crate::harness::cluster::{TIME_LIMIT, server_program};
-use crate::harness::{Cluster, Load, NodeRef};
+use crate::harness::{Cluster, Load, NodeRef, Router};
 use crate::tools;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -158,7 +158,9 @@ fn moves_in_and_back(program: PathBuf) {
         cluster.kill(node);
     }
     load.wait_for(50, TIME_LIMIT);
-    load.finish().assert_nothing_lost(&mut cluster.router());
+    // Another program may listen on the port of a killed node.
+    let mut router = Router::new(old.map(|node| cluster.port(node)).to_vec());
+    load.finish().assert_nothing_lost(&mut router);
 }
 
 #[test]
