@@ -153,6 +153,12 @@ fn removing_a_saved_user_from_the_acl_file_deletes_it() {
     cluster.start_all();
     cluster.wait_complete(3);
     check(&cluster, &[a], "ACL SETUSER ann on >pw; ACL SAVE", "OK");
+    // The node records in the background what its file says, next to the replicated value.
+    let settings = format!("node-{}/raft/settings", cluster.port(a));
+    let settings = cluster.dir().join(settings);
+    cluster.wait("the record of the saved user", |_| {
+        fs::read_to_string(&settings).is_ok_and(|it| it.matches("\"user ann\"").count() == 2)
+    });
     cluster.stop(a);
     fs::write(&file, without).unwrap();
     cluster.spawn(a);
