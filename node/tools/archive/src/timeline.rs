@@ -281,6 +281,9 @@ impl Timeline {
     pub(crate) fn on_marker(&mut self, index: u64, time_ms: u64, read: ReadTime) {
         self.compare_clocks(time_ms, &read);
         // Commit times stand still after the shard's time was set back, but markers do not.
+        if self.record_ms.saturating_sub(time_ms) > TOLERANCE_MS {
+            self.on_return(index, time_ms);
+        }
         let time_ms = time_ms.max(self.record_ms);
         self.on_mark(index, time_ms);
         let read_ms = read.monotonic_ms;
@@ -327,6 +330,19 @@ impl Timeline {
         if self.skews.len() > SKEWS_MAX {
             let oldest = self.skews.remove(0);
             merge(&mut self.skews[0], oldest);
+        }
+    }
+
+    /// A marker that falls into a gap shows that the records after the gap are ahead.
+    fn on_return(&mut self, index: u64, time_ms: u64) {
+        let has_time = |it: &&Gap| it.from_ms <= time_ms + TOLERANCE_MS && time_ms < it.until_ms;
+        let Some(gap) = self.gaps.iter().find(has_time) else {
+            return;
+        };
+        let doubt_ms = [gap.from_ms, self.record_ms];
+        let is_known = |it: &Jump| doubt_ms.iter().all(|ms| it.is_in_doubt(*ms));
+        if !self.jumps.iter().any(is_known) {
+            self.push(Jump::new(Shape::Stall, [gap.index, index], doubt_ms));
         }
     }
 

@@ -91,6 +91,13 @@ fn markers_that_go_back_while_commit_times_stand_still_are_one_jump() {
 }
 
 #[test]
+fn one_marker_shows_that_earlier_records_are_ahead() {
+    let mut timeline = of_records(&[0, 1, 900, 901]);
+    timeline.on_marker(4, ms(5), crate::tests::read_at(5000));
+    assert_eq!(doubts(&timeline), [[1, 901]]);
+}
+
+#[test]
 fn a_slow_commit_is_not_a_jump() {
     let timeline = of_busy_shard((0..30).map(|now| match now {
         5..=20 => (5, now),
