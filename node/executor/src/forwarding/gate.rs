@@ -3,8 +3,8 @@
 use crate::connection::ConnId;
 use crate::core::Core;
 use crate::executor::Executor;
-use crate::sessions::access::Access;
-use holdfast_acl::{Request, User, is_name};
+use crate::sessions::access::{Access, request};
+use holdfast_acl::{User, is_name};
 use holdfast_raft_log::Admission;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,17 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Returns whether a user's rules allow a command, by its original name.
 pub(crate) fn may_run(core: &Core, user: &User, db: u16, argv: &[&[u8]]) -> bool {
-    core.own_table.find(argv).is_some_and(|entry| {
-        let request = Request {
-            id: entry.id,
-            is_subcommand: entry.parent.is_some(),
-            spec: entry.spec,
-            argv,
-            db,
-            databases: core.settings.databases,
-        };
-        user.check(&request).is_ok()
-    })
+    let entry = core.own_table.find(argv);
+    entry.is_some_and(|it| user.check(&request(core, it, argv, db)).is_ok())
 }
 
 /// What a proxy may do.

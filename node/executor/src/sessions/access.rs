@@ -611,7 +611,12 @@ pub(crate) struct Forbidden {
     pub text: String,
 }
 
-fn request<'a>(core: &Core, entry: &'a Entry, argv: &'a [&'a [u8]], db: u16) -> Request<'a> {
+pub(crate) fn request<'a>(
+    core: &Core,
+    entry: &'a Entry,
+    argv: &'a [&'a [u8]],
+    db: u16,
+) -> Request<'a> {
     Request {
         id: entry.id,
         is_subcommand: entry.parent.is_some(),

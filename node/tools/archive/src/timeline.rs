@@ -280,7 +280,7 @@ impl Timeline {
     /// is constant, because the archiver's clocks say when they were read.
     pub(crate) fn on_marker(&mut self, index: u64, time_ms: u64, read: ReadTime) {
         self.compare_clocks(time_ms, &read);
-        // Commit times stand still after the shard's time was set back, but markers do not.
+        // Commit times never decrease, but markers follow a clock that is set back.
         if self.record_ms.saturating_sub(time_ms) > TOLERANCE_MS {
             self.on_return(index, time_ms);
         }

@@ -1,8 +1,8 @@
 //! Combines repeated `durable-nodes` and `witness-nodes` lines.
 //!
-//! The lines of one file add up, and so do those of the command line. A later file replaces the
-//! list, because `CONFIG REWRITE` cannot edit included files. Only the command line drops a node
-//! without a warning.
+//! Lines from the same source, a file or the command line, are concatenated. A later file replaces
+//! the list, because `CONFIG REWRITE` cannot edit included files. Only the command line drops a
+//! node without a warning.
 
 use crate::{Config, DIRECTIVES, durable_nodes, lookup};
 use std::path::{Path, PathBuf};

@@ -81,6 +81,7 @@ fn markers_that_go_back_while_commit_times_stand_still_are_one_jump() {
         20..80 => (19, now - 3600),
         _ => (now, now),
     }));
+    assert_eq!(doubts(&timeline), [[19, 80]]);
     let is_in_doubt = |now: i64| timeline.jumps.iter().any(|it| it.is_in_doubt(ms(now)));
     assert!((21..79).all(is_in_doubt), "{:?}", doubts(&timeline));
     assert!(
