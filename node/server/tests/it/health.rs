@@ -355,14 +355,14 @@ fn ping_fails_at_every_node_while_a_script_blocks_the_primary() {
 
 #[test]
 fn ping_fails_at_a_witness_that_has_neither_a_log_nor_a_primary() {
-    let (mut server, [primary, replica, witness]) = Probed::server();
-    server.cluster.kill(primary);
-    server.cluster.kill(replica);
+    let (mut server, nodes @ [.., witness]) = Probed::server();
+    nodes.iter().for_each(|node| server.cluster.kill(*node));
     let logs = std::fs::read_dir(server.cluster.node_dir(witness).join("raft"));
     let paths = logs.expect("a directory").flatten().map(|it| it.path());
     for dir in paths.filter(|path| path.is_dir()) {
         std::fs::remove_dir_all(dir).expect("the log is removed");
     }
+    server.cluster.spawn(witness);
     server.wait_readyz(witness, "503 disk_error");
     server.cluster.client(witness).error("PING");
 }
