@@ -76,6 +76,8 @@ pub struct NodeReport {
     pub unsaved: Vec<String>,
     /// The directives whose password in the node's files no longer works.
     pub stale_passwords: Vec<String>,
+    /// Whether the node requires a password, but has none for moving slots to other nodes.
+    pub lacks_primaryauth: bool,
     /// The enabled users that a new node would not receive from this one, such as those in files.
     pub local_users: Vec<String>,
     /// Whether `maxmemory` has a replicated value. `None` if the node does not replicate settings.

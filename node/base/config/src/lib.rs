@@ -62,7 +62,7 @@ pub struct Config {
     renames: Vec<(String, String)>,
     users: Vec<Vec<Vec<u8>>>,
     warnings: Vec<String>,
-    /// The lines of `requirepass-file`.
+    /// The passwords in `requirepass-file`.
     file_passwords: Vec<String>,
     /// The command line from which this configuration was read.
     command_line: Vec<String>,

@@ -7,13 +7,20 @@ use std::io::Read;
 const FILE_BYTES_MAX: usize = 65_535;
 
 /// Returns the passwords in a file. There is at least one, so that an empty file cannot turn
-/// authentication off.
+/// authentication off. Comments that could be passwords come last: a client loses nothing by trying
+/// them.
 ///
 /// # Errors
 /// Returns why the file is unusable.
 pub fn read_passwords(path: &str) -> Result<Vec<String>, String> {
     let lines = read_lines(path)?;
-    Ok(passwords(&lines).into_iter().map(str::to_owned).collect())
+    let mut all = passwords(&lines);
+    let comments = lines.iter().map(String::as_str);
+    let doubtful: Vec<_> = comments
+        .filter(|it| is_ambiguous(it) && !all.contains(it))
+        .collect();
+    all.extend(doubtful);
+    Ok(all.into_iter().map(str::to_owned).collect())
 }
 
 fn starts_like_comment(line: &str) -> bool {
@@ -66,9 +73,21 @@ impl Config {
             }
             let lines = read_lines(path)
                 .map_err(|reason| format!("Can't use {name}-file '{path}': {reason}"))?;
-            self.note(name, passwords(&lines)[0].to_owned());
+            let passwords = passwords(&lines);
+            if let Some(at) = lines.iter().position(|it| is_ambiguous(it)) {
+                let reading = match passwords.contains(&lines[at].as_str()) {
+                    true => "is used as a password, because the file has no other",
+                    false => "is ignored as a comment",
+                };
+                self.warnings.push(format!(
+                    "Line {} of '{name}-file' starts with #, and {reading}. Use passwords that do \
+                     not start with #, and put a space after the # of a comment",
+                    at + 1
+                ));
+            }
+            self.note(name, passwords[0].to_owned());
             if name == "requirepass" {
-                self.file_passwords = lines;
+                self.file_passwords = passwords.into_iter().map(str::to_owned).collect();
             }
         }
         Ok(())
@@ -78,19 +97,12 @@ impl Config {
     /// `requirepass-file`, or else `requirepass`.
     pub fn default_passwords(&self) -> Vec<&str> {
         match self.get("requirepass") {
-            _ if !self.file_passwords.is_empty() => passwords(&self.file_passwords),
+            _ if !self.file_passwords.is_empty() => {
+                self.file_passwords.iter().map(String::as_str).collect()
+            }
             "" => Vec::new(),
             password => vec![password],
         }
-    }
-
-    /// Returns the number of a line of `requirepass-file` that is taken for a comment, although it
-    /// could be a password.
-    pub fn doubtful_comment(&self) -> Option<usize> {
-        let passwords = passwords(&self.file_passwords);
-        let mut lines = self.file_passwords.iter();
-        let at = lines.position(|it| is_ambiguous(it) && !passwords.contains(&it.as_str()))?;
-        Some(at + 1)
     }
 }
 
@@ -100,24 +112,41 @@ mod tests {
 
     #[test]
     fn comments_are_not_passwords() {
-        for (text, expected, doubtful) in [
-            ("# Managed\n\none\n  # old\ntwo#\n", "one two#", None),
-            ("####\none\n#retired\n", "one", Some(3)),
-            ("#k3Zq\n", "#k3Zq", None),
-            ("# Managed\n", "", None),
-            ("####\n", "", None),
+        for (text, accepted, tried, warning) in [
+            (
+                "# Managed\n\none\n  # old\ntwo#\n",
+                "one two#",
+                "one two#",
+                None,
+            ),
+            (
+                "####\n#k3\none\n",
+                "one",
+                "one #k3",
+                Some((2, "is ignored")),
+            ),
+            ("#k3Zq\n", "#k3Zq", "#k3Zq", Some((1, "is used"))),
+            ("# Managed\n", "", "", None),
+            ("####\n", "", "", None),
         ] {
             let file = tempfile::NamedTempFile::new().expect("a file");
             std::fs::write(file.path(), text).expect("written");
             let path = file.path().to_string_lossy();
-            let read = read_passwords(&path).unwrap_or_default();
-            assert_eq!(read.join(" "), expected, "{text}");
-            let config = Config::from_args(&["--requirepass-file", &path]).ok();
-            assert_eq!(config.is_some(), !expected.is_empty(), "{text}");
-            if let Some(config) = config {
-                assert_eq!(config.default_passwords(), read);
-                assert_eq!(config.get("requirepass"), read[0]);
-                assert_eq!(config.doubtful_comment(), doubtful);
+            assert_eq!(read_passwords(&path).unwrap_or_default().join(" "), tried);
+            let names = ["requirepass", "primaryauth"];
+            let args = ["--requirepass-file", &path, "--primaryauth-file", &path];
+            let config = Config::from_args(&args).ok();
+            assert_eq!(config.is_some(), !accepted.is_empty(), "{text}");
+            let Some(config) = config else { continue };
+            assert_eq!(config.default_passwords().join(" "), accepted);
+            assert_eq!(config.warnings().is_empty(), warning.is_none(), "{text}");
+            for (at, name) in names.into_iter().enumerate() {
+                assert_eq!(config.get(name), config.default_passwords()[0]);
+                if let Some((line, reading)) = warning {
+                    let start =
+                        format!("Line {line} of '{name}-file' starts with #, and {reading}");
+                    assert!(config.warnings()[at].starts_with(&start), "{text}");
+                }
             }
         }
     }

@@ -8,7 +8,7 @@ use super::Replicator;
 use super::exchange::{EXCHANGE_LIMIT, Exchanges, Session};
 use holdfast_executor::mailbox::ExecutorGone;
 use holdfast_executor::requests::{ExecuteChange, FinishChange};
-use holdfast_executor::shared_settings::{Outcome, UNCERTAIN};
+use holdfast_executor::shared_settings::{Change, Outcome, UNCERTAIN, UNRECORDED};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{Group, spawn};
 use std::collections::BTreeSet;
@@ -25,7 +25,9 @@ impl Replicator {
     pub(super) async fn serve_changes(self: Arc<Self>) -> Result<(), ExecutorGone> {
         loop {
             self.feed.requested.notified().await;
-            let changes = self.feed.take_changes();
+            let changes = self.feed.take_changes().into_iter();
+            let (local, changes): (Vec<_>, Vec<_>) = changes.partition(Change::is_local);
+            self.finish_local_changes(local).await?;
             if changes.is_empty() {
                 continue;
             }
@@ -67,6 +69,29 @@ impl Replicator {
                 self.executor.run_now(FinishChange(token, outcome)).await?;
             }
         }
+    }
+
+    /// Saves this node's settings, and replies to the commands that wait only for that.
+    async fn finish_local_changes(
+        self: &Arc<Self>,
+        changes: Vec<Change>,
+    ) -> Result<(), ExecutorGone> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let is_saved = timeout(self.time_limit(), self.save())
+            .await
+            .unwrap_or(false);
+        for change in changes {
+            let mut outcome = Outcome::default();
+            if !is_saved {
+                outcome.reply = UNRECORDED.to_vec();
+            }
+            self.executor
+                .run_now(FinishChange(change.token, outcome))
+                .await?;
+        }
+        Ok(())
     }
 
     fn time_limit(&self) -> Duration {

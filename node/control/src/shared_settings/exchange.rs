@@ -177,6 +177,7 @@ impl Replicator {
             let (view, sender) = (self.links.settings_view(), request.sender);
             let is_known = self.is_cluster() && view.others.contains(&sender)
                 || self.members(&view).contains(&sender);
+            let mut snapshot = self.feed.latest();
             let kind = match request.kind {
                 _ if !view.is_enabled => Kind::Abstains,
                 Kind::Fetch => Kind::Unsaved,
@@ -184,6 +185,8 @@ impl Replicator {
                     self.progress().digests.insert(sender, request.digest);
                     self.update_standing().await;
                     self.merge(request.map).await?;
+                    // The response must not vouch for a change that arrives during the write.
+                    snapshot = self.feed.latest();
                     match self.save().await {
                         true => Kind::Saved,
                         false => Kind::Unsaved,
@@ -191,7 +194,6 @@ impl Replicator {
                 }
                 _ => Kind::Stranger,
             };
-            let snapshot = self.feed.latest();
             let with_map = matches!(kind, Kind::Saved | Kind::Unsaved)
                 && snapshot.map_digest() != request.digest;
             wire::send(&mut stream, kind, view.me, &snapshot, with_map).await?;

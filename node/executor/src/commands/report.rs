@@ -76,6 +76,7 @@ impl Executor {
             tls_error: self.reporting.tls_error.clone(),
             unsaved: unsaved(self),
             stale_passwords: self.stale_passwords(),
+            lacks_primaryauth: self.lacks_primaryauth(),
             local_users: local_users(self),
             is_maxmemory_shared: self
                 .replicates_settings()

@@ -2,12 +2,13 @@
 //! [replicated map](crate::shared_settings).
 
 use super::{acl, config};
+use crate::connection::deferred_transaction::SavedOn;
 use crate::connection::{Close, ConnId, State};
 use crate::core::control::DeferredToken;
 use crate::executor::Executor;
 use crate::shared_settings::{
-    Change, Entry, Intent, MAP_BYTES_MAX, Outcome, UNCERTAIN, UserChange, Verb, node_login,
-    user_key,
+    Change, Entry, Intent, MAP_BYTES_MAX, Outcome, UNCERTAIN, UNRECORDED, UserChange, Verb,
+    node_login, user_key,
 };
 use holdfast_acl::PasswordHash;
 use holdfast_config::{DIRECTIVES, is_replicated, lookup};
@@ -68,7 +69,9 @@ impl Executor {
         }
         match self.run_change(id, verb, argv) {
             Ok(reply) => {
-                self.shared_settings.is_unconfirmed |= is_shared;
+                if is_shared {
+                    self.core.current.note_settings(SavedOn::Quorum);
+                }
                 self.core.out(id).extend_from_slice(&reply);
             }
             Err(error) => self.core.reply_error(id, &error),
@@ -100,12 +103,15 @@ impl Executor {
     pub(crate) fn finish_change(&mut self, token: DeferredToken, outcome: &Outcome) {
         let (mut reply, mut closes) = (&outcome.reply[..], outcome.closes);
         let is_awaited = self.awaits_change(token);
-        if let Some(has_lost_access) = self.shared_settings.confirming.remove(&token.seq) {
+        if let Some((on, has_lost_access)) = self.shared_settings.confirming.remove(&token.seq) {
             if is_awaited
                 && !reply.is_empty()
                 && let Some(whole) = &mut self.core.conns[token.conn].in_turn
             {
-                whole.lost = Some(UNCERTAIN);
+                whole.lost = Some(match on {
+                    SavedOn::ThisNode => UNRECORDED,
+                    SavedOn::Quorum => UNCERTAIN,
+                });
             }
             (reply, closes) = (&[], has_lost_access);
         }
@@ -156,7 +162,7 @@ impl Executor {
             }
             Verb::LoadUsers => self.load_acl_file(id).map_err(|it| format!("ERR {it}"))?,
             Verb::SetConfig => self.set_and_record_directives(id, argv)?,
-            Verb::Confirm => {}
+            Verb::Confirm | Verb::Save => {}
         }
         if verb != Verb::SetConfig || shared_directives(argv).contains(&"requirepass") {
             self.revoke_removed_nodes();

@@ -3,6 +3,7 @@
 
 use super::settings_sources::replicated_directive;
 use crate::connection::ConnId;
+use crate::connection::deferred_transaction::SavedOn;
 use crate::executor::Executor;
 use crate::sessions::access::{Access, read_users};
 use crate::shared_settings::{
@@ -297,10 +298,12 @@ impl Executor {
         }
     }
 
+    /// The reply waits for the record, because the next start could misjudge an edit without it.
     fn note_written(&mut self, values: &Map, is_written: impl Fn(&[u8]) -> bool) {
         if self.shared_settings.feed.is_none() {
             return;
         }
+        self.core.current.note_settings(SavedOn::ThisNode);
         let state = &mut self.shared_settings.state;
         let keys: BTreeSet<_> = state.files.keys().chain(values.keys()).cloned().collect();
         for key in keys.iter().filter(|key| is_written(key)) {

@@ -126,6 +126,17 @@ impl Executor {
         }
     }
 
+    /// Returns whether this cluster node has no login for the client ports of the others, which slot
+    /// migration uses. Once a command has changed its user, it logs in with its key.
+    pub(super) fn lacks_primaryauth(&self) -> bool {
+        let config = &self.core.config;
+        self.core.settings.mode.is_cluster()
+            && config.get("primaryauth").is_empty()
+            && config.get("tls-auth-clients-user") == "off"
+            && !self.access.needs_no_login()
+            && !self.is_user_replicated(user_of(config, "primaryauth"))
+    }
+
     /// Returns the directives in this node's files or arguments whose password does not work.
     pub(super) fn stale_passwords(&self) -> Vec<String> {
         let stale = |config: &Config| {

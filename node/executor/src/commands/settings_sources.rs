@@ -3,10 +3,11 @@
 use super::config::set_directives;
 use crate::connection::Close;
 use crate::executor::Executor;
+use crate::forwarding::gate::may_run;
 use crate::shared_settings::{
-    Entry, Feed, Map, Received, Revoked, Standing, State, Subject, node_login, user_key,
+    Entry, Feed, Map, Received, Revoked, Rules, Standing, State, Subject, node_login, user_key,
 };
-use holdfast_acl::{Consequences, PasswordHash};
+use holdfast_acl::{Consequences, PasswordHash, User};
 use holdfast_config::{DIRECTIVES, Directive, is_replicated, lookup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -165,6 +166,30 @@ impl Executor {
             .filter_map(|(login, hash)| Some((login.clone(), PasswordHash::from_hex(hash)?)));
         self.access.set_node_keys(&self.core, keys.collect());
         shared.publish(self.core.now.mono_ms());
+        self.warn_of_lockout();
+    }
+
+    /// Logs the way out when no user remains that can log in and change users. A restart does not
+    /// help by itself, because the change is saved.
+    fn warn_of_lockout(&mut self) {
+        let needs_password = self.access.directory.is_none()
+            && self.core.config.get("tls-auth-clients-user") == "off";
+        let is_administrator = |user: &User| {
+            user.is_enabled()
+                && (!needs_password || user.needs_no_password() || !user.passwords().is_empty())
+                && may_run(&self.core, user, 0, &[b"ACL", b"SETUSER"])
+        };
+        let is_locked_out = self.replicates_settings()
+            && self.shared_settings.state.changed_keys().next().is_some()
+            && !self.access.users.iter().any(is_administrator);
+        if is_locked_out && !self.shared_settings.is_locked_out {
+            warn!(
+                "No user can log in and run ACL SETUSER. Correct this on a connection that is still \
+                 open. Otherwise add 'user NEW-NAME on >PASSWORD ~* &* +@all' to one node's \
+                 configuration or ACL file, restart that node, and log in there"
+            );
+        }
+        self.shared_settings.is_locked_out = is_locked_out;
     }
 
     pub(super) fn apply_all_settings(&mut self) {
@@ -208,10 +233,17 @@ impl Executor {
             return Ok(());
         };
         let passwords = users.default_user().passwords().to_vec();
-        let consequences = users.replace(table, name, &rules);
-        let consequences =
-            consequences.map_err(|error| String::from_utf8_lossy(&error).into_owned())?;
-        all.narrowed.extend(consequences.narrowed);
+        let applied = users.replace(table, name, &rules);
+        // This node may lack a command that the rules name. Revoked logins must end nevertheless.
+        if let (Err(_), Some((_, user))) = (&applied, users.find(name)) {
+            let logins = Rules {
+                permissions: Rules::parse(&user.describe()).permissions,
+                ..Rules::parse(&rules)
+            };
+            let replaced = users.replace(table, name, &logins.describe());
+            debug_assert!(replaced.is_ok(), "the permissions come from this node");
+        }
+        let applied = applied.map(|it| all.narrowed.extend(it.narrowed));
         users.set_deletions(name, state.map.deletions(name));
         let has_grace = entry.has_grace && entry.value.as_ref() == Some(&rules);
         let grace_ms = if has_grace { GRACE_MS } else { 0 };
@@ -228,7 +260,7 @@ impl Executor {
         if let Some(until_ms) = until_ms {
             self.close_late_logins(name, until_ms);
         }
-        Ok(())
+        applied.map_err(|error| String::from_utf8_lossy(&error).into_owned())
     }
 
     /// Closes the connections that could log in only because this node had missed a revocation at

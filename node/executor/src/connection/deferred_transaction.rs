@@ -7,6 +7,13 @@ use crate::texts::{Unserved, WRITE_LOST};
 use std::collections::VecDeque;
 use std::ops::Range;
 
+/// Where [replicated settings](crate::shared_settings) must be saved. Each includes the previous.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SavedOn {
+    ThisNode,
+    Quorum,
+}
+
 /// What must be confirmed before a reply can be sent. `needs` is the position in the write stream
 /// that must be committed. `wrote` and `read` say whether the command wrote or read data.
 #[derive(Debug, Clone, Copy, Default)]
@@ -14,6 +21,7 @@ pub(crate) struct Depends {
     pub(crate) needs: JournalPos,
     pub(crate) wrote: bool,
     pub(crate) read: bool,
+    pub(crate) settings: Option<SavedOn>,
 }
 
 impl Depends {
@@ -23,15 +31,17 @@ impl Depends {
             needs: self.needs.max(other.needs),
             wrote: self.wrote || other.wrote,
             read: self.read || other.read,
+            settings: self.settings.max(other.settings),
         };
     }
 }
 
-/// A transaction whose commands the control thread executes one at a time.
+/// A transaction whose commands the control thread executes one at a time, or a reply that waits
+/// until settings are saved.
 ///
 /// The reply is assembled here rather than in the output buffer, where pushed messages could be
 /// interleaved with it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct InTurn {
     /// The remaining commands.
     pub(crate) queue: VecDeque<OwnedArgv>,

@@ -2,7 +2,7 @@
 //! messages to send after the reply.
 
 use crate::connection::ConnId;
-use crate::connection::deferred_transaction::Depends;
+use crate::connection::deferred_transaction::{Depends, SavedOn};
 use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
 use crate::journal::JournalPos;
@@ -109,6 +109,16 @@ impl Current {
     pub(crate) fn note_read(&mut self, needs: JournalPos) {
         self.depends.read = true;
         self.depends.needs = self.depends.needs.max(needs);
+    }
+
+    /// Records that the reply must wait until the current replicated settings are saved.
+    pub(crate) fn note_settings(&mut self, on: SavedOn) {
+        self.depends.settings = self.depends.settings.max(Some(on));
+    }
+
+    /// Returns where the settings must be saved before the reply, and resets that.
+    pub(crate) fn take_settings(&mut self) -> Option<SavedOn> {
+        self.depends.settings.take()
     }
 
     /// Records that the command wrote push messages, which `CLIENT REPLY` never suppresses.

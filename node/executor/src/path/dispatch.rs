@@ -158,6 +158,9 @@ impl Executor {
     // Inlined because it runs for every command.
     #[inline(always)]
     pub(crate) fn after_command(&mut self, id: ConnId, start: usize, was_asking: bool) {
+        if self.core.current.depends().settings.is_some() {
+            self.await_saved_settings(id);
+        }
         let Some(c) = self.core.conns.get_mut(id) else {
             self.core.current.end();
             return;

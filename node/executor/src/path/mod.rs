@@ -23,6 +23,7 @@ mod pause;
 mod proxy;
 mod replace;
 mod route;
+mod saved_settings;
 mod script;
 pub(crate) mod script_calls;
 mod split;

@@ -3,11 +3,9 @@
 
 use super::checks::Caller;
 use crate::connection::deferred_transaction::{Depends, InTurn};
-use crate::connection::replies::Replies;
 use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::executor::Executor;
 use crate::listeners::watchers::watched_key_expired;
-use crate::shared_settings::{Change, Verb};
 use crate::table::{Entry, Run};
 use holdfast_engine::Flags;
 use holdfast_engine::commands::conditions::CHECK_EXEC;
@@ -100,7 +98,6 @@ impl Executor {
             .transaction
             .begin_exec(multi.queue.len());
         self.core.fx.begin_unit();
-        self.shared_settings.is_unconfirmed = false;
         let queue = self.continue_transaction(id, std::mem::take(&mut multi.queue));
         if self.scripts.is_paused() {
             return;
@@ -108,39 +105,9 @@ impl Executor {
         // Ending the transaction may have added an `EXEC` after its writes in the log. The reply
         // must wait until that is committed too.
         self.core.settle_unit();
-        if self.shared_settings.is_unconfirmed {
-            self.confirm_transaction(id);
-        }
         if let Some(logged) = self.large_writes.executing() {
             logged.queue = queue;
         }
-    }
-
-    /// Holds the reply of a transaction that has just changed replicated settings until a quorum has
-    /// saved them.
-    #[cold]
-    fn confirm_transaction(&mut self, id: ConnId) {
-        let (Some(feed), Some(c)) = (&self.shared_settings.feed, self.core.conns.get_mut(id))
-        else {
-            return;
-        };
-        // The log needs the reply to a forwarded write at once, to repeat it after a failover.
-        let is_logged = c.is_forwarded_client() && self.core.current.depends().wrote;
-        if is_logged || c.close == Close::Now {
-            return;
-        }
-        let closes = std::mem::replace(&mut c.close, Close::Open) == Close::AfterReplies;
-        c.in_turn = Some(Box::new(InTurn {
-            queue: VecDeque::new(),
-            earlier: 0..0,
-            begun: Default::default(),
-            depends: Default::default(),
-            lost: None,
-        }));
-        let (token, verb) = (self.core.await_answer(id), Verb::Confirm);
-        self.shared_settings.confirming.insert(token.seq, closes);
-        let argv = Default::default();
-        feed.request(Change { token, verb, argv });
     }
 
     /// Evaluates the conditions of `EXEC`, and writes its reply unless they all hold. They run as a
@@ -247,9 +214,7 @@ impl Executor {
                 c.in_turn = Some(Box::new(InTurn {
                     queue,
                     earlier: first..last,
-                    begun: Replies::default(),
-                    depends: Depends::default(),
-                    lost: None,
+                    ..InTurn::default()
                 }));
                 return;
             }

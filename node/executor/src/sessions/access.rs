@@ -467,12 +467,6 @@ impl Access {
 
     /// Logs a warning for each password in the configuration that is not in effect.
     pub(crate) fn warn_of_unused_passwords(&self, config: &Config) {
-        if let Some(line) = config.doubtful_comment() {
-            tracing::warn!(
-                "Line {line} of 'requirepass-file' starts with #, so it is a comment and not a \
-                 password"
-            );
-        }
         let passwords = config.default_passwords();
         if passwords.iter().any(|it| !self.enforces(b"default", it)) {
             let (name, effect) = (

@@ -21,6 +21,7 @@ pub(crate) use state::values_of;
 pub use state::{Snapshot, State};
 
 use crate::connection::OwnedArgv;
+use crate::connection::deferred_transaction::SavedOn;
 use crate::core::control::DeferredToken;
 use holdfast_ids::NodeId;
 use std::cell::RefCell;
@@ -37,6 +38,8 @@ pub(crate) enum Verb {
     SetConfig,
     /// A transaction that has made its changes, and whose reply waits until a quorum has them.
     Confirm,
+    /// A command that has written this node's files, and whose reply waits until that is recorded.
+    Save,
 }
 
 /// A command that waits until this node has fetched the latest settings from a quorum.
@@ -51,11 +54,20 @@ impl Change {
     pub fn is_executed(&self) -> bool {
         self.verb == Verb::Confirm
     }
+
+    /// Returns whether only this node has to save its settings.
+    pub fn is_local(&self) -> bool {
+        self.verb == Verb::Save
+    }
 }
 
 /// The reply if a change has been executed, but has not reached a quorum.
 pub const UNCERTAIN: &[u8] = b"-UNCERTAIN The change is in effect on this node, but a quorum has \
     not saved it. Repeat the command\r\n";
+
+/// The reply if a file has been written, but the node's record of its contents has not.
+pub const UNRECORDED: &[u8] = b"-UNCERTAIN The file was written, but this node could not record \
+    that in its data directory. Repeat the command\r\n";
 
 /// The result of a [`Change`].
 #[derive(Default)]
@@ -136,10 +148,11 @@ pub(crate) struct SharedSettings {
     /// The monotonic time in milliseconds at which each revocation was made, if that is known. It
     /// is negative if that was before this node's clock started.
     pub revoked_at: BTreeMap<Vec<u8>, i64>,
-    /// Whether the running transaction has changed the map.
-    pub is_unconfirmed: bool,
-    /// The transactions that wait for a quorum, and whether their clients must then be closed.
-    pub confirming: BTreeMap<u64, bool>,
+    /// The replies that wait until the settings are saved, and whether their clients must then be
+    /// closed.
+    pub confirming: BTreeMap<u64, (SavedOn, bool)>,
+    /// Whether the node has logged that nobody can change its users.
+    pub is_locked_out: bool,
     /// For the users with which nodes log in, the password that a client has presented last.
     /// `CONFIG REWRITE` needs it, because the map has only hashes.
     pub seen_passwords: BTreeMap<Vec<u8>, String>,

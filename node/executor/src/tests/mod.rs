@@ -39,6 +39,7 @@ mod resync;
 mod routing;
 mod script;
 mod session;
+mod shared_settings;
 mod snapshot;
 mod unauthenticated;
 mod waiting;

@@ -189,6 +189,7 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
             memory(view, node, it),
             memory_limit(node, it),
             passwords(node, it),
+            primaryauth(node, it),
             clock(node, it),
             disk(node, it),
             directory(node, it),
@@ -366,6 +367,19 @@ fn passwords(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
             format!("the password in {stale} of {} no longer works", node.name),
             "Put the current password in the node's files. It needs them to join after a loss of \
              its disk.",
+        )
+    })
+}
+
+fn primaryauth(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
+    (report.lacks_primaryauth && node.role != Role::Witness).then(|| {
+        Note.problem(
+            "missing_primaryauth",
+            format!(
+                "{} has no primaryauth, so it cannot move slots to other nodes",
+                node.name
+            ),
+            "Set primaryauth to the cluster's password, with CONFIG SET and in the node's files.",
         )
     })
 }

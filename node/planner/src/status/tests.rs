@@ -268,6 +268,11 @@ fn findings_that_a_node_reports() {
         "stale_password",
     );
     check(
+        with(|it| it.lacks_primaryauth = true),
+        Healthy,
+        "missing_primaryauth",
+    );
+    check(
         with(|it| it.peers[0].is_electable = true),
         AtRisk,
         "plain_replica_electable",

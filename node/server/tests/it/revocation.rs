@@ -122,6 +122,10 @@ fn an_acl_file_neither_hides_the_password_nor_restores_access() {
         );
         wait(&mut cluster, &node, "AUTH pw; SET k v", "OK");
         let revoke = "AUTH pw; ACL DELUSER gone; ACL SETUSER shop >new <old";
+        let report = "AUTH pw; HOLDFAST REPORT";
+        check(&cluster, &node, report, r#""lacks_primaryauth":true"#);
+        check(&cluster, &node, "AUTH pw; CONFIG SET primaryauth pw", "OK");
+        check(&cluster, &node, report, r#""lacks_primaryauth":false"#);
         check(&cluster, &node, revoke, "OK");
         fs::write(&users, lines.replace("~a", "~b")).unwrap();
         check(&cluster, &node, "AUTH pw; ACL LOAD", "OK");
@@ -153,14 +157,25 @@ fn removing_a_saved_user_from_the_acl_file_deletes_it() {
     cluster.start_all();
     cluster.wait_complete(3);
     check(&cluster, &[a], "ACL SETUSER ann on >pw; ACL SAVE", "OK");
-    // The node records in the background what its file says, next to the replicated value.
-    let settings = format!("node-{}/raft/settings", cluster.port(a));
-    let settings = cluster.dir().join(settings);
-    cluster.wait("the record of the saved user", |_| {
-        fs::read_to_string(&settings).is_ok_and(|it| it.matches("\"user ann\"").count() == 2)
-    });
-    cluster.stop(a);
+    cluster.kill(a);
     fs::write(&file, without).unwrap();
     cluster.spawn(a);
     wait(&mut cluster, &all, "AUTH ann pw", "WRONGPASS");
+
+    // The log names the way out of a lockout.
+    wait(&mut cluster, &[a], "ACL SETUSER bob", "OK");
+    let advice = "add 'user NEW-NAME on >PASSWORD ~* &* +@all'";
+    assert!(!cluster.log(a).contains(advice));
+    check(&cluster, &[a], "ACL SETUSER default off", "OK");
+    cluster.wait("the advice", |it| it.log(a).contains(advice));
+    cluster.kill(a);
+    fs::write(&file, format!("{without}user root on >pw ~* &* +@all")).unwrap();
+    cluster.spawn(a);
+    wait(
+        &mut cluster,
+        &[a],
+        "AUTH root pw; ACL SETUSER default on",
+        "OK",
+    );
+    wait(&mut cluster, &all, "PING", "PONG");
 }

@@ -1,0 +1,92 @@
+//! Tests for replicated users, in which the test takes the place of the control thread.
+
+use super::Test;
+use super::durable_server::Server;
+use crate::connection::Close;
+use crate::shared_settings::{Feed, Outcome, Received, Standing, State, UNCERTAIN};
+use std::sync::Arc;
+
+fn attach(t: &mut Test) -> Arc<Feed> {
+    let feed = Arc::new(Feed::default());
+    t.ex.restore_settings(feed.clone(), State::default());
+    t.ex.set_settings_standing(Standing {
+        is_attached: true,
+        has_caught_up: true,
+        ..Standing::default()
+    });
+    feed
+}
+
+/// Completes the only waiting change, which must need a quorum.
+fn finish(t: &mut Test, feed: &Feed, has_quorum: bool) {
+    let changes = feed.take_changes();
+    assert_eq!(changes.len(), 1);
+    assert!(changes[0].is_executed() && !changes[0].is_local());
+    let mut outcome = Outcome::default();
+    if !has_quorum {
+        outcome.reply = UNCERTAIN.to_vec();
+    }
+    t.ex.finish_change(changes[0].token, &outcome);
+    t.pass(0);
+}
+
+#[test]
+fn a_split_transaction_waits_for_the_quorum() {
+    let mut server = Server::new();
+    let feed = attach(&mut server.nodes[1].t);
+    let client = server.connect(1);
+    for (has_quorum, expected) in [(true, "*2\n:1\n:0\n+PONG\n"), (false, "-UNCERTAIN")] {
+        let queued = server.ask(client, "MULTI\nINCR k\nACL DELUSER ann\nEXEC\nPING\n");
+        assert_eq!(queued, "+OK\n+QUEUED\n+QUEUED\n");
+        finish(&mut server.nodes[1].t, &feed, has_quorum);
+        let reply = server.ask(client, "");
+        assert!(reply.starts_with(expected), "{reply}");
+        assert!(reply.ends_with("\n+PONG\n"), "{reply}");
+    }
+}
+
+#[test]
+fn a_transaction_with_suspended_scripts_waits_for_the_quorum() {
+    let script = "EVAL \"for i = 1, 200000 do end return redis.call('incr', 'k')\" 0\n";
+    let delete = "ACL DELUSER ann\n";
+    for (queue, expected) in [
+        ([delete, script, script], "*3\n:1\n:1\n:2\n"),
+        ([script, delete, script], "*3\n:1\n:1\n:2\n"),
+        ([script, script, delete], "*3\n:1\n:2\n:1\n"),
+    ] {
+        let mut server = Server::new();
+        let t = &mut server.nodes[0].t;
+        let (feed, client) = (attach(t), t.connect());
+        t.send(client, "MULTI\nACL SETUSER ann on >pw ~* +@all\nEXEC\n");
+        finish(t, &feed, true);
+        t.slice_scripts();
+        t.send(client, &format!("AUTH ann pw\nMULTI\n{}", queue.concat()));
+        t.read(client);
+        t.send(client, "EXEC\n");
+        assert!(t.finish_scripts() > 0);
+        t.pass(0);
+        t.commit_all();
+        t.pass(0);
+        assert_eq!(t.read(client), "");
+        finish(t, &feed, true);
+        assert_eq!(t.read(client), expected);
+        assert_eq!(t.ex.core.conns[client].close, Close::AfterReplies);
+    }
+}
+
+#[test]
+fn a_password_is_revoked_although_the_rules_name_an_unknown_command() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let (feed, client) = (attach(t), t.connect());
+    t.send(client, "MULTI\nACL SETUSER ann on >old +ping\nEXEC\n");
+    finish(t, &feed, true);
+    t.read(client);
+    let hash = holdfast_acl::PasswordHash::of(b"new").to_hex();
+    let line = format!("'user ann' {} 0 '' 'on #{hash} +future'", 1u64 << 60);
+    t.ex.merge_settings(Received::decode(line.lines()).expect("a map"));
+    t.send(client, "AUTH ann old\n");
+    assert!(t.read(client).starts_with("-WRONGPASS"));
+    t.send(client, "AUTH ann new\nPING\n");
+    assert_eq!(t.read(client), "+OK\n+PONG\n");
+}
