@@ -122,7 +122,8 @@ impl Executor {
             // hold for a client that was just unblocked, whose input has not been parsed yet.
             let has_only_part = || self.may_execute(id) && !self.core.postponed.is_unblocked(id);
             let done = c.input.is_over() && (c.input.is_empty() && c.is_ready() || has_only_part());
-            let is_answered = c.out.is_empty() && !c.awaits_primary();
+            let is_answered =
+                c.out.is_empty() && !c.awaits_primary() && !matches!(c.state, State::Scripting);
             (done || c.close == Close::AfterReplies) && is_answered
         })
     }

@@ -63,7 +63,8 @@ fn a_transaction_with_suspended_scripts_waits_for_the_quorum() {
         t.send(client, &format!("AUTH ann pw\nMULTI\n{}", queue.concat()));
         t.read(client);
         t.send(client, "EXEC\n");
-        assert!(t.finish_scripts() > 0);
+        assert!(t.ex.scripts.is_paused() && !t.ex.is_over(client));
+        t.finish_scripts();
         t.pass(0);
         t.commit_all();
         t.pass(0);
