@@ -22,6 +22,9 @@ const RECHECK_KEYS: usize = 1000;
 /// Limits for the work during the pause.
 const UNSETTLED_MAX: usize = 10_000;
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(3);
+const SAMPLE_TIME_MAX: Duration = Duration::from_millis(100);
+/// The sample omits larger values, by `MEMORY USAGE`. The scan has compared them.
+const SAMPLE_VALUE_BYTES_MAX: i64 = 64 << 10;
 /// A key with a shorter TTL may already have expired by the replica's clock.
 const EXPIRING_MS: i64 = 10_000;
 
@@ -121,6 +124,16 @@ fn scan_step(
         words(&peer.call(&[start, &[&at, b"COUNT", count.as_bytes()]].concat())?).into_iter();
     *cursor = found.next().filter(|it| it != b"0");
     Ok(found.collect())
+}
+
+/// Returns some keys of the selected database that are quick to compare.
+fn sample(primary: &mut Peer) -> Result<Vec<Key>, PeerError> {
+    let keys = scan_step(primary, &[b"SCAN"], &mut Some(b"0".to_vec()))?;
+    let usage = |key: &Key| vec![b"MEMORY".into(), b"USAGE".into(), key.clone()];
+    let sizes = primary.pipeline(&Vec::from_iter(keys.iter().map(usage)))?;
+    let is_large = |size: &Reply| matches!(size, Reply::Int(it) if *it > SAMPLE_VALUE_BYTES_MAX);
+    let small = keys.into_iter().zip(sizes).filter(|it| !is_large(&it.1));
+    Ok(small.map(|it| it.0).collect())
 }
 
 fn size_command(kind: &[u8]) -> Option<&'static str> {
@@ -284,16 +297,16 @@ impl Scan {
         mut peers: [&mut Peer; 2],
         primary: &Facts,
     ) -> Result<Option<(u32, Key)>, PeerError> {
-        let deadline = Instant::now() + SETTLE_TIME_MAX;
-        let is_late = &mut || Instant::now() > deadline;
-        for is_sample in [false, true] {
+        for (is_sample, limit) in [(false, SETTLE_TIME_MAX), (true, SAMPLE_TIME_MAX)] {
+            let deadline = Instant::now() + limit;
+            let is_late = &mut || Instant::now() > deadline;
             let counts = (self.opaque, self.unfinished);
             for &db in primary.keys.keys() {
                 select(&mut peers, db)?;
                 let unsettled = self.unsettled.iter().filter(|it| it.0 == db);
                 let keys = match is_sample {
                     false => Vec::from_iter(unsettled.map(|it| it.1.clone())),
-                    true => scan_step(peers[0], &[b"SCAN"], &mut Some(b"0".to_vec()))?,
+                    true => sample(peers[0])?,
                 };
                 for keys in keys.chunks(BATCH_KEYS) {
                     let differing = self.differing(&mut peers, keys.into(), is_late)?;
