@@ -129,6 +129,33 @@ fn a_valkey_cluster_moves_in_although_the_command_and_a_new_primary_are_killed()
     report.assert_nothing_lost(&mut cluster.router());
 }
 
+/// The shard and the command are killed as soon as the takeover can have begun.
+#[test]
+fn writes_stay_paused_while_a_takeover_has_no_known_outcome() {
+    let Some(valkey) = tools::valkey("moving a Valkey cluster") else {
+        return;
+    };
+    let (mut cluster, old, new) = old_and_new(valkey);
+    let load = start_load(&cluster, old);
+    let mut run = migrate(&cluster, "--yes").spawn().unwrap();
+    let mut watcher = cluster.client(old[0]);
+    let mut paused_ms = move || {
+        let ms = watcher.info("clients", "paused_timeout_milliseconds");
+        ms.unwrap().parse::<u64>().unwrap()
+    };
+    while paused_ms() < 3_600_000 {
+        assert!(run.try_wait().unwrap().is_none(), "no lasting pause");
+    }
+    new[0].iter().for_each(|node| cluster.kill(*node));
+    run.kill().unwrap();
+    run.wait().unwrap();
+    new[0].iter().for_each(|node| cluster.start(*node));
+    check(&cluster, "--yes", 0, "durable shards serve all slots");
+    assert_eq!(paused_ms(), 0);
+    load.wait_for(50, TIME_LIMIT);
+    load.finish().assert_nothing_lost(&mut cluster.router());
+}
+
 fn moves_in_and_back(program: PathBuf) {
     let (mut cluster, old, new) = old_and_new(program);
     // Only Redis 8.8 has arrays.

@@ -2,7 +2,9 @@
 
 use super::checks::check_memory;
 use super::next::Step;
-use super::survey::{NO_FAILOVER, Survey, is_linked, own_facts, slot_set};
+use super::survey::{
+    BARRIER, HELD, NO_FAILOVER, Survey, barrier, is_linked, is_settled, own_facts, slot_set,
+};
 use super::view::View;
 use crate::common::facts::{Facts, Role};
 use crate::common::lease::Lease;
@@ -22,6 +24,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_POLL: Duration = Duration::from_millis(2);
 /// The write pause for the comparison and the switch. It ends early if they succeed.
 const PAUSE: Duration = Duration::from_secs(10);
+/// The write pause during a takeover. It must outlast any failure of the shard.
+const HOLD: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Reply timeout for commands that wait for a shard's log.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -55,6 +59,7 @@ pub fn describe(step: &Step, survey: &Survey) -> String {
                 name(to)
             )
         }
+        Step::Resume { old } => format!("end the write pause of {}", name(old)),
         Step::Reclaim { new, slots } => {
             format!("return {} unserved slots to {}", slots.len(), name(new))
         }
@@ -95,6 +100,7 @@ impl Actions<'_> {
             }
             Step::StopCopy { new } => self.send(new, &["REPLICAOF", "NO-ONE", "FORCE"])?,
             Step::Reclaim { new, slots } => self.reclaim(new, slots)?,
+            Step::Resume { old } => resume(&mut self.connect(old)?)?,
             Step::Bar { old, is_barred } => self.bar(old, *is_barred)?,
             Step::Flush { new } => self.flush(new)?,
             Step::Reset { node } => self.send(node, &["CLUSTER", "RESET", "HARD"])?,
@@ -138,10 +144,8 @@ impl Actions<'_> {
     fn bar(&self, id: &str, is_barred: bool) -> Result<(), Failure> {
         // Replica migration would move a shard's only old node to another primary. An offset
         // prevents that, and preserves the operator's value.
-        const BARRIER: &str = "cluster-migration-barrier";
         const OFFSET: u32 = 1_000_000;
-        let barrier = self.connect(id)?.directive(BARRIER)?;
-        let changed = match barrier.and_then(|it| it.parse::<u32>().ok()) {
+        let changed = match barrier(&mut self.connect(id)?)? {
             Some(own @ ..OFFSET) if is_barred => Some(own + OFFSET),
             Some(raised @ OFFSET..) if !is_barred => Some(raised - OFFSET),
             _ => None,
@@ -185,15 +189,24 @@ impl Actions<'_> {
         electable
             .iter()
             .try_for_each(|node| self.bar(&node.id, true))?;
-        let reply = to.call_within(&["CLUSTER", "FAILOVER"], COMMIT_TIMEOUT);
-        if matches!(&reply, Err(PeerError::Refused(reason)) if !reason.contains("UNCERTAIN")) {
-            // The refusal is the error to report, even if one of these nodes has failed as well.
-            electable
-                .iter()
-                .for_each(|node| drop(self.bar(&node.id, false)));
+        hold(&mut from)?;
+        match to.call_within(&["CLUSTER", "FAILOVER"], COMMIT_TIMEOUT) {
+            Ok(_) => Ok(with_notes(compared, note)),
+            Err(PeerError::Refused(reason)) if !reason.contains("UNCERTAIN") => {
+                // The refusal is the error to report, even if one of these nodes has failed as well.
+                if resume(&mut from).is_ok() {
+                    for node in electable {
+                        let _ = self.bar(&node.id, false);
+                    }
+                }
+                Err(PeerError::Refused(reason).into())
+            }
+            Err(error) => Err(Failure::Transient(format!(
+                "{error}. Writes to {} stay paused until this command has learned whether the \
+                 shard has taken the slots",
+                from.place
+            ))),
         }
-        reply?;
-        Ok(with_notes(compared, note))
     }
 
     fn hand_back(&self, new: &str, old: &str) -> Result<String, Failure> {
@@ -244,10 +257,7 @@ impl Actions<'_> {
     fn flush(&self, new: &str) -> Result<(), Failure> {
         let (mut primary, name) = (self.connect(new)?, self.survey.name(new));
         // A shard also looks idle while its takeover is being committed.
-        let log = primary.info(&["INFO", "durability"])?;
-        if log.number("durability_slots") != Some(0)
-            || log.number("durability_log_applied") != log.number("durability_log_appended")
-        {
+        if !is_settled(&mut primary)? {
             return Err(Failure::Transient(format!("{name} is not idle")));
         }
         if !self.options.replace && !self.options.finish {
@@ -344,6 +354,22 @@ fn pause(primary: &mut Peer, duration: Duration) -> Result<(), PeerError> {
             "WRITE",
         ])
         .map(drop)
+}
+
+/// Pauses an old primary's writes until [`resume`]. The mark comes first, so that a later run finds
+/// every such pause.
+fn hold(primary: &mut Peer) -> Result<(), PeerError> {
+    let mark = HELD.start + barrier(primary)?.unwrap_or(0).min(HELD.len() as u32 - 1);
+    primary.call(&["CONFIG", "SET", BARRIER, &mark.to_string()])?;
+    pause(primary, HOLD)
+}
+
+fn resume(old: &mut Peer) -> Result<(), PeerError> {
+    old.call(&["CLIENT", "UNPAUSE"])?;
+    if let Some(mark) = barrier(old)?.filter(|it| HELD.contains(it)) {
+        old.call(&["CONFIG", "SET", BARRIER, &(mark - HELD.start).to_string()])?;
+    }
+    Ok(())
 }
 
 /// Returns whether `replica` soon executes everything that `primary` has executed by now.

@@ -154,6 +154,10 @@ impl<'a> Driver<'a> {
         let text = describe(step, actions.survey);
         let delay = match step {
             Step::Repoint { .. } => RETRY_DELAY,
+            // A stalled node may be about to execute a `CLUSTER FAILOVER` that it received earlier.
+            Step::Resume { old } if actions.view.old_primaries().any(|it| it.id == *old) => {
+                RETRY_DELAY
+            }
             // A single observation can miss slots that move between two queries.
             Step::Reclaim { .. } | Step::Flush { .. } => POLL_INTERVAL,
             _ => Duration::ZERO,

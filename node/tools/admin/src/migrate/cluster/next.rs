@@ -38,6 +38,10 @@ pub enum Step {
         new: String,
         old: String,
     },
+    /// Lifts the write pause of a [`Step::TakeOver`] whose outcome is known.
+    Resume {
+        old: String,
+    },
     /// Verifies the copy and moves the slots to the old node.
     HandBack {
         new: String,
@@ -91,6 +95,7 @@ fn refuse(reason: Option<String>) -> Stage {
 
 pub fn next_step(goal: Goal, view: &View) -> Next {
     let stages = || {
+        none_held(view)?;
         all_served(goal, view)?;
         refuse(view.open_slot.clone())?;
         match goal {
@@ -120,6 +125,35 @@ fn repoint(node: &str, primary: &str) -> Step {
 fn none_silent(view: &View) -> Stage {
     let silent = view.old.iter().find(|it| it.presence == Presence::Silent);
     wait(silent.map(|it| format!("{} does not answer, but other nodes reach it", it.name)))
+}
+
+/// Continues only if no takeover has left writes paused. An old primary must not resume while a
+/// shard may have taken its slots, because those writes would be lost.
+fn none_held(view: &View) -> Stage {
+    let Some(old) = view.answering().find(|it| it.is_held) else {
+        return Continue(());
+    };
+    let may_have_slots = |shard: &&NewShard| match &shard.upstream {
+        Some(id) => !shard.is_settled && (*id == old.id || id.is_empty()),
+        None if shard.slots.is_empty() => !shard.is_settled,
+        None => shard.slots.intersects(&old.slots),
+    };
+    let taker = view.new.iter().find(may_have_slots);
+    wait(taker.filter(|_| old.serves()).map(|shard| {
+        let advice = match shard.primary.is_empty() {
+            true => {
+                ". Start its nodes. Only if it is lost for good, run CLIENT UNPAUSE on the old node"
+            }
+            false => "",
+        };
+        format!(
+            "writes to {} stay paused, because the shard of {} may have taken its slots{advice}",
+            old.name, shard.name
+        )
+    }))?;
+    take(Some(Step::Resume {
+        old: old.id.clone(),
+    }))
 }
 
 /// Continues only if each slot has exactly one primary that answers.

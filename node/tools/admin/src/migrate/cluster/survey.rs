@@ -14,8 +14,13 @@ use holdfast_planner::cluster::{Node, Shard};
 use holdfast_planner::report::split_address;
 use holdfast_planner::{Cluster, Shape};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 pub const NO_FAILOVER: &str = "cluster-replica-no-failover";
+pub const BARRIER: &str = "cluster-migration-barrier";
+/// The values of [`BARRIER`] that mark an old primary as [held](OldNode::is_held). Not all servers
+/// report a pause, and none says whose it is. Like the pause, the mark ends with a restart.
+pub const HELD: Range<u32> = 1_230_000_000..1_240_000_000;
 
 /// Keeps connections open between observations.
 pub struct Surveyor {
@@ -39,6 +44,8 @@ struct Details {
     primaries: BTreeMap<String, String>,
     open_slot: Option<u16>,
     is_barred: bool,
+    is_held: bool,
+    is_settled: bool,
     key_slot: Option<u16>,
 }
 
@@ -46,6 +53,17 @@ struct Details {
 pub fn own_facts(peer: &mut Peer) -> Result<Facts, PeerError> {
     let info = peer.info(&["INFO"])?;
     Facts::read(peer.place.clone(), &info, None).map_err(PeerError::Refused)
+}
+
+pub fn barrier(peer: &mut Peer) -> Result<Option<u32>, PeerError> {
+    Ok(peer.directive(BARRIER)?.and_then(|it| it.parse().ok()))
+}
+
+/// Returns whether a shard's primary has no slots, and no uncommitted entry that could give it any.
+pub fn is_settled(primary: &mut Peer) -> Result<bool, PeerError> {
+    let log = primary.info(&["INFO", "durability"])?;
+    Ok(log.number("durability_slots") == Some(0)
+        && log.number("durability_log_applied") == log.number("durability_log_appended"))
 }
 
 /// Returns whether `replica` has the data of `primary` and receives its writes.
@@ -94,6 +112,8 @@ impl Details {
                 .find_map(open_slot)
                 .filter(|_| node.peer.is_primary),
             is_barred: !facts.has_quorum && peer.directive(NO_FAILOVER)?.as_deref() == Some("yes"),
+            is_held: !facts.has_quorum && barrier(peer)?.is_some_and(|it| HELD.contains(&it)),
+            is_settled: facts.has_quorum && is_settled(peer)?,
             key_slot,
             facts,
         })
@@ -227,7 +247,7 @@ impl Survey {
         if let Some(details) = self.details.get(id) {
             old.primary = details.primaries.get(id).cloned();
             old.is_linked = self.is_linked(id, old.primary.as_ref());
-            old.is_barred = details.is_barred;
+            (old.is_barred, old.is_held) = (details.is_barred, details.is_held);
             old.has_led = details.facts.progress.copies_served > 0;
             old.keys = details.facts.keys_total();
             return old;
@@ -263,6 +283,7 @@ impl Survey {
         };
         (new.primary, new.slots) = (id.clone(), shard.slots.clone());
         (new.keys, new.key_slot) = (details.facts.keys_total(), details.key_slot);
+        new.is_settled = details.is_settled;
         if let Role::Replica { primary, .. } = &details.facts.role {
             let mut peers = cluster.report(id).into_iter().flat_map(|it| &it.peers);
             let found = peers.find(|it| {

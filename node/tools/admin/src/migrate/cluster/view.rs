@@ -40,6 +40,8 @@ pub struct OldNode {
     pub is_linked: bool,
     /// `cluster-replica-no-failover`.
     pub is_barred: bool,
+    /// Whether this tool has paused its writes for a takeover, with no time limit.
+    pub is_held: bool,
     /// Whether it has served a full synchronization, which suggests that it was a primary.
     pub has_led: bool,
     pub keys: u64,
@@ -57,6 +59,8 @@ pub struct NewShard {
     pub upstream: Option<String>,
     /// Whether it has the data of `upstream` and receives its writes.
     pub is_linked: bool,
+    /// Whether it has no slots, and no uncommitted entry that could give it any.
+    pub is_settled: bool,
     /// Describes a member that is not a ready voter.
     pub weakness: Option<String>,
     pub keys: u64,

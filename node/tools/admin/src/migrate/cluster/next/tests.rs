@@ -84,6 +84,26 @@ fn slots_move_only_after_all_copies_and_to_a_complete_shard() {
 }
 
 #[test]
+fn writes_stay_paused_until_the_outcome_of_a_takeover_is_known() {
+    let mut view = copied();
+    view.old[0].is_held = true;
+    let expect = |view: &View, expected| {
+        for goal in [MoveIn, MoveBack, RemoveOld, RemoveNew] {
+            check(goal, view, expected);
+        }
+    };
+    expect(&view, "Wait(writes to p0 stay paused");
+    view.new[0].is_settled = true;
+    expect(&view, "Resume { old: p0 }");
+    view.new[0] = NewShard::default();
+    expect(&view, "Start its nodes");
+    (view.new[0].primary, view.new[0].slots) = ("a0".into(), view.old[0].slots.clone());
+    expect(&view, "Wait(writes to p0 stay paused");
+    view.old[0].slots = SlotSet::default();
+    expect(&view, "Resume { old: p0 }");
+}
+
+#[test]
 fn a_shard_keeps_the_primary_that_it_copies() {
     let mut view = formed();
     view.new[1].upstream = Some("p0".into());
