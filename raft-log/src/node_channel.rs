@@ -17,6 +17,9 @@ pub use protocol::{IncomingCall, call};
 /// A secret that two nodes share.
 pub type Key = [u8; 32];
 
+/// The ID with which a proxy calls.
+pub const PROXY: NodeId = NodeId([0; 20]);
+
 /// What a connection carries after the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
@@ -51,7 +54,9 @@ pub trait Keyring: Sync {
     fn me(&self) -> NodeId;
 
     /// Returns whether clients need a password. A rejection reports this.
-    fn has_password(&self) -> bool;
+    fn has_password(&self) -> bool {
+        true
+    }
 
     /// Returns what to offer to `peer`, in order.
     fn proofs(&self, peer: NodeId) -> Vec<Proof>;
@@ -59,8 +64,11 @@ pub trait Keyring: Sync {
     /// Returns the keys that satisfy a claim of `peer`. The key of a password is its hash.
     fn keys(&self, peer: NodeId, claim: &Claim) -> Vec<Key>;
 
-    /// Returns the ticket with which `peer` can authenticate here in future.
-    fn issue_ticket(&self, peer: NodeId) -> Key;
+    /// Returns the ticket with which `peer` can authenticate here in future. Proxies and their
+    /// nodes exchange only this placeholder.
+    fn issue_ticket(&self, _peer: NodeId) -> Key {
+        Key::default()
+    }
 }
 
 /// A connection whose handshake has succeeded.

@@ -97,6 +97,8 @@ pub struct Routing {
     pub shard: BTreeSet<NodeId>,
     /// Number of known nodes, including this one and witnesses.
     pub nodes: usize,
+    /// This node's cluster port, IP address and host name, separated by spaces.
+    pub cluster_address: String,
     /// Other nodes that are witnesses. Clients are never redirected to them.
     pub witnesses: Vec<Endpoint>,
     /// The primary of each replica, where known.
@@ -296,6 +298,7 @@ impl Routing {
             primary: None,
             shard: BTreeSet::from([me]),
             nodes: endpoints.len(),
+            cluster_address: "0".into(),
             witnesses: Vec::new(),
             primaries: BTreeMap::new(),
             shard_primaries: Vec::new(),

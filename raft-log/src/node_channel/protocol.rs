@@ -171,6 +171,11 @@ impl IncomingCall {
         hello.fixed[0] == PURPOSE
     }
 
+    /// Whether the caller says that it is a proxy.
+    pub fn is_from_proxy(&self) -> bool {
+        self.hello.fixed[SHARD_AT..TO_AT] == super::PROXY.0
+    }
+
     /// Tells the caller that this node does not authenticate.
     ///
     /// # Errors

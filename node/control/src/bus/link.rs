@@ -508,6 +508,9 @@ impl Dispatcher {
             return call.decline().await;
         };
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
+        if call.is_from_proxy() {
+            return guard.serve_proxy(call, from).await;
+        }
         let channel = guard.answer(call, from.ip()).await;
         let channel = channel.map_err(io::Error::other)?;
         match channel.service {

@@ -78,6 +78,7 @@ fn table(
     let siblings = nodes.iter().filter(|node| node.shard == bus.my_shard());
     routing.shard.extend(siblings.map(|node| node.id));
     routing.nodes = nodes.len();
+    routing.cluster_address = format!("{} {} {}", me.bus_port, me.ip, me.hostname);
     let witnesses = nodes.iter().filter(|node| node.witness && !node.myself);
     routing.witnesses = witnesses.map(endpoint).collect();
     let replicas = nodes.iter().filter(|node| node.replica && !node.witness);

@@ -4,14 +4,13 @@
 //! seeds are resolved again, and they and the listed nodes are tried in random order.
 
 use super::dialer::Dialer;
-use super::ldap;
 use super::listing::Listing;
+use super::{commands, ldap};
 use crate::names::addresses_of;
 use holdfast_executor::forwarding::proxy::KnownNode;
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{SetDirectory, SetKnownNodes, SetProxyProblem};
-use holdfast_net::tls::peer::PeerStream;
-use holdfast_raft_log::{Credentials, Links, spawn};
+use holdfast_raft_log::{Carried, Credentials, Links, spawn};
 use holdfast_resp::reply::{self, Reply};
 use holdfast_resp::write;
 use rand::seq::SliceRandom;
@@ -80,7 +79,7 @@ impl Failure {
 }
 
 /// Sends a command and reads its reply.
-pub(super) async fn call(stream: &mut PeerStream, argv: &[&[u8]]) -> io::Result<Reply> {
+pub(super) async fn call(stream: &mut Carried, argv: &[&[u8]]) -> io::Result<Reply> {
     let (mut bytes, mut chunk) = (Vec::new(), [0; 4096]);
     write::command(&mut bytes, argv);
     stream.write_all(&bytes).await?;
@@ -106,7 +105,7 @@ pub(super) async fn call(stream: &mut PeerStream, argv: &[&[u8]]) -> io::Result<
 struct Source {
     host: String,
     port: u16,
-    stream: Option<PeerStream>,
+    stream: Option<Carried>,
 }
 
 impl Source {
@@ -115,7 +114,7 @@ impl Source {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => {
-                let mut stream = dialer.open(&self.host, self.port, dialer.is_tls()).await?;
+                let mut stream = commands::connect(dialer, &self.host, self.port).await?;
                 let Credentials { user, password } = dialer.credentials();
                 let mut auth = vec![&b"AUTH"[..], user.as_bytes(), password.as_bytes()];
                 auth.retain(|it| !it.is_empty());

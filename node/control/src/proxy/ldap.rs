@@ -1,5 +1,6 @@
 //! Verifies the passwords of LDAP users by logging in to a node, which asks the directory.
 
+use super::commands;
 use super::dialer::Dialer;
 use super::discovery::call;
 use holdfast_executor::core::directory::{Directory, Verdict};
@@ -77,7 +78,7 @@ async fn log_in(dialer: &Dialer, request: &Request) -> Verdict {
             break;
         }
         let attempt = async {
-            let mut stream = dialer.open(&host, port, dialer.is_tls()).await?;
+            let mut stream = commands::connect(dialer, &host, port).await?;
             call(&mut stream, &[b"AUTH", &request.name, &request.password]).await
         };
         match timeout(TIMEOUT, attempt).await {

@@ -4,6 +4,7 @@
 //! It deals only with addresses and logins. The nodes report primaries and slots to the executor
 //! directly, so a failover does not wait for a poll.
 
+mod commands;
 mod dialer;
 mod discovery;
 mod ldap;

@@ -5,7 +5,7 @@ use crate::core::Core;
 use crate::executor::Executor;
 use crate::sessions::access::{Access, request};
 use holdfast_acl::{User, is_name};
-use holdfast_raft_log::Admission;
+use holdfast_raft_log::{Admission, PasswordHash, password_hash};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -40,8 +40,8 @@ impl Trust {
 struct Table {
     /// The [`Access::version`] from which `proxies` and `administrators` were derived.
     version: Option<u64>,
-    /// The users of restricted proxies.
-    proxies: BTreeMap<Box<[u8]>, Admission>,
+    /// The users that may run a proxy.
+    proxies: BTreeMap<Box<[u8]>, (Trust, Admission)>,
     /// The users that can give themselves any permission.
     administrators: BTreeSet<Box<[u8]>>,
     /// `primaryuser`.
@@ -62,6 +62,9 @@ fn name_of(user: &str) -> &[u8] {
 }
 
 impl Gate {
+    /// Precedes the node's cluster address in the `NOAUTH` reply to `HOLDFAST NODES`.
+    pub const ADDRESS: &str = "Cluster address: ";
+
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -80,10 +83,8 @@ impl Gate {
             false => Admission::Passwords(user.passwords().iter().map(|p| *p.as_bytes()).collect()),
         };
         let users = || access.users.iter();
-        let proxies = users().filter(|it| Trust::of(core, it) == Some(Trust::Restricted));
-        table.proxies = proxies
-            .map(|it| (it.name().into(), admission(it)))
-            .collect();
+        let proxy = |it: &User| Some((it.name().into(), (Trust::of(core, it)?, admission(it))));
+        table.proxies = users().filter_map(proxy).collect();
         let administrators = users().filter(|it| may_run(core, it, 0, &[b"ACL", b"SETUSER"]));
         table.administrators = administrators.map(|it| it.name().into()).collect();
     }
@@ -91,12 +92,23 @@ impl Gate {
     /// Returns the requirements for a restricted proxy to log in as `user`.
     pub fn proxy_admission(&self, user: &str, from: IpAddr) -> Admission {
         let table = self.lock();
-        match table.proxies.get(name_of(user)) {
+        let proxy = table.proxies.get(name_of(user));
+        match proxy.filter(|it| it.0 == Trust::Restricted).map(|it| &it.1) {
             Some(Admission::Open) if table.is_protected && !from.to_canonical().is_loopback() => {
                 Admission::Protected
             }
             Some(admission) => admission.clone(),
             None => Admission::Passwords(Vec::new()),
+        }
+    }
+
+    /// Returns the password hashes with which any kind of proxy can log in as `user`. A user that
+    /// needs no password has the empty one.
+    pub fn proxy_passwords(&self, user: &str) -> Vec<PasswordHash> {
+        match self.lock().proxies.get(name_of(user)) {
+            Some((_, Admission::Passwords(hashes))) => hashes.clone(),
+            Some(_) => vec![password_hash(b"")],
+            None => Vec::new(),
         }
     }
 

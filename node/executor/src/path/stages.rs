@@ -45,6 +45,7 @@ use super::checks::{Caller, is_fixed_while_loading};
 use super::dispatch::{NO_AUTH, unknown_subcommand};
 use crate::connection::{ConnId, ReplyMode};
 use crate::executor::Executor;
+use crate::forwarding::Gate;
 use crate::forwarding::placement::Step;
 use crate::forwarding::relay::wait_for_answers;
 use crate::table::{Entry, Special};
@@ -168,7 +169,7 @@ impl Executor {
                 .access
                 .log_in_by_config_set(&mut self.core, id, entry, argv)
         {
-            return self.end_rejected(attempt, NO_AUTH);
+            return self.end_unauthenticated(attempt);
         }
         if !entry.subs.is_empty() && argv.len() > 1 {
             self.core.mark_transaction_failed(id);
@@ -332,6 +333,21 @@ impl Executor {
     fn end_rejected(&mut self, attempt: Attempt<'_>, text: &str) -> ControlFlow<()> {
         self.reject(attempt.id, attempt.entry, text);
         Break(())
+    }
+
+    /// Rejects a client that has not logged in. A proxy is told where it can do so in a tunnel.
+    #[cold]
+    fn end_unauthenticated(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
+        let core = &self.core;
+        let has_tunnels = attempt.entry.full_name == "holdfast|nodes"
+            && core.settings.mode.is_durable()
+            && !core.config.yes("tls-cluster");
+        let Some(routing) = core.shard.routing.as_ref().filter(|_| has_tunnels) else {
+            return self.end_rejected(attempt, NO_AUTH);
+        };
+        let address = routing.cluster_address.trim_end();
+        let text = format!("{NO_AUTH} {}{address}", Gate::ADDRESS);
+        self.end_rejected(attempt, &text)
     }
 
     /// Ends the attempt, and parks the command for a retry.

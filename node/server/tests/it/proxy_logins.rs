@@ -3,7 +3,9 @@
 use crate::harness::client::words;
 use crate::harness::{Cluster, NodeRef};
 use crate::proxy::{Proxy, check, next};
-use std::io::Read;
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::mpsc;
 
 /// Changes a user, and waits until a login with `credentials` works on every node.
 pub fn set_user(cluster: &mut Cluster, credentials: &str, rules: &str) {
@@ -102,6 +104,44 @@ fn revoking_a_proxys_login_closes_its_links() {
             proxy.wait_for("/metrics", "proxy_connected_nodes 0");
             admin.ok(&format!("ACL SETUSER {name} on >own {rules}"));
         }
+    }
+}
+
+#[test]
+fn a_proxy_sends_no_password_to_the_client_port() {
+    let mut cluster = Cluster::new()
+        .common("requirepass admin")
+        .common("user full on >own +holdfast|nodes +psync")
+        .common("user restricted on >own +holdfast|nodes");
+    let nodes = cluster.plan_durable_server();
+    nodes.into_iter().for_each(|node| cluster.spawn(node));
+    let (listener, port) = (
+        TcpListener::bind("127.0.0.1:0").unwrap(),
+        cluster.port(nodes[0]),
+    );
+    let seed = listener.local_addr().unwrap();
+    let (record, recorded) = mpsc::channel();
+    std::thread::spawn(move || {
+        for mut proxy in listener.incoming().flatten() {
+            let record = record.clone();
+            std::thread::spawn(move || -> io::Result<()> {
+                let mut node = TcpStream::connect(("127.0.0.1", port))?;
+                let (mut from, mut to) = (node.try_clone()?, proxy.try_clone()?);
+                std::thread::spawn(move || io::copy(&mut from, &mut to));
+                let mut bytes = [0; 4096];
+                while let Ok(len @ 1..) = proxy.read(&mut bytes) {
+                    let _ = record.send(String::from_utf8_lossy(&bytes[..len]).into_owned());
+                    node.write_all(&bytes[..len])?;
+                }
+                Ok(())
+            });
+        }
+    });
+    for user in ["full", "restricted"] {
+        let proxy = Proxy::spawn(&format!("{seed} --user {user}"), "own");
+        proxy.wait_for("/metrics", "proxy_connected_nodes 3");
+        let sent: String = recorded.try_iter().collect();
+        assert!(sent.contains("NODES") && !sent.contains("own"), "{sent}");
     }
 }
 

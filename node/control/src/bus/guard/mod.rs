@@ -1,11 +1,14 @@
 //! Authenticates the connections between durable nodes on the cluster port. See
 //! `docs/internals/bus.md`.
 //!
+//! - `proxies`: the tunnels through which proxies log in.
 //! - `state`: the tickets, and whether the bus is closed.
 //! - `tunnel`: connections to another node's client interface.
 //!
 //! The handshake is in [`holdfast_raft_log::node_channel`].
 
+#[cfg(not(madsim))]
+mod proxies;
 mod state;
 mod tunnel;
 

@@ -1,6 +1,6 @@
 //! A node's side of the feed links: what it knows of each proxy, and what it sends there.
 
-use super::logins::ProxyLogin;
+use super::logins::{ProxyLogin, UnnamedLogin};
 use super::reach::Reach;
 use super::wire::{self, Lead, MIRRORED, Type};
 use crate::connection::forwarded_client::LinkId;
@@ -37,6 +37,8 @@ pub(crate) struct Proxies {
     users_version: u64,
     /// The version of the users against which the proxies' logins were last checked.
     pub(super) reviewed_version: u64,
+    /// The links of the proxies that do not name their user.
+    pub(super) unnamed: BTreeMap<LinkId, UnnamedLogin>,
     directives: String,
     /// Whether a subscription may match keyspace events. `None` if it must be determined again.
     wants_events: Option<bool>,
@@ -140,6 +142,11 @@ impl Forwarding {
                     port.login = Some(Box::new(login));
                 }
                 port.takes_clients = true;
+                if port.login.is_none() {
+                    let login = UnnamedLogin::new(core, access);
+                    proxies.unnamed.retain(|it, _| self.ports.contains_key(it));
+                    proxies.unnamed.entry(link).or_insert(login);
+                }
             }
             _ if link.is_restricted() && port.login.is_none() => return Err(Invalid),
             (Type::Attach, _) => {

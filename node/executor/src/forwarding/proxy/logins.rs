@@ -157,6 +157,33 @@ impl ProxyLogin {
     }
 }
 
+/// The login of a proxy of an earlier release, which does not name its user. It is one of those
+/// that were valid when the link was opened, so the link is closed if any of them is revoked. The
+/// proxy must then log in again.
+#[derive(Debug)]
+pub(crate) struct UnnamedLogin(Vec<(UserId, PasswordHash)>);
+
+impl UnnamedLogin {
+    pub fn new(core: &Core, access: &Access) -> UnnamedLogin {
+        let mut logins = Vec::new();
+        let users = access.users.iter();
+        for user in users.filter(|it| Trust::of(core, it) == Some(Trust::Full)) {
+            let id = access.users.find(user.name()).map(|it| it.0);
+            let empty = user.needs_no_password().then(|| PasswordHash::of(b""));
+            let passwords = user.passwords().iter().cloned().chain(empty);
+            logins.extend(passwords.filter_map(|it| Some((id?, it))));
+        }
+        UnnamedLogin(logins)
+    }
+
+    fn is_valid(&self, core: &Core, access: &Access) -> bool {
+        self.0.iter().all(|(id, password)| {
+            let user = access.users.get(*id);
+            user.is_some_and(|it| it.accepts(password) && Trust::of(core, it) == Some(Trust::Full))
+        })
+    }
+}
+
 fn is_open(user: &User) -> bool {
     user.is_enabled() && user.needs_no_password()
 }
@@ -186,6 +213,10 @@ impl Forwarding {
         }
         for (link, port) in &mut self.ports {
             let Some(login) = port.login.as_deref_mut() else {
+                if (proxies.unnamed.get(link)).is_some_and(|it| !it.is_valid(core, access)) {
+                    proxies.detach(*link);
+                    revoked.push(*link);
+                }
                 continue;
             };
             if !login.is_valid(core, access, *link) {

@@ -137,3 +137,23 @@ fn a_restricted_link_needs_a_valid_login_and_honest_scripts() {
     let reply = p.direct("AUTH px own\nHOLDFAST NODES");
     assert!(reply.contains("upgrade is finalized"), "{reply}");
 }
+
+#[test]
+fn a_link_that_names_no_user_is_closed_when_its_login_may_be_revoked() {
+    let mut p = primary();
+    for (change, stays_open) in [
+        ("ACL SETUSER full on >one >two +holdfast|nodes +psync", true),
+        ("ACL DELUSER other", true),
+        ("ACL SETUSER full <two", false),
+        ("ACL SETUSER full -psync", false),
+        ("ACL DELUSER ann", false),
+    ] {
+        p.accepted += 1;
+        let link = LinkId::Accepted(p.accepted);
+        p.t.ex.on_forwarding(FromLinks::Open { link });
+        p.deliver(link, |out| wire::put(out, Type::Greeting, &name(0).0));
+        assert!(p.is_open(link));
+        p.direct(&format!("AUTH admin\n{change}"));
+        assert_eq!(p.is_open(link), stays_open, "{change}");
+    }
+}

@@ -1,0 +1,90 @@
+//! Opens a proxy's client connections to the nodes, so that `AUTH` is encrypted even without TLS.
+//!
+//! A node that needs a password names its cluster address when it refuses `HOLDFAST NODES`. The
+//! proxy then opens a tunnel there, in which both ends have proven the proxy's password.
+
+use super::dialer::Dialer;
+use super::discovery::call;
+use holdfast_executor::forwarding::Gate;
+use holdfast_executor::routing::is_local;
+use holdfast_ids::NodeId;
+use holdfast_raft_log::node_channel::{self, Claim, Key, Keyring, NodeFailure, Proof, Service};
+use holdfast_raft_log::{Carried, Credentials, Links};
+use holdfast_resp::reply::Reply;
+use std::io;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Timeout for connecting to each host of a cluster address.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1400);
+
+struct Login(Credentials);
+
+impl Keyring for Login {
+    fn me(&self) -> NodeId {
+        node_channel::PROXY
+    }
+
+    /// The second proof is for a user with `nopass`, which accepts any password.
+    fn proofs(&self, _peer: NodeId) -> Vec<Proof> {
+        let (user, password) = (self.0.user.clone(), String::new());
+        let logins = [self.0.clone(), Credentials { user, password }];
+        logins.map(Proof::Password).into()
+    }
+
+    fn keys(&self, _peer: NodeId, _claim: &Claim) -> Vec<Key> {
+        Vec::new()
+    }
+}
+
+/// Returns the hosts and the port that a node at `host` names in its refusal.
+fn cluster_address(refusal: &Reply, host: &str) -> Option<(Vec<String>, u16)> {
+    let Reply::Error(text) = refusal else {
+        return None;
+    };
+    let (_, address) = str::from_utf8(text).ok()?.split_once(Gate::ADDRESS)?;
+    let [port, ip, name, ..] = address.split(' ').chain(["", ""]).collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    // A loopback address refers to the machine of the node that replied.
+    let is_usable = !ip.is_empty() && (!is_local(ip) || is_local(host));
+    let hosts = [if is_usable { ip } else { host }, name].into_iter();
+    let hosts = hosts.filter(|it| !it.is_empty()).map(str::to_owned);
+    Some((hosts.collect(), port.parse().ok()?))
+}
+
+/// Opens a connection to the node with this client address. It has not logged in yet.
+///
+/// # Errors
+/// [`io::ErrorKind::InvalidData`] if the node rejects the proxy's login.
+pub(super) async fn connect(dialer: &Dialer, host: &str, port: u16) -> io::Result<Carried> {
+    let mut stream = dialer.open(host, port, dialer.is_tls()).await?.into();
+    let login = Login(dialer.credentials());
+    if dialer.is_tls() || login.0.password.is_empty() {
+        return Ok(stream);
+    }
+    let refusal = call(&mut stream, &[b"HOLDFAST", b"NODES"]).await?;
+    let Some((hosts, port)) = cluster_address(&refusal, host) else {
+        return Ok(stream);
+    };
+    let mut failure = "the node is starting".to_owned();
+    for host in hosts.iter().filter(|_| port != 0) {
+        let why = match timeout(CONNECT_TIMEOUT, dialer.open(host, port, false)).await {
+            Ok(Ok(stream)) => {
+                match node_channel::call(stream.into(), &login, Service::Commands).await {
+                    Ok(channel) => return Ok(channel.stream),
+                    Err(NodeFailure::WrongPassword) => {
+                        let text = "it rejected the user name or password, or the user lacks the \
+                                    permission '+holdfast|nodes'";
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+                    }
+                    Err(error) => error.to_string(),
+                }
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "timed out".into(),
+        };
+        failure = format!("no link to its cluster port {host}:{port} ({why})");
+    }
+    Err(io::Error::other(failure))
+}
