@@ -1,4 +1,3 @@
-
 use super::*;
 use holdfast_cluster_bus::{CommittedShard, DownReason};
 use holdfast_ids::ShardRole;

@@ -855,3 +855,19 @@ fn warns_about_replicaof_on_the_command_line() {
     assert!(!names_primary(&config_file(&cluster, new)));
     assert_eq!(roles(&cluster, both), ["slave", "master"]);
 }
+
+/// The scan reads the value while clients write. Another read would lengthen the write pause.
+#[test]
+fn a_large_value_is_read_only_once() {
+    let (cluster, both @ [old, _]) = two(&["cluster-enabled no", "enable-debug-command no"]);
+    let mut client = cluster.client(old);
+    client.run("DEL a");
+    client.run("SETRANGE large 200000 x");
+    let output = migrated(&cluster, both, &["--yes"]);
+    assert!(output.contains("and their values"), "{output}");
+    let reads = client.info("commandstats", "cmdstat_getrange");
+    assert!(
+        reads.as_ref().is_some_and(|it| it.starts_with("calls=1,")),
+        "{reads:?}"
+    );
+}
