@@ -193,7 +193,8 @@ impl Actions<'_> {
         match to.call_within(&["CLUSTER", "FAILOVER"], COMMIT_TIMEOUT) {
             Ok(_) => Ok(with_notes(compared, note)),
             Err(PeerError::Refused(reason)) if !reason.contains("UNCERTAIN") => {
-                // The refusal is the error to report, even if one of these nodes has failed as well.
+                // The refusal is the error to report, even if one of these nodes has failed as
+                // well.
                 if resume(&mut from).is_ok() {
                     for node in electable {
                         let _ = self.bar(&node.id, false);

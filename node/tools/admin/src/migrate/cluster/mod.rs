@@ -6,9 +6,9 @@
 //! # Moving in
 //! Each shard replicates from one old primary. The tool pauses that primary's writes, compares the
 //! copy, and sends `CLUSTER FAILOVER`. The shard performs the takeover and lifts the pause by
-//! itself. If the tool dies during the comparison, the pause expires. The pause for the takeover does
-//! not, because a shard that fails may still turn out to have the slots. The tool lifts it once the
-//! outcome is known, in this run or a later one.
+//! itself. If the tool dies during the comparison, the pause expires. The pause for the takeover
+//! does not, because a shard that fails may still turn out to have the slots. The tool lifts it
+//! once the outcome is known, in this run or a later one.
 //!
 //! The old nodes then replicate from the shard. They are barred from elections before the takeover,
 //! because they may lack writes that the shard acknowledges.
