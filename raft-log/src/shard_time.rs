@@ -33,7 +33,7 @@ use crate::injected_bugs::injected;
 const AGREEMENT_MS: i64 = 250;
 /// How far this node's clock may be outside the range, so that jitter does not affect good clocks.
 const SLACK_MS: i64 = 20;
-/// A reading with a longer round trip does not replace a better one that it is consistent with.
+/// A reading with a longer round trip gives way to a better one that it is consistent with.
 const ROUND_TRIP_MS: i64 = 100;
 /// A node whose clock is further from the shard's time is reported.
 const CLOCK_ERROR_MAX_MS: u64 = 500;
@@ -133,13 +133,14 @@ struct Clocks {
 
 impl Clocks {
     fn on_reading(&mut self, member: MemberId, mut reading: Reading) {
+        // A slow reply has a wide range, to whose far end a wrong clock could pull the time.
         let width = |range: Range| range.max - range.min;
-        if let Some(before) = self.readings.get(&member)
-            && width(reading.clock) > width(before.clock).max(ROUND_TRIP_MS)
-            && reading.clock.distance(before.clock) == 0
-        {
-            reading.clock = before.clock;
-        }
+        let before = self.readings.get(&member).map(|it| it.clock);
+        let mut known = before.into_iter().chain(self.agreed.map(Range::at));
+        let is_better = |it: &Range| {
+            width(reading.clock) > width(*it).max(ROUND_TRIP_MS) && reading.clock.distance(*it) == 0
+        };
+        reading.clock = known.find(is_better).unwrap_or(reading.clock);
         self.readings.insert(member, reading);
     }
 
@@ -390,5 +391,11 @@ mod tests {
         clocks.on_reading(VOTERS[0], Reading { clock, agreed });
         clocks.decide(NOW + 1800, &VOTERS);
         assert_eq!(errors(&clocks, 1800), (0, 0));
+
+        // The same holds for the first reply of a member that was silent.
+        clocks.readings.remove(&VOTERS[0]);
+        clocks.on_reading(VOTERS[0], Reading { clock, agreed });
+        clocks.decide(NOW + HOUR, &VOTERS);
+        assert_eq!(errors(&clocks, HOUR), (0, 0));
     }
 }
