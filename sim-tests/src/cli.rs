@@ -90,6 +90,7 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("query_before_commit", Subject::Server),
     ("replay_misplaces_effect", Subject::Server),
     ("resume_skips_entry", Subject::Server),
+    ("archive_takeover_ignored", Subject::Server),
     ("own_clock_trusted", Subject::Server),
     ("silent_nodes_omitted", Subject::Shapes),
     ("revocation_forgotten", Subject::Shapes),

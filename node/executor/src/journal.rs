@@ -130,8 +130,8 @@ pub trait Journal: Send {
         usize::MAX
     }
 
-    /// Receives this machine's Unix time, and returns the time by which the data expires.
-    fn on_time(&mut self, own_ms: u64) -> holdfast_raft_log::ShardTime {
+    /// Receives this machine's clocks, and returns the time by which the data expires.
+    fn on_time(&mut self, own_ms: u64, _mono_ms: u64) -> holdfast_raft_log::ShardTime {
         holdfast_raft_log::ShardTime::certain(own_ms)
     }
 

@@ -25,6 +25,8 @@ const FLUSH_BURST_MS: u64 = 60_000;
 pub struct History {
     /// The commit time of the last entry.
     pub time_ms: Option<u64>,
+    /// The shard's clock at that entry, if it was earlier.
+    pub clock_ms: Option<u64>,
     pub readers: BTreeMap<String, Mark>,
     /// Oldest first. A snapshot that covers less than the index does not include the flush.
     pub flushes: Vec<Mark>,
@@ -48,6 +50,7 @@ impl History {
     pub(crate) fn new(index: u64, slots: ShardSlots) -> History {
         History {
             time_ms: None,
+            clock_ms: None,
             readers: BTreeMap::new(),
             flushes: Vec::new(),
             rebuilt: 0,
@@ -132,6 +135,7 @@ impl History {
         };
         let message = pb::History {
             time_ms: self.time_ms.unwrap_or(0),
+            clock_ms: self.clock_ms.unwrap_or(0),
             readers: self.readers.iter().map(note).collect(),
             flushes: self.flushes.clone(),
             rebuilt: self.rebuilt,
@@ -148,6 +152,7 @@ impl History {
         let checked_len = |past| decoded(past).map(|_| past.record.len());
         Some(History {
             time_ms: Some(message.time_ms).filter(|ms| *ms != 0),
+            clock_ms: Some(message.clock_ms).filter(|ms| *ms != 0),
             readers: message.readers.into_iter().filter_map(reader).collect(),
             flushes: message.flushes,
             rebuilt: message.rebuilt,

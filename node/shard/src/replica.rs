@@ -28,6 +28,7 @@
 //!
 //! Effects that are too large for one entry are logged as a unit; see [`super::unit`].
 
+mod clock;
 mod readers;
 
 use super::entry::{Body, Entry, EntryError, Level};
@@ -137,10 +138,7 @@ pub struct Replica {
     skipped: Arc<BTreeSet<u64>>,
     /// Whether some keys still hold the results of proposals that were never committed.
     is_repairing: bool,
-    /// The current Unix time.
-    now_ms: Option<u64>,
-    /// The commit time of the latest proposal.
-    proposed_ms: u64,
+    clock: clock::CommitClock,
 }
 
 /// An encoded entry, ready to be submitted to the Raft group.
@@ -257,8 +255,7 @@ impl Replica {
             contains: None,
             skipped: Arc::default(),
             is_repairing: false,
-            now_ms: None,
-            proposed_ms: 0,
+            clock: clock::CommitClock::default(),
         }
     }
 
@@ -305,7 +302,8 @@ impl Replica {
         self.continue_ids(before);
         self.skipped = before.skipped.clone();
         self.knows = before.knows;
-        self.now_ms = before.now_ms;
+        self.clock = before.clock;
+        self.clock.proposed_ms = 0;
     }
 
     /// Returns the format level in force.
@@ -641,9 +639,12 @@ impl Replica {
                 Metadata::default()
             }
         };
+        let times = self.next_times(&body);
         let entry = Entry {
             metadata: Metadata {
-                time_ms: self.next_time_ms(&body),
+                time_ms: times.commit_ms,
+                clock_ms: times.clock_ms,
+                jumped_from_ms: times.jumped_from_ms,
                 reader: self.next_metadata.reader.take(),
                 ..metadata
             },

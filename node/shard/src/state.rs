@@ -43,8 +43,12 @@ pub struct Metadata {
     pub origin: Option<Option<Origin>>,
     /// Encoded [`receipts::Changes`]. Set only on entries with effects.
     pub receipts: Bytes,
-    /// The leader's Unix time. This field and the following ones only serve readers of the log.
+    /// The commit time. This field and the following ones only serve readers of the log.
     pub time_ms: Option<u64>,
+    /// The shard's clock, if it is before the commit time because it was set back.
+    pub clock_ms: Option<u64>,
+    /// What the clock would show without its jump since the previous entry.
+    pub jumped_from_ms: Option<u64>,
     /// Marks the effects that no command asked for, such as expiry, for the change stream.
     pub causes: Bytes,
     /// Whether the effects include `FLUSHALL` or `FLUSHDB`.
@@ -72,12 +76,16 @@ impl Metadata {
             origin,
             receipts,
             time_ms,
+            clock_ms,
+            jumped_from_ms,
             causes,
             flushes,
             parts_len,
             reader,
         } = self;
         entry.time_ms = time_ms.unwrap_or(0);
+        entry.clock_ms = clock_ms.unwrap_or(0);
+        entry.jumped_from_ms = jumped_from_ms.unwrap_or(0);
         entry.causes = causes.clone();
         entry.flushes = *flushes;
         entry.parts_len = *parts_len;
@@ -92,6 +100,8 @@ impl Metadata {
             origin: entry.origin.take().map(Origin::from_proto),
             receipts: std::mem::take(&mut entry.receipts),
             time_ms: Some(entry.time_ms).filter(|ms| *ms != 0),
+            clock_ms: Some(entry.clock_ms).filter(|ms| *ms != 0),
+            jumped_from_ms: Some(entry.jumped_from_ms).filter(|ms| *ms != 0),
             causes: std::mem::take(&mut entry.causes),
             flushes: entry.flushes,
             parts_len: entry.parts_len,
@@ -150,13 +160,15 @@ impl ShardState {
             origin,
             receipts,
             time_ms,
+            clock_ms,
+            jumped_from_ms: _,
             causes: _,
             flushes,
             parts_len: _,
             reader,
         } = metadata;
         if let Some(history) = &mut self.history {
-            history.time_ms = time_ms;
+            (history.time_ms, history.clock_ms) = (time_ms, clock_ms);
             if flushes && let Some(time_ms) = time_ms {
                 history.on_flush(Mark { index, time_ms });
             }

@@ -35,6 +35,12 @@ pub struct JournalEntry {
     /// The progress of a reader. The body is an `abort` of unit 0, which never exists.
     #[prost(message, optional, tag = "15")]
     pub reader: ::core::option::Option<ReaderNote>,
+    /// The shard's clock, if it is before `time_ms`, which never decreases. Otherwise 0.
+    #[prost(uint64, tag = "16")]
+    pub clock_ms: u64,
+    /// What the clock would show without its jump since the previous entry, or 0 if it has not jumped.
+    #[prost(uint64, tag = "17")]
+    pub jumped_from_ms: u64,
     #[prost(oneof = "journal_entry::Body", tags = "2, 3, 5, 6, 7, 8")]
     pub body: ::core::option::Option<journal_entry::Body>,
 }
@@ -341,6 +347,9 @@ pub struct History {
     /// The slot records since then.
     #[prost(message, repeated, tag = "7")]
     pub records: ::prost::alloc::vec::Vec<PastRecord>,
+    /// The `clock_ms` of the last entry.
+    #[prost(uint64, tag = "8")]
+    pub clock_ms: u64,
 }
 /// An encoded SlotRecord and its log index.
 #[allow(clippy::all)]

@@ -18,7 +18,7 @@ pub use error::{FeedError, Malformed};
 pub use holdfast_slot_migration::ShardSlots;
 pub use position::{Position, Tag};
 pub use record::{Body, Record, SlotChange};
-pub use replies::{Batch, LogInfo, Snapshot};
+pub use replies::{Batch, ClockNote, LogInfo, Snapshot};
 pub use request::{
     BLOCK_MS_MAX, FETCH_BYTES, PIN_MS, READ_BYTES, READ_BYTES_MAX, Read, Request, Start, Which,
 };

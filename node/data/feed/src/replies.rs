@@ -10,7 +10,9 @@ use std::sync::Arc;
 /// Consecutive records.
 ///
 /// ```text
-/// u8 version | slots | position next | u8 has more | time | u32 n | n × record
+/// u8 version | slots | position next | u8 has more | time | u32 n | n × record | clock notes
+///
+/// clock note  u64 index | time | time jumped from
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
@@ -24,6 +26,18 @@ pub struct Batch {
     /// The progress marker: every write that was acknowledged before this Unix time is at or before
     /// `next`. Only a primary with a valid lease sets it, and only at the end of the log.
     pub complete_ms: Option<u64>,
+    /// In the order of the log. Earlier versions send none, and ignore them.
+    pub clocks: Vec<ClockNote>,
+}
+
+/// The shard's clock at an entry that follows a jump, or whose commit time is ahead of the clock.
+/// The entry need not have a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClockNote {
+    pub index: u64,
+    pub time_ms: u64,
+    /// What the clock would show without its jump since the previous entry.
+    pub jumped_from_ms: Option<u64>,
 }
 
 impl Batch {
@@ -37,13 +51,18 @@ impl Batch {
         for record in &self.records {
             record.encode(&mut out);
         }
+        for note in &self.clocks {
+            out.put_u64_le(note.index);
+            out.put_u64_le(note.time_ms);
+            out.put_u64_le(note.jumped_from_ms.unwrap_or(0));
+        }
         out
     }
 
     pub fn decode(mut input: Bytes) -> Result<Batch, Malformed> {
         let mut fields = Fields(&mut input);
         fields.version()?;
-        Ok(Batch {
+        let mut batch = Batch {
             slots: fields.slots()?,
             next: fields.position()?,
             has_more: fields.array()? != [0],
@@ -51,14 +70,37 @@ impl Batch {
             records: (0..fields.u32()?)
                 .map(|_| Record::decode(fields.0))
                 .collect::<Result<_, _>>()?,
-        })
+            clocks: Vec::new(),
+        };
+        while !fields.0.is_empty() {
+            batch.clocks.push(ClockNote {
+                index: fields.u64()?,
+                time_ms: fields.u64()?,
+                jumped_from_ms: fields.time()?,
+            });
+        }
+        Ok(batch)
+    }
+
+    /// Returns a copy in which the records have the clock's times instead of their commit times.
+    pub fn with_clock_times(&self) -> Batch {
+        let mut batch = self.clone();
+        for record in &mut batch.records {
+            let found = self
+                .clocks
+                .binary_search_by_key(&record.index, |it| it.index);
+            if let Ok(at) = found {
+                record.time_ms = Some(self.clocks[at].time_ms);
+            }
+        }
+        batch
     }
 }
 
 /// A pinned snapshot, which is an RDB file. It includes expired keys and the keys of hidden slots.
 ///
 /// ```text
-/// u8 version | u64 id | u64 length | position | time | slots | ranges emptied
+/// u8 version | u64 id | u64 length | position | time | slots | ranges emptied | [time clock]
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
@@ -74,6 +116,8 @@ pub struct Snapshot {
     pub slots: Arc<ShardSlots>,
     /// The slots whose keys in the file must be ignored, because they were deleted by `position`.
     pub emptied: SlotRanges,
+    /// The shard's clock at `position`, if it was before `time_ms`.
+    pub clock_ms: Option<u64>,
 }
 
 impl Snapshot {
@@ -85,6 +129,9 @@ impl Snapshot {
         out.put_u64_le(self.time_ms.unwrap_or(0));
         put_slots(&mut out, &self.slots);
         put_ranges(&mut out, &self.emptied);
+        if let Some(clock_ms) = self.clock_ms {
+            out.put_u64_le(clock_ms);
+        }
         out
     }
 
@@ -98,6 +145,10 @@ impl Snapshot {
             time_ms: fields.time()?,
             slots: fields.slots()?,
             emptied: fields.ranges()?,
+            clock_ms: match fields.0.is_empty() {
+                true => None,
+                false => fields.time()?,
+            },
         })
     }
 }

@@ -71,10 +71,21 @@ fn a_batch_round_trips_and_any_truncation_is_detected() {
         next: position(),
         has_more: true,
         complete_ms: None,
+        clocks: Vec::new(),
     };
     let encoded = Bytes::from(batch.encode());
     assert!((0..encoded.len()).all(|len| Batch::decode(encoded.slice(..len)).is_err()));
-    assert_eq!(Batch::decode(encoded), Ok(batch));
+    assert_eq!(Batch::decode(encoded.clone()), Ok(batch.clone()));
+
+    // Earlier versions stop reading after the records.
+    let clocks = vec![ClockNote {
+        index: 1,
+        time_ms: 2,
+        jumped_from_ms: Some(3),
+    }];
+    let batch = Batch { clocks, ..batch };
+    assert!(batch.encode().starts_with(&encoded));
+    assert_eq!(Batch::decode(batch.encode().into()), Ok(batch));
 }
 
 #[test]

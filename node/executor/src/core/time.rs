@@ -13,7 +13,7 @@ const STALE_NS: u64 = 50_000;
 impl Core {
     /// Sets the time from this machine's clocks. A durable shard's time replaces the wall clock.
     pub(crate) fn set_time(&mut self, own: Now) {
-        let time = self.shard.journal.on_time(own.unix_ms());
+        let time = self.shard.journal.on_time(own.unix_ms(), own.mono_ms());
         self.now = Now {
             unix_us: time.now_ms.saturating_mul(1000) + own.unix_us % 1000,
             ..own

@@ -376,7 +376,7 @@ impl Journal for QuorumJournal {
         self.replica.position()
     }
 
-    fn on_time(&mut self, own_ms: u64) -> ShardTime {
+    fn on_time(&mut self, own_ms: u64, mono_ms: u64) -> ShardTime {
         let time = match self.group.get() {
             Some(group) => group.time(own_ms),
             None => ShardTime::certain(own_ms),
@@ -384,10 +384,18 @@ impl Journal for QuorumJournal {
         // A server's founder is alone at first. If its clock is ahead, a commit time would hold all
         // later ones in the future.
         let is_formed = self.is_formed.as_ref();
-        if is_formed.is_none_or(|it| it.load(Ordering::Relaxed))
-            || self.replica.latest_time_ms() > 0
-        {
-            self.replica.set_time(time.now_ms);
+        let has_time = is_formed.is_none_or(|it| it.load(Ordering::Relaxed))
+            || self.replica.latest_time_ms() > 0;
+        if has_time && let Some(proposal) = self.replica.set_time(time.now_ms, mono_ms) {
+            match self.replica.latest_time_ms().saturating_sub(time.now_ms) {
+                0 => warn!("The shard's time has jumped"),
+                lead_ms => warn!(
+                    "The shard's time has jumped. Commit times never decrease, so they stay \
+                     constant for {} s",
+                    lead_ms.div_ceil(1000)
+                ),
+            }
+            self.send(proposal);
         }
         time
     }

@@ -88,6 +88,7 @@ impl Fixture {
             next: Position::after(shard, writes.len() as u64, Tag(1)),
             has_more: false,
             complete_ms: Some(self.ms(*end)),
+            clocks: Vec::new(),
         };
         let time = ReadTime {
             monotonic_ms: 0..0,

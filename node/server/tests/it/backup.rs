@@ -17,13 +17,13 @@ const DEBUG: &str = "enable-debug-command yes";
 const PLAIN: [&str; 3] = ["cluster-enabled no", "save \"\"", DEBUG];
 const RESTORABLE: &str = "can be restored from";
 
-struct Archive {
+pub struct Archive {
     location: String,
     environment: Vec<(&'static str, String)>,
 }
 
 impl Archive {
-    fn new(cluster: &Cluster, name: &str) -> Archive {
+    pub fn new(cluster: &Cluster, name: &str) -> Archive {
         Archive {
             location: cluster.dir().join(name).display().to_string(),
             environment: Vec::new(),
@@ -39,14 +39,14 @@ impl Archive {
     }
 
     #[track_caller]
-    fn ok(&self, line: &str) -> String {
+    pub fn ok(&self, line: &str) -> String {
         let (success, output) = tools::run(&mut self.command(line), TIME_LIMIT);
         assert!(success, "{line}: {output}");
         output
     }
 
     #[track_caller]
-    fn fails(&self, line: &str, expected: &str) {
+    pub fn fails(&self, line: &str, expected: &str) {
         fails(&mut self.command(line), expected);
     }
 
@@ -60,7 +60,7 @@ impl Archive {
         }
     }
 
-    fn follow(&self, port: u16, options: &str) -> Archiver {
+    pub fn follow(&self, port: u16, options: &str) -> Archiver {
         self.spawn(&format!(
             "backup --from {port} --follow --interval 200ms {options}"
         ))
@@ -89,7 +89,7 @@ impl Archive {
 }
 
 /// A running `holdfast backup`, which is killed on drop.
-struct Archiver {
+pub struct Archiver {
     child: Child,
     log: NamedTempFile,
 }
@@ -111,13 +111,13 @@ impl Archiver {
     }
 
     #[track_caller]
-    fn wait_for(&mut self, text: &str) {
+    pub fn wait_for(&mut self, text: &str) {
         self.wait(|it| it.output().contains(text));
     }
 
     /// Waits until the primary reports that all its entries so far are archived.
     #[track_caller]
-    fn catch_up(&mut self, mut primary: Client) {
+    pub fn catch_up(&mut self, mut primary: Client) {
         let mut field = |name| primary.info("durability", name);
         let committed: u64 = field("durability_log_committed").unwrap().parse().unwrap();
         let index = |text: String| text.split_once("index=")?.1.split(',').next()?.parse().ok();
@@ -135,7 +135,7 @@ impl Archiver {
     }
 
     #[track_caller]
-    fn stop(self) {
+    pub fn stop(self) {
         self.signal(Signal::TERM);
         self.expect_exit(0);
     }

@@ -1,11 +1,13 @@
 //! Tests for the time that commands see, and for nodes whose wall clock is wrong.
 
+use crate::backup::Archive;
 use crate::harness::client::words;
 use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Cluster, NodeRef};
 use crate::log_reader::{info, records_after};
 use crate::status::expect;
 use crate::tools;
+use holdfast_archive::format_time;
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
@@ -49,15 +51,20 @@ fn spawn(cluster: &mut Cluster, node: NodeRef) {
     cluster.spawn_by(node, command);
 }
 
-/// Returns a durable server, with its primary, replica and witness. The clock of the first listed
-/// node, which founds it, starts `hours` ahead.
-fn server(hours: i64) -> (Cluster, [NodeRef; 3]) {
-    let mut cluster = Cluster::new();
+fn cluster_with_shim() -> Cluster {
+    let cluster = Cluster::new();
     fs::write(cluster.dir().join("clock.c"), SHIM).expect("written");
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o", "clock.so", "clock.c"]);
     let (success, output) = tools::run(cc.current_dir(cluster.dir()), TIME_LIMIT);
     assert!(success, "{output}");
+    cluster
+}
+
+/// Returns a durable server, with its primary, replica and witness. The clock of the first listed
+/// node, which founds it, starts `hours` ahead.
+fn server(hours: i64) -> (Cluster, [NodeRef; 3]) {
+    let mut cluster = cluster_with_shim();
     let nodes = cluster.plan_durable_server();
     shift(&cluster, nodes[0], hours);
     nodes.into_iter().for_each(|node| spawn(&mut cluster, node));
@@ -164,4 +171,39 @@ fn the_wrong_clock_of_a_founder_sets_no_commit_time() {
     let records = records_after(&mut cluster.client(primary), first);
     let time_ms = records.last().and_then(|it| it.time_ms).expect("a write");
     assert!(time_ms as i64 <= now_ms() + HOUR_MS / 2, "{time_ms}");
+}
+
+#[test]
+fn a_restore_knows_of_a_jump_that_no_archiver_has_watched() {
+    let mut cluster = cluster_with_shim();
+    let node = cluster.add_node(&["cluster-enabled no", "durability quorum"]);
+    let target = cluster.add_node(&["cluster-enabled no"]);
+    spawn(&mut cluster, node);
+    cluster.start(target);
+    let primary = cluster.primary();
+    let (archive, mut client) = (Archive::new(&cluster, "a"), cluster.client(primary));
+    let mut archiver = archive.follow(cluster.port(node), "");
+    archiver.wait_for("can be restored from");
+    archiver.stop();
+
+    // Each step returns a time between its write and the next step.
+    let mut step = |hours, write| {
+        shift(&cluster, node, hours);
+        client.ok(write);
+        let time_ms = now_ms();
+        while now_ms() < time_ms + 5 {}
+        format_time(time_ms as u64 + 2)
+    };
+    step(0, "SET key before");
+    let during = step(1, "SET ahead 1");
+    let after = step(0, "SET key after");
+    step(0, "SET key last");
+    let mut archiver = archive.follow(cluster.port(node), "");
+    archiver.catch_up(cluster.client(node));
+
+    let restore = format!("restore --to {} --until", cluster.port(target));
+    archive.fails(&format!("{restore} {during}"), "was wrong for a while");
+    archive.ok(&format!("{restore} {after}"));
+    assert_eq!(cluster.client(target).ask("GET key"), "after");
+    assert_eq!(cluster.client(target).ask("GET ahead"), "1");
 }

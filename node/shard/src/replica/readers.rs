@@ -1,32 +1,37 @@
 //! Maintains the [`History`] for readers of the log.
 
-use super::{PendingKind, Proposal, Replica};
+use super::clock::Times;
+use super::{Leadership, PendingKind, Proposal, Replica};
 use crate::entry::{Body, Level};
 use crate::history::{History, ReaderNote};
 use holdfast_slot_migration::{Applied, SlotError, SlotRecord};
 use std::borrow::Cow;
 
 impl Replica {
-    /// Sets the current Unix time.
-    pub fn set_time(&mut self, now_ms: u64) {
-        self.now_ms = Some(now_ms);
+    /// Sets the shard's time, which was read at `monotonic_ms`. Returns a proposal that tells readers
+    /// of a jump of that time, so that they learn of it even if no write follows.
+    pub fn set_time(&mut self, now_ms: u64, monotonic_ms: u64) -> Option<Proposal> {
+        let history = self.state.history.as_ref();
+        let logged_ms = history.and_then(|it| it.clock_ms.or(it.time_ms));
+        let is_leader = matches!(self.leadership, Leadership::Leader(_));
+        let logged_ms = is_leader.then_some(logged_ms.unwrap_or(0));
+        self.clock.set(now_ms, monotonic_ms, logged_ms);
+        self.clock.jumped_from_ms()?;
+        self.propose_metadata(None)
     }
 
     /// Returns the commit time of the latest entry that is applied or proposed, or 0.
     pub fn latest_time_ms(&self) -> u64 {
         let applied = self.state().history.as_ref().and_then(|it| it.time_ms);
-        applied.unwrap_or(0).max(self.proposed_ms)
+        applied.unwrap_or(0).max(self.clock.proposed_ms)
     }
 
-    /// Returns the commit time for a new entry. After the shard's time was set back, commit times
-    /// stay constant instead of decreasing.
-    pub(super) fn next_time_ms(&mut self, body: &Body) -> Option<u64> {
-        // A new node raises its log's level while it is alone, and its clock may be wrong.
-        if matches!(body, Body::Raise(_)) && self.latest_time_ms() == 0 {
-            return None;
+    pub(super) fn next_times(&mut self, body: &Body) -> Times {
+        match (body, self.latest_time_ms()) {
+            // A new node raises its log's level while it is alone, and its clock may be wrong.
+            (Body::Raise(_), 0) => Times::default(),
+            (_, latest_ms) => self.clock.next(latest_ms),
         }
-        self.proposed_ms = self.now_ms?.max(self.latest_time_ms());
-        Some(self.proposed_ms)
     }
 
     pub fn history(&self) -> Cow<'_, History> {
@@ -37,11 +42,16 @@ impl Replica {
         Cow::Owned(History::new(index.unwrap_or(0), self.slots.clone()))
     }
 
-    /// Creates a proposal that only carries `note`. It aborts a unit that never exists, so older
-    /// members ignore it, and its loss requires no rollback.
+    /// Creates a proposal that only carries `note`.
     ///
     /// Returns `None` if this node cannot propose it, or an earlier note may still be pending.
     pub fn propose_note(&mut self, note: ReaderNote) -> Option<Proposal> {
+        self.propose_metadata(Some(note))
+    }
+
+    /// The entry aborts a unit that never exists, so older members ignore it, and its loss requires
+    /// no rollback.
+    fn propose_metadata(&mut self, note: Option<ReaderNote>) -> Option<Proposal> {
         self.serving().filter(|_| self.level >= Level::UNITS)?;
         if self
             .pending
@@ -50,7 +60,7 @@ impl Replica {
         {
             return None;
         }
-        self.next_metadata.reader = Some(note);
+        self.next_metadata.reader = note;
         self.propose_abort(0).ok()
     }
 

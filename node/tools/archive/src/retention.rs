@@ -1,10 +1,11 @@
 //! Removes old backups and snapshots from a catalog. The writer then deletes their objects.
 //!
 //! Only the oldest parts by position are removed. Their age is the sum of the intervals since then,
-//! without the time that a clock has skipped.
+//! without the time that a clock has skipped. A jump while no archiver was running looks like a
+//! pause between two backups, so the longest such pause does not count either.
 
-use crate::timeline::TOLERANCE_MS;
-use crate::{Catalog, Chain, ChainState, Kind, Snapshot};
+use crate::timeline::{TOLERANCE_MS, TRUSTED_MS_MAX};
+use crate::{Backup, Catalog, Chain, ChainState, Kind, Snapshot};
 
 /// What to keep. A backup stays if either rule selects it, and the newest one always stays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,12 +30,7 @@ impl Catalog {
         let newest_ms = self.backups.last().map_or(0, |it| it.until_ms);
         let lead_ms = newest_ms.saturating_sub(now_ms);
         let keep_ms = retention.keep_ms.map(|ms| ms.saturating_add(lead_ms));
-        let ends = self.backups.iter().map(|backup| {
-            let chains = self.chains_in(backup);
-            let unreliable = chains.map(|it| it.timeline.unreliable_ms(0, u64::MAX));
-            (backup.until_ms, unreliable.max().unwrap_or(0))
-        });
-        let mut ages_ms = ages_ms(&Vec::from_iter(ends));
+        let mut ages_ms = self.backup_ages_ms();
         let expired = ages_ms.partition_point(|age_ms| keep_ms.is_none_or(|ms| *age_ms > ms));
         let expired = expired.min(ages_ms.len().saturating_sub(retention.keep_last.max(1)));
         self.backups.drain(..expired);
@@ -51,6 +47,38 @@ impl Catalog {
             }
         }
         self.drop_unused_chains(|chain| chain.state != ChainState::Closed);
+    }
+
+    /// Returns how much of a backup's range may not have passed.
+    fn unreliable_ms(&self, backup: &Backup) -> u64 {
+        let chains = self
+            .chains_in(backup)
+            .filter(|_| backup.kind == Kind::Continuous);
+        let unreliable = chains.map(|it| it.timeline.unreliable_ms(0, u64::MAX));
+        unreliable.max().unwrap_or(0)
+    }
+
+    /// Returns how long before the end of the newest backup each one ended, at least.
+    fn backup_ages_ms(&self) -> Vec<u64> {
+        let ends = self
+            .backups
+            .iter()
+            .map(|it| (it.until_ms, self.unreliable_ms(it)));
+        let sums_ms = ages_ms(&Vec::from_iter(ends));
+        let (mut ages_ms, mut longest_ms) = (sums_ms.clone(), 0);
+        for (at, pair) in self.backups.windows(2).enumerate().rev() {
+            let resumed_ms = match pair[1].kind {
+                Kind::Continuous => pair[1].from_ms,
+                Kind::Full | Kind::Plain => pair[1].until_ms,
+            };
+            let counted_ms = sums_ms[at] - sums_ms[at + 1];
+            let pause_ms = resumed_ms.saturating_sub(pair[0].until_ms).min(counted_ms);
+            if pause_ms > TRUSTED_MS_MAX {
+                longest_ms = longest_ms.max(pause_ms);
+            }
+            ages_ms[at] -= longest_ms;
+        }
+        ages_ms
     }
 
     /// Returns the snapshots from which the latest state is restored.
@@ -96,7 +124,11 @@ impl Catalog {
             .iter()
             .filter_map(|it| it.moves.gains_ms.get(&name));
         let end_ms = gains.fold(chain.end.time_ms, |a, b| a.max(*b));
-        let unreliable_ms = chain.timeline.unreliable_ms(0, u64::MAX);
+        // The horizon comes from the other chains, whose clocks may have jumped since this one ended.
+        let unreliable = users
+            .iter()
+            .map(|it| self.unreliable_ms(&self.backups[it.0]));
+        let unreliable_ms = unreliable.max().unwrap_or(0);
         if chain.state == ChainState::Closed && end_ms.saturating_add(unreliable_ms) < needed_ms {
             for (user, from_ms) in users {
                 self.backups[user].from_ms = from_ms.max(chain.end.time_ms + 1);

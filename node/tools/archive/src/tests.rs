@@ -150,6 +150,7 @@ impl<'a> Shard<'a> {
             next: Position::after(shard, at, Tag(1)),
             has_more: false,
             complete_ms: Some(at),
+            clocks: Vec::new(),
         };
         self.0.append(self.1, &batch, read_at(at)).unwrap();
         self

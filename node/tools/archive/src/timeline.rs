@@ -1,11 +1,12 @@
 //! Finds the jumps of a shard's clock in the times of its log.
 //!
-//! Positions order a log, and a time only selects a position. A [`Timeline`] reads commit times and
-//! progress markers in the order of the log, and records the periods in which that selection is
-//! ambiguous. These types are stored as JSON. A writer that does not know them drops them, and
-//! readers then derive what they can from the commit times.
+//! Positions order a log, and a time only selects a position. A [`Timeline`] reads the times of
+//! records, the jumps that the primary has logged and the progress markers in the order of the log,
+//! and records the periods in which that selection is ambiguous. These types are stored as JSON. A
+//! writer that does not know them drops them, and readers then derive what they can from the records.
 
 use crate::format_time;
+use holdfast_feed::{ClockNote, Tag};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -15,8 +16,8 @@ pub(crate) const TOLERANCE_MS: u64 = 1000;
 const COMMIT_MS_MAX: u64 = 10_000;
 /// A clock has returned from a jump if it lands within this fraction of the jump from its start.
 const RETURN_RATIO: u64 = 8;
-/// Group commit puts fewer entries than this into one millisecond, so they show a stopped clock.
-const STALL_RECORDS: u32 = 32;
+/// Retention trusts a shorter interval, even if no monotonic clock has measured it.
+pub(crate) const TRUSTED_MS_MAX: u64 = 60_000;
 /// Two monotonic clocks drift apart by less than this fraction.
 const DRIFT_RATIO: u64 = 1000;
 /// How long markers are compared with the same earlier one.
@@ -32,8 +33,6 @@ enum Shape {
     /// The clock was set back. Either the earlier or the later times may be the wrong ones.
     Back,
     Forward,
-    /// The times stood still, as they do on a shard whose clock was set back.
-    Stall,
     /// The clock jumped and soon returned, so the times in between are the wrong ones.
     Excursion,
 }
@@ -50,6 +49,8 @@ pub struct Jump {
     span_ms: [u64; 2],
     /// Whether the clock has yet to return to the end of `span_ms`.
     is_open: bool,
+    /// Whether the primary has logged it. It then also logs a return, which an idle period is not.
+    is_logged: bool,
 }
 
 /// A step of more than [`TOLERANCE_MS`] between two times: an idle shard, or a jump.
@@ -59,6 +60,8 @@ struct Gap {
     index: u64,
     from_ms: u64,
     until_ms: u64,
+    /// Whether a monotonic clock has measured it. If so, it is idle unless a jump is recorded.
+    is_measured: bool,
 }
 
 /// When the archiver read a batch.
@@ -93,16 +96,17 @@ pub struct Timeline {
     pub(crate) since: Option<u64>,
     jumps: Vec<Jump>,
     skews: Vec<Skew>,
-    /// The recent gaps that no later one exceeds, oldest first.
+    /// The largest gaps that no later one exceeds, oldest first.
     gaps: Vec<Gap>,
     first_ms: u64,
-    /// The log index and the time that it has seen last, and the last commit time.
+    /// The log index and the time that it has seen last, and the time of the last record.
     index: u64,
     time_ms: u64,
     record_ms: u64,
-    /// The number of consecutive records with that commit time.
-    #[serde(skip)]
-    run: u32,
+    /// The time of the last marker that has revealed a jump, until the primary's note follows.
+    jumped_to_ms: Option<u64>,
+    /// The tag of the current primary's entries, and an index from which they have it.
+    primary: (u32, u64),
     #[serde(skip)]
     anchor: Option<Anchor>,
     /// The log index and the time of the last marker.
@@ -118,6 +122,7 @@ impl Jump {
             doubt_ms,
             span_ms: doubt_ms,
             is_open: false,
+            is_logged: false,
         }
     }
 
@@ -148,7 +153,6 @@ impl Jump {
         let what = match self.shape {
             Shape::Back => format!("was set back from {high} to {low}"),
             Shape::Forward => "jumped forward".into(),
-            Shape::Stall => "stood still".into(),
             Shape::Excursion => "was wrong for a while".into(),
         };
         let [from, until] = self.doubt_ms.map(format_time);
@@ -171,6 +175,15 @@ fn hull(a: [u64; 2], b: [u64; 2]) -> [u64; 2] {
 impl Gap {
     fn len_ms(&self) -> u64 {
         self.until_ms - self.from_ms
+    }
+
+    /// Markers show the size of a jump less exactly than notes do.
+    fn has_len(&self, len_ms: u64) -> bool {
+        self.len_ms().abs_diff(len_ms) <= 2 * TOLERANCE_MS
+    }
+
+    fn middle_ms(&self) -> u64 {
+        self.from_ms.midpoint(self.until_ms)
     }
 }
 
@@ -212,7 +225,7 @@ impl Timeline {
         let was_ahead = |it: &&Jump| match it.shape {
             Shape::Back => true,
             Shape::Excursion => it.span_ms[1] > it.doubt_ms[1],
-            Shape::Forward | Shape::Stall => false,
+            Shape::Forward => false,
         };
         let jumps = self.jumps.iter().filter(was_ahead);
         jumps.fold(time_ms, |ms, it| match it.spans(ms) {
@@ -226,12 +239,21 @@ impl Timeline {
         let jumps = self.jumps.iter();
         let within = jumps.filter(|it| it.indexes[0] <= last && first <= it.indexes[1]);
         let hulls = within.map(Jump::hull_ms);
-        hulls.fold(0, |sum, [from, until]| sum.saturating_add(until - from))
+        // A machine that runs both the shard and the archiver can restart with a wrong clock.
+        let gaps = self.gaps.iter().filter(|gap| {
+            (first..=last).contains(&gap.index)
+                && !gap.is_measured
+                && gap.len_ms() > TRUSTED_MS_MAX
+                && !self.jumps.iter().any(|it| it.spans(gap.middle_ms()))
+        });
+        let periods = hulls.chain(gaps.map(|it| [it.from_ms, it.until_ms]));
+        periods.fold(0, |sum, [from, until]| sum.saturating_add(until - from))
     }
 
     /// Forgets what precedes a snapshot.
     pub(crate) fn drop_before(&mut self, index: u64, time_ms: u64) {
         self.jumps.retain(|it| it.indexes[1] >= index);
+        self.gaps.retain(|it| it.index >= index);
         self.first_ms = self.ordered_ms(index, time_ms);
         self.skews
             .retain(|it| it.is_open || it.period_ms[1] >= self.first_ms);
@@ -247,61 +269,95 @@ impl Timeline {
         self.since = other.since;
     }
 
-    /// Reads the commit time of the record at `index`.
+    /// Reads the tag of the next entries, before their times.
+    pub(crate) fn on_tag(&mut self, Tag(tag): Tag) {
+        if tag != self.primary.0 {
+            self.primary = (tag, self.index + 1);
+        }
+    }
+
+    /// Reads the time of the record at `index`.
     pub(crate) fn on_record(&mut self, index: u64, time_ms: u64) {
         // While markers arrive, they reveal a step back, so a commit may take any time.
         let is_slow_commit = time_ms < self.time_ms
             && (self.anchor.is_some() || self.time_ms - time_ms <= COMMIT_MS_MAX)
             && self.record_ms.saturating_sub(time_ms) <= TOLERANCE_MS;
         if !is_slow_commit {
-            self.step(index.saturating_sub(1), time_ms);
+            self.step(index.saturating_sub(1), time_ms, false);
         }
-        self.run = match time_ms == self.record_ms {
-            true => self.run.saturating_add(1),
-            false => 1,
-        };
         (self.index, self.record_ms) = (index, time_ms);
-        if self.run == STALL_RECORDS
-            && let Some(gap) = self.gaps.last().filter(|it| it.until_ms == time_ms)
-            && gap.len_ms() > 2 * TOLERANCE_MS
-        {
-            let doubt_ms = [gap.from_ms, time_ms];
-            self.push(Jump::new(Shape::Stall, [gap.index, index], doubt_ms));
+    }
+
+    /// Reads what the primary has logged about its clock, before the entry's record.
+    pub(crate) fn on_note(&mut self, note: &ClockNote) {
+        let Some(from_ms) = note.jumped_from_ms else {
+            return;
+        };
+        // A marker can overtake the entry.
+        let soon_ms =
+            note.time_ms.saturating_sub(TOLERANCE_MS)..note.time_ms.saturating_add(COMMIT_MS_MAX);
+        if !(self.jumped_to_ms.take()).is_some_and(|ms| soon_ms.contains(&ms)) {
+            let index = note.index.saturating_sub(1);
+            self.on_mark(index, from_ms.max(self.time_ms));
+            // This primary would also have logged an earlier jump.
+            for gap in &mut self.gaps {
+                gap.is_measured |= gap.index >= self.primary.1;
+            }
+            let skipped = Jump::new(Shape::Forward, [index; 2], [from_ms, note.time_ms]);
+            self.advance(
+                index,
+                note.time_ms,
+                (from_ms < note.time_ms).then_some(skipped),
+            );
+            self.anchor = None;
+        }
+        if let Some(jump) = self.jumps.last_mut() {
+            jump.is_logged = true;
         }
     }
 
     /// Reads a time that follows the entry at `index`, such as that of a snapshot.
     pub(crate) fn on_mark(&mut self, index: u64, time_ms: u64) {
-        self.step(index, time_ms);
-        (self.index, self.record_ms) = (index, self.record_ms.min(time_ms));
+        self.advance(index, time_ms, None);
     }
 
-    /// Reads a progress marker. Unlike commit times, markers reveal a clock that jumps forward or
-    /// is constant, because the archiver's clocks say when they were read.
+    /// Moves to a time, which the clock may be known to have reached by a jump `forward`. Returns
+    /// whether it has jumped in either direction.
+    fn advance(&mut self, index: u64, time_ms: u64, forward: Option<Jump>) -> bool {
+        let is_recorded = self.step(index, time_ms, forward.is_some());
+        (self.index, self.record_ms) = (index, self.record_ms.min(time_ms));
+        match forward.filter(|_| !is_recorded) {
+            Some(jump) => {
+                self.push(jump);
+                true
+            }
+            None => is_recorded,
+        }
+    }
+
+    /// Reads a progress marker. The archiver's clocks say when it was read, so it also reveals a jump
+    /// forward that no primary has logged, as during a restart.
     pub(crate) fn on_marker(&mut self, index: u64, time_ms: u64, read: ReadTime) {
         self.compare_clocks(time_ms, &read);
-        // Commit times never decrease, but markers follow a clock that is set back.
-        if self.record_ms.saturating_sub(time_ms) > TOLERANCE_MS {
-            self.on_return(index, time_ms);
-        }
-        let time_ms = time_ms.max(self.record_ms);
-        self.on_mark(index, time_ms);
         let read_ms = read.monotonic_ms;
         let (last_index, last_ms) = std::mem::replace(&mut self.marker, (index, time_ms));
-        if let Some(anchor) = self.anchor.take() {
-            let shown_ms = time_ms.saturating_sub(anchor.time_ms);
-            let least_ms = read_ms.start.saturating_sub(anchor.read_ms.end);
-            let most_ms = read_ms.end.saturating_sub(anchor.read_ms.start);
-            let slack_ms = TOLERANCE_MS + most_ms / DRIFT_RATIO;
-            let (indexes, between_ms) = ([last_index, index], [last_ms.min(time_ms), time_ms]);
-            if shown_ms > most_ms + slack_ms {
-                self.on_forward(indexes, between_ms);
-            } else if shown_ms + slack_ms < least_ms {
-                self.on_stall(indexes, between_ms, least_ms - shown_ms);
-            } else if most_ms < ANCHOR_MS_MAX {
-                self.anchor = Some(anchor);
+        let passed_ms = |anchor: &Anchor| read_ms.end.saturating_sub(anchor.read_ms.start);
+        let is_forward = self.anchor.as_ref().is_some_and(|anchor| {
+            let most_ms = passed_ms(anchor);
+            time_ms.saturating_sub(anchor.time_ms) > most_ms + TOLERANCE_MS + most_ms / DRIFT_RATIO
+        });
+        let between_ms = [last_ms.min(time_ms), time_ms];
+        let skipped = Jump::new(Shape::Forward, [last_index, index], between_ms);
+        let has_jumped = self.advance(index, time_ms, is_forward.then_some(skipped));
+        if has_jumped {
+            self.jumped_to_ms = Some(time_ms);
+        } else if self.anchor.is_some() {
+            for gap in &mut self.gaps {
+                gap.is_measured |= gap.from_ms >= last_ms;
             }
         }
+        self.anchor
+            .take_if(|it| has_jumped || passed_ms(it) >= ANCHOR_MS_MAX);
         self.anchor.get_or_insert(Anchor { time_ms, read_ms });
     }
 
@@ -333,53 +389,18 @@ impl Timeline {
         }
     }
 
-    /// A marker that falls into a gap shows that the records after the gap are ahead.
-    fn on_return(&mut self, index: u64, time_ms: u64) {
-        let has_time = |it: &&Gap| it.from_ms <= time_ms + TOLERANCE_MS && time_ms < it.until_ms;
-        let Some(gap) = self.gaps.iter().find(has_time) else {
-            return;
-        };
-        let doubt_ms = [gap.from_ms, self.record_ms];
-        let is_known = |it: &Jump| doubt_ms.iter().all(|ms| it.is_in_doubt(*ms));
-        if !self.jumps.iter().any(is_known) {
-            self.push(Jump::new(Shape::Stall, [gap.index, index], doubt_ms));
-        }
-    }
-
-    fn on_forward(&mut self, mut indexes: [u64; 2], between_ms @ [from_ms, until_ms]: [u64; 2]) {
-        // Times that catch up after a stall were behind, so those before the stall were right.
-        let is_caught_up = |it: &mut Jump| {
-            it.shape == Shape::Stall
-                && it.doubt_ms[1] == from_ms
-                && (from_ms - it.doubt_ms[0]).saturating_sub(TOLERANCE_MS) <= until_ms - from_ms
-        };
-        if let Some(stall) = self.jumps.pop_if(is_caught_up) {
-            indexes[0] = stall.indexes[0];
-        }
-        self.push(Jump::new(Shape::Forward, indexes, between_ms));
-    }
-
-    /// If the clock was ahead before the stall, the writes are earlier than their times by as much
-    /// as it has lost.
-    fn on_stall(&mut self, indexes: [u64; 2], [from_ms, until_ms]: [u64; 2], lost_ms: u64) {
-        let is_same = |it: &mut Jump| it.shape == Shape::Stall && it.doubt_ms[1] == from_ms;
-        let (first, from_ms) = match self.jumps.pop_if(is_same) {
-            Some(it) => (it.indexes[0], it.doubt_ms[0]),
-            None => (indexes[0], from_ms.saturating_sub(TOLERANCE_MS)),
-        };
-        let doubt_ms = [from_ms.saturating_sub(lost_ms), until_ms];
-        self.push(Jump::new(Shape::Stall, [first, indexes[1]], doubt_ms));
-    }
-
-    /// Compares a time with the previous one. The entries up to `index` precede it.
-    fn step(&mut self, index: u64, time_ms: u64) {
+    /// Compares a time with the previous one. The entries up to `index` precede it. Returns whether
+    /// the clock was set back, or has returned from that.
+    fn step(&mut self, index: u64, time_ms: u64, is_jump: bool) -> bool {
         if self.time_ms == 0 || time_ms == 0 {
             self.time_ms = self.time_ms.max(time_ms);
             self.first_ms = self.first_ms.max(time_ms);
+            false
         } else if self.time_ms.saturating_sub(time_ms) > TOLERANCE_MS {
             self.step_back(index, time_ms);
-        } else if time_ms > self.time_ms {
-            self.step_forward(index, time_ms);
+            true
+        } else {
+            time_ms > self.time_ms && self.step_forward(index, time_ms, is_jump)
         }
     }
 
@@ -388,8 +409,16 @@ impl Timeline {
         let has_low = |it: &&Gap| it.from_ms <= low_ms + TOLERANCE_MS && low_ms < it.until_ms;
         let gap = self.gaps.iter().find(has_low).copied();
         let from_ms = gap.map_or(low_ms, |it| it.from_ms.min(low_ms));
-        let mut jump = match gap {
-            Some(gap) if low_ms - from_ms <= (high_ms - low_ms) / RETURN_RATIO => {
+        let is_excursion = |gap: &Gap| {
+            let is_jump = |it: &Jump| it.shape == Shape::Forward && it.spans(gap.middle_ms());
+            let is_near = low_ms - from_ms <= (high_ms - low_ms) / RETURN_RATIO;
+            match self.jumps.iter().any(is_jump) {
+                true => is_near || gap.has_len(high_ms - low_ms),
+                false => is_near && !gap.is_measured,
+            }
+        };
+        let mut jump = match gap.filter(is_excursion) {
+            Some(gap) => {
                 let is_within = |it: &Jump| {
                     it.indexes[0] >= gap.index && it.doubt_ms[0] >= gap.until_ms
                         || it.shape != Shape::Back
@@ -400,7 +429,7 @@ impl Timeline {
                 Jump::new(Shape::Excursion, [gap.index, index], [from_ms, low_ms])
             }
             // Before the chain's first time, only the later pass of the clock can be restored.
-            _ => Jump {
+            None => Jump {
                 is_open: true,
                 ..Jump::new(
                     Shape::Back,
@@ -412,15 +441,16 @@ impl Timeline {
         jump.span_ms = [low_ms, high_ms];
         self.push(jump);
         self.gaps.retain(|it| it.until_ms <= low_ms);
-        (self.anchor, self.run) = (None, 0);
+        self.anchor = None;
         self.first_ms = self.first_ms.min(low_ms);
     }
 
-    fn step_forward(&mut self, index: u64, until_ms: u64) {
+    fn step_forward(&mut self, index: u64, until_ms: u64, is_jump: bool) -> bool {
         let gap = Gap {
             index: self.index,
             from_ms: std::mem::replace(&mut self.time_ms, until_ms),
             until_ms,
+            is_measured: false,
         };
         let (count, is_long) = (self.jumps.len(), gap.len_ms() > 2 * TOLERANCE_MS);
         let mut has_returned = false;
@@ -431,9 +461,12 @@ impl Timeline {
             }
             jump.is_open = false;
             jump.doubt_ms[1] = until_ms;
-            let is_leap = is_long && gap.len_ms() >= (high_ms - low_ms) / 2;
+            let may_be_jump = is_jump || is_long && !jump.is_logged;
+            let is_leap = may_be_jump && gap.len_ms() >= (high_ms - low_ms) / 2;
             has_returned |= is_leap;
-            if is_leap && at + 1 == count && until_ms - high_ms <= gap.len_ms() / RETURN_RATIO {
+            let is_back = until_ms - high_ms <= gap.len_ms() / RETURN_RATIO
+                || is_jump && gap.has_len(high_ms - low_ms);
+            if is_leap && at + 1 == count && is_back {
                 jump.shape = Shape::Excursion;
                 (jump.indexes[1], jump.doubt_ms[0]) = (index, high_ms);
             }
@@ -441,14 +474,11 @@ impl Timeline {
         if has_returned {
             self.anchor = None;
         } else if gap.len_ms() > TOLERANCE_MS {
-            if std::mem::take(&mut self.run) >= STALL_RECORDS && is_long {
-                self.on_forward([gap.index, index], [gap.from_ms, until_ms]);
-            }
             self.gaps.retain(|it| it.len_ms() > gap.len_ms());
-            self.gaps
-                .drain(..(self.gaps.len() + 1).saturating_sub(GAPS_MAX));
+            self.gaps.truncate(GAPS_MAX - 1);
             self.gaps.push(gap);
         }
+        has_returned
     }
 
     fn push(&mut self, jump: Jump) {
@@ -464,7 +494,7 @@ impl Timeline {
             let (old, next) = (self.jumps.remove(0), &mut self.jumps[0]);
             let [old_ms, next_ms] = [&old, &*next].map(|it| match it.shape {
                 Shape::Back => it.hull_ms(),
-                Shape::Forward | Shape::Stall | Shape::Excursion => it.doubt_ms,
+                Shape::Forward | Shape::Excursion => it.doubt_ms,
             });
             let is_step = old.shape == Shape::Back || next.shape == Shape::Back;
             let first = if is_step { 0 } else { old.indexes[0] };

@@ -14,6 +14,7 @@ use crate::{Backup, Catalog, Chain, ChainState, Error, Kind, Location, Mark};
 use crate::{FormerServer, ReadTime, Snapshot, Tally, Timeline, Upload, segment};
 use holdfast_feed::{Batch, Body, Position};
 use holdfast_ids::SlotRanges;
+use holdfast_raft_log::injected_bugs::injected;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
@@ -208,6 +209,7 @@ impl Writer {
     /// Starts a chain at the position of its first snapshot, which is added once it is stored.
     pub fn start_chain(&self, state: ChainState, start: Mark) -> u64 {
         let mut timeline = Timeline::default();
+        timeline.on_tag(start.position.tag);
         timeline.on_mark(start.position.index, start.time_ms);
         timeline.since = Some(start.position.index);
         self.edit(|catalog| {
@@ -243,6 +245,8 @@ impl Writer {
     pub fn append(&self, chain: u64, batch: &Batch, read: ReadTime) -> Result<(), Error> {
         let (end, number) = self.view_chain(chain, |it| (it.end.position, it.next_segment));
         assert!(batch.next.shard == end.shard && batch.next.index >= end.index);
+        // A restore asks what the clock showed, which constant commit times do not tell.
+        let batch = &batch.with_clock_times();
         let mut bytes = 0;
         if let Some(first) = batch.records.first() {
             assert!(first.index > end.index, "a record is archived only once");
@@ -450,11 +454,18 @@ fn has_had_slots(chain: &Chain) -> bool {
 fn advance(chain: &mut Chain, batch: &Batch, read: ReadTime) {
     let timeline = &mut chain.timeline;
     timeline.since.get_or_insert(chain.end.position.index);
+    let mut notes = batch.clocks.iter().peekable();
     for record in &batch.records {
+        timeline.on_tag(record.tag);
+        while let Some(note) = notes.next_if(|it| it.index <= record.index) {
+            timeline.on_note(note);
+        }
         if let Some(time_ms) = record.time_ms {
             timeline.on_record(record.index, time_ms);
         }
     }
+    timeline.on_tag(batch.next.tag);
+    notes.for_each(|note| timeline.on_note(note));
     if let Some(time_ms) = batch.complete_ms {
         timeline.on_marker(batch.next.index, time_ms, read);
         chain.complete_reads = chain.complete_reads.saturating_add(1);
@@ -482,7 +493,7 @@ fn replace(store: &Store, new: &Manifest, expected: Option<&Version>) -> Result<
     }
     // An earlier request of this writer may have succeeded, although its reply was lost.
     let (found, version) = Manifest::read(store, names::MANIFEST)?;
-    if found.writer != new.writer {
+    if found.writer != new.writer && !injected("archive_takeover_ignored") {
         return Err(Error::Busy(store.location.to_string()));
     }
     put(Some(&version))?.ok_or_else(|| Error::Unavailable {

@@ -253,6 +253,8 @@ impl Follower {
         while let Some((batch, read_ms)) = reads.get(self.read).filter(|it| it.1.end <= now_ms) {
             let batch = self.pending.take().unwrap_or_else(|| {
                 let mut batch = batch.clone();
+                // These describe the servers' clocks, which `clock` replaces.
+                batch.clocks.clear();
                 for record in &mut batch.records {
                     record.time_ms = record.time_ms.map(|ms| clock.shown_ms(ms));
                 }

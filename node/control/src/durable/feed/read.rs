@@ -8,7 +8,7 @@ use crate::durable::exec::payload_bytes;
 use bytes::Bytes;
 use holdfast_executor::log_reads::Charge;
 use holdfast_feed::{
-    BLOCK_MS_MAX, Batch, Body, FeedError, Position, READ_BYTES_MAX, Read, Record, Start,
+    BLOCK_MS_MAX, Batch, Body, ClockNote, FeedError, Position, READ_BYTES_MAX, Read, Record, Start,
 };
 use holdfast_raft_log::Committed;
 use holdfast_shard::entry::{self, Entry};
@@ -29,6 +29,16 @@ struct Share<'a> {
     charge: Charge,
 }
 
+/// Returns what an entry's commit time does not show of the shard's clock.
+fn clock_note(index: u64, Entry { metadata, .. }: &Entry) -> Option<ClockNote> {
+    metadata.clock_ms.or(metadata.jumped_from_ms)?;
+    Some(ClockNote {
+        index,
+        time_ms: metadata.clock_ms.or(metadata.time_ms)?,
+        jumped_from_ms: metadata.jumped_from_ms,
+    })
+}
+
 impl Feed {
     /// Reads one batch. A wait also ends when the leadership changes, so that the reader can move
     /// to the new primary.
@@ -41,6 +51,7 @@ impl Feed {
             next,
             has_more: false,
             complete_ms: None,
+            clocks: Vec::new(),
         };
         let mut budget = read.bytes.min(READ_BYTES_MAX);
         let (mut applied, mut leadership) = (self.group.applied(), self.group.leadership());
@@ -144,9 +155,11 @@ impl Feed {
                 let continues = may_skip || batch.records.is_empty();
                 return Ok(if continues { budget } else { 0 });
             }
+            let note = decoded.as_ref().and_then(|it| clock_note(entry.index, it));
             let record = match self.record(&entry, decoded, &span.slots, share).await {
                 Err(FeedError::TooOld(_)) if may_skip => {
                     batch.records.clear();
+                    batch.clocks.clear();
                     share.charge.set(0);
                     batch.slots = span.slots.clone();
                     None
@@ -172,6 +185,8 @@ impl Feed {
                 None if may_skip => 0,
                 None => payload_bytes(&entry),
             };
+            let note = note.filter(|it| record.is_some() || it.jumped_from_ms.is_some());
+            batch.clocks.extend(note);
             batch.records.extend(record);
             batch.next = self.position(entry.id());
             span.to = span.to.max(entry.index);

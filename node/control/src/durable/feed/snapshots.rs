@@ -144,6 +144,7 @@ impl Feed {
             time_ms: first.transpose()?.or(is_complete.then(|| self.now_ms())),
             slots: Arc::new(ShardSlots::new(self.shard.shard)),
             emptied: SlotRanges::default(),
+            clock_ms: None,
         })
     }
 
@@ -164,7 +165,8 @@ impl Feed {
             id: 0,
             len: info.len,
             position: self.end_of(index).await?,
-            time_ms: state.history.and_then(|it| it.time_ms),
+            time_ms: state.history.as_ref().and_then(|it| it.time_ms),
+            clock_ms: state.history.and_then(|it| it.clock_ms),
             slots: Arc::new(slots),
             emptied,
         }))

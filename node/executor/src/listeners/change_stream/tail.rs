@@ -114,6 +114,7 @@ impl Tail {
             next: *end,
             has_more: false,
             complete_ms: None,
+            clocks: Vec::new(),
         };
         Some((batch, charge))
     }

@@ -52,6 +52,7 @@ fn batch() -> Batch {
         next: Position::after(SHARD, 6, Tag(7)),
         has_more: false,
         complete_ms: None,
+        clocks: Vec::new(),
     }
 }
 

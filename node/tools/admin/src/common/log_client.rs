@@ -86,8 +86,11 @@ impl LogClient {
         Ok(Batch::decode(self.bulk(&Request::Read(read))?)?)
     }
 
+    /// The snapshot has the time of the shard's clock, as the records in an archive do.
     pub fn snapshot(&mut self, which: Which) -> Result<Snapshot, LogError> {
-        Ok(Snapshot::decode(self.bulk(&Request::Snapshot(which))?)?)
+        let mut snapshot = Snapshot::decode(self.bulk(&Request::Snapshot(which))?)?;
+        snapshot.time_ms = snapshot.clock_ms.or(snapshot.time_ms);
+        Ok(snapshot)
     }
 
     pub fn fetch(&mut self, id: u64, offset: u64) -> Result<Bytes, LogError> {

@@ -41,6 +41,7 @@ impl<'a> Shard<'a> {
             next: Position::after(shard, at as u64, Tag(1)),
             has_more: false,
             complete_ms: time_ms,
+            clocks: Vec::new(),
         };
         self.0.append(self.1, &batch, read_at(ms(at))).unwrap();
         self.0.commit().unwrap();
@@ -184,6 +185,49 @@ fn a_one_time_backup_with_a_wrong_time_expires_in_its_turn() {
             writer.retain(keep(250_000), ms(at), || false).unwrap();
             counts.push(dir.ranges(&writer).len());
         }
-        assert_eq!(counts, [1, 2, 3, 4, 5, 3, 3], "{offset}");
+        assert_eq!(counts, [1, 2, 3, 4, 5, 6, 4], "{offset}");
     }
+}
+
+#[test]
+fn a_jump_between_one_time_backups_deletes_none_that_is_young() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let mut counts = Vec::new();
+    for at in (100..=800).step_by(100) {
+        // The archiver runs on the same machine.
+        let offset = if at >= 300 { YEAR } else { 0 };
+        Shard::skewed(&writer, ChainState::Copying, 1, ALL, at, offset);
+        writer.finish_backup(Kind::Full, 0).unwrap();
+        writer
+            .retain(keep(250_000), ms(at + offset), || false)
+            .unwrap();
+        counts.push(dir.ranges(&writer).len());
+    }
+    assert_eq!(counts, [1, 2, 3, 4, 4, 4, 4, 4]);
+}
+
+#[test]
+fn a_jump_while_the_archiver_is_stopped_does_not_shorten_the_retained_period() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let chain = server(&writer, 0).tick(11, 0).tick(100, 0).snapshot().1;
+    writer.close().unwrap();
+    let writer = dir.writer();
+    let shard = Shard(&writer, chain);
+    let retain = |at| {
+        writer
+            .retain(keep(250_000), ms(at + YEAR), || false)
+            .unwrap()
+    };
+    shard
+        .tick(110, YEAR)
+        .tick(120, YEAR)
+        .tick(130, YEAR)
+        .snapshot();
+    retain(130);
+    assert_eq!(shard.snapshots(), [10, 100, 130]);
+    shard.tick(400, YEAR);
+    retain(400);
+    assert_eq!(shard.snapshots(), [130]);
 }

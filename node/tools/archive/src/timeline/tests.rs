@@ -57,12 +57,68 @@ fn commit_times_show_which_times_are_in_doubt() {
 }
 
 #[test]
-fn many_entries_with_one_time_show_a_stopped_clock() {
-    let times = [&[0][..], &[45; 40], &[46]].concat();
-    assert_eq!(doubts(&of_records(&times)), [[0, 45]]);
-    let times = [&[0][..], &[1; 40], &[30]].concat();
-    assert_eq!(doubts(&of_records(&times)), [[1, 30]]);
-    assert!(of_records(&[0, 45, 45, 45, 90]).jumps.is_empty());
+fn many_entries_with_one_time_are_no_jump() {
+    let times = [&[0][..], &[45; 40], &[90]].concat();
+    assert_eq!(of_records(&times).jumps, []);
+}
+
+fn jump(timeline: &mut Timeline, index: u64, from: i64, to: i64) {
+    timeline.on_note(&ClockNote {
+        index,
+        time_ms: ms(to),
+        jumped_from_ms: Some(ms(from)),
+    });
+}
+
+#[test]
+fn notes_show_jumps_that_look_like_idle_periods() {
+    for offset in [-500, 500] {
+        let mut timeline = of_records(&[0]);
+        jump(&mut timeline, 2, 1000, 1000 + offset);
+        timeline.on_record(3, ms(1001 + offset));
+        jump(&mut timeline, 4, 1005 + offset, 1005);
+        timeline.on_record(5, ms(9000));
+        let is_in_doubt = |now| timeline.jumps.iter().any(|it| it.is_in_doubt(ms(now)));
+        assert_eq!(
+            [500, 1002, 1006].map(is_in_doubt),
+            [false, true, false],
+            "{offset}"
+        );
+        let repaired_ms = timeline.ordered_ms(3, ms(1001 + offset));
+        assert!((ms(1000)..=ms(1005)).contains(&repaired_ms), "{offset}");
+    }
+}
+
+#[test]
+fn an_idle_period_does_not_undo_a_logged_jump() {
+    let mut timeline = of_records(&[0, 100]);
+    jump(&mut timeline, 3, 100, 70);
+    timeline.on_record(4, ms(71));
+    timeline.on_record(5, ms(101));
+    assert!(timeline.jumps[0].is_in_doubt(ms(80)));
+    assert_eq!(timeline.ordered_ms(4, ms(71)), ms(71));
+}
+
+#[test]
+fn a_jump_that_is_undone_leaves_only_its_duration_in_doubt() {
+    let mut timeline = of_records(&[0]);
+    jump(&mut timeline, 2, 1, 31);
+    jump(&mut timeline, 3, 41, 11);
+    assert_eq!(doubts(&timeline), [[1, 11]]);
+}
+
+#[test]
+fn a_marker_and_a_note_of_the_same_jump_are_one_jump() {
+    for (to, is_marker_first) in [(-900, false), (-900, true), (900, false), (900, true)] {
+        let mut timeline = of_markers(0..10);
+        if is_marker_first {
+            timeline.on_marker(10, ms(to), crate::tests::read_at(11_000));
+        }
+        jump(&mut timeline, 11, 10, to);
+        timeline.on_marker(11, ms(to + 1), crate::tests::read_at(12_000));
+        let shapes = Vec::from_iter(timeline.jumps.iter().map(|it| it.shape));
+        assert_eq!(shapes, [if to < 0 { Shape::Back } else { Shape::Forward }]);
+    }
 }
 
 /// Each second has a record and a marker, with these times.
@@ -76,26 +132,10 @@ fn of_busy_shard(times: impl IntoIterator<Item = (i64, i64)>) -> Timeline {
 }
 
 #[test]
-fn markers_that_go_back_while_commit_times_stand_still_are_one_jump() {
-    let timeline = of_busy_shard((0..100).map(|now| match now {
-        20..80 => (19, now - 3600),
-        _ => (now, now),
-    }));
-    assert_eq!(doubts(&timeline), [[19, 80]]);
-    let is_in_doubt = |now: i64| timeline.jumps.iter().any(|it| it.is_in_doubt(ms(now)));
-    assert!((21..79).all(is_in_doubt), "{:?}", doubts(&timeline));
-    assert!(
-        !(0..15).chain(85..100).any(is_in_doubt),
-        "{:?}",
-        doubts(&timeline)
-    );
-}
-
-#[test]
 fn one_marker_shows_that_earlier_records_are_ahead() {
     let mut timeline = of_records(&[0, 1, 900, 901]);
     timeline.on_marker(4, ms(5), crate::tests::read_at(5000));
-    assert_eq!(doubts(&timeline), [[1, 901]]);
+    assert_eq!(doubts(&timeline), [[1, 5]]);
 }
 
 #[test]
@@ -113,11 +153,6 @@ fn markers_are_compared_with_a_monotonic_clock() {
     assert_eq!(doubts(&of_markers([0, 1, 47, 48])), [[1, 47]]);
     assert_eq!(doubts(&of_markers([0, 1, 47, 48, 4, 5])), [[1, 4]]);
     assert_eq!(doubts(&of_markers([0, 1, -900, -899, 4, 5])), [[1, 4]]);
-    // Times that never decrease, after a correction and after a clock was behind. The first
-    // period has the ten lost seconds and the tolerance.
-    let flat = || (0..=20).chain([20; 10]);
-    assert_eq!(doubts(&of_markers(flat().chain(21..30))), [[9, 20]]);
-    assert_eq!(doubts(&of_markers(flat().chain(31..40))), [[20, 31]]);
 }
 
 #[test]
@@ -142,4 +177,75 @@ fn merged_jumps_stay_in_doubt() {
             .zip(&times)
             .all(|(at, time)| timeline.ordered_ms(at, ms(*time)) <= ms(1000))
     );
+}
+
+/// Runs a shard whose clock is off by `offset` during `wrong`. Returns its timeline, and the real
+/// time, the index and the stored time of each write.
+fn run_shard(
+    offset: i64,
+    wrong: Range<i64>,
+    write_every: i64,
+    is_watched: impl Fn(i64) -> bool,
+    marker_overtakes: bool,
+) -> (Timeline, Vec<(i64, u64, u64)>) {
+    let shown = |now| now + offset * i64::from(wrong.contains(&now));
+    let (mut timeline, mut writes, mut index) = (of_records(&[0]), Vec::new(), 1);
+    for now in 1..=400 {
+        let read = crate::tests::read_at(now as u64 * 1000);
+        if !is_watched(now) {
+            timeline.anchor = None;
+        }
+        if shown(now) != shown(now - 1) + 1 {
+            if marker_overtakes && is_watched(now) {
+                timeline.on_marker(index, ms(shown(now)), read.clone());
+            }
+            index += 1;
+            jump(&mut timeline, index, shown(now - 1) + 1, shown(now));
+        }
+        if now % write_every == 0 {
+            index += 1;
+            timeline.on_record(index, ms(shown(now)));
+            writes.push((now, index, ms(shown(now))));
+        }
+        if is_watched(now) {
+            timeline.on_marker(index, ms(shown(now)), read);
+        }
+    }
+    (timeline, writes)
+}
+
+#[test]
+fn after_a_correction_each_time_is_right_or_in_doubt() {
+    let watchers: [fn(i64) -> bool; 4] = [|_| true, |_| false, |now| now < 102, |now| now >= 102];
+    let offsets = [-9000_i64, -100, -60, -30, -5, 5, 30, 60, 100, 9000];
+    let faults = offsets
+        .iter()
+        .flat_map(|it| [1, 4, 25].map(|len| (*it, len)));
+    // A clock that is wrong for longer than it is off shows times that look right.
+    for (offset, len) in faults.filter(|(offset, len)| offset.abs() > *len) {
+        for (every, case) in [1, 7, 34, 100]
+            .iter()
+            .flat_map(|it| (0..8).map(|n| (*it, n)))
+        {
+            let (timeline, writes) = run_shard(
+                offset,
+                100..100 + len,
+                every,
+                watchers[case / 2],
+                case % 2 == 1,
+            );
+            let is_in_doubt = |at_ms| timeline.jumps.iter().any(|it| it.is_in_doubt(at_ms));
+            let context = format!("{offset} {len} {every} {case}: {:?}", timeline.jumps);
+            assert!(!is_in_doubt(ms(350)), "{context}");
+            for now in (1..400).filter(|now| !is_in_doubt(ms(*now) + 500)) {
+                let is_later = |it: &(_, u64, u64)| timeline.ordered_ms(it.1, it.2) > ms(now) + 500;
+                let expected = writes.iter().position(|it| it.0 > now);
+                assert_eq!(
+                    writes.iter().position(is_later),
+                    expected,
+                    "{now} {context}"
+                );
+            }
+        }
+    }
 }
