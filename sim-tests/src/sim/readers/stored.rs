@@ -53,6 +53,7 @@ pub(super) fn check(
         epoch_ms,
         retention,
         origins: BTreeMap::new(),
+        openings: 0,
     };
 
     let mut archivers = [Archiver::default(), Archiver::default()];

@@ -60,6 +60,8 @@ pub struct Setting<'a> {
     pub retention: Option<Retention>,
     /// The index in `sources` of each snapshot object.
     pub origins: BTreeMap<String, usize>,
+    /// How often a writer has opened the archive.
+    pub openings: u64,
 }
 
 /// A chain that an archiver extends.
@@ -78,6 +80,8 @@ pub struct Archiver {
     /// The claim, and when it was made.
     claim: Option<(Claim, u64)>,
     pub writer: Option<Writer>,
+    /// The value of [`Setting::openings`] once it had opened the archive.
+    opening: u64,
     followers: BTreeMap<ShardId, Follower>,
     pub stalled_until_ms: u64,
 }
@@ -103,7 +107,7 @@ impl Archiver {
         Ok(())
     }
 
-    fn open(&mut self, setting: &Setting<'_>, now_ms: u64, rng: &mut Rng) -> Result<(), Error> {
+    fn open(&mut self, setting: &mut Setting<'_>, now_ms: u64, rng: &mut Rng) -> Result<(), Error> {
         let (mut claim, since_ms) = match self.claim.take() {
             Some(claim) => claim,
             None => (Claim::new(&setting.location)?, now_ms),
@@ -118,6 +122,8 @@ impl Archiver {
             return Ok(());
         }
         let writer = claim.into_writer(rng.u64())?;
+        setting.openings += 1;
+        self.opening = setting.openings;
         writer.set_cluster(setting.is_cluster);
         let chains = writer.view(|it| it.chains.clone());
         for chain in chains.iter().filter(|it| it.state == ChainState::Following) {
@@ -171,6 +177,9 @@ impl Archiver {
             follower.extend(writer, setting, now_ms)?;
         }
         writer.commit()?;
+        if self.opening < setting.openings {
+            return Err(Error::Invalid("a replaced archiver has committed".into()));
+        }
         if rng.chance(0.15) {
             if let Some(retention) = setting.retention {
                 let own_ms = setting.own_clock.shown_ms(setting.epoch_ms + now_ms);
