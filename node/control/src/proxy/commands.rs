@@ -67,12 +67,17 @@ pub(super) async fn connect(dialer: &Dialer, host: &str, port: u16) -> io::Resul
     let Some((hosts, port)) = cluster_address(&refusal, host) else {
         return Ok(stream);
     };
+    let may_lack_users = matches!(&refusal, Reply::Error(text)
+        if String::from_utf8_lossy(text).contains(Gate::FETCHING_USERS));
     let mut failure = "the node is starting".to_owned();
     for host in hosts.iter().filter(|_| port != 0) {
         let why = match timeout(CONNECT_TIMEOUT, dialer.open(host, port, false)).await {
             Ok(Ok(stream)) => {
                 match node_channel::call(stream.into(), &login, Service::Commands).await {
                     Ok(channel) => return Ok(channel.stream),
+                    Err(NodeFailure::WrongPassword) if may_lack_users => {
+                        return Err(io::Error::other("it does not know the proxy's login yet"));
+                    }
                     Err(NodeFailure::WrongPassword) => {
                         let text = "it rejected the user name or password, or the user lacks the \
                                     permission '+holdfast|nodes'";

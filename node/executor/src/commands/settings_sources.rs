@@ -234,12 +234,13 @@ impl Executor {
         };
         let passwords = users.default_user().passwords().to_vec();
         let applied = users.replace(table, name, &rules);
-        // This node may lack a command that the rules name. Revoked logins must end nevertheless.
+        // This node may lack a command that the rules name. Revoked logins must end nevertheless,
+        // and new ones must not get the old permissions.
         if let (Err(_), Some((_, user))) = (&applied, users.find(name)) {
-            let logins = Rules {
-                permissions: Rules::parse(&user.describe()).permissions,
-                ..Rules::parse(&rules)
-            };
+            let (mut logins, new) = (Rules::parse(&user.describe()), Rules::parse(&rules));
+            logins.is_on &= new.is_on;
+            logins.is_open &= new.is_open;
+            logins.passwords.retain(|it| new.passwords.contains(it));
             let replaced = users.replace(table, name, &logins.describe());
             debug_assert!(replaced.is_ok(), "the permissions come from this node");
         }

@@ -1,6 +1,7 @@
 //! Reply assembly for a transaction whose commands are executed by the control thread.
 
 use super::choices::OwnedArgv;
+use super::output::{HeldKind, UNIT_END};
 use super::replies::Replies;
 use crate::journal::JournalPos;
 use crate::texts::{Unserved, WRITE_LOST};
@@ -53,6 +54,12 @@ pub(crate) struct InTurn {
     pub(crate) depends: Depends,
     /// The error that replaces the reply if this node lost leadership during the transaction.
     pub(crate) lost: Option<&'static [u8]>,
+    /// Whether all commands have run. Later push messages may refer to their results, so they must
+    /// follow the reply.
+    pub(crate) has_run: bool,
+    /// Push messages that must follow the reply, each with the commit that it waits for.
+    pub(crate) pushes: Vec<(Replies, JournalPos, HeldKind)>,
+    pub(crate) push_bytes: usize,
 }
 
 impl InTurn {
@@ -72,8 +79,13 @@ impl InTurn {
     ///
     /// A read fails because this node can no longer confirm that it was up to date. A write fails
     /// because it may be lost: even if the log later commits the same position, that position may
-    /// hold a new leader's entries.
-    pub fn lose_leadership(&mut self) {
+    /// hold a new leader's entries. For the same reason, messages about writes after `durable` are
+    /// dropped, and invalidations stop waiting for them.
+    pub fn lose_leadership(&mut self, durable: JournalPos) {
+        self.pushes.retain_mut(|(_, needs, kind)| {
+            let is_committed = std::mem::take(needs) <= durable;
+            std::mem::replace(kind, HeldKind::Free) != HeldKind::Message || is_committed
+        });
         self.lost = match self.depends {
             Depends { wrote: true, .. } => Some(WRITE_LOST),
             Depends { read: true, .. } => Some(Unserved::IN_CLUSTER.read_lost),
@@ -86,8 +98,15 @@ impl InTurn {
         self.begun.buf.extend_from_slice(bytes);
     }
 
-    /// Returns the size of the reply so far.
+    /// See [`Output::settle`](super::output::Output::settle).
+    pub fn settle(&mut self, behind: (JournalPos, HeldKind)) {
+        for (_, needs, kind) in self.pushes.iter_mut().filter(|it| it.1 == UNIT_END) {
+            (*needs, *kind) = behind;
+        }
+    }
+
+    /// Returns the size of the reply so far, and of the messages that follow it.
     pub fn bytes(&self) -> usize {
-        self.begun.len()
+        self.begun.len() + self.push_bytes
     }
 }

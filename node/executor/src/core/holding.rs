@@ -147,6 +147,9 @@ impl Holding {
         for id in self.open.drain(..) {
             if let Some(c) = conns.get_mut(id) {
                 c.out.settle(behind, now_ms);
+                if let Some(whole) = &mut c.in_turn {
+                    whole.settle(behind);
+                }
             }
         }
     }

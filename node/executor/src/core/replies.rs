@@ -225,12 +225,16 @@ impl Core {
     /// Queues output to follow the forwarded reply that the client has partially received. The
     /// queued bytes are subject to the client's hard output buffer limit.
     pub(crate) fn queue_after_reply(&mut self, id: ConnId, said: Replies) {
-        let limit = self.output_limit_of(id).map_or(0, |limit| limit.hard_bytes);
         let passed = self
             .conns
             .get_mut(id)
             .and_then(Connection::forward_queue_mut);
         let waiting = passed.map_or(0, |passed| passed.tell_next(said));
+        self.limit_queued_output(id, waiting);
+    }
+
+    fn limit_queued_output(&mut self, id: ConnId, waiting: usize) {
+        let limit = self.output_limit_of(id).map_or(0, |limit| limit.hard_bytes);
         if limit > 0 && waiting > limit {
             self.stats.output_limit_disconnections += 1;
             self.warn_output_limit(id);
@@ -260,10 +264,10 @@ impl Core {
             self.current.keep_push(kept, needs, kind);
             return true;
         }
-        if c.is_within_answer() {
+        if c.in_turn.as_ref().is_some_and(|it| it.has_run) || c.is_within_answer() {
             let mut kept = Replies::default();
             encode(&mut kept.buf, &mut kept.blobs, c.proto);
-            self.queue_after_reply(id, kept);
+            self.deliver_push(id, kept, needs, kind);
             return true;
         }
         let start = c.out.buf.len();
@@ -279,17 +283,30 @@ impl Core {
     /// Appends the push messages that were delayed until the client's own command finished.
     pub(crate) fn deliver_self_pushes(&mut self, id: ConnId) {
         for (message, needs, kind) in self.current.take_pushes() {
-            let Some(c) = self.conns.get_mut(id) else {
-                continue;
-            };
-            if c.is_within_answer() {
-                self.queue_after_reply(id, message);
-                continue;
-            }
-            let start = c.out.buf.len();
-            c.out.put_back(message);
-            self.hold_reply(id, start, needs, kind);
+            self.deliver_push(id, message, needs, kind);
         }
+    }
+
+    /// Appends an encoded push message, after any reply that is still incomplete.
+    fn deliver_push(&mut self, id: ConnId, message: Replies, needs: JournalPos, kind: HeldKind) {
+        let Some(c) = self.conns.get_mut(id) else {
+            return;
+        };
+        if needs == UNIT_END {
+            self.holding.add_open(id);
+        }
+        if let Some(whole) = c.in_turn.as_mut().filter(|it| it.has_run) {
+            whole.push_bytes += message.len();
+            whole.pushes.push((message, needs, kind));
+            let waiting = whole.push_bytes;
+            return self.limit_queued_output(id, waiting);
+        }
+        if c.is_within_answer() {
+            return self.queue_after_reply(id, message);
+        }
+        let start = c.out.buf.len();
+        c.out.put_back(message);
+        self.hold_reply(id, start, needs, kind);
     }
 
     /// Returns an error message if the client is in RESP2 subscriber mode and the command is not

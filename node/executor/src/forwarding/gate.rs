@@ -64,6 +64,8 @@ fn name_of(user: &str) -> &[u8] {
 impl Gate {
     /// Precedes the node's cluster address in the `NOAUTH` reply to `HOLDFAST NODES`.
     pub const ADDRESS: &str = "Cluster address: ";
+    /// Precedes [`Gate::ADDRESS`] if the node may not know a valid login yet.
+    pub const FETCHING_USERS: &str = "Fetching users. ";
 
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)

@@ -159,6 +159,8 @@ impl Executor {
     #[inline(always)]
     pub(crate) fn after_command(&mut self, id: ConnId, start: usize, was_asking: bool) {
         if self.core.current.depends().settings.is_some() {
+            // Setting the reply aside also takes the position for which its messages wait.
+            self.settle_messages();
             self.await_saved_settings(id);
         }
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -212,11 +214,7 @@ impl Executor {
         }
         if self.core.shard.gated {
             self.core.gate_reply(id, start);
-            if self.listeners.channels.is_open() && !self.scripts.is_paused() {
-                self.listeners
-                    .channels
-                    .settle_messages(&mut self.core, &mut self.forwarding);
-            }
+            self.settle_messages();
         } else {
             self.note_position(id);
         }
@@ -231,6 +229,14 @@ impl Executor {
             self.check_output_limit(id);
         }
         self.after_effects();
+    }
+
+    /// Makes the messages of a finished transaction or script wait for its commit.
+    #[inline(always)]
+    fn settle_messages(&mut self) {
+        if self.listeners.channels.is_open() && !self.scripts.is_paused() {
+            (self.listeners.channels).settle_messages(&mut self.core, &mut self.forwarding);
+        }
     }
 
     /// Under `durability async`, records the position that the client's next `WAIT` covers. As in

@@ -4,7 +4,7 @@
 //! `ACL SAVE` and `CONFIG REWRITE` likewise change the node's record of its files. Such a command
 //! notes what its reply depends on, and the wait begins when the reply is complete.
 
-use crate::connection::deferred_transaction::SavedOn;
+use crate::connection::deferred_transaction::{InTurn, SavedOn};
 use crate::connection::{Close, ConnId, State};
 use crate::executor::Executor;
 use crate::shared_settings::{Change, Verb};
@@ -30,7 +30,10 @@ impl Executor {
         }
         // A client that has deleted its own user stays connected until it has the reply.
         let closes = std::mem::replace(&mut c.close, Close::Open) == Close::AfterReplies;
-        c.in_turn = Some(Box::default());
+        c.in_turn = Some(Box::new(InTurn {
+            has_run: true,
+            ..InTurn::default()
+        }));
         let token = self.core.await_answer(id);
         (self.shared_settings.confirming).insert(token.seq, (on, closes));
         let verb = match on {

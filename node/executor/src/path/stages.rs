@@ -345,8 +345,14 @@ impl Executor {
         let Some(routing) = core.shard.routing.as_ref().filter(|_| has_tunnels) else {
             return self.end_rejected(attempt, NO_AUTH);
         };
+        let is_joining =
+            core.settings.mode.is_durable_server() && !self.shared_settings.standing.is_attached;
+        let doubt = match is_joining || self.shared_settings.may_be_outdated() {
+            true => Gate::FETCHING_USERS,
+            false => "",
+        };
         let address = routing.cluster_address.trim_end();
-        let text = format!("{NO_AUTH} {}{address}", Gate::ADDRESS);
+        let text = format!("{NO_AUTH} {doubt}{}{address}", Gate::ADDRESS);
         self.end_rejected(attempt, &text)
     }
 

@@ -274,6 +274,9 @@ impl Executor {
             self.core.current.resume(whole.depends);
             c.out.put_back(whole.begun);
         }
+        for (message, needs, kind) in whole.pushes {
+            self.core.current.keep_push(message, needs, kind);
+        }
         self.after_command(id, start, false);
     }
 

@@ -430,12 +430,13 @@ impl Executor {
             self.listeners.waiting.unblock_writers(&mut self.core,
                 b"-UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)\r\n",
             );
+            let durable = self.core.shard.journal.durable();
             for c in self.core.conns.iter_mut() {
                 if !c.transaction.watched().is_empty() {
                     c.transaction.break_watch();
                 }
                 if let Some(whole) = &mut c.in_turn {
-                    whole.lose_leadership();
+                    whole.lose_leadership(durable);
                 }
             }
         }

@@ -80,14 +80,46 @@ fn a_password_is_revoked_although_the_rules_name_an_unknown_command() {
     let mut server = Server::new();
     let t = &mut server.nodes[0].t;
     let (feed, client) = (attach(t), t.connect());
-    t.send(client, "MULTI\nACL SETUSER ann on >old +ping\nEXEC\n");
+    t.send(client, "MULTI\nACL SETUSER ann on >old >kept +ping\nEXEC\n");
     finish(t, &feed, true);
     t.read(client);
-    let hash = holdfast_acl::PasswordHash::of(b"new").to_hex();
-    let line = format!("'user ann' {} 0 '' 'on #{hash} +future'", 1u64 << 60);
+    let [kept, new] =
+        ["kept", "new"].map(|it| holdfast_acl::PasswordHash::of(it.as_bytes()).to_hex());
+    let line = format!("'user ann' {} 0 '' 'on #{kept} #{new} +future'", 1u64 << 60);
     t.ex.merge_settings(Received::decode(line.lines()).expect("a map"));
-    t.send(client, "AUTH ann old\n");
-    assert!(t.read(client).starts_with("-WRONGPASS"));
-    t.send(client, "AUTH ann new\nPING\n");
+    for password in ["old", "new"] {
+        t.send(client, &format!("AUTH ann {password}\n"));
+        assert!(t.read(client).starts_with("-WRONGPASS"));
+    }
+    t.send(client, "AUTH ann kept\nPING\n");
     assert_eq!(t.read(client), "+OK\n+PONG\n");
+}
+
+#[test]
+fn messages_wait_for_the_commit_and_follow_a_reply_that_waits_for_the_quorum() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let (feed, client, subscriber) = (attach(t), t.connect(), t.connect());
+    t.send(subscriber, "SUBSCRIBE ch\n");
+    t.send(client, "HELLO 3\nCLIENT TRACKING ON\nSUBSCRIBE ch\n");
+    t.send(
+        client,
+        "MULTI\nSET a 1\nGET k\nPUBLISH ch x\nACL DELUSER ann\n",
+    );
+    t.read(client);
+    t.read(subscriber);
+    t.send(client, "EXEC\n");
+    assert_eq!(t.read(subscriber), "");
+
+    let writer = t.connect();
+    t.send(writer, "SET k new\n");
+    t.commit_all();
+    t.pass(0);
+    assert!(t.read(subscriber).contains("message"));
+    assert_eq!(t.read(client), "");
+
+    finish(t, &feed, true);
+    let reply = t.read(client);
+    let places = ["*4\n+OK", "message", "invalidate"].map(|it| reply.find(it));
+    assert!(places[0] == Some(0) && places.is_sorted(), "{reply}");
 }
