@@ -192,6 +192,25 @@ impl Timeline {
         &self.jumps
     }
 
+    /// Returns the jump that makes it uncertain which writes precede a time. Two opposite jumps of
+    /// the same size are one period with a wrong clock, however long it was.
+    pub fn doubt(&self, time_ms: u64) -> Option<Jump> {
+        let len_ms = |it: &Jump| it.span_ms[1] - it.span_ms[0];
+        let undone = self.jumps.windows(2).filter_map(|pair| {
+            let (first, second) = (&pair[0], &pair[1]);
+            let is_undone = matches!(
+                (first.shape, second.shape),
+                (Shape::Forward, Shape::Back) | (Shape::Back, Shape::Forward)
+            ) && len_ms(first).abs_diff(len_ms(second))
+                <= (len_ms(first) / RETURN_RATIO).max(2 * TOLERANCE_MS);
+            let indexes = [first.indexes[0], second.indexes[1]];
+            let doubt_ms = hull(first.doubt_ms, second.doubt_ms);
+            is_undone.then(|| Jump::new(Shape::Excursion, indexes, doubt_ms))
+        });
+        let mut all = undone.chain(self.jumps.iter().cloned());
+        all.find(|it| it.is_in_doubt(time_ms))
+    }
+
     /// Returns by how much the shard's clock differed from the archiver's at a time, if it did.
     pub fn skew_ms(&self, time_ms: u64) -> Option<u64> {
         let has_time = |it: &&Skew| (it.period_ms[0]..=it.period_ms[1]).contains(&time_ms);
@@ -378,6 +397,10 @@ impl Timeline {
                 merge(&mut skew, earlier);
                 // The archiver's clock may have been ahead.
                 skew.period_ms[1] = read.unix_ms;
+            }
+            // The clocks may have differed in the whole history that precedes the first marker.
+            None if skew.is_open && self.marker.1 == 0 && self.first_ms > 0 => {
+                skew.period_ms[0] = read.unix_ms.min(self.first_ms.saturating_sub(largest_ms));
             }
             None if skew.is_open => {}
             None => return,

@@ -296,7 +296,7 @@ fn read_node(
         let cursor = cursor.get_or_insert_with(|| {
             Cursor::new(info.last.shard, &batch.slots, info.oldest_snapshot)
         });
-        for record in &batch.records {
+        for record in &batch.with_clock_times().records {
             first_ms = first_ms.or(record.time_ms);
             search.add(cursor, record)?;
         }

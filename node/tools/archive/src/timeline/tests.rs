@@ -90,6 +90,26 @@ fn notes_show_jumps_that_look_like_idle_periods() {
 }
 
 #[test]
+fn a_clock_that_stays_wrong_for_longer_than_its_error_leaves_that_period_in_doubt() {
+    for offset in [-60, 60] {
+        let mut timeline = of_records(&Vec::from_iter(1..1000));
+        jump(&mut timeline, 1000, 1000, 1000 + offset);
+        (1001..4000).for_each(|n| timeline.on_record(n as u64, ms(n + offset)));
+        jump(&mut timeline, 4000, 4000 + offset, 4000);
+        timeline.on_record(4001, ms(4100));
+        let is_in_doubt = [900, 2500, 4200].map(|now| timeline.doubt(ms(now)).is_some());
+        assert_eq!(is_in_doubt, [false, true, false], "{offset}");
+    }
+}
+
+#[test]
+fn a_skew_at_the_first_marker_applies_to_the_history_before_it() {
+    let mut timeline = of_records(&[0, 50]);
+    timeline.on_marker(2, ms(100), crate::tests::read_at(ms(105)));
+    assert_eq!(timeline.skew_ms(ms(20)), Some(5000));
+}
+
+#[test]
 fn an_idle_period_does_not_undo_a_logged_jump() {
     let mut timeline = of_records(&[0, 100]);
     jump(&mut timeline, 3, 100, 70);
