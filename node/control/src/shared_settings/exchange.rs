@@ -17,6 +17,9 @@ const CONNECTION_LIMIT: Duration = Duration::from_secs(60);
 const CONNECTIONS_MAX: usize = 128;
 /// The time limit for an exchange that nothing depends on.
 pub const EXCHANGE_LIMIT: Duration = Duration::from_secs(2);
+/// How long the first response waits for this node's disk. The caller sends its changes only after
+/// that response, and they must apply even if the disk hangs.
+const FIRST_SAVE_LIMIT: Duration = Duration::from_millis(250);
 
 /// The calling side of a connection.
 pub struct Session {
@@ -69,12 +72,15 @@ impl Replicator {
             is_saved: false,
         };
         self.call(&mut session, Kind::Sync).await?;
-        self.push(session).await
+        match session.digest == Some(self.feed.latest().map_digest()) {
+            true => Ok(session),
+            false => self.push(session).await,
+        }
     }
 
-    /// Sends this node's map, unless the other node has the same.
+    /// Sends this node's map, unless the other node has saved the same.
     pub(super) async fn push(self: Arc<Self>, mut session: Session) -> io::Result<Session> {
-        if session.digest != Some(self.feed.latest().map_digest()) {
+        if !session.is_saved || session.digest != Some(self.feed.latest().map_digest()) {
             self.call(&mut session, Kind::Sync).await?;
         }
         Ok(session)
@@ -172,6 +178,7 @@ impl Replicator {
     }
 
     async fn respond(self: Arc<Self>, mut stream: Carried) -> io::Result<()> {
+        let mut save_limit = FIRST_SAVE_LIMIT;
         loop {
             let request = wire::receive(&mut stream).await?;
             let (view, sender) = (self.links.settings_view(), request.sender);
@@ -187,9 +194,10 @@ impl Replicator {
                     self.merge(request.map).await?;
                     // The response must not vouch for a change that arrives during the write.
                     snapshot = self.feed.latest();
-                    match self.save().await {
-                        true => Kind::Saved,
-                        false => Kind::Unsaved,
+                    let limit = std::mem::replace(&mut save_limit, CONNECTION_LIMIT);
+                    match timeout(limit, self.save()).await {
+                        Ok(true) => Kind::Saved,
+                        Ok(false) | Err(_) => Kind::Unsaved,
                     }
                 }
                 _ => Kind::Stranger,

@@ -60,11 +60,14 @@ pub fn outage(
         return Some(cause);
     }
     let is_waited_out = status.quorum_silence.is_some_and(|it| it >= timeout);
-    let is_cut_off = status.is_cut_off || is_waited_out && !status.is_followed;
     let leader = status
         .members
         .iter()
         .find(|it| Some(it.node) == status.leader);
+    // A node whose log is stalled does not hear of the quorum through Raft, only in greetings.
+    let is_led =
+        status.stalled.is_some() && leader.is_some_and(|it| status.condition_of(it).is_ready());
+    let is_cut_off = (status.is_cut_off || is_waited_out && !status.is_followed) && !is_led;
     let can_serve = |member: &MemberStatus| match status.condition_of(member) {
         Condition::Ready | Condition::Damaged | Condition::Indexing | Condition::Replacing => true,
         // These nodes still answer reads.

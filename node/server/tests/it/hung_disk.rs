@@ -1,5 +1,6 @@
 //! Tests for nodes whose disk does not complete its syncs.
 
+use crate::harness::client::{Reply, words};
 use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Cluster, NodeRef};
 use crate::tools;
@@ -68,6 +69,14 @@ fn an_idle_primary_with_a_hung_disk_hands_over_and_recovers() {
     // The former primary cannot persist its vote, but must still forward commands.
     client.ok("SET key value");
     assert!(cluster.log(old).contains("The disk hangs"));
+    // It cannot save users either, but must apply every change.
+    for (change, has_user) in [("ACL SETUSER u", true), ("ACL DELUSER u", false)] {
+        assert!(!matches!(cluster.client(new).run(change), Reply::Error(_)));
+        cluster.wait(change, |_| {
+            words(&client.run("ACL USERS")).ends_with(" u") == has_user
+        });
+    }
+    assert_eq!(client.ask("PING"), "PONG");
 
     fs::remove_file(hang_file(&cluster, old)).expect("removed");
     wait_field(&mut cluster, old, "durability_health", "ready");
