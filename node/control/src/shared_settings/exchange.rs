@@ -194,7 +194,8 @@ impl Replicator {
                     self.merge(request.map).await?;
                     // The response must not vouch for a change that arrives during the write.
                     snapshot = self.feed.latest();
-                    let limit = std::mem::replace(&mut save_limit, CONNECTION_LIMIT);
+                    let limit =
+                        std::mem::replace(&mut save_limit, view.timeout.max(EXCHANGE_LIMIT));
                     match timeout(limit, self.save()).await {
                         Ok(true) => Kind::Saved,
                         Ok(false) | Err(_) => Kind::Unsaved,

@@ -49,6 +49,10 @@ fn command_digest(argv: &[&[u8]]) -> u32 {
     u32::from_le_bytes([a, b, c, d])
 }
 
+/// Like [`UNCERTAIN`], for a transaction that is not safe to repeat.
+const UNCERTAIN_WITH_WRITES: &[u8] = b"-UNCERTAIN The transaction was executed, but its change of \
+    users or settings is not saved. Repeat only that change; its writes may have taken effect\r\n";
+
 impl Executor {
     /// Handles a client's command. One that concerns all nodes goes through the control thread,
     /// except in a transaction, which is atomic: its reply waits for the quorum instead.
@@ -109,6 +113,7 @@ impl Executor {
                 && let Some(whole) = &mut self.core.conns[token.conn].in_turn
             {
                 whole.lost = Some(match on {
+                    _ if whole.depends.wrote => UNCERTAIN_WITH_WRITES,
                     SavedOn::ThisNode => UNRECORDED,
                     SavedOn::Quorum => UNCERTAIN,
                 });

@@ -44,8 +44,7 @@ impl Catalog {
 
     /// Returns the reason if it is uncertain which writes precede a time.
     pub fn doubt(&self, time_ms: u64) -> Option<String> {
-        let jump_of = |chain: &Chain| Some((chain.shard, chain.timeline.doubt(time_ms)?));
-        if let Some((shard, jump)) = self.chains.iter().find_map(jump_of) {
+        if let Some((shard, jump)) = self.jumps().find(|it| it.1.is_in_doubt(time_ms)) {
             return Some(format!("the clock of shard {shard} {}", jump.describe()));
         }
         let has_time = |it: &&Backup| {

@@ -96,6 +96,8 @@ pub struct Timeline {
     pub(crate) since: Option<u64>,
     jumps: Vec<Jump>,
     skews: Vec<Skew>,
+    /// The archiver's time at the last marker.
+    compared_ms: u64,
     /// The largest gaps that no later one exceeds, oldest first.
     gaps: Vec<Gap>,
     first_ms: u64,
@@ -192,23 +194,21 @@ impl Timeline {
         &self.jumps
     }
 
-    /// Returns the jump that makes it uncertain which writes precede a time. Two opposite jumps of
-    /// the same size are one period with a wrong clock, however long it was.
-    pub fn doubt(&self, time_ms: u64) -> Option<Jump> {
-        let len_ms = |it: &Jump| it.span_ms[1] - it.span_ms[0];
-        let undone = self.jumps.windows(2).filter_map(|pair| {
-            let (first, second) = (&pair[0], &pair[1]);
-            let is_undone = matches!(
-                (first.shape, second.shape),
-                (Shape::Forward, Shape::Back) | (Shape::Back, Shape::Forward)
-            ) && len_ms(first).abs_diff(len_ms(second))
-                <= (len_ms(first) / RETURN_RATIO).max(2 * TOLERANCE_MS);
-            let indexes = [first.indexes[0], second.indexes[1]];
-            let doubt_ms = hull(first.doubt_ms, second.doubt_ms);
-            is_undone.then(|| Jump::new(Shape::Excursion, indexes, doubt_ms))
+    /// Returns how far the clock has moved by all its jumps since a time, unless they cancel out. If
+    /// the clock is right now, it was wrong by that much then.
+    pub fn later_shift_ms(&self, time_ms: u64) -> Option<i64> {
+        let later = self.jumps.iter().filter(|it| it.span_ms[0] > time_ms);
+        let shifts = later.filter_map(|it| {
+            let len_ms = (it.span_ms[1] - it.span_ms[0]) as i64;
+            match it.shape {
+                Shape::Forward => Some(len_ms),
+                Shape::Back => Some(-len_ms),
+                Shape::Excursion => None,
+            }
         });
-        let mut all = undone.chain(self.jumps.iter().cloned());
-        all.find(|it| it.is_in_doubt(time_ms))
+        let (sum_ms, count) =
+            shifts.fold((0i64, 0), |(sum, n), it| (sum.saturating_add(it), n + 1));
+        (sum_ms.unsigned_abs() > TOLERANCE_MS * count).then_some(sum_ms)
     }
 
     /// Returns by how much the shard's clock differed from the archiver's at a time, if it did.
@@ -285,7 +285,7 @@ impl Timeline {
         jumps.retain(|it| !self.jumps.contains(it));
         self.jumps.extend(jumps);
         self.skews.clone_from(&other.skews);
-        self.since = other.since;
+        (self.since, self.compared_ms) = (other.since, other.compared_ms);
     }
 
     /// Reads the tag of the next entries, before their times.
@@ -381,6 +381,7 @@ impl Timeline {
     }
 
     fn compare_clocks(&mut self, time_ms: u64, read: &ReadTime) {
+        let compared_ms = std::mem::replace(&mut self.compared_ms, read.unix_ms);
         let delay_ms = read.monotonic_ms.end - read.monotonic_ms.start;
         let largest_ms = time_ms.abs_diff(read.unix_ms).saturating_sub(delay_ms);
         let mut skew = Skew {
@@ -398,11 +399,15 @@ impl Timeline {
                 // The archiver's clock may have been ahead.
                 skew.period_ms[1] = read.unix_ms;
             }
-            // The clocks may have differed in the whole history that precedes the first marker.
-            None if skew.is_open && self.marker.1 == 0 && self.first_ms > 0 => {
-                skew.period_ms[0] = read.unix_ms.min(self.first_ms.saturating_sub(largest_ms));
+            // The clocks may have differed since they were last compared.
+            None if skew.is_open => {
+                let since_ms = match (compared_ms, self.first_ms) {
+                    (0, 0) => read.unix_ms,
+                    (0, first_ms) => first_ms.saturating_sub(largest_ms),
+                    _ => compared_ms + 1,
+                };
+                skew.period_ms[0] = since_ms.min(read.unix_ms);
             }
-            None if skew.is_open => {}
             None => return,
         }
         self.skews.push(skew);

@@ -57,6 +57,16 @@ pub fn check(
                 span(skew_ms.div_ceil(1000))
             ));
         }
+        if let Some(shift_ms) = timeline.later_shift_ms(plan.time_ms) {
+            screen.line(&format!(
+                "Warning: the clock of shard {} has since been set {} by {}. If that was a \
+                 correction, the restored point is as much too {}.",
+                log.chain.shard,
+                if shift_ms < 0 { "back" } else { "forward" },
+                span(shift_ms.unsigned_abs().div_ceil(1000)),
+                if shift_ms < 0 { "early" } else { "late" },
+            ));
+        }
         for jump in timeline.jumps().iter().filter(|it| it.spans(plan.time_ms)) {
             screen.line(&format!(
                 "Warning: the clock of shard {} {}. This restore trusts its other times.",

@@ -90,23 +90,40 @@ fn notes_show_jumps_that_look_like_idle_periods() {
 }
 
 #[test]
-fn a_clock_that_stays_wrong_for_longer_than_its_error_leaves_that_period_in_doubt() {
-    for offset in [-60, 60] {
-        let mut timeline = of_records(&Vec::from_iter(1..1000));
-        jump(&mut timeline, 1000, 1000, 1000 + offset);
-        (1001..4000).for_each(|n| timeline.on_record(n as u64, ms(n + offset)));
-        jump(&mut timeline, 4000, 4000 + offset, 4000);
-        timeline.on_record(4001, ms(4100));
-        let is_in_doubt = [900, 2500, 4200].map(|now| timeline.doubt(ms(now)).is_some());
-        assert_eq!(is_in_doubt, [false, true, false], "{offset}");
+fn later_jumps_add_up_to_the_error_of_a_clock_that_is_right_again() {
+    for offsets in [
+        [0, 60, 0, 60],
+        [0, -60, 0, -60],
+        [0, 60, 120, 30],
+        [90, 90, -30, 0],
+    ] {
+        // Each offset lasts for 1000 s. The clock is right afterwards.
+        let offset_at = |now: i64| offsets.get(now as usize / 1000).copied().unwrap_or(0);
+        let mut timeline = Timeline::default();
+        for now in 1..5000 {
+            let (old, new) = (offset_at(now - 1), offset_at(now));
+            if old != new {
+                jump(&mut timeline, now as u64, now + old, now + new);
+            }
+            timeline.on_record(now as u64, ms(now + new));
+        }
+        timeline.drop_before(1200, ms(1200 + offset_at(1200)));
+        for now in [1500, 2500, 3500, 4500] {
+            let expected = Some(-offset_at(now) * 1000).filter(|it| *it != 0);
+            assert_eq!(timeline.later_shift_ms(ms(now)), expected, "{offsets:?}");
+        }
     }
 }
 
 #[test]
-fn a_skew_at_the_first_marker_applies_to_the_history_before_it() {
+fn a_skew_applies_to_the_history_since_the_clocks_last_agreed() {
     let mut timeline = of_records(&[0, 50]);
     timeline.on_marker(2, ms(100), crate::tests::read_at(ms(105)));
-    assert_eq!(timeline.skew_ms(ms(20)), Some(5000));
+    timeline.on_marker(2, ms(106), crate::tests::read_at(ms(106)));
+    timeline.on_marker(2, ms(200), crate::tests::read_at(ms(200)));
+    timeline.on_marker(2, ms(300), crate::tests::read_at(ms(330)));
+    let skews = [20, 150, 250].map(|now| timeline.skew_ms(ms(now)));
+    assert_eq!(skews, [Some(5000), None, Some(30_000)]);
 }
 
 #[test]
