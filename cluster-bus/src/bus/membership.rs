@@ -319,6 +319,17 @@ impl Bus {
         Ok(())
     }
 
+    /// Removes the nodes that `is_stranger` selects, with their slots. Unlike a forgotten node, such
+    /// a node can be learned again at once, and no other node is told.
+    pub fn drop_strangers(&mut self, is_stranger: impl Fn(NodeId) -> bool, now: Now) {
+        let strangers: Vec<NodeId> = self.other_ids().filter(|it| is_stranger(*it)).collect();
+        for node in strangers {
+            if let (Some(ix), Ok(())) = (self.table.lookup(&node), self.can_forget(&node, now)) {
+                self.remove_node(ix, now);
+            }
+        }
+    }
+
     /// Removes a forgotten node and blacklists it for `for_ms`.
     pub(super) fn remove_and_blacklist(&mut self, ix: Ix, for_ms: u64, now: Now) {
         let node = self.table.node(ix).id;

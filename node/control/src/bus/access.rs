@@ -132,6 +132,7 @@ impl BusNode {
         };
         let (now, was_closed, stance) = (self.now(), guard.is_closed(), guard.stance());
         guard.set_me(self.bus.my_id());
+        let was_new = guard.is_new();
         guard.review(|facts| {
             facts.now_ms = now.mono_ms;
             facts.nodes = self.bus.other_ids().collect();
@@ -149,6 +150,10 @@ impl BusNode {
             }
         });
         let is_closed = guard.is_closed();
+        if was_new && !was_closed && is_closed {
+            // Anyone could meet this node so far. It must not pass on what they have claimed.
+            self.bus.drop_strangers(|it| !guard.has_ticket(it), now);
+        }
         if was_closed && !is_closed {
             let why = self.why_open();
             let why = why.as_deref().unwrap_or("this node has no password");

@@ -102,6 +102,33 @@ fn a_closed_bus_admits_only_the_password_and_invited_nodes() {
 }
 
 #[test]
+fn a_new_node_brings_no_stranger_into_a_closed_cluster() {
+    let mut cluster = Cluster::new();
+    let [a, b, new] = [(); 3].map(|()| cluster.add_node(&["durability quorum", "requirepass pw"]));
+    let stranger = cluster.add_node(&[]);
+    two_shards(&mut cluster, [a, b]);
+    wait_open(&mut cluster, &[a, b], None);
+    cluster.start(stranger);
+    cluster.client(stranger).ok("CLUSTER ADDSLOTSRANGE 0 16383");
+    cluster.client(stranger).ok("CLUSTER SET-CONFIG-EPOCH 999");
+    cluster.spawn(new);
+    wait_open(&mut cluster, &[new], Some("not finalized"));
+    let command = format!("CLUSTER MEET 127.0.0.1 {}", cluster.port(new));
+    cluster.client(stranger).ok(&command);
+    wait(&mut cluster, &[new], "AUTH pw; CLUSTER NODES", "0-16383");
+
+    meet(&mut cluster, a, new);
+    wait(&mut cluster, &[new], "AUTH pw; CLUSTER NODES", "8192-16383");
+    for node in [a, b, new] {
+        let nodes = reply(&cluster, node, "AUTH pw; CLUSTER NODES");
+        assert!(
+            !nodes.contains(&cluster.id(stranger).to_string()),
+            "{nodes}"
+        );
+    }
+}
+
+#[test]
 fn a_running_server_closes_its_bus_when_it_gets_a_password() {
     let (mut cluster, all @ [a, _, witness]) = Cluster::durable_server();
     check(&cluster, &[a], "CONFIG SET requirepass pw", "OK");

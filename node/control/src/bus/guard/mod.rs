@@ -147,6 +147,11 @@ impl Guard {
         lock(&self.state).is_closed
     }
 
+    /// Whether this node has started alone and has yet to join.
+    pub(super) fn is_new(&self) -> bool {
+        lock(&self.state).is_new
+    }
+
     pub(super) fn stance(&self) -> Stance {
         lock(&self.state).stance
     }
