@@ -142,19 +142,11 @@ fn pexpireat(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 /// Returns the reply value of the `TTL` family for the expiry time `at_ms`.
-///
-/// A relative TTL excludes the [margin](Engine::set_ttl_margin), which would otherwise add up each
-/// time that a client reads a TTL and sets it again. The margin alone never takes it below a second.
-pub(crate) fn time_left(
-    call: &Call<'_>,
-    (at_ms, margin_ms): (u64, u64),
-    seconds: bool,
-    absolute: bool,
-) -> i64 {
-    let left_ms = at_ms.saturating_sub(call.now_ms);
-    let ms = match absolute {
-        true => at_ms,
-        false => left_ms.saturating_sub(margin_ms).max(left_ms.min(1000)),
+pub(crate) fn time_left(call: &Call<'_>, at_ms: u64, seconds: bool, absolute: bool) -> i64 {
+    let ms = if absolute {
+        at_ms
+    } else {
+        at_ms.saturating_sub(call.now_ms)
     };
     (if seconds {
         ms.saturating_add(500) / 1000
@@ -168,7 +160,7 @@ fn reply_ttl(engine: &mut Engine, call: &mut Call<'_>, seconds: bool, absolute: 
     let answer = match engine.asked(call, call.arg(1)).map(|e| e.expiry()) {
         None => -2,
         Some(None) => -1,
-        Some(Some(at)) => time_left(call, (at, engine.ttl_margin_ms()), seconds, absolute),
+        Some(Some(at)) => time_left(call, at, seconds, absolute),
     };
     call.reply_int(answer);
     DONE

@@ -309,7 +309,6 @@ fn reply_ttl(engine: &mut Engine, call: &mut Call<'_>, seconds: bool, absolute: 
         fields => fields?,
     };
     let now = fields_now(call);
-    let margin_ms = engine.ttl_margin_ms();
     let rounds_up = seconds && engine.config().names_redis;
     let hash = engine.read::<HashValue>(call, call.arg(1))?;
     call.reply_array(fields.len());
@@ -318,9 +317,9 @@ fn reply_ttl(engine: &mut Engine, call: &mut Call<'_>, seconds: bool, absolute: 
             None => ABSENT,
             Some(NO_EXPIRY) => NONE,
             Some(at) if rounds_up => {
-                time_left(call, (at, margin_ms), false, absolute).saturating_add(999) / 1000
+                time_left(call, at, false, absolute).saturating_add(999) / 1000
             }
-            Some(at) => time_left(call, (at, margin_ms), seconds, absolute),
+            Some(at) => time_left(call, at, seconds, absolute),
         };
         call.reply_int(answer);
     }
