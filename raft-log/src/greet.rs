@@ -78,7 +78,7 @@ impl Introductions {
     }
 }
 
-enum Answer {
+pub enum Answer {
     Met,
     Removed,
     Superseded,
@@ -236,7 +236,7 @@ async fn learn_secret(core: &Arc<Core>, via: &[NodeId]) {
 }
 
 /// Greets one member. If there is no response, the cached connection is dropped.
-async fn one(core: &Arc<Core>, id: MemberId, name: NodeId) -> (MemberId, Answer) {
+pub async fn one(core: &Core, id: MemberId, name: NodeId) -> (MemberId, Answer) {
     let answer = greeted(core, id, name).await;
     if matches!(answer, Answer::Silent) {
         core.context.kept.forget(&id);

@@ -366,6 +366,10 @@ impl Core {
         replaced: Option<MemberId>,
         mut draft: Draft,
     ) -> Result<(), ChangeError> {
+        // Read the new voter's clock, which must count as soon as it votes.
+        if let Some(name) = self.membership().get_node(&learner).map(|it| it.name) {
+            crate::greet::one(self, learner, name).await;
+        }
         draft.voters.insert(learner);
         if let Some(replaced) = replaced {
             self.check_authority()?;
@@ -373,6 +377,7 @@ impl Core {
         }
         let promoted = self.promote(learner, draft).await;
         self.cuts().joining = None;
+        self.compare_clocks();
         promoted?;
         let (shard, node) = (self.config.shard, self.name_of(&learner));
         let Some(replaced) = replaced else {

@@ -395,7 +395,8 @@ fn clock(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
                 "the clock of {} is {seconds:.1} s {side} the other voters",
                 node.name
             ),
-            "Correct it, for example with NTP. A second wrong clock can make keys expire early.",
+            "Correct it, for example with NTP. A second wrong clock can make keys expire early. If \
+             only two voters respond, either may be wrong, and new TTLs last that much longer.",
         )
     })
 }

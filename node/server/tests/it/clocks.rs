@@ -166,7 +166,7 @@ fn a_change_of_two_clocks_is_followed_and_commit_times_do_not_decrease() {
 fn the_wrong_clock_of_a_founder_sets_no_commit_time() {
     let (mut cluster, [primary, ..]) = server(1);
     let first = info(&mut cluster.client(primary)).last;
-    assert_eq!(lock(&mut cluster, "lock"), 0);
+    cluster.wait("the third clock to decide", |it| lock(it, "lock") == 0);
     let primary = cluster.primary();
     let records = records_after(&mut cluster.client(primary), first);
     let time_ms = records.last().and_then(|it| it.time_ms).expect("a write");
