@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use super::survey::{BARRIER, HELD};
 use super::view::{NewShard, OldNode, Presence, View};
 use holdfast_ids::{SLOTS, SlotSet};
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -141,10 +142,12 @@ fn none_held(view: &View) -> Stage {
     let taker = view.new.iter().find(may_have_slots);
     wait(taker.filter(|_| old.serves()).map(|shard| {
         let advice = match shard.primary.is_empty() {
-            true => {
-                ". Start its nodes. Only if it is lost for good, run CLIENT UNPAUSE on the old node"
-            }
-            false => "",
+            true => format!(
+                ". Start its nodes. Only if it is lost for good, run CLIENT UNPAUSE on the old \
+                 node, and lower its {BARRIER} by {} with CONFIG SET",
+                HELD.start
+            ),
+            false => String::new(),
         };
         format!(
             "writes to {} stay paused, because the shard of {} may have taken its slots{advice}",
