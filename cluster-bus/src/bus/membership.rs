@@ -320,7 +320,7 @@ impl Bus {
     }
 
     /// Removes the nodes that `is_stranger` selects, with their slots. Unlike a forgotten node, such
-    /// a node can be learned again at once, and no other node is told.
+    /// a node can be learned again at once, and other nodes are not notified.
     pub fn drop_strangers(&mut self, is_stranger: impl Fn(NodeId) -> bool, now: Now) {
         let strangers: Vec<NodeId> = self.other_ids().filter(|it| is_stranger(*it)).collect();
         for node in strangers {

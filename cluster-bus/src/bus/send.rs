@@ -169,10 +169,19 @@ impl Bus {
         self.push(link_id, kind, packet);
     }
 
+    /// Sets whether messages omit the other nodes, because this node cannot vouch for them. A node
+    /// with slots gossips regardless, because it may be the one through which a cluster forms.
+    pub fn withhold_gossip(&mut self, withholds: bool) {
+        self.ticks.withholds_gossip = withholds;
+    }
+
     /// Selects the nodes to gossip about: a tenth of all nodes by default, but at least three,
     /// starting at a random index. All suspected nodes are added, so that failure reports spread
     /// quickly.
     fn pick_gossip(&mut self, to: Option<Ix>) -> Vec<Ix> {
+        if self.ticks.withholds_gossip && self.my().slot_count == 0 {
+            return Vec::new();
+        }
         let places = self.table.places();
         let wanted = (places.len() * usize::from(self.cfg.gossip_percent) / 100)
             .max(GOSSIP_MIN)

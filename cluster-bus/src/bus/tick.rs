@@ -37,6 +37,8 @@ pub(super) struct Ticks {
     /// pending.
     news_due: u64,
     pub(super) suspects: usize,
+    /// See [`Bus::withhold_gossip`].
+    pub(super) withholds_gossip: bool,
 }
 
 impl Bus {

@@ -6,6 +6,7 @@ use super::{Accepted, BusNode};
 use holdfast_cluster_bus::{LinkId, wire};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::RaftServer;
+use holdfast_raft_log::node_channel::Keyring;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::warn;
@@ -150,8 +151,10 @@ impl BusNode {
             }
         });
         let is_closed = guard.is_closed();
+        // A new node accepts strangers, whose addresses and slots must not reach its cluster.
+        let has_password = Keyring::has_password(&*guard);
+        self.bus.withhold_gossip(guard.is_new() && has_password);
         if was_new && !was_closed && is_closed {
-            // Anyone could meet this node so far. It must not pass on what they have claimed.
             self.bus.drop_strangers(|it| !guard.has_ticket(it), now);
         }
         if was_closed && !is_closed {

@@ -64,7 +64,7 @@ pub fn outage(
         .members
         .iter()
         .find(|it| Some(it.node) == status.leader);
-    // A node whose log is stalled does not hear of the quorum through Raft, only in greetings.
+    // A node whose log is stalled learns of the quorum only from greetings, not through Raft.
     let is_led =
         status.stalled.is_some() && leader.is_some_and(|it| status.condition_of(it).is_ready());
     let is_cut_off = (status.is_cut_off || is_waited_out && !status.is_followed) && !is_led;

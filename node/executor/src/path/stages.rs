@@ -335,7 +335,7 @@ impl Executor {
         Break(())
     }
 
-    /// Rejects a client that has not logged in. A proxy is told where it can do so in a tunnel.
+    /// Rejects a client that has not logged in. The reply to a proxy names the address for a tunnel.
     #[cold]
     fn end_unauthenticated(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
         let core = &self.core;

@@ -103,6 +103,10 @@ fn a_closed_bus_admits_only_the_password_and_invited_nodes() {
 
 #[test]
 fn a_new_node_brings_no_stranger_into_a_closed_cluster() {
+    [true, false].into_iter().for_each(join_after_a_stranger);
+}
+
+fn join_after_a_stranger(is_invited: bool) {
     let mut cluster = Cluster::new();
     let [a, b, new] = [(); 3].map(|()| cluster.add_node(&["durability quorum", "requirepass pw"]));
     let stranger = cluster.add_node(&[]);
@@ -117,7 +121,10 @@ fn a_new_node_brings_no_stranger_into_a_closed_cluster() {
     cluster.client(stranger).ok(&command);
     wait(&mut cluster, &[new], "AUTH pw; CLUSTER NODES", "0-16383");
 
-    meet(&mut cluster, a, new);
+    match is_invited {
+        true => meet(&mut cluster, a, new),
+        false => meet(&mut cluster, new, a),
+    }
     wait(&mut cluster, &[new], "AUTH pw; CLUSTER NODES", "8192-16383");
     for node in [a, b, new] {
         let nodes = reply(&cluster, node, "AUTH pw; CLUSTER NODES");
