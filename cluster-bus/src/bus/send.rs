@@ -169,8 +169,7 @@ impl Bus {
         self.push(link_id, kind, packet);
     }
 
-    /// Sets whether messages omit the other nodes, because this node cannot vouch for them. A node
-    /// with slots gossips regardless, because it may be the one through which a cluster forms.
+    /// Sets whether messages omit the other nodes, because this node cannot vouch for them.
     pub fn withhold_gossip(&mut self, withholds: bool) {
         self.ticks.withholds_gossip = withholds;
     }
@@ -179,7 +178,7 @@ impl Bus {
     /// starting at a random index. All suspected nodes are added, so that failure reports spread
     /// quickly.
     fn pick_gossip(&mut self, to: Option<Ix>) -> Vec<Ix> {
-        if self.ticks.withholds_gossip && self.my().slot_count == 0 {
+        if self.ticks.withholds_gossip {
             return Vec::new();
         }
         let places = self.table.places();

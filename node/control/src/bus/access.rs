@@ -6,7 +6,6 @@ use super::{Accepted, BusNode};
 use holdfast_cluster_bus::{LinkId, wire};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::RaftServer;
-use holdfast_raft_log::node_channel::Keyring;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::warn;
@@ -108,6 +107,16 @@ impl BusNode {
         if let (Access::Authenticated(..), Some(guard)) = (access, &self.guard) {
             self.send(id, link::stance_frame(guard.stance()));
         }
+        self.review_gossip();
+    }
+
+    /// A new node accepts strangers. It names no node until it knows whether the peer on its first
+    /// authenticated link is closed, in which case it forgets them.
+    fn review_gossip(&mut self) {
+        let is_new = self.guard.as_ref().is_some_and(|guard| guard.is_new());
+        let mut links = self.links.values();
+        let withholds = is_new && links.any(|it| matches!(it.access, Access::Authenticated(..)));
+        self.bus.withhold_gossip(withholds);
     }
 
     /// Admits the node that has answered an operator's `CLUSTER MEET` without authenticating. Call
@@ -151,9 +160,7 @@ impl BusNode {
             }
         });
         let is_closed = guard.is_closed();
-        // A new node accepts strangers, whose addresses and slots must not reach its cluster.
-        let has_password = Keyring::has_password(&*guard);
-        self.bus.withhold_gossip(guard.is_new() && has_password);
+        self.review_gossip();
         if was_new && !was_closed && is_closed {
             self.bus.drop_strangers(|it| !guard.has_ticket(it), now);
         }
