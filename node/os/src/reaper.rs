@@ -34,6 +34,8 @@ impl ReaperThread {
             .spawn(move || {
                 for value in values {
                     drop(value);
+                    // This thread allocates nothing, so cached blocks would only keep their pages.
+                    holdfast_heap::flush_thread_cache();
                     left.fetch_sub(1, Ordering::Relaxed);
                 }
             })

@@ -1,4 +1,4 @@
-//! Scheduling priority, allocator tuning, and the CPU time of the process.
+//! Scheduling priority, huge pages, and the CPU time of the process.
 
 /// Raises the scheduling priority of the calling thread and the threads that it spawns, if
 /// permitted (`CAP_SYS_NICE`, or systemd's `LimitNICE`).
@@ -14,25 +14,6 @@ pub fn raise_priority() {
         if let Ok(nice) = getpriority_process(None) {
             // Ignore a failure, since most processes lack the privilege.
             let _ = setpriority_process(None, nice - EARLIER);
-        }
-    }
-}
-
-/// Makes glibc use a single arena and return large blocks to the system as soon as they are freed.
-/// Must run before other threads start.
-///
-/// A witness holds little data at any time, but every entry passes through it. By default glibc
-/// retains freed memory in per-thread arenas and keeps raising its mmap threshold. With three
-/// shards under bulk writes, these settings reduce a witness from 41 MiB to 24 MiB.
-pub fn return_memory() {
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    {
-        const BYTES: libc::c_int = 128 << 10;
-        // SAFETY: the calls take no pointers, and an unsupported option has no effect.
-        unsafe {
-            libc::mallopt(libc::M_ARENA_MAX, 1);
-            libc::mallopt(libc::M_MMAP_THRESHOLD, BYTES);
-            libc::mallopt(libc::M_TRIM_THRESHOLD, BYTES);
         }
     }
 }

@@ -62,7 +62,11 @@ impl Host for StdHost {
     }
 
     fn used_memory(&self) -> u64 {
-        holdfast_os::memory::used() as u64
+        holdfast_heap::used_bytes() as u64
+    }
+
+    fn owns_heap(&self) -> bool {
+        true
     }
 
     fn thread_cpu_us(&self) -> u64 {

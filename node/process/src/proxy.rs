@@ -10,7 +10,7 @@ use holdfast_control::proxy::{self, Login, Parts};
 use holdfast_executor::config::{Config, read_passwords};
 use holdfast_executor::mailbox::{ControlInbox, ToExecutor, control_queue};
 use holdfast_net::tls::Tls;
-use holdfast_os::resources::{refuse_huge_pages, return_memory};
+use holdfast_os::resources::refuse_huge_pages;
 use holdfast_os::{file_limit, runtime_files};
 use holdfast_raft_log::Credentials;
 use std::io;
@@ -70,7 +70,6 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
     logging::abort_on_panic();
     file_limit::raise(&mut config);
     refuse_huge_pages();
-    return_memory();
     holdfast_engine::hash_with_secret(rand::random());
     let (tls, clock) = (Tls::default(), Clock::default());
     tls.put(Tls::prepare(&config).map_err(io::Error::other)?);

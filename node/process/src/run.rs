@@ -14,7 +14,7 @@ use holdfast_os::affinity::{self, Part};
 use holdfast_os::locks::{lock_dir, mark_in_use};
 use holdfast_os::oom_score::OomScore;
 use holdfast_os::proc_title::ProcTitle;
-use holdfast_os::resources::{refuse_huge_pages, return_memory};
+use holdfast_os::resources::refuse_huge_pages;
 use holdfast_os::supervised::Manager;
 use holdfast_os::{collation, file_limit, runtime_files, umask};
 use std::ffi::OsString;
@@ -200,9 +200,6 @@ fn start(
     file_limit::raise(&mut config);
     if config.yes("disable-thp") {
         refuse_huge_pages();
-    }
-    if config.yes("witness") {
-        return_memory();
     }
     make_dir(&config.dir()).map_err(|e| {
         io::Error::new(

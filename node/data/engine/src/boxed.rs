@@ -1,6 +1,6 @@
 //! Support for value types that are defined, with their commands, in separate crates.
 //!
-//! Such a crate implements [`Content`] and [`BoxedType`] for its type and registers a [`Module`]
+//! Such a crate implements [`Content`], [`Relocate`] and [`BoxedType`], and registers a [`Module`]
 //! with [`register_module!`](crate::register_module). Registration happens at link time, so
 //! `use holdfast_example_type as _;` is enough to make the type and its commands available from
 //! startup. The keyspace, persistence, replication and tests treat them like built-in types.
@@ -21,9 +21,10 @@ use crate::call::Call;
 use crate::engine::Engine;
 use crate::spec::Command;
 use crate::value::{Content, DataType, Type, Value, ValueMut, ValueRef};
+use holdfast_heap::{Mover, Relocate};
 
 /// A value type defined outside the engine. Values are copied with `clone`.
-pub trait BoxedType: Content + Clone + Debug + Send + Sync + 'static {
+pub trait BoxedType: Content + Relocate + Clone + Debug + Send + Sync + 'static {
     /// The type name, matching that of the equivalent Valkey or Redis module type. Exactly nine
     /// letters, digits, `-` or `_`.
     const NAME: &'static str;
@@ -160,6 +161,11 @@ impl<T: BoxedType> BoxedValue for T {
 
     fn copy(&self) -> Box<dyn BoxedValue> {
         Box::new(self.clone())
+    }
+
+    fn relocated(mut self: Box<Self>, mover: &mut Mover) -> Box<dyn BoxedValue> {
+        Relocate::relocate(&mut self, mover);
+        self
     }
 
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {

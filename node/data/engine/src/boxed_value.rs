@@ -5,6 +5,7 @@ use std::any::Any;
 use std::fmt::Debug;
 
 use crate::types::content::Content;
+use holdfast_heap::Mover;
 
 /// A value of any [`BoxedType`](crate::boxed::BoxedType).
 pub trait BoxedValue: Content + Any + Debug + Send + Sync {
@@ -15,6 +16,9 @@ pub trait BoxedValue: Content + Any + Debug + Send + Sync {
     fn version(&self) -> u16;
 
     fn copy(&self) -> Box<dyn BoxedValue>;
+
+    /// Moves the allocations that `mover` selects, including the box.
+    fn relocated(self: Box<Self>, mover: &mut Mover) -> Box<dyn BoxedValue>;
 
     /// See [`BoxedType::save`](crate::boxed::BoxedType::save).
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize>;

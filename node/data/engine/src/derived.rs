@@ -482,6 +482,10 @@ impl BoxedValue for Discarded {
         Box::new(self.clone())
     }
 
+    fn relocated(self: Box<Self>, _: &mut holdfast_heap::Mover) -> Box<dyn BoxedValue> {
+        self
+    }
+
     fn save_part(&self, _: usize, _: &mut dyn SaveItems) -> Option<usize> {
         None
     }

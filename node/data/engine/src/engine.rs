@@ -301,14 +301,9 @@ impl Engine {
         tables.map(|t| t.overhead_bytes()).sum()
     }
 
-    /// Returns the bytes of slab memory that are allocated but unused.
+    /// Returns the unallocated bytes of the slab pages in use, whether or not they are resident.
     pub fn unused_bytes(&self) -> usize {
         self.slabs.free_bytes()
-    }
-
-    /// Returns unused memory to the allocator (`MEMORY PURGE`).
-    pub fn purge_memory(&mut self) {
-        self.slabs.purge();
     }
 
     /// Returns the counters accumulated since startup or the last reset.

@@ -10,9 +10,9 @@ mod insert;
 use crate::evict::AccessNote;
 use crate::keyspace::entry::{INLINE_MAX, NEVER};
 use crate::keyspace::hash::KeyHasher;
-use crate::keyspace::slabs::Mapping;
 use crate::keyspace::{Place, place};
 use crate::value::{StrValue, Type, Value, ValueRef};
+use holdfast_heap::Chunk;
 use holdfast_resp::parse_i64;
 
 /// Computes the slot and hash of keys for a specific engine. Can be sent to another thread.
@@ -60,7 +60,7 @@ pub struct LoadBatch {
     bytes: Vec<u8>,
     keys: Vec<LoadKey>,
     /// Memory that the engine takes when it needs more; see [`LoadBatch::prefault`].
-    memory: Option<Mapping>,
+    memory: Option<Chunk>,
     /// Whether the engine that last loaded this batch is large enough to use `memory`.
     wants_memory: bool,
 }
@@ -94,7 +94,7 @@ impl LoadBatch {
     /// reused in a large load.
     pub fn prefault(&mut self) {
         if self.wants_memory && self.memory.is_none() {
-            self.memory = Some(Mapping::new(true));
+            self.memory = Chunk::populated();
         }
     }
 

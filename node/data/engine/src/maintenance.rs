@@ -1,5 +1,5 @@
-//! Incremental work between commands: active expiry, defragmentation, lazy freeing, snapshots, and
-//! operations on whole slots.
+//! Incremental work between commands: active expiry, lazy freeing, snapshots, and operations on
+//! whole slots.
 
 use crate::call::Call;
 use crate::digest::ValueDigest;
@@ -16,49 +16,14 @@ use crate::slots::{SlotFilter, key_slot};
 use crate::snapshot::{SnapshotId, SnapshotProgress, SnapshotSink};
 use crate::types::hash_value::ALL_FIELDS;
 use crate::types::record_table::LATE_MS;
-use crate::types::{HashValue, SetValue, ZsetValue};
+use crate::types::{HashValue, ZsetValue};
 use crate::value::{Type, Value, ValueMut, ValueRef};
 use holdfast_ids::SlotSet;
-
-/// Maximum number of pages returned to the OS per step.
-const PAGES_AT_ONCE: usize = 8;
 
 /// Maximum number of large values passed to the reaper per step.
 const REAPED_AT_ONCE: usize = 100;
 
 impl Engine {
-    /// Starts a defragmentation run unless one is in progress.
-    pub fn defrag_begin(&mut self) {
-        self.defrag.get_or_insert_default();
-    }
-
-    /// Returns whether a defragmentation run is in progress.
-    pub fn is_defragging(&self) -> bool {
-        self.defrag.is_some()
-    }
-
-    /// Stops the defragmentation run early. Allocations that were already moved stay in their new
-    /// location.
-    pub fn defrag_end(&mut self) {
-        if let Some(run) = &mut self.defrag {
-            run.end();
-        }
-    }
-
-    /// Performs one defragmentation step. Returns whether work remains.
-    pub fn defrag_step(&mut self) -> bool {
-        let Some(run) = &mut self.defrag else {
-            return false;
-        };
-        let mut moved = (0, 0);
-        if !run.step(&mut self.dbs, &mut self.slabs, &mut moved) {
-            self.defrag = None;
-        }
-        self.stats.defrag_moved += moved.0;
-        self.stats.defrag_left += moved.1;
-        self.defrag.is_some()
-    }
-
     /// Returns whether all databases are empty.
     pub fn is_empty(&self) -> bool {
         self.dbs.iter().all(|space| space.len() == 0)
@@ -329,9 +294,8 @@ impl Engine {
     /// Frees about `budget` keys or elements of flushed data and deleted large values. Returns
     /// whether work remains.
     pub fn free_step(&mut self, budget: usize) -> bool {
-        let more_pages = self.slabs.give_back_some(PAGES_AT_ONCE);
         let more_evicted = self.free_evicted(budget.max(1));
-        self.free_garbage(budget) || more_evicted || more_pages
+        self.free_garbage(budget) || more_evicted
     }
 
     fn free_garbage(&mut self, budget: usize) -> bool {
@@ -711,7 +675,7 @@ impl Engine {
     pub fn describe_table(&self, db: u16, key: &[u8]) -> Option<String> {
         let place = place(self.hasher, self.config.cluster, None, key);
         match self.dbs.get(usize::from(db))?.find(place, key)?.value() {
-            ValueRef::Set(SetValue::Table(table)) => Some(table.describe()),
+            ValueRef::Set(set) => set.describe_table(),
             ValueRef::Zset(ZsetValue::Ordered(ordered)) => Some(ordered.describe_table()),
             _ => None,
         }

@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 
+use holdfast_heap::{Mover, Relocate};
 use holdfast_resp::number::IntText;
 use holdfast_resp::{format_i64, parse_i64};
 
@@ -201,6 +202,23 @@ impl Value {
         match self {
             Value::Hash(hash) => hash.drop_expired(now_ms) == 0 || !hash.is_empty(),
             _ => true,
+        }
+    }
+
+    /// Moves the allocations that `mover` selects.
+    pub(crate) fn relocated(mut self, mover: &mut Mover) -> Value {
+        match &mut self {
+            Value::Str(StrValue::Int(_)) | Value::Boxed(_) => {}
+            Value::Str(StrValue::Bytes(v)) => v.relocate(mover),
+            Value::List(v) => v.relocate(mover),
+            Value::Set(v) => v.relocate(mover),
+            Value::Zset(v) => v.relocate(mover),
+            Value::Hash(v) => v.relocate(mover),
+            Value::Stream(v) => v.relocate(mover),
+        }
+        match self {
+            Value::Boxed(v) => Value::Boxed(v.relocated(mover)),
+            other => other,
         }
     }
 

@@ -533,7 +533,7 @@ fn start(
                 (kind::HASH | kind::HASH_2 | kind::HASH_METADATA, _) => {
                     let mut hash = HashValue::new();
                     if kind != kind::HASH || count > limits.hash_entries {
-                        hash.make_table(count);
+                        hash.leave_listpack(count, limits);
                     }
                     Err(Decoder::Hash {
                         left,

@@ -93,22 +93,41 @@ pub(crate) fn kind_of(v: ValueRef<'_>, version: RdbVersion) -> u8 {
     match v {
         ValueRef::Str(_) => kind::STRING,
         ValueRef::List(_) => kind::LIST_QUICKLIST_2,
-        ValueRef::Hash(HashValue::Pack(_)) => kind::HASH_LISTPACK,
-        ValueRef::Hash(HashValue::Table(t)) if t.expiring_len() > 0 => match version {
+        ValueRef::Hash(hash) if hash.as_listpack().is_some() => kind::HASH_LISTPACK,
+        ValueRef::Hash(hash) if hash.has_expiring() => match version {
             RdbVersion::V12 | RdbVersion::V14 => kind::HASH_METADATA,
             _ => kind::HASH_2,
         },
-        ValueRef::Hash(HashValue::Table(_)) => kind::HASH,
+        ValueRef::Hash(_) => kind::HASH,
         ValueRef::Set(SetValue::Ints(_)) => kind::SET_INTSET,
-        ValueRef::Set(SetValue::Pack(_)) if is_old => kind::SET,
-        ValueRef::Set(SetValue::Pack(_)) => kind::SET_LISTPACK,
-        ValueRef::Set(SetValue::Table(_)) => kind::SET,
+        ValueRef::Set(set) if set.as_listpack().is_some() && !is_old => kind::SET_LISTPACK,
+        ValueRef::Set(_) => kind::SET,
         ValueRef::Zset(ZsetValue::Pack(_)) => kind::ZSET_LISTPACK,
         ValueRef::Zset(ZsetValue::Ordered(_)) => kind::ZSET_2,
         ValueRef::Stream(_) if version == RdbVersion::V14 => kind::STREAM_LISTPACKS_5,
         ValueRef::Stream(_) if is_old => kind::STREAM_LISTPACKS_2,
         ValueRef::Stream(_) => kind::STREAM_LISTPACKS_3,
         ValueRef::Boxed(_) => kind::MODULE_2,
+    }
+}
+
+/// Appends what precedes the fields of a hash that is not written as a listpack.
+fn hash_header(out: &mut Draft, kind: u8, fields: usize) {
+    if kind == kind::HASH_METADATA {
+        out.extend_from_slice(&0u64.to_le_bytes());
+    }
+    length(out, fields as u64);
+}
+
+fn hash_field(out: &mut Draft, kind: u8, field: &[u8], value: &[u8], expire_at_ms: u64) {
+    if kind == kind::HASH_METADATA {
+        length(out, redis_offset(expire_at_ms));
+    }
+    string(out, field);
+    string(out, value);
+    if kind == kind::HASH_2 {
+        // In milliseconds. All ones (-1) means no expiry, as in memory.
+        out.extend_from_slice(&expire_at_ms.to_le_bytes());
     }
 }
 
@@ -172,7 +191,20 @@ pub(crate) fn piece(
                 raw_string(out, &bytes);
             }
         }
-        ValueRef::Set(SetValue::Pack(lp)) if version == RdbVersion::V10 => {
+        ValueRef::Hash(hash @ HashValue::Pack(_)) if hash.as_listpack().is_none() => {
+            let kind = kind_of(v, version);
+            hash_header(out, kind, hash.len());
+            for (field, value, at) in hash.iter() {
+                hash_field(
+                    out,
+                    kind,
+                    field.bytes(&mut None),
+                    value.bytes(&mut None),
+                    at,
+                );
+            }
+        }
+        ValueRef::Set(SetValue::Pack(lp)) if kind_of(v, version) == kind::SET => {
             length(out, lp.len() as u64);
             for member in lp.iter() {
                 string(out, member.bytes(&mut None));
@@ -185,24 +217,13 @@ pub(crate) fn piece(
         ValueRef::Hash(HashValue::Table(t)) => {
             let kind = kind_of(v, version);
             if from == 0 {
-                if kind == kind::HASH_METADATA {
-                    out.extend_from_slice(&0u64.to_le_bytes());
-                }
-                length(out, t.len() as u64);
+                hash_header(out, kind, t.len());
             }
             let start = out.len();
             let mut fields = t.iter_from(from);
             for _ in 0..PIECE_ELEMENTS {
                 let field = fields.next()?;
-                if kind == kind::HASH_METADATA {
-                    length(out, redis_offset(field.expire_at_ms));
-                }
-                string(out, field.key);
-                string(out, field.value);
-                if kind == kind::HASH_2 {
-                    // In milliseconds. All ones (-1) means no expiry, as in memory.
-                    out.extend_from_slice(&field.expire_at_ms.to_le_bytes());
-                }
+                hash_field(out, kind, field.key, field.value, field.expire_at_ms);
                 if out.len() - start > PIECE_BYTES {
                     break;
                 }

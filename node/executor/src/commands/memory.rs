@@ -45,8 +45,10 @@ pub(super) struct Overview {
     /// Memory in use after startup.
     pub startup: u64,
     pub resident: u64,
-    /// Memory obtained from the allocator, including entries that are currently unused.
+    /// `used` plus the unused parts of the allocator's pages, which only defragmentation frees.
     pub allocated: u64,
+    /// `allocated` plus the free memory that the allocator has yet to return to the OS.
+    pub retained: u64,
     /// Buffers of clients other than replicas.
     pub clients: u64,
     /// Buffers of replica connections.
@@ -72,7 +74,11 @@ impl Overview {
     pub fn of(ex: &Executor) -> Overview {
         let resident = ex.core.host.memory().1;
         let used = ex.core.used_memory();
-        let allocated = used + ex.core.engine.unused_bytes() as u64;
+        let (wasted, free) = match ex.core.host.owns_heap() {
+            true => (ex.core.engine.wasted_bytes(), holdfast_heap::free_bytes()),
+            false => (0, 0),
+        };
+        let allocated = used + wasted as u64;
         let (clients, replicas) = (buffers_of(&ex.core, false), buffers_of(&ex.core, true));
         let startup = ex.memory.at_start().min(used);
         let databases = 0..ex.core.engine.config().databases;
@@ -94,6 +100,7 @@ impl Overview {
             startup,
             resident,
             allocated,
+            retained: allocated + free as u64,
             clients,
             replicas,
             backlog,
@@ -178,7 +185,7 @@ fn stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         ("peak.percentage".into(), Ratio(m.peak_percent())),
         ("allocator.allocated".into(), Int(m.used)),
         ("allocator.active".into(), Int(m.allocated)),
-        ("allocator.resident".into(), Int(m.resident)),
+        ("allocator.resident".into(), Int(m.retained)),
         ("allocator.muzzy".into(), Int(0)),
         (
             "allocator-fragmentation.ratio".into(),
@@ -187,14 +194,17 @@ fn stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         ("allocator-fragmentation.bytes".into(), Int(unused)),
         (
             "allocator-rss.ratio".into(),
-            Ratio(m.resident as f64 / m.allocated.max(1) as f64),
+            Ratio(m.retained as f64 / m.allocated.max(1) as f64),
+        ),
+        ("allocator-rss.bytes".into(), Int(m.retained - m.allocated)),
+        (
+            "rss-overhead.ratio".into(),
+            Ratio(m.resident as f64 / m.retained.max(1) as f64),
         ),
         (
-            "allocator-rss.bytes".into(),
-            Int(m.resident.saturating_sub(m.allocated)),
+            "rss-overhead.bytes".into(),
+            Int(m.resident.saturating_sub(m.retained)),
         ),
-        ("rss-overhead.ratio".into(), Ratio(1.0)),
-        ("rss-overhead.bytes".into(), Int(0)),
         ("fragmentation".into(), Ratio(m.fragmentation())),
         ("fragmentation.bytes".into(), Int(spread)),
     ]);
@@ -230,23 +240,26 @@ fn doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
                 diagnose. Come back when it holds some data.\n"
             .into();
     } else {
+        let is_high = |part: u64, whole: u64| part > whole + (whole / 10).max(10 << 20);
         if m.peak * 2 > m.used * 3 {
             text += " * Peak memory: this instance has used more than 150% of its current memory. \
-                 Freed memory may stay resident for a while; MEMORY PURGE releases it to the \
-                 OS.\n\n";
+                 Its memory limit must leave room for such a peak.\n\n";
         }
-        if m.fragmentation() > 1.4 && m.resident - m.used > 10 << 20 {
-            text += " * High resident memory: the process RSS is over 1.4 times the used memory. \
-                 This is expected after a peak; otherwise, values of varying sizes may have left \
-                 sparsely used pages.\n\n";
+        if is_high(m.allocated, m.used) {
+            text +=
+                " * High allocator fragmentation: over 10% of the allocator's pages is unused. ";
+            text += match ex.core.settings.defrag {
+                None => "Set activedefrag yes to compact them.\n\n",
+                Some(_) if ex.defrag.effort() > 0 => "Defragmentation is compacting them.\n\n",
+                Some(_) => {
+                    "Either that is below the active-defrag thresholds, or the pages hold memory \
+                     that cannot move, such as that of search indexes.\n\n"
+                }
+            };
         }
-        if m.allocated as f64 > m.used as f64 * 1.1 && m.allocated - m.used > 10 << 20 {
-            text += " * High allocator fragmentation: over 10% of the memory reserved for entries \
-                 is unused. Set activedefrag yes to compact it.\n\n";
-        }
-        if m.resident as f64 > m.allocated as f64 * 1.1 && m.resident - m.allocated > 10 << 20 {
-            text += " * High allocator RSS overhead: over 10% of the resident memory has been \
-                 freed but not returned to the OS. MEMORY PURGE releases it.\n\n";
+        if is_high(m.retained, m.allocated) {
+            text += " * High allocator RSS overhead: over 10% of the resident memory has just been \
+                 freed. It returns to the OS within seconds, or at once with MEMORY PURGE.\n\n";
         }
         if m.clients > ex.core.conns.len() as u64 * CLIENT_BUFFER_WARN_BYTES {
             text += " * Big client buffers: client buffers average more than 200K. Use CLIENT \
@@ -272,11 +285,12 @@ fn purge(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 fn malloc_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let m = Overview::of(ex);
     let text = format!(
-        "allocated: {}\nin use: {}\nin entries: {}\nfor entries, not in use: {}\nresident: {}\n",
+        "allocated: {}\nin use: {}\nin entries: {}\nin pages, not in use: {}\nfree: {}\nresident: {}\n",
         m.allocated,
         m.used,
         ex.core.engine.entry_bytes(),
-        ex.core.engine.unused_bytes(),
+        m.allocated - m.used,
+        m.retained - m.allocated,
         m.resident,
     );
     let proto: Proto = ex.core.conns[id].proto;

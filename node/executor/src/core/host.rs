@@ -53,6 +53,12 @@ pub trait Host: Send {
         0
     }
 
+    /// Returns whether this executor is the one that compacts the process's heap. The heap's state
+    /// depends on other threads, so a deterministic host must return `false`.
+    fn owns_heap(&self) -> bool {
+        false
+    }
+
     /// Returns the system and user CPU time of the process, in seconds.
     fn cpu_seconds(&self) -> (f64, f64);
 

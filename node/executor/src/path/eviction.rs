@@ -76,7 +76,8 @@ impl Executor {
         if max != self.memory.index_allowance.limit() {
             self.note_usage_for_indexes();
         }
-        if max == 0 || self.core.used_memory() <= max || self.has_room() {
+        let reserved = self.defrag.reserved_bytes();
+        if max == 0 || self.core.used_memory() + reserved <= max || self.has_room() {
             self.memory.set_evicts_more(false);
             self.core.stats.note_full(false, self.core.now.mono_us);
             return true;
@@ -99,8 +100,13 @@ impl Executor {
         max.saturating_add(waiting + notes + self.memory.index_allowance.total_bytes())
     }
 
+    /// Returns the usage down to which keys are evicted.
+    fn eviction_limit(&self) -> u64 {
+        (self.memory_limit()).saturating_sub(self.defrag.reserved_bytes())
+    }
+
     fn has_room(&self) -> bool {
-        self.core.used_memory() <= self.memory_limit()
+        self.core.used_memory() <= self.eviction_limit()
     }
 
     #[cold]
@@ -133,9 +139,9 @@ impl Executor {
         }
         self.memory.index_allowance.refresh(&self.core.engine);
         // Free already deleted data before evicting anything.
-        self.free_down_to(self.memory_limit(), FREE_FIRST);
+        self.free_down_to(self.eviction_limit(), FREE_FIRST);
         let begun = self.core.used_memory();
-        let excess = begun.saturating_sub(self.memory_limit());
+        let excess = begun.saturating_sub(self.eviction_limit());
         let mut freed = 0;
         let mut room = false;
         let mut found = true;
@@ -173,7 +179,8 @@ impl Executor {
         }
         if !found {
             self.free_down_to(self.memory_limit(), FREE_LAST);
-            room = self.has_room();
+            // Waste is a reason to evict, but not to refuse commands.
+            room = self.core.used_memory() <= self.memory_limit();
         }
         self.memory.set_evicts_more(found && !room);
         room || found

@@ -56,7 +56,7 @@ impl Executor {
             at = at.min(self.core.now.mono_ms() + 1);
         }
         if let Some(due) = self.defrag.deadline_ms() {
-            at = at.min(due);
+            at = at.min(due.max(self.core.now.mono_ms()));
         }
         at = at.min(self.upkeep.fields_due_ms());
         if self.upkeep.expires_more()
@@ -369,7 +369,7 @@ impl Executor {
         self.following_cron();
         self.followers_cron();
         self.expire_cycle();
-        self.defrag.plan(&mut self.core);
+        self.defrag.tick(&mut self.core);
         self.core.host.reload_tls(&self.core.config, now);
     }
 

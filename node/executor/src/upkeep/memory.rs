@@ -9,6 +9,9 @@ use tracing::warn;
 /// those that wait for a commit.
 const NOTES_MS: u64 = 10;
 
+/// Interval between readings of the process's memory limit.
+const LIMIT_MS: u64 = 10_000;
+
 /// Memory recently allocated by eviction itself.
 #[derive(Debug, Default)]
 struct EvictionNotes {
@@ -25,7 +28,9 @@ pub struct MemoryUse {
     /// Peak usage in bytes, sampled at the end of a turn ten times per second.
     peak: u64,
     /// The threshold for low-memory warnings when `maxmemory` is not set.
-    watch: Option<Watch>,
+    watch: Watch,
+    /// When the process's memory limit is read again, since a container can be resized.
+    next_limit_ms: u64,
     /// Whether usage exceeded `maxmemory` at the last check by a command.
     is_full: bool,
     /// Whether usage exceeds `maxmemory` and evictable keys remain.
@@ -50,6 +55,11 @@ impl MemoryUse {
     /// Returns the peak observed usage in bytes.
     pub fn peak(&self) -> u64 {
         self.peak
+    }
+
+    /// Returns the memory above which the system kills the process, or 0 if it is unknown.
+    pub(crate) fn process_limit(&self) -> u64 {
+        self.watch.limit
     }
 
     /// Returns whether usage exceeded `maxmemory` at the last check by a command.
@@ -82,10 +92,14 @@ impl MemoryUse {
         let used = core.used_memory();
         self.peak = self.peak.max(used);
         self.index_allowance.refresh(&core.engine);
-        let host = &core.host;
-        let watch = self
-            .watch
-            .get_or_insert_with(|| Watch::new(host.memory_limit()));
+        if core.now.mono_ms() >= self.next_limit_ms {
+            self.next_limit_ms = core.now.mono_ms() + LIMIT_MS;
+            let limit = core.host.memory_limit();
+            if limit != self.watch.limit {
+                self.watch = Watch::new(limit);
+            }
+        }
+        let watch = &mut self.watch;
         if core.settings.memory_bytes_max == 0 && watch.is_due(used) {
             warn!(
                 "This node uses {} of the {} MB of memory available to it, and 'maxmemory' is not \
@@ -123,6 +137,12 @@ struct Watch {
     limit: u64,
     /// Usage in bytes at which the next warning is due.
     next: u64,
+}
+
+impl Default for Watch {
+    fn default() -> Watch {
+        Watch::new(0)
+    }
 }
 
 impl Watch {

@@ -438,3 +438,5 @@ fn help(_: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     lines.iter().for_each(|line| call.reply_simple(line));
     DONE
 }
+
+holdfast_heap::relocate!(Json { document });

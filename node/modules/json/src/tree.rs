@@ -13,6 +13,7 @@ use std::sync::{Arc, LazyLock};
 use crate::number::Number;
 use crate::packed::{self, Plain};
 use crate::text;
+use holdfast_heap::{Mover, Relocate};
 
 /// Maximum size of a packed chunk in bytes. Together with the `Arc` counters, it fills 4 KiB.
 pub(crate) const PIECE: usize = 4080;
@@ -541,5 +542,28 @@ impl PartialEq for Node<'_> {
 impl PartialEq for Document {
     fn eq(&self, other: &Document) -> bool {
         self.root() == other.root()
+    }
+}
+
+holdfast_heap::relocate! {
+    Document { root }
+    Large { parts, firsts, marks }
+}
+
+impl Relocate for Piece {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            Piece::Packed(it) => it.relocate(mover),
+            Piece::Large(it) => it.relocate(mover),
+        }
+    }
+}
+
+impl Relocate for Part {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            Part::Items { bytes, .. } => bytes.relocate(mover),
+            Part::Child { name, large } => mover.parts(&mut [name, large]),
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Aggregation functions, which reduce the samples of a bucket to one value.
 
 use holdfast_engine::boxed::{LoadItems, SaveItems};
+use holdfast_heap::{Mover, Relocate};
 
 use crate::chunk::Sample;
 
@@ -467,5 +468,13 @@ impl Twa {
             count: items.integer()?,
             is_reverse: items.integer()? != 0,
         })
+    }
+}
+
+impl Relocate for Fold {
+    fn relocate(&mut self, mover: &mut Mover) {
+        if let State::Twa(twa) = &mut self.state {
+            mover.move_box(twa);
+        }
     }
 }

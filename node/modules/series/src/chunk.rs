@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use crate::gorilla::Packed;
+use holdfast_heap::{Mover, Relocate};
 
 /// The valid chunk sizes, in bytes.
 pub const SIZES: RangeInclusive<u32> = 48..=1 << 20;
@@ -218,6 +219,17 @@ impl Chunk {
                     samples: second,
                 }
             }
+        }
+    }
+}
+
+holdfast_heap::relocate!(Sample {});
+
+impl Relocate for Chunk {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            Chunk::Packed(it) => it.relocate(mover),
+            Chunk::Plain { samples, .. } => samples.relocate(mover),
         }
     }
 }

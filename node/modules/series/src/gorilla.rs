@@ -426,3 +426,5 @@ impl Packed {
         Ok(chunk)
     }
 }
+
+holdfast_heap::relocate!(Packed { words });

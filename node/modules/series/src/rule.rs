@@ -225,3 +225,5 @@ impl Series {
         changes
     }
 }
+
+holdfast_heap::relocate!(Rule { to, fold });

@@ -380,3 +380,8 @@ impl Content for Series {
         }
     }
 }
+
+holdfast_heap::relocate! {
+    Settings { labels }
+    Series { name, settings, source, rules, chunks }
+}

@@ -219,6 +219,8 @@ impl Chunks {
     }
 }
 
+holdfast_heap::relocate!(Chunks { chunks });
+
 #[cfg(test)]
 mod tests {
     use super::*;

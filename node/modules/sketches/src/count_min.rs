@@ -381,6 +381,8 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
+holdfast_heap::relocate!(CountMin { counters });
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -540,6 +540,11 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
+holdfast_heap::relocate! {
+    TopK { buckets, heap }
+    Entry { item }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -35,3 +35,5 @@ impl Projection {
         self.matrix.chunks(self.input_dims).map(product).collect()
     }
 }
+
+holdfast_heap::relocate!(Projection { matrix });

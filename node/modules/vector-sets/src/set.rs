@@ -8,6 +8,7 @@ use std::sync::Arc;
 use holdfast_engine::Content;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::types::chunked::Chunked;
+use holdfast_heap::{Mover, Relocate};
 use holdfast_vector::{Graph, Metric, Options, Query, Scratch};
 
 use crate::code::{Code, Coding, float_bytes};
@@ -93,6 +94,17 @@ impl VectorSet {
 
     pub fn len(&self) -> usize {
         self.elements.len()
+    }
+
+    /// Moves an element's name, which it shares with `places`.
+    fn relocate_name(&mut self, index: usize, mover: &mut Mover) {
+        let name = &mut self.elements[index].name;
+        if mover.selects(&**name)
+            && let Some(place) = self.places.remove(name)
+        {
+            *name = Arc::from(&**name);
+            self.places.insert(name.clone(), place);
+        }
     }
 
     /// Returns the number of elements that have attributes.
@@ -316,3 +328,27 @@ impl Content for VectorSet {
         }
     }
 }
+
+impl Relocate for VectorSet {
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.each(self.len() + 1, |mover, index| {
+            if index > 0 {
+                return self.relocate_name(index - 1, mover);
+            }
+            // Rebuilding a B-tree is the only way to move its nodes.
+            if self.len() <= COMPACTED_MAX && self.places.values().any(|it| mover.selects(it)) {
+                self.places = self.places.clone();
+            }
+            let VectorSet {
+                projection,
+                graph,
+                elements,
+                indexes,
+                ..
+            } = self;
+            mover.parts(&mut [projection, graph, elements, indexes]);
+        });
+    }
+}
+
+holdfast_heap::relocate!(Element { attributes });

@@ -707,3 +707,11 @@ impl Graph {
 fn squares(vector: &[f32]) -> f32 {
     vector.iter().map(|value| value * value).sum()
 }
+
+holdfast_heap::relocate!(Graph {
+    nodes,
+    uppers,
+    free_uppers,
+    free,
+    tops
+});

@@ -213,3 +213,5 @@ impl<'a> Node<'a> {
         &rest[LINKS..LINKS + len]
     }
 }
+
+holdfast_heap::relocate!(Nodes { blocks });

@@ -21,27 +21,23 @@ pub(crate) struct Pages {
 
 const HUGE: usize = 2 << 20;
 
+/// Applies advice about huge pages to those that fit in the capacity of `lines`.
+fn advise(lines: &Vec<Line>, advice: Advice) {
+    let start = lines.as_ptr().addr();
+    let end = (start + lines.capacity() * size_of::<Line>()) / HUGE * HUGE;
+    let first = lines.as_ptr().map_addr(|at| at.next_multiple_of(HUGE));
+    if first.addr() < end {
+        // SAFETY: the pages belong to this allocation, and the advice does not change their
+        // contents. The call fails harmlessly if huge pages are unavailable.
+        let _ = unsafe { madvise(first.cast_mut().cast(), end - first.addr(), advice) };
+    }
+}
+
 impl Pages {
     /// Creates an empty buffer with capacity for `words` words.
     pub(crate) fn with_capacity(words: usize) -> Pages {
         let lines: Vec<Line> = Vec::with_capacity(words.div_ceil(LINE));
-        let (start, len) = (
-            lines.as_ptr() as usize,
-            lines.capacity() * size_of::<Line>(),
-        );
-        let (first, end) = (start.next_multiple_of(HUGE), (start + len) / HUGE * HUGE);
-        if first < end {
-            let first = lines.as_ptr().wrapping_byte_add(first - start);
-            // SAFETY: the pages belong to this allocation, and the advice does not change their
-            // contents. The call fails harmlessly if huge pages are unavailable.
-            let _ = unsafe {
-                madvise(
-                    first.cast_mut().cast(),
-                    end - first as usize,
-                    Advice::LinuxHugepage,
-                )
-            };
-        }
+        advise(&lines, Advice::LinuxHugepage);
         Pages { lines }
     }
 
@@ -93,4 +89,16 @@ pub(crate) fn prefetch(words: &[u32]) {
     }
     #[cfg(not(target_arch = "x86_64"))]
     let _ = words;
+}
+
+impl Drop for Pages {
+    fn drop(&mut self) {
+        // The allocator reuses the range for blocks that are returned in small units.
+        advise(&self.lines, Advice::LinuxNoHugepage);
+    }
+}
+
+holdfast_heap::relocate! {
+    Line {}
+    Pages { lines }
 }

@@ -1,7 +1,7 @@
 //! The `holdfast-server` binary: the server and the `holdfast` subcommands.
 
 #[global_allocator]
-static ALLOCATOR: holdfast_os::memory::Counting = holdfast_os::memory::Counting;
+static ALLOCATOR: holdfast_heap::Heap = holdfast_heap::Heap;
 
 fn main() -> std::process::ExitCode {
     holdfast_server::main()

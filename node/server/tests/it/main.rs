@@ -47,6 +47,7 @@ mod lost_shards;
 mod maintenance;
 mod make_cluster;
 mod members;
+mod memory;
 mod metrics;
 mod migration;
 mod move_in;

@@ -253,3 +253,5 @@ register_module!(Module {
     types: &[TypeRow::of::<Trail>()],
     commands: &[COMMANDS],
 });
+
+holdfast_heap::relocate!(Trail { label, points });

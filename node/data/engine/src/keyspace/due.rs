@@ -173,6 +173,11 @@ impl DueTree {
     }
 }
 
+holdfast_heap::relocate! {
+    Chunk { due, rows }
+    DueTree { chunks, top }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -59,6 +59,7 @@ pub(crate) use self::value::{FREE_AT_ONCE, INLINE_MAX};
 use super::slabs::{self, EXACT_MAX, PIECE_MAX, Ref, Slabs, piece_bytes};
 use crate::boxed_value::BoxedValue;
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue};
+use holdfast_heap::Mover;
 
 pub(crate) use super::due::NEVER;
 
@@ -515,23 +516,23 @@ impl Entry {
         self.at = moved.at;
     }
 
-    /// Moves the entry to a new allocation if its page is being evacuated. Returns whether it
-    /// moved.
-    pub(super) fn relocate(&mut self, slabs: &mut Slabs) -> bool {
-        if !slabs.is_leaving(self.at) {
-            return false;
-        }
-        // SAFETY: the entry owns its allocation, whose size the slab directory records, and the new
-        // allocation is in the same size class. `self` is borrowed exclusively, so nothing
-        // references the old allocation when it is freed.
+    /// Moves the allocations of the entry and of its value that `mover` selects.
+    pub(super) fn relocate(&mut self, slabs: &mut Slabs, mover: &mut Mover) {
+        // SAFETY: the entry owns its allocation, and `self` is borrowed exclusively, so nothing
+        // references the old one when it is freed.
         unsafe {
-            let (from, bytes) = self.at.piece();
-            let at = slabs.alloc(bytes);
-            ptr::copy_nonoverlapping(from, at.address(), bytes);
-            slabs.free(self.at, bytes);
-            self.at = at;
+            let (address, bytes) = self.at.piece();
+            if mover.selects_at(address, bytes) {
+                self.at = slabs.move_piece(self.at);
+            }
         }
-        true
+        let (base, shape) = self.base_and_shape();
+        if shape.size() > PIECE_MAX && mover.selects_at(base, shape.size()) {
+            self.reshape(slabs, shape, self.expire_at_ms(), shape.payload());
+        }
+        if shape.kind.is_pointing() {
+            self.relocate_value(mover);
+        }
     }
 
     /// Changes the payload to `kind`, reallocating if necessary and keeping its first `keep` bytes.

@@ -5,8 +5,11 @@
 //! therefore do not touch the index. Each slot has its own set, so a slot can be removed without
 //! visiting its keys.
 
+mod pair_set;
+
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(super) use self::pair_set::PairSet;
 use super::Place;
 use super::entry::{Entry, NEVER};
 use crate::value::{ValueMut, ValueRef};
@@ -22,21 +25,24 @@ pub(crate) struct FieldIndex {
 
 /// The index elements of one slot, as `(time, key hash)`.
 #[derive(Default)]
-pub(crate) struct SlotFields(pub(super) BTreeSet<(u64, u64)>);
+pub(crate) struct SlotFields(pub(super) PairSet);
 
 impl SlotFields {
     fn earliest(&self) -> Option<u64> {
-        self.0.first().map(|(at, _)| *at)
+        self.0.first().map(|(at, _)| at)
     }
 
-    /// Removes up to `count` elements, for incremental freeing. Returns whether all `count` were
-    /// removed.
+    /// Frees about `count` elements. Returns `true` if more may remain.
     pub fn pop_some(&mut self, count: usize) -> bool {
-        (0..count).all(|_| self.0.pop_first().is_some())
+        self.0.discard(count)
     }
 }
 
 impl FieldIndex {
+    pub fn pairs_mut(&mut self, slot: u16) -> Option<&mut PairSet> {
+        self.slots.get_mut(&slot).map(|fields| &mut fields.0)
+    }
+
     /// Indexes a hash under `at_ms`. Does nothing for [`NEVER`].
     pub fn insert(&mut self, at_ms: u64, place: Place) {
         if at_ms == NEVER {
@@ -63,7 +69,7 @@ impl FieldIndex {
         let Some(slot) = self.slots.get_mut(&place.slot) else {
             return;
         };
-        if !slot.0.remove(&(at_ms, place.hash)) {
+        if !slot.0.remove((at_ms, place.hash)) {
             return;
         }
         self.len -= 1;
@@ -93,7 +99,7 @@ impl FieldIndex {
         if let Some(at) = taken.earliest() {
             self.first.remove(&(at, slot));
         }
-        self.len -= taken.0.len();
+        self.len -= taken.0.count();
         Some(taken)
     }
 

@@ -18,8 +18,10 @@ use entry::{Entry, NEVER};
 use expiries::Expiries;
 use field_index::{FieldIndex, SlotFields};
 use hash::KeyHasher;
+use holdfast_heap::{Mover, Relocate};
 use holdfast_ids::{SLOTS, SlotSet};
 use slabs::Slabs;
+use smallvec::{SmallVec, smallvec};
 use table::Table;
 use terms::{TermIndex, terms_of};
 
@@ -226,6 +228,29 @@ impl Db {
 
     pub fn table_mut(&mut self, slot: usize) -> Option<&mut Table> {
         self.tables.get_mut(slot)?.as_deref_mut()
+    }
+
+    /// Relocates a slot's table and indexes if `cursor` is `None`, and otherwise the entries at that cursor.
+    /// Returns the next cursor, or `None` after the last.
+    pub fn relocate(
+        &mut self,
+        slot: usize,
+        cursor: Option<u64>,
+        slabs: &mut Slabs,
+        mover: &mut Mover,
+    ) -> Option<u64> {
+        let table = self.tables.get_mut(slot)?.as_mut()?;
+        let Some(cursor) = cursor else {
+            let indexes = [
+                self.fields.pairs_mut(slot as u16),
+                self.terms.pairs_mut(slot as u16),
+            ];
+            let mut parts: SmallVec<[&mut dyn Relocate; 3]> = smallvec![table as _];
+            parts.extend(indexes.into_iter().flatten().map(|it| it as _));
+            mover.parts(&mut parts);
+            return Some(0);
+        };
+        Some(table.relocate_entries(cursor, slabs, mover)).filter(|next| *next != 0)
     }
 
     /// Returns the key hash function.

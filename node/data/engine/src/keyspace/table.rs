@@ -238,5 +238,7 @@ impl Table {
     }
 }
 
+holdfast_heap::relocate!(Table { segments, due });
+
 #[cfg(test)]
 mod tests;

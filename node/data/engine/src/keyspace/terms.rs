@@ -5,12 +5,12 @@
 //! callers must check the values. Each slot has its own set, so a slot can be removed without
 //! visiting its keys.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
 use super::Place;
-use super::field_index::SlotFields;
+use super::field_index::{PairSet, SlotFields};
 use super::hash::KeyHasher;
 use crate::value::ValueRef;
 
@@ -18,7 +18,7 @@ use crate::value::ValueRef;
 #[derive(Default)]
 pub(crate) struct TermIndex {
     /// For each slot, the `(term hash, key hash)` pairs.
-    slots: BTreeMap<u16, BTreeSet<(u64, u64)>>,
+    slots: BTreeMap<u16, PairSet>,
 }
 
 /// A predicate that returns whether a key is visible.
@@ -37,10 +37,16 @@ pub(crate) fn terms_of(hasher: KeyHasher, value: ValueRef<'_>) -> Terms {
 }
 
 impl TermIndex {
+    pub fn pairs_mut(&mut self, slot: u16) -> Option<&mut PairSet> {
+        self.slots.get_mut(&slot)
+    }
+
     pub fn insert(&mut self, terms: &[u64], place: Place) {
         if !terms.is_empty() {
             let slot = self.slots.entry(place.slot).or_default();
-            slot.extend(terms.iter().map(|term| (*term, place.hash)));
+            for term in terms {
+                slot.insert((*term, place.hash));
+            }
         }
     }
 
@@ -52,9 +58,9 @@ impl TermIndex {
             return;
         };
         for term in terms {
-            slot.remove(&(*term, place.hash));
+            slot.remove((*term, place.hash));
         }
-        if slot.is_empty() {
+        if slot.first().is_none() {
             self.slots.remove(&place.slot);
         }
     }
@@ -62,9 +68,9 @@ impl TermIndex {
     /// Returns the locations of all keys with the term hash `term`, possibly with false positives.
     pub fn with(&self, term: u64) -> impl Iterator<Item = Place> {
         self.slots.iter().flat_map(move |(slot, keys)| {
-            let found = keys.range((term, 0)..=(term, u64::MAX));
+            let found = keys.iter_from((term, 0)).take_while(move |it| it.0 == term);
             let slot = *slot;
-            found.map(move |(_, hash)| Place { slot, hash: *hash })
+            found.map(move |(_, hash)| Place { slot, hash })
         })
     }
 

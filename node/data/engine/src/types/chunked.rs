@@ -3,6 +3,8 @@
 
 use std::ops::{Index, IndexMut};
 
+use holdfast_heap::{Mover, Relocate};
+
 /// Number of elements per chunk.
 const CHUNK: usize = 256;
 
@@ -106,6 +108,12 @@ impl<T> IndexMut<usize> for Chunked<T> {
     #[inline]
     fn index_mut(&mut self, at: usize) -> &mut T {
         &mut self.chunks[at / CHUNK][at % CHUNK]
+    }
+}
+
+impl<T: Relocate> Relocate for Chunked<T> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.chunks.relocate(mover);
     }
 }
 

@@ -387,7 +387,7 @@ fn hsetnx(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         .is_some_and(|hash| hash.contains(field, now));
     if !there {
         let hash = engine.write_or_create(call, key, HashValue::new)?;
-        let expires = hash.expiring_len() > 0;
+        let expires = hash.has_expiring();
         let set = hash.put(field, value, FieldTtl::Clear, now, &limits);
         let wanted = hash.needs_expiry_index_update();
         update_expiry_index_if(engine, call, key, wanted);
@@ -432,10 +432,10 @@ pub(super) fn reply_field(call: &mut Call<'_>, hash: Option<&HashValue>, field: 
 
 /// Returns the number of unexpired fields.
 fn live_len(hash: &HashValue, now: u64) -> usize {
-    if hash.expiring_len() == 0 {
-        hash.len()
-    } else {
+    if hash.has_expiring() {
         hash.live(now).count()
+    } else {
+        hash.len()
     }
 }
 
@@ -496,7 +496,7 @@ fn hstrlen(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 /// Returns `true` if any of `fields` has expired but is still stored. Replicas ignore the clock and
 /// would treat it as present.
 fn names_expired(hash: &HashValue, fields: &[&[u8]], now: u64) -> bool {
-    hash.expiring_len() > 0
+    hash.has_expiring()
         && fields.iter().any(|field| {
             hash.expiry(field, ALL_FIELDS)
                 .is_some_and(|expire_at_ms| expire_at_ms < now)
@@ -597,10 +597,10 @@ fn read_old(engine: &mut Engine, call: &mut Call<'_>) -> Result<Old, CmdError> {
     Ok(Old {
         value: hash.and_then(|h| h.get(field, now)).map(|v| v.to_vec()),
         expire_at_ms: hash
-            .filter(|h| h.expiring_len() > 0)
+            .filter(|h| h.has_expiring())
             .and_then(|h| h.expiry(field, now))
             .unwrap_or(NO_EXPIRY),
-        expires: hash.is_some_and(|h| h.expiring_len() > 0),
+        expires: hash.is_some_and(HashValue::has_expiring),
     })
 }
 
@@ -711,15 +711,16 @@ fn draw_distinct<'h>(hash: &'h HashValue, call: &mut Call<'_>, n: usize) -> Vec<
     if n >= size {
         return live().collect();
     }
-    if let HashValue::Pack(lp) = hash {
+    if let Some(lp) = hash.as_listpack() {
         let picks = args::distinct_indexes(call, size, n);
         return picks
             .into_iter()
             .filter_map(|index| HashValue::pack_at(lp, index))
             .collect();
     }
-    if n > size / 3 {
-        // A large share of the fields is requested: collect all of them and do a partial shuffle.
+    if n > size / 3 || matches!(hash, HashValue::Pack(_)) {
+        // The hash is small, or a large share of it is requested: collect all fields and do a
+        // partial shuffle.
         let mut all: Vec<Field<'h>> = live().collect();
         for i in 0..n.min(all.len()) {
             let other = i + call.rng.index(all.len() - i);

@@ -1,16 +1,23 @@
 //! The value of a hash key: a listpack of alternating fields and values while small, a record table
 //! when large.
 //!
-//! Only the table encoding supports field expiry. An expired field is hidden from clients but stays
-//! stored until an effect deletes it. Methods that read fields for a client take the current time
-//! and skip expired fields. Pass [`ALL_FIELDS`] as the time to include them.
+//! A small hash with a long element or an expiring field is a [packed table](super::packed_table),
+//! in the layout of [`hash_pack`]. Conversions only go from a plain listpack to a packed table to a
+//! record table.
+//!
+//! An expired field is hidden from clients but stays stored until an effect deletes it. Methods
+//! that read fields for a client take the current time and skip expired fields. Pass [`ALL_FIELDS`]
+//! as the time to include them.
 
+use super::hash_pack::{self, FIELDS_MAX};
 use super::limits::TypeLimits;
 use super::listpack::{Elem, Listpack, MAX_BYTES};
 use super::packed::PackedBox;
+use super::packed_table::{self, BYTES_MAX, is_marked};
 use super::record_table::{self, Put, RecordTable};
 use crate::keyspace::due::NEVER;
 use crate::rng::Rng;
+use holdfast_heap::{Mover, Relocate};
 
 /// Sentinel for the current time that makes expired fields visible.
 pub const ALL_FIELDS: u64 = 0;
@@ -21,7 +28,8 @@ pub const NO_EXPIRY: u64 = NEVER;
 /// The value of a hash key. Fields are unique.
 #[derive(Debug, Clone)]
 pub enum HashValue {
-    /// Small encoding: alternating fields and values, in insertion order.
+    /// Fields in insertion order: a plain listpack or a packed table. See
+    /// [`as_listpack`](Self::as_listpack).
     Pack(Listpack),
     Table(PackedBox<RecordTable>),
 }
@@ -54,6 +62,18 @@ fn is_live(expire_at_ms: u64, now_ms: u64) -> bool {
     expire_at_ms >= now_ms
 }
 
+impl FieldTtl {
+    /// Returns the new expiry of a field whose old one is `old` (`None` if the field is new).
+    #[inline]
+    fn applied_to(self, old: Option<u64>, now_ms: u64) -> u64 {
+        match (self, old) {
+            (FieldTtl::At(at), _) => at.min(NEVER - 1),
+            (FieldTtl::Keep, Some(at)) if is_live(at, now_ms) => at,
+            _ => NEVER,
+        }
+    }
+}
+
 impl Default for HashValue {
     fn default() -> Self {
         Self::new()
@@ -82,47 +102,55 @@ impl HashValue {
             n / 2 <= limits.hash_entries && lp.iter().all(|e| e.byte_len() <= limits.hash_value);
         let mut hash = HashValue::Pack(lp);
         if !is_small {
-            hash.make_table(0);
+            hash.leave_listpack(n / 2, limits);
         }
         Ok(hash)
     }
 
+    /// Returns the listpack of alternating fields and values, if the hash has Valkey's `listpack`
+    /// encoding.
+    #[inline]
+    pub fn as_listpack(&self) -> Option<&Listpack> {
+        match self {
+            HashValue::Pack(lp) if !is_marked(lp) => Some(lp),
+            _ => None,
+        }
+    }
+
     /// Returns the name reported by `OBJECT ENCODING`.
     pub fn encoding(&self) -> &'static str {
-        match self {
-            HashValue::Pack(_) => "listpack",
-            HashValue::Table(_) => "hashtable",
-        }
+        self.as_listpack().map_or("hashtable", |_| "listpack")
     }
 
     /// Returns the number of fields, including expired ones.
     pub fn len(&self) -> usize {
         match self {
+            HashValue::Pack(lp) if is_marked(lp) => hash_pack::len(lp),
             HashValue::Pack(lp) => lp.len() / 2,
             HashValue::Table(t) => t.len(),
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        match self {
-            HashValue::Pack(lp) => lp.is_empty(),
-            HashValue::Table(t) => t.is_empty(),
-        }
+        self.as_listpack()
+            .map_or_else(|| self.len() == 0, Listpack::is_empty)
+    }
+
+    /// Returns the value and the expiry time of `field`, unless it is missing or expired.
+    #[inline]
+    fn find(&self, field: &[u8], now_ms: u64) -> Option<(Elem<'_>, u64)> {
+        let found = match self {
+            HashValue::Pack(lp) if is_marked(lp) => hash_pack::get(lp, field)?,
+            HashValue::Pack(lp) => (lp.get(lp.next(lp.find(field, lp.first(), 2)?)?), NEVER),
+            HashValue::Table(t) => t.get(field).map(|r| (Elem::Str(r.value), r.expire_at_ms))?,
+        };
+        is_live(found.1, now_ms).then_some(found)
     }
 
     /// Returns the value of `field`, unless it is missing or expired.
     #[inline]
     pub fn get(&self, field: &[u8], now_ms: u64) -> Option<Elem<'_>> {
-        match self {
-            HashValue::Pack(lp) => {
-                let at = lp.find(field, lp.first(), 2)?;
-                Some(lp.get(lp.next(at)?))
-            }
-            HashValue::Table(t) => t
-                .get(field)
-                .filter(|r| is_live(r.expire_at_ms, now_ms))
-                .map(|r| Elem::Str(r.value)),
-        }
+        self.find(field, now_ms).map(|(value, _)| value)
     }
 
     /// Returns `true` if `field` exists and has not expired.
@@ -133,29 +161,49 @@ impl HashValue {
     /// Returns the expiry time of `field` ([`NO_EXPIRY`] if it has none), or `None` if it is
     /// missing or expired.
     pub fn expiry(&self, field: &[u8], now_ms: u64) -> Option<u64> {
-        match self {
-            HashValue::Pack(lp) => lp.find(field, lp.first(), 2).map(|_| NEVER),
-            HashValue::Table(t) => t
-                .get(field)
-                .map(|r| r.expire_at_ms)
-                .filter(|at| is_live(*at, now_ms)),
-        }
+        self.find(field, now_ms).map(|(_, at)| at)
     }
 
-    /// Converts to the table encoding.
-    pub fn make_table(&mut self, capacity: usize) {
-        if let HashValue::Pack(lp) = self {
-            let mut table = RecordTable::with_capacity(capacity.max(lp.len() / 2));
-            let mut it = lp.iter();
-            while let (Some(f), Some(v)) = (it.next(), it.next()) {
-                table.put(f.bytes(&mut None), v.bytes(&mut None), NEVER);
+    /// Converts to a record table.
+    fn make_table(&mut self, capacity: usize) {
+        if let HashValue::Pack(_) = self {
+            let mut table = RecordTable::with_capacity(capacity.max(self.len()));
+            for (field, value, at) in self.iter() {
+                table.put(field.bytes(&mut None), value.bytes(&mut None), at);
             }
+            table.noted = self.noted();
             *self = HashValue::Table(PackedBox::new(table));
         }
     }
 
-    /// Converts to the table encoding ahead of time if setting `pairs` would exceed the listpack
-    /// limits.
+    /// Converts a plain listpack to a packed table, or to a record table if it is too large.
+    fn pack_table(&mut self) {
+        match self.as_listpack() {
+            Some(lp) if lp.len() / 2 <= FIELDS_MAX && lp.byte_len() <= BYTES_MAX => {
+                *self = HashValue::Pack(hash_pack::new(self.iter()));
+                self.unpack_if_oversized();
+            }
+            Some(_) => self.make_table(0),
+            None => {}
+        }
+    }
+
+    fn unpack_if_oversized(&mut self) {
+        if matches!(self, HashValue::Pack(lp) if is_marked(lp) && hash_pack::is_oversized(lp)) {
+            self.make_table(0);
+        }
+    }
+
+    /// Converts to the `hashtable` encoding, in a form that suits at least `fields` fields.
+    pub fn leave_listpack(&mut self, fields: usize, limits: &TypeLimits) {
+        if fields > limits.hash_entries.min(FIELDS_MAX) {
+            self.make_table(fields);
+        } else {
+            self.pack_table();
+        }
+    }
+
+    /// Converts ahead of time if setting `pairs` would exceed the limits of the current form.
     pub fn prepare<'a>(
         &mut self,
         pairs: impl ExactSizeIterator<Item = &'a [u8]>,
@@ -165,15 +213,19 @@ impl HashValue {
             return;
         };
         let fields = pairs.len() / 2;
-        let mut bytes = 0;
-        let large = fields > limits.hash_entries
-            || pairs.into_iter().any(|s| {
-                bytes += s.len();
-                s.len() > limits.hash_value
-            })
-            || lp.byte_len() + bytes > MAX_BYTES;
-        if large {
+        let lengths = pairs.map(<[u8]>::len);
+        let (bytes, longest) = lengths.fold((0, 0), |(sum, max), n| (sum + n, n.max(max)));
+        let stays_plain = !is_marked(lp)
+            && fields <= limits.hash_entries
+            && longest <= limits.hash_value
+            && lp.byte_len() + bytes <= MAX_BYTES;
+        if stays_plain {
+            return;
+        }
+        if bytes > BYTES_MAX {
             self.make_table(fields);
+        } else {
+            self.leave_listpack(fields, limits);
         }
     }
 
@@ -192,7 +244,9 @@ impl HashValue {
         now_ms: u64,
         limits: &TypeLimits,
     ) -> FieldSet {
-        if let HashValue::Pack(lp) = self {
+        if let HashValue::Pack(lp) = self
+            && !is_marked(lp)
+        {
             let large = field.len() > limits.hash_value
                 || value.len() > limits.hash_value
                 || lp.byte_len() + field.len() + value.len() > MAX_BYTES
@@ -209,16 +263,23 @@ impl HashValue {
                 }
                 return FieldSet::Added;
             }
-            self.make_table(0);
         }
-        let HashValue::Table(table) = self else {
-            unreachable!("hash was just converted to a table");
+        if field.len() + value.len() > BYTES_MAX {
+            self.make_table(0);
+        } else {
+            self.pack_table();
+        }
+        let expiry = |old| ttl.applied_to(old, now_ms);
+        let put = match self {
+            HashValue::Pack(lp) => {
+                let put = hash_pack::put_with(lp, field, value, expiry);
+                if hash_pack::len(lp) > limits.hash_entries || hash_pack::is_oversized(lp) {
+                    self.make_table(0);
+                }
+                put
+            }
+            HashValue::Table(table) => table.put_with(field, value, expiry),
         };
-        let put = table.put_with(field, value, |old| match (ttl, old) {
-            (FieldTtl::At(at), _) => at.min(NEVER - 1),
-            (FieldTtl::Keep, Some(at)) if is_live(at, now_ms) => at,
-            _ => NEVER,
-        });
         match put {
             Put::Added => FieldSet::Added,
             Put::Replaced(at) if is_live(at, now_ms) => FieldSet::Replaced,
@@ -236,53 +297,49 @@ impl HashValue {
         limits: &TypeLimits,
     ) -> bool {
         let (field, value) = record.split_at(field_len);
-        if value.len() > limits.hash_value {
+        if value.len() > limits.hash_value || self.as_listpack().is_none() {
             self.make_table(0);
         }
         let HashValue::Table(table) = self else {
             return self.put(field, value, ttl, ALL_FIELDS, limits) == FieldSet::Added;
         };
-        let expire_at_ms = match ttl {
-            FieldTtl::At(at) => at.min(NEVER - 1),
-            FieldTtl::Keep | FieldTtl::Clear => NEVER,
-        };
+        let expire_at_ms = ttl.applied_to(None, ALL_FIELDS);
         table.put_owned(record, field_len, expire_at_ms) == Put::Added
     }
 
-    /// Sets the expiry of an existing field ([`NO_EXPIRY`] removes it), converting to the table
-    /// encoding if necessary.
+    /// Sets the expiry of an existing field ([`NO_EXPIRY`] removes it), converting to the
+    /// `hashtable` encoding if necessary.
     pub fn set_expiry(&mut self, field: &[u8], expire_at_ms: u64) {
         if expire_at_ms != NEVER {
-            self.make_table(0);
+            self.pack_table();
         }
-        if let HashValue::Table(t) = self {
-            t.set_expiry(field, expire_at_ms);
+        match self {
+            HashValue::Pack(lp) if is_marked(lp) => hash_pack::set_expiry(lp, field, expire_at_ms),
+            HashValue::Pack(_) => {}
+            HashValue::Table(t) => _ = t.set_expiry(field, expire_at_ms),
         }
+        self.unpack_if_oversized();
     }
 
     /// Removes `field` unless it has expired. Returns `true` if it was removed.
     pub fn remove(&mut self, field: &[u8], now_ms: u64) -> bool {
+        if now_ms != ALL_FIELDS && self.has_expiring() && !self.contains(field, now_ms) {
+            return false;
+        }
         match self {
-            HashValue::Pack(lp) => match lp.find(field, lp.first(), 2) {
-                Some(at) => {
-                    lp.remove(at, 2);
-                    true
-                }
-                None => false,
-            },
-            HashValue::Table(t) => {
-                let there = now_ms == ALL_FIELDS
-                    || t.expiring_len() == 0
-                    || t.get(field)
-                        .is_some_and(|r| is_live(r.expire_at_ms, now_ms));
-                there && t.remove(field).is_some()
+            HashValue::Pack(lp) if is_marked(lp) => hash_pack::remove(lp, field),
+            HashValue::Pack(lp) => {
+                let found = lp.find(field, lp.first(), 2);
+                found.map(|at| lp.remove(at, 2)).is_some()
             }
+            HashValue::Table(t) => t.remove(field).is_some(),
         }
     }
 
     /// Removes up to about `max` expired fields and returns their names.
     pub(crate) fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<Box<[u8]>> {
         match self {
+            HashValue::Pack(lp) if is_marked(lp) => hash_pack::take_expired(lp, now_ms, max),
             HashValue::Pack(_) => Vec::new(),
             HashValue::Table(t) => t.take_expired(now_ms, max),
         }
@@ -290,18 +347,15 @@ impl HashValue {
 
     /// Returns `true` if `field` is still stored but has expired.
     pub(crate) fn has_expired(&self, field: &[u8], now_ms: u64) -> bool {
-        match self {
-            HashValue::Pack(_) => false,
-            HashValue::Table(t) => t
-                .get(field)
-                .is_some_and(|r| !is_live(r.expire_at_ms, now_ms)),
-        }
+        let expiry = self.expiry(field, ALL_FIELDS);
+        expiry.is_some_and(|at| !is_live(at, now_ms))
     }
 
     /// Returns expired fields, including those that [`take_expired`](Self::take_expired) would not
     /// remove yet. Examines about `max` fields.
     pub(crate) fn first_expired(&self, now_ms: u64, max: usize) -> Vec<Box<[u8]>> {
         match self {
+            HashValue::Pack(lp) if is_marked(lp) => hash_pack::expiring_before(lp, now_ms, max),
             HashValue::Pack(_) => Vec::new(),
             HashValue::Table(t) => t.expired(now_ms, max),
         }
@@ -309,39 +363,37 @@ impl HashValue {
 
     /// Returns the names of all expired fields.
     pub(crate) fn expired(&self, now_ms: u64) -> Vec<Box<[u8]>> {
-        match self {
-            HashValue::Table(t) if t.expiring_len() > 0 => t
-                .iter()
-                .filter(|r| !is_live(r.expire_at_ms, now_ms))
-                .map(|r| r.key.into())
-                .collect(),
-            _ => Vec::new(),
+        if !self.has_expiring() {
+            return Vec::new();
         }
+        let expired = self.iter().filter(|(.., at)| !is_live(*at, now_ms));
+        expired.map(|(field, ..)| field.to_boxed()).collect()
     }
 
     /// Removes all expired fields and returns their number.
     pub(crate) fn drop_expired(&mut self, now_ms: u64) -> usize {
         let gone = self.expired(now_ms);
-        if let HashValue::Table(t) = self {
-            for field in &gone {
-                t.remove(field);
-            }
+        for field in &gone {
+            self.remove(field, ALL_FIELDS);
         }
         gone.len()
     }
 
-    /// Returns the number of fields that have an expiry, including expired ones.
-    pub fn expiring_len(&self) -> usize {
+    /// Returns `true` if any field has an expiry, even one that has passed.
+    #[inline]
+    pub fn has_expiring(&self) -> bool {
         match self {
-            HashValue::Pack(_) => 0,
-            HashValue::Table(t) => t.expiring_len(),
+            HashValue::Pack(lp) => is_marked(lp) && hash_pack::expiring(lp).next().is_some(),
+            HashValue::Table(t) => t.expiring_len() > 0,
         }
     }
 
     /// Returns the time at which fields are next due for expiry, or [`NO_EXPIRY`] if no field has
     /// one.
+    #[inline]
     pub(crate) fn next_due(&self) -> u64 {
         match self {
+            HashValue::Pack(lp) if is_marked(lp) => hash_pack::next_due(lp),
             HashValue::Pack(_) => NEVER,
             HashValue::Table(t) => t.next_due(),
         }
@@ -349,8 +401,10 @@ impl HashValue {
 
     /// Returns the time under which this hash is registered in the keyspace's field expiry index,
     /// or [`NO_EXPIRY`] if it is not registered.
+    #[inline]
     pub(crate) fn noted(&self) -> u64 {
         match self {
+            HashValue::Pack(lp) if is_marked(lp) => hash_pack::noted(lp),
             HashValue::Pack(_) => NEVER,
             HashValue::Table(t) => t.noted,
         }
@@ -358,8 +412,10 @@ impl HashValue {
 
     /// Sets the value returned by [`noted`](Self::noted).
     pub(crate) fn set_noted(&mut self, at_ms: u64) {
-        if let HashValue::Table(t) = self {
-            t.noted = at_ms;
+        match self {
+            HashValue::Pack(lp) if is_marked(lp) => hash_pack::set_noted(lp, at_ms),
+            HashValue::Pack(_) => {}
+            HashValue::Table(t) => t.noted = at_ms,
         }
     }
 
@@ -367,16 +423,11 @@ impl HashValue {
     /// fields but is not registered, no longer has any, or is due earlier than registered.
     #[inline]
     pub(crate) fn needs_expiry_index_update(&self) -> bool {
-        match self {
-            HashValue::Pack(_) => false,
-            HashValue::Table(t) => {
-                let due = t.next_due();
-                due < t.noted || (due == NEVER && t.noted != NEVER)
-            }
-        }
+        let (due, noted) = (self.next_due(), self.noted());
+        due < noted || (due == NEVER && noted != NEVER)
     }
 
-    /// Returns the field at `index` of a listpack-encoded hash.
+    /// Returns the field at `index` of a plain listpack.
     pub(super) fn pack_at(lp: &Listpack, index: usize) -> Option<Field<'_>> {
         let mut it = lp.iter_from(lp.seek(index.checked_mul(2)?));
         Some((it.next()?, it.next()?, NEVER))
@@ -385,7 +436,10 @@ impl HashValue {
     /// Returns a uniformly random field, which may be expired.
     pub fn random(&self, rng: &mut Rng) -> Option<Field<'_>> {
         match self {
-            HashValue::Pack(lp) => Self::pack_at(lp, rng.index(lp.len() / 2)),
+            HashValue::Pack(lp) if is_marked(lp) => {
+                hash_pack::iter_from(lp, rng.index(self.len())).next()
+            }
+            HashValue::Pack(lp) => Self::pack_at(lp, rng.index(self.len())),
             HashValue::Table(t) => t
                 .random(rng)
                 .map(|r| (Elem::Str(r.key), Elem::Str(r.value), r.expire_at_ms)),
@@ -395,6 +449,7 @@ impl HashValue {
     /// Iterates over all fields, including expired ones.
     pub fn iter(&self) -> Iter<'_> {
         match self {
+            HashValue::Pack(lp) if is_marked(lp) => Iter::PackedTable(hash_pack::iter_from(lp, 0)),
             HashValue::Pack(lp) => Iter::Pack(lp.iter()),
             HashValue::Table(t) => Iter::Table(t.iter()),
         }
@@ -416,6 +471,13 @@ impl HashValue {
         mut report: impl FnMut(Elem<'_>, Elem<'_>),
     ) -> u64 {
         match self {
+            HashValue::Pack(lp) if is_marked(lp) => {
+                let (selects, next) = packed_table::scan_step(cursor, self.len());
+                for (f, v) in self.live(now_ms).filter(|(f, _)| selects(*f)) {
+                    report(f, v);
+                }
+                next
+            }
             HashValue::Pack(_) => {
                 for (f, v, _) in self.iter() {
                     report(f, v);
@@ -450,6 +512,7 @@ impl HashValue {
 pub enum Iter<'a> {
     /// Listpack encoding.
     Pack(super::listpack::Iter<'a>),
+    PackedTable(hash_pack::Iter<'a>),
     /// Table encoding.
     Table(record_table::Iter<'a>),
 }
@@ -461,6 +524,7 @@ impl<'a> Iterator for Iter<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         match self {
             Iter::Pack(it) => Some((it.next()?, it.next()?, NEVER)),
+            Iter::PackedTable(it) => it.next(),
             Iter::Table(it) => it
                 .next()
                 .map(|r| (Elem::Str(r.key), Elem::Str(r.value), r.expire_at_ms)),
@@ -468,76 +532,14 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::collections::BTreeMap;
-
-    #[test]
-    fn behaves_as_a_map_in_both_encodings() {
-        let limits = TypeLimits {
-            hash_entries: 20,
-            ..TypeLimits::default()
-        };
-        let mut seed = 1u64;
-        let mut rnd = |n: u64| {
-            seed = seed
-                .wrapping_mul(6364136223846793005)
-                .wrapping_add(1442695040888963407);
-            (seed >> 33) % n
-        };
-        for range in [15u64, 60] {
-            let (mut hash, mut model) = (HashValue::new(), BTreeMap::new());
-            for _ in 0..5000 {
-                let field = format!("{}", rnd(range)).into_bytes();
-                let value = vec![b'v'; rnd(64) as usize];
-                match rnd(3) {
-                    0 => assert_eq!(hash.remove(&field, 0), model.remove(&field).is_some()),
-                    _ => assert_eq!(
-                        hash.set(&field, &value, &limits),
-                        model.insert(field.clone(), value).is_none()
-                    ),
-                }
-                assert_eq!(
-                    hash.get(&field, 0).map(|v| v.to_vec()),
-                    model.get(&field).cloned()
-                );
-                assert_eq!(hash.len(), model.len());
-            }
-            assert_eq!(
-                hash.encoding(),
-                if range == 15 { "listpack" } else { "hashtable" }
-            );
-            let got: BTreeMap<_, _> = hash
-                .live(0)
-                .map(|(f, v)| (f.to_vec(), v.to_vec()))
-                .collect();
-            assert_eq!(got, model);
-            let mut rng = Rng::new(5);
-            for _ in 0..hash.len() {
-                let (f, v, _) = hash.random(&mut rng).unwrap();
-                assert_eq!(model.get(&f.to_vec()), Some(&v.to_vec()));
-            }
-            let (mut cursor, mut seen) = (0, BTreeMap::new());
-            loop {
-                cursor = hash.scan(cursor, 0, |f, v| {
-                    seen.insert(f.to_vec(), v.to_vec());
-                });
-                if cursor == 0 {
-                    break;
-                }
-            }
-            assert_eq!(seen, model);
+impl Relocate for HashValue {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            HashValue::Pack(it) => it.relocate(mover),
+            HashValue::Table(it) => it.relocate(mover),
         }
     }
-
-    #[test]
-    fn encoding_follows_limits() {
-        let limits = TypeLimits::default();
-        let mut h = HashValue::new();
-        h.set(b"f", &[b'x'; 64], &limits);
-        assert_eq!(h.encoding(), "listpack");
-        h.set(b"f", &[b'x'; 65], &limits);
-        assert_eq!(h.encoding(), "hashtable");
-    }
 }
+
+#[cfg(test)]
+mod tests;

@@ -6,6 +6,7 @@
 //! headers if it adds or removes a chunk in the middle.
 
 use super::stream_id::StreamId;
+use holdfast_heap::{Mover, Relocate};
 use std::collections::VecDeque;
 
 /// Maximum number of elements per chunk.
@@ -332,6 +333,12 @@ impl<V> IdMap<V> {
             }
         }
         self.len > 0
+    }
+}
+
+impl<V: Relocate> Relocate for IdMap<V> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.chunks.relocate(mover);
     }
 }
 

@@ -7,6 +7,7 @@ use super::TypeLimits;
 use super::listpack::{Elem, Listpack};
 use super::packed::block_bytes;
 use crate::lzf::{self, Compressor};
+use holdfast_heap::{Mover, Relocate};
 use std::borrow::Cow;
 
 /// Upper estimate of the encoding overhead of one entry, in bytes.
@@ -257,3 +258,15 @@ impl Node {
         }
     }
 }
+
+impl Relocate for Node {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            Node::Pack(it) => it.relocate(mover),
+            Node::Plain(it) => it.relocate(mover),
+            Node::Compressed(it) => it.relocate(mover),
+        }
+    }
+}
+
+holdfast_heap::relocate!(Compressed { 0 });

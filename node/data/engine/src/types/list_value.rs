@@ -11,6 +11,7 @@ use super::limits::TypeLimits;
 use super::list_node::{Node, NodeLimit, View};
 use super::listpack::{Elem, Listpack};
 use super::packed::{PackedBox, block_bytes};
+use holdfast_heap::{Mover, Relocate};
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -512,6 +513,17 @@ impl Iter<'_> {
     }
 }
 
+holdfast_heap::relocate!(Quicklist { nodes });
+
+impl Relocate for ListValue {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            ListValue::Pack(it) => it.relocate(mover),
+            ListValue::Quick(it) => it.relocate(mover),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -642,7 +654,7 @@ mod tests {
         let whole =
             ListValue::from_nodes((0..6).map(|_| Node::Plain([b'x'; 9000].into())), &limits(2));
         assert_eq!(nodes(&whole), "--cc--");
-        assert!(whole.memory() < 4 * 9000 + 1000);
+        assert!(whole.memory() < 4 * block_bytes(9000) + 1000);
         assert!(whole.to_vecs().eq((0..6).map(|_| vec![b'x'; 9000])));
     }
 }

@@ -18,6 +18,7 @@
 
 use super::packed::PackedBytes;
 use super::record_segment::record_hash;
+use holdfast_heap::{Mover, Relocate};
 use holdfast_resp::number::IntText;
 use holdfast_resp::{format_i64, parse_i64};
 use smallvec::{SmallVec, smallvec};
@@ -656,6 +657,12 @@ impl<'a> Iter<'a> {
     /// Returns the position of the element that `next` will return.
     pub fn pos(&self) -> usize {
         self.at
+    }
+}
+
+impl Relocate for Listpack {
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.buf.relocate(mover);
     }
 }
 

@@ -18,26 +18,20 @@ use std::mem::ManuallyDrop;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-/// Allocator overhead per block, in bytes.
-const BLOCK_HEAD: usize = 8;
-/// Smallest block that the allocator hands out.
-const BLOCK_MIN: usize = 32;
+pub(crate) use holdfast_heap::block_bytes;
+use holdfast_heap::{Mover, Relocate};
 
-/// Returns the memory consumed by an allocation of `bytes` bytes, following glibc's rounding.
-pub(crate) fn block_bytes(bytes: usize) -> usize {
-    match bytes {
-        0 => 0,
-        _ => (bytes + BLOCK_HEAD).next_multiple_of(16).max(BLOCK_MIN),
-    }
-}
+/// Size above which the allocator rounds to less than 1/32.
+const LARGE: usize = 64 << 10;
 
 /// Returns the capacity to request for `bytes` bytes. Rounds up to what the allocator would provide
 /// anyway, and for large buffers to about 1/32 of their size, so that repeated small appends do not
 /// reallocate every time.
 fn room(bytes: usize) -> usize {
-    let whole = bytes + BLOCK_HEAD;
-    let step = (whole.next_power_of_two() / 32).max(16);
-    whole.next_multiple_of(step).max(BLOCK_MIN) - BLOCK_HEAD
+    match bytes {
+        ..=LARGE => block_bytes(bytes),
+        _ => block_bytes(bytes.next_multiple_of(bytes.next_power_of_two() / 32)),
+    }
 }
 
 /// An unaligned `Vec<u8>` of at most 4 GiB.
@@ -118,7 +112,7 @@ impl PackedBytes {
             bytes.truncate(new);
             // Leave some slack, so that alternating inserts and removals do not reallocate every
             // time.
-            if bytes.capacity() > new + new / 8 + 64 {
+            if bytes.capacity() > new + new / 8 + 64 && bytes.capacity() > room(new) {
                 bytes.shrink_to(room(new));
             }
         });
@@ -131,7 +125,7 @@ impl PackedBytes {
         }
     }
 
-    /// Returns the heap usage in bytes, including allocator overhead.
+    /// Returns the heap usage in bytes, including the allocator's rounding.
     pub fn memory(&self) -> usize {
         block_bytes(self.cap as usize)
     }
@@ -260,6 +254,24 @@ impl<T: Clone> Clone for PackedBox<T> {
 impl<T: fmt::Debug> fmt::Debug for PackedBox<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         (**self).fmt(f)
+    }
+}
+
+impl Relocate for PackedBytes {
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.edit(|bytes| bytes.relocate(mover));
+    }
+}
+
+impl<T: Relocate> Relocate for PackedBox<T> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        let at = self.0;
+        // SAFETY: the pointer came from a `Box`, which is not dropped here. Its new address is
+        // stored at once.
+        let mut boxed = ManuallyDrop::new(unsafe { Box::from_raw(at.as_ptr()) });
+        mover.move_box(&mut boxed);
+        self.0 = NonNull::from(&mut **boxed);
+        (**self).relocate(mover);
     }
 }
 

@@ -684,6 +684,11 @@ fn slots_for(records: usize) -> usize {
     slots
 }
 
+holdfast_heap::relocate! {
+    Segment { tags, slots, data, large }
+    Large { bytes }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

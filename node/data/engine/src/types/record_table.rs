@@ -536,6 +536,11 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
+holdfast_heap::relocate! {
+    RecordTable { segments, directory, expiring }
+    Expiring { index }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

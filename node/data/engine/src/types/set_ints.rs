@@ -150,6 +150,8 @@ impl IntSet {
     }
 }
 
+holdfast_heap::relocate!(IntSet { buf });
+
 #[cfg(test)]
 mod tests {
     use super::*;

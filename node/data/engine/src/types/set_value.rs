@@ -1,15 +1,18 @@
 //! The value of a set key: an intset while all members are integers, a listpack while small, a
-//! record table when large.
+//! record table when large. A small set with a long member is a
+//! [packed table](super::packed_table) of its members.
 
 use std::collections::BTreeSet;
 
 use super::limits::TypeLimits;
 use super::listpack::{Elem, Listpack, MAX_BYTES, format_int};
 use super::packed::PackedBox;
+use super::packed_table::{self, BYTES_MAX, is_marked};
 use super::record_table::{self, Put, RecordTable};
 use super::set_ints::IntSet;
 use crate::keyspace::due::NEVER;
 use crate::rng::{Rng, distinct_below};
+use holdfast_heap::{Mover, Relocate};
 use holdfast_resp::parse_i64;
 
 /// Hard limit on the number of intset members, regardless of the configuration.
@@ -18,12 +21,17 @@ const INTS_MAX: usize = 1 << 28;
 // above 4 GiB.
 const _: () = assert!(INTS_MAX * size_of::<i64>() <= u32::MAX as usize / 2 + 1);
 
+/// Maximum number of members in a packed table. Above it, the fixed cost of a record table matters
+/// little, and its lookups are faster.
+const PACKED_MEMBERS_MAX: usize = 32;
+
 /// The value of a set key. Members are unique.
 #[derive(Debug, Clone)]
 pub enum SetValue {
     /// All members are integers.
     Ints(IntSet),
-    /// Small encoding, in insertion order.
+    /// Members in insertion order: a plain listpack or a packed table. See
+    /// [`as_listpack`](Self::as_listpack).
     Pack(Listpack),
     Table(PackedBox<RecordTable>),
 }
@@ -72,17 +80,25 @@ impl SetValue {
             lp.len() <= limits.set_entries && lp.iter().all(|m| m.byte_len() <= limits.set_value);
         let mut set = SetValue::Pack(lp);
         if !is_small {
-            set.make_table(0);
+            set.make_room(0, 0, limits);
         }
         Ok(set)
+    }
+
+    /// Returns the listpack of members, if the set has Valkey's `listpack` encoding.
+    pub fn as_listpack(&self) -> Option<&Listpack> {
+        match self {
+            SetValue::Pack(lp) if !is_marked(lp) => Some(lp),
+            _ => None,
+        }
     }
 
     /// Returns the name reported by `OBJECT ENCODING`.
     pub fn encoding(&self) -> &'static str {
         match self {
             SetValue::Ints(_) => "intset",
-            SetValue::Pack(_) => "listpack",
-            SetValue::Table(_) => "hashtable",
+            SetValue::Pack(lp) if !is_marked(lp) => "listpack",
+            SetValue::Pack(_) | SetValue::Table(_) => "hashtable",
         }
     }
 
@@ -106,13 +122,39 @@ impl SetValue {
         }
     }
 
-    /// Converts to the table encoding.
-    fn make_table(&mut self, capacity: usize) {
+    fn to_table(&self, capacity: usize) -> RecordTable {
         let mut table = RecordTable::with_capacity(capacity.max(self.len()));
         for m in self.iter() {
             table.put(m.bytes(&mut None), b"", NEVER);
         }
-        *self = SetValue::Table(PackedBox::new(table));
+        table
+    }
+
+    /// Converts to a record table.
+    fn make_table(&mut self, capacity: usize) {
+        *self = SetValue::Table(PackedBox::new(self.to_table(capacity)));
+    }
+
+    fn to_listpack(&self) -> Listpack {
+        let mut lp = Listpack::new();
+        self.iter().for_each(|m| lp.push_back(m.bytes(&mut None)));
+        lp
+    }
+
+    /// Converts an intset or listpack to the `hashtable` encoding, in a form that has room for
+    /// `members` more members of `bytes` bytes in total.
+    fn make_room(&mut self, members: usize, bytes: usize, limits: &TypeLimits) {
+        if self.len() + members > limits.set_entries.min(PACKED_MEMBERS_MAX) {
+            return self.make_table(0);
+        }
+        if let SetValue::Ints(_) = self {
+            *self = SetValue::Pack(self.to_listpack());
+        }
+        match self {
+            SetValue::Pack(lp) if lp.byte_len() + bytes > BYTES_MAX => self.make_table(0),
+            SetValue::Pack(lp) if !is_marked(lp) => *lp = packed_table::marked(lp),
+            _ => {}
+        }
     }
 
     /// Converts to the table encoding ahead of time if `hint` members would exceed the limit.
@@ -127,11 +169,14 @@ impl SetValue {
         }
     }
 
-    fn put_in_table(&mut self, member: &[u8]) -> bool {
-        let SetValue::Table(t) = self else {
-            unreachable!("the caller converted the set to a table");
-        };
-        t.put(member, b"", NEVER) == Put::Added
+    /// Adds a new member that does not fit the `intset` or `listpack` encoding.
+    fn add_beyond_limits(&mut self, member: &[u8], limits: &TypeLimits) {
+        self.make_room(1, member.len(), limits);
+        match self {
+            SetValue::Ints(_) => unreachable!("the set was just converted"),
+            SetValue::Pack(lp) => lp.push_back(member),
+            SetValue::Table(t) => _ = t.put(member, b"", NEVER),
+        }
     }
 
     /// Inserts `member`. Returns `true` if it was not present.
@@ -155,33 +200,31 @@ impl SetValue {
                         && member.len() <= limits.set_value
                         && longest <= limits.set_value;
                     if small {
-                        let mut lp = Listpack::new();
-                        for v in s.iter() {
-                            lp.push_back(format_int(v, &mut None));
-                        }
+                        let mut lp = self.to_listpack();
                         lp.push_back(member);
                         *self = SetValue::Pack(lp);
-                        return true;
+                    } else {
+                        self.add_beyond_limits(member, limits);
                     }
-                    self.make_table(0);
-                    self.put_in_table(member)
+                    true
                 }
             },
             SetValue::Pack(lp) => {
                 if lp.find(member, lp.first(), 1).is_some() {
                     return false;
                 }
-                if lp.len() < limits.set_entries
+                if !is_marked(lp)
+                    && lp.len() < limits.set_entries
                     && member.len() <= limits.set_value
                     && lp.byte_len() + member.len() <= MAX_BYTES
                 {
                     lp.push_back(member);
-                    return true;
+                } else {
+                    self.add_beyond_limits(member, limits);
                 }
-                self.make_table(0);
-                self.put_in_table(member)
+                true
             }
-            SetValue::Table(_) => self.put_in_table(member),
+            SetValue::Table(t) => t.put(member, b"", NEVER) == Put::Added,
         }
     }
 
@@ -264,6 +307,11 @@ impl SetValue {
     pub fn scan(&self, cursor: u64, mut report: impl FnMut(Elem<'_>)) -> u64 {
         match self {
             SetValue::Table(t) => t.scan(cursor, |r| report(Elem::Str(r.key))),
+            SetValue::Pack(lp) if is_marked(lp) => {
+                let (selects, next) = packed_table::scan_step(cursor, lp.len());
+                lp.iter().filter(|m| selects(*m)).for_each(report);
+                next
+            }
             _ => {
                 self.iter().for_each(report);
                 0
@@ -271,9 +319,13 @@ impl SetValue {
         }
     }
 
-    /// Returns `true` if a scan returns all members in one step.
-    pub fn scans_at_once(&self) -> bool {
-        !matches!(self, SetValue::Table(_))
+    /// Formats the statistics for `DEBUG HTSTATS-KEY`, if the set has the `hashtable` encoding.
+    pub(crate) fn describe_table(&self) -> Option<String> {
+        match self {
+            SetValue::Table(t) => Some(t.describe()),
+            SetValue::Pack(lp) if is_marked(lp) => Some(self.to_table(0).describe()),
+            SetValue::Ints(_) | SetValue::Pack(_) => None,
+        }
     }
 
     /// Converts to an intset if all members are integers and within the limit. Intended for results
@@ -295,19 +347,6 @@ impl SetValue {
             };
         }
         *self = SetValue::Ints(ints);
-    }
-
-    /// Converts a table to a listpack if it is within the limits.
-    pub fn try_pack(&mut self, limits: &TypeLimits) {
-        let SetValue::Table(t) = self else {
-            return;
-        };
-        if t.len() > limits.set_entries || t.iter().any(|r| r.key.len() > limits.set_value) {
-            return;
-        }
-        let mut lp = Listpack::new();
-        t.iter().for_each(|r| lp.push_back(r.key));
-        *self = SetValue::Pack(lp);
     }
 
     /// Returns the approximate memory usage in bytes.
@@ -352,6 +391,16 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
+impl Relocate for SetValue {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            SetValue::Ints(it) => it.relocate(mover),
+            SetValue::Pack(it) => it.relocate(mover),
+            SetValue::Table(it) => it.relocate(mover),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -371,17 +420,21 @@ mod tests {
                 .wrapping_add(1442695040888963407);
             (seed >> 33) % n
         };
-        for (range, letters, want) in [
-            (35, false, "intset"),
-            (70, false, "hashtable"),
-            (25, true, "listpack"),
-            (90, true, "hashtable"),
+        // Each case gives the width of the members that are not integers, or 0 for none.
+        for (range, width, want) in [
+            (35, 0, ("intset", false)),
+            (70, 0, ("hashtable", true)),
+            (25, 1, ("listpack", false)),
+            (90, 1, ("hashtable", true)),
+            (25, 80, ("hashtable", false)),
+            (90, 80, ("hashtable", true)),
+            (25, 1000, ("hashtable", true)),
         ] {
             let (mut set, mut model) = (SetValue::new(), BTreeSet::new());
             for _ in 0..4000 {
                 let n = rnd(range);
-                let m = if letters && n % 2 == 0 {
-                    format!("m{n}")
+                let m = if width > 0 && n % 2 == 0 {
+                    format!("m{n:width$}")
                 } else {
                     n.to_string()
                 }
@@ -394,7 +447,8 @@ mod tests {
                 assert_eq!(set.contains(&m), model.contains(&m));
                 assert_eq!(set.len(), model.len());
             }
-            assert_eq!(set.encoding(), want);
+            assert_eq!((set.encoding(), matches!(set, SetValue::Table(_))), want);
+            assert_eq!(set.describe_table().is_some(), want.0 == "hashtable");
             assert_eq!(
                 set.iter().map(|m| m.to_vec()).collect::<BTreeSet<_>>(),
                 model
@@ -416,6 +470,21 @@ mod tests {
                 }
             }
             assert_eq!(seen, model);
+        }
+    }
+
+    #[test]
+    fn packed_table_keeps_its_encoding_and_obeys_the_entry_limit() {
+        for (first, set_entries) in [("1", 128), ("a", 128), ("1", 1), ("a", 0)] {
+            let limits = TypeLimits {
+                set_entries,
+                ..TypeLimits::default()
+            };
+            let mut set = SetValue::new();
+            assert!(set.insert(first.as_bytes(), &limits) && set.insert(&[b'x'; 80], &limits));
+            assert!(set.remove(&[b'x'; 80]) && set.insert(b"b", &limits));
+            assert_eq!((set.encoding(), set.len()), ("hashtable", 2));
+            assert_eq!(matches!(set, SetValue::Pack(_)), set_entries > 1);
         }
     }
 }

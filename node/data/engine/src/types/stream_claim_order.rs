@@ -89,3 +89,9 @@ impl ClaimOrder {
             + queued * QUEUED_BYTES
     }
 }
+
+holdfast_heap::relocate!(ClaimOrder {
+    released,
+    numbers,
+    queue
+});

@@ -460,6 +460,8 @@ impl<'a> Iterator for RangeBack<'a> {
     }
 }
 
+holdfast_heap::relocate!(StreamEntries { nodes });
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -410,6 +410,12 @@ impl StreamGroup {
     }
 }
 
+holdfast_heap::relocate! {
+    Pending {}
+    Consumer { name, pending }
+    StreamGroup { pending, consumers, by_name, order }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

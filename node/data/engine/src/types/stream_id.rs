@@ -226,6 +226,8 @@ pub fn parse_end(text: &[u8]) -> Result<StreamId, CmdError> {
     }
 }
 
+holdfast_heap::relocate!(StreamId {});
+
 #[cfg(test)]
 mod tests {
     use super::*;

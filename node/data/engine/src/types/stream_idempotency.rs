@@ -296,3 +296,6 @@ impl Idempotency {
         }
     }
 }
+
+// Tokens and names have several owners, so they cannot move. The retention bounds their number.
+holdfast_heap::relocate!(Idempotency {});

@@ -695,3 +695,5 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 impl ExactSizeIterator for Fields<'_> {}
+
+holdfast_heap::relocate!(Node { buf });

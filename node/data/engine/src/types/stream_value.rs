@@ -173,3 +173,8 @@ impl Content for StreamValue {
         }
     }
 }
+
+holdfast_heap::relocate! {
+    StreamValue { entries, groups, idempotency }
+    StreamGroups { 0 }
+}

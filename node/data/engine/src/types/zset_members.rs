@@ -558,6 +558,16 @@ impl Members {
     }
 }
 
+holdfast_heap::relocate!(Members {
+    chunks,
+    free_chunks,
+    holes,
+    large,
+    free_large,
+    heads,
+    new_heads
+});
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,8 @@
 //! with each call. An inner node stores the minimum entry and the entry count of each child, which
 //! makes both lookup by rank and rank computation O(log n).
 
+use holdfast_heap::{Mover, Relocate};
+
 /// Maximum number of entries in a leaf.
 const LEAF_MAX: usize = 64;
 /// Maximum number of children of an inner node.
@@ -410,6 +412,21 @@ impl Iterator for Range<'_> {
             self.start += 1;
             self.at += 1;
             Some(self.leaf[self.at - 1])
+        }
+    }
+}
+
+holdfast_heap::relocate! {
+    Key {}
+    Child { node }
+    Tree { root }
+}
+
+impl Relocate for Node {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            Node::Leaf(it) => it.relocate(mover),
+            Node::Inner(it) => it.relocate(mover),
         }
     }
 }

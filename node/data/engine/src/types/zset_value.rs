@@ -11,6 +11,7 @@ use super::packed::PackedBox;
 use super::zset_builder::ZsetBuilder;
 use super::zset_members::{self, Members};
 use super::zset_tree::{Key, Tree};
+use holdfast_heap::{Mover, Relocate};
 use holdfast_resp::format_double;
 
 /// Number of records moved per change while the member arena is being compacted.
@@ -513,6 +514,17 @@ impl<'a> Iterator for Range<'a> {
                 let key = keys.next()?;
                 Some((Elem::Str(o.members.member(key.id)), key.score))
             }
+        }
+    }
+}
+
+holdfast_heap::relocate!(Ordered { members, by_score });
+
+impl Relocate for ZsetValue {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            ZsetValue::Pack(it) => it.relocate(mover),
+            ZsetValue::Ordered(it) => it.relocate(mover),
         }
     }
 }

@@ -4,6 +4,7 @@ mod accesses;
 mod bits_against_valkey;
 mod changes;
 mod cluster_scan;
+mod defrag;
 mod determinism;
 mod eviction;
 mod fuzz_commands;

@@ -225,6 +225,11 @@ fn snapshot_is_point_in_time() {
                     node.engine.free_step(5);
                 }
                 4 => node.db = rng.below(3) as u16,
+                5 => {
+                    if node.engine.defrag_step().is_some() {
+                        node.engine.defrag_begin_moving_everything();
+                    }
+                }
                 _ => {
                     let line = command(&mut rng, keys);
                     node.run(&line);
@@ -531,7 +536,7 @@ fn defragmentation_changes_no_key() {
         node.engine.defrag_begin();
         let mut steps = 0;
         let mut running = None;
-        while node.engine.defrag_step() {
+        while node.engine.defrag_step().is_none() {
             steps += 1;
             let n = rng.below(30_000);
             // Interleave a running snapshot, and keys being created and deleted.

@@ -339,8 +339,13 @@ impl World {
 #[test]
 fn hashes_with_expiring_fields_behave_as_the_model() {
     for seed in 0..6 {
+        // Hashes with expiring fields are always packed, converted as they grow, or never packed.
+        let limits = TypeLimits {
+            hash_entries: [512, 8, 0][seed as usize % 3],
+            ..TypeLimits::default()
+        };
         let mut world = World {
-            pair: Pair::new(seed, TypeLimits::default()),
+            pair: Pair::new(seed, limits),
             model: BTreeMap::new(),
         };
         for round in 0..3_000 {

@@ -203,7 +203,7 @@ proptest! {
     #[test]
     fn files_read_back_equal(keys in keys(), chunk in 1usize..5000, version in 0usize..3) {
         // Older versions have no hash field expiry.
-        let expires = |v: &Value| matches!(v, Value::Hash(h) if h.expiring_len() > 0);
+        let expires = |v: &Value| matches!(v, Value::Hash(h) if h.has_expiring());
         let version = match keys.iter().any(|(.., value)| expires(value)) {
             true => RdbVersion::V80,
             false => [RdbVersion::V10, RdbVersion::V11, RdbVersion::V80][version],
@@ -436,6 +436,57 @@ fn checksum_is_verified_if_present_and_enabled() {
             assert_eq!(end.is_ok(), is_right || !checksum, "{stored} {checksum}");
             assert_eq!(r.stored_checksum(), Some(stored));
         }
+    }
+}
+
+#[test]
+fn packed_tables_are_written_as_tables_and_loaded_packed() {
+    let values = |limits: TypeLimits| {
+        let (mut set, mut long, mut expiring) = (
+            SetValue::new_for(b"", 1, &limits),
+            HashValue::new(),
+            HashValue::new(),
+        );
+        for element in [&b"short"[..], b"-7", &[b'x'; 200], b"12345678901234"] {
+            set.insert(element, &limits);
+            long.set(element, element, &limits);
+            expiring.put(element, b"1", FieldTtl::At(1 << 41), ALL_FIELDS, &limits);
+        }
+        expiring.set(b"lasting", b"", &limits);
+        [Value::Set(set), Value::Hash(long), Value::Hash(expiring)]
+    };
+    let is_packed = |v: &Value| {
+        matches!(
+            v,
+            Value::Set(SetValue::Pack(_)) | Value::Hash(HashValue::Pack(_))
+        )
+    };
+    let tables = values(TypeLimits {
+        hash_entries: 0,
+        set_entries: 0,
+        ..TypeLimits::default()
+    });
+    for (packed, table) in values(TypeLimits::default()).iter().zip(&tables) {
+        assert!(is_packed(packed) && !is_packed(table));
+        for version in [
+            RdbVersion::V10,
+            RdbVersion::V11,
+            RdbVersion::V12,
+            RdbVersion::V80,
+        ] {
+            let codec = DumpCodec {
+                version,
+                ..DumpCodec::default()
+            };
+            assert_eq!(codec.encode(packed.as_ref()), codec.encode(table.as_ref()));
+        }
+        let keys = vec![(0, b"key".to_vec(), None, table.clone())];
+        let (.., loaded) = &read(&file(&keys, RdbVersion::V80, 100), 100).unwrap()[0];
+        assert!(is_packed(loaded) && encoding(loaded) == "hashtable");
+        assert_eq!(
+            content(loaded, RdbVersion::V80),
+            content(table, RdbVersion::V80)
+        );
     }
 }
 

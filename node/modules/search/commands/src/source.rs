@@ -52,7 +52,7 @@ impl<'a> Fields<'a> {
     /// Returns the earliest expiry time among the named fields and one arbitrary field. The extra
     /// field ensures that the hash is revisited before it can become empty.
     pub fn first_expiry<'n>(self, names: impl Iterator<Item = &'n [u8]>) -> Option<u64> {
-        if self.hash.expiring_len() == 0 {
+        if !self.hash.has_expiring() {
             return None;
         }
         let expiry = |name: &[u8]| self.hash.expiry(name, self.now_ms);

@@ -218,6 +218,8 @@ impl Layer {
     }
 }
 
+holdfast_heap::relocate!(Layer { bytes });
+
 #[cfg(test)]
 mod tests {
     use super::*;

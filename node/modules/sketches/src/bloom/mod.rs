@@ -412,6 +412,8 @@ pub fn figures() -> String {
     .concat()
 }
 
+holdfast_heap::relocate!(Filter { layers });
+
 #[cfg(test)]
 mod tests {
     use super::*;

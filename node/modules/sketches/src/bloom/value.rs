@@ -5,6 +5,7 @@ use std::any::Any;
 use holdfast_engine::boxed::{BoxedValue, SaveItems, TypeRow};
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::{Content, DataType, Type, Value, ValueMut, ValueRef};
+use holdfast_heap::{Mover, Relocate};
 
 use super::layer::Layer;
 use super::{Filter, Form, files};
@@ -93,6 +94,11 @@ impl BoxedValue for Filter {
 
     fn copy(&self) -> Box<dyn BoxedValue> {
         Box::new(self.clone())
+    }
+
+    fn relocated(mut self: Box<Self>, mover: &mut Mover) -> Box<dyn BoxedValue> {
+        self.relocate(mover);
+        self
     }
 
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {

@@ -263,6 +263,11 @@ impl Cuckoo {
     }
 }
 
+holdfast_heap::relocate! {
+    Cuckoo { layers }
+    Layer { bytes }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -360,6 +360,11 @@ impl BoxedType for Digest {
     }
 }
 
+holdfast_heap::relocate! {
+    Digest { nodes }
+    Node {}
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

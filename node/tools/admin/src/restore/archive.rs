@@ -145,7 +145,7 @@ pub fn replay(
     let workspace = Workspace::new(
         ScratchFile::new(temporary_file(input)?),
         MEMORY_BYTES,
-        holdfast_os::memory::thread_balance,
+        holdfast_heap::thread_balance,
     )
     .with_threads(THREADS)
     .with_alarm(ALARM_BYTES, warn_of_memory);

@@ -10,6 +10,7 @@ use crate::boxed_value::BoxedValue;
 use crate::keyspace::slabs::{self, PIECE_MAX, Slabs, piece_bytes};
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue, listpack};
 use crate::value::{StrRef, StrValue, Value, ValueMut, ValueRef};
+use holdfast_heap::{Mover, Relocate};
 
 /// Collections with at most this many elements are freed synchronously, which takes a few µs. The
 /// threshold matches Valkey, where `lazyfreed_objects` counts the larger ones.
@@ -436,6 +437,26 @@ impl Entry {
                 _ => self.set_kind_and_len(Kind::Gone, 0),
             }
             Some(value)
+        }
+    }
+
+    /// Moves the allocations that the payload owns.
+    pub(super) fn relocate_value(&mut self, mover: &mut Mover) {
+        let kind = self.kind();
+        if kind == Kind::Shared {
+            let mut text = self.take_shared();
+            text.relocate(mover);
+            self.set_kind_and_len(kind, 0);
+            return self.write_payload(Shared::new(text));
+        }
+        let Some(value) = self.take_owned() else {
+            return;
+        };
+        let value = value.relocated(mover);
+        self.set_kind_and_len(kind, 0);
+        match value {
+            Value::Str(StrValue::Bytes(text)) => self.write_payload(Heap::new(text)),
+            value => self.write_owned(value),
         }
     }
 

@@ -10,6 +10,7 @@ use crate::keyspace::due::NEVER;
 use crate::keyspace::entry::Entry;
 use crate::keyspace::hash::KeyHasher;
 use crate::keyspace::slabs::{self, Slabs};
+use holdfast_heap::Mover;
 
 /// A group shrinks when its unused capacity exceeds this many entries.
 const SLACK_MAX: usize = 8;
@@ -402,37 +403,34 @@ impl Table {
         next_cursor(cursor, mask)
     }
 
-    /// Moves the cursor's group and its entries out of pages that are being evacuated. Adds the
-    /// numbers of moved and unmoved entries to `moved`, and returns the next cursor as
+    /// Relocates the cursor's group, its entries and their values. Returns the next cursor as
     /// [`scan`](Self::scan) does.
-    pub fn relocate(&mut self, cursor: u64, slabs: &mut Slabs, moved: &mut (u64, u64)) -> u64 {
+    pub fn relocate_entries(&mut self, cursor: u64, slabs: &mut Slabs, mover: &mut Mover) -> u64 {
         let (mask, split) = self.level();
         let at = cursor as usize & mask;
-        self.relocate_group(at, slabs, moved);
-        if at < split {
-            self.relocate_group(at + mask + 1, slabs, moved);
-        }
+        mover.each(1 + usize::from(at < split), |mover, half| {
+            self.relocate_group(at + half * (mask + 1), slabs, mover);
+        });
         next_cursor(cursor, mask)
     }
 
-    fn relocate_group(&mut self, index: usize, slabs: &mut Slabs, moved: &mut (u64, u64)) {
-        let group = self.group(index);
+    fn relocate_group(&mut self, index: usize, slabs: &mut Slabs, mover: &mut Mover) {
+        let mut group = self.group(index);
         if group.cap == 0 {
             return;
         }
-        for slot in 0..group.len {
-            // SAFETY: `slot` is below `len`, and the table is borrowed exclusively.
-            let entry = unsafe { &mut *group.entries().add(slot) };
-            if entry.relocate(slabs) {
-                moved.0 += 1;
-            } else {
-                moved.1 += 1;
+        // SAFETY: the group owns its allocation, and is given the new one at once.
+        unsafe {
+            if mover.selects_at(group.at.address(), group.cap * SLOT) {
+                group.at = slabs.move_piece(group.at);
+                self.set_group(index, group);
             }
         }
-        if slabs.is_leaving(group.at) {
-            let group = place_again(group, slabs);
-            self.set_group(index, group);
-        }
+        // SAFETY: the group has `len` initialized references, and the table is borrowed
+        // exclusively.
+        let entries = unsafe { std::slice::from_raw_parts_mut(group.entries(), group.len) };
+        entries.iter().for_each(Entry::prefetch);
+        mover.each(group.len, |mover, at| entries[at].relocate(slabs, mover));
     }
 
     /// Visits the entries of the cursor's group and returns the next cursor. A scan starts and ends
@@ -480,19 +478,6 @@ impl Table {
 fn next_cursor(cursor: u64, mask: usize) -> u64 {
     let next = (cursor | !(mask as u64)).reverse_bits().wrapping_add(1);
     next.reverse_bits()
-}
-
-/// Moves a group to a new allocation of the same size.
-pub(super) fn place_again(group: Group, slabs: &mut Slabs) -> Group {
-    let bytes = group.cap * SLOT;
-    let at = slabs.alloc(bytes);
-    // SAFETY: the two allocations are distinct and have `bytes` bytes. The old one is not used
-    // again.
-    unsafe {
-        std::ptr::copy_nonoverlapping(group.at.address(), at.address(), bytes);
-        slabs.free(group.at, bytes);
-    }
-    Group { at, ..group }
 }
 
 /// Reallocates a group with capacity `cap`, which must be at least its length.

@@ -1,7 +1,6 @@
 //! Table resizing: one group at a time on insertion and removal, or in larger steps for bulk loads
 //! and for draining a table.
 
-use super::entries::place_again;
 use super::{FILL_MAX, FILL_MIN, GROUP_MAX, GROW, SEGMENT, Table};
 use crate::keyspace::due::NEVER;
 use crate::keyspace::entry::Entry;
@@ -171,9 +170,12 @@ impl Table {
                 0
             };
             let group = self.group(self.untidy);
-            if group.cap > 0 && slabs.is_in_sparse_page(group.at) {
-                let moved = place_again(group, slabs);
-                self.set_group(self.untidy, moved);
+            // SAFETY: a group with capacity owns its allocation, and is given the new one at once.
+            unsafe {
+                if group.cap > 0 && slabs.is_in_sparse_page(group.at) {
+                    let at = slabs.move_piece(group.at);
+                    self.set_group(self.untidy, super::Group { at, ..group });
+                }
             }
         }
     }

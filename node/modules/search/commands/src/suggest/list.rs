@@ -248,3 +248,9 @@ impl BoxedType for Suggestions {
         Ok(list)
     }
 }
+
+holdfast_heap::relocate! {
+    Suggestions { chunks }
+    Chunk { entries }
+    Entry { folded, text, payload }
+}

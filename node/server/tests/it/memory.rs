@@ -1,0 +1,126 @@
+//! Tests that a server's resident memory follows its data.
+
+use crate::harness::client::{Reply, encode};
+use crate::harness::{Client, Cluster, NodeRef};
+use std::io::Write;
+
+const MIB: usize = 1 << 20;
+
+fn server(lines: &[&str]) -> (Cluster, NodeRef) {
+    let mut cluster = Cluster::new();
+    let plain = ["cluster-enabled no", "durability async", "save \"\""];
+    let node = cluster.add_node(&[&plain, lines].concat());
+    cluster.start(node);
+    (cluster, node)
+}
+
+/// Sends commands in pipelines of about 256 KiB. None may fail.
+fn send(client: &mut Client, lines: impl Iterator<Item = String>) {
+    let mut lines = lines.peekable();
+    while lines.peek().is_some() {
+        let (mut bytes, mut count) = (Vec::new(), 0);
+        while let Some(line) = lines.next_if(|_| bytes.len() < MIB / 4 && count < 1000) {
+            let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            encode(&mut bytes, &words);
+            count += 1;
+        }
+        client.socket().write_all(&bytes).expect("sent");
+        for _ in 0..count {
+            let reply = client.receive().expect("answered");
+            assert!(!matches!(reply, Reply::Error(_)), "{reply:?}");
+        }
+    }
+}
+
+fn number(client: &mut Client, section: &str, field: &str) -> usize {
+    let text = client.info(section, field).expect("a field of INFO");
+    text.parse().expect("a number")
+}
+
+/// Returns a size in the process's status file, such as `RssAnon:`.
+fn status_bytes(cluster: &Cluster, node: NodeRef, field: &str) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(node))).unwrap();
+    let mut words = status.split_whitespace().skip_while(|word| *word != field);
+    words.nth(1).unwrap().parse::<usize>().unwrap() << 10
+}
+
+#[test]
+fn values_of_every_type_are_compacted_after_most_keys_are_deleted() {
+    let (mut cluster, node) = server(&[
+        "active-defrag-ignore-bytes 1mb",
+        "active-defrag-cycle-min 25",
+    ]);
+    let empty = status_bytes(&cluster, node, "RssAnon:");
+    let repeat = |words: &str, count: usize| -> String {
+        let one = |n: usize| format!(" {}", words.replace('#', &n.to_string()));
+        (0..count).map(one).collect()
+    };
+    let long = "x".repeat(1100);
+    for write in [
+        format!("SET @ {long}"),
+        format!("RPUSH @ {long}"),
+        format!("HSET @{}", repeat(&format!("f# {long:.50}"), 10)),
+        format!("HSET @ f {long}"),
+        format!("SADD @{}", repeat("#00000000000", 80)),
+        format!("ZADD @ 1 {long}"),
+        format!("XADD @ * f {long}"),
+        format!("JSON.SET @ $ \"{long}\""),
+        format!("TS.ADD @ 1 1 LABELS a {long}"),
+        "BF.INSERT @ CAPACITY 800 ITEMS a".into(),
+        "CF.INSERT @ CAPACITY 1000 ITEMS a".into(),
+        format!("VADD @ VALUES 2 1 2 {long}"),
+        format!("FT.SUGADD @ a 1 PAYLOAD {long}"),
+    ] {
+        let mut client = cluster.client(node);
+        let keys = (0..10_000).map(|n| n.to_string());
+        send(&mut client, keys.clone().map(|it| write.replace('@', &it)));
+        let deleted = keys.filter(|key| !key.ends_with('0'));
+        send(&mut client, deleted.map(|key| format!("DEL {key}")));
+        cluster.wait(&format!("{write:.20} to be compacted"), |_| {
+            number(&mut client, "memory", "allocator_frag_bytes") < MIB
+        });
+        client.ok("MEMORY PURGE");
+        let used = number(&mut client, "memory", "used_memory");
+        let grown = status_bytes(&cluster, node, "RssAnon:").saturating_sub(empty);
+        assert!(grown < used + 3 * MIB, "{write:.20}: {grown} for {used}");
+        client.ok("FLUSHALL");
+    }
+}
+
+#[test]
+fn a_flush_returns_memory_although_defragmentation_is_off() {
+    let (mut cluster, node) = server(&["activedefrag no"]);
+    let mut client = cluster.client(node);
+    let empty = status_bytes(&cluster, node, "RssAnon:");
+    let set = |n: usize| format!("SET {n} {}", "x".repeat(n % 2000));
+    send(&mut client, (0..40_000).map(set));
+    send(
+        &mut client,
+        (0..40_000)
+            .filter(|n| n % 3 > 0)
+            .map(|n| format!("DEL {n}")),
+    );
+    let doctor = client.ask("MEMORY DOCTOR");
+    assert!(doctor.contains("Set activedefrag yes"), "{doctor}");
+    client.ok("FLUSHALL");
+    cluster.wait("the memory to be returned", |cluster| {
+        status_bytes(cluster, node, "RssAnon:") < empty + 5 * MIB
+    });
+    assert_eq!(number(&mut client, "stats", "active_defrag_hits"), 0);
+}
+
+#[test]
+fn a_cache_stays_near_maxmemory_while_its_value_sizes_change() {
+    let (cluster, node) = server(&["maxmemory 64mb", "maxmemory-policy allkeys-random"]);
+    let mut client = cluster.client(node);
+    let empty = status_bytes(&cluster, node, "RssAnon:");
+    for (phase, size) in [400, 2000, 30_000, 400].into_iter().enumerate() {
+        let set = |n: usize| format!("SET {phase}:{n} {}", "x".repeat(size + n * 7919 % size));
+        send(&mut client, (0..48 * MIB / size).map(set));
+    }
+    let code = status_bytes(&cluster, node, "RssFile:");
+    let peak = status_bytes(&cluster, node, "VmHWM:") - code - empty;
+    assert!(peak < 80 * MIB, "{peak}");
+    let used = number(&mut client, "memory", "used_memory");
+    assert!(used > 62 * MIB, "{used}");
+}
