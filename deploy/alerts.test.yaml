@@ -61,6 +61,18 @@ tests:
         eval_time: 5m
         exp_samples:
           - {labels: '{alertname="HoldfastClockIsWrong",instance="behind"}', value: 1}
+  - name: resident memory near the container's limit fires an alert
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_used_memory_rss{instance="full"}', values: "950x10"}
+      - {series: 'holdfast_memory_limit{instance="full"}', values: "1000x10"}
+      - {series: 'holdfast_used_memory_rss{instance="roomy"}', values: "850x10"}
+      - {series: 'holdfast_memory_limit{instance="roomy"}', values: "1000x10"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="HoldfastMemoryNearLimit",instance="full"}', value: 1}
   - name: an archive that stops advancing fires an alert
     interval: 1m
     input_series:

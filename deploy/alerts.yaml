@@ -119,6 +119,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: a TLS server, client or CA certificate expires within two weeks"
+      - alert: HoldfastMemoryNearLimit
+        expr: holdfast_memory_limit > 0 and holdfast_used_memory_rss > 0.9 * holdfast_memory_limit
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: resident memory is above 90% of the limit of its container or machine"
       - alert: HoldfastMemoryIsFull
         expr: holdfast_maxmemory > 0 and holdfast_used_memory > 0.95 * holdfast_maxmemory
         for: 5m

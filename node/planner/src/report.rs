@@ -190,6 +190,8 @@ pub struct Usage {
     pub dataset_bytes: u64,
     pub maxmemory_bytes: u64,
     pub system_memory_bytes: u64,
+    /// `used_memory_rss`, or 0 if unknown.
+    pub resident_bytes: u64,
     /// The memory of the container or else the machine, or 0 if unknown.
     pub memory_limit_bytes: u64,
     /// The part of `memory_bytes` that does not count against `maxmemory`, such as log buffers.

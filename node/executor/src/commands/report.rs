@@ -257,6 +257,7 @@ fn usage(ex: &Executor) -> Usage {
         keys,
         definitions: definitions.iter().sum::<usize>() as u64,
         memory_bytes: memory.used,
+        resident_bytes: memory.resident,
         dataset_bytes: memory.dataset(),
         maxmemory_bytes: core.settings.memory_bytes_max,
         system_memory_bytes: core.host.machine().1,

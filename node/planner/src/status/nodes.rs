@@ -188,6 +188,7 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
         [
             memory(view, node, it),
             memory_limit(node, it),
+            resident_memory(node, it),
             passwords(node, it),
             primaryauth(node, it),
             clock(node, it),
@@ -355,6 +356,23 @@ fn memory_limit(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
                 limit >> 20
             ),
             "The system would kill the node first. Add memory, or run CONFIG SET maxmemory 75%",
+        )
+    })
+}
+
+fn resident_memory(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {
+    let (resident, limit) = (report.usage.resident_bytes, report.usage.memory_limit_bytes);
+    (limit > 0 && resident > limit - limit / 10).then(|| {
+        Warning.problem(
+            "memory_near_limit",
+            format!(
+                "{} occupies {} of the {} MiB of its container or machine",
+                node.name,
+                resident >> 20,
+                limit >> 20
+            ),
+            "The system kills the node at the limit. Add memory or lower maxmemory; MEMORY DOCTOR \
+             names other causes",
         )
     })
 }

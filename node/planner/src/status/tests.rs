@@ -263,6 +263,16 @@ fn findings_that_a_node_reports() {
         "maxmemory_above_limit",
     );
     check(
+        with(|it| (it.usage.resident_bytes, it.usage.memory_limit_bytes) = (900, 1000)),
+        Healthy,
+        "",
+    );
+    check(
+        with(|it| (it.usage.resident_bytes, it.usage.memory_limit_bytes) = (901, 1000)),
+        AtRisk,
+        "memory_near_limit",
+    );
+    check(
         with(|it| it.stale_passwords = vec!["requirepass".into()]),
         AtRisk,
         "stale_password",
