@@ -6,12 +6,14 @@
 //!
 //! | variable | default | meaning |
 //! |---|---|---|
-//! | `PART` | all | `throughput`, `durable`, `failover`, `memory` or `bgsave`, separated by commas |
+//! | `PART` | all | `throughput`, `durable`, `failover`, `memory`, `churn` or `bgsave`, separated by commas |
 //! | `ROUNDS` | 5 | measurements per rate; the median is reported |
 //! | `MILLIS` | 1000 | duration of one measurement |
 //! | `KILLS` | 5 | failovers per server |
 //! | `KEYS` | 5000000 | size of the data sets |
+//! | `MEGABYTES` | 500 | size of the data in `churn` |
 
+mod churn;
 mod parts;
 mod table;
 
@@ -29,11 +31,12 @@ const NAMES: [&str; 3] = ["Holdfast", "Valkey", "Redis"];
 type Programs = [PathBuf; 3];
 type Part = fn(&Programs) -> Table;
 
-const PARTS: [(&str, Part); 5] = [
+const PARTS: [(&str, Part); 6] = [
     ("throughput", parts::throughput),
     ("durable", parts::durable),
     ("failover", parts::failover),
     ("memory", parts::memory),
+    ("churn", churn::churn),
     ("bgsave", parts::bgsave),
 ];
 

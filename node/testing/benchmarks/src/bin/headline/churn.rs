@@ -1,0 +1,166 @@
+//! Resident memory while value sizes change, with default settings and with `activedefrag`.
+
+use std::time::{Duration, Instant};
+
+use holdfast_benchmarks::harness::{Cluster, NodeRef};
+use holdfast_benchmarks::pipe::{Numbers, Pipe};
+use holdfast_benchmarks::process::{peak_bytes, resident_bytes};
+use holdfast_benchmarks::{STANDALONE, output_dir, percentile, setting};
+
+use crate::Programs;
+use crate::table::{Metric, Table};
+
+/// The range of value sizes of each phase, and whether the values are hashes of ten fields.
+const PHASES: [(u64, u64, bool); 5] = [
+    (100, 900, false),
+    (1100, 8000, false),
+    (400, 640, true),
+    (10_000, 60_000, false),
+    (100, 900, false),
+];
+/// Settings with which the other servers compact about as early as Holdfast does by default.
+const TUNED: [&str; 2] = ["activedefrag yes", "active-defrag-ignore-bytes 4mb"];
+const SETTLE: Duration = Duration::from_secs(15);
+
+const METRICS: [Metric; 4] = [
+    Metric::new("cache: peak / `maxmemory`", "ratio"),
+    Metric::new("after deletions: resident / data", "ratio"),
+    Metric::new("after deletions: p99 of `GET`", "ms"),
+    Metric::new("after `FLUSHALL`: above the empty server", "MB"),
+];
+
+fn key(phase: usize, n: usize) -> Vec<u8> {
+    format!("{phase}:{n}").into_bytes()
+}
+
+fn flush(pipe: &mut Pipe, waiting_max: usize) {
+    if pipe.waiting > waiting_max {
+        pipe.send();
+        pipe.settle();
+    }
+}
+
+/// Writes `bytes` bytes of a phase's values, and returns the size of each key and its value. After
+/// each key, `then` may queue a further command.
+fn write(
+    pipe: &mut Pipe,
+    phase: usize,
+    bytes: u64,
+    mut then: impl FnMut(&mut Pipe, usize),
+) -> Vec<u64> {
+    let (least, most, is_hash) = PHASES[phase];
+    let (text, mut numbers) = (vec![b'x'; most as usize], Numbers(phase as u64 + 1));
+    let mut one = |n: usize| {
+        let (key, size) = (key(phase, n), least + numbers.below(most - least));
+        let value = &text[..size as usize];
+        if is_hash {
+            let fields = b"abcdefghij"
+                .chunks(1)
+                .zip(value.chunks(value.len().div_ceil(10)));
+            let mut words: Vec<&[u8]> = vec![b"HSET", &key];
+            words.extend(fields.flat_map(|(field, value)| [field, value]));
+            pipe.push(&words);
+        } else {
+            pipe.push(&[b"SET", &key, value]);
+        }
+        then(pipe, n);
+        flush(pipe, (1 << 19) / most as usize);
+        size + key.len() as u64
+    };
+    let sizes = (0..(bytes * 2 / (least + most)) as usize)
+        .map(&mut one)
+        .collect();
+    flush(pipe, 0);
+    sizes
+}
+
+/// Passes all phases through a cache, in which one key of 40 stays in use. Returns its peak memory.
+fn cache(cluster: &mut Cluster, node: NodeRef, bytes: u64) -> u64 {
+    let limit = format!("CONFIG SET maxmemory {bytes} maxmemory-policy allkeys-lru");
+    cluster.client(node).ok(&limit);
+    let mut pipe = Pipe::connect(cluster.port(node));
+    let (mut hot, mut next) = (Vec::new(), 0);
+    for phase in 0..PHASES.len() {
+        write(&mut pipe, phase, bytes * 5 / 4, |pipe, n| {
+            if n % 40 == 0 {
+                hot.push(key(phase, n));
+            }
+            for _ in 0..1 + PHASES[phase].0 / 500 {
+                next = (next + 1) % hot.len();
+                pipe.push(&[b"TOUCH", &hot[next]]);
+            }
+        });
+    }
+    peak_bytes(cluster.pid(node)).expect("the server runs")
+}
+
+/// Writes a fifth of `bytes` in each phase, and deletes four keys of five. Returns the resident
+/// memory per byte of the remaining keys and values, and the p99 of `GET` meanwhile.
+fn deletions(cluster: &mut Cluster, node: NodeRef, bytes: u64) -> (f64, f64) {
+    let mut pipe = Pipe::connect(cluster.port(node));
+    let phases = [0, 1, 2, 3, 4].map(|phase| write(&mut pipe, phase, bytes / 5, |_, _| {}));
+    let mut data = 0;
+    for (phase, sizes) in phases.iter().enumerate() {
+        for (n, size) in sizes.iter().enumerate() {
+            match n % 5 {
+                0 => data += size,
+                _ => pipe.push(&[b"DEL", &key(phase, n)]),
+            }
+            flush(&mut pipe, 500);
+        }
+    }
+    flush(&mut pipe, 0);
+    let (mut client, begin) = (cluster.client(node), Instant::now());
+    let (mut times, mut compacting) = (Vec::new(), Vec::new());
+    while begin.elapsed() < SETTLE {
+        let is_compacting = client.info("memory", "active_defrag_running") != Some("0".into());
+        for _ in 0..20 {
+            let sent = Instant::now();
+            client.run("GET 0:0");
+            let ms = sent.elapsed().as_secs_f64() * 1e3;
+            times.push(ms);
+            compacting.extend(is_compacting.then_some(ms));
+            std::thread::sleep(Duration::from_micros(200));
+        }
+    }
+    let mut times = if compacting.is_empty() {
+        times
+    } else {
+        compacting
+    };
+    times.sort_by(f64::total_cmp);
+    let resident = resident_bytes(cluster.pid(node));
+    (resident as f64 / data as f64, percentile(&times, 99.0))
+}
+
+pub fn churn(programs: &Programs) -> Table {
+    let megabytes = setting("MEGABYTES", 500);
+    let bytes = megabytes << 20;
+    let method = format!(
+        "{megabytes} MB of strings and hashes, in five phases with sizes from 100 B to 60 KB. They \
+         pass through an LRU cache, or 80 % of them are deleted 15 s before the measurement. The \
+         p99 is taken while the server compacts, if it does. \"Tuned\" is `{}`.",
+        TUNED.join("` with `")
+    );
+    let mut table = Table::new("Changing value sizes", method);
+    for (case, lines) in [("default", &[][..]), ("tuned", &TUNED[..])] {
+        let figures = programs.clone().map(|program| {
+            let mut cluster = Cluster::in_dir(&output_dir());
+            let node = cluster.add_program(program, &[&STANDALONE, lines].concat(), false);
+            cluster.start(node);
+            let peak = cache(&mut cluster, node, bytes) as f64 / bytes as f64;
+            cluster.kill(node);
+            cluster.start(node);
+            let empty = resident_bytes(cluster.pid(node));
+            let (ratio, p99) = deletions(&mut cluster, node, bytes);
+            cluster.client(node).ok("FLUSHALL");
+            std::thread::sleep(SETTLE);
+            let kept = resident_bytes(cluster.pid(node)).saturating_sub(empty);
+            [peak, ratio, p99, kept as f64 / 1e6]
+        });
+        for (column, metric) in METRICS.into_iter().enumerate() {
+            table.row(case, metric, figures.map(|it| it[column]));
+        }
+    }
+    table
+}
