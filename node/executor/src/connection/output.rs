@@ -26,8 +26,8 @@ use std::sync::Arc;
 /// A non-empty buffer is compacted once its written prefix reaches this size and is at least half
 /// of the buffer. Compaction therefore never moves more bytes than were written.
 const COMPACT_BYTES: usize = 64 * 1024;
-/// A buffer with a larger capacity is freed when it becomes empty.
-const KEEP_BYTES: usize = 256 * 1024;
+/// Maximum capacity that is allocated before it is needed.
+const PLANNED_BYTES_MAX: usize = 256 * 1024;
 
 /// Minimum buffer capacity, as in Valkey. Enough for a typical reply.
 const ROOM_BYTES_MIN: usize = 1024;
@@ -100,6 +100,9 @@ pub struct Output {
     /// Number of entries in `held` from the first one that waits for [`UNIT_END`] to the end, or 0
     /// if none waits for it.
     open: usize,
+    /// The capacity to allocate for the next replies. A buffer larger than the minimum is freed
+    /// whenever it is empty, so that connections share memory through the allocator.
+    planned: usize,
     /// Peak length of `buf` since the last reset.
     peak: usize,
     peak_reset_ms: u64,
@@ -151,10 +154,10 @@ impl Output {
         self.buf.capacity() + self.elsewhere_room()
     }
 
-    /// Returns the capacity of the larger reply buffer. With an I/O thread, two buffers alternate:
-    /// one is written to the socket while the other is filled.
+    /// Returns the actual or planned capacity of the larger reply buffer. With an I/O thread, two
+    /// buffers alternate: one is written to the socket while the other is filled.
     pub(crate) fn largest_room(&self) -> usize {
-        self.buf.capacity().max(self.elsewhere_room())
+        (self.buf.capacity().max(self.planned)).max(self.elsewhere_room())
     }
 
     fn elsewhere_room(&self) -> usize {
@@ -196,11 +199,11 @@ impl Output {
         n
     }
 
-    /// Allocates the minimum capacity if the buffer is unallocated.
+    /// Allocates the planned capacity if the buffer is unallocated.
     #[inline]
     pub fn make_room(&mut self) {
         if self.buf.capacity() == 0 {
-            self.buf.reserve_exact(ROOM_BYTES_MIN);
+            self.buf.reserve_exact(self.planned.max(ROOM_BYTES_MIN));
         }
     }
 
@@ -223,19 +226,13 @@ impl Output {
             if let Some(room) = shrunk_capacity(self.buf.capacity(), self.peak, is_silent) {
                 self.buf = Vec::with_capacity(room);
             }
+            if let Some(room) = shrunk_capacity(self.planned, self.peak, is_silent) {
+                self.planned = room;
+            }
         }
         if now_ms.saturating_sub(self.peak_reset_ms) >= reset_after_ms {
             self.peak = self.buf.len();
             self.peak_reset_ms = now_ms;
-        }
-    }
-
-    /// Frees the buffer if all of its output has been written. Called under memory pressure,
-    /// because an empty buffer still counts as used memory and would cause key evictions. A buffer
-    /// no larger than Valkey's fixed reply buffer is kept.
-    pub fn release_capacity(&mut self) {
-        if self.is_empty() && self.buf.capacity() > FIRST_CHUNK_BYTES {
-            self.buf = Vec::new();
         }
     }
 
@@ -296,7 +293,9 @@ impl Output {
         self.sent = sent;
         self.peak = self.peak.max(self.buf.len());
         if self.sent == self.buf.len() {
-            if self.buf.capacity() > KEEP_BYTES {
+            if self.buf.capacity() > ROOM_BYTES_MIN {
+                let capacity = Some(self.buf.capacity());
+                self.planned = capacity.filter(|it| *it <= PLANNED_BYTES_MAX).unwrap_or(0);
                 self.buf = Vec::new();
             } else {
                 self.buf.clear();
@@ -588,9 +587,10 @@ mod tests {
         o.buf.resize(40_000, 0);
         o.on_written(40_000);
         o.shrink(1000, 5000, false);
-        assert!(o.buf.capacity() >= 40_000);
+        assert!(o.largest_room() >= 40_000);
         o.shrink(7000, 5000, false);
         o.shrink(7100, 5000, false);
+        o.make_room();
         assert_eq!(o.buf.capacity(), ROOM_BYTES_MIN);
         // Unwritten output is never discarded.
         o.buf.resize(40_000, 0);
@@ -599,22 +599,23 @@ mod tests {
         assert_eq!(ready(&o).len(), 40_000);
         o.on_written(40_000);
         o.shrink(20_200, 5000, true);
-        assert_eq!(o.buf.capacity(), 0);
+        assert_eq!(o.largest_room(), 0);
     }
 
     #[test]
-    fn capacity_is_released_immediately_under_memory_pressure() {
+    fn a_large_buffer_exists_only_while_it_has_output() {
         let mut o = Output::default();
         o.make_room();
-        o.release_capacity();
-        assert_eq!(o.buf.capacity(), ROOM_BYTES_MIN);
+        o.buf.resize(100, 0);
+        o.on_written(100);
+        assert_eq!(o.room(), ROOM_BYTES_MIN);
         o.buf.resize(40_000, 0);
         o.on_written(10_000);
-        o.release_capacity();
         assert_eq!(ready(&o).len(), 30_000);
         o.on_written(30_000);
-        o.release_capacity();
-        assert_eq!(o.buf.capacity(), 0);
+        assert_eq!(o.room(), 0);
+        o.make_room();
+        assert_eq!(o.room(), 40_000);
     }
 
     #[test]

@@ -319,12 +319,6 @@ impl Core {
     pub(crate) fn resume_later(&mut self, id: ConnId) {
         self.postponed.unblock(id);
     }
-
-    /// Returns whether total memory usage exceeds `maxmemory`, without excluding any buffers.
-    pub fn lacks_memory(&self) -> bool {
-        let max = self.settings.memory_bytes_max;
-        max > 0 && self.used_memory() > max
-    }
 }
 
 impl std::fmt::Debug for Core {

@@ -754,12 +754,8 @@ impl MioDriver {
         let mut dirty = std::mem::take(&mut self.dirty);
         self.executor.take_dirty(&mut dirty);
         self.links.write(self.poll.registry());
-        let lacks_memory = self.executor.core.lacks_memory();
         for id in &dirty {
             self.write_one(*id);
-            if lacks_memory && let Some(c) = self.executor.core.conns.get_mut(*id) {
-                c.out.release_capacity();
-            }
         }
         self.dirty = dirty;
     }
