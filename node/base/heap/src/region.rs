@@ -75,10 +75,14 @@ impl Region {
         reserved: 0,
     };
 
-    /// Reserves as much as the OS allows, but leaves half of a limited address space to others.
+    /// Reserves as much as the OS allows, but leaves part of a limited address space for stacks
+    /// and huge blocks.
     fn reserve(&mut self) -> Option<()> {
         let limit = getrlimit(Resource::As).current;
-        let mut bytes = limit.map_or(BYTES_MAX, |it| BYTES_MAX.min(it as usize / 2));
+        let mut bytes = limit.map_or(BYTES_MAX, |limit| {
+            let left = (limit / 4).max(512 << 20).min(limit / 2);
+            BYTES_MAX.min((limit - left) as usize)
+        });
         loop {
             bytes = bytes / STEP * STEP;
             if bytes == 0 {
@@ -199,7 +203,9 @@ pub(crate) fn is_leaving(address: *const u8) -> bool {
 /// Returns the size of an OS page, which is a multiple of [`GRANULE`] and a divisor of [`PAGE`].
 #[inline]
 pub(crate) fn os_page() -> usize {
-    rustix::param::page_size()
+    // Unlike `rustix`, this never allocates, whichever features are enabled.
+    // SAFETY: the call takes no pointers, and cannot fail for this name.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
 }
 
 /// Returns whole OS pages to the OS. They read as zeros afterwards.

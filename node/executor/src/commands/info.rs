@@ -501,6 +501,7 @@ fn memory(ex: &Executor, out: &mut String) {
         "mem_fragmentation_ratio" = format!("{:.2}", m.fragmentation()),
         "mem_fragmentation_bytes" = spread,
         "mem_not_counted_for_evict" = ex.bytes_for_others() + ex.memory.index_allowance.bytes(),
+        "mem_reserved_for_fragmentation" = ex.defrag.reserved_bytes(),
         "mem_replication_backlog" = m.backlog,
         "mem_total_replication_buffers" = m.backlog + m.pending + m.ahead,
         "mem_replicas_repl_buffer" = m.ahead,

@@ -113,7 +113,7 @@ impl Executor {
     fn evict_some(&mut self) -> bool {
         // Nothing is evicted in `import-mode`.
         if self.core.settings.import_mode {
-            return false;
+            return self.core.used_memory() <= self.memory_limit();
         }
         // Replicas evict only when their primary does, and the data must not change during a pause
         // or a suspended script.

@@ -26,6 +26,11 @@ impl Executor {
         self.queries.abandon_engine(&mut self.core);
         let old = std::mem::replace(&mut self.core.engine, engine);
         self.core.engine.succeed(&old);
+        if old.is_defragging() {
+            // The abandoned run has marked pages of the global allocator, which this one unmarks.
+            self.core.engine.defrag_begin();
+            self.core.engine.defrag_end();
+        }
         self.deriving.graphs.on_new_engine();
         if let Some(reaper) = self.core.host.reaper() {
             self.core.engine.set_reaper(reaper);

@@ -215,7 +215,7 @@ impl Defrag {
         };
         self.total_ms += now_ms - run.since_ms;
         self.last_steps = run.steps;
-        let kept = run.wasted_bytes.saturating_sub(freed);
+        let kept = (run.wasted_bytes.saturating_sub(freed)).min(core.engine.wasted_bytes());
         let max = core.settings.memory_bytes_max as usize;
         if core.engine.config().eviction.rank.is_some() && core.settings.defrag.is_some() {
             self.reserved_bytes = kept.saturating_sub(allowance(max)).min(max / RESERVE_SHARE);
