@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
-use crate::region::{self, PAGE};
+use crate::region::{self, GRANULE, PAGE};
 use crate::{cache, pool, shared};
 
 /// The C library maps each block of this size separately. It resizes such a block without copying
@@ -26,6 +26,7 @@ thread_local! {
     static PENDING: Cell<isize> = const { Cell::new(0) };
     /// The thread's contribution to [`USED`].
     static FLUSHED: Cell<isize> = const { Cell::new(0) };
+    static SHIFTS: Cell<usize> = const { Cell::new(0) };
 }
 
 #[inline]
@@ -89,6 +90,23 @@ impl Source {
     }
 }
 
+/// Returns where a block starts in the first granule of its run of `bytes` bytes.
+///
+/// The position varies, because AMD processors copy 25 times more slowly to an address that is 1 to
+/// 31 bytes after the source, modulo 4 KiB. With aligned blocks, that would apply to every copy
+/// that follows a short header.
+fn shift(layout: Layout, bytes: usize) -> usize {
+    let step = layout.align().max(64);
+    let places = (bytes - layout.size()).min(GRANULE - 1) / step + 1;
+    SHIFTS.set(SHIFTS.get().wrapping_add(1));
+    SHIFTS.get() % places * step
+}
+
+/// Returns the offset of a block's run.
+fn run_of(block: *mut u8) -> usize {
+    region::offset(block) / GRANULE * GRANULE
+}
+
 /// Returns the memory that an allocation of `bytes` bytes occupies.
 #[inline]
 pub fn block_bytes(bytes: usize) -> usize {
@@ -110,10 +128,14 @@ unsafe fn alloc(layout: Layout, is_zeroed: bool) -> *mut u8 {
     let source = Source::of(layout);
     let (block, is_clean) = match source {
         Source::Class(class) => (cache::alloc(class), false),
-        Source::Pool(bytes) => pool::take(bytes, layout.align())
-            .map_or((null_mut(), true), |run| {
-                (region::address(run.offset), run.is_clean)
-            }),
+        Source::Pool(bytes) => {
+            pool::take(bytes, layout.align()).map_or((null_mut(), true), |run| {
+                (
+                    region::address(run.offset + shift(layout, bytes)),
+                    run.is_clean,
+                )
+            })
+        }
         Source::System(bytes) => {
             pool::make_way(bytes);
             // SAFETY: the size is not zero.
@@ -153,7 +175,7 @@ unsafe impl GlobalAlloc for Heap {
         unsafe {
             match source {
                 Source::Class(class) => cache::free(class, block),
-                Source::Pool(bytes) => pool::put(region::offset(block), bytes),
+                Source::Pool(bytes) => pool::put(run_of(block), bytes),
                 Source::System(_) => System.dealloc(block, layout),
             }
         }
@@ -170,14 +192,14 @@ unsafe impl GlobalAlloc for Heap {
                     pool::make_way(to.saturating_sub(from));
                     System.realloc(block, layout, size)
                 }
-                _ if old == new => return block,
-                (Source::Pool(from), Source::Pool(to)) if to < from => {
-                    pool::put(region::offset(block) + to, from - to);
-                    block
-                }
+                (Source::Class(from), Source::Class(to)) if from == to => return block,
                 (Source::Pool(from), Source::Pool(to))
-                    if pool::take_at(region::offset(block) + from, to - from) =>
+                    if region::offset(block) + size <= run_of(block) + to
+                        && (to <= from || pool::take_at(run_of(block) + from, to - from)) =>
                 {
+                    if to < from {
+                        pool::put(run_of(block) + to, from - to);
+                    }
                     block
                 }
                 _ => {

@@ -100,7 +100,7 @@ pub struct Output {
     /// Number of entries in `held` from the first one that waits for [`UNIT_END`] to the end, or 0
     /// if none waits for it.
     open: usize,
-    /// The capacity to allocate for the next replies. A buffer larger than the minimum is freed
+    /// The capacity for the next replies, based on the last. A buffer larger than the minimum is freed
     /// whenever it is empty, so that connections share memory through the allocator.
     planned: usize,
     /// Peak length of `buf` since the last reset.
@@ -294,8 +294,7 @@ impl Output {
         self.peak = self.peak.max(self.buf.len());
         if self.sent == self.buf.len() {
             if self.buf.capacity() > ROOM_BYTES_MIN {
-                let capacity = Some(self.buf.capacity());
-                self.planned = capacity.filter(|it| *it <= PLANNED_BYTES_MAX).unwrap_or(0);
+                self.planned = (sent + sent / 8).min(PLANNED_BYTES_MAX);
                 self.buf = Vec::new();
             } else {
                 self.buf.clear();
@@ -615,7 +614,7 @@ mod tests {
         o.on_written(30_000);
         assert_eq!(o.room(), 0);
         o.make_room();
-        assert_eq!(o.room(), 40_000);
+        assert_eq!(o.room(), 45_000);
     }
 
     #[test]
