@@ -23,6 +23,8 @@ pub struct Pipe {
     out: Vec<u8>,
     /// Number of outstanding replies.
     pub waiting: usize,
+    /// Whether an `OOM` error is an acceptable reply.
+    pub accepts_oom: bool,
 }
 
 impl Pipe {
@@ -31,6 +33,7 @@ impl Pipe {
             client: Client::connect_within(port, TIME_LIMIT).expect("the server listens"),
             out: Vec::new(),
             waiting: 0,
+            accepts_oom: false,
         }
     }
 
@@ -50,7 +53,9 @@ impl Pipe {
     /// Reads all outstanding replies.
     pub fn settle(&mut self) {
         for _ in 0..std::mem::take(&mut self.waiting) {
-            if let Reply::Error(text) = self.client.receive().expect("the server answers") {
+            if let Reply::Error(text) = self.client.receive().expect("the server answers")
+                && !(self.accepts_oom && text.starts_with(b"OOM"))
+            {
                 panic!("{}", String::from_utf8_lossy(&text));
             }
         }
