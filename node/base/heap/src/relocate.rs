@@ -138,7 +138,7 @@ impl Mover {
     }
 }
 
-relocate!(u8 {} u16 {} u32 {} u64 {} i64 {} f32 {} f64 {} () {});
+relocate!(u8 {} u16 {} u32 {} u64 {} i64 {} f32 {} f64 {} [f64; 2] {} () {});
 
 impl<A: Relocate, B: Relocate> Relocate for (A, B) {
     fn relocate(&mut self, mover: &mut Mover) {

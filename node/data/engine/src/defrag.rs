@@ -1,11 +1,12 @@
-//! Active defragmentation: incrementally moves entries, tables and values out of sparse pages, so
-//! that those pages can be returned to the OS.
+//! Active defragmentation: incrementally moves entries, tables, values and indexes out of sparse
+//! pages, so that those pages can be returned to the OS.
 //!
 //! A move changes neither a value nor the order of its elements, so snapshots, cursors and paused
 //! commands are not affected.
 
-use holdfast_heap::{Clearing, Mover};
+use holdfast_heap::{Clearing, Mover, Relocate};
 
+use crate::derived::States;
 use crate::engine::Engine;
 use crate::keyspace::Db;
 use crate::keyspace::slabs::Slabs;
@@ -30,19 +31,27 @@ enum Stage {
     #[default]
     Choosing,
     Moving,
+    MovingIndexes,
     Releasing,
 }
 
 impl Run {
     /// Performs one step. Returns whether work remains.
-    fn step(&mut self, dbs: &mut [Db], slabs: &mut Slabs) -> bool {
+    fn step(&mut self, dbs: &mut [Db], slabs: &mut Slabs, derived: &mut States) -> bool {
         self.mover.begin_step(ALLOCATIONS_PER_STEP);
         let stage = self.stage;
         match stage {
             Stage::Choosing if self.clearing.choose_step(slabs) => {}
             Stage::Choosing if self.clearing.has_chosen() => self.stage = Stage::Moving,
             Stage::Moving if self.move_some(dbs, slabs) => {}
-            Stage::Choosing | Stage::Moving => self.stage = Stage::Releasing,
+            Stage::Moving => self.stage = Stage::MovingIndexes,
+            Stage::MovingIndexes => {
+                derived.relocate(&mut self.mover);
+                if !self.mover.has_stopped() {
+                    self.stage = Stage::Releasing;
+                }
+            }
+            Stage::Choosing => self.stage = Stage::Releasing,
             Stage::Releasing => return self.clearing.release_step(slabs),
         }
         true
@@ -105,7 +114,7 @@ impl Engine {
         let Some(run) = &mut self.defrag else {
             return Some(0);
         };
-        let has_more = run.step(&mut self.dbs, &mut self.slabs);
+        let has_more = run.step(&mut self.dbs, &mut self.slabs, &mut self.feed.derived);
         self.stats.defrag_moved += run.mover.moved;
         self.stats.defrag_left += run.mover.left;
         let finished = self.defrag.take_if(|_| !has_more)?;

@@ -22,6 +22,7 @@ use crate::rng::Rng;
 use crate::spec::CommandSpec;
 use crate::task::{Permit, Tasks};
 use crate::value::{Content, Value, ValueRef};
+use holdfast_heap::{Mover, Relocate};
 
 pub use cache::{Cache, CacheLoader, CacheStatus, Saved};
 
@@ -30,7 +31,7 @@ pub type Request<'a> = (&'a CommandSpec, &'a [&'a [u8]]);
 
 /// State derived from the keyspace; see the module documentation. Implementors register a
 /// constructor in [`DERIVED`].
-pub trait Derived: Any + Send {
+pub trait Derived: Any + Relocate + Send {
     /// Returns whether this state needs change notifications and steps. Writes have no overhead
     /// while all states are inactive. An inactive state still gets a step after each catalog
     /// change.
@@ -482,11 +483,17 @@ impl BoxedValue for Discarded {
         Box::new(self.clone())
     }
 
-    fn relocated(self: Box<Self>, _: &mut holdfast_heap::Mover) -> Box<dyn BoxedValue> {
+    fn relocated(self: Box<Self>, _: &mut Mover) -> Box<dyn BoxedValue> {
         self
     }
 
     fn save_part(&self, _: usize, _: &mut dyn SaveItems) -> Option<usize> {
         None
+    }
+}
+
+impl Relocate for States {
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.each(self.all.len(), |mover, at| self.all[at].relocate(mover));
     }
 }

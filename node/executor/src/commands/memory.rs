@@ -253,7 +253,7 @@ fn doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
                 Some(_) if ex.defrag.effort() > 0 => "Defragmentation is compacting them.\n\n",
                 Some(_) => {
                     "Either that is below the active-defrag thresholds, or the pages hold memory \
-                     that cannot move, such as that of search indexes.\n\n"
+                     that cannot move, such as that of subscriptions.\n\n"
                 }
             };
         }

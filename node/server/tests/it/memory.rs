@@ -70,8 +70,12 @@ fn values_of_every_type_are_compacted_after_most_keys_are_deleted() {
         "CF.INSERT @ CAPACITY 1000 ITEMS a".into(),
         format!("VADD @ VALUES 2 1 2 {long}"),
         format!("FT.SUGADD @ a 1 PAYLOAD {long}"),
+        format!("HSET @ text {} tag @{long:.200}", ["@"; 150].join(",")),
     ] {
         let mut client = cluster.client(node);
+        if write.contains(" tag ") {
+            client.ok("FT.CREATE index SCHEMA text TEXT tag TAG SORTABLE");
+        }
         let keys = (0..10_000).map(|n| n.to_string());
         send(&mut client, keys.clone().map(|it| write.replace('@', &it)));
         let deleted = keys.filter(|key| !key.ends_with('0'));

@@ -108,3 +108,23 @@ fn large_values_move_in_bounded_steps_while_they_change() {
         assert!(*most <= 320 && all > 1000, "{write:.30}: {steps:?}");
     }
 }
+
+#[test]
+fn an_index_gives_the_same_answers_while_it_moves() {
+    let mut twins = Twins::new(false, 1);
+    twins.run_line("FT.CREATE i SCHEMA t TEXT g TAG SORTABLE n NUMERIC");
+    for n in 0..3000 {
+        let text = format!("common,w{},w{}", n % 7, n % 500);
+        twins.run_line(&format!("HSET k{} t {text} g {text}{text} n {n}", n % 1200));
+        for node in [&mut twins.still, &mut twins.moving] {
+            while node.engine.derive_step(node.now_ms) {}
+        }
+        assert!(twins.step() <= 320);
+        if n % 20 == 0 {
+            for query in ["w3", "@g:{common}", "@n:[500,2000]", "w1*"] {
+                twins.run_line(&format!("FT.SEARCH i {query} SORTBY g"));
+            }
+        }
+    }
+    assert!(twins.runs > 10, "{}", twins.runs);
+}

@@ -6,6 +6,7 @@ use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::derived::{Cache, Derived, Request};
 use holdfast_engine::task::Tasks;
 use holdfast_engine::{CommandSpec, Engine};
+use holdfast_heap::{Mover, Relocate};
 use holdfast_index::Scratch;
 
 use crate::aggregate::Cursors;
@@ -366,5 +367,18 @@ impl Derived for State {
             settings: self.settings.clone(),
             ..State::default()
         })
+    }
+}
+
+impl Relocate for State {
+    fn relocate(&mut self, mover: &mut Mover) {
+        // An index that a paused query shares stays in place.
+        let len = self.indexes.0.values().map(BTreeMap::len).sum();
+        mover.each(len, |mover, at| {
+            let mut all = self.indexes.0.values_mut().flat_map(BTreeMap::values_mut);
+            if let Some(built) = all.nth(at) {
+                built.live.index.relocate(mover);
+            }
+        });
     }
 }

@@ -208,3 +208,8 @@ impl Index {
         Some(&self.stores[self.schema.field(name)?])
     }
 }
+
+holdfast_heap::relocate! {
+    Meta {}
+    Index { docs, text, stores }
+}

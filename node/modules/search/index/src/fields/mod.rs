@@ -20,6 +20,7 @@ use crate::geometry::{Geometry, Shapes};
 use crate::store::{Bits, Column, Name};
 use crate::words::{lower, number, shown};
 use crate::{Field, Kind, Sortable, Stats, Value};
+use holdfast_heap::{Mover, Relocate};
 
 /// A validated field value. Indexing it cannot fail.
 pub(crate) enum Parsed<'a> {
@@ -227,3 +228,21 @@ impl Store {
         }
     }
 }
+
+impl Relocate for Values {
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            Values::Elsewhere => {}
+            Values::Tags(it) => it.relocate(mover),
+            Values::Numbers(it) | Values::Places(it) => it.relocate(mover),
+            Values::Shapes(it) => it.relocate(mover),
+            Values::Vectors(it) => it.relocate(mover),
+        }
+    }
+}
+
+holdfast_heap::relocate!(Store {
+    values,
+    missing,
+    texts
+});

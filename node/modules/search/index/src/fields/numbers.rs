@@ -85,3 +85,8 @@ impl Numbers {
         stats.inverted_size += self.sorted.memory() + self.of_docs.memory();
     }
 }
+
+holdfast_heap::relocate! {
+    Item {}
+    Numbers { sorted, of_docs }
+}

@@ -78,3 +78,5 @@ impl Tags {
         stats.inverted_size += self.terms.memory() + self.of_docs.memory();
     }
 }
+
+holdfast_heap::relocate!(Tags { terms, of_docs });

@@ -342,3 +342,8 @@ fn walk(tokens: &[u8], mut visit: impl FnMut(Token, u8, u32)) {
         }
     }
 }
+
+holdfast_heap::relocate! {
+    StemHint {}
+    Text { words, stems, tokens }
+}

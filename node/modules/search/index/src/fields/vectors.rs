@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 
+use holdfast_heap::{Mover, Relocate};
 use holdfast_vector::{Format, Graph, Options, Query, Scratch, Unclaimed};
 
 use super::Store;
@@ -412,4 +413,17 @@ impl Index {
             it.graph.needs_repair()
         })
     }
+}
+
+impl Relocate for Written {
+    fn relocate(&mut self, mover: &mut Mover) {
+        if let Written::Copied(it) = self {
+            it.relocate(mover);
+        }
+    }
+}
+
+holdfast_heap::relocate! {
+    Vectors { written, linked }
+    Linked { graph, places, owners, insertion_of }
 }

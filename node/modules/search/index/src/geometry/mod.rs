@@ -251,3 +251,5 @@ impl Geometry {
         }
     }
 }
+
+holdfast_heap::relocate!(Geometry { rings });

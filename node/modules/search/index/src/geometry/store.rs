@@ -100,3 +100,5 @@ impl Shapes {
         stats.shapes_size += self.shapes.memory() + self.size;
     }
 }
+
+holdfast_heap::relocate!(Shapes { shapes, keys });

@@ -82,3 +82,5 @@ impl Bits {
         self.0.capacity() * size_of::<u64>()
     }
 }
+
+holdfast_heap::relocate!(Bits { 0 });

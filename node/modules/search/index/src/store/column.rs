@@ -2,6 +2,7 @@
 //! empty.
 
 use super::Bits;
+use holdfast_heap::{Mover, Relocate};
 
 /// Number of values per page.
 pub(super) const PAGE: usize = 512;
@@ -152,5 +153,17 @@ impl<T: Copy + Default> Lists<T> {
         self.single.memory()
             + self.longer.memory()
             + (self.items - self.single.len()) * size_of::<T>()
+    }
+}
+
+impl<T: Relocate> Relocate for Column<T> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.parts(&mut [&mut self.present, &mut self.pages]);
+    }
+}
+
+impl<T: Relocate> Relocate for Lists<T> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.parts(&mut [&mut self.single, &mut self.longer]);
     }
 }

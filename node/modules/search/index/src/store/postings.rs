@@ -9,6 +9,7 @@
 
 use super::{END, varint};
 use crate::schema::Mask;
+use holdfast_heap::{Mover, Relocate};
 
 /// Maximum size of a block in bytes. Larger blocks are split.
 const BLOCK: usize = 160;
@@ -560,6 +561,19 @@ impl Cursor<'_> {
         Occurrence {
             frequency: u32::from(byte >> 4),
             fields: Mask::from(byte & 15),
+        }
+    }
+}
+
+holdfast_heap::relocate! {
+    Block { bytes }
+    Blocks { blocks }
+}
+
+impl Relocate for Postings {
+    fn relocate(&mut self, mover: &mut Mover) {
+        if let Postings::Blocks(it) = self {
+            it.relocate(mover);
         }
     }
 }

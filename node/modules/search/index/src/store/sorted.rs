@@ -1,6 +1,8 @@
 //! A chunked sorted list. The caller supplies the ordering, so items can be ids of names that are
 //! stored elsewhere.
 
+use holdfast_heap::{Mover, Relocate};
+
 /// Maximum number of items in a chunk.
 const CHUNK: usize = 256;
 
@@ -145,4 +147,10 @@ fn gallop<T>(items: &[T], is_before: impl Fn(&T) -> bool) -> usize {
         reach *= 2;
     }
     reach / 2 + items[reach / 2..(reach - 1).min(items.len())].partition_point(is_before)
+}
+
+impl<T: Relocate> Relocate for Sorted<T> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.parts(&mut [&mut self.chunks]);
+    }
 }

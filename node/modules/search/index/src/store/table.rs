@@ -9,6 +9,7 @@ use foldhash::quality::FixedState;
 
 use super::column::PAGE;
 use super::{Bits, Column, END};
+use holdfast_heap::{Mover, Relocate};
 
 const INLINE: usize = 22;
 
@@ -234,5 +235,25 @@ impl<T: Default> Table<T> {
     /// Returns the memory usage in bytes, excluding allocations owned by the values.
     pub(crate) fn memory(&self) -> usize {
         self.entries.memory() + self.heads.memory() + self.names_size
+    }
+}
+
+impl Relocate for Name {
+    fn relocate(&mut self, mover: &mut Mover) {
+        if let Name::Heap(it) = self {
+            it.relocate(mover);
+        }
+    }
+}
+
+impl<T: Relocate> Relocate for Entry<T> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.parts(&mut [&mut self.name, &mut self.value]);
+    }
+}
+
+impl<T: Relocate> Relocate for Table<T> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.parts(&mut [&mut self.entries, &mut self.heads]);
     }
 }

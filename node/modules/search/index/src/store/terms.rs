@@ -2,6 +2,7 @@
 
 use super::sorted::Items;
 use super::{Occurrence, Postings, Sorted, Table};
+use holdfast_heap::{Mover, Relocate};
 
 #[derive(Default)]
 struct Term<T> {
@@ -119,5 +120,17 @@ impl<T: Default> Terms<T> {
 
     pub(crate) fn memory(&self) -> usize {
         self.table.memory() + self.order.as_ref().map_or(0, Sorted::memory) + self.postings_size
+    }
+}
+
+impl<T: Relocate> Relocate for Term<T> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.parts(&mut [&mut self.postings, &mut self.note]);
+    }
+}
+
+impl<T: Relocate> Relocate for Terms<T> {
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.parts(&mut [&mut self.table, &mut self.order]);
     }
 }
