@@ -197,6 +197,7 @@ fn survivors(size_max: usize, every: usize) -> Vec<Box<[u8]>> {
 }
 
 #[test]
+#[cfg_attr(asan, ignore = "shadow memory is resident too")]
 fn compaction_returns_the_memory_between_surviving_blocks() {
     let (_turn, mut slabs) = alone();
     let os_pages = rustix::param::page_size() * 128;
@@ -217,6 +218,7 @@ fn compaction_returns_the_memory_between_surviving_blocks() {
 }
 
 #[test]
+#[cfg_attr(asan, ignore = "shadow memory is resident too")]
 fn a_block_that_cannot_move_keeps_only_its_own_os_pages() {
     let (_turn, mut slabs) = alone();
     let before = resident_bytes();
