@@ -82,12 +82,12 @@ fn cache(cluster: &mut Cluster, node: NodeRef, bytes: u64) -> u64 {
     // Redis refuses some writes in this workload, although it could evict.
     pipe.accepts_oom = true;
     let (mut hot, mut next) = (Vec::new(), 0);
-    for phase in 0..PHASES.len() {
+    for (phase, (least, ..)) in PHASES.into_iter().enumerate() {
         write(&mut pipe, phase, bytes * 5 / 4, |pipe, n| {
             if n % 40 == 0 {
                 hot.push(key(phase, n));
             }
-            for _ in 0..1 + PHASES[phase].0 / 500 {
+            for _ in 0..1 + least / 500 {
                 next = (next + 1) % hot.len();
                 pipe.push(&[b"TOUCH", &hot[next]]);
             }
