@@ -107,6 +107,13 @@ fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
         }
         check_unneeded(matched, node)?;
         let knowing = cluster.reports().filter(|report| report.peer(id).is_some());
+        // A node that missed the end of its shard still follows that shard's primary, and refuses to
+        // forget it. Its own reset or its next shard comes first.
+        let knowing = knowing.filter(|report| {
+            let is_in_former_shard =
+                |log: &LogReport| log.is_removed && log.members.iter().any(|it| it.id == id);
+            report.me.is_witness || !report.logs.iter().any(is_in_former_shard)
+        });
         at.extend(knowing.map(|report| report.me.id.clone()));
     }
     match at.is_empty() {
