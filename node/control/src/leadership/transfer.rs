@@ -124,6 +124,16 @@ async fn with_writes_paused(
     };
     let _ = tokio::time::timeout(PAUSE_LIMIT, all_committed).await;
     let result = transfer.await;
+    // The executor learns of the new leader separately. Until then, it would execute paused writes
+    // that the log refuses.
+    let has_stepped_down = async {
+        while let Ok(true) = executor.read_now(|executor| executor.core.leads()).await {
+            tokio::time::sleep(COMMIT_POLL).await;
+        }
+    };
+    if result.is_ok() {
+        let _ = tokio::time::timeout(PAUSE_LIMIT, has_stepped_down).await;
+    }
     // If the executor has stopped, there are no writes to resume.
     let _ = executor.run(ResumeSlots(PauseId::HandOver)).await;
     result
