@@ -7,7 +7,7 @@
 //!  tags of a free run   │ length << 2 | kind │ before │ after │ 0 … 0 │ length << 2 | kind │
 //! ```
 //!
-//! All other tags are zero, so any part of a taken run can be put back by itself. `before` and
+//! All other tags are zero, so any part of a taken run can be returned separately. `before` and
 //! `after` link a clean run into the list of its bin. A dirty run holds them in its own memory.
 //! Clean runs of fewer than four granules are too short for any request, and are in no list.
 

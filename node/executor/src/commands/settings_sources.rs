@@ -169,8 +169,8 @@ impl Executor {
         self.warn_of_lockout();
     }
 
-    /// Logs the way out when no user remains that can log in and change users. A restart does not
-    /// help by itself, because the change is saved.
+    /// Logs the recovery steps when no remaining user can log in and change users. A restart alone
+    /// does not restore access, because the change is saved.
     fn warn_of_lockout(&mut self) {
         let needs_password = self.access.directory.is_none()
             && self.core.config.get("tls-auth-clients-user") == "off";

@@ -151,7 +151,7 @@ pub(crate) struct SharedSettings {
     /// The replies that wait until the settings are saved, and whether their clients must then be
     /// closed.
     pub confirming: BTreeMap<u64, (SavedOn, bool)>,
-    /// Whether the node has logged that nobody can change its users.
+    /// Whether the node has logged that no user may change its users.
     pub is_locked_out: bool,
     /// For the users with which nodes log in, the password that a client has presented last.
     /// `CONFIG REWRITE` needs it, because the map has only hashes.
