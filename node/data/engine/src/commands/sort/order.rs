@@ -53,8 +53,8 @@ impl<'a> FromIterator<Elem<'a>> for Texts {
 
 /// Orders by score. Ties are broken by text, so that the order is deterministic.
 pub fn by_score(scores: &[f64], texts: &Texts, desc: bool, ranks: Range<usize>) -> Vec<usize> {
-    // These keys have the order of `f64::total_cmp`.
-    let key = |i: usize| match scores[i].to_bits() {
+    // These keys have the order of `f64::total_cmp`. The addition makes -0 equal to 0.
+    let key = |i: usize| match (scores[i] + 0.0).to_bits() {
         bits if bits >> 63 == 1 => !bits,
         bits => bits | 1 << 63,
     };
@@ -189,7 +189,7 @@ mod tests {
             assert_eq!(by_bytes(&texts, desc, ranks.clone()), expect(&bytes));
             assert_eq!(
                 by_score(&scores, &texts, desc, ranks.clone()),
-                expect(&|a, b| scores[a].total_cmp(&scores[b]).then(bytes(a, b)))
+                expect(&|a, b| scores[a].partial_cmp(&scores[b]).unwrap().then(bytes(a, b)))
             );
             let folded = |i: usize| {
                 let start = plain[i].as_ref()?.split(|b| *b == 0).next()?;
