@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::clock::promised_now;
-use crate::failover::succeed;
+use crate::failover::{succeed, watch_silence};
 use crate::greet::greet;
 use crate::group::Core;
 use crate::log::hang::{Finding, HANG, HangDetector, SAMPLE_INTERVAL};
@@ -65,6 +65,7 @@ pub fn spawn_after_load(core: &Arc<Core>) {
             rt::spawn(unmute(core.clone()));
             rt::spawn(members::tend(core.clone()));
             rt::spawn(succeed(core.clone()));
+            rt::spawn(watch_silence(core.clone()));
             rt::spawn(probe(core.clone()));
         }
         Role::Witness => {

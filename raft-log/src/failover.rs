@@ -1,7 +1,8 @@
-//! Fast failover: starts an election as early as is safe after the leader's connections close.
+//! Fast failover: starts an election as early as is safe after the leader's connections close, and
+//! at a fixed time after the leader has fallen silent.
 //!
 //! A silent leader may just be busy, or the network slow. A follower therefore normally waits for a
-//! randomized timeout that is longer than its promise not to vote. A dying process, however, closes
+//! timeout that is longer than its promise not to vote. A dying process, however, closes
 //! its connections, which all members notice immediately. If the leader then stays silent, an
 //! election only has to wait for those promises to expire.
 //!
@@ -47,8 +48,29 @@ pub async fn succeed(core: Arc<Core>) {
     }
 }
 
+/// Stands for election when the leader has been silent for the shortest of openraft's randomized
+/// timeouts. The members take turns instead, which avoids a split vote without the random delay.
+pub async fn watch_silence(core: Arc<Core>) {
+    while !core.stopping.load(Ordering::Relaxed) {
+        sleep(core.until_tick()).await;
+        let (now, config) = (core.clock.now(), &core.config);
+        let led_at = core.contact.led_at();
+        let Some(led_at) = led_at.filter(|at| now.since(*at) > config.election_max) else {
+            continue;
+        };
+        let due = led_at.after(config.election_max + config.election_min + STAGGER * core.turn());
+        // If that time has passed, this process was stalled, and may have unread messages.
+        if now < due {
+            sleep(due.since(now)).await;
+            if !core.is_led_since(led_at) {
+                stand(&core, led_at).await;
+            }
+        }
+    }
+}
+
 /// Stands for election until there is a leader or the regular election timeout takes over. `since`
-/// is when the leader's connection closed.
+/// is when the leader's connection closed, or when its last message arrived.
 async fn stand(core: &Arc<Core>, since: Moment) {
     let modified = core
         .raft

@@ -134,9 +134,9 @@ const EARLY_ELECTION_MAX: Duration = Duration::from_millis(180);
 /// Derives a group's timeouts from `raft-election-timeout`.
 fn set_time_outs(group: &mut GroupConfig, election: Duration) {
     group.election_max = election;
-    // A follower starts an election after `election_max` plus a random time between `election_min`
-    // and `election_max`. The total is therefore less than twice `election_max`.
-    group.election_min = election / 3;
+    // A follower starts an election after `election_max` plus `election_min`. If that fails, the
+    // second part becomes a random time of up to `election_max`.
+    group.election_min = election / 2;
     // Heartbeats wake up idle nodes, so send them as rarely as possible while their responses
     // still arrive within the leader's lease.
     group.heartbeat = ticks::whole((election * 2 / 7).min(HEARTBEAT_MAX));
