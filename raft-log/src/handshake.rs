@@ -104,6 +104,8 @@ enum Purpose {
     Clients = 7,
     /// Users and settings. Always encrypted.
     Settings = 8,
+    /// Like `Clients`, for a follower's reads. It is accepted even if commands are not.
+    Reads = 9,
 }
 
 impl Purpose {
@@ -116,6 +118,7 @@ impl Purpose {
             Purpose::Join,
             Purpose::Clients,
             Purpose::Settings,
+            Purpose::Reads,
         ];
         all.into_iter().find(|purpose| *purpose as u8 == byte)
     }
@@ -388,6 +391,7 @@ pub async fn connect(
             ConnectionKind::Heartbeats => Purpose::Heartbeats,
             ConnectionKind::Clients => Purpose::Clients,
             ConnectionKind::Settings => Purpose::Settings,
+            ConnectionKind::Reads => Purpose::Reads,
         },
         flags: ENCRYPTS,
         shard,
@@ -559,7 +563,7 @@ pub async fn accept(
     let is_plain = !seals && matches!(stream, Transport::Tcp(_));
     let is_known = match purpose {
         Purpose::Clients => takes_clients,
-        Purpose::Settings => seals,
+        Purpose::Settings | Purpose::Reads => seals,
         _ => true,
     };
     if !is_known || is_plain {
@@ -619,7 +623,7 @@ pub async fn accept(
         Purpose::Member => Proven::Member(shard),
         Purpose::Entries => Proven::Entries(shard),
         Purpose::Heartbeats => Proven::Heartbeats(shard),
-        Purpose::Clients => Proven::Clients(shard),
+        Purpose::Clients | Purpose::Reads => Proven::Clients(shard),
         Purpose::Settings => Proven::Settings(shard),
         Purpose::Line => Proven::Answered,
         Purpose::Join => {

@@ -79,6 +79,8 @@ pub(crate) enum ConnectionKind {
     Heartbeats,
     /// Forwarded client commands. See [`crate::Group::connect`].
     Clients,
+    /// Requests for the read index. See [`crate::Group::connect_for_reads`].
+    Reads,
     /// Users and settings. See [`crate::RaftServer::settings`].
     Settings,
 }
@@ -91,7 +93,7 @@ impl ConnectionKind {
         match self {
             ConnectionKind::Entries => 1,
             ConnectionKind::Heartbeats => 2,
-            ConnectionKind::Clients => 3,
+            ConnectionKind::Clients | ConnectionKind::Reads => 3,
             ConnectionKind::Settings => 4,
         }
     }

@@ -7,6 +7,7 @@
 mod connection_cache;
 mod pace;
 mod peer;
+mod read_index;
 mod snapshot;
 
 use std::future::Future;
@@ -45,6 +46,7 @@ use crate::raft::{
 use crate::secret::SecretCell;
 pub use connection_cache::Kept;
 pub use peer::Factory;
+pub use read_index::ReadIndex;
 use snapshot::SNAPSHOT_STALL;
 pub use snapshot::{Needed, send_snapshot};
 
@@ -68,6 +70,7 @@ pub struct Context {
     pub all_data_matched: AtomicU64,
     /// Whether this node is a leader that no quorum has acknowledged for a while.
     pub unfollowed: AtomicBool,
+    pub read_index: ReadIndex,
     /// When each member last acknowledged this node as leader.
     pub acks: Acks,
     /// The health of this node, and the health reported by other members.
@@ -282,6 +285,9 @@ fn append_to_wire(
     route: wire::Route,
     rpc: AppendEntriesRequest<Types>,
 ) -> wire::AppendRequest {
+    if let Some(committed) = rpc.leader_commit {
+        context.read_index.announce(committed.index);
+    }
     wire::AppendRequest {
         route: Some(route),
         vote: Some(vote_to_wire(&rpc.vote)),

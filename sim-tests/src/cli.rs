@@ -92,6 +92,8 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("resume_skips_entry", Subject::Server),
     ("archive_takeover_ignored", Subject::Server),
     ("own_clock_trusted", Subject::Server),
+    ("read_before_applied", Subject::Server),
+    ("confirmation_reused", Subject::Server),
     ("silent_nodes_omitted", Subject::Shapes),
     ("revocation_forgotten", Subject::Shapes),
     ("lost_session", Subject::Forwarding),

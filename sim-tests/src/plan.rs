@@ -263,7 +263,7 @@ impl Plan {
     /// node, an external server or a proxy.
     pub fn machines(&self) -> usize {
         let has_copy = self.changes.iter().any(|c| c.change == Change::Twice);
-        let has_outsider = matches!(self.subject, Subject::Following | Subject::Forwarding);
+        let has_outsider = self.subject == Subject::Following || self.proxy().is_some();
         self.nodes() + usize::from(has_copy || has_outsider)
     }
 

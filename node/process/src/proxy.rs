@@ -34,6 +34,8 @@ pub struct Options {
     pub user: String,
     pub password: Password,
     pub splits_commands: bool,
+    /// Set if reads may go to replicas, to the preferred zone or an empty string.
+    pub replica_reads: Option<String>,
     /// Server directives for the listeners, TLS, limits and the log.
     pub directives: Vec<(&'static str, String)>,
 }
@@ -90,7 +92,7 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
         build,
     };
     let mut executor = crate::run::executor(config.clone(), control, host)?;
-    executor.become_proxy(options.splits_commands);
+    executor.become_proxy(options.splits_commands, options.replica_reads.clone());
     watch_signals(handle.clone())?;
     let driver = MioDriver::new(parts, executor, clock, tls.clone())?;
     tracing::info!("Listening on {}", listeners.join(", "));

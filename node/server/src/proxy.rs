@@ -92,6 +92,14 @@ pub fn command() -> Command {
             "split-commands",
             "Split MGET, MSET, DEL and EXISTS across slots. They are then not atomic",
         ),
+        option(
+            "replica-reads",
+            "ZONE",
+            "Also read from replicas, never stale. Prefer the nodes in this availability-zone",
+        )
+        .num_args(0..=1)
+        .require_equals(true)
+        .default_missing_value(""),
     ];
     let monitoring = [
         option("metrics-port", "PORT", "Serve /metrics, /livez and /readyz"),
@@ -158,6 +166,7 @@ fn options(matches: &ArgMatches) -> Result<Options, String> {
         user: login.user.unwrap_or_default(),
         password,
         splits_commands: matches.get_flag("split-commands"),
+        replica_reads: matches.get_one("replica-reads").cloned(),
         directives: all.filter_map(|(name, it)| Some((name, it?))).collect(),
     })
 }

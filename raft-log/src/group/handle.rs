@@ -220,14 +220,16 @@ impl Group {
     /// Fails if the node is unreachable or rejects the connection. The kind is
     /// [`std::io::ErrorKind::Unsupported`] if it does not accept this type of connection.
     pub async fn connect(&self, node: NodeId) -> std::io::Result<Transport> {
-        let callee = Callee {
-            name: node,
-            id: None,
-        };
-        self.core
-            .context
-            .connect(callee, ConnectionKind::Clients)
-            .await
+        self.connect_for(node, ConnectionKind::Clients).await
+    }
+
+    /// Like [`Group::connect`], for requests that the leader answers with [`Group::read_index`]. The
+    /// node accepts it even if it takes no forwarded commands.
+    ///
+    /// # Errors
+    /// Same as [`Group::connect`].
+    pub async fn connect_for_reads(&self, node: NodeId) -> std::io::Result<Transport> {
+        self.connect_for(node, ConnectionKind::Reads).await
     }
 
     /// Opens a connection that a member receives from [`RaftServer::settings`].
@@ -235,12 +237,12 @@ impl Group {
     /// # Errors
     /// Same as [`Group::connect`].
     pub async fn connect_for_settings(&self, node: NodeId) -> std::io::Result<Transport> {
-        let callee = Callee {
-            name: node,
-            id: None,
-        };
-        let context = &self.core.context;
-        context.connect(callee, ConnectionKind::Settings).await
+        self.connect_for(node, ConnectionKind::Settings).await
+    }
+
+    async fn connect_for(&self, name: NodeId, kind: ConnectionKind) -> std::io::Result<Transport> {
+        let callee = Callee { name, id: None };
+        self.core.context.connect(callee, kind).await
     }
 
     /// Removes `node` from the group, and returns once the removal is committed. May be called on
@@ -409,6 +411,24 @@ impl Group {
             .leases
             .read
             .valid(leadership.term, self.core.clock.now())
+    }
+
+    /// On the leader, returns the highest commit index that it has sent to any member, and so the
+    /// last entry that a follower can have applied. The data nodes are then notified of commits
+    /// without delay for a while, because their reads wait for them.
+    pub fn read_index(&self) -> u64 {
+        let now = self.core.clock.now();
+        let (index, was_prompt) = self.core.context.read_index.request(now);
+        if !was_prompt {
+            // A heartbeat carries the commit index whose notification was omitted.
+            self.confirm(now);
+        }
+        index
+    }
+
+    /// Returns the highest log format level that all members support, if any member is known.
+    pub fn oldest_level(&self) -> Option<u32> {
+        self.core.known_level()
     }
 
     /// Returns whether the shard was rebuilt from this node's log ([`crate::rebuild`]), in which

@@ -276,6 +276,7 @@ impl Group {
             election_max: config.election_max,
             all_data_matched: AtomicU64::new(0),
             unfollowed: AtomicBool::new(false),
+            read_index: crate::net::ReadIndex::default(),
             acks: crate::acks::Acks::default(),
             health: crate::health::Monitor::default(),
             clock,

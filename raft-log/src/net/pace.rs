@@ -13,7 +13,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::timeout;
 
-use super::Context;
+use super::{Context, ReadIndex};
 use crate::clock::{Clock, Moment};
 use crate::log::LogStore;
 use crate::raft::{LeaderId, Types};
@@ -48,6 +48,7 @@ pub(super) struct Requests<'s, S> {
     /// Whether the member serves no client reads, and so does not need to learn of commits
     /// promptly.
     unread: &'s AtomicBool,
+    read_index: &'s ReadIndex,
     /// Set if the member is a witness.
     witness: Option<(&'s Context, &'s WitnessUrgency)>,
     /// Number of requests taken from `input`.
@@ -74,7 +75,7 @@ where
         log: &'s LogStore,
         clock: Clock,
         leader: Option<LeaderId>,
-        unread: &'s AtomicBool,
+        (unread, read_index): (&'s AtomicBool, &'s ReadIndex),
         witness: Option<(&'s Context, &'s WitnessUrgency)>,
     ) -> Self {
         Requests {
@@ -83,6 +84,7 @@ where
             clock,
             leader,
             unread,
+            read_index,
             witness,
             taken: 0,
             sent: None,
@@ -102,15 +104,18 @@ where
     ///   Those entries and heartbeats deliver the commit index soon enough.
     /// - Otherwise, under a steady write load, the notification waits briefly for entries to carry
     ///   it.
-    /// - Without such a load, it is sent at once, so that the write is visible on the replica
-    ///   without delay.
+    /// - Without such a load, or while reads at followers wait for commits, it is sent at once.
     ///
     /// The first request of a stream is always sent, because it may be a probe of the follower's
     /// log. openraft is always polled for the second, to find out whether the stream continues.
     pub async fn next(&mut self) -> Option<AppendEntriesRequest<Types>> {
+        let (unread, read_index, clock) = (self.unread, self.read_index, self.clock);
+        let is_witness = self.witness.is_some();
+        let is_awaited = || !is_witness && read_index.is_prompt(clock.now());
+        let is_unread = || unread.load(Ordering::Relaxed) && !is_awaited();
         loop {
-            if self.taken > 1 && self.unread.load(Ordering::Relaxed) {
-                until_more(self.log, self.sent, self.unread).await;
+            if self.taken > 1 && is_unread() {
+                until_more(self.log, self.sent, is_unread).await;
                 if let Some((context, urgency)) = self.witness
                     && !self.is_behind
                 {
@@ -120,7 +125,7 @@ where
             let mut rpc = self.take().await?;
             if !rpc.entries.is_empty() {
                 self.note_entries();
-                if self.unread.load(Ordering::Relaxed) {
+                if is_unread() {
                     let now = self.clock.now();
                     match now.since(self.told) < COMMIT_LAG {
                         true => rpc.leader_commit = None,
@@ -132,11 +137,11 @@ where
             if self.taken == 1 {
                 return Some(rpc);
             }
-            if self.unread.load(Ordering::Relaxed) {
+            if is_unread() {
                 continue;
             }
             self.committed = Some(self.clock.now());
-            if self.busy {
+            if self.busy && !is_awaited() {
                 let more = async {
                     while rpc.entries.is_empty() {
                         rpc = self.take().await?;
@@ -180,10 +185,10 @@ where
 }
 
 /// Waits until the log has entries after `sent`, or the member starts to serve client reads.
-async fn until_more(log: &LogStore, sent: Option<u64>, unread: &AtomicBool) {
+async fn until_more(log: &LogStore, sent: Option<u64>, is_unread: impl Fn() -> bool) {
     let mut last = log.watch_last();
     let mut more = pin!(last.wait_for(|last| *last > sent));
-    poll_fn(|cx| match unread.load(Ordering::Relaxed) {
+    poll_fn(|cx| match is_unread() {
         true => more.as_mut().poll(cx).map(drop),
         false => Poll::Ready(()),
     })
@@ -349,7 +354,9 @@ mod tests {
         });
         let unread = AtomicBool::new(true);
         let clock = Clock::here();
-        let mut requests = Requests::new(waiting, &shown, clock, None, &unread, None);
+        let read_index = ReadIndex::default();
+        let readers = (&unread, &read_index);
+        let mut requests = Requests::new(waiting, &shown, clock, None, readers, None);
         let sent = |request: Option<AppendEntriesRequest<Types>>| {
             let request = request.expect("the stream goes on");
             let committed = request.leader_commit.map(|id| id.index);

@@ -251,7 +251,8 @@ impl RaftNetworkV2<Types> for Peer {
             let silences = &self.silences;
             let (target, is_witness) = (self.target, self.is_witness);
             let witness = is_witness.then_some((context, &self.urgency));
-            let requests = Requests::new(input, &context.log, clock, self.leader, unread, witness);
+            let readers = (unread, &context.read_index);
+            let requests = Requests::new(input, &context.log, clock, self.leader, readers, witness);
             let requests = stream::unfold(requests, move |mut requests| {
                 let route = route.clone();
                 async move {

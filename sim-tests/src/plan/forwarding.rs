@@ -15,7 +15,24 @@ impl Plan {
 
     /// Returns the proxy's machine, if there is a proxy.
     pub fn proxy(&self) -> Option<usize> {
-        (self.subject == Subject::Forwarding).then(|| self.nodes())
+        (self.subject == Subject::Forwarding || self.replica_readers() > 0).then(|| self.nodes())
+    }
+
+    /// Returns whether replicas refuse the reads that they cannot confirm, and the proxy uses them.
+    pub fn reads_at_replicas(&self) -> bool {
+        let is_tested = matches!(
+            self.subject,
+            Subject::Node | Subject::Server | Subject::Forwarding
+        );
+        is_tested && !self.is_upgraded && Rng::new(self.seed).derive("replicas", 0).chance(0.6)
+    }
+
+    /// Returns the number of additional checked clients that read at replicas or through the proxy.
+    pub fn replica_readers(&self) -> usize {
+        match self.subject != Subject::Forwarding && self.reads_at_replicas() {
+            true => 3,
+            false => 0,
+        }
     }
 
     /// Draws faults that each leave a quorum. They are injected one after the other, so their

@@ -176,7 +176,7 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
     let reads = *reads.pick(&["lease", "lease", "lease", "quorum"]);
     let is_server = plan.is_server();
     // Clients that must see no error need the default.
-    let durability_timeout = if plan.proxy().is_some() {
+    let durability_timeout = if plan.subject == Subject::Forwarding {
         "4000"
     } else {
         "2000"
@@ -207,6 +207,14 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
         ("durability", "quorum"),
         ("durability-timeout", durability_timeout),
         ("durability-reads", reads),
+        (
+            "replica-serve-stale-data",
+            if plan.reads_at_replicas() {
+                "no"
+            } else {
+                "yes"
+            },
+        ),
         ("enable-debug-command", "yes"),
         ("debug-format-level", if is_older { "1" } else { "0" }),
         ("witness", if witness { "yes" } else { "no" }),
@@ -341,7 +349,7 @@ async fn run_proxy(plan: &Plan, machine: &Machine) -> io::Result<()> {
         load: Duration::ZERO,
     };
     let mut executor = executor(config, out, clock, host)?;
-    executor.become_proxy(true);
+    executor.become_proxy(true, plan.reads_at_replicas().then(String::new));
     let seeds = (1..=plan.nodes()).map(|n| (format!("10.0.0.{n}"), PORT));
     let parts = proxy::Parts::simulated(seeds.collect(), handle);
     tokio::select! {

@@ -2,7 +2,7 @@
 //! commands instead.
 
 use super::resp::{Conn, NoReply, argv, text};
-use super::workload::{Kind, Service};
+use super::workload::{Kind, Service, is_reader, machine_of_reader};
 use super::world::{SUCCESSORS, World};
 use crate::check::model::{Op, Ret};
 use crate::plan::Subject;
@@ -246,7 +246,7 @@ pub fn meaning(reply: &Reply) -> Meaning {
         ("UNCERTAIN", _) => Meaning::Open,
         (
             "TRYAGAIN" | "CLUSTERDOWN" | "LOADING" | "READONLY" | "MISCONF" | "NOREPLICAS"
-            | "EXECABORT" | "MOVED",
+            | "EXECABORT" | "MOVED" | "MASTERDOWN",
             _,
         ) => Meaning::NotNow,
         _ => Meaning::Strange,
@@ -262,6 +262,13 @@ impl Service for Clients {
             let mut inner = self.lock();
             match inner.ask.remove(&(client, object)) {
                 Some(to) => (to, true),
+                None if is_reader(client) => {
+                    let machine = machine_of_reader(&self.world, client, &mut inner.rng);
+                    (
+                        SocketAddr::new(self.world.machine(machine).ip(), PORT),
+                        false,
+                    )
+                }
                 None => {
                     let any = self.any_node(&mut inner);
                     // Occasionally drop the cached owner, as if the client's slot map were stale or
@@ -278,6 +285,9 @@ impl Service for Clients {
         };
         let words = |op: &Op| words(op, |k| key(object, k));
         let mut commands = Vec::new();
+        if is_reader(client) {
+            commands.push(argv(&["READONLY"]));
+        }
         if asking {
             commands.push(argv(&["ASKING"]));
         }

@@ -37,7 +37,7 @@ pub async fn client(world: World, clients: Clients, mut rng: Rng) {
         let ttl_ms = rng.range(200, 4_000);
         let call_us = world.now_us();
         let words = argv(&["SET", &key, "1", "PX", &ttl_ms.to_string()]);
-        let set = routed(&clients, &mut rng, &words, false).await;
+        let set = routed(&clients, &mut rng, &words, (false, false)).await;
         let ret_us = matches!(&set, Some(reply) if reply.is_ok()).then(|| world.now_us());
         world.note_of(
             CLIENT,
@@ -52,7 +52,14 @@ pub async fn client(world: World, clients: Clients, mut rng: Rng) {
         for _ in 0..rng.range(2, 8) {
             sleep(Duration::from_millis(rng.range(50, 1_500))).await;
             let asked = world.now_us();
-            let reply = routed(&clients, &mut rng, &argv(&["GET", &key]), true).await;
+            let at_replica = world.plan.reads_at_replicas() && rng.chance(0.5);
+            let reply = routed(
+                &clients,
+                &mut rng,
+                &argv(&["GET", &key]),
+                (true, at_replica),
+            )
+            .await;
             if world.is_past(object) {
                 break;
             }
@@ -84,11 +91,18 @@ pub async fn client(world: World, clients: Clients, mut rng: Rng) {
 
 /// Sends a command, following a limited number of redirections. A write is retried only if it was
 /// definitely not executed.
-async fn routed(clients: &Clients, rng: &mut Rng, words: &[String], read: bool) -> Option<Reply> {
+async fn routed(
+    clients: &Clients,
+    rng: &mut Rng,
+    words: &[String],
+    (read, at_replica): (bool, bool),
+) -> Option<Reply> {
     let mut to = clients.any();
+    let mode = if at_replica { "READONLY" } else { "READWRITE" };
     for _ in 0..20 {
-        match clients.send(CLIENT, to, &[words.to_vec()]).await {
-            Ok(replies) => match replies.into_iter().next()? {
+        let commands = [argv(&[mode]), words.to_vec()];
+        match clients.send(CLIENT, to, &commands).await {
+            Ok(mut replies) => match replies.pop()? {
                 Reply::Error(e) => {
                     let e = String::from_utf8_lossy(&e).into_owned();
                     if e.starts_with("UNCERTAIN") {

@@ -108,7 +108,7 @@ async fn play(world: World, root: Rng) {
     }
     world.begin();
     let mut running = Vec::new();
-    for c in 0..world.plan.clients {
+    for c in workload::clients(&world) {
         let rng = root.derive("client", c as u64);
         running.push(spawn(workload::client(
             world.clone(),

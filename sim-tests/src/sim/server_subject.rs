@@ -29,7 +29,7 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
     world.begin();
     let clients = Clients::new(world.clone(), root.derive("clients of a server", 0));
     let mut running = Vec::new();
-    for c in 0..world.plan.clients {
+    for c in workload::clients(&world) {
         let rng = root.derive("client", c as u64);
         let client = workload::client(world.clone(), clients.clone(), c, OBJECTS, rng);
         running.push(spawn(client));

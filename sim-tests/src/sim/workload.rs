@@ -147,10 +147,32 @@ pub async fn client(
             AccessPattern::Mixed => favoured(&mut rng, objects),
         };
         let value = (client as u64 + 1) * 1_000_000 + n;
-        let op = Kind::of(object).draw(&mut rng, value, mood);
+        let op = match is_reader(client) {
+            true => Kind::of(object).read(),
+            false => Kind::of(object).draw(&mut rng, value, mood),
+        };
         perform(&world, &service, &mut rng, client, object, &op).await;
         sleep(Duration::from_micros(rng.range(think_us / 2, think_us * 2))).await;
     }
+}
+
+/// The ID of the first client that only reads, at replicas or through the proxy.
+pub const FIRST_READER: usize = 40;
+
+/// Returns whether a client only reads, and sends `READONLY` to the nodes.
+pub fn is_reader(client: usize) -> bool {
+    (FIRST_READER..FIRST_READER + 10).contains(&client)
+}
+
+/// Returns the IDs of the run's checked clients.
+pub fn clients(world: &World) -> impl Iterator<Item = usize> + use<> {
+    (0..world.plan.clients).chain(FIRST_READER..FIRST_READER + world.plan.replica_readers())
+}
+
+/// Returns the machine to which a reader connects next. The first one uses the proxy.
+pub fn machine_of_reader(world: &World, client: usize, rng: &mut Rng) -> usize {
+    let proxy = world.plan.proxy().filter(|_| client == FIRST_READER);
+    proxy.unwrap_or_else(|| rng.index(world.plan.data_machines().end))
 }
 
 /// The ID of the client that runs the final checks after healing.

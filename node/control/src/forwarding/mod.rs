@@ -72,6 +72,12 @@ impl Nodes {
             Addresses::Bus(links) => links,
             Addresses::Proxy(dial) => return dial(self.server.clone(), node).await,
         };
+        if link.is_for_reads() {
+            let groups = self.server.groups();
+            let group = groups.iter().find(|it| it.has_member(node));
+            let group = group.ok_or(io::ErrorKind::NotConnected)?;
+            return group.connect_for_reads(node).await;
+        }
         if link.is_for_asking() {
             return self.server.connect(RaftServer::CLUSTER, node).await;
         }

@@ -6,15 +6,16 @@
 //!             └─► lane 1 ═► primary of another shard ═► inbox 1 ─┘
 //! ```
 //!
-//! The lanes run concurrently, under two rules. A command that would break one waits until all
+//! The lanes run concurrently, under three rules. A command that would break one waits until all
 //! earlier commands are answered.
 //!
 //! 1. All unanswered commands for one slot are in one lane. They thus keep their order through
 //!    redirections, slot migrations and failovers.
 //! 2. A [barrier](Awaited::is_barrier) does not overlap with commands in other lanes.
+//! 3. Reads at replicas do not overlap with commands at primaries.
 //!
 //! Only a proxy uses several lanes at once: on a cluster node, every command is a barrier. The
-//! client of a durable server has only one lane.
+//! client of a durable server uses the first lane, except for reads at replicas.
 
 pub(crate) mod inbox;
 pub(crate) mod lane;
@@ -26,7 +27,7 @@ use crate::journal::JournalPos;
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
 use inbox::{Broken, complete_len};
-use lane::{Command, Lane};
+use lane::{Command, Lane, ReplicaUse};
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 
@@ -127,6 +128,8 @@ pub(crate) struct Heading {
     pub is_barrier: bool,
     /// The command is `WAIT` or `WAITAOF`, and needs the session of the last write.
     pub follows_write: bool,
+    /// Set if `to` is a replica instead.
+    pub replica: ReplicaUse,
 }
 
 /// A transaction in which some commands execute on this node and the others are forwarded to the
@@ -222,7 +225,8 @@ impl ForwardQueue {
             _ if self.watches() && heading.slot == self.watched_slot => {
                 self.lanes.iter().position(|it| it.holds_watches)
             }
-            _ => self.lanes.iter().position(|it| it.home == heading.to),
+            _ => (self.lanes.iter())
+                .position(|it| it.home == heading.to && it.replica == heading.replica),
         }
     }
 
@@ -231,7 +235,10 @@ impl ForwardQueue {
         let own = self.find_lane(heading);
         let is_exclusive = heading.is_barrier || self.barriers > 0;
         let conflicts = |lane: &Lane| {
-            lane.is_busy() && (is_exclusive || heading.slot.is_none_or(|it| lane.has_slot(it)))
+            let is_mixed = lane.replica == ReplicaUse::Returned
+                || lane.replica.is_at_replica() != heading.replica.is_at_replica();
+            lane.is_busy()
+                && (is_exclusive || is_mixed || heading.slot.is_none_or(|it| lane.has_slot(it)))
         };
         (self.lanes.iter().enumerate()).all(|(at, lane)| Some(at) == own || !conflicts(lane))
     }
@@ -244,21 +251,33 @@ impl ForwardQueue {
             Some(heading) => self.find_lane(heading),
             None => (!self.lanes.is_empty()).then_some(0),
         };
-        found.unwrap_or_else(|| self.add_lane(heading.and_then(|it| it.to)))
+        found.unwrap_or_else(|| self.add_lane(heading))
     }
 
-    fn add_lane(&mut self, home: Option<Option<NodeId>>) -> usize {
+    /// Returns whether any read that was meant for a replica is unanswered.
+    pub(crate) fn awaits_replica_reads(&self) -> bool {
+        (self.lanes.iter()).any(|it| it.is_busy() && it.replica != ReplicaUse::None)
+    }
+
+    fn add_lane(&mut self, heading: Option<Heading>) -> usize {
+        let (home, replica) = heading.map_or_else(Default::default, |it| (it.to, it.replica));
+        if replica.is_at_replica() && self.lanes.is_empty() {
+            self.lanes.push(Lane::default());
+        }
         let is_spare = |at: &usize| {
             let lane = &self.lanes[*at];
             let is_duplicate = || self.lanes[..*at].iter().any(|it| it.home == lane.home);
-            !lane.is_busy() && !lane.holds_watches && (lane.session.is_none() || is_duplicate())
+            let is_for_primary = *at == 0 || self.wrote.is_some_and(|it| it.0 == *at);
+            let is_reserved = lane.holds_watches || replica.is_at_replica() && is_for_primary;
+            let is_unused = lane.session.is_none() || lane.replica == ReplicaUse::Returned;
+            !lane.is_busy() && !is_reserved && (is_unused || is_duplicate())
         };
         let at = (0..self.lanes.len()).find(is_spare).unwrap_or_else(|| {
             self.lanes.reserve_exact(1);
             self.lanes.push(Lane::default());
             self.lanes.len() - 1
         });
-        self.lanes[at].home = home;
+        (self.lanes[at].home, self.lanes[at].replica) = (home, replica);
         at
     }
 

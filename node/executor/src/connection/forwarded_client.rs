@@ -85,6 +85,8 @@ pub(crate) struct ForwardedClient {
     pub(crate) origin: Option<Origin>,
     /// The client is connected to a proxy, which presents all shards as one server.
     pub(crate) is_proxied: bool,
+    /// The session has only reads, which a proxy has sent here instead of to the primary.
+    pub(crate) is_replica_read: bool,
     /// Set if the forwarding node can recover the session's replies.
     pub(crate) recording: Option<Recording>,
     /// The session is recorded, and its node waits longer for a quorum than this one. It is ended

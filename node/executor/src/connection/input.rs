@@ -169,6 +169,15 @@ impl Input {
         shrink_large(&mut self.large, idle_ms);
     }
 
+    /// Returns how many bytes of the query buffer precede the last `len` bytes of input. Returns 0
+    /// if some input is stored separately.
+    pub(crate) fn len_before(&self, len: usize) -> usize {
+        match self.unexecuted_bytes() == self.query.len() {
+            true => self.query.len().saturating_sub(len),
+            false => 0,
+        }
+    }
+
     /// Buffered bytes, including large arguments.
     pub(super) fn unexecuted_bytes(&self) -> usize {
         self.query.len() + self.large.as_ref().map_or(0, |l| l.wire_bytes())

@@ -126,6 +126,15 @@ pub enum State {
     ShuttingDown,
 }
 
+/// Which input of a client a replica has [confirmed](crate::forwarding::replica_reads) for reads.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReadWait {
+    /// The round for which the parked command waits, or 0 if `received` is confirmed.
+    pub round: u64,
+    /// The number of bytes that the client had sent.
+    pub received: u64,
+}
+
 /// State of a client in a blocking command.
 #[derive(Debug)]
 pub struct Blocked {
@@ -197,6 +206,7 @@ pub struct Connection {
     /// The client's write is delayed because the quorum is not committing earlier writes fast
     /// enough.
     pub(crate) held_back: bool,
+    pub(crate) read_wait: ReadWait,
     /// The current transaction, if the control thread executes its commands.
     pub(crate) in_turn: Option<Box<InTurn>>,
     /// Whether and when to close the connection.
@@ -251,6 +261,7 @@ impl Connection {
             state: State::Ready,
             waits_since_ms: None,
             held_back: false,
+            read_wait: ReadWait::default(),
             in_turn: None,
             close: Close::Open,
             proto: Proto::Resp2,

@@ -21,6 +21,8 @@ pub(crate) struct Current {
     pushes: Vec<(Replies, JournalPos, HeldKind)>,
     /// Offset of the reply in the client's output buffer.
     reply_start: usize,
+    /// For a confirmed read at a replica, the primary's time by which keys expire.
+    pub(crate) read_time_ms: Option<u64>,
 }
 
 impl Current {
@@ -45,7 +47,7 @@ impl Current {
     /// Ends the command. Further push messages go directly to the client's output.
     #[inline]
     pub(crate) fn end(&mut self) {
-        self.client = None;
+        (self.client, self.read_time_ms) = (None, None);
     }
 
     /// Returns the client whose command is executing.
@@ -166,6 +168,7 @@ impl Current {
             has_pushed: self.has_pushed,
             pushes: self.take_pushes(),
             reply_start: self.reply_start,
+            read_time_ms: self.read_time_ms,
         }
     }
 }

@@ -105,13 +105,13 @@ impl Core {
 
     /// Returns whether a key exists and has not expired, without side effects.
     pub(crate) fn key_exists(&mut self, db: u16, key: &[u8]) -> bool {
-        self.engine.key_type(db, key, self.now.unix_ms()).is_some()
+        self.engine.key_type(db, key, self.data_time_ms()).is_some()
     }
 
     /// Returns metadata about a key, if it exists. [`Mode::Apply`] also finds expired keys.
     pub(crate) fn key_info(&mut self, db: u16, key: &[u8], mode: Mode) -> Option<KeyInfo> {
         let mut reply = Vec::new();
-        let now_ms = self.now.unix_ms();
+        let now_ms = self.data_time_ms();
         let call = Call {
             argv: &[],
             db,

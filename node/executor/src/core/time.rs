@@ -22,6 +22,12 @@ impl Core {
         self.stale_at_ns = self.observer.at_ns() + STALE_NS;
     }
 
+    /// Returns the Unix time in milliseconds by which the current command judges expiry.
+    #[inline]
+    pub(crate) fn data_time_ms(&self) -> u64 {
+        (self.current.read_time_ms).unwrap_or_else(|| self.now.unix_ms())
+    }
+
     /// Called before a command, after the observer has started to measure it.
     #[inline]
     pub(crate) fn refresh_time(&mut self) {

@@ -315,6 +315,7 @@ fn show_leadership(ex: &mut Executor) {
         .quorum()
         .and_then(|journal| journal.leader());
     ex.core.note_leader(role == ShardRole::Primary, leader);
+    ex.forwarding.replica_reads.review_members();
     ex.on_role(role, term);
     migration::migrate_on_leadership(ex);
 }

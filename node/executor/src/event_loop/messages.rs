@@ -17,6 +17,9 @@ impl Executor {
     pub fn begin_turn(&mut self, now: Now) {
         self.core.observe_turn();
         self.core.set_time(now);
+        if self.core.shard.gated {
+            (self.forwarding.read_requests).settle(&self.core, self.scripts.is_paused());
+        }
     }
 
     /// Handles a message from the control thread.

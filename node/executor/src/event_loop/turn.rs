@@ -164,6 +164,9 @@ impl Executor {
         if self.queries.is_busy() && !self.scripts.is_paused() {
             self.queries.step(&mut self.core);
         }
+        if self.forwarding.replica_reads.is_active() && !self.blocked.is_serving() {
+            forwarding::serve_replica_reads(self);
+        }
         if self.core.postponed.has_retries() && !self.blocked.is_serving() {
             self.retry_some();
         }
@@ -266,6 +269,7 @@ impl Executor {
     /// access the data.
     fn end_turn_of_script(&mut self) {
         self.announce_maintenance();
+        self.forwarding.replica_reads.release(&mut self.core);
         pipeline::end_wait_for_load(&mut self.core, &self.persist);
         if self.core.postponed.has_retries()
             && (self.scripts.busy_text().is_some() || self.persist.is_loading())
@@ -329,6 +333,7 @@ impl Executor {
             durability::watch_election(self);
             durability::watch_leader(self);
             self.caching.watch_contact(&mut self.core);
+            self.forwarding.replica_reads.review_members();
             self.replicas.count_near_members(&self.core);
             blocking::redirect_displaced(self);
             self.core.shard.journal.tick();

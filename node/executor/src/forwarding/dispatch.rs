@@ -4,6 +4,7 @@
 use super::split::{await_split, finish_split, split_transaction};
 use crate::blocking::BlockedClients;
 use crate::connection::argv::keep_argv;
+use crate::connection::forward_queue::lane::ReplicaUse;
 use crate::connection::forward_queue::{ForwardQueue, Heading};
 use crate::connection::forwarded_client::{End, EndReason, LinkId, Session};
 use crate::connection::side::Side;
@@ -81,7 +82,8 @@ pub(crate) fn forward(
             // and `SCAN`, were also meant for the primary.
             let mode = ex.core.settings.mode;
             let is_unrouted = entry.spec.keys.is_empty() && forwarded_client.part.is_none();
-            if !leads && (mode.is_durable_server() || mode.is_durable() && is_unrouted) {
+            let needs_primary = mode.is_durable_server() && !forwarded_client.is_replica_read;
+            if !leads && (needs_primary || mode.is_durable() && is_unrouted) {
                 end_forwarded_client(&mut ex.core, &mut ex.blocked, id, EndReason::Refused);
                 return Step::Done;
             }
@@ -104,12 +106,38 @@ pub(crate) fn forward(
         }
         return here_or_everywhere(ex, id, entry, argv);
     }
+    if ex.forwarding.uses_replicas() && read_at_replica(ex, id, entry, argv) {
+        return Step::Done;
+    }
     if ex.forwarding.sentinel_grace.is_none()
         && (ex.forwarding).forward_plain(&mut ex.core, id, entry, argv, None)
     {
         return Step::Done;
     }
     forward_to_primary(ex, id, entry, argv)
+}
+
+/// In a durable server's proxy, sends a read to a replica, or parks a command until the client's
+/// reads there are answered. Returns whether it did either.
+fn read_at_replica(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> bool {
+    let heading = heading(&ex.core, &ex.migrate, entry, None);
+    if let Some(heading) = (ex.forwarding).replica_heading(&ex.core, id, entry, heading) {
+        forward_to(ex, id, entry, argv, heading);
+        return true;
+    }
+    let queue = ex.core.conns[id].forward_queue();
+    let waits = queue.is_some_and(ForwardQueue::awaits_replica_reads);
+    if waits {
+        wait_for_answers(&mut ex.core, id, argv);
+    }
+    waits
+}
+
+#[inline]
+fn forward_to(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]], to: Heading) {
+    if !(ex.forwarding).forward_plain(&mut ex.core, id, entry, argv, Some(to)) {
+        forward_command(ex, id, entry, argv, Some(to));
+    }
 }
 
 /// Continues `forward` for a durable server's client whose data commands are forwarded.
@@ -268,6 +296,8 @@ pub(crate) fn forward_in_cluster(
         return Step::Done;
     }
     let heading = heading(&ex.core, &ex.migrate, entry, slot);
+    let at_replica = (ex.forwarding).replica_heading(&ex.core, id, entry, heading);
+    let heading = at_replica.unwrap_or(heading);
     let waits = awaits && passed.is_some_and(|passed| !passed.admits(heading));
     let node = heading.to.flatten();
     if node.is_some_and(|node| ex.forwarding.is_refused_by(&node)) {
@@ -277,11 +307,8 @@ pub(crate) fn forward_in_cluster(
         wait_for_answers(&mut ex.core, id, argv);
     } else if let Some(text) = forwarding_refusal(ex, id, entry) {
         ex.reject(id, entry, &text);
-    } else if !ex
-        .forwarding
-        .forward_plain(&mut ex.core, id, entry, argv, Some(heading))
-    {
-        forward_command(ex, id, entry, argv, Some(heading));
+    } else {
+        forward_to(ex, id, entry, argv, heading);
     }
     Step::Done
 }
@@ -301,6 +328,7 @@ pub(super) fn heading(
         to: primary_of(core, migrate, slot),
         is_barrier: !may_overlap || slot.is_none() || is_barrier(entry),
         follows_write: follows_write(entry),
+        replica: ReplicaUse::None,
     }
 }
 

@@ -210,6 +210,7 @@ pub(super) fn on_open(
                 script_reads: None,
                 origin: None,
                 is_proxied: forwarding.is_from_proxy(link),
+                is_replica_read: false,
                 recording,
                 waits_longer: false,
                 is_detached: false,
@@ -224,6 +225,7 @@ pub(super) fn on_open(
     };
     // The two nodes may have different `databases` settings.
     core.engine.make_database(choices.db);
+    core.set_readonly(id, choices.is_replica_read);
     let position = core.shard.journal.position();
     let Some(c) = core.conns.get_mut(id) else {
         return Ok(());
@@ -254,6 +256,7 @@ pub(super) fn on_open(
         client.waited_ms = choices.waited_ms;
         client.databases = choices.databases;
         client.origin = choices.origin;
+        client.is_replica_read = choices.is_replica_read;
         client.waits_longer =
             client.recording.is_some() && choices.timeout_ms > core.settings.durability_timeout_ms;
         let reads = client.script_reads.take();

@@ -140,6 +140,9 @@ wire_enum! {
         Watched = 31,
         /// Sent to the executing node after `Open`: the marks of keys watched in earlier sessions.
         Rewatch = 32,
+        /// Sent by a replica, and returned by the primary with the
+        /// [read index](super::read_index).
+        ReadIndex = 40,
         /// Both directions: a message between a proxy and a node. Its first byte is the type.
         Proxy = 64,
     }
@@ -300,6 +303,8 @@ pub struct Choices {
     pub is_internal: bool,
     /// Whether the client tracks the keys that it reads.
     pub tracks_reads: bool,
+    /// Whether the session has only reads, which a replica may execute.
+    pub is_replica_read: bool,
     /// The `databases` setting of the client's own node, or 0 if it is unknown.
     pub databases: u16,
     /// The [`Ticket::nonce`] under which a new session is recorded, or 0 for none.
@@ -333,7 +338,14 @@ impl Choices {
             (flags.into_iter().zip(0..)).fold(0, |all, (is_set, at)| all | u8::from(is_set) << at);
         out.put_u16_le(self.db);
         out.extend_from_slice(&[u8::from(self.proto == Proto::Resp3), durability, flags]);
-        out.extend_from_slice(&[self.wants_flat_search.into(), self.tracks_reads.into(), 0]);
+        out.extend(
+            [
+                self.wants_flat_search,
+                self.tracks_reads,
+                self.is_replica_read,
+            ]
+            .map(u8::from),
+        );
         out.put_u64_le(self.waited_ms);
         for text in [&self.user[..], &self.name, &self.peer, &self.note] {
             put_sized(out, text);
@@ -354,7 +366,7 @@ impl Choices {
     /// Fails if the payload is truncated.
     pub fn decode(mut rest: &[u8]) -> Result<Choices, Invalid> {
         let db = rest.try_get_u16_le()?;
-        let [proto, durability, flags, is_flat, tracks, _] = take(&mut rest)?;
+        let [proto, durability, flags, is_flat, tracks, reads] = take(&mut rest)?;
         Ok(Choices {
             db,
             proto: match proto {
@@ -376,6 +388,7 @@ impl Choices {
             import_source: flags & 64 != 0,
             is_internal: flags & 128 != 0,
             tracks_reads: tracks != 0,
+            is_replica_read: reads != 0,
             waited_ms: rest.try_get_u64_le()?,
             user: take_sized(&mut rest)?.into(),
             name: take_sized(&mut rest)?.into(),
@@ -444,6 +457,7 @@ mod tests {
             note: Vec::new(),
             is_internal: true,
             tracks_reads: true,
+            is_replica_read: true,
             databases: 16,
             ticket: 5,
             timeout_ms: 30_000,

@@ -6,13 +6,15 @@ use super::messages::{Links, ToLinks};
 use super::peers::{Peers, Watcher};
 use super::proxy::logins::ProxyLogin;
 use super::published::Dropped;
+use super::read_index::ReadRequests;
 use super::relay::LaneId;
+use super::replica_reads::ReplicaReads;
 use super::scripts::Sharing;
 use super::sentinel_grace::SentinelGrace;
 use super::silence::Silence;
 use super::subrequests;
 use crate::connection::ConnId;
-use crate::connection::forward_queue::lane::Lane;
+use crate::connection::forward_queue::lane::{Lane, ReplicaUse};
 use crate::connection::forwarded_client::{LinkId, Session};
 use crate::core::control::LinkBytes;
 use crate::core::routing::Endpoint;
@@ -48,6 +50,9 @@ const READ_POLL_MS: u64 = 20;
 /// After a primary has been replaced, its link stays open this long, so that it can still report
 /// which forwarded commands it has started.
 const REPLACED_GRACE_MS: u64 = 100;
+/// There is no such delay if the link has been silent for this long, and its sessions can be
+/// recovered.
+const FROZEN_MS: u64 = 300;
 
 /// An outgoing link over which client commands can be forwarded.
 #[derive(Debug)]
@@ -55,7 +60,7 @@ pub(super) struct Uplink {
     pub link: LinkId,
     is_open: bool,
     pub silence: Silence,
-    offer: Offer,
+    pub offer: Offer,
     /// Version of the routing table that was last checked for the node's slots.
     table: Option<u64>,
     /// Whether the other node has owned slots at any time since the link was opened.
@@ -155,6 +160,8 @@ pub(crate) struct Forwarding {
     pub asking: Asking,
     pub peers: Peers,
     pub gate: Gate,
+    pub replica_reads: ReplicaReads,
+    pub read_requests: ReadRequests,
     /// Whether the primary has announced on the current link that it shares its scripts.
     pub(super) primary_shares_scripts: bool,
     /// Callback for the Raft status of the shard. A witness (a voter without data) needs it,
@@ -208,6 +215,7 @@ impl Forwarding {
             || !self.uplinks.is_empty()
             || !self.listed.is_empty()
             || !self.barred.is_empty()
+            || self.replica_reads.is_active()
     }
 
     /// Whether any primary has been known since startup.
@@ -422,7 +430,8 @@ impl Forwarding {
         }
         let uplink = self.uplinks.values_mut().find(|uplink| uplink.link == link);
         let is_wanted = uplink.map(|uplink| uplink.is_open = true).is_some();
-        if is_wanted || matches!(link, LinkId::Accepted(_)) || self.peers.has_link(link) {
+        let is_known = self.peers.has_link(link) || self.replica_reads.link == Some(link);
+        if is_wanted || is_known || matches!(link, LinkId::Accepted(_)) {
             let mut port = Port {
                 takes_clients,
                 ..Port::default()
@@ -468,7 +477,11 @@ impl Forwarding {
             .sentinel_grace
             .as_ref()
             .map(|it| it.until_ms.max(now_ms));
-        poll_ms.into_iter().chain(peers_ms).chain(grace_ms).min()
+        let reads_ms = self.replica_reads.deadline_ms().map(|at| at.max(now_ms));
+        [poll_ms, peers_ms, grace_ms, reads_ms]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether the loopback links have unprocessed data.
@@ -490,7 +503,7 @@ impl Forwarding {
             return Vec::new();
         };
         let is_server = core.settings.mode.is_durable_server();
-        let mut ended = Vec::new();
+        let (mut ended, uses_replicas) = (Vec::new(), self.uses_replicas());
         for (to, uplink) in &mut self.uplinks {
             let Some(node) = to else { continue };
             if uplink.table != Some(routing.version) {
@@ -503,12 +516,15 @@ impl Forwarding {
                 true => primary.is_some_and(|primary| primary != *to),
                 false => uplink.had_slots && !uplink.has_slots,
             };
-            if !is_replaced {
+            // A node that reports that it is not the primary has ended its former sessions itself.
+            if !is_replaced || uses_replicas && uplink.offer == Offer::Wait {
                 uplink.replaced_since_ms = None;
                 continue;
             }
             let since_ms = *uplink.replaced_since_ms.get_or_insert(now_ms);
-            ended.push((*to, now_ms >= since_ms + REPLACED_GRACE_MS));
+            let is_frozen = matches!(uplink.offer, Offer::Ticket(_))
+                && now_ms >= uplink.silence.since_ms + FROZEN_MS;
+            ended.push((*to, is_frozen || now_ms >= since_ms + REPLACED_GRACE_MS));
         }
         ended
     }
@@ -517,9 +533,10 @@ impl Forwarding {
     pub(crate) fn lose_link(&mut self, core: &mut Core, link: LinkId, has_refused: bool) {
         self.ports.remove(&link);
         self.peers.on_lost(link, core.now.mono_ms());
+        let until_ms = redial_at_ms(has_refused, core.now.mono_ms());
+        self.replica_reads.on_lost(link, until_ms);
         if let Some(to) = self.end_of(link) {
             self.uplinks.remove(&to);
-            let until_ms = redial_at_ms(has_refused, core.now.mono_ms());
             let barred = Barred {
                 until_ms,
                 has_refused,
@@ -602,6 +619,7 @@ pub(crate) fn next_destination(
         // The process could exit between the command's execution and its reply.
         _ if core.run_state() != RunState::Running => None,
         Some(opened) if lane.sent > 0 => Some(opened.to),
+        _ if let ReplicaUse::At(node) = lane.replica => Some(Some(node)),
         _ => {
             let primary = || primary_of(core, migrate, lane.commands.front()?.slot);
             lane.asked.or_else(primary)

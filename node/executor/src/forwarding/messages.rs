@@ -7,6 +7,9 @@ use bytes::Bytes;
 use holdfast_ids::NodeId;
 use tokio::sync::mpsc;
 
+/// Outgoing links with numbers from this one up to [`FIRST_PROBE_LINK`] confirm [a replica's
+/// reads](super::replica_reads).
+pub(super) const FIRST_READ_LINK: u64 = 1 << 45;
 /// Outgoing links with numbers from this one up to [`FIRST_PEER_LINK`] only test whether a
 /// [silent](super::silence) node is alive.
 pub(super) const FIRST_PROBE_LINK: u64 = 1 << 46;
@@ -33,7 +36,12 @@ impl LinkId {
 
     /// Whether this node forwards its clients' commands over this link.
     pub fn is_for_forwarding(self) -> bool {
-        matches!(self, LinkId::Dialled(..FIRST_PROBE_LINK))
+        matches!(self, LinkId::Dialled(..FIRST_READ_LINK))
+    }
+
+    /// Whether this replica asks its primary for the read index over this link.
+    pub fn is_for_reads(self) -> bool {
+        matches!(self, LinkId::Dialled(FIRST_READ_LINK..FIRST_PROBE_LINK))
     }
 
     pub(crate) fn is_probe(self) -> bool {

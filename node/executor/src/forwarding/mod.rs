@@ -26,6 +26,8 @@
 //! - [`peers`]: links between all nodes of a durable server, for [`published`] messages, for
 //!   [`subscribers`] and for commands that [`gather`] results from each node.
 //! - [`subrequests`]: the per-shard parts of commands that span all shards of a cluster.
+//! - [`replica_reads`]: reads that a replica executes itself, once the primary has confirmed that
+//!   its data is current. [`read_index`] is the primary's side.
 //! - [`proxy`]: the same forwarding in a process without data.
 //! - [`frames`]: the wire format.
 //!
@@ -51,10 +53,12 @@ mod peers;
 pub(crate) mod placement;
 pub mod proxy;
 mod published;
+mod read_index;
 mod receipts;
 mod receive;
 mod recovery;
 pub(crate) mod relay;
+mod replica_reads;
 pub(crate) mod requests;
 mod scripts;
 mod sending;
@@ -70,6 +74,7 @@ pub(crate) use dispatch::{
 };
 pub(crate) use proxy::dispatch::{forward_as_proxy, has_proxy_started};
 pub(crate) use receive::{expire_forwarded, on_forwarding, process_loopback, send_over_links};
+pub(crate) use replica_reads::{admit_read, await_round, returns_to_primary, serve_replica_reads};
 pub(crate) use split::parts::split_by_slot;
 pub(crate) use watches::send_watch_marks;
 

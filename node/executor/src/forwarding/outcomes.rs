@@ -182,6 +182,7 @@ impl Forwarding {
         };
         self.sessions.remove(&(opened.to, opened.session));
         lane.asked = None;
+        lane.replica.give_up();
         if end.is_none() {
             let sent = lane.commands.iter_mut().take(begun);
             sent.for_each(|command| command.losses = command.losses.saturating_add(1));

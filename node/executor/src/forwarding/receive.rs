@@ -70,6 +70,10 @@ pub(crate) fn send_over_links(ex: &mut Executor) {
         ex.forwarding
             .send_forwarded(&mut ex.core, &ex.scripts.cache, &ex.access, &ex.migrate, id);
     }
+    (ex.forwarding).answer_read_requests(&ex.core, ex.scripts.is_paused());
+    if ex.forwarding.replica_reads.is_active() {
+        ex.forwarding.request_read_index(&mut ex.core);
+    }
     ex.forwarding.send();
     for link in revoked {
         tracing::info!("Closing a link of a proxy whose password or permissions have changed");
@@ -208,6 +212,9 @@ fn on_answers(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize, In
         let mut rest = &bytes[frame.rest.clone()];
         match frame.kind {
             Some(Kind::Proxy) => on_feed_message(ex, link, rest)?,
+            Some(Kind::ReadIndex) => {
+                (ex.forwarding.replica_reads).on_answer(&ex.core, frame.session, rest)?;
+            }
             Some(Kind::Event) => {
                 let channel = frames::take_sized(&mut rest)?;
                 (ex.pubsub).deliver_published(&mut ex.core, channel, rest, false);
@@ -293,6 +300,9 @@ fn on_requests_of(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize
             }
             (Some(Kind::WantEvents), _) if !link.is_restricted() => {
                 (ex.forwarding).on_want_events(&mut ex.core, link, frames::number(rest) == 1);
+            }
+            (Some(Kind::ReadIndex), _) if !link.is_restricted() => {
+                (ex.forwarding.read_requests).on_request(&ex.core, (link, frame.session), rest)?;
             }
             (Some(Kind::Script), Some(_)) => on_script(&mut ex.scripts, link, rest)?,
             // The remaining frame kinds apply only to a durable server. In a cluster, each node

@@ -217,6 +217,8 @@ impl Forwarding {
         let Some(Side::Client(queue)) = c.forwarding.as_deref_mut() else {
             return;
         };
+        // The client's next read at this node must see the writes that these replies acknowledge.
+        c.read_wait.received = 0;
         let (start, was_full) = (c.out.buf.len(), queue.is_full());
         let received = queue.receive(at.index, bytes, &mut c.out.buf, core.now.mono_ms());
         if let Err(why) = received.and_then(|()| queue.deliver(&mut c.out, c.proto, &mut c.db)) {

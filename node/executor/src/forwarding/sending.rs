@@ -10,7 +10,9 @@ use super::relay::{LaneId, break_watches, lanes_of, put_unblock, queue_of};
 use super::scripts::put_script;
 use crate::acl::Access;
 use crate::connection::argv::{Argument, SHARED_BYTES_MIN, shared_buffers};
-use crate::connection::forward_queue::lane::{Chosen, Command, Effect, Lane, Marks, Opened};
+use crate::connection::forward_queue::lane::{
+    Chosen, Command, Effect, Lane, Marks, Opened, ReplicaUse,
+};
 use crate::connection::forward_queue::{Awaited, ForwardQueue, Heading, LOST, Target};
 use crate::connection::forwarded_client::{Origin, Session};
 use crate::connection::side::Side;
@@ -199,9 +201,10 @@ impl Traits {
 }
 
 impl Chosen {
-    fn of(c: &Connection, asks: bool) -> Chosen {
+    fn of(c: &Connection, lane: &Lane) -> Chosen {
         Chosen {
-            asks,
+            asks: lane.asked.is_some(),
+            is_replica_read: lane.replica.is_at_replica(),
             db: c.db,
             proto: c.proto,
             durability: c.options.durability(),
@@ -379,8 +382,17 @@ impl Forwarding {
         at: LaneId,
     ) -> Option<(Option<NodeId>, usize)> {
         let now_ms = core.now.mono_ms();
+        if let Some(lane) = at.get_mut(core).filter(|it| it.is_unsent())
+            && let ReplicaUse::At(node) = lane.replica
+            && !self.reaches(Some(node))
+        {
+            lane.replica.give_up();
+        }
         let lane = at.get(core)?;
-        let has_watches = lane.commands.front()?.has_watches;
+        let (has_watches, is_at_replica) = (
+            lane.commands.front()?.has_watches,
+            lane.replica.is_at_replica(),
+        );
         if lane.sent == 0 && is_abandoned(&core.conns[at.client], lane, now_ms) {
             self.disconnect(core, at.client, Close::AfterReplies);
             return None;
@@ -390,7 +402,11 @@ impl Forwarding {
             .session
             .is_some_and(|it| to.is_none_or(|to| it.to == to));
         let to = to.filter(|to| !lane.avoids(*to, now_ms));
-        let offer = to.map_or(Offer::Wait, |to| self.offer_of(to));
+        let offer = match to {
+            Some(to) if is_at_replica && self.reaches(to) => Offer::Unrecorded,
+            Some(to) => self.offer_of(to),
+            None => Offer::Wait,
+        };
         let restores_watches = lane.marks.are_known() && offer != Offer::Unrecorded;
         if has_watches && !stays && !restores_watches {
             // The transaction's keys were watched in another session.
@@ -414,7 +430,8 @@ impl Forwarding {
         let mut last_slot = None;
         let is_for_node = |it: &&Command| {
             !is_held(it)
-                && (last_slot.replace(it.slot) == Some(it.slot)
+                && (is_at_replica
+                    || last_slot.replace(it.slot) == Some(it.slot)
                     || primary_of(core, migrate, it.slot) == Some(to))
         };
         let upto = match lane.asked {
@@ -456,7 +473,7 @@ impl Forwarding {
             return;
         };
         let c = &core.conns[at.client];
-        let chosen = Chosen::of(c, lane.asked.is_some());
+        let chosen = Chosen::of(c, lane);
         let (session, ticket) = match lane.session {
             Some(opened) if opened.chosen == chosen => return,
             Some(opened) => (opened.session, opened.ticket),
@@ -557,6 +574,7 @@ fn choices_of(
         wants_flat_search: chosen.wants_flat_search,
         import_source: chosen.import_source,
         tracks_reads: chosen.tracks_reads,
+        is_replica_read: chosen.is_replica_read,
         databases: core.settings.databases,
         timeout_ms: core.settings.durability_timeout_ms,
         has_written: c.forward_queue().is_some_and(|it| it.wrote().is_some())

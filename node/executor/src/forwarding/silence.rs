@@ -9,7 +9,7 @@
 //! After `durability-timeout` without any sign, the link is closed. Whatever closes a silent link,
 //! its commands' timeout counts from the start of the silence.
 
-use super::frames::{NO_CLIENT, Recover, Ticket};
+use super::frames::{NO_CLIENT, Offer, Recover, Ticket};
 use super::links::{Forwarding, dial, sessions_of};
 use super::messages::FIRST_PROBE_LINK;
 use crate::connection::forward_queue::lane::Lane;
@@ -20,12 +20,14 @@ use holdfast_ids::{NodeId, ShardId};
 /// The silence before the ping, and again before the first probe, is this fraction of the timeout.
 const STEPS: u64 = 8;
 const STEP_MS_MAX: u64 = 500;
+/// The silence before a proxy pings a replica, and then before its reads go to the primary instead.
+const REPLICA_STEPS_MS: (u64, u64) = (80, 180);
 
 /// The signs of life of one link's other end. Times are monotonic.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
     /// The last sign of life, or the last time at which none was expected.
-    since_ms: u64,
+    pub since_ms: u64,
     pinged_ms: Option<u64>,
     /// When the first probe of this silence was dialled.
     probed_ms: Option<u64>,
@@ -89,13 +91,19 @@ impl Forwarding {
         let step_ms = (limit_ms / STEPS).min(STEP_MS_MAX);
         // Each stage gets its own time, because this process may itself have been stalled.
         let is_over = |began_ms: u64| now_ms >= began_ms + step_ms;
-        let mut silent = Vec::new();
+        let (mut silent, uses_replicas) = (Vec::new(), self.uses_replicas());
         for (to, uplink) in &mut self.uplinks {
             let silence = &mut uplink.silence;
             let (Some(node), Some(port)) = (*to, self.ports.get_mut(&uplink.link)) else {
                 continue;
             };
-            if !is_over(silence.since_ms) {
+            let is_replica = uses_replicas && uplink.offer == Offer::Wait;
+            let quiet_ms = if is_replica {
+                REPLICA_STEPS_MS.0
+            } else {
+                step_ms
+            };
+            if now_ms < silence.since_ms + quiet_ms {
                 continue;
             }
             let mut lanes = self.sessions.range(sessions_of(*to));
@@ -103,6 +111,10 @@ impl Forwarding {
                 *silence = Silence::starting(now_ms);
             } else if silence.probed_ms.is_some_and(is_over)
                 && now_ms >= silence.since_ms + limit_ms
+                || is_replica
+                    && silence
+                        .pinged_ms
+                        .is_some_and(|at| now_ms >= at + REPLICA_STEPS_MS.1)
             {
                 silent.push(node);
             } else if silence.pinged_ms.is_none() {

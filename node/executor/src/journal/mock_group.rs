@@ -30,6 +30,8 @@ pub struct MockState {
     pub followed: Option<(u64, Moment)>,
     /// The number of committed entries, as reported to a follower.
     pub commits: u64,
+    /// The log format level of the oldest member.
+    pub oldest_level: u32,
 }
 
 impl MockState {
@@ -63,6 +65,7 @@ impl Default for Group {
             lease: None,
             followed: None,
             commits: 0,
+            oldest_level: holdfast_shard::entry::Level::PREVIOUS.0,
         })))
     }
 }
@@ -109,6 +112,14 @@ impl Group {
 
     pub fn time(&self, own_ms: u64) -> holdfast_raft_log::ShardTime {
         holdfast_raft_log::ShardTime::certain(own_ms)
+    }
+
+    pub fn oldest_level(&self) -> Option<u32> {
+        Some(self.play().oldest_level)
+    }
+
+    pub fn read_index(&self) -> u64 {
+        0
     }
 
     pub fn is_stopping(&self) -> bool {

@@ -626,6 +626,8 @@ fn durability(ex: &Executor, out: &mut String) {
         "durability_uncommitted_keys" = ex.core.shard.gate.len(),
         "durability_keyspace_repairs" = ex.core.stats.keyspace_repairs,
         "durability_keyspace_reloads" = ex.core.stats.keyspace_reloads,
+        "durability_confirmed_reads" = ex.core.stats.confirmed_reads,
+        "durability_stale_reads" = ex.core.stats.stale_reads,
         "durability_log_replay_ms" = ex.snapshot.cost.replay().as_millis(),
         "durability_lease" = if !ex.core.shard.journal.gates_replies() {
             "none"

@@ -17,7 +17,9 @@ use crate::table::{Entry, Run, Special};
 use crate::texts::{
     LOADING, NESTED_MULTI, NESTED_WATCH, NO_LINK, NO_PRIMARY, NO_VOTE, unsupported_command,
 };
-use crate::{blocking, change_stream, migration, persistence, replication, search, transactions};
+use crate::{
+    blocking, change_stream, forwarding, migration, persistence, replication, search, transactions,
+};
 use holdfast_engine::spec::Channels;
 use holdfast_engine::{Call, Command, Flags, Group, Mode, Outcome};
 use holdfast_resp::Proto;
@@ -413,11 +415,11 @@ impl Executor {
             let permit = may_block.then(|| self.queries.permit(&mut self.core, id));
             self.core.engine.finding.permit = permit.flatten();
         }
+        let now_ms = self.core.data_time_ms();
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         let start = c.out.buf.len();
-        let now_ms = self.core.now.unix_ms();
         if command.spec.group == Group::Hash
             && mode == Mode::Primary
             && (self.core.shard.gated || self.core.settings.names_redis)
@@ -501,6 +503,9 @@ impl Executor {
     }
 
     pub(crate) fn reject(&mut self, id: ConnId, entry: &Entry, text: &str) {
+        if forwarding::returns_to_primary(self, id) {
+            return;
+        }
         let waits = [LOADING, NO_LINK, NO_PRIMARY, NO_VOTE].contains(&text);
         let awaited = self.forwarding.awaited().filter(|_| waits);
         let text = awaited.as_deref().unwrap_or(text);

@@ -374,14 +374,20 @@ impl Executor {
 
     /// Executes a connection's buffered commands, if it is ready.
     pub fn resume(&mut self, id: ConnId) {
+        self.resume_within(id, usize::MAX);
+    }
+
+    /// Like [`Executor::resume`], for the commands within the first `len` buffered bytes.
+    pub(super) fn resume_within(&mut self, id: ConnId, len: usize) {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        if !c.is_ready() || c.input.is_empty() {
+        if !c.is_ready() || c.input.is_empty() || len == 0 {
             return;
         }
         let taken = c.input.take();
-        let used = self.process(id, &taken.query, &taken.large, &mut Ahead::default(), None);
+        let query = taken.query.get(..len).unwrap_or(&taken.query);
+        let used = self.process(id, query, &taken.large, &mut Ahead::default(), None);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };

@@ -4,6 +4,7 @@ use crate::connection::Close;
 use crate::connection::ConnId;
 use crate::connection::DurabilityChoice;
 use crate::connection::OwnedArgv;
+use crate::connection::ReadWait;
 use crate::connection::State;
 use crate::connection::argv::keep_argv;
 use crate::connection::forwarded_client::EndReason;
@@ -54,6 +55,9 @@ impl Executor {
     /// Parks a command until it can be retried ([`Executor::retry_parked`]), here or on another
     /// node.
     pub(crate) fn park(&mut self, id: ConnId, argv: OwnedArgv) {
+        if forwarding::returns_to_primary(self, id) {
+            return;
+        }
         let writes_wait = super::pause::writes_wait(&self.core, &self.aof);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -108,24 +112,9 @@ impl Executor {
                 self.core.postponed.park(id);
                 continue;
             }
-            let Some(c) = self.core.conns.get_mut(id) else {
-                continue;
-            };
-            if !matches!(c.state, State::Parked(_)) {
+            if !self.retry(id) {
                 continue;
             }
-            let State::Parked(argv) = std::mem::replace(&mut c.state, State::Ready) else {
-                continue;
-            };
-            c.held_back = false;
-            if c.close != Close::Open {
-                continue;
-            }
-            self.execute_owned(id, &argv);
-            transactions::continue_sequential_exec(self, id);
-            // Schedule a flush of the reply. That normally happens after reading from the client,
-            // but no read preceded this retry.
-            self.core.mark_dirty(id);
             self.resume(id);
             // Avoid reading the clock in the common case of a single retry.
             if self.core.postponed.has_retries() {
@@ -135,6 +124,56 @@ impl Executor {
                 }
             }
         }
+    }
+
+    /// Retries a client's parked command. Returns whether it had one.
+    fn retry(&mut self, id: ConnId) -> bool {
+        let c = self.core.conns.get_mut(id);
+        let Some(c) = c.filter(|c| matches!(c.state, State::Parked(_))) else {
+            return false;
+        };
+        let State::Parked(argv) = std::mem::replace(&mut c.state, State::Ready) else {
+            return false;
+        };
+        c.held_back = false;
+        if c.read_wait.round != 0 {
+            c.read_wait = ReadWait::default();
+        }
+        if c.close != Close::Open {
+            return false;
+        }
+        self.execute_owned(id, &argv);
+        transactions::continue_sequential_exec(self, id);
+        // Schedule a flush of the reply. That normally happens after reading from the client, but
+        // no read preceded this retry.
+        self.core.mark_dirty(id);
+        true
+    }
+
+    /// Executes the read that has waited for `round` at a replica, and the commands that arrived
+    /// with it. Later input needs another round.
+    pub(crate) fn resume_confirmed(&mut self, id: ConnId, round: u64) {
+        let c = self.core.conns.get_mut(id);
+        let Some(c) = c.filter(|c| c.read_wait.round == round) else {
+            return;
+        };
+        let received = c.activity.bytes_in();
+        let later = (received - c.read_wait.received) as usize;
+        c.read_wait = ReadWait { round: 0, received };
+        self.retry(id);
+        if later > 0 {
+            let len = (self.core.conns.get(id)).map_or(0, |c| c.input.len_before(later));
+            self.resume_within(id, len);
+            if let Some(c) = self
+                .core
+                .conns
+                .get_mut(id)
+                .filter(|c| c.read_wait.round == 0)
+            {
+                c.read_wait = ReadWait::default();
+            }
+        }
+        self.resume(id);
     }
 
     /// Parks a write until the quorum has caught up.

@@ -17,7 +17,8 @@
 //!    checks of this node's state, which is irrelevant to a command that another node executes.
 //! 4. **Wait for a suspended script** (`check_script`). Before any stage that reads or changes
 //!    keys, because the script must appear atomic. `LOADING` takes precedence over `BUSY`.
-//! 5. **Route** (`route`): redirect, or wait for the slot or for a leader. Before 6 to 8, so that a
+//! 5. **Route** (`route`). A read at a replica first waits until the data is current
+//!    (`await_round`), because its slot may have moved. Then redirect, or wait for the slot or for a leader. Before 6 to 8, so that a
 //!    client is redirected instead of receiving an error from a node that does not own its keys.
 //!    A command that fans out to all shards is not routed, but waits for the client's forwarded
 //!    commands so that replies stay in order.
@@ -37,7 +38,7 @@
 //! 11. **Wait for the data** (`wait_for_data`): for snapshots to copy a huge value, for an index,
 //!     and for a large write to be logged. After 10, because these concern only a command that is
 //!     about to execute here. Logging is last, because it is wasted if anything else delays or
-//!     rejects the command.
+//!     rejects the command. A read at a replica is then counted, or rejected as stale.
 //!
 //! Commands that a script calls, that `EXEC` runs, or that are retried for a blocked client do not
 //! pass these stages. They share the individual checks in [`super::checks`].
@@ -116,6 +117,8 @@ impl Executor {
         self.check_script(attempt)?;
         // A script's flags depend on its body, and replace those of the command.
         let flags = self.scripts.flags_of(&self.core, entry, argv);
+        let is_replica = self.core.follows_log();
+        let is_stale = is_replica && forwarding::await_round(self, id, entry, argv)?;
         let fans_out = self.route(attempt, client, step)?;
         self.free_memory(id)?;
         if is_restricted(self) {
@@ -136,6 +139,9 @@ impl Executor {
         }
         if !fans_out {
             self.wait_for_data(attempt)?;
+        }
+        if is_replica {
+            forwarding::admit_read(self, id, entry, is_stale)?;
         }
         Continue(!client.in_multi)
     }

@@ -241,7 +241,7 @@ pub(super) fn next_deletions(
 /// Whether a command needs a search index that is not up to date. For `EXEC`, checks each
 /// queued command.
 fn needs_index(core: &mut Core, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
-    let unix_ms = core.now.unix_ms();
+    let unix_ms = core.data_time_ms();
     let Some(c) = core.conns.get_mut(id) else {
         return false;
     };

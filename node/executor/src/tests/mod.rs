@@ -33,6 +33,7 @@ mod quorum;
 mod redis8;
 mod refusals;
 mod replay;
+mod replica_reads;
 mod replication;
 mod resync;
 mod routing;

@@ -68,6 +68,7 @@ mod redis8_streams;
 mod reference;
 mod released;
 mod replacement;
+mod replica_reads;
 mod replication;
 mod report;
 mod restore;

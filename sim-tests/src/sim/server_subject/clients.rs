@@ -8,7 +8,7 @@ use crate::record::Outcome;
 use crate::rng::Rng;
 use crate::sim::cluster_client::{Meaning, PORT, REPLY_TIMEOUT, meaning, number, ret, words};
 use crate::sim::resp::{Conn, NoReply, argv, text};
-use crate::sim::workload::{FINISHER, Kind, Service};
+use crate::sim::workload::{FINISHER, Kind, Service, is_reader, machine_of_reader};
 use crate::sim::world::World;
 use holdfast_resp::reply::Reply;
 use madsim::time::sleep;
@@ -169,6 +169,9 @@ impl Client {
                 _ => Discovery::One(self.rng.index(nodes)),
             };
         }
+        if is_reader(self.number) {
+            self.way = Discovery::One(machine_of_reader(&self.world, self.number, &mut self.rng));
+        }
         let node = match self.way {
             Discovery::One(node) => node,
             _ => self.rng.index(nodes),
@@ -198,6 +201,9 @@ impl Client {
         if self.rng.chance(0.3) {
             // This client receives an explicit error when a write's outcome is uncertain.
             greeting.push(argv(&["CLIENT", "DURABILITY", "quorum"]));
+        }
+        if is_reader(self.number) {
+            greeting.push(argv(&["READONLY"]));
         }
         let greeted = conn.call(&greeting, CONNECTING).await;
         greeted.map(|_| conn).map_err(|_| NoReply::Unsent)
@@ -265,7 +271,7 @@ impl Client {
 
     async fn attempt(&mut self, object: u32, op: &Op) -> Outcome {
         let mut sent = Vec::new();
-        if is_swapped(object) && self.rng.chance(0.1) {
+        if is_swapped(object) && !is_reader(self.number) && self.rng.chance(0.1) {
             sent.push(argv(&["SWAPDB", SWAPPED[0], SWAPPED[1]]));
         }
         match op {
@@ -274,7 +280,12 @@ impl Client {
                 // Scripts cannot be nested.
                 let may_be_called = each.iter().all(|words| words[0] != "EVAL");
                 if may_be_called && self.rng.chance(0.4) {
-                    let mut script = argv(&["EVAL", SCRIPT, "0"]);
+                    let name = if is_reader(self.number) {
+                        "EVAL_RO"
+                    } else {
+                        "EVAL"
+                    };
+                    let mut script = argv(&[name, SCRIPT, "0"]);
                     for words in each {
                         script.push(words.len().to_string());
                         script.extend(words);

@@ -166,7 +166,31 @@ pub(crate) struct Chosen {
     pub renames: u32,
     /// The next command needs `ASKING`.
     pub asks: bool,
+    pub is_replica_read: bool,
     pub user: UserId,
+}
+
+/// Whether a proxy sends a lane's commands to a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ReplicaUse {
+    #[default]
+    None,
+    /// The lane has only reads, which this replica executes.
+    At(NodeId),
+    /// The replica has failed. The lane's reads go to the primary, and no command joins them.
+    Returned,
+}
+
+impl ReplicaUse {
+    pub fn is_at_replica(self) -> bool {
+        matches!(self, ReplicaUse::At(_))
+    }
+
+    pub fn give_up(&mut self) {
+        if self.is_at_replica() {
+            *self = ReplicaUse::Returned;
+        }
+    }
 }
 
 /// A sequence of commands that execute in order, on one node at a time.
@@ -177,6 +201,7 @@ pub(crate) struct Chosen {
 pub(crate) struct Lane {
     /// The node whose commands join this lane. `None` collects those without a known primary.
     pub home: Option<Option<NodeId>>,
+    pub replica: ReplicaUse,
     pub commands: VecDeque<Command>,
     /// The slots of `commands`, stored densely for fast searches.
     slots: VecDeque<u16>,

@@ -49,6 +49,9 @@ pub struct Stats {
     pub keyspace_repairs: u64,
     /// Times that it reloaded its snapshot and log instead.
     pub keyspace_reloads: u64,
+    /// Reads that this node executed as a replica, with and without the primary's confirmation.
+    pub confirmed_reads: u64,
+    pub stale_reads: u64,
     pub commands: u64,
     /// Commands from the primary or a replica that failed on this node.
     pub unexpected_errors: u64,

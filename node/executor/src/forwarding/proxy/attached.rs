@@ -84,6 +84,9 @@ pub(crate) struct Proxies {
     /// The links of the proxies that do not name their user.
     pub(super) unnamed: BTreeMap<LinkId, UnnamedLogin>,
     directives: String,
+    zone: String,
+    /// Whether this node serves reads as a replica.
+    serves_reads: bool,
     /// Whether a subscription may match keyspace events. `None` if it must be determined again.
     wants_events: Option<bool>,
     /// The number of messages that were published on this node, to any subscribers.
@@ -149,8 +152,9 @@ impl Proxies {
         if (self.links.values()).any(|it| it.sync.is_some() || !it.is_current) {
             let lines = MIRRORED.map(|name| format!("{name} {}", core.config.get(name)));
             let directives = lines.join("\n");
-            has_changed |= directives != self.directives;
-            self.directives = directives;
+            let zone = core.config.get("availability-zone");
+            has_changed |= directives != self.directives || zone != self.zone;
+            (self.directives, self.zone) = (directives, zone.into());
         }
         has_changed
     }
@@ -268,7 +272,10 @@ impl Forwarding {
         self.detach_lost_proxies();
         let proxies = &mut self.peers.proxies;
         let is_new_lead = proxies.update_lead(core, serves);
-        let has_changed = proxies.update_settings(core, access) || is_new_lead;
+        let serves_reads = self.replica_reads.serves(core);
+        let has_changed = proxies.update_settings(core, access)
+            | (std::mem::replace(&mut proxies.serves_reads, serves_reads) != serves_reads)
+            | is_new_lead;
         let tracks = serves && proxies.links.values().any(|it| it.wishes.tracks_keys);
         let changed = caching.take_changed_keys(core, tracks);
         let (progress, mut users) = (proxies.progress(core), None);
@@ -278,6 +285,10 @@ impl Forwarding {
             };
             let (backlog, out, login) = (port.backlog(), &mut port.out, &mut port.login);
             if !std::mem::replace(&mut proxy.is_current, true) || has_changed {
+                wire::put_with(out, Type::Reads, |out| {
+                    out.push(serves_reads.into());
+                    out.extend(proxies.zone.bytes());
+                });
                 // A proxy acts on `Lead`, so it comes last.
                 if proxies.lead.is_some() {
                     let users = users.get_or_insert_with(|| access.users.describe());

@@ -3,6 +3,7 @@
 
 use super::order::Order;
 use super::owners::{self, Claim};
+use super::replicas::Replicas;
 use super::vouchers;
 use super::wire::{self, Decision, Lead, Progress, Type, Wishes};
 use crate::connection::forwarded_client::LinkId;
@@ -150,6 +151,8 @@ pub(crate) struct Proxy {
     /// The users whose latest login was verified by the LDAP directory.
     pub directory_users: BTreeSet<UserId>,
     order: Order,
+    /// Set if reads may go to replicas.
+    pub replicas: Option<Replicas>,
     /// Whether a node has published messages while its feed link was down.
     pub has_missed_messages: bool,
     /// The slots that each shard has last reported, and the number of changes to them.
@@ -265,7 +268,8 @@ impl Proxy {
     }
 
     pub fn on_lost(&mut self, link: LinkId) {
-        if let Some((_, feed)) = self.nodes.values_mut().find(|it| it.1.link == Some(link)) {
+        if let Some((node, feed)) = self.nodes.values_mut().find(|it| it.1.link == Some(link)) {
+            self.replicas.iter_mut().for_each(|it| it.forget(node.id));
             let lost = std::mem::take(feed);
             feed.former_progress = lost.progress.or(lost.former_progress);
             self.has_news |= lost.lead.is_some();
@@ -300,6 +304,9 @@ impl Proxy {
                 self.moves += u64::from(std::mem::replace(slots, lead.slots.clone()) != lead.slots);
                 feed.lead = Some((lead, arrival));
                 self.has_news = true;
+            }
+            Type::Reads => {
+                (self.replicas.iter_mut()).for_each(|it| it.on_report(node.shard, node.id, body));
             }
             Type::Progress => {
                 let progress = feed.progress.insert(Progress::decode(body)?);
@@ -557,6 +564,9 @@ impl Forwarding {
         }
         (proxy.shard_slots).retain(|shard, _| proxy.nodes.values().any(|it| it.0.shard == *shard));
         (proxy.has_news, proxy.next_tick_ms) = (true, 0);
+        for (node, _) in former.values().filter(|it| it.1.link.is_some()) {
+            proxy.replicas.iter_mut().for_each(|it| it.forget(node.id));
+        }
         for link in former.into_values().filter_map(|(_, feed)| feed.link) {
             self.hang_up(link);
         }

@@ -18,6 +18,7 @@
 //! - [`order`]: keeps subscriptions in order with their confirmations and with later commands.
 //! - [`shards`]: commands that cover all shards of a cluster.
 //! - [`logins`], [`vouchers`] and [`reach`]: what a proxy's permission lets it do.
+//! - [`replicas`]: which reads go to which replica.
 //! - [`owners`]: derives the routing table from the nodes' reports.
 //! - [`merge`]: combines the replies of a cluster's shards.
 
@@ -29,6 +30,7 @@ mod merge;
 mod order;
 mod owners;
 mod reach;
+mod replicas;
 mod shards;
 pub(crate) mod turn;
 pub(crate) mod vouchers;

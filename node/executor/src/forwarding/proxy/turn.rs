@@ -11,6 +11,7 @@ use crate::forwarding::frames::{self, Invalid};
 use crate::forwarding::late_logins::{on_review, request_reviews};
 use crate::forwarding::links::Forwarding;
 use crate::forwarding::proxy::feeds::{NodeSettings, Proxy, TICK_MS};
+use crate::forwarding::proxy::replicas::Replicas;
 use crate::forwarding::proxy::wire::{self, MIRRORED, Type};
 use crate::pubsub::remote::Published;
 use crate::{acl, health};
@@ -25,8 +26,9 @@ const DRAIN_MS: u64 = 8000;
 
 impl Executor {
     /// Turns a new standalone executor into a proxy. `splits_commands` allows `MGET` and similar
-    /// commands to span the shards of a cluster.
-    pub fn become_proxy(&mut self, splits_commands: bool) {
+    /// commands to span the shards of a cluster. With `replica_reads`, reads may go to replicas, and
+    /// prefer the nodes of that zone unless it is empty.
+    pub fn become_proxy(&mut self, splits_commands: bool, replica_reads: Option<String>) {
         let me = NodeId::parse(self.core.random_id().as_bytes()).expect("40 hexadecimal digits");
         let mut routing = Routing::empty(me);
         routing.role = ShardRole::Witness;
@@ -36,7 +38,8 @@ impl Executor {
         // No command is executed until the primary's settings have replaced these.
         (settings.mode, settings.protected_mode) = (NodeMode::DurableServer, false);
         self.forwarding.is_on = true;
-        let proxy = Proxy::new(frames::number(&me.0), self.core.now.mono_ms());
+        let mut proxy = Proxy::new(frames::number(&me.0), self.core.now.mono_ms());
+        proxy.replicas = replica_reads.map(Replicas::new);
         self.forwarding.peers.proxy = Some(Box::new(proxy));
     }
 
@@ -110,6 +113,7 @@ fn proxy_turn(ex: &mut Executor) {
     let has_changed = proxy.update_routing(&mut ex.core);
     let settings = proxy.update_home(now_ms);
     proxy.resume_waiters(&mut ex.core);
+    proxy.replicas.iter_mut().for_each(Replicas::end_turn);
     if std::mem::take(&mut proxy.has_missed_messages) {
         close_subscribers(&mut ex.core);
     }

@@ -54,6 +54,9 @@ wire_enum! {
         Progress = 18,
         /// From the node: one line of `MONITOR` output.
         Monitored = 19,
+        /// From the node: 1 if it is a replica that [serves reads](super::replicas) (1 byte), and
+        /// its `availability-zone`.
+        Reads = 24,
     }
 }
 
