@@ -50,8 +50,8 @@ const READ_POLL_MS: u64 = 20;
 /// After a primary has been replaced, its link stays open this long, so that it can still report
 /// which forwarded commands it has started.
 const REPLACED_GRACE_MS: u64 = 100;
-/// There is no such delay if the link has been silent for this long, and its sessions can be
-/// recovered.
+/// There is no such delay if a command has waited this long on a silent link, and the sessions can
+/// be recovered.
 const FROZEN_MS: u64 = 300;
 
 /// An outgoing link over which client commands can be forwarded.
@@ -522,8 +522,13 @@ impl Forwarding {
                 continue;
             }
             let since_ms = *uplink.replaced_since_ms.get_or_insert(now_ms);
+            let is_unanswered = |lane: &Lane| {
+                let since_ms = lane.sent_since_ms.max(uplink.silence.since_ms);
+                lane.sent > 0 && !lane.commands[0].blocks && now_ms >= since_ms + FROZEN_MS
+            };
+            let mut lanes = self.sessions.range(sessions_of(*to));
             let is_frozen = matches!(uplink.offer, Offer::Ticket(_))
-                && now_ms >= uplink.silence.since_ms + FROZEN_MS;
+                && lanes.any(|(_, at)| at.get(core).is_some_and(is_unanswered));
             ended.push((*to, is_frozen || now_ms >= since_ms + REPLACED_GRACE_MS));
         }
         ended

@@ -5,7 +5,7 @@
 //! the input that had arrived before its request was sent. All reads of a turn share one round.
 //!
 //! If a read has waited too long, the replica is *stalled*. Reads then do not wait, but count as
-//! stale or fail, until a round completes or the shard has a new leader.
+//! stale or fail, until a round completes in time or the shard has a new leader.
 
 use super::dispatch::end_forwarded_client;
 use super::frames::Invalid;
@@ -40,6 +40,13 @@ const ROUNDS_MAX: usize = 16;
 /// If the primary is nearer than this round-trip time, a round starts only when the previous request
 /// has been answered. That adds little latency, and lets more reads share a round.
 const NEAR_US: u64 = 200;
+
+fn wait_ms(core: &Core) -> u64 {
+    match core.settings.serves_stale_data {
+        true => WAIT_MS,
+        false => STRICT_WAIT_MS,
+    }
+}
 
 #[derive(Debug)]
 struct Round {
@@ -95,7 +102,7 @@ impl ReplicaReads {
         *self.is_supported.get_or_insert_with(|| {
             let group = core.shard.journal.quorum().map(|it| it.group());
             let level = group.map(|group| group.and_then(|it| it.oldest_level()));
-            level.is_some_and(|level| level.is_none_or(|it| Level(it) > Level::PREVIOUS))
+            level.is_some_and(|level| level.is_none_or(|it| Level(it) >= Level::FINALIZED))
         })
     }
 
@@ -140,7 +147,8 @@ impl ReplicaReads {
         let is_applied = |it: ReadIndex| it.index <= applied || injected("read_before_applied");
         let last = (self.rounds.iter()).rposition(|it| it.answer.is_some_and(is_applied))?;
         let round = self.rounds.drain(..=last).next_back()?;
-        (self.time_ms, self.is_stalled) = (round.answer?.time_ms, false);
+        self.time_ms = round.answer?.time_ms;
+        self.is_stalled &= core.now.mono_us >= round.sent_us + 1000 * wait_ms(core);
         Some(round.number)
     }
 
@@ -150,13 +158,9 @@ impl ReplicaReads {
         if now_ms > std::mem::replace(&mut self.polled_ms, now_ms) + 4 * POLL_MS {
             self.resumed_ms = now_ms;
         }
-        let wait_ms = match core.settings.serves_stale_data {
-            true => WAIT_MS,
-            false => STRICT_WAIT_MS,
-        };
         self.waiters.front().is_some_and(|first| {
             let latest_ms = first.since_ms + core.settings.durability_timeout_ms;
-            now_ms >= self.resumed_ms.clamp(first.since_ms, latest_ms) + wait_ms
+            now_ms >= self.resumed_ms.clamp(first.since_ms, latest_ms) + wait_ms(core)
         })
     }
 
@@ -192,7 +196,8 @@ fn is_replica_read(c: &Connection, entry: &Entry, argv: &[&[u8]]) -> bool {
         // The error can be ignored: the command itself refuses arguments that match no key spec.
         let _ = spec.each_key(argv, &mut |_, _| names_key = true);
     }
-    reads && !names_key && !spec.flags.has(Flags::WRITE)
+    // Commands such as `SCRIPT KILL` must run while a script keeps the log from being applied.
+    reads && !names_key && !spec.flags.has_any(Flags::WRITE.and(Flags::ALLOW_BUSY))
 }
 
 /// Like [`is_replica_read`], for a command that is about to execute or for its transaction.
@@ -226,6 +231,11 @@ pub(crate) fn await_round(
     if !waits || !needs_round(core, c, entry, argv) || injected("passed_read_from_memory") {
         return Continue(false);
     }
+    // Each shard's part of a fan-out is confirmed where it executes.
+    if ex.fan_outs.fans_out(core, id, entry, argv, true) {
+        return Continue(false);
+    }
+    let c = &core.conns[id];
     let received = c.activity.bytes_in();
     let is_reused = injected("confirmation_reused") && c.read_wait.received > 0;
     if c.read_wait == (ReadWait { round: 0, received }) || is_reused {

@@ -141,6 +141,17 @@ fn a_round_confirms_only_the_input_that_preceded_it() {
 }
 
 #[test]
+fn a_script_at_a_replica_can_be_killed() {
+    let mut shard = Shard::new(&[("busy-reply-threshold", "1")]);
+    shard.server.nodes[REPLICA].t.slice_scripts();
+    assert_eq!(shard.ask("EVAL_RO \"while true do end\" 0\n"), "");
+    let other = shard.server.connect(REPLICA);
+    shard.server.send(other, "SCRIPT KILL\n");
+    assert!(shard.wait(100).contains("killed"));
+    assert_eq!(shard.server.read(other), "+OK\n");
+}
+
+#[test]
 fn a_pipeline_reads_its_own_forwarded_write() {
     let mut shard = Shard::new(&[]);
     assert_eq!(shard.ask("EXISTS k\nSET k v\nEXISTS k\n"), ":0\n");
@@ -161,6 +172,8 @@ fn an_unconfirmed_read_is_counted_or_fails() {
         (":0\n", 2)
     );
     // The quorum's answer replaces the lease.
+    shard.groups[PRIMARY].play().answer(1);
+    shard.wait(10);
     shard.groups[PRIMARY].play().answer(1);
     shard.wait(10);
     shard.groups[PRIMARY].play().lease = Some(1);

@@ -91,13 +91,14 @@ impl Replicas {
 fn suits_replica(c: &Connection, entry: &Entry) -> bool {
     const SPECIAL: Flags = Flags::BLOCKING.and(Flags::MAY_REPLICATE);
     let spec = entry.spec;
-    // `TOUCH` and subcommands such as `OBJECT IDLETIME` concern one node's copy of a key.
+    // `TOUCH` and subcommands such as `OBJECT IDLETIME` concern one node's copy of a key, and so
+    // may a cursor.
     let is_read = matches!((&entry.run, spec.repeat), (Run::Data(_), Repeat::Safe))
         && spec.flags.has(Flags::READONLY)
         && !spec.flags.has_any(SPECIAL)
         && spec.has_keys()
         && entry.parent.is_none()
-        && spec.name != "touch";
+        && !matches!(spec.name, "touch" | "hscan" | "sscan" | "zscan");
     // These clients rely on writes that the primary may not have committed yet.
     let is_ahead = c.tracking.is_some()
         || c.options.durability() == DurabilityChoice::Async
