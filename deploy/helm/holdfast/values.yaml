@@ -109,7 +109,7 @@ metrics:
     labels:
       grafana_dashboard: "1"
 
-# Closes the cluster bus, which has no password, to other pods.
+# Closes the cluster bus to other pods.
 networkPolicy:
   enabled: false
   # The NetworkPolicy peers that may use the client ports and the metrics port. An empty list

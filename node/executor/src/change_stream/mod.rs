@@ -1,5 +1,5 @@
 //! The change stream: the shard's committed log, presented to `XREAD` as a read-only stream.
-//! `docs/change-stream.md` specifies its entries.
+//! `docs/reference/change-stream.md` specifies its entries.
 //!
 //! A client is blocked while its read is in progress, even without `BLOCK`. Failovers, slot
 //! migrations and forwarding therefore treat it like any other blocked client.
