@@ -142,7 +142,7 @@ wire_enum! {
         Rewatch = 32,
         /// Sent by a replica, and returned by the primary with the
         /// [read index](super::read_index).
-        ReadIndex = 40,
+        ReadIndex = 41,
         /// Both directions: a message between a proxy and a node. Its first byte is the type.
         Proxy = 64,
     }

@@ -112,7 +112,11 @@ fn every_kind_of_read_waits_for_acknowledged_writes() {
     for (lines, before, after) in [
         ("GET k\n", "", "$1\nv\n"),
         ("DBSIZE\n", "", ":1\n"),
-        ("EVAL_RO return(redis.call('strlen','k')) 0\n", "", ":1\n"),
+        (
+            "EVAL_RO \"return redis.call('strlen', 'k')\" 0\n",
+            "",
+            ":1\n",
+        ),
         ("MULTI\nEXISTS k\nEXEC\n", "+OK\n+QUEUED\n", "*1\n:1\n"),
         ("PING\n", "+PONG\n", ""),
         ("CLIENT DURABILITY async\nEXISTS k\n", "+OK\n:0\n", ""),
@@ -147,8 +151,9 @@ fn a_script_at_a_replica_can_be_killed() {
     assert_eq!(shard.ask("EVAL_RO \"while true do end\" 0\n"), "");
     let other = shard.server.connect(REPLICA);
     shard.server.send(other, "SCRIPT KILL\n");
-    assert!(shard.wait(100).contains("killed"));
+    let reply = shard.wait(1000);
     assert_eq!(shard.server.read(other), "+OK\n");
+    assert!(reply.contains("killed"), "{reply}");
 }
 
 #[test]

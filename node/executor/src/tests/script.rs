@@ -547,6 +547,8 @@ fn a_script_of_a_replica_ends_when_the_node_is_elected() {
             );
         }
         let a = t.connect();
+        // No primary confirms reads in this test.
+        t.send(a, "CLIENT DURABILITY async\n");
         eval(&mut t, a, LONG, "0");
         assert!(t.ex.scripts.is_paused());
         assert_eq!(

@@ -1,5 +1,6 @@
 //! Reads at the replicas of durable shards, by clients and by a proxy.
 
+use crate::harness::client::words;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::proxy::{Proxy, check};
 
@@ -12,7 +13,7 @@ fn confirmed_reads(cluster: &Cluster, node: NodeRef) -> u64 {
 fn read(cluster: &mut Cluster, reader: &mut Client, line: &str) -> String {
     let mut reply = String::new();
     cluster.wait("a confirmed read", |_| {
-        reply = crate::harness::client::words(&reader.run(line));
+        reply = words(&reader.run(line));
         !reply.contains("MASTERDOWN")
     });
     reply
@@ -20,14 +21,16 @@ fn read(cluster: &mut Cluster, reader: &mut Client, line: &str) -> String {
 
 #[test]
 fn a_strict_replica_shows_acknowledged_writes_or_fails() {
-    let mut cluster = Cluster::steady().common("replica-serve-stale-data no");
+    let mut cluster = Cluster::steady()
+        .common("replica-serve-stale-data no")
+        .common("cluster-allow-reads-when-down yes");
     let [first, second, witness] = cluster.add_durable_shard();
     let primary = cluster.primary_of(0);
     let replica = if primary == first { second } else { first };
     let (mut writer, mut reader) = (cluster.client(primary), cluster.client(replica));
     reader.ok("READONLY");
     cluster.wait("the replica to serve", |_| {
-        crate::harness::client::words(&reader.run("EXISTS n")) == "0"
+        words(&reader.run("EXISTS n")) == "0"
     });
     for n in 1..=200 {
         // The witness commits these writes without the replica.
@@ -43,7 +46,6 @@ fn a_strict_replica_shows_acknowledged_writes_or_fails() {
     cluster.kill(primary);
     assert!(reader.error("GET n").starts_with("MASTERDOWN"));
     reader.ok("CONFIG SET replica-serve-stale-data yes");
-    reader.ok("CONFIG SET cluster-allow-reads-when-down yes");
     assert_eq!(read(&mut cluster, &mut reader, "GET n"), "200");
     let stale = reader.info("durability", "durability_stale_reads");
     assert_eq!(stale.as_deref(), Some("1"));
