@@ -2,15 +2,17 @@
 //! repeatedly. `tests/clients/applications.py` starts them and checks the results.
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clients::{python_with, script};
 use crate::exactly_once::LONG_TIMEOUT;
-use crate::harness::cluster::free_port;
+use crate::harness::cluster::{TIME_LIMIT, free_port};
 use crate::harness::{Cluster, NodeRef};
 use crate::proxy::Proxy;
 use crate::tools;
@@ -247,6 +249,61 @@ fn job_queues_behind_a_proxy_do_not_notice_fifty_kills() {
         }
     }
     applications.finish();
+}
+
+/// Kills the primary while a script of `tests/clients/apps` uses a proxy. The script prints a line
+/// after each round of its work, ends with its input, and fails on any error or wrong count.
+fn through_proxy(interpreter: &str, probe: [&str; 2], file: &str, packages: &str) {
+    let loads = |it: &PathBuf| tools::run(Command::new(it).args(probe), TIME_LIMIT).0;
+    let Some(interpreter) = tools::find(interpreter).filter(loads) else {
+        return tools::skipped(file, &format!("{packages} are missing (see .ci/tools)"));
+    };
+    let mut cluster = Cluster::new().common(LONG_TIMEOUT);
+    let [seed, ..] = cluster.add_durable_server();
+    let proxy = Proxy::start(&cluster, seed, "--failover-timeout 600");
+    let mut command = Command::new(interpreter);
+    command.arg(script(file)).arg(proxy.port.to_string());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut process = Process(command.spawn().expect("the interpreter starts"));
+    let said = BufReader::new(process.0.stdout.take().expect("a pipe"));
+    let rounds = Arc::new(AtomicUsize::new(0));
+    let counted = rounds.clone();
+    let reader = std::thread::spawn(move || {
+        for _ in said.lines().map_while(Result::ok) {
+            counted.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+    let advance = |cluster: &mut Cluster| {
+        let goal = rounds.load(Ordering::Relaxed) + 10;
+        cluster.wait(file, |_| {
+            assert!(!reader.is_finished(), "{file} has ended");
+            rounds.load(Ordering::Relaxed) >= goal
+        });
+    };
+    advance(&mut cluster);
+    let primary = cluster.primary();
+    cluster.kill(primary);
+    advance(&mut cluster);
+    drop(process.0.stdin.take());
+    cluster.wait("the end", |_| reader.is_finished());
+    assert!(process.0.wait().expect("waitpid").success());
+}
+
+#[test]
+fn php_sessions_behind_a_proxy_do_not_notice_a_kill() {
+    let probe = ["--ri", "redis"];
+    through_proxy("php", probe, "apps/sessions.php", "php-cli and php-redis");
+}
+
+#[test]
+fn sidekiq_behind_a_proxy_does_not_notice_a_kill() {
+    let probe = ["-e", "require 'sidekiq'"];
+    through_proxy(
+        "ruby",
+        probe,
+        "apps/sidekiq_app.rb",
+        "ruby and ruby-sidekiq",
+    );
 }
 
 /// Every library must keep working through twenty kills, over every connection method. A job may be
