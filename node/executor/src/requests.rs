@@ -19,12 +19,15 @@ use crate::core::control::{DeferredToken, LinkBytes};
 use crate::executor::Executor;
 use crate::mailbox::{ToExecutor, requests};
 use crate::{acl, shutdown};
+use holdfast_ids::NodeId;
 use holdfast_shard::finalized::Finalized;
 
 requests! { ex:
     /// Sets the shared counter of bytes queued for other nodes.
     CountLinkBytes(bytes: LinkBytes) -> () { ex.pubsub.count_with(bytes); }
     EndHandOver() -> () { shutdown::end_hand_over(ex) }
+    /// Reports the primary that the Sentinel port has announced to its clients.
+    NoteAnnounced(primary: NodeId) -> () { ex.forwarding.peers.announced = Some(primary); }
 
     /// Reports that the LDAP directory has answered a client's login.
     ResumeLogin(client: ConnId) -> () { acl::resume_login(&mut ex.core, client) }

@@ -272,9 +272,10 @@ impl Control {
         if let Some(forwarding) = self.forwarding.as_ref().filter(|_| !env.settings.cluster) {
             forwarding.on_group(shards.server_group());
         }
-        if let Some(sentinel) = &self.sentinel {
+        if let Some(sentinel) = &mut self.sentinel {
             let has_conflict = self.forming.as_ref().is_some_and(Forming::has_conflict);
             sentinel.show(&host.node.bus, shards.server_group(), has_conflict);
+            sentinel.report(&env.executor);
         }
         if let Some(group) = shards.own_group() {
             handover.start_if_slow(group);

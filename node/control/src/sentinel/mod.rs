@@ -13,6 +13,9 @@ use crate::bus::guard::Guard;
 use commands::{Client, Next};
 use holdfast_cluster_bus::{Bus, Reach};
 use holdfast_executor::config::Config;
+use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
+use holdfast_executor::requests::NoteAnnounced;
+use holdfast_ids::NodeId;
 #[cfg(not(madsim))]
 use holdfast_net::listen::{KEEPALIVE, listen_all};
 use holdfast_net::tls::Tls;
@@ -44,6 +47,8 @@ pub struct Sentinel {
     view: watch::Sender<Arc<View>>,
     /// Whether clients are given host names instead of IP addresses.
     by_name: bool,
+    /// The primary that was last reported to the executor.
+    reported: Option<NodeId>,
     guard: Arc<OnceLock<Arc<Guard>>>,
 }
 
@@ -87,6 +92,7 @@ impl Sentinel {
         Ok(Some(Sentinel {
             view,
             by_name,
+            reported: None,
             guard: shared.guard,
         }))
     }
@@ -111,6 +117,23 @@ impl Sentinel {
             }
             is_news
         });
+    }
+
+    /// Tells the executor which primary has been announced. A former primary delays writes until
+    /// no node announces it any longer. If the executor's queue is full, the next call retries.
+    pub fn report(&mut self, executor: &ExecutorHandle) {
+        let view = self.view.borrow().clone();
+        let primary = view
+            .primary
+            .as_ref()
+            .and_then(|it| NodeId::parse(it.id.as_bytes()));
+        if let Some(node) = primary.filter(|_| primary != self.reported)
+            && executor
+                .try_send(ToExecutor::request(NoteAnnounced(node)))
+                .is_ok()
+        {
+            self.reported = primary;
+        }
     }
 }
 

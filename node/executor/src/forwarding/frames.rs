@@ -140,6 +140,8 @@ wire_enum! {
         Watched = 31,
         /// Sent to the executing node after `Open`: the marks of keys watched in earlier sessions.
         Rewatch = 32,
+        /// A status update: the ID of the primary that the sender's Sentinel port has announced.
+        Announced = 40,
         /// Both directions: a message between a proxy and a node. Its first byte is the type.
         Proxy = 64,
     }

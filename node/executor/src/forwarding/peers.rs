@@ -47,6 +47,8 @@ pub(super) struct Peer {
     /// Whether the peer accepts [published](super::published) messages on the link.
     pub takes_messages: bool,
     pub counts: Counts,
+    /// The primary according to the peer's Sentinel port.
+    pub announced: Option<NodeId>,
     keyspace: Option<String>,
 }
 
@@ -56,6 +58,7 @@ pub(super) struct Peer {
 pub(super) struct Watcher {
     feed: Feed,
     wants_monitor: bool,
+    announced: Option<NodeId>,
     /// The `INFO keyspace` lines last sent to the watcher.
     keyspace: Option<String>,
 }
@@ -69,6 +72,8 @@ pub(crate) struct Peers {
     /// Version of the routing table that was seen last.
     routing_version: u64,
     pub(super) gathers: Gathers,
+    /// The primary according to this node's Sentinel port.
+    pub announced: Option<NodeId>,
 
     /// The proxies that use this node, in a cluster too.
     pub proxies: Proxies,
@@ -140,6 +145,7 @@ impl Peers {
             Some(Kind::Watch) => peer.takes_messages = frames::number(rest) == 1,
             Some(Kind::Subscribers) => peer.counts.apply(rest)?,
             Some(Kind::Keyspace) => peer.keyspace = Some(String::from_utf8_lossy(rest).into()),
+            Some(Kind::Announced) => peer.announced = rest.first_chunk().copied().map(NodeId),
             Some(Kind::Monitored) => core.show_monitor_line(rest.to_vec()),
             Some(Kind::Response) => self.gathers.on_response(link, frame.session, rest)?,
             _ => {}
@@ -254,6 +260,11 @@ impl Forwarding {
             if let Some(text) = keyspace.filter(|text| watcher.keyspace.as_deref() != Some(text)) {
                 watcher.keyspace = Some(text.into());
                 frames::put_bytes(out, Kind::Keyspace, NO_CLIENT, text.as_bytes());
+            }
+            if let Some(primary) = self.peers.announced
+                && watcher.announced.replace(primary) != Some(primary)
+            {
+                frames::put_bytes(out, Kind::Announced, NO_CLIENT, &primary.0);
             }
             if watcher.wants_monitor && queued < MONITOR_BYTES_MAX {
                 for line in lines {

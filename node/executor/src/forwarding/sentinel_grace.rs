@@ -3,6 +3,9 @@
 //! On `+switch-master`, such a client closes its connections and repeats its unanswered commands at
 //! the new primary. A write that this node had forwarded would then take effect twice. Sentinel
 //! clients look like all others, so every write waits, and is dropped if its client disconnects.
+//!
+//! Each node announces the change when its own cluster bus has learned of it, which can be much
+//! later than on this node. The wait therefore lasts until all report that they have done so.
 
 use super::links::Forwarding;
 use super::relay::wait_for_answers;
@@ -10,10 +13,9 @@ use crate::connection::argv::keep_argv;
 use crate::connection::{Close, ConnId, State};
 use crate::core::Core;
 
-/// Time for all Sentinel ports to announce the new primary and for clients to react, from when the
-/// cluster bus has told this node. The pause stays below the shortest common read timeout, 1 s.
+/// Time for clients to react to the last announcement.
 const GRACE_MS: u64 = 500;
-/// Limit on the delay if no new primary is announced.
+/// Limit on the delay if a node announces no new primary, for example because it hangs.
 const DELAY_MS_MAX: u64 = 2000;
 
 #[derive(Debug)]
@@ -58,8 +60,12 @@ impl Forwarding {
         let (Some(grace), now_ms) = (&mut self.sentinel_grace, core.now.mono_ms()) else {
             return;
         };
-        let routing = core.shard.routing.as_deref();
-        if routing.is_some_and(|it| it.owner(0).is_some_and(|owner| owner.node != it.me)) {
+        let others = self.peers.nodes.values().map(|it| it.announced);
+        let mut announced = others.chain([self.peers.announced]);
+        if let Some(routing) = core.shard.routing.as_deref()
+            && routing.owner(0).is_some_and(|it| it.node != routing.me)
+            && announced.all(|it| it != Some(routing.me))
+        {
             grace.until_ms = grace.until_ms.min(now_ms + GRACE_MS);
         }
         let is_over = |it: &mut SentinelGrace| now_ms >= it.until_ms || core.leads();
