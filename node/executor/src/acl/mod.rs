@@ -312,15 +312,6 @@ impl Access {
         user: Box<[u8]>,
         object: Box<[u8]>,
     ) {
-        let denied = &mut core.stats.denied;
-        *match why {
-            Why::Command(Denied::Database) => &mut denied.database,
-            Why::Command(Denied::Command) => &mut denied.command,
-            Why::Command(Denied::Key) => &mut denied.key,
-            Why::Command(Denied::Channel) => &mut denied.channel,
-            Why::Password => &mut denied.password,
-            Why::Certificate => &mut denied.certificate,
-        } += 1;
         let client = client_line(core, &self.users, core.client_behind(id));
         let event = Event {
             why,
@@ -329,6 +320,19 @@ impl Access {
             user,
             client,
         };
+        self.record_denial(core, event);
+    }
+
+    pub(crate) fn record_denial(&mut self, core: &mut Core, event: Event) {
+        let denied = &mut core.stats.denied;
+        *match event.why {
+            Why::Command(Denied::Database) => &mut denied.database,
+            Why::Command(Denied::Command) => &mut denied.command,
+            Why::Command(Denied::Key) => &mut denied.key,
+            Why::Command(Denied::Channel) => &mut denied.channel,
+            Why::Password => &mut denied.password,
+            Why::Certificate => &mut denied.certificate,
+        } += 1;
         let entries_max = core.config.size("acllog-max-len");
         self.log.add(event, core.now.unix_ms(), entries_max);
     }

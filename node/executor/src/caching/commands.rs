@@ -2,6 +2,7 @@
 
 use crate::connection::ConnId;
 use crate::connection::tracking::{ClientTracking, redirection};
+use crate::core::Core;
 use crate::executor::Executor;
 use crate::rows::*;
 use crate::texts::NOT_AN_INTEGER;
@@ -53,16 +54,12 @@ fn parse<'a>(
 }
 
 /// Returns whether this node is a witness of a durable server: a Raft voter that stores the log but
-/// no keys. A witness forwards reads to the primary and never sees key changes, so it cannot send
-/// invalidations.
-fn cannot_track_keys(ex: &Executor) -> bool {
-    let routing = ex
-        .core
-        .shard
-        .routing
-        .as_deref()
-        .filter(|_| ex.core.settings.mode.is_durable_server());
-    routing.is_some_and(|routing| routing.role == ShardRole::Witness)
+/// no keys. A witness never sees key changes, so it invalidates each key right after it was read.
+pub(crate) fn is_witness(core: &Core) -> bool {
+    let routing = core.shard.routing.as_deref();
+    core.settings.mode.is_durable_server()
+        && !core.settings.is_proxy
+        && routing.is_some_and(|routing| routing.role == ShardRole::Witness)
 }
 
 /// Returns a member of `among` that is a prefix of `prefix` or vice versa. Such an overlap could
@@ -131,7 +128,8 @@ fn client_tracking(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Err(text) => return ex.core.reply_error(id, text),
     };
     if argv[2].eq_ignore_ascii_case(b"on") {
-        if cannot_track_keys(ex) && !ex.core.settings.is_proxy {
+        // A redirected invalidation could be processed before the reply that it concerns.
+        if is_witness(&ex.core) && (wanted.is_bcast() || wanted.redirect.is_some()) {
             let text = "ERR A witness does not see key changes. Connect to a data node";
             return ex.core.reply_error(id, text);
         }

@@ -8,6 +8,7 @@ use crate::journal::JournalPos;
 use holdfast_engine::Blobs;
 use holdfast_resp::{Proto, write};
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 /// The channel on which RESP2 clients receive invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
@@ -70,10 +71,32 @@ pub(crate) fn forget_stale(core: &mut Core, id: ConnId, keys: &BTreeSet<Box<[u8]
     if keys.is_empty() {
         send_invalidation(core, id, Keys::All, free);
     }
+    let tracking = core.conns.get(id).and_then(|c| c.tracking.as_ref());
+    if let Some(prefixes) = tracking.and_then(|it| it.prefixes.as_ref()) {
+        // Broadcast mode has one message per prefix. A client's prefixes do not overlap.
+        let prefix = |key: &[u8]| {
+            let upto = (Bound::Unbounded, Bound::Included(key));
+            prefixes.range::<[u8], _>(upto).next_back()
+        };
+        let keys: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
+        let groups = keys.chunk_by(|a, b| prefix(a) == prefix(b));
+        for group in groups.map(encode_keys).collect::<Vec<_>>() {
+            send_invalidation(core, id, Keys::Several(&group), free);
+        }
+        return;
+    }
     for key in keys {
         let key = Text::of_argument(key, &core.engine);
         send_invalidation(core, id, Keys::One(&key), free);
     }
+}
+
+/// Encodes keys for [`Keys::Several`].
+pub(super) fn encode_keys(keys: &[&[u8]]) -> Text<'static> {
+    let mut list = Vec::new();
+    write::command(&mut list, keys);
+    list.truncate(list.len() - 2);
+    Text::new(list)
 }
 
 pub(crate) fn send_invalidation(

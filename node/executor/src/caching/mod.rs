@@ -13,10 +13,12 @@ pub(crate) mod commands;
 pub(crate) mod invalidation;
 mod table;
 
-use crate::caching::invalidation::{Keys, behind_effects, note_stale, send_invalidation};
+use crate::caching::invalidation::{
+    Keys, behind_effects, encode_keys, forget_stale, note_stale, send_invalidation,
+};
 use crate::caching::table::{KeyTable, PrefixTable};
 use crate::connection::ConnId;
-use crate::connection::forwarded_client::Origin;
+use crate::connection::forwarded_client::{LinkId, Origin};
 use crate::connection::output::HeldKind;
 use crate::connection::text::Text;
 use crate::connection::tracking::ClientTracking;
@@ -24,7 +26,6 @@ use crate::core::Core;
 use crate::journal::JournalPos;
 use holdfast_engine::{Changes, Command, CommandSpec, Flags, Key, key_slot};
 use holdfast_ids::{SLOTS, SlotSet};
-use holdfast_resp::write;
 use std::collections::BTreeMap;
 
 /// Number of keys evicted per step when the table exceeds `tracking-table-max-keys`. The number
@@ -50,18 +51,20 @@ struct Leaving {
 /// Limit on the changed keys that are reported to proxies in one turn.
 const CHANGED_KEYS_MAX: usize = 10_000;
 
+/// The tracking client of a proxy that has changed a key, and the link that carries its reply.
+type Writer = Option<(Origin, LinkId)>;
+
 /// The keys that have changed, for the tracking clients of proxies.
 #[derive(Debug, Default)]
 pub(crate) struct ChangedKeys {
-    /// Each key, with the client that changed it if that has asked for `NOLOOP`.
-    pub keys: Vec<(Box<[u8]>, Option<Origin>)>,
+    pub keys: Vec<(Box<[u8]>, Writer)>,
     /// Whether keys that are not listed may have changed too.
     pub is_incomplete: bool,
     pub is_flushed: bool,
 }
 
 impl ChangedKeys {
-    fn add(&mut self, changes: &Changes, by: Option<Origin>) {
+    fn add(&mut self, changes: &Changes, by: Writer) {
         let changed = changes.keys().map(|(_, key)| (key, by));
         // An expiry is no client's own change.
         let expired = changes.expired().filter(|_| by.is_some());
@@ -215,7 +218,7 @@ impl Caching {
     ) {
         if let Some(changed) = &mut self.for_proxies {
             let client = by.and_then(|id| core.conns.forwarded_client(id));
-            changed.add(changes, client.and_then(|it| it.origin));
+            changed.add(changes, client.and_then(|it| Some((it.origin?, it.link))));
         }
         if !self.is_active() {
             return;
@@ -265,9 +268,20 @@ impl Caching {
         }
     }
 
-    /// Stops tracking a key for a client, whose invalidation the caller sends.
-    pub(crate) fn forget_reader(&mut self, key: &[u8], id: ConnId) {
+    /// In a proxy, invalidates a key for the client that has changed it, right after its reply.
+    pub(crate) fn invalidate_own(&mut self, core: &mut Core, key: &[u8], id: ConnId) {
+        let tracking = core.conns.get(id).and_then(|c| c.tracking.as_ref());
+        if tracking.is_none_or(|it| it.noloop) || !self.may_cache(core, id, key) {
+            return;
+        }
         self.table.forget(key, id);
+        match core.conns[id]
+            .forward_queue_mut()
+            .filter(|it| it.awaits_answers())
+        {
+            Some(queue) => queue.add_stale(Some(key), usize::MAX),
+            None => forget_stale(core, id, &[key.into()].into()),
+        }
     }
 
     fn invalidate(
@@ -286,8 +300,13 @@ impl Caching {
         let text = Text::of_argument(key, &core.engine);
         for id in readers {
             let client = core.conns.get(id).and_then(|c| c.tracking.as_ref());
-            if client.is_some_and(|t| !t.is_bcast() && (!t.noloop || by != Some(id))) {
-                note_stale(core, id, Some(key));
+            if client.is_some_and(|t| !t.is_bcast() && (!skips_own(core, t) || by != Some(id))) {
+                if core.conns[id]
+                    .forward_queue()
+                    .is_some_and(|it| it.may_name(key))
+                {
+                    note_stale(core, id, Some(key));
+                }
                 send_invalidation(core, id, Keys::One(&text), behind);
             }
         }
@@ -439,11 +458,12 @@ impl Caching {
         for (clients, keys) in self.prefixes.take_changes() {
             let all = changed_by_others(&keys, None);
             for id in clients {
+                let tracking = core.conns.get(id).and_then(|c| c.tracking.as_ref());
+                let has_own = tracking.is_some_and(|t| skips_own(core, t))
+                    && keys.values().any(|by| *by == Some(id));
                 let Some(c) = core.conns.get_mut(id) else {
                     continue;
                 };
-                let has_own = c.tracking.as_ref().is_some_and(|t| t.noloop)
-                    && keys.values().any(|by| *by == Some(id));
                 let others = has_own.then(|| changed_by_others(&keys, Some(id)));
                 if c.forwarding.is_some() {
                     let foreign = keys.iter().filter(|(_, by)| !has_own || **by != Some(id));
@@ -457,16 +477,18 @@ impl Caching {
     }
 }
 
+/// Whether a client's own changes are left out. A proxy uses [`Caching::invalidate_own`] for them.
+fn skips_own(core: &Core, tracking: &ClientTracking) -> bool {
+    tracking.noloop || core.settings.is_proxy
+}
+
 /// Encodes the changed keys, except those changed by the client `not`. Returns `None` if no key
 /// remains.
 fn changed_by_others(
     keys: &BTreeMap<Box<[u8]>, Option<ConnId>>,
     not: Option<ConnId>,
 ) -> Option<Text<'static>> {
-    let others = || keys.iter().filter(|(_, by)| not.is_none() || **by != not);
-    let mut list = Vec::new();
-    write::array(&mut list, others().count());
-    others().for_each(|(key, _)| write::bulk(&mut list, key));
-    list.truncate(list.len() - 2);
-    others().next().map(|_| Text::new(list))
+    let others = keys.iter().filter(|(_, by)| not.is_none() || **by != not);
+    let others: Vec<&[u8]> = others.map(|(key, _)| &**key).collect();
+    (!others.is_empty()).then(|| encode_keys(&others))
 }

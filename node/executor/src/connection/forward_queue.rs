@@ -92,6 +92,7 @@ pub(crate) struct Awaited {
     pub is_watch: bool,
     /// The client caches the result and expects invalidations (`CLIENT TRACKING`).
     pub is_cached: bool,
+    pub may_publish: bool,
     /// The database that becomes selected if the command succeeds.
     pub selects: Option<u16>,
     /// Output that this node has produced for the client, such as an error. To preserve the order,
@@ -466,6 +467,11 @@ impl ForwardQueue {
         (self.order.front()).is_some_and(|it| self.lanes[it.lane].inbox.is_streaming())
     }
 
+    /// Returns whether the next reply is that of a command that may publish.
+    pub(crate) fn awaits_publisher(&self) -> bool {
+        self.order.front().is_some_and(|it| it.may_publish)
+    }
+
     /// Queues local output to follow all outstanding replies.
     pub(crate) fn append_after_replies(&mut self, output: Replies) {
         if let Some(last) = self.order.back_mut() {
@@ -487,6 +493,17 @@ impl ForwardQueue {
         self.order.iter().any(|command| command.is_cached)
     }
 
+    /// Returns `false` if it is cheap to see that no undelivered reply's command names `key`.
+    pub(crate) fn may_name(&self, key: &[u8]) -> bool {
+        const SEARCHED_BYTES_MAX: usize = 1024;
+        let unanswered: usize = self.lanes.iter().map(|it| it.commands.len()).sum();
+        let names = |it: &Lane| it.bytes[it.start..].windows(key.len()).any(|it| it == key);
+        self.command_bytes > SEARCHED_BYTES_MAX
+            || unanswered != self.order.len()
+            || key.is_empty()
+            || self.lanes.iter().any(names)
+    }
+
     /// Returns the keys to invalidate after replies were relayed. Normally that waits for the last
     /// reply that the client will cache, but not for a command that may block.
     pub(crate) fn due_stale(&mut self) -> Option<BTreeSet<Box<[u8]>>> {
@@ -498,11 +515,9 @@ impl ForwardQueue {
         }
     }
 
-    /// Records that `key` has changed, or all keys if `None`. More than `keys_max` count as all.
-    pub(super) fn note_stale(&mut self, key: Option<&[u8]>, keys_max: usize) {
-        if !self.awaits_cached() {
-            return;
-        }
+    /// Has `key` invalidated after the next replies, or all keys if `None`. More than `keys_max`
+    /// count as all.
+    pub(crate) fn add_stale(&mut self, key: Option<&[u8]>, keys_max: usize) {
         match (&mut self.stale, key) {
             (None, Some(key)) => self.stale = Some([key.into()].into()),
             (Some(keys), Some(_)) if keys.is_empty() => {}

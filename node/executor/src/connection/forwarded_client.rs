@@ -81,7 +81,7 @@ pub(crate) struct ForwardedClient {
     pub(crate) databases: u16,
     /// Set if the client tracks the keys that it reads.
     pub(crate) script_reads: Option<Box<ScriptReads>>,
-    /// Set if the client's proxy must recognize the client's own changes (`NOLOOP`).
+    /// Set if the client's proxy must recognize the client's own changes (`CLIENT TRACKING`).
     pub(crate) origin: Option<Origin>,
     /// The client is connected to a proxy, which presents all shards as one server.
     pub(crate) is_proxied: bool,

@@ -120,8 +120,8 @@ impl Connection {
     pub(crate) fn note_stale(&mut self, key: Option<&[u8]>) {
         // In the other modes, the keys that the client has read bound the stale ones.
         let is_bcast = self.tracking.as_ref().is_some_and(|it| it.is_bcast());
-        if let Some(queue) = self.forward_queue_mut() {
-            queue.note_stale(key, if is_bcast { STALE_KEYS_MAX } else { usize::MAX });
+        if let Some(queue) = self.forward_queue_mut().filter(|it| it.awaits_cached()) {
+            queue.add_stale(key, if is_bcast { STALE_KEYS_MAX } else { usize::MAX });
         }
     }
 

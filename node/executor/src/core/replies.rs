@@ -223,7 +223,7 @@ impl Core {
         }
     }
 
-    /// Queues output to follow the forwarded reply that the client has partially received. The
+    /// Queues output to follow the client's next forwarded reply, or the rest of it. The
     /// queued bytes are subject to the client's hard output buffer limit.
     pub(crate) fn queue_after_reply(&mut self, id: ConnId, said: Replies) {
         let passed = self

@@ -50,6 +50,7 @@ impl Executor {
     /// Applies configuration changes.
     pub(crate) fn apply_config(&mut self) {
         self.core.settings = Settings::of(&self.core.config);
+        self.forwarding.peers.proxies.has_new_config = true;
         self.persist.configure(&self.core.config);
         self.core.observer.configure(&self.core.settings.observed);
         self.scripts

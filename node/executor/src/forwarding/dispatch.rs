@@ -3,6 +3,7 @@
 
 use super::split::{await_split, finish_split, split_transaction};
 use crate::blocking::BlockedClients;
+use crate::caching::commands::is_witness;
 use crate::connection::argv::keep_argv;
 use crate::connection::forward_queue::{ForwardQueue, Heading};
 use crate::connection::forwarded_client::{End, EndReason, LinkId, Session};
@@ -19,10 +20,11 @@ use crate::forwarding::placement::{
 use crate::forwarding::relay::wait_for_answers;
 use crate::forwarding::sending::is_of_shard;
 use crate::migration::exec::ExecMigrations;
+use crate::scripts::shard_scope::misses_migrating_keys;
 use crate::table::{Entry, Run, Special};
 use crate::{blocking, transactions};
 use holdfast_engine::fanout::SPREAD;
-use holdfast_engine::policy::Runs;
+use holdfast_engine::policy::{AtProxy, Runs};
 use holdfast_engine::{Flags, Group};
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::{parse_i64, write};
@@ -80,9 +82,20 @@ pub(crate) fn forward(
             // In a cluster, routing rejects only commands with keys. Others, such as `WAIT`, `INFO`
             // and `SCAN`, were also meant for the primary.
             let mode = ex.core.settings.mode;
-            let is_unrouted = entry.spec.keys.is_empty() && forwarded_client.part.is_none();
+            let covers_shard = matches!(entry.spec.at_proxy, AtProxy::AllShards(_));
+            let is_unrouted =
+                (entry.spec.keys.is_empty() || covers_shard) && forwarded_client.part.is_none();
             if !leads && (mode.is_durable_server() || mode.is_durable() && is_unrouted) {
                 end_forwarded_client(&mut ex.core, &mut ex.blocked, id, EndReason::Refused);
+                return Step::Done;
+            }
+            if covers_shard
+                && forwarded_client.is_proxied
+                && misses_migrating_keys(&ex.core, entry, argv)
+            {
+                let text =
+                    "TRYAGAIN A slot is being migrated key by key, so the command would miss keys";
+                ex.reject(id, entry, text);
                 return Step::Done;
             }
             return Step::Here;
@@ -385,8 +398,8 @@ fn forwarding_refusal(ex: &mut Executor, id: ConnId, entry: &Entry) -> Option<Co
 
 /// Tracks the keys of a forwarded command for `CLIENT TRACKING`.
 ///
-/// Keys of other shards cannot be tracked, because this node does not see them change. They are
-/// added to `stale` instead, and invalidated right after the reply.
+/// Keys of other shards, and all keys on a witness, cannot be tracked, because this node does not see
+/// them change. They are added to `stale` instead, and invalidated right after the reply.
 fn note_forwarded_read(
     ex: &mut Executor,
     id: ConnId,
@@ -397,35 +410,35 @@ fn note_forwarded_read(
 ) {
     if !ex.caching.is_active() || !matches!(entry.run, Run::Data(_)) && !entry.runs_scripts {
         // Nothing to track.
-    } else if ex.core.settings.is_proxy || is_of_shard(&ex.core, slot) {
-        let (c, is_proxy) = (&ex.core.conns[id], ex.core.settings.is_proxy);
-        let skips_own = is_proxy && c.tracking.as_ref().is_some_and(|it| it.noloop);
-        if !skips_own && may_write(entry, ex.scripts.flags_of(&ex.core, entry, argv)) {
-            let earlier = stale.len();
+    } else if ex.core.settings.is_proxy || is_of_shard(&ex.core, slot) && !is_witness(&ex.core) {
+        let flags = ex.scripts.flags_of(&ex.core, entry, argv);
+        // A proxy learns of its clients' own changes from the primary.
+        if !ex.core.settings.is_proxy && may_write(entry, flags) {
             // This node applies the write only some time after the reply. Until then, the
             // client would read the old value from its cache.
             let _ = entry.spec.each_key(argv, &mut |i, _| {
                 let is_cached = |key: &&&[u8]| ex.caching.may_cache(&ex.core, id, key);
                 stale.extend(argv.get(i).filter(is_cached).map(|key| Box::from(*key)));
             });
-            // The primary's report would be a second invalidation. It is still needed if the reply
-            // can take arbitrarily long.
-            if is_proxy && !c.awaits_primary() && !entry.spec.may_block(argv) {
-                (stale[earlier..].iter()).for_each(|key| ex.caching.forget_reader(key, id));
-            }
         }
         match entry.run {
             Run::Data(command) => ex.caching.cache_read(&ex.core, id, command, argv),
             // A script may read any key that it declares. The primary reports the others.
             _ => ex.caching.cache_keys(&ex.core, id, entry.spec, argv),
         }
-    } else {
+    } else if !is_witness(&ex.core) || is_cached_read(&ex.core, id, entry) {
         // The error can be ignored: the command itself refuses arguments that match no key
         // spec.
         let _ = entry.spec.each_key(argv, &mut |i, _| {
             stale.extend(argv.get(i).map(|key| Box::from(*key)));
         });
     }
+}
+
+fn is_cached_read(core: &Core, id: ConnId, entry: &Entry) -> bool {
+    let tracking = core.conns[id].tracking.as_ref();
+    tracking.is_some_and(|it| it.remembers())
+        && (entry.runs_scripts || entry.spec.flags.has(Flags::READONLY))
 }
 
 fn note_forwarded_script(ex: &mut Executor, entry: &Entry, argv: &[&[u8]]) {

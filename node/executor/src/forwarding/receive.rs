@@ -7,6 +7,7 @@ use super::gather::on_request;
 use super::late_logins::review_login;
 use super::links::{OWN_ENDS, known_primary};
 use super::messages::{FromLinks, Links};
+use super::proxy::denials;
 use super::proxy::turn::{on_feed_message, serve_feed_links};
 use super::proxy::wire::{self, Type};
 use super::receipts::{advance_recovery, on_recover};
@@ -287,8 +288,12 @@ fn on_requests_of(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize
             (Some(Kind::Room), Some(id)) => on_room(&mut ex.core, id, frames::number(rest)),
             (Some(Kind::Proxy), _) => {
                 (ex.forwarding).on_proxy_message((&ex.core, &ex.access), link, rest)?;
-                if let Some((Type::Review, body)) = wire::open(rest) {
-                    review_login(ex, link, body)?;
+                match wire::open(rest) {
+                    Some((Type::Review, body)) => review_login(ex, link, body)?,
+                    Some((Type::Denial, body)) => {
+                        denials::record(&mut ex.core, &mut ex.access, body)?
+                    }
+                    _ => {}
                 }
             }
             (Some(Kind::WantEvents), _) if !link.is_restricted() => {

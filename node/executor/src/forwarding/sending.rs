@@ -209,7 +209,7 @@ impl Chosen {
             wants_flat_search: c.options.wants_flat_search(),
             import_source: c.options.import_source(),
             tracks_reads: c.tracking.as_ref().is_some_and(|it| !it.is_bcast()),
-            noloop: c.tracking.as_ref().is_some_and(|it| it.noloop),
+            is_tracking: c.tracking.is_some(),
             renames: c.identity.renames(),
             user: c.auth.user(),
         }
@@ -325,6 +325,7 @@ impl Forwarding {
             is_watch,
             is_cached: is_tracking
                 && (is_exec || entry.runs_scripts || !command.writes() || !read.is_empty()),
+            may_publish: traits.may_publish,
             selects: queue.map(|multi| multi.db).filter(|next| *next != db),
             behind: None,
         };
@@ -472,10 +473,13 @@ impl Forwarding {
         };
         let choices = Choices {
             ticket: ticket.map_or(0, |it| it.nonce),
-            origin: self.proxy().filter(|_| chosen.noloop).map(|it| Origin {
-                proxy: it.id,
-                client: at.client,
-            }),
+            origin: self
+                .proxy()
+                .filter(|_| chosen.is_tracking)
+                .map(|it| Origin {
+                    proxy: it.id,
+                    client: at.client,
+                }),
             ..choices_of(core, access, c, lane, to, chosen)
         };
         if let Some((out, lane)) = self.uplink_out(to).zip(at.get_mut(core)) {

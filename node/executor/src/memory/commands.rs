@@ -312,7 +312,7 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
         .docs("4.0.0", "")
         .summary("Describes the allocator's state."),
     Row::command("purge", 2, purge)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Same), Repeat::Safe)
         .in_transaction(InTransaction::ForwardedInServer)
         .flags("loading")
         .tips("request_policy:all_shards response_policy:all_succeeded")
@@ -332,7 +332,7 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
         .docs("4.0.0", "O(N)")
         .summary("Returns how much memory a key uses."),
     Row::help("4.0.0", help)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
+        .policy(Runs::Local, AtProxy::Forward, Repeat::Safe)
         .in_transaction(InTransaction::ForwardedInServer),
 ]);
 

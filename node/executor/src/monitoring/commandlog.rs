@@ -108,48 +108,48 @@ pub(crate) const COMMANDS: &[ServerCommand] = &Group::Server.commands([
 
 const SLOWLOG_SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
     Row::command("get", -2, slowlog_get)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Concat), Repeat::Safe)
         .flags("admin loading stale")
         .args("[count:int]")
         .tips("request_policy:all_nodes nondeterministic_output")
         .docs("2.2.12", "O(N)")
         .summary("Lists recent slow commands."),
     Row::command("len", 2, slowlog_len)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Sum), Repeat::Safe)
         .flags("admin loading stale")
         .tips("request_policy:all_nodes response_policy:agg_sum nondeterministic_output")
         .docs("2.2.12", "O(1)")
         .summary("Counts the entries."),
     Row::command("reset", 2, slowlog_reset)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Never)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Same), Repeat::Never)
         .flags("admin loading stale")
         .tips("request_policy:all_nodes response_policy:all_succeeded")
         .docs("2.2.12", "O(N)")
         .summary("Deletes the entries."),
-    Row::help("6.2.0", help).policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe),
+    Row::help("6.2.0", help).policy(Runs::Local, AtProxy::Forward, Repeat::Safe),
 ]);
 
 const COMMANDLOG_SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
     Row::command("get", 4, commandlog_get)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Concat), Repeat::Safe)
         .flags("admin loading stale")
         .args("count:int (SLOW | LARGE-REQUEST | LARGE-REPLY)<type>")
         .tips("request_policy:all_nodes nondeterministic_output")
         .docs("8.1.0", "O(N)")
         .summary("Lists the entries of a command log."),
     Row::command("len", 3, commandlog_len)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Sum), Repeat::Safe)
         .flags("admin loading stale")
         .args("(SLOW | LARGE-REQUEST | LARGE-REPLY)<type>")
         .tips("request_policy:all_nodes response_policy:agg_sum nondeterministic_output")
         .docs("8.1.0", "O(1)")
         .summary("Counts the entries of a command log."),
     Row::command("reset", 3, commandlog_reset)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Never)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Same), Repeat::Never)
         .flags("admin loading stale")
         .args("(SLOW | LARGE-REQUEST | LARGE-REPLY)<type>")
         .tips("request_policy:all_nodes response_policy:all_succeeded")
         .docs("8.1.0", "O(N)")
         .summary("Clears a command log."),
-    Row::help("8.1.0", help).policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe),
+    Row::help("8.1.0", help).policy(Runs::Local, AtProxy::Forward, Repeat::Safe),
 ]);

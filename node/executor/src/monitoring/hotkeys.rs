@@ -287,5 +287,5 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
         .tips("request_policy:special")
         .docs("8.6.0", "O(1)")
         .summary("Discards the results of a stopped session."),
-    Row::help("8.6.0", help).policy(Runs::Primary, AtProxy::SingleShard, Repeat::Safe),
+    Row::help("8.6.0", help).policy(Runs::Primary, AtProxy::Forward, Repeat::Safe),
 ]);

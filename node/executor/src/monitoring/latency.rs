@@ -291,7 +291,7 @@ const LATENCY_SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
         .tips("nondeterministic_output request_policy:all_nodes response_policy:special")
         .docs("2.8.13", "O(1)")
         .summary("Returns a latency graph for an event."),
-    Row::help("2.8.13", help).policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe),
+    Row::help("2.8.13", help).policy(Runs::Local, AtProxy::Forward, Repeat::Safe),
     Row::command("histogram", -2, latency_histogram)
         .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
         .flags("admin noscript loading stale")

@@ -133,17 +133,17 @@ fn bgrewriteaof(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 /// The command table entries for this module.
 pub(crate) const COMMANDS: &[ServerCommand] = &Group::Server.commands([
     Row::command("bgrewriteaof", 1, bgrewriteaof)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Never)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Same), Repeat::Never)
         .flags("admin noscript no_async_loading")
         .docs("1.0.0", "O(1)")
         .summary("Rewrites the append-only file in the background."),
     Row::command("save", 1, save)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Same), Repeat::Safe)
         .flags("admin noscript no_multi no_async_loading")
         .docs("1.0.0", "O(N)")
         .summary("Saves the data. A plain node blocks all clients meanwhile."),
     Row::command("bgsave", -1, bgsave)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Never)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Same), Repeat::Never)
         .flags("admin noscript no_async_loading")
         .args("[(SCHEDULE@3.2.2 | CANCEL@8.1.0)<operation>]")
         .docs("1.0.0", "O(1)")

@@ -4,6 +4,7 @@ pub(crate) mod commands;
 pub(crate) mod remote;
 
 use crate::connection::output::{FREE, HeldKind, UNIT_END};
+use crate::connection::replies::Replies;
 use crate::connection::text::Text;
 use crate::connection::{Close, ConnId, Connection, Subscriptions};
 use crate::core::Core;
@@ -12,8 +13,8 @@ use crate::core::observer::bytes_on_wire;
 use crate::journal::JournalPos;
 use crate::pubsub::remote::{Event, Published};
 use bytes::Bytes;
-use holdfast_engine::{EventClass, EventList, glob, key_slot};
-use holdfast_resp::{format_i64, write};
+use holdfast_engine::{Blobs, EventClass, EventList, glob, key_slot};
+use holdfast_resp::{Proto, format_i64, write};
 use remote::OtherNodes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -652,14 +653,25 @@ fn push_to(
         write_head(&mut head);
     }
     let push = |id: &&ConnId| {
-        core.push_with(**id, behind, |out, blobs, proto| {
+        let encode = |out: &mut Vec<u8>, blobs: &mut Blobs, proto: Proto| {
             write::push(out, proto, parts.len() + 1);
             match head.is_empty() {
                 true => write_head(out),
                 false => out.extend_from_slice(&head),
             }
             message.write_line(out, blobs);
-        })
+        };
+        // A client's own message follows its reply, which a proxy receives over another link.
+        if core.settings.is_proxy
+            && let Some(c) = core.conns.get(**id)
+            && c.forward_queue().is_some_and(|it| it.awaits_publisher())
+        {
+            let mut kept = Replies::default();
+            encode(&mut kept.buf, &mut kept.blobs, c.proto);
+            core.queue_after_reply(**id, kept);
+            return true;
+        }
+        core.push_with(**id, behind, encode)
     };
     ids.iter().filter(|id| !skips(**id)).filter(push).count()
 }

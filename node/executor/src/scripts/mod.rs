@@ -12,7 +12,7 @@ pub(crate) mod commands;
 mod libraries;
 mod loading;
 pub(crate) mod running;
-mod shard_scope;
+pub(crate) mod shard_scope;
 mod start;
 
 pub(crate) use start::{pause_replay, reply_without_client, run_without_client};

@@ -358,7 +358,7 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
     Row::command("log", -2, log)
         .policy(
             Runs::Local,
-            AtProxy::SingleShard,
+            AtProxy::AllShards(Merge::Concat),
             Repeat::Depends(repeat_log),
         )
         .flags("admin noscript loading stale")
@@ -366,7 +366,7 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
         .docs("6.0.0", "O(N)")
         .summary("Lists recent ACL denials."),
     Row::command("save", 2, save)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Same), Repeat::Safe)
         .flags("admin noscript loading stale")
         .tips("request_policy:all_nodes response_policy:all_succeeded")
         .docs("6.0.0", PER_USER)

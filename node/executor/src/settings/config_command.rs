@@ -340,7 +340,7 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
         .docs("2.0.0", "O(1)")
         .summary("Resets the statistics reported by INFO."),
     Row::command("rewrite", 2, config_rewrite)
-        .policy(Runs::Local, AtProxy::SingleShard, Repeat::Safe)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Same), Repeat::Safe)
         .flags("admin noscript loading stale")
         .tips("request_policy:all_nodes response_policy:all_succeeded")
         .docs("2.8.0", "O(1)")

@@ -1,7 +1,7 @@
 //! Tests of the state that spans the nodes of a durable server: read positions, tracked keys, the
 //! selected database and published messages.
 
-use super::durable_server::Server;
+use super::durable_server::{Server, name};
 use crate::connection::ConnId;
 use holdfast_ids::ShardRole;
 
@@ -149,6 +149,36 @@ fn a_clients_own_write_invalidates_its_cache_with_the_reply() {
 }
 
 #[test]
+fn a_witness_invalidates_each_key_right_after_it_is_read() {
+    let mut server = Server::new();
+    let routing = &mut server.nodes[2].t.ex.core.shard.routing;
+    std::sync::Arc::get_mut(routing.as_mut().unwrap())
+        .unwrap()
+        .role = ShardRole::Witness;
+    let a = server.connect(2);
+    let told = server.ask(a, "HELLO 3\nCLIENT TRACKING ON BCAST\n");
+    assert!(told.contains("-ERR A witness "), "{told}");
+    assert_eq!(server.ask(a, "CLIENT TRACKING ON OPTIN\n"), "+OK\n");
+    assert_eq!(server.ask(a, "SET k 1\nGET k\n"), "+OK\n$1\n1\n");
+    let told = server.ask(a, "CLIENT CACHING yes\nMULTI\nGET k\nEXEC\n");
+    let expected = "*1\n$1\n1\n>2\n$10\ninvalidate\n*1\n$1\nk\n";
+    assert!(told.ends_with(expected), "{told}");
+}
+
+#[test]
+fn a_read_of_another_key_does_not_repeat_an_invalidation() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "HELLO 3\nCLIENT TRACKING ON\nGET k\n");
+    server.send(a, "GET other\n");
+    let ex = &mut server.nodes[1].t.ex;
+    ex.core.fx.set_track_touched(true);
+    ex.core.execute_quietly(0, &[b"SET", b"k", b"2"]);
+    ex.after_effects();
+    assert_eq!(server.ask(a, ""), ">2\n$10\ninvalidate\n*1\n$1\nk\n_\n");
+}
+
+#[test]
 fn a_read_only_script_does_not_invalidate_its_keys() {
     let mut server = Server::new();
     let a = server.connect(1);
@@ -260,6 +290,7 @@ fn the_unsent_commands_of_a_deleted_user_are_dropped() {
 fn a_former_primary_drops_the_writes_of_sentinel_clients_that_leave() {
     let mut server = Server::of(&[("durable-nodes", "a:1 b:1 c:1"), ("sentinel-port", "1")]);
     server.elect(0);
+    server.nodes[2].t.ex.forwarding.peers.announced = Some(name(0));
     server.pass(0);
     let [leaving, staying, reader] = [(); 3].map(|()| server.connect(0));
     server.elect(1);
@@ -268,6 +299,11 @@ fn a_former_primary_drops_the_writes_of_sentinel_clients_that_leave() {
     }
     server.pass(60);
     assert_eq!(server.ask(reader, "GET n\n"), "$-1\n");
+    // The clients of this Sentinel port cannot know of the failover yet.
+    (0..8).for_each(|_| server.pass(100));
+    assert_eq!(server.ask(reader, "GET n\n"), "$-1\n");
+    server.nodes[2].t.ex.forwarding.peers.announced = Some(name(1));
+    server.pass(0);
     server.nodes[0].t.ex.on_input_over(leaving.1);
     server.pass(500);
     server.run();

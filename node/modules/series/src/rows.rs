@@ -1,7 +1,7 @@
 //! The command table of the `TS.*` commands.
 
 use holdfast_engine::boxed::{Module, TypeRow};
-use holdfast_engine::policy::AtProxy;
+use holdfast_engine::policy::{AtProxy, Merge};
 use holdfast_engine::rows::{ModuleCategory, Row, key_at, key_range, unknown_keys};
 use holdfast_engine::{Command, KeySpec, register_module};
 
@@ -152,25 +152,25 @@ const COMMANDS: &[Command] = &ModuleCategory("timeseries").commands([
         )
         .summary("Adds samples to time series."),
     Row::read("ts.mget", -3, mget)
-        .at_proxy(AtProxy::SingleShard)
+        .at_proxy(AtProxy::AllShards(Merge::Concat))
         .keys(FILTERED)
         .args(concat!("[LATEST] ", shown!(), "FILTER=filter..."))
         .docs("1.0.0", PER_MATCH)
         .summary("Returns the last samples of all time series with some labels."),
     Row::read("ts.mrange", -4, mrange)
-        .at_proxy(AtProxy::SingleShard)
+        .at_proxy(AtProxy::AllShards(Merge::Concat))
         .keys(FILTERED)
         .args(MRANGE)
         .docs("1.0.0", PER_RANGES)
         .summary("Returns samples of all time series with some labels."),
     Row::read("ts.mrevrange", -4, mrevrange)
-        .at_proxy(AtProxy::SingleShard)
+        .at_proxy(AtProxy::AllShards(Merge::Concat))
         .keys(FILTERED)
         .args(MRANGE)
         .docs("1.0.0", PER_RANGES)
         .summary("Returns samples of all time series with some labels, the last one first."),
     Row::read("ts.queryindex", -2, queryindex)
-        .at_proxy(AtProxy::SingleShard)
+        .at_proxy(AtProxy::AllShards(Merge::Concat))
         .keys(FILTERED)
         .args("filter...")
         .docs("1.0.0", PER_MATCH)

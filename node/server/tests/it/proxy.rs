@@ -272,9 +272,7 @@ fn a_cluster_appears_as_one_server() {
         &mut client,
         &[
             ("MGET a b", "CROSSSLOT"),
-            ("BGSAVE", "Connect to a node"),
-            ("TS.QUERYINDEX a=b", "Connect to a node"),
-            ("TS.MRANGE - + FILTER a=b", "Connect to a node"),
+            ("MEMORY STATS", "Connect to a node"),
             (
                 r#"EVAL "return redis.call('KEYS', '*')" 0"#,
                 "only one shard",

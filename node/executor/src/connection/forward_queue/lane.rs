@@ -162,7 +162,7 @@ pub(crate) struct Chosen {
     pub wants_flat_search: bool,
     pub import_source: bool,
     pub tracks_reads: bool,
-    pub noloop: bool,
+    pub is_tracking: bool,
     pub renames: u32,
     /// The next command needs `ASKING`.
     pub asks: bool,

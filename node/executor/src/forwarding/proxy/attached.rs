@@ -33,6 +33,7 @@ struct Attached {
     /// displaces those of other channels.
     largest_bytes: u64,
     is_overrun: bool,
+    is_stalled: bool,
     /// What was last reported. `None` until the first sync request, which follows the counts.
     progress: Option<Progress>,
     /// The number of a sync request that has not been answered yet.
@@ -62,11 +63,8 @@ impl Attached {
             return wire::put(out, Type::AllChanged, &[1]);
         }
         for (key, by) in &changed.keys {
-            match by.filter(|it| it.proxy == self.wishes.proxy) {
-                Some(by) => wire::put_with(out, Type::ChangedBy, |out| {
-                    frames::put_client(out, by.client);
-                    out.extend_from_slice(key);
-                }),
+            match by.filter(|it| it.0.proxy == self.wishes.proxy) {
+                Some((by, _)) => wire::put_change(out, Type::ChangedBy, by.client, key),
                 None => wire::put(out, Type::Changed, key),
             }
         }
@@ -84,6 +82,8 @@ pub(crate) struct Proxies {
     /// The links of the proxies that do not name their user.
     pub(super) unnamed: BTreeMap<LinkId, UnnamedLogin>,
     directives: String,
+    /// Whether any directive may have changed since `directives` was built.
+    pub has_new_config: bool,
     /// Whether a subscription may match keyspace events. `None` if it must be determined again.
     wants_events: Option<bool>,
     /// The number of messages that were published on this node, to any subscribers.
@@ -141,12 +141,13 @@ impl Proxies {
         true
     }
 
-    /// Returns whether the users or the mirrored directives have changed since the last call. The
-    /// directives are compared only when a proxy asks, which it does periodically.
+    /// Returns whether the users or the mirrored directives have changed since the last call.
     fn update_settings(&mut self, core: &Core, access: &Access) -> bool {
         let mut has_changed = self.users_version != access.version();
         self.users_version = access.version();
-        if (self.links.values()).any(|it| it.sync.is_some() || !it.is_current) {
+        if std::mem::take(&mut self.has_new_config)
+            || (self.links.values()).any(|it| it.sync.is_some() || !it.is_current)
+        {
             let lines = MIRRORED.map(|name| format!("{name} {}", core.config.get(name)));
             let directives = lines.join("\n");
             has_changed |= directives != self.directives;
@@ -257,12 +258,13 @@ impl Forwarding {
     }
 
     /// Sends this turn's changes to the proxies, and answers their sync requests. `serves` says
-    /// whether this node is a primary that can execute commands.
+    /// whether this node is a primary that can execute commands, and `is_stalled` whether a script
+    /// or a pause keeps it from doing so.
     pub(crate) fn feed_proxies(
         &mut self,
         core: &mut Core,
         (access, caching): (&Access, &mut Caching),
-        serves: bool,
+        (serves, is_stalled): (bool, bool),
         monitor_lines: &[Vec<u8>],
     ) {
         self.detach_lost_proxies();
@@ -271,6 +273,13 @@ impl Forwarding {
         let has_changed = proxies.update_settings(core, access) || is_new_lead;
         let tracks = serves && proxies.links.values().any(|it| it.wishes.tracks_keys);
         let changed = caching.take_changed_keys(core, tracks);
+        for (key, by) in changed.iter().flat_map(|it| &it.keys) {
+            if let Some((by, link)) = by
+                && let Some(port) = self.ports.get_mut(link)
+            {
+                wire::put_change(&mut port.out, Type::OwnChange, by.client, key);
+            }
+        }
         let (progress, mut users) = (proxies.progress(core), None);
         for (link, proxy) in &mut proxies.links {
             let Some(port) = self.ports.get_mut(link) else {
@@ -306,6 +315,9 @@ impl Forwarding {
             }
             if let Some(changed) = changed.as_ref().filter(|_| proxy.wishes.tracks_keys) {
                 proxy.put_changed(out, changed);
+            }
+            if std::mem::replace(&mut proxy.is_stalled, is_stalled) != is_stalled {
+                wire::put(out, Type::Stalled, &[is_stalled.into()]);
             }
             if proxy.monitors() && backlog < MONITOR_BYTES_MAX {
                 (monitor_lines.iter()).for_each(|line| wire::put(out, Type::Monitored, line));

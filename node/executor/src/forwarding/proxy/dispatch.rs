@@ -3,14 +3,16 @@
 use crate::acl::login::credentials;
 use crate::connection::argv::keep_argv;
 use crate::connection::directory::Verdict;
+use crate::connection::forward_queue::Target;
 use crate::connection::{ConnId, State};
 use crate::core::Core;
 use crate::executor::Executor;
-use crate::forwarding::dispatch::{forward, forward_in_cluster};
+use crate::forwarding::dispatch::{forward, forward_command, forward_in_cluster};
 use crate::forwarding::placement::{
     Place, Step, follows_write, is_queued, leaves_proxy, may_forward_in_transaction, watched_slot,
 };
 use crate::forwarding::proxy::feeds::Need;
+use crate::forwarding::proxy::merge::add_tracking;
 use crate::forwarding::proxy::shards::forward_to_shards;
 use crate::forwarding::proxy::wire;
 use crate::forwarding::relay::wait_for_answers;
@@ -18,7 +20,7 @@ use crate::table::{Entry, Special};
 use crate::texts::{NO_CLUSTER, NO_PRIMARY};
 use holdfast_acl::PasswordHash;
 use holdfast_engine::Group;
-use holdfast_engine::policy::AtProxy;
+use holdfast_engine::policy::{AtProxy, Merge};
 use holdfast_engine::spec::Channels;
 use holdfast_resp::write;
 use smallvec::SmallVec;
@@ -166,6 +168,13 @@ pub(crate) fn forward_as_proxy(
             ex.reject(id, entry, NO_PRIMARY);
             Step::Done
         }
+        AtProxy::Local if entry.spec.name == "ping" && !is_queued && is_stalled(ex, id) => {
+            if is_cluster {
+                return forward_home(ex, id, entry, argv);
+            }
+            forward_command(ex, id, entry, argv, None);
+            Step::Done
+        }
         AtProxy::Local => {
             let is_restricted = ex.forwarding.proxy().is_some_and(|it| it.is_restricted());
             let is_ready = match credentials(entry, argv).filter(|_| is_restricted) {
@@ -195,6 +204,9 @@ pub(crate) fn forward_as_proxy(
             write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
             Step::Done
         }
+        AtProxy::AllShards(Merge::Info) if !is_cluster && !is_queued && ex.caching.is_active() => {
+            forward_info(ex, id, entry, argv)
+        }
         _ if !is_cluster || has_keys(entry, argv) => forward(ex, id, entry, argv),
         AtProxy::SingleShard => refuse_in_proxy(
             ex,
@@ -203,12 +215,25 @@ pub(crate) fn forward_as_proxy(
             "through a cluster's proxy. Connect to a node",
         ),
         _ if is_queued => Step::Queue,
+        // The reductions of several shards cannot be combined.
+        AtProxy::AllShards(_)
+            if entry.spec.group == Group::Module
+                && argv.iter().any(|it| it.eq_ignore_ascii_case(b"groupby")) =>
+        {
+            refuse_in_proxy(ex, id, entry, "with GROUPBY through a cluster's proxy")
+        }
         AtProxy::AllShards(merge) => {
             forward_to_shards(ex, id, entry, argv, merge);
             Step::Done
         }
         AtProxy::Forward | AtProxy::Split(_) => forward_home(ex, id, entry, argv),
     }
+}
+
+/// Returns whether a `PING` must go to the primary, to fail with `-BUSY` or wait as it does there.
+/// That of a subscriber stays here, because its reply depends on the subscriptions.
+fn is_stalled(ex: &Executor, id: ConnId) -> bool {
+    ex.forwarding.proxy().is_some_and(|it| it.is_stalled()) && !ex.core.conns[id].is_subscriber()
 }
 
 fn refuse_in_proxy(ex: &mut Executor, id: ConnId, entry: &Entry, how: &str) -> Step {
@@ -241,6 +266,24 @@ fn forward_home(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[
     let home = ex.forwarding.proxy().map(|it| it.home_slot());
     let slot = watched_slot(&ex.core, id).or(home);
     forward_in_cluster(ex, id, entry, argv, Place::Primary(slot))
+}
+
+/// Forwards `INFO` to a durable server, which does not know what the proxy's clients track.
+fn forward_info(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
+    if let Some(text) = ex.core.refuses_subscriber(id, entry) {
+        ex.reject(id, entry, &text);
+        return Step::Done;
+    }
+    let counts = ex.caching.figures();
+    let merge = move |replies: &[Vec<u8>], proto, out: &mut Vec<u8>| {
+        let reply = add_tracking(&replies[0], counts, proto);
+        out.extend_from_slice(reply.as_ref().unwrap_or(&replies[0]));
+    };
+    forward_command(ex, id, entry, argv, None);
+    if let Some(queue) = ex.core.conns[id].forward_queue_mut() {
+        queue.divert_last(Target::Part(Some(Box::new(merge))));
+    }
+    Step::Done
 }
 
 fn is_info_proxy(entry: &Entry, argv: &[&[u8]]) -> bool {

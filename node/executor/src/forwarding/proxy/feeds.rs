@@ -52,6 +52,7 @@ struct Feed {
     silent_since_ms: Option<u64>,
     /// The node's report, and its position in the order of arrival.
     lead: Option<(Lead, u64)>,
+    is_stalled: bool,
     settings: NodeSettings,
     /// The vouchers that the node has renewed, by user name.
     renewed: BTreeMap<Box<[u8]>, Vec<u8>>,
@@ -197,6 +198,12 @@ impl Proxy {
         self.nodes.get(&self.home?.1)?.1.link
     }
 
+    /// Whether a script or a pause stalls the clients of every primary.
+    pub fn is_stalled(&self) -> bool {
+        let is_stalled = |node: &NodeId| self.nodes.get(node).is_some_and(|it| it.1.is_stalled);
+        self.home.is_some() && self.primaries.values().all(is_stalled)
+    }
+
     /// Returns one slot of each shard, or `None` if a shard has no known primary. With `may_omit`,
     /// one known primary is enough.
     pub fn shard_slots(&self, may_omit: bool) -> Option<Vec<u16>> {
@@ -281,6 +288,7 @@ impl Proxy {
         };
         feed.silent_since_ms = None;
         match of {
+            Type::Stalled => feed.is_stalled = body == [1],
             Type::Sync => feed.answered = frames::number(body),
             Type::Users | Type::Rules => {
                 (feed.settings.users, feed.settings.is_restricted) =

@@ -4,7 +4,9 @@ use holdfast_engine::key_slot;
 use holdfast_engine::policy::Merge;
 use holdfast_ids::{SLOTS, ShardId};
 use holdfast_resp::reply::{self, Reply};
-use holdfast_resp::{Proto, write};
+use holdfast_resp::skip::Skip;
+use holdfast_resp::{Proto, parse_i64, write};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 const SLOT_BITS: u32 = SLOTS.trailing_zeros();
@@ -87,7 +89,7 @@ pub(crate) fn merge_replies(
     match merge {
         Merge::Same | Merge::AnySuccess => out.extend_from_slice(&replies[0]),
         Merge::Sum => write::int(out, parsed.map(|it| number(&it)).sum()),
-        Merge::Concat => write_keys(out, parsed.flat_map(elements).collect()),
+        Merge::Concat => concatenate(replies, out),
         Merge::AnyValue => {
             let at = parsed.position(|it| it != Reply::Null);
             out.extend_from_slice(&replies[at.unwrap_or(0)]);
@@ -142,16 +144,75 @@ fn elements(reply: Reply) -> Vec<Reply> {
     }
 }
 
-fn write_keys(out: &mut Vec<u8>, keys: Vec<Reply>) {
-    write::array(out, keys.len());
-    keys.iter().for_each(|key| write::bulk(out, bytes(key)));
+/// Splits an encoded array, set or map into its length and its elements.
+fn aggregate(reply: &[u8]) -> Option<(i64, &[u8])> {
+    let (_, rest) = reply.split_first().filter(|it| b"*~%".contains(it.0))?;
+    let (len, elements) = rest.split_at(rest.iter().position(|it| *it == b'\n')? + 1);
+    Some((parse_i64(len.trim_ascii_end())?, elements))
+}
+
+/// Joins aggregates of one type. Other replies, such as that to `ACL LOG RESET`, are all the same.
+fn concatenate(replies: &[Vec<u8>], out: &mut Vec<u8>) {
+    let parts: Option<Vec<_>> = replies.iter().map(|it| aggregate(it)).collect();
+    let Some(parts) = parts else {
+        return out.extend_from_slice(&replies[0]);
+    };
+    let len: i64 = parts.iter().map(|it| it.0).sum();
+    out.push(replies[0][0]);
+    out.extend_from_slice(format!("{len}\r\n").as_bytes());
+    parts.iter().for_each(|it| out.extend_from_slice(it.1));
+}
+
+/// Reduces the concatenated logs of all shards to their `count` newest entries. `time` selects the
+/// line of an encoded entry that has its timestamp.
+pub(crate) fn newest_entries(
+    reply: &[u8],
+    count: usize,
+    time: fn(&[u8]) -> Option<&[u8]>,
+) -> Option<Vec<u8>> {
+    let (mut rest, mut entries) = (aggregate(reply)?.1, Vec::new());
+    while !rest.is_empty() {
+        let (len, _) = Skip::default().on_bytes(rest).ok()?;
+        entries.push(rest.split_off(..len)?);
+    }
+    let time = |entry| parse_i64(time(entry)?.strip_prefix(b":")?.trim_ascii_end());
+    entries.sort_by_cached_key(|it| Reverse(time(*it)));
+    entries.truncate(count);
+    let mut out = Vec::new();
+    write::array(&mut out, entries.len());
+    out.extend(entries.concat());
+    Some(out)
 }
 
 fn scan(out: &mut Vec<u8>, cursor: &[u8], mut keys: Vec<Reply>, range: ScanRange) {
     keys.retain(|key| key_slot(bytes(key)) <= range.last_slot);
     write::array(out, 2);
     write::bulk(out, range.cursor_for_client(cursor).to_string().as_bytes());
-    write_keys(out, keys);
+    write::array(out, keys.len());
+    keys.iter().for_each(|key| write::bulk(out, bytes(key)));
+}
+
+/// Adds the proxy's own [tracking counts](crate::caching::Caching::figures) to an `INFO` reply.
+/// Returns `None` for an error.
+pub(crate) fn add_tracking(reply: &[u8], counts: [usize; 4], proto: Proto) -> Option<Vec<u8>> {
+    const FIELDS: [&str; 4] = ["clients", "total_keys", "total_items", "total_prefixes"];
+    let (parsed, _) = reply::parse(reply)
+        .ok()?
+        .filter(|_| !reply.starts_with(b"-"))?;
+    let add = |line: &str| {
+        let (name, value) = line.strip_prefix("tracking_")?.split_once(':')?;
+        let own = counts[FIELDS.iter().position(|it| *it == name)?];
+        let sum = value.trim_end().parse::<usize>().ok()? + own;
+        Some(format!("tracking_{name}:{sum}\r\n"))
+    };
+    let text = String::from_utf8_lossy(bytes(&parsed));
+    let lines = text.split_inclusive('\n');
+    let text: String = lines
+        .map(|it| add(it).unwrap_or_else(|| it.into()))
+        .collect();
+    let mut out = Vec::new();
+    write::verbatim(&mut out, proto, b"txt", text.as_bytes());
+    Some(out)
 }
 
 /// Returns the first shard's `INFO` text without cluster mode, and with the keys of all shards.
@@ -218,6 +279,9 @@ mod tests {
     fn replies_are_combined() {
         check(Merge::Sum, &[":1", ":2"], ":3");
         check(Merge::Same, &["+OK", "-OOM"], "-OOM");
+        check(Merge::Concat, &["*1 :1", "*0", "*1 *1 :2"], "*2 :1 *1 :2");
+        check(Merge::Concat, &["%1 +a :1", "%1 +b :2"], "%2 +a :1 +b :2");
+        check(Merge::Concat, &["+OK", "+OK"], "+OK");
         check(Merge::AnyValue, &["$-1", "$1 a"], "$1 a");
         check(Merge::AnySuccess, &["-NOTBUSY", "+OK"], "+OK");
         check(Merge::AnySuccess, &["-NOTBUSY", "-ERR"], "-ERR");

@@ -18,10 +18,12 @@
 //! - [`order`]: keeps subscriptions in order with their confirmations and with later commands.
 //! - [`shards`]: commands that cover all shards of a cluster.
 //! - [`logins`], [`vouchers`] and [`reach`]: what a proxy's permission lets it do.
+//! - [`denials`]: reports rejected logins and commands to the primary's `ACL LOG`.
 //! - [`owners`]: derives the routing table from the nodes' reports.
 //! - [`merge`]: combines the replies of a cluster's shards.
 
 pub(crate) mod attached;
+pub(crate) mod denials;
 pub(crate) mod dispatch;
 pub(crate) mod feeds;
 pub(crate) mod logins;

@@ -7,7 +7,9 @@
 
 use super::dispatch::is_met;
 use super::feeds::Need;
-use super::merge::{ScanRange, merge_replies, set_flags, slot_of_cursor};
+use super::merge::{
+    ScanRange, add_tracking, merge_replies, newest_entries, set_flags, slot_of_cursor,
+};
 use crate::connection::argv::keep_argv;
 use crate::connection::forward_queue::Withheld;
 use crate::connection::{ConnId, OwnedArgv};
@@ -19,7 +21,10 @@ use crate::table::{Entry, Run};
 use holdfast_engine::Flags;
 use holdfast_engine::policy::Merge;
 use holdfast_ids::SLOTS;
+use holdfast_resp::parse_i64;
 
+/// The number of entries that `SLOWLOG GET` and `ACL LOG` return by default.
+const LOG_ENTRIES: i64 = 10;
 const SLOTS_MOVED: &str = "TRYAGAIN Slots moved during the command, so it may have missed keys";
 
 pub(super) fn forward_to_shards(
@@ -77,10 +82,31 @@ pub(super) fn forward_to_shards(
         Merge::AllFlags => argv[2..].iter().map(is_cached).collect(),
         _ => Vec::new(),
     };
+    let count = argv.get(2).and_then(|it| parse_i64(it));
+    let count = usize::try_from(count.unwrap_or(LOG_ENTRIES)).unwrap_or(usize::MAX);
+    let tracking = ex.caching.figures();
     let merge = move |replies: &[Vec<u8>], proto, out: &mut Vec<u8>| {
         let start = out.len();
+        // All data is saved up to the earliest time. An error sorts before any number.
+        if let ("lastsave", Some(earliest)) = (&entry.full_name[..], replies.iter().min()) {
+            return out.extend_from_slice(earliest);
+        }
         merge_replies(merge, range, replies, proto, out);
         set_flags(&mut out[start..], &cached);
+        let refined = match &entry.full_name[..] {
+            "info" => add_tracking(&out[start..], tracking, proto),
+            "slowlog|get" | "commandlog|get" => {
+                newest_entries(&out[start..], count, |it| it.split(|c| *c == b'\n').nth(2))
+            }
+            "acl|log" => {
+                newest_entries(&out[start..], count, |it| it.rsplit(|c| *c == b'\n').nth(1))
+            }
+            _ => None,
+        };
+        if let Some(refined) = refined {
+            out.truncate(start);
+            out.extend(refined);
+        }
     };
     forward_parts(ex, id, entry, argv, parts.collect(), Box::new(merge));
     if let Some(queue) = ex.core.conns[id].forward_queue_mut()

@@ -10,6 +10,7 @@ use crate::executor::Executor;
 use crate::forwarding::frames::{self, Invalid};
 use crate::forwarding::late_logins::{on_review, request_reviews};
 use crate::forwarding::links::Forwarding;
+use crate::forwarding::proxy::denials;
 use crate::forwarding::proxy::feeds::{NodeSettings, Proxy, TICK_MS};
 use crate::forwarding::proxy::wire::{self, MIRRORED, Type};
 use crate::pubsub::remote::Published;
@@ -75,6 +76,10 @@ pub(crate) fn on_feed_message(
             let by = frames::take_client(&mut body)?;
             ex.caching.invalidate_remote(core, body, Some(by));
         }
+        Type::OwnChange => {
+            let by = frames::take_client(&mut body)?;
+            ex.caching.invalidate_own(core, body, by);
+        }
         Type::AllChanged if body.is_empty() => ex.caching.invalidate_all(core, FREE),
         Type::AllChanged => ex.caching.invalidate_unseen(core),
         Type::Monitored => core.show_monitor_line(body.to_vec()),
@@ -92,8 +97,9 @@ pub(crate) fn serve_feed_links(ex: &mut Executor, monitor_lines: &[Vec<u8>]) {
         let serves = ex.core.leads()
             && !health::leads_provisionally(&ex.core)
             && !ex.core.has_quorum_stopped(false);
+        let is_stalled = ex.scripts.is_paused() || ex.core.pause().is_some_and(|it| it.all);
         let sources = (&ex.access, &mut ex.caching);
-        (ex.forwarding).feed_proxies(&mut ex.core, sources, serves, monitor_lines);
+        (ex.forwarding).feed_proxies(&mut ex.core, sources, (serves, is_stalled), monitor_lines);
     }
 }
 
@@ -144,6 +150,11 @@ fn proxy_turn(ex: &mut Executor) {
     // A primary repeats its report when its users change.
     if let Some(link) = home.filter(|_| has_changed || home != former_home) {
         request_reviews(ex, link);
+    }
+    if let Some(port) = home.and_then(|it| ex.forwarding.ports.get_mut(&it))
+        && port.has_room()
+    {
+        denials::report(&mut ex.access.log, &mut port.out);
     }
     if is_tick {
         ex.forwarding.dial_feeds();

@@ -1,6 +1,7 @@
 //! The messages between a proxy and a node. Each is the payload of a [`Kind::Proxy`] frame, and
 //! starts with its [`Type`]. Numbers are little-endian. Unknown types are skipped.
 
+use crate::connection::ConnId;
 use crate::connection::auth::Login;
 use crate::connection::directory::Verdict;
 use crate::forwarding::frames::{self, Invalid, Kind, NO_CLIENT, put_sized, take_sized, wire_enum};
@@ -54,12 +55,21 @@ wire_enum! {
         Progress = 18,
         /// From the node: one line of `MONITOR` output.
         Monitored = 19,
+        /// From a primary, on the link of a client's session and ahead of its reply: the same as
+        /// `ChangedBy`. It concerns only that client, and `ChangedBy` all others.
+        OwnChange = 20,
+        /// To a primary: a [denial](super::denials) for its `ACL LOG`.
+        Denial = 21,
+        /// From the node: 1 while a script or `CLIENT PAUSE ALL` stalls its clients, then 0.
+        Stalled = 22,
     }
 }
 
 /// The directives that a proxy takes from the primary, because they affect commands and checks that
 /// it executes itself.
-pub(crate) const MIRRORED: [&str; 6] = [
+pub(crate) const MIRRORED: [&str; 8] = [
+    "timeout",
+    "tracking-table-max-keys",
     "protected-mode",
     "proto-max-bulk-len",
     "client-query-buffer-limit",
@@ -96,6 +106,13 @@ pub fn greeting(node: NodeId, login: &Credentials) -> Vec<u8> {
         put_credentials(out, name, login.password.as_bytes());
     });
     out
+}
+
+pub(crate) fn put_change(out: &mut Vec<u8>, of: Type, by: ConnId, key: &[u8]) {
+    put_with(out, of, |out| {
+        frames::put_client(out, by);
+        out.extend_from_slice(key);
+    });
 }
 
 pub(crate) fn put_credentials(out: &mut Vec<u8>, name: &[u8], password: &[u8]) {

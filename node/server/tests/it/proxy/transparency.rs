@@ -5,6 +5,7 @@ use crate::harness::client::words;
 use crate::harness::{Client, Cluster};
 use crate::steady;
 use rustix::process::Signal;
+use std::io::Read;
 
 #[test]
 fn messages_invalidations_and_monitor_lines_are_those_of_one_server() {
@@ -44,11 +45,80 @@ fn messages_invalidations_and_monitor_lines_are_those_of_one_server() {
     }
 
     check(&mut cache, &[("HELLO 3", "")]);
-    for (option, expected) in [("NOLOOP", 0), ("BCAST NOLOOP", 0), ("", 1)] {
+    for (option, expected) in [("NOLOOP", 0), ("BCAST NOLOOP", 0), ("", 1), ("BCAST", 1)] {
         // A stalled primary causes further invalidations, so a busy machine may need more attempts.
         let mut counts = (0..10).map(|_| own_invalidations(&mut cache, &mut writer, option));
         assert!(counts.any(|it| it == expected), "{option}");
     }
+    check(&mut writer, &[("INFO clients", "tracking_clients:1")]);
+}
+
+#[test]
+fn own_messages_denials_and_busy_scripts_are_those_of_one_server() {
+    let (mut cluster, [seed, ..]) = steady::server();
+    let proxy = Proxy::start(&cluster, seed, "");
+    let [mut client, mut other] = [(); 2].map(|()| proxy.client());
+    check(&mut client, &[("HELLO 3", ""), ("SUBSCRIBE own", "own 1")]);
+    for _ in 0..10 {
+        check(&mut client, &[("PUBLISH own m", "1")]);
+        assert_eq!(next(&mut client), "message own m");
+    }
+
+    check(&mut other, &[("AUTH intruder guess", "WRONGPASS")]);
+    cluster.wait("the denial", |_| {
+        words(&other.run("ACL LOG"))
+            .contains("reason auth context toplevel object AUTH username intruder")
+    });
+
+    other.ok("CONFIG SET busy-reply-threshold 1");
+    send(&mut client, "EVAL 'while true do end' 0");
+    cluster.wait("PING to fail", |_| {
+        words(&other.run("PING")).contains("BUSY")
+    });
+    other.ok("SCRIPT KILL");
+    cluster.wait("PING to succeed", |_| {
+        other.run("PING").as_bytes() == Some(b"PONG")
+    });
+
+    other.ok("CONFIG SET timeout 1");
+    let closed = other.socket().read(&mut [0]);
+    assert_eq!(closed.ok(), Some(0));
+}
+
+#[test]
+fn logs_and_time_series_cover_all_shards() {
+    let (mut cluster, _, witness) = steady::shards(2);
+    let proxy = Proxy::start(&cluster, witness, "");
+    let mut client = proxy.client();
+    check(
+        &mut client,
+        &[
+            ("CONFIG SET slowlog-log-slower-than 0", "OK"),
+            ("TS.ADD a 1 5 LABELS x y", "1"),
+            ("TS.ADD b 2 6 LABELS x y", "2"),
+            ("TS.QUERYINDEX x=y", "b a"),
+            (
+                "TS.MRANGE - + FILTER x=y GROUPBY x REDUCE sum",
+                "with GROUPBY",
+            ),
+            ("SLOWLOG GET -1", "TS.ADD a"),
+            ("SLOWLOG GET -1", "TS.ADD b"),
+        ],
+    );
+    let newest = words(&client.run("SLOWLOG GET 1"));
+    assert_eq!(newest.matches("127.0.0.1:").count(), 1, "{newest}");
+
+    // `b` is in slot 3300. Its keys would be listed by neither shard.
+    let (from, to) = (cluster.primary_of(3300), cluster.primary_of(16383));
+    for (node, mark, other) in [(to, "IMPORTING", from), (from, "MIGRATING", to)] {
+        let line = format!("CLUSTER SETSLOT 3300 {mark} {}", cluster.id(other));
+        cluster.wait(&line, |it| it.client(node).run(&line).is_ok());
+    }
+    let refused = ["SCAN 0", "KEYS *", "DBSIZE"].map(|it| (it, "TRYAGAIN"));
+    check(&mut client, &refused);
+    check(&mut client, &[("KEYS a", "a")]);
+    cluster.client(from).ok("CLUSTER SETSLOT 3300 STABLE");
+    check(&mut client, &[("DBSIZE", "2")]);
 }
 
 /// Returns how many invalidations a client gets for writing a key that it has read.
