@@ -131,8 +131,10 @@ pub(crate) struct Proxy {
     sync: u64,
     pub next_tick_ms: u64,
     next_heartbeat_ms: u64,
-    /// Whether a node's report has arrived or was lost since the routing table was built.
+    /// Whether a node's report has changed or was lost since the routing table was built.
     has_news: bool,
+    /// Whether a primary has repeated its report, because its users or directives have changed.
+    has_new_settings: bool,
     /// The current primaries, by their first slot.
     primaries: BTreeMap<u16, NodeId>,
     /// Whether `primaries` have claimed all slots.
@@ -306,8 +308,9 @@ impl Proxy {
                 feed.settings.is_cluster = lead.is_cluster;
                 let slots = self.shard_slots.entry(node.shard).or_default();
                 self.moves += u64::from(std::mem::replace(slots, lead.slots.clone()) != lead.slots);
+                self.has_news |= feed.lead.as_ref().is_none_or(|it| it.0 != lead);
+                self.has_new_settings = true;
                 feed.lead = Some((lead, arrival));
-                self.has_news = true;
             }
             Type::Progress => {
                 let progress = feed.progress.insert(Progress::decode(body)?);
@@ -319,9 +322,15 @@ impl Proxy {
         Ok(())
     }
 
-    /// Rebuilds the routing table if the nodes' reports have changed. Returns whether they have.
+    /// Whether the primaries or their slots may have changed since the routing table was built.
+    pub fn has_news(&self) -> bool {
+        self.has_news
+    }
+
+    /// Rebuilds the routing table if a node's report has arrived or was lost. Returns whether so.
     pub fn update_routing(&mut self, core: &mut Core) -> bool {
-        if !std::mem::take(&mut self.has_news) {
+        let has_new_settings = std::mem::take(&mut self.has_new_settings);
+        if !std::mem::take(&mut self.has_news) && !has_new_settings {
             return false;
         }
         self.routed_moves = self.moves;

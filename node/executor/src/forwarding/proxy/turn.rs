@@ -113,6 +113,7 @@ fn proxy_turn(ex: &mut Executor) {
         proxy.next_tick_ms = now_ms + TICK_MS;
     }
     let (stale_ms, former_home) = (proxy.stale_ms(now_ms), proxy.home_link());
+    let has_moved = proxy.has_news();
     let has_changed = proxy.update_routing(&mut ex.core);
     let settings = proxy.update_home(now_ms);
     proxy.resume_waiters(&mut ex.core);
@@ -122,7 +123,7 @@ fn proxy_turn(ex: &mut Executor) {
     let (exit_at_ms, home) = (proxy.exit_at_ms, proxy.home_link());
     if is_tick || has_changed {
         let outage = proxy.outage(now_ms);
-        if has_changed || outage.is_some() {
+        if has_moved || outage.is_some() {
             // Changes of keys may have gone unreported.
             ex.caching.invalidate_unseen(&mut ex.core);
         }

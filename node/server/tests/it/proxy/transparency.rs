@@ -51,6 +51,16 @@ fn messages_invalidations_and_monitor_lines_are_those_of_one_server() {
         assert!(counts.any(|it| it == expected), "{option}");
     }
     check(&mut writer, &[("INFO clients", "tracking_clients:1")]);
+
+    // A change of the settings leaves the caches alone. `AUTH` waits until the proxy has it.
+    let mut next_pushes = (1000..1010).map(|limit| {
+        writer.ok(&format!("CONFIG SET tracking-table-max-keys {limit}"));
+        writer.ok("AUTH default any");
+        send(&mut cache, "PING");
+        let received = std::iter::repeat_with(|| next(&mut cache));
+        received.take_while(|it| it != "PONG").count()
+    });
+    assert!(next_pushes.any(|it| it == 0));
 }
 
 #[test]
