@@ -140,9 +140,11 @@ wire_enum! {
         Watched = 31,
         /// Sent to the executing node after `Open`: the marks of keys watched in earlier sessions.
         Rewatch = 32,
+        /// A status update: the ID of the primary that the sender's Sentinel port has announced.
+        Announced = 33,
         /// Sent by a replica, and returned by the primary with the
         /// [read index](super::read_index).
-        ReadIndex = 41,
+        ReadIndex = 34,
         /// Both directions: a message between a proxy and a node. Its first byte is the type.
         Proxy = 64,
     }

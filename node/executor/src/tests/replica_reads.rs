@@ -146,7 +146,7 @@ fn a_round_confirms_only_the_input_that_preceded_it() {
 
 #[test]
 fn a_script_at_a_replica_can_be_killed() {
-    let mut shard = Shard::new(&[("busy-reply-threshold", "1")]);
+    let mut shard = Shard::new(&[("busy-reply-threshold", "0")]);
     shard.server.nodes[REPLICA].t.slice_scripts();
     assert_eq!(shard.ask("EVAL_RO \"while true do end\" 0\n"), "");
     let other = shard.server.connect(REPLICA);

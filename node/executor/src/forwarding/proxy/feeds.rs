@@ -53,6 +53,7 @@ struct Feed {
     silent_since_ms: Option<u64>,
     /// The node's report, and its position in the order of arrival.
     lead: Option<(Lead, u64)>,
+    is_stalled: bool,
     settings: NodeSettings,
     /// The vouchers that the node has renewed, by user name.
     renewed: BTreeMap<Box<[u8]>, Vec<u8>>,
@@ -131,8 +132,10 @@ pub(crate) struct Proxy {
     sync: u64,
     pub next_tick_ms: u64,
     next_heartbeat_ms: u64,
-    /// Whether a node's report has arrived or was lost since the routing table was built.
+    /// Whether a node's report has changed or was lost since the routing table was built.
     has_news: bool,
+    /// Whether a primary has repeated its report, because its users or directives have changed.
+    has_new_settings: bool,
     /// The current primaries, by their first slot.
     primaries: BTreeMap<u16, NodeId>,
     /// Whether `primaries` have claimed all slots.
@@ -198,6 +201,12 @@ impl Proxy {
     /// The feed link of the primary that supplies the users.
     pub fn home_link(&self) -> Option<LinkId> {
         self.nodes.get(&self.home?.1)?.1.link
+    }
+
+    /// Whether a script or a pause stalls the clients of every primary.
+    pub fn is_stalled(&self) -> bool {
+        let is_stalled = |node: &NodeId| self.nodes.get(node).is_some_and(|it| it.1.is_stalled);
+        self.home.is_some() && self.primaries.values().all(is_stalled)
     }
 
     /// Returns one slot of each shard, or `None` if a shard has no known primary. With `may_omit`,
@@ -285,6 +294,7 @@ impl Proxy {
         };
         feed.silent_since_ms = None;
         match of {
+            Type::Stalled => feed.is_stalled = body == [1],
             Type::Sync => feed.answered = frames::number(body),
             Type::Users | Type::Rules => {
                 (feed.settings.users, feed.settings.is_restricted) =
@@ -302,8 +312,9 @@ impl Proxy {
                 feed.settings.is_cluster = lead.is_cluster;
                 let slots = self.shard_slots.entry(node.shard).or_default();
                 self.moves += u64::from(std::mem::replace(slots, lead.slots.clone()) != lead.slots);
+                self.has_news |= feed.lead.as_ref().is_none_or(|it| it.0 != lead);
+                self.has_new_settings = true;
                 feed.lead = Some((lead, arrival));
-                self.has_news = true;
             }
             Type::Reads => {
                 (self.replicas.iter_mut()).for_each(|it| it.on_report(node.shard, node.id, body));
@@ -318,9 +329,15 @@ impl Proxy {
         Ok(())
     }
 
-    /// Rebuilds the routing table if the nodes' reports have changed. Returns whether they have.
+    /// Whether the primaries or their slots may have changed since the routing table was built.
+    pub fn has_news(&self) -> bool {
+        self.has_news
+    }
+
+    /// Rebuilds the routing table if a node's report has arrived or was lost. Returns whether so.
     pub fn update_routing(&mut self, core: &mut Core) -> bool {
-        if !std::mem::take(&mut self.has_news) {
+        let has_new_settings = std::mem::take(&mut self.has_new_settings);
+        if !std::mem::take(&mut self.has_news) && !has_new_settings {
             return false;
         }
         self.routed_moves = self.moves;

@@ -19,10 +19,12 @@
 //! - [`shards`]: commands that cover all shards of a cluster.
 //! - [`logins`], [`vouchers`] and [`reach`]: what a proxy's permission lets it do.
 //! - [`replicas`]: which reads go to which replica.
+//! - [`denials`]: reports rejected logins and commands to the primary's `ACL LOG`.
 //! - [`owners`]: derives the routing table from the nodes' reports.
 //! - [`merge`]: combines the replies of a cluster's shards.
 
 pub(crate) mod attached;
+pub(crate) mod denials;
 pub(crate) mod dispatch;
 pub(crate) mod feeds;
 pub(crate) mod logins;

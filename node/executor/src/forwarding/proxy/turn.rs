@@ -10,6 +10,7 @@ use crate::executor::Executor;
 use crate::forwarding::frames::{self, Invalid};
 use crate::forwarding::late_logins::{on_review, request_reviews};
 use crate::forwarding::links::Forwarding;
+use crate::forwarding::proxy::denials;
 use crate::forwarding::proxy::feeds::{NodeSettings, Proxy, TICK_MS};
 use crate::forwarding::proxy::replicas::Replicas;
 use crate::forwarding::proxy::wire::{self, MIRRORED, Type};
@@ -78,6 +79,10 @@ pub(crate) fn on_feed_message(
             let by = frames::take_client(&mut body)?;
             ex.caching.invalidate_remote(core, body, Some(by));
         }
+        Type::OwnChange => {
+            let by = frames::take_client(&mut body)?;
+            ex.caching.invalidate_own(core, body, by);
+        }
         Type::AllChanged if body.is_empty() => ex.caching.invalidate_all(core, FREE),
         Type::AllChanged => ex.caching.invalidate_unseen(core),
         Type::Monitored => core.show_monitor_line(body.to_vec()),
@@ -95,8 +100,9 @@ pub(crate) fn serve_feed_links(ex: &mut Executor, monitor_lines: &[Vec<u8>]) {
         let serves = ex.core.leads()
             && !health::leads_provisionally(&ex.core)
             && !ex.core.has_quorum_stopped(false);
+        let is_stalled = ex.scripts.is_paused() || ex.core.pause().is_some_and(|it| it.all);
         let sources = (&ex.access, &mut ex.caching);
-        (ex.forwarding).feed_proxies(&mut ex.core, sources, serves, monitor_lines);
+        (ex.forwarding).feed_proxies(&mut ex.core, sources, (serves, is_stalled), monitor_lines);
     }
 }
 
@@ -110,6 +116,7 @@ fn proxy_turn(ex: &mut Executor) {
         proxy.next_tick_ms = now_ms + TICK_MS;
     }
     let (stale_ms, former_home) = (proxy.stale_ms(now_ms), proxy.home_link());
+    let has_moved = proxy.has_news();
     let has_changed = proxy.update_routing(&mut ex.core);
     let settings = proxy.update_home(now_ms);
     proxy.resume_waiters(&mut ex.core);
@@ -120,7 +127,7 @@ fn proxy_turn(ex: &mut Executor) {
     let (exit_at_ms, home) = (proxy.exit_at_ms, proxy.home_link());
     if is_tick || has_changed {
         let outage = proxy.outage(now_ms);
-        if has_changed || outage.is_some() {
+        if has_moved || outage.is_some() {
             // Changes of keys may have gone unreported.
             ex.caching.invalidate_unseen(&mut ex.core);
         }
@@ -148,6 +155,11 @@ fn proxy_turn(ex: &mut Executor) {
     // A primary repeats its report when its users change.
     if let Some(link) = home.filter(|_| has_changed || home != former_home) {
         request_reviews(ex, link);
+    }
+    if let Some(port) = home.and_then(|it| ex.forwarding.ports.get_mut(&it))
+        && port.has_room()
+    {
+        denials::report(&mut ex.access.log, &mut port.out);
     }
     if is_tick {
         ex.forwarding.dial_feeds();
