@@ -85,7 +85,8 @@ impl Store {
             Location::Directory(root) => {
                 let files = LocalFileSystem::new_with_prefix(root);
                 let files = files.map_err(|error| unusable(location, &error))?;
-                let files = files.with_fsync(true).with_automatic_cleanup(true);
+                // Unit tests cannot observe a sync, and would spend much of their time in it.
+                let files = files.with_fsync(!cfg!(test)).with_automatic_cleanup(true);
                 (Arc::new(files), None)
             }
             Location::S3 {

@@ -12,10 +12,11 @@ use bytes::Bytes;
 use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, SlotChange, Tag};
 use holdfast_ids::{NodeId, ShardId, SlotRanges};
 use holdfast_slot_migration::SlotRecord;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 type Slots = &'static [(u16, u16)];
 const ALL: Slots = &[(0, 16383)];
@@ -82,15 +83,20 @@ impl Directory {
     }
 }
 
+/// The tests share these states, because an assignment visits every slot.
 fn owning(shard: ShardId, ranges: Slots) -> Arc<ShardSlots> {
-    let mut state = ShardSlots::new(shard);
-    if !ranges.is_empty() {
-        let slots = SlotRanges::new(ranges).unwrap();
-        state
-            .apply(&SlotRecord::Assign { slots, taken: 2 })
-            .unwrap();
-    }
-    Arc::new(state)
+    static STATES: Mutex<BTreeMap<(ShardId, Slots), Arc<ShardSlots>>> = Mutex::new(BTreeMap::new());
+    let create = || {
+        let mut state = ShardSlots::new(shard);
+        if !ranges.is_empty() {
+            let slots = SlotRanges::new(ranges).unwrap();
+            let record = SlotRecord::Assign { slots, taken: 2 };
+            state.apply(&record).unwrap();
+        }
+        Arc::new(state)
+    };
+    let mut states = STATES.lock().unwrap();
+    Arc::clone(states.entry((shard, ranges)).or_insert_with(create))
 }
 
 fn record(index: u64, body: Body) -> Record {

@@ -213,3 +213,27 @@ fn an_idle_writer_pauses_and_is_not_replaced_meanwhile() {
     writer.keep_alive(Duration::from_secs(600)).unwrap();
     assert_eq!(indexes(&service), [600_001]);
 }
+
+#[test]
+fn an_unreadable_segment_is_not_taken_for_the_end_of_a_lost_catalog() {
+    let service = Service::start();
+    let writer = take_over(&service, 1);
+    let shard = Shard::follow(&writer, 1, ALL, 10);
+    writer.commit().unwrap();
+    shard.write(11).write(12);
+    drop(writer);
+    service.state().objects.remove(names::MANIFEST).unwrap();
+    service.set_rule(|it| refuse_if(it.name.ends_with(".seg"), 403, "AccessDenied"));
+    let location = service.location();
+    for error in [Archive::open(&location).err(), Claim::new(&location).err()] {
+        assert!(matches!(error, Some(Error::Denied { .. })), "{error:?}");
+    }
+
+    let mut refusals = 0..2;
+    service.set_rule(move |it| {
+        let is_listing = it.query.contains("list-type");
+        refuse_if(is_listing && refusals.next().is_some(), 503, "SlowDown")
+    });
+    take_over(&service, 2).sweep(|| false).unwrap();
+    assert_eq!(indexes(&service), [11, 12]);
+}

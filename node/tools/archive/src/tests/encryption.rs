@@ -101,3 +101,24 @@ fn key_files_are_read_as_editors_save_them() {
         assert!(error.contains("age-keygen") && !error.contains(&plain[..20]));
     }
 }
+
+#[test]
+fn a_key_removes_the_unencrypted_users_of_a_failed_backup() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    writer.add_settings(b"users", 10, true).unwrap();
+    writer.close().unwrap();
+    let has_users = || dir.objects().iter().any(|it| it.contains("settings"));
+    assert!(has_users());
+
+    let location = with_key(&dir, &line(&Identity::generate()));
+    let writer = Writer::open(&location, || {}).unwrap();
+    writer.sweep(|| false).unwrap();
+    writer.close().unwrap();
+    assert!(!has_users());
+
+    // The loss of the manifest does not let a writer without the key in.
+    fs::remove_file(dir.path(names::MANIFEST)).unwrap();
+    let error = Writer::open(&dir.location(), || {}).err().unwrap();
+    assert!(error.to_string().contains("--encryption-key"), "{error}");
+}

@@ -46,3 +46,22 @@ fn a_one_time_backup_has_its_own_version_whatever_the_clocks_say() {
     writer.commit().unwrap();
     assert_eq!([text_at(&dir, 1, 100), text_at(&dir, 2, 200)], ["a", "b"]);
 }
+
+#[test]
+fn many_backups_keep_the_version_of_the_oldest() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    writer.add_settings(b"a", 100, false).unwrap();
+    Shard::start(&writer, ChainState::Copying, 1, ALL, 100);
+    writer.finish_backup(Kind::Full, 100).unwrap();
+    let mut catalog = writer.view(Catalog::clone);
+    let (first, backup) = (catalog.settings[0].clone(), catalog.backups[0].clone());
+    for time_ms in 101..2000 {
+        catalog.add_settings(SettingsVersion {
+            time_ms,
+            ..first.clone()
+        });
+        catalog.backups.push(backup.clone());
+    }
+    assert_eq!(catalog.settings[0], first);
+}

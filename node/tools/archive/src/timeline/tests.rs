@@ -274,14 +274,13 @@ fn after_a_correction_each_time_is_right_or_in_doubt() {
             let is_in_doubt = |at_ms| timeline.jumps.iter().any(|it| it.is_in_doubt(at_ms));
             let context = format!("{offset} {len} {every} {case}: {:?}", timeline.jumps);
             assert!(!is_in_doubt(ms(350)), "{context}");
+            // The first later write, by real and by stored time. Neither ever moves back.
+            let (mut expected, mut found) = (0, 0);
             for now in (1..400).filter(|now| !is_in_doubt(ms(*now) + 500)) {
-                let is_later = |it: &(_, u64, u64)| timeline.ordered_ms(it.1, it.2) > ms(now) + 500;
-                let expected = writes.iter().position(|it| it.0 > now);
-                assert_eq!(
-                    writes.iter().position(is_later),
-                    expected,
-                    "{now} {context}"
-                );
+                let is_later = |it: &&(_, _, _)| timeline.ordered_ms(it.1, it.2) > ms(now) + 500;
+                expected += (writes[expected..].iter().take_while(|it| it.0 <= now)).count();
+                found += (writes[found..].iter().take_while(|it| !is_later(it))).count();
+                assert_eq!(found, expected, "{now} {context}");
             }
         }
     }
