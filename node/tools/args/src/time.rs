@@ -94,7 +94,8 @@ fn instant_at(
     local_offset_s: impl Fn(NaiveDateTime) -> Option<i32>,
 ) -> Result<u64, String> {
     let text = text.trim();
-    let is_number = |digits| text.len() == digits && text.bytes().all(|it| it.is_ascii_digit());
+    let whole = text.split_once('.').map_or(text, |it| it.0);
+    let is_number = |digits| whole.len() == digits && whole.bytes().all(|it| it.is_ascii_digit());
     let time_ms = if text.eq_ignore_ascii_case("now") {
         now_ms
     } else if let Some((span, word)) = text.rsplit_once(' ')
@@ -239,6 +240,7 @@ mod tests {
             ("2026-03-01T14:30:00,250000000+00:00", 250),
             ("2026-03-01 14:30:00.25Z", 250),
             ("@1772375400.25", 250),
+            ("1772375400.25", 250),
             ("a minute ago", 540_000),
             ("now", 600_000),
         ] {
