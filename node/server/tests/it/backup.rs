@@ -802,6 +802,87 @@ fn an_encrypted_archive_is_searched_and_restored_without_its_catalog() {
 }
 
 #[test]
+fn a_rebuilt_catalog_that_lacks_writes_is_not_restored_silently() {
+    let (cluster, [node]) = shards(&["durability quorum"]);
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(cluster.port(node), "");
+    archiver.wait_for(RESTORABLE);
+    let mut client = cluster.client(node);
+    for key in ["a", "b", "c"] {
+        client.ok(&format!("SET {key} 1"));
+        archiver.catch_up(cluster.client(node));
+    }
+    drop(archiver);
+    let segments = archive.files("seg");
+    fs::remove_file(&segments[segments.len() - 2]).expect("removed");
+    fs::remove_file(Path::new(&archive.location).join("manifest.json")).expect("removed");
+    client.ok("FLUSHALL");
+    let restore = format!("restore --to {}", cluster.port(node));
+    archive.fails(&restore, "lacks its latest writes");
+    assert!(!client.ask("INFO keyspace").contains("keys="));
+    archive.fails(&format!("{restore} --damaged"), "follow the damage");
+    assert_eq!(client.ask("GET a"), "1");
+}
+
+#[test]
+fn status_expects_a_backup_on_request() {
+    let (mut cluster, [node]) = shards(&["durability quorum"]);
+    let (archive, port) = (Archive::new(&cluster, "archive"), cluster.port(node));
+    let status = |options: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+        command.args(["status", "--json", &port.to_string()]);
+        tools::run(command.args(options), TIME_LIMIT).1
+    };
+    cluster.wait("a warning", |_| {
+        let output = status(&["--expect-backup"]);
+        output.contains("archive_missing") && output.starts_with(r#"{"verdict":"at_risk""#)
+    });
+    assert!(!status(&[]).contains("archive_missing"));
+    let mut archiver = archive.follow(port, "");
+    archiver.catch_up(cluster.client(node));
+    cluster.wait("no warning", |_| {
+        !status(&["--expect-backup"]).contains("archive_missing")
+    });
+}
+
+#[test]
+fn a_restore_over_tls_trusts_the_systems_cas_and_finds_the_primarys_tls_port() {
+    let authority = Authority::new();
+    let mut cluster = Cluster::new();
+    let nodes = cluster.plan_durable_server();
+    for node in nodes {
+        let port = format!("tls-port {}", cluster.tls_port(node));
+        for line in [
+            authority.directives(),
+            vec![port, "tls-auth-clients no".into()],
+        ]
+        .concat()
+        {
+            cluster.configure(node, &line);
+        }
+    }
+    cluster.start_all();
+    cluster.wait_complete(3);
+    let primary = cluster.primary();
+    cluster.wait_settled([nodes[0], nodes[1]], nodes[2]);
+    cluster.client(primary).ok("SET a 1");
+    let mut archive = Archive::new(&cluster, "archive");
+    archive.ok(&format!("backup --from {}", cluster.port(primary)));
+
+    let witness = cluster.tls_port(nodes[2]);
+    let restore = format!("restore --replace --to rediss://127.0.0.1:{witness}");
+    let trusting =
+        |ca: &Authority| vec![("SSL_CERT_FILE", ca.path("ca.crt").display().to_string())];
+    let stranger = Authority::new();
+    archive.environment = trusting(&stranger);
+    archive.fails(&restore, "--cacert names a private CA");
+    archive.environment = trusting(&authority);
+    archive.fails(&format!("{restore} --sni example.org"), "--sni sets");
+    let output = archive.ok(&restore);
+    assert!(output.contains("Keys restored: 1"), "{output}");
+}
+
+#[test]
 fn an_archiver_names_a_new_node_that_rejects_its_password() {
     let mut cluster = Cluster::new();
     let nodes = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));

@@ -394,7 +394,6 @@ mod tests {
             ("--preload PING", "--preload-with"),
             ("--pid 1,2", "more processes"),
             ("--time 0", "no time"),
-            ("--tls", "--cacert"),
             ("--tls --cacert /nothing", "/nothing"),
             ("--tls --insecure --cert a", "together"),
             ("--insecure", "--tls"),

@@ -74,8 +74,12 @@ pub fn login_args() -> [Arg; 9] {
         option("password-file", "FILE", "Read the password from a file")
             .value_parser(PasswordFile::open)
             .conflicts_with("password"),
-        flag("tls", "Connect with TLS. Needs --cacert or --insecure"),
-        option("cacert", "FILE", "Trusted CA certificates"),
+        flag("tls", "Connect with TLS"),
+        option(
+            "cacert",
+            "FILE",
+            "Trusted CA certificates [default: the system's]",
+        ),
         option(
             "cert",
             "FILE",

@@ -15,7 +15,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{ClientConfig, ClientConnection};
 
 /// How much of a certificate or key file is read.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -23,12 +24,12 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The TLS options from the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
-    /// The file of trusted CA certificates.
+    /// The file of trusted CA certificates, instead of the system's.
     pub ca: Option<std::path::PathBuf>,
     /// The client certificate and private key, for servers that require one.
     pub own: Option<(std::path::PathBuf, std::path::PathBuf)>,
-    /// The name that the server's certificate must contain. If unset, the host name is checked, but
-    /// only against a certificate that contains names.
+    /// The name that the server's certificate must contain. If unset, the host name is checked. With
+    /// `ca`, a certificate without any names is then accepted too.
     pub name: Option<String>,
     /// Whether to skip certificate verification.
     pub insecure: bool,
@@ -46,6 +47,40 @@ impl TlsOptions {
             Some((file.ino(), file.size(), file.ctime(), file.ctime_nsec()))
         });
         versions.collect()
+    }
+
+    fn verifier(&self, provider: &CryptoProvider) -> Result<Peers, String> {
+        let all = match &self.ca {
+            Some(file) => certificates(file)?,
+            None => rustls_native_certs::load_native_certs().certs,
+        };
+        let trusted = Authorities::new(&all, provider);
+        if trusted.count() == 0 {
+            return Err(match &self.ca {
+                Some(file) => format!("{}: contains no usable certificate", file.display()),
+                None => "the system has no CA certificates: pass --cacert FILE".into(),
+            });
+        }
+        // A public CA signs for anyone, so only the name identifies the server.
+        let hosts = match (&self.ca, &self.name) {
+            (Some(_), None) => HostNames::ComparedIfAny,
+            _ => HostNames::Required,
+        };
+        Ok(Peers::servers(Arc::new(trusted), hosts))
+    }
+
+    /// Adds the option that would resolve a failed handshake, if there is one.
+    fn explain(&self, error: io::Error) -> io::Error {
+        let advice = match error.get_ref().and_then(|it| it.downcast_ref()) {
+            Some(Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+                ..
+            })) => "--sni sets the expected name",
+            Some(Error::InvalidCertificate(_)) if self.ca.is_none() => {
+                "--cacert names a private CA"
+            }
+            _ => return error,
+        };
+        io::Error::new(error.kind(), format!("{error}; {advice}"))
     }
 }
 
@@ -94,31 +129,13 @@ impl Tls {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|e| e.to_string())?;
-        let builder = match &options.ca {
-            _ if options.insecure => builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider.clone()))),
-            Some(file) => {
-                let trusted = Authorities::new(&certificates(file)?, &provider);
-                if trusted.count() == 0 {
-                    return Err(format!(
-                        "{}: contains no usable certificate",
-                        file.display()
-                    ));
-                }
-                let hosts = match options.name {
-                    Some(_) => HostNames::Required,
-                    None => HostNames::ComparedIfAny,
-                };
-                let verifier = Peers::servers(Arc::new(trusted), hosts);
-                builder
-                    .dangerous()
-                    .with_custom_certificate_verifier(Arc::new(verifier))
-            }
-            None => {
-                return Err("TLS needs --cacert FILE, or --insecure".to_owned());
-            }
+        let verifier: Arc<dyn ServerCertVerifier> = match options.insecure {
+            true => Arc::new(AnyCertificate(provider.clone())),
+            false => Arc::new(options.verifier(&provider)?),
         };
+        let builder = builder
+            .dangerous()
+            .with_custom_certificate_verifier(verifier);
         let config = match &options.own {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
@@ -146,7 +163,8 @@ impl Tls {
             },
         };
         while tls.connection.is_handshaking() {
-            tls.connection.complete_io(&mut tls.socket)?;
+            let result = tls.connection.complete_io(&mut tls.socket);
+            result.map_err(|error| self.options.explain(error))?;
         }
         Ok(tls)
     }

@@ -49,8 +49,20 @@ fn a_new_cluster_gets_the_users_and_settings_that_the_archiver_saw_last() {
 
 #[test]
 fn a_deleted_user_returns_to_its_own_server_only_on_request() {
-    let (cluster, [node]) = shards(&["durability quorum"]);
-    let (archive, port) = (Archive::new(&cluster, "archive"), cluster.port(node));
+    const NO_DELAY: &str = "repl-diskless-sync-delay 0";
+    // Each kind of server is recognized by another ID.
+    for durability in ["durability quorum", "durability async"] {
+        let (cluster, [node]) = shards(&[durability, NO_DELAY]);
+        delete_and_restore_a_user(&cluster, node);
+    }
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&[&PLAIN[..], &[NO_DELAY]].concat());
+    cluster.start(node);
+    delete_and_restore_a_user(&cluster, node);
+}
+
+fn delete_and_restore_a_user(cluster: &Cluster, node: NodeRef) {
+    let (archive, port) = (Archive::new(cluster, "archive"), cluster.port(node));
     let mut client = cluster.client(node);
     client.ok("SET a 1");
     client.ok("ACL SETUSER shop on >secret");

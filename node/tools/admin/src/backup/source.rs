@@ -131,13 +131,12 @@ impl Source {
         }
         let places = addresses.iter().filter_map(|it| parse_place(it).ok());
         let slots = served(cluster, shard);
+        // The observer invents an ID for some plain shards. That of a plain server is its
+        // replication ID, which the backup's own `SYNC` can change.
+        let is_stable = shard.is_durable || !cluster.is_server();
+        let id = shard.id.parse().ok().filter(|_| is_stable);
         Some(SourceShard {
-            // The observer invents an ID for some plain shards.
-            id: shard
-                .id
-                .parse()
-                .ok()
-                .or_else(|| primary?.id().parse().ok())?,
+            id: id.or_else(|| primary?.id().parse().ok())?,
             is_durable: shard.is_durable,
             has_primary: primary.is_some(),
             is_in_use: !slots.is_empty() || cluster.has_data(shard) || shard.log.members.len() > 1,

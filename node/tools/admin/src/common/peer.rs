@@ -7,6 +7,7 @@ use super::facts::{Divergence, Facts, Role};
 use super::reply;
 use super::screen::Screen;
 use holdfast_client::{ClientError, Connection, Info, NodeLine, Place, Reply, Target, error_text};
+use holdfast_planner::NodeReport;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -268,6 +269,7 @@ impl Peer {
     pub fn facts(&mut self) -> Result<Facts, PeerError> {
         let mut facts = self.ask_facts()?;
         if let Some(leader) = facts.leader.take() {
+            let leader = self.with_tls_ports(vec![leader])?.remove(0);
             self.target.address = leader.clone().into();
             self.place = leader;
             (self.connection, self.detachment) = (None, None);
@@ -287,10 +289,31 @@ impl Peer {
         let listed = self.directive("durable-nodes")?.unwrap_or_default();
         // Strip the optional `@bus-port` suffix.
         let place = |node: &str| Place::parse(node.split('@').next()?);
-        let mut nodes: Vec<Place> = listed.split_whitespace().filter_map(place).collect();
+        let mut nodes =
+            self.with_tls_ports(listed.split_whitespace().filter_map(place).collect())?;
         // A server that is not in cluster mode refuses this.
         let lines = or_empty(self.cluster_nodes())?;
         nodes.extend(lines.iter().filter_map(NodeLine::place));
+        Ok(nodes)
+    }
+
+    /// A durable server names its nodes by their plain ports, if they have both kinds. Returns them
+    /// with their TLS ports if this connection uses TLS.
+    fn with_tls_ports(&mut self, mut nodes: Vec<Place>) -> Result<Vec<Place>, PeerError> {
+        if self.target.tls.is_none() || nodes.is_empty() {
+            return Ok(nodes);
+        }
+        let reply = or_empty(self.call(&["HOLDFAST", "REPORT"]).map(Some))?;
+        let report = reply.and_then(|it| NodeReport::decode(it.as_bytes()?).ok());
+        for Place { host, port } in &mut nodes {
+            let known = report.iter().flat_map(NodeReport::known);
+            let matching = known.filter(|it| [it.port, it.tls_port].contains(port));
+            // `durable-nodes` can have host names that the nodes do not announce.
+            let node = matching.max_by_key(|it| it.ip == *host || it.hostname == *host);
+            if let Some(node) = node.filter(|it| it.tls_port != 0) {
+                *port = node.tls_port;
+            }
+        }
         Ok(nodes)
     }
 
@@ -435,7 +458,8 @@ impl Peer {
         if !self.has_quorum {
             return Ok(());
         }
-        for place in self.info(&["INFO", "replication"])?.replicas() {
+        let replicas = Vec::from_iter(self.info(&["INFO", "replication"])?.replicas());
+        for place in self.with_tls_ports(replicas)? {
             // Best effort: an unreachable node will not become leader soon.
             let _ = Peer::new(Server::at(place, &self.target)).prepare_for(primary);
         }

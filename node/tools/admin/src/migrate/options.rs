@@ -237,8 +237,8 @@ mod tests {
             ("--from 1 --to 2 --speed 9", "'--speed'"),
             ("--from 1 --to 2 --yes=1", "unexpected value"),
             ("--from 1 --to 2 --insecure", "--tls"),
-            ("--from 1 --to 2 --tls", "--cacert"),
-            ("--from 1 --to rediss://:2", "--cacert"),
+            ("--from 1 --to 2 --tls --cacert /nothing", "/nothing"),
+            ("--from 1 --to rediss://:2 --cacert /nothing", "/nothing"),
             ("--from redis://:1/3 --to 2", "remove /3"),
             ("--from 1 --to 2 --tls --insecure --cert a", "together"),
         ] {

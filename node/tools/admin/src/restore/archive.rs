@@ -126,6 +126,7 @@ pub fn select(
                 .sources
                 .push(Source::from_file(file, name.as_ref())?);
         }
+        selection.missing.extend(lost_end(plan, input));
     } else {
         let mut file = temporary_file(input)?;
         (_, selection.missing) = replay(plan, input, &mut file, screen)?;
@@ -188,7 +189,16 @@ pub fn replay(
     let shards = Vec::from_iter(logs.zip(plan.shards.iter().map(|(_, cut)| *cut)));
     let summary = restore(&shards, is_cluster, time_ms, &workspace, &mut output);
     let (summary, keys) = output.finish(summary).map_err(explain)?;
-    Ok((keys, report::check(&summary, plan, input, started, screen)?))
+    let mut missing = report::check(&summary, plan, input, started, screen)?;
+    missing.extend(lost_end(plan, input));
+    Ok((keys, missing))
+}
+
+/// Describes what the latest state lacks if damage has cut a rebuilt catalog short.
+fn lost_end(plan: &Plan<'_>, input: &Input) -> Option<String> {
+    let (log, _) = plan.shards.first()?;
+    (matches!(input.point, Point::Latest) && !log.archive().is_complete())
+        .then(|| "the latest writes, which follow the damage in the archive".into())
 }
 
 /// Runs before the memory is used, in case the process is then killed.

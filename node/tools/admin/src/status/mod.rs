@@ -7,7 +7,7 @@ use crate::common::inspection::{self, printable};
 use crate::common::observer::Observer;
 use holdfast_args::{ArgMatches, Command, flag, option, time, value};
 use holdfast_planner::report::split_address;
-use holdfast_planner::status::{Status, Verdict};
+use holdfast_planner::status::{Problem, Severity, Status, Verdict};
 use render::Style;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
@@ -32,6 +32,7 @@ pub fn command() -> Command {
         .args([
             flag("json", "Print the status as one line of JSON"),
             flag("all", "List every node and problem of a large cluster"),
+            flag("expect-backup", "Warn if no continuous backup is running"),
             flag("watch", "Refresh every second"),
             option("wait-healthy", "DURATION", wait).value_parser(time::duration),
         ])
@@ -57,6 +58,7 @@ struct Monitor {
     is_terminal: bool,
     is_json: bool,
     is_watching: bool,
+    expects_backup: bool,
     wait: Option<Duration>,
 }
 
@@ -75,6 +77,7 @@ impl Monitor {
             is_terminal,
             is_json: matches.get_flag("json"),
             is_watching: matches.get_flag("watch"),
+            expects_backup: matches.get_flag("expect-backup"),
             wait: value(matches, "wait-healthy"),
         })
     }
@@ -116,6 +119,9 @@ impl Monitor {
             let names = members.map(|node| node.name.clone());
             self.remembered = names.filter(|it| split_address(it).is_some()).collect();
         }
+        if self.expects_backup {
+            expect_backup(&mut status);
+        }
         status
     }
 
@@ -143,4 +149,28 @@ impl Monitor {
         )?;
         out.flush()
     }
+}
+
+/// Warns if no shard has an archive. The nodes cannot tell that from an archiver that fails before
+/// it registers, or never starts.
+fn expect_backup(status: &mut Status) {
+    let has_archive = status.shards.iter().any(|it| it.archive_lag_ms.is_some());
+    // Only a primary reports the archives.
+    if has_archive || status.verdict == Verdict::NotServing {
+        return;
+    }
+    let message = "no continuous backup is running";
+    if status.verdict == Verdict::Healthy {
+        (status.verdict, status.headline) = (Verdict::AtRisk, message.into());
+    }
+    let problem = Problem {
+        severity: Severity::Warning,
+        kind: "archive_missing",
+        shard: None,
+        node: None,
+        message: message.into(),
+        remedy: "Start holdfast backup --follow, or check its log.".into(),
+    };
+    let at = (status.problems).partition_point(|it| it.severity >= problem.severity);
+    status.problems.insert(at, problem);
 }

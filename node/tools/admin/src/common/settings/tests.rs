@@ -1,4 +1,8 @@
 use super::*;
+use crate::common::peer::Server;
+use holdfast_client::{Place, Target};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 
 const OPEN: &str = "user default on nopass ~* &* +@all";
 
@@ -69,5 +73,33 @@ fn every_old_login_must_work_on_the_new_node() {
     ] {
         let refused = settings(old).logins_refused_by(&settings(new)).count();
         assert_eq!(refused > 0, is_refused, "{old}, {new}");
+    }
+}
+
+#[test]
+fn only_a_lasting_refusal_means_that_the_users_are_unknown() {
+    for (error, is_lasting) in [
+        ("NOPERM no", true),
+        ("ERR unknown command", true),
+        ("BUSY script", false),
+        ("NOAUTH log in", false),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a socket");
+        let address = listener.local_addr().expect("an address").to_string();
+        std::thread::spawn(move || {
+            let (stream, _) = listener.accept().expect("a client");
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            for _ in lines.filter(|it| it == "LIST") {
+                write!(&stream, "-{error}\r\n").expect("a reply");
+            }
+        });
+        let place = Place::parse(&address).expect("a place");
+        let target = Target::plain(place.clone().into());
+        let read = Settings::read_users(&mut Peer::new(Server { place, target }), []);
+        let expected = match is_lasting {
+            true => Ok(Some(error.to_owned())),
+            false => Err(PeerError::Refused(error.into())),
+        };
+        assert_eq!(read.map(|it| it.refusal), expected);
     }
 }
