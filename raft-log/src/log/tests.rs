@@ -34,16 +34,20 @@ fn owner() -> Owner {
 }
 
 async fn open(disk: &MemDisk) -> Result<(LogStore, bool), StartError> {
+    open_as(disk, owner()).await
+}
+
+async fn open_as(disk: &MemDisk, owner: Owner) -> Result<(LogStore, bool), StartError> {
     // Retry, because the writer of a dropped log releases the lock asynchronously.
-    for _ in 0..200 {
-        match open_with(disk, owner(), 64).await {
+    for _ in 0..60_000 {
+        match open_with(disk, owner.clone(), 64).await {
             Err(StartError::InUse { .. }) => {
                 tokio::time::sleep(std::time::Duration::from_millis(1)).await;
             }
             other => return other,
         }
     }
-    open_with(disk, owner(), 64).await
+    open_with(disk, owner, 64).await
 }
 
 async fn open_with(
@@ -591,8 +595,7 @@ fn incomplete_or_foreign_log_fails_to_open() {
                 ..owner()
             },
         ] {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-            let result = open_with(&disk, wrong, 0).await;
+            let result = open_as(&disk, wrong).await;
             assert!(matches!(result, Err(StartError::Identity { .. })));
         }
         let logs: Vec<PathBuf> = disk
@@ -623,7 +626,7 @@ fn incomplete_or_foreign_log_fails_to_open() {
             must_exist: true,
             ..owner()
         };
-        let error = open_with(&disk, lost, 0).await.err().unwrap();
+        let error = open_as(&disk, lost).await.err().unwrap();
         assert!(error.to_string().contains("must not vote again"), "{error}");
     });
 }
