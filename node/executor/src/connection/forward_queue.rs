@@ -519,6 +519,7 @@ impl ForwardQueue {
         let names = |it: &Lane| it.bytes[it.start..].windows(key.len()).any(|it| it == key);
         self.command_bytes > SEARCHED_BYTES_MAX
             || unanswered != self.order.len()
+            || self.parts.is_some()
             || key.is_empty()
             || self.lanes.iter().any(names)
     }

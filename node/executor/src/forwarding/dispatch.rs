@@ -83,7 +83,8 @@ pub(crate) fn forward(
             // In a cluster, routing rejects only commands with keys. Others, such as `WAIT`, `INFO`
             // and `SCAN`, were also meant for the primary.
             let mode = ex.core.settings.mode;
-            let covers_shard = matches!(entry.spec.at_proxy, AtProxy::AllShards(_));
+            let covers_shard =
+                mode.is_cluster() && matches!(entry.spec.at_proxy, AtProxy::AllShards(_));
             let is_unrouted =
                 (entry.spec.keys.is_empty() || covers_shard) && forwarded_client.part.is_none();
             let needs_primary = mode.is_durable_server() && !forwarded_client.is_replica_read;
@@ -440,8 +441,9 @@ fn note_forwarded_read(
         // Nothing to track.
     } else if ex.core.settings.is_proxy || is_of_shard(&ex.core, slot) && !is_witness(&ex.core) {
         let flags = ex.scripts.flags_of(&ex.core, entry, argv);
-        // A proxy learns of its clients' own changes from the primary.
-        if !ex.core.settings.is_proxy && may_write(entry, flags) {
+        // A current primary reports the own changes of a proxy's clients.
+        let is_reported = ex.forwarding.proxy().is_some_and(|it| !it.has_old_nodes());
+        if !is_reported && may_write(entry, flags) {
             // This node applies the write only some time after the reply. Until then, the
             // client would read the old value from its cache.
             let _ = entry.spec.each_key(argv, &mut |i, _| {

@@ -136,6 +136,10 @@ fn end_sessions(ex: &mut Executor, to: Option<NodeId>, silent_since_ms: Option<u
     if ex.forwarding.has_sessions(to) {
         // Clients with `CLIENT DURABILITY async` may have cached writes that are never committed.
         ex.caching.invalidate_tracked(SlotSet::full());
+        if ex.core.settings.is_proxy {
+            // The reports of the clients' own changes were on this link.
+            ex.caching.invalidate_unseen(&mut ex.core);
+        }
     }
     (ex.forwarding).end_sessions(&mut ex.core, to, silent_since_ms);
 }
