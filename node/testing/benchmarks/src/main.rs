@@ -48,6 +48,7 @@ const PARTS: &[Parts] = &[
     ("durable/forwarding", durable::rates::forwarding),
     ("durable/proxy", durable::rates::proxy),
     ("durable/links", durable::links::run),
+    ("durable/replica", durable::replica_reads::run),
     ("backup/archive", durable::archive::follow),
     ("backup/restore", durable::archive::restore),
     ("backup/changes", durable::changes::changes),

@@ -112,7 +112,7 @@ fn fail_over<S: Store>(store: &mut S) -> Duration {
 }
 
 /// Starts a durable server whose nodes reach each other only through relays.
-fn holdfast(round_trip: Duration) -> Cluster {
+pub fn holdfast(round_trip: Duration) -> Cluster {
     let mut cluster = new_cluster();
     let nodes = cluster.plan_durable_server();
     let addresses = nodes.map(|node| {

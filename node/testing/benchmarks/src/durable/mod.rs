@@ -6,6 +6,7 @@ mod etcd;
 pub mod links;
 pub mod rates;
 mod relay;
+pub mod replica_reads;
 
 use std::time::{Duration, Instant};
 
