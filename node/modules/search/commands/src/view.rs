@@ -148,7 +148,10 @@ impl Remains {
         call.now_ms = call.now_ms.max(self.now_ms);
         if call.mode == Mode::Primary {
             for key in &self.expired {
-                engine.exists(call, key);
+                // The owner of a slot that is being imported may have extended the key's TTL.
+                if engine.serves(key) {
+                    engine.exists(call, key);
+                }
             }
         }
         let open = |cursor| open_cursor(call, &mut state.cursors, cursor, &Profile::default());

@@ -284,3 +284,15 @@ fn a_damaged_definition_can_only_be_dropped() {
         FT._LIST => []"#,
     );
 }
+
+#[test]
+fn a_query_deletes_nothing_in_a_slot_that_is_being_imported() {
+    let mut node = Node::new(true, 1);
+    node.run(HASHES);
+    fill(&mut node, 1);
+    node.script("PEXPIRE d:0 10 => 1");
+    node.engine.set_hidden_slots(SlotSet::full());
+    node.now_ms += 11;
+    assert_eq!(total(&mut node), "[0]");
+    assert!(node.engine.stored(0, b"d:0").is_some());
+}
