@@ -46,6 +46,12 @@ pub struct Entry {
     pub only_key: Option<u8>,
 }
 
+impl Entry {
+    pub(crate) fn selects_db(&self) -> bool {
+        self.spec.flags.has(Flags::SELECTS_DB)
+    }
+}
+
 /// All commands, indexed by name.
 pub struct Table {
     entries: Vec<Entry>,

@@ -184,6 +184,12 @@ bit_set! {
         SLOT_MAP = "slot_map",
         /// Changes this node's slots or config epoch.
         CHANGES_SLOTS = "changes_slots",
+        /// Makes its argument the database of the connection's later commands.
+        SELECTS_DB = "selects_db",
+        /// Uses state of a key that can differ between nodes, such as its access time or a cursor.
+        NODE_SPECIFIC = "node_specific",
+        /// May return fields of a hash although its further arguments do not name them.
+        ANY_FIELD = "any_field",
     }
 }
 

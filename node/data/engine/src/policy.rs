@@ -47,7 +47,13 @@ pub enum Merge {
     /// All shards give the same reply.
     Same,
     Sum,
+    /// The smallest number.
+    Min,
     Concat,
+    /// The newest entries of all command logs.
+    CommandLog,
+    /// The newest entries of all ACL logs.
+    AclLog,
     /// The first reply that is not null.
     AnyValue,
     AnySuccess,

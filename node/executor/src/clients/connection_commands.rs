@@ -325,7 +325,7 @@ pub(crate) const COMMANDS: &[ServerCommand] = &Group::Connection.commands([
     Row::command("select", 2, select)
         .policy(Runs::Local, AtProxy::Local, Repeat::Safe)
         .in_transaction(InTransaction::Forwarded)
-        .flags("loading stale fast allow_busy")
+        .flags("loading stale fast allow_busy selects_db")
         .databases(|argv, found| databases_at(argv, &[1], found))
         .args("index:int")
         .docs("1.0.0", "O(1)")

@@ -329,7 +329,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &Group::Server.commands([
         .docs("2.6.0", "O(1)")
         .summary("Returns the server time."),
     Row::command("lastsave", 1, lastsave)
-        .policy(Runs::Local, AtProxy::AllShards(Merge::Same), Repeat::Safe)
+        .policy(Runs::Local, AtProxy::AllShards(Merge::Min), Repeat::Safe)
         .flags("loading stale fast")
         .acl("admin dangerous")
         .tips("nondeterministic_output")

@@ -336,7 +336,7 @@ impl Core {
         let Some(multi) = c.transaction.multi_mut() else {
             return;
         };
-        if entry.spec.name == "select"
+        if entry.selects_db()
             && let Some(db) = argv.get(1).and_then(|db| holdfast_resp::parse_i64(db))
         {
             // An invalid index is rejected on execution and leaves the selected database unchanged.

@@ -403,7 +403,7 @@ fn forwarding_refusal(ex: &mut Executor, id: ConnId, entry: &Entry) -> Option<Co
     // with `SELECT`, on whose outcome the permissions of the later commands depend.
     let is_select = |argv: &OwnedArgv| {
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-        table.find(&argv).is_some_and(|it| it.spec.name == "select")
+        table.find(&argv).is_some_and(|it| it.selects_db())
     };
     let denial_aborts =
         !may_split || !ex.access.users.is_plain() && multi.queue.iter().any(is_select);

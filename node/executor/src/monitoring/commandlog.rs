@@ -108,7 +108,11 @@ pub(crate) const COMMANDS: &[ServerCommand] = &Group::Server.commands([
 
 const SLOWLOG_SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
     Row::command("get", -2, slowlog_get)
-        .policy(Runs::Local, AtProxy::AllShards(Merge::Concat), Repeat::Safe)
+        .policy(
+            Runs::Local,
+            AtProxy::AllShards(Merge::CommandLog),
+            Repeat::Safe,
+        )
         .flags("admin loading stale")
         .args("[count:int]")
         .tips("request_policy:all_nodes nondeterministic_output")
@@ -131,7 +135,11 @@ const SLOWLOG_SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
 
 const COMMANDLOG_SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
     Row::command("get", 4, commandlog_get)
-        .policy(Runs::Local, AtProxy::AllShards(Merge::Concat), Repeat::Safe)
+        .policy(
+            Runs::Local,
+            AtProxy::AllShards(Merge::CommandLog),
+            Repeat::Safe,
+        )
         .flags("admin loading stale")
         .args("count:int (SLOW | LARGE-REQUEST | LARGE-REPLY)<type>")
         .tips("request_policy:all_nodes nondeterministic_output")

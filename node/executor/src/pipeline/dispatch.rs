@@ -434,7 +434,7 @@ impl Executor {
             // field that this client sees as expired could reappear after a failover to a node
             // whose clock is behind.
             if self.core.shard.gated {
-                engine.expire_fields_of(c.db, key, named_fields(name, argv), due, fx);
+                engine.expire_fields_of(c.db, key, named_fields(command.spec.flags, argv), due, fx);
             }
         }
         // Use the original command name, because other members do not know this node's
@@ -663,12 +663,11 @@ fn unknown_command(core: &mut Core, access: &Access, id: ConnId, argv: &[&[u8]])
     );
 }
 
-/// Returns the fields that the hash command `name` may show, or `None` if it may show any.
+/// Returns the fields that a hash command may show, or `None` if it may show any.
 ///
 /// All arguments after the key count as fields, although some are values. If a value happens to
 /// equal the name of an expired field, that field is deleted too, which is harmless.
-fn named_fields<'a>(name: &str, argv: &'a [&'a [u8]]) -> Option<&'a [&'a [u8]]> {
-    let shows_any = matches!(name, "hrandfield" | "hscan");
+fn named_fields<'a>(flags: Flags, argv: &'a [&'a [u8]]) -> Option<&'a [&'a [u8]]> {
     argv.get(2..)
-        .filter(|words| !words.is_empty() && !shows_any)
+        .filter(|words| !words.is_empty() && !flags.has(Flags::ANY_FIELD))
 }

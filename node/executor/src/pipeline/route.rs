@@ -527,7 +527,7 @@ impl Executor {
         for owned in c.transaction.multi().into_iter().flat_map(|m| &m.queue) {
             let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
             if let Some(e) = self.core.table.find(&queued) {
-                if e.spec.name == "select"
+                if e.selects_db()
                     && let Some(selected) = queued.get(1).and_then(|n| holdfast_resp::parse_i64(n))
                     && let Some(selected) = u16::try_from(selected).ok()
                     && selected < self.core.settings.databases
@@ -732,15 +732,11 @@ impl NamedKeys {
         let _ = entry.spec.each_key(argv, &mut |i, _| {
             self.keys.extend(argv.get(i).map(|k| (db, k.to_vec())))
         });
-        let is_other = |words: &[&[u8]]| {
-            words[0].eq_ignore_ascii_case(b"db")
-                && holdfast_resp::parse_i64(words[1]) != Some(i64::from(db))
-        };
-        self.leaves_db |= match entry.spec.name {
-            "move" => true,
-            "copy" => argv.get(3..).unwrap_or_default().windows(2).any(is_other),
-            _ => false,
-        };
+        if let Some(find) = entry.spec.databases.filter(|_| entry.spec.has_keys()) {
+            find(argv, &mut |_, named| {
+                self.leaves_db |= named != i64::from(db)
+            });
+        }
     }
 }
 

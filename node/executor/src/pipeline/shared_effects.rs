@@ -72,7 +72,7 @@ fn shareable_arguments(
     let is_cluster = core.settings.mode.is_cluster();
     let is_local = |entry: &Entry| match entry.run {
         Run::Data(_) => !is_cluster || !matches!(entry.spec.group, Group::Module | Group::Server),
-        Run::Server(_) => entry.spec.name == "select",
+        Run::Server(_) => entry.selects_db(),
     };
     if entry.special != Special::Exec {
         let large = argv

@@ -358,7 +358,7 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
     Row::command("log", -2, log)
         .policy(
             Runs::Local,
-            AtProxy::AllShards(Merge::Concat),
+            AtProxy::AllShards(Merge::AclLog),
             Repeat::Depends(repeat_log),
         )
         .flags("admin noscript loading stale")

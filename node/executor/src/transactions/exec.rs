@@ -166,7 +166,7 @@ fn execute_queued(ex: &mut Executor, id: ConnId, argv: &OwnedArgv) {
                 ex.core.reply_error(id, &refusal.for_exec());
                 // A forwarded client's own node has allowed the command, and would now assume
                 // the wrong database.
-                if entry.spec.name == "select"
+                if entry.selects_db()
                     && let Some(c) = ex.core.conns.get_mut(id)
                     && c.is_forwarded_client()
                 {

@@ -176,8 +176,11 @@ impl<'w> Replay<'w> {
         if injected("replay_misplaces_effect") {
             hashes.fill(hash_of(effect.bytes));
         }
-        let copies_to_db = spec.name == "copy" && effect.argv.len() > 4;
-        if copies_to_db || matches!(spec.name, "flushall" | "swapdb" | "move") {
+        let mut spans_databases = spec.flags.has(holdfast_engine::Flags::ALL_DBS);
+        if let Some(find) = spec.databases {
+            find(effect.argv, &mut |_, _| spans_databases = true);
+        }
+        if spans_databases {
             self.steps.stop_deferring()?;
         }
         let mut step = Step {

@@ -515,7 +515,7 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
         .summary("Counts how many of the given keys exist."),
     Row::read("touch", -2, touch)
         .at_proxy(AtProxy::Split(Combine::Sum))
-        .flags("fast")
+        .flags("fast node_specific")
         .keys(&[keys_from(1, "RO")])
         .args("key:key...")
         .tips("request_policy:multi_shard response_policy:agg_sum")

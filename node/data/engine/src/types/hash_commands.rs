@@ -81,12 +81,14 @@ pub const COMMANDS: &[Command] = &Group::Hash.commands([
         .docs("2.0.0", "O(N)")
         .summary("Sets several fields of a hash."),
     Row::read("hrandfield", -2, hrandfield)
+        .flags("any_field")
         .keys(&[key_at(1, "RO access")])
         .args("key:key [{count:int [WITHVALUES]}<options>]")
         .tips("nondeterministic_output")
         .docs("6.2.0", "O(N)")
         .summary("Returns random fields of a hash."),
     Row::read("hscan", -3, hscan)
+        .flags("node_specific any_field")
         .keys(&[key_at(1, "RO access")])
         .args("key:key cursor:int [MATCH=pattern:pattern] [COUNT=count:int] [NOVALUES]")
         .tips("nondeterministic_output")

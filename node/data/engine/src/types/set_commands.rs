@@ -97,6 +97,7 @@ pub const COMMANDS: &[Command] = &Group::Set.commands([
         .docs("1.0.0", "O(N)")
         .summary("Removes members from a set."),
     Row::read("sscan", -3, sscan)
+        .flags("node_specific")
         .keys(&[key_at(1, "RO access")])
         .args("key:key cursor:int [MATCH=pattern:pattern] [COUNT=count:int]")
         .tips("nondeterministic_output")

@@ -100,6 +100,7 @@ pub const COMMANDS: &[Command] = &Group::SortedSet.commands([
         .docs("2.0.0", "O(log(N))")
         .summary("Returns the rank of a member, by descending score."),
     Row::read("zscan", -3, zscan)
+        .flags("node_specific")
         .keys(&[key_at(1, "RO access")])
         .args("key:key cursor:int [MATCH=pattern:pattern] [COUNT=count:int] [NOSCORES]")
         .tips("nondeterministic_output")

@@ -89,7 +89,8 @@ pub(crate) fn merge_replies(
     match merge {
         Merge::Same | Merge::AnySuccess => out.extend_from_slice(&replies[0]),
         Merge::Sum => write::int(out, parsed.map(|it| number(&it)).sum()),
-        Merge::Concat => concatenate(replies, out),
+        Merge::Min => write::int(out, parsed.map(|it| number(&it)).min().unwrap_or(0)),
+        Merge::Concat | Merge::CommandLog | Merge::AclLog => concatenate(replies, out),
         Merge::AnyValue => {
             let at = parsed.position(|it| it != Reply::Null);
             out.extend_from_slice(&replies[at.unwrap_or(0)]);
@@ -278,6 +279,7 @@ mod tests {
     #[test]
     fn replies_are_combined() {
         check(Merge::Sum, &[":1", ":2"], ":3");
+        check(Merge::Min, &[":10", ":9"], ":9");
         check(Merge::Same, &["+OK", "-OOM"], "-OOM");
         check(Merge::Concat, &["*1 :1", "*0", "*1 *1 :2"], "*2 :1 *1 :2");
         check(Merge::Concat, &["%1 +a :1", "%1 +b :2"], "%2 +a :1 +b :2");

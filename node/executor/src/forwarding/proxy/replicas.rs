@@ -89,16 +89,16 @@ impl Replicas {
 
 /// Returns whether a replica's reply to this command is the same as the primary's.
 fn suits_replica(c: &Connection, entry: &Entry) -> bool {
-    const SPECIAL: Flags = Flags::BLOCKING.and(Flags::MAY_REPLICATE);
+    const SPECIAL: Flags = Flags::BLOCKING
+        .and(Flags::MAY_REPLICATE)
+        .and(Flags::NODE_SPECIFIC);
     let spec = entry.spec;
-    // `TOUCH` and subcommands such as `OBJECT IDLETIME` concern one node's copy of a key, and so
-    // may a cursor.
+    // Subcommands such as `OBJECT IDLETIME` concern one node's copy of a key.
     let is_read = matches!((&entry.run, spec.repeat), (Run::Data(_), Repeat::Safe))
         && spec.flags.has(Flags::READONLY)
         && !spec.flags.has_any(SPECIAL)
         && spec.has_keys()
-        && entry.parent.is_none()
-        && !matches!(spec.name, "touch" | "hscan" | "sscan" | "zscan");
+        && entry.parent.is_none();
     // These clients rely on writes that the primary may not have committed yet.
     let is_ahead = c.tracking.is_some()
         || c.options.durability() == DurabilityChoice::Async

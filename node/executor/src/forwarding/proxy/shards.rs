@@ -87,18 +87,14 @@ pub(super) fn forward_to_shards(
     let tracking = ex.caching.figures();
     let merge = move |replies: &[Vec<u8>], proto, out: &mut Vec<u8>| {
         let start = out.len();
-        // All data is saved up to the earliest time. An error sorts before any number.
-        if let ("lastsave", Some(earliest)) = (&entry.full_name[..], replies.iter().min()) {
-            return out.extend_from_slice(earliest);
-        }
         merge_replies(merge, range, replies, proto, out);
         set_flags(&mut out[start..], &cached);
-        let refined = match &entry.full_name[..] {
-            "info" => add_tracking(&out[start..], tracking, proto),
-            "slowlog|get" | "commandlog|get" => {
+        let refined = match merge {
+            Merge::Info => add_tracking(&out[start..], tracking, proto),
+            Merge::CommandLog => {
                 newest_entries(&out[start..], count, |it| it.split(|c| *c == b'\n').nth(2))
             }
-            "acl|log" => {
+            Merge::AclLog => {
                 newest_entries(&out[start..], count, |it| it.rsplit(|c| *c == b'\n').nth(1))
             }
             _ => None,

@@ -634,7 +634,7 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
             }
             ex.upstream.forget_flushed(command);
         }
-        Run::Server(_) if is(name, "select") => {
+        Run::Server(_) if entry.selects_db() => {
             let db = argv.get(1).and_then(|db| parse_i64(db));
             match db.and_then(|db| u16::try_from(db).ok()) {
                 Some(db) => {

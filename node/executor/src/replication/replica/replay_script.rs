@@ -331,7 +331,7 @@ impl Server for Replay<'_> {
                     *reply = sorted;
                 }
             }
-            Run::Server(_) if entry.full_name == "select" => {
+            Run::Server(_) if entry.selects_db() => {
                 let db = argv.get(1).and_then(|db| parse_i64(db));
                 match db.and_then(|db| u16::try_from(db).ok()) {
                     Some(db) => {
