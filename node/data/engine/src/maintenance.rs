@@ -45,6 +45,16 @@ impl Engine {
         self.dbs.iter().filter_map(|db| db.next_expiry()).min()
     }
 
+    /// Moves [`next_expiry_ms`](Self::next_expiry_ms) past keys that are gone or have a later
+    /// expiry, in up to `budget` steps. On a primary, active expiry does this.
+    pub fn raise_next_expiry(&mut self, now_ms: u64, mut budget: usize) {
+        for db in 0..self.dbs.len() {
+            while budget > 0 && self.dbs[db].raise_due(now_ms) {
+                budget -= 1;
+            }
+        }
+    }
+
     /// Returns a lower bound on when [`active_expire_step`](Self::active_expire_step) next has
     /// fields to delete, in Unix milliseconds. The result is a multiple of 64 ms.
     pub fn next_field_expiry_ms(&self) -> Option<u64> {

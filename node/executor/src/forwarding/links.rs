@@ -335,6 +335,12 @@ impl Forwarding {
         self.sessions.range(sessions_of(to)).next().is_some()
     }
 
+    /// Like [`Self::has_sessions`], without those that only read at a replica.
+    pub(super) fn has_primary_sessions(&self, core: &Core, to: Option<NodeId>) -> bool {
+        let mut lanes = self.sessions.range(sessions_of(to));
+        lanes.any(|(_, at)| at.get(core).is_none_or(|it| !it.replica.is_at_replica()))
+    }
+
     /// Whether a link is open.
     pub(crate) fn has_port(&self, link: LinkId) -> bool {
         self.ports.contains_key(&link)

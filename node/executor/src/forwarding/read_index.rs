@@ -23,7 +23,9 @@ const REQUESTS_MAX: usize = 1024;
 /// Maximum number of turns with uncommitted writes whose times are tracked individually.
 const TURNS_MAX: usize = 64;
 /// How late a key may expire at a replica. Beyond this, the answer waits for a commit.
-const EXPIRY_LAG_MS: u64 = 50;
+pub(super) const EXPIRY_LAG_MS: u64 = 50;
+/// Limits the work per request to find out whether the replica has an expired key.
+const EXPIRY_STEPS_MAX: usize = 16;
 
 /// The state that a replica must reach before it executes the reads of a request.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +36,9 @@ pub(super) struct ReadIndex {
 }
 
 impl ReadIndex {
-    pub fn put_request(out: &mut Vec<u8>, number: u64, shard: ShardId, core: &Core) {
+    pub fn put_request(out: &mut Vec<u8>, number: u64, shard: ShardId, core: &mut Core) {
+        core.engine
+            .raise_next_expiry(core.now.unix_ms(), EXPIRY_STEPS_MAX);
         frames::put(out, Kind::ReadIndex, Session(number), |out| {
             out.extend_from_slice(&shard.0);
             out.put_u64_le(core.engine.next_expiry_ms().unwrap_or(u64::MAX));

@@ -133,7 +133,7 @@ fn close_link(ex: &mut Executor, to: Option<NodeId>) {
 }
 
 fn end_sessions(ex: &mut Executor, to: Option<NodeId>, silent_since_ms: Option<u64>) {
-    if ex.forwarding.has_sessions(to) {
+    if ex.forwarding.has_primary_sessions(&ex.core, to) {
         // Clients with `CLIENT DURABILITY async` may have cached writes that are never committed.
         ex.caching.invalidate_tracked(SlotSet::full());
         if ex.core.settings.is_proxy {

@@ -11,7 +11,7 @@ use super::dispatch::end_forwarded_client;
 use super::frames::Invalid;
 use super::links::{Forwarding, dial, redial_at_ms};
 use super::messages::FIRST_READ_LINK;
-use super::read_index::ReadIndex;
+use super::read_index::{EXPIRY_LAG_MS, ReadIndex};
 use crate::connection::argv::keep_argv;
 use crate::connection::forwarded_client::{EndReason, LinkId, Session};
 use crate::connection::{ConnId, Connection, DurabilityChoice, ReadWait, State};
@@ -79,6 +79,8 @@ pub(crate) struct ReplicaReads {
     waiters: VecDeque<Waiter>,
     /// The [time](ReadIndex::time_ms) of the latest completed round.
     time_ms: u64,
+    /// When `time_ms` becomes too old for a read that an earlier command has delayed.
+    lapses_ms: u64,
     is_stalled: bool,
     polled_ms: u64,
     /// When this node last resumed after a pause, which does not count as waiting.
@@ -148,6 +150,7 @@ impl ReplicaReads {
         let last = (self.rounds.iter()).rposition(|it| it.answer.is_some_and(is_applied))?;
         let round = self.rounds.drain(..=last).next_back()?;
         self.time_ms = round.answer?.time_ms;
+        self.lapses_ms = core.now.mono_ms() + EXPIRY_LAG_MS;
         self.is_stalled &= core.now.mono_us >= round.sent_us + 1000 * wait_ms(core);
         Some(round.number)
     }
@@ -197,7 +200,8 @@ fn is_replica_read(c: &Connection, entry: &Entry, argv: &[&[u8]]) -> bool {
         let _ = spec.each_key(argv, &mut |_, _| names_key = true);
     }
     // Commands such as `SCRIPT KILL` must run while a script keeps the log from being applied.
-    reads && !names_key && !spec.flags.has_any(Flags::WRITE.and(Flags::ALLOW_BUSY))
+    let is_urgent = spec.flags.has(Flags::ALLOW_BUSY) && !spec.has_keys();
+    reads && !names_key && !is_urgent && !spec.flags.has(Flags::WRITE)
 }
 
 /// Like [`is_replica_read`], for a command that is about to execute or for its transaction.
@@ -238,7 +242,8 @@ pub(crate) fn await_round(
     let c = &core.conns[id];
     let received = c.activity.bytes_in();
     let is_reused = injected("confirmation_reused") && c.read_wait.received > 0;
-    if c.read_wait == (ReadWait { round: 0, received }) || is_reused {
+    let is_confirmed = c.read_wait == (ReadWait { round: 0, received });
+    if is_confirmed && core.now.mono_ms() < reads.lapses_ms || is_reused {
         core.current.read_time_ms = Some(reads.time_ms);
         return Continue(false);
     }

@@ -385,7 +385,7 @@ impl Forwarding {
         let now_ms = core.now.mono_ms();
         if let Some(lane) = at.get_mut(core).filter(|it| it.is_unsent())
             && let ReplicaUse::At(node) = lane.replica
-            && !self.reaches(Some(node))
+            && (!self.reaches(Some(node)) || lane.avoids(Some(node), now_ms))
         {
             lane.replica.give_up();
         }

@@ -610,7 +610,8 @@ fn is_handing_over(core: &Core, migrate: &ExecMigrations) -> bool {
 /// The rest of the shard may have accepted newer writes, and clients could not tell that this
 /// node's data is stale.
 fn refuses_old_reads(core: &Core, has_slot: bool) -> Option<Elsewhere<'static>> {
-    if !core.shard.leadership.is_unled() {
+    // A new leader can confirm a read before the periodic check has noticed that leader.
+    if !core.shard.leadership.is_unled() || core.current.read_time_ms.is_some() {
         return None;
     }
     if !core.settings.serves_stale_data {

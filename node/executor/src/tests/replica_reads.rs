@@ -227,3 +227,22 @@ fn keys_expire_by_the_time_of_the_primary() {
     assert_eq!(shard.ask(""), ":-1\n");
     assert_eq!(shard.wait(800) + &shard.ask("EXISTS other\n"), ":0\n");
 }
+
+#[test]
+fn a_past_expiry_does_not_make_reads_wait_for_commits() {
+    let mut shard = Shard::new(&[]);
+    shard.write("SET k v PX 10\n");
+    shard.write("SET k v EX 100\n");
+    shard.apply(REPLICA);
+    assert_eq!(shard.server.ask(shard.writer, "SET other v\n"), "");
+    assert_eq!(shard.wait(200) + &shard.ask("EXISTS k\n"), ":1\n");
+}
+
+#[test]
+fn a_read_after_a_blocking_command_has_the_current_time() {
+    let mut shard = Shard::new(&[]);
+    shard.write("SET k v EX 60\n");
+    shard.apply(REPLICA);
+    assert_eq!(shard.ask("XREAD BLOCK 5000 STREAMS s 0\nTTL k\n"), "");
+    assert_eq!(shard.wait(5200), "*-1\n:55\n");
+}

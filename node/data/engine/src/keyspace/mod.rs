@@ -122,6 +122,22 @@ impl Db {
         None
     }
 
+    /// Raises one bound on expiry times that has passed. Returns false if there is none, or if an
+    /// expired key justifies it.
+    pub fn raise_due(&mut self, now_ms: u64) -> bool {
+        let Some(slot) = self.due_slot(0, now_ms) else {
+            return false;
+        };
+        let due_group = |db: &Db| db.table(slot)?.due_group(now_ms);
+        let Some(group) = due_group(self) else {
+            let due = self.table(slot).map_or(due::NEVER, Table::due);
+            self.due.set(slot, due);
+            return true;
+        };
+        self.settle_group(slot, group);
+        due_group(self) != Some(group)
+    }
+
     /// Recomputes the earliest expiry of a group from its keys.
     pub fn settle_group(&mut self, slot: usize, group: usize) {
         if let Some(table) = self.tables.get_mut(slot).and_then(|t| t.as_deref_mut()) {

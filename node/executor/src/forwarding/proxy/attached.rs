@@ -274,7 +274,7 @@ impl Forwarding {
         self.detach_lost_proxies();
         let proxies = &mut self.peers.proxies;
         let is_new_lead = proxies.update_lead(core, serves);
-        let serves_reads = self.replica_reads.serves(core);
+        let serves_reads = self.replica_reads.serves(core) && !is_stalled;
         let has_changed = proxies.update_settings(core, access)
             | (std::mem::replace(&mut proxies.serves_reads, serves_reads) != serves_reads)
             | is_new_lead;
