@@ -23,6 +23,9 @@ pub struct NodeReport {
     /// Changes whenever the process restarts.
     pub run_id: String,
     pub version: String,
+    /// The abbreviated commit of the build, or empty if that is unknown. `None` if the node's
+    /// release has it only in `INFO`.
+    pub commit: Option<String>,
     /// Whether the node uses formats that prevent a rollback to the previous release. `None` if its
     /// release has no rollback period.
     pub is_finalized: Option<bool>,

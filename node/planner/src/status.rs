@@ -166,6 +166,8 @@ pub struct NodeStatus {
     pub disk_percent: Option<u64>,
     /// Empty if it does not answer.
     pub version: String,
+    /// Empty if it is unknown.
+    pub commit: String,
     /// `None` if it does not answer.
     pub usage: Option<Usage>,
 }

@@ -48,6 +48,7 @@ impl Executor {
             me,
             run_id: self.core.run_id.to_string(),
             version: crate::VERSION.to_owned(),
+            commit: Some(self.core.host.commit().unwrap_or_default().0.to_owned()),
             is_finalized: Some(self.core.finalized.get()),
             is_derived: false,
             is_cluster: mode.is_cluster(),

@@ -65,6 +65,7 @@ fn describe_one(view: &View<'_>, node: &Node) -> NodeStatus {
             percent(used, it.disk_bytes)
         }),
         version: report.map(|it| it.version.clone()).unwrap_or_default(),
+        commit: report.and_then(|it| it.commit.clone()).unwrap_or_default(),
         usage: usage.cloned(),
     }
 }

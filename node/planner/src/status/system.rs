@@ -359,7 +359,11 @@ fn notes(view: &View<'_>) -> Vec<Problem> {
     let staying = cluster
         .reports()
         .filter(|it| it.me.is_durable == has_durable);
-    let versions = staying.map(|it| (&it.version, it.is_derived));
+    // Git abbreviates a commit to at least seven digits.
+    let versions = staying.map(|it| {
+        let commit = it.commit.as_ref().and_then(|it| it.get(..7));
+        (&it.version, commit, it.is_derived)
+    });
     if versions.collect::<BTreeSet<_>>().len() > 1 {
         notes.push(Note.problem(
             "mixed_versions",

@@ -251,6 +251,8 @@ fn placement_and_resources() {
         Healthy,
         "mixed_versions",
     );
+    let other_build = cluster().with("a1", |it| it.commit = Some("dcdc155c".into()));
+    check(other_build, Healthy, "mixed_versions");
 }
 
 #[test]

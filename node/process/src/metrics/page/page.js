@@ -172,7 +172,7 @@ function nodeRow(node) {
     cell("lag", node.role !== "primary" && node.lag !== null && count(node.lag)),
     cell("memory", node.usage && [meter(node.memory_percent), bytes(node.usage.memory_bytes)]),
     cell("disk", node.disk_percent !== null && [meter(node.disk_percent), `${node.disk_percent}%`]),
-    el("td.muted", node.version));
+    el("td.muted", `${node.version} ${node.commit}`.trim()));
 }
 
 function group(heading, nodes) {

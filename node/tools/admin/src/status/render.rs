@@ -175,7 +175,7 @@ fn node_cells(node: &NodeStatus) -> [Cell; 9] {
         cell(node.lag.map(abbreviate)),
         cell(node.memory_percent.map(|it| format!("{it}%"))),
         cell(node.disk_percent.map(|it| format!("{it}%"))),
-        cell(Some(&node.version)),
+        cell(Some(format!("{} {}", node.version, node.commit).trim_end())),
     ]
 }
 
@@ -251,7 +251,7 @@ mod tests {
 
     fn standalone(zone: &str) -> Status {
         let json = br#"{"me": {"id": "n", "shard": "s", "is_primary": true}, "version": "1",
-                        "condition": "ready", "usage": {"keys": 1234567}}"#;
+                        "commit": "abc1234", "condition": "ready", "usage": {"keys": 1234567}}"#;
         let mut report = NodeReport::decode(json).expect("a report");
         report.me.zone = zone.into();
         let mut round = Observation::new(vec!["n:1".into()], false);
@@ -273,7 +273,7 @@ mod tests {
                 "HEALTHY   the server is serving",
                 "",
                 "SHARD  KEYS  NODE  ROLE     ZONE  STATE  VERSION",
-                "s      1.2M  n:1   primary  a[2J  up     1",
+                "s      1.2M  n:1   primary  a[2J  up     1 abc1234",
             ]
         );
     }

@@ -63,6 +63,21 @@ impl Link {
     }
 
     fn report(&mut self, needs_permission: bool) -> Result<NodeReport, ClientError> {
+        let mut report = self.fetch_report(needs_permission)?;
+        if report.commit.is_none() {
+            let info = match self.connection.text(&["INFO", "server"]) {
+                Err(ClientError::Refused(_)) => String::new(),
+                reply => reply?,
+            };
+            let commit = info
+                .lines()
+                .find_map(|it| it.strip_prefix("redis_git_sha1:"));
+            report.commit = commit.filter(|it| *it != "00000000").map(Into::into);
+        }
+        Ok(report)
+    }
+
+    fn fetch_report(&mut self, needs_permission: bool) -> Result<NodeReport, ClientError> {
         if !self.is_derived {
             match self.connection.text(&["HOLDFAST", "REPORT"]) {
                 Err(ClientError::Refused(text))
