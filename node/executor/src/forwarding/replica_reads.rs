@@ -37,9 +37,11 @@ const POLL_MS: u64 = 25;
 const SILENCE_US: u64 = 1_000_000;
 /// Maximum number of rounds in progress.
 const ROUNDS_MAX: usize = 16;
-/// If the primary is nearer than this round-trip time, a round starts only when the previous request
-/// has been answered. That adds little latency, and lets more reads share a round.
+/// If the primary is nearer than this round-trip time, a round starts only when the previous one has
+/// completed. That adds little latency, and lets more reads share a round.
 const NEAR_US: u64 = 200;
+/// How long a round is postponed while every turn brings further reads.
+const BATCH_US_MAX: u64 = 300;
 
 fn wait_ms(core: &Core) -> u64 {
     match core.settings.serves_stale_data {
@@ -77,6 +79,10 @@ pub(crate) struct ReplicaReads {
     begun: u64,
     rounds: VecDeque<Round>,
     waiters: VecDeque<Waiter>,
+    /// Whether a read has started to wait in this turn.
+    has_new_waiter: bool,
+    /// Since when the next round has been postponed.
+    postponed_us: Option<u64>,
     /// The [time](ReadIndex::time_ms) of the latest completed round.
     time_ms: u64,
     /// When `time_ms` becomes too old for a read that an earlier command has delayed.
@@ -118,7 +124,8 @@ impl ReplicaReads {
     }
 
     pub(super) fn deadline_ms(&self) -> Option<u64> {
-        (!self.waiters.is_empty()).then_some(self.polled_ms + POLL_MS)
+        let delay_ms = self.postponed_us.map_or(POLL_MS, |_| 0);
+        (!self.waiters.is_empty()).then_some(self.polled_ms + delay_ms)
     }
 
     pub(super) fn on_answer(
@@ -176,6 +183,15 @@ impl ReplicaReads {
         }
     }
 
+    /// Returns whether to start a round in this turn. An idle node never postpones it.
+    fn starts_round(&mut self, now_us: u64) -> bool {
+        let is_busy = std::mem::take(&mut self.has_new_waiter) && self.waiters.len() > 1;
+        let (is_wanted, since_us) = (self.wants_round(), self.postponed_us.unwrap_or(now_us));
+        let postpones = is_wanted && is_busy && now_us < since_us + BATCH_US_MAX;
+        self.postponed_us = postpones.then_some(since_us);
+        is_wanted && !postpones
+    }
+
     fn wants_round(&self) -> bool {
         let latest = self.rounds.back();
         let is_wanted = match self.waiters.back() {
@@ -183,9 +199,7 @@ impl ReplicaReads {
             None => self.is_stalled && latest.is_none(),
         };
         let may_overlap = self.round_trip_us.is_some_and(|it| it >= NEAR_US);
-        is_wanted
-            && self.rounds.len() < ROUNDS_MAX
-            && latest.is_none_or(|it| it.answer.is_some() || may_overlap)
+        is_wanted && self.rounds.len() < ROUNDS_MAX && (latest.is_none() || may_overlap)
     }
 }
 
@@ -254,6 +268,7 @@ pub(crate) fn await_round(
     let state = State::Parked(keep_argv(&core.engine, argv));
     let c = &mut core.conns[id];
     (c.state, c.read_wait) = (state, ReadWait { round, received });
+    reads.has_new_waiter = true;
     reads.waiters.push_back(Waiter {
         id,
         round,
@@ -345,7 +360,7 @@ impl Forwarding {
             self.close_read_link(redial_at_ms(false, now_ms));
         }
         let reads = &mut self.replica_reads;
-        let Some((shard, Some(leader))) = reads.source.filter(|_| reads.wants_round()) else {
+        let (true, Some((shard, Some(leader)))) = (reads.starts_round(now_us), reads.source) else {
             return;
         };
         if reads.link.is_none() && now_ms >= reads.redial_at_ms {
