@@ -58,7 +58,8 @@ pub fn count(bytes: &[u8]) -> u64 {
 fn harley_seal(bytes: &[u8]) -> u64 {
     let (groups, rest) = bytes.as_chunks::<256>();
     let (mut one, mut two, mut four) = ([0; 4], [0; 4], [0; 4]);
-    let mut eights = 0;
+    // One sum per lane, because adding across lanes is slow.
+    let mut eights: Block = [0; 4];
     for group in groups {
         prefetch_after(group);
         let b = group.as_chunks::<32>().0;
@@ -68,8 +69,12 @@ fn harley_seal(bytes: &[u8]) -> u64 {
         let two_a = carry_save(&mut one, words(&b[4]), words(&b[5]));
         let two_b = carry_save(&mut one, words(&b[6]), words(&b[7]));
         let four_b = carry_save(&mut two, two_a, two_b);
-        eights += ones(carry_save(&mut four, four_a, four_b));
+        let eight = carry_save(&mut four, four_a, four_b);
+        for (sum, word) in eights.iter_mut().zip(&eight) {
+            *sum += u64::from(word.count_ones());
+        }
     }
+    let eights: u64 = eights.iter().sum();
     let (tail, last) = rest.as_chunks::<8>();
     let tail: u64 = tail
         .iter()

@@ -408,19 +408,22 @@ struct Old {
     /// Whether any field of the hash has an expiry. If so, the result is replicated instead of the
     /// increment.
     expires: bool,
+    /// The position of the value, if the hash is a plain listpack.
+    position: Option<usize>,
 }
 
 /// Returns the value to increment, which is 0 for a missing field, and the field's state.
 fn read_old<'e>(engine: &'e mut Engine, call: &mut Call<'_>) -> Result<(Elem<'e>, Old), CmdError> {
     let hash = engine.look::<HashValue>(call, call.arg(1))?;
-    let found = hash.and_then(|hash| hash.find(call.arg(2), fields_now(call)));
-    let (value, expire_at_ms) = found.unwrap_or((Elem::Int(0), NO_EXPIRY));
+    let found = hash.and_then(|hash| hash.locate(call.arg(2), fields_now(call)));
+    let (value, expire_at_ms, position) = found.unwrap_or((Elem::Int(0), NO_EXPIRY, None));
     let expires = hash.is_some_and(HashValue::has_expiring);
     Ok((
         value,
         Old {
             expire_at_ms,
             expires,
+            position,
         },
     ))
 }
@@ -442,7 +445,10 @@ fn write_new(
         at => FieldTtl::At(at),
     };
     let hash = engine.write_or_create(call, key, HashValue::new)?;
-    let set = hash.put(field, new, ttl, now, &limits);
+    let set = match old.position {
+        Some(at) if hash.replace_at(at, field, new, &limits) => FieldSet::Replaced,
+        _ => hash.put(field, new, ttl, now, &limits),
+    };
     let wanted = hash.needs_expiry_index_update();
     update_expiry_index_if(engine, call, key, wanted);
     call.modified(key, 1);

@@ -84,6 +84,13 @@ fn value_at(lp: &Listpack, at: usize) -> (Elem<'_>, u64) {
     }
 }
 
+/// Returns `true` if a field and its value are short enough for a plain listpack.
+#[inline]
+fn fits(lp: &Listpack, field: &[u8], value: &[u8], limits: &TypeLimits) -> bool {
+    field.len().max(value.len()) <= limits.hash_value
+        && lp.byte_len() + field.len() + value.len() <= MAX_BYTES
+}
+
 impl FieldTtl {
     /// Returns the new expiry of a field whose old one is `old` (`None` if the field is new).
     #[inline]
@@ -161,14 +168,28 @@ impl HashValue {
     /// Returns the value and the expiry time of `field`, unless it is missing or expired.
     #[inline]
     pub(super) fn find(&self, field: &[u8], now_ms: u64) -> Option<(Elem<'_>, u64)> {
+        let (value, expire_at_ms, _) = self.locate(field, now_ms)?;
+        Some((value, expire_at_ms))
+    }
+
+    /// Like [`find`](Self::find), but also returns the value's position in a plain listpack.
+    #[inline]
+    pub(super) fn locate(
+        &self,
+        field: &[u8],
+        now_ms: u64,
+    ) -> Option<(Elem<'_>, u64, Option<usize>)> {
+        let mut position = None;
         let found = match self {
             HashValue::Pack(lp) => {
                 let (first, stride) = layout(lp);
-                value_at(lp, lp.next(lp.find(field, first, stride)?)?)
+                let at = lp.next(lp.find(field, first, stride)?)?;
+                position = (!is_marked(lp)).then_some(at);
+                value_at(lp, at)
             }
             HashValue::Table(t) => t.get(field).map(|r| (Elem::Str(r.value), r.expire_at_ms))?,
         };
-        is_live(found.1, now_ms).then_some(found)
+        is_live(found.1, now_ms).then_some((found.0, found.1, position))
     }
 
     /// Returns the value of `field`, unless it is missing or expired.
@@ -358,6 +379,24 @@ impl HashValue {
         Some(added)
     }
 
+    /// Replaces the value of `field`, which [`locate`](Self::locate) has just found at `at`. Does
+    /// nothing and returns `false` if the hash would have to change its form.
+    pub(super) fn replace_at(
+        &mut self,
+        at: usize,
+        field: &[u8],
+        value: &[u8],
+        limits: &TypeLimits,
+    ) -> bool {
+        if let HashValue::Pack(lp) = self
+            && fits(lp, field, value, limits)
+        {
+            lp.replace(at, value);
+            return true;
+        }
+        false
+    }
+
     /// Sets `field`, updating its expiry according to `ttl`.
     #[inline]
     pub fn put(
@@ -371,10 +410,7 @@ impl HashValue {
         if let HashValue::Pack(lp) = self
             && !is_marked(lp)
         {
-            let large = field.len() > limits.hash_value
-                || value.len() > limits.hash_value
-                || lp.byte_len() + field.len() + value.len() > MAX_BYTES
-                || matches!(ttl, FieldTtl::At(_));
+            let large = !fits(lp, field, value, limits) || matches!(ttl, FieldTtl::At(_));
             if !large {
                 if let Some(at) = lp.find(field, lp.first(), 2) {
                     let at = lp.next(at).expect("a value follows its field");

@@ -21,7 +21,7 @@ mod avx2;
 
 use crate::simd::vectorized;
 use smallvec::SmallVec;
-use std::hint::select_unpredictable;
+use std::hint::{black_box, select_unpredictable};
 
 /// Size of the header that precedes the registers.
 pub const HEADER_BYTES: usize = 16;
@@ -222,6 +222,8 @@ fn block_len(bytes: &[u8; BLOCK + 3]) -> Option<usize> {
         high[i] = start & mask(c) & byte & 0x3f;
         starts[i] = start & 1;
     }
+    // Otherwise the compiler widens these bytes to 64 bits before it masks and sums them.
+    let high = black_box(high);
     let sum = |bytes: [u8; BLOCK]| bytes.iter().map(|it| u32::from(*it)).sum::<u32>() as usize;
     (!is_ambiguous).then_some((sum(high) << 8) + sum(low) + sum(starts))
 }

@@ -3,6 +3,7 @@
 use crate::interpreter::weigh;
 use crate::lua::{Function, Raise, Returned, Stack, Type, function};
 use crate::shared::Shared;
+use holdfast_resp::format_i64;
 use std::ffi::c_int;
 use std::ptr::null_mut;
 
@@ -211,7 +212,7 @@ fn encode(lua: Stack) -> Returned {
     let mut encoder = Encoder {
         lua,
         config: *config(lua),
-        out: Vec::new(),
+        out: Vec::with_capacity(128),
     };
     encoder.value(0)?;
     weigh(lua, encoder.out.len());
@@ -352,8 +353,11 @@ impl Encoder {
                 Invalid::Written => {}
             }
         }
-        let text = format_g(number, self.config.precision as usize);
-        self.out.extend_from_slice(text.as_bytes());
+        let (out, precision) = (&mut self.out, self.config.precision as usize);
+        match plain_integer(number, precision) {
+            Some(integer) => out.extend_from_slice(format_i64(integer).as_bytes()),
+            None => out.extend_from_slice(format_g(number, precision).as_bytes()),
+        }
         Ok(())
     }
 
@@ -384,6 +388,14 @@ impl Encoder {
         }
         self.out.push(b'"');
     }
+}
+
+/// Returns `number` if it is an integer of at most `precision` (1 to 14) digits, other than -0.
+/// [`format_g`] gives the same text for these, but is much slower.
+fn plain_integer(number: f64, precision: usize) -> Option<i64> {
+    let integer = number as i64;
+    let is_exact = (integer as f64).to_bits() == number.to_bits();
+    (is_exact && integer.unsigned_abs() < 10_u64.pow(precision as u32)).then_some(integer)
 }
 
 /// Formats a number with `precision` significant digits, like C's `%g`.
@@ -790,6 +802,20 @@ mod tests {
             (99.99, 3, "100"),
         ] {
             assert_eq!(format_g(number, precision), text, "{number}");
+        }
+    }
+
+    #[test]
+    fn plain_integers_have_the_same_text() {
+        for precision in 1..=14 {
+            let limit = 10_i64.pow(precision as u32);
+            for integer in [0, 1, limit / 10, limit - 1, 1 - limit] {
+                assert_eq!(plain_integer(integer as f64, precision), Some(integer));
+                assert_eq!(format_g(integer as f64, precision), integer.to_string());
+            }
+            for number in [-0.0, 0.5, limit as f64, f64::NAN, f64::INFINITY] {
+                assert_eq!(plain_integer(number, precision), None);
+            }
         }
     }
 
