@@ -57,7 +57,7 @@ impl Key {
         File::open(path)
             .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
             .map_err(
-                |error| match path.to_string_lossy().starts_with("AGE-SECRET") {
+                |error| match path.to_string_lossy().contains("AGE-SECRET") {
                     true => "give the name of the key's file, not the key".into(),
                     false => format!("cannot read {}: {error}", path.display()),
                 },

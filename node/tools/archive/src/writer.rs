@@ -540,7 +540,15 @@ fn replace(
     let mut version = put(expected)?;
     if version.is_none() {
         // An earlier request of this writer may have succeeded, although its reply was lost.
-        let (found, current) = Manifest::read(store, names::MANIFEST)?;
+        let (found, current) = match Manifest::read(store, names::MANIFEST) {
+            // Other objects may be gone too, which only a new writer checks.
+            Err(error) if error.is_damage() => {
+                return Err(Error::Invalid(format!(
+                    "{error}. Start the backup again to rebuild it"
+                )));
+            }
+            read => read?,
+        };
         let is_own = found.writer == new.writer || is_outdated(&found);
         if !is_own && !injected("archive_takeover_ignored") {
             return Err(busy());

@@ -189,6 +189,23 @@ impl Settings {
             .map(|(name, _)| &name[..])
     }
 
+    /// Describes the restrictions of the default user that `changes` omit, if there are any.
+    pub fn omitted_restrictions(&self, changes: &Settings) -> Option<String> {
+        let (own, new) = (
+            self.users.get(DEFAULT_USER)?,
+            changes.users.get(DEFAULT_USER)?,
+        );
+        let rules = |user: &User| user.permissions.join(&b' ').escape_ascii().to_string();
+        (new.is_on && own.permissions != new.permissions).then(|| {
+            format!(
+                "the restrictions of the user 'default', because nodes act as that user. It has \
+                 '{}' instead of '{}'. Set a primaryuser, then restrict it with ACL SETUSER",
+                rules(new),
+                rules(own)
+            )
+        })
+    }
+
     /// Names the entries for a message, without their passwords.
     pub fn describe(&self) -> String {
         let names = self.users.keys().take(NAMED_MAX);

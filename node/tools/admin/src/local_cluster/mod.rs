@@ -182,8 +182,8 @@ impl LocalCluster {
         for port in self.plans().flat_map(ports) {
             if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
                 return Err(format!(
-                    "port {port} cannot be used ({error}); choose another --port, or stop the \
-                     process that listens on it"
+                    "port {port} cannot be used ({error}); choose another --port, from which all \
+                     ports derive, or stop the process that uses it"
                 ));
             }
         }

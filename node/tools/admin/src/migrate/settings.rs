@@ -136,6 +136,7 @@ impl Move {
             let list = transfer.applied.describe();
             self.screen.line(&format!("Copied to {}: {list}", to.place));
         }
+        warnings.extend(source.omitted_restrictions(&transfer.applied));
         for text in warnings {
             self.screen.line(&format!("Warning: cannot set {text}"));
         }

@@ -144,6 +144,7 @@ impl SettingsRestore {
                 self.transfer.applied.clone()
             }
         };
+        (self.failures).extend(self.saved.settings.omitted_restrictions(&restored));
         self.report(&restored, is_dry_run, screen);
         let mut failures = self.failures;
         if !self.is_requested {
@@ -195,6 +196,8 @@ impl SettingsRestore {
         let mut rest = saved.without(&state);
         if self.applies {
             rest = rest.without(&node.changes);
+            rest.users
+                .retain(|name, _| !restored.users.contains_key(name));
         }
         if state.users.is_empty() {
             rest.users.clear();

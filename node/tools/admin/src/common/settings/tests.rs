@@ -54,6 +54,8 @@ fn nodes_and_the_tool_keep_their_access() {
         };
         let changes = user(own).changes_for(&user(source), b"admin", overwrites, true);
         assert_eq!(changes, user(expected), "{own}, {source}");
+        let omitted = user(source).omitted_restrictions(&changes);
+        assert_eq!(omitted.is_some(), expected == "on #1 *", "{own}, {source}");
     }
     let source = settings("user default on #1 ~* &* +@all; user admin off");
     let own = settings(&format!("{OPEN}; user admin on #2"));

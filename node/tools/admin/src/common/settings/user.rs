@@ -15,7 +15,7 @@ const NODE_COMMANDS: [&[u8]; 7] = [
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    is_on: bool,
+    pub(super) is_on: bool,
     needs_no_password: bool,
     /// Each starts with `#`.
     hashes: BTreeSet<Vec<u8>>,

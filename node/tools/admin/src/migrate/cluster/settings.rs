@@ -82,6 +82,7 @@ impl Preparation {
     /// Describes the users that cannot be created, and the nodes that cannot replicate.
     pub fn apply(&mut self, options: &Options, screen: &mut Screen) -> Result<(), String> {
         let mut warnings = self.transfer.set_directives(|_, _| true);
+        warnings.extend(self.source.omitted_restrictions(&self.transfer.changes()));
         warnings
             .iter_mut()
             .for_each(|it| it.insert_str(0, "cannot set "));
