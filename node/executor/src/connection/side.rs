@@ -146,6 +146,15 @@ impl Connection {
         }
     }
 
+    /// Returns whether the client's reads must see the primary's latest state: it watches keys
+    /// there, or expects current reads after a write that may be uncommitted.
+    pub(crate) fn reads_at_primary(&self) -> bool {
+        let waits = self.options.durability() != super::DurabilityChoice::Async;
+        self.forward_queue().is_some_and(|queue| {
+            queue.watches() || waits && queue.lanes.iter().any(|it| it.async_write_at.is_some())
+        })
+    }
+
     /// Returns whether a reply has been partially relayed. No pushed message may be inserted until
     /// it is complete.
     pub(crate) fn is_within_reply(&self) -> bool {

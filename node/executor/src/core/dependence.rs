@@ -82,6 +82,18 @@ impl Core {
         self.current.note_read(needs);
     }
 
+    /// Makes the reply to `WATCH` wait for uncommitted writes to its keys. They do not abort the
+    /// transaction, so any later read must see them, even at a replica.
+    pub(crate) fn note_watched(&mut self, id: ConnId, keys: &[&[u8]]) {
+        if self.shard.gated && !self.follows_log() {
+            let db = self.conns[id].db;
+            let needs = keys.iter().map(|key| self.shard.gate.of_key(db, key)).max();
+            if let Some(needs) = needs.filter(|it| *it > self.shard.journal.durable()) {
+                self.current.note_read(needs);
+            }
+        }
+    }
+
     /// Makes the reply of a server command wait for the writes that it made through the engine.
     pub(crate) fn note_written(&mut self) {
         if self.shard.gated {

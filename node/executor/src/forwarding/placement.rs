@@ -208,7 +208,8 @@ pub(crate) fn must_go(
         let reads = matches!(entry.run, Run::Data(_)) || entry.runs_scripts;
         has_data && reads && !may_write(entry, scripts.flags_of(core, entry, argv))
     };
-    let is_reader = core.conns.get(id).is_some_and(|c| c.options.readonly());
+    let is_reader =
+        (core.conns.get(id)).is_some_and(|c| c.options.readonly() && !c.reads_at_primary());
     // `SCRIPT KILL` and similar commands refer to the locally running script, if there is one.
     let controls_script = || {
         let is_control = entry.spec.flags.has(Flags::ALLOW_BUSY);

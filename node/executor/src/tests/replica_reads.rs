@@ -246,3 +246,17 @@ fn a_read_after_a_blocking_command_has_the_current_time() {
     assert_eq!(shard.ask("XREAD BLOCK 5000 STREAMS s 0\nTTL k\n"), "");
     assert_eq!(shard.wait(5200), "*-1\n:55\n");
 }
+
+/// Otherwise a transaction could overwrite a write that its client has not seen.
+#[test]
+fn reads_after_a_watch_see_all_earlier_writes() {
+    let mut shard = Shard::new(&[]);
+    let watcher = shard.server.connect(PRIMARY);
+    assert_eq!(shard.server.ask(shard.writer, "SET k v\n"), "");
+    assert_eq!(shard.server.ask(watcher, "WATCH other\nWATCH k\n"), "+OK\n");
+    assert_eq!(shard.ask("WATCH k\nEXISTS k\n"), "");
+    shard.commit();
+    assert_eq!(shard.server.read(watcher), "+OK\n");
+    // The replica has not applied the write.
+    assert_eq!(shard.ask(""), "+OK\n:1\n");
+}

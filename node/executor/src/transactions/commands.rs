@@ -43,6 +43,7 @@ fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             ex.watchers.watch(&mut ex.core, id, key);
         }
     }
+    ex.core.note_watched(id, &argv[1..]);
     write::ok(ex.core.out(id));
     ex.on_watched(id, &argv[1..]);
 }

@@ -102,9 +102,7 @@ fn suits_replica(c: &Connection, entry: &Entry) -> bool {
     // These clients rely on writes that the primary may not have committed yet.
     let is_ahead = c.tracking.is_some()
         || c.options.durability() == DurabilityChoice::Async
-        || c.forward_queue().is_some_and(|queue| {
-            queue.watches() || queue.lanes.iter().any(|it| it.async_write_at.is_some())
-        });
+        || c.reads_at_primary();
     is_read && !is_ahead && !c.transaction.is_open() && c.subs.is_none()
 }
 
