@@ -85,11 +85,14 @@ impl ReadRequests {
         }
         if !has_paused_script {
             let (end, is_full) = (core.executed_position(), turns.len() == TURNS_MAX);
-            turns.pop_back_if(|last| last.0 == end || is_full);
+            if turns.back().is_some_and(|last| last.0 == end || is_full) {
+                turns.pop_back();
+            }
             turns.push_back((end, now_ms));
         }
         let durable = core.shard.journal.durable();
-        while let Some((_, time_ms)) = turns.pop_front_if(|first| first.0 <= durable) {
+        let settled = turns.iter().take_while(|it| it.0 <= durable).count();
+        if let Some((_, time_ms)) = turns.drain(..settled).next_back() {
             self.settled_ms = time_ms;
         }
     }

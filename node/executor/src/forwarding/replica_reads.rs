@@ -314,8 +314,10 @@ pub(crate) fn returns_to_primary(ex: &mut Executor, id: ConnId) -> bool {
 pub(crate) fn serve_replica_reads(ex: &mut Executor) {
     ex.forwarding.follow_leader(&mut ex.core);
     let completed = ex.forwarding.replica_reads.complete(&ex.core);
-    let is_confirmed = |it: &mut Waiter| Some(it.round) <= completed;
-    while let Some(waiter) = (ex.forwarding.replica_reads.waiters).pop_front_if(is_confirmed) {
+    let is_confirmed = |it: &Waiter| Some(it.round) <= completed;
+    while (ex.forwarding.replica_reads.waiters.front()).is_some_and(is_confirmed)
+        && let Some(waiter) = ex.forwarding.replica_reads.waiters.pop_front()
+    {
         ex.resume_confirmed(waiter.id, waiter.round);
     }
     let reads = &mut ex.forwarding.replica_reads;
