@@ -19,7 +19,11 @@ fn answer(stream: &mut TcpStream, id: &str) {
     let mut request = [0; REQUEST.len()];
     stream.read_exact(&mut request).expect("a request");
     assert_eq!(request, REQUEST);
-    write!(stream, "+{{\"me\":{{\"id\":\"{id}\"}}}}\r\n").expect("sent");
+    write!(
+        stream,
+        "+{{\"me\":{{\"id\":\"{id}\"}},\"commit\":\"\"}}\r\n"
+    )
+    .expect("sent");
 }
 
 #[test]
@@ -155,4 +159,19 @@ fn a_name_that_leads_to_another_node_is_rejected() {
         let result = observer.check_identity(address, &report, &seeds);
         assert_eq!(result.is_ok(), is_accepted, "{cluster_name} {hostname}");
     }
+}
+
+#[test]
+fn the_commit_of_an_earlier_release_comes_from_info() {
+    let (listener, mut observer, seeds) = listen(UNLIMITED);
+    let node = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().expect("a client");
+        let replies = b"+{\"me\":{\"id\":\"a\"}}\r\n+redis_git_sha1:dcdc155c\r\n";
+        stream.write_all(replies).expect("sent");
+        stream
+    });
+    let cluster = observer.observe(&seeds);
+    let report = cluster.report("a").expect("a report");
+    assert_eq!(report.commit.as_deref(), Some("dcdc155c"));
+    node.join().expect("one connection");
 }
