@@ -133,6 +133,9 @@ pub(crate) struct ReadWait {
     pub round: u64,
     /// The number of bytes that the client had sent.
     pub received: u64,
+    /// Whether the command's first confirmation became too old. The second does not, so that the
+    /// slow commands of other clients cannot starve it.
+    pub has_lapsed: bool,
 }
 
 /// State of a client in a blocking command.

@@ -156,7 +156,8 @@ impl Executor {
             self.on_message(message);
         }
         self.core.mark_dirty(id);
-        self.resume(id);
+        // The others go first, so that a pipeline of long scripts cannot starve them.
         self.retry_parked();
+        self.resume(id);
     }
 }

@@ -253,11 +253,13 @@ pub(crate) fn await_round(
     if ex.fan_outs.fans_out(core, id, entry, argv, true) {
         return Continue(false);
     }
-    let c = &core.conns[id];
+    let c = &mut core.conns[id];
     let received = c.activity.bytes_in();
     let is_reused = injected("confirmation_reused") && c.read_wait.received > 0;
-    let is_confirmed = c.read_wait == (ReadWait { round: 0, received });
-    if is_confirmed && core.now.mono_ms() < reads.lapses_ms || is_reused {
+    let is_confirmed = (c.read_wait.round, c.read_wait.received) == (0, received);
+    let may_lapse = !std::mem::take(&mut c.read_wait.has_lapsed);
+    let has_lapsed = is_confirmed && may_lapse && core.now.mono_ms() >= reads.lapses_ms;
+    if is_confirmed && !has_lapsed || is_reused {
         core.current.read_time_ms = Some(reads.time_ms);
         return Continue(false);
     }
@@ -267,7 +269,12 @@ pub(crate) fn await_round(
     let (round, since_ms) = (reads.begun + 1, core.now.mono_ms());
     let state = State::Parked(keep_argv(&core.engine, argv));
     let c = &mut core.conns[id];
-    (c.state, c.read_wait) = (state, ReadWait { round, received });
+    c.state = state;
+    c.read_wait = ReadWait {
+        round,
+        received,
+        has_lapsed,
+    };
     reads.has_new_waiter = true;
     reads.waiters.push_back(Waiter {
         id,

@@ -159,7 +159,7 @@ impl Executor {
         };
         let received = c.activity.bytes_in();
         let later = (received - c.read_wait.received) as usize;
-        c.read_wait = ReadWait { round: 0, received };
+        (c.read_wait.round, c.read_wait.received) = (0, received);
         self.retry(id);
         if later > 0 {
             let len = (self.core.conns.get(id)).map_or(0, |c| c.input.len_before(later));

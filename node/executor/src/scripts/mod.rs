@@ -212,6 +212,11 @@ impl Scripts {
             && (self.paused.as_deref().is_some_and(is_late) || !waits)
     }
 
+    /// Returns whether a suspended script has written.
+    pub fn has_unlogged_writes(&self) -> bool {
+        (self.paused.as_ref()).is_some_and(|it| !it.fx.bytes().is_empty())
+    }
+
     /// Returns the time slice length in nanoseconds.
     pub fn slice_ns(&self) -> u64 {
         self.slice_ns.unwrap_or(SLICE_NS)

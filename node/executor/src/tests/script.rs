@@ -611,3 +611,36 @@ fn nothing_is_evicted_while_a_script_is_suspended() {
     assert!(t.ex.scripts.is_paused());
     assert_eq!(t.ex.core.engine.dbsize(0), left);
 }
+
+#[test]
+fn a_pipeline_of_long_scripts_lets_other_clients_run() {
+    let (mut t, _) = stepwise();
+    let (a, b) = (t.connect(), t.connect());
+    t.send(
+        a,
+        &format!("EVAL \"redis.call('incr', 'k') {LONG}\" 0\n").repeat(3),
+    );
+    t.send(b, "GET k\n");
+    t.finish_scripts();
+    assert_eq!(t.read(b), "$1\n1\n");
+}
+
+/// A read at a replica would not show the script's write before its commit.
+#[test]
+fn a_watch_waits_for_a_scripts_writes_or_is_broken() {
+    for (threshold, early, late) in [(5000, "", "+OK\n+OK\n*0\n"), (0, "+OK\n", "+OK\n*-1\n")] {
+        let mut t = Test::new(true);
+        t.slice_scripts();
+        let (a, b) = (t.connect(), t.connect());
+        t.send(a, &format!("CONFIG SET busy-reply-threshold {threshold}\n"));
+        eval(&mut t, a, &format!("redis.call('incr', 'k') {LONG}"), "0");
+        (0..3).for_each(|_| t.pass(0));
+        assert!(t.ex.scripts.has_unlogged_writes());
+        t.send(b, "WATCH k\n");
+        t.finish_scripts();
+        assert_eq!(t.read(b), early);
+        t.commit_all();
+        t.send(b, "MULTI\nEXEC\n");
+        assert_eq!(t.read(b), late);
+    }
+}

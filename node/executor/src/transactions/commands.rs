@@ -43,6 +43,10 @@ fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             ex.watchers.watch(&mut ex.core, id, key);
         }
     }
+    // The reply cannot wait for the writes of a busy script, which are not in the log yet.
+    if ex.core.shard.gated && ex.scripts.has_unlogged_writes() {
+        ex.core.conns[id].transaction.break_watch();
+    }
     ex.core.note_watched(id, &argv[1..]);
     write::ok(ex.core.out(id));
     ex.on_watched(id, &argv[1..]);
@@ -82,7 +86,7 @@ pub(crate) const COMMANDS: &[ServerCommand] = &Group::Transactions.commands([
         .summary("Drops the transaction."),
     Row::command("watch", -2, watch)
         .policy(Runs::Primary, AtProxy::Forward, Repeat::Safe)
-        .flags("noscript loading stale fast no_multi allow_busy not_queued watches")
+        .flags("noscript loading stale fast no_multi allow_busy awaits_busy not_queued watches")
         .keys(&[keys_from(1, "RO")])
         .args("key:key...")
         .docs("2.2.0", "O(1)")
