@@ -102,6 +102,9 @@ pub struct Timeline {
     compared_ms: u64,
     /// The largest gaps that no later one exceeds, oldest first.
     gaps: Vec<Gap>,
+    /// The gaps that the last step back has passed. They count again if the clock returns.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    passed_gaps: Vec<Gap>,
     first_ms: u64,
     /// The log index and the time that it has seen last, and the time of the last record.
     index: u64,
@@ -281,6 +284,7 @@ impl Timeline {
     pub(crate) fn drop_before(&mut self, index: u64, time_ms: u64) {
         self.jumps.retain(|it| it.indexes[1] >= index);
         self.gaps.retain(|it| it.index >= index);
+        self.passed_gaps.retain(|it| it.index >= index);
         self.first_ms = self.ordered_ms(index, time_ms);
         self.skews
             .retain(|it| it.is_open || it.period_ms[1] >= self.first_ms);
@@ -476,7 +480,7 @@ impl Timeline {
         };
         jump.span_ms = [low_ms, high_ms];
         self.push(jump);
-        self.gaps.retain(|it| it.until_ms <= low_ms);
+        self.passed_gaps = Vec::from_iter(self.gaps.extract_if(.., |it| it.until_ms > low_ms));
         self.anchor = None;
         self.first_ms = self.first_ms.min(low_ms);
     }
@@ -505,6 +509,9 @@ impl Timeline {
             if is_leap && at + 1 == count && is_back {
                 jump.shape = Shape::Excursion;
                 (jump.indexes[1], jump.doubt_ms[0]) = (index, high_ms);
+                self.gaps.append(&mut self.passed_gaps);
+                self.gaps.sort_by_key(|it| it.index);
+                self.gaps.truncate(GAPS_MAX);
             }
         }
         if has_returned {

@@ -285,3 +285,14 @@ fn after_a_correction_each_time_is_right_or_in_doubt() {
         }
     }
 }
+
+#[test]
+fn an_excursion_does_not_hide_the_one_that_contains_it() {
+    let (mut timeline, start_ms) = (Timeline::default(), 1_000_000_000_000_u64);
+    for (index, hours) in (1..).zip([0, 0, 24, -1, -1, 24, 24, 0]) {
+        let real_ms = start_ms + 500 * index;
+        timeline.on_record(index, real_ms.saturating_add_signed(hours * 3_600_000));
+    }
+    let doubts = Vec::from_iter(timeline.jumps().map(Jump::doubt_ms));
+    assert_eq!(doubts, [[start_ms + 1000, start_ms + 4000]]);
+}
