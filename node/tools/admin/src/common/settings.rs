@@ -199,7 +199,8 @@ impl Settings {
         (new.is_on && own.permissions != new.permissions).then(|| {
             format!(
                 "the restrictions of the user 'default', because nodes act as that user. It has \
-                 '{}' instead of '{}'. Set a primaryuser, then restrict it with ACL SETUSER",
+                 '{}' instead of '{}'. Set primaryuser and primaryauth on every node, then \
+                 run ACL SETUSER default",
                 rules(new),
                 rules(own)
             )

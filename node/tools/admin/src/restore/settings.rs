@@ -144,7 +144,13 @@ impl SettingsRestore {
                 self.transfer.applied.clone()
             }
         };
-        (self.failures).extend(self.saved.settings.omitted_restrictions(&restored));
+        let outcome = self.transfer.nodes[0].outcome();
+        let compared = if self.is_requested {
+            &outcome
+        } else {
+            &restored
+        };
+        (self.failures).extend(self.saved.settings.omitted_restrictions(compared));
         self.report(&restored, is_dry_run, screen);
         let mut failures = self.failures;
         if !self.is_requested {
