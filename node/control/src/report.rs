@@ -112,12 +112,14 @@ impl Reports {
         shards: &Shards,
         node: Option<&BusNode>,
         migration: Option<Migration>,
+        is_leaving: bool,
     ) -> Reporter {
         let witness = shards.context.as_ref().filter(|_| env.settings.witness);
         Reporter {
             copied_at: Instant::now(),
             topology: self.topology(node, shards.context.as_ref().map(|it| it.name)),
             open_bus: node.and_then(BusNode::why_open),
+            is_leaving,
             witness: witness.map(|it| it.server.clone()),
             executor: env.executor.clone(),
             migration,
@@ -137,6 +139,7 @@ pub(crate) struct Reporter {
     copied_at: Instant,
     topology: Option<Topology>,
     open_bus: Option<String>,
+    is_leaving: bool,
     witness: Option<RaftServer>,
     executor: ExecutorHandle,
     migration: Option<Migration>,
@@ -161,7 +164,7 @@ impl Reporter {
         let (topology, open_bus) = (self.topology.clone(), self.open_bus.clone());
         let (witness_logs, disk) = (self.witness_logs(), self.disk_space());
         let (executor, migration) = (self.executor.clone(), self.migration.clone());
-        let credentials = self.credentials.clone();
+        let (credentials, is_leaving) = (self.credentials.clone(), self.is_leaving);
         spawn(async move {
             let disk = disk.await.unwrap_or_default();
             // Read the jobs before the log, so that a job that ends in between is not missing from
@@ -179,7 +182,7 @@ impl Reporter {
             if let Some(topology) = topology {
                 topology.add_to(&mut report);
             }
-            report.open_bus = open_bus;
+            (report.open_bus, report.is_leaving) = (open_bus, is_leaving);
             report.logs.extend(witness_logs);
             report.usage.disk_bytes = disk.size_bytes.saturating_sub(disk.reserved_bytes);
             report.usage.disk_available_bytes = disk.available_bytes;

@@ -61,6 +61,8 @@ pub struct NodeReport {
     pub peers: Vec<Peer>,
     /// Why the node accepts bus messages without authentication, although it has a password.
     pub open_bus: Option<String>,
+    /// Whether the node is leaving a shard, which may still list it as a voter.
+    pub is_leaving: bool,
     /// One entry per log that the node keeps. Only a witness has several.
     pub logs: Vec<LogReport>,
     pub usage: Usage,

@@ -233,8 +233,9 @@ impl Control {
     fn reporter(&self) -> Reporter {
         let node = self.host.as_ref().map(|host| &host.node);
         let migration = self.migrations.durable.clone();
+        let is_leaving = self.shards.changing.is_some() || self.requests.is_witness_leaving();
         self.reports
-            .reporter(&self.env, &self.shards, node, migration)
+            .reporter(&self.env, &self.shards, node, migration, is_leaving)
     }
 
     fn show_members(&mut self) {

@@ -21,7 +21,7 @@ pub(crate) struct Shards {
     pub member: Option<Member>,
     /// The Raft group of `member`. Set only while a task that moves this node to another shard has
     /// taken `member`, so that the loop can still reach the group.
-    pub(super) changing: Option<Group>,
+    pub changing: Option<Group>,
     pub witness: BTreeMap<ShardId, Group>,
     /// This node's role in its shard, as its Raft group last reported it.
     pub(super) leadership: Leadership,

@@ -140,6 +140,10 @@ impl Requests {
         }
     }
 
+    pub fn is_witness_leaving(&self) -> bool {
+        self.witness_changes.leaving.is_some()
+    }
+
     /// Runs `work` as a task, and reports its completion to the control loop.
     fn spawn(&self, work: impl Future<Output = Completion> + Send + 'static) {
         let completed = self.completed.clone();

@@ -70,6 +70,7 @@ impl Executor {
             is_routing: mode.is_cluster() && routing.is_some_and(|it| it.is_healthy),
             peers: Vec::new(),
             open_bus: None,
+            is_leaving: false,
             logs: log.into_iter().collect(),
             usage: usage(self),
             settings: settings::comparable_settings(&self.core, &self.access),
