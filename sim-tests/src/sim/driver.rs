@@ -6,7 +6,7 @@
 
 use holdfast_control::clock::Clock;
 use holdfast_executor::executor::{AcceptInfo, Close, ConnId, Executor, RunState};
-use holdfast_executor::mailbox::ExecutorInbox;
+use holdfast_executor::mailbox::{ExecutorInbox, ToExecutor};
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
@@ -20,6 +20,45 @@ const EVENTS_MAX: usize = 1024;
 const TURN_EVENTS_MAX: usize = 256;
 /// Maximum size of a read, or of an output chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
+
+/// Delays the control thread's messages at a durable server's strict replica now and then. Clients
+/// and links overtake them, as they can in production, so reads arrive while the replica lags.
+#[derive(Default)]
+struct Lag {
+    held: Vec<ToExecutor>,
+    until_ms: u64,
+}
+
+impl Lag {
+    const DELAY_MS: u64 = 25;
+    const INTERVAL_MS: u64 = 100;
+
+    fn deliver(&mut self, executor: &mut Executor, message: ToExecutor, now_ms: u64) {
+        let core = &executor.core;
+        if now_ms >= self.until_ms + Self::INTERVAL_MS
+            && core.settings.mode.is_durable_server()
+            && !core.settings.serves_stale_data
+            && core.shard.journal.serving().is_none()
+            && matches!(message, ToExecutor::Request { .. })
+        {
+            self.until_ms = now_ms + Self::DELAY_MS;
+        }
+        match now_ms < self.until_ms && !matches!(message, ToExecutor::Forwarding(_)) {
+            true => self.held.push(message),
+            false => executor.on_message(message),
+        }
+    }
+
+    fn deadline_ms(&self) -> u64 {
+        self.held.first().map_or(u64::MAX, |_| self.until_ms)
+    }
+
+    fn release(&mut self, executor: &mut Executor, now_ms: u64) {
+        if now_ms >= self.until_ms {
+            self.held.drain(..).for_each(|it| executor.on_message(it));
+        }
+    }
+}
 
 enum Event {
     Accepted {
@@ -60,9 +99,11 @@ pub async fn run(
     let mut peers: BTreeMap<ConnId, Peer> = BTreeMap::new();
     let mut dirty = Vec::new();
     let mut inbox_open = true;
+    let mut lag = Lag::default();
     loop {
         let wait = executor
             .next_deadline_ms()
+            .min(lag.deadline_ms())
             .saturating_sub(clock.now().mono_ms());
         let takes_input = executor.takes_input();
         let mut event = None;
@@ -77,9 +118,11 @@ pub async fn run(
             () = tokio::time::sleep(Duration::from_millis(wait)) => {}
         }
         executor.begin_turn(clock.now());
+        let now_ms = executor.core.now.mono_ms();
+        lag.release(&mut executor, now_ms);
         let mut left = TURN_EVENTS_MAX;
         while let Some(m) = message.take() {
-            executor.on_message(m);
+            lag.deliver(&mut executor, m, now_ms);
             left -= 1;
             if left > 0 {
                 message = inbox.try_next();
