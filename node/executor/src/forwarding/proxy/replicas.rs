@@ -98,6 +98,7 @@ fn suits_replica(c: &Connection, entry: &Entry) -> bool {
         && spec.flags.has(Flags::READONLY)
         && !spec.flags.has_any(SPECIAL)
         && spec.has_keys()
+        && !spec.has_unknown_keys()
         && entry.parent.is_none();
     // These clients rely on writes that the primary may not have committed yet.
     let is_ahead = c.tracking.is_some()
