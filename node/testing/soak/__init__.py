@@ -1,0 +1,1 @@
+"""A soak test of real processes. See docs/internals/soak.md."""

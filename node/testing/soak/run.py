@@ -1,0 +1,114 @@
+"""One run: starts the clients and the sampler, injects faults, and audits the result."""
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from . import audit, samples
+from .client import Client, Profile, Traffic
+from .cluster import Cluster
+from .failure import Failure, wait_until
+from .faults import Injector, schedule
+
+
+def log(message: str) -> None:
+    print(time.strftime("%H:%M:%S"), message)
+
+
+def _profiles(cluster: Cluster) -> list[Profile]:
+    return [
+        *(Profile([proxy], share=0.08) for proxy in cluster.proxies),
+        *(Profile([proxy], share=0.3, depth_max=32) for proxy in cluster.proxies),
+        # These read through one proxy what they have written through the other.
+        Profile(cluster.proxies, share=0.08, reconnect_chance=0.2),
+        Profile(cluster.proxies, share=0.16, depth_max=16, reconnect_chance=0.2),
+    ]
+
+
+class Run:
+    def __init__(self, cluster: Cluster, seed: int) -> None:
+        self._cluster = cluster
+        self._seed = seed
+        self._traffic = Traffic()
+        self._clients = [
+            Client(f"client-{number}", seed, profile, self._traffic)
+            for number, profile in enumerate(_profiles(cluster))
+        ]
+        self._threads: list[threading.Thread] = []
+        self._errors: list[str] = []
+        self._faults: Counter[str] = Counter()
+        self._snapshots: set[tuple[str, str]] = set()
+
+    def start(self, rate: float, csv: Path) -> None:
+        threading.excepthook = self._on_thread_error
+        self._cluster.start()
+        for client in self._clients:
+            self._spawn(client.name, partial(client.run, rate))
+        self._spawn("sampler", partial(samples.record, csv, self._cluster.processes, self._traffic))
+        log("the cluster is healthy, and the clients have started")
+
+    def _spawn(self, name: str, work: Callable[[], None]) -> None:
+        self._threads.append(threading.Thread(target=work, name=name, daemon=True))
+        self._threads[-1].start()
+
+    def _on_thread_error(self, event: threading.ExceptHookArgs) -> None:
+        thread = threading.current_thread().name
+        self._errors.append(f"{thread} failed at {time.strftime('%H:%M:%S')}: {event.exc_value!r}")
+
+    def _check(self) -> None:
+        self._cluster.check_running()
+        if self._errors:
+            raise Failure("\n".join(self._errors))
+
+    def inject_faults(self, duration_s: float, interval_s: float) -> None:
+        end = time.monotonic() + duration_s
+        injector = Injector(self._cluster, self._seed, self._traffic.burst, log)
+        for fault in schedule(self._seed):
+            due = min(time.monotonic() + interval_s, end)
+            while time.monotonic() < due:
+                self._check()
+                time.sleep(0.2)
+            if due == end:
+                return
+            try:
+                injector.inject(fault)
+            finally:
+                # A crash or a wrong reply explains more than the error that it caused here.
+                self._check()
+            self._faults[fault] += 1
+            for node in self._cluster.data_nodes:
+                if (index := node.info("durability")["durability_log_snapshot"]) != "0":
+                    self._snapshots.add((node.name, index))
+
+    def finish(self) -> None:
+        cluster = self._cluster
+        self._traffic.stop.set()
+        wait_until("the clients stop", lambda: not any(it.is_alive() for it in self._threads))
+        self._check()
+        infos = [shard.permanent.info("durability") for shard in cluster.shards]
+        reads = sum(int(info["durability_confirmed_reads"]) for info in infos)
+        log(f"at least {reads} reads at replicas and {len(self._snapshots)} snapshots")
+        audit.wait_for_expiry()
+        groups = {name: state for client in self._clients for name, state in client.groups.items()}
+        for proxy in cluster.proxies:
+            log(f"{proxy.name} has the model's {audit.compare_with_model(proxy, groups)} keys")
+        audit.compare_replicas(cluster)
+        log("the replicas equal their primaries")
+        restored = audit.restore_archive(cluster)
+        log(
+            f"the restored archive has the model's {audit.compare_with_model(restored, groups)} keys"
+        )
+        self._check()
+
+    def close(self) -> None:
+        self._traffic.stop.set()
+        self._cluster.close()
+        counts = sum((client.counts.copy() for client in self._clients), Counter[str]())
+        for title, counter in (
+            ("clients", counts),
+            (f"{self._faults.total()} faults", self._faults),
+        ):
+            log(f"{title}: " + ", ".join(f"{n} {name}" for name, n in sorted(counter.items())))

@@ -1,0 +1,89 @@
+"""Measures resources and latency, and writes and reads them as CSV."""
+
+import csv
+import os
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeAlias
+
+from .client import Traffic
+from .process import Process
+
+INTERVAL_S = 5
+MIB = 1 << 20
+
+# Pairs of seconds since the start and value.
+Points: TypeAlias = list[tuple[float, float]]
+# Points by metric and subject.
+Samples: TypeAlias = dict[str, dict[str, Points]]
+Row: TypeAlias = tuple[str, str, float]
+
+
+def quantile(values: Iterable[float], fraction: float) -> float:
+    ordered = sorted(values)
+    return ordered[min(int(fraction * len(ordered)), len(ordered) - 1)]
+
+
+def duration_s(samples: Samples) -> float:
+    return max((points[-1][0] for it in samples.values() for points in it.values()), default=0)
+
+
+def _disk_bytes(directory: Path) -> int:
+    total = 0
+    for parent, directories, files in os.walk(directory):
+        for name in directories + files:
+            with suppress(FileNotFoundError):
+                total += os.stat(os.path.join(parent, name)).st_blocks * 512
+    return total
+
+
+def _resources(process: Process) -> Iterator[Row]:
+    yield "restarts", process.name, process.stops
+    if usage := process.usage():
+        yield "memory_mib", process.name, usage[0] / MIB
+        yield "descriptors", process.name, usage[1]
+    if process.directory.exists():
+        yield "disk_mib", process.name, _disk_bytes(process.directory) / MIB
+
+
+def _latencies(traffic: Traffic) -> Iterator[Row]:
+    trips = [traffic.latencies.popleft() for _ in range(len(traffic.latencies))]
+    for kind in ("read", "write", "pipeline"):
+        if times_ms := [seconds * 1000 for it, seconds in trips if it == kind]:
+            yield "median_ms", kind, quantile(times_ms, 0.5)
+            yield "slowest_ms", kind, max(times_ms)
+
+
+def _probe_ms(path: Path) -> float:
+    """Times a synced write, which depends on the machine's disk and scheduler but on no server."""
+    with path.open("wb", buffering=0) as file:
+        started = time.monotonic()
+        file.write(bytes(4096))
+        os.fdatasync(file.fileno())
+        return (time.monotonic() - started) * 1000
+
+
+def record(path: Path, processes: Sequence[Process], traffic: Traffic) -> None:
+    """Appends samples until the traffic stops."""
+    started = time.monotonic()
+    with path.open("w", newline="") as file:
+        writer = csv.writer(file, lineterminator="\n")
+        writer.writerow(("seconds", "metric", "subject", "value"))
+        while not traffic.stop.wait(INTERVAL_S):
+            seconds = round(time.monotonic() - started, 1)
+            rows = [row for process in processes for row in _resources(process)]
+            rows += _latencies(traffic)
+            rows.append(("probe_ms", "machine", _probe_ms(path.with_name("probe"))))
+            writer.writerows((seconds, metric, it, round(value, 3)) for metric, it, value in rows)
+            file.flush()
+
+
+def load(path: Path) -> Samples:
+    samples: Samples = {}
+    # A run that is still writing, or was killed, can leave an incomplete last line.
+    for row in csv.DictReader(path.read_text().split("\n")[:-1]):
+        points = samples.setdefault(row["metric"], {}).setdefault(row["subject"], [])
+        points.append((float(row["seconds"]), float(row["value"])))
+    return samples

@@ -1,0 +1,1 @@
+"""Shows that the checks of the soak test fail when they should."""
