@@ -78,14 +78,47 @@ pub fn listen_tcp(host: &str, port: u16, backlog: i32) -> io::Result<TcpListener
         "::*" => ([0u16; 8], port).into(),
         name => resolve(name, port)?,
     };
-    let domain = socket2::Domain::for_address(address);
-    let socket = socket2::Socket::new(domain, socket2::Type::STREAM, Some(socket2::Protocol::TCP))?;
+    let socket = socket_for(address)?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
-    socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(backlog)?;
     Ok(socket.into())
+}
+
+/// Creates a non-blocking TCP socket that will listen at or connect to `address`.
+///
+/// Loopback is never congested, so it gets Reno congestion control. Algorithms such as BBR would
+/// spend CPU time on every packet to model the network and pace sending. The choice must precede
+/// the handshake, because Linux keeps pacing a connection that began with BBR.
+#[cfg(not(madsim))]
+pub(crate) fn socket_for(address: SocketAddr) -> io::Result<socket2::Socket> {
+    let domain = socket2::Domain::for_address(address);
+    let socket = socket2::Socket::new(domain, socket2::Type::STREAM.nonblocking(), None)?;
+    if address.ip().is_loopback() {
+        // The connection also works with the system's default.
+        let _ = socket.set_tcp_congestion(b"reno");
+    }
+    Ok(socket)
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+
+    fn congestion(socket: &impl std::os::fd::AsFd) -> Vec<u8> {
+        let name = socket2::SockRef::from(socket).tcp_congestion();
+        name.expect("a name")
+    }
+
+    #[test]
+    fn only_loopback_uses_reno() {
+        let local = listen_tcp("127.0.0.1", 0, 1).expect("a port");
+        assert!(congestion(&local).starts_with(b"reno"));
+        let wildcard = socket_for(([0, 0, 0, 0], 0).into()).expect("a socket");
+        let default = TcpListener::bind("127.0.0.1:0").expect("a port");
+        assert_eq!(congestion(&wildcard), congestion(&default));
+    }
 }

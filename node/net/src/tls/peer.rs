@@ -20,18 +20,10 @@ type Socket = holdfast_raft_log::connection_faults::FaultyStream;
 #[cfg(not(madsim))]
 type Socket = TcpStream;
 
-/// Tunes a connection between nodes for latency by setting `TCP_NODELAY`. If both ends are on this
-/// machine, also selects Reno congestion control, as for client connections, to avoid the
-/// per-packet CPU cost of bandwidth modelling and pacing.
+/// Tunes a connection between nodes for latency by setting `TCP_NODELAY`.
 pub fn set_low_latency(stream: &TcpStream) {
-    // Ignore errors: the connection works without these options.
+    // Ignore errors: the connection works without this option.
     let _ = stream.set_nodelay(true);
-    #[cfg(not(madsim))]
-    if let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr())
-        && peer.ip() == local.ip()
-    {
-        let _ = socket2::SockRef::from(stream).set_tcp_congestion(b"reno");
-    }
 }
 
 /// A connection to or from another node.
@@ -97,22 +89,11 @@ impl Tls {
     /// # Errors
     /// Fails if no address is reachable.
     pub async fn reach_any(&self, places: &[SocketAddr]) -> io::Result<TcpStream> {
-        let Some(source) = self.source() else {
-            return TcpStream::connect(places).await;
-        };
+        let source = self.source();
         let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
         for to in places.iter().copied() {
-            let connected = match bound_to(&source, to).await {
-                Some(socket) => socket.connect(to).await,
-                None => Err(io::ErrorKind::InvalidInput.into()),
-            };
-            match connected {
+            match connect_from(source.as_deref(), to).await {
                 Ok(stream) => return Ok(stream),
-                // The source address is unusable, such as a loopback source for a remote target.
-                // Retry without it.
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    return TcpStream::connect(places).await;
-                }
                 Err(error) => failed = error,
             }
         }
@@ -155,17 +136,33 @@ impl Tls {
     }
 }
 
+#[cfg(not(madsim))]
+async fn connect_from(source: Option<&str>, to: SocketAddr) -> io::Result<TcpStream> {
+    if let Some(source) = source
+        && let Some(socket) = bound_to(source, to).await
+    {
+        match socket.connect(to).await {
+            // The source address is unusable, such as a loopback source for a remote target.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+            result => return result,
+        }
+    }
+    unbound(to)?.connect(to).await
+}
+
+#[cfg(not(madsim))]
+fn unbound(to: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = crate::listen::socket_for(to)?;
+    Ok(TcpSocket::from_std_stream(socket.into()))
+}
+
 /// Returns a socket bound to `source` for connecting to `to`, or `None` if this machine has no such
 /// address.
 #[cfg(not(madsim))]
 async fn bound_to(source: &str, to: SocketAddr) -> Option<TcpSocket> {
     let sources: Vec<SocketAddr> = lookup_host((source, 0)).await.ok()?.collect();
     sources.into_iter().find_map(|from| {
-        let socket = match to {
-            SocketAddr::V4(_) => TcpSocket::new_v4(),
-            SocketAddr::V6(_) => TcpSocket::new_v6(),
-        };
-        let socket = socket.ok()?;
+        let socket = unbound(to).ok()?;
         socket.bind(from).is_ok().then_some(socket)
     })
 }

@@ -462,7 +462,7 @@ impl MioDriver {
     }
 
     fn add(&mut self, mut stream: Stream, info: AcceptInfo) {
-        stream.set_options(self.executor.core.settings.tcp_keepalive_s, info.is_local());
+        stream.set_options(self.executor.core.settings.tcp_keepalive_s);
         let conn = match self.executor.on_accept(info) {
             Ok(conn) => conn,
             Err(text) => {

@@ -236,7 +236,7 @@ impl Stream {
 
     /// Sets `TCP_NODELAY`, and enables keepalive probes after `keepalive_s` idle seconds unless it
     /// is 0.
-    pub(super) fn set_options(&mut self, keepalive_s: u64, is_local: bool) {
+    pub(super) fn set_options(&mut self, keepalive_s: u64) {
         let s = match self {
             Stream::Tcp(s) => s,
             Stream::Tls(s) => s.socket(),
@@ -244,12 +244,6 @@ impl Stream {
         };
         // The connection still works if an option cannot be set.
         let _ = s.set_nodelay(true);
-        if is_local {
-            // Use Reno congestion control on loopback, which is never congested. Algorithms such as
-            // BBR would spend CPU time on every packet to model the network and pace sending.
-            // Remote connections keep the system's default.
-            let _ = socket2::SockRef::from(&*s).set_tcp_congestion(b"reno");
-        }
         if keepalive_s > 0 {
             let alive = socket2::TcpKeepalive::new()
                 .with_time(Duration::from_secs(keepalive_s))
@@ -257,31 +251,5 @@ impl Stream {
                 .with_retries(3);
             let _ = socket2::SockRef::from(&*s).set_tcp_keepalive(&alive);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_local_connections_use_reno() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address");
-        let congestion = |is_local: Option<bool>| {
-            let socket = std::net::TcpStream::connect(address).expect("a connection");
-            let mut stream = Stream::Tcp(TcpStream::from_std(socket));
-            is_local
-                .into_iter()
-                .for_each(|is_local| stream.set_options(0, is_local));
-            let Stream::Tcp(socket) = stream else {
-                panic!("it is TCP");
-            };
-            let name = socket2::SockRef::from(&socket).tcp_congestion();
-            let name = String::from_utf8(name.expect("a name")).expect("text");
-            name.trim_end_matches('\0').to_string()
-        };
-        assert_eq!(congestion(Some(true)), "reno");
-        assert_eq!(congestion(Some(false)), congestion(None));
     }
 }
