@@ -791,6 +791,8 @@ fn an_encrypted_archive_is_searched_and_restored_without_its_catalog() {
             .contains(&option)
     );
 
+    archive.environment = vec![("HOLDFAST_ENCRYPTION_KEY_FILE", String::new())];
+    archive.fails(&format!("backup --from {port}"), "KEY_FILE is empty");
     archive.environment = vec![("HOLDFAST_ENCRYPTION_KEY_FILE", key.display().to_string())];
     for file in archive.files("json") {
         fs::remove_file(file).expect("removed");

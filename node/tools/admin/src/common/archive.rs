@@ -55,10 +55,14 @@ pub fn location(matches: &ArgMatches, text: &str) -> Result<Location, String> {
 /// # Errors
 /// Returns a message for the user.
 pub fn with_key(matches: &ArgMatches, location: Location) -> Result<Location, String> {
-    let variable = || environment("HOLDFAST_ENCRYPTION_KEY_FILE").filter(|it| !it.is_empty());
+    let variable = || environment("HOLDFAST_ENCRYPTION_KEY_FILE");
     let Some(path) = value::<String>(matches, "encryption-key").or_else(variable) else {
         return Ok(location);
     };
+    // A script with an unset variable must not create an unencrypted archive.
+    if path.is_empty() {
+        return Err("--encryption-key or HOLDFAST_ENCRYPTION_KEY_FILE is empty".into());
+    }
     let key = Key::read(path.as_ref()).map_err(|error| format!("--encryption-key: {error}"))?;
     Ok(Location::Encrypted(Box::new(location), key))
 }
