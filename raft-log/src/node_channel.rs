@@ -84,8 +84,8 @@ pub struct NodeChannel {
 #[derive(Debug, thiserror::Error)]
 pub enum NodeFailure {
     #[error(
-        "it does not authenticate. It may be a Valkey node, a plain node or an earlier release, or \
-         have another 'tls-cluster' setting"
+        "it does not authenticate. It may be a Valkey node, a plain node or an earlier release, \
+         have another 'tls-cluster' setting, or have just stopped"
     )]
     Unsupported,
     #[error("it has no password")]
