@@ -25,7 +25,7 @@ impl Map {
         self.get(HORIZON).map_or(FIRST_VERSION, |it| it.version)
     }
 
-    fn horizon(&self) -> Option<u64> {
+    pub(super) fn horizon(&self) -> Option<u64> {
         std::str::from_utf8(self.value(HORIZON)?).ok()?.parse().ok()
     }
 

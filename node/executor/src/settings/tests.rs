@@ -8,6 +8,11 @@ const KEY: &[u8] = b"user u";
 /// Applies `ACL SETUSER` rules to a user of the map, or deletes it for `delete`.
 fn run(map: &mut Map, name: &str, command: &str, writer: u64, random: u64) {
     let before = map.effective(&user_key(name.as_bytes()));
+    map.change_user(name.as_bytes(), change_of(before, command), writer, random);
+}
+
+/// Returns the change that a command of [`run`] makes to a user.
+pub(super) fn change_of(before: Option<Vec<u8>>, command: &str) -> UserChange {
     let mut rules = before.as_deref().map(Rules::parse).unwrap_or_default();
     for word in command.split(' ') {
         match word.split_at(1) {
@@ -27,13 +32,12 @@ fn run(map: &mut Map, name: &str, command: &str, writer: u64, random: u64) {
     // The passwords of these tests stand for their hashes.
     let command = &command.replace('<', "!");
     let words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
-    let change = UserChange {
+    UserChange {
         before,
         after: (command != "delete").then(|| rules.describe()),
         intent: Intent::of(&words),
         ..UserChange::default()
-    };
-    map.change_user(name.as_bytes(), change, writer, random);
+    }
 }
 
 fn merged(a: &Map, b: &Map) -> Map {
@@ -222,6 +226,20 @@ fn a_node_that_misses_any_number_of_deletions_brings_no_user_back() {
     assert!(users.eq([b"user kept"]));
     run(&mut all, "u", "on >old ~*", 0, 0);
     assert_eq!(text(merged(&map, &all).effective(KEY)), "on #old ~*");
+}
+
+#[test]
+fn a_node_that_misses_a_forgotten_rotation_brings_no_password_back() {
+    for name in ["u", "default"] {
+        let mut map = Map::default();
+        run(&mut map, name, "on resetpass >old ~*", 0, 0);
+        let absent = map.clone();
+        run(&mut map, name, "resetpass >new", 0, 0);
+        map.compact();
+        map.compact();
+        let user = merged(&map, &absent).effective(&user_key(name.as_bytes()));
+        assert_eq!(text(user), "on #new ~*");
+    }
 }
 
 #[test]
