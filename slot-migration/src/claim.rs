@@ -46,7 +46,7 @@ enum State {
 
 /// The state machine that runs on the target's primary for one
 /// `CLUSTER SETSLOT slot NODE <this node>`. It obtains the slot from the source shard.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ClaimJob {
     slots: SlotRanges,
     source: ShardId,

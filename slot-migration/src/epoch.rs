@@ -9,7 +9,7 @@ use holdfast_ids::{SLOTS, ShardId, SlotEpoch, SlotRanges};
 ///
 /// Maps the first slot of each range to its last slot and epoch. Adjacent ranges with the same
 /// epoch are always merged.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SlotEpochs(BTreeMap<u16, (u16, SlotEpoch)>);
 
 impl SlotEpochs {

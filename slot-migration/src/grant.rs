@@ -41,7 +41,7 @@ enum State {
 }
 
 /// The state machine for one legacy handoff requested by a target, on the source's primary.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct GrantJob {
     job: JobId,
     slots: SlotRanges,

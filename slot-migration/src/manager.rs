@@ -79,7 +79,7 @@ pub type StartError = String;
 
 const NOT_PRIMARY: &str = "Slot migration can only be used on primary nodes.";
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Waiting {
     /// Outcome queries waiting for a proposed `Abort` to be applied.
     outcome: BTreeMap<JobId, Vec<RequestId>>,
@@ -92,7 +92,7 @@ struct Waiting {
 }
 
 /// The migration jobs of one node. See the crate documentation for the requirements on its driver.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Migrations {
     me: NodeId,
     limits: Limits,

@@ -25,7 +25,7 @@
 use holdfast_ids::ShardId;
 
 /// A control message, in either direction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LinkMessage {
     /// A heartbeat, with the stream position in bytes that the sender has committed (target) or
     /// sent (source).

@@ -6,7 +6,7 @@ use crate::SlotEpochs;
 
 /// One change to a shard's slot state. Once committed, it takes effect on every member at the same
 /// log position, through [`ShardSlots::apply`](crate::ShardSlots::apply).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum SlotRecord {
     /// An operator assigned the slots to this shard (`CLUSTER ADDSLOTS`).
     Assign {

@@ -124,7 +124,7 @@ const SILENT: &str = "Timed out after too long with no interaction";
 const LINK_LOST: &str = "Connection lost to target. Check CLUSTER GETSLOTMIGRATIONS on the target node for more information.";
 
 /// The state machine for one job, on the source's primary.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct SourceJob {
     job: JobId,
     slots: SlotRanges,

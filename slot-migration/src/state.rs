@@ -89,7 +89,7 @@ pub struct Aside {
 }
 
 /// The outcome of a job, as known by its source shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum JobOutcome {
     /// The job has started, but is neither handed off nor aborted. This is never sent to a target,
     /// because it could still change. The source commits [`SlotRecord::Abort`] first and then

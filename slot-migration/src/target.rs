@@ -112,7 +112,7 @@ const ELSEWHERE: &str = "The source node is not in the expected shard";
 const LINK_LOST: &str = "Connection lost to source. Check CLUSTER GETSLOTMIGRATIONS on the source node for more information.";
 
 /// The state machine for one job, on the target's primary.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct TargetJob {
     job: JobId,
     slots: SlotRanges,

@@ -400,7 +400,7 @@ fn new_leadership_in_same_term_aborts_stale_units() {
     leader
         .on_committed(&entry(1, 1, ME, Some(payload)))
         .expect("its own entry");
-    assert_eq!(leader.stale_units(), []);
+    assert_eq!(leader.stale_units(), [0u64; 0]);
     assert!(!leader.on_leadership(Leadership::Follower {
         leader: None,
         term: 1
@@ -408,7 +408,7 @@ fn new_leadership_in_same_term_aborts_stale_units() {
     assert!(!leader.on_leadership(leadership(1, 2)));
     assert_eq!(leader.stale_units(), [unit]);
     let abort = leader.propose_abort(unit).expect("as the leader");
-    assert_eq!(leader.stale_units(), [], "once is enough");
+    assert_eq!(leader.stale_units(), [0u64; 0], "once is enough");
     leader
         .on_committed(&entry(3, 1, ME, Some(abort.payload)))
         .expect("its own entry");

@@ -62,7 +62,7 @@ pub fn node_login(node: NodeId) -> String {
 }
 
 /// The latest change of one key. The derived order decides between concurrent changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Entry {
     /// Exceeds the previous version. For users it is a logical clock, and otherwise at least the
     /// Unix time in milliseconds.
@@ -77,7 +77,7 @@ pub struct Entry {
     pub commands: Vec<u32>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Map(pub(crate) BTreeMap<Vec<u8>, Arc<Entry>>);
 
 /// Another node's map.

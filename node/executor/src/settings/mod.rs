@@ -13,6 +13,8 @@ mod files;
 mod horizon;
 mod late_logins;
 mod map;
+#[cfg(test)]
+mod models;
 mod passwords;
 pub(crate) mod requests;
 mod revocations;

@@ -6,6 +6,8 @@
 //! [`Table`].
 
 mod changes;
+#[cfg(test)]
+mod models;
 mod run;
 mod table;
 #[cfg(test)]
@@ -17,7 +19,7 @@ pub use run::{Message, Receipt, Run};
 pub use table::{TABLE_BYTES_MAX, Table};
 
 /// Identifies one forwarding link during one leadership.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TicketId {
     /// The last log entry that the primary had applied when it issued the ticket.
     pub index: u64,
@@ -25,7 +27,7 @@ pub struct TicketId {
 }
 
 /// Identifies a forwarding session in the shard's history.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SessionId {
     pub ticket: TicketId,
     pub number: u64,

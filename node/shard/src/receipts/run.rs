@@ -58,7 +58,7 @@ impl<'a> Receipt<'a> {
 
 /// The receipts of the commands numbered `first..end`. Earlier commands have been executed too, but
 /// their receipts are not here.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Run {
     pub(super) first: u64,
     pub(super) end: u64,

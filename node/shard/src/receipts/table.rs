@@ -14,13 +14,13 @@ pub(super) const SESSIONS_MAX: usize = 200_000;
 /// Maximum number of unanswered commands in a session. No forwarder sends that many.
 const UNANSWERED_MAX: u64 = 1 << 20;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Session {
     user: Box<[u8]>,
     run: Run,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Ticket {
     sessions: BTreeMap<u64, Session>,
     /// Whether a session was left out because the table was full.
@@ -28,7 +28,7 @@ struct Ticket {
     is_watching: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Usage {
     /// The number of tickets whose clients use `WATCH`.
     watching: usize,
@@ -73,7 +73,7 @@ impl Ticket {
 }
 
 /// The result of applying all committed [`Changes`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Table {
     tickets: BTreeMap<TicketId, Ticket>,
     /// The highest forgotten ticket. A missing ticket with a higher index has never been entered.
