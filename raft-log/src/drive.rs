@@ -6,7 +6,7 @@ mod compaction;
 mod leadership;
 mod probe;
 mod proposals;
-mod witness;
+pub(crate) mod witness;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

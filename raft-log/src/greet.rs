@@ -122,7 +122,8 @@ pub async fn greet(core: Arc<Core>) {
         let grown = !told.covers(held) && told_at.elapsed() > POSITION_REPORT_INTERVAL;
         let condition = Some(core.condition(&metrics));
         let changed = std::mem::replace(&mut told_condition, condition) != condition;
-        let again = leaderless || grown || changed || asked_at.elapsed() > GREET_INTERVAL;
+        let is_waiting = leaderless || core.repair.floor().is_err();
+        let again = is_waiting || grown || changed || asked_at.elapsed() > GREET_INTERVAL;
         let met = core.met();
         let membership = metrics.membership_config.membership();
         let newer = core.newer_membership();
@@ -276,7 +277,7 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
             core.on_ended_lineages(&reply.ended_lines).await;
             core.note_met(id);
             if let Some(log) = reply.log.clone()
-                && let Err(malformed) = core.repair.on_report(id, log)
+                && let Err(malformed) = core.repair.on_report(id, sent, log)
             {
                 core.complain(&malformed);
             }
@@ -297,6 +298,20 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         }
         Ok(Err(_)) | Err(_) => Answer::Silent,
     }
+}
+
+/// Returns whether the members in `met` are a majority of each voter set. `own_vote` is 1 if `me`
+/// counts too, and otherwise 0.
+pub fn has_met_majority(
+    me: MemberId,
+    met: &BTreeSet<MemberId>,
+    membership: &Membership,
+    own_vote: usize,
+) -> bool {
+    membership.get_joint_config().iter().all(|voters| {
+        let others: BTreeSet<MemberId> = voters.iter().copied().filter(|id| *id != me).collect();
+        others.intersection(met).count() + own_vote > (others.len() + own_vote) / 2
+    })
 }
 
 impl Core {
@@ -439,15 +454,7 @@ impl Core {
         let met = self.met();
         let me = self.config.me;
         let votes = |membership: &Membership| membership.voter_ids().any(|id| id == me);
-        let is_known = |membership: &Membership, own_vote: usize| {
-            // A joint configuration needs a majority of each of its voter sets.
-            membership.get_joint_config().iter().all(|voters| {
-                let others = voters.iter().copied().filter(|id| *id != me);
-                let others: BTreeSet<MemberId> = others.collect();
-                let knowing = others.intersection(&met).count();
-                knowing + own_vote > (others.len() + own_vote) / 2
-            })
-        };
+        let is_known = |it: &Membership, own_vote: usize| has_met_majority(me, &met, it, own_vote);
         let own = self.membership();
         // Do not trust a damaged log that lists only this node as a voter. It may have lost the
         // entries that added the others.

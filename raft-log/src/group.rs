@@ -6,8 +6,8 @@ mod leases;
 mod lineages;
 mod start;
 mod status;
-mod votes;
-mod witness_compaction;
+pub(crate) mod votes;
+pub(crate) mod witness_compaction;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -158,11 +158,7 @@ impl Core {
     /// so will never be truncated.
     pub fn held(&self) -> Mark {
         let committed = self.metrics().local_committed;
-        let durable = self.log.durable();
-        Mark {
-            end: durable.end.min(committed.map_or(0, |id| id.index + 1)),
-            ..durable
-        }
+        self.log.durable().up_to(committed)
     }
 
     /// Returns the newest membership in the log, whether or not it is committed.

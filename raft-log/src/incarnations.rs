@@ -42,6 +42,7 @@ use crate::checksummed;
 use crate::disk::{self, Disk};
 use crate::error::StartError;
 use crate::injected_bugs::injected;
+use crate::raft::LogId;
 use crate::rt::lock;
 
 pub const FILE: &str = "lives";
@@ -94,6 +95,12 @@ impl Mark {
     /// Returns whether both fields are at least those of `other`.
     pub fn covers(self, other: Mark) -> bool {
         self.term >= other.term && self.end >= other.end
+    }
+
+    /// Returns this position without the entries after `last`.
+    pub fn up_to(self, last: Option<LogId>) -> Mark {
+        let end = self.end.min(last.map_or(0, |id| id.index + 1));
+        Mark { end, ..self }
     }
 
     /// Returns the field-wise maximum.

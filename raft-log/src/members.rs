@@ -9,7 +9,7 @@
 mod absence;
 mod changes;
 mod handover;
-mod promotion;
+pub(crate) mod promotion;
 mod records;
 mod requests;
 mod trial_election;
@@ -95,16 +95,16 @@ impl Ends {
 }
 
 /// A proposed membership.
-struct Draft {
+pub struct Draft {
     from: StoredMembership,
-    voters: BTreeSet<MemberId>,
+    pub voters: BTreeSet<MemberId>,
     nodes: BTreeMap<MemberId, Member>,
 }
 
 impl Draft {
     /// Creates a draft from the current membership. Fails if the last change is not committed or is
     /// a joint configuration.
-    fn of(metrics: &Metrics) -> Result<Draft, ChangeError> {
+    pub fn of(metrics: &Metrics) -> Result<Draft, ChangeError> {
         let from = StoredMembership::clone(&metrics.membership_config);
         let membership = from.membership();
         let settled = metrics.membership_config == metrics.committed_membership_config
@@ -117,6 +117,16 @@ impl Draft {
             nodes: membership.nodes().map(|(id, m)| (*id, m.clone())).collect(),
             from,
         })
+    }
+
+    /// Returns the membership to append, which is joint if more than one voter differs.
+    pub fn into_membership(self) -> Result<Membership, ChangeError> {
+        let before: BTreeSet<MemberId> = self.from.membership().voter_ids().collect();
+        let configs = match before.symmetric_difference(&self.voters).count() {
+            0 | 1 => vec![self.voters],
+            _ => vec![before, self.voters],
+        };
+        Membership::new(configs, self.nodes).map_err(|e| ChangeError::Refused(e.to_string()))
     }
 }
 
@@ -226,16 +236,10 @@ impl Core {
                 missing.join(", ")
             )));
         }
-        let before: BTreeSet<MemberId> = draft.from.membership().voter_ids().collect();
-        let configs = match before.symmetric_difference(&draft.voters).count() {
-            0 | 1 => vec![draft.voters],
-            _ => vec![before, draft.voters],
-        };
-        let proposed = Membership::new(configs, draft.nodes)
-            .map_err(|e| ChangeError::Refused(e.to_string()))?;
         let only_if = Precondition::LastMembershipLogId {
             last_membership_log_id: *draft.from.log_id(),
         };
+        let proposed = draft.into_membership()?;
         // Register the change, so that a sole voter stops granting itself a lease. It may no longer
         // be the only voter once the entry is appended.
         let _changing = self.changes.begin();

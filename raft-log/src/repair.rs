@@ -19,6 +19,12 @@
 //! leader that counted an acknowledgement. Reports also lower a known floor that refers to an entry
 //! that no other member received.
 //!
+//! One report per member is not enough either. A leader can commit an entry that it has not synced,
+//! and lose it in a crash. The other follower may have reported before it received the entry, and
+//! the leader after the crash. The floor is therefore the maximum of two consecutive rounds: a
+//! leader that lacks the entry in the first can no longer commit it, so the second finds it if it
+//! was committed.
+//!
 //! If the floors of a majority of the voters are unknown, an acknowledged entry may be gone from
 //! every disk. The shard then stays unavailable until an operator rebuilds it. A member that has
 //! lost only its watermark waits for all reports too, but does not count towards that majority,
@@ -37,17 +43,18 @@ use openraft::raft::VoteRequest;
 
 pub use files::{Opened, clear, find_damage, open, salvage};
 
+use crate::clock::Moment;
 use crate::group::Core;
 use crate::incarnations::Mark;
 use crate::raft::{
-    LeaderId, LogId, Malformed, Membership, Vote, log_id_to_wire, opt_log_id, vote_from_wire,
-    vote_to_wire,
+    LeaderId, LogId, Malformed, Membership, StoredMembership, Vote, log_id_to_wire, opt_log_id,
+    vote_from_wire, vote_to_wire,
 };
 
 /// Error text for a member that cannot lead because its repair is pending.
 pub const REPAIRING: &str = "its damaged log has not been repaired yet";
 /// The [`Damage::what`] of a log that looks intact, but has no watermark. It is stored on disk.
-const UNVERIFIED: &str =
+pub const UNVERIFIED: &str =
     "the file 'synced' is missing or empty, so the end of the log cannot be verified";
 /// A member id that is never assigned.
 const NOBODY: MemberId = MemberId([0; 20]);
@@ -65,13 +72,27 @@ pub struct Floor {
 
 impl Floor {
     /// The floor of a member that has never voted or acknowledged an entry.
-    const NONE: Floor = Floor {
+    pub const NONE: Floor = Floor {
         vote: LeaderId {
             term: 0,
             node_id: NOBODY,
         },
         last: None,
     };
+
+    /// Returns the vote that member `me` persists in place of the lost one.
+    pub fn vote_to_restore(self, me: MemberId) -> LeaderId {
+        // If the lost vote was for this node itself, it cannot be restored, because openraft grants
+        // no vote request from its own id. Persist a higher vote instead: one for an unused id in
+        // the next term.
+        match self.vote.node_id == me {
+            true => LeaderId {
+                term: self.vote.term + 1,
+                node_id: NOBODY,
+            },
+            false => self.vote,
+        }
+    }
 
     fn max(self, other: Floor) -> Floor {
         Floor {
@@ -113,14 +134,17 @@ struct Report {
     is_incomplete: bool,
 }
 
-#[derive(Default)]
-struct State {
+#[derive(Clone, Debug, Default)]
+pub struct State {
     damage: Option<Damage>,
+    /// The reports of the current round.
     reports: BTreeMap<MemberId, Report>,
+    /// The result of the previous round, and when that round ended.
+    previous: Option<(Floor, Moment)>,
 }
 
 /// The progress of a group's repair.
-pub struct Repair(Mutex<State>);
+pub struct Repair(pub(crate) Mutex<State>);
 
 impl Repair {
     pub fn new(damage: Option<Damage>) -> Repair {
@@ -172,11 +196,16 @@ impl Repair {
         }
     }
 
-    /// Records another member's log state while a repair is pending.
+    /// Records another member's log state, requested at `asked`, while a repair is pending.
     ///
     /// # Errors
     /// Fails if the report is malformed.
-    pub fn on_report(&self, from: MemberId, log: wire::LogState) -> Result<(), Malformed> {
+    pub fn on_report(
+        &self,
+        from: MemberId,
+        asked: Moment,
+        log: wire::LogState,
+    ) -> Result<(), Malformed> {
         let report = Report {
             floor: Floor {
                 vote: vote_from_wire(log.vote)?.leader_id,
@@ -186,10 +215,52 @@ impl Repair {
             is_incomplete: log.incomplete,
         };
         let mut state = self.lock();
-        if state.damage.is_some() {
+        if state.damage.is_some() && state.previous.is_none_or(|(_, ended)| asked >= ended) {
             state.reports.insert(from, report);
         }
         Ok(())
+    }
+
+    /// Returns this member's report. `own` and `membership` describe its current log.
+    pub fn report(&self, own: Floor, membership: Option<LogId>) -> wire::LogState {
+        let floor = own.max(self.floor().ok().flatten().unwrap_or(Floor::NONE));
+        wire::LogState {
+            vote: Some(vote_to_wire(&uncommitted(floor.vote))),
+            last: floor.last.as_ref().map(log_id_to_wire),
+            membership: membership.as_ref().map(log_id_to_wire),
+            incomplete: self.is_incomplete(),
+        }
+    }
+
+    /// Ends the round of reports if it is complete. From the second round on, returns the floor to
+    /// adopt. A known floor is lowered if it ends with an entry that no other member has.
+    pub fn poll_floor(
+        &self,
+        me: MemberId,
+        members: &StoredMembership,
+        now: Moment,
+    ) -> Option<Floor> {
+        let is_unverified = self.floor().is_err() && !self.is_incomplete();
+        let (me, mut state) = ((me, !is_unverified), self.lock());
+        let latest = reported_floor(&state.reports, me, *members.log_id(), members.membership())?;
+        state.reports.clear();
+        let (previous, _) = state.previous.replace((latest, now))?;
+        let reported = previous.max(latest);
+        let known = state.damage.as_ref()?.floor.unwrap_or(reported);
+        let last = known.last.min(reported.last);
+        Some(Floor { last, ..known })
+    }
+
+    /// Adopts a floor. Its vote must be durable.
+    pub fn set_floor(&self, floor: Floor) {
+        if let Some(damage) = &mut self.lock().damage {
+            damage.floor = Some(floor);
+        }
+    }
+
+    /// Returns whether a log that ends with `last` completes a pending repair.
+    pub fn is_refilled(&self, last: Option<LogId>) -> bool {
+        matches!(self.floor(), Ok(Some(floor)) if last >= floor.last)
     }
 }
 
@@ -230,44 +301,20 @@ impl Core {
 
     /// Returns the log state to report to a member that is repairing its log.
     pub fn log_state(&self) -> wire::LogState {
-        let lost = self.repair.floor();
         let own = Floor {
             vote: self.log.leader().unwrap_or(Floor::NONE.vote),
             last: self.log.last(),
         };
-        let floor = own.max(lost.ok().flatten().unwrap_or(Floor::NONE));
-        wire::LogState {
-            vote: Some(vote_to_wire(&uncommitted(floor.vote))),
-            last: floor.last.as_ref().map(log_id_to_wire),
-            membership: self.context.membership_id().as_ref().map(log_id_to_wire),
-            incomplete: self.repair.is_incomplete(),
-        }
+        self.repair.report(own, self.context.membership_id())
     }
 
-    /// Uses the other members' reports to determine which vote and last entry this member must
-    /// recover (its floor). If the floor was unknown, it is set from the reports. If it ends with
-    /// an entry that no other member has, it is lowered. Does nothing until enough reports have
-    /// arrived.
+    /// Sets or lowers the floor once enough reports have arrived.
     async fn apply_reports(&self) {
-        let is_unverified = self.repair.floor().is_err() && !self.repair.is_incomplete();
-        let me = (self.config.me, !is_unverified);
-        let members = self.newest_membership();
-        let reported = {
-            let reports = &self.repair.lock().reports;
-            reported_floor(reports, me, *members.log_id(), members.membership())
-        };
-        let Some(reported) = reported else { return };
-        let floor = match self.repair.floor() {
-            Ok(None) => return,
-            Ok(Some(known)) => Floor {
-                last: known.last.min(reported.last),
-                ..known
-            },
-            Err(_) if self.restore_vote(reported).await => reported,
-            Err(_) => return,
-        };
-        if let Some(damage) = &mut self.repair.lock().damage {
-            damage.floor = Some(floor);
+        let (members, now) = (self.newest_membership(), self.clock.now());
+        if let Some(floor) = self.repair.poll_floor(self.config.me, &members, now)
+            && (self.repair.floor().is_ok() || self.restore_vote(floor).await)
+        {
+            self.repair.set_floor(floor);
         }
     }
 
@@ -277,16 +324,7 @@ impl Core {
         if is_restored() {
             return true;
         }
-        // If the lost vote was for this node itself, it cannot be restored, because openraft grants
-        // no vote request from its own id. Persist a higher vote instead: one for an unused id in
-        // the next term.
-        let leader = match floor.vote.node_id == self.config.me {
-            true => LeaderId {
-                term: floor.vote.term + 1,
-                node_id: NOBODY,
-            },
-            false => floor.vote,
-        };
+        let leader = floor.vote_to_restore(self.config.me);
         let request = VoteRequest::new(uncommitted(leader), floor.last.max(self.log.last()));
         self.raft.vote(request).await.is_ok() && is_restored()
     }
@@ -294,8 +332,7 @@ impl Core {
     /// Ends the repair if the log again reaches the last entry that it had before the damage.
     /// Returns whether the repair ended.
     async fn finish_repair(&self) -> std::io::Result<bool> {
-        let floor = self.repair.floor().ok().flatten();
-        if floor.is_none_or(|floor| self.log.last() < floor.last) {
+        if !self.repair.is_refilled(self.log.last()) {
             return Ok(false);
         }
         self.log.settle().await?;
@@ -390,6 +427,26 @@ mod tests {
         assert_eq!(floor(&[incomplete, report(1, 3)], &members(3, 0)), None);
         assert_eq!(floor(&[], &members(1, 0)), None);
         assert_eq!(floor(&[], &Membership::default()), None);
+    }
+
+    #[test]
+    fn the_floor_needs_a_second_round_that_was_requested_after_the_first() {
+        let what = String::new();
+        let repair = Repair::new(Some(Damage { what, floor: None }));
+        let members = StoredMembership::new(None, members(2, 0));
+        let answer = |asked, now, index| {
+            let log = Repair::new(None).report(report(1, index).floor, None);
+            assert!(
+                repair
+                    .on_report(ALL[1], Moment::of_nanos(asked), log)
+                    .is_ok()
+            );
+            repair.poll_floor(ALL[0], &members, Moment::of_nanos(now))
+        };
+        assert_eq!(answer(1, 3, 9), None);
+        assert_eq!(answer(2, 4, 8), None, "requested during the first round");
+        assert_eq!(answer(5, 6, 8), Some(report(1, 9).floor));
+        assert_eq!(answer(7, 8, 8), Some(report(1, 8).floor));
     }
 
     #[test]

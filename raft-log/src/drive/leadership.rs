@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use holdfast_ids::{MemberId, NodeId};
+use holdfast_ids::NodeId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
@@ -389,35 +389,12 @@ pub(super) async fn confirm(core: Arc<Core>) {
     }
 }
 
-/// On the leader, updates the lowest match index among the data voters and any member about to be
-/// promoted. Witnesses may compact their logs up to that index.
+/// On the leader, publishes how far the witnesses may compact their logs.
 fn note_matched(core: &Core, metrics: &Metrics) {
-    // A pending removal may never commit. Until it does, witnesses must keep the entries that the
-    // departing member lacks.
-    if metrics.membership_config != metrics.committed_membership_config {
-        return;
-    }
-    let Some(replication) = &metrics.replication else {
-        return;
-    };
     // Hold this lock until the new compaction limit for the witnesses is published. Otherwise
     // `Core::promote` could add a data voter in between that lacks entries below the limit.
     let mut cuts = core.cuts();
-    let membership = metrics.membership_config.membership();
-    let keeps_data = |id: &MemberId| {
-        let member = membership.get_node(id);
-        member.is_none_or(|member| member.role == Role::Data)
-    };
-    let matched = |id: MemberId| {
-        let matched = if id == core.config.me {
-            core.log.watch_flushed().get()
-        } else {
-            replication.get(&id).copied().flatten().map(|id| id.index)
-        };
-        matched.map_or(0, |index| index + 1)
-    };
-    let voters = membership.voter_ids().filter(keeps_data);
-    let Some(lowest) = voters.chain(cuts.joining).map(matched).min() else {
+    let Some(lowest) = cuts.limit(metrics, core.log.watch_flushed().get()) else {
         return;
     };
     cuts.allow(lowest);

@@ -70,7 +70,7 @@ pub(super) async fn witness(core: Arc<Core>) {
 
 /// Returns the voting data nodes that have the entire log. If the preferred successor (`meant`) is
 /// among them, it comes first.
-fn caught_up_data_nodes(metrics: &Metrics, meant: Option<MemberId>) -> Vec<MemberId> {
+pub fn caught_up_data_nodes(metrics: &Metrics, meant: Option<MemberId>) -> Vec<MemberId> {
     let membership = metrics.membership_config.membership();
     let Some(replication) = &metrics.replication else {
         return Vec::new();

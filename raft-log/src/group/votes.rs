@@ -15,7 +15,7 @@ use crate::clock::{Moment, Promised, promised_now};
 use crate::failover::Promise;
 use crate::incarnations::Mark;
 use crate::lease::StarvationDetector;
-use crate::raft::{LogId, Types};
+use crate::raft::{LeaderId, LogId, Types};
 use crate::rt::lock;
 use crate::types::{GroupConfig, Role};
 
@@ -145,6 +145,36 @@ impl LaggingPeers {
     }
 }
 
+/// Checks that no leader may still rely on this node, in the cases that openraft does not cover.
+/// `followed` is the time for which this node still assumes that it leads.
+pub fn check_promises(
+    transfer: bool,
+    is_mute: bool,
+    is_starved: bool,
+    followed: Duration,
+) -> Result<(), &'static str> {
+    if transfer {
+        return Ok(());
+    }
+    if is_mute {
+        return Err("just started: may have promised a leader not to vote");
+    }
+    if is_starved {
+        return Err("was stalled: may have missed its leader's messages");
+    }
+    if !followed.is_zero() {
+        return Err("is the leader and was recently acknowledged by a quorum");
+    }
+    Ok(())
+}
+
+/// Returns whether a leadership transfer releases a voter from its promise. It does unless the
+/// voter's `vote` is for a later leader than the one that began the transfer, which wrote the
+/// candidate's `last` entry. Terms are not compared, because a term can have several leaders.
+pub fn transfer_releases(vote: LeaderId, last: Option<LogId>) -> bool {
+    Some(vote) <= last.map(|last| last.leader_id)
+}
+
 impl Core {
     /// Handles an append or heartbeat from a leader.
     pub fn on_append(&self, request: &holdfast_proto::raft::AppendRequest) {
@@ -207,19 +237,13 @@ impl Core {
         if !self.is_introduced() {
             return Err("just started: the other members have not recognized it yet");
         }
-        if transfer {
-            return Ok(());
-        }
-        if self.is_mute() {
-            return Err("just started: may have promised a leader not to vote");
-        }
-        if self.candidacy.is_starved() {
-            return Err("was stalled: may have missed its leader's messages");
-        }
-        if !self.leases.followed.remaining(self.clock.now()).is_zero() {
-            return Err("is the leader and was recently acknowledged by a quorum");
-        }
-        Ok(())
+        let followed = self.leases.followed.remaining(self.clock.now());
+        check_promises(
+            transfer,
+            self.is_mute(),
+            self.candidacy.is_starved(),
+            followed,
+        )
     }
 
     /// Updates the CPU starvation state after a sleep of at most `meant` actually took `took`.

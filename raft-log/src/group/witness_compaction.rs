@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use holdfast_ids::MemberId;
 
-use super::Core;
+use super::{Core, Metrics};
+use crate::types::Role;
 
 /// The leader's record of the entries that witnesses may discard because every data voter has them.
 #[derive(Default)]
@@ -18,6 +19,36 @@ pub(crate) struct Cuts {
 }
 
 impl Cuts {
+    /// Returns the end of the committed entries that all data voters and `joining` have, or `None`
+    /// if the limit must not change. `flushed` is the leader's own last durable index.
+    pub fn limit(&self, metrics: &Metrics, flushed: Option<u64>) -> Option<u64> {
+        // A pending removal may never commit. Until it does, witnesses must keep the entries that
+        // the departing member lacks.
+        if metrics.membership_config != metrics.committed_membership_config {
+            return None;
+        }
+        let replication = metrics.replication.as_ref()?;
+        let membership = metrics.membership_config.membership();
+        let keeps_data = |id: &MemberId| {
+            let member = membership.get_node(id);
+            member.is_none_or(|member| member.role == Role::Data)
+        };
+        let matched = |id: MemberId| match id == metrics.id {
+            true => flushed,
+            false => replication.get(&id).copied().flatten().map(|id| id.index),
+        };
+        // The limit outlives this leader. Until an entry of this term is committed, a later leader
+        // may commit a promotion that this log lacks, so learners count too.
+        let committed = metrics.local_committed;
+        let is_new = committed.is_none_or(|id| id.leader_id != metrics.vote.leader_id);
+        let learners = membership.learner_ids().filter(|_| is_new);
+        let counted = membership.voter_ids().chain(learners).filter(keeps_data);
+        let lowest = counted.chain(self.joining).map(matched).min()?;
+        // A later leader may also replace uncommitted entries, even if every data node has them.
+        let last = lowest.min(committed.map(|id| id.index));
+        Some(last.map_or(0, |index| index + 1))
+    }
+
     /// Records that all data voters and `joining` have the entries before `lowest`.
     pub fn allow(&mut self, lowest: u64) {
         self.allowed = self.allowed.max(lowest);

@@ -29,7 +29,7 @@ pub(super) const NEEDS_DATA_NODE: &str = "a witness cannot replace a data node w
 
 /// What the leader does with a learner that has caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Seat {
+pub enum Seat {
     /// Promote it as an additional voter.
     New,
     /// Promote it in place of this voter.
@@ -41,7 +41,7 @@ pub(super) enum Seat {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Presence {
+pub enum Presence {
     /// The voter has responded since the learner caught up. An earlier response proves nothing: a
     /// node can be stopped, wiped and restarted as the learner within one heartbeat interval.
     Present,
@@ -51,20 +51,20 @@ enum Presence {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Voter {
-    id: MemberId,
-    role: Role,
-    presence: Presence,
-    keeps_up: bool,
+pub struct Voter {
+    pub id: MemberId,
+    pub role: Role,
+    pub presence: Presence,
+    pub keeps_up: bool,
     /// Whether the voter is no longer in the configured node list, or another node now has its
     /// address. Never set for the leader. See [`crate::links::Links::is_displaced`].
-    is_displaced: bool,
+    pub is_displaced: bool,
 }
 
 /// Decides whether a learner with the given `role` becomes an additional voter, replaces one, or
 /// waits. It normally replaces only an absent voter. If `may_displace` is set, it may also replace
 /// a running voter that is no longer in the configured node list.
-fn choose(role: Role, may_displace: bool, voters: &[Voter], max_voters: Option<usize>) -> Seat {
+pub fn choose(role: Role, may_displace: bool, voters: &[Voter], max_voters: Option<usize>) -> Seat {
     if voters.iter().any(|it| it.presence == Presence::Unknown) {
         return Seat::Wait;
     }

@@ -12,6 +12,7 @@ use super::snapshot::{install, receive};
 use super::{Service, bad, stopped};
 use crate::error::ChangeError;
 use crate::group::Core;
+use crate::group::votes::transfer_releases;
 use crate::incarnations::Shown;
 use crate::members::Standing;
 use crate::raft::{
@@ -253,15 +254,9 @@ impl Service {
         let last = rpc.last_log_id;
         let is_rehearsal = pre_vote && rpc.leadership_transfer;
         if rpc.leadership_transfer {
-            // During a leadership transfer, a voter may vote although the leader's lease has not
-            // expired. Allow that only if this node has not accepted a later leader since the
-            // transfer began. The last entry of the candidate's log identifies the leader that
-            // began it. Compare leader ids rather than terms, because in openraft a term can have
-            // several leaders.
-            let by = last.map(|last| last.leader_id);
             let lets_go = core
                 .raft
-                .with_raft_state(move |state| Some(state.vote_ref().leader_id) <= by);
+                .with_raft_state(move |state| transfer_releases(state.vote_ref().leader_id, last));
             rpc.leadership_transfer = lets_go.await.map_err(stopped)?;
         }
         if is_rehearsal && !rpc.leadership_transfer {
