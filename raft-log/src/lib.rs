@@ -159,6 +159,8 @@ mod error;
 mod failover;
 mod fetch;
 mod frames;
+#[cfg(fuzzing)]
+pub mod fuzz;
 mod greet;
 mod group;
 #[cfg(not(madsim))]
@@ -170,6 +172,8 @@ mod lease;
 mod links;
 mod log;
 mod members;
+#[cfg(test)]
+mod models;
 mod net;
 pub mod node_channel;
 mod promises;
