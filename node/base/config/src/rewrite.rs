@@ -132,15 +132,49 @@ fn lines(id: usize, value: &str) -> Vec<String> {
                 .collect()
         }
         _ if value.is_empty() => vec![format!("{} \"\"", d.name)],
-        _ if d.flags & MULTI != 0 => vec![format!("{} {value}", d.name)],
+        _ if d.flags & MULTI != 0 => vec![format!("{} {}", d.name, arguments(d.name, value))],
         Kind::Str | Kind::EventClasses => vec![format!("{} {}", d.name, quote(value))],
         _ => vec![format!("{} {value}", d.name)],
+    }
+}
+
+/// Quotes the words of `value` that could otherwise break the line or start another directive.
+fn arguments(name: &str, value: &str) -> String {
+    let is_bare = |byte: u8| byte.is_ascii_graphic() && !b"\"'".contains(&byte);
+    let quoted = |word: &str| match !word.is_empty() && word.bytes().all(is_bare) {
+        true => word.to_owned(),
+        false => quote(word),
+    };
+    let words = Vec::from_iter(value.split(' ').filter(|it| !it.is_empty()).map(quoted));
+    match (name, value.rsplit_once(' '), &words[..]) {
+        ("replicaof", Some((host, port)), _) => format!("{} {port}", quoted(host)),
+        // The reader splits a single argument again.
+        (_, _, [word]) => quoted(word),
+        _ => words.join(" "),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lists_with_quotes_and_line_breaks_are_read_back() {
+        for (name, value) in [
+            ("rdma-bind", "a\nenable-debug-command yes"),
+            ("rdma-bind", "it's"),
+            ("sentinel-names", "a\"b c\td"),
+            ("replicaof", "a 1\nmaxclients 7000"),
+        ] {
+            let mut c = Config::default();
+            c.note(name, value.into());
+            let new = c.rewritten("", false, &[]);
+            let file = tempfile::NamedTempFile::new().expect("a file");
+            std::fs::write(file.path(), &new).expect("written");
+            let next = Config::from_args(&[file.path().to_string_lossy()]).expect(&new);
+            assert_eq!(next.get(name), value, "{new}");
+        }
+    }
 
     #[test]
     fn comments_stay_and_values_change() {
