@@ -440,7 +440,9 @@ impl Body {
     fn id(&mut self) -> Result<LogId, &'static str> {
         let term = self.u64()?;
         let node = self.node()?;
-        Ok(log_id(term, node, self.u64()?))
+        // Recovery computes the next index.
+        let index = Some(self.u64()?).filter(|it| *it < u64::MAX);
+        Ok(log_id(term, node, index.ok_or("impossible index")?))
     }
 
     fn opt_id(&mut self) -> Result<Option<LogId>, &'static str> {

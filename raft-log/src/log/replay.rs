@@ -226,7 +226,8 @@ impl<'a> Replay<'a> {
             Record::Segment(_) => return Err("a segment header within a segment"),
             Record::Entry(entry) => {
                 let expected = self.state.last.as_ref().map_or(0, |last| last.index + 1);
-                if entry.id.index != expected {
+                let indexed = self.index.last_up_to_segment(segment);
+                if entry.id.index != expected || indexed.is_some_and(|it| it + 1 != expected) {
                     return Err("an entry with the wrong index");
                 }
                 if self.state.last.as_ref() >= Some(&entry.id) {

@@ -689,3 +689,24 @@ fn log_can_be_removed_only_after_it_is_closed() {
         }
     });
 }
+
+#[test]
+fn impossible_indexes_with_valid_checksums_are_damage() {
+    let truncate = |index| Record::Truncate(Some(log_id(1, ME, index)));
+    let append = |index| Record::Entry(entry(1, index));
+    for records in [
+        vec![append(0), truncate(5), append(6)],
+        vec![append(0), truncate(u64::MAX)],
+        vec![Record::Purge(log_id(1, ME, u64::MAX))],
+    ] {
+        run(async {
+            let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
+            drop(recover::open(&*disk, &owner()).await.unwrap());
+            let log = Offline::open(&disk, &owner().dir).await.unwrap();
+            log.append(&records).await.unwrap();
+            let error = recover::open(&*disk, &owner()).await.err();
+            let is_damage = matches!(error, Some(StartError::Corrupt { .. }));
+            assert!(is_damage, "{records:?}: {error:?}");
+        });
+    }
+}
