@@ -127,7 +127,7 @@ impl Archive {
             .unwrap_or(snapshots.len())
             .saturating_sub(INTERVALS_AROUND);
         let last = times().rposition(|ms| ms <= *times_ms.end()).unwrap_or(0) + INTERVALS_AROUND;
-        let start = snapshots[first].mark.position.index;
+        let start = snapshots.get(first).map_or(0, |it| it.mark.position.index);
         if chain.timeline.since.is_some_and(|index| index <= start) {
             return Ok(None);
         }

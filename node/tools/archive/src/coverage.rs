@@ -215,7 +215,7 @@ impl Catalog {
         // The snapshot of a rebuilt shard can predate writes that only the previous backup has.
         let previous = self.backups.iter().rfind(|it| it.kind == Kind::Continuous);
         if let Some(previous) = previous.filter(|it| it.until_ms <= backup.until_ms) {
-            backup.from_ms = backup.from_ms.max(previous.until_ms + 1);
+            backup.from_ms = backup.from_ms.max(previous.until_ms.saturating_add(1));
         }
         // Chains that have no time in common although all are current have different clocks. The
         // first read may have begun before the newest chain did.
@@ -296,5 +296,5 @@ fn generation(chain: &Chain) -> Option<u64> {
 }
 
 fn start(chain: &Chain) -> &Mark {
-    &chain.snapshots[0].mark
+    chain.snapshots.first().map_or(&chain.end, |it| &it.mark)
 }

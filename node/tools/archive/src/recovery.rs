@@ -162,7 +162,7 @@ fn extend(
         advance(chain, &batch, read);
         chain.writers.clone_from(&stored.writers);
         chain.next_segment += 1;
-        chain.log_bytes += size;
+        chain.log_bytes = chain.log_bytes.saturating_add(size);
     }
     Ok(())
 }

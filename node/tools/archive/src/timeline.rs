@@ -181,7 +181,7 @@ fn hull(a: [u64; 2], b: [u64; 2]) -> [u64; 2] {
 
 impl Gap {
     fn len_ms(&self) -> u64 {
-        self.until_ms - self.from_ms
+        self.until_ms.saturating_sub(self.from_ms)
     }
 
     /// Markers show the size of a jump less exactly than notes do.
@@ -210,10 +210,10 @@ impl Timeline {
     pub fn later_shift_ms(&self, time_ms: u64) -> Option<i64> {
         let later = self.jumps().filter(|it| it.span_ms[0] > time_ms);
         let shifts = later.filter_map(|it| {
-            let len_ms = (it.span_ms[1] - it.span_ms[0]) as i64;
+            let len_ms = it.span_ms[1].saturating_sub(it.span_ms[0]) as i64;
             match it.shape {
                 Shape::Forward => Some(len_ms),
-                Shape::Back => Some(-len_ms),
+                Shape::Back => Some(len_ms.saturating_neg()),
                 Shape::Excursion => None,
             }
         });
@@ -237,7 +237,7 @@ impl Timeline {
         let excursions = self.jumps.iter().filter(|it| it.shape == Shape::Excursion);
         excursions
             .filter(|it| it.indexes[0] < index && index <= it.indexes[1])
-            .fold(time_ms, |ms, it| ms.clamp(it.doubt_ms[0], it.doubt_ms[1]))
+            .fold(time_ms, |ms, it| ms.max(it.doubt_ms[0]).min(it.doubt_ms[1]))
     }
 
     /// Like [`Timeline::repaired_ms`], and assumes that a clock that was set back is now right. The
@@ -277,7 +277,9 @@ impl Timeline {
                 && !self.jumps.iter().any(|it| it.spans(gap.middle_ms()))
         });
         let periods = hulls.chain(gaps.map(|it| [it.from_ms, it.until_ms]));
-        periods.fold(0, |sum, [from, until]| sum.saturating_add(until - from))
+        periods.fold(0, |sum, [from, until]| {
+            sum.saturating_add(until.abs_diff(from))
+        })
     }
 
     /// Forgets what precedes a snapshot.
@@ -303,7 +305,7 @@ impl Timeline {
     /// Reads the tag of the next entries, before their times.
     pub(crate) fn on_tag(&mut self, Tag(tag): Tag) {
         if tag != self.primary.0 {
-            self.primary = (tag, self.index + 1);
+            self.primary = (tag, self.index.saturating_add(1));
         }
     }
 
@@ -416,7 +418,7 @@ impl Timeline {
                 let since_ms = match (compared_ms, self.first_ms) {
                     (0, 0) => read.unix_ms,
                     (0, first_ms) => first_ms.saturating_sub(largest_ms),
-                    _ => compared_ms + 1,
+                    _ => compared_ms.saturating_add(1),
                 };
                 skew.period_ms[0] = since_ms.min(read.unix_ms);
             }
@@ -502,10 +504,10 @@ impl Timeline {
             jump.is_open = false;
             jump.doubt_ms[1] = until_ms;
             let may_be_jump = is_jump || is_long && !jump.is_logged;
-            let is_leap = may_be_jump && gap.len_ms() >= (high_ms - low_ms) / 2;
+            let is_leap = may_be_jump && gap.len_ms() >= high_ms.abs_diff(low_ms) / 2;
             has_returned |= is_leap;
             let is_back = until_ms - high_ms <= gap.len_ms() / RETURN_RATIO
-                || is_jump && gap.has_len(high_ms - low_ms);
+                || is_jump && gap.has_len(high_ms.abs_diff(low_ms));
             if is_leap && at + 1 == count && is_back {
                 jump.shape = Shape::Excursion;
                 (jump.indexes[1], jump.doubt_ms[0]) = (index, high_ms);

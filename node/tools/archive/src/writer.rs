@@ -495,7 +495,8 @@ pub(crate) fn advance(chain: &mut Chain, batch: &Batch, read: ReadTime) {
     timeline.since.get_or_insert(chain.end.position.index);
     if timeline.keyless_until == Some(chain.end.position.index) {
         let change = (batch.records.iter()).find(|it| matches!(it.body, Body::Slots(_)));
-        timeline.keyless_until = Some(change.map_or(batch.next.index, |it| it.index - 1));
+        timeline.keyless_until =
+            Some(change.map_or(batch.next.index, |it| it.index.saturating_sub(1)));
     }
     let mut notes = batch.clocks.iter().peekable();
     for record in &batch.records {

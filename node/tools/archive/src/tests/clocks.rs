@@ -244,3 +244,30 @@ fn a_jump_while_the_archiver_is_stopped_does_not_shorten_the_retained_period() {
     retain(400);
     assert_eq!(shard.snapshots(), [130]);
 }
+
+#[test]
+fn a_backup_without_snapshots_covers_no_time() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    server(&writer, 0).tick(20, 0);
+    writer.commit().unwrap();
+    downgrade(&dir, |it| {
+        it.backups[0].kind = Kind::Full;
+        it.chains[0].snapshots.clear();
+    });
+    let mut archive = dir.archive();
+    archive.find_jumps(ms(15)..=ms(15)).unwrap();
+    assert!(archive.catalog().at(ms(15)).is_err());
+}
+
+#[test]
+fn a_stored_period_that_ends_before_it_starts_is_readable() {
+    let mut stored = serde_json::to_value(Timeline::default()).unwrap();
+    stored["jumps"] = serde_json::json!([{
+        "shape": "excursion", "indexes": [1, 3], "doubt_ms": [9, 5], "span_ms": [9, 5],
+        "is_open": false, "is_logged": false,
+    }]);
+    let timeline: Timeline = serde_json::from_value(stored).unwrap();
+    assert_eq!(timeline.repaired_ms(2, 7), 5);
+    assert_eq!(timeline.later_shift_ms(0), None);
+}
