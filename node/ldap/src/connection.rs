@@ -25,7 +25,7 @@ const POLICY_REFUSALS: [u32; 5] = [7, 8, 13, 48, 53];
 /// The name and password of an account that does not exist, and so cannot be locked.
 const PROBE: &str = "holdfast-health-check";
 
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// Explains a result code. The text has no commas or colons, which `INFO` would drop.
@@ -68,13 +68,14 @@ pub struct Connection {
 }
 
 impl Connection {
+    pub fn new(stream: Box<dyn Stream>) -> Connection {
+        Connection { stream, last_id: 0 }
+    }
+
     pub async fn open(address: &Address, tls: Option<&TlsConnector>) -> io::Result<Connection> {
         let socket = TcpStream::connect((&*address.host.to_str(), address.port)).await?;
         socket.set_nodelay(true)?;
-        let mut this = Connection {
-            stream: Box::new(socket),
-            last_id: 0,
-        };
+        let mut this = Connection::new(Box::new(socket));
         if address.transport == Transport::StartTls {
             let (code, _) = this.request(message::start_tls(), EXTENDED_DONE).await?;
             if code != SUCCESS {

@@ -4,6 +4,8 @@
 //! accesses the log of a stopped node, and [`salvage`] handles damaged logs.
 
 mod format;
+#[cfg(fuzzing)]
+pub mod fuzz;
 pub mod hang;
 mod identity;
 mod index;

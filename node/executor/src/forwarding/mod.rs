@@ -43,6 +43,8 @@ mod dispatch;
 mod fast_path;
 mod forwarded_clients;
 pub(crate) mod frames;
+#[cfg(fuzzing)]
+pub mod fuzz;
 mod gather;
 mod late_logins;
 mod link_auth;
