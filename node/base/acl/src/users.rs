@@ -307,7 +307,7 @@ impl Users {
             let mut user = User::new(commands, b"", self.all_channels);
             let mut rules = described.iter();
             rules.all(|rule| user.set(commands, rule, self.all_channels).is_ok())
-                && user.describe() == words.join(&b' ')
+                && without_keys(&user.describe()).eq(without_keys(&words.join(&b' ')))
         };
         match usual.as_ref() != Ok(&described) && is_exact() {
             true => Ok(described),
@@ -496,6 +496,12 @@ fn join_described<'a>(words: impl Iterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
         }
     }
     rules
+}
+
+/// The words of a description without its key patterns, since reading `~*` drops those before it.
+fn without_keys(description: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let words = description.split(|c| *c == b' ');
+    words.filter(|it| !matches!(it, [b'~' | b'%', ..] | [b'(', b'~' | b'%', ..]))
 }
 
 fn default_user(commands: &impl Commands) -> User {

@@ -300,3 +300,14 @@ fn a_copy_deletes_a_user_whose_name_was_used_again() {
         assert_eq!(copy.to_file(), users.to_file());
     }
 }
+
+#[test]
+fn a_saved_selector_loads_if_a_later_pattern_includes_the_others() {
+    let table = Table::new();
+    let mut users = Users::new(&table, false);
+    let rules: [&[u8]; 1] = [b"(~a) %RW~* +get)"];
+    users.set(&table, b"u", &rules).expect("rules");
+    let saved = users.to_file();
+    users.load(&table, "file", &saved).expect("our own file");
+    assert!(shown(&users).ends_with(" (~* resetchannels -@all +get)"));
+}
