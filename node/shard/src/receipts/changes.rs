@@ -173,12 +173,17 @@ impl<'a> Change<'a> {
                 let (session, first) = (take_number(rest)?, take_number(rest)?);
                 let user = take_sized(rest)?;
                 let sizes = u64::from_le_bytes(*rest.split_off(..8)?.first_chunk()?);
+                let (count, length) = (sizes & u64::from(u32::MAX), sizes >> 32);
+                // Even an empty receipt has two lengths.
+                if count > length / 2 {
+                    return None;
+                }
                 Change::Receipts(Recorded {
                     session,
                     first,
-                    end: first.checked_add(sizes & u64::from(u32::MAX))?,
+                    end: first.checked_add(count)?,
                     user,
-                    receipts: rest.split_off(..(sizes >> 32) as usize)?,
+                    receipts: rest.split_off(..length as usize)?,
                 })
             }
             ANSWERED => Change::Answered {
@@ -209,7 +214,9 @@ pub(crate) fn describe(mut rest: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Resu
             Some(Change::Receipts(mut it)) => {
                 write!(f, "    session {}: {} executed", it.session, it.end)?;
                 let receipts = std::iter::from_fn(|| Receipt::take(&mut it.receipts));
-                for (Receipt { reply, .. }, at) in receipts.take(SHOWN_REPLIES).zip(it.first..) {
+                for (at, Receipt { reply, .. }) in
+                    (it.first..it.end).zip(receipts.take(SHOWN_REPLIES))
+                {
                     let shown = reply.get(..SHOWN_BYTES).unwrap_or(reply);
                     let more = if shown == reply { "" } else { "…" };
                     write!(f, ", reply {at} \"{}\"{more}", shown.escape_ascii())?;

@@ -158,3 +158,10 @@ proptest! {
         table.unanswered(a, b"u", answered);
     }
 }
+
+#[test]
+fn more_receipts_than_their_bytes_can_hold_are_malformed() {
+    let changes = |count| [1, 1, 1, 2, 0, 0, 0, count, 0, 0, 0, 2, 0, 0, 0, 0, 0];
+    assert!(Table::default().apply(&changes(1)).is_ok());
+    assert!(Table::default().apply(&changes(2)).is_err());
+}
