@@ -154,13 +154,17 @@ impl Cluster {
                         (from.into_split(), to.into_split());
                     let slowly = async {
                         let mut bytes = vec![0; rate / 50];
+                        let mut due = tokio::time::Instant::now();
                         loop {
                             let len = from.read(&mut bytes).await?;
                             to.write_all(&bytes[..len]).await?;
                             if len == 0 {
                                 return Ok(0);
                             }
-                            tokio::time::sleep(Duration::from_millis(20)).await;
+                            // Make up for late wake-ups, so that a busy machine keeps the rate.
+                            let earliest = tokio::time::Instant::now() - Duration::from_millis(200);
+                            due = due.max(earliest) + Duration::from_millis(20);
+                            tokio::time::sleep_until(due).await;
                         }
                     };
                     tokio::select! {

@@ -134,7 +134,8 @@ fn the_snapshot_of_a_new_member_waits_until_it_is_loaded() {
 #[test]
 fn node_admitted_only_by_a_lost_leader_learns_it_is_not_a_member() {
     run(async {
-        let cluster = Cluster::new(|_| ());
+        // a admits d only during the lease that b and c leave behind.
+        let cluster = Cluster::new(|config| config.election_max = Duration::from_secs(3));
         let [a, b, c] = cluster.three(Role::Data).await;
         assert!(a.write("x").await);
         let d = cluster.start(3, Role::Data).await;
