@@ -17,7 +17,7 @@ use holdfast_raft_log::disk::{Disk, GONE};
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{
     ChangeError, Condition, Group, GroupConfig, Leadership, NoApp, RaftServer, Role, Skipped,
-    StartError, spawn, ticks,
+    StartError, find_damage, spawn, ticks,
 };
 use holdfast_shard::entry::Level;
 use holdfast_shard::finalized::Finalized;
@@ -238,6 +238,36 @@ impl Context {
         shard: ShardId,
         must_exist: bool,
     ) -> Result<Member, MemberError> {
+        let start = || self.try_start_member(shard, must_exist);
+        self.retry_if_damaged(shard, start).await
+    }
+
+    /// Starts a group again if it fails on a damaged file. A start repairs only the damage that it
+    /// finds while it verifies the files, and reads them again later.
+    async fn retry_if_damaged<T, F>(
+        &self,
+        shard: ShardId,
+        start: impl Fn() -> F,
+    ) -> Result<T, MemberError>
+    where
+        F: Future<Output = Result<T, MemberError>>,
+    {
+        let error = match start().await {
+            Err(MemberError::Start(error)) => error,
+            other => return other,
+        };
+        let Ok(Some(_)) = find_damage(&self.disk, &self.dir(shard)).await else {
+            return Err(error.into());
+        };
+        warn!("Starting shard {shard} again because of a damaged file: {error}");
+        start().await
+    }
+
+    async fn try_start_member(
+        &self,
+        shard: ShardId,
+        must_exist: bool,
+    ) -> Result<Member, MemberError> {
         let config = self.config(shard, Role::Data, must_exist).await?;
         let (me, knows) = (config.me, Level(config.level));
         let cell = GroupCell::default();
@@ -310,8 +340,11 @@ impl Context {
         shard: ShardId,
         must_exist: bool,
     ) -> Result<Group, MemberError> {
-        let config = self.config(shard, Role::Witness, must_exist).await?;
-        let group = Group::start(config, self.disk.clone(), NoApp, &self.server).await?;
+        let start = || async {
+            let config = self.config(shard, Role::Witness, must_exist).await?;
+            Ok(Group::start(config, self.disk.clone(), NoApp, &self.server).await?)
+        };
+        let group = self.retry_if_damaged(shard, start).await?;
         spawn(watch_failure(group.clone(), self.events.clone()));
         Ok(group)
     }
