@@ -3,7 +3,8 @@
 mod runner;
 
 use crate::plan::{Plan, Subject};
-use crate::selection::{sample, subject_of};
+use crate::selection::{explore, sample, subject_of};
+use crate::watchdog;
 use runner::{Outcome, Run};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
@@ -15,6 +16,7 @@ Usage: cargo sim [OPTION]...
   --seed N           run one seed and print the result
   --seeds N          run N seeds, several at a time (default 20)
   --from N           first seed to run (default 1)
+  --explore N        replace half of the seeds with others of the same subjects, which N selects
   --soak TIME        run seeds for this duration (90s, 30m, 8h)
   --subject WHAT     log: one replicated log; node: the whole server (default: one seed in three is of the log)
                      members: a longer server run with shard membership changes (one in 21)
@@ -34,7 +36,8 @@ Usage: cargo sim [OPTION]...
   --list             list the bugs that can be injected
 
 A failure prints the line that replays it. The same seed gives the same history, byte for byte.
-Exit status: 0 passed, 1 failed, 2 wrong usage, 3 (with --seed) the linearizability search gave up.
+Exit status: 0 passed, 1 failed, 2 wrong usage, 3 (with --seed) the linearizability search gave up,
+or the run deadlocked or used 180 seconds of CPU time.
 ";
 
 const EXIT_UNDECIDED: u8 = 3;
@@ -105,6 +108,7 @@ struct Options {
     seed: Option<u64>,
     seeds: Option<u64>,
     from: u64,
+    explore: Option<u32>,
     soak: Option<Duration>,
     subject: Option<Subject>,
     jobs: usize,
@@ -165,6 +169,7 @@ fn parse(args: &[String]) -> Result<Options, String> {
         seed: None,
         seeds: None,
         from: 1,
+        explore: None,
         soak: None,
         subject: None,
         jobs: std::thread::available_parallelism().map_or(1, usize::from),
@@ -185,6 +190,7 @@ fn parse(args: &[String]) -> Result<Options, String> {
             "--sample" => o.sample = Some(number(value()?)? as usize),
             "--rotation" => o.rotation = number(value()?)?,
             "--from" => o.from = number(value()?)?,
+            "--explore" => o.explore = Some(number(value()?)? as u32),
             "--jobs" => o.jobs = (number(value()?)? as usize).max(1),
             "--soak" => {
                 let text = value()?;
@@ -248,7 +254,11 @@ pub fn main() -> ExitCode {
         let seeds = (options.from..u64::MAX).take_while(|_| began.elapsed() < limit);
         return many(seeds.map(run_of), options.jobs);
     }
-    let mut runs: Vec<Run> = options.seeds().map(run_of).collect();
+    let mut seeds: Vec<u64> = options.seeds().collect();
+    if let Some(salt) = options.explore {
+        explore(&mut seeds, salt);
+    }
+    let mut runs: Vec<Run> = seeds.into_iter().map(run_of).collect();
     // Start the long runs first, so that no core is idle at the end.
     runs.sort_by_key(|run| !matches!(run.subject, Subject::Members | Subject::Shapes));
     many(runs.into_iter(), options.jobs)
@@ -285,6 +295,11 @@ fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
     if options.plan {
         print!("{plan}");
     }
+    std::thread::spawn(move || {
+        let why = watchdog::wait_until_stuck();
+        eprintln!("seed {seed} {} UNDECIDED: {why}", name_of(subject));
+        std::process::exit(EXIT_UNDECIDED.into());
+    });
     let report = crate::sim::run::run(plan);
     if options.history {
         print!("{}", report.record.text());
@@ -301,12 +316,14 @@ fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
         println!("{line}");
     }
     println!(
-        "seed {seed} {} {verdict} digest {digest:016x} lines {lines} answered {} undecided {} simulated {:.1}s wall {:.2}s",
+        "seed {seed} {} {verdict} digest {digest:016x} lines {lines} answered {} undecided {}{} simulated {:.1}s wall {:.2}s cpu {:.2}s",
         name_of(subject),
         report.record.acked(),
         report.undecided.len(),
+        report.record.counters(),
         report.simulated.as_secs_f64(),
-        report.wall.as_secs_f64()
+        report.wall.as_secs_f64(),
+        watchdog::cpu_time().as_secs_f64()
     );
     status
 }

@@ -19,3 +19,4 @@ pub mod rng;
 pub mod selection;
 #[cfg(all(madsim, not(test)))]
 pub mod sim;
+pub mod watchdog;

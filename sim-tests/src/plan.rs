@@ -9,10 +9,14 @@ mod change;
 mod fault;
 mod forwarding;
 mod rot;
+mod settings;
+mod upgrade;
 
 pub use change::{Change, PlannedChange};
 pub use fault::Fault;
 pub use rot::{Rot, Target, When};
+pub use settings::Logins;
+pub use upgrade::{Upgrade, UpgradeStep};
 
 use crate::disk::Faults;
 use crate::rng::Rng;
@@ -80,9 +84,12 @@ pub struct Plan {
     /// For `Subject::Log`: whether the leader crashes once more after all faults are healed, while
     /// all disks are slow.
     pub ends_slowly: bool,
-    /// Whether nodes start on an older version with a lower log format level, and are upgraded at
-    /// their next restart.
-    pub is_upgraded: bool,
+    /// Set if the nodes start on an earlier release.
+    pub upgrade: Option<Upgrade>,
+    /// Set if the nodes require a login.
+    pub logins: Option<Logins>,
+    /// The `maxmemory-policy`, if the nodes have a memory limit.
+    pub eviction: Option<&'static str>,
     /// Under `durability async`: whether automatic failover is enabled. If not, all failovers are
     /// planned, and no fault lasts long enough for a primary to be marked as failed.
     pub elects: bool,
@@ -150,7 +157,7 @@ impl Plan {
     pub fn searches(&self) -> bool {
         match self.subject {
             // The older version does not support search.
-            Subject::Node => !self.is_upgraded,
+            Subject::Node => !self.is_upgraded(),
             Subject::Members | Subject::Server => {
                 Rng::new(self.seed).derive("searches", 0).chance(0.6)
             }
@@ -205,7 +212,9 @@ impl Plan {
             wrong_clock_ms: None,
             sync_us: *rng.pick(&[(0, 0), (100, 300), (200, 2_000), (1_000, 8_000)]),
             ends_slowly: false,
-            is_upgraded: false,
+            upgrade: None,
+            logins: Logins::draw(subject, &mut root.derive("logins", 0)),
+            eviction: None,
             elects: false,
             logs: false,
             has_outages: false,
@@ -226,9 +235,7 @@ impl Plan {
             Subject::Forwarding => return plan.with_single_faults(&mut faults),
             _ => plan.draw_faults(&mut faults),
         }
-        if subject == Subject::Node {
-            plan.draw_upgrade(&mut root.derive("versions", 0));
-        }
+        plan.draw_upgrade(&mut root.derive("versions", 0));
         if matches!(
             subject,
             Subject::Node | Subject::Following | Subject::Server | Subject::Shapes
@@ -255,6 +262,7 @@ impl Plan {
         if matches!(subject, Subject::Node | Subject::Server) {
             plan.draw_wrong_clock(&mut root.derive("wrong clock", 0));
         }
+        plan.draw_eviction(&mut root.derive("eviction", 0));
         plan.draw_rot(&mut root.derive("rot", subject as u64));
         plan
     }
@@ -289,26 +297,6 @@ impl Plan {
         self.wrong_clock_ms = Some(max_ms);
     }
 
-    /// In some runs, schedules a rolling restart that upgrades all nodes.
-    fn draw_upgrade(&mut self, rng: &mut Rng) {
-        // A replacement node would start on the older version, which cannot join an upgraded shard.
-        let joins = |(_, fault): &(u64, Fault)| matches!(fault, Fault::Lose { .. });
-        if !self.changes.is_empty() || self.faults.iter().any(joins) || !rng.chance(0.4) {
-            return;
-        }
-        self.is_upgraded = true;
-        let nodes = self.nodes();
-        let first = rng.index(nodes);
-        let pause_us = self.chaos_us / (nodes as u64 + 1);
-        for n in 0..nodes {
-            let down_us = rng.range(50, 500) * 1000;
-            let node = (first + n) % nodes;
-            let at_us = pause_us * (n as u64 + 1);
-            self.faults.push((at_us, Fault::Kill { node, down_us }));
-        }
-        self.faults.sort_by_key(|(at, _)| *at);
-    }
-
     /// Schedules up to two graceful restarts, as for maintenance.
     fn draw_stops(&mut self, rng: &mut Rng) {
         let stops = *rng.pick(&[0, 0, 0, 1, 2]);
@@ -328,7 +316,7 @@ impl Plan {
         // already sent to it would be lost with it. If nodes start on the older version, that
         // version lets another migration start on a slot that is being moved manually.
         let gives_up = |planned: &PlannedChange| planned.change == Change::GiveUp;
-        let keeps_keys = !self.is_upgraded && !self.changes.iter().any(gives_up);
+        let keeps_keys = !self.is_upgraded() && !self.changes.iter().any(gives_up);
         self.moves_by_hand = keeps_keys && rng.chance(0.6);
     }
 
@@ -718,8 +706,14 @@ impl fmt::Display for Plan {
             self.sync_us,
             self.skew_ms
         )?;
-        if self.is_upgraded {
-            writeln!(f, "  the nodes begin with an older version")?;
+        if let Some(Upgrade { from, steps }) = &self.upgrade {
+            writeln!(f, "  the nodes begin at format level {from}: {steps:?}")?;
+        }
+        if let Some(logins) = self.logins {
+            writeln!(f, "  logins: {logins:?}")?;
+        }
+        if let Some(policy) = self.eviction {
+            writeln!(f, "  maxmemory with {policy}")?;
         }
         if self.ends_slowly {
             writeln!(f, "  the last leader dies while all disks are slow")?;

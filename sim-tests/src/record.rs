@@ -2,6 +2,7 @@
 
 use crate::check::model::{Op, Operation, Ret};
 use crate::history::History;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The outcome of one attempt at an operation.
@@ -25,6 +26,7 @@ struct Inner {
     operations: Vec<Operation>,
     problems: Vec<String>,
     acked: u64,
+    counters: BTreeMap<&'static str, u64>,
 }
 
 impl Recorder {
@@ -113,6 +115,21 @@ impl Recorder {
     /// Counts an acknowledged write that a different checker tracks.
     pub fn answered(&self) {
         self.lock().acked += 1;
+    }
+
+    /// Adds to a counter of the run's summary.
+    pub fn count(&self, name: &'static str, n: u64) {
+        *self.lock().counters.entry(name).or_default() += n;
+    }
+
+    /// Returns the counters, each as ` name=value`.
+    pub fn counters(&self) -> String {
+        let inner = self.lock();
+        let words = inner
+            .counters
+            .iter()
+            .map(|(name, n)| format!(" {name}={n}"));
+        words.collect()
     }
 
     /// Returns the number of answered operations.

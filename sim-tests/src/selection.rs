@@ -24,6 +24,18 @@ pub fn subject_of(seed: u64) -> Subject {
     }
 }
 
+/// [`subject_of`] repeats after this many seeds.
+const PERIOD: u64 = 420;
+
+/// Replaces every second seed of each subject with another of that subject, which `salt` selects.
+pub fn explore(seeds: &mut [u64], salt: u32) {
+    seeds.sort_by_key(|seed| subject_of(*seed) as u8);
+    let stride = (seeds.len() as u64).next_multiple_of(PERIOD);
+    for seed in seeds.iter_mut().skip(salt as usize % 2).step_by(2) {
+        *seed = seed.wrapping_add(stride * u64::from(salt));
+    }
+}
+
 /// Picks up to `count` distinct items, starting at `rotation`. They are evenly spaced, so a sample
 /// of a list that is grouped by subject covers several subjects.
 pub fn sample<T>(items: &[T], count: usize, rotation: u64) -> Vec<&T> {
@@ -47,6 +59,25 @@ mod tests {
             assert!(
                 (1..=20).map(subject_of).any(|s| s == subject),
                 "{subject:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn exploring_replaces_half_of_the_seeds_and_keeps_their_subjects() {
+        let explored = |salt| {
+            let mut seeds: Vec<u64> = (1..=1000).collect();
+            explore(&mut seeds, salt);
+            seeds
+        };
+        for salt in [1, 2, u32::MAX] {
+            let (fixed, seeds) = (explored(0), explored(salt));
+            assert_eq!(seeds.iter().filter(|it| !fixed.contains(it)).count(), 500);
+            assert!(
+                seeds
+                    .into_iter()
+                    .map(subject_of)
+                    .eq(fixed.into_iter().map(subject_of))
             );
         }
     }

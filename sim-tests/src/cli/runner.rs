@@ -6,10 +6,7 @@ use std::io::{self, Read as _};
 use std::ops::ControlFlow;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
-
-/// Wall-clock time after which a run is killed.
-const TIMEOUT: Duration = Duration::from_secs(180);
+use std::time::Duration;
 
 /// One simulation.
 #[derive(Clone, Copy)]
@@ -38,7 +35,7 @@ pub enum Outcome {
     Passed,
     /// A checker found a violation, or the process crashed.
     Failed,
-    /// The linearizability search gave up, or the process timed out or did not start. Such a run
+    /// The linearizability search gave up, or the process was stuck or did not start. Such a run
     /// neither passes nor catches an injected bug.
     Undecided,
 }
@@ -65,7 +62,6 @@ struct Running<'a> {
     child: Child,
     /// Drains the child's pipe, so that a long report cannot block the child.
     reader: JoinHandle<Vec<u8>>,
-    since: Instant,
 }
 
 impl<'a> Running<'a> {
@@ -82,16 +78,11 @@ impl<'a> Running<'a> {
             let _ = pipe.read_to_end(&mut output);
             output
         });
-        Ok(Running {
-            run,
-            child,
-            reader,
-            since: Instant::now(),
-        })
+        Ok(Running { run, child, reader })
     }
 
-    fn is_due(&mut self) -> bool {
-        !matches!(self.child.try_wait(), Ok(None)) || self.since.elapsed() >= TIMEOUT
+    fn has_exited(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
     }
 
     /// Collects the result. Kills the process if it is still running.
@@ -102,10 +93,7 @@ impl<'a> Running<'a> {
             let _ = self.child.wait();
         }
         let output = self.reader.join().unwrap_or_default();
-        let mut output = String::from_utf8_lossy(&output).into_owned();
-        if status.is_none() {
-            output += &format!("killed after {:.0?}\n", self.since.elapsed());
-        }
+        let output = String::from_utf8_lossy(&output).into_owned();
         Finished {
             run: self.run,
             outcome: status.map_or(Outcome::Undecided, Outcome::of),
@@ -123,8 +111,8 @@ pub fn execute<'a, B>(
 ) -> Option<B> {
     let mut running: Vec<Running<'a>> = Vec::new();
     loop {
-        let finished = if let Some(due) = running.iter_mut().position(Running::is_due) {
-            running.swap_remove(due).finish()
+        let finished = if let Some(exited) = running.iter_mut().position(Running::has_exited) {
+            running.swap_remove(exited).finish()
         } else if running.len() < jobs
             && let Some(run) = runs.next()
         {

@@ -24,7 +24,7 @@ impl Plan {
             self.subject,
             Subject::Node | Subject::Server | Subject::Forwarding
         );
-        is_tested && !self.is_upgraded && Rng::new(self.seed).derive("replicas", 0).chance(0.6)
+        is_tested && !self.is_upgraded() && Rng::new(self.seed).derive("replicas", 0).chance(0.6)
     }
 
     /// Returns the number of additional checked clients that read at replicas or through the proxy.

@@ -27,6 +27,10 @@ pub enum When {
     Killed,
     /// Down after a power failure.
     Crashed,
+    /// Restarting after a kill, and past this many syncs. It may already have verified the file.
+    Starting {
+        syncs: u64,
+    },
 }
 
 /// Corruption of one file.
@@ -57,9 +61,8 @@ impl Plan {
             self.subject,
             Subject::Plain | Subject::Members | Subject::Shapes
         );
-        // Skip runs with a rolling upgrade. Scheduling corruption can remove other faults from the
-        // plan, and an upgrade needs all of its restarts.
-        let is_exempt = !has_log || self.is_upgraded || self.faults.iter().any(loses_disk);
+        // Members on earlier releases do not respond to a repair.
+        let is_exempt = !has_log || self.is_upgraded() || self.faults.iter().any(loses_disk);
         if is_exempt || !rng.chance(0.8) {
             return;
         }
@@ -74,6 +77,14 @@ impl Plan {
             ];
             let target = *rng.pick(&targets);
             let when = *rng.pick(&[When::Running, When::Running, When::Killed, When::Crashed]);
+            // Startup is retried by the control plane, which a single log does not have.
+            let mut starts = rng.derive("starting", 0);
+            let when = match self.subject != Subject::Log && starts.chance(0.15) {
+                true => When::Starting {
+                    syncs: starts.range(1, 8),
+                },
+                false => when,
+            };
             let rot = Rot {
                 node: voters[0],
                 target,

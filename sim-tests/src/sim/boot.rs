@@ -2,7 +2,9 @@
 
 use super::cluster_client::PORT;
 use super::files::{Files, SlowRdb};
+use super::logins;
 use super::looks::Looks;
+use super::memory::{self, Heap};
 use super::server_subject::SENTINEL_PORT;
 use super::watch::Watch;
 use super::world::Machine;
@@ -21,6 +23,7 @@ use holdfast_executor::persistence::{
 };
 use holdfast_raft_log::disk::Disk;
 use holdfast_rdb::DumpCodec;
+use holdfast_shard::entry::Level;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
@@ -34,6 +37,7 @@ struct SimHost {
     files: Option<Files>,
     /// Simulated time to load an RDB file.
     load: Duration,
+    heap: Arc<Heap>,
 }
 
 impl SimHost {
@@ -49,6 +53,10 @@ impl Host for SimHost {
 
     fn memory(&self) -> (u64, u64) {
         (1 << 20, 1 << 20)
+    }
+
+    fn used_memory(&self) -> u64 {
+        self.heap.used_bytes()
     }
 
     fn cpu_seconds(&self) -> (f64, f64) {
@@ -136,7 +144,7 @@ async fn serve(
     clock: Clock,
 ) -> io::Result<()> {
     let listener = TcpListener::bind((machine.ip(), PORT)).await?;
-    let executor = super::driver::run(executor, inbox, listener, clock).await?;
+    let executor = super::driver::run(executor, inbox, listener, clock, &machine.heap).await?;
     match executor.fatal() {
         Some(reason) => Err(io::Error::other(reason)),
         None => Ok(()),
@@ -156,12 +164,13 @@ pub async fn standalone(machine: Machine) -> io::Result<()> {
     let host = SimHost {
         files: None,
         load: Duration::ZERO,
+        heap: machine.heap.clone(),
     };
     let executor = executor(config, ControlOut::default(), clock, host)?;
     serve(&machine, executor, inbox, clock).await
 }
 
-fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
+fn arguments(plan: &Plan, machine: &Machine, level: Level) -> Vec<String> {
     let witness = plan.witness_machines().contains(&machine.index);
     let ip = machine.ip().to_string();
     let mut rng = Rng::new(plan.seed).derive("sizes", 1);
@@ -216,7 +225,7 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
             },
         ),
         ("enable-debug-command", "yes"),
-        ("debug-format-level", if is_older { "1" } else { "0" }),
+        ("debug-format-level", &level.to_string()),
         ("witness", if witness { "yes" } else { "no" }),
         // Small limits, so that snapshots and log compaction happen many times per run.
         ("raft-segment-bytes", &segment_bytes.to_string()),
@@ -225,6 +234,8 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
     ]
     .iter()
     .flat_map(|(name, value)| [format!("--{name}"), (*value).to_string()])
+    .chain(logins::arguments(plan))
+    .chain(memory::arguments(plan))
     .collect()
 }
 
@@ -267,6 +278,8 @@ fn plain_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
     ]
     .iter()
     .flat_map(|(name, value)| [format!("--{name}"), (*value).to_string()])
+    .chain(logins::arguments(plan))
+    .chain(memory::arguments(plan))
     .collect()
 }
 
@@ -288,15 +301,16 @@ fn outside_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
     ]
     .iter()
     .flat_map(|(name, value)| [format!("--{name}"), (*value).to_string()])
+    .chain(logins::arguments(plan))
+    .chain(memory::arguments(plan))
     .collect()
 }
 
 /// Runs one process of a durable node from start to exit, and records an unexpected exit as a
 /// problem. `since` is the start time of the run.
 pub async fn process(plan: Plan, record: Recorder, machine: Machine, since: Instant, watch: Watch) {
-    let is_older = plan.is_upgraded && machine.disk.core().files().is_empty();
     let index = machine.index;
-    let words = arguments(&plan, &machine, is_older);
+    let words = arguments(&plan, &machine, machine.release.launch());
     let load = Duration::from_micros(plan.load_us);
     let ended = run(&machine, &words, load, |handle| watch.over(index, handle)).await;
     note_end(ended, &record, &machine, since, may_end(&plan));
@@ -347,11 +361,16 @@ async fn run_proxy(plan: &Plan, machine: &Machine) -> io::Result<()> {
     let host = SimHost {
         files: None,
         load: Duration::ZERO,
+        heap: machine.heap.clone(),
     };
     let mut executor = executor(config, out, clock, host)?;
     executor.become_proxy(true, plan.reads_at_replicas().then(String::new));
     let seeds = (1..=plan.nodes()).map(|n| (format!("10.0.0.{n}"), PORT));
-    let parts = proxy::Parts::simulated(seeds.collect(), handle);
+    let login = logins::of_proxy(plan);
+    let parts = proxy::Parts {
+        login: Arc::new(move || login.clone()),
+        ..proxy::Parts::simulated(seeds.collect(), handle)
+    };
     tokio::select! {
         biased;
         ended = proxy::run(parts, control_inbox) => ended.map_err(io::Error::other),
@@ -392,6 +411,7 @@ fn note_end(
         "log entry",
         "contradict",
         "is gone",
+        "format level",
         "Fatal error loading",
     ];
     // After a simulated power failure, synchronous disk operations fail, so the process may exit
@@ -428,6 +448,7 @@ async fn run<W: Future<Output = ()>>(
     let host = SimHost {
         files: keeps_files.then(|| files.clone()),
         load,
+        heap: machine.heap.clone(),
     };
     let mut executor = executor(config.clone(), out, clock, host)?;
     if keeps_files {

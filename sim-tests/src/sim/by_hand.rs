@@ -13,6 +13,7 @@ pub mod move_in;
 use super::afterwards::slots;
 use super::cluster_client::{Clients, key};
 use super::formation::Layout;
+use super::logins;
 use super::moves::movable;
 use super::node_subject::OBJECTS;
 use super::workload::Kind;
@@ -141,7 +142,13 @@ struct Primary {
 impl Operator {
     /// Sends a command to a node and returns the reply as text.
     async fn tell(&self, machine: usize, words: &[&str]) -> Option<String> {
-        self.clients.tell(self.layout.addr(machine), words).await
+        let mut words = words.to_vec();
+        if let ("MIGRATE", Some([user, password])) =
+            (words[0], logins::of_clients(&self.world.plan))
+        {
+            words.extend(["AUTH2", user, password]);
+        }
+        self.clients.tell(self.layout.addr(machine), &words).await
     }
 
     /// Repeats `step` until it returns `true`. On timeout, records a problem and returns `false`.

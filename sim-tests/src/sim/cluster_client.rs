@@ -111,7 +111,7 @@ impl Clients {
         let known = self.lock().conns.remove(&(client, to));
         let mut conn = match known {
             Some(conn) => conn,
-            None => Conn::open(to, Duration::from_millis(800)).await?,
+            None => Conn::open(&self.world, to, Duration::from_millis(800)).await?,
         };
         if self.lock().rng.chance(0.003) {
             // Simulate a connection reset mid-request. The commands may still arrive.
@@ -246,7 +246,7 @@ pub fn meaning(reply: &Reply) -> Meaning {
         ("UNCERTAIN", _) => Meaning::Open,
         (
             "TRYAGAIN" | "CLUSTERDOWN" | "LOADING" | "READONLY" | "MISCONF" | "NOREPLICAS"
-            | "EXECABORT" | "MOVED" | "MASTERDOWN",
+            | "EXECABORT" | "MOVED" | "MASTERDOWN" | "OOM",
             _,
         ) => Meaning::NotNow,
         _ => Meaning::Strange,

@@ -4,6 +4,7 @@
 //! chunk of output at a time, and get the next after reporting it as written. A slow reader's
 //! output therefore stays in its [`holdfast_executor::executor::Output`].
 
+use super::memory::Heap;
 use holdfast_control::clock::Clock;
 use holdfast_executor::executor::{AcceptInfo, Close, ConnId, Executor, RunState};
 use holdfast_executor::mailbox::{ExecutorInbox, ToExecutor};
@@ -93,6 +94,7 @@ pub async fn run(
     mut inbox: ExecutorInbox,
     listener: TcpListener,
     clock: Clock,
+    heap: &Heap,
 ) -> io::Result<Executor> {
     let (tx, mut rx) = mpsc::channel::<Event>(EVENTS_MAX);
     let acceptor = tokio::spawn(accept(listener, tx));
@@ -117,6 +119,7 @@ pub async fn run(
             e = rx.recv(), if takes_input => event = e,
             () = tokio::time::sleep(Duration::from_millis(wait)) => {}
         }
+        heap.sample(&executor);
         executor.begin_turn(clock.now());
         let now_ms = executor.core.now.mono_ms();
         lag.release(&mut executor, now_ms);
@@ -257,7 +260,7 @@ async fn serve(mut stream: TcpStream, info: AcceptInfo, events: mpsc::Sender<Eve
         }
         Err(_) => return,
     };
-    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut buffer = Vec::with_capacity(CHUNK_BYTES);
     loop {
         tokio::select! {
             biased;
@@ -274,9 +277,10 @@ async fn serve(mut stream: TcpStream, info: AcceptInfo, events: mpsc::Sender<Eve
                     return;
                 }
             }
-            read = stream.read(&mut buffer) => match read {
+            read = stream.read_buf(&mut buffer) => match read {
                 Ok(n) if n > 0 => {
-                    let bytes = buffer[..n].to_vec();
+                    let bytes = buffer.clone();
+                    buffer.clear();
                     if events.send(Event::Bytes(id, bytes)).await.is_err() {
                         return;
                     }

@@ -15,6 +15,8 @@ pub const SKEW_US: u64 = 1_500_000;
 /// How early a key may expire if only one voter has a wrong clock, in µs.
 const EARLY_MAX_US: u64 = 1_000_000;
 
+const TTL_MAX_MS: u64 = 4_000;
+
 /// Number of objects (groups of test keys that share a slot) that also get expiring keys. These are
 /// the objects numbered from 0.
 pub const OBJECTS: u32 = 6;
@@ -27,6 +29,8 @@ pub async fn client(world: World, clients: Clients, mut rng: Rng) {
     // While two restarted voters disagree, TTLs are extended by the difference.
     let errors_us = match world.plan.wrong_clock_ms {
         Some(max_ms) => (EARLY_MAX_US, SKEW_US + 2_000 * max_ms),
+        // A key may be evicted at any time, but must not return.
+        None if world.plan.eviction.is_some() => (TTL_MAX_MS * 1000, SKEW_US),
         None => (SKEW_US, SKEW_US),
     };
     let mut n = 0;
@@ -34,7 +38,7 @@ pub async fn client(world: World, clients: Clients, mut rng: Rng) {
         n += 1;
         let object = world.present(rng.below(u64::from(OBJECTS)) as u32).await;
         let key = format!("{{o{}}}:e{n}", object % SUCCESSORS);
-        let ttl_ms = rng.range(200, 4_000);
+        let ttl_ms = rng.range(200, TTL_MAX_MS);
         let call_us = world.now_us();
         let words = argv(&["SET", &key, "1", "PX", &ttl_ms.to_string()]);
         let set = routed(&clients, &mut rng, &words, (false, false)).await;

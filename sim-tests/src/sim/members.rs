@@ -8,6 +8,7 @@ use super::cluster_client::{Clients, REPLY_TIMEOUT, key};
 use super::formation::Layout;
 use super::node_subject::OBJECTS;
 use super::resp::{argv, text};
+use super::search::Search;
 use super::world::{LONGEST_FAULT, Medium, World};
 use crate::plan::Change;
 use holdfast_engine::key_slot;
@@ -38,6 +39,7 @@ struct Operator<'a> {
     world: &'a World,
     clients: &'a Clients,
     layout: &'a Layout,
+    search: &'a Search,
     /// When the current change started.
     begun_us: u64,
 }
@@ -46,7 +48,7 @@ struct Operator<'a> {
 struct Late;
 
 /// Performs the plan's membership changes until the fault phase ends.
-pub async fn change(world: World, clients: Clients, layout: Layout) {
+pub async fn change(world: World, clients: Clients, layout: Layout, search: Search) {
     for planned in world.plan.changes.clone() {
         sleep(Duration::from_micros(planned.after_us)).await;
         if world.chaos_over() {
@@ -56,6 +58,7 @@ pub async fn change(world: World, clients: Clients, layout: Layout) {
             world: &world,
             clients: &clients,
             layout: &layout,
+            search: &search,
             begun_us: world.now_us(),
         };
         world.note(format_args!("change {}", planned.change));
@@ -223,6 +226,9 @@ impl Operator<'_> {
         let lost: Vec<usize> = self.layout.data_nodes(shard).collect();
         self.world.halt(&lost).await;
         let successors = (shard + 1) % self.world.plan.shards;
+        self.search
+            .on_shard_lost(self.layout.data_nodes(successors))
+            .await;
         for machine in (0..self.world.plan.nodes()).filter(|m| !lost.contains(m)) {
             for gone in &lost {
                 let id = self.layout.id(*gone);

@@ -9,8 +9,8 @@ use super::watch::Watch;
 use super::workload;
 use super::world::World;
 use super::{
-    by_hand, expiries, formation, forwarding, members, operator, readers, server_subject, shapes,
-    unchecked,
+    by_hand, expiries, formation, forwarding, logins, members, memory, operator, readers,
+    server_subject, shapes, unchecked, upgrades,
 };
 use crate::plan::{Plan, Subject};
 use crate::record::Recorder;
@@ -90,6 +90,10 @@ pub async fn apart<F: Future<Output = ()> + 'static>(play: impl Fn() -> F + Send
 }
 
 async fn play(world: World, root: Rng) {
+    spawn(logins::anonymous_client(
+        world.clone(),
+        root.derive("anonymous", 0),
+    ));
     let clients = Clients::new(world.clone(), root.derive("clients", 0));
     if world.plan.subject == Subject::Server {
         return server_subject::play(world, clients, root).await;
@@ -107,7 +111,7 @@ async fn play(world: World, root: Rng) {
         return by_hand::move_in::play(world, clients, layout, root).await;
     }
     world.begin();
-    let mut running = Vec::new();
+    let mut running = memory::start(&world, &clients, &root);
     for c in workload::clients(&world) {
         let rng = root.derive("client", c as u64);
         running.push(spawn(workload::client(
@@ -130,10 +134,17 @@ async fn play(world: World, root: Rng) {
     }
     let search = Search::new(world.clone(), Access::Cluster(clients.clone()));
     running.extend(search.start(&root));
+    running.push(spawn(upgrades::run(
+        world.clone(),
+        clients.clone(),
+        layout.clone(),
+        root.derive("upgrades", 0),
+    )));
     let changing = spawn_local(members::change(
         world.clone(),
         clients.clone(),
         layout.clone(),
+        search.clone(),
     ));
     let moving = world.plan.moves_by_hand.then(|| {
         let rng = root.derive("by hand", 0);

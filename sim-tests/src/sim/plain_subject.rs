@@ -8,7 +8,9 @@ use super::boot;
 use super::by_hand;
 use super::cluster_client::{Clients, Meaning, key, meaning};
 use super::formation::{self, Layout};
+use super::logins;
 use super::looks::{Looks, numbers};
+use super::memory;
 use super::moves;
 use super::node_subject::{OBJECTS, apart};
 use super::operator;
@@ -108,6 +110,10 @@ impl AckLevel {
 }
 
 async fn play(world: World, looks: Looks, root: Rng) {
+    spawn(logins::anonymous_client(
+        world.clone(),
+        root.derive("anonymous", 0),
+    ));
     let clients = Clients::new(world.clone(), root.derive("clients", 0));
     let Some(layout) = formation::form(&world, &clients).await else {
         return;
@@ -132,7 +138,7 @@ async fn play(world: World, looks: Looks, root: Rng) {
         movable,
         writes: Arc::default(),
     };
-    let mut running = Vec::new();
+    let mut running = memory::start(&world, &clients, &root);
     for c in 0..world.plan.clients {
         let rng = root.derive("client", c as u64);
         running.push(spawn(writers.clone().client(c, rng)));

@@ -1,5 +1,8 @@
 //! A RESP client connection over the simulated network.
 
+use super::cluster_client::{Meaning, meaning};
+use super::logins;
+use super::world::World;
 use holdfast_resp::reply::{self, Reply};
 use holdfast_resp::write;
 use madsim::time::timeout;
@@ -13,6 +16,10 @@ use tokio::net::TcpStream;
 pub struct Conn {
     stream: TcpStream,
     received: Vec<u8>,
+    /// The `AUTH` that precedes the first commands.
+    unsent: Vec<u8>,
+    /// Set until the reply to that `AUTH` has been checked.
+    logging_in: Option<World>,
 }
 
 /// The reason why no reply was received.
@@ -25,16 +32,37 @@ pub enum NoReply {
 }
 
 impl Conn {
-    /// Connects to `addr`, with `time_limit` as the timeout.
+    /// Connects to `addr`, with `time_limit` as the timeout. In runs with passwords, the login is
+    /// pipelined with the first commands.
     ///
     /// # Errors
     ///
     /// Returns [`NoReply::Unsent`] on failure.
-    pub async fn open(addr: SocketAddr, time_limit: Duration) -> Result<Conn, NoReply> {
+    pub async fn open(
+        world: &World,
+        addr: SocketAddr,
+        time_limit: Duration,
+    ) -> Result<Conn, NoReply> {
+        let mut conn = Conn::anonymous(addr, time_limit).await?;
+        if let Some([user, password]) = logins::of_clients(&world.plan) {
+            write::command(&mut conn.unsent, &["AUTH", user, password]);
+            conn.logging_in = Some(world.clone());
+        }
+        Ok(conn)
+    }
+
+    /// Like [`Conn::open`], but never logs in.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`NoReply::Unsent`] on failure.
+    pub async fn anonymous(addr: SocketAddr, time_limit: Duration) -> Result<Conn, NoReply> {
         match timeout(time_limit, TcpStream::connect(addr)).await {
             Ok(Ok(stream)) => Ok(Conn {
                 stream,
                 received: Vec::new(),
+                unsent: Vec::new(),
+                logging_in: None,
             }),
             _ => Err(NoReply::Unsent),
         }
@@ -75,7 +103,7 @@ impl Conn {
     ///
     /// Fails if the connection is closed.
     pub async fn send<W: AsRef<[u8]>>(&mut self, commands: &[Vec<W>]) -> io::Result<()> {
-        let mut request = Vec::new();
+        let mut request = std::mem::take(&mut self.unsent);
         commands
             .iter()
             .for_each(|argv| write::command(&mut request, argv));
@@ -93,16 +121,31 @@ impl Conn {
         loop {
             if let Some((reply, taken)) = reply::parse(&self.received).map_err(io::Error::other)? {
                 self.received.drain(..taken);
-                return Ok(reply);
+                match self.logging_in.take() {
+                    Some(world) => check_login(&world, &reply)?,
+                    None => return Ok(reply),
+                }
+                continue;
             }
-            let mut chunk = [0; 16384];
-            let n = self.stream.read(&mut chunk).await?;
-            if n == 0 {
+            self.received.reserve(4096);
+            if self.stream.read_buf(&mut self.received).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            self.received.extend_from_slice(&chunk[..n]);
         }
     }
+}
+
+/// Checks the reply to a valid login. A server may be unavailable, but must not reject it.
+fn check_login(world: &World, reply: &Reply) -> io::Result<()> {
+    if reply.is_ok() {
+        world.record.count("logins", 1);
+        return Ok(());
+    }
+    let what = format!("a valid login is answered {:.200}", text(reply));
+    if !matches!(meaning(reply), Meaning::NotNow) {
+        world.problem(what.clone());
+    }
+    Err(io::Error::other(what))
 }
 
 /// Builds an owned argument vector.

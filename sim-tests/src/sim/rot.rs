@@ -1,9 +1,11 @@
 //! Injects bit rot into a file on a simulated disk.
 
-use crate::disk::{DiskCore, SECTOR};
+use crate::disk::{DiskCore, SECTOR, SimDisk};
 use crate::plan::{Rot, Target};
 use crate::rng::Rng;
+use madsim::time::sleep;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// [`Target::Tail`] is within this many bytes of the end of the last record.
 const TAIL_BYTES: u64 = 160;
@@ -36,6 +38,15 @@ fn change(disk: &mut DiskCore, path: &Path, from: &[u8], to: &[u8]) {
         if from != to {
             disk.corrupt(path, offset, from ^ to);
         }
+    }
+}
+
+/// Waits until the disk has completed `syncs` more syncs, but for at most a second.
+pub async fn after_syncs(disk: &SimDisk, syncs: u64) {
+    let count = || disk.core().stats().syncs;
+    let (end, since) = (count() + syncs, Instant::now());
+    while count() < end && since.elapsed() < Duration::from_secs(1) {
+        sleep(Duration::from_millis(1)).await;
     }
 }
 

@@ -48,6 +48,8 @@ pub struct Search {
 #[derive(Default)]
 struct Known {
     is_created: bool,
+    /// How often the index may have been lost with a shard.
+    losses: u32,
     documents: Documents,
     /// The latest document version written.
     newest: u64,
@@ -102,6 +104,22 @@ impl Search {
         }
         let answers = self.known().answers;
         self.world.note(format_args!("{answers} queries judged"));
+    }
+
+    /// Makes the clients create the index again, unless all surviving data nodes have it. A shard
+    /// that was away when the index was created does not receive it while it owns no slots.
+    pub async fn on_shard_lost(&self, survivors: impl Iterator<Item = usize>) {
+        for machine in survivors {
+            let machine = self.world.machine(machine);
+            if machine
+                .look(|it| indexes::is_defined(&it.core.engine))
+                .await
+                != Some(true)
+            {
+                let mut known = self.known();
+                (known.is_created, known.losses) = (false, known.losses + 1);
+            }
+        }
     }
 
     fn client(&self, n: usize) -> Client {
@@ -257,6 +275,10 @@ impl Client {
         let (version, least_us, most_us) = match write {
             Write::Set { version } => (Some(version), 0, 0),
             Write::Delete => (None, 0, 0),
+            // A key with a TTL may be evicted at once.
+            Write::Expire { ms } if self.search.world.plan.eviction.is_some() => {
+                (None, 0, ms * 1000 + self.search.skew_us())
+            }
             Write::Expire { ms } | Write::ExpireFields { ms } => {
                 let (ttl_us, skew_us) = (ms * 1000, self.search.skew_us());
                 (None, ttl_us.saturating_sub(skew_us), ttl_us + skew_us)
@@ -298,9 +320,16 @@ impl Client {
     /// Creates the index if necessary. Returns whether it exists.
     async fn create(&mut self) -> bool {
         let is_created = self.search.known().is_created;
+        let losses = self.search.known().losses;
         if !is_created && let CallResult::Reply(reply) = self.call(&commands::create()).await {
+            if reply.is_ok() {
+                self.note(format_args!("creates the index"));
+            }
             match reply.is_ok() || text(&reply) == "-Index already exists" {
-                true => self.search.known().is_created = true,
+                true => {
+                    let mut known = self.search.known();
+                    known.is_created |= known.losses == losses;
+                }
                 false => self.blame(format!("FT.CREATE is answered {:.200}", text(&reply))),
             }
         }
@@ -312,12 +341,13 @@ impl Client {
         if !self.create().await {
             return false;
         }
-        let call_us = self.now_us();
+        let (call_us, losses) = (self.now_us(), self.search.known().losses);
         let CallResult::Reply(reply) = self.call(&request.words()).await else {
             return false;
         };
         let judged = match request.answer(&reply) {
             Some(answer) => self.judge(request, &answer, call_us),
+            None if self.search.known().losses != losses => return false,
             None => Err(format!("it is answered {:.600}", shown(&reply))),
         };
         if let Err(broken) = judged {

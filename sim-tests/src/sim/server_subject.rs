@@ -10,7 +10,7 @@ use super::operator::{field, leader};
 use super::resp::{argv, text};
 use super::search::{Access, Search};
 use super::world::World;
-use super::{afterwards, expiries, unchecked, workload};
+use super::{afterwards, expiries, memory, unchecked, upgrades, workload};
 use crate::plan::Fault;
 use crate::rng::Rng;
 pub use clients::{Clients, SENTINEL_PORT};
@@ -28,7 +28,7 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
     };
     world.begin();
     let clients = Clients::new(world.clone(), root.derive("clients of a server", 0));
-    let mut running = Vec::new();
+    let mut running = memory::start(&world, &operators, &root);
     for c in workload::clients(&world) {
         let rng = root.derive("client", c as u64);
         let client = workload::client(world.clone(), clients.clone(), c, OBJECTS, rng);
@@ -38,6 +38,12 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
     running.extend(jobs.start(&root));
     let search = Search::new(world.clone(), Access::Server(clients.clone()));
     running.extend(search.start(&root));
+    running.push(spawn(upgrades::run(
+        world.clone(),
+        operators.clone(),
+        layout.clone(),
+        root.derive("upgrades", 0),
+    )));
     let rng = root.derive("expiries", 0);
     running.push(spawn(expiries::client(
         world.clone(),

@@ -46,7 +46,7 @@ const LEFT_OUT: [&[u8]; 10] = [
 const LOWEST: i64 = -5;
 
 /// Error prefixes that indicate a server bug. These clients only send well-formed, existing
-/// commands, keep transactions balanced, and need no authentication.
+/// commands, keep transactions balanced, and log in if necessary.
 const UNEXPECTED_ERRORS: [&str; 8] = [
     "ERR Protocol error",
     "ERR unknown command",
@@ -112,7 +112,7 @@ pub async fn client(world: World, clients: Clients, number: usize, mut rng: rng:
     };
     let mut to = clients.any();
     while !client.world.chaos_over() {
-        let sent_on = match Conn::open(to, Duration::from_millis(800)).await {
+        let sent_on = match Conn::open(&client.world, to, Duration::from_millis(800)).await {
             Ok(mut conn) => client.talk(&mut conn).await,
             Err(_) => None,
         };

@@ -89,26 +89,30 @@ impl Watch {
         digests.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
-    /// Records the digest of an executor that reflects exactly the entries up to `index`.
-    fn record_digest(&self, executor: &mut Executor, index: u64) {
-        let (Some(digests), Some(journal)) = (&self.digests, executor.quorum()) else {
-            return;
-        };
-        let slots = journal.replica().slots();
+    /// Digests the keys and slots of an executor that reflects exactly the entries up to `index`, and
+    /// keeps the result for the readers of the log.
+    fn digest(&self, executor: &mut Executor, index: u64) -> Option<u64> {
+        let slots = executor.quorum()?.replica().slots();
         let (shard, owned) = (slots.shard(), slots.owned().clone());
+        let mut all = Fnv::new();
+        all.update(&slots.encode());
         let engine = &executor.core.engine;
-        let digest = || Digest::of(engine, engine.config().cluster.then_some(&owned));
-        let mut digests = digests.lock().unwrap_or_else(|e| e.into_inner());
-        digests.entry((shard, index)).or_insert_with(digest);
+        let keys = Digest::of(engine, engine.config().cluster.then_some(&owned));
+        all.update(&keys.stored.to_le_bytes());
+        if let Some(digests) = &self.digests {
+            let mut digests = digests.lock().unwrap_or_else(|e| e.into_inner());
+            digests.entry((shard, index)).or_insert(keys);
+        }
+        Some(all.finish())
     }
 
     /// Takes and checks one sample. Returns the updated state and whether to sample again soon.
     fn look(&self, machine: usize, executor: &mut Executor, known: Known) -> (Known, bool) {
-        let Some(sighting) = sighting(machine, executor, known) else {
+        let Some((mut sighting, is_exact)) = sighting(machine, executor) else {
             return (Known::default(), false);
         };
-        if sighting.digest.is_some() {
-            self.record_digest(executor, sighting.index);
+        if is_exact && known.wants_digest(sighting.index) {
+            sighting.digest = self.digest(executor, sighting.index);
         }
         let known = Known {
             index: Some(sighting.index),
@@ -128,7 +132,8 @@ impl Watch {
     }
 }
 
-fn sighting(machine: usize, executor: &mut Executor, known: Known) -> Option<Sighting> {
+/// Returns a sample without a digest, and whether memory reflects exactly the applied entries.
+fn sighting(machine: usize, executor: &mut Executor) -> Option<(Sighting, bool)> {
     let term = executor
         .core
         .shard
@@ -155,7 +160,7 @@ fn sighting(machine: usize, executor: &mut Executor, known: Known) -> Option<Sig
     let ahead = unsent || replica.pending_len() > 0 || replica.is_ahead();
     let whole = journal.readable() && !ahead;
     let index = replica.last_applied()?.index;
-    let mut sighting = Sighting {
+    let sighting = Sighting {
         machine,
         shard: replica.slots().shard().0,
         node: replica.me().0,
@@ -163,12 +168,5 @@ fn sighting(machine: usize, executor: &mut Executor, known: Known) -> Option<Sig
         digest: None,
         serves,
     };
-    if whole && known.wants_digest(index) {
-        let slots = replica.slots().encode();
-        let mut digest = Fnv::new();
-        digest.update(&executor.core.engine.digest());
-        digest.update(&slots);
-        sighting.digest = Some(digest.finish());
-    }
-    Some(sighting)
+    Some((sighting, whole))
 }

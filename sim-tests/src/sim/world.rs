@@ -1,6 +1,8 @@
 //! The machines of a simulated cluster, and the injection of a plan's faults into them.
 
+use super::memory::Heap;
 use super::rot;
+use super::upgrades::Release;
 use crate::disk::{Copy as DiskCopy, Faults, SimDisk};
 use crate::plan::{Fault, Plan, Rot, When};
 use crate::record::Recorder;
@@ -8,6 +10,7 @@ use crate::rng::Rng;
 use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
 use holdfast_raft_log::connection_faults::{Break, break_all};
+use holdfast_shard::entry::Level;
 use madsim::net::NetSim;
 use madsim::runtime::{Handle, NodeHandle};
 use madsim::time::sleep;
@@ -28,6 +31,8 @@ pub struct Machine {
     pub disk: SimDisk,
     /// The wall clock offset in ms.
     pub skew_ms: &'static AtomicI64,
+    pub(super) heap: Arc<Heap>,
+    pub(super) release: Arc<Release>,
     /// The executor of the most recently started server.
     executor: Arc<Mutex<Option<ExecutorHandle>>>,
 }
@@ -143,6 +148,7 @@ impl World {
         process: impl Fn(Machine) -> Process + Clone + Send + Sync + 'static,
     ) -> World {
         let root = Rng::new(plan.seed);
+        let level = plan.upgrade.as_ref().map_or(Level::NEWEST, |it| it.from);
         let mut nodes = Vec::new();
         for index in 0..plan.machines() {
             let ip = Ipv4Addr::new(10, 0, 0, index as u8 + 1);
@@ -161,6 +167,8 @@ impl World {
                 address,
                 disk,
                 skew_ms,
+                heap: Arc::new(Heap::new(record.clone())),
+                release: Arc::new(Release::new(level)),
                 executor: Arc::default(),
             };
             let (process, on) = (process.clone(), machine.clone());
@@ -237,6 +245,11 @@ impl World {
     /// Records a simulator event in the history.
     pub fn note(&self, what: std::fmt::Arguments<'_>) {
         self.record.note(self.now_us(), what);
+    }
+
+    /// Records a violation, which fails the run.
+    pub fn problem(&self, what: String) {
+        self.record.problem(self.now_us(), what);
     }
 
     /// Records a client event that is not a checked operation.
@@ -648,12 +661,17 @@ impl World {
             return;
         }
         let disk = self.machine(node).disk;
+        if let When::Starting { syncs } = when {
+            sleep(Duration::from_millis(50)).await;
+            self.start(node);
+            rot::after_syncs(&disk, syncs).await;
+        }
         let damaged = rot::damage(&mut disk.core(), &rot);
         if let Some(rot::Damaged { path, offset, .. }) = &damaged {
             let file = path.display();
             self.note(format_args!("damaged n{node} {file} at {offset}"));
         }
-        if when != When::Running {
+        if matches!(when, When::Killed | When::Crashed) {
             sleep(Duration::from_millis(50)).await;
             self.start(node);
         }

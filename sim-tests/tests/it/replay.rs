@@ -1,6 +1,7 @@
 //! End-to-end tests of the simulator binary: a seed produces the same history in every process, and
 //! the exit status reports the verdict. Run by `cargo sim-test`, in simulator builds only.
 
+use holdfast_sim_tests::plan::{Logins, Plan, Subject, UpgradeStep};
 use std::process::Command;
 use std::thread;
 
@@ -52,6 +53,35 @@ fn same_seed_same_history() {
     // These runs are several times as long.
     replayed(3, "members");
     replayed(3, "shapes");
+}
+
+#[test]
+fn memory_limits_logins_and_upgrades_take_effect_and_replay() {
+    for (subject, name, logins) in [
+        (Subject::Node, "node", Logins::Users),
+        (Subject::Server, "server", Logins::Password),
+    ] {
+        let has_all = |seed: &u64| {
+            let plan = Plan::of(*seed, subject);
+            let mut steps = plan.upgrade.iter().flat_map(|it| &it.steps);
+            let rolls_back = steps.any(|it| matches!(it, UpgradeStep::RollBack(_)));
+            // Many faults could keep the clients from writing.
+            rolls_back
+                && plan.eviction.is_some()
+                && plan.logins == Some(logins)
+                && plan.faults.len() < 10
+        };
+        let history = replayed((1..).find(has_all).expect("a seed"), name);
+        let summary = history.lines().last().expect("a summary");
+        for counter in
+            "evictions oom_refusals logins auth_refusals rollbacks finalizations".split(' ')
+        {
+            assert!(
+                summary.contains(&format!(" {counter}=")),
+                "no {counter}: {summary}"
+            );
+        }
+    }
 }
 
 #[test]

@@ -67,7 +67,8 @@ pub(super) async fn call(stream: &mut Transport, argv: &[&[u8]]) -> io::Result<R
 pub(super) async fn connect(dialer: &Dialer, host: &str, port: u16) -> io::Result<Transport> {
     let mut stream = dialer.open(host, port, dialer.is_tls()).await?.into();
     let login = Login(dialer.credentials());
-    if dialer.is_tls() || login.0.password.is_empty() {
+    // The simulator has no tunnels.
+    if dialer.is_tls() || login.0.password.is_empty() || cfg!(madsim) {
         return Ok(stream);
     }
     let refusal = call(&mut stream, &[b"HOLDFAST", b"NODES"]).await?;

@@ -58,6 +58,14 @@ pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
         + ex.migrate.buffer_bytes(&ex.core)
 }
 
+#[cfg(madsim)]
+impl Executor {
+    /// Returns the memory that `maxmemory` exempts, which is part of a simulated node's heap.
+    pub fn exempt_bytes(&self) -> u64 {
+        bytes_for_others(self)
+    }
+}
+
 fn note_usage_for_indexes(ex: &mut Executor) {
     let (max, used) = (ex.core.settings.memory_bytes_max, ex.core.used_memory());
     let used = used.saturating_sub(bytes_for_others(ex));

@@ -98,7 +98,7 @@ impl Client {
     /// Opens a connection with state that has to survive failovers.
     async fn open(&mut self) -> Result<Conn, String> {
         let addr = SocketAddr::new(self.run.world.machine(self.machine).ip(), PORT);
-        let mut conn = Conn::open(addr, Duration::from_secs(1))
+        let mut conn = Conn::open(&self.run.world, addr, Duration::from_secs(1))
             .await
             .map_err(|_| "cannot connect")?;
         let mut greeting = vec![format!("HELLO {}", self.rng.range(2, 3))];

@@ -153,7 +153,7 @@ pub(super) fn check(
     }
     let plan = &run.world.plan;
     // Older versions log no times.
-    if plan.subject == Subject::Node && !plan.is_upgraded {
+    if plan.subject == Subject::Node && !plan.is_upgraded() {
         compared += check_cluster(run, archives, digests, &mut rng)?;
     }
     Ok(compared)

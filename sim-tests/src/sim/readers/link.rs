@@ -26,7 +26,10 @@ fn broken(cause: NoReply) -> FeedError {
 impl Link {
     pub async fn open(world: &World, machine: usize) -> Result<Link, FeedError> {
         let address = SocketAddr::new(world.machine(machine).ip(), PORT);
-        Conn::open(address, TIMEOUT).await.map(Link).map_err(broken)
+        Conn::open(world, address, TIMEOUT)
+            .await
+            .map(Link)
+            .map_err(broken)
     }
 
     /// Connects to a random data node of a shard, after a random delay.

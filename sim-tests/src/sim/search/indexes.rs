@@ -3,11 +3,13 @@
 use super::commands::{ALL, Form, PREFIX, Request, Words, shown};
 use crate::check::oracle::Broken;
 use crate::check::queries::{COLOURS, Documents, Query};
+use crate::plan::Subject;
 use crate::sim::cluster_client::number;
 use crate::sim::resp::argv;
 use crate::sim::world::World;
 use holdfast_engine::derived::{Finding, WalkCursor};
 use holdfast_engine::{Call, Effects, Engine, Mode, Rng};
+use holdfast_executor::executor::Executor;
 use holdfast_resp::Proto;
 use holdfast_resp::reply::{self, Reply};
 
@@ -16,12 +18,31 @@ pub async fn compare(world: &World, wrong: &mut Vec<String>) {
     let machines = 0..world.plan.shards * world.plan.data_nodes;
     for machine in machines.filter(|machine| !world.is_lost(*machine)) {
         let on = world.machine(machine);
-        match on.look(|executor| judge(&mut executor.core.engine)).await {
+        let may_have_been_away = world.plan.subject == Subject::Members;
+        let check =
+            move |executor: &mut Executor| match may_have_been_away && needs_no_index(executor) {
+                true => Ok(()),
+                false => judge(&mut executor.core.engine),
+            };
+        match on.look(check).await {
             Some(Ok(())) => {}
             Some(Err(broken)) => wrong.push(format!("the index of n{machine}: {broken}")),
             None => wrong.push(format!("n{machine} does not run")),
         }
     }
+}
+
+/// Returns whether the engine has the definition of the index.
+pub fn is_defined(engine: &Engine) -> bool {
+    let mut definitions = engine.catalog.iter();
+    definitions.any(|(_, text)| text.windows(PREFIX.len()).any(|it| it == PREFIX.as_bytes()))
+}
+
+/// A shard that has missed the creation of the index receives it only with its first slots.
+fn needs_no_index(executor: &mut Executor) -> bool {
+    let journal = executor.quorum();
+    journal.is_some_and(|it| it.replica().slots().owned().is_empty())
+        && !is_defined(&executor.core.engine)
 }
 
 fn judge(engine: &mut Engine) -> Result<(), Broken> {

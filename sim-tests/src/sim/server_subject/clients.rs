@@ -181,7 +181,7 @@ impl Client {
             return Ok(addr);
         }
         addr.set_port(SENTINEL_PORT);
-        let mut sentinel = Conn::open(addr, CONNECTING).await?;
+        let mut sentinel = Conn::open(&self.world, addr, CONNECTING).await?;
         let ask = argv(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"]);
         let told = sentinel.call(&[ask], CONNECTING).await;
         let Some(Reply::Array(place)) = told.ok().and_then(|all| all.into_iter().next()) else {
@@ -193,7 +193,7 @@ impl Client {
 
     async fn connect(&mut self) -> Result<Conn, NoReply> {
         let addr = self.find().await?;
-        let mut conn = Conn::open(addr, CONNECTING).await?;
+        let mut conn = Conn::open(&self.world, addr, CONNECTING).await?;
         let mut greeting = Vec::new();
         if self.rng.chance(0.3) {
             greeting.push(argv(&["HELLO", "3"]));
@@ -307,7 +307,7 @@ impl Client {
         let reply = match (op, reply) {
             (_, None) => return Outcome::Unknown,
             // Drop the replies to the interleaved `SELECT` commands.
-            (Op::Txn(_), Some(Reply::Array(items))) if has_no_errors(&items) => {
+            (Op::Txn(_), Some(Reply::Array(items))) if has_only_oom_errors(&items) => {
                 Reply::Array(items.into_iter().skip(1).step_by(2).collect())
             }
             (_, Some(reply)) => reply,
@@ -366,7 +366,10 @@ impl Client {
     }
 }
 
-/// Returns whether a transaction's replies contain no errors.
-fn has_no_errors(items: &[Reply]) -> bool {
-    !items.iter().any(|item| matches!(item, Reply::Error(_)))
+/// Returns whether a transaction's replies contain no errors other than `OOM`, which each of its
+/// scripts reports separately.
+fn has_only_oom_errors(items: &[Reply]) -> bool {
+    !items
+        .iter()
+        .any(|item| matches!(item, Reply::Error(e) if !e.starts_with(b"OOM ")))
 }

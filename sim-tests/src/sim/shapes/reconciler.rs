@@ -201,7 +201,9 @@ async fn execute(run: &Run, step: &Step, cluster: &Cluster, rng: &mut Rng) {
     }
     for call in calls {
         let to = addr(&call.node).expect("steps are sent only to nodes that answer");
-        let reply = send(to, &call).await.unwrap_or_else(|| "no reply".into());
+        let reply = send(run, to, &call)
+            .await
+            .unwrap_or_else(|| "no reply".into());
         if reply != "OK" {
             run.world
                 .note(format_args!("{to} {:.80}: {reply}", call.argv.join(" ")));
@@ -227,8 +229,8 @@ fn strike(run: &Run, node: usize, rng: &mut Rng) {
 }
 
 /// Sends a command, unless another node has taken the address.
-async fn send(to: SocketAddr, call: &Call) -> Option<String> {
-    let mut conn = Conn::open(to, REPORT_TIMEOUT).await.ok()?;
+async fn send(run: &Run, to: SocketAddr, call: &Call) -> Option<String> {
+    let mut conn = Conn::open(&run.world, to, REPORT_TIMEOUT).await.ok()?;
     let mut query = async |words| Some(text(&conn.call(&[words], REPLY_TIMEOUT).await.ok()?[0]));
     query(argv(&["CLUSTER", "MYID"]))
         .await

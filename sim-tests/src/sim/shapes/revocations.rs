@@ -50,7 +50,9 @@ fn request(commands: &str, user: &str, is_transaction: bool) -> Vec<Vec<String>>
 
 /// Returns the last reply and the connection.
 async fn call(run: &Run, machine: usize, request: &[Vec<String>]) -> Option<(String, Conn)> {
-    let mut conn = Conn::open(run.addr(machine), TIME_LIMIT).await.ok()?;
+    let mut conn = Conn::open(&run.world, run.addr(machine), TIME_LIMIT)
+        .await
+        .ok()?;
     let replies = conn.call(request, TIME_LIMIT).await.ok()?;
     Some((text(replies.last()?), conn))
 }

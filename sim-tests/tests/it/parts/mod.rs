@@ -4,4 +4,5 @@
 //! time.
 
 mod files;
+mod scenarios;
 mod stores;

@@ -156,6 +156,7 @@ fn standalone_server_is_linearizable() {
             runtime.block_on(async move {
                 let mut plan = Plan::of(seed, Subject::Node);
                 (plan.shards, plan.data_nodes, plan.witness) = (1, 1, false);
+                plan.logins = None;
                 plan.chaos_us = 5_000_000;
                 plan.faults.clear();
                 let world = World::new(plan, recorder, |machine| {
