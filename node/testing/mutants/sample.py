@@ -1,0 +1,69 @@
+"""Draws a random sample from the mutants that cargo-mutants lists."""
+
+import hashlib
+import json
+import re
+import subprocess
+from collections import Counter
+from dataclasses import dataclass
+
+# The code whose mistakes can lose data or grant access.
+AREAS = [
+    "raft-log/src",
+    "slot-migration/src",
+    "cluster-bus/src",
+    "node/shard/src",
+    "node/planner/src",
+    "node/tools/archive/src",
+    "node/tools/replay/src",
+    "node/base/acl/src",
+    "node/executor/src/acl",
+    "node/executor/src/durability",
+    "node/executor/src/forwarding",
+    "node/executor/src/journal",
+]
+# Test support that is compiled into those crates.
+EXCLUDED = ["**/fuzz/**", "**/fuzz.rs", "**/injected*.rs", "raft-log/src/disk/mem.rs", "**/tests.rs", "**/tests/**"]
+
+
+@dataclass(frozen=True)
+class Mutant:
+    # Identifies the mutant without a line number, so that unrelated edits keep the sample.
+    key: str
+    name: str
+    package: str
+    file: str
+    genre: str
+    replacement: str
+    # The line and the column, both from 1.
+    start: tuple[int, int]
+
+
+def draw(seed: int, count: int) -> list[Mutant]:
+    """Returns `count` mutants. A larger sample with the same seed starts with the smaller one."""
+    command = ["cargo-mutants", "mutants", "--workspace", "--list", "--colors=never"]
+    command += [f"--file={area}/**" for area in AREAS] + [f"--exclude={it}" for it in EXCLUDED]
+    keys = {}
+    seen: Counter[str] = Counter()
+    for name in subprocess.check_output(command, text=True).splitlines():
+        change = re.sub(r":\d+:\d+", "", name, count=1)
+        seen[change] += 1
+        keys[name] = f"{change} #{seen[change]}"
+    print(f"cargo-mutants lists {len(keys)} mutants")
+    chosen = sorted(keys, key=lambda name: hashlib.sha256(f"{seed} {keys[name]}".encode()).digest())[:count]
+
+    # The details include a diff, which takes too long for all mutants.
+    command += ["--json", *(f"--re=^{name.split()[0]}" for name in chosen)]
+    details = {it["name"]: it for it in json.loads(subprocess.check_output(command))}
+    return [
+        Mutant(
+            key=keys[it["name"]],
+            name=it["name"],
+            package=it["package"],
+            file=it["file"],
+            genre=it["genre"],
+            replacement=it["replacement"],
+            start=(it["span"]["start"]["line"], it["span"]["start"]["column"]),
+        )
+        for it in (details[name] for name in chosen)
+    ]
