@@ -3,6 +3,7 @@
 mod endings;
 mod explore;
 mod jobs;
+mod messages;
 mod models;
 mod plain_moves;
 mod primaries;

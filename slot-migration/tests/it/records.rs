@@ -1,7 +1,9 @@
 //! Tests for which slot records are valid in which state, and for their results.
 
-use holdfast_ids::{JobId, NodeId, ShardId, SlotEpoch, SlotRanges};
-use holdfast_slot_migration::{Applied, JobOutcome, ShardSlots, SlotEpochs, SlotError, SlotRecord};
+use holdfast_ids::{JobId, NodeId, SETTLED, ShardId, SlotEpoch, SlotRanges};
+use holdfast_slot_migration::{
+    Applied, DecodeError, JobOutcome, ShardSlots, SlotEpochs, SlotError, SlotRecord,
+};
 
 const ME: ShardId = ShardId([1; 20]);
 const OTHER: ShardId = ShardId([2; 20]);
@@ -558,4 +560,38 @@ fn snapshot_uses_new_format_only_when_needed() {
         assert_eq!(bytes[0], 2, "after {news:?}");
         assert_eq!(ShardSlots::decode(&bytes), Ok(shard));
     }
+}
+
+#[test]
+fn snapshot_with_an_impossible_open_slot_is_rejected() {
+    // Slot 70 is migrating, and slot 80 is importing.
+    for (open, replacement, is_valid) in [
+        (70, 0, true),
+        (70, 90, false),
+        (80, 16383, true),
+        (80, 16384, false),
+        (80, 0, false),
+    ] {
+        let mut bytes = one_of_each().encode();
+        let mark = [&u16::to_le_bytes(open)[..], &NODE.0].concat();
+        let at = bytes.windows(mark.len()).position(|it| it == mark).unwrap();
+        bytes[at..at + 2].copy_from_slice(&u16::to_le_bytes(replacement));
+        let expected = (!is_valid).then_some(DecodeError::Contradiction);
+        assert_eq!(
+            ShardSlots::decode(&bytes).err(),
+            expected,
+            "{open} as {replacement}"
+        );
+    }
+}
+
+/// A source that imported settled slots never settles them itself. Its claim under its own
+/// assignment therefore does not prove that it has the staged keys.
+#[test]
+fn another_settled_assignment_does_not_have_the_staged_keys() {
+    let mut staging = one_of_each().stagings()[&STAGED].clone();
+    let imported = SlotEpoch::taken(SETTLED, ME).moved();
+    staging.epochs = SlotEpochs::uniform(&staging.slots, imported);
+    assert!(staging.is_elsewhere(|_| Some(imported)));
+    assert!(!staging.is_elsewhere(|_| Some(SlotEpoch::taken(SETTLED, OTHER))));
 }

@@ -1,3 +1,5 @@
+mod preconditions;
+
 use super::*;
 use crate::edit;
 use crate::fixtures::{World, address};

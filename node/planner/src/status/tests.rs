@@ -654,3 +654,36 @@ fn a_condition_of_a_newer_version_is_shown_and_counts_as_not_ready() {
     assert_eq!(status.shards[0].can_lose, Some(0));
     assert!(status.to_json().contains(r#""state":"overheated""#));
 }
+
+#[test]
+fn a_silent_node_is_down_if_the_bus_or_its_primary_has_lost_it() {
+    let silent = || failing(cluster(), "b1", "timed out");
+    let by_bus = silent().with_all(|report| {
+        for peer in &mut report.peers {
+            peer.is_connected = peer.id != "b1";
+        }
+    });
+    let by_primary = silent().with("a1", |it| {
+        it.logs[0].members[1].condition = crate::Condition::Down.into();
+    });
+    for world in [by_bus, by_primary] {
+        check(world, AtRisk, "no_spare_voter node_down");
+    }
+}
+
+#[test]
+fn a_single_copy_is_distinguished_from_a_missing_voter() {
+    for (nodes, expected) in [("a1 w1", "on one node only"), ("a1 b1", "too few voters")] {
+        let status = check(World::cluster(&[nodes]), AtRisk, "not_redundant");
+        assert!(status.problems[0].message.contains(expected), "{nodes}");
+    }
+}
+
+#[test]
+fn a_clock_error_is_reported_with_its_direction() {
+    for (error_ms, expected) in [(600, "0.6 s ahead of"), (-2500, "2.5 s behind")] {
+        let world = cluster().with("b1", |it| it.clock_error_ms = error_ms);
+        let status = check(world, AtRisk, "wrong_clock");
+        assert!(status.problems[0].message.contains(expected), "{expected}");
+    }
+}

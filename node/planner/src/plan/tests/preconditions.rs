@@ -1,0 +1,102 @@
+//! Tests for what a task checks and preserves before it changes members, roles or slots.
+
+use super::*;
+use crate::Condition;
+use crate::redundancy::Voters;
+
+#[test]
+fn a_resumed_shard_keeps_the_witness_that_has_joined() {
+    let mut cluster = World::cluster(&TWO).with_empty("a3 b3 w3").observe();
+    let names = ["a3", "b3", "w3"].map(address);
+    let steps = preview(&edit::add_shard(&cluster, &names).unwrap(), &cluster).steps;
+    for step in steps.iter().filter(|it| !matches!(it, Step::Move { .. })) {
+        preview::apply(&mut cluster, step);
+    }
+    for names in [&names[..], &names[..2]] {
+        let shape = edit::add_shard(&cluster, names).unwrap();
+        assert_eq!(shape.shards[2].witnesses, [address("w3")], "{names:?}");
+    }
+}
+
+#[test]
+fn a_replacement_in_a_server_must_list_exactly_the_new_voters() {
+    let refusal = |listed: &str| {
+        let cluster = World::cluster(&TWO[..1])
+            .with_empty("b9")
+            .with_all(|it| it.is_cluster = false)
+            .with("b9", |it| {
+                it.durable_nodes = listed.split(' ').map(address).collect()
+            })
+            .observe();
+        edit::replace_node(&cluster, "b1:6379", "b9:6379").err()
+    };
+    assert_eq!(refusal("a1 b9 w1"), None);
+    let remedy = "start b9:6379 with 'durable-nodes a1:6379 w1:6379 b9:6379'";
+    for listed in ["a1 b9", "a1 b1 w1", "a1 b9 b9", "a1 b1 b9 w1"] {
+        assert_eq!(refusal(listed).as_deref(), Some(remedy), "{listed}");
+    }
+}
+
+#[test]
+fn balancing_by_slots_ignores_their_sizes() {
+    let mut cluster = World::cluster(&TWO).observe();
+    cluster.slot_bytes = vec![10_000; 16384];
+    cluster.slot_bytes[5000] = 60_000_000;
+    assert_eq!(next_step(&declared(&TWO), &cluster), Next::Done);
+}
+
+#[test]
+fn no_slot_moves_while_one_has_two_owners() {
+    let world = World::cluster(&TWO).with("a1", |it| it.logs[0].slots[0].1 += 1);
+    let lines = plan(&declared(&TWO[..1]), &world.observe());
+    assert_eq!(lines, ["wait: two shards report the same slots"]);
+}
+
+#[test]
+fn a_voter_is_promoted_only_when_it_is_ready() {
+    let mut shape = declared(&TWO);
+    shape.shards[0].primary = Some(address("b1"));
+    let next = |condition: Condition| {
+        let world = World::cluster(&TWO).with("b1", |it| it.condition = condition.into());
+        next_step(&shape, &world.observe())
+    };
+    assert!(matches!(
+        next(Condition::Ready),
+        Next::Do(Step::Promote { .. })
+    ));
+    assert!(matches!(next(Condition::Loading), Next::Wait(_)));
+}
+
+#[test]
+fn a_rolling_restart_waits_for_the_previous_voter() {
+    // Five voters could spare a second one.
+    let world = World::cluster(&["a1 b1 c1 d1 e1"]);
+    let shape = edit::restart(&world.observe()).unwrap();
+    let next = |condition: Condition| {
+        let restarted = world.clone().with("b1", |it| {
+            it.run_id.push('+');
+            it.condition = condition.into();
+        });
+        next_step(&shape, &restarted.observe())
+    };
+    assert_eq!(
+        next(Condition::Ready),
+        Next::Do(Step::Restart { node: "c1".into() })
+    );
+    assert!(matches!(next(Condition::Loading), Next::Wait(_)));
+}
+
+#[test]
+fn a_witness_is_no_substitute_for_a_required_replica() {
+    let too_few = Some("have too few data nodes for 'min-replicas-to-write'");
+    for (required, expected) in [("0", None), ("1", too_few), ("2", too_few)] {
+        let world = World::cluster(&["a1 b1 c1 w1"]).with_all(|it| {
+            it.settings
+                .insert("min-replicas-to-write".into(), required.into());
+        });
+        let cluster = world.observe();
+        let voters = |third| Voters::of(["a1", "b1", third].map(|id| &cluster.nodes[id]));
+        let weakness = voters("w1").weaker_than(&voters("c1"));
+        assert_eq!(weakness.as_deref(), expected, "{required}");
+    }
+}
