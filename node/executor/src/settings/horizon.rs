@@ -8,7 +8,7 @@
 //! node that still has it was away. The price is that such a node also loses the users that were
 //! created on its side of a partition while the horizon advanced twice.
 
-use super::map::{Entry, HORIZON, Map, Subject};
+use super::map::{Entry, HORIZON, Map, Subject, user_key};
 use super::revocations::{FIRST_VERSION, LEAP, Revoked};
 
 /// The size of the revocations above the floor at which it advances: about 2,000 deletions.
@@ -25,7 +25,7 @@ impl Map {
         self.get(HORIZON).map_or(FIRST_VERSION, |it| it.version)
     }
 
-    pub(super) fn horizon(&self) -> Option<u64> {
+    fn horizon(&self) -> Option<u64> {
         std::str::from_utf8(self.value(HORIZON)?).ok()?.parse().ok()
     }
 
@@ -47,10 +47,30 @@ impl Map {
         });
     }
 
+    /// Removes the replacements of all passwords that `other` has superseded and forgotten. They
+    /// would become pending, and bring back passwords that have been revoked since.
+    fn drop_superseded(&mut self, other: &Map) {
+        let horizon = other.horizon();
+        let old = self.0.iter().filter(|(key, entry)| {
+            let Subject::Revocation(name) = Subject::of(key) else {
+                return false;
+            };
+            Some(entry.version) <= horizon
+                && other.get(key).is_none()
+                && other.get(&user_key(name)) > self.get(&user_key(name))
+                && matches!(Revoked::decode(entry), Some((_, Revoked::AllBut(_))))
+        });
+        for key in old.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.0.remove(&key);
+        }
+    }
+
     /// Merges another node's map, including the deletions that either has forgotten.
     pub(crate) fn receive(&mut self, mut other: Map) {
         other.drop_deleted(self);
         self.drop_deleted(&other);
+        other.drop_superseded(self);
+        self.drop_superseded(&other);
         self.merge(other);
         self.drop_forgotten();
     }

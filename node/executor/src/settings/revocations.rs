@@ -277,19 +277,14 @@ impl Map {
         }
         let shares =
             |rules: &Rules, kept: &[String]| rules.passwords.iter().any(|it| kept.contains(it));
-        let (mut is_replacement, mut was_cleared, mut new) = (false, false, None);
-        for (_, entry, stamp, revoked) in self.revocations(name) {
+        let (mut is_replacement, mut was_cleared) = (false, false);
+        for (_, _, stamp, revoked) in self.revocations(name) {
             was_cleared |= revoked == Revoked::User || revoked == Revoked::AllBut(Vec::new());
-            let Revoked::AllBut(kept) = revoked else {
-                continue;
-            };
-            if !self.is_pending(name, stamp) {
-                is_replacement |= shares(&rules, &kept);
-            } else if new.is_none() && Some(entry.version) > self.horizon() {
-                // Below the horizon, the map may have forgotten that the password was revoked.
-                new = kept.into_iter().find(|it| !self.has_revoked(name, it));
-            }
+            is_replacement |= !self.is_pending(name, stamp)
+                && matches!(revoked, Revoked::AllBut(kept) if shares(&rules, &kept));
         }
+        let mut new = replacements.iter().copied().flatten();
+        let new = new.find(|it| !self.has_revoked(name, it));
         // Of two concurrent replacements of all passwords, one must remain.
         let is_default = name == b"default";
         let may_lose_all = !is_replacement && new.is_some();
@@ -303,7 +298,7 @@ impl Map {
         let may_restore =
             !was_cleared || is_default && replacements.iter().all(|kept| !kept.is_empty());
         if had_credentials && !rules.has_credentials() && may_restore {
-            rules.passwords.extend(new);
+            rules.passwords.extend(new.cloned());
         }
         Some(rules.describe())
     }

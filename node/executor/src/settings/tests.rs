@@ -243,6 +243,22 @@ fn a_node_that_misses_a_forgotten_rotation_brings_no_password_back() {
 }
 
 #[test]
+fn compaction_keeps_the_outcome_of_a_concurrent_rotation() {
+    let mut a = Map::default();
+    run(&mut a, "u", "on >old ~*", 0, 0);
+    let mut b = a.clone();
+    run(&mut a, "u", "resetpass >new", 0, 0);
+    // The floor makes this change win.
+    b.compact();
+    run(&mut b, "u", ">x", 1, 1);
+    let mut map = merged(&a, &b);
+    for _ in 0..3 {
+        assert_eq!(text(merged(&map, &a).effective(KEY)), "on #new ~*");
+        map.compact();
+    }
+}
+
+#[test]
 fn only_edits_of_a_file_change_a_user() {
     let value = |text: &str| (text != "none").then(|| text.as_bytes().to_vec());
     // The first file, what a rewrite made of it, the next file, the replicated user, and the result
