@@ -4,7 +4,7 @@ use holdfast_sim_tests::plan::{Change, Fault, Plan, PlannedChange, Rot, Subject,
 use holdfast_sim_tests::sim::run::run;
 
 /// Returns the first suitable plan, without its faults and most of its clients.
-fn quiet_plan(subject: Subject, is_suitable: fn(&Plan) -> bool) -> Plan {
+fn quiet_plan(subject: Subject, is_suitable: impl Fn(&Plan) -> bool) -> Plan {
     let mut plans = (1..).map(|seed| Plan::of(seed, subject));
     let plan = plans.find(|it| is_suitable(it) && !it.reads_log() && !it.reads_at_replicas());
     Plan {
@@ -44,12 +44,18 @@ fn a_file_that_is_damaged_during_startup_is_repaired() {
 /// The index is created while the first shard is lost, and the second is then given up as well.
 #[test]
 fn an_index_may_be_lost_with_the_only_shard_that_has_it() {
-    let mut plan = quiet_plan(Subject::Members, Plan::searches);
     let give_up = PlannedChange {
         after_us: 0,
         change: Change::GiveUp,
         which: 0,
     };
-    (plan.chaos_us, plan.changes) = (30_000_000, vec![give_up; 2]);
-    assert_eq!(history(plan).matches("creates the index").count(), 2);
+    // The run's timing decides whether the index is lost. Every run must pass either way.
+    let mut seed = 0;
+    let is_lost = (0..10).any(|_| {
+        let mut plan = quiet_plan(Subject::Members, |it| it.searches() && it.seed > seed);
+        seed = plan.seed;
+        (plan.chaos_us, plan.changes) = (30_000_000, vec![give_up; 2]);
+        history(plan).matches("creates the index").count() == 2
+    });
+    assert!(is_lost, "no run has lost the index");
 }
