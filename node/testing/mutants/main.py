@@ -3,6 +3,7 @@
 cargo-mutants would rebuild the server for each mutant. This command compiles the whole sample into
 one build, and runs only the tests that reach each mutant. A second run with the same seed repeats
 only the survivors; delete target/mutants/seed-*.json to start over. Exits with 1 if any survive.
+target/mutants/reached.txt lists the tests that reach each mutant, and HOLDFAST_MUTANT=N enables one.
 """
 
 import argparse
@@ -14,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from build import build
-from run import judge, names, observe
+from run import candidates, judge, names, observe
 from sample import draw
 
 
@@ -46,9 +47,9 @@ def main() -> int:
         file.write_text(json.dumps(results, indent=1))
 
     # Caught mutants stay in the build, so that a second run compiles only the changed tests.
-    candidates = {number: it for number, it in sample.items() if outcome(number) != "unviable"}
-    programs, viable = build(home / "tree", candidates, options.package)
-    for number in candidates.keys() - viable:
+    compiled = {number: it for number, it in sample.items() if outcome(number) != "unviable"}
+    programs, viable = build(home / "tree", compiled, options.package)
+    for number in compiled.keys() - viable:
         record(number, ("unviable", "does not compile behind a switch"))
     pending = sorted(number for number in viable if outcome(number) != "caught")
 
@@ -57,7 +58,11 @@ def main() -> int:
         print(f"running {len(listed)} tests without mutants")
         tests = list(pool.map(lambda it: observe(*it), listed))
         print(f"testing {len(pending)} mutants")
-        for number, result in zip(pending, pool.map(lambda it: judge(it, tests, options.seconds), pending)):
+        reaching = {number: candidates(number, sample[number], tests) for number in pending}
+        with (home / "reached.txt").open("w") as listing:
+            for number, found in reaching.items():
+                listing.writelines(f"{number} {it.seconds:.2f} {it.program.executable} {it.name}\n" for it in found)
+        for number, result in zip(pending, pool.map(lambda it: judge(it, reaching[it], options.seconds), pending)):
             record(number, result)
             if outcome(number) == "survived":
                 print(f"SURVIVED {number} {sample[number].name} ({result[1]})")

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import tempfile
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from build import Program
+from sample import Mutant
 
 # A mutant can allocate without end.
 MEMORY_BYTES = 8 << 30
@@ -59,9 +61,23 @@ def observe(program: Program, name: str) -> Test:
         return Test(program, name, time.monotonic() - start, reached)
 
 
+def stems(text: str) -> set[str]:
+    return {word[:5].lower() for word in re.findall("[A-Za-z][a-z]{3,}", text)}
+
+
+def candidates(number: int, mutant: Mutant, tests: list[Test]) -> list[Test]:
+    """Returns the tests that reach a mutant. Quick tests and those named like the code come first."""
+    subject = stems(re.sub(r": (replace|delete) | with ", " ", mutant.name.split("/src/")[1]))
+
+    def cost(test: Test) -> float:
+        likeness = len(subject & stems(test.name)) + (test.program.package == mutant.package)
+        return test.seconds / 6.0**likeness
+
+    return sorted((it for it in tests if number in it.reached), key=cost)
+
+
 def judge(number: int, tests: list[Test], budget_seconds: float) -> tuple[str, str]:
-    """Returns a mutant's outcome and the reason. The quickest tests run first."""
-    tests = sorted((it for it in tests if number in it.reached), key=lambda it: it.seconds)
+    """Returns a mutant's outcome and the reason."""
     deadline = time.monotonic() + budget_seconds
     for count, test in enumerate(tests):
         if time.monotonic() > deadline:
