@@ -65,7 +65,10 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
         };
         let Some(entry) = new.get(key) else { continue };
         let news = changed.entry(user_key(name)).or_default();
-        if old.get(key).is_some_and(|it| it.version == entry.version) {
+        // A checkpoint that arrives active stands for missed revocations, and has no age.
+        if old.get(key).is_some_and(|it| it.version == entry.version)
+            || entry.is_checkpoint() && !new.is_active(name, entry)
+        {
             continue;
         }
         news.was_deleted |= matches!(Revoked::decode(entry), Some((_, Revoked::User)));
@@ -76,9 +79,26 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
     }
     // Dropping a tombstone changes nothing.
     changed.retain(|key, _| new.get(key).is_some() || old.value(key).is_some());
+    warn_of_lost_access(&old, new, changed.keys());
     ex.shared_settings.keep_needed_tombstones(&old);
     apply_settings(ex, changed);
     publish_settings(ex);
+}
+
+/// Logs the users that a merge has left with less access than their latest change gave them.
+fn warn_of_lost_access<'a>(old: &Map, new: &Map, keys: impl Iterator<Item = &'a Vec<u8>>) {
+    for key in keys {
+        let value = new.effective(key);
+        if (new.get(key).is_none() || value.as_ref() != new.value(key))
+            && value != old.effective(key)
+        {
+            warn!(
+                "'{}' has lost access that another node may have revoked while the nodes were out \
+                 of contact. Check it with ACL GETUSER",
+                String::from_utf8_lossy(key)
+            );
+        }
+    }
 }
 
 pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {
@@ -89,6 +109,8 @@ pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {
     {
         adopt_passwords(ex);
         ex.shared_settings.state.leave_cluster();
+        // The versions of one writer must not start again.
+        ex.shared_settings.writer = ex.core.host.seed();
         ex.shared_settings.authors.clear();
     }
     ex.shared_settings.standing = standing;

@@ -329,8 +329,7 @@ impl SharedSettings {
     /// Returns the digests of the latest `ACL SETUSER` commands for a user.
     fn commands_of(&self, name: &[u8]) -> Vec<u32> {
         let entry = self.state.map.get(&user_key(name));
-        let commands =
-            entry.map(|it| &it.commands[..it.commands.len() - usize::from(it.has_stamped())]);
+        let commands = entry.map(|it| it.split_commands().0);
         commands.unwrap_or_default().to_vec()
     }
 }

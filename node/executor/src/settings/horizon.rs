@@ -1,12 +1,19 @@
-//! Bounds the tombstones and revocations in the map, without letting a deleted user return.
+//! Bounds the deleted users in the map, without letting one return.
 //!
 //! One entry holds two versions: the *floor*, above which all new changes of users lie, and the
 //! *horizon*, which is the previous floor. When enough revocations have accumulated above the
-//! floor, both advance, and the tombstones and revocations up to the horizon are dropped.
+//! floor, both advance, and the tombstones up to the horizon are dropped, with all revocations of
+//! their users. Users that exist keep theirs, which [`super::checkpoints`] bounds.
 //!
-//! A user at or below the horizon that the map lacks therefore counts as deleted, however long the
-//! node that still has it was away. The price is that such a node also loses the users that were
-//! created on its side of a partition while the horizon advanced twice.
+//! A user that was created at or below the horizon and that the map lacks therefore counts as
+//! deleted, whatever a node that was away has done to it. The price is that such a node also loses
+//! the users that were created on its side of a partition while the horizon advanced twice.
+//!
+//! A user's entry has its [`Lineage`] in a trailer, with the high half of each version first:
+//!
+//! ```text
+//! commands  DIGEST... | created 2 | forgotten 2 | low half of the entry's version 1
+//! ```
 
 use super::map::{Entry, HORIZON, Map, Subject, user_key};
 use super::revocations::{FIRST_VERSION, LEAP, Revoked};
@@ -20,12 +27,42 @@ const RECENT_BYTES_HARD_MAX: usize = 8 * RECENT_BYTES_MAX;
 /// below the floor.
 const MARGIN: u64 = LEAP << 10;
 
+/// Distinguishes a user from earlier ones with the same name.
+struct Lineage {
+    /// The version that created the user, or that of its tombstone.
+    created: u64,
+    /// The horizon when the name entered the map. Versions up to it belong to earlier users.
+    forgotten: Option<u64>,
+}
+
+impl Entry {
+    /// Splits a user's commands into the digests and the trailer, which earlier releases lack.
+    pub(super) fn split_commands(&self) -> (&[u32], Option<&[u32; 5]>) {
+        match self.commands.split_last_chunk() {
+            Some((digests, trailer)) if self.has_stamped() => (digests, Some(trailer)),
+            _ => (&self.commands, None),
+        }
+    }
+
+    fn lineage(&self) -> Lineage {
+        let version_at = |at: usize| {
+            let trailer = self.split_commands().1?;
+            let version = u64::from(trailer[at]) << 32 | u64::from(trailer[at + 1]);
+            (version <= self.version).then_some(version)
+        };
+        Lineage {
+            created: version_at(0).unwrap_or(self.version),
+            forgotten: version_at(2).filter(|it| *it > 0),
+        }
+    }
+}
+
 impl Map {
     pub(crate) fn floor(&self) -> u64 {
         self.get(HORIZON).map_or(FIRST_VERSION, |it| it.version)
     }
 
-    fn horizon(&self) -> Option<u64> {
+    pub(super) fn horizon(&self) -> Option<u64> {
         std::str::from_utf8(self.value(HORIZON)?).ok()?.parse().ok()
     }
 
@@ -34,45 +71,57 @@ impl Map {
         other.horizon() > Some(self.floor())
     }
 
-    /// Removes the users whose deletion `other` has forgotten.
-    fn drop_deleted(&mut self, other: &Map) {
-        let Some(horizon) = other.horizon() else {
-            return;
+    /// Returns the trailer for a change. If `is_continued`, the user exists before and after it.
+    pub(super) fn trailer(&self, key: &[u8], version: u64, is_continued: bool) -> Vec<u32> {
+        let (created, forgotten) = match (self.get(key).map(Entry::lineage), is_continued) {
+            (Some(old), true) => (old.created, old.forgotten),
+            // The user comes from a file, so revocations of any age can concern it.
+            (None, true) => (version, None),
+            (_, false) => (version, self.forgotten(key)),
         };
-        self.0.retain(|key, entry| {
-            !matches!(Subject::of(key), Subject::User(name) if name != b"default")
-                || entry.value.is_none()
-                || entry.version > horizon
-                || other.get(key).is_some()
-        });
+        let forgotten = forgotten.unwrap_or(0);
+        let halves = [created >> 32, created, forgotten >> 32, forgotten, version];
+        halves.map(|it| it as u32).into()
     }
 
-    /// Removes the replacements of all passwords that `other` has superseded and forgotten. They
-    /// would become pending, and bring back passwords that have been revoked since.
-    fn drop_superseded(&mut self, other: &Map) {
-        let horizon = other.horizon();
-        let old = self.0.iter().filter(|(key, entry)| {
-            let Subject::Revocation(name) = Subject::of(key) else {
-                return false;
-            };
-            Some(entry.version) <= horizon
-                && other.get(key).is_none()
-                && other.get(&user_key(name)) > self.get(&user_key(name))
-                && matches!(Revoked::decode(entry), Some((_, Revoked::AllBut(_))))
-        });
-        for key in old.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            self.0.remove(&key);
+    /// Returns the version up to which the users that were created under `key` count as deleted.
+    fn forgotten(&self, key: &[u8]) -> Option<u64> {
+        self.get(key)
+            .map_or_else(|| self.horizon(), |it| it.lineage().forgotten)
+    }
+
+    /// Removes the selected users and tombstones, with their revocations.
+    fn drop_users(&mut self, selects: impl Fn(&[u8], &Entry) -> bool) {
+        let mut keys = Vec::new();
+        for (key, entry) in &self.0 {
+            if let Subject::User(name) = Subject::of(key)
+                && name != b"default"
+                && selects(key, entry)
+            {
+                keys.push(key.clone());
+                keys.extend(self.revocations(name).map(|it| it.0.clone()));
+            }
+        }
+        for key in keys {
+            self.remove(&key);
+        }
+    }
+
+    /// Removes the users whose deletion `other` has forgotten.
+    fn drop_deleted(&mut self, other: &Map) {
+        if other.horizon().is_some() {
+            self.drop_users(|key, it| Some(it.lineage().created) <= other.forgotten(key));
         }
     }
 
     /// Merges another node's map, including the deletions that either has forgotten.
     pub(crate) fn receive(&mut self, mut other: Map) {
-        other.drop_deleted(self);
+        let own = self.clone();
         self.drop_deleted(&other);
-        other.drop_superseded(self);
-        self.drop_superseded(&other);
+        other.drop_deleted(&own);
         self.merge(other);
         self.drop_forgotten();
+        self.drop_covered();
     }
 
     /// Returns whether the map has enough recent revocations for [`Map::compact`].
@@ -104,28 +153,34 @@ impl Map {
 
     /// Records a forgotten deletion again.
     pub(crate) fn renew_tombstone(&mut self, key: &[u8]) {
+        let version = self.floor().saturating_add(LEAP);
         let entry = Entry {
-            version: self.floor().saturating_add(LEAP),
+            version,
+            commands: self.trailer(key, version, false),
             ..Entry::default()
         };
         self.put(key.into(), entry);
+        if let Subject::User(name) = Subject::of(key) {
+            // Above the floor, renewals would cause further compactions.
+            let entry = Entry {
+                version: self.floor(),
+                ..Entry::default()
+            };
+            self.add_revocation(name, 0, &entry, &Revoked::User);
+        }
     }
 
     fn drop_forgotten(&mut self) {
         let Some(horizon) = self.horizon() else {
             return;
         };
-        let is_forgotten = |key: &[u8], entry: &Entry| match Subject::of(key) {
-            Subject::User(_) => entry.value.is_none(),
-            Subject::Revocation(name) => {
-                Revoked::decode(entry).is_none_or(|(stamp, _)| !self.is_pending(name, stamp))
-            }
-            Subject::Horizon | Subject::Node | Subject::Directive => false,
-        };
-        let old = self
-            .0
-            .iter()
-            .filter(|(key, it)| it.version <= horizon && is_forgotten(key, it));
+        self.drop_users(|_, it| it.value.is_none() && it.version <= horizon);
+        // Earlier releases forget nothing, so they send a user with its predecessors' revocations.
+        let old = self.0.iter().filter(|(key, it)| {
+            it.version <= horizon
+                && matches!(Subject::of(key), Subject::Revocation(name)
+                if Some(it.version) <= self.forgotten(&user_key(name)))
+        });
         for key in old.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.0.remove(&key);
         }

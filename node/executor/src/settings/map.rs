@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 /// The size beyond which commands may not add to the map. It is always saved and sent whole.
 pub const MAP_BYTES_MAX: usize = 4 << 20;
+/// The size up to which the revocations of existing users do not count towards [`MAP_BYTES_MAX`].
+const REVOCATION_BYTES_FREE: usize = 4 * MAP_BYTES_MAX;
 /// The length of the tag that ends the key of a revocation.
 pub(crate) const TAG_DIGITS: usize = 16;
 /// The key under which the map records which deletions it has forgotten.
@@ -122,13 +124,20 @@ impl Map {
         nodes.filter_map(|(key, entry)| Some((key, entry.value.as_ref()?)))
     }
 
-    /// Returns the size of the keys that are not deleted, and of their values. Revocations have
-    /// their own limit.
+    /// Returns the size of the keys that are not deleted, and of their values. Revocations count
+    /// only beyond an allowance. Those of deleted users have their own limit.
     pub fn bytes(&self) -> usize {
-        let keys = self.keys();
-        let keys = keys.filter(|key| !matches!(Subject::of(key), Subject::Revocation(_)));
-        keys.filter_map(|key| Some(key.len() + self.value(key)?.len()))
-            .sum()
+        let (mut bytes, mut revoked) = (0, 0);
+        for (key, entry) in &self.0 {
+            let size = entry.value.as_ref().map_or(0, |it| key.len() + it.len());
+            match Subject::of(key) {
+                Subject::Revocation(name) => {
+                    revoked += self.value(&user_key(name)).map_or(0, |_| size)
+                }
+                _ => bytes += size,
+            }
+        }
+        bytes + revoked.saturating_sub(REVOCATION_BYTES_FREE)
     }
 
     /// Records a change. It supersedes the current entry even if this node's clock is behind.

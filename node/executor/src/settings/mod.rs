@@ -6,6 +6,7 @@
 pub(crate) mod acl_command;
 mod apply;
 mod changes;
+mod checkpoints;
 mod comparable;
 pub(crate) mod config_command;
 mod edits;

@@ -7,7 +7,7 @@
 //! key      revoked NAME TAG    the tag stands for the process and the thing
 //! version  that of the change that made it
 //! value    STAMP THING         the stamp is the highest version of a change that has seen it
-//! commands 1 if a command made it, rather than a file
+//! commands FLAG WRITER         1 if a command made it, rather than a file, and the process
 //! ```
 //!
 //! Each change stamps all revocations of its user that the node has. The winning entry has the
@@ -19,11 +19,13 @@
 //! function of the map. Releases without revocations store and forward them. Their own changes
 //! stamp nothing, and are taken as they are.
 
+use super::checkpoints::Seen;
 use super::map::{Entry, Map, Subject, TAG_DIGITS, user_key};
 use super::rules::Rules;
 use holdfast_acl::{PasswordHash, User};
 use holdfast_raft_log::injected_bugs::injected;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Logical versions start above any Unix time in milliseconds.
@@ -45,6 +47,8 @@ pub(crate) enum Revoked {
     Password(String),
     /// `nopass`, and all passwords except these.
     AllBut(Vec<String>),
+    /// Nothing, or all access once it is active. See [`super::checkpoints`].
+    Checkpoint(Seen),
 }
 
 impl Revoked {
@@ -55,6 +59,10 @@ impl Revoked {
             Revoked::Open => "nopass".into(),
             Revoked::Password(hash) => format!("password {hash}"),
             Revoked::AllBut(hashes) => format!("all-but {}", hashes.join(" ")),
+            Revoked::Checkpoint(seen) => {
+                let words = seen.iter().map(|(id, version)| format!("{id}:{version}"));
+                format!("checkpoint {}", Vec::from_iter(words).join(" "))
+            }
         }
     }
 
@@ -69,6 +77,13 @@ impl Revoked {
             "nopass" => Revoked::Open,
             "password" => Revoked::Password(words.next()?.into()),
             "all-but" => Revoked::AllBut(words.map(String::from).collect()),
+            "checkpoint" => {
+                let pair = |word: &str| {
+                    let (id, version) = word.split_once(':')?;
+                    id.parse().ok().zip(version.parse().ok())
+                };
+                Revoked::Checkpoint(words.map(pair).collect::<Option<_>>()?)
+            }
             _ => return None,
         };
         Some((stamp, revoked))
@@ -79,6 +94,7 @@ impl Revoked {
             Revoked::User => 32,
             Revoked::Password(_) => 4,
             Revoked::Enabled | Revoked::Open | Revoked::AllBut(_) => 1,
+            Revoked::Checkpoint(_) => 0,
         }
     }
 }
@@ -168,6 +184,27 @@ impl Entry {
     pub(crate) fn has_stamped(&self) -> bool {
         self.version >= FIRST_VERSION && self.commands.last() == Some(&(self.version as u32))
     }
+
+    /// Returns the [`writer_id`] of the process that made this revocation.
+    pub(super) fn writer(&self) -> u32 {
+        self.commands.get(1).copied().unwrap_or(0)
+    }
+
+    pub(super) fn is_checkpoint(&self) -> bool {
+        let mut words = self.value.iter().flat_map(|it| it.split(|c| *c == b' '));
+        words.nth(1) == Some(b"checkpoint")
+    }
+}
+
+/// Identifies a process without revealing its secret number.
+pub(super) fn writer_id(writer: u64) -> u32 {
+    let [a, b, c, d, ..] = *PasswordHash::of(&writer.to_le_bytes()).as_bytes();
+    u32::from_le_bytes([a, b, c, d])
+}
+
+/// Returns the range of the keys of a user's revocations.
+pub(super) fn keys_of(name: &[u8]) -> Range<Vec<u8>> {
+    [b"revoked ", name, b" "].concat()..[b"revoked ", name, b"!"].concat()
 }
 
 fn stamped(entry: &Entry, stamp: u64, revoked: &Revoked) -> Arc<Entry> {
@@ -179,23 +216,27 @@ fn stamped(entry: &Entry, stamp: u64, revoked: &Revoked) -> Arc<Entry> {
 
 impl Map {
     /// Returns the key, the entry, the stamp and the thing of each revocation of a user.
-    fn revocations(&self, name: &[u8]) -> impl Iterator<Item = (&Vec<u8>, &Entry, u64, Revoked)> {
-        let range = [b"revoked ", name, b" "].concat()..[b"revoked ", name, b"!"].concat();
-        self.0.range(range).filter_map(|(key, entry)| {
+    pub(super) fn revocations(
+        &self,
+        name: &[u8],
+    ) -> impl Iterator<Item = (&Vec<u8>, &Entry, u64, Revoked)> {
+        self.0.range(keys_of(name)).filter_map(|(key, entry)| {
             let (stamp, revoked) = Revoked::decode(entry)?;
             Some((key, &**entry, stamp, revoked))
         })
     }
 
     /// Returns whether the user's entry was written without knowledge of a revocation.
-    pub(crate) fn is_pending(&self, name: &[u8], stamp: u64) -> bool {
+    fn is_pending(&self, name: &[u8], stamp: u64) -> bool {
         let user = self.get(&user_key(name));
         user.is_some_and(|it| it.has_stamped() && it.version != stamp)
     }
 
     fn pending(&self, name: &[u8]) -> Vec<Revoked> {
         let all = self.revocations(name);
-        let pending = all.filter(|(_, _, stamp, _)| self.is_pending(name, *stamp));
+        let pending = all.filter(|(_, entry, stamp, _)| {
+            self.is_pending(name, *stamp) && (!entry.is_checkpoint() || self.is_active(name, entry))
+        });
         pending.map(|(.., revoked)| revoked).collect()
     }
 
@@ -229,7 +270,7 @@ impl Map {
         let hashes = self
             .revocations(name)
             .filter_map(|(_, entry, _, revoked)| match revoked {
-                Revoked::Password(hash) if !entry.commands.is_empty() => Some(hash),
+                Revoked::Password(hash) if entry.commands.first() == Some(&1) => Some(hash),
                 _ => None,
             });
         hashes.collect()
@@ -248,7 +289,7 @@ impl Map {
             Revoked::Enabled => !user.is_enabled(),
             Revoked::Password(it) => hash.as_ref() == Some(it),
             Revoked::AllBut(_) => is_replaceable,
-            Revoked::User | Revoked::Open => false,
+            Revoked::User | Revoked::Open | Revoked::Checkpoint(_) => false,
         };
         let all = self.revocations(user.name()).filter(|it| ends(&it.3));
         all.map(|it| (it.0, it.1)).max_by_key(|it| it.1.version)
@@ -273,12 +314,17 @@ impl Map {
                 Revoked::Open => rules.is_open = false,
                 Revoked::Password(hash) => rules.passwords.retain(|it| it != hash),
                 Revoked::AllBut(kept) => replacements.push(kept),
+                Revoked::Checkpoint(_) => {
+                    (rules.is_on, rules.is_open) = (false, false);
+                    rules.passwords.clear();
+                }
             }
         }
         let shares =
             |rules: &Rules, kept: &[String]| rules.passwords.iter().any(|it| kept.contains(it));
-        let (mut is_replacement, mut was_cleared) = (false, false);
-        for (_, _, stamp, revoked) in self.revocations(name) {
+        let (mut is_replacement, mut was_cleared, mut has_forgotten) = (false, false, false);
+        for (_, entry, stamp, revoked) in self.revocations(name) {
+            has_forgotten |= entry.is_checkpoint() && self.is_active(name, entry);
             was_cleared |= revoked == Revoked::User || revoked == Revoked::AllBut(Vec::new());
             is_replacement |= !self.is_pending(name, stamp)
                 && matches!(revoked, Revoked::AllBut(kept) if shares(&rules, &kept));
@@ -294,10 +340,11 @@ impl Map {
                 rules.passwords.retain(|it| kept.contains(it));
             }
         }
-        // The new password may predate a deletion or a removal of all passwords.
+        // The new password may predate a deletion, a removal of all passwords, or its own
+        // forgotten revocation.
         let may_restore =
             !was_cleared || is_default && replacements.iter().all(|kept| !kept.is_empty());
-        if had_credentials && !rules.has_credentials() && may_restore {
+        if had_credentials && !rules.has_credentials() && may_restore && !has_forgotten {
             rules.passwords.extend(new.cloned());
         }
         Some(rules.describe())
@@ -337,35 +384,43 @@ impl Map {
         let new = Entry {
             version,
             has_grace: change.has_grace,
-            commands: Vec::from_iter((!change.intent.is_from_file).then_some(1)),
+            commands: vec![u32::from(!change.intent.is_from_file), writer_id(writer)],
             ..Entry::default()
         };
-        let mut keys = Vec::new();
-        for revoked in &revoked {
-            // Keys appear in logs, and must not allow guessing a password.
-            let tag = PasswordHash::of(format!("{writer} {}", revoked.encode()).as_bytes());
-            let key = [
-                b"revoked ",
-                name,
-                b" ",
-                &tag.to_hex().as_bytes()[..TAG_DIGITS],
-            ]
-            .concat();
-            entries.push((key.clone(), stamped(&new, version, revoked)));
-            keys.push(key);
-        }
+        let is_continued = change.before.is_some() && change.after.is_some();
         let entry = Entry {
             version,
             value: change.after,
             has_grace: change.has_grace,
-            commands: change
-                .commands
-                .into_iter()
-                .chain([version as u32])
-                .collect(),
+            commands: [change.commands, self.trailer(&key, version, is_continued)].concat(),
         };
         entries.push((key, Arc::new(entry)));
         self.0.extend(entries);
+        let keys = revoked
+            .iter()
+            .map(|it| self.add_revocation(name, writer, &new, it));
+        let keys = keys.collect();
+        if revoked == [Revoked::User] {
+            // The previous deletion is no longer needed.
+            self.drop_covered_of(name);
+        }
+        self.add_checkpoint(name, writer, self.checkpoint_interval());
         keys
+    }
+
+    /// Adds `entry` with `revoked` as its value, and returns its key.
+    pub(super) fn add_revocation(
+        &mut self,
+        name: &[u8],
+        writer: u64,
+        entry: &Entry,
+        revoked: &Revoked,
+    ) -> Vec<u8> {
+        // Keys appear in logs, and must not allow guessing a password.
+        let tag = PasswordHash::of(format!("{writer} {}", revoked.encode()).as_bytes()).to_hex();
+        let key = [b"revoked ", name, b" ", &tag.as_bytes()[..TAG_DIGITS]].concat();
+        self.0
+            .insert(key.clone(), stamped(entry, entry.version, revoked));
+        key
     }
 }

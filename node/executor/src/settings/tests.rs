@@ -92,7 +92,8 @@ struct Event {
 proptest! {
     #[test]
     fn merging_is_a_join_in_which_only_a_later_grant_undoes_a_revocation(
-        steps in prop::collection::vec((0..3usize, 0..COMMANDS.len() + 6, any::<u16>()), 0..40)
+        steps in prop::collection::vec((0..3usize, 0..COMMANDS.len() + 6, any::<u16>()), 0..40),
+        interval in 0..12usize,
     ) {
         let mut nodes: [(Map, BTreeSet<usize>); 3] = Default::default();
         let mut events: Vec<Event> = Vec::new();
@@ -101,6 +102,7 @@ proptest! {
                 let (map, past) = &mut nodes[at];
                 let before = access(map);
                 run(map, "u", command, at as u64, u64::from(random) << 6 | events.len() as u64);
+                map.add_checkpoint(b"u", at as u64, interval);
                 let after = access(map);
                 let mut revokes = &before - &after;
                 let ordered: &[&str] = match *command {
@@ -256,6 +258,114 @@ fn compaction_keeps_the_outcome_of_a_concurrent_rotation() {
         assert_eq!(text(merged(&map, &a).effective(KEY)), "on #new ~*");
         map.compact();
     }
+}
+
+/// Returns the map after a process has run `commands` for the user `u`. `forget` moves the horizon
+/// past all changes, and `checkpoint` adds one to the last change.
+fn after(map: &Map, writer: u64, commands: &str) -> Map {
+    let mut map = map.clone();
+    for command in commands.split("; ") {
+        match command {
+            "forget" => (0..2).for_each(|_| map.compact()),
+            "checkpoint" => map.add_checkpoint(b"u", writer, 0),
+            _ => run(&mut map, "u", command, writer, writer),
+        }
+    }
+    map
+}
+
+#[test]
+fn forgetting_neither_undoes_nor_repeats_a_revocation() {
+    // The common changes, those of each side, and the result.
+    for row in [
+        "off | on; forget | forget | on #a ~*",
+        "<a | >a; forget | forget | on #a ~*",
+        "on | <a >b; forget | forget; >c | on #c ~*",
+        "on | delete; forget | forget; on | none",
+        "on | forget; >b | resetpass | on ~*",
+        "off | delete; forget; on >b ~* | forget; forget; on | on #b ~*",
+        "off | delete; forget; delete; on >b ~* | >c | on #b ~*",
+        "off | on; checkpoint; on; checkpoint | forget | on #a ~*",
+        "on | >b; <b; checkpoint; on; checkpoint | off | off #a ~*",
+        "delete | on; checkpoint; on; checkpoint; delete | on | none",
+        "on | <a; on; checkpoint | forget; >b | on #b ~*",
+        "on | <a; on; checkpoint; on; checkpoint | forget; >b | off ~*",
+        "on | <a; >b; checkpoint; on; checkpoint | resetpass >a | on ~*",
+    ] {
+        let columns = Vec::from_iter(row.split(" | "));
+        let common = after(&Map::default(), 0, &format!("on >a ~*; {}", columns[0]));
+        let [a, b] = [1, 2].map(|side| after(&common, side as u64, columns[side]));
+        assert_eq!(merged(&a, &a), a, "{row}");
+        assert_eq!(merged(&a, &b), merged(&b, &a), "{row}");
+        assert_eq!(text(merged(&a, &b).effective(KEY)), columns[3], "{row}");
+    }
+}
+
+#[test]
+fn a_renewed_tombstone_wins_over_a_change_of_the_user_from_a_file() {
+    let mut map = after(&Map::default(), 0, "delete; forget");
+    map.renew_tombstone(KEY);
+    let mut absent = after(&Map::default(), 1, "forget");
+    absent.change_user(b"u", change_of(Some(b"on #a ~*".into()), "-get"), 1, 1);
+    let absent = after(&absent, 1, &["-get"; 40].join("; "));
+    assert!(absent.get(KEY) > map.get(KEY));
+    assert_eq!(merged(&map, &absent).effective(KEY), None);
+}
+
+#[test]
+fn compaction_keeps_the_winner_of_two_replacements() {
+    let common = after(&Map::default(), 0, "on >old ~*");
+    let map = merged(
+        &after(&common, 1, "resetpass >a"),
+        &after(&common, 2, "resetpass >b"),
+    );
+    assert_eq!(text(map.effective(KEY)), "on #b ~*");
+    assert_eq!(text(after(&map, 0, "forget").effective(KEY)), "on #b ~*");
+}
+
+#[test]
+fn an_earlier_release_brings_no_dropped_revocation_back() {
+    let old = after(&Map::default(), 0, "delete");
+    let new = after(&old, 1, "forget; on >a ~*");
+    let mut forwarded = old;
+    forwarded.merge(new.clone());
+    assert_eq!(merged(&new, &forwarded), new);
+}
+
+#[test]
+fn endless_rotation_with_restarts_keeps_the_map_bounded() {
+    let first = after(&Map::default(), 0, "off; on resetpass >first ~*");
+    let mut map = first.clone();
+    for serial in 0..600 {
+        run(
+            &mut map,
+            "u",
+            &format!("resetpass >{serial}"),
+            serial / 5,
+            0,
+        );
+        assert!(map.keys().count() < 520);
+        if serial == 300 {
+            assert!(first.keys().any(|it| map.get(it).is_none()));
+            assert_eq!(merged(&first, &map), map);
+        }
+    }
+    for writer in 1000..1003 {
+        map = after(&map, writer, "on; checkpoint");
+    }
+    assert!(map.encode().len() < 5000);
+    // No checkpoint lists the first process any more.
+    assert_eq!(text(merged(&first, &map).effective(KEY)), "off ~*");
+}
+
+#[test]
+fn excess_revocations_fill_the_map_until_their_user_is_deleted() {
+    let mut map = after(&Map::default(), 0, "on");
+    let entry = Entry::unversioned(Some(vec![0; 5 * MAP_BYTES_MAX]));
+    map.put(b"revoked u 0123456789abcdef".into(), entry);
+    assert!(map.bytes() > MAP_BYTES_MAX);
+    map.put(KEY.into(), Entry::default());
+    assert_eq!(map.bytes(), 0);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! An exhaustive model of nodes that change one user or directive, and merge their maps.
 //!
-//! **Real code:** `Map` with its merge, versions, revocations and horizon, `Intent` and `Rules`.
+//! **Real code:** `Map` with its merge, versions, revocations, checkpoints and horizon, `Intent`
+//! and `Rules`.
 //!
 //! **Abstracted:** a small interpreter applies the rules of `ACL SETUSER`, and passwords stand for
 //! their hashes. Any node can merge any other's map at any time, and a change needs no quorum, as
@@ -8,14 +9,15 @@
 //! also lets one node's versions run far ahead. Their random bits are the node's number, and never
 //! collide. Files, logins, permissions and earlier releases are not checked.
 //!
-//! **Bounds:** [`SMALL`], or [`LARGE`] with `HOLDFAST_MODEL_BOUNDS=large`. Those with compactions
-//! have stale nodes but no concurrent changes, and omit [`LATEST_APPLIES`]. The last two tests show
-//! the counterexamples, which `docs/internals/settings.md` lists as limits.
+//! **Bounds:** [`SMALL`], or [`LARGE`] with `HOLDFAST_MODEL_BOUNDS=large`.
+//!
+//! **Exceptions:** both concern a user that is *created* while another node's horizon advances. It
+//! may be lost, and a concurrent revocation may miss it. See `docs/internals/settings.md`.
 
 mod world;
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
-use world::{CONFIG_SET, Node, Step, World};
+use world::{CONFIG_SET, Change, Node, Step, World};
 
 #[derive(Clone, Copy)]
 struct Bounds {
@@ -26,8 +28,8 @@ struct Bounds {
     nodes: usize,
     changes: usize,
     compactions: u8,
-    /// Whether a node may make a change or compact without having all earlier changes.
-    is_concurrent: bool,
+    /// Whether every change adds a checkpoint.
+    has_checkpoints: bool,
 }
 
 const ALL_COMMANDS: &[&str] = &[
@@ -53,7 +55,7 @@ const fn concurrent(nodes: usize, changes: usize, commands: &'static [&'static s
         nodes,
         changes,
         compactions: 0,
-        is_concurrent: true,
+        has_checkpoints: false,
     }
 }
 
@@ -68,7 +70,13 @@ const fn default_user(bounds: Bounds) -> Bounds {
 const fn compacting(nodes: usize, changes: usize, commands: &'static [&'static str]) -> Bounds {
     Bounds {
         compactions: 2,
-        is_concurrent: false,
+        ..concurrent(nodes, changes, commands)
+    }
+}
+
+const fn checkpointing(nodes: usize, changes: usize, commands: &'static [&'static str]) -> Bounds {
+    Bounds {
+        has_checkpoints: true,
         ..concurrent(nodes, changes, commands)
     }
 }
@@ -79,6 +87,7 @@ const SMALL: &[Bounds] = &[
     concurrent(2, 3, &[CONFIG_SET]),
     default_user(concurrent(2, 3, ROTATIONS)),
     compacting(2, 2, &["delete", "resetpass >a", "resetpass >b"]),
+    checkpointing(2, 4, &["<a", "resetpass >a"]),
 ];
 const LARGE: &[Bounds] = &[
     concurrent(2, 3, ALL_COMMANDS),
@@ -88,6 +97,8 @@ const LARGE: &[Bounds] = &[
     compacting(3, 2, &["delete", "resetpass >a", "resetpass >b"]),
     compacting(2, 3, &["delete", "<a", "resetpass >a", "resetpass >b"]),
     default_user(concurrent(2, 4, ROTATIONS)),
+    checkpointing(2, 4, &["delete", "off", "on >a", "resetpass >b"]),
+    checkpointing(2, 5, &["<a", "resetpass >a"]),
 ];
 
 /// A rule of the merge that the model can bypass.
@@ -116,16 +127,11 @@ const LATEST_APPLIES: &str = "a change that has seen all others is in effect";
 struct Merging {
     bounds: Bounds,
     removed: Option<Rule>,
-    checks_latest: bool,
 }
 
 impl Merging {
     fn new(bounds: Bounds, removed: Option<Rule>) -> Merging {
-        Merging {
-            bounds,
-            removed,
-            checks_latest: bounds.compactions == 0,
-        }
+        Merging { bounds, removed }
     }
 
     fn explore(self, until: HasDiscoveries) -> impl Checker<Merging> {
@@ -151,10 +157,19 @@ impl Merging {
     }
 }
 
+/// Returns whether `grant` concerns a new user with the name of a forgotten one, which `revocation`
+/// has never seen. No bounded map can tell that from the first use of a name.
+fn is_for_new_user(world: &World, grant: &Change, revocation: &Change) -> bool {
+    let unseen = (grant.past | grant.id) & !(revocation.past | revocation.id);
+    let is_creation = |it: &Change| it.id & unseen != 0 && it.created.is_some();
+    world.has_forgotten && world.history.iter().any(is_creation)
+}
+
 fn stays_revoked(world: &World, node: &Node) -> bool {
     let known = || world.history.iter().filter(|it| it.id & node.known != 0);
     known().all(|change| {
-        let later = known().filter(|it| it.past & change.id != 0);
+        let later =
+            known().filter(|it| it.past & change.id != 0 || is_for_new_user(world, it, change));
         let granted = later.fold(0, |all, it| all | it.grants);
         node.access & change.revokes & !granted == 0
     })
@@ -165,7 +180,9 @@ fn latest_applies(world: &World, node: &Node) -> bool {
         .history
         .iter()
         .find(|it| it.past | it.id == node.known);
-    latest.is_none_or(|it| (it.access, it.directive) == (node.access, node.directive))
+    // A user that was created below the horizon counts as deleted.
+    let is_lost = node.access == 0 && node.known & world.overtaken != 0;
+    is_lost || latest.is_none_or(|it| (it.access, it.directive) == (node.access, node.directive))
 }
 
 impl Model for Merging {
@@ -174,7 +191,7 @@ impl Model for Merging {
 
     fn init_states(&self) -> Vec<World> {
         let mut all = vec![self.start(false)];
-        if self.bounds.is_concurrent && self.bounds.commands != [CONFIG_SET] {
+        if self.bounds.commands != [CONFIG_SET] {
             all.push(self.start(true));
         }
         all
@@ -183,13 +200,7 @@ impl Model for Merging {
     fn actions(&self, world: &World, steps: &mut Vec<Step>) {
         let (bounds, changes) = (&self.bounds, world.history.len());
         for (node, it) in world.nodes.iter().enumerate() {
-            let may_change = bounds.is_concurrent
-                || it.known.count_ones() as usize == changes
-                    && world
-                        .nodes
-                        .iter()
-                        .all(|other| other.map.floor() <= it.map.floor());
-            if may_change && changes < bounds.changes {
+            if changes < bounds.changes {
                 steps.extend(
                     bounds
                         .commands
@@ -197,7 +208,7 @@ impl Model for Merging {
                         .map(|command| Step::Execute { node, command }),
                 );
             }
-            if may_change && world.compactions < bounds.compactions {
+            if world.compactions < bounds.compactions {
                 steps.push(Step::Compact { node });
             }
             let others = (0..bounds.nodes).filter(|to| world.nodes[*to] != *it);
@@ -218,12 +229,10 @@ impl Model for Merging {
             always(STAYS_REVOKED, |_, world| {
                 world.nodes.iter().all(|it| stays_revoked(world, it))
             }),
-        ];
-        if self.checks_latest {
-            all.push(always(LATEST_APPLIES, |_, world| {
+            always(LATEST_APPLIES, |_, world| {
                 world.nodes.iter().all(|it| latest_applies(world, it))
-            }));
-        }
+            }),
+        ];
         if self.bounds.commands == [CONFIG_SET] {
             all.push(sometimes(
                 "a slow clock overrides a fast one",
@@ -243,6 +252,16 @@ impl Model for Merging {
             matches!(world.history[..], [first, _]
                 if node.known & first.id != 0 && node.access & first.revokes != 0)
         }));
+        if self.bounds.has_checkpoints {
+            all.push(sometimes(
+                "a node has a revocation that was replaced",
+                |_, world| {
+                    let (stale, other) = (&world.nodes[0], &world.nodes[1]);
+                    stale.known & !other.known == 0
+                        && stale.map.keys().any(|it| other.map.get(it).is_none())
+                },
+            ));
+        }
         if self.bounds.compactions > 0 {
             all.push(sometimes(
                 "a node has missed a forgotten deletion",
@@ -277,10 +296,16 @@ fn users_converge_and_revoked_access_stays_revoked() {
     );
 }
 
+fn check_holds(bounds: Bounds) {
+    let checker = Merging::new(bounds, None).explore(HasDiscoveries::AnyFailures);
+    for property in [CONVERGES, STAYS_REVOKED, LATEST_APPLIES] {
+        checker.assert_no_discovery(property);
+    }
+}
+
 /// Checks that `property` holds with `rule`, and fails without it.
 fn check_without(rule: Rule, bounds: Bounds, property: &'static str) {
-    let intact = Merging::new(bounds, None).explore(HasDiscoveries::AnyFailures);
-    intact.assert_no_discovery(property);
+    check_holds(bounds);
     Merging::new(bounds, Some(rule)).check_violates(property);
 }
 
@@ -344,19 +369,11 @@ fn a_merge_that_ignores_the_horizon_restores_a_user() {
 }
 
 #[test]
-fn limit_a_concurrent_change_can_undo_a_forgotten_revocation() {
-    let bounds = Bounds {
-        is_concurrent: true,
-        ..compacting(2, 2, &["<a", "on"])
-    };
-    Merging::new(bounds, None).check_violates(STAYS_REVOKED);
+fn a_concurrent_change_undoes_no_revocation_below_the_horizon() {
+    check_holds(compacting(2, 2, &["<a", "on"]));
 }
 
 #[test]
-fn limit_a_stale_node_can_repeat_a_forgotten_revocation() {
-    let model = Merging {
-        checks_latest: true,
-        ..Merging::new(compacting(2, 2, &["delete", "on"]), None)
-    };
-    model.check_violates(LATEST_APPLIES);
+fn a_stale_node_repeats_no_forgotten_deletion() {
+    check_holds(compacting(2, 2, &["delete", "on"]));
 }

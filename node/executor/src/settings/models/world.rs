@@ -67,6 +67,8 @@ pub struct Change {
     pub id: Changes,
     /// The changes that its node had received.
     pub past: Changes,
+    /// Its version, if it has created the user.
+    pub created: Option<u64>,
     pub grants: Access,
     pub revokes: Access,
     /// The access that the command should leave.
@@ -97,6 +99,10 @@ pub struct World {
     pub nodes: Vec<Arc<Node>>,
     pub history: Vec<Change>,
     pub compactions: u8,
+    /// Whether a node has forgotten the deleted user.
+    pub has_forgotten: bool,
+    /// The creations of the user that a node's horizon passed before they reached that node.
+    pub overtaken: Changes,
     /// Whether node 0's versions run ahead, so that even its grants outrank others' revocations.
     pub is_skewed: bool,
 }
@@ -133,6 +139,8 @@ impl Merging {
             nodes: vec![self.node(map, 0); self.bounds.nodes],
             history: Vec::new(),
             compactions: 0,
+            has_forgotten: false,
+            overtaken: 0,
             is_skewed,
         }
     }
@@ -166,6 +174,15 @@ impl Merging {
                 world.compactions += 1;
             }
         }
+        let key = user_key(self.bounds.user.as_bytes());
+        for node in &world.nodes {
+            world.has_forgotten |= node.map.get(&key).is_none();
+            for change in &world.history {
+                if change.created.is_some() && change.created <= node.map.horizon() {
+                    world.overtaken |= change.id & !node.known;
+                }
+            }
+        }
     }
 
     fn execute(&self, world: &mut World, at: usize, command: &str) {
@@ -179,9 +196,13 @@ impl Merging {
             access = self.change_user(&mut map, at, command, world.is_skewed && at == 0);
         }
         let (id, (grants, revokes)) = (1 << number, orders(self.bounds.user, command));
+        let entry = map.get(&user_key(self.bounds.user.as_bytes()));
         world.history.push(Change {
             id,
             past: node.known,
+            created: entry
+                .filter(|_| node.access == 0 && access != 0)
+                .map(|it| it.version),
             grants: grants | (EXISTS & access & !node.access),
             revokes: (revokes | node.access) & !access,
             access,
@@ -218,7 +239,7 @@ impl Merging {
                 HORIZON.into(),
                 Entry {
                     version,
-                    ..Entry::default()
+                    ..map.get(HORIZON).cloned().unwrap_or_default()
                 },
             );
         }
@@ -228,6 +249,9 @@ impl Merging {
             0
         };
         map.change_user(name, change, node as u64, random as u64);
+        if self.bounds.has_checkpoints {
+            map.add_checkpoint(name, node as u64, 0);
+        }
         map.remove(HORIZON);
         map.0.extend(old.0.remove_entry(HORIZON));
         if !self.follows(Rule::Revocations) {
