@@ -13,11 +13,14 @@
 //! If all members named in its log have been replaced, the node asks the nodes that the cluster
 //! lists for the shard.
 
+pub(crate) mod round;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use holdfast_ids::{MemberId, NodeId};
 use holdfast_proto::raft as wire;
 use tokio::task::JoinHandle;
@@ -27,7 +30,7 @@ use tonic::Code;
 use crate::clock::Moment;
 use crate::drive::is_alone;
 use crate::group::Core;
-use crate::incarnations::{Incarnation, Mark, OLD_COPY, Rejection, Shown};
+use crate::incarnations::{Incarnation, Mark, OLD_COPY, REJECTED_LATE, Rejection, Shown};
 use crate::injected_bugs::injected;
 use crate::net::within;
 use crate::raft::{
@@ -37,6 +40,7 @@ use crate::raft::{
 use crate::rt::lock;
 use crate::server::is_superseded;
 use crate::types::{Greeting, Member};
+use round::Round;
 
 /// Initial delay between rounds while some member has not been greeted yet.
 const ROUND: Duration = Duration::from_millis(50);
@@ -79,11 +83,19 @@ impl Introductions {
     }
 }
 
+#[derive(Clone, Copy, PartialEq)]
 pub enum Answer {
     Met,
     Removed,
     Superseded,
     Silent,
+}
+
+impl Answer {
+    /// Returns whether the member answered without rejecting this node as a copy.
+    fn is_acceptance(self) -> bool {
+        matches!(self, Answer::Met | Answer::Removed)
+    }
 }
 
 /// Introduces this node's process to the other members until all have responded. The greeting is
@@ -154,25 +166,14 @@ pub async fn greet(core: Arc<Core>) {
         if grown {
             (told, told_at) = (told.max(held), Instant::now());
         }
-        let mut round = Vec::with_capacity(due.len());
-        for (id, member) in &due {
-            round.push(one(&core, *id, member.name));
-        }
-        let mut answers = Vec::with_capacity(round.len());
-        let mut deniers = Vec::new();
-        for (id, answer) in futures_util::future::join_all(round).await {
-            if matches!(answer, Answer::Removed) {
-                deniers.extend(due.get(&id).map(|member| member.name));
-            }
-            answers.push(answer);
-        }
-        if answers
-            .iter()
-            .any(|answer| matches!(answer, Answer::Superseded))
-        {
+        let Ok(answers) = all(&core, &due).await else {
             core.end_as_copy().await;
             return;
-        }
+        };
+        let deniers = due
+            .iter()
+            .filter(|(id, _)| answers.get(*id) == Some(&Answer::Removed));
+        let deniers: Vec<NodeId> = deniers.map(|(_, member)| member.name).collect();
         // Some members may have answered that this node is not a member. A voter can trust that: it
         // has the entry that added it to the shard, so the answer must stem from a later removal. A
         // learner must ask the leader, because the answering members may simply not have received
@@ -197,10 +198,7 @@ pub async fn greet(core: Arc<Core>) {
                 }
             }));
         }
-        let silent = answers
-            .iter()
-            .any(|answer| matches!(answer, Answer::Silent));
-        if silent {
+        if answers.values().any(|answer| *answer == Answer::Silent) {
             pause = (pause * 2).min(ROUND_MAX);
             sleep(pause).await;
         } else {
@@ -237,8 +235,60 @@ async fn learn_secret(core: &Arc<Core>, via: &[NodeId]) {
     }
 }
 
-/// Greets one member. If there is no response, the cached connection is dropped.
-pub async fn one(core: &Core, id: MemberId, name: NodeId) -> (MemberId, Answer) {
+/// Greets `members` concurrently, and records which of them accept this node. After a restart, that
+/// is delayed until the [`Round`] is over.
+///
+/// # Errors
+/// Fails as soon as one member rejects this node as a copy.
+async fn all(
+    core: &Core,
+    members: &BTreeMap<MemberId, Member>,
+) -> Result<BTreeMap<MemberId, Answer>, Rejection> {
+    let context = &core.context;
+    let may_be_copy = context.incarnations.own.count > 1 && !core.is_introduced();
+    let mut round = may_be_copy.then(|| Round::new(members.len(), core.config.election_max));
+    context.awaits_round.store(may_be_copy, Ordering::Relaxed);
+    let mut calls = FuturesUnordered::new();
+    for (id, member) in members {
+        calls.push(call(core, *id, member.name));
+    }
+    let (mut answers, mut accepting) = (BTreeMap::new(), Vec::new());
+    while !calls.is_empty() {
+        let left = round.and_then(|it| it.time_left(core.clock.now()));
+        let next = match left {
+            Some(left) => timeout(left, calls.next()).await.ok().flatten(),
+            None => calls.next().await,
+        };
+        let now = core.clock.now();
+        if let Some((id, answer)) = next {
+            if answer == Answer::Superseded {
+                return Err(Rejection::Superseded);
+            }
+            if let Some(round) = &mut round {
+                round.on_answer(answer, now);
+            }
+            accepting.extend(answer.is_acceptance().then_some(id));
+            answers.insert(id, answer);
+        }
+        round = round.filter(|it| !it.is_over(now));
+        if round.is_none() {
+            accepting.drain(..).for_each(|id| core.note_met(id));
+            context.awaits_round.store(false, Ordering::Relaxed);
+        }
+    }
+    Ok(answers)
+}
+
+/// Greets one member outside the regular rounds. Leader only.
+pub async fn one(core: &Core, id: MemberId, name: NodeId) {
+    let (_, answer) = call(core, id, name).await;
+    if answer.is_acceptance() {
+        core.note_met(id);
+    }
+}
+
+/// Sends one greeting. If there is no response, the cached connection is dropped.
+async fn call(core: &Core, id: MemberId, name: NodeId) -> (MemberId, Answer) {
     let answer = greeted(core, id, name).await;
     if matches!(answer, Answer::Silent) {
         core.context.kept.forget(&id);
@@ -275,7 +325,6 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
             // rebuilt the shard. Persist them before this node may vote, because it could become
             // the last surviving member that knows them.
             core.on_ended_lineages(&reply.ended_lines).await;
-            core.note_met(id);
             if let Some(log) = reply.log.clone()
                 && let Err(malformed) = core.repair.on_report(id, sent, log)
             {
@@ -293,7 +342,6 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         // This node was excluded when the shard was rebuilt without it.
         Ok(Err(status)) if status.code() == Code::PermissionDenied => {
             core.context.kept.keep_greeted(id, client);
-            core.note_met(id);
             Answer::Removed
         }
         Ok(Err(_)) | Err(_) => Answer::Silent,
@@ -330,8 +378,17 @@ impl Core {
     /// Permanently stops this member, because its directory is a stale copy or another process is
     /// running from a copy of it.
     pub async fn end_as_copy(&self) {
-        self.context.incarnations.end(OLD_COPY).await;
-        self.log.fail(OLD_COPY.into());
+        let why = match self.votes() && self.is_introduced() {
+            true => format!("{OLD_COPY}. {REJECTED_LATE}"),
+            false => OLD_COPY.to_owned(),
+        };
+        self.end(&why).await;
+    }
+
+    /// Stops this member, and bars its directory from the group.
+    pub async fn end(&self, why: &str) {
+        self.context.incarnations.end(why).await;
+        self.log.fail(why.to_owned());
     }
 
     /// Returns whether a message from `leader` proves that this node runs from a stale copy of its
@@ -364,7 +421,9 @@ impl Core {
         shown: Shown<'_>,
     ) -> Result<(), Rejection> {
         let incarnations = &self.context.incarnations;
+        // A rejection must not wait for the probe, which can outlast the sender's `Round`.
         if let Some(before) = incarnations.before(&member, incarnation)
+            && incarnations.is_restart(&member, incarnation, shown)
             && self.still_runs(member, before).await
         {
             return Err(Rejection::Superseded);

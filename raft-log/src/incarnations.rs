@@ -22,9 +22,13 @@
 //! cannot be detected.
 //!
 //! After a start, a member votes only once the members that have accepted its incarnation form a
-//! majority together with it. A copy is detected as soon as it contacts a member with newer
-//! information. It cannot be detected if all remaining members were offline when the original moved
-//! past the copy's state.
+//! majority together with it, and the others have had time to reject it ([`crate::greet::round`]).
+//! A copy stops as soon as it contacts a member with newer information.
+//!
+//! If all such members are unreachable, the copy is accepted like any restart. But their own earlier
+//! reports show how far the log is committed, and a member that has received one takes no part in
+//! electing a shorter log ([`Incarnations::check_candidate`]). If entries are lost nevertheless, a
+//! member that has committed them stops when the leader contradicts them ([`DIVERGED`]).
 //!
 //! A copy taken while the member was alone in its shard has no peers to contact, and becomes
 //! leader. It stops as soon as the shard's leader contacts it or another member greets it. Until
@@ -32,7 +36,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -42,7 +46,7 @@ use crate::checksummed;
 use crate::disk::{self, Disk};
 use crate::error::StartError;
 use crate::injected_bugs::injected;
-use crate::raft::LogId;
+use crate::raft::{LogId, Membership};
 use crate::rt::lock;
 
 pub const FILE: &str = "lives";
@@ -57,6 +61,13 @@ pub const OLD_COPY: &str = "this directory is an old copy of a member's director
      join as a new node with CLUSTER MEET and CLUSTER REPLICATE, and run CLUSTER \
      FORGET for the old ID. If none is left, keep it: 'holdfast-server rebuild-shard' can rebuild \
      the shard from it";
+/// Follows [`OLD_COPY`] if the copy was already able to vote.
+pub const REJECTED_LATE: &str = "This node was already participating when that was detected, so \
+     acknowledged writes may have been lost";
+/// The error message of a member whose committed entries the leader lacks.
+pub const DIVERGED: &str = "the shard's leader lacks entries that this node has committed, so \
+     acknowledged writes may have been lost. A member was probably started from an old copy of its \
+     directory. Keep this directory: it has those entries, but not the shard's later ones";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-lives 1";
 /// How many of its own past startup nonces a member keeps. A peer checks that this list includes
@@ -172,6 +183,8 @@ pub struct Incarnations {
     known: Mutex<BTreeMap<MemberId, Known>>,
     /// Whether any member's recorded log position has changed since the file was last written.
     unsaved: AtomicBool,
+    /// The committed position for which a refused candidate was last logged.
+    warned_end: AtomicU64,
     disk: Arc<dyn Disk>,
     path: PathBuf,
     /// Held while a file is being replaced. The value becomes `true` on close, after which another
@@ -247,6 +260,7 @@ impl Incarnations {
             started,
             known: Mutex::new(known),
             unsaved: AtomicBool::new(false),
+            warned_end: AtomicU64::new(0),
             disk,
             path,
             saving: tokio::sync::Mutex::default(),
@@ -354,6 +368,48 @@ impl Incarnations {
     pub fn before(&self, member: &MemberId, incarnation: Incarnation) -> Option<Incarnation> {
         let known = self.lock().get(member).map(|known| known.incarnation);
         known.filter(|known| known.count < incarnation.count && !injected("copies_believed"))
+    }
+
+    /// Returns whether `shown` is consistent with a restart of `member`'s last known run.
+    pub fn is_restart(
+        &self,
+        member: &MemberId,
+        incarnation: Incarnation,
+        shown: Shown<'_>,
+    ) -> bool {
+        let known = self.lock().get(member).copied();
+        known.is_some_and(|known| known.becomes(incarnation, shown))
+    }
+
+    /// Checks that a log that ends with `last` reaches every committed position that `members` have
+    /// reported. A shorter one can be elected only by a voter that has forgotten entries. Reports of
+    /// former members do not count, because a rebuild may have abandoned their entries.
+    ///
+    /// # Errors
+    /// Fails if the candidate lacks committed entries.
+    pub fn check_candidate(
+        &self,
+        members: &Membership,
+        last: Option<LogId>,
+    ) -> Result<(), &'static str> {
+        let reported = |id: &MemberId| self.lock().get(id).map_or(0, |known| known.mark.end);
+        let committed = members
+            .nodes()
+            .map(|(id, _)| reported(id))
+            .max()
+            .unwrap_or(0);
+        let end = last.map_or(0, |id| id.index + 1);
+        if end >= committed {
+            return Ok(());
+        }
+        if self.warned_end.swap(committed, Ordering::Relaxed) != committed {
+            tracing::warn!(
+                "Refusing to elect a node with {end} log entries: {committed} are committed. If no \
+                 leader is elected, a member may be running from an old copy of its directory. \
+                 Start the members that are down"
+            );
+        }
+        Err("the candidate lacks entries that a member has reported as committed")
     }
 
     /// Returns whether `incarnation` is the latest known run of `member`'s process. Also `true` if

@@ -6,7 +6,7 @@
 
 mod connection_cache;
 mod pace;
-mod peer;
+pub(crate) mod peer;
 mod read_index;
 mod snapshot;
 
@@ -70,6 +70,8 @@ pub struct Context {
     pub all_data_matched: AtomicU64,
     /// Whether this node is a leader that no quorum has acknowledged for a while.
     pub unfollowed: AtomicBool,
+    /// Whether this node has restarted, and is waiting for a [`crate::greet::round::Round`].
+    pub awaits_round: AtomicBool,
     pub read_index: ReadIndex,
     /// When each member last acknowledged this node as leader.
     pub acks: Acks,
@@ -199,6 +201,18 @@ impl Context {
     pub fn membership_id(&self) -> Option<LogId> {
         let metrics = self.metrics.get()?.borrow_watched();
         *metrics.membership_config.log_id()
+    }
+
+    /// Applies [`Incarnations::check_candidate`] to a vote request, sent or received. Pre-votes are
+    /// exempt, because a witness learns from them that a data node needs its entries.
+    ///
+    /// # Errors
+    /// Fails if the candidate lacks committed entries.
+    pub fn check_candidate(&self, last: Option<LogId>) -> Result<(), &'static str> {
+        let metrics = self.metrics.get().ok_or("just started")?;
+        let members = metrics.borrow_watched().membership_config.clone();
+        self.incarnations
+            .check_candidate(members.membership(), last)
     }
 
     /// Returns the node's preferred address.

@@ -468,8 +468,7 @@ impl Group {
     /// serves the shard. The group cannot be started from this directory again, unless an operator
     /// rebuilds the shard from it.
     pub async fn give_way(&self, why: &str) {
-        self.core.context.incarnations.end(why).await;
-        self.core.log.fail(why.to_owned());
+        self.core.end(why).await;
     }
 
     /// Marks this node as removed, after a current member has reported that the shard was rebuilt

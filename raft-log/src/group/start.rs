@@ -275,6 +275,7 @@ impl Group {
             log: log.clone(),
             election_max: config.election_max,
             all_data_matched: AtomicU64::new(0),
+            awaits_round: AtomicBool::new(false),
             unfollowed: AtomicBool::new(false),
             read_index: crate::net::ReadIndex::default(),
             acks: crate::acks::Acks::default(),

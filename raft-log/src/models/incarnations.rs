@@ -1,34 +1,46 @@
 //! Incarnations: a copy of a member's directory is rejected, and a real restart is not.
 //!
 //! **Real code:** [`Incarnations::check`], [`Incarnations::before`], [`Incarnations::meet`],
-//! [`Mark::up_to`] and [`has_met_majority`].
+//! [`Incarnations::check_candidate`], [`Mark::up_to`], [`Round`] and [`has_met_majority`].
 //!
 //! **Abstracted:** the peers keep their records, and a probe reaches a process that still runs. A
 //! rejected copy stays idle instead of exiting. If the original and the copy both run, the network
 //! switches between them at any time.
 //!
-//! **Exception:** a peer cannot tell a copy from the original if it has learned nothing about the
-//! original since the copy was taken, and the run that it knows has exited. The search leaves out
-//! greetings of such a peer by an outdated copy. `an_uninformed_peer_accepts_a_copy` shows that one
-//! of them can lose an entry, even if the other peer could tell.
+//! **Assumption:** a peer can tell a copy from the original if it has seen a later run or position
+//! of the original, or the run that it knows is alive. Whenever an outdated copy greets, such a peer
+//! exists, and one of these holds:
+//!
+//! - That peer answers within the round.
+//! - It stays unreachable for the copy. The remaining peer does not lead, and has its report of a
+//!   committed position beyond both its own log and the copy's.
+//!
+//! `an_unreachable_informed_peer_cannot_prevent_a_loss` shows that an assumption is necessary: a
+//! real restart looks the same, and must succeed while one peer is down.
 //!
 //! **Bounds:** three voters, one copy of one member, which is taken and started at any time, and
 //! unlimited greetings. See also [`Bounds`].
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use stateright::{Model, Property};
 
-use super::raft::{Node, Raft, SAFE, Set, has, set_of, term};
+use super::raft::{Log, Node, Raft, SAFE, Set, has, nodes_of, set_of, term};
 use super::real::{Shard, id, ids, last_id};
 use super::{Memo, block_on, refute, require, sized, spend, verify};
+use crate::clock::Moment;
 use crate::disk::{Disk, MemDisk};
-use crate::greet::has_met_majority;
+use crate::greet::round::Round;
+use crate::greet::{Answer, has_met_majority};
 use crate::incarnations::{Incarnation, Incarnations, Mark, Shown};
 
 const DETECTED: &str = "a peer that can tell the difference rejects a copy";
-const ADMITTED: &str = "the original is never rejected";
+const ADMITTED: &str = "only a peer that has accepted a copy rejects the original";
+const ELECTABLE: &str = "reports never bar a candidate that has all committed entries";
+const AVAILABLE: &str = "a restarted member votes while one peer is down";
+const CONTAINED: &str = "only a report keeps an accepted copy from losing an entry";
 const PROTECTED: &str = "only the checks prevent the loss of a committed entry";
 const RESTARTED: &str = "a restarted member is accepted";
 const MOVED: &str = "an up-to-date copy replaces the original";
@@ -38,6 +50,8 @@ struct Bounds {
     /// The node that is restarted and copied. Node 0 is the first leader.
     member: usize,
     copy: Copying,
+    /// Greetings between the two peers.
+    reports: u8,
     restarts: u8,
     writes: u8,
     elections: u8,
@@ -60,8 +74,11 @@ enum Rule {
     Nonces,
     Probe,
     ReportOnlyCommitted,
-    /// Not a rule of the protocol, but the assumption that excludes its exception.
-    AllPeersInformed,
+    WaitForRound,
+    CandidateWaitsForRound,
+    CheckCandidate,
+    /// Not a rule of the protocol, but the assumption that an informed peer answers in time.
+    InformedPeerAnswers,
 }
 
 /// A [`Mark`], as its term and its end.
@@ -104,6 +121,8 @@ struct Process {
     started: Position,
     /// The peers that have accepted this run.
     met: Set,
+    /// Whether one peer has accepted this run, and the grace period for the other has passed.
+    has_timed_out: bool,
 }
 
 /// What a peer remembers of the member.
@@ -138,6 +157,9 @@ struct State {
     process: Process,
     other: Other,
     records: [Record; 3],
+    /// The committed position that each peer has received from the other.
+    reported: [u8; 3],
+    reports: u8,
     /// The peers to which the original has shown a run or a position that the copy lacks.
     informed: Set,
     /// Whether the copy lacks a vote or an entry of the original, or both run.
@@ -149,12 +171,21 @@ struct State {
     elections: u8,
 }
 
+impl State {
+    /// Returns whether an outdated copy runs, and has stopped waiting for the informed peer.
+    fn has_accepted_copy(&self) -> bool {
+        self.is_outdated && self.process.run.fork.is_some() && self.process.has_timed_out
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
     Write(usize),
     Replicate { leader: usize, to: usize },
     Elect { candidate: usize, voter: usize },
     Greet(usize),
+    TimeOut,
+    ReportTo(usize),
     Restart,
     TakeCopy,
     StartCopy,
@@ -165,6 +196,7 @@ struct Copies {
     bounds: Bounds,
     without: Option<Rule>,
     majorities: Memo<Set, bool>,
+    candidates: Memo<(Record, u8, Log, usize), bool>,
     checks: Memo<(Record, Run), bool>,
     meetings: Memo<(Record, Greeting), Option<Position>>,
 }
@@ -179,6 +211,7 @@ impl Copies {
             bounds,
             without,
             majorities: Memo::new(),
+            candidates: Memo::new(),
             checks: Memo::new(),
             meetings: Memo::new(),
         }
@@ -229,6 +262,63 @@ impl Copies {
         Some((field(3), field(4)))
     }
 
+    fn other_peer(&self, peer: usize) -> usize {
+        3 - self.bounds.member - peer
+    }
+
+    /// Returns whether the member has an acceptance that does not count yet.
+    fn awaits_round(&self, process: Process) -> bool {
+        let (start, election_max) = (Moment::default(), Duration::from_millis(400));
+        let mut round = Round::new(2, election_max);
+        for _ in 0..process.met.count_ones() {
+            round.on_answer(Answer::Met, start);
+        }
+        let now = start.after(election_max * u32::from(process.has_timed_out));
+        process.met != 0 && !round.is_over(now)
+    }
+
+    /// Returns whether the reports that `node` has received let it help to elect `candidate`.
+    fn reports_allow(&self, state: &State, node: usize, candidate: usize) -> bool {
+        if node == self.bounds.member || !self.has(Rule::CheckCandidate) {
+            return true;
+        }
+        let (record, end) = (state.records[node], state.reported[node]);
+        let (log, from) = (state.raft.nodes[candidate].log, self.other_peer(node));
+        self.candidates.get((record, end, log, from), || {
+            let peer = block_on(self.peer(record));
+            let shown = Shown {
+                held: Some(mark((0, end))),
+                ..Shown::default()
+            };
+            block_on(peer.meet(id(from), Incarnation::default(), shown)).unwrap();
+            let members = Shard::THREE_DATA_NODES.membership(log);
+            peer.check_candidate(members.membership(), last_id(log))
+                .is_ok()
+        })
+    }
+
+    /// Returns whether `candidate` requests a vote, and `voter` considers the request.
+    fn may_elect(&self, state: &State, candidate: usize, voter: usize) -> bool {
+        let waits = candidate == self.bounds.member
+            && self.has(Rule::CandidateWaitsForRound)
+            && self.awaits_round(state.process);
+        !waits
+            && self.accepts(state, candidate, voter)
+            && self.reports_allow(state, candidate, candidate)
+            && self.reports_allow(state, voter, candidate)
+    }
+
+    /// Returns whether the assumption holds for an outdated copy whose round has timed out.
+    fn is_assumed(&self, state: &State) -> bool {
+        let end = |node: usize| state.raft.nodes[node].log.end();
+        let has_report = |peer: usize| {
+            !state.raft.leads(peer) && state.reported[peer] > end(peer).max(end(self.bounds.member))
+        };
+        !state.has_accepted_copy()
+            || !self.has(Rule::InformedPeerAnswers)
+            || nodes_of(state.process.met).all(has_report)
+    }
+
     /// Returns whether node `to` acts on a vote request or an append from node `from`.
     fn accepts(&self, state: &State, from: usize, to: usize) -> bool {
         let (member, Process { run, met, .. }) = (self.bounds.member, state.process);
@@ -239,6 +329,11 @@ impl Copies {
                 block_on(peer.check(id(member), run.incarnation())).is_ok()
             })
         } else if to == member && from != member && self.has(Rule::Introduction) {
+            let waits = self.has(Rule::WaitForRound) && self.awaits_round(state.process);
+            let is_unreachable = state.has_accepted_copy() && !has(met, from);
+            if waits || is_unreachable {
+                return false;
+            }
             self.majorities.get(met, || {
                 let members = Shard::THREE_DATA_NODES.membership(Raft::new(0b111).committed);
                 has_met_majority(id(member), &ids(met), members.membership(), 1)
@@ -258,11 +353,9 @@ impl Copies {
             Other::Running(_, process) => Some(process),
             _ => None,
         };
-        let can_tell = has(state.informed, peer) || twin.is_some_and(|it| has(it.met, peer));
+        let can_tell = state.informed | twin.map_or(0, |it| it.met);
         let is_copy = run.fork.is_some();
-        if is_copy && state.is_outdated && !can_tell {
-            require(!self.has(Rule::AllPeersInformed) && state.informed != 0)?;
-        }
+        require(!is_copy || !state.is_outdated || can_tell != 0)?;
         let (record, twin) = (state.records[peer], twin.map(|it| it.run));
         let greeting = Greeting {
             run,
@@ -272,7 +365,7 @@ impl Copies {
         };
         let meet = || block_on(self.meet(record, greeting));
         let Some(recorded) = self.meetings.get((record, greeting), meet) else {
-            state.was_wronged |= !is_copy;
+            state.was_wronged |= !is_copy && record.run.fork.is_none();
             return Some(());
         };
         state.records[peer] = Record {
@@ -280,7 +373,8 @@ impl Copies {
             held: recorded,
         };
         state.process.met |= 1 << peer;
-        state.was_missed |= is_copy && can_tell;
+        state.process.has_timed_out &= state.process.met.count_ones() == 1;
+        state.was_missed |= is_copy && has(can_tell, peer);
         if let Other::Stored(copy, runs) = state.other
             && (run.count > runs || held.0 > term(copy.vote) || held.1 > copy.log.end())
         {
@@ -293,7 +387,7 @@ impl Copies {
         state.raft.restart(self.bounds.member);
         state.process.run.count += 1;
         state.process.started = position(&state.raft.nodes[self.bounds.member]);
-        state.process.met = 0;
+        (state.process.met, state.process.has_timed_out) = (0, false);
     }
 }
 
@@ -314,10 +408,13 @@ impl Model for Copies {
             process: Process {
                 run,
                 started: held,
-                met: 0b111,
+                met: 0b111 & !(1 << self.bounds.member),
+                has_timed_out: false,
             },
             other: Other::None,
             records: [Record { run, held }; 3],
+            reported: [1; 3],
+            reports: self.bounds.reports,
             informed: 0,
             is_outdated: false,
             was_missed: false,
@@ -330,7 +427,7 @@ impl Model for Copies {
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         use Action::*;
-        actions.extend_from_slice(&[Restart, TakeCopy, StartCopy, Switch]);
+        actions.extend_from_slice(&[TimeOut, Restart, TakeCopy, StartCopy, Switch]);
         for node in 0..3 {
             let (leader, candidate, others) = (node, node, [(node + 1) % 3, (node + 2) % 3]);
             if state.raft.leads(node) {
@@ -340,7 +437,7 @@ impl Model for Copies {
                 actions.extend(others.map(|voter| Elect { candidate, voter }));
             }
             if node != self.bounds.member {
-                actions.push(Greet(node));
+                actions.extend_from_slice(&[Greet(node), ReportTo(node)]);
             }
         }
     }
@@ -363,12 +460,21 @@ impl Model for Copies {
             }
             (Action::Elect { candidate, voter }, _) => {
                 spend(&mut state.elections)?;
-                require(self.accepts(last, candidate, voter))?;
+                require(self.may_elect(last, candidate, voter))?;
                 state
                     .raft
                     .elect(candidate, (1 << candidate) | (1 << voter))?;
             }
             (Action::Greet(peer), _) => self.greet(&mut state, peer)?,
+            (Action::TimeOut, _) => {
+                require(last.process.met.count_ones() == 1)?;
+                state.process.has_timed_out = true;
+            }
+            (Action::ReportTo(peer), _) => {
+                spend(&mut state.reports)?;
+                state.reported[peer] = last.raft.applied(self.other_peer(peer)).end();
+                require(state.reported[peer] > last.reported[peer])?;
+            }
             (Action::Restart, _) => {
                 spend(&mut state.restarts)?;
                 self.restart(&mut state);
@@ -394,17 +500,29 @@ impl Model for Copies {
             }
             (Action::TakeCopy | Action::StartCopy | Action::Switch, _) => return None,
         }
-        (state != *last).then_some(state)
+        (state != *last && self.is_assumed(&state)).then_some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::<Self>::always(SAFE, |model, state| {
-                let willing = |from| set_of(|to| to < 3 && model.accepts(state, from, to));
+                let willing = |from| set_of(|to| to < 3 && model.may_elect(state, from, to));
                 state.raft.is_safe(willing)
             }),
             Property::<Self>::always(DETECTED, |_, state| !state.was_missed),
             Property::<Self>::always(ADMITTED, |_, state| !state.was_wronged),
+            Property::<Self>::always(ELECTABLE, |model, state| {
+                let complete = set_of(|it| state.raft.nodes[it].log.contains(state.raft.committed));
+                nodes_of(complete).all(|it| (0..3).all(|node| model.reports_allow(state, node, it)))
+            }),
+            Property::<Self>::sometimes(AVAILABLE, |model, state| {
+                let Process { run, met, .. } = state.process;
+                let votes = |peer| model.may_elect(state, peer, model.bounds.member);
+                run.fork.is_none() && met.count_ones() == 1 && nodes_of(met).all(votes)
+            }),
+            Property::<Self>::sometimes(CONTAINED, |_, state| {
+                state.has_accepted_copy() && !state.raft.is_safe(|_| 0b111)
+            }),
             Property::<Self>::sometimes(PROTECTED, |_, state| {
                 state.is_outdated && !state.raft.is_safe(|_| 0b111)
             }),
@@ -422,9 +540,15 @@ impl Model for Copies {
 const RESTORE: Bounds = Bounds {
     member: 1,
     copy: Copying::Restore,
+    reports: 0,
     restarts: 2,
     writes: 1,
     elections: 1,
+};
+const REPORTED: Bounds = Bounds {
+    reports: 1,
+    restarts: 0,
+    ..RESTORE
 };
 const TWIN: Bounds = Bounds {
     copy: Copying::Twin,
@@ -434,6 +558,7 @@ const TWIN: Bounds = Bounds {
 const RESTART: Bounds = Bounds {
     member: 0,
     copy: Copying::Never,
+    reports: 0,
     restarts: 1,
     writes: 2,
     elections: 1,
@@ -462,16 +587,25 @@ fn twin() {
 #[test]
 fn restart() {
     let bounds = sized(RESTART, |it| (it.restarts, it.elections) = (2, 2));
-    explore("incarnations/restart", bounds, &[RESTARTED]);
+    explore("incarnations/restart", bounds, &[RESTARTED, AVAILABLE]);
 }
 
 #[test]
-fn an_uninformed_peer_accepts_a_copy() {
-    refute(Copies::new(RESTORE, Some(Rule::AllPeersInformed)), SAFE);
+fn reported() {
+    let bounds = sized(REPORTED, |it| (it.member, it.writes) = (0, 2));
+    explore("incarnations/reported", bounds, &[CONTAINED]);
+}
+
+#[test]
+fn an_unreachable_informed_peer_cannot_prevent_a_loss() {
+    refute(Copies::new(RESTORE, Some(Rule::InformedPeerAnswers)), SAFE);
 }
 
 removed_rules! { Copies:
     without_waiting_for_a_majority: Introduction, TWIN, SAFE;
+    without_waiting_for_the_round: WaitForRound, RESTORE, SAFE;
+    without_a_candidate_waiting_for_the_round: CandidateWaitsForRound, RESTORE, SAFE;
+    without_checking_candidates_against_reports: CheckCandidate, REPORTED, SAFE;
     without_checking_the_sender: CheckSender, TWIN, SAFE;
     without_log_positions: Position, RESTORE, SAFE;
     without_nonces: Nonces, RESTORE, SAFE;

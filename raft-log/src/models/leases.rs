@@ -222,17 +222,17 @@ impl Leases {
         })
     }
 
-    /// Releases a follower that has heard nothing for `silence`. Returns whether it would still
+    /// Releases a follower that has received no message for `silence`. Returns whether it would still
     /// acknowledge a heartbeat, or `None` if it is not released.
     fn release(&self, process: &Process, vote: Ballot, silence: u8) -> Option<bool> {
-        let (promise, leader, heard) = (Promise::default(), leader_id(vote), promised_now());
-        promise.renew(leader, heard);
+        let (promise, leader, renewed) = (Promise::default(), leader_id(vote), promised_now());
+        promise.renew(leader, renewed);
         promise.on_disconnected();
         let length = match self.has(Rule::ReleaseAfterPromise) {
             true => self.config(process.timeout).promise(),
             false => Duration::ZERO,
         };
-        let now = heard + duration(silence);
+        let now = renewed + duration(silence);
         let _released = promise.release(leader, length, now)?;
         Some(promise.renew(leader, now))
     }
@@ -532,7 +532,7 @@ fn early_election() {
     explore("leases/early-election", bounds, &[SUCCEEDED, RELEASED]);
 }
 
-/// A clock that stands still is that of a paused virtual machine, or one that omits suspension.
+/// A rate of zero models a paused virtual machine, or a clock that omits suspended time.
 #[test]
 fn drift_beyond_the_margin_is_unsafe() {
     for lease_clock_percent in [84, 0] {

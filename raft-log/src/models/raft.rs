@@ -207,16 +207,6 @@ impl Raft {
         has(may_stand & voters, candidate) && config.is_quorum(voters & self.supporters(candidate))
     }
 
-    /// Returns whether `alive` can elect nobody, because it needs the vote of a node that has the
-    /// latest log but is a learner according to that log. openraft lets no learner stand.
-    pub fn is_blocked_by_learner(&self, alive: Set) -> bool {
-        let blocks = |node: usize| {
-            !has(self.nodes[node].log.config().voters(), node)
-                && alive & !self.supporters(node) == 0
-        };
-        nodes_of(alive).any(blocks) && !nodes_of(alive).any(|node| self.can_win(node, alive))
-    }
-
     /// Returns the minimal quorums that include `candidate`.
     pub fn quorums(&self, candidate: usize) -> impl Iterator<Item = Set> + use<> {
         let (config, own) = (self.nodes[candidate].log.config(), 1 << candidate);

@@ -7,6 +7,7 @@ use holdfast_ids::MemberId;
 
 use super::raft::{Ballot, Config, Log, Node, Set, has, nodes_of, set_of, term};
 use crate::group::Metrics;
+use crate::net::peer::may_replicate;
 use crate::raft::{LeaderId, LogId, Membership, StoredMembership};
 use crate::types::{Member, Role};
 
@@ -75,6 +76,12 @@ impl Shard {
         let nodes = nodes_of(self.members).map(|node| (id(node), member(node)));
         let membership = Membership::new(sets, BTreeMap::from_iter(nodes)).unwrap();
         StoredMembership::new(last_id(log.up_to_config()), membership)
+    }
+
+    /// Returns the members to which `leader` may send entries.
+    pub fn recipients(self, leader: &Node) -> Set {
+        let (metrics, vote) = (self.metrics(leader), Some(leader_id(leader.vote)));
+        self.members & set_of(|node| may_replicate(&metrics, vote, id(node)))
     }
 
     /// Returns the metrics that openraft would report on a leader.

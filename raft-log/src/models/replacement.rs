@@ -1,16 +1,11 @@
 //! Voter replacement: changes of the voters lose no entry, and a replacement adds no voter.
 //!
-//! **Real code:** [`choose`], [`Draft::of`] and [`Draft::into_membership`].
+//! **Real code:** [`choose`], [`Draft::of`], [`Draft::into_membership`] and
+//! [`crate::net::peer::may_replicate`].
 //!
 //! **Abstracted:** the leader may consider any one voter absent, rightly or not, and any learner
 //! caught up. The model itself decides when a leader has authority, leaves a joint configuration,
 //! or demotes one of four voters. Members neither join nor leave.
-//!
-//! **Known defect:** a shard can have no leader although only one member is down. A leader
-//! appends a promotion, and is deposed before it replicates it. Its successor sends its first entry
-//! only to the learner, and fails. The first leader now needs the learner's vote, but has an older
-//! log, and the learner does not stand. No entry is lost, and the shard recovers when the successor
-//! returns. `known_defect_a_learner_can_block_elections` reproduces this.
 //!
 //! **Bounds:** four members. See also [`Bounds`].
 
@@ -20,7 +15,7 @@ use stateright::{Model, Property};
 
 use super::raft::{Config, Log, NODES, Node, Raft, SAFE, Set, has, nodes_of, set_of};
 use super::real::{Shard, config_of, id, node_of};
-use super::{Memo, refute, require, sized, spend, verify};
+use super::{Memo, require, sized, spend, verify};
 use crate::members::Draft;
 use crate::members::promotion::{Presence, Seat, Voter, choose};
 use crate::types::Role;
@@ -29,7 +24,7 @@ const NO_EXTRA_VOTER: &str = "no voter is added while one is absent";
 const TWO_COPIES: &str = "every voter set has two data nodes";
 const REPLACED: &str = "a replacement is committed";
 const INHERITED: &str = "a new leader completes a joint change";
-const BLOCKED: &str = "a learner blocks all elections while node 1 is down";
+const ELECTS: &str = "a leader can be elected after any one failure";
 const RIVALS: &str = "two leaders have different voters";
 
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +47,7 @@ enum Rule {
     CommitOwnEntryFirst,
     TakeOverVote,
     KeepTwoDataNodes,
+    LearnersWait,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -83,6 +79,7 @@ struct Replacement {
     bounds: Bounds,
     without: Option<Rule>,
     shard: Shard,
+    recipients: Memo<Node, Set>,
     drafts: Memo<(Log, Log, Change), Option<Config>>,
 }
 
@@ -97,12 +94,22 @@ impl Replacement {
             bounds,
             without,
             shard,
+            recipients: Memo::new(),
             drafts: Memo::new(),
         }
     }
 
     fn has(&self, rule: Rule) -> bool {
         self.without != Some(rule)
+    }
+
+    fn recipients(&self, leader: &Node) -> Set {
+        match self.has(Rule::LearnersWait) {
+            true => self
+                .recipients
+                .get(*leader, || self.shard.recipients(leader)),
+            false => self.shard.members,
+        }
     }
 
     fn data_nodes(&self, voters: Set) -> u32 {
@@ -186,8 +193,9 @@ impl Model for Replacement {
             }
         }
         for leader in (0..NODES).filter(|it| state.raft.leads(*it)) {
-            actions.extend((0..NODES).map(|to| Action::Replicate { leader, to }));
             let node = &state.raft.nodes[leader];
+            let recipients = nodes_of(self.recipients(node));
+            actions.extend(recipients.map(|to| Action::Replicate { leader, to }));
             if has(self.shard.witnesses, leader) {
                 continue;
             }
@@ -239,6 +247,10 @@ impl Model for Replacement {
             Property::<Self>::always(TWO_COPIES, |model, state| {
                 model.data_nodes(state.raft.committed.config().new) >= 2
             }),
+            Property::<Self>::always(ELECTS, |_, state| {
+                let elects = |alive| nodes_of(alive).any(|node| state.raft.can_win(node, alive));
+                (0..NODES).all(|failed| elects(!(1 << failed)))
+            }),
             Property::<Self>::sometimes(REPLACED, |_, state| {
                 state.raft.committed.config() == Config::of(0b1011)
             }),
@@ -248,9 +260,6 @@ impl Model for Replacement {
                 joint.config().is_joint()
                     && !log.config().is_joint()
                     && log.up_to_config().last().0 > joint.last().0
-            }),
-            Property::<Self>::sometimes(BLOCKED, |_, state| {
-                state.raft.is_blocked_by_learner(0b1101)
             }),
             Property::<Self>::sometimes(RIVALS, |_, state| {
                 let config = |node: usize| state.raft.nodes[node].log.config();
@@ -303,16 +312,6 @@ fn four_voters() {
     explore("replacement/four-voters", bounds, &[RIVALS]);
 }
 
-#[test]
-fn known_defect_a_learner_can_block_elections() {
-    let bounds = Bounds {
-        changes: 1,
-        batch: 8,
-        ..FAILOVER
-    };
-    refute(Replacement::new(bounds, None), BLOCKED);
-}
-
 removed_rules! { Replacement:
     without_joint_consensus: Joint, NEW_WITNESS, SAFE;
     without_committing_the_joint_entry: CommitJointFirst, NEW_WITNESS, SAFE;
@@ -320,4 +319,5 @@ removed_rules! { Replacement:
     without_committing_in_the_own_term: CommitOwnEntryFirst, FOUR_VOTERS, SAFE;
     without_taking_over_the_absent_vote: TakeOverVote, NEW_WITNESS, NO_EXTRA_VOTER;
     without_keeping_two_data_nodes: KeepTwoDataNodes, NEW_WITNESS, TWO_COPIES;
+    without_learners_waiting_for_the_first_commit: LearnersWait, FAILOVER, ELECTS;
 }

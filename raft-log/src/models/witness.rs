@@ -1,15 +1,12 @@
 //! Witnesses: whatever a witness has compacted, a data node can take over after any one failure.
 //!
-//! **Real code:** [`Cuts::limit`], [`Cuts::allow`], [`Cuts::are_held`] and
-//! [`caught_up_data_nodes`].
+//! **Real code:** [`Cuts::limit`], [`Cuts::allow`], [`Cuts::are_held`], [`caught_up_data_nodes`]
+//! and [`crate::net::peer::may_replicate`].
 //!
 //! **Abstracted:** the witness compacts at once, as far as any leader has ever allowed, since that
 //! leader's message may arrive at any time. It stands for election while a data voter's log is
 //! behind its own. A transfer is an election. Snapshots that a witness stores, and the promotion of
 //! an absent learner, are left out. Progress is checked by running a failover from every state.
-//!
-//! **Known defect:** a failover can fail for a reason that [`super::replacement`] describes and
-//! reproduces. Exactly those failovers are exempt here.
 //!
 //! **Bounds:** data nodes 0 and 1, witness 2, and optionally a learner 3 that replaces node 1. See
 //! [`Bounds`] for the rest.
@@ -31,7 +28,7 @@ const REPLACEMENT: Config = Config {
 };
 
 const RETAINED: &str = "every data voter has the entries that the witness has discarded";
-const RECOVERS: &str = "a data node can take over after any one failure, unless a learner blocks";
+const RECOVERS: &str = "a data node can take over after any one failure";
 const NEEDED: &str = "only the witness can give the replica a committed entry";
 const COMPACTED: &str = "the witness discards new entries";
 const PROMOTED: &str = "the learner's promotion is committed";
@@ -71,6 +68,7 @@ enum Rule {
     CountJoining,
     LearnerHasAllowed,
     LearnerHasFirstEntry,
+    LearnersWait,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -122,6 +120,7 @@ struct Witness {
     without: Option<Rule>,
     shard: Shard,
     limits: Memo<(Node, bool), Option<u64>>,
+    recipients: Memo<Node, Set>,
     successors: Memo<Node, Set>,
 }
 
@@ -137,12 +136,22 @@ impl Witness {
             without,
             shard,
             limits: Memo::new(),
+            recipients: Memo::new(),
             successors: Memo::new(),
         }
     }
 
     fn has(&self, rule: Rule) -> bool {
         self.without != Some(rule)
+    }
+
+    fn recipients(&self, leader: &Node) -> Set {
+        match self.has(Rule::LearnersWait) {
+            true => self
+                .recipients
+                .get(*leader, || self.shard.recipients(leader)),
+            false => self.shard.members,
+        }
     }
 
     fn limit(&self, leader: &Node, is_joining: bool) -> Option<u64> {
@@ -213,7 +222,7 @@ impl Witness {
         })
     }
 
-    /// Runs a failover among `alive`, and returns whether a data node can be elected in the end.
+    /// Runs a failover among `alive`, and returns whether a data node is eventually elected.
     fn recovers(&self, mut state: State, alive: Set) -> bool {
         if nodes_of(alive & DATA).any(|node| state.raft.can_win(node, alive)) {
             return true;
@@ -226,7 +235,8 @@ impl Witness {
             if successors != 0 {
                 return nodes_of(successors).all(|node| state.raft.can_win(node, alive));
             }
-            if !nodes_of(alive).any(|to| state.replicate(WITNESS, to, 1).is_some()) {
+            let recipients = self.recipients(&state.raft.nodes[WITNESS]) & alive;
+            if !nodes_of(recipients).any(|to| state.replicate(WITNESS, to, 1).is_some()) {
                 return false;
             }
         }
@@ -283,7 +293,7 @@ impl Model for Witness {
             }
         }
         for leader in (0..NODES).filter(|it| state.raft.leads(*it)) {
-            for to in nodes_of(self.shard.members) {
+            for to in nodes_of(self.recipients(&state.raft.nodes[leader])) {
                 actions.push(Action::Replicate { leader, to });
                 actions.push(Action::Probe { leader, to });
             }
@@ -350,7 +360,7 @@ impl Model for Witness {
                 let members = model.shard.members;
                 nodes_of(members).all(|failed| {
                     let alive = members & !(1 << failed);
-                    model.recovers(*state, alive) || state.raft.is_blocked_by_learner(alive)
+                    model.recovers(*state, alive)
                 })
             }),
             Property::<Self>::sometimes(NEEDED, |_, state| {
@@ -455,4 +465,5 @@ removed_rules! { Witness:
     without_counting_the_joining_member: CountJoining, PROMOTION, RECOVERS;
     without_the_learner_reaching_the_limit: LearnerHasAllowed, PROMOTION, RECOVERS;
     without_the_learner_reaching_the_own_term: LearnerHasFirstEntry, NEW_LEADER, RECOVERS;
+    without_learners_waiting_for_the_first_commit: LearnersWait, INTERRUPTED, RECOVERS;
 }

@@ -9,6 +9,7 @@ use futures_util::stream::{self, Stream, StreamExt};
 use holdfast_ids::MemberId;
 use holdfast_proto::raft as wire;
 use holdfast_proto::raft::raft_service_client::RaftServiceClient;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -29,6 +30,7 @@ use super::{
 };
 use crate::acks::InFlight;
 use crate::frames::{Exchange, Line};
+use crate::group::Metrics;
 use crate::heartbeats::Heartbeats;
 use crate::injected_bugs::injected;
 use crate::links::ConnectionKind;
@@ -50,6 +52,21 @@ const STREAM_PAUSE: Duration = Duration::from_millis(50);
 const TIMEOUT_DOUBLINGS_MAX: u32 = 4;
 /// Retry delay after a member rejects a snapshot for lack of disk space.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(5);
+
+/// Returns whether `leader` may send entries to `target`. A learner receives none until the leader
+/// has committed an entry of its own term.
+///
+/// Until then, the next candidate may have a promotion of that learner which this leader lacks. It
+/// would need the learner's vote. A learner with an entry of this term would refuse that vote, and
+/// could not stand for election either. The wait cannot deadlock, since a commit needs only voters.
+pub fn may_replicate(metrics: &Metrics, leader: Option<LeaderId>, target: MemberId) -> bool {
+    metrics.local_committed.map(|id| id.leader_id) >= leader
+        || metrics
+            .membership_config
+            .membership()
+            .voter_ids()
+            .any(|id| id == target)
+}
 
 pub struct Factory(pub Arc<Context>);
 
@@ -150,7 +167,12 @@ impl Peer {
     /// answered within a third of an election timeout, and connection setup alone takes three round
     /// trips, or four with TLS. On a high-latency network, no election could succeed over new
     /// connections.
+    ///
+    /// Fails while a member may be about to reject this node as a copy.
     fn client_for_vote(&self) -> Result<RaftServiceClient<Channel>, Unreachable<Types>> {
+        if self.context.awaits_round.load(Ordering::Relaxed) {
+            return Err(unreachable("this node's greetings are not answered yet"));
+        }
         match self.context.kept.for_vote(&self.target) {
             Some(client) => Ok(client),
             None => {
@@ -237,6 +259,12 @@ impl RaftNetworkV2<Types> for Peer {
                 });
                 return Ok(Box::pin(replies) as Replies<'s>);
             }
+            let metrics = context.metrics.get();
+            if !metrics
+                .is_some_and(|it| may_replicate(&it.borrow_watched(), self.leader, self.target))
+            {
+                return Err(unreachable("a learner waits for this term's first commit").into());
+            }
             let place = self.line.get_mut().unwrap_or_else(PoisonError::into_inner);
             let line = match place.take_if(|line| line.is_open()) {
                 Some(line) => line,
@@ -318,6 +346,9 @@ impl RaftNetworkV2<Types> for Peer {
         rpc: VoteRequest<Types>,
         _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.context
+            .check_candidate(rpc.last_log_id)
+            .map_err(unreachable)?;
         let mut client = self.client_for_vote()?;
         let call = client.vote(self.vote_to_wire(&rpc));
         let reply = within(VOTE_TIMEOUT, call).await?;

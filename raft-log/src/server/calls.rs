@@ -266,6 +266,11 @@ impl Service {
         core.may_vote(rpc.leadership_transfer)
             .and(core.repair.may_vote_for(last))
             .map_err(Status::unavailable)?;
+        if !pre_vote {
+            core.context
+                .check_candidate(last)
+                .map_err(Status::unavailable)?;
+        }
         if is_rehearsal {
             let granted = true;
             return Ok(Response::new(wire::VoteReply {

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use futures_util::stream::{Stream, StreamExt};
 use holdfast_ids::ShardId;
 use holdfast_proto::raft as wire;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use tonic::Status;
 
@@ -16,7 +17,7 @@ use crate::clock::promised_now;
 use crate::frames::BoxedRequests;
 use crate::group::Core;
 use crate::heartbeats::HEARTBEATS_MAX;
-use crate::incarnations::Incarnation;
+use crate::incarnations::{DIVERGED, Incarnation};
 use crate::log::gap_in;
 use crate::raft::{
     LogId, Malformed, Types, entry_from_wire, log_id_to_wire, opt_log_id, vote_from_wire,
@@ -181,6 +182,7 @@ async fn append(
     core: &Core,
     rpc: AppendEntriesRequest<Types>,
 ) -> Result<StreamAppendResult<Types>, Status> {
+    check_history(core, &rpc).await?;
     renew_promise(core, &rpc)?;
     let received = promised_now();
     let (vote, prev) = (rpc.vote, rpc.prev_log_id);
@@ -213,11 +215,40 @@ async fn append_durably(
     let rpc = rpc?;
     // This node may have learned of its removal since the stream began.
     may_follow(&core)?;
+    check_history(&core, &rpc).await?;
     renew_promise(&core, &rpc)?;
     let prev = rpc.prev_log_id;
     let last = rpc.entries.last().map(|entry| entry.id).or(prev);
     let response = core.raft.append_entries(rpc).await.map_err(stopped)?;
     Ok(append_reply(&core, response.into_stream_result(prev, last)))
+}
+
+/// Stops this member if its leader has a later entry in place of a committed one. openraft assumes
+/// that committed entries match, and would append the rest of the leader's history to this node's.
+async fn check_history(core: &Core, rpc: &AppendEntriesRequest<Types>) -> Result<(), Status> {
+    if !replaces_committed(core, rpc) {
+        return Ok(());
+    }
+    // A deposed leader may have such an entry, and openraft rejects its request.
+    let vote = core
+        .raft
+        .with_raft_state(|state| state.vote_ref().leader_id);
+    if rpc.vote.leader_id < vote.await.map_err(stopped)? {
+        return Ok(());
+    }
+    core.end(DIVERGED).await;
+    Err(stopped(DIVERGED))
+}
+
+fn replaces_committed(core: &Core, rpc: &AppendEntriesRequest<Types>) -> bool {
+    let metrics = core.context.metrics.get();
+    let Some(committed) = metrics.and_then(|it| it.borrow_watched().local_committed) else {
+        return false;
+    };
+    let entries = rpc.entries.iter().map(|entry| entry.id);
+    let ids = rpc.prev_log_id.into_iter().chain(entries);
+    ids.take_while(|id| id.index <= committed.index)
+        .any(|id| id.leader_id > committed.leader_id)
 }
 
 /// Must precede every acknowledgement of a leader, which extends that leader's lease.

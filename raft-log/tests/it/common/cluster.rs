@@ -79,6 +79,21 @@ impl Cluster {
         }
     }
 
+    /// Makes new connections to node `n` fail.
+    pub fn cut(&self, n: u8) {
+        self.book.put(n, free_addr());
+    }
+
+    /// Reverses [`Cluster::cut`].
+    pub fn heal(&self, n: u8) {
+        self.book.put(n, self.addrs[n as usize]);
+    }
+
+    /// Takes the port of the stopped node `n`, so that connections to it get no response.
+    pub async fn silence(&self, n: u8) -> TcpListener {
+        TcpListener::bind(self.addrs[n as usize]).await.unwrap()
+    }
+
     pub async fn start(&self, n: u8, role: Role) -> Node {
         self.try_start(n, role).await.unwrap()
     }

@@ -155,7 +155,7 @@ fn excluded_member_follows_no_leader() {
             None => (&c, &ways_of_c, &a),
         };
         // Nothing listens on that port.
-        ways.book.put(1, ([127, 0, 0, 1], 1).into());
+        ways.cut(1);
         let b = cluster.start(1, Role::Data).await;
         until("the follower knows", LONG, || {
             follower.group.status().removed

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use holdfast_raft_log::disk::{Disk, MemDisk, OpenMode, read_all};
 use holdfast_raft_log::{ChangeError, Group, GroupConfig, Role};
@@ -255,7 +255,7 @@ fn copy_of_a_former_sole_member_does_not_depose_the_leader() {
         let leadership = b.leadership();
 
         // Keep the copy unreachable until it has become leader.
-        cluster.book.put(0, ([127, 0, 0, 1], 1).into());
+        cluster.cut(0);
         let a = cluster.start_on(&old, 0, Role::Data, id(9)).await.unwrap();
         until("the copy leads", LONG, || a.leadership().is_some()).await;
         let relay = cluster.relay(0, 50 << 20).await;
@@ -266,6 +266,115 @@ fn copy_of_a_former_sole_member_does_not_depose_the_leader() {
         assert_eq!(b.leadership(), leadership, "b leads on");
         assert!(b.write("x").await);
         relay.abort();
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+/// A slow member may be the only one that can detect a copy, so a restarted node must wait for it,
+/// but not forever.
+#[test]
+fn restarted_node_waits_briefly_for_a_silent_member() {
+    const GRACE: Duration = Duration::from_secs(1);
+    run(async {
+        let cluster = Cluster::new(|config| config.election_max = GRACE * 4);
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        b.stop().await;
+        assert!(a.write("x").await);
+        c.stop().await;
+        let _silent = cluster.silence(2).await;
+        let began = Instant::now();
+        let b = cluster.start(1, Role::Data).await;
+        until("b follows", LONG, || b.items() == ["x"]).await;
+        assert!(began.elapsed() >= GRACE);
+        a.stop().await;
+        b.stop().await;
+    });
+}
+
+async fn until_reported(to: &Node, from: u8, end: u64) {
+    until("the position is reported", LONG, || {
+        let members = to.group.status().members;
+        let from = members.iter().find(|m| m.node == id(from));
+        from.and_then(|it| it.greeted)
+            .is_some_and(|it| it.end >= end)
+    })
+    .await;
+}
+
+async fn failure(node: &Node) -> String {
+    until("it stops", LONG, || node.group.failed().get().is_some()).await;
+    node.group.failed().get().unwrap()
+}
+
+/// Commits "x" on nodes 0 and 1 while node 2 is down, and stops node 0. Returns node 1, and a copy
+/// of node 0 from before the write, which only node 1 can detect.
+async fn outdated_copy(cluster: &Cluster) -> (Node, MemDisk) {
+    let [a, b, c] = cluster.three(Role::Data).await;
+    until_reported(&a, 2, a.applied_end()).await;
+    c.stop().await;
+    let old = MemDisk::new();
+    copy(&cluster.disk, &old, "/node0".into()).await;
+    assert!(a.write("x").await);
+    until_reported(&b, 0, a.applied_end()).await;
+    until("b applies x", LONG, || b.items() == ["x"]).await;
+    a.stop().await;
+    (b, old)
+}
+
+#[test]
+fn reported_commit_keeps_an_accepted_copy_from_losing_a_write() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let (b, old) = outdated_copy(&cluster).await;
+        // Node 2 receives b's report, but not its entries.
+        let group = b.group.clone();
+        let _deferral = group.defer_candidacy();
+        let c = cluster.start(2, Role::Data).await;
+        until_reported(&c, 1, b.applied_end()).await;
+        b.stop().await;
+
+        let a = cluster.start_on(&old, 0, Role::Data, id(0)).await.unwrap();
+        let term = || a.group.status().term.max(c.group.status().term);
+        let before = term();
+        until("several elections fail", LONG, || {
+            assert_eq!(a.leadership().or(c.leadership()), None);
+            term() > before + 3
+        })
+        .await;
+        let b = cluster.start(1, Role::Data).await;
+        assert!(failure(&a).await.contains("old copy"));
+        until("c has the write", LONG, || c.items() == ["x"]).await;
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+#[test]
+fn late_discovery_of_a_copy_reports_the_loss() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let (b, old) = outdated_copy(&cluster).await;
+        let (of_a, of_c) = (cluster.apart(), cluster.apart());
+        for (view, n) in [(&cluster, 0), (&cluster, 2), (&of_a, 1), (&of_c, 1)] {
+            view.cut(n);
+        }
+        let a = of_a.start_on(&old, 0, Role::Data, id(0)).await.unwrap();
+        let group = a.group.clone();
+        let _deferral = group.defer_candidacy();
+        let c = of_c.start(2, Role::Data).await;
+        until("c leads", LONG, || c.leadership().is_some()).await;
+        assert!(c.write("y").await);
+
+        of_c.heal(1);
+        let why = failure(&b).await;
+        assert!(why.contains("leader lacks entries"), "{why}");
+        assert_eq!(b.items(), ["x"]);
+        of_a.heal(1);
+        let why = failure(&a).await;
+        assert!(why.contains("already participating"), "{why}");
         for node in [a, b, c] {
             node.stop().await;
         }

@@ -139,3 +139,36 @@ fn membership_change_does_not_rely_on_a_member_with_a_full_disk() {
         }
     });
 }
+
+/// A learner with an entry of a term that no voter has could block the next election.
+#[test]
+fn learner_receives_no_entries_until_the_leader_has_committed_one() {
+    run(async {
+        let cluster = Cluster::new(|config| config.absence_max = Duration::from_millis(500));
+        let narrow = cluster.relay_until_narrow(1).await;
+        let [a, b, c] = cluster.three(Role::Data).await;
+        cluster.join(3, Role::Data).await.stop().await;
+        until("d is demoted", LONG, || {
+            super::voters(&b) == [id(0), id(1), id(2)] && super::voters(&a).len() == 3
+        })
+        .await;
+
+        // b can elect a again, but cannot receive the large entry that precedes a's new one.
+        narrow();
+        assert!(a.write(&"x".repeat(32 << 10)).await);
+        c.stop().await;
+        a.stop().await;
+        let d = cluster.start(3, Role::Data).await;
+        let appended = d.group.status().appended;
+        let a = cluster.start(0, Role::Data).await;
+        until("a contacts d", LONG, || d.group.status().led.is_some()).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(d.group.status().appended, appended);
+
+        let c = cluster.start(2, Role::Data).await;
+        until("d catches up", LONG, || d.items().len() == 1).await;
+        for node in [a, b, c, d] {
+            node.stop().await;
+        }
+    });
+}
