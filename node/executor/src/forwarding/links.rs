@@ -630,8 +630,10 @@ pub(crate) fn next_destination(
         // The process could exit between the command's execution and its reply.
         _ if core.run_state() != RunState::Running => None,
         Some(opened) if lane.sent > 0 => Some(opened.to),
-        _ if let ReplicaUse::At(node) = lane.replica => Some(Some(node)),
         _ => {
+            if let ReplicaUse::At(node) = lane.replica {
+                return Some(Some(node));
+            }
             let primary = || primary_of(core, migrate, lane.commands.front()?.slot);
             lane.asked.or_else(primary)
         }
