@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 /// Source patches as `(file, old text, new text)`. The old text must occur exactly once.
-const CHANGES: [(&str, &str, &str); 2] = [
+const CHANGES: [(&str, &str, &str); 5] = [
     // Stock Lua hashes at most 31 bytes of a long string. Strings that differ only in other bytes
     // would share one hash chain, making each insertion linear. See `src/hash.rs`.
     (
@@ -19,6 +19,24 @@ const CHANGES: [(&str, &str, &str); 2] = [
         "lgc.c",
         "luaD_call(L, L->top - 2, 0);",
         "if (lua_pcall(L, 1, 0, 0) != 0) lua_pop(L, 1);",
+    ),
+    // C leaves the conversion of an out-of-range number undefined. Give every CPU the results of
+    // x86-64: on arm64, `string.format("%x", -1)` would return "0".
+    (
+        "luaconf.h",
+        "((i)=(lua_Integer)(d))",
+        "((i) = (d) >= -0x1p63 && (d) < 0x1p63 ? (lua_Integer)(d) : LONG_MIN)",
+    ),
+    (
+        "lstrlib.c",
+        "(LUA_INTFRM_T)luaL_checknumber(L, arg)",
+        "(LUA_INTFRM_T)luaL_checkinteger(L, arg)",
+    ),
+    (
+        "lstrlib.c",
+        "sprintf(buff, form, (unsigned LUA_INTFRM_T)luaL_checknumber(L, arg));",
+        "lua_Number n = luaL_checknumber(L, arg);
+  sprintf(buff, form, n >= 0x1p64 ? 0 : n >= 0 ? (unsigned long)n : lua_tointeger(L, arg));",
     ),
 ];
 
@@ -42,6 +60,8 @@ fn main() {
     files.sort();
     cc::Build::new()
         .define("LUA_USE_LINUX", None)
+        // With a fused multiply-add, as on arm64, `1 % 0.1` would be negative.
+        .flag("-ffp-contract=off")
         .include(&sources)
         .warnings(false)
         .files(files)

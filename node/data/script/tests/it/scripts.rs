@@ -751,3 +751,17 @@ fn valkey_libraries_are_available() {
         assert_eq!(t.text(code), text, "{code}");
     }
 }
+
+/// C leaves these results to the compiler and the CPU.
+#[test]
+fn arithmetic_is_the_same_on_every_cpu() {
+    let mut t = Test::new();
+    for check in [
+        "1 % 0.1 == 0",
+        "('%x'):format(-1) == 'ffffffffffffffff'",
+        "('%x'):format(2^63) == '8000000000000000'",
+        "('%d'):format(1e30) == '-9223372036854775808'",
+    ] {
+        assert_eq!(t.raw(&format!("return {check}")), ":1|", "{check}");
+    }
+}
