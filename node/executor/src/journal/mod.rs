@@ -146,16 +146,22 @@ pub trait Journal: Any + Send {
         None
     }
 
+    /// Whether `level` is in force or proposed. Effects may use a proposed level, because they cannot
+    /// commit before it does. Only the leader's answer is current.
+    fn reaches(&self, level: Level) -> bool {
+        self.level().is_none_or(|it| it >= level)
+    }
+
     /// Whether effects may contain values of module types, which requires that every member
     /// supports them.
     fn logs_modules(&self) -> bool {
-        true
+        self.reaches(Level::MODULES)
     }
 
     /// Whether effects may contain state that Redis 8 introduced, which requires that every member
     /// supports it.
     fn logs_redis8(&self) -> bool {
-        true
+        self.reaches(Level::REDIS_8)
     }
 
     /// The shard's committed state other than keys and slots. `None` without a shard log.

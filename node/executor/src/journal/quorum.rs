@@ -405,17 +405,8 @@ impl Journal for QuorumJournal {
         Some(self.replica.level())
     }
 
-    fn logs_modules(&self) -> bool {
-        // Module values need a recent log format version. Also accept a version that has been
-        // proposed but is not yet committed, because a client may write its first JSON document as
-        // soon as a new shard starts serving.
-        let replica = &self.replica;
-        replica.level() >= Level::MODULES || replica.next_level() >= Level::MODULES
-    }
-
-    fn logs_redis8(&self) -> bool {
-        let replica = &self.replica;
-        replica.level() >= Level::REDIS_8 || replica.next_level() >= Level::REDIS_8
+    fn reaches(&self, level: Level) -> bool {
+        self.replica.level() >= level || self.replica.next_level() >= level
     }
 
     fn shard_state(&self) -> Option<&ShardState> {

@@ -11,7 +11,7 @@ use crate::core::format_levels::{modules, redis8};
 use crate::core::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::executor::Executor;
 use crate::forwarding::placement::{Place, Step, watched_slot};
-use crate::journal::JournalPos;
+use crate::journal::{Journal, JournalPos};
 use crate::migration::exec::ExecMigrations;
 use crate::migration::exec::PauseId;
 use crate::replication::replica::Upstream;
@@ -21,6 +21,7 @@ use crate::texts::{LOADING, MASTER_DOWN, READ_ONLY, TOO_LARGE, TOO_LARGE_YET};
 use crate::{forwarding, health, transactions};
 use holdfast_engine::{EngineConfig, Flags, Group, Key, Mode, key_slot};
 use holdfast_ids::ShardRole;
+use holdfast_shard::entry::Level;
 use smallvec::SmallVec;
 
 /// Write size allowed to a script that has already written, even if `durability-max-write-size` is
@@ -589,10 +590,17 @@ fn check_journal(
     if wanted.write && bytes > bytes_max {
         return Err(Elsewhere::Refused(TOO_LARGE));
     }
-    if wanted.write && bytes > core.shard.journal.entry_bytes_max() {
-        return Err(Elsewhere::Refused(TOO_LARGE_YET));
+    // A follower executes no writes, and may not have applied the shard's format level yet.
+    if core.follows_log() {
+        return Ok(());
     }
-    if wanted.modules && !core.shard.journal.logs_modules() {
+    let journal = &core.shard.journal;
+    if wanted.write && bytes > journal.entry_bytes_max() {
+        let is_raising = journal.quorum().is_some_and(|it| it.reaches(Level::UNITS));
+        let text = if is_raising { LOADING } else { TOO_LARGE_YET };
+        return Err(Elsewhere::Refused(text));
+    }
+    if wanted.modules && !journal.logs_modules() {
         return Err(Elsewhere::Refused(modules::NOT_YET));
     }
     if wanted.redis8 {

@@ -201,8 +201,7 @@ fn propagate(ex: &mut Executor, argv: &[&[u8]]) {
 /// runs an older version that cannot apply such log entries. In that case, also replies with an
 /// error.
 fn may_change(ex: &mut Executor, id: ConnId) -> bool {
-    let level = ex.core.shard.journal.level();
-    let may = level.is_none_or(|level| level >= Level::FUNCTIONS);
+    let may = ex.core.shard.journal.reaches(Level::FUNCTIONS);
     if !may {
         let text =
             "ERR Functions cannot be changed while this shard has a member of an older version";

@@ -51,7 +51,7 @@ impl Scripts {
         if !is_new || core.engine.catalog.of(Library).iter().any(|it| it == code) {
             return;
         }
-        let loaded = match journal.level() >= Some(Level::FUNCTIONS) {
+        let loaded = match journal.reaches(Level::FUNCTIONS) {
             true => self.load_library(core, code, false),
             false => Err("this shard has a member of an older version".into()),
         };

@@ -7,9 +7,11 @@ use crate::core::format_levels::modules::NOT_YET;
 use crate::migration::exec::ExecEvent;
 use crate::persistence::rdb::load::SyncEnd;
 use crate::replication::replica::Taken;
+use crate::texts::LOADING;
 use holdfast_engine::{Flags, LoadBatch, LoadHead, Value, boxed, key_slot};
 use holdfast_ids::{JobId, ShardId, SlotRanges};
 use holdfast_modules as _;
+use holdfast_raft_log::Leadership;
 use holdfast_rdb::{DumpCodec, KeyChunk};
 use holdfast_resp::write;
 use holdfast_shard::entry::Level;
@@ -81,6 +83,33 @@ fn log_accepts_documents_from_the_modules_level() {
             "{level}"
         );
     }
+}
+
+/// A node that has just joined has not applied the entry that raises the level.
+#[test]
+fn a_follower_does_not_refuse_writes_by_its_own_level() {
+    let mut t = leader(Level::FIRST);
+    let gated = ["JSON.SET d . 1\n", "XCFGSET s IDMP-MAXSIZE 5\n"];
+    for write in gated {
+        assert!(ask(&mut t, write).contains("older version"), "{write}");
+    }
+    let (leader, term) = (None, 2);
+    crate::durability::take_leadership(&mut t.ex, Leadership::Follower { leader, term });
+    for write in gated {
+        assert_eq!(ask(&mut t, write), format!("-{LOADING}\n"), "{write}");
+    }
+}
+
+#[test]
+fn a_proposed_level_is_not_reported_as_an_older_member() {
+    let mut t = leader(Level::FIRST);
+    assert!(ask(&mut t, "FUNCTION FLUSH\n").contains("older version"));
+    let replica = t.ex.core.shard.journal.quorum_mut().unwrap().replica_mut();
+    assert!(replica.propose_level(Level::NEWEST).is_some());
+    let reply = ask(&mut t, "REPLICAOF 192.0.2.1 6379\n");
+    assert_eq!(reply, format!("-{LOADING}\n"));
+    assert_eq!(ask(&mut t, "FUNCTION FLUSH\n"), "");
+    assert!(t.ex.core.awaits_commit());
 }
 
 /// A member that supports log format [`Level::MODULES`] can apply exactly these data types, and

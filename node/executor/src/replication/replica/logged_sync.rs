@@ -14,6 +14,7 @@ use crate::migration;
 use crate::migration::slots::{has_jobs, has_pending_records};
 use crate::persistence::rdb::aux_fields::StreamStart;
 use crate::replication::role::show_role;
+use crate::texts::LOADING;
 use holdfast_ids::{SLOTS, SlotRanges};
 use holdfast_raft_log::{Clock, Moment};
 use holdfast_shard::entry::Level;
@@ -77,6 +78,9 @@ pub(crate) fn follow_refusal(ex: &mut Executor, host: Option<&str>) -> Option<&'
         return None;
     }
     if core.shard.journal.level() < Some(Level::ORIGINS) {
+        if core.shard.journal.reaches(Level::ORIGINS) {
+            return Some(LOADING);
+        }
         return Some(
             "ERR This shard can follow a primary only when all of its members run the newest \
              version",
