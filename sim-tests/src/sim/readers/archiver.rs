@@ -27,6 +27,20 @@ pub struct Archive {
     pub reads: Vec<(Batch, Range<u64>)>,
 }
 
+impl Archive {
+    /// Returns the time of a snapshot. As in `holdfast backup`, one that precedes the shard's first
+    /// commit time is dated by the log after it.
+    pub fn snapshot_ms(&self, base: usize) -> Option<u64> {
+        let base = &self.history.bases[base];
+        let batches = self.reads.iter().map(|it| &it.0);
+        let mut later = batches.filter(|it| it.next.index >= base.position.index);
+        match base.time_ms {
+            u64::MAX => later.find_map(|it| it.complete_ms),
+            time_ms => Some(time_ms),
+        }
+    }
+}
+
 /// Returns the archives of a shard. Each gap starts a new one.
 pub(super) async fn follow(run: Rc<Run>, shard: ShardId, mut rng: Rng) -> Vec<Archive> {
     let mut archives = Vec::new();

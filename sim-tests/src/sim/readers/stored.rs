@@ -52,6 +52,7 @@ pub(super) fn check(
         own_clock: clock(),
         epoch_ms,
         retention,
+        retained_at_ms: BTreeMap::new(),
         origins: BTreeMap::new(),
         openings: 0,
     };
@@ -234,14 +235,20 @@ fn check_times(
         .iter()
         .position(|it| it.position == start)
         .expect("a snapshot of the source");
-    let start_ms = real.bases[dropped].time_ms;
+    let start_ms = source
+        .snapshot_ms(dropped)
+        .ok_or_else(|| format!("retention has kept no dated snapshot up to {start}"))?;
     let keep_ms = setting
         .retention
         .and_then(|it| it.keep_ms)
         .unwrap_or(u64::MAX);
-    if dropped > 0 && last_ms.saturating_sub(start_ms) + 500 < keep_ms {
+    // The period ends with the newest backup, which continues after a shard's removal or a gap.
+    let retained_ms = setting.retained_at_ms.get(&chain.snapshots[0].object.name);
+    let end_ms = retained_ms.map_or(last_ms, |ms| last_ms.max(*ms));
+    if dropped > 0 && end_ms.saturating_sub(start_ms) + 500 < keep_ms {
         return Err(format!(
-            "retention has kept only the log after {start}, which is less than {keep_ms} ms"
+            "retention has kept only the log after {start}, from {start_ms} to {end_ms}, which is \
+             less than {keep_ms} ms"
         ));
     }
     let mut compared = 0;

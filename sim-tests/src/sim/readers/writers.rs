@@ -58,6 +58,9 @@ pub struct Setting<'a> {
     pub own_clock: Clock,
     pub epoch_ms: u64,
     pub retention: Option<Retention>,
+    /// Where the newest backup ended when retention made each snapshot object the first of its
+    /// chain, capped at the real time.
+    pub retained_at_ms: BTreeMap<String, u64>,
     /// The index in `sources` of each snapshot object.
     pub origins: BTreeMap<String, usize>,
     /// How often a writer has opened the archive.
@@ -182,8 +185,16 @@ impl Archiver {
         }
         if rng.chance(0.15) {
             if let Some(retention) = setting.retention {
-                let own_ms = setting.own_clock.shown_ms(setting.epoch_ms + now_ms);
+                let real_ms = setting.epoch_ms + now_ms;
+                let own_ms = setting.own_clock.shown_ms(real_ms);
                 writer.retain(retention, own_ms, || false)?;
+                writer.view(|catalog| {
+                    let until_ms = catalog.backups.last().map_or(0, |it| it.until_ms);
+                    for first in catalog.chains.iter().filter_map(|it| it.snapshots.first()) {
+                        let entry = setting.retained_at_ms.entry(first.object.name.clone());
+                        entry.or_insert(until_ms.min(real_ms));
+                    }
+                });
             }
             writer.sweep(|| false)?;
         }
@@ -193,26 +204,11 @@ impl Archiver {
 
 impl Setting<'_> {
     fn mark(&self, source: usize, base: usize) -> Mark {
-        let Source {
-            history,
-            reads,
-            end,
-        } = &self.sources[source];
-        let base = &history.bases[base];
-        // As `holdfast backup` does, date a snapshot without a time by the log after it.
-        let later = reads
-            .iter()
-            .map(|it| &it.0)
-            .filter(|it| it.next.index >= base.position.index);
-        let mut times_ms = Some(base.time_ms)
-            .filter(|ms| *ms != u64::MAX)
-            .into_iter()
-            .chain(later.filter_map(|it| it.complete_ms));
+        let source = &self.sources[source];
+        let (time_ms, base) = (source.snapshot_ms(base), &source.history.bases[base]);
         Mark {
             position: base.position,
-            time_ms: times_ms
-                .next()
-                .map_or(0, |ms| self.clocks[&end.shard].shown_ms(ms)),
+            time_ms: time_ms.map_or(0, |ms| self.clocks[&source.end.shard].shown_ms(ms)),
             slots: base.slots.clone(),
         }
     }
