@@ -105,6 +105,9 @@ pub struct Timeline {
     /// The gaps that the last step back has passed. They count again if the clock returns.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     passed_gaps: Vec<Gap>,
+    /// The latest unmeasured gaps that a later one exceeds. Each may be the first of several jumps.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    exceeded_gaps: Vec<Gap>,
     first_ms: u64,
     /// The log index and the time that it has seen last, and the time of the last record.
     index: u64,
@@ -287,6 +290,7 @@ impl Timeline {
         self.jumps.retain(|it| it.indexes[1] >= index);
         self.gaps.retain(|it| it.index >= index);
         self.passed_gaps.retain(|it| it.index >= index);
+        self.exceeded_gaps.retain(|it| it.index >= index);
         self.first_ms = self.ordered_ms(index, time_ms);
         self.skews
             .retain(|it| it.is_open || it.period_ms[1] >= self.first_ms);
@@ -451,6 +455,8 @@ impl Timeline {
         let has_low = |it: &&Gap| it.from_ms <= low_ms + TOLERANCE_MS && low_ms < it.until_ms;
         let gap = self.gaps.iter().find(has_low).copied();
         let from_ms = gap.map_or(low_ms, |it| it.from_ms.min(low_ms));
+        let exceeded = self.exceeded_gaps.iter().filter(has_low);
+        let earliest_ms = exceeded.fold(from_ms, |ms, it| ms.min(it.from_ms));
         let is_excursion = |gap: &Gap| {
             let is_jump = |it: &Jump| it.shape == Shape::Forward && it.spans(gap.middle_ms());
             let is_near = low_ms - from_ms <= (high_ms - low_ms) / RETURN_RATIO;
@@ -476,7 +482,7 @@ impl Timeline {
                 ..Jump::new(
                     Shape::Back,
                     [index, index],
-                    [from_ms.max(self.first_ms).min(high_ms), high_ms],
+                    [earliest_ms.max(self.first_ms).min(high_ms), high_ms],
                 )
             },
         };
@@ -519,7 +525,10 @@ impl Timeline {
         if has_returned {
             self.anchor = None;
         } else if gap.len_ms() > TOLERANCE_MS {
-            self.gaps.retain(|it| it.len_ms() > gap.len_ms());
+            let exceeded = self.gaps.extract_if(.., |it| it.len_ms() <= gap.len_ms());
+            let kept = &mut self.exceeded_gaps;
+            kept.extend(exceeded.filter(|it| !it.is_measured));
+            kept.drain(..kept.len().saturating_sub(GAPS_MAX));
             self.gaps.truncate(GAPS_MAX - 1);
             self.gaps.push(gap);
         }

@@ -34,7 +34,7 @@ fn doubts(timeline: &Timeline) -> Vec<[i64; 2]> {
 fn commit_times_show_which_times_are_in_doubt() {
     /// The commit times, the periods in doubt, and the ordered times.
     type Case = (&'static [i64], &'static [[i64; 2]], &'static [i64]);
-    let cases: [Case; 7] = [
+    let cases: [Case; 8] = [
         (&[0, 5, 4, 900, 901], &[], &[0, 5, 4, 900, 901]),
         (&[0, 45, 46, 2, 3], &[[0, 2]], &[0, 2, 2, 2, 3]),
         (&[0, 1, -9000, 9, 10], &[[1, 9]], &[0, 1, 1, 9, 10]),
@@ -42,6 +42,7 @@ fn commit_times_show_which_times_are_in_doubt() {
         (&[0, 1, -30, 50], &[[0, 50]], &[-30, -30, -30, 50]),
         (&[3600, 3601, 2, 3], &[[3600, 3601]], &[2, 2, 2, 3]),
         (&[0, 900, -900, 3], &[[0, 900]], &[-900, -900, -900, 3]),
+        (&[0, 60, 9000, 5, 6], &[[0, 9000]], &[0, 5, 5, 5, 6]),
     ];
     for (times, expected, ordered) in cases {
         let timeline = of_records(times);
