@@ -78,6 +78,10 @@ def wrap(source: bytes, root: Node, mutant: Mutant, number: int) -> Wrap | None:
                 return None
             return replace(token.parent, without(token.parent, token.start_byte, token.end_byte))
         case "MatchArm":
+            # Without a wildcard, the compiler's error would not point at the mutant.
+            arms = [it for it in enclosing(token, "match_block").children if it.type == "match_arm"]
+            if field(arms[-1], "pattern").text != b"_":
+                return None
             pattern = field(enclosing(token, "match_arm"), "pattern")
             joint = b"&&" if pattern.child_by_field_name("condition") else b"if"
             return Wrap(pattern.start_byte, pattern.end_byte, b"", b" %b !%b" % (joint, switch))
