@@ -47,7 +47,7 @@ fn verify(text: &[u8]) -> Result<&str, &'static str> {
     }
 }
 
-fn copy_of(path: &Path) -> PathBuf {
+pub(crate) fn copy_of(path: &Path) -> PathBuf {
     path.with_added_extension("copy")
 }
 

@@ -121,12 +121,19 @@ fn log_without_space_for_a_new_segment_purges_to_free_space() {
         assert!(append(log, vec![long]).await);
     }
 
+    /// A failed update deletes this file. The space would end the stall after one retry.
+    async fn remove_identity_copy(disk: &MemDisk) {
+        let copy = crate::checksummed::copy_of(&crate::log::identity::path(&owner().dir));
+        crate::disk::remove_if_present(disk, &copy).await.unwrap();
+    }
+
     /// Fills the disk to `capacity`, purges the log, and cuts the power after `changes` disk
     /// mutations. Then checks the recovered log.
     async fn check(capacity: u64, changes: u64, crash: Crash) {
         let what = format!("{capacity} {changes} {crash:?}");
         let disk = MemDisk::new();
         let mut log = begin(&disk).await;
+        remove_identity_copy(&disk).await;
         disk.set_capacity(Some(capacity));
         end_segment(&mut log).await;
         while log.stalled().is_none() {
@@ -155,6 +162,7 @@ fn log_without_space_for_a_new_segment_purges_to_free_space() {
         let mut log = begin(&disk).await;
         end_segment(&mut log).await;
         log.settle().await.unwrap();
+        remove_identity_copy(&disk).await;
         let len = |path: &PathBuf| disk.content(path).unwrap().len() as u64;
         let all: u64 = disk.files().iter().map(len).sum();
         let next = len(&newest_segment(&disk));
