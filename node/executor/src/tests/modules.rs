@@ -106,7 +106,7 @@ fn a_proposed_level_is_not_reported_as_an_older_member() {
     assert!(ask(&mut t, "FUNCTION FLUSH\n").contains("older version"));
     let replica = t.ex.core.shard.journal.quorum_mut().unwrap().replica_mut();
     assert!(replica.propose_level(Level::NEWEST).is_some());
-    let reply = ask(&mut t, "REPLICAOF 192.0.2.1 6379\n");
+    let reply = ask(&mut t, "REPLICAOF 127.0.0.1 1\n");
     assert_eq!(reply, format!("-{LOADING}\n"));
     assert_eq!(ask(&mut t, "FUNCTION FLUSH\n"), "");
     assert!(t.ex.core.awaits_commit());
