@@ -1064,3 +1064,37 @@ fn claims_of_leaders_excludes_leaders_without_quorum() {
         assert!(claims.get(100).is_none(), "its own claims are excluded");
     }
 }
+
+#[test]
+fn returning_shard_yields_although_a_plain_node_was_forgotten_after_it() {
+    let mut world = World::new(4, |n| BusConfig {
+        quorum: n == 0,
+        blacklist_ttl_s: 1,
+        ..config(n)
+    });
+    world.meet_all();
+    lead_first_half(&mut world);
+    world.buses[1].add_slots(&half(false), world.now).unwrap();
+    world.run(5000);
+    world.kill(3);
+    world.buses[0].forget(&name(3), world.now).unwrap();
+    world.disks[0] = world.buses[0].nodes_conf(world.now);
+    world.kill(0);
+    for (n, lost) in [(1, 0), (1, 3), (2, 0), (2, 3)] {
+        world.buses[n].forget(&name(lost), world.now).unwrap();
+    }
+    world.buses[2].add_slots(&half(true), world.now).unwrap();
+    comes_back_without_slots(world);
+}
+
+/// A leader without a quorum may have an outdated log.
+#[test]
+fn only_a_leader_with_a_quorum_retracts_claims() {
+    let mut world = three_shards();
+    for has_quorum in [false, true] {
+        world.buses[0].set_followed(has_quorum, world.now);
+        world.buses[0].set_self(owning(0, 0, 49, 1), world.now);
+        world.run(3000);
+        assert_eq!(world.buses[1].slot_claims().get(70).is_none(), has_quorum);
+    }
+}

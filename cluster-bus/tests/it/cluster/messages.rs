@@ -6,7 +6,7 @@ use holdfast_cluster_bus::wire::{
     Body, DropReason, Extensions, ForgottenNode, Gossip, HeaderOut, HoldfastInfo, Membership,
     MessageType, decode, encode_bare, encode_ping, encode_update, flags, mflags,
 };
-use holdfast_cluster_bus::{Action, Bus, DebugFault, Now, Reach};
+use holdfast_cluster_bus::{Action, Bus, DebugFault, NodesConf, Now, Reach};
 use holdfast_ids::{NodeId, SlotSet};
 
 /// Builds a header as node `from` would send it.
@@ -442,11 +442,132 @@ fn an_old_server_gets_published_messages_with_a_full_header() {
         let packet = encode_ping(MessageType::Ping, &from, &[], None);
         bus.on_packet(link, &packet, now).unwrap();
         drain(bus, now);
-        bus.publish(false, b"news", b"text");
+        let text = [b'x'; 10_000];
+        bus.publish(false, b"news", &text);
         let sent = drain(bus, now);
         let [Action::Send { packet, .. }] = &sent[..] else {
             panic!("{sent:?}");
         };
         assert_eq!(decode(packet).unwrap().header.is_some(), has_header);
+        let body = decode(packet).unwrap().body;
+        assert!(matches!(body, Body::Publish { channel: b"news", message, .. } if message == text));
+    }
+}
+
+#[test]
+fn only_the_smaller_id_resolves_a_current_epoch_collision() {
+    // The sender, how far its epochs are above that of node 1, and whether node 1 takes a new one.
+    for (from, leads, resolves) in [(2, &[0][..], true), (0, &[0], false), (2, &[1, 0], false)] {
+        let mut world = World::settled(3, config);
+        let slots = world.buses[from].myself().slots;
+        let (now, bus) = (world.now, &mut world.buses[1]);
+        let (epoch, _) = bus.raise_epoch();
+        let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+        for lead in leads {
+            let header = HeaderOut {
+                config_epoch: epoch + lead,
+                ..forged(from, &slots)
+            };
+            let ping = encode_ping(MessageType::Ping, &header, &[], None);
+            bus.on_packet(link, &ping, now).unwrap();
+        }
+        assert_eq!(bus.myself().epoch > epoch, resolves, "{from} {leads:?}");
+    }
+}
+
+#[test]
+fn a_node_that_answers_at_its_hostname_gets_the_resolved_address() {
+    let line = |n: usize, flags: &str| {
+        let place = format!("127.0.1.{n}:700{n}@1700{n},node{n}.example");
+        format!("{} {place} {flags} - 0 0 0 connected\n", name(n))
+    };
+    let conf = NodesConf::parse(&(line(0, "myself,master") + &line(1, "master"))).unwrap();
+    let mut now = World::new(0, config).now;
+    let mut bus = Bus::restore(config(0), &conf, 1, now);
+    let mut by_name = None;
+    for _ in 0..2 {
+        now.mono_ms += 500;
+        bus.on_tick(now);
+        for action in drain(&mut bus, now) {
+            match action {
+                Action::Connect { link, host, .. } if host == "node1.example" => {
+                    by_name = Some(link)
+                }
+                Action::Connect { link, .. } => bus.on_disconnected(link, now),
+                _ => {}
+            }
+        }
+    }
+    let (link, none) = (by_name.unwrap(), SlotSet::new());
+    bus.on_connected(link, "127.0.2.1", "127.0.0.1", now);
+    assert_eq!(bus.node(&name(1)).unwrap().ip, "127.0.1.1");
+    let header = HeaderOut {
+        address: "",
+        ..forged(1, &none)
+    };
+    let pong = encode_ping(MessageType::Pong, &header, &[], None);
+    bus.on_packet(link, &pong, now).unwrap();
+    assert_eq!(bus.node(&name(1)).unwrap().ip, "127.0.2.1");
+}
+
+#[test]
+fn a_link_belongs_to_a_node_only_after_the_handshake() {
+    let mut world = World::new(1, config);
+    world.meet(0, 1);
+    let (now, bus) = (world.now, &mut world.buses[0]);
+    bus.on_tick(now);
+    let link = drain(bus, now).into_iter().find_map(|action| match action {
+        Action::Connect { link, .. } => Some(link),
+        _ => None,
+    });
+    let link = link.unwrap();
+    bus.on_connected(link, "127.0.0.1", "127.0.0.1", now);
+    assert_eq!((bus.node_of(link), bus.is_invitation(link)), (None, true));
+    assert_eq!(bus.other_ids().count(), 0);
+    let pong = encode_ping(MessageType::Pong, &forged(1, &SlotSet::new()), &[], None);
+    bus.on_packet(link, &pong, now).unwrap();
+    assert_eq!(
+        (bus.node_of(link), bus.is_invitation(link)),
+        (Some(name(1)), false)
+    );
+    assert_eq!(Vec::from_iter(bus.other_ids()), [name(1)]);
+}
+
+#[test]
+fn only_a_majority_of_other_servers_can_elect_their_replica_of_a_durable_shard() {
+    // The nodes that are not Holdfast, and the flags of the replica, which is node 3.
+    for (foreign, extra, is_electable) in [
+        (&[1, 2, 3][..], 0, true),
+        (&[1, 2, 3], flags::NOFAILOVER, false),
+        (&[1, 2], 0, false),
+        (&[1, 3], 0, false),
+    ] {
+        let mut world = World::new(4, |n| if n == 0 { quorum(n) } else { config(n) });
+        lead(&mut world, 0, 0, third(0));
+        for n in [1, 2] {
+            world.buses[n]
+                .add_slots(&third(n as u16), world.now)
+                .unwrap();
+        }
+        world.meet_all();
+        world.run(5000);
+        let (now, bus) = (world.now, &mut world.buses[0]);
+        for n in 1..4 {
+            let primary = bus.node(&name(n % 3)).unwrap();
+            let mut header = forged(n, &primary.slots);
+            header.config_epoch = primary.epoch;
+            if n == 3 {
+                (header.replica_of, header.flags) = (Some(name(0)), flags::REPLICA | extra);
+            }
+            let mut ping = encode_ping(MessageType::Ping, &header, &[], None).to_vec();
+            if foreign.contains(&n) {
+                // Other servers send zeros instead of `HOLDFAST_MARK`.
+                ping[2216..2224].fill(0);
+            }
+            let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+            bus.on_packet(link, &ping, now).unwrap();
+        }
+        let expected = Vec::from_iter(is_electable.then(|| name(3)));
+        assert_eq!(bus.electable_replicas(), expected, "{foreign:?} {extra}");
     }
 }

@@ -664,3 +664,16 @@ fn reconnect_falls_back_to_hostname_quickly() {
     let places = ["10.0.0.1", "node1.example"].map(|host| (host.to_owned(), 4000));
     assert_eq!(tried, places);
 }
+
+#[test]
+fn gossip_supplies_the_new_address_of_an_unreachable_node() {
+    let mut world = World::settled(5, config);
+    world.kill(1);
+    world.kill(4);
+    world.swap(1, 4);
+    world.cut.insert((0, 1));
+    world.restart(1);
+    world.run(8000);
+    let moved = world.buses[0].node(&name(1)).unwrap();
+    assert_eq!((moved.port, moved.bus_port), (7004, 17004));
+}

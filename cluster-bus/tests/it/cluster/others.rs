@@ -1,7 +1,7 @@
 //! Tests that the bus correctly reports which slots other shards claim. A shard relies on these
 //! reports to decide whether it may delete the keys that it kept for slots it has lost.
 
-use super::{owning, quorum};
+use super::{owning, quorum, three_shards};
 use crate::world::{World, name, shard};
 use holdfast_ids::ShardRole;
 
@@ -60,4 +60,16 @@ fn reachable_shard_always_reports_its_slots() {
         assert!(count == 0 || is_whole, "{step}: {others:?}");
     }
     assert!(heard.iter().all(|steps| *steps > 100), "{heard:?}");
+}
+
+#[test]
+fn a_hung_node_is_unreachable_although_it_accepts_connections() {
+    let mut world = three_shards();
+    world.starved.insert(0);
+    world.run(6000);
+    for _ in 0..10 {
+        world.run(100);
+        let others = world.buses[2].other_nodes(world.now);
+        assert_eq!(Vec::from_iter(others.iter().map(|it| it.id)), [name(1)]);
+    }
 }

@@ -1,7 +1,9 @@
 //! Tests for replicas under `durability async`: replication sources, elections, `CLUSTER FAILOVER`
 //! and replica migration.
 
+mod delays;
 mod histories;
+mod orphans;
 mod returning;
 mod slots;
 
@@ -51,9 +53,8 @@ fn seen(world: &World, by: usize, node: usize) -> NodeView {
     world.buses[by].node(&name(node)).unwrap()
 }
 
-/// Delivers a ping from `primary` to node `by` on a new connection. The reply is discarded.
-fn deliver_ping(world: &mut World, by: usize, primary: &NodeView, current_epoch: u64) {
-    let header = HeaderOut {
+fn header_of(primary: &NodeView, current_epoch: u64) -> HeaderOut<'_> {
+    HeaderOut {
         sender: primary.id,
         port: primary.port,
         other_port: 0,
@@ -68,7 +69,12 @@ fn deliver_ping(world: &mut World, by: usize, primary: &NodeView, current_epoch:
         state: 0,
         mflags: 0,
         membership: Membership::Cluster,
-    };
+    }
+}
+
+/// Delivers a ping from `primary` to node `by` on a new connection. The reply is discarded.
+fn deliver_ping(world: &mut World, by: usize, primary: &NodeView, current_epoch: u64) {
+    let header = header_of(primary, current_epoch);
     let said = encode_ping(MessageType::Ping, &header, &[], None);
     let (now, bus) = (world.now, &mut world.buses[by]);
     let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);

@@ -165,3 +165,11 @@ fn more_receipts_than_their_bytes_can_hold_are_malformed() {
     assert!(Table::default().apply(&changes(1)).is_ok());
     assert!(Table::default().apply(&changes(2)).is_err());
 }
+
+#[test]
+fn an_implausible_number_of_unanswered_commands_is_unknown() {
+    let (mut table, a, last) = (Table::default(), session(1, 1), 1 << 21);
+    change(&mut table, |it| it.record(a, b"u", &run(last, &["x"])));
+    assert!(table.unanswered(a, b"u", 0).is_none());
+    assert_eq!(replies(&table, a, "u", last), Some(vec!["x"]));
+}

@@ -646,3 +646,78 @@ fn a_writer_replaces_a_lost_catalog() {
         assert_eq!(dir.ranges(&writer), ranges);
     }
 }
+
+#[test]
+fn a_log_must_continue_its_snapshot() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    Shard::follow(&writer, 1, ALL, 10).write(11).write(12);
+    writer.close().unwrap();
+    let archive = dir.archive();
+    let chain = &archive.catalog().chains[0];
+    for (tag, is_continued) in [(1, true), (2, false)] {
+        let mut snapshot = chain.snapshots[0].clone();
+        snapshot.mark.position = Position::after(chain.shard, 11, Tag(tag));
+        let first = archive.records(chain, &snapshot).next().unwrap();
+        assert_eq!(first.ok().map(|it| it.index), is_continued.then_some(12));
+    }
+}
+
+#[test]
+fn a_time_is_restorable_only_when_no_more_records_can_have_it() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let shard = Shard::follow(&writer, 1, ALL, 10);
+    let large = record(20, Body::Effects("write".repeat(1000).into()));
+    for (records, complete_ms, until_ms) in [
+        (vec![large], None, 19),
+        (vec![], None, 19),
+        (vec![], Some(20), 20),
+    ] {
+        let batch = Batch {
+            slots: shard.chain().end.slots,
+            records,
+            next: Position::after(shard.chain().shard, 20, Tag(1)),
+            has_more: complete_ms.is_none(),
+            complete_ms,
+            clocks: Vec::new(),
+        };
+        writer.append(shard.1, &batch, read_at(20)).unwrap();
+        assert_eq!(dir.ranges(&writer), [(10, until_ms)]);
+    }
+    assert_eq!(dir.indexes(0), Ok(vec![20]));
+}
+
+#[test]
+fn one_commit_stores_both_a_new_snapshot_and_retention() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let shard = Shard::follow(&writer, 1, ALL, 100);
+    shard.write(200).snapshot().write(300);
+    writer.commit().unwrap();
+    shard.snapshot();
+    assert_eq!(writer.retain(keep(50), 300, || false), Ok(true));
+    writer.commit().unwrap();
+    let archive = dir.archive();
+    let snapshots = archive.catalog().chains[0].snapshots.iter();
+    assert_eq!(
+        Vec::from_iter(snapshots.map(|it| it.mark.time_ms)),
+        [200, 300]
+    );
+}
+
+#[test]
+fn only_files_of_other_programs_are_foreign() {
+    let dir = Directory::new();
+    assert!(!dir.location().is_archive());
+    let writer = dir.writer();
+    Shard::follow(&writer, 1, ALL, 10);
+    writer.commit().unwrap();
+    for name in [".hidden", "lost+found", "manifest.json#1"] {
+        fs::write(dir.path(name), "").unwrap();
+    }
+    assert!(dir.location().is_archive());
+    assert_eq!(dir.location().foreign_entry(), None);
+    fs::write(dir.path("dump.rdb"), "").unwrap();
+    assert_eq!(dir.location().foreign_entry().as_deref(), Some("dump.rdb"));
+}

@@ -337,3 +337,24 @@ fn a_key_is_permitted_by_any_selector() {
     let (_, default) = users.find(b"default").expect("the user");
     assert!(default.permits_key(b"d", Key::UPDATE));
 }
+
+#[test]
+fn an_invalid_database_is_left_for_the_command_to_reject() {
+    let table = Table::new();
+    let mut users = Users::new(&table, false);
+    set(&mut users, &table, "+@all ~* db=0").unwrap();
+    let (_, user) = users.find(b"u").unwrap();
+    for (db, command, denied_at) in [
+        (0, "MOVE a 15", Some(2)),
+        (0, "MOVE a 16", None),
+        (0, "MOVE a -1", None),
+        (0, "MOVE a x", None),
+        (1, "MOVE a 16", Some(0)),
+        (0, "SWAPDB 1 0", Some(1)),
+        (0, "SWAPDB 1 16", None),
+        (0, "SWAPDB 1 x", None),
+    ] {
+        let refusal = table.check(user, db, command).err();
+        assert_eq!(refusal.map(|it| it.at), denied_at, "{db} {command}");
+    }
+}

@@ -79,3 +79,18 @@ fn a_writer_refuses_a_catalog_that_would_make_it_delete_data() {
     let error = Writer::open(&dir.location(), || {}).err().unwrap();
     assert!(error.to_string().contains("no intact copy"));
 }
+
+#[test]
+fn a_writer_whose_manifest_is_damaged_asks_for_a_restart() {
+    let dir = written();
+    let writer = dir.writer();
+    fs::write(dir.path(names::MANIFEST), "x").unwrap();
+    let error = writer.commit().unwrap_err();
+    assert!(
+        matches!(&error, Error::Invalid(it) if it.contains("Start the backup again")),
+        "{error}"
+    );
+    drop(writer);
+    dir.writer().close().unwrap();
+    assert_eq!(dir.faults(), [""; 0]);
+}

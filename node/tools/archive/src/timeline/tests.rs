@@ -297,3 +297,56 @@ fn an_excursion_does_not_hide_the_one_that_contains_it() {
     let doubts = Vec::from_iter(timeline.jumps().map(Jump::doubt_ms));
     assert_eq!(doubts, [[start_ms + 1000, start_ms + 4000]]);
 }
+
+#[test]
+fn a_gap_can_hide_a_jump_only_if_the_primary_has_changed() {
+    for (tag, doubt) in [(1, [1, 1001]), (2, [1, 3])] {
+        let mut timeline = Timeline::default();
+        for (index, tag, time) in [(1, 1, 0), (2, 1, 1), (3, tag, 1000)] {
+            timeline.on_tag(Tag(tag));
+            timeline.on_record(index, ms(time));
+        }
+        jump(&mut timeline, 4, 1001, 3);
+        assert_eq!(doubts(&timeline), [doubt], "{tag}");
+    }
+}
+
+#[test]
+fn a_derived_timeline_includes_each_observed_jump_once() {
+    let mut observed = of_markers([0, 1, 50, 51, 52, 200]);
+    for (since, expected) in [
+        (None, &[][..]),
+        (Some(3), &[[1, 50], [52, 200]]),
+        (Some(4), &[[52, 200]]),
+    ] {
+        observed.since = since;
+        let mut derived = Timeline::default();
+        derived.include(&observed);
+        derived.include(&observed);
+        assert_eq!(doubts(&derived), expected, "{since:?}");
+        assert_eq!(derived.skews, observed.skews);
+    }
+}
+
+#[test]
+fn jumps_over_the_same_times_are_distinct_if_their_directions_differ() {
+    let mut timeline = Timeline::default();
+    for shape in [Shape::Forward, Shape::Forward, Shape::Back] {
+        timeline.push(Jump::new(shape, [1, 1], [ms(0), ms(60)]));
+    }
+    let shapes = Vec::from_iter(timeline.jumps().map(|it| it.shape));
+    assert_eq!(shapes, [Shape::Forward, Shape::Back]);
+}
+
+#[test]
+fn a_merged_step_back_still_applies_to_earlier_entries() {
+    let mut timeline = of_records(&[9000, 9001]);
+    jump(&mut timeline, 3, 9001, 0);
+    for n in 0..JUMPS_MAX as i64 {
+        jump(&mut timeline, 4 + n as u64, n * 10, n * 10 + 10);
+    }
+    assert_eq!(timeline.jumps.len(), JUMPS_MAX);
+    assert_eq!(doubts(&timeline)[0], [0, 9001]);
+    // Retention must not trust the age of the entries before the step.
+    assert!(timeline.unreliable_ms(1, 1) >= 9_000_000);
+}

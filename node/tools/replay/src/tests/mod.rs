@@ -2,6 +2,7 @@
 
 mod cuts;
 mod flushes;
+mod overhead;
 mod partitions;
 mod slots;
 

@@ -1,6 +1,8 @@
 //! The result must not depend on the memory budget, and the budget must hold.
 
 use super::*;
+use crate::groups::Groups;
+use crate::spool::hash_of;
 use holdfast_engine::{KEYS_EFFECT, Rng, StrValue, Value};
 use holdfast_fixtures::calls::Calls;
 use holdfast_rdb::KeyChunk;
@@ -56,7 +58,10 @@ fn memory_stays_within_the_budget_however_keys_are_linked() {
         }
         assert!(primary.node.engine.entry_bytes() > 5 * BUDGET, "{pattern}");
         let peak = primary.check(BUDGET);
-        assert!(peak < BUDGET + 256, "{pattern}: {peak}");
+        assert!(
+            (BUDGET / 64..BUDGET + 256).contains(&peak),
+            "{pattern}: {peak}"
+        );
     }
 }
 
@@ -209,4 +214,33 @@ fn a_full_scratch_file_fails_the_replay() {
         primary.replay(Cut::End, &workspace),
         Err(Error::Scratch(_))
     ));
+}
+
+#[test]
+fn a_single_key_over_the_budget_is_spooled_once() {
+    let mut primary = Primary::new(1, false);
+    for n in 0..100 {
+        primary.run(&format!("RPUSH list x{n:01000}"));
+    }
+    let workspace = Workspace::new(Quota(Cursor::default(), 150_000), 1, || 0);
+    let engine = primary.replay(Cut::End, &workspace).unwrap();
+    assert_eq!(contents(&engine), contents(&primary.node.engine));
+    assert!(workspace.peak_bytes() > 1);
+}
+
+#[test]
+fn groups_are_spread_evenly_over_the_partitions() {
+    let pair = |n| ["a", "b"].map(|it| hash_of(format!("{it}{n}").as_bytes()));
+    let pairs = Vec::from_iter((0..4096).map(pair));
+    for salt in 0..4 {
+        let (mut groups, mut sizes) = (Groups::new(1 << 18, salt), [0; 64]);
+        pairs.iter().for_each(|[a, b]| groups.link(*a, *b));
+        assert!((7900..=8192).contains(&groups.linked_keys), "{salt}");
+        for pair in &pairs {
+            let [a, b] = pair.map(|key| groups.partition(key, sizes.len()));
+            assert_eq!(a, b);
+            sizes[a] += 1;
+        }
+        assert!(sizes.iter().all(|it| (24..128).contains(it)), "{sizes:?}");
+    }
 }

@@ -4,6 +4,7 @@ use super::*;
 use holdfast_engine::key_slot;
 use holdfast_feed::migrated;
 use holdfast_ids::{JobId, NodeId};
+use std::cell::Cell;
 
 const JOB: JobId = JobId([9; 20]);
 const NODE: NodeId = NodeId([9; 20]);
@@ -581,4 +582,41 @@ fn a_flushed_import_counts_only_if_clients_could_read_it() {
         let (found, outcome) = super::flushes::undo(&[(&target, &[flush])], 1 << 20).unwrap();
         assert_eq!((&*names(&found), outcome.held_keys), (expected, 1));
     }
+}
+
+/// Counts the passes over a log.
+struct Counted<'a>(&'a MemoryHistory, Cell<usize>);
+
+impl History for Counted<'_> {
+    fn bases(&self) -> &[Base] {
+        self.0.bases()
+    }
+
+    fn snapshot(&self, base: usize) -> Result<Box<dyn std::io::Read + '_>, Error> {
+        self.0.snapshot(base)
+    }
+
+    fn records(&self, base: usize) -> Records<'_> {
+        self.1.set(self.1.get() + 1);
+        self.0.records(base)
+    }
+}
+
+#[test]
+fn departures_that_do_not_fit_in_memory_are_paired_in_several_passes() {
+    let [one, two, three] = [1, 2, 3].map(|count| {
+        let [mut source, mut target] = cluster();
+        open(&mut source, &mut target);
+        let cut = Cut::Time(target.position().index);
+        for key in &KEYS[..count] {
+            migrate(key, &mut source, &mut target);
+        }
+        let (log, mut engine) = (Counted(&source.history, Cell::new(0)), engine());
+        let input: [(&dyn History, Cut); 2] = [(&log, Cut::End), (&target.history, cut)];
+        restore(&input, true, 1, &workspace(1 << 20), &mut engine).unwrap();
+        assert_eq!(names(&engine), ALL);
+        log.1.get()
+    });
+    // In tests, a pass holds two departures.
+    assert!(one == two && two < three, "{one} {two} {three}");
 }
