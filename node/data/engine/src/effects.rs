@@ -670,7 +670,7 @@ impl Effects {
     fn select(&mut self, db: u16) {
         self.selected_db = Some(db);
         let text = holdfast_resp::format_i64(i64::from(db));
-        write::command(&mut self.bytes, &[b"SELECT", text.as_bytes()]);
+        write::command(&mut self.bytes, &[&b"SELECT"[..], text.as_bytes()]);
     }
 
     /// Appends a replication control command, such as `PING` or `REPLCONF GETACK`, which belongs to
