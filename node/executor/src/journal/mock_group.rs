@@ -32,6 +32,10 @@ pub struct MockState {
     pub commits: u64,
     /// The log format level of the oldest member.
     pub oldest_level: u32,
+    /// The number of requests for a quorum's confirmation.
+    pub confirmations: usize,
+    /// The time since the other member's last response.
+    pub other_heard: Option<Duration>,
 }
 
 impl MockState {
@@ -66,6 +70,8 @@ impl Default for Group {
             followed: None,
             commits: 0,
             oldest_level: holdfast_shard::entry::Level::PREVIOUS.0,
+            confirmations: 0,
+            other_heard: None,
         })))
     }
 }
@@ -154,7 +160,9 @@ impl Group {
         Clock::here()
     }
 
-    pub fn confirm(&self, _: Moment) {}
+    pub fn confirm(&self, _: Moment) {
+        self.play().confirmations += 1;
+    }
 
     pub fn cached_bytes(&self) -> u64 {
         0
@@ -169,9 +177,9 @@ impl Group {
     }
 
     pub fn status(&self) -> GroupStatus {
-        let (leadership, commits) = {
+        let (leadership, commits, other_heard) = {
             let play = self.play();
-            (play.leadership, play.commits)
+            (play.leadership, play.commits, play.other_heard)
         };
         let (leader, term) = match leadership {
             Leadership::Leader(leadership) => (Some(ME), leadership.term),
@@ -185,7 +193,7 @@ impl Group {
             },
             voter: true,
             matched: None,
-            heard: (node == ME).then_some(Duration::ZERO),
+            heard: (node == ME).then_some(Duration::ZERO).or(other_heard),
             keeps_up: true,
             greeted: None,
         };

@@ -4,18 +4,22 @@
 //! The slots of the keys `b`, `k` and `a` are in the first, second and last third of the slot
 //! range.
 
-use super::durable_server::{Server, endpoints, name};
-use crate::connection::forwarded_client::EndReason;
+use super::durable_server::{PROXY, Server, endpoints, name};
+use crate::connection::forwarded_client::{EndReason, LinkId, Session};
 use crate::core::routing::Routing;
+use crate::executor::Executor;
+use crate::forwarding::FromLinks;
+use crate::forwarding::frames::{self, Kind};
 use crate::mailbox::ToExecutor;
+use holdfast_engine::fanout::{Answer, Question};
 use holdfast_ids::{SLOTS, ShardRole};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-const SLOT_OF_K: u16 = 7629;
+pub(super) const SLOT_OF_K: u16 = 7629;
 const CROSSSLOT: &str = "-CROSSSLOT Keys in request don't hash to the same slot\n";
 
-fn third_of(slot: u16) -> usize {
+pub(super) fn third_of(slot: u16) -> usize {
     usize::from(slot / (SLOTS / 3 + 1))
 }
 
@@ -31,13 +35,13 @@ fn show(cluster: &mut Server, version: u64, change: impl Fn(&mut Routing)) {
     show_owners(cluster, version, third_of, change);
 }
 
-fn show_owners(
+pub(super) fn show_owners(
     cluster: &mut Server,
     version: u64,
     owner: fn(u16) -> usize,
     change: impl Fn(&mut Routing),
 ) {
-    for (i, node) in cluster.nodes.iter_mut().enumerate() {
+    for (i, node) in cluster.nodes.iter_mut().enumerate().take(PROXY) {
         let owned = (0..SLOTS).map(|slot| (slot, owner(slot)));
         let mut routing = Routing::new(name(i), endpoints(), owned);
         (routing.version, routing.state_ok) = (version, true);
@@ -566,4 +570,110 @@ fn a_node_executes_a_pipeline_in_order_across_shards() {
         cluster.run();
         assert!(has_key(&mut cluster, next_node, next_key));
     }
+}
+
+#[test]
+fn transactions_watches_and_messages_keep_their_order_across_shards() {
+    for commands in [
+        "MULTI; INCR k; EXEC; SET a 1",
+        "INCR k; MULTI; SET a 1; EXEC",
+        "INCR k; WATCH a; SET a 1",
+        "INCR k; SPUBLISH a m; SET a 1",
+    ] {
+        let mut cluster = concurrent_cluster();
+        cluster.stall(&[(0, 1)]);
+        cluster.say_at(0, commands);
+        assert!(!has_key(&mut cluster, 2, "a"), "{commands}");
+        cluster.stall(&[]);
+        assert!(has_key(&mut cluster, 2, "a"), "{commands}");
+    }
+}
+
+#[test]
+fn wait_runs_on_the_node_of_the_last_write() {
+    for (commands, expected) in [
+        ("GET k", 0),
+        ("INCR k; GET a", 1),
+        ("INCR k; INCR a", 2),
+        ("INCR k; INCR b", 0),
+    ] {
+        let mut cluster = cluster();
+        cluster.say_at(0, &format!("{commands}; WAIT 0 0"));
+        for node in 0..3 {
+            let stats = cluster.say_at(node, "INFO commandstats");
+            assert_eq!(
+                stats.contains("cmdstat_wait:calls=1"),
+                node == expected,
+                "{commands}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_read_leaves_a_frozen_primary_soon_after_it_is_replaced() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    assert_eq!(cluster.say(client, "EXISTS k"), ":0");
+    cluster.stall(&[(0, 1)]);
+    assert_eq!(cluster.say(client, "EXISTS k"), "");
+    show_owners(
+        &mut cluster,
+        2,
+        |slot| third_of(slot).div_ceil(2) * 2,
+        |_| {},
+    );
+    cluster.wait(50);
+    assert_eq!(cluster.output(client), "", "it may still answer");
+    cluster.wait(150);
+    assert_eq!(cluster.output(client), ":0");
+}
+
+/// Sends a part of fan-out 1 from the first node to `node`.
+fn ask_shard(ex: &mut Executor, node: usize) -> Session {
+    let question = Question {
+        to: name(node),
+        argv: vec![b"FT._LIST".into()],
+        note: vec![0],
+        is_internal: false,
+    };
+    let asked = ex
+        .forwarding
+        .ask((1, node), question, &Default::default(), (name(0), 0));
+    asked.expect("a link")
+}
+
+#[test]
+fn a_request_to_all_shards_stops_waiting_for_a_failed_node() {
+    let mut cluster = cluster();
+    let ex = &mut cluster.nodes[0].t.ex;
+    ask_shard(ex, 1);
+    ask_shard(ex, 2);
+    let mut routing = ex.core.shard.routing.clone().unwrap();
+    Arc::make_mut(&mut routing).failed.insert(name(2));
+    ex.on_message(ToExecutor::Routing(routing));
+    let answers = ex.forwarding.asking.take_answers();
+    assert!(matches!(answers[..], [((1, 2), Answer::Lost(_))]));
+}
+
+#[test]
+fn the_answers_to_a_request_to_all_shards_are_limited_to_a_gibibyte() {
+    let (mut cluster, mut reply) = (cluster(), Vec::new());
+    let ex = &mut cluster.nodes[0].t.ex;
+    holdfast_resp::write::bulk(&mut reply, &vec![0; 1 << 20]);
+    let answer = |ex: &mut Executor| {
+        let (link, mut bytes) = (LinkId::Dialled(u64::MAX), Vec::new());
+        frames::put_stream(&mut bytes, Kind::Replies, ask_shard(ex, 0), &reply);
+        crate::forwarding::on_forwarding(ex, FromLinks::Bytes { link, bytes });
+        match ex.forwarding.asking.take_answers().pop() {
+            Some((_, Answer::Given(given))) => given,
+            _ => panic!("no answer"),
+        }
+    };
+    assert_eq!(
+        (1..1030).find(|_| answer(ex).starts_with(b"-OOM")),
+        Some(1024)
+    );
+    ex.forwarding.cancel_fan_out(1, std::iter::empty());
+    assert!(answer(ex) == reply);
 }

@@ -8,10 +8,15 @@ use crate::connection::ConnId;
 use crate::connection::forwarded_client::LinkId;
 use crate::core::routing::{Endpoint, Routing};
 use crate::forwarding::messages::{FromLinks, ToLinks};
+use crate::forwarding::proxy::{KnownNode, greeting};
 use crate::mailbox::ToExecutor;
-use holdfast_ids::{NodeId, SLOTS, ShardRole};
+use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole};
+use holdfast_raft_log::Credentials;
 use std::sync::Arc;
 use tokio::sync::mpsc;
+
+/// The index of the node that [`Server::add_proxy`] adds.
+pub(crate) const PROXY: usize = 3;
 
 pub(crate) fn name(node: usize) -> NodeId {
     NodeId([node as u8 + 1; 20])
@@ -37,6 +42,26 @@ pub(crate) struct Node {
     pub refuses: bool,
     /// Whether the node accepts links although it is not alive, as during a long command.
     pub is_busy: bool,
+    /// The number of attempts to open a link to this node.
+    pub dialled: usize,
+    /// The user of a proxy, whose password is `own`. Any user but `default` is restricted.
+    proxy_user: Option<&'static str>,
+}
+
+impl Node {
+    fn new(mut t: Test) -> Node {
+        let (tx, links) = mpsc::unbounded_channel();
+        t.ex.set_links(tx);
+        Node {
+            t,
+            links,
+            is_alive: true,
+            refuses: false,
+            is_busy: false,
+            dialled: 0,
+            proxy_user: None,
+        }
+    }
 }
 
 /// The two ends of a link, each as a node index and that node's link id.
@@ -46,6 +71,10 @@ pub(crate) struct Server {
     pub nodes: Vec<Node>,
     wires: Vec<Wire>,
     accepted: u64,
+    /// The senders and receivers between which no bytes move.
+    stalled: Vec<(usize, usize)>,
+    /// The messages that wait for that reason, with their senders.
+    backlog: Vec<(usize, ToLinks)>,
     /// Size of the chunks in which bytes are delivered.
     pub piece: usize,
     /// Whether writes are committed immediately.
@@ -74,21 +103,14 @@ impl Server {
     pub fn of(directives: &[(&str, &str)]) -> Server {
         let node = |_| {
             let common = [("durability", "quorum"), ("durability-timeout", "1000")];
-            let mut t = Test::with(true, &[&common[..], directives].concat());
-            let (tx, links) = mpsc::unbounded_channel();
-            t.ex.set_links(tx);
-            Node {
-                t,
-                links,
-                is_alive: true,
-                refuses: false,
-                is_busy: false,
-            }
+            Node::new(Test::with(true, &[&common[..], directives].concat()))
         };
         Server {
             nodes: (0..3).map(node).collect(),
             wires: Vec::new(),
             accepted: 0,
+            stalled: Vec::new(),
+            backlog: Vec::new(),
             piece: usize::MAX,
             commits: true,
         }
@@ -96,7 +118,7 @@ impl Server {
 
     /// Notifies all live nodes that `leader` is the leader.
     pub fn elect(&mut self, leader: usize) {
-        for (i, node) in self.nodes.iter_mut().enumerate() {
+        for (i, node) in self.nodes.iter_mut().enumerate().take(PROXY) {
             if !node.is_alive {
                 continue;
             }
@@ -113,6 +135,50 @@ impl Server {
             ex.on_role(role, 1);
             ex.on_message(ToExecutor::Routing(Arc::new(routing)));
         }
+    }
+
+    /// Starts a proxy that knows all nodes.
+    pub fn add_proxy(&mut self, user: &'static str, reads_replicas: bool) {
+        let mut proxy = Node::new(Test::new(false));
+        proxy.proxy_user = Some(user);
+        proxy
+            .t
+            .ex
+            .become_proxy(false, reads_replicas.then(String::new));
+        let is_cluster = self.nodes[0].t.ex.core.settings.mode.is_cluster();
+        let known = endpoints().into_iter().map(|it| KnownNode {
+            id: it.node,
+            shard: ShardId(if is_cluster { it.node.0 } else { [9; 20] }),
+            host: it.host,
+            port: it.port,
+        });
+        proxy.t.ex.forwarding.set_known_nodes(known.collect());
+        self.nodes.push(proxy);
+        self.settle();
+        self.wait(200);
+    }
+
+    /// Stalls the links between these senders and receivers, and resumes all others.
+    pub fn stall(&mut self, pairs: &[(usize, usize)]) {
+        self.stalled = pairs.into();
+        for (from, message) in std::mem::take(&mut self.backlog) {
+            self.carry(from, message);
+        }
+        self.settle();
+    }
+
+    /// Returns the number of bytes that wait on stalled links.
+    pub fn backlog_bytes(&self) -> usize {
+        let sizes = self.backlog.iter().map(|(_, message)| match message {
+            ToLinks::Send { bytes, .. } => bytes.len(),
+            ToLinks::Dial { .. } | ToLinks::Close { .. } => 0,
+        });
+        sizes.sum()
+    }
+
+    /// Breaks all links without notifying their ends.
+    pub fn break_links_silently(&mut self) {
+        self.wires.clear();
     }
 
     /// Simulates the death of a node's process.
@@ -177,10 +243,17 @@ impl Server {
     }
 
     fn carry(&mut self, from: usize, message: ToLinks) {
+        if let ToLinks::Send { link, .. } = message
+            && let Some((_, (to, _))) = self.end_of(from, link)
+            && self.stalled.contains(&(from, to))
+        {
+            return self.backlog.push((from, message));
+        }
         match message {
             ToLinks::Dial { link, node } => {
                 let link = LinkId::Dialled(link);
                 let to = (0..3).find(|i| name(*i) == node).expect("a node");
+                self.nodes[to].dialled += 1;
                 if !self.nodes[to].is_alive && !self.nodes[to].is_busy {
                     return self.tell(from, FromLinks::Lost { link });
                 }
@@ -188,10 +261,19 @@ impl Server {
                     return self.tell(from, FromLinks::Refused { link });
                 }
                 self.accepted += 1;
-                let wire = [(from, link), (to, LinkId::Accepted(self.accepted))];
+                let accepted = match self.nodes[from].proxy_user {
+                    None | Some("default") => LinkId::Accepted(self.accepted),
+                    Some(_) => LinkId::restricted(self.accepted),
+                };
+                let wire = [(from, link), (to, accepted)];
                 self.wires.push(wire);
                 for (node, link) in wire {
                     self.tell(node, FromLinks::Open { link });
+                }
+                if let Some(user) = self.nodes[from].proxy_user {
+                    let (user, password) = (user.into(), "own".into());
+                    let (link, bytes) = (accepted, greeting(node, &Credentials { user, password }));
+                    self.tell(to, FromLinks::Bytes { link, bytes });
                 }
             }
             ToLinks::Send { link, bytes, .. } => {
@@ -216,6 +298,34 @@ impl Server {
             node.t.pass(ms);
         }
         self.run();
+    }
+
+    /// Like [`Server::run`], but includes the turns in which parked commands are retried.
+    fn settle(&mut self) {
+        (0..4).for_each(|_| self.run());
+    }
+
+    /// Lets time pass in steps that are too short to look like a pause of the nodes.
+    pub fn wait(&mut self, ms: u64) {
+        (0..ms / 10).for_each(|_| self.pass(10));
+    }
+
+    /// Sends commands that are separated by `; `, and returns the client's output as one line.
+    pub fn say(&mut self, client: (usize, ConnId), commands: &str) -> String {
+        self.send(client, &(commands.replace("; ", "\n") + "\n"));
+        self.output(client)
+    }
+
+    /// Like [`Server::say`], on a new connection.
+    pub fn say_at(&mut self, node: usize, commands: &str) -> String {
+        let client = self.connect(node);
+        self.say(client, commands)
+    }
+
+    /// Returns a client's output as one line.
+    pub fn output(&mut self, client: (usize, ConnId)) -> String {
+        self.settle();
+        self.read(client).trim_end().replace('\n', " ")
     }
 
     pub fn connect(&mut self, node: usize) -> (usize, ConnId) {

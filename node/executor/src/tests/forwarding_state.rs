@@ -332,3 +332,43 @@ fn the_primary_learns_a_clients_new_name() {
     let names = server.nodes[0].t.ex.core.conns.iter();
     assert_eq!(names.filter(|c| c.identity.name() == b"renamed").count(), 1);
 }
+
+#[test]
+fn a_watch_outlasts_a_login_as_another_user() {
+    for (write, expected) in [("SET other 1", "*1 :1"), ("SET k 1", "*-1")] {
+        let (mut server, admin) = with_user();
+        let client = server.connect(1);
+        assert_eq!(server.say(client, "WATCH k; AUTH u p"), "+OK +OK");
+        server.say(admin, write);
+        server.say(client, "MULTI; INCR n");
+        assert_eq!(server.say(client, "EXEC"), expected);
+    }
+}
+
+#[test]
+fn a_refused_client_kill_does_not_reach_other_nodes() {
+    let mut server = Server::new();
+    let [killer, victim] = [1, 2].map(|node| server.connect(node));
+    let reply = server.say(killer, "SUBSCRIBE news; CLIENT KILL TYPE normal");
+    assert!(
+        reply.contains("-ERR") && !server.is_closed(victim),
+        "{reply}"
+    );
+    server.say(killer, "UNSUBSCRIBE; CLIENT KILL TYPE normal");
+    assert!(server.is_closed(victim));
+}
+
+#[test]
+fn the_next_primary_has_the_same_scripts() {
+    for loader in [0, 2] {
+        let mut server = Server::new();
+        let flushed = server.say_at(loader, "SCRIPT LOAD return(1)");
+        server.say_at(loader, "SCRIPT FLUSH");
+        let kept = server.say_at(loader, "SCRIPT LOAD return(2)");
+        server.kill(0);
+        server.kill(2);
+        server.elect(1);
+        let exists = format!("SCRIPT EXISTS {flushed} {kept}").replace("$40 ", "");
+        assert_eq!(server.say_at(1, &exists), "*2 :0 :1");
+    }
+}

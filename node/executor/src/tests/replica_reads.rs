@@ -1,11 +1,12 @@
 //! Tests of reads at a replica. The test decides when each node applies an entry.
 
-use super::durable_server::{Server, name};
+use super::durable_server::{PROXY, Server, name};
 use crate::connection::ConnId;
 use crate::durability::{apply_committed, take_leadership};
 use crate::journal::mock_group::{Group, ME, OTHER};
 use crate::journal::quorum::{GroupCell, QuorumJournal};
 use bytes::Bytes;
+use holdfast_ids::SlotSet;
 use holdfast_raft_log::{Committed, Leadership, LeadershipId};
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
@@ -96,9 +97,8 @@ impl Shard {
         self.server.ask(self.reader, lines)
     }
 
-    /// Lets time pass in steps that are too short to look like a pause of the nodes.
     fn wait(&mut self, ms: u64) -> String {
-        (0..ms / 10).for_each(|_| self.server.pass(10));
+        self.server.wait(ms);
         self.ask("")
     }
 
@@ -118,6 +118,7 @@ fn every_kind_of_read_waits_for_acknowledged_writes() {
             ":1\n",
         ),
         ("MULTI\nEXISTS k\nEXEC\n", "+OK\n+QUEUED\n", "*1\n:1\n"),
+        ("MULTI\nPING\nEXEC\n", "+OK\n+QUEUED\n*1\n+PONG\n", ""),
         ("PING\n", "+PONG\n", ""),
         ("CLIENT DURABILITY async\nEXISTS k\n", "+OK\n:0\n", ""),
     ] {
@@ -259,4 +260,65 @@ fn reads_after_a_watch_see_all_earlier_writes() {
     assert_eq!(shard.server.read(watcher), "+OK\n");
     // The replica has not applied the write.
     assert_eq!(shard.ask(""), "+OK\n:1\n");
+}
+
+#[test]
+fn a_primary_without_a_lease_asks_its_quorum_once_per_round() {
+    let mut shard = Shard::new(&[]);
+    shard.groups[PRIMARY].play().lease = None;
+    let before = shard.groups[PRIMARY].play().confirmations;
+    assert_eq!(shard.server.say(shard.reader, "EXISTS k"), "");
+    assert_eq!(shard.groups[PRIMARY].play().confirmations, before + 1);
+    shard.groups[PRIMARY].play().answer(1);
+    assert_eq!((&*shard.wait(10), shard.stale_reads()), (":0\n", 0));
+}
+
+#[test]
+fn a_silent_link_to_the_primary_is_replaced() {
+    let mut shard = Shard::new(&[("replica-serve-stale-data", "no")]);
+    shard.server.break_links_silently();
+    assert_eq!(shard.ask("EXISTS k\n") + &shard.wait(900), "");
+    shard.server.pass(3);
+    assert_eq!(shard.wait(300), ":0\n");
+}
+
+#[test]
+fn a_proxy_waits_briefly_for_a_silent_replica_and_then_asks_the_primary() {
+    let mut server = Shard::new(&[]).server;
+    server.nodes[PRIMARY]
+        .t
+        .ex
+        .core
+        .shard
+        .served
+        .own(SlotSet::full());
+    server.add_proxy("default", true);
+    let client = server.connect(PROXY);
+    // The first read opens the link to the replica.
+    for _ in 0..2 {
+        assert_eq!(server.say(client, "EXISTS k"), ":0");
+    }
+    server.stall(&[(REPLICA, PROXY)]);
+    assert_eq!(server.say(client, "EXISTS k"), "");
+    server.wait(250);
+    assert_eq!(server.output(client), "");
+    server.wait(250);
+    assert_eq!(server.output(client), ":0");
+}
+
+#[test]
+fn a_watch_at_a_replica_outlasts_the_link_to_the_primary() {
+    for (write, expected) in [("SET other v\n", "*1 :1"), ("SET k v\n", "*-1")] {
+        let mut shard = Shard::new(&[]);
+        shard.ask("WATCH k\nMULTI\nINCR n\n");
+        shard.commit();
+        assert_eq!(shard.server.output(shard.reader), "+OK +OK +QUEUED");
+        shard.server.kill(PRIMARY);
+        shard.server.nodes[PRIMARY].is_alive = true;
+        shard.wait(100);
+        shard.write(write);
+        let early = shard.server.say(shard.reader, "EXEC");
+        shard.commit();
+        assert_eq!(early + &shard.server.output(shard.reader), expected);
+    }
 }

@@ -1,8 +1,10 @@
 //! Tests of snapshots: what they wait for, and what they must not include.
 
 use super::Test;
+use crate::connection::State;
 use crate::core::files::{RdbOut, SaveRequest};
 use crate::core::host::Host;
+use crate::durability::repair::{Repair, RepairStep};
 use crate::durability::snapshot::SnapshotStep;
 use crate::journal::JournalPos;
 use crate::journal::quorum::QuorumJournal;
@@ -707,4 +709,47 @@ fn other_snapshots_wait_for_a_save_whose_disk_is_slow() {
         t.pass(1);
     }
     assert_eq!(progress, SnapshotProgress::More);
+}
+
+#[test]
+fn a_huge_value_is_copied_at_the_pace_of_the_disk_unless_it_hangs() {
+    for hangs in [false, true] {
+        let mut t = shard_leader(&[("durability-timeout", "60000")]);
+        let value = Value::Str(StrValue::new(&vec![b'v'; 40 << 20]));
+        assert!(t.ex.core.engine.load_key(0, b"huge", None, value));
+        assert_eq!(crate::durability::begin_shard_snapshot(&mut t.ex), Some(()));
+        let writer = t.connect();
+        let waits = |t: &Test| matches!(t.ex.core.conns[writer].state, State::Parked(_));
+        t.send(writer, "SETRANGE huge 0 w\n");
+        (0..100).for_each(|_| t.pass(0));
+        assert!(waits(&t));
+        for _ in 0..200 {
+            if hangs {
+                t.pass(20);
+            } else {
+                crate::durability::step_shard_snapshot(&mut t.ex);
+                t.pass(0);
+            }
+        }
+        assert!(!waits(&t), "{hangs}");
+    }
+}
+
+#[test]
+fn an_entry_that_fails_during_a_repair_reloads_the_snapshot() {
+    let mut t = Test::new(false);
+    let replica = Replica::new(MemberId([1; 20]), ShardSlots::new(ShardId([9; 20])));
+    t.ex.set_journal(QuorumJournal::new(replica, Default::default()).into());
+    t.ex.repair = Some(Box::new(Repair::new(Default::default())));
+    let entry = Entry::new(0, Body::Effects(b"*1\r\n$6\r\nNOSUCH\r\n"[..].into()));
+    let entry = Committed {
+        index: 1,
+        term: 2,
+        leader: MemberId([2; 20]),
+        payload: entry.encode(Level::FIRST).ok(),
+    };
+    let done = crate::durability::apply_committed(&mut t.ex, [entry].into());
+    assert!(done.has_diverged && done.fault.is_none());
+    let step = t.ex.repair.unwrap().next_step(&mut t.ex.core.engine, 1);
+    assert!(matches!(step, RepairStep::Reload(_)), "{step:?}");
 }

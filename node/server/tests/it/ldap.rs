@@ -236,6 +236,7 @@ fn a_lax_or_faulty_directory_admits_nobody_by_mistake() {
     // A verdict does not outlive a command that fails for another reason.
     check(&cluster, &[node], "HELLO 9 AUTH ann x; AUTH ann x", "OK");
     assert_eq!(mock.binds(), 2);
+    check(&cluster, &[node], "INFO ldap", "0:host=127.0.0.1,");
     check(&cluster, &[node], "AUTH ann empty-response", UNAVAILABLE);
     check(&cluster, &[node], "AUTH ann huge-response", UNAVAILABLE);
     let _hang = mock.hang();

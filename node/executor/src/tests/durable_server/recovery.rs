@@ -1,6 +1,7 @@
 //! Tests the primary's side of exactly-once forwarding. The test plays the forwarding node and the
 //! Raft group, so it decides which frames arrive and which entries commit.
 
+mod readers;
 mod restricted;
 
 use super::{endpoints, name};
@@ -631,5 +632,37 @@ fn a_command_that_ends_its_entry_keeps_all_receipts() {
             all.starts_with(first) && all.ends_with("[:7]") && !all.contains("[]"),
             "{all}"
         );
+    }
+}
+
+#[test]
+fn the_first_watch_writes_nothing_during_a_pause() {
+    let mut p = Primary::new();
+    let link = p.link();
+    assert_eq!(p.direct("CLIENT PAUSE 10000 WRITE"), "+OK");
+    let before = p.t.ex.core.executed_position();
+    p.send(link, 1, "WATCH k");
+    assert_eq!(p.t.ex.core.executed_position(), before);
+    assert_eq!(text(&p.take(link.id, Kind::Replies).unwrap()), "+OK");
+}
+
+#[test]
+fn a_watch_is_not_restored_in_a_database_that_the_successor_lacks() {
+    for (databases, expected) in [(2, "*1 :1"), (1, "*-1")] {
+        let mut old = Primary::new();
+        let link = old.link();
+        old.open(link, 2, |it| it.db = 1);
+        old.send(link, 2, "WATCH k");
+        let marks = old.take(link.id, Kind::Watched).unwrap().split_off(8);
+        old.commit();
+        let mut new = old.successor();
+        new.t.ex.core.settings.databases = databases;
+        let link = new.link();
+        new.deliver(link.id, |out| {
+            frames::put_stream(out, Kind::Rewatch, Session(1), &marks)
+        });
+        new.send(link, 1, "INCR n\nEXEC");
+        new.commit();
+        assert_eq!(text(&new.take(link.id, Kind::Replies).unwrap()), expected);
     }
 }

@@ -193,3 +193,35 @@ fn a_link_that_names_no_user_is_closed_when_its_login_may_be_revoked() {
         assert_eq!(p.is_open(link), stays_open, "{change}");
     }
 }
+
+#[test]
+fn a_suspended_transaction_does_not_gain_the_rights_of_an_unproven_user() {
+    let mut p = primary();
+    let link = Link {
+        id: p.greet("px", "own"),
+        ticket: Ticket {
+            shard: ShardId::default(),
+            index: 0,
+            nonce: 0,
+        },
+    };
+    p.log_in(link.id, "ann", "a").unwrap();
+    p.direct("AUTH admin\nSET secret hidden\nACL SETUSER ann resetkeys");
+    p.open(link, 1, |it| it.user = b"ann"[..].into());
+    p.t.slice_scripts();
+    p.send(
+        link,
+        1,
+        "EVAL for_i=1,3000000_do_end 0\nEVAL return_redis.call('get','secret') 0\nEXEC",
+    );
+    p.open(link, 1, |it| it.is_new = false);
+    assert!(p.t.ex.scripts.is_paused());
+    p.t.finish_scripts();
+    p.commit();
+    let replies = std::iter::from_fn(|| p.take(link.id, Kind::Replies));
+    let reply = text(&replies.flatten().collect::<Vec<_>>());
+    assert!(
+        reply.contains("permissions") && !reply.contains("hidden"),
+        "{reply}"
+    );
+}

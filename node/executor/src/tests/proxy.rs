@@ -1,0 +1,295 @@
+//! Tests of a proxy whose nodes run in the same process, so that the test orders their messages.
+//!
+//! In a cluster, the keys `b`, `k` and `a` are on the nodes 0, 1 and 2.
+
+use super::cluster_forwarding::{SLOT_OF_K, show_owners, third_of};
+use super::durable_server::{PROXY, Server, name};
+use crate::pubsub::remote::Published;
+use crate::settings::node_login;
+use holdfast_acl::PasswordHash;
+use holdfast_ids::{SLOTS, SlotSet};
+
+/// Returns a durable server whose proxy logs in as `default`, or as the restricted user `px`.
+fn server(user: &'static str) -> Server {
+    let mut server = Server::new();
+    for node in 0..PROXY {
+        set_user(&mut server, node, "px on >own +holdfast|nodes");
+        set_user(&mut server, node, "ann on >old ~* +@all");
+        let ex = &mut server.nodes[node].t.ex;
+        ex.core.shard.served.own(SlotSet::full());
+    }
+    server.add_proxy(user, false);
+    server
+}
+
+/// Changes a user, and restores the key for vouchers, which a real node has in its settings.
+fn set_user(server: &mut Server, node: usize, rules: &str) {
+    let admin = server.connect(node);
+    server.send(admin, &format!("ACL SETUSER {rules}\n"));
+    let ex = &mut server.nodes[node].t.ex;
+    let keys = [(node_login(name(0)).into(), PasswordHash::of(b"key"))];
+    ex.access.set_node_keys(&ex.core, keys.into());
+    assert_eq!(server.output(admin), "+OK");
+}
+
+fn cluster() -> Server {
+    let mut cluster = Server::of(&[("cluster-enabled", "yes"), ("slowlog-log-slower-than", "0")]);
+    assign(&mut cluster, 1, third_of);
+    cluster.add_proxy("default", false);
+    cluster
+}
+
+fn assign(cluster: &mut Server, version: u64, owner: fn(u16) -> usize) {
+    show_owners(cluster, version, owner, |_| {});
+    for (at, node) in cluster.nodes.iter_mut().enumerate().take(PROXY) {
+        let slots = (0..SLOTS).filter(|slot| owner(*slot) == at);
+        node.t.ex.core.shard.served.own(slots.collect());
+    }
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "no '{part}' in '{text}'");
+}
+
+#[track_caller]
+fn assert_info(server: &Server, fields: &str) {
+    let info = server.nodes[PROXY].t.ex.proxy_info();
+    for field in fields.split(' ') {
+        assert_contains(&info, &format!("proxy_{field}\r\n"));
+    }
+}
+
+#[test]
+fn keyless_commands_cover_the_whole_cluster_or_are_refused() {
+    let mut cluster = cluster();
+    assert_info(
+        &cluster,
+        "ready:1 known_nodes:3 primaries:3 all_slots_served:1",
+    );
+    for (commands, expected) in [
+        ("SET a 1; RANDOMKEY", "+OK $1 a"),
+        ("SET b 2; SET k 3; DBSIZE", "+OK +OK :3"),
+        ("KEYS *", "*3 $1 b $1 k $1 a"),
+        ("INFO keyspace", "db0:keys=3,"),
+        ("INFO proxy", "proxy_ready:1"),
+        ("EVAL return(7) 0", ":7"),
+        ("MULTI; EVAL return(7) 0; EXEC", "+OK +QUEUED *1 :7"),
+        ("MULTI; EVAL return(7) 0; INCR a; EXEC", "*2 :7 :2"),
+        ("WATCH a; MULTI; EVAL return(7) 0; EXEC", "*1 :7"),
+        ("MULTI; DBSIZE", "not available in a transaction"),
+        ("MGET a b", "-CROSSSLOT"),
+        ("MEMORY STATS", "through a cluster's proxy"),
+        ("CLUSTER SLOTS", "cluster support disabled"),
+        ("PSYNC ? -1", "not available through a proxy"),
+        ("INCR k; SSUBSCRIBE a b", ":4 *3 $10 ssubscribe $1 a :1 *3"),
+        ("FLUSHALL; DBSIZE", "+OK :0"),
+    ] {
+        assert_contains(&cluster.say_at(PROXY, commands), expected);
+    }
+}
+
+#[test]
+fn a_key_that_moves_between_the_replies_of_two_shards_is_not_missed() {
+    for (command, expected) in [("KEYS *", "*1 $1 k"), ("FLUSHALL", "-TRYAGAIN")] {
+        let mut cluster = cluster();
+        let client = cluster.connect(PROXY);
+        assert_eq!(cluster.say(client, "SET k v"), "+OK");
+        cluster.stall(&[(PROXY, 1)]);
+        assert_eq!(cluster.say(client, command), "");
+        assert_eq!(cluster.say_at(1, "DEL k"), ":1");
+        assign(&mut cluster, 2, |slot| {
+            third_of(slot) + usize::from(slot == SLOT_OF_K)
+        });
+        assert_eq!(cluster.say_at(2, "SET k v"), "+OK");
+        cluster.stall(&[]);
+        assert_contains(&cluster.output(client), expected);
+    }
+}
+
+#[test]
+fn the_logs_of_the_shards_are_merged_by_time() {
+    let mut cluster = cluster();
+    for (node, word) in [(0, "#1"), (2, "#2"), (1, "#3")] {
+        cluster.say_at(node, &format!("AUTH {word} wrong; ECHO {word}"));
+        cluster.wait(1000);
+    }
+    for (command, expected) in [
+        ("SLOWLOG GET 1", "#3"),
+        ("SLOWLOG GET -1", "#3#2#1"),
+        ("ACL LOG 2", "#3#2"),
+    ] {
+        let reply = cluster.say_at(PROXY, command);
+        let words = reply.split(' ').filter(|it| it.starts_with('#'));
+        assert_eq!(words.collect::<String>(), expected, "{reply}");
+    }
+}
+
+#[test]
+fn a_proxy_reports_the_loss_of_all_nodes_after_the_timeout_and_recovers() {
+    for mut server in [server("default"), cluster()] {
+        let client = server.connect(PROXY);
+        (0..PROXY).for_each(|node| server.kill(node));
+        server.say(client, "AUTH default any");
+        server.wait(1000);
+        assert_eq!(server.output(client), "");
+        assert_info(&server, "ready:1 connected_nodes:0 all_slots_served:0");
+        server.wait(300);
+        assert_info(&server, "ready:0");
+        let error = "-LOADING The proxy reaches no primary: none has been elected";
+        assert_contains(&server.output(client), error);
+        assert_contains(&server.say(client, "SUBSCRIBE news"), error);
+        server.nodes.iter_mut().for_each(|it| it.is_alive = true);
+        server.wait(200);
+        assert_info(&server, "ready:1 connected_nodes:3 all_slots_served:1");
+        assert_eq!(server.say(client, "INCR k"), ":1");
+    }
+}
+
+#[test]
+fn a_node_that_is_silent_or_refuses_new_links_does_not_count_as_reachable() {
+    let mut cluster = cluster();
+    cluster.stall(&[(1, PROXY)]);
+    cluster.wait(900);
+    assert_info(&cluster, "connected_nodes:3");
+    cluster.wait(700);
+    assert_info(&cluster, "connected_nodes:2 all_slots_served:0");
+    cluster.stall(&[]);
+    assert_info(&cluster, "connected_nodes:3 all_slots_served:1");
+    cluster.nodes[2].refuses = true;
+    cluster.say_at(PROXY, "GET a");
+    assert_info(&cluster, "connected_nodes:2 all_slots_served:0");
+}
+
+#[test]
+fn ping_goes_to_the_primary_only_while_that_is_paused() {
+    let mut server = server("default");
+    let client = server.connect(PROXY);
+    server.stall(&[(PROXY, 0)]);
+    assert_eq!(server.say(client, "PING"), "+PONG");
+    server.stall(&[]);
+    server.say_at(0, "CLIENT PAUSE 200 ALL");
+    assert_eq!(server.say(client, "SELECT 1; PING"), "+OK");
+    assert_eq!(server.say_at(PROXY, "MULTI; PING"), "+OK +QUEUED");
+    assert_contains(&server.say_at(PROXY, "SUBSCRIBE news; PING"), "pong");
+    server.wait(300);
+    assert_eq!(server.output(client), "+PONG");
+}
+
+#[test]
+fn a_cached_key_is_invalidated_only_if_it_may_have_changed() {
+    const INVALIDATION: &str = ">2 $10 invalidate *1 $1 k";
+    for (mut server, owner) in [(server("default"), 0), (cluster(), 1)] {
+        let client = server.connect(PROXY);
+        server.say(client, "HELLO 3; CLIENT TRACKING on");
+        assert_eq!(server.say(client, "EXISTS k"), ":0");
+        server.say_at(owner, "SET {k}other v; CONFIG SET timeout 1000");
+        server.wait(600);
+        assert_eq!(server.output(client), "");
+        server.say_at(owner, "SET k v");
+        assert_eq!(server.output(client), INVALIDATION);
+        assert_eq!(server.say(client, "EXISTS k"), ":1");
+        server.kill(owner);
+        assert_eq!(server.output(client), INVALIDATION);
+    }
+}
+
+#[test]
+fn a_subscriber_gets_exactly_the_messages_for_which_it_was_counted() {
+    let mut server = server("default");
+    let [old, other, new] = [PROXY; 3].map(|node| server.connect(node));
+    server.say(old, "SUBSCRIBE news");
+    server.stall(&[(0, PROXY)]);
+    assert_eq!(server.say(other, "SUBSCRIBE other"), "");
+    server.stall(&[(0, PROXY), (PROXY, 0)]);
+    assert_eq!(server.say(new, "SUBSCRIBE news"), "");
+    server.stall(&[(PROXY, 0)]);
+    assert_eq!(server.output(other), "*3 $9 subscribe $5 other :1");
+    assert_eq!(server.say_at(0, "PUBLISH news early"), ":1");
+    assert_contains(&server.output(old), "early");
+    server.stall(&[]);
+    assert_eq!(server.output(new), "*3 $9 subscribe $4 news :1");
+    assert_eq!(server.say_at(0, "PUBLISH news late"), ":2");
+    assert_contains(&server.output(new), "late");
+}
+
+#[test]
+fn a_node_disconnects_a_proxy_whose_backlog_keeps_growing() {
+    let mut server = server("default");
+    // The report of a dropped message still contains its channel.
+    let (subscriber, channel) = (server.connect(PROXY), "c".repeat(60_000));
+    server.say(subscriber, &format!("SUBSCRIBE {channel}"));
+    server.stall(&[(0, PROXY)]);
+    let published = Published {
+        channel: channel.as_bytes(),
+        message: &vec![0; 1 << 20],
+        sharded: false,
+    };
+    for _ in 0..400 {
+        server.nodes[0]
+            .t
+            .ex
+            .forwarding
+            .publish_to_proxies(&published, false);
+    }
+    server.run();
+    assert_info(&server, "connected_nodes:2");
+    server.stall(&[]);
+    server.wait(200);
+    assert_info(&server, "connected_nodes:3");
+    assert!(server.is_closed(subscriber));
+}
+
+#[test]
+fn a_new_password_closes_the_clients_whose_login_a_restricted_proxy_cannot_prove() {
+    let mut server = server("px");
+    let [anonymous, ann] = [PROXY; 2].map(|node| server.connect(node));
+    assert_eq!(server.say(ann, "AUTH ann old"), "+OK");
+    set_user(&mut server, 0, "ann resetpass >new");
+    assert!(!server.is_closed(anonymous));
+    set_user(&mut server, 0, "default >admin");
+    assert!(server.is_closed(anonymous));
+    assert_eq!(server.say(ann, "INCR n"), ":1");
+    for (login, expected) in [
+        ("AUTH wrong", "-NOAUTH"),
+        ("AUTH ann old", "-NOAUTH"),
+        ("AUTH admin", "+OK $1 1"),
+        ("HELLO 2 SETNAME me AUTH ann new", "$1 1"),
+    ] {
+        assert_contains(&server.say_at(PROXY, &format!("{login}; GET n")), expected);
+    }
+}
+
+#[test]
+fn a_login_is_verified_again_if_the_users_change_meanwhile() {
+    for user in ["default", "px"] {
+        for (rules, expected) in [(">new", "+OK"), ("resetpass >new", "-WRONGPASS")] {
+            let mut server = server(user);
+            let client = server.connect(PROXY);
+            server.stall(&[(0, PROXY)]);
+            assert_eq!(server.say(client, "AUTH ann old"), "");
+            set_user(&mut server, 0, &format!("ann -get {rules}"));
+            server.stall(&[]);
+            assert_contains(&server.output(client), expected);
+        }
+    }
+}
+
+#[test]
+fn a_client_that_deletes_its_user_gets_the_reply_although_another_shard_closes_it_first() {
+    let mut cluster = cluster();
+    for node in 0..PROXY {
+        cluster.say_at(node, "ACL SETUSER ann on >old ~* +@all");
+    }
+    let client = cluster.connect(PROXY);
+    assert_eq!(
+        cluster.say(client, "AUTH ann old; EXISTS b; EXISTS k"),
+        "+OK :0 :0"
+    );
+    cluster.stall(&[(0, PROXY)]);
+    assert_eq!(cluster.say(client, "ACL DELUSER ann"), "");
+    assert_eq!(cluster.say_at(1, "ACL DELUSER ann"), ":1");
+    cluster.stall(&[]);
+    assert_eq!(cluster.output(client), ":1");
+    assert!(cluster.is_closed(client));
+}
