@@ -2,6 +2,7 @@
 
 mod full_disk;
 mod ordering;
+mod salvage;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -709,4 +710,15 @@ fn impossible_indexes_with_valid_checksums_are_damage() {
             assert!(is_damage, "{records:?}: {error:?}");
         });
     }
+}
+
+/// A run for each entry would make the index of a large log take hundreds of megabytes.
+#[test]
+fn small_entries_share_a_run_at_any_offset() {
+    let mut runs = index::Index::default();
+    for at in 0..10 {
+        let start = (32 << 20) + at * 100;
+        runs.push(at, 0, start, start + 100);
+    }
+    assert_eq!(runs.find(9).unwrap().first, 0);
 }

@@ -2,6 +2,7 @@
 
 mod membership;
 mod snapshots;
+mod time;
 
 use super::*;
 use crate::app::NoApp;

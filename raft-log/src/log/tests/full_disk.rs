@@ -88,6 +88,8 @@ fn stalled_log_purges_to_free_space() {
         let limit = std::time::Duration::from_secs(10);
         let written = tokio::time::timeout(limit, rx).await;
         assert!(matches!(written, Ok(Ok(Ok(())))));
+        let excess = log.purge_point_retaining(59, log.bytes());
+        assert_eq!(excess, None, "the entries are no larger than their files");
         disk.set_capacity(None);
         assert!(append(&mut log, vec![entry(1, 60)]).await);
         log.purge(log_id(1, ME, 50)).await.unwrap();
@@ -246,4 +248,32 @@ fn stalled_log_can_be_closed() {
         let (log, _) = opened.expect("nobody has it open");
         assert_eq!(log.last(), Some(log_id(1, ME, 0)));
     });
+}
+
+#[test]
+fn probe_finds_that_the_disk_of_an_idle_log_fails() {
+    run(async {
+        let disk = MemDisk::new();
+        let (log, _) = open(&disk).await.unwrap();
+        log.probe();
+        log.settle().await.unwrap();
+        disk.fail_syncs(true);
+        log.probe();
+        assert!(log.settle().await.is_err());
+    });
+}
+
+/// The file system of pipes reports zero blocks, like some network file systems.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn file_system_without_statistics_does_not_count_as_full() {
+    use std::os::fd::AsRawFd;
+
+    use crate::disk::{OpenMode, StdDisk};
+
+    let (reader, _writer) = std::io::pipe().unwrap();
+    let path = PathBuf::from(format!("/dev/fd/{}", reader.as_raw_fd()));
+    let disk = StdDisk::new();
+    let file = disk.open(&path, OpenMode::Read).await;
+    assert_eq!(file.unwrap().room().await.unwrap(), None);
 }

@@ -391,3 +391,18 @@ fn durable_entries_are_evicted_from_the_cache() {
         assert!(log.cached_bytes() < 8000, "{}", log.cached_bytes());
     });
 }
+
+#[test]
+fn cache_stays_near_its_limit_after_a_burst() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open_with(&disk, owner(), 50_000).await.unwrap();
+        let long = |index| Entry {
+            id: log_id(1, ME, index),
+            payload: normal(vec![b'x'; 10_000].into()),
+        };
+        assert!(append(&mut log, (0..20).map(long).collect()).await);
+        let cached = log.cached_bytes();
+        assert!((40_000..60_000).contains(&cached), "{cached}");
+    });
+}

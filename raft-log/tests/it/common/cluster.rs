@@ -47,6 +47,12 @@ pub fn compact_early(config: &mut GroupConfig) {
     config.log_bytes_keep = 16 << 10;
 }
 
+/// Settings for [`Cluster::new`] that keep the leader in place on a busy machine.
+pub fn steady(config: &mut GroupConfig) {
+    config.election_min = Duration::from_secs(1);
+    config.election_max = Duration::from_secs(600);
+}
+
 /// Size limit in bytes for the proxy that simulates a network path that drops large packets
 /// ([`Cluster::relay_until_narrow`]). A larger read stalls the connection.
 const NARROW: usize = 4 << 10;

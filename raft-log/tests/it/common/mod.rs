@@ -28,6 +28,8 @@ pub struct List {
     pub items: Vec<String>,
     pub last: Option<EntryId>,
     pub installed: usize,
+    /// The most entries that were applied in one call.
+    pub largest_batch: usize,
     /// While set, applying entries blocks.
     pub is_busy: bool,
     /// While set, loading a snapshot blocks.
@@ -52,6 +54,7 @@ impl App for ListApp {
     async fn apply(&mut self, entries: Vec<Committed>) -> io::Result<()> {
         self.wait_while(|list| list.is_busy).await;
         let mut list = self.list.lock().unwrap();
+        list.largest_batch = list.largest_batch.max(entries.len());
         for entry in entries {
             if let Some(last) = list.last {
                 assert_eq!(entry.index, last.index + 1, "consecutive");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use holdfast_raft_log::disk::{Disk, MemDisk};
 use holdfast_raft_log::{Amendments, GroupConfig, Role, StartError, find_damage, rebuild, salvage};
 
-use crate::common::cluster::{Cluster, LONG, compact_early, run};
+use crate::common::cluster::{Cluster, LONG, compact_early, run, steady};
 use crate::common::{Node, id, until};
 
 fn files(disk: &MemDisk, node: u8, extension: &str) -> Vec<PathBuf> {
@@ -388,4 +388,54 @@ fn damage_of_a_whole_file_is_reported_without_an_offset() {
         let (file, what) = ("f".into(), "why".into());
         assert_eq!(StartError::Corrupt { file, offset, what }.to_string(), text);
     }
+}
+
+#[test]
+fn the_scrub_reads_a_long_segment_to_its_end() {
+    run(async {
+        let cluster = Cluster::new(|config| config.scrub_pause = Duration::from_millis(50));
+        let a = cluster.one().await;
+        a.write_many(6, 100_000).await;
+        assert!(a.write("near the end").await && a.write("last").await);
+        flip(&cluster.disk, 0, "near the end");
+        let scrub = || a.group.status().scrub;
+        let before = scrub().passes;
+        until("a whole pass", LONG, || scrub().passes > before + 1).await;
+        assert!(a.group.is_damaged() || scrub().damaged_files > 0);
+    });
+}
+
+#[test]
+fn a_lack_of_file_descriptors_is_not_damage() {
+    run(async {
+        let cluster = Cluster::new(scrub_often);
+        let a = cluster.one().await;
+        assert!(a.write("kept").await);
+        a.group.request_snapshot();
+        until("a snapshot", LONG, || a.group.latest_snapshot().is_some()).await;
+        cluster.disk.refuse_opening(true);
+        assert!(!a.group.finds_damage().await);
+        // Let the scrub attempt some passes.
+        tokio::time::sleep(Duration::from_millis(400)).await;
+        assert!(!a.group.is_damaged());
+        assert_eq!(a.group.status().scrub.damaged_files, 0);
+    });
+}
+
+#[test]
+fn damage_is_counted_after_a_restart_until_it_is_repaired() {
+    run(async {
+        let cluster = Cluster::new(steady);
+        let a = cluster.one().await;
+        let b = cluster.join(1, Role::Data).await;
+        assert!(a.write("acknowledged").await);
+        b.stop().await;
+        a.stop().await;
+        flip(&cluster.disk, 1, "acknowledged");
+        for _ in 0..2 {
+            let b = cluster.start(1, Role::Data).await;
+            assert_eq!(b.group.status().scrub.damaged_files, 1);
+            b.stop().await;
+        }
+    });
 }

@@ -2,9 +2,11 @@
 
 mod damage;
 mod elections;
+mod health;
 mod leases;
 mod proposals;
 mod rebuild;
+mod retention;
 mod snapshots;
 mod starts;
 mod upgrades;

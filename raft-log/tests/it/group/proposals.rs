@@ -286,3 +286,68 @@ fn leader_counts_durable_copies_of_an_entry() {
         }
     });
 }
+
+#[test]
+fn entries_that_commit_together_are_applied_together() {
+    run(async {
+        let cluster = Cluster::new(steady);
+        let a = cluster.one().await;
+        let leadership = a.leadership().unwrap();
+        cluster.disk.hold_syncs(true);
+        for _ in 0..100 {
+            a.group.propose(leadership, Bytes::from("x")).unwrap();
+        }
+        until("all are appended", LONG, || {
+            a.group.status().appended >= Some(leadership.first_index + 100)
+        })
+        .await;
+        cluster.disk.hold_syncs(false);
+        until("all are applied", LONG, || a.items().len() == 100).await;
+        assert!(a.list.lock().unwrap().largest_batch > 1);
+    });
+}
+
+#[test]
+fn followers_commit_while_the_leaders_disk_lags_a_little() {
+    run(async {
+        let (cluster, disk) = (Cluster::new(steady), MemDisk::new());
+        let a = cluster.start_on(&disk, 0, Role::Data, id(0)).await.unwrap();
+        a.begin_shard().await;
+        let _b = cluster.join(1, Role::Data).await;
+        let _c = cluster.join(2, Role::Witness).await;
+        disk.hold_syncs(true);
+        a.write_many(5, 1000).await;
+        disk.hold_syncs(false);
+    });
+}
+
+/// The delay lets the witness sync entries in batches. It does not apply to slow commits, so a busy
+/// machine needs several attempts.
+#[test]
+fn entries_for_a_witness_are_delayed_while_the_data_nodes_commit() {
+    run(async {
+        let cluster = Cluster::new(steady);
+        let [a, _b, witness] = cluster.three(Role::Witness).await;
+        let (leadership, began) = (a.leadership().unwrap(), Instant::now());
+        let mut applied = a.group.applied();
+        for attempt in 0.. {
+            until("all members have all entries", LONG, || {
+                let status = a.group.status();
+                status
+                    .members
+                    .iter()
+                    .all(|it| it.matched == status.appended)
+                    && status.applied == status.appended
+            })
+            .await;
+            let before = applied.get();
+            a.group.propose(leadership, Bytes::from("x")).unwrap();
+            let _ = applied.wait_for(|it| *it > before).await;
+            if witness.group.status().appended == before {
+                break;
+            }
+            assert!(began.elapsed() < LONG, "no delay in {attempt} attempts");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    });
+}

@@ -192,3 +192,12 @@ fn restarted_node_completes_a_quorum_while_it_loads() {
         }
     });
 }
+
+#[test]
+fn a_lease_margin_over_half_the_election_timeout_is_rejected() {
+    run(async {
+        let cluster = Cluster::new(|config| config.lease_margin = config.election_max * 3 / 4);
+        let started = cluster.try_start(0, Role::Data).await;
+        assert!(matches!(started, Err(StartError::Config(_))));
+    });
+}

@@ -45,3 +45,19 @@ fn any_two_members_connect_for_clients() {
         }
     });
 }
+
+#[test]
+fn only_the_members_of_a_shard_share_its_key() {
+    run(async {
+        let cluster = Cluster::new(steady);
+        let a = cluster.one().await;
+        let key = a.server.shard_key(&SHARD);
+        assert!(key.is_some());
+        let b = cluster.join(1, Role::Witness).await;
+        assert_eq!(b.server.shard_key(&SHARD), key);
+        let stranger = cluster.start(2, Role::Data).await;
+        assert_eq!(stranger.server.shard_key(&SHARD), None);
+        stranger.begin_shard().await;
+        assert_ne!(stranger.server.shard_key(&SHARD), key);
+    });
+}

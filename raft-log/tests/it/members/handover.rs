@@ -198,3 +198,27 @@ fn leader_leaves_despite_a_data_node_without_outgoing_connections() {
         }
     });
 }
+
+#[test]
+fn a_successor_whose_voters_answer_slowly_is_not_ready() {
+    const ELECTION_MIN: Duration = Duration::from_millis(150);
+    run(async {
+        let cluster = Cluster::new(|config| {
+            steady(config);
+            config.election_min = ELECTION_MIN;
+        });
+        let [a, _b, _c] = cluster.three(Role::Witness).await;
+        a.group.until_ready(name(1), LONG).await.unwrap();
+        // All nodes run on this thread, so blocking it delays every message.
+        let delay = tokio::spawn(async {
+            loop {
+                std::thread::sleep(ELECTION_MIN);
+                tokio::task::yield_now().await;
+            }
+        });
+        let ready = a.group.until_ready(name(1), Duration::ZERO).await;
+        delay.abort();
+        let is_late = matches!(&ready, Err(ChangeError::Busy(why)) if why.contains("too late"));
+        assert!(is_late, "{ready:?}");
+    });
+}

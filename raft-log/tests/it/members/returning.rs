@@ -188,3 +188,17 @@ fn absent_learner_is_promoted_when_only_two_voters_remain() {
         d.stop().await;
     });
 }
+
+/// Witnesses retain entries only for voters, so a demotion would leave them on a single node.
+#[test]
+fn absent_data_node_keeps_its_vote_if_only_one_other_has_the_data() {
+    run(async {
+        let cluster = Cluster::new(|config| config.absence_max = Duration::from_millis(100));
+        let [a, b, _c] = cluster.three(Role::Witness).await;
+        let _d = cluster.join(3, Role::Witness).await;
+        until("all vote", LONG, || voters(&a).len() == 4).await;
+        b.stop().await;
+        tokio::time::sleep(a.group.election_timeout() * 5).await;
+        assert!(voters(&a).contains(&id(1)));
+    });
+}
