@@ -28,9 +28,18 @@ jobs:
       - run: rustup component add clippy rustfmt
       - run: .ci/run
 
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    container: rust:1.91-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: cargo check --locked --workspace --all-targets
+
   release:
     if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
-    needs: test
+    needs: [test, oldest-rust]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:

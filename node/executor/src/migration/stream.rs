@@ -143,7 +143,7 @@ impl Inner {
             self.db = Some(db);
             write::command(
                 &mut self.bytes,
-                &[b"SELECT", format_i64(i64::from(db)).as_bytes()],
+                &[&b"SELECT"[..], format_i64(i64::from(db)).as_bytes()],
             );
         }
         write::command(&mut self.bytes, argv);

@@ -67,9 +67,8 @@ fn number_len(text: &[u8]) -> Option<usize> {
 /// Parses a sample value. A replicated command (`is_applied`) may also contain a number with
 /// trailing text, which RedisTimeSeries accepts, or a non-finite computed result.
 pub fn value(text: &[u8], is_applied: bool) -> Result<f64, CmdError> {
-    if let [b'+' | b'-', name @ ..] | name = text
-        && name.eq_ignore_ascii_case(b"nan")
-    {
+    let ([b'+' | b'-', name @ ..] | name) = text;
+    if name.eq_ignore_ascii_case(b"nan") {
         return Ok(f64::NAN);
     }
     let len = number_len(text).filter(|len| *len == text.len() || is_applied);

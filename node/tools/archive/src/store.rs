@@ -363,7 +363,7 @@ impl Store {
 
     pub fn put_part(&self, name: &str, parts: &mut Parts, part: Vec<u8>) -> Result<(), Error> {
         let (path, part) = (Path::from(name), PutPayload::from(part));
-        self.run(name, async || match parts {
+        self.run(name, async || match &mut *parts {
             Parts::File(file) => file.put_part(part.clone()).await,
             Parts::Bucket(client, id, stored) => {
                 let id = client
@@ -377,7 +377,7 @@ impl Store {
 
     pub fn complete(&self, object: &Object, parts: &mut Parts) -> Result<(), Error> {
         let path = Path::from(object.name.as_str());
-        let result = self.run(&object.name, async || match parts {
+        let result = self.run(&object.name, async || match &mut *parts {
             Parts::File(file) => file.complete().await,
             Parts::Bucket(client, id, stored) => {
                 client.complete_multipart(&path, id, stored.clone()).await
