@@ -197,7 +197,7 @@ pub fn write_commands(
                 write::bulk(&mut command, &entry.payload);
             }
         } else if to.aim == Aim::Look {
-            write::command(&mut command, &[b"EXISTS", &first.key[..]]);
+            write::command(&mut command, &[&b"EXISTS"[..], &first.key[..]]);
         } else {
             first.write_restore(to.aim, &mut command, out)?;
         }
