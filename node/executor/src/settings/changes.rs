@@ -187,8 +187,9 @@ fn check_room(ex: &Executor, argv: &[&[u8]]) -> Result<(), String> {
     let added: usize = argv.iter().map(|word| word.len()).sum();
     let state = &ex.shared_settings.state;
     // The deletions among the early changes are never forgotten.
-    let early = state.early.bytes() + state.early.keys().map(Vec::len).sum::<usize>();
-    match crate::acl::replicates_settings(ex) && state.map.bytes() + early + added > MAP_BYTES_MAX {
+    let early = state.early.bytes(true) + state.early.keys().map(Vec::len).sum::<usize>();
+    let shared = state.map.bytes(ex.core.finalized.get());
+    match crate::acl::replicates_settings(ex) && shared + early + added > MAP_BYTES_MAX {
         true => Err(format!(
             "ERR Replicated users and settings are limited to {MAP_BYTES_MAX} bytes"
         )),
@@ -289,6 +290,9 @@ pub(super) fn share_user(ex: &mut Executor, name: &[u8], change: UserChange) {
             .unwrap_or(now.mono_ms() as i64);
         shared.revoked_at.insert(key, at_ms);
     }
+    let map = &mut shared.state.map;
+    let interval = map.checkpoint_interval(ex.core.finalized.get());
+    map.add_checkpoint(name, shared.writer, interval);
     if exists {
         (ex.access.users).set_deletions(name, shared.state.map.deletions(name));
     }

@@ -53,8 +53,11 @@ impl Map {
         self.checkpoints(name).any(|it| covers(&it.1, checkpoint))
     }
 
-    pub(super) fn checkpoint_interval(&self) -> usize {
-        (INTERVAL_MAX * CROWDED_ENTRIES / self.0.len().max(CROWDED_ENTRIES)).max(2)
+    /// Checkpoints are rare until an upgrade is finalized. A node of an earlier release keeps the
+    /// covered revocations, so its map would differ from ours and be exchanged again and again.
+    pub(super) fn checkpoint_interval(&self, is_finalized: bool) -> usize {
+        let longest = INTERVAL_MAX * if is_finalized { 1 } else { 16 };
+        (longest * CROWDED_ENTRIES / self.0.len().max(CROWDED_ENTRIES)).max(2)
     }
 
     /// Adds a checkpoint to the change that `writer` has just made, if `interval` earlier

@@ -125,8 +125,9 @@ impl Map {
     }
 
     /// Returns the size of the keys that are not deleted, and of their values. Revocations count
-    /// only beyond an allowance. Those of deleted users have their own limit.
-    pub fn bytes(&self) -> usize {
+    /// only beyond an allowance. Those of deleted users have their own limit. The allowance begins
+    /// when an upgrade is finalized, because earlier releases have none.
+    pub fn bytes(&self, is_finalized: bool) -> usize {
         let (mut bytes, mut revoked) = (0, 0);
         for (key, entry) in &self.0 {
             let size = entry.value.as_ref().map_or(0, |it| key.len() + it.len());
@@ -137,7 +138,7 @@ impl Map {
                 _ => bytes += size,
             }
         }
-        bytes + revoked.saturating_sub(REVOCATION_BYTES_FREE)
+        bytes + revoked.saturating_sub(usize::from(is_finalized) * REVOCATION_BYTES_FREE)
     }
 
     /// Records a change. It supersedes the current entry even if this node's clock is behind.

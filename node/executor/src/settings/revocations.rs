@@ -333,7 +333,7 @@ impl Map {
         let new = new.find(|it| !self.has_revoked(name, it));
         // Of two concurrent replacements of all passwords, one must remain.
         let is_default = name == b"default";
-        let may_lose_all = !is_replacement && new.is_some();
+        let may_lose_all = !is_replacement && new.is_some() && !(is_default && has_forgotten);
         for kept in &replacements {
             rules.is_open = false;
             if may_lose_all || kept.is_empty() || shares(&rules, kept) {
@@ -404,7 +404,6 @@ impl Map {
             // The previous deletion is no longer needed.
             self.drop_covered_of(name);
         }
-        self.add_checkpoint(name, writer, self.checkpoint_interval());
         keys
     }
 

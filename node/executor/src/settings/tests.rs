@@ -9,6 +9,7 @@ const KEY: &[u8] = b"user u";
 fn run(map: &mut Map, name: &str, command: &str, writer: u64, random: u64) {
     let before = map.effective(&user_key(name.as_bytes()));
     map.change_user(name.as_bytes(), change_of(before, command), writer, random);
+    map.add_checkpoint(name.as_bytes(), writer, map.checkpoint_interval(true));
 }
 
 /// Returns the change that a command of [`run`] makes to a user.
@@ -363,9 +364,9 @@ fn excess_revocations_fill_the_map_until_their_user_is_deleted() {
     let mut map = after(&Map::default(), 0, "on");
     let entry = Entry::unversioned(Some(vec![0; 5 * MAP_BYTES_MAX]));
     map.put(b"revoked u 0123456789abcdef".into(), entry);
-    assert!(map.bytes() > MAP_BYTES_MAX);
+    assert!(map.bytes(true) > MAP_BYTES_MAX);
     map.put(KEY.into(), Entry::default());
-    assert_eq!(map.bytes(), 0);
+    assert_eq!(map.bytes(true), 0);
 }
 
 #[test]
@@ -401,4 +402,36 @@ fn only_edits_of_a_file_change_a_user() {
             .map(|it| text(reading.apply(value(current).as_ref(), &["retired".into()], it)));
         assert_eq!(results, [restarted, loaded], "{row}");
     }
+}
+
+#[test]
+fn revocations_count_towards_the_limit_until_an_upgrade_is_finalized() {
+    let mut map = Map::default();
+    run(&mut map, "u", "on >a", 1, 1);
+    let bytes = map.bytes(false);
+    run(&mut map, "u", "resetpass >b", 1, 1);
+    assert_eq!(map.bytes(true), bytes);
+    assert!(map.bytes(false) > bytes);
+}
+
+#[test]
+fn the_default_user_keeps_a_password_after_revocations_are_dropped() {
+    let mut map = Map::default();
+    for password in ["x", "y", "z", "a"] {
+        run(
+            &mut map,
+            "default",
+            &format!("on resetpass >{password}"),
+            1,
+            1,
+        );
+        map.add_checkpoint(b"default", 1, 0);
+    }
+    let mut absent = map.clone();
+    for command in [">d", "<a", ">b", "<d"] {
+        run(&mut map, "default", command, 1, 1);
+    }
+    run(&mut absent, "default", "resetpass >c", 2, 0);
+    let user = merged(&map, &absent).effective(&user_key(b"default"));
+    assert_eq!(Rules::parse(&user.unwrap()).passwords, ["b"]);
 }
