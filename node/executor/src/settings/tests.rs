@@ -428,10 +428,12 @@ fn the_default_user_keeps_a_password_after_revocations_are_dropped() {
         map.add_checkpoint(b"default", 1, 0);
     }
     let mut absent = map.clone();
-    for command in [">d", "<a", ">b", "<d"] {
+    for command in [">b", "<a"] {
         run(&mut map, "default", command, 1, 1);
     }
-    run(&mut absent, "default", "resetpass >c", 2, 0);
+    let mut edit = change_of(absent.effective(&user_key(b"default")), "resetpass >c");
+    edit.intent.is_from_file = true;
+    absent.change_user(b"default", edit, 2, 0);
     let user = merged(&map, &absent).effective(&user_key(b"default"));
     assert_eq!(Rules::parse(&user.unwrap()).passwords, ["b"]);
 }
