@@ -24,6 +24,7 @@ use holdfast_executor::persistence::{
 use holdfast_raft_log::disk::Disk;
 use holdfast_rdb::DumpCodec;
 use holdfast_shard::entry::Level;
+use holdfast_shard::finalized::Finalized;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
@@ -451,6 +452,8 @@ async fn run<W: Future<Output = ()>>(
         heap: machine.heap.clone(),
     };
     let mut executor = executor(config.clone(), out, clock, host)?;
+    // Unlike a real process, this one accepts clients before the control plane has shared its flag.
+    executor.core.finalized = Finalized::new(keeps_files);
     if keeps_files {
         machine.disk.core().keep_order();
         executor.begin_persistence().map_err(io::Error::other)?;
