@@ -333,14 +333,21 @@ fn the_load_follows_a_failover() {
     .spawn()
     .expect("the program runs");
     wait_until("the load", || calls(&cluster, nodes[0], "get") > 100);
+    // The load misses the election, so no redirection names the new primary.
+    let pid = rustix::process::Pid::from_child(&child);
+    rustix::process::kill_process(pid, rustix::process::Signal::STOP).expect("a signal");
     cluster.kill(nodes[0]);
     cluster.wait("the other node to be primary", |cluster| {
         let role = cluster.client(nodes[1]).info("replication", "role");
         role.as_deref() == Some("master")
     });
+    rustix::process::kill_process(pid, rustix::process::Signal::CONT).expect("a signal");
+    wait_until("the load", || calls(&cluster, nodes[1], "get") > 100);
 
-    let value = interrupt(child, &cluster, nodes[1]);
-    assert!(value.at("redirected").number() > 0.0);
+    cluster.start(nodes[0]);
+    interrupt(child, &cluster, nodes[1]);
+    let gets = cluster.client(nodes[0]).info("commandstats", "cmdstat_get");
+    assert_eq!(gets, None, "the load still tries the old primary first");
 }
 
 #[test]

@@ -281,6 +281,11 @@ impl<'a> Worker<'a> {
         let Some(other) = other else {
             return Ok(());
         };
+        // If the other node has become their owner, no redirection would update these slots.
+        let [lost, next] = [number, other].map(|it| self.connections[it].node);
+        for owner in self.slots.iter_mut().filter(|it| **it == lost) {
+            *owner = next;
+        }
         let from = self.connections[number].disconnect();
         for waiting in from.waiting.iter().filter(|w| !w.is_prefix) {
             self.connections[other].push(*waiting, from.bytes_of(waiting));
