@@ -52,6 +52,13 @@ fn mask_of(bytes: Range<usize>) -> u16 {
     ((2u32 << ((bytes.end - 1) / GRANULE)) - (1 << (bytes.start / GRANULE))) as u16
 }
 
+/// Extends a mask to all granules of the OS pages that it overlaps.
+fn whole_os_pages(mask: u16) -> u16 {
+    let bytes = region::os_page();
+    let pages = (0..PAGE).step_by(bytes).map(|at| mask_of(at..at + bytes));
+    pages.filter(|it| it & mask != 0).fold(0, |a, b| a | b)
+}
+
 /// # Safety
 ///
 /// `block` must be a block of a free list.
@@ -214,8 +221,8 @@ impl Class {
                 page.free = (block * size) as u16;
             }
         }
-        let added = new & !page.resident;
-        (page.listed, page.resident) = (new, page.resident | new);
+        let added = whole_os_pages(new) & !page.resident;
+        (page.listed, page.resident) = (new, page.resident | added);
         self.resident_granules += added.count_ones() as usize;
     }
 
@@ -366,7 +373,7 @@ impl Class {
         // SAFETY: the class owns the page.
         let page = unsafe { self.state(number) };
         let resident = page.resident.count_ones() as usize * GRANULE;
-        if resident < usize::from(page.live) * size + 2 * GRANULE {
+        if resident < usize::from(page.live) * size + region::os_page().max(2 * GRANULE) {
             return None;
         }
 
@@ -386,12 +393,7 @@ impl Class {
         let live = blocks
             .clone()
             .filter(|it| !it.1 && mask(it.0) & !listed == 0);
-        let used = live.fold(0, |used, (at, _)| used | mask(at));
-        let os_page = region::os_page();
-        let units = (0..PAGE)
-            .step_by(os_page)
-            .map(|at| mask_of(at..at + os_page));
-        let kept = units.filter(|it| it & used != 0).fold(0, |a, b| a | b);
+        let kept = whole_os_pages(live.fold(0, |used, (at, _)| used | mask(at)));
 
         (page.listed, page.free) = (listed & kept, NO_BLOCK);
         for (at, _) in blocks.rev().filter(|it| it.1 && mask(it.0) & !kept == 0) {

@@ -214,6 +214,8 @@ pub(crate) fn os_page() -> usize {
 ///
 /// The caller must own the range, and must not need its content.
 pub(crate) unsafe fn discard(offset: usize, bytes: usize) {
+    // The kernel would round the length up, and zero the bytes that follow.
+    debug_assert!((offset | bytes).is_multiple_of(os_page()));
     // SAFETY: the caller owns the range. The advice fails if the memory is locked.
     unsafe {
         if madvise(address(offset).cast(), bytes, Advice::LinuxDontNeed).is_err() {

@@ -1,5 +1,7 @@
 //! Tests of the allocator, installed as this program's global allocator.
 
+mod os_pages;
+
 use std::alloc::{GlobalAlloc, Layout};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,6 +10,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use holdfast_heap::{Clearing, Heap, Mover, PIECE_MAX, Ref, Relocate, Slabs, piece_bytes};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+
+use os_pages::{page_bytes, resident_bytes};
 
 #[global_allocator]
 static HEAP: Heap = Heap;
@@ -37,12 +41,6 @@ fn compact(slabs: &mut Slabs, mut relocate: impl FnMut(&mut Slabs, &mut Mover)) 
     while clearing.release_step(slabs) {}
     holdfast_heap::purge(slabs);
     clearing.freed_bytes()
-}
-
-fn resident_bytes() -> usize {
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
-    let pages: usize = statm.split(' ').nth(1).unwrap().parse().unwrap();
-    pages * rustix::param::page_size()
 }
 
 /// A block that is filled with one byte.
@@ -200,15 +198,20 @@ fn survivors(size_max: usize, every: usize) -> Vec<Box<[u8]>> {
 #[cfg_attr(asan, ignore = "shadow memory is resident too")]
 fn compaction_returns_the_memory_between_surviving_blocks() {
     let (_turn, mut slabs) = alone();
-    let os_pages = rustix::param::page_size() * 128;
+    let os_pages = page_bytes() * 128;
+    // Each size class in use ends in a partly filled OS page.
+    let rounding = (page_bytes() - 4096) * 128;
     for size_max in [100, 1000, 10_000, 100_000] {
         let before = resident_bytes();
         let mut kept = survivors(size_max, 10);
         let wasted = holdfast_heap::wasted_bytes(&slabs);
         let freed = compact(&mut slabs, |_, mover| kept.relocate(mover));
         let left = holdfast_heap::wasted_bytes(&slabs);
-        assert!(left < MIB, "{size_max}: {left}");
-        assert!(freed.abs_diff(wasted) < 2 * MIB, "{freed} of {wasted}");
+        assert!(left < MIB + rounding, "{size_max}: {left}");
+        assert!(
+            freed.abs_diff(wasted) < 2 * MIB + rounding,
+            "{freed} of {wasted}"
+        );
         let grown = resident_bytes().saturating_sub(before);
         assert!(grown < 10 * MIB + os_pages, "{size_max}: {grown}");
         assert_eq!(kept, survivors(size_max, 10));
@@ -225,11 +228,21 @@ fn a_block_that_cannot_move_keeps_only_its_own_os_pages() {
     let kept = survivors(1000, 100);
     compact(&mut slabs, |_, _| {});
     let grown = resident_bytes().saturating_sub(before);
-    assert!(
-        grown < kept.len() * rustix::param::page_size() * 2,
-        "{grown}"
-    );
+    assert!(grown < kept.len() * page_bytes() * 2, "{grown}");
     assert_eq!(kept, survivors(1000, 100));
+}
+
+#[test]
+#[cfg_attr(asan, ignore = "shadow memory is resident too")]
+fn resident_memory_is_counted_as_used_or_wasted() {
+    let (_turn, slabs) = alone();
+    let counted = || holdfast_heap::used_bytes() + holdfast_heap::wasted_bytes(&slabs);
+    let before = (resident_bytes(), counted());
+    // Two of these blocks leave almost a third of a size class's page untouched.
+    let blocks = std::hint::black_box(vec![vec![1u8; 22_000]; 2000]);
+    let (grown, counted) = (resident_bytes() - before.0, counted() - before.1);
+    assert!(grown.abs_diff(counted) < 2 * MIB, "{counted} of {grown}");
+    drop(blocks);
 }
 
 #[test]
