@@ -62,6 +62,7 @@ fn main() {
         .define("LUA_USE_LINUX", None)
         // With a fused multiply-add, as on arm64, `1 % 0.1` would be negative.
         .flag("-ffp-contract=off")
+        .flags(env::var_os("CARGO_CFG_ASAN").map(|_| "-fsanitize=address"))
         .include(&sources)
         .warnings(false)
         .files(files)

@@ -9,6 +9,7 @@ use std::ptr::{NonNull, null_mut};
 use std::sync::OnceLock;
 
 use crate::region;
+use crate::sanitizer::{poison, unpoison};
 use crate::shared::{self, SMALL_CLASSES};
 
 /// Returns how many blocks of a class a thread keeps: about 4 KiB. Half of them are exchanged with
@@ -52,6 +53,7 @@ impl Cache {
     #[inline]
     fn pop(&self, class: usize) -> Option<*mut u8> {
         let block = NonNull::new(self.first[class].get())?.as_ptr();
+        unpoison(block, shared::size_of_class(class));
         // SAFETY: the cache owns the block, which `push` has linked.
         self.first[class].set(unsafe { block.cast::<*mut u8>().read() });
         self.room[class].update(|room| room + 1);
@@ -65,6 +67,7 @@ impl Cache {
     unsafe fn push(&self, class: usize, block: *mut u8) {
         // SAFETY: every block holds an aligned pointer.
         unsafe { (block.cast::<*mut u8>()).write(self.first[class].replace(block)) };
+        poison(block, shared::size_of_class(class));
         self.room[class].update(|room| room - 1);
     }
 

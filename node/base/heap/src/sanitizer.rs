@@ -1,5 +1,6 @@
 //! Marks free blocks for AddressSanitizer, which cannot see this allocator. The functions do
-//! nothing unless `cargo asan` builds them.
+//! nothing unless `cargo asan` builds them. Only the blocks of size classes are marked, not the
+//! runs of the pool.
 
 #[cfg(asan)]
 unsafe extern "C" {

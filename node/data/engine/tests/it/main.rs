@@ -18,5 +18,6 @@ mod shared_strings;
 mod snapshots;
 mod strings_against_valkey;
 mod strings_and_keys;
+mod tasks;
 mod types_against_valkey;
 mod types_effects;
