@@ -268,24 +268,31 @@ fn body_lengths_one_bit_away(header: &[u8]) -> impl Iterator<Item = u32> + use<>
     (0..u32::BITS).map(move |bit| body ^ (1 << bit))
 }
 
+/// Returns the XOR of the stored checksum and that of a body of `body_len` bytes, if `buf` has them.
+fn syndrome(buf: &[u8], salt: Salt, body_len: u32) -> Option<u32> {
+    let body = &buf.get(..padded(body_len as usize))?[HEADER..][..body_len as usize];
+    let mut header = [0; 20];
+    header.copy_from_slice(&buf[..20]);
+    header[4..8].copy_from_slice(&body_len.to_le_bytes());
+    Some(salt.crc(&header, body) ^ u32_at(buf, 20))
+}
+
+/// Like [`is_one_bit_away`], for the bits of the length field only.
+pub fn has_flipped_length(buf: &[u8], salt: Salt) -> bool {
+    body_lengths_one_bit_away(buf).any(|len| syndrome(buf, salt, len) == Some(0))
+}
+
 /// Returns whether the record at the start of `buf` would match its checksum after flipping at most
-/// one bit. `buf` must contain at least a header.
+/// one bit. `buf` must contain at least a header. Arbitrary content matches by chance, in 0.2 % of
+/// cases per MiB.
 pub fn is_one_bit_away(buf: &[u8], salt: Salt) -> bool {
     /// The CRC-32C polynomial, reflected.
     const POLYNOMIAL: u32 = 0x82f6_3b78;
-    let stored = u32_at(buf, 20);
-    let syndrome = |body_len: u32| {
-        let body = &buf.get(..padded(body_len as usize))?[HEADER..][..body_len as usize];
-        let mut header = [0; 20];
-        header.copy_from_slice(&buf[..20]);
-        header[4..8].copy_from_slice(&body_len.to_le_bytes());
-        Some(salt.crc(&header, body) ^ stored)
-    };
-    if body_lengths_one_bit_away(buf).any(|len| syndrome(len) == Some(0)) {
+    if has_flipped_length(buf, salt) {
         return true;
     }
     let body_len = u32_at(buf, 4);
-    let Some(found) = syndrome(body_len) else {
+    let Some(found) = syndrome(buf, salt, body_len) else {
         return false;
     };
     // A CRC is linear, so a flipped bit changes it by a value that depends only on the bit's

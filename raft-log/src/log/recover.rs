@@ -15,8 +15,8 @@
 //! 1. The [watermark](super::watermark) is not after *x*.
 //! 2. No later valid record states that more than *x* bytes were durable. A client's value cannot
 //!    imitate such a record, because it lacks the segment's salt ([`format`]).
-//! 3. It looks like an interrupted write: part of it is missing or zero, and it is not one bit flip
-//!    away from a valid record ([`Scanner::looks_torn`]).
+//! 3. It looks like an interrupted write: its last sectors are missing or zero, or another part is
+//!    zero and it is not one bit flip away from a valid record ([`Scanner::looks_torn`]).
 //!
 //! Preallocated zeros after the last record are truncated as well. The valid part of the last batch
 //! and the directory are synced again before the log is used ([`write_back`]).

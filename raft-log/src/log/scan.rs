@@ -113,7 +113,8 @@ impl<'a> Scanner<'a> {
     ///
     /// Records are written over zeros or past the end of the file, so an interrupted write leaves a
     /// short file, zeroed sectors, or zeros up to the record's end. A value can also contain such
-    /// zeros, so a record that is one bit flip away from a valid one never counts as torn.
+    /// zeros, so a record that is one bit flip away from a valid one counts as torn only if it
+    /// [lacks its last sectors](Self::lacks_last_sectors).
     pub async fn looks_torn(&mut self) -> io::Result<bool> {
         self.fill(format::HEADER).await?;
         let Some(header) = self.buf.get(..format::HEADER) else {
@@ -126,6 +127,10 @@ impl<'a> Scanner<'a> {
         let left = self.len - self.offset;
         let lengths = format::lengths_one_bit_away(header).filter(|len| *len as u64 <= left);
         self.fill(lengths.fold(len, usize::max) + SECTOR).await?;
+        if self.lacks_last_sectors(len) {
+            // A flipped length can extend an intact record into the zeros after it.
+            return Ok(!format::has_flipped_length(&self.buf, self.salt));
+        }
         if format::is_one_bit_away(&self.buf, self.salt) {
             return Ok(false);
         }
@@ -145,6 +150,22 @@ impl<'a> Scanner<'a> {
         Ok(lacks_end
             || is_zero(0, first_end)
             || later_sectors.any(|start| is_zero(start, start + SECTOR)))
+    }
+
+    /// Returns whether the buffered record of `len` bytes has data up to a sector boundary, and then
+    /// only zeros, for at least a sector. No complete record does, because a shard's entries end
+    /// with metadata rather than with a client's value.
+    fn lacks_last_sectors(&self, len: usize) -> bool {
+        let record = self.buf.get(..len).unwrap_or_default();
+        let mut words = record.chunks(format::ALIGN).enumerate();
+        let last = words.rfind(|(_, word)| word.iter().any(|byte| *byte != 0));
+        last.is_some_and(|(at, word)| {
+            let end = (at + 1) * format::ALIGN;
+            // A lone bit among zeros may be the flipped one.
+            word.iter().map(|byte| byte.count_ones()).sum::<u32>() > 1
+                && (self.offset + end as u64).is_multiple_of(SECTOR as u64)
+                && len - end >= SECTOR
+        })
     }
 
     /// Returns whether a later valid record states that the file had been synced past offset `bad`.

@@ -3,6 +3,7 @@
 mod full_disk;
 mod ordering;
 mod salvage;
+mod torn;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
