@@ -7,11 +7,11 @@ use crate::change_stream::request::Name;
 use crate::connection::ConnId;
 use crate::connection::forwarded_client::EndReason;
 use crate::core::Core;
-use crate::core::format_levels::{modules, redis8};
+use crate::core::format_levels::{self, modules, redis8};
 use crate::core::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::executor::Executor;
 use crate::forwarding::placement::{Place, Step, watched_slot};
-use crate::journal::{Journal, JournalPos};
+use crate::journal::JournalPos;
 use crate::migration::exec::ExecMigrations;
 use crate::migration::exec::PauseId;
 use crate::replication::replica::Upstream;
@@ -595,16 +595,15 @@ fn check_journal(
         return Ok(());
     }
     let journal = &core.shard.journal;
+    let refused = |level, older| Elsewhere::Refused(format_levels::refusal(core, level, older));
     if wanted.write && bytes > journal.entry_bytes_max() {
-        let is_raising = journal.quorum().is_some_and(|it| it.reaches(Level::UNITS));
-        let text = if is_raising { LOADING } else { TOO_LARGE_YET };
-        return Err(Elsewhere::Refused(text));
+        return Err(refused(Level::UNITS, TOO_LARGE_YET));
     }
     if wanted.modules && !journal.logs_modules() {
-        return Err(Elsewhere::Refused(modules::NOT_YET));
+        return Err(refused(Level::MODULES, modules::NOT_YET));
     }
     if wanted.redis8 {
-        return Err(Elsewhere::Refused(redis8::NOT_YET));
+        return Err(refused(Level::REDIS_8, redis8::NOT_YET));
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use super::start::run_script;
 use crate::connection::{Close, ConnId};
+use crate::core::format_levels;
 use crate::executor::Executor;
 use crate::rows::*;
 use crate::scripts::loading::load_timeout_check;
@@ -205,6 +206,7 @@ fn may_change(ex: &mut Executor, id: ConnId) -> bool {
     if !may {
         let text =
             "ERR Functions cannot be changed while this shard has a member of an older version";
+        let text = format_levels::refusal(&ex.core, Level::FUNCTIONS, text);
         ex.core.reply_error(id, text);
     }
     may

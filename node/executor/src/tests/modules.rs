@@ -3,7 +3,9 @@
 use super::Test;
 use super::logged::{LINK, ask, leader, take};
 use crate::core::files::Loaded;
+use crate::core::format_levels::RAISING;
 use crate::core::format_levels::modules::NOT_YET;
+use crate::journal::mock_group::Group;
 use crate::migration::exec::ExecEvent;
 use crate::persistence::rdb::load::SyncEnd;
 use crate::replication::replica::Taken;
@@ -101,13 +103,27 @@ fn a_follower_does_not_refuse_writes_by_its_own_level() {
 }
 
 #[test]
-fn a_proposed_level_is_not_reported_as_an_older_member() {
-    let mut t = leader(Level::FIRST);
+fn a_pending_level_is_not_reported_as_an_older_member() {
+    // The group is attached after the first turn, so the raise has not been proposed.
+    let (mut t, group) = (leader(Level::FIRST), Group::default());
     assert!(ask(&mut t, "FUNCTION FLUSH\n").contains("older version"));
+    let cell = t.ex.core.shard.journal.quorum().unwrap().group_cell();
+    cell.set(group.clone()).unwrap();
+    for (level, line) in [
+        (Level::FUNCTIONS, "FUNCTION FLUSH\n"),
+        (Level::ORIGINS, "REPLICAOF 127.0.0.1 21500\n"),
+        (Level::MODULES, "JSON.SET d . 1\n"),
+        (Level::REDIS_8, "XCFGSET s IDMP-MAXSIZE 5\n"),
+    ] {
+        group.play().oldest_level = level.0 - 1;
+        assert!(ask(&mut t, line).ends_with(" version\n"), "{line}");
+        group.play().oldest_level = level.0;
+        assert_eq!(ask(&mut t, line), format!("-{RAISING}\n"), "{line}");
+    }
     let replica = t.ex.core.shard.journal.quorum_mut().unwrap().replica_mut();
     assert!(replica.propose_level(Level::NEWEST).is_some());
     let reply = ask(&mut t, "REPLICAOF 127.0.0.1 1\n");
-    assert_eq!(reply, format!("-{LOADING}\n"));
+    assert_eq!(reply, format!("-{RAISING}\n"));
     assert_eq!(ask(&mut t, "FUNCTION FLUSH\n"), "");
     assert!(t.ex.core.awaits_commit());
 }

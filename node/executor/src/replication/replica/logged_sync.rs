@@ -7,6 +7,7 @@ use super::logged_file::empty_logged_data;
 use super::sync::{replica_of, unblock_for_replica};
 use super::{PrimaryConn, StreamAt};
 use crate::connection::ConnId;
+use crate::core::format_levels;
 use crate::core::routing::{NOT_LEADING, is_local};
 use crate::executor::Executor;
 use crate::journal::JournalPos;
@@ -14,7 +15,6 @@ use crate::migration;
 use crate::migration::slots::{has_jobs, has_pending_records};
 use crate::persistence::rdb::aux_fields::StreamStart;
 use crate::replication::role::show_role;
-use crate::texts::LOADING;
 use holdfast_ids::{SLOTS, SlotRanges};
 use holdfast_raft_log::{Clock, Moment};
 use holdfast_shard::entry::Level;
@@ -78,13 +78,9 @@ pub(crate) fn follow_refusal(ex: &mut Executor, host: Option<&str>) -> Option<&'
         return None;
     }
     if core.shard.journal.level() < Some(Level::ORIGINS) {
-        if core.shard.journal.reaches(Level::ORIGINS) {
-            return Some(LOADING);
-        }
-        return Some(
-            "ERR This shard can follow a primary only when all of its members run the newest \
-             version",
-        );
+        let older = "ERR This shard can follow a primary only when all of its members run the \
+             newest version";
+        return Some(format_levels::refusal(core, Level::ORIGINS, older));
     }
     if let Some(text) = ex.migrate.flush_refusal(core) {
         return Some(text);
