@@ -53,8 +53,6 @@ const GREET_INTERVAL: Duration = Duration::from_secs(2);
 /// After this long without a leader, nodes that are not named in the log are queried. Also the
 /// interval between such queries.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which the log positions reported by other members are persisted.
-const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for checking whether a restarted member's previous process is still running. A greeting
 /// waits for this check on the receiver, so the greeting's own timeout is twice as long. Both are
 /// extended on high-latency links. See `Context::time_limit`.
@@ -116,7 +114,7 @@ pub async fn greet(core: Arc<Core>) {
             led = Instant::now();
         }
         let leaderless = led.elapsed() > core.config.election_max * 2;
-        if saved_at.elapsed() > POSITION_SAVE_INTERVAL {
+        if saved_at.elapsed() > core.config.position_save_interval {
             saved_at = Instant::now();
             core.context.incarnations.settle().await;
             // Renew the cached connections: a member may have moved, and a copy of it may be

@@ -66,6 +66,7 @@ pub struct Context {
     pub disk: Arc<dyn Disk>,
     pub log: LogStore,
     pub election_max: Duration,
+    pub witness_delay: Duration,
     /// One past the last index that every data voter has, or 0 if unknown.
     pub all_data_matched: AtomicU64,
     /// Whether this node is a leader that no quorum has acknowledged for a while.

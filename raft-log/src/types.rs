@@ -204,6 +204,10 @@ pub struct GroupConfig {
     pub scrub_rate: u64,
     /// The minimum pause before each pass of the scrub.
     pub scrub_pause: Duration,
+    /// Interval at which the log positions reported by other members are persisted.
+    pub position_save_interval: Duration,
+    /// Entries that are still uncommitted after this time are sent to the witnesses.
+    pub witness_delay: Duration,
 }
 
 impl GroupConfig {
@@ -234,6 +238,8 @@ impl GroupConfig {
             backlog_bytes_max: 2048 * MIB,
             scrub_rate: 8 * MIB,
             scrub_pause: Duration::from_secs(10),
+            position_save_interval: Duration::from_secs(60),
+            witness_delay: Duration::from_millis(4),
         }
     }
 }

@@ -274,6 +274,7 @@ impl Group {
             disk,
             log: log.clone(),
             election_max: config.election_max,
+            witness_delay: config.witness_delay,
             all_data_matched: AtomicU64::new(0),
             awaits_round: AtomicBool::new(false),
             unfollowed: AtomicBool::new(false),

@@ -30,8 +30,6 @@ const BUSY: Duration = Duration::from_micros(120);
 /// Maximum time for which entries to a witness are delayed and batched, while the data nodes can
 /// commit without it.
 const WITNESS_LAG: Duration = Duration::from_millis(20);
-/// Entries that are still uncommitted after this time are sent to the witness.
-const LATE: Duration = Duration::from_millis(4);
 /// If two consecutive commits are slow, the leader stops batching entries for the witness for this
 /// long. The period doubles with each further slow commit. A single slow commit, as from a brief
 /// disk stall, does not stop the batching.
@@ -210,7 +208,7 @@ impl Context {
             return;
         }
         while self.commits_without_witnesses() && self.clock.now().since(began) < WITNESS_LAG {
-            tokio::time::sleep(LATE).await;
+            tokio::time::sleep(self.witness_delay).await;
             if self.committed() < seen {
                 return urgency.on_late(self.clock.now());
             }

@@ -321,33 +321,29 @@ fn followers_commit_while_the_leaders_disk_lags_a_little() {
     });
 }
 
-/// The delay lets the witness sync entries in batches. It does not apply to slow commits, so a busy
-/// machine needs several attempts.
+/// The delay lets the witness sync entries in batches.
 #[test]
 fn entries_for_a_witness_are_delayed_while_the_data_nodes_commit() {
     run(async {
-        let cluster = Cluster::new(steady);
-        let [a, _b, witness] = cluster.three(Role::Witness).await;
-        let (leadership, began) = (a.leadership().unwrap(), Instant::now());
-        let mut applied = a.group.applied();
-        for attempt in 0.. {
-            until("all members have all entries", LONG, || {
-                let status = a.group.status();
-                status
-                    .members
-                    .iter()
-                    .all(|it| it.matched == status.appended)
-                    && status.applied == status.appended
-            })
-            .await;
-            let before = applied.get();
-            a.group.propose(leadership, Bytes::from("x")).unwrap();
-            let _ = applied.wait_for(|it| *it > before).await;
-            if witness.group.status().appended == before {
-                break;
+        // The delay outlasts the test, so the witness has to join under another leader.
+        let cluster = Cluster::new(|config| {
+            steady(config);
+            if config.me == id(1) {
+                config.witness_delay = Duration::from_secs(3600);
             }
-            assert!(began.elapsed() < LONG, "no delay in {attempt} attempts");
-            tokio::time::sleep(Duration::from_millis(50)).await;
+        });
+        let [a, b, witness] = cluster.three(Role::Witness).await;
+        let began = Instant::now();
+        while b.leadership().is_none() {
+            let transfer = a.group.transfer_to(name(1)).await;
+            assert!(began.elapsed() < LONG, "{transfer:?}");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        // The first requests of a stream are not delayed.
+        while b.applied_end() < witness.group.status().appended.unwrap() + 50 {
+            let written = b.items().len();
+            assert!(written < 500, "the witness keeps up");
+            assert!(b.write(&written.to_string()).await);
         }
     });
 }

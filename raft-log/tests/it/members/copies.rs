@@ -380,3 +380,26 @@ fn late_discovery_of_a_copy_reports_the_loss() {
         }
     });
 }
+
+/// A member that crashes recognizes a stale copy only by the positions that it has saved.
+#[test]
+fn positions_of_other_members_are_saved_periodically() {
+    run(async {
+        let cluster = Cluster::new(|config| {
+            steady(config);
+            config.position_save_interval = Duration::from_millis(100);
+        });
+        let a = cluster.one().await;
+        let _b = cluster.join(1, Role::Data).await;
+        let saved_end = || {
+            let text = String::from_utf8(cluster.disk.content(Path::new("/node0/lives"))?).ok()?;
+            let line = text.lines().find(|it| it.starts_with(&id(1).to_string()))?;
+            line.rsplit(' ').next()?.parse::<u64>().ok()
+        };
+        for item in ["x", "y"] {
+            assert!(a.write(item).await);
+            let end = a.group.status().appended.map(|index| index + 1);
+            until("a has saved b's position", LONG, || saved_end() >= end).await;
+        }
+    });
+}
