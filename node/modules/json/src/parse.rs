@@ -435,10 +435,9 @@ impl Parser {
         let window = &rest[..rest.len().min((stop - self.at).saturating_add(4))];
         let (mut run, _) = plain_run(window);
         if run == window.len() && run < rest.len() {
-            // Do not split a UTF-8 character.
-            while run > 1 && rest[run] & 0xc0 == 0x80 {
-                run -= 1;
-            }
+            // Do not split a UTF-8 character, which has at most three continuation bytes.
+            let start = (run - 3..=run).rfind(|at| rest[*at] & 0xc0 != 0x80);
+            run = start.unwrap_or(run);
         }
         if run > 0 {
             self.check_utf8(&rest[..run])?;

@@ -212,6 +212,17 @@ fn text_round_trips() {
     }
 }
 
+#[test]
+fn invalid_utf8_is_reported_at_the_same_offset_for_every_step_size() {
+    let text = b"\"\xdc\xac\xac\xac\xac\xac\xac\xac\xac\xac$\t";
+    for step in 1..text.len() {
+        let mut parser = Parser::new(RULES);
+        let error = text.iter().find_map(|_| parser.step(text, step).err());
+        let found = error.map(|it| (it.kind, it.at));
+        assert_eq!(found, Some((ParseErrorKind::Utf8, 3)), "steps of {step}");
+    }
+}
+
 /// Checks that random splices agree with the model and leave earlier clones unaffected.
 #[test]
 fn splices_agree_with_the_model() {
