@@ -280,7 +280,8 @@ pub(crate) fn merge_rows(
         all.rows.truncate(nearest);
     }
     let plan = request.plan(&read_schema(all.schema)?, &all.distances)?;
-    profile.gathered(all.nearest.is_some(), all.rows.len() + all.left_out);
+    let total = all.rows.len().checked_add(all.left_out).ok_or(UNREADABLE)?;
+    profile.gathered(all.nearest.is_some(), total);
     let rows = Rows {
         rows: all
             .rows

@@ -103,7 +103,10 @@ impl Note {
     pub fn decode(bytes: &[u8]) -> Result<Note> {
         let from = &mut Reader::new(bytes);
         let mut task = match from.array()? {
-            [FORMAT, 0] => Task::Read(from.number()?),
+            [FORMAT, 0] => match from.number()? {
+                dialect @ ..=4 => Task::Read(dialect),
+                _ => return Err(UNREADABLE.into()),
+            },
             [FORMAT, 1] => Task::Check,
             [FORMAT, 2] => Task::Delete(None),
             [FORMAT, 3] => Task::Change(Version::read(from)?, from.number()?, None),

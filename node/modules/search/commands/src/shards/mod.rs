@@ -20,6 +20,8 @@ mod offer;
 mod part;
 mod replies;
 mod round;
+#[cfg(test)]
+mod tests;
 pub(crate) mod version;
 pub(crate) mod wire;
 

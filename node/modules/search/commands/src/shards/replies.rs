@@ -9,6 +9,9 @@ use holdfast_resp::skip::Skip;
 
 use super::wire::{Reader, UNREADABLE};
 
+/// Nesting limit for the merged maps of `FT.INFO`, which has three levels of them.
+const INFO_LEVELS_MAX: u8 = 8;
+
 /// Splits a RESP array, set or map into its header line and its encoded elements.
 fn split(reply: &[u8]) -> Result<(&[u8], Vec<&[u8]>)> {
     let end = reply.iter().position(|it| *it == b'\n').ok_or(UNREADABLE)?;
@@ -87,11 +90,12 @@ pub(super) fn info(call: &mut Call<'_>, bodies: &[&[u8]]) -> Result<()> {
         documents = documents.saturating_add(from.count()?);
         replies.push(from.rest());
     }
-    figures(call, &replies, documents)
+    figures(call, &replies, documents, INFO_LEVELS_MAX)
 }
 
 /// Merges `FT.INFO` maps, aggregating each value according to its field name.
-fn figures(call: &mut Call<'_>, replies: &[&[u8]], documents: usize) -> Result<()> {
+fn figures(call: &mut Call<'_>, replies: &[&[u8]], documents: usize, levels: u8) -> Result<()> {
+    let levels = levels.checked_sub(1).ok_or(UNREADABLE)?;
     for pair in columns(call, replies)?.chunks(2) {
         let [names, values] = pair else {
             return Err(UNREADABLE.into());
@@ -124,11 +128,11 @@ fn figures(call: &mut Call<'_>, replies: &[&[u8]], documents: usize) -> Result<(
                 call.reply_double(numbers.sum::<f64>() / values.len() as f64);
             }
             b"cursor_stats" | b"dialect_stats" | b"Index Errors" => {
-                figures(call, values, documents)?
+                figures(call, values, documents, levels)?
             }
             b"field statistics" => {
                 for field in columns(call, values)? {
-                    figures(call, &field, documents)?;
+                    figures(call, &field, documents, levels)?;
                 }
             }
             _ => unusual(call, values, |it| {
