@@ -369,7 +369,7 @@ impl Counted {
 
     fn add_items(&mut self, added: bool) {
         if added {
-            self.items += 1;
+            self.items = self.items.wrapping_add(1);
             ITEMS.fetch_add(1, Relaxed);
         }
     }

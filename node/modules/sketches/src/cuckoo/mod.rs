@@ -183,7 +183,8 @@ impl Cuckoo {
                 .last_mut()
                 .is_some_and(|last| last.put(place, size));
         }
-        self.items += u64::from(there);
+        // A loaded filter can have any counts.
+        self.items = self.items.wrapping_add(there.into());
         there
     }
 
@@ -200,7 +201,7 @@ impl Cuckoo {
         });
         if found {
             self.items = self.items.saturating_sub(1);
-            self.deleted += 1;
+            self.deleted = self.deleted.wrapping_add(1);
             if self.layers.len() > 1 && self.deleted as f64 > self.items as f64 * 0.1 {
                 self.compact(false);
             }

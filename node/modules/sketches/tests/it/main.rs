@@ -582,3 +582,36 @@ fn values_of_redis_stack() {
         TDIGEST.BYRANK td 0 5 30 59 60 => [\"0\" \"54.833333333333336\" \"1046.5\" \"3481\" \"inf\"]",
     );
 }
+
+/// Loads the header of the filter `k` as `copy`, with `u64::MAX` at each of the offsets.
+fn copy_with_largest_counts(node: &mut Node, family: &str, offsets: [usize; 2]) {
+    let raw = node.raw(&[format!("{family}.SCANDUMP").as_bytes(), b"k", b"0"]);
+    let Ok(Some((Reply::Array(pair), _))) = reply::parse(&raw) else {
+        panic!("{}", raw.escape_ascii())
+    };
+    let mut head = pair[1].as_bytes().unwrap().to_vec();
+    for at in offsets {
+        head[at..at + 8].fill(0xff);
+    }
+    let load = format!("{family}.LOADCHUNK");
+    assert_eq!(
+        node.raw(&[load.as_bytes(), b"copy", b"1", &head]),
+        b"+OK\r\n"
+    );
+}
+
+#[test]
+fn bloom_filters_work_with_the_largest_counts() {
+    let mut node = redis();
+    node.run("BF.ADD k a");
+    copy_with_largest_counts(&mut node, "BF", [0, 36]);
+    node.script("BF.ADD copy a => 1");
+}
+
+#[test]
+fn cuckoo_filters_work_with_the_largest_counts() {
+    let mut node = redis();
+    node.run("CF.ADD k a");
+    copy_with_largest_counts(&mut node, "CF", [0, 16]);
+    node.script("CF.ADD copy a => 1\nCF.DEL copy a => 1");
+}
