@@ -3,6 +3,7 @@
 
 mod harness;
 mod parts {
+    pub mod engine;
     pub mod modules;
     pub mod state_files;
 }

@@ -1,12 +1,12 @@
 //! Search messages between shards, and the `DUMP` payloads of module types.
 
-use crate::harness::{Seeds, words, written};
+use super::engine::{engine_after, reply_of};
+use crate::harness::{Seeds, words};
+use holdfast_engine::Engine;
 use holdfast_engine::fanout::{Answer, Next, Part, Progress, Question, SPREAD, Serving, Shard};
-use holdfast_engine::{Call, Effects, Engine, EngineConfig, Mode, Rng};
 use holdfast_ids::{NodeId, SlotSet};
-use holdfast_modules as _;
 use holdfast_rdb::DumpCodec;
-use holdfast_resp::{Proto, reply};
+use holdfast_resp::reply;
 
 /// The data of each shard.
 const DOCUMENTS: &str = "FT.CREATE i SCHEMA t TEXT g TAG n NUMERIC \
@@ -25,38 +25,6 @@ const COMMANDS: &[&str] = &[
     "FT.DROPINDEX i DD",
 ];
 const STEPS_MAX: u64 = 100;
-
-fn reply_of(argv: &[&[u8]], run: impl FnOnce(&mut Call<'_>)) -> Vec<u8> {
-    written(|reply| {
-        run(&mut Call {
-            argv,
-            db: 0,
-            slot: None,
-            proto: Proto::Resp2,
-            now_ms: 1000,
-            mode: Mode::Primary,
-            may_block: false,
-            rng: &mut Rng::new(1),
-            reply,
-            blobs: None,
-            fx: &mut Effects::new(),
-        })
-    })
-}
-
-/// Returns an engine that has executed `commands`, and its last reply.
-fn engine_after(commands: &str) -> (Engine, Vec<u8>) {
-    let mut engine = Engine::new(EngineConfig::default(), Box::new(DumpCodec::default()));
-    let mut reply = Vec::new();
-    for command in commands.split(';') {
-        let argv = words(command.as_bytes(), b' ');
-        reply = reply_of(&argv, |call| {
-            let _ = engine.execute(Engine::command(argv[0]).unwrap(), call);
-        });
-        assert_ne!(reply[0], b'-', "{command}: {}", reply.escape_ascii());
-    }
-    (engine, reply)
-}
 
 fn respond(engine: &mut Engine, shard: &Shard, question: Question) -> Vec<u8> {
     let argv = Vec::from_iter(question.argv.iter().map(Vec::as_slice));
