@@ -38,6 +38,7 @@ const REDIRECTIONS_MAX: u8 = 64;
 const DUE_AT_ONCE: usize = 256;
 /// The interval between reconnection attempts.
 const RETRY_NANOS: u64 = 100_000_000;
+/// The run fails after this many attempts to reach a node that it cannot do without.
 const RETRIES_MAX: u32 = 300;
 const EVENTS: usize = 512;
 const READ_BYTES: usize = 256 * 1024;
@@ -250,8 +251,8 @@ impl<'a> Worker<'a> {
                 Ok(()) => self.flush(broken.number)?,
                 Err(failure) if broken.tries >= RETRIES_MAX => return Err(failure),
                 Err(_) => {
+                    broken.tries += u32::from(self.is_needed(broken.number));
                     self.send_elsewhere(broken.number)?;
-                    broken.tries += 1;
                     broken.retry_at = time + RETRY_NANOS;
                     self.broken.push(broken);
                 }
@@ -259,6 +260,12 @@ impl<'a> Worker<'a> {
         }
         // Restart clients that lost all of their in-flight commands.
         (0..self.clients.len()).try_for_each(|client| self.next_batch(client, time))
+    }
+
+    /// Returns whether the run depends on a connection. A replaced primary may stay down.
+    fn is_needed(&self, number: usize) -> bool {
+        let Connection { waiting, node, .. } = &self.connections[number];
+        self.slots.is_empty() || !waiting.is_empty() && self.slots.contains(node)
     }
 
     fn send_elsewhere(&mut self, number: usize) -> Result<(), Failure> {
@@ -486,6 +493,10 @@ impl<'a> Worker<'a> {
         scratch.clear();
         let node = match self.generator.command(kind, &mut scratch) {
             Some(key) => self.slots[usize::from(cluster::slot_of(&scratch[key]))],
+            // Choosing by slot avoids a primary that has been replaced.
+            None if !self.broken.is_empty() => {
+                self.slots[self.generator.rng.random_range(0..cluster::SLOTS)]
+            }
             None => self.generator.rng.random_range(0..self.nodes.len() as u16),
         };
         // Send commands for an unassigned slot to any node, which replies with an error.
@@ -671,4 +682,66 @@ impl<'a> Worker<'a> {
 pub(crate) fn thread_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use holdfast_client::Target;
+
+    use super::*;
+    use crate::plan::{Load, Work};
+
+    /// Loses the primary for longer than the retries last, and then queues more commands. Returns
+    /// the number of commands that wait for the lost node.
+    fn outlast_primary(command: &str, has_replica: bool) -> Result<usize, Failure> {
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+        let [primary, replica] = listeners.each_ref().map(|it| {
+            let port = it.local_addr().expect("an address").port();
+            Address::Tcp("127.0.0.1".to_owned(), port)
+        });
+        let mut plan = Plan {
+            target: Target::plain(primary.clone()),
+            cluster: true,
+            load: Load {
+                clients: 1,
+                reconnect: true,
+                ..Load::default()
+            },
+            work: Work::default(),
+        };
+        plan.work.add_named(command, 1, true).expect("a command");
+        let topology = Topology {
+            nodes: vec![primary],
+            slots: vec![0; cluster::SLOTS].into(),
+            replicas: Vec::from_iter(has_replica.then_some(replica)),
+        };
+        let mix = Mix::new(&plan.work, true, 1).expect("a mix");
+        let shared = Shared {
+            start: Instant::now().into(),
+            tallies: vec![Mutex::default()],
+            ..Shared::default()
+        };
+        let mut worker = Worker::new(&plan, &mix, &shared, Some(&topology), 0).expect("a worker");
+        // Unlike a closed port, this address cannot be taken by another test.
+        worker.nodes[0] = Address::Unix("/dev/null/lost".into());
+        worker.lose(0, "killed").expect("a reconnection");
+        for attempt in 0..2 * u64::from(RETRIES_MAX) {
+            worker.reconnect_broken(attempt * RETRY_NANOS)?;
+        }
+        (0..20).try_for_each(|_| worker.put(0, 0, 0))?;
+        Ok(worker.connections[0].waiting.len())
+    }
+
+    #[test]
+    fn a_replaced_primary_may_stay_down() {
+        assert_eq!(outlast_primary("get", true), Ok(0));
+        assert_eq!(outlast_primary("ping", true), Ok(0));
+    }
+
+    #[test]
+    fn a_primary_without_a_replacement_fails_the_run() {
+        assert!(outlast_primary("get", false).is_err());
+    }
 }
