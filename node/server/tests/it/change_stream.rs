@@ -132,6 +132,21 @@ impl Reader {
             self.send("COUNT 1 BLOCK 0");
         }
     }
+
+    /// Returns whether a write has begun to arrive, without receiving it. Reads on after `progress`,
+    /// which is the reply if the server takes a second to skip the parts of a large write.
+    fn has_unread_change(&mut self) -> bool {
+        let mut head = [0; 256];
+        if self.client.has_input() {
+            self.client.socket().peek(&mut head).expect("input");
+        }
+        let head = String::from_utf8_lossy(&head);
+        if head.contains("progress") {
+            self.receive();
+            self.send("");
+        }
+        head.contains("write")
+    }
 }
 
 /// Runs commands that are separated by `; `.
@@ -468,10 +483,12 @@ fn stalled_readers_neither_evict_keys_nor_starve_others() {
         (0..calls).for_each(|_| client.send(&argv).unwrap());
         client
     };
-    let _stalled = [(); 2].map(|()| stall(cluster.client(primary), &xread, 1));
+    let mut stalled = [(); 2].map(|()| Reader::at(cluster.client(primary), STREAM, &reader.id));
+    stalled.iter_mut().for_each(|it| it.send(""));
     cluster.wait("the replies to pile up", |_| {
         c.ok("SET small 1");
-        memory(&mut c, "mem_clients_normal") > 24 * MIB
+        stalled.iter_mut().all(Reader::has_unread_change)
+            && memory(&mut c, "mem_clients_normal") > 24 * MIB
     });
     // An archiver does not have to wait until these clients are disconnected.
     let log_read = "HOLDFAST LOG READ FIRST";
