@@ -468,9 +468,11 @@ fn its_nodes_do_not_outlive_it() {
 /// that node is restarted once its configuration is fixed.
 #[test]
 fn a_node_that_cannot_start_is_tried_again() {
-    let parent = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary folder");
-    let program = parent.path().join("holdfast");
+    // Only the link must be on the build's file system, where syncs can be slow.
+    let links = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary folder");
+    let program = links.path().join("holdfast");
     std::fs::hard_link(server_program(), &program).expect("a second name");
+    let parent = tempfile::tempdir().expect("a temporary folder");
     let dir = parent.path().join("cluster");
     let running = start_program(&program, &dir, base_port(), &["--shards", "1"]);
     std::fs::remove_file(&program).expect("removed");
@@ -493,7 +495,10 @@ fn a_node_that_cannot_start_is_tried_again() {
     };
     wait("what is wrong", &|said| said.contains("nonsense 1"));
     running.router().run("SET k v");
-    std::fs::write(&file, text).expect("written");
+    // A restart must not find the file empty.
+    let repaired = file.with_extension("repaired");
+    std::fs::write(&repaired, text).expect("written");
+    std::fs::rename(&repaired, &file).expect("renamed");
     wait("the node to answer", &|_| {
         Client::connect_within(replica.port, Duration::from_secs(1)).is_ok()
     });
