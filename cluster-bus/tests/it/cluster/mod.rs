@@ -4,6 +4,7 @@ mod disputes;
 mod epochs;
 mod histories;
 mod leaders;
+mod lineages;
 mod log;
 mod messages;
 mod nodes;
