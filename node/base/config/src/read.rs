@@ -4,6 +4,7 @@ mod node_lists;
 
 use super::conflicts::idle_warning;
 use super::modules::is_module_tuning;
+use super::rewrite::unmarked;
 use super::{
     Config, DIRECTIVES, Kind, MULTI, absolute, has_wildcard, lookup, plain_text, quote, split_args,
     split_bytes, table, values,
@@ -204,7 +205,7 @@ impl Config {
         })?;
         let text = plain_text(&file).map_err(|e| unreadable(e.into()))?;
         for (i, line) in text.split(|byte| *byte == b'\n').enumerate() {
-            let bytes = line.trim_ascii();
+            let bytes = unmarked(line.trim_ascii());
             // Comments may use any encoding.
             if bytes.is_empty() || bytes.starts_with(b"#") {
                 continue;
