@@ -65,6 +65,8 @@ pub struct Config {
     warnings: Vec<String>,
     /// The passwords in `requirepass-file`.
     file_passwords: Vec<String>,
+    /// See [`Config::password_file_lines`].
+    password_file_lines: Vec<String>,
     /// The command line from which this configuration was read.
     command_line: Vec<String>,
     /// The base of a percentage in `maxmemory`.
@@ -87,6 +89,7 @@ impl Default for Config {
             users: Vec::new(),
             warnings: Vec::new(),
             file_passwords: Vec::new(),
+            password_file_lines: Vec::new(),
             command_line: Vec::new(),
             available_memory_bytes: 0,
             is_witness_by_list: false,

@@ -13,7 +13,7 @@ const FILE_BYTES_MAX: usize = 65_535;
 /// # Errors
 /// Returns why the file is unusable.
 pub fn read_passwords(path: &str) -> Result<Vec<String>, String> {
-    let lines = read_lines(path)?;
+    let (lines, _) = read_lines(path)?;
     let mut all = passwords(&lines);
     let comments = lines.iter().map(String::as_str);
     let doubtful: Vec<_> = comments
@@ -55,8 +55,8 @@ fn passwords(lines: &[String]) -> Vec<&str> {
     all
 }
 
-/// Returns the lines of a file that has a password.
-fn read_lines(path: &str) -> Result<Vec<String>, String> {
+/// Returns the lines of a file that has a password, and its raw contents.
+fn read_lines(path: &str) -> Result<(Vec<String>, Vec<u8>), String> {
     let mut bytes = Vec::new();
     let limit = FILE_BYTES_MAX as u64 + 1;
     let read = std::fs::File::open(path).and_then(|it| it.take(limit).read_to_end(&mut bytes));
@@ -75,7 +75,7 @@ fn read_lines(path: &str) -> Result<Vec<String>, String> {
     match passwords(&lines).is_empty() {
         true if !text.contains(&b'#') => Err("it contains no password".into()),
         true => Err("it contains no password, only comments that start with #".into()),
-        false => Ok(lines),
+        false => Ok((lines, bytes)),
     }
 }
 
@@ -90,7 +90,7 @@ impl Config {
             if !self.get(name).is_empty() {
                 return Err(format!("Set either {name} or {name}-file, but not both"));
             }
-            let lines = read_lines(path)
+            let (lines, bytes) = read_lines(path)
                 .map_err(|reason| format!("Can't use {name}-file '{path}': {reason}"))?;
             let passwords = passwords(&lines);
             if let Some(at) = lines.iter().position(|it| is_ambiguous(it)) {
@@ -120,9 +120,19 @@ impl Config {
             self.note(name, passwords[0].to_owned());
             if name == "requirepass" {
                 self.file_passwords = passwords.into_iter().map(str::to_owned).collect();
+                let text = String::from_utf8_lossy(&bytes);
+                let raw = text.strip_prefix('\u{feff}').unwrap_or(&text).lines();
+                let raw = raw.filter(|it| !it.trim().is_empty());
+                self.password_file_lines = raw.map(str::to_owned).collect();
             }
         }
         Ok(())
+    }
+
+    /// Returns the passwords that the previous release reads from `requirepass-file`: all lines
+    /// that are not blank, as they are written.
+    pub fn password_file_lines(&self) -> &[String] {
+        &self.password_file_lines
     }
 
     /// Returns the passwords that the default user gets at startup: the lines of

@@ -1,6 +1,7 @@
 //! Reconciles this node's files with the [replicated map](crate::settings): an edit is a
 //! change like a command, and everything else in the files yields to the map.
 
+use super::acl_command::check_reversible;
 use super::apply::publish_settings;
 use super::changes::{record_user, share_user};
 use crate::acl;
@@ -12,9 +13,9 @@ use crate::executor::Executor;
 use crate::settings::SharedSettings;
 use crate::settings::apply::replicated_directive;
 use crate::settings::{Entry, Intent, Map, Parts, Reading, Rules, Subject, UserChange, values_of};
-use holdfast_acl::Consequences;
+use holdfast_acl::{Consequences, Users};
 use holdfast_config::Config;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use tracing::{info, warn};
 
@@ -24,6 +25,10 @@ const DEFAULT_USER: &[u8] = b"user default";
 pub(crate) struct Files {
     pub config: Config,
     pub values: Map,
+}
+
+fn is_user(key: &[u8]) -> bool {
+    matches!(Subject::of(key), Subject::User(_))
 }
 
 pub(crate) fn is_open(rules: Option<&Vec<u8>>) -> bool {
@@ -73,39 +78,55 @@ fn change_by(
     })
 }
 
-/// Returns the default user's rules without the passwords that only omit the blanks of a line in
-/// `requirepass-file`, or `None` if there are no such passwords.
-fn default_user_as_written(ex: &Executor) -> Option<Vec<u8>> {
-    let all = ex.core.config.default_passwords();
-    let is_derived = |it: &&&str| all.iter().any(|line| line != *it && line.trim() == **it);
-    let rules = Vec::from_iter(all.iter().filter(is_derived).map(|it| format!("<{it}")));
-    if rules.is_empty() {
-        return None;
+/// Returns the default user as the previous release reads it, if that may differ. There, an ACL
+/// file hides `requirepass`, and each line of `requirepass-file` is one password.
+fn previous_default_user(core: &Core, config: &Config) -> Option<Vec<u8>> {
+    let mut users = Users::new(core.table, false);
+    if !config.get("aclfile").is_empty() {
+        let is_hidden = !config.default_passwords().is_empty()
+            && !read_users(core, config, &mut users).ok()?.has_default;
+        return is_hidden.then(|| users.default_user().describe());
     }
-    let rules = Vec::from_iter(rules.iter().map(String::as_bytes));
-    let mut users = ex.access.users.clone();
-    users.set(ex.core.table, b"default", &rules).ok()?;
-    Some(users.default_user().describe())
+    let lines = Some(config.password_file_lines()).filter(|it| !it.is_empty())?;
+    users.set_default_passwords(core.table, lines);
+    let is_declared = config.users().iter().any(|it| it[0] == b"default");
+    (!is_declared).then(|| users.default_user().describe())
+}
+
+/// Removes from the replicated default user the comments that the `previous` release has read as
+/// passwords, unless it has no others.
+fn remove_comments(ex: &mut Executor, previous: &[u8]) {
+    let current = ex.shared_settings.state.map.effective(DEFAULT_USER);
+    let mut rules = Rules::parse(&current.unwrap_or_default());
+    let declared = Rules::parse(&ex.access.users.default_user().describe()).passwords;
+    let previous = Rules::parse(previous).passwords;
+    (rules.passwords).retain(|it| declared.contains(it) || !previous.contains(it));
+    if acl::replicates_settings(ex) && !rules.passwords.is_empty() {
+        let reading = Reading::of_new_file(Some(&rules.describe()));
+        take_edit(ex, DEFAULT_USER.into(), &reading);
+    }
 }
 
 /// Adds the edits since the last start to the map. Called at startup, before it is applied.
 pub(super) fn take_edits(ex: &mut Executor) {
     let values = values_of(&ex.core.config, &ex.access.users);
-    let as_written = default_user_as_written(ex);
-    let state = &mut ex.shared_settings.state;
-    // In earlier releases, an ACL file hid `requirepass`, and a password did not work without the
-    // blanks around it. The appearance of these passwords is not an edit.
-    if !ex.core.config.get("aclfile").is_empty()
-        && state
-            .files
-            .get(DEFAULT_USER)
-            .is_some_and(|it| it.commands.is_empty())
-        && is_open(state.files.value(DEFAULT_USER))
-        || as_written.is_some() && state.files.value(DEFAULT_USER) == as_written.as_ref()
+    let files = &mut ex.shared_settings.state.files;
+    let declared = values.value(DEFAULT_USER);
+    // It is not an edit that this release reads other passwords from the same files.
+    if !ex.core.config.get("aclfile").is_empty() {
+        let entry = files.get(DEFAULT_USER);
+        if entry.is_some_and(|it| it.commands.is_empty() && is_open(it.value.as_ref())) {
+            files.note_written(DEFAULT_USER, declared);
+        }
+    } else if let Some(previous) = previous_default_user(&ex.core, &ex.core.config)
+        && files.value(DEFAULT_USER) == Some(&previous)
+        && declared != Some(&previous)
     {
-        (state.files).note_written(DEFAULT_USER, values.value(DEFAULT_USER));
+        files.note_written(DEFAULT_USER, declared);
+        remove_comments(ex, &previous);
     }
-    let keys: BTreeSet<_> = state.files.keys().chain(values.keys()).cloned().collect();
+    let noted = ex.shared_settings.state.files.keys();
+    let keys: BTreeSet<_> = noted.chain(values.keys()).cloned().collect();
     for key in keys {
         let is_replicating = acl::replicates_settings(ex);
         let state = &mut ex.shared_settings.state;
@@ -130,6 +151,7 @@ pub(super) fn take_edits(ex: &mut Executor) {
             take_edit(ex, key, &reading);
         }
     }
+    (ex.shared_settings).note_for_rollback(&ex.core, &ex.core.config, &values, |_| true);
 }
 
 fn take_edit(ex: &mut Executor, key: Vec<u8>, reading: &Reading) {
@@ -163,6 +185,9 @@ pub(super) fn load_acl_file(ex: &mut Executor, id: ConnId) -> Result<(), String>
     let loaded = read_users(&ex.core, &ex.core.config, &mut users)?;
     let old = values_of(&ex.core.config, &ex.access.users);
     let new = values_of(&ex.core.config, &users);
+    for key in new.differences(&old) {
+        check_reversible(&ex.core, new.value(key).map_or(&[][..], Vec::as_slice))?;
+    }
     let (is_replicating, mut all) = (acl::replicates_settings(ex), Consequences::default());
     if !is_replicating {
         (ex.access.users, all) = (users, loaded.consequences);
@@ -190,6 +215,7 @@ pub(super) fn load_acl_file(ex: &mut Executor, id: ConnId) -> Result<(), String>
             record_user(ex, name, UserChange::default());
         }
     }
+    (ex.shared_settings).note_for_rollback(&ex.core, &ex.core.config, &new, is_user);
     ex.access.after_users_change(&mut ex.core, Some(id), &all);
     ex.access.warn_of_unused_passwords(&ex.core.config);
     Ok(())
@@ -239,8 +265,7 @@ pub(super) fn read_config(core: &Core) -> Option<Config> {
 /// Records that `ACL SAVE` has written the current users.
 pub(super) fn note_saved_users(ex: &mut Executor) {
     let current = values_of(&ex.core.config, &ex.access.users);
-    let is_user = |key: &[u8]| matches!(Subject::of(key), Subject::User(_));
-    note_written(ex, &current, is_user);
+    note_written(ex, &ex.core.config.clone(), &current, is_user);
     // Deleting a saved user's line must revoke its access, as it does with `ACL LOAD`.
     for key in current.keys().filter(|key| is_user(key)) {
         ex.shared_settings.state.files.forget_absence(key);
@@ -252,9 +277,9 @@ pub(super) fn note_saved_users(ex: &mut Executor) {
 /// arguments and includes override the main file.
 pub(super) fn note_rewritten_file(ex: &mut Executor, before: Option<&Files>) {
     ex.shared_settings.stale_passwords.take();
-    if let Some(Files { values, .. }) = ex.shared_settings.read_files(&ex.core) {
+    if let Some(Files { config, values }) = ex.shared_settings.read_files(&ex.core) {
         let current = values_of(&ex.core.config, &ex.access.users);
-        note_written(ex, &values, |key| match before {
+        note_written(ex, &config, &values, |key| match before {
             Some(before) => before.values.value(key) != values.value(key),
             None => current.value(key) == values.value(key),
         });
@@ -262,7 +287,12 @@ pub(super) fn note_rewritten_file(ex: &mut Executor, before: Option<&Files>) {
 }
 
 /// The reply waits for the record, because the next start could misjudge an edit without it.
-fn note_written(ex: &mut Executor, values: &Map, is_written: impl Fn(&[u8]) -> bool) {
+fn note_written(
+    ex: &mut Executor,
+    config: &Config,
+    values: &Map,
+    is_written: impl Fn(&[u8]) -> bool,
+) {
     if ex.shared_settings.feed.is_none() {
         return;
     }
@@ -276,10 +306,35 @@ fn note_written(ex: &mut Executor, values: &Map, is_written: impl Fn(&[u8]) -> b
             None => drop(state.files.read(key, values.value(key), Parts::ALL)),
         }
     }
+    (ex.shared_settings).note_for_rollback(&ex.core, config, values, is_written);
     publish_settings(ex);
 }
 
 impl SharedSettings {
+    /// Updates [`super::State::previous_files`] for the keys that have just been recorded. `config`
+    /// and `values` are the contents of the files. The previous release records users whole.
+    fn note_for_rollback(
+        &mut self,
+        core: &Core,
+        config: &Config,
+        values: &Map,
+        is_recorded: impl Fn(&[u8]) -> bool,
+    ) {
+        let (own, previous) = (&self.state.files, &mut self.state.previous_files);
+        previous.retain(|key| !is_recorded(key));
+        if core.finalized.get() {
+            return;
+        }
+        let keys = own.keys().chain(values.keys()).filter(|it| is_recorded(it));
+        for key in BTreeSet::from_iter(keys) {
+            let value = (key == DEFAULT_USER).then(|| previous_default_user(core, config));
+            let value = value.flatten().or_else(|| values.value(key).cloned());
+            if value.as_ref() != own.value(key) {
+                previous.put(key.clone(), Entry::unversioned(value));
+            }
+        }
+    }
+
     /// Reads what the files say about the values that have just changed. Otherwise the next start
     /// would take an earlier edit for the latest change, and could restore a retired password.
     pub(super) fn discard_superseded_edits(&mut self, core: &Core) {
@@ -314,13 +369,14 @@ impl SharedSettings {
                 )
             })
         });
-        let changed: Vec<_> = changed.filter(|(_, parts)| !parts.is_empty()).collect();
+        let changed: BTreeMap<_, _> = changed.filter(|(_, parts)| !parts.is_empty()).collect();
         if !changed.is_empty()
-            && let Some(Files { values, .. }) = self.read_files(core)
+            && let Some(Files { config, values }) = self.read_files(core)
         {
-            for (key, parts) in changed {
-                (self.state.files).read(&key, values.value(&key), parts);
+            for (key, parts) in &changed {
+                (self.state.files).read(key, values.value(key), *parts);
             }
+            self.note_for_rollback(core, &config, &values, |key| changed.contains_key(key));
         }
     }
 

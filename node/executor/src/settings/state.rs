@@ -3,13 +3,14 @@
 //! ```text
 //! the node's key
 //! the values in its configuration files, as a map
+//! where those are the previous release's, this release's, as a map whose keys start with `own `
 //! its early changes, as a map whose keys start with `pending `, or `local ` once it has joined
 //! the early changes that the map has taken over, as a map whose keys start with `settled `
 //! an empty line
 //! the replicated map, with the Unix time of each revocation in place of its age
 //! ```
 //!
-//! Releases without early changes read them as values of the files, and ignore them.
+//! Releases that do not know a prefix read its entries as values of the files, and drop them.
 
 use super::Arrival;
 use super::map::{Entry, Map, Received, Subject, user_key};
@@ -20,6 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Instant;
 
+const OWN: &[u8] = b"own ";
 const PENDING: &[u8] = b"pending ";
 const LOCAL: &[u8] = b"local ";
 const SETTLED: &[u8] = b"settled ";
@@ -30,6 +32,9 @@ pub struct State {
     pub node_key: String,
     /// What this node has seen in its configuration files. See [`super::edits`].
     pub files: Map,
+    /// The values that the previous release would have recorded, where `files` has others. After a
+    /// rollback, it publishes any difference from its own reading as an edit. Rebuilt at startup.
+    pub previous_files: Map,
     pub map: Map,
     /// The changes that a cluster node received before it joined. They apply only to this node, and
     /// only until `map` has the same key.
@@ -47,6 +52,8 @@ impl State {
     pub fn decode<'a>(mut lines: impl Iterator<Item = &'a str>) -> Option<State> {
         let node_key = lines.next()?.to_owned();
         let mut files = Map::decode(lines.by_ref().take_while(|line| !line.is_empty()))?;
+        let own = files.take_prefixed(OWN);
+        files.0.extend(own.0);
         let mut early = files.take_prefixed(LOCAL);
         let is_early_local = !early.is_empty();
         early.merge(files.take_prefixed(PENDING));
@@ -55,11 +62,23 @@ impl State {
             node_key,
             settled: files.take_prefixed(SETTLED),
             files,
+            previous_files: Map::default(),
             map,
             revoked_unix_ms: ages,
             early,
             is_early_local,
         })
+    }
+
+    fn encode_files(&self) -> String {
+        let mut files = self.files.clone();
+        for (key, previous) in &self.previous_files.0 {
+            let own = files.0.insert(key.clone(), previous.clone());
+            files
+                .0
+                .insert([OWN, &key[..]].concat(), own.unwrap_or_default());
+        }
+        files.encode()
     }
 
     /// Returns the keys that commands have changed.
@@ -190,7 +209,7 @@ impl Snapshot {
 
     /// The inverse of [`State::decode`].
     pub fn state_text(&self) -> String {
-        let (key, files) = (&self.state.node_key, self.state.files.encode());
+        let (key, files) = (&self.state.node_key, self.state.encode_files());
         let prefix = if self.state.is_early_local {
             LOCAL
         } else {

@@ -1,5 +1,7 @@
 //! Tests for replicated users, in which the test takes the place of the control thread.
 
+mod rollback;
+
 use super::Test;
 use super::durable_server::Server;
 use crate::connection::Close;
