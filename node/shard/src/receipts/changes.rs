@@ -174,8 +174,10 @@ impl<'a> Change<'a> {
                 let user = take_sized(rest)?;
                 let sizes = u64::from_le_bytes(*rest.split_off(..8)?.first_chunk()?);
                 let (count, length) = (sizes & u64::from(u32::MAX), sizes >> 32);
-                // Even an empty receipt has two lengths.
-                if count > length / 2 {
+                let receipts = rest.split_off(..length as usize)?;
+                // Other contents would fail only later, when the table is loaded from a snapshot.
+                let mut left = receipts;
+                if !(0..count).all(|_| Receipt::take(&mut left).is_some()) || !left.is_empty() {
                     return None;
                 }
                 Change::Receipts(Recorded {
@@ -183,7 +185,7 @@ impl<'a> Change<'a> {
                     first,
                     end: first.checked_add(count)?,
                     user,
-                    receipts: rest.split_off(..length as usize)?,
+                    receipts,
                 })
             }
             ANSWERED => Change::Answered {

@@ -173,3 +173,17 @@ fn an_implausible_number_of_unanswered_commands_is_unknown() {
     assert!(table.unanswered(a, b"u", 0).is_none());
     assert_eq!(replies(&table, a, "u", last), Some(vec!["x"]));
 }
+
+#[test]
+fn receipts_must_match_their_count() {
+    let accepts = |receipts: &[u8]| {
+        let two_receipts = [1, 1, 2, 2, 3, 0, 0, 2, 0, 0, 0];
+        let length = (receipts.len() as u32).to_le_bytes();
+        let change = [&two_receipts[..], &length[..], receipts].concat();
+        Table::default().apply(&change).is_ok()
+    };
+    assert!(accepts(&[0; 4]));
+    assert!(!accepts(&[0; 6]));
+    assert!(!accepts(&[2, b'a', b'b', 0]));
+    assert!(!accepts(&[0, 0xfb, 0, 0]));
+}
