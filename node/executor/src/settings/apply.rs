@@ -55,7 +55,11 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
     let (shared, now_ms) = (&mut ex.shared_settings, ex.core.now.mono_ms() as i64);
     let old = shared.state.map.clone();
     let is_far_behind = old.is_far_behind(&map);
-    shared.state.map.receive(map);
+    shared.state.map.receive(map.clone());
+    // Earlier releases send the forgotten revocations again with every map.
+    if ex.core.finalized.get() || old.floor() != map.floor() {
+        shared.warn_of_missed_revocations(&old, &map);
+    }
     let new = &shared.state.map;
     let mut changed: BTreeMap<Vec<u8>, News> = BTreeMap::new();
     for key in new.differences(&old) {
@@ -275,6 +279,29 @@ fn apply_directive(ex: &mut Executor, key: &[u8]) -> Result<(), String> {
 }
 
 impl SharedSettings {
+    /// Logs the users that may have kept revoked access in the merge of `old` and `other`.
+    fn warn_of_missed_revocations(&self, old: &Map, other: &Map) {
+        // A node that is joining, or knows only its own key, has not been out of contact.
+        let files = match self.standing.is_attached && old.node_keys().count() != 1 {
+            true => &self.state.files,
+            false => &Map::default(),
+        };
+        let Some(names) = old.missed_users(other, &self.state.map, files) else {
+            return;
+        };
+        warn!(
+            "Deleted users were forgotten while nodes were out of contact, so a revocation from \
+             that time may have missed a user that is new or only declared in a file. Check ACL \
+             LIST on each node"
+        );
+        for name in names {
+            warn!(
+                "User '{name}' may have kept access that was revoked while nodes were out of \
+                 contact. Check it with ACL GETUSER"
+            );
+        }
+    }
+
     /// Lets the map forget old deletions, if it has many.
     pub(super) fn compact_settings(&mut self, is_convenient: bool) {
         let map = &mut self.state.map;

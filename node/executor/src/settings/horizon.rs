@@ -84,8 +84,13 @@ impl Map {
         halves.map(|it| it as u32).into()
     }
 
+    /// Returns the version that created a user, or that of its tombstone.
+    pub(super) fn created(&self, key: &[u8]) -> Option<u64> {
+        self.get(key).map(|it| it.lineage().created)
+    }
+
     /// Returns the version up to which the users that were created under `key` count as deleted.
-    fn forgotten(&self, key: &[u8]) -> Option<u64> {
+    pub(super) fn forgotten(&self, key: &[u8]) -> Option<u64> {
         self.get(key)
             .map_or_else(|| self.horizon(), |it| it.lineage().forgotten)
     }
@@ -119,7 +124,14 @@ impl Map {
         let own = self.clone();
         self.drop_deleted(&other);
         other.drop_deleted(&own);
+        let furthest = std::cmp::max_by_key(&own, &other, |it| it.horizon());
+        let (horizon, entry) = (furthest.horizon(), furthest.get(HORIZON).cloned());
         self.merge(other);
+        // The higher floor can come with the lower horizon, which would let deleted users return.
+        if let Some(mut entry) = entry.filter(|_| self.horizon() < horizon) {
+            entry.version = self.floor();
+            self.0.insert(HORIZON.into(), entry.into());
+        }
         self.drop_forgotten();
         self.drop_covered();
     }
@@ -140,15 +152,17 @@ impl Map {
 
     /// Advances the floor and the horizon.
     pub(crate) fn compact(&mut self) {
-        let floor = self.floor();
+        let (old, floor) = (self.clone(), self.floor());
         let highest = self.0.values().map(|it| it.version).max().unwrap_or(floor);
-        let entry = Entry {
+        let mut entry = Entry {
             version: highest.saturating_add(MARGIN),
             value: self.get(HORIZON).map(|_| floor.to_string().into()),
             ..Entry::default()
         };
-        self.put(HORIZON.into(), entry);
+        self.put(HORIZON.into(), entry.clone());
         self.drop_forgotten();
+        entry.commands = vec![old.forgotten_checksum(self, self)];
+        self.0.insert(HORIZON.into(), entry.into());
     }
 
     /// Records a forgotten deletion again.

@@ -14,6 +14,7 @@ mod files;
 mod horizon;
 mod late_logins;
 mod map;
+mod missed;
 #[cfg(test)]
 mod models;
 mod passwords;

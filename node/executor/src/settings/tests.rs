@@ -262,12 +262,14 @@ fn compaction_keeps_the_outcome_of_a_concurrent_rotation() {
 }
 
 /// Returns the map after a process has run `commands` for the user `u`. `forget` moves the horizon
-/// past all changes, and `checkpoint` adds one to the last change.
+/// past all changes, `compact` moves it once, and `checkpoint` adds one to the last change.
 fn after(map: &Map, writer: u64, commands: &str) -> Map {
     let mut map = map.clone();
     for command in commands.split("; ") {
         match command {
             "forget" => (0..2).for_each(|_| map.compact()),
+            "idle" => {}
+            "compact" => map.compact(),
             "checkpoint" => map.add_checkpoint(b"u", writer, 0),
             _ => run(&mut map, "u", command, writer, writer),
         }
@@ -300,6 +302,88 @@ fn forgetting_neither_undoes_nor_repeats_a_revocation() {
         assert_eq!(merged(&a, &b), merged(&b, &a), "{row}");
         assert_eq!(text(merged(&a, &b).effective(KEY)), columns[3], "{row}");
     }
+}
+
+/// Describes the warning of a node that has `own` and `files`, and receives `other`.
+fn warning(own: &Map, other: &Map, files: &Map) -> String {
+    let names = own.missed_users(other, &merged(own, other), files);
+    names.map_or("quiet".into(), |it| {
+        format!("[{}]", Vec::from_iter(it).join(" "))
+    })
+}
+
+#[test]
+fn a_merge_warns_if_the_sides_have_forgotten_different_revocations() {
+    // The common changes, those of each side, and the warning.
+    for row in [
+        "on | delete; forget; on | off | [u]",
+        "forget | forget; on | delete | [u]",
+        "forget | delete; forget | forget; on | [u]",
+        "forget | forget | delete | []",
+        "on | delete; on | off | quiet",
+        "off | on; forget | <a | quiet",
+        "delete; compact | compact; on | idle | quiet",
+        "delete; compact | on; compact | idle | quiet",
+        "delete; compact | compact; on | compact | quiet",
+        "delete; forget | compact | on | quiet",
+    ] {
+        let (columns, empty) = (Vec::from_iter(row.split(" | ")), Map::default());
+        let common = after(&empty, 0, columns[0]);
+        let [a, b] = [1, 2].map(|side| after(&common, side as u64, columns[side]));
+        assert_eq!(warning(&a, &b, &empty), columns[3], "{row}");
+        assert_eq!(warning(&b, &a, &empty), columns[3], "{row}");
+        assert_eq!(warning(&empty, &a, &empty), "quiet", "a new node: {row}");
+        assert_eq!(warning(&a, &empty, &empty), "quiet", "a new node: {row}");
+    }
+}
+
+#[test]
+fn a_node_that_misses_a_forgotten_deletion_names_the_users_in_its_files() {
+    let files = Map::decode("'user u' 0 0 '' on\n'user default' 0 0 '' on".lines()).expect("a map");
+    let informed = after(&Map::default(), 0, "delete");
+    let other = after(&informed, 0, "forget");
+    assert_eq!(warning(&Map::default(), &other, &files), "[u]");
+    assert_eq!(warning(&informed, &other, &files), "quiet");
+}
+
+#[test]
+fn nodes_in_contact_never_warn_of_missed_revocations() {
+    let (mut a, mut b, files) = <(Map, Map, Map)>::default();
+    for serial in 0..80 {
+        run(&mut a, &(serial % 37).to_string(), "delete", 1, serial);
+        run(&mut a, &((serial + 9) % 37).to_string(), "on", 1, serial);
+        run(&mut b, &format!("new{serial}"), "on", 2, serial);
+        run(
+            &mut b,
+            "default",
+            &format!("resetpass >{serial}"),
+            2,
+            serial,
+        );
+        if serial % 5 == 0 {
+            a.compact();
+        }
+        assert_eq!(warning(&a, &b, &files), "quiet", "{serial}");
+        a = merged(&a, &b);
+        assert_eq!(warning(&b, &a, &files), "quiet", "{serial}");
+        b = merged(&b, &a);
+    }
+}
+
+#[test]
+fn a_higher_floor_does_not_move_the_horizon_back() {
+    let stale = after(&Map::default(), 0, "on >a");
+    let (a, mut b) = (after(&stale, 1, "delete; forget"), stale.clone());
+    for serial in 0..100 {
+        run(&mut b, "v", &format!("resetpass >{serial}"), 2, 2);
+    }
+    b.compact();
+    assert!(b.floor() > a.floor());
+    let both = merged(&a, &b);
+    assert_eq!(merged(&both, &stale).effective(KEY), None);
+    assert_eq!(both, merged(&b, &a));
+    // Earlier releases must prefer the combined entry too.
+    assert!(both.get(map::HORIZON) > b.get(map::HORIZON));
 }
 
 #[test]

@@ -11,8 +11,8 @@
 //!
 //! **Bounds:** [`SMALL`], or [`LARGE`] with `HOLDFAST_MODEL_BOUNDS=large`.
 //!
-//! **Exceptions:** both concern a user that is *created* while another node's horizon advances. It
-//! may be lost, and a concurrent revocation may miss it. See `docs/internals/settings.md`.
+//! **Exceptions:** a user that is *created* while another node's horizon advances may be lost. A
+//! concurrent revocation may miss it only if a node warns. See `docs/internals/settings.md`.
 
 mod world;
 
@@ -23,7 +23,7 @@ use world::{CONFIG_SET, Change, Node, Step, World};
 struct Bounds {
     user: &'static str,
     /// The command that has created the user on all nodes.
-    initial: &'static str,
+    initial: Option<&'static str>,
     commands: &'static [&'static str],
     nodes: usize,
     changes: usize,
@@ -50,7 +50,7 @@ const ROTATIONS: &[&str] = &["resetpass >b", "<b", ">a", "resetpass"];
 const fn concurrent(nodes: usize, changes: usize, commands: &'static [&'static str]) -> Bounds {
     Bounds {
         user: "u",
-        initial: "on >a ~*",
+        initial: Some("on >a ~*"),
         commands,
         nodes,
         changes,
@@ -62,7 +62,7 @@ const fn concurrent(nodes: usize, changes: usize, commands: &'static [&'static s
 const fn default_user(bounds: Bounds) -> Bounds {
     Bounds {
         user: "default",
-        initial: "on nopass ~*",
+        initial: Some("on nopass ~*"),
         ..bounds
     }
 }
@@ -71,6 +71,14 @@ const fn compacting(nodes: usize, changes: usize, commands: &'static [&'static s
     Bounds {
         compactions: 2,
         ..concurrent(nodes, changes, commands)
+    }
+}
+
+const fn unused_name(nodes: usize, changes: usize, compactions: u8) -> Bounds {
+    Bounds {
+        initial: None,
+        compactions,
+        ..concurrent(nodes, changes, &["delete", "off", "on"])
     }
 }
 
@@ -118,6 +126,8 @@ enum Rule {
     RaiseVersion,
     /// A user below the horizon that a map lacks counts as deleted.
     Horizon,
+    /// A node warns if the maps have forgotten different revocations.
+    Warning,
 }
 
 const CONVERGES: &str = "the order of merges does not matter";
@@ -157,19 +167,18 @@ impl Merging {
     }
 }
 
-/// Returns whether `grant` concerns a new user with the name of a forgotten one, which `revocation`
-/// has never seen. No bounded map can tell that from the first use of a name.
-fn is_for_new_user(world: &World, grant: &Change, revocation: &Change) -> bool {
+/// Returns whether `grant` concerns a new user that `revocation` has never seen, and a node has
+/// warned. A warning excuses nothing else.
+fn is_reported(world: &World, grant: &Change, revocation: &Change) -> bool {
     let unseen = (grant.past | grant.id) & !(revocation.past | revocation.id);
     let is_creation = |it: &Change| it.id & unseen != 0 && it.created.is_some();
-    world.has_forgotten && world.history.iter().any(is_creation)
+    world.has_warned && world.history.iter().any(is_creation)
 }
 
 fn stays_revoked(world: &World, node: &Node) -> bool {
     let known = || world.history.iter().filter(|it| it.id & node.known != 0);
     known().all(|change| {
-        let later =
-            known().filter(|it| it.past & change.id != 0 || is_for_new_user(world, it, change));
+        let later = known().filter(|it| it.past & change.id != 0 || is_reported(world, it, change));
         let granted = later.fold(0, |all, it| all | it.grants);
         node.access & change.revokes & !granted == 0
     })
@@ -366,6 +375,11 @@ fn a_version_from_a_slow_clock_loses_a_change() {
 #[test]
 fn a_merge_that_ignores_the_horizon_restores_a_user() {
     check_without(Rule::Horizon, compacting(2, 1, &["delete"]), STAYS_REVOKED);
+}
+
+#[test]
+fn a_revocation_misses_a_new_user_only_with_a_warning() {
+    check_without(Rule::Warning, unused_name(2, 2, 2), STAYS_REVOKED);
 }
 
 #[test]

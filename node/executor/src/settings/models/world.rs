@@ -99,8 +99,8 @@ pub struct World {
     pub nodes: Vec<Arc<Node>>,
     pub history: Vec<Change>,
     pub compactions: u8,
-    /// Whether a node has forgotten the deleted user.
-    pub has_forgotten: bool,
+    /// Whether a node has warned of a missed revocation, and named the user if it had one.
+    pub has_warned: bool,
     /// The creations of the user that a node's horizon passed before they reached that node.
     pub overtaken: Changes,
     /// Whether node 0's versions run ahead, so that even its grants outrank others' revocations.
@@ -133,13 +133,15 @@ impl Merging {
     }
 
     pub fn start(&self, is_skewed: bool) -> World {
-        let (mut map, change) = (Map::default(), change_of(None, self.bounds.initial));
-        map.change_user(self.bounds.user.as_bytes(), change, 0, 0);
+        let mut map = Map::default();
+        if let Some(command) = self.bounds.initial {
+            map.change_user(self.bounds.user.as_bytes(), change_of(None, command), 0, 0);
+        }
         World {
             nodes: vec![self.node(map, 0); self.bounds.nodes],
             history: Vec::new(),
             compactions: 0,
-            has_forgotten: false,
+            has_warned: false,
             overtaken: 0,
             is_skewed,
         }
@@ -155,12 +157,20 @@ impl Merging {
         map
     }
 
+    fn warns(&self, own: &Map, other: &Map, merged: &Map) -> bool {
+        let user = self.bounds.user;
+        let names = own.missed_users(other, merged, &Map::default());
+        let is_absent = || merged.effective(&user_key(user.as_bytes())).is_none();
+        self.follows(Rule::Warning) && names.is_some_and(|it| it.contains(user) || is_absent())
+    }
+
     pub fn take(&self, world: &mut World, step: Step) {
         match step {
             Step::Execute { node, command } => self.execute(world, node, command),
             Step::Send { from, to } => {
                 let (own, other) = (&world.nodes[to], &world.nodes[from]);
                 let (map, known) = (self.merged(&own.map, &other.map), own.known | other.known);
+                world.has_warned |= self.warns(&own.map, &other.map, &map);
                 let equal = world
                     .nodes
                     .iter()
@@ -174,9 +184,7 @@ impl Merging {
                 world.compactions += 1;
             }
         }
-        let key = user_key(self.bounds.user.as_bytes());
         for node in &world.nodes {
-            world.has_forgotten |= node.map.get(&key).is_none();
             for change in &world.history {
                 if change.created.is_some() && change.created <= node.map.horizon() {
                     world.overtaken |= change.id & !node.known;
