@@ -1,3 +1,5 @@
+mod outages;
+
 use super::Verdict::{AtRisk, Healthy, NotServing};
 use super::*;
 use crate::NodeReport;
