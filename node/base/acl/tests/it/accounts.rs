@@ -311,3 +311,24 @@ fn a_saved_selector_loads_if_a_later_pattern_includes_the_others() {
     users.load(&table, "file", &saved).expect("our own file");
     assert!(shown(&users).ends_with(" (~* resetchannels -@all +get)"));
 }
+
+#[test]
+fn deletions_are_remembered_for_all_users_and_a_bounded_number_of_other_names() {
+    let table = Table::new();
+    let mut users = Users::new(&table, false);
+    for name in [b"u", b"v", b"w"] {
+        users.set(&table, name, &[]).expect("no rules");
+        users.set_deletions(name, vec![7, 3]);
+    }
+    for n in 0..10_000 {
+        users.set_deletions(n.to_string().as_bytes(), vec![1]);
+    }
+    let known = |users: &Users| [b"u", b"0", b"w"].map(|name| users.last_deletion(name));
+    users.set_deletions(b"u", Vec::new());
+    assert_eq!(known(&users), [7, 1, 7]);
+    for name in [b"v", b"w"] {
+        users.delete(name).expect("a user");
+    }
+    users.set_deletions(b"w", vec![8]);
+    assert_eq!(known(&users), [7, 0, 8]);
+}

@@ -26,6 +26,9 @@ fn rules_are_shown_as_valkey_shows_them() {
         ),
         // A rule does not override one for a command whose name merely has the same prefix.
         ("+@all -getex -get", "off resetchannels +@all -getex -get"),
+        // The ACL files of Redis and Valkey contain these flags.
+        ("on sanitize-payload", "on resetchannels -@all"),
+        ("SKIP-sanitize-payload", "off resetchannels -@all"),
         ("%W~x %R~x", "off ~x resetchannels -@all"),
         ("resetdbs db=3,1 allchannels", "off &* db=1,3 -@all"),
         ("db=1 resetdbs", "off resetchannels resetdbs -@all"),
@@ -124,8 +127,10 @@ fn invalid_rules_report_error_and_change_nothing() {
         error,
         "Unmatched parenthesis in acl selector starting at '(+get'."
     );
-    let error = set(&mut users, &table, "~* ~x").expect_err("in vain");
-    assert!(error.contains("Adding a pattern after the * pattern (or the 'allkeys' flag)"));
+    for rules in ["~* ~x", "allkeys %R~x", "~* %X~x"] {
+        let error = set(&mut users, &table, rules).expect_err(rules);
+        assert!(error.contains("Adding a pattern after the * pattern (or the 'allkeys' flag)"));
+    }
 }
 
 #[test]
