@@ -1,5 +1,8 @@
 //! The configuration of the S3 client.
 
+#[cfg(test)]
+mod tests;
+
 use crate::http::{Connector, trusted_certificates};
 use crate::{Error, S3Options};
 use object_store::RetryConfig;
@@ -7,6 +10,8 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Che
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use std::sync::Arc;
+#[cfg(test)]
+use tests::environment;
 
 pub type Client = Arc<PrefixStore<AmazonS3>>;
 
@@ -51,13 +56,6 @@ impl Clients {
 #[cfg(not(test))]
 fn environment() -> AmazonS3Builder {
     AmazonS3Builder::from_env()
-}
-
-/// Unit tests must not use the machine's credentials.
-#[cfg(test)]
-fn environment() -> AmazonS3Builder {
-    let builder = AmazonS3Builder::new().with_access_key_id("key");
-    builder.with_secret_access_key("secret")
 }
 
 fn configure(options: &S3Options) -> Result<AmazonS3Builder, Error> {

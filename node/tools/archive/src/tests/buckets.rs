@@ -237,3 +237,50 @@ fn an_unreadable_segment_is_not_taken_for_the_end_of_a_lost_catalog() {
     take_over(&service, 2).sweep(|| false).unwrap();
     assert_eq!(indexes(&service), [11, 12]);
 }
+
+#[test]
+fn a_claim_is_granted_once_the_writer_is_silent_or_has_closed() {
+    let service = Service::start();
+    let claim = || Claim::new(&service.location()).unwrap();
+    // Returns the second from which the claim is granted.
+    let watch = |claim: &mut Claim, second| {
+        let watched = claim.watch(Duration::from_secs(second));
+        watched.map(|()| (0..60).find(|it| claim.is_granted(Duration::from_secs(*it))))
+    };
+    let writer = take_over(&service, 1);
+    let mut claims = [claim(), claim()];
+    for claim in &mut claims {
+        assert_eq!([1, 2].map(|it| watch(claim, it).unwrap()), [Some(10); 2]);
+    }
+    // One change may be the last request of a killed writer.
+    writer.commit().unwrap();
+    for claim in &mut claims {
+        assert_eq!([3, 4].map(|it| watch(claim, it).unwrap()), [Some(13); 2]);
+    }
+    let [mut refused, mut granted] = claims;
+    writer.commit().unwrap();
+    assert!(matches!(watch(&mut refused, 5), Err(Error::Busy(_))));
+    writer.close().unwrap();
+    assert_eq!(watch(&mut granted, 5).unwrap(), Some(0));
+    granted.into_writer(2).unwrap().commit().unwrap();
+}
+
+#[test]
+fn the_takeover_delay_grows_with_the_time_since_the_last_write() {
+    let service = Service::start();
+    let writer = take_over(&service, 1);
+    let shard = Shard::follow(&writer, 1, ALL, 10);
+    let delay_at = |second| {
+        writer.keep_alive(Duration::from_secs(second)).unwrap();
+        let claim = Claim::new(&service.location()).unwrap();
+        (0..60)
+            .find(|it| claim.is_granted(Duration::from_secs(*it)))
+            .unwrap()
+    };
+    assert_eq!(
+        [0, 2, 200, 219, 220, 900].map(delay_at),
+        [10, 14, 25, 25, 27, 35]
+    );
+    shard.write(11);
+    assert_eq!([901, 902].map(delay_at), [10, 14]);
+}
