@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::groups::Groups;
-use crate::spool::hash_of;
+use crate::spool::{Spool, hash_of};
 use holdfast_engine::{KEYS_EFFECT, Rng, StrValue, Value};
 use holdfast_fixtures::calls::Calls;
 use holdfast_rdb::KeyChunk;
@@ -242,5 +242,46 @@ fn groups_are_spread_evenly_over_the_partitions() {
             sizes[a] += 1;
         }
         assert!(sizes.iter().all(|it| (24..128).contains(it)), "{sizes:?}");
+    }
+}
+
+#[test]
+fn a_value_over_the_budget_is_not_reloaded_for_each_key_that_it_feeds() {
+    let mut primary = Primary::new(1, false);
+    for n in 0..2000 {
+        primary.run(&format!("RPUSH queue {n}"));
+    }
+    for n in 0..100 {
+        primary.run(&format!("RPUSH queue x{n:01000}"));
+    }
+    primary.snapshot();
+    for n in 0..2000 {
+        primary.run(&format!("LMOVE queue worker:{n} LEFT LEFT"));
+    }
+    let scratch = Quota(Cursor::default(), 64 << 20);
+    let workspace = Workspace::new(scratch, 8 * BUDGET, holdfast_heap::thread_balance);
+    let engine = primary.replay(Cut::End, &workspace).unwrap();
+    assert_eq!(contents(&engine), contents(&primary.node.engine));
+}
+
+#[test]
+fn only_short_strings_are_loaded_in_batches() {
+    for (command, len, expected) in [("SET", 1, 1), ("SET", 2000, 3), ("RPUSH", 1, 3)] {
+        let mut primary = Primary::new(1, false);
+        for key in ["a", "b", "c"] {
+            primary.run(&format!("{command} {key} {}", "x".repeat(len)));
+        }
+        let workspace = workspace(1 << 20);
+        let (mut spool, mut batches) = (Spool::new(&workspace), 0);
+        emit_keys(&primary.node.engine, &mut |key| spool.push_key(key)).unwrap();
+        let scanned = spool.scan_batches(|_, _, _| {
+            batches += 1;
+            Ok(true)
+        });
+        assert_eq!(
+            (scanned.unwrap(), batches),
+            (true, expected),
+            "{command} {len}"
+        );
     }
 }
