@@ -108,6 +108,60 @@ fn a_key_that_moves_between_the_replies_of_two_shards_is_not_missed() {
 }
 
 #[test]
+fn a_reply_for_all_keys_waits_until_every_primary_has_confirmed_its_slots() {
+    for (command, expected) in [("KEYS *", "*1 $1 k"), ("FLUSHALL", "+OK")] {
+        for silent in [0, 2] {
+            let mut cluster = cluster();
+            let client = cluster.connect(PROXY);
+            assert_eq!(cluster.say(client, "SET k v"), "+OK");
+            cluster.stall(&[(PROXY, 1)]);
+            assert_eq!(cluster.say(client, command), "");
+            // This node has replied, but a change of its slots would go unnoticed.
+            cluster.stall(&[(silent, PROXY)]);
+            assert_eq!(cluster.output(client), "");
+            cluster.stall(&[]);
+            assert_eq!(cluster.output(client), expected);
+        }
+    }
+}
+
+#[test]
+fn a_transaction_may_inspect_the_primary_only_if_there_is_one_shard() {
+    let mut servers = [server("default"), cluster()];
+    for (command, allowed) in [
+        ("TIME", [true, true]),
+        ("MEMORY USAGE k", [true, true]),
+        ("DBSIZE", [true, false]),
+        ("INFO keyspace", [true, false]),
+        ("MEMORY STATS", [true, false]),
+        ("PUBSUB NUMPAT", [true, false]),
+        ("CONFIG GET port", [false, false]),
+    ] {
+        for (server, is_allowed) in servers.iter_mut().zip(allowed) {
+            let expected = match is_allowed {
+                true => "+OK +QUEUED +QUEUED *2 +OK ",
+                false => "in a transaction through a proxy -EXECABORT",
+            };
+            let reply = server.say_at(PROXY, &format!("MULTI; SET k v; {command}; EXEC"));
+            assert!(reply.contains(expected), "{command}: {reply}");
+        }
+    }
+}
+
+#[test]
+fn info_counts_what_the_clients_of_the_proxy_track() {
+    for mut server in [server("default"), cluster()] {
+        for commands in ["on; GET a; GET k", "on; GET a; GET k", "on BCAST PREFIX p"] {
+            server.say_at(PROXY, &format!("HELLO 3; CLIENT TRACKING {commands}"));
+        }
+        let info = server.say_at(PROXY, "INFO clients stats");
+        for field in "clients:3 total_keys:2 total_items:4 total_prefixes:1".split(' ') {
+            assert_contains(&info, &format!(" tracking_{field} "));
+        }
+    }
+}
+
+#[test]
 fn the_logs_of_the_shards_are_merged_by_time() {
     let mut cluster = cluster();
     for (node, word) in [(0, "#1"), (2, "#2"), (1, "#3")] {

@@ -72,6 +72,22 @@ pub(crate) fn start_with(t: &mut Test, keys: LoadBatch) -> String {
     stream
 }
 
+#[test]
+fn a_primary_advertises_its_replication_offset_to_the_cluster() {
+    let mut t = Test::new(false);
+    adopt_stream(&mut t);
+    t.ex.encode_effects();
+    let (client, facts) = (t.connect(), Arc::<StreamFacts>::default());
+    crate::replication::show_stream_in(&mut t.ex, facts.clone());
+    assert_eq!(facts.offset(), 100);
+    t.send(client, "SET k v\n");
+    t.send(client, "INFO replication\n");
+    let (offset, info) = (facts.offset(), t.read(client));
+    assert!(offset > 100);
+    let field = format!("master_repl_offset:{offset}\n");
+    assert!(info.contains(&field), "{offset}: {info}");
+}
+
 /// A replica reports offset 0 once it learns that its data belongs to a different replication
 /// history than its primary's. Otherwise Sentinel, which promotes the replica with the highest
 /// offset, might choose it, and all other nodes would copy the unrelated data.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::durability::readers::{NOTE_INTERVAL_MS, retention};
-use holdfast_shard::history::{Mark, ReaderNote};
+use holdfast_shard::history::{Mark, ReaderNote, STREAM};
 use std::time::Duration;
 
 /// Returns whether the note needed no log entry, or `None` if it was refused.
@@ -32,6 +32,42 @@ fn an_archive_shows_its_latest_progress_and_retains_from_the_logged_one() {
     }
     assert_eq!(note(&mut p, "a", None), Some(false));
     assert_eq!(retention(&p.t.ex.core).unwrap().after, None);
+}
+
+#[test]
+fn a_flush_can_be_undone_for_the_configured_time() {
+    for (seconds, age_ms, is_undoable) in [
+        (0, 0, false),
+        (1, 999, true),
+        (1, 1000, false),
+        (3600, 3_599_999, true),
+        (3600, 3_600_000, false),
+        // The clock was set back.
+        (1, -5000, true),
+    ] {
+        let mut p = Primary::new();
+        let config = &mut p.t.ex.core.config;
+        (config.force("raft-log-undo-seconds", &seconds.to_string())).unwrap();
+        assert_eq!(p.direct("SET k v\nFLUSHALL"), "+OK +OK");
+        let expected = Vec::from_iter(is_undoable.then_some(p.log.len() as u64));
+        let core = &mut p.t.ex.core;
+        core.now.unix_us = core.now.unix_us.saturating_add_signed(age_ms * 1000);
+        let undoable = retention(core).unwrap().undoable;
+        assert_eq!(undoable, expected, "{age_ms} ms of {seconds} s");
+    }
+}
+
+#[test]
+fn the_log_is_retained_for_the_slowest_reader_and_only_the_change_stream_expires() {
+    let mut p = Primary::new();
+    let time_ms = p.t.now.unix_ms();
+    for (name, index) in [(STREAM, 1), ("a", 3), ("b", 2)] {
+        note(&mut p, name, Some(Mark { index, time_ms }));
+    }
+    for (age_minutes, after) in [(0, 1), (60, 1), (61, 2), (100_000, 2)] {
+        p.t.ex.core.now.unix_us = (time_ms + age_minutes * 60_000) * 1000;
+        assert_eq!(retention(&p.t.ex.core).unwrap().after, Some(after));
+    }
 }
 
 #[test]
