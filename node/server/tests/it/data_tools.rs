@@ -411,7 +411,7 @@ fn migrate_does_not_switch_to_a_server_that_would_evict() {
 #[test]
 fn migrate_and_restore_check_every_node_of_a_durable_server_for_evictions() {
     // Only the replica must get the limits below.
-    let mut cluster = Cluster::new().common("replicate-settings no");
+    let mut cluster = Cluster::steady().common("replicate-settings no");
     let (old, mut source) = plain(&mut cluster, &[]);
     source.ok("DEBUG POPULATE 10000 key 1000");
     let [a, b, _] = cluster.add_durable_server();
@@ -433,7 +433,7 @@ fn migrate_and_restore_check_every_node_of_a_durable_server_for_evictions() {
 
     client.ok("CONFIG SET maxmemory 0");
     succeeds(migrate(from, to, &[]), &["going back loses nothing"]);
-    cluster.kill(primary);
+    cluster.stop(primary);
     cluster.wait("a new primary", |_| {
         client.info("replication", "role").as_deref() == Some("master")
     });
