@@ -36,8 +36,8 @@ pub(super) fn check_reversible(core: &Core, rules: &[u8]) -> Result<(), String> 
     };
     match !core.finalized.get() && rules.split(u8::is_ascii_whitespace).any(is_new) {
         true => Err(
-            "ACL rules cannot name 'holdfast|finalize' until the upgrade is finalized, \
-                     because the previous release rejects them"
+            "ACL rules cannot name 'holdfast|finalize' until this node has joined and any \
+             upgrade is finalized, because the previous release rejects them"
                 .into(),
         ),
         false => Ok(()),

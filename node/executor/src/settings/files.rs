@@ -93,37 +93,36 @@ fn previous_default_user(core: &Core, config: &Config) -> Option<Vec<u8>> {
     (!is_declared).then(|| users.default_user().describe())
 }
 
-/// Removes from the replicated default user the comments that the `previous` release has read as
-/// passwords, unless it has no others.
-fn remove_comments(ex: &mut Executor, previous: &[u8]) {
+/// Warns if the replicated default user has a comment that the `previous` release has read as a
+/// password. Removing it here could undo the changes that this node has missed.
+fn warn_of_comments(ex: &Executor, previous: &[u8]) {
     let current = ex.shared_settings.state.map.effective(DEFAULT_USER);
-    let mut rules = Rules::parse(&current.unwrap_or_default());
+    let current = Rules::parse(&current.unwrap_or_default()).passwords;
     let declared = Rules::parse(&ex.access.users.default_user().describe()).passwords;
     let previous = Rules::parse(previous).passwords;
-    (rules.passwords).retain(|it| declared.contains(it) || !previous.contains(it));
-    if acl::replicates_settings(ex) && !rules.passwords.is_empty() {
-        let reading = Reading::of_new_file(Some(&rules.describe()));
-        take_edit(ex, DEFAULT_USER.into(), &reading);
+    if (current.iter()).any(|it| previous.contains(it) && !declared.contains(it)) {
+        warn!(
+            "A comment in requirepass-file is still a valid password, because an earlier release \
+             has replicated it. Remove it with ACL SETUSER default '<LINE'"
+        );
     }
 }
 
 /// Adds the edits since the last start to the map. Called at startup, before it is applied.
 pub(super) fn take_edits(ex: &mut Executor) {
     let values = values_of(&ex.core.config, &ex.access.users);
-    let files = &mut ex.shared_settings.state.files;
-    let declared = values.value(DEFAULT_USER);
     // It is not an edit that this release reads other passwords from the same files.
-    if !ex.core.config.get("aclfile").is_empty() {
-        let entry = files.get(DEFAULT_USER);
-        if entry.is_some_and(|it| it.commands.is_empty() && is_open(it.value.as_ref())) {
+    if let Some(previous) = previous_default_user(&ex.core, &ex.core.config) {
+        let files = &mut ex.shared_settings.state.files;
+        let declared = values.value(DEFAULT_USER);
+        let is_previous = |it: &Entry| match ex.core.config.get("aclfile") {
+            "" => it.value.as_ref() == Some(&previous) && declared != Some(&previous),
+            _ => it.commands.is_empty() && is_open(it.value.as_ref()),
+        };
+        if files.get(DEFAULT_USER).is_some_and(is_previous) {
             files.note_written(DEFAULT_USER, declared);
         }
-    } else if let Some(previous) = previous_default_user(&ex.core, &ex.core.config)
-        && files.value(DEFAULT_USER) == Some(&previous)
-        && declared != Some(&previous)
-    {
-        files.note_written(DEFAULT_USER, declared);
-        remove_comments(ex, &previous);
+        warn_of_comments(ex, &previous);
     }
     let noted = ex.shared_settings.state.files.keys();
     let keys: BTreeSet<_> = noted.chain(values.keys()).cloned().collect();

@@ -131,12 +131,22 @@ fn a_superseded_edit_is_recorded_whole() {
 }
 
 #[test]
-fn an_upgrade_removes_only_the_comments_from_the_passwords() {
+fn an_upgrade_does_not_publish_a_password_file_with_comments() {
     let (file, map) = (rules(&["# prod", "A"]), rules(&["# prod", "A", "B"]));
     let saved = format!("key\n'user default' 0 0 '' '{file}'\n\n'user default' 5 0 '' '{map}'");
     let node = Node::start("--requirepass-file", "# prod\nA", &saved);
-    let valid = ["# prod", "A", "B"].map(|it| node.t.ex.access.enforces(b"default", it));
-    assert_eq!(valid, [false, true, true]);
+    assert!(node.t.ex.access.enforces(b"default", "B"));
+    let entry = node.t.ex.shared_settings.state.map.get(b"user default");
+    assert_eq!(entry.map(|it| it.version), Some(5));
+}
+
+#[test]
+fn an_upgrade_applies_a_password_that_was_added_to_the_acl_file() {
+    let open = "on nopass ~* &* +@all";
+    let saved =
+        format!("key\n'user default' 0 0 '' '{open}'\n\n'user default' 5 0 '' '{open} -flushall'");
+    let node = Node::start("--aclfile", "user default on >A ~* &* +@all", &saved);
+    assert!(node.t.ex.access.enforces(b"default", "A"));
 }
 
 #[test]
