@@ -595,7 +595,12 @@ fn check_journal(
         return Ok(());
     }
     let journal = &core.shard.journal;
-    let refused = |level, older| Elsewhere::Refused(format_levels::refusal(core, level, older));
+    let refused = |level, older| {
+        Elsewhere::Refused(match format_levels::refusal(core, level, older) {
+            format_levels::RAISING if begun != 0 => format_levels::RAISING_MID_SCRIPT,
+            text => text,
+        })
+    };
     if wanted.write && bytes > journal.entry_bytes_max() {
         return Err(refused(Level::UNITS, TOO_LARGE_YET));
     }

@@ -103,6 +103,18 @@ fn a_follower_does_not_refuse_writes_by_its_own_level() {
 }
 
 #[test]
+fn a_script_that_has_written_gets_no_retryable_error_for_a_pending_level() {
+    let mut t = leader(Level::FIRST);
+    ask(&mut t, "PING\n");
+    let cell = t.ex.core.shard.journal.quorum().unwrap().group_cell();
+    cell.set(Group::default()).unwrap();
+    let script = "redis.call('INCR','n') redis.call('JSON.SET','d','.','1')";
+    ask(&mut t, &format!("EVAL \"{script}\" 0\n"));
+    let errors = ask(&mut t, "INFO errorstats\n");
+    assert!(errors.contains("errorstat_ERR:count=1"), "{errors}");
+}
+
+#[test]
 fn a_pending_level_is_not_reported_as_an_older_member() {
     // The group is attached after the first turn, so the raise has not been proposed.
     let (mut t, group) = (leader(Level::FIRST), Group::default());
