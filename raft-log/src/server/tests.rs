@@ -1,5 +1,6 @@
 //! Tests of how a group handles other nodes' requests, including delayed and concurrent ones.
 
+mod lagging;
 mod membership;
 mod snapshots;
 mod time;

@@ -1,4 +1,4 @@
-//! Last records that have both zeroed sectors and the checksum of a single flipped bit.
+//! How recovery distinguishes an interrupted write from damage.
 
 use super::*;
 
@@ -47,4 +47,39 @@ async fn only_lost_last_sectors_outweigh_the_checksum() {
 async fn a_flipped_bit_cannot_imitate_lost_last_sectors() {
     assert!(!opens_after(b'x', |content, last| content[last + 5] ^= 0x20).await);
     assert!(!opens_after(0, |content, _| content[1023] ^= 1).await);
+}
+
+/// Taking such damage for an interrupted write would discard acknowledged entries.
+#[tokio::test]
+async fn a_later_record_proves_that_a_zeroed_sector_had_been_synced() {
+    const BAD: u64 = 512;
+    const LATER: u64 = 1024;
+    let disk = MemDisk::new();
+    let (path, _) = closed_log(&disk, Vec::new()).await;
+    // The later record's `synced`, the change in the file's length, and whether it is proof.
+    for (synced, extra, is_proof) in [
+        (BAD, 0, false),
+        (BAD + 1, 0, true),
+        (LATER, 0, true),
+        (LATER + 1, 0, false),
+        (LATER, 512, true),
+        (LATER, -8, false),
+    ] {
+        let mut content = vec![0_u8; LATER as usize];
+        let record = format::Record::Entry(entry(1, 2));
+        format::encode(&mut content, &record, synced, 0, Salt::NONE);
+        let len = content.len().saturating_add_signed(extra);
+        content.resize(len, 0);
+        lose_power(&disk, &path, content);
+        let file = disk.open(&path, crate::disk::OpenMode::Read).await.unwrap();
+        let mut scanner = scan::Scanner::new(&*file, BAD, len as u64);
+        let found = scanner.vouched_for(BAD).await.unwrap();
+        assert_eq!(found, is_proof, "{synced} {extra}");
+    }
+}
+
+/// A client that knew the salt could store a value that recovery takes for a record.
+#[test]
+fn salts_differ() {
+    assert_ne!(Salt::draw(), Salt::draw());
 }

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_raft_log::disk::{Disk, MemDisk};
-use holdfast_raft_log::{Amendments, GroupConfig, Role, StartError, find_damage, rebuild, salvage};
+use holdfast_raft_log::{
+    Amendments, Group, GroupConfig, Role, StartError, find_damage, rebuild, salvage,
+};
 
 use crate::common::cluster::{Cluster, LONG, compact_early, run, steady};
-use crate::common::{Node, id, until};
+use crate::common::{ListApp, Node, config, id, until};
 
 fn files(disk: &MemDisk, node: u8, extension: &str) -> Vec<PathBuf> {
     let mut files = disk.files();
@@ -208,7 +210,7 @@ fn the_only_member_refuses_to_start_until_it_is_rebuilt() {
         let disk: Arc<dyn Disk> = Arc::new(cluster.disk.clone());
         let config = crate::common::config(0, Role::Data);
         let (dir, app) = (config.dir.clone(), holdfast_raft_log::NoApp);
-        let started = holdfast_raft_log::Group::start(config, disk.clone(), app, &server).await;
+        let started = Group::start(config, disk.clone(), app, &server).await;
         assert!(matches!(started, Err(StartError::Corrupt { .. })));
         assert!(files(&cluster.disk, 0, "quarantined").is_empty());
         door.0.abort();
@@ -435,6 +437,17 @@ fn damage_is_counted_after_a_restart_until_it_is_repaired() {
         for _ in 0..2 {
             let b = cluster.start(1, Role::Data).await;
             assert_eq!(b.group.status().scrub.damaged_files, 1);
+            // The same process does not count it again when it restarts the group.
+            b.group.stop().await;
+            let disk = Arc::new(cluster.disk.clone());
+            let app = ListApp {
+                list: Default::default(),
+                disk: disk.clone(),
+            };
+            let again = Group::start(config(1, Role::Data), disk, app, &b.server);
+            let again = again.await.unwrap();
+            assert_eq!(again.status().scrub.damaged_files, 1);
+            again.stop().await;
             b.stop().await;
         }
     });

@@ -171,3 +171,31 @@ fn excluded_member_follows_no_leader() {
         }
     });
 }
+
+/// A node stops serving on the strength of this answer, so it must come from a member.
+#[test]
+fn only_a_node_that_knows_the_secret_proves_its_lineage() {
+    run(async {
+        let cluster = Cluster::new(steady);
+        let a = cluster.one().await;
+        let b = cluster.join(1, Role::Data).await;
+        let old = a.group.lines()[0];
+        assert_eq!(a.group.lineage_at(&name(1)).await, Some(old));
+        b.stop().await;
+        assert_eq!(a.group.lineage_at(&name(1)).await, None);
+
+        let stranger = cluster.start(2, Role::Data).await;
+        stranger.begin_shard().await;
+        assert_eq!(a.group.lineage_at(&name(2)).await, None);
+
+        let disk: Arc<dyn Disk> = Arc::new(cluster.disk.clone());
+        holdfast_raft_log::rebuild(&disk, Path::new("/node1"), &Amendments::default())
+            .await
+            .unwrap();
+        let b = cluster.start(1, Role::Data).await;
+        let new = b.group.lines()[0];
+        assert_ne!(new, old);
+        assert_eq!(a.group.lineage_at(&name(1)).await, Some(new));
+        assert_eq!(b.group.lineage_at(&name(0)).await, Some(old));
+    });
+}

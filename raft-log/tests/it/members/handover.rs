@@ -222,3 +222,28 @@ fn a_successor_whose_voters_answer_slowly_is_not_ready() {
         assert!(is_late, "{ready:?}");
     });
 }
+
+/// A successor may itself wait a second for its voters before it responds.
+#[test]
+fn a_leader_waits_a_second_for_a_silent_successor() {
+    run(async {
+        let cluster = Cluster::new(|config| config.election_max = Duration::from_secs(1));
+        let [a, b, _c] = cluster.three(Role::Witness).await;
+        b.stop().await;
+        let _silent = cluster.silence(1).await;
+        let began = std::time::Instant::now();
+        // An attempt fails at once during an election, or on a connection that has just closed.
+        loop {
+            let asked = began.elapsed();
+            let ready = a.group.until_ready(name(1), Duration::ZERO).await;
+            assert!(ready.is_err() && asked < LONG, "{ready:?}");
+            let took = began.elapsed() - asked;
+            if took >= Duration::from_secs(1) {
+                break;
+            }
+            let why = format!("{ready:?}");
+            assert!(!why.contains("it does not answer"), "after {took:?}");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    });
+}
