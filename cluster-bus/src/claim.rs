@@ -277,8 +277,11 @@ mod tests {
                     let known = &mut table[usize::from(slot)];
                     *known = taken.max(*known);
                 }
+                let stored = Arc::clone(&claims.0);
                 let news = claims.merge(&[claim(a.min(b), a.max(b), taken)]);
                 assert_eq!(news, table != before);
+                // A known claim must not rebuild the ranges.
+                assert_eq!(Arc::ptr_eq(&stored, &claims.0), !news);
                 for (slot, taken) in (0..).zip(table) {
                     let known = claims.get(slot).map_or(0, |run| run.epoch.taken);
                     assert_eq!(known, taken, "slot {slot} in {claims:?}");

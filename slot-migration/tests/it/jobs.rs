@@ -194,3 +194,26 @@ fn failed_delivery_is_retried_with_backoff() {
     let told = source_actions(&mut it);
     assert!(matches!(told[..], [SourceAction::Deliver(_)]), "{told:?}");
 }
+
+/// `ADOPTED` completes a handoff without waiting for a separate delivery. Before the handoff is
+/// committed, it must not make the source forget the job.
+#[test]
+fn adoption_is_confirmed_once_and_only_after_the_handoff() {
+    use SourceState::*;
+    let forget = SourceAction::Propose(SlotRecord::Forget { job: JOB });
+    for (state, then) in [
+        (Streaming, Aborting(Ending::Failed)),
+        (Paused, Aborting(Ending::Failed)),
+        (Deciding, Deciding),
+        (HandedOff, HandedOff),
+    ] {
+        let mut it = source(state);
+        it.on_message(LinkMessage::Adopted, at(1));
+        assert_eq!(it.state(), then);
+        let forgets = source_actions(&mut it).contains(&forget);
+        assert_eq!(forgets, state == HandedOff, "{state:?}");
+        it.on_message(LinkMessage::Adopted, at(2));
+        it.on_tick(at(Limits::default().adopt_wait_ms));
+        assert_eq!(source_actions(&mut it), [], "{state:?}");
+    }
+}

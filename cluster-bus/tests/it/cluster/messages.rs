@@ -1,13 +1,13 @@
 //! Tests for individual messages: votes, updates, pub/sub and invalid input.
 
-use super::{lead, quorum, third, three_shards, two_quorum_shards};
+use super::{lead, owning, quorum, third, three_shards, two_quorum_shards};
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::wire::{
     Body, DropReason, Extensions, ForgottenNode, Gossip, HeaderOut, HoldfastInfo, Membership,
     MessageType, decode, encode_bare, encode_ping, encode_update, flags, mflags,
 };
 use holdfast_cluster_bus::{Action, Bus, DebugFault, NodesConf, Now, Reach};
-use holdfast_ids::{NodeId, SlotSet};
+use holdfast_ids::{NodeId, ShardRole, SlotSet};
 
 /// Builds a header as node `from` would send it.
 fn forged<'a>(from: usize, slots: &'a SlotSet) -> HeaderOut<'a> {
@@ -570,4 +570,43 @@ fn only_a_majority_of_other_servers_can_elect_their_replica_of_a_durable_shard()
         let expected = Vec::from_iter(is_electable.then(|| name(3)));
         assert_eq!(bus.electable_replicas(), expected, "{foreign:?} {extra}");
     }
+}
+
+/// Slot epochs decide between shards, but config epochs decide within one. A delayed message from a
+/// former leader must not redirect clients to it, either in its own shard or in the shard whose
+/// claim it has beaten.
+#[test]
+fn a_former_leader_does_not_regain_slots_through_the_claim_of_its_shard() {
+    let mut world = World::new(4, quorum);
+    let elect = |world: &mut World, leader: usize| {
+        for n in 0..3 {
+            let mut truth = owning(0, 0, 99, 9);
+            if n != leader {
+                (truth.role, truth.primary) = (ShardRole::Replica, Some(name(leader)));
+            }
+            world.buses[n].set_followed(n == leader, world.now);
+            world.buses[n].set_self(truth, world.now);
+        }
+        world.run(3000);
+        world.agreed(50, leader);
+    };
+    world.buses[3].set_self(owning(3, 0, 16383, 1), world.now);
+    world.meet_all();
+    world.run(4000);
+    elect(&mut world, 0);
+    let former = world.buses[0].myself();
+    world.kill(0);
+    elect(&mut world, 1);
+
+    let header = HeaderOut {
+        current_epoch: former.epoch,
+        config_epoch: former.epoch,
+        ..forged(0, &former.slots)
+    };
+    let ping = encode_ping(MessageType::Ping, &header, &[], None);
+    for bus in &mut world.buses[1..] {
+        let link = bus.on_accepted("127.0.0.1", "127.0.0.1", world.now);
+        bus.on_packet(link, &ping, world.now).unwrap();
+    }
+    world.agreed(50, 1);
 }

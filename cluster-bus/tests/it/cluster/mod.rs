@@ -11,6 +11,7 @@ mod nodes;
 mod others;
 mod servers;
 mod slots;
+mod views;
 
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::{BusConfig, CommittedShard, SlotClaim};

@@ -171,6 +171,27 @@ mod tests {
         assert_eq!(owners, [2, 2]);
     }
 
+    #[test]
+    fn a_part_is_freed_after_its_last_byte_and_no_earlier() {
+        let logged = b"abcdefghijkl";
+        for (a, b) in (0..=12).flat_map(|a| (a..=12).map(move |b| (a, b))) {
+            let piece = |(from, end): (u64, u64)| Piece::Logged {
+                from,
+                len: end - from,
+            };
+            let pieces = [(0, a), (a, b), (b, 12)].map(piece);
+            let parts: Vec<_> = logged.chunks(6).map(|it| Arc::new(it.to_vec())).collect();
+            let first = Arc::downgrade(&parts[0]);
+            let parts = parts.into_iter().map(Stored::Argument).collect();
+            let mut effects = Vec::new();
+            let result = each_slice(&pieces, parts, |slice, _| {
+                assert_eq!(first.strong_count() == 0, effects.len() >= 6, "{a} {b}");
+                effects.extend_from_slice(slice);
+            });
+            assert_eq!((result, &effects[..]), (Some(()), &logged[..]));
+        }
+    }
+
     proptest! {
         /// The pieces may repeat, reorder and cut arguments, and the content may end within one.
         #[test]
