@@ -3,8 +3,8 @@
 //! `tests/data/released` has a directory or an archive for each release, named after its commit.
 //! `node-0` to `node-2` are a durable shard's two data nodes and its witness, and `alone` is a
 //! plain server. In an archive these are `durable/node-<port>` and `plain`, and
-//! `server/node-<port>` is a durable server. Log segments are preallocated, so they are only small
-//! when compressed.
+//! `server/node-<port>` is a durable server, whose backup is `archive`. Log segments are
+//! preallocated, so they are only small when compressed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use crate::backup::Archive;
 use crate::harness::client::words;
 use crate::harness::cluster::{TIME_LIMIT, server_program};
 use crate::harness::{Cluster, NodeRef};
@@ -141,36 +142,74 @@ fn an_append_only_file_of_9b939cb_opens() {
     assert_a_file_opens(&data("9b939cb/alone"), "appendonly yes", held);
 }
 
-/// Key count and digest of both the shard and the plain server of f31677a.
-const KEYS_OF_F31677A: [&str; 2] = ["722", "32e9daaa9346a544bf3cad46b9a8838d17bbbc87"];
+/// Key count and digest of the shard and the plain server, from f31677a on.
+const KEYS: [&str; 2] = ["722", "32e9daaa9346a544bf3cad46b9a8838d17bbbc87"];
+/// The same for the durable servers.
+const SERVER_OF_F31677A: [&str; 2] = ["169", "0c292e2fa002d5e74a25c0fb6cb79ebeed26ee3a"];
+const SERVER_OF_DCDC155C: [&str; 2] = ["170", "87a1ef3b9aff0cf311b51f802c6e3627e4641c90"];
 
-#[test]
-fn a_shard_of_f31677a_opens() {
-    let Some(release) = unpack("f31677a") else {
+fn assert_the_shard_and_the_files_open(release: &str) {
+    let Some(release) = unpack(release) else {
         return;
     };
     let dirs = node_dirs(&release.path().join("durable"), 15700);
-    assert_a_shard_opens(&dirs, &[], KEYS_OF_F31677A);
-}
-
-#[test]
-fn both_kinds_of_files_of_f31677a_open() {
-    let Some(release) = unpack("f31677a") else {
-        return;
-    };
+    assert_a_shard_opens(&dirs, &[], KEYS);
     for kind in ["appendonly no", "appendonly yes"] {
-        assert_a_file_opens(&release.path().join("plain"), kind, KEYS_OF_F31677A);
+        assert_a_file_opens(&release.path().join("plain"), kind, KEYS);
     }
 }
 
-/// Checks that a durable server written by build f31677a opens. Its logs were compacted, so it
-/// starts from snapshots. The data includes every module type, search indexes, a function and a
-/// second database.
+#[test]
+fn a_shard_and_both_kinds_of_files_of_f31677a_open() {
+    assert_the_shard_and_the_files_open("f31677a");
+}
+
+#[test]
+fn a_shard_and_both_kinds_of_files_of_dcdc155c_open() {
+    assert_the_shard_and_the_files_open("dcdc155c");
+}
+
 #[test]
 fn a_durable_server_of_f31677a_opens() {
-    let Some(release) = unpack("f31677a") else {
+    open_durable_server("f31677a", SERVER_OF_F31677A);
+}
+
+#[test]
+fn a_durable_server_of_dcdc155c_opens_with_its_replicated_settings() {
+    let Some(cluster) = open_durable_server("dcdc155c", SERVER_OF_DCDC155C) else {
         return;
     };
+    for node in cluster.nodes() {
+        let mut client = cluster.client(node);
+        let samples = client.run("CONFIG GET maxmemory-samples");
+        assert_eq!(words(&samples), "maxmemory-samples 7");
+        client.ok("AUTH till money");
+    }
+}
+
+#[test]
+fn an_archive_of_dcdc155c_is_restored() {
+    let Some(release) = unpack("dcdc155c") else {
+        return;
+    };
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["cluster-enabled no"]);
+    cluster.start(node);
+    copy(
+        &release.path().join("archive"),
+        &cluster.dir().join("archive"),
+    );
+    let archive = Archive::new(&cluster, "archive");
+    archive.ok("backup verify");
+    archive.ok(&format!("restore --to {}", cluster.port(node)));
+    assert_eq!(held(&cluster, node), SERVER_OF_DCDC155C);
+    assert_all_types_answer(&mut cluster, node);
+}
+
+/// Starts and checks a release's durable server. Its logs were compacted, so it starts from
+/// snapshots.
+fn open_durable_server(release: &str, expected: [&str; 2]) -> Option<Cluster> {
+    let release = unpack(release)?;
     let mut cluster = Cluster::new();
     let nodes @ [a, b, witness] = cluster.plan_durable_server();
     let dirs = node_dirs(&release.path().join("server"), 15710);
@@ -178,11 +217,15 @@ fn a_durable_server_of_f31677a_opens() {
     cluster.start_all();
     cluster.wait_complete(3);
     for node in [a, b] {
-        cluster.wait("the data", |cluster| {
-            held(cluster, node) == ["169", "0c292e2fa002d5e74a25c0fb6cb79ebeed26ee3a"]
-        });
+        cluster.wait("the data", |cluster| held(cluster, node) == expected);
     }
-    let mut client = cluster.client(witness);
+    assert_all_types_answer(&mut cluster, witness);
+    Some(cluster)
+}
+
+/// Checks every module type, the search indexes, a function and a second database.
+fn assert_all_types_answer(cluster: &mut Cluster, node: NodeRef) {
+    let mut client = cluster.client(node);
     cluster.wait("the indexes", |_| {
         let all = [
             "FT.SEARCH items boots LIMIT 0 0",
