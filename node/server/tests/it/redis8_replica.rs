@@ -4,7 +4,7 @@ mod contents;
 mod differential;
 mod incomplete;
 mod migrate;
-mod writes;
+pub mod writes;
 
 use crate::harness::client::Reply;
 use crate::harness::{Client, Cluster, NodeRef};

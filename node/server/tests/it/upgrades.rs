@@ -1,6 +1,11 @@
 //! Tests for rolling upgrades, in which nodes support different format levels of the shard's log.
 //!
-//! `debug-format-level` makes a node behave like an older version.
+//! `debug-format-level` makes a node behave like an older version. Tests that use `release.rs`
+//! can also run the real previous release.
+
+mod data;
+mod release;
+mod round_trip;
 
 use crate::exactly_once::{LONG_TIMEOUT, Workers, durability};
 use crate::harness::client::Reply;
@@ -8,6 +13,7 @@ use crate::harness::cluster::{TIME_LIMIT, tail};
 use crate::harness::*;
 use crate::migration::flat;
 use crate::status::expect;
+use release::Release::{Current, Previous};
 
 const OLDER: &str = "debug-format-level 1";
 const NEWEST: &str = "debug-format-level 0";
@@ -164,11 +170,13 @@ fn the_level_rises_when_all_nodes_are_upgraded_at_once() {
 }
 
 #[test]
-fn an_upgrade_can_be_rolled_back_until_it_is_finalized() {
-    let mut cluster = Cluster::new().common(PREVIOUS);
-    let nodes @ [a, b, witness] = cluster.add_durable_server();
+fn a_new_disk_does_not_prevent_a_rollback() {
+    let mut cluster = Cluster::new();
+    let nodes @ [a, b, witness] = cluster.plan_durable_server();
+    Previous.start(&mut cluster, &nodes);
+    cluster.wait_settled([a, b], witness);
     for node in [a, b] {
-        restart_with(&mut cluster, node, NEWEST);
+        Current.restart(&mut cluster, node);
     }
     expect(
         &mut cluster,
@@ -177,31 +185,29 @@ fn an_upgrade_can_be_rolled_back_until_it_is_finalized() {
         1,
         "runs an earlier release",
     );
-    restart_with(&mut cluster, witness, NEWEST);
+    Current.restart(&mut cluster, witness);
     expect(&mut cluster, "status", a, 0, "can be rolled back");
 
-    // A node with a new disk must not end the period.
     cluster.kill(b);
     cluster.wipe(b);
-    cluster.start(b);
+    Current.start(&mut cluster, &[b]);
     expect(&mut cluster, "status", a, 0, "can be rolled back");
-    for version in [PREVIOUS, NEWEST] {
-        for node in nodes {
-            restart_with(&mut cluster, node, version);
-            cluster.wait_complete(3);
-        }
-        wait_for_level(&mut cluster, &[a, b], UPGRADED_LEVEL);
+    for node in nodes {
+        Previous.restart(&mut cluster, node);
+        cluster.wait_complete(3);
     }
-    expect(&mut cluster, "upgrade finalize", a, 0, "inalized");
-    wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
+    wait_for_level(&mut cluster, &[a, b], UPGRADED_LEVEL);
 }
 
 /// Follows the order of `valkey-cli --cluster create`.
 #[test]
 fn a_cluster_is_created_from_nodes_of_both_releases() {
     let mut cluster = Cluster::new();
-    let [new, old] = [NEWEST, PREVIOUS].map(|it| cluster.add_node(&["durability quorum", it]));
-    cluster.start_all();
+    let [new, old] = [Current, Previous].map(|release| {
+        let node = cluster.add_node(&["durability quorum"]);
+        release.start(&mut cluster, &[node]);
+        node
+    });
     cluster.add_slots(new, 0, 8191);
     // This waits for the unknown primary for several seconds.
     let early = format!("CLUSTER REPLICATE {}", cluster.id(new));
