@@ -36,6 +36,11 @@ pub fn open<'t>(title: &str, text: &'t [u8]) -> Result<std::str::Lines<'t>, &'st
     Ok(lines)
 }
 
+/// Parses a term, an index or a count. It must leave room for any number of increments.
+pub(crate) fn counter(text: &str) -> Option<u64> {
+    text.parse().ok().filter(|it| *it <= u64::MAX / 2)
+}
+
 /// Verifies the checksum and returns the text before it.
 fn verify(text: &[u8]) -> Result<&str, &'static str> {
     let text = std::str::from_utf8(text).map_err(|_| "not text")?;

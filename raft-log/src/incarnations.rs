@@ -537,7 +537,7 @@ fn parse(text: &[u8]) -> Result<Content, &'static str> {
     let mut lines = checksummed::open(TITLE, text)?.peekable();
     let own = lines
         .next()
-        .and_then(|line| line.strip_prefix("own ")?.parse().ok())
+        .and_then(|line| checksummed::counter(line.strip_prefix("own ")?))
         .ok_or("this node's own start counter is missing")?;
     let mut past = Vec::new();
     while let Some(nonce) = lines.peek().and_then(|line| line.strip_prefix("past ")) {

@@ -289,7 +289,7 @@ fn decode(text: &[u8]) -> Option<Damage> {
     let leader = |text: &str| {
         let (term, node) = text.split_once(' ')?;
         Some(LeaderId {
-            term: term.parse().ok()?,
+            term: checksummed::counter(term)?,
             node_id: node.parse().ok()?,
         })
     };
@@ -302,7 +302,7 @@ fn decode(text: &[u8]) -> Option<Damage> {
     let last = match lines.next() {
         Some(line) => {
             let (id, index) = line.strip_prefix("last ")?.rsplit_once(' ')?;
-            Some(LogId::new(leader(id)?, index.parse().ok()?))
+            Some(LogId::new(leader(id)?, checksummed::counter(index)?))
         }
         None => None,
     };
@@ -326,6 +326,16 @@ mod tests {
             let what = "0.log: corrupt at offset 8".to_owned();
             let damage = Damage { what, floor };
             assert_eq!(decode(encode(&damage).as_bytes()), Some(damage));
+        }
+    }
+
+    #[test]
+    fn a_floor_that_cannot_be_exceeded_is_unreadable() {
+        for (term, index) in [(u64::MAX, 1), (1, u64::MAX)] {
+            let last = log_id(term, MemberId([1; 20]), index);
+            let (vote, last) = (last.leader_id, Some(last));
+            let (what, floor) = ("a".to_owned(), Some(Floor { vote, last }));
+            assert_eq!(decode(encode(&Damage { what, floor }).as_bytes()), None);
         }
     }
 }
