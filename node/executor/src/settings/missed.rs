@@ -4,7 +4,7 @@
 //! its only command digest. A node that was in contact drops the same ones when it receives that
 //! entry. If the sums differ, one side may never have had a revocation that is now gone.
 //!
-//! The name cannot be told from an unused one, so failing closed would delete all new users. The
+//! A forgotten name looks like an unused one, so failing closed would delete all new users. The
 //! result is therefore only logged.
 
 use super::map::{HORIZON, Map, Subject, user_key};
