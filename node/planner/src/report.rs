@@ -29,6 +29,8 @@ pub struct NodeReport {
     /// Whether the node uses formats that prevent a rollback to the previous release. `None` if its
     /// release has no rollback period.
     pub is_finalized: Option<bool>,
+    /// The edits without which the previous release would reject or misread the node's files.
+    pub rollback_edits: Vec<String>,
     /// Whether a tool derived the report from `INFO`, because the node has no `HOLDFAST` command.
     pub is_derived: bool,
     /// `cluster-enabled`.

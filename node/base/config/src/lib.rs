@@ -12,6 +12,7 @@ mod mode;
 mod modules;
 mod password_files;
 mod plain_text;
+mod previous_release;
 mod read;
 mod rewrite;
 mod set;
@@ -28,6 +29,7 @@ pub use mode::NodeMode;
 pub use modules::{NO_MODULES, is_built_in};
 pub use password_files::read_passwords;
 pub use plain_text::plain_text;
+pub use previous_release::names_new_command;
 pub use read::{Commands, ConfigError};
 pub use set::SetError;
 pub use settings::{
@@ -50,6 +52,8 @@ pub struct Config {
     /// Whether each directive was set explicitly, by a file, an argument or `CONFIG SET`.
     given: Vec<bool>,
     file: Option<PathBuf>,
+    /// The main file and those that it includes.
+    loaded_files: Vec<PathBuf>,
     /// The value of `dir` at startup, if `CONFIG SET` has changed it since.
     home: Option<String>,
     /// The value of `dir` when the append-only file was started, if `CONFIG SET` has changed it
@@ -81,6 +85,7 @@ impl Default for Config {
             values: DIRECTIVES.iter().map(|d| d.default.to_string()).collect(),
             given: vec![false; DIRECTIVES.len()],
             file: None,
+            loaded_files: Vec::new(),
             home: None,
             log_home: None,
             file_has_primary: false,

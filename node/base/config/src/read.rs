@@ -204,6 +204,7 @@ impl Config {
             unreadable(format!("Fatal error, can't open config file '{path}': {e}"))
         })?;
         let text = plain_text(&file).map_err(|e| unreadable(e.into()))?;
+        self.loaded_files.push(path.to_owned());
         for (i, line) in text.split(|byte| *byte == b'\n').enumerate() {
             let bytes = unmarked(line.trim_ascii());
             // Comments may use any encoding.

@@ -2,9 +2,9 @@
 
 use super::changes::change_settings;
 use super::files::note_saved_users;
+use super::rollback::check_reversible;
 use crate::acl::would_forbid;
 use crate::connection::ConnId;
-use crate::core::Core;
 use crate::executor::Executor;
 use crate::rows::*;
 use crate::settings::Verb;
@@ -25,23 +25,6 @@ fn text(bytes: &[u8]) -> String {
 
 fn setuser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     change_settings(ex, id, Verb::SetUser, argv);
-}
-
-/// Until an upgrade is finalized, refuses rules that name a command which the previous release
-/// lacks. That release would ignore the whole user, or refuse to start.
-pub(super) fn check_reversible(core: &Core, rules: &[u8]) -> Result<(), String> {
-    let is_new = |word: &[u8]| {
-        let word = text(word).to_ascii_lowercase();
-        word.trim_matches(['(', ')']).strip_prefix(['+', '-']) == Some("holdfast|finalize")
-    };
-    match !core.finalized.get() && rules.split(u8::is_ascii_whitespace).any(is_new) {
-        true => Err(
-            "ACL rules cannot name 'holdfast|finalize' until this node has joined and any \
-             upgrade is finalized, because the previous release rejects them"
-                .into(),
-        ),
-        false => Ok(()),
-    }
 }
 
 /// Executes `ACL SETUSER` on this node. `is_repeated` says that it may have been applied before.

@@ -1,9 +1,9 @@
 //! Reconciles this node's files with the [replicated map](crate::settings): an edit is a
 //! change like a command, and everything else in the files yields to the map.
 
-use super::acl_command::check_reversible;
 use super::apply::publish_settings;
 use super::changes::{record_user, share_user};
+use super::rollback::check_reversible;
 use crate::acl;
 use crate::acl::{Access, read_users};
 use crate::connection::ConnId;

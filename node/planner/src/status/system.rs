@@ -155,11 +155,16 @@ fn electable(view: &View<'_>) -> Option<Problem> {
 fn upgrade(view: &View<'_>) -> Option<Problem> {
     let in_state = |state| list_members(view, |it| it.me.is_durable && it.is_finalized == state);
     let [pending, old, done] = [Some(false), None, Some(true)].map(in_state);
+    let edits = list(members(view).flat_map(|(node, report)| {
+        let edits = report.rollback_edits.iter();
+        edits.map(move |edit| format!("{} ({edit})", node.name))
+    }));
     let mut text = match done.is_empty() {
         false => {
             format!("the upgrade is not finalized on {pending}, but {done} cannot be rolled back")
         }
-        true => "the upgrade is not finalized, and can be rolled back".into(),
+        true if edits.is_empty() => "the upgrade is not finalized, and can be rolled back".into(),
+        true => format!("the upgrade is not finalized, but a rollback needs edits on {edits}"),
     };
     if !old.is_empty() {
         text = format!("{text}. Not upgraded: {old}");

@@ -199,6 +199,26 @@ fn a_new_disk_does_not_prevent_a_rollback() {
     wait_for_level(&mut cluster, &[a, b], UPGRADED_LEVEL);
 }
 
+#[test]
+fn status_names_the_edit_that_a_rollback_needs() {
+    let mut cluster = Cluster::new();
+    let nodes @ [a, b, witness] = cluster.plan_durable_server();
+    Previous.start(&mut cluster, &nodes);
+    cluster.wait_settled([a, b], witness);
+    for node in nodes {
+        Current.restart(&mut cluster, node);
+    }
+
+    let path = cluster.node_dir(b).with_extension("conf");
+    let file = std::fs::read_to_string(&path).unwrap();
+    let line = "upgrade-finalize-seconds 0";
+    std::fs::write(&path, format!("{line}\n{file}")).unwrap();
+    expect(&mut cluster, "status", b, 0, "'#holdfast: ' on line 1");
+    std::fs::write(&path, format!("#holdfast: {line}\n{file}")).unwrap();
+    expect(&mut cluster, "status", b, 0, "can be rolled back");
+    Previous.restart(&mut cluster, b);
+}
+
 /// Follows the order of `valkey-cli --cluster create`.
 #[test]
 fn a_cluster_is_created_from_nodes_of_both_releases() {

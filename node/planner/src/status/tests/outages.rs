@@ -1,4 +1,4 @@
-//! What an operator is told about nodes that have stopped, or are about to.
+//! Reports about nodes that have stopped, or are about to.
 
 use super::*;
 use crate::redundancy::ok_to_stop;

@@ -1,0 +1,143 @@
+//! Finds text in a node's files that the previous release rejects or misreads, and that therefore
+//! prevents a rollback.
+
+use super::rewrite::{MARK, MARKED};
+use super::{Config, DIRECTIVES, plain_text};
+use std::path::Path;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Contents {
+    Directives,
+    Users,
+    Passwords,
+    Pem,
+}
+
+/// Returns whether ACL `rules` name a command that the previous release lacks.
+pub fn names_new_command(rules: &[u8]) -> bool {
+    let mut words = rules.split(u8::is_ascii_whitespace);
+    words.any(|word| {
+        let word = String::from_utf8_lossy(word);
+        let name = word
+            .trim_matches(['(', ')', '"', '\''])
+            .strip_prefix(['+', '-']);
+        name.is_some_and(|it| it.eq_ignore_ascii_case("holdfast|finalize"))
+    })
+}
+
+/// Returns the edit after which the previous release can read `line`.
+fn edit_of_line(contents: Contents, line: &[u8]) -> Option<String> {
+    let first = line.trim_ascii().split(u8::is_ascii_whitespace).next()?;
+    let is = |name: &&str| first.eq_ignore_ascii_case(name.as_bytes());
+    match contents {
+        Contents::Users | Contents::Passwords if first.starts_with(b"#") => {
+            Some("remove the comment".into())
+        }
+        Contents::Directives if MARKED.iter().any(is) => Some(format!("prepend '{MARK}'")),
+        Contents::Directives | Contents::Users if is(&"user") && names_new_command(line) => {
+            Some("remove the rule for 'holdfast|finalize'".into())
+        }
+        _ => None,
+    }
+}
+
+/// Returns the first edit that `file` needs.
+fn edit_of_file(contents: Contents, file: &[u8]) -> Option<String> {
+    let file = file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file);
+    let lines = |text| <[u8]>::split(text, |it| *it == b'\n').map(<[u8]>::trim_ascii);
+    let text = plain_text(file).unwrap_or_default();
+    if !lines(file).eq(lines(&text)) {
+        return Some("save it as UTF-8 with LF line endings and no byte order mark".into());
+    }
+    // A generated password may start with `#`.
+    if contents == Contents::Passwords && lines(file.trim_ascii()).count() == 1 {
+        return None;
+    }
+    let mut numbered = lines(file).zip(1..);
+    numbered.find_map(|(line, at)| Some(format!("{} on line {at}", edit_of_line(contents, line)?)))
+}
+
+impl Config {
+    /// Returns the edits that the command line and the files need before a rollback, at most one
+    /// per file. `read` returns a file's current contents.
+    pub fn rollback_edits(&self, read: impl Fn(&Path) -> Option<Vec<u8>>) -> Vec<String> {
+        let named = DIRECTIVES.iter().zip(&self.values);
+        let named = named.filter_map(|(directive, path)| match directive.name {
+            _ if path.is_empty() => None,
+            "aclfile" => Some((Contents::Users, self.home_path(path))),
+            "requirepass-file" | "primaryauth-file" => Some((Contents::Passwords, path.into())),
+            name if name.contains("tls")
+                && (name.ends_with("-file") || name.ends_with("_path")) =>
+            {
+                Some((Contents::Pem, self.home_path(path)))
+            }
+            _ => None,
+        });
+        let loaded = self.loaded_files.iter();
+        let files = loaded.map(|path| (Contents::Directives, path.clone()));
+        let in_files = files.chain(named).filter_map(|(contents, path)| {
+            let edit = edit_of_file(contents, &read(&path)?)?;
+            Some(format!("{}: {edit}", path.display()))
+        });
+        let in_arguments = self.command_line.iter().filter_map(|argument| {
+            let option = argument.strip_prefix("--").unwrap_or_default();
+            let name = MARKED.iter().copied().find(|it| option.starts_with(it));
+            let rule = names_new_command(argument.as_bytes()).then_some("holdfast|finalize");
+            Some(format!("command line: remove '{}'", name.or(rule)?))
+        });
+        in_files.chain(in_arguments).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Contents::{Directives, Passwords, Pem, Users};
+    use super::*;
+
+    #[test]
+    fn text_that_the_previous_release_reads_needs_no_edit() {
+        for (contents, file) in [
+            (Directives, ""),
+            (Directives, "\u{feff}# why\r\nport 1\r\n"),
+            (Directives, "#holdfast: upgrade-finalize-seconds 0\n"),
+            (Directives, "# user a +holdfast|finalize\n"),
+            (Users, "user a #00 +holdfast|report ~holdfast|finalize\n"),
+            (Passwords, "#generated\n"),
+            (Passwords, "one\nupgrade-finalize-seconds\n"),
+            (Pem, "# Issuer\n-----BEGIN CERTIFICATE-----\n"),
+        ] {
+            assert_eq!(edit_of_file(contents, file.as_bytes()), None, "{file}");
+        }
+    }
+
+    #[test]
+    fn other_text_is_reported_with_its_line() {
+        for (contents, file, edit) in [
+            (Directives, "\n Upgrade-Finalize-Seconds 0", ": ' on line 2"),
+            (Directives, "user a \"-holdfast|finalize\"", "the rule"),
+            (Directives, "# why\rport 1\r", "LF line endings"),
+            (Directives, "port 1\n\u{feff}hz 5\n", "byte order mark"),
+            (Users, "user a (+HOLDFAST|FINALIZE)", "the rule"),
+            (Users, "user a\n\n  # why\n", "comment on line 3"),
+            (Passwords, "# why\nsecret\n", "comment on line 1"),
+            (Pem, "-\0-\0", "UTF-8"),
+        ] {
+            let found = edit_of_file(contents, file.as_bytes()).expect(file);
+            assert!(found.contains(edit), "{file}: {found}");
+        }
+    }
+
+    #[test]
+    fn arguments_and_named_files_are_checked() {
+        let mut config = Config::default();
+        config.note("aclfile", "/users".into());
+        config.note("primaryauth-file", "/password".into());
+        config.command_line = vec!["--upgrade-finalize-seconds".into(), "0".into()];
+        let edits = [
+            "/users: remove the comment on line 2",
+            "/password: remove the comment on line 2",
+            "command line: remove 'upgrade-finalize-seconds'",
+        ];
+        assert_eq!(config.rollback_edits(|_| Some(b"a\n# b".into())), edits);
+    }
+}
