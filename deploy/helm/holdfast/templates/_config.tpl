@@ -39,9 +39,11 @@ tls-auto-reload-interval {{ int .Values.tls.reloadInterval }}
 metrics-bind * -::*
 {{- range $name, $value := .Values.config }}
 {{- if and (eq $name "save") (not $value) }}{{ $value = "" }}{{ end }}
+{{- /* The previous release rejects this directive, but reads the prefixed line as a comment. */}}
+{{- $prefix := ternary "#holdfast: " "" (eq $name "upgrade-finalize-seconds") }}
 {{- range ternary $value (list $value) (kindIs "slice" $value) }}
 {{- /* YAML reads `yes` as a boolean, and templates print large numbers with an exponent. */}}
-{{ $name }} {{ if kindIs "bool" . }}{{ ternary "yes" "no" . }}{{ else if and . (kindIs "string" .) }}{{ . }}{{ else }}{{ toJson . }}{{ end }}
+{{ $prefix }}{{ $name }} {{ if kindIs "bool" . }}{{ ternary "yes" "no" . }}{{ else if and . (kindIs "string" .) }}{{ . }}{{ else }}{{ toJson . }}{{ end }}
 {{- end }}
 {{- end }}
 {{- end }}
