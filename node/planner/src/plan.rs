@@ -84,6 +84,7 @@ pub fn next_step(shape: &Shape, cluster: &Cluster) -> Next {
     };
     let stages = [
         growth::introductions,
+        growth::founders,
         growth::joins,
         removal::surplus_members,
         slots::moves,

@@ -56,6 +56,20 @@ pub enum Balance {
 }
 
 impl ShardShape {
+    /// Returns the node that must be emptied to start this shard. That is necessary if all its data
+    /// nodes were removed from other shards, because none then has a shard for the others to join.
+    pub(crate) fn founder_to_reset<'a>(&self, cluster: &'a Cluster) -> Option<&'a Node> {
+        let is_removed = |node: &Node| {
+            node.reports(|it| it.is_cluster && it.logs.iter().any(|log| log.is_removed))
+                && cluster.shards_of(node.id()).next().is_none()
+        };
+        let founder = cluster.find(self.nodes.first()?)?;
+        let mut nodes = self.nodes.iter().map(|name| cluster.find(name));
+        nodes
+            .all(|it| it.is_some_and(is_removed))
+            .then_some(founder)
+    }
+
     pub fn of<'a>(members: impl IntoIterator<Item = &'a Node>) -> ShardShape {
         let mut shard = ShardShape::default();
         for node in members {
@@ -109,9 +123,17 @@ impl Shape {
     /// Ties each name to the node that has it now.
     pub fn pinned(self, cluster: &Cluster) -> Shape {
         let pin = |name: &String| Some((name.clone(), cluster.find(name)?.id().to_owned()));
-        let pins: BTreeMap<_, _> = self.members().chain(&self.spares).filter_map(pin).collect();
+        let mut pins: BTreeMap<_, _> = self.members().chain(&self.spares).filter_map(pin).collect();
         let mut omitted = BTreeSet::from_iter(cluster.nodes.keys().cloned());
         omitted.retain(|id| pins.values().all(|it| it != id));
+        // A reset changes the node's ID.
+        for node in self
+            .shards
+            .iter()
+            .filter_map(|it| it.founder_to_reset(cluster))
+        {
+            pins.retain(|_, id| *id != node.peer.id);
+        }
         Shape {
             removals: Some(omitted),
             pins,

@@ -41,6 +41,21 @@ pub(super) fn meeting<'a>(nodes: impl Iterator<Item = &'a NodeReport>, ids: &[&s
     }
 }
 
+/// Empties one node of a new shard that lists only removed nodes, which gives it a shard of its own.
+pub(super) fn founders(matched: &Matched<'_>) -> Result<Next, String> {
+    let mut shards = matched.shape.shards.iter();
+    let Some(founder) = shards.find_map(|it| it.founder_to_reset(matched.cluster)) else {
+        return Ok(Next::Done);
+    };
+    // Unless other shards serve all slots, the node may have the last copy of a lost shard.
+    matched.all_known()?;
+    if matched.is_founded() {
+        super::slots::all_served(matched)?;
+    }
+    let node = founder.peer.id.clone();
+    Ok(Next::Do(Step::Reset { node }))
+}
+
 pub(super) fn joins(matched: &Matched<'_>) -> Result<Next, String> {
     let shards = matched.shards.iter();
     Ok(Next::first(shards.map(|it| join(matched, it))))

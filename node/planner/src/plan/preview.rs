@@ -53,7 +53,12 @@ fn predict(shape: &Shape, cluster: &Cluster) -> Preview {
             Next::Do(step) => step,
             end => return Preview { end, ..plan },
         };
-        apply(&mut plan.cluster, &step);
+        match &step {
+            Step::Reset { node } if is_founder(shape, &plan.cluster, node) => {
+                start_shard(&mut plan.cluster, node);
+            }
+            _ => apply(&mut plan.cluster, &step),
+        }
         if let Step::Move { from, to, slots } = &step
             && let Some(Step::Move {
                 from: source,
@@ -226,6 +231,33 @@ fn admit(report: &mut NodeReport) -> Member {
         condition: Condition::Ready.into(),
         lag: None,
     }
+}
+
+fn is_founder(shape: &Shape, cluster: &Cluster, id: &str) -> bool {
+    let mut founders = shape
+        .shards
+        .iter()
+        .filter_map(|it| it.founder_to_reset(cluster));
+    founders.any(|it| it.id() == id)
+}
+
+/// Predicts the reset of a node that the shape lists. It keeps its ID here, so that the later steps
+/// can be described with the observed cluster.
+fn start_shard(cluster: &mut Cluster, node: &str) {
+    let report = report(cluster, node);
+    report.logs.clear();
+    let usage = &mut report.usage;
+    usage.memory_bytes = usage.memory_bytes.saturating_sub(usage.dataset_bytes);
+    usage.evictable_bytes = usage.evictable_bytes.and(Some(0));
+    (usage.keys, usage.dataset_bytes) = (0, 0);
+    let mut shard = Shard {
+        id: node.to_owned(),
+        is_durable: true,
+        primary: Some(node.to_owned()),
+        ..Shard::default()
+    };
+    shard.log.members.push(admit(report));
+    cluster.shards.push(shard);
 }
 
 /// Predicts the effect of a step.

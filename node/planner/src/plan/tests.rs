@@ -87,6 +87,35 @@ fn a_silent_witness_of_unknown_role_is_waited_for() {
 }
 
 #[test]
+fn a_shard_of_removed_nodes_starts_by_emptying_one() {
+    let remove = |report: &mut crate::NodeReport| {
+        report.condition = crate::Condition::Removed.into();
+        report.me.shard = "s-a1".into();
+        report.logs[0].shard = "s-a1".into();
+        report.logs[0].is_removed = true;
+        report.usage.keys = 5;
+    };
+    let world = World::cluster(&TWO).with_empty("a3 b3");
+    let world = world.with("a3", remove).with("b3", remove).met("a3 b3");
+    let cluster = world.observe();
+    let shape = declared(&THREE).pinned(&cluster);
+    let expected = [
+        "remove a3 from the cluster and empty it",
+        "add b3 to the shard of a3",
+        "add w1 to the shard of a3",
+        "move 2730 slots from a1 to a3",
+        "move 2731 slots from a2 to a3",
+    ];
+    assert_eq!(plan(&shape, &cluster), expected);
+
+    let emptied = world.clone().wiped("a3").observe();
+    assert_eq!(shape.follow(&emptied).shards, shape.shards);
+
+    let next = next_step(&shape, &world.without("a1 b1").observe());
+    assert!(matches!(next, Next::Wait(_)), "{next:?}");
+}
+
+#[test]
 fn adding_a_shard_resumes_from_every_step() {
     let mut cluster = World::cluster(&TWO).with_empty("a3 b3").observe();
     let add = |cluster: &Cluster| edit::add_shard(cluster, &["a3", "b3"].map(address)).unwrap();
