@@ -61,6 +61,20 @@ fn is_manual_import(ex: &Executor, slot: u16) -> bool {
     is_open && routing.is_some_and(|it| it.is_elsewhere(slot))
 }
 
+/// Like `Core::may_show_keys`, but also fails on a former primary that is still listed as one.
+/// `valkey-cli --cluster fix` would trust its outdated keys and migration states, and could close a
+/// slot whose keys have already moved.
+fn may_show_slot(ex: &mut Executor, id: ConnId) -> bool {
+    let routing = ex.core.shard.routing.as_deref();
+    let is_listed = routing.is_some_and(|it| it.shard_primaries.iter().any(|of| of.1 == it.me));
+    if is_listed && ex.core.follows_log() {
+        let error = "CLUSTERDOWN This node is listed as a primary, but does not lead its shard";
+        ex.core.reply_error(id, error);
+        return false;
+    }
+    ex.core.may_show_keys(id)
+}
+
 fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !enabled(ex, id) {
         return;
@@ -71,7 +85,7 @@ fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let Some(slot) = slot_of(slot) else {
         return ex.core.reply_error(id, "ERR Invalid slot");
     };
-    if !ex.core.may_show_keys(id) {
+    if !may_show_slot(ex, id) {
         return;
     }
     let db = ex.core.conns[id].db;
@@ -101,7 +115,7 @@ fn cluster_getkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .core
             .reply_error(id, "ERR Invalid slot or number of keys");
     };
-    if !ex.core.may_show_keys(id) {
+    if !may_show_slot(ex, id) {
         return;
     }
     let keys = ex.core.engine.slot_keys(ex.core.conns[id].db, slot, count);

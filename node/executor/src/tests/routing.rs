@@ -5,7 +5,7 @@ use crate::core::control::DeferredToken;
 use crate::core::routing::{Endpoint, Routing};
 use crate::mailbox::ToExecutor;
 use crate::migration::exec::PauseId;
-use holdfast_ids::{JobId, NodeId, SlotRanges};
+use holdfast_ids::{JobId, NodeId, ShardId, ShardRole, SlotRanges};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -186,5 +186,27 @@ fn importing_slot_of_a_durable_shard_reports_no_keys() {
             "CLUSTER COUNTKEYSINSLOT 7629\nCLUSTER GETKEYSINSLOT 7629 9\n",
         );
         assert_eq!(t.read(client), format!(":{count}\n*1\n$1\nk\n"));
+    }
+}
+
+#[test]
+fn a_former_primary_shows_its_keys_only_once_it_is_listed_as_a_replica() {
+    let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
+    let mut t = Test::with(true, &directives);
+    let client = t.connect();
+    t.ex.on_role(ShardRole::Replica, 2);
+    let [me, other] = [1, 2].map(|n| NodeId([n; 20]));
+    for (primary, replies) in [(me, ["-CLUSTERDOWN"; 2]), (other, [":0", "*0"])] {
+        let mut routing = Routing::new(me, vec![end(primary)], (0..16384).map(|slot| (slot, 0)));
+        routing.state_ok = true;
+        routing.shard_primaries = vec![(ShardId([3; 20]), primary)];
+        t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+        for (command, reply) in ["COUNTKEYSINSLOT 1", "GETKEYSINSLOT 1 9"]
+            .iter()
+            .zip(replies)
+        {
+            t.send(client, &format!("CLUSTER {command}\n"));
+            assert_eq!(t.read(client).split_whitespace().next(), Some(reply));
+        }
     }
 }
