@@ -17,14 +17,14 @@ use holdfast_raft_log::disk::{Disk, GONE};
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{
     ChangeError, Condition, Group, GroupConfig, Leadership, NoApp, RaftServer, Role, Skipped,
-    StartError, find_damage, spawn, ticks,
+    StartError, Survivor, find_damage, spawn, ticks,
 };
 use holdfast_shard::entry::Level;
 use holdfast_shard::finalized::Finalized;
 use holdfast_shard::replica::Replica;
 use holdfast_slot_migration::ShardSlots;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -129,6 +129,18 @@ pub struct Member {
     watchers: [JoinHandle<()>; 7],
 }
 
+/// Inspects a closed log. Returns `None` if it is damaged, or left over from an interrupted start.
+/// A disk error says nothing about the log, and is returned.
+pub(crate) async fn usable_log(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+) -> Result<Option<Survivor>, StartError> {
+    match holdfast_raft_log::inspect(disk, dir).await {
+        Err(error @ (StartError::Disk(_) | StartError::InUse { .. })) => Err(error),
+        found => Ok(found.ok()),
+    }
+}
+
 impl Context {
     /// Returns the directory of a shard's group.
     pub fn dir(&self, shard: ShardId) -> PathBuf {
@@ -183,27 +195,25 @@ impl Context {
     /// Fails if the disk fails or the log is in use. The caller must not treat that as `false`,
     /// because the shard may already need this node's vote.
     pub async fn was_admitted(&self, shard: ShardId) -> Result<bool, StartError> {
-        match holdfast_raft_log::inspect(&self.disk, &self.dir(shard)).await {
-            Ok(found) => Ok(found.last.is_some()),
-            Err(error @ (StartError::Disk(_) | StartError::InUse { .. })) => Err(error),
-            // The log is left over from an interrupted start, or is otherwise unusable.
-            Err(_) => Ok(false),
-        }
+        let log = usable_log(&self.disk, &self.dir(shard)).await?;
+        Ok(log.is_some_and(|log| log.last.is_some()))
     }
 
     /// Returns the shard whose log was written under this node's ID, if there is exactly one among
     /// `shards`. The logs must not be open.
-    pub async fn shard_of_name(&self, shards: &[ShardId]) -> Option<ShardId> {
+    ///
+    /// # Errors
+    /// Fails if the disk fails or a log is in use.
+    pub async fn shard_of_name(&self, shards: &[ShardId]) -> Result<Option<ShardId>, StartError> {
         let mut found = None;
         for shard in shards {
-            let log = holdfast_raft_log::inspect(&self.disk, &self.dir(*shard)).await;
-            // An unreadable log is left over from an interrupted start.
-            if log.is_ok_and(|log| log.name() == Some(self.name)) && found.replace(*shard).is_some()
+            let log = usable_log(&self.disk, &self.dir(*shard)).await?;
+            if log.and_then(|log| log.name()) == Some(self.name) && found.replace(*shard).is_some()
             {
-                return None;
+                return Ok(None);
             }
         }
-        found
+        Ok(found)
     }
 
     /// Builds a group's settings. A node that joins with a new log gets a new member ID.

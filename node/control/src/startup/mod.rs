@@ -49,11 +49,15 @@ fn home_of(
 /// A reset is assumed if a data node has a log written under that ID, or if a witness has no logs
 /// left. Otherwise startup fails: an operator may have restored another member's `nodes.conf`, and
 /// two nodes with the same ID could reach neither each other nor the rest of the shard.
-async fn was_renamed(context: &Context, known: &[ShardId], is_witness: bool) -> bool {
-    match is_witness {
+async fn was_renamed(
+    context: &Context,
+    known: &[ShardId],
+    is_witness: bool,
+) -> Result<bool, ControlError> {
+    Ok(match is_witness {
         true => known.is_empty(),
-        false => context.shard_of_name(known).await.is_some(),
-    }
+        false => context.shard_of_name(known).await?.is_some(),
+    })
 }
 
 /// Checks that the existing logs match the configured role. An operator who omits `witness yes`
@@ -119,15 +123,18 @@ async fn check_conf(disk: &dyn Disk, path: &Path) -> Result<(), ControlError> {
 
 /// Returns this node's ID according to its logs, for a node whose ID file is missing. Returns
 /// `None` if no readable log records an ID, or if the logs disagree.
-async fn name_in_logs(disk: &Arc<dyn Disk>, settings: &Settings) -> io::Result<Option<NodeId>> {
+async fn name_in_logs(
+    disk: &Arc<dyn Disk>,
+    settings: &Settings,
+) -> Result<Option<NodeId>, ControlError> {
     if disk.stat(&settings.raft_dir).await?.is_none() {
         return Ok(None);
     }
     let mut names = Vec::new();
     for entry in disk.list(&settings.raft_dir).await? {
         if entry.is_dir && entry.name.parse::<ShardId>().is_ok() {
-            let log = raft::inspect(disk, &settings.raft_dir.join(&entry.name)).await;
-            names.extend(log.ok().and_then(|log| log.name()));
+            let log = member::usable_log(disk, &settings.raft_dir.join(&entry.name)).await?;
+            names.extend(log.and_then(|log| log.name()));
         }
     }
     names.dedup();
@@ -161,7 +168,7 @@ async fn check_files(
 ) -> Result<(), ControlError> {
     if let Some(name) = named
         && name != context.name
-        && !was_renamed(context, known, settings.witness).await
+        && !was_renamed(context, known, settings.witness).await?
     {
         return Err(ControlError::Files(format!(
             "{}: it belongs to node {name}, but {} identifies this node as {}",
@@ -284,7 +291,7 @@ pub(crate) async fn start_groups(
     // under this node's ID. This can happen after two interrupted starts: the first left an
     // unused log behind, and the second stopped before it wrote `nodes.conf`.
     let shard = match named.is_some() && !had_conf && known.len() > 1 {
-        true => context.shard_of_name(&known).await.or(shard),
+        true => context.shard_of_name(&known).await?.or(shard),
         false => shard,
     };
     let shard = match (home, shard, known.as_slice()) {
@@ -429,6 +436,24 @@ mod tests {
         let refused = check_roles(&context, &shards, false).await;
         let text = refused.expect_err("it is a witness").to_string();
         assert!(text.contains("start it with 'witness yes'"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn a_disk_error_is_not_taken_for_a_missing_log() {
+        let (disk, server) = (
+            MemDisk::new(),
+            RaftServer::new(Arc::new(NodeLinks::default())),
+        );
+        let context = Context::alone(&disk, &server);
+        let shards @ [used, unused] = [1, 2].map(|n| ShardId([n; 20]));
+        let group = context.start_witness(used, false).await;
+        group.expect("an empty log").stop().await;
+        let made = disk.create_dir_all(&context.dir(unused)).await;
+        made.expect("a directory");
+        assert!(context.shard_of_name(&shards).await.is_ok());
+        disk.refuse_opening(true);
+        let found = context.shard_of_name(&shards).await;
+        assert!(matches!(found, Err(raft::StartError::Disk(_))), "{found:?}");
     }
 
     #[tokio::test]
