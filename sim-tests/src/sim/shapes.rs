@@ -44,6 +44,8 @@ struct Run {
     stable: RefCell<BTreeSet<usize>>,
     /// The IDs of the nodes that the planner could not empty, because they did not answer.
     forgotten: RefCell<BTreeSet<String>>,
+    /// The machines that left the first shape before it was reached.
+    abandoned: RefCell<BTreeSet<usize>>,
     /// The planner's latest decision.
     decision: RefCell<String>,
 }
@@ -56,6 +58,7 @@ pub async fn play(world: World, clients: Clients, root: Rng) {
         is_founded: Cell::default(),
         stable: RefCell::default(),
         forgotten: RefCell::default(),
+        abandoned: RefCell::default(),
         decision: RefCell::default(),
     });
     world.begin();
@@ -128,11 +131,15 @@ impl Run {
             if rng.chance(0.35) {
                 let patience = Duration::from_millis(rng.range(20, 3_000));
                 let _ = timeout(patience, reconciler::run(self, &desired, &mut rng)).await;
+                let before = desired.machines();
                 let may_revert = halted.is_none() && !reached.shards.is_empty();
                 desired = match may_revert && rng.chance(0.4) {
                     true => reached.clone(),
                     false => desired.edited(plan, &reached, &self.stable.borrow(), &mut rng),
                 };
+                if reached.shards.is_empty() {
+                    self.abandoned.replace(&before - &desired.machines());
+                }
                 self.declare(&desired, &reached, &mut rng);
             }
             let verify = async || verify::shape(self, &desired).await;

@@ -52,7 +52,7 @@ pub async fn shape(run: &Run, desired: &Desired) -> Result<(), String> {
                     "n{machine} has the logs {found:?}, not {expected:?}"
                 ));
             }
-            None if run.world.is_up(machine) => unused(run, machine).await?,
+            None if run.world.is_up(machine) => unused(run, machine, &map).await?,
             None => {}
         }
     }
@@ -134,19 +134,22 @@ async fn members(
 }
 
 /// Checks that a node outside the shape is empty and alone, unless it had to be forgotten.
-async fn unused(run: &Run, machine: usize) -> Result<(), String> {
+async fn unused(run: &Run, machine: usize, members: &SlotMap) -> Result<(), String> {
     let id = run.ask(machine, &["CLUSTER", "MYID"]).await?;
     if run.forgotten.borrow().contains(&id) {
         return Ok(());
     }
-    let nodes = slot_map(run, machine).await?.len();
+    let known = slot_map(run, machine).await?;
+    // The planner cannot find nodes that had met only each other when they left the first shape.
+    let is_apart = run.abandoned.borrow().contains(&machine)
+        && (known.iter()).all(|(id, slots)| !members.contains_key(id) && slots.is_empty());
     let is_empty = match run.world.plan.witness_machines().contains(&machine) {
         true => logs_on_disk(run, machine).is_empty(),
         false => run.ask(machine, &["DBSIZE"]).await? == "0",
     };
-    match (nodes, is_empty) {
-        (1, true) => Ok(()),
-        (1, false) => Err(format!("the unused n{machine} has keys or logs")),
+    match (known.len() == 1 || is_apart, is_empty) {
+        (true, true) => Ok(()),
+        (true, false) => Err(format!("the unused n{machine} has keys or logs")),
         _ => Err(format!("the unused n{machine} knows other nodes")),
     }
 }
