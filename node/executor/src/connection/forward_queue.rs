@@ -360,14 +360,20 @@ impl ForwardQueue {
                     Some(&mut parts.current)
                 }
             };
-            let head = self.lanes[first.lane].inbox.deliver(buffer);
+            let inbox = &mut self.lanes[first.lane].inbox;
+            let may_have_selected = first.selects.is_some() && !inbox.starts_with(b"-EXECABORT ");
+            let head = inbox.deliver(buffer);
             let Some((head, done)) = head.and_then(|it| Some((it, self.order.pop_front()?))) else {
                 break;
             };
             self.command_bytes -= done.len;
             self.barriers -= usize::from(done.is_barrier);
+            // An error can replace the reply of a command that has run.
             if done.is_watch && head.kind == b'-' {
+                self.lanes[done.lane].has_failed_watch = true;
                 self.forget_watch();
+            } else if may_have_selected && head.kind == b'-' {
+                return Err(Broken::UnknownDatabase);
             }
             if let Some(selected) = done
                 .selects
@@ -473,12 +479,15 @@ impl ForwardQueue {
 
     /// Returns whether the client's further commands must wait. This is the case if the queue has
     /// reached its count or size limit. It is also the case if this node has rejected a command and
-    /// the error is still queued behind forwarded replies.
+    /// the error is still queued behind forwarded replies, or if a reply decides their database.
     pub fn is_full(&self) -> bool {
         self.order.len() >= COMMANDS_MAX
             || self.is_stale_overdue
             || self.command_bytes >= COMMAND_BYTES_MAX
-            || self.order.back().is_some_and(|last| last.behind.is_some())
+            || self
+                .order
+                .back()
+                .is_some_and(|last| last.behind.is_some() || last.selects.is_some())
     }
 
     /// Returns whether the client has received only part of a reply.

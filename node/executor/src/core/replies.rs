@@ -329,20 +329,22 @@ impl Core {
         })
     }
 
+    /// Returns the database that a command selects. An invalid index selects none.
+    pub(crate) fn selected_by(&self, entry: &Entry, argv: &[&[u8]]) -> Option<u16> {
+        let index = argv.get(1).filter(|_| entry.selects_db())?;
+        let db = u16::try_from(holdfast_resp::parse_i64(index)?).ok();
+        db.filter(|db| *db < self.settings.databases)
+    }
+
     pub(crate) fn queue(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
+        let selected = self.selected_by(entry, argv);
         let Some(c) = self.conns.get_mut(id) else {
             return;
         };
         let Some(multi) = c.transaction.multi_mut() else {
             return;
         };
-        if entry.selects_db()
-            && let Some(db) = argv.get(1).and_then(|db| holdfast_resp::parse_i64(db))
-        {
-            // An invalid index is rejected on execution and leaves the selected database unchanged.
-            let db = u16::try_from(db).ok();
-            multi.db = (db.filter(|db| *db < self.settings.databases)).unwrap_or(multi.db);
-        }
+        multi.db = selected.unwrap_or(multi.db);
         // An aborted transaction will not run, so there is no need to store further commands.
         if !multi.aborted {
             multi.bytes += argv.iter().map(|a| a.len() + 16).sum::<usize>();

@@ -393,7 +393,7 @@ fn forwarding_refusal(ex: &mut Executor, id: ConnId, entry: &Entry) -> Option<Co
     // primary has replied. Do not allow that with `CLIENT TRACKING`: an invalidation could
     // overtake the reply while the reply waits for those local commands.
     let may_split = is_server && c.tracking.is_none();
-    let multi = c.transaction.take()?;
+    let (multi, mut db) = (c.transaction.take()?, c.db);
     let is_forwarded = |argv: &OwnedArgv| {
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
         (table.find(&argv)).is_some_and(|entry| may_forward_in_transaction(entry, is_server))
@@ -413,7 +413,7 @@ fn forwarding_refusal(ex: &mut Executor, id: ConnId, entry: &Entry) -> Option<Co
         let is_taken = may_forward_in_transaction(entry, is_server)
             || may_split && may_be_delayed(entry, &argv, Some(at) > last_forwarded);
         match is_taken {
-            true if denial_aborts => ex.forbids_queued(id, entry, &argv),
+            true if denial_aborts => ex.forbids_queued(id, entry, &argv, &mut db),
             true => None,
             false => Some(format!(
                 "ERR '{}' cannot be part of a transaction that is forwarded to the primary. Send it outside of MULTI",

@@ -222,18 +222,24 @@ impl Forwarding {
         let (start, was_full) = (c.out.buf.len(), queue.is_full());
         let received = queue.receive(at.index, bytes, &mut c.out.buf, core.now.mono_ms());
         if let Err(why) = received.and_then(|()| queue.deliver(&mut c.out, c.proto, &mut c.db)) {
-            let why = match why {
+            let text = match why {
                 Broken::Invalid => "the primary sent an invalid reply",
                 Broken::Diverged => "a large reply was interrupted and cannot be continued",
                 Broken::TooLarge => "the replies from the shards exceed 1 GiB",
+                Broken::UnknownDatabase => "the outcome of a transaction with SELECT is unknown",
             };
-            tracing::warn!("Closing client id={}: {why}", c.id);
-            return self.disconnect(core, id, Close::Now);
+            tracing::warn!("Closing client id={}: {text}", c.id);
+            if why != Broken::UnknownDatabase {
+                return self.disconnect(core, id, Close::Now);
+            }
+            core.hold_reply(id, start, JournalPos(0), HeldKind::Free);
+            return self.disconnect(core, id, Close::AfterReplies);
         }
         if !queue.is_bound() {
             // This node executes later commands for its own shard without the loopback link.
-            let is_here = |lane: &&mut Lane| lane.session.is_some_and(|it| it.to.is_none());
-            for lane in queue.lanes.iter_mut().filter(is_here) {
+            let is_here = |lane: &Lane| lane.session.is_some_and(|it| it.to.is_none());
+            let is_over = |lane: &&mut Lane| is_here(lane) || lane.has_failed_watch;
+            for lane in queue.lanes.iter_mut().filter(is_over) {
                 self.close_session(lane);
             }
         }

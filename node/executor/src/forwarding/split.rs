@@ -25,12 +25,13 @@ pub(super) fn split_transaction(ex: &mut Executor, id: ConnId) -> Option<Box<Spl
     let (table, is_server) = (ex.core.table, ex.core.settings.mode.is_durable_server());
     let mut multi = ex.core.conns.get_mut(id)?.transaction.take()?;
     let mut queue = Vec::with_capacity(multi.queue.len());
+    let mut db = ex.core.conns[id].db;
     multi.queue.retain_mut(|owned| {
         let argv: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
         let entry = table.find(&argv);
         let is_local = entry.is_some_and(|it| !may_forward_in_transaction(it, is_server));
-        let denial =
-            (entry.filter(|_| !is_local)).and_then(|entry| ex.forbids_queued(id, entry, &argv));
+        let denial = (entry.filter(|_| !is_local))
+            .and_then(|entry| ex.forbids_queued(id, entry, &argv, &mut db));
         drop(argv);
         let command = match denial {
             Some(error) => SplitCommand::Denied(error),

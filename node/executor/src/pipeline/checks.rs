@@ -86,14 +86,18 @@ impl Executor {
     }
 
     /// Returns the error if a queued command is no longer permitted, since the ACL rules may have
-    /// changed.
+    /// changed. `db` is the database in which it runs, and becomes that of the next command.
     pub(crate) fn forbids_queued(
         &mut self,
         id: ConnId,
         entry: &'static Entry,
         argv: &[&[u8]],
+        db: &mut u16,
     ) -> Option<String> {
+        let selected = std::mem::replace(&mut self.core.conns[id].db, *db);
         let permitted = self.permits(Caller::Exec, id, entry, argv);
+        self.core.conns[id].db = selected;
+        *db = self.core.selected_by(entry, argv).unwrap_or(*db);
         permitted.err().map(|refusal| refusal.for_exec())
     }
 

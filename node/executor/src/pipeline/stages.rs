@@ -207,6 +207,12 @@ impl Executor {
         };
         match self.permits(caller, id, entry, argv) {
             Ok(()) => Continue(()),
+            // The primary has already executed its part of this `EXEC`.
+            Err(_)
+                if (self.core.conns[id].forward_queue()).is_some_and(|it| it.split.is_some()) =>
+            {
+                Continue(())
+            }
             Err(refusal) => self.end_rejected(attempt, &refusal.for_client()),
         }
     }

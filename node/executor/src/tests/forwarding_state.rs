@@ -83,6 +83,85 @@ fn a_select_that_fails_in_a_transaction_changes_nothing() {
     assert_eq!(server.ask(a, "CLIENT NO-TOUCH ON\nGET k\n"), "+OK\n$1\n1\n");
 }
 
+/// Sends `commands` through a replica, and lets them time out if they read the key `pending`.
+fn time_out(commands: &str) -> (Server, (usize, ConnId), String) {
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.commits = false;
+    server.say_at(0, "SET pending 1");
+    server.say(client, commands);
+    server.wait(1100);
+    server.commits = true;
+    server.wait(100);
+    let told = server.output(client);
+    (server, client, told)
+}
+
+#[test]
+fn a_client_whose_database_is_unknown_is_closed_before_its_next_write() {
+    for (mode, reply) in [("ON", "-LOADING The quorum does not answer"), ("OFF", "")] {
+        for next in ["SET k v", "SELECT 0; SET k v"] {
+            let transaction = "MULTI; GET pending; SELECT 1; EXEC";
+            let (mut server, client, told) =
+                time_out(&format!("CLIENT REPLY {mode}; {transaction}; {next}"));
+            assert_eq!(
+                server.say_at(0, "EXISTS k; SELECT 1; EXISTS k"),
+                ":0 +OK :0"
+            );
+            assert_eq!(told, reply);
+            assert!(server.is_closed(client));
+        }
+    }
+}
+
+#[test]
+fn a_transaction_that_the_primary_aborts_keeps_the_database() {
+    let mut server = Server::new();
+    server.say_at(0, "SET k v; CONFIG SET min-replicas-to-write 9");
+    let told = server.say_at(1, "MULTI; SELECT 1; SET k w; EXEC; GET k");
+    assert!(
+        told.contains("-EXECABORT") && told.ends_with(" $1 v"),
+        "{told}"
+    );
+}
+
+#[test]
+fn a_watch_that_times_out_does_not_abort_a_later_transaction() {
+    let (mut server, client, told) = time_out("WATCH pending; UNWATCH");
+    assert!(told.starts_with("-LOADING"), "{told}");
+    server.say_at(0, "SET pending 2");
+    assert_eq!(
+        server.say(client, "MULTI; INCR n; EXEC"),
+        "+OK +QUEUED *1 :1"
+    );
+}
+
+#[test]
+fn permissions_apply_to_the_database_that_a_transaction_selects() {
+    let mut server = Server::new();
+    for node in 0..3 {
+        server.say_at(node, "ACL SETUSER alice on nopass ~* +@all db=1");
+    }
+    for node in 0..3 {
+        let told = server.say_at(
+            node,
+            "AUTH alice any; MULTI; SELECT 1; SET k v; EXEC; GET k",
+        );
+        assert_eq!(told, "+OK +OK +QUEUED +QUEUED *2 +OK +OK $1 v");
+    }
+}
+
+#[test]
+fn a_transaction_that_has_run_is_answered_although_exec_was_revoked() {
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.commits = false;
+    server.say(client, "MULTI; INCR n; CLIENT SETNAME a; EXEC; INCR n");
+    assert_eq!(server.say_at(1, "ACL SETUSER default -exec"), "+OK");
+    server.commits = true;
+    assert_eq!(server.output(client), "*2 :1 +OK :2");
+}
+
 #[test]
 fn a_message_leaves_with_its_acknowledgement() {
     let mut server = Server::new();

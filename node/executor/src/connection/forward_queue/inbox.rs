@@ -23,6 +23,8 @@ pub(crate) enum Broken {
     Diverged,
     /// The replies to the parts of one command are too large to be merged.
     TooLarge,
+    /// A transaction with `SELECT` has failed, but may have run.
+    UnknownDatabase,
 }
 
 /// The length and hash of the start of a reply.
@@ -70,6 +72,11 @@ impl Inbox {
     /// Returns whether a reply has been delivered in part.
     pub fn is_streaming(&self) -> bool {
         self.streamed.is_some()
+    }
+
+    /// Returns whether the undelivered bytes start with `prefix`.
+    pub fn starts_with(&self, prefix: &[u8]) -> bool {
+        self.bytes[self.start..].starts_with(prefix)
     }
 
     /// Returns whether the reply received last is an error.

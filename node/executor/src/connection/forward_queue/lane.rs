@@ -225,6 +225,8 @@ pub(crate) struct Lane {
     pub again: Option<(Option<NodeId>, u64)>,
     /// The client's `WATCH` commands were sent in this lane.
     pub holds_watches: bool,
+    /// The session may watch keys although the client has received an error for them.
+    pub has_failed_watch: bool,
     /// The marks of the answered `WATCH` commands, until their `EXEC` is answered.
     pub marks: Marks,
     /// The node that executed the last write, if its reply did not wait for the quorum
@@ -382,6 +384,7 @@ impl Lane {
     pub fn leave(&mut self) -> Option<Opened> {
         (self.sent, self.sent_bytes, self.answered) = (0, 0, 0);
         (self.is_input_over_sent, self.unconfirmed, self.acknowledged) = (false, 0, 0);
+        self.has_failed_watch = false;
         self.inbox.interrupt();
         self.session.take()
     }
