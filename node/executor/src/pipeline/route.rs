@@ -58,14 +58,15 @@ impl Elsewhere<'_> {
         }
     }
 
-    /// Returns where to forward the command for a client that is not cluster-aware.
-    fn place(&self) -> Place {
+    /// Returns where to forward the command for a client that is not cluster-aware. A command
+    /// for this shard's primary keeps its slot too, because the slot may move before it executes.
+    fn place(&self, slot: impl FnOnce() -> Option<u16>) -> Place {
         match self {
             Elsewhere::Route(Route::Moved(slot, _) | Route::Ask(slot, _)) => {
                 Place::Primary(Some(*slot))
             }
             Elsewhere::Route(Route::NotLeading) | Elsewhere::Refused(READ_ONLY | NOT_LEADING) => {
-                Place::Primary(None)
+                Place::Primary(slot())
             }
             _ => Place::Nowhere,
         }
@@ -146,9 +147,8 @@ impl Executor {
             {
                 return Err(());
             }
-            let place = placed
-                .as_ref()
-                .map_or_else(Elsewhere::place, |_| Place::Here);
+            let slot = || wants(&self.core, &self.scripts, id, entry, argv).keys.slot;
+            let place = (placed.as_ref()).map_or_else(|it| it.place(slot), |_| Place::Here);
             match forwarding::forward_in_cluster(self, id, entry, argv, place) {
                 Step::Here => {}
                 Step::Queue => {

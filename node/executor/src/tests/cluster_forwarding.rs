@@ -677,3 +677,23 @@ fn the_answers_to_a_request_to_all_shards_are_limited_to_a_gibibyte() {
     ex.forwarding.cancel_fan_out(1, std::iter::empty());
     assert!(answer(ex) == reply);
 }
+
+/// After a failover, the routing table briefly lists the former primary as the owner of its slots.
+#[test]
+fn a_command_at_a_former_primary_follows_its_slot_to_another_shard() {
+    for (lines, expected) in [
+        ("INCR b\n", ":1\n"),
+        ("GET b\n", "$-1\n"),
+        ("MULTI\nINCR b\nEXEC\n", "+OK\n+QUEUED\n*1\n:1\n"),
+    ] {
+        let mut cluster = cluster();
+        let client = cluster.connect(0);
+        let ex = &mut cluster.nodes[0].t.ex;
+        ex.core.note_leader(false, Some(name(1)));
+        ex.on_role(ShardRole::Replica, 1);
+        let early = cluster.ask(client, lines);
+        show_owners(&mut cluster, 2, |slot| 2 - third_of(slot) % 2, |_| {});
+        cluster.pass(30);
+        assert_eq!(early + &cluster.read(client), expected, "{lines}");
+    }
+}
