@@ -66,6 +66,11 @@ pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
         path = &files.iter().rfind(is_sibling)?.0;
     }
     let intact = content(disk, path)?;
+    // A node that has lost both copies of its identity must be replaced, so leave it one.
+    let copies = ["identity", "identity.copy"].map(|name| path.with_file_name(name));
+    if copies.contains(path) && content(disk, &copies[0]) != content(disk, &copies[1]) {
+        return None;
+    }
     // Find the end of the actual data, ignoring the preallocated zeros at the end of a log segment.
     let last = intact.iter().rposition(|byte| *byte != 0)? as u64;
     let offset = match is_tail {
