@@ -140,16 +140,20 @@ async fn unused(run: &Run, machine: usize, members: &SlotMap) -> Result<(), Stri
         return Ok(());
     }
     let known = slot_map(run, machine).await?;
-    // The planner cannot find nodes that had met only each other when they left the first shape.
+    // The planner cannot find nodes that had met only each other when they left the first shape,
+    // and refuses to add them later. The operator must reset them.
     let is_apart = run.abandoned.borrow().contains(&machine)
         && (known.iter()).all(|(id, slots)| !members.contains_key(id) && slots.is_empty());
+    if is_apart && known.len() > 1 {
+        run.ask(machine, &["CLUSTER", "RESET", "HARD"]).await?;
+    }
     let is_empty = match run.world.plan.witness_machines().contains(&machine) {
         true => logs_on_disk(run, machine).is_empty(),
         false => run.ask(machine, &["DBSIZE"]).await? == "0",
     };
-    match (known.len() == 1 || is_apart, is_empty) {
-        (true, true) => Ok(()),
-        (true, false) => Err(format!("the unused n{machine} has keys or logs")),
+    match (known.len(), is_empty) {
+        (1, true) => Ok(()),
+        (1, false) => Err(format!("the unused n{machine} has keys or logs")),
         _ => Err(format!("the unused n{machine} knows other nodes")),
     }
 }
