@@ -71,11 +71,12 @@ fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let mut online = crate::replication::primary::listing::replicas(&ex.core, &ex.replicas);
     online.retain(|replica| replica.state == "online");
     let upstream = ex.upstream.primary().map(|up| {
-        let offset = match up.stage {
+        let stage = up.shown_stage(&ex.core);
+        let offset = match stage {
             Stage::Connected => ex.upstream.stream_offset(&ex.core) as i64,
             _ => -1,
         };
-        (up.host.clone(), up.port, up.stage.word(), offset)
+        (up.host.clone(), up.port, stage.word(), offset)
     });
     let out = ex.core.out(id);
     let upstream = upstream.or(replica.then(|| {

@@ -730,20 +730,21 @@ fn priority(ex: &Executor) -> &str {
 /// Writes a replica's fields about its primary. The leader of a durable shard can also be the
 /// replica of an external primary.
 fn upstream(ex: &Executor, up: &PrimaryConn, out: &mut String) {
-    let is_up = up.stage == Stage::Connected;
+    let stage = up.shown_stage(&ex.core);
+    let is_up = stage == Stage::Connected;
     lines!(
         out,
         "master_host" = up.host,
         "master_port" = up.port,
         "master_link_status" = if is_up { "up" } else { "down" },
         "master_last_io_seconds_ago" = up.silent_s(ex.core.now),
-        "master_sync_in_progress" = u8::from(up.stage == Stage::Sync),
+        "master_sync_in_progress" = u8::from(stage == Stage::Sync),
         "slave_read_repl_offset" = ex.upstream.executed_offset(&ex.core) + up.unexecuted() as u64,
         "slave_repl_offset" = ex.replicas.shown_offset(&ex.core, &ex.upstream),
         "replicas_repl_buffer_size" = up.ahead.bytes(),
         "replicas_repl_buffer_peak" = up.ahead.peak_bytes(),
     );
-    if up.stage == Stage::Sync {
+    if stage == Stage::Sync {
         let (total, received, silent_s) = up.transfer(ex.core.now);
         lines!(
             out,

@@ -140,7 +140,11 @@ fn a_durable_shard_takes_the_data_of_a_primary_and_no_writes() {
     assert_eq!(at.offset, 0, "nothing is committed");
     assert!(ask(&mut t, "SET k 7\n").starts_with("-READONLY "));
     assert_eq!(ask(&mut t, "GET k\n"), "", "it waits for the commit");
-    assert!(ask(&mut t, "INFO replication\n").contains("master_host:primary\n"));
+    let info = ask(&mut t, "INFO replication\n");
+    assert!(info.contains("master_host:primary\n"));
+    // The operator must not stop the primary yet.
+    assert!(info.contains("master_link_status:down\n"), "{info}");
+    assert!(ask(&mut t, "ROLE\n").ends_with("\nsync\n:-1\n"));
 
     // After losing leadership, this node leaves replication to the next leader.
     let (leader, term) = (None, 2);

@@ -67,6 +67,15 @@ impl PrimaryConn {
         }
     }
 
+    /// Returns the stage to report. A sync lasts until the RDB file is committed, because equal
+    /// offsets prove nothing while the primary's is 0.
+    pub(crate) fn shown_stage(&self, core: &Core) -> Stage {
+        match self.stage {
+            Stage::Connected if core.shard.journal.durable() < self.named_from => Stage::Sync,
+            stage => stage,
+        }
+    }
+
     /// Whether only a part of the primary's RDB file has been loaded.
     pub fn is_partial(&self) -> bool {
         self.reached == Reached::Part
