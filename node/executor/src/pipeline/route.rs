@@ -430,12 +430,8 @@ impl Executor {
             {
                 return Err(Elsewhere::Soon);
             }
-            let to = self
-                .core
-                .shard
-                .leadership
-                .leader()
-                .and_then(|node| routing.endpoint(&node));
+            let leader = self.core.shard.leadership.leader();
+            let to = leader.and_then(|node| routing.endpoint(&node));
             let to = to.filter(|to| !to.is_nowhere());
             route = to.map_or(route, |to| Route::Moved(slot, to));
         }
@@ -482,8 +478,10 @@ impl Executor {
     /// Counts the existing and missing keys of a command, or of the transaction that it ends. The
     /// keys of a queued command are checked at `EXEC`.
     fn presence(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> KeyPresence {
-        // The change stream is not a key that could have been migrated.
+        // The change stream is not a key that could have been migrated. During a load, a missing
+        // key may still be in the file, so the command must get `LOADING` instead of `ASK`.
         if is_only_queued(&self.core, id, entry)
+            || self.persist.load_forbids(false, |_| false)
             || change_stream_of(&self.core, entry, argv).is_some()
         {
             return KeyPresence::default();

@@ -1,10 +1,14 @@
 //! Tests of what happens when a new routing table takes a slot away from this node.
 
 use super::Test;
+use super::replication::File;
 use crate::core::control::DeferredToken;
+use crate::core::files::Loaded;
 use crate::core::routing::{Endpoint, Routing};
 use crate::mailbox::ToExecutor;
 use crate::migration::exec::PauseId;
+use crate::persistence::rdb::load::{Purpose, SHORT_LOAD_MS};
+use crate::texts::LOADING;
 use holdfast_ids::{JobId, NodeId, ShardId, ShardRole, SlotRanges};
 use std::ops::Range;
 use std::sync::Arc;
@@ -209,4 +213,27 @@ fn a_former_primary_shows_its_keys_only_once_it_is_listed_as_a_replica() {
             assert_eq!(t.read(client).split_whitespace().next(), Some(reply));
         }
     }
+}
+
+/// A key that is not loaded yet has not migrated. After `-ASK`, the client would create it on the
+/// target, and `MIGRATE … REPLACE` would overwrite that write.
+#[test]
+fn migration_source_sends_no_ask_while_loading() {
+    let mut t = in_cluster();
+    let [me, target] = [1, 2].map(|n| NodeId([n; 20]));
+    let mut routing = Routing::new(me, vec![end(me)], (0..16384).map(|slot| (slot, 0)));
+    routing.state_ok = true;
+    routing.migrating.insert(7629, end(target));
+    t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+    // The rest of the file never arrives.
+    let file = Box::new(File([Loaded::Accepted].into()));
+    t.ex.persist
+        .begin_loading(&t.ex.core, &t.ex.aof, Some(file), Purpose::Start);
+    t.pass(SHORT_LOAD_MS);
+    let client = t.connect();
+    t.send(client, "RPUSH k v\nGET k\n");
+    assert_eq!(t.read(client), format!("-{LOADING}\n").repeat(2));
+    t.ex.persist.drop_loading(&t.ex.core, &t.ex.aof);
+    t.send(client, "RPUSH k v\n");
+    assert_eq!(t.read(client), "-ASK 7629 10.0.0.1:7001\n");
 }
