@@ -453,8 +453,8 @@ impl Routing {
             && query.standing.is_none_or(|it| it.owned);
 
         // Whether the slot is migrating or importing only matters on the primary, and on a replica
-        // that serves a `READONLY` client.
-        let looks = role == ShardRole::Primary || query.readonly;
+        // that serves a read. A replica can lag, so it must not send a write to the target.
+        let looks = role == ShardRole::Primary || query.readonly && !query.write;
         let open = query.standing.and_then(|it| it.open).filter(|_| looks);
         // Take the migration target from the Raft log as well as from this table. The log records a
         // migration first, and the table omits it while no node of the target shard is known.
@@ -701,25 +701,16 @@ mod tests {
         routing.role = ShardRole::Replica;
         routing.primary = Some(id(2));
         check(&routing, slot(150), ALL, "-MOVED 150 10.0.0.1:7002");
-        check(
-            &routing,
-            Query {
-                readonly: true,
-                ..slot(150)
-            },
-            ALL,
-            "",
-        );
-        check(
-            &routing,
-            Query {
-                readonly: true,
-                write: true,
-                ..slot(150)
-            },
-            ALL,
-            "-MOVED 150 10.0.0.1:7002",
-        );
+        let query = |write| Query {
+            readonly: true,
+            write,
+            ..slot(150)
+        };
+        check(&routing, query(false), ALL, "");
+        check(&routing, query(true), ALL, "-MOVED 150 10.0.0.1:7002");
+        routing.migrating.insert(150, end(3));
+        check(&routing, query(false), NONE, "-ASK 150 10.0.0.1:7003");
+        check(&routing, query(true), NONE, "-MOVED 150 10.0.0.1:7002");
     }
 
     /// A replica serves reads only for slots that its Raft log assigns to its shard. During a
