@@ -315,10 +315,15 @@ impl Timeline {
 
     /// Reads the time of the record at `index`.
     pub(crate) fn on_record(&mut self, index: u64, time_ms: u64) {
+        let previous_ms = match self.record_ms {
+            // The chain's first time may be that of a marker, which can overtake the first record.
+            0 => self.first_ms.saturating_sub(COMMIT_MS_MAX),
+            record_ms => record_ms,
+        };
         // While markers arrive, they reveal a step back, so a commit may take any time.
         let is_slow_commit = time_ms < self.time_ms
             && (self.anchor.is_some() || self.time_ms - time_ms <= COMMIT_MS_MAX)
-            && self.record_ms.saturating_sub(time_ms) <= TOLERANCE_MS;
+            && previous_ms.saturating_sub(time_ms) <= TOLERANCE_MS;
         if !is_slow_commit {
             self.step(index.saturating_sub(1), time_ms, false);
         }

@@ -201,6 +201,16 @@ fn a_slow_commit_is_no_jump() {
 }
 
 #[test]
+fn a_first_record_from_long_before_the_chain_is_no_slow_commit() {
+    for (time, expected) in [(-3600, &[[2, 14]][..]), (-5, &[])] {
+        let mut timeline = of_markers(0..3);
+        timeline.on_record(4, ms(time));
+        timeline.on_marker(4, ms(14), crate::tests::read_at(15_000));
+        assert_eq!(doubts(&timeline), expected, "{time}");
+    }
+}
+
+#[test]
 fn merged_jumps_stay_in_doubt() {
     let times = Vec::from_iter(
         (0..100)
