@@ -44,7 +44,7 @@ struct Run {
     stable: RefCell<BTreeSet<usize>>,
     /// The IDs of the nodes that the planner could not empty, because they did not answer.
     forgotten: RefCell<BTreeSet<String>>,
-    /// The machines that left the first shape before it was reached.
+    /// The machines that left a shape before it was reached, while one of them was being added.
     abandoned: RefCell<BTreeSet<usize>>,
     /// The planner's latest decision.
     decision: RefCell<String>,
@@ -137,8 +137,9 @@ impl Run {
                     true => reached.clone(),
                     false => desired.edited(plan, &reached, &self.stable.borrow(), &mut rng),
                 };
-                if reached.shards.is_empty() {
-                    self.abandoned.replace(&before - &desired.machines());
+                let dropped = &before - &desired.machines();
+                if !dropped.is_subset(&reached.machines()) {
+                    self.abandoned.borrow_mut().extend(dropped);
                 }
                 self.declare(&desired, &reached, &mut rng);
             }

@@ -140,8 +140,9 @@ async fn unused(run: &Run, machine: usize, members: &SlotMap) -> Result<(), Stri
         return Ok(());
     }
     let known = slot_map(run, machine).await?;
-    // The planner cannot find nodes that had met only each other when they left the first shape,
-    // and refuses to add them later. The operator must reset them.
+    // The planner cannot find nodes that know only each other, and refuses to add them later. The
+    // operator must reset them. They met before the cluster was founded, or a delayed `MEET` from a
+    // node that no member knew reached a node that had been reset.
     let is_apart = run.abandoned.borrow().contains(&machine)
         && (known.iter()).all(|(id, slots)| !members.contains_key(id) && slots.is_empty());
     if is_apart && known.len() > 1 {
