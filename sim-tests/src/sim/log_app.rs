@@ -54,6 +54,7 @@ enum Event {
 }
 
 /// The state machine interface that the Raft group calls.
+#[derive(Clone)]
 pub struct LogApp {
     to_server: mpsc::UnboundedSender<Event>,
     disk: Arc<dyn Disk>,

@@ -12,8 +12,8 @@ use crate::rng::Rng;
 use holdfast_ids::{MemberId, NodeId, ShardId};
 use holdfast_raft_log::disk::Disk;
 use holdfast_raft_log::{
-    Admission, Credentials, Dialing, Group, GroupConfig, Leadership, Links, NoApp, Place,
-    RaftServer, Role, StartError,
+    Admission, App, Credentials, Dialing, Group, GroupConfig, Leadership, Links, NoApp, Place,
+    RaftServer, Role, StartError, find_damage,
 };
 use madsim::time::{sleep, timeout};
 use std::collections::BTreeMap;
@@ -153,6 +153,25 @@ fn config(plan: &Plan, machine: &Machine) -> GroupConfig {
     c
 }
 
+/// Starts the group. Like the real node, retries once if a file is damaged during the start.
+///
+/// [`StartError::Corrupt`] precedes any call to the `App`, so its state needs no reset.
+async fn start_group<A: App>(
+    config: GroupConfig,
+    disk: Arc<dyn Disk>,
+    app: impl Fn() -> A,
+    server: &RaftServer,
+) -> Result<Group, StartError> {
+    let error = match Group::start(config.clone(), disk.clone(), app(), server).await {
+        Err(error @ StartError::Corrupt { .. }) => error,
+        other => return other,
+    };
+    let Ok(Some(_)) = find_damage(&disk, &config.dir).await else {
+        return Err(error);
+    };
+    Group::start(config, disk, app(), server).await
+}
+
 /// Runs one process from start to exit.
 async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Machine) {
     let config = config(&world.plan, &machine);
@@ -204,7 +223,7 @@ async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Mach
         });
     };
     if role == Role::Witness {
-        let Some(group) = started(Group::start(config, disk, NoApp, &server).await) else {
+        let Some(group) = started(start_group(config, disk, || NoApp, &server).await) else {
             return;
         };
         let mut failed = group.failed();
@@ -214,7 +233,7 @@ async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Mach
     } else {
         let (app, events) = LogApp::new(disk.clone());
         let start = async {
-            let group = started(Group::start(config, disk, app, &server).await)?;
+            let group = started(start_group(config, disk, move || app.clone(), &server).await)?;
             join(group.clone());
             Some(group)
         };
