@@ -29,7 +29,7 @@ const LOOK: Duration = Duration::from_millis(50);
 const ANSWERED_US: u64 = 30_000_000;
 /// Excluded commands. The last two are slow and change nothing; the others would delete the keys or
 /// indexes of other clients.
-const LEFT_OUT: [&[u8]; 10] = [
+const LEFT_OUT: [&[u8]; 12] = [
     b"flushall",
     b"flushdb",
     b"swapdb",
@@ -38,6 +38,8 @@ const LEFT_OUT: [&[u8]; 10] = [
     b"ft._dropifx",
     b"ft.dropindex",
     b"ft._dropindexifx",
+    b"_ft._dropifx",
+    b"_ft._dropindexifx",
     b"lcs",
     b"pfselftest",
 ];
@@ -305,7 +307,7 @@ impl Client {
             0 => self.calls.draw(&mut self.rng),
             _ => self.sensible_command(),
         };
-        while LEFT_OUT.contains(&&command[0][..]) {
+        while is_left_out(&command) {
             command = self.calls.draw(&mut self.rng);
         }
         for word in &mut command {
@@ -404,6 +406,13 @@ impl Client {
         };
         vec![b'a' + self.rng.below(26) as u8; len]
     }
+}
+
+/// Returns whether a command is in [`LEFT_OUT`] or may create a temporary index. When such an index
+/// expires, it deletes all keys that it covers, including those of other clients.
+fn is_left_out(command: &[Vec<u8>]) -> bool {
+    let mut words = command.iter();
+    LEFT_OUT.contains(&&command[0][..]) || words.any(|it| it.eq_ignore_ascii_case(b"TEMPORARY"))
 }
 
 fn words(line: &str) -> Words {
