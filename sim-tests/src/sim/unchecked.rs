@@ -29,7 +29,7 @@ const LOOK: Duration = Duration::from_millis(50);
 const ANSWERED_US: u64 = 30_000_000;
 /// Excluded commands. The last two are slow and change nothing; the others would delete the keys or
 /// indexes of other clients.
-const LEFT_OUT: [&[u8]; 12] = [
+const LEFT_OUT: [&[u8]; 10] = [
     b"flushall",
     b"flushdb",
     b"swapdb",
@@ -38,8 +38,6 @@ const LEFT_OUT: [&[u8]; 12] = [
     b"ft._dropifx",
     b"ft.dropindex",
     b"ft._dropindexifx",
-    b"_ft._dropifx",
-    b"_ft._dropindexifx",
     b"lcs",
     b"pfselftest",
 ];
