@@ -120,6 +120,16 @@ impl<'a> Wanted<'a> {
         }
         Ok((home, primary))
     }
+
+    /// Checks that no listed node is changing its shard. An interrupted command with another goal
+    /// may have started to remove one, which remains a ready voter until the removal commits.
+    pub fn none_leaving(&self) -> Result<(), String> {
+        let mut nodes = self.nodes.iter();
+        match nodes.find(|node| node.reports(|it| it.is_leaving)) {
+            Some(node) => Err(format!("{} is changing its shard", node.name)),
+            None => Ok(()),
+        }
+    }
 }
 
 pub(super) fn check_witness(

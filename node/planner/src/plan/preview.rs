@@ -161,6 +161,8 @@ fn finish_work_in_progress(cluster: &mut Cluster) {
     for node in cluster.nodes.values_mut() {
         node.peer.silent_ms = None;
     }
+    // A node that is joining a shard also reports that it is leaving its previous one.
+    cluster.reports_mut().for_each(|it| it.is_leaving = false);
     let mut moves = Vec::new();
     let is_server = cluster.is_server();
     for shard in &mut cluster.shards {

@@ -32,11 +32,7 @@ fn remove_member(matched: &Matched<'_>, wanted: &Wanted<'_>, node: &Node) -> Res
     }
     let (cluster, id) = (matched.cluster, node.peer.id.clone());
     let (home, primary) = wanted.complete(cluster, matched.shape.force)?;
-    // An interrupted command with another goal may have started to remove a listed node.
-    let is_leaving = |node: &Node| node.report.as_ref().is_some_and(|it| it.is_leaving);
-    if let Some(leaving) = wanted.nodes.iter().find(|it| is_leaving(it)) {
-        return Err(format!("{} is changing its shard", leaving.name));
-    }
+    wanted.none_leaving()?;
     let others = home.voters().filter(|it| it.id != id);
     let others = Voters::of(others.map(|it| &cluster.nodes[&it.id]));
     let running = others.without(|it| cluster.report(&it.id).is_none());

@@ -39,6 +39,7 @@ fn found(matched: &Matched<'_>) -> Result<Next, String> {
     }
     for wanted in &matched.shards {
         wanted.complete(cluster, false)?;
+        wanted.none_leaving()?;
     }
     let (_, primary) = matched.shards[0].primary(cluster)?;
     Ok(Next::Do(Step::Found {
@@ -109,6 +110,7 @@ fn rebalance(matched: &Matched<'_>) -> Result<Next, String> {
         users::check(shape, cluster, node)?;
     }
     let (_, to) = target.complete(cluster, shape.force)?;
+    target.none_leaving()?;
     if to.reports(|it| !it.is_routing) {
         return Err(format!("{} reports cluster_state:fail", to.name));
     }

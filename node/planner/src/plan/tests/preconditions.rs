@@ -100,3 +100,22 @@ fn a_witness_is_no_substitute_for_a_required_replica() {
         assert_eq!(weakness.as_deref(), expected, "{required}");
     }
 }
+
+#[test]
+fn a_shard_gets_no_slots_while_a_listed_node_is_leaving() {
+    let shape = declared(&TWO[..1]);
+    let unfounded = World::cluster(&TWO[..1]).with_all(|it| {
+        it.me.slots.clear();
+        it.logs[0].slots.clear();
+        it.peers.iter_mut().for_each(|peer| peer.slots.clear());
+    });
+    for world in [World::cluster(&TWO), unfounded] {
+        let expected = plan(&shape, &world.observe());
+        for node in ["a1", "b1", "w1"] {
+            let leaving = world.clone().with(node, |it| it.is_leaving = true);
+            let wait = Next::Wait(format!("{node}:6379 is changing its shard"));
+            assert_eq!(next_step(&shape, &leaving.observe()), wait);
+            assert_eq!(plan(&shape, &leaving.observe()), expected);
+        }
+    }
+}
