@@ -105,11 +105,12 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
 /// Does what the planner asks of the operator for a node that was forgotten while its shard was
 /// removed, and has come back.
 async fn empty_orphans(run: &Run, cluster: &Cluster) {
-    for machine in cluster
-        .orphans
-        .iter()
-        .filter_map(|it| run.machine_at(it.parse().ok()?))
-    {
+    // If too few of the shard's voters are known to have left, the planner only suspects it.
+    let advice = run.decision.borrow().clone();
+    let suspect = advice.split_once("If it was removed while ");
+    let suspect = suspect.and_then(|(_, rest)| rest.split(' ').next());
+    let names = cluster.orphans.iter().map(String::as_str).chain(suspect);
+    for machine in names.filter_map(|it| run.machine_at(it.parse().ok()?)) {
         let id = run.ask(machine, &["CLUSTER", "MYID"]).await;
         if id.is_ok_and(|id| run.forgotten.borrow().contains(&id)) {
             let world = run.world.clone();
