@@ -77,6 +77,9 @@ fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
     for shard in cluster.shards_of(id) {
         match matched.wanted(shard) {
             Some(wanted) => drop(wanted.complete(cluster, true)?),
+            None if cluster.has_data(shard) && shard.primary.is_none() => {
+                return Err(matched.no_primary(shard));
+            }
             None if cluster.has_data(shard) => {
                 return Err(format!("shard {} has not been drained", shard.name()));
             }

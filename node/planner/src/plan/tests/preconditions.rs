@@ -119,3 +119,21 @@ fn a_shard_gets_no_slots_while_a_listed_node_is_leaving() {
         }
     }
 }
+
+#[test]
+fn a_suspected_orphan_is_named_while_it_keeps_its_witness_from_being_forgotten() {
+    let world = World::readmitted("a2 b2 w2", &["a2", "w2"]).with("a1", |report| {
+        report.peers.last_mut().unwrap().silent_ms = Some(5000);
+        report.logs[0].members.push(crate::report::Member {
+            id: "w2".into(),
+            is_witness: true,
+            condition: crate::Condition::Down.into(),
+            ..Default::default()
+        });
+    });
+    let next = next_step(&declared(&TWO[..1]), &world.observe());
+    assert!(
+        matches!(&next, Next::Wait(why) if why.contains("removed while b2")),
+        "{next:?}"
+    );
+}
