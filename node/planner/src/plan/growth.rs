@@ -49,7 +49,7 @@ pub(super) fn founders(matched: &Matched<'_>) -> Result<Next, String> {
     };
     // Unless other shards serve all slots, the node may have the last copy of a lost shard.
     matched.all_known()?;
-    if matched.is_founded() {
+    if matched.is_founded() || founder.reports(|it| it.usage.keys > 0) {
         super::slots::all_served(matched)?;
     }
     let node = founder.peer.id.clone();

@@ -113,6 +113,10 @@ fn a_shard_of_removed_nodes_starts_by_emptying_one() {
 
     let next = next_step(&shape, &world.without("a1 b1").observe());
     assert!(matches!(next, Next::Wait(_)), "{next:?}");
+
+    let alone = World::default().with_empty("a3").with("a3", remove);
+    let next = next_step(&declared(&["a3"]), &alone.observe());
+    assert!(!matches!(next, Next::Do(_)), "{next:?}");
 }
 
 #[test]
