@@ -71,7 +71,7 @@ class Release:
         self.namespace, self.name, self.mode, self.options = namespace, name, mode, options
         self.kubectl, self.helm = namespace.kubectl, namespace.helm
         self.selector = f"--selector=app.kubernetes.io/instance={name}"
-        self.writer = None
+        self.chart, self.writer = options.chart, None
         self.values = {
             "fullnameOverride": name,
             "mode": mode,
@@ -84,12 +84,15 @@ class Release:
 
     def helm_args(self, changes):
         values = [f"--set-json={k}={json.dumps(v)}" for k, v in (self.values | changes).items()]
-        return [self.name, CHART, *values, *(f"--set={it}" for it in self.options.set)]
+        return [self.name, self.chart, *values, *(f"--set={it}" for it in self.options.set)]
 
     def upgrade(self, changes, *flags):
         args = self.helm_args(changes)
         self.helm("upgrade", "--install", "--wait", "--timeout=10m", *args, *flags)
         self.values |= changes
+
+    def revision(self):
+        return str(json.loads(self.helm("status", self.name, "--output=json"))["version"])
 
     def uninstall(self):
         self.helm("uninstall", self.name, "--ignore-not-found")

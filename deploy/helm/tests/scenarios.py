@@ -14,6 +14,7 @@ import sys
 import time
 
 from release import (
+    CHART,
     Failure,
     Namespace,
     Release,
@@ -32,14 +33,25 @@ def failover(release):
 
 
 def upgrade(release):
-    """Change a setting, and the image if --next-image is given."""
-    before, options = release.password(), release.options
-    image = image_values(options.next_image or options.image)
-    release.upgrade({"config.slowlog-max-len": 2000000, **image})
-    check(release.password() == before, "the password has changed")
-    for pod in release.pods():
-        value = release.cli(pod, "config", "get", "slowlog-max-len")
-        check(value.endswith("2000000"), f"{pod} has {value}")
+    """Change a setting, and the image if --next-image is given. Roll that back, and repeat it."""
+
+    def expect(image, setting):
+        release.wait_healthy()
+        check(release.password() == before, "the password has changed")
+        for name, pod in release.pods().items():
+            value = release.cli(name, "config", "get", "slowlog-max-len").split()[-1]
+            found = pod["spec"]["containers"][0]["image"], value
+            check(found == (image, setting), f"{name} has {found}")
+
+    before, revision, options = release.password(), release.revision(), release.options
+    image = options.next_image or options.image
+    release.chart = CHART
+    release.upgrade({"config.slowlog-max-len": 2000000, **image_values(image)})
+    expect(image, "2000000")
+    release.helm("rollback", release.name, revision, "--wait", "--timeout=10m")
+    expect(options.image, "128")
+    release.upgrade({})
+    expect(image, "2000000")
 
 
 def volumes(release):
@@ -59,7 +71,7 @@ def scale(release):
 
 def rollback(release):
     """Add a shard, fail to remove it, and remove it with `helm rollback`."""
-    revision = re.search(r"REVISION: (\d+)", release.helm("status", release.name))[1]
+    revision = release.revision()
     release.upgrade({"shards": 4})
     release.wait_healthy()
     # Shards with too few voters are given no slots.
@@ -206,6 +218,7 @@ def parse_options():
     add("--context", required=True, help="the kubectl context")
     add("--image", required=True, help="the Holdfast image, as REPOSITORY:TAG")
     add("--next-image", help="the image to upgrade to")
+    add("--chart", default=CHART, help="the chart to upgrade from")
     add("--writer-image", default="python:3-slim", help="an image with python3")
     add("--mode", choices=["server", "cluster"], help="default: both")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a chart value")
