@@ -8,7 +8,7 @@ use holdfast_cluster_bus::{
 };
 use holdfast_ids::{NodeId, SLOTS, SlotSet};
 use holdfast_resp::parse_i64;
-use tracing::info;
+use tracing::{info, warn};
 
 /// How long a command waits for a node to become known, to report whether its shard is durable, or
 /// to report its slots.
@@ -370,15 +370,30 @@ impl Handler<'_> {
                 let migrating = state == "migrating";
                 self.open_slot(call, change(peer), migrating)
             }
-            ("stable", _) if quorum => self.ask(ShardRequest::SetStable(slot), Then::Stable(slot)),
-            ("stable", _) if !call.is_replicated => Ok(Outcome::ReplicasFirst(timeout_ms)),
-            ("stable", _) => {
-                self.bus.set_stable(slot);
-                DONE
+            ("stable", _) if !quorum && !call.is_replicated => {
+                Ok(Outcome::ReplicasFirst(timeout_ms))
             }
+            ("stable", _) => self.close_slot(call, slot),
             ("node", Some(peer)) => self.reassign_slot(call, change(peer)),
             _ => fail(SETSLOT_SYNTAX),
         }
+    }
+
+    /// `SETSLOT … STABLE`. Cluster tools rely on its success even after keys have moved.
+    fn close_slot(&mut self, call: &Call<'_>, slot: u16) -> Handled {
+        let has_imported = call.keys_in_slot != 0 && self.bus.importing().contains_key(&slot);
+        let target = self.bus.migrating().get(&slot).copied();
+        if let Some(target) = target.or(has_imported.then(|| self.bus.my_id())) {
+            warn!(
+                "SETSLOT STABLE abandons the migration of slot {slot}. Keys that have moved to \
+                 node {target} are unreachable until the migration is resumed."
+            );
+        }
+        if self.shard.is_quorum() {
+            return self.ask(ShardRequest::SetStable(slot), Then::Stable(slot));
+        }
+        self.bus.set_stable(slot);
+        DONE
     }
 
     /// `SETSLOT … MIGRATING`, or `SETSLOT … IMPORTING` if `migrating` is false.

@@ -565,6 +565,9 @@ fn keys_left_by_a_move_by_hand_are_kept() {
     for side in [&mut *source, &mut *target] {
         side.ok("CLUSTER SETSLOT 3300 STABLE");
     }
+    for node in [nodes[0], nodes[1]] {
+        cluster.wait_log(node, &format!("moved to node {} are unreachable", ids[1]));
+    }
     source.ok(&format!(
         "CLUSTER MIGRATESLOTS SLOTSRANGE 3300 3300 NODE {}",
         ids[1]
