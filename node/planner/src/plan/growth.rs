@@ -50,7 +50,10 @@ pub(super) fn founders(matched: &Matched<'_>) -> Result<Next, String> {
     // Unless other shards serve all slots, the node may have the last copy of a lost shard.
     matched.all_known()?;
     if matched.is_founded() || founder.reports(|it| it.usage.keys > 0) {
-        super::slots::all_served(matched)?;
+        let name = &founder.name;
+        super::slots::all_served(matched).map_err(|why| {
+            format!("{why}, so the removed node {name} is not emptied automatically")
+        })?;
     }
     let node = founder.peer.id.clone();
     Ok(Next::Do(Step::Reset { node }))
