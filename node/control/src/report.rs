@@ -1,6 +1,6 @@
 //! Completes `HOLDFAST REPORT` with the cluster bus's view, a witness's logs, the progress of
-//! migrations and the disk space. The control loop only copies its state. A task does the waiting.
-//! While the loop itself waits for the disk, reports use an earlier copy.
+//! migrations and the state of the files. The control loop only copies its state. A task does the
+//! waiting. While the loop itself waits for the disk, reports use an earlier copy.
 
 use crate::blocking::run_blocking;
 use crate::bus::BusNode;
@@ -9,8 +9,9 @@ use crate::migration::jobs::{Jobs, Migration};
 use crate::peers::Credentials;
 use crate::reply::reply;
 use crate::settings::Env;
-use crate::sync_files::{DiskSpace, SyncFiles};
+use crate::sync_files::SyncFiles;
 use holdfast_cluster_bus::{Membership, NodeView};
+use holdfast_executor::config::{self, Config};
 use holdfast_executor::executor::Executor;
 use holdfast_executor::health::reporting::{OwnReport, ReportTo, Starting, Topology, log_report};
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
@@ -19,13 +20,14 @@ use holdfast_ids::NodeId;
 use holdfast_planner::report::{LogReport, Peer};
 use holdfast_raft_log::{Group, RaftServer, spawn};
 use holdfast_resp::write;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-/// Timeout for querying the file system. On expiry, the report omits the disk space.
+/// Timeout for querying the file system. On expiry, the report omits the result.
 const DISK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout for querying the migration task, which may be waiting for a script to end.
 const JOBS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,6 +43,8 @@ pub(crate) struct Reports {
     files: Arc<dyn SyncFiles>,
     /// Held while a thread queries the free disk space.
     queries_disk: Arc<Mutex<()>>,
+    /// Held while a thread reads the configuration files, which may be on another file system.
+    reads_config: Arc<Mutex<()>>,
 }
 
 impl Reports {
@@ -49,6 +53,7 @@ impl Reports {
             electable: Vec::new(),
             files,
             queries_disk: Arc::default(),
+            reads_config: Arc::default(),
         }
     }
 
@@ -126,6 +131,8 @@ impl Reports {
             credentials: env.settings.credentials.clone(),
             files: self.files.clone(),
             queries_disk: self.queries_disk.clone(),
+            reads_config: self.reads_config.clone(),
+            config: (!env.finalized.get()).then(|| Arc::new(env.config.clone())),
             dir: match env.settings.quorum {
                 true => env.settings.raft_dir.clone(),
                 false => env.config.dir(),
@@ -146,6 +153,9 @@ pub(crate) struct Reporter {
     credentials: Credentials,
     files: Arc<dyn SyncFiles>,
     queries_disk: Arc<Mutex<()>>,
+    reads_config: Arc<Mutex<()>>,
+    /// The configuration, while a rollback is possible.
+    config: Option<Arc<Config>>,
     dir: PathBuf,
 }
 
@@ -162,11 +172,18 @@ impl Reporter {
 
     pub fn report(&self, to: ReportTo) {
         let (topology, open_bus) = (self.topology.clone(), self.open_bus.clone());
-        let (witness_logs, disk) = (self.witness_logs(), self.disk_space());
+        let witness_logs = self.witness_logs();
+        let (files, dir) = (self.files.clone(), self.dir.clone());
+        let disk = query_disk(self.queries_disk.clone(), move || files.space(&dir));
+        let (config, reads_config) = (self.config.clone(), self.reads_config.clone());
         let (executor, migration) = (self.executor.clone(), self.migration.clone());
         let (credentials, is_leaving) = (self.credentials.clone(), self.is_leaving);
         spawn(async move {
             let disk = disk.await.unwrap_or_default();
+            let edits = match config {
+                Some(it) => query_disk(reads_config, move || Ok(rollback_edits(&it))).await,
+                None => None,
+            };
             // Read the jobs before the log, so that a job that ends in between is not missing from
             // a report that still has the old slots.
             let jobs = match migration {
@@ -184,6 +201,7 @@ impl Reporter {
             }
             (report.open_bus, report.is_leaving) = (open_bus, is_leaving);
             report.logs.extend(witness_logs);
+            report.rollback_edits = edits;
             report.usage.disk_bytes = disk.size_bytes.saturating_sub(disk.reserved_bytes);
             report.usage.disk_available_bytes = disk.available_bytes;
             match to {
@@ -215,20 +233,43 @@ impl Reporter {
             .map(log)
             .collect()
     }
+}
 
-    /// Queries the file system on another thread. The call can hang, so at most one is in flight.
-    fn disk_space(&self) -> impl Future<Output = Option<DiskSpace>> + use<> {
-        let (files, turn) = (self.files.clone(), self.queries_disk.clone());
-        let dir = self.dir.clone();
-        let query = async move {
-            let turn = turn.lock_owned().await;
-            let space = run_blocking(move || {
-                let _turn = turn;
-                files.space(&dir)
-            });
-            space.await.ok()
-        };
-        async move { timeout(DISK_TIMEOUT, query).await.ok().flatten() }
+/// Runs `query` on another thread. It can hang, so `turn` allows only one at a time.
+async fn query_disk<T: Send + 'static>(
+    turn: Arc<Mutex<()>>,
+    query: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Option<T> {
+    let query = async move {
+        let turn = turn.lock_owned().await;
+        let result = run_blocking(move || {
+            let _turn = turn;
+            query()
+        });
+        result.await.ok()
+    };
+    timeout(DISK_TIMEOUT, query).await.ok().flatten()
+}
+
+/// Returns the edits that a rollback needs, in the files that a restart would read.
+fn rollback_edits(running: &Config) -> Vec<String> {
+    // Reading a pipe again would block.
+    let read = |path: &Path| match path.is_file() {
+        true => std::fs::read(path),
+        false => Ok(Vec::new()),
+    };
+    match config::reread(running) {
+        None => running.rollback_edits(read),
+        Some(Ok(saved)) => saved.rollback_edits(read),
+        Some(Err(error)) => {
+            let file = error.file.unwrap_or_else(|| "command line".into());
+            // The reason for rejecting a line may quote a password.
+            let edit = match error.line {
+                0 => error.reason,
+                line => format!("correct line {line}"),
+            };
+            vec![format!("{}: {edit}", file.display())]
+        }
     }
 }
 

@@ -5,6 +5,7 @@ pub use holdfast_config::*;
 use crate::acl::declaration_error;
 use crate::table::Table;
 use holdfast_acl::Users;
+use std::path::Path;
 
 struct ListOfCommands;
 
@@ -27,6 +28,21 @@ pub fn from_args<S: AsRef<str>>(args: &[S]) -> Result<Config, ConfigError> {
         text: redact(&error.text),
         ..error
     })
+}
+
+/// Reads the configuration as a restart would. Returns `None` if there are no files, or if one
+/// cannot be read twice, such as a pipe.
+pub fn reread(config: &Config) -> Option<Result<Config, ConfigError>> {
+    let args = config.command_line();
+    let main = args.first().filter(|it| !it.starts_with("--"));
+    let mut paths = vec![
+        config.get("requirepass-file"),
+        config.get("primaryauth-file"),
+    ];
+    paths.extend(main.map(String::as_str));
+    paths.retain(|path| !path.is_empty());
+    let has_files = !paths.is_empty() || !config.get("aclfile").is_empty();
+    (has_files && paths.iter().all(|it| Path::new(it).is_file())).then(|| from_args(args))
 }
 
 /// Removes possible passwords from an invalid line, which is about to be logged. The line may have

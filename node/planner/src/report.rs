@@ -30,7 +30,8 @@ pub struct NodeReport {
     /// release has no rollback period.
     pub is_finalized: Option<bool>,
     /// The edits without which the previous release would reject or misread the node's files.
-    pub rollback_edits: Vec<String>,
+    /// `None` if they were not checked.
+    pub rollback_edits: Option<Vec<String>>,
     /// Whether a tool derived the report from `INFO`, because the node has no `HOLDFAST` command.
     pub is_derived: bool,
     /// `cluster-enabled`.

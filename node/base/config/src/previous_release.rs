@@ -3,6 +3,7 @@
 
 use super::rewrite::{MARK, MARKED};
 use super::{Config, DIRECTIVES, plain_text};
+use std::io;
 use std::path::Path;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -60,7 +61,7 @@ fn edit_of_file(contents: Contents, file: &[u8]) -> Option<String> {
 impl Config {
     /// Returns the edits that the command line and the files need before a rollback, at most one
     /// per file. `read` returns a file's current contents.
-    pub fn rollback_edits(&self, read: impl Fn(&Path) -> Option<Vec<u8>>) -> Vec<String> {
+    pub fn rollback_edits(&self, read: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Vec<String> {
         let named = DIRECTIVES.iter().zip(&self.values);
         let named = named.filter_map(|(directive, path)| match directive.name {
             _ if path.is_empty() => None,
@@ -76,7 +77,10 @@ impl Config {
         let loaded = self.loaded_files.iter();
         let files = loaded.map(|path| (Contents::Directives, path.clone()));
         let in_files = files.chain(named).filter_map(|(contents, path)| {
-            let edit = edit_of_file(contents, &read(&path)?)?;
+            let edit = match read(&path) {
+                Ok(file) => edit_of_file(contents, &file)?,
+                Err(_) => "make it readable".into(),
+            };
             Some(format!("{}: {edit}", path.display()))
         });
         let in_arguments = self.command_line.iter().filter_map(|argument| {
@@ -138,6 +142,8 @@ mod tests {
             "/password: remove the comment on line 2",
             "command line: remove 'upgrade-finalize-seconds'",
         ];
-        assert_eq!(config.rollback_edits(|_| Some(b"a\n# b".into())), edits);
+        assert_eq!(config.rollback_edits(|_| Ok(b"a\n# b".into())), edits);
+        let edits = config.rollback_edits(|_| Err(io::ErrorKind::PermissionDenied.into()));
+        assert_eq!(edits[0], "/users: make it readable");
     }
 }

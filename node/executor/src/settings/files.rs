@@ -16,7 +16,6 @@ use crate::settings::{Entry, Intent, Map, Parts, Reading, Rules, Subject, UserCh
 use holdfast_acl::{Consequences, Users};
 use holdfast_config::Config;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use tracing::{info, warn};
 
 const DEFAULT_USER: &[u8] = b"user default";
@@ -245,20 +244,7 @@ fn load_user(
 /// Returns the configuration that a restart would read. Returns `None` if a file is invalid or
 /// cannot be read twice, such as a pipe.
 pub(super) fn read_config(core: &Core) -> Option<Config> {
-    let config = &core.config;
-    let args = config.command_line();
-    let main = args.first().filter(|it| !it.starts_with("--"));
-    let mut paths = vec![
-        config.get("requirepass-file"),
-        config.get("primaryauth-file"),
-    ];
-    paths.extend(main.map(String::as_str));
-    paths.retain(|path| !path.is_empty());
-    let has_files = !paths.is_empty() || !config.get("aclfile").is_empty();
-    if !has_files || paths.iter().any(|it| !Path::new(it).is_file()) {
-        return None;
-    }
-    crate::config::from_args(args).ok()
+    crate::config::reread(&core.config)?.ok()
 }
 
 /// Records that `ACL SAVE` has written the current users.

@@ -33,7 +33,6 @@ pub(crate) use changes::{execute_change, finish_change};
 pub(crate) use comparable::comparable_settings;
 pub(crate) use late_logins::{close_logins, now_ms, revoked_at_ms};
 pub(crate) use passwords::{lacks_primaryauth, note_password, stale_passwords};
-pub(crate) use rollback::rollback_edits;
 pub(crate) use transactions::fetch_settings;
 
 pub(crate) use edits::{Parts, Reading};
@@ -202,8 +201,6 @@ pub(crate) struct SharedSettings {
     pub seen_passwords: BTreeMap<Vec<u8>, String>,
     /// The result of the last check of the configured passwords, and its monotonic time.
     pub stale_passwords: RefCell<Option<(Vec<String>, u64)>>,
-    /// The last result of [`rollback_edits`], and its monotonic time.
-    pub rollback_edits: RefCell<Option<(Vec<String>, u64)>>,
 }
 
 impl SharedSettings {

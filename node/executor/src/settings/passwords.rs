@@ -15,7 +15,7 @@ use holdfast_config::{Config, DIRECTIVES, lookup, split_args};
 
 const PASSWORDS: [&str; 2] = ["requirepass", "primaryauth"];
 /// Reports read the files at most this often.
-pub(super) const CHECK_INTERVAL_MS: u64 = 1000;
+const CHECK_INTERVAL_MS: u64 = 1000;
 
 fn words(line: &str) -> Vec<String> {
     split_args(line.trim()).unwrap_or_default()

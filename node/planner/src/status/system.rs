@@ -156,15 +156,25 @@ fn upgrade(view: &View<'_>) -> Option<Problem> {
     let in_state = |state| list_members(view, |it| it.me.is_durable && it.is_finalized == state);
     let [pending, old, done] = [Some(false), None, Some(true)].map(in_state);
     let edits = list(members(view).flat_map(|(node, report)| {
-        let edits = report.rollback_edits.iter();
+        let edits = report.rollback_edits.iter().flatten();
         edits.map(move |edit| format!("{} ({edit})", node.name))
     }));
+    let unchecked = list_members(view, |it| {
+        it.is_finalized == Some(false) && it.rollback_edits.is_none()
+    });
     let mut text = match done.is_empty() {
         false => {
             format!("the upgrade is not finalized on {pending}, but {done} cannot be rolled back")
         }
-        true if edits.is_empty() => "the upgrade is not finalized, and can be rolled back".into(),
-        true => format!("the upgrade is not finalized, but a rollback needs edits on {edits}"),
+        true if !edits.is_empty() => {
+            format!("the upgrade is not finalized, but a rollback needs edits on {edits}")
+        }
+        true if unchecked.is_empty() => {
+            "the upgrade is not finalized, and can be rolled back".into()
+        }
+        true => {
+            format!("the upgrade is not finalized; the rollback check is pending on {unchecked}")
+        }
     };
     if !old.is_empty() {
         text = format!("{text}. Not upgraded: {old}");

@@ -297,11 +297,12 @@ fn findings_that_a_node_reports() {
         Healthy,
         "bus_open",
     );
-    check(
+    let status = check(
         with(|it| it.is_finalized = Some(false)),
         Healthy,
         "upgrade_not_finalized",
     );
+    assert!(status.problems[0].message.contains("check is pending"));
 }
 
 #[test]

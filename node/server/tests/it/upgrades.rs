@@ -214,6 +214,13 @@ fn status_names_the_edit_that_a_rollback_needs() {
     let line = "upgrade-finalize-seconds 0";
     std::fs::write(&path, format!("{line}\n{file}")).unwrap();
     expect(&mut cluster, "status", b, 0, "'#holdfast: ' on line 1");
+    let added = path.with_extension("added");
+    std::fs::write(&path, format!("include {}\n{file}", added.display())).unwrap();
+    expect(&mut cluster, "status", b, 0, "can't open config file");
+    std::fs::write(&added, line).unwrap();
+    expect(&mut cluster, "status", b, 0, ".added: prepend");
+    std::fs::write(&added, "\nno-such-directive 1").unwrap();
+    expect(&mut cluster, "status", b, 0, ".added: correct line 2");
     std::fs::write(&path, format!("#holdfast: {line}\n{file}")).unwrap();
     expect(&mut cluster, "status", b, 0, "can be rolled back");
     Previous.restart(&mut cluster, b);
