@@ -42,7 +42,8 @@ pub fn reread(config: &Config) -> Option<Result<Config, ConfigError>> {
     paths.extend(main.map(String::as_str));
     paths.retain(|path| !path.is_empty());
     let has_files = !paths.is_empty() || !config.get("aclfile").is_empty();
-    (has_files && paths.iter().all(|it| Path::new(it).is_file())).then(|| from_args(args))
+    let are_regular = paths.iter().all(|it| Path::new(it).is_file());
+    (has_files && are_regular && !config.has_read_pipe()).then(|| from_args(args))
 }
 
 /// Removes possible passwords from an invalid line, which is about to be logged. The line may have
@@ -98,4 +99,25 @@ pub(crate) fn check_user_line(before: &[Vec<Vec<u8>>], words: &[Vec<u8>]) -> Res
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     let checked = Users::new(table, false).configure(table, &words);
     checked.map_err(|(text, word)| declaration_error(&text, &word, &words))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_included_pipe_is_not_read_again() {
+        use std::os::fd::AsRawFd;
+        let pipe = std::io::pipe().unwrap().0;
+        let path = std::env::temp_dir().join(format!("holdfast-pipe-{}", std::process::id()));
+        for (text, is_read) in [
+            ("hz 5".into(), true),
+            (format!("include /dev/fd/{}", pipe.as_raw_fd()), false),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            let config = from_args(&[path.to_str().unwrap()]).unwrap();
+            assert_eq!(reread(&config).is_some(), is_read);
+        }
+        std::fs::remove_file(path).unwrap();
+    }
 }

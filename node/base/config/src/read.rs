@@ -12,6 +12,7 @@ use super::{
 use node_lists::NodeLists;
 use std::ffi::OsString;
 use std::fmt;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 /// The maximum nesting depth of `include`.
@@ -189,6 +190,12 @@ impl Config {
             }
         }
         Ok(config)
+    }
+
+    /// Returns whether the main file or an included one is a pipe, which cannot be read twice.
+    pub fn has_read_pipe(&self) -> bool {
+        let mut files = self.loaded_files.iter().filter_map(|it| it.metadata().ok());
+        files.any(|it| it.file_type().is_fifo())
     }
 
     fn load_file(
