@@ -26,7 +26,7 @@ pub fn command() -> Command {
 /// Runs the command with the arguments that follow `config`.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let cluster = match inspection::parse(command(), args) {
-        Ok((mut observer, seed)) => observer.observe(&[seed]),
+        Ok((mut observer, seed, _)) => observer.observe(&[seed]),
         Err(error) => return holdfast_args::report(&error),
     };
     let (mut screen, findings) = (Screen::new(), findings(&cluster));

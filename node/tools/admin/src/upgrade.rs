@@ -4,8 +4,8 @@ use crate::common::command_line::execute;
 use crate::common::inspection;
 use crate::common::observer::{Observer, connect};
 use crate::common::reconciler::REPLY_TIMEOUT;
-use crate::common::screen::counted;
-use holdfast_args::Command;
+use crate::common::screen::{Screen, counted};
+use holdfast_args::{ArgMatches, Command, flag};
 use holdfast_planner::Cluster;
 use holdfast_planner::cluster::Node;
 use std::ffi::OsString;
@@ -19,9 +19,10 @@ running and upgraded. If the command is interrupted, run it again.";
 /// The definition of the command line.
 pub fn command() -> Command {
     let finalize = holdfast_args::command("finalize", "End the rollback period", DETAILS);
+    let yes = flag("yes", "Do not ask for confirmation at a terminal").short('y');
     holdfast_args::command("upgrade", "Finalize an upgrade", DETAILS)
         .subcommand_required(true)
-        .subcommand(finalize.args(inspection::args()))
+        .subcommand(finalize.arg(yes).args(inspection::args()))
 }
 
 /// Runs the command with the arguments that follow `upgrade`.
@@ -29,10 +30,17 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     execute("upgrade", inspection::parse(command(), args), finalize)
 }
 
-fn finalize((mut observer, seed): (Observer, String)) -> Result<(), String> {
+fn finalize((mut observer, seed, matches): (Observer, String, ArgMatches)) -> Result<(), String> {
     let cluster = observer.observe(std::slice::from_ref(&seed));
     cluster.find(&seed).ok_or_else(|| cluster.silence(&seed))?;
     let pending = pending(&cluster)?;
+    let mut screen = Screen::new();
+    if !pending.is_empty() && !matches.get_flag("yes") && screen.is_interactive() {
+        let answer = screen.prompt("A finalized upgrade cannot be rolled back. Finalize? [y/N]");
+        if !matches!(answer.as_deref(), Some("y" | "yes")) {
+            return Err("not confirmed".into());
+        }
+    }
     for node in &pending {
         let connection = connect(observer.login(), &node.name, REPLY_TIMEOUT);
         let reply = connection.and_then(|mut it| it.query(&["HOLDFAST", "FINALIZE"]));

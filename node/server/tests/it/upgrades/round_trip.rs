@@ -289,7 +289,7 @@ fn a_server_is_upgraded_rolled_back_and_finalized() {
         }
     }
     system.under_load(|it| {
-        expect(it, "upgrade finalize", a, 0, "inalized");
+        expect(it, "upgrade finalize -y", a, 0, "inalized");
         wait_for_level(it, &[a, b], NEWEST_LEVEL);
     });
     system.write(a);

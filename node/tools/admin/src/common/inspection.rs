@@ -21,15 +21,16 @@ pub fn seed(matches: &ArgMatches, env: Environment) -> String {
     observer::seed(matches, env).unwrap_or_else(|| observer::DEFAULT_SEED.into())
 }
 
-/// Parses a command line whose only subcommand takes [`args`]. Returns the observer and seed.
+/// Parses a command line whose only subcommand takes [`args`]. Returns the observer, the seed and
+/// the subcommand's arguments.
 pub fn parse(
     command: Command,
     args: impl IntoIterator<Item = OsString>,
-) -> Result<(Observer, String), Error> {
+) -> Result<(Observer, String, ArgMatches), Error> {
     holdfast_args::parse(command, args, |matches| {
         let (_, matches) = matches.subcommand().expect("a required subcommand");
         let observer = Observer::from_matches(matches, environment)?;
-        Ok((observer, seed(matches, environment)))
+        Ok((observer, seed(matches, environment), matches.clone()))
     })
 }
 
