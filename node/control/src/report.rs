@@ -118,6 +118,7 @@ impl Reports {
         node: Option<&BusNode>,
         migration: Option<Migration>,
         is_leaving: bool,
+        finalizes_at: Option<Instant>,
     ) -> Reporter {
         let witness = shards.context.as_ref().filter(|_| env.settings.witness);
         Reporter {
@@ -125,6 +126,7 @@ impl Reports {
             topology: self.topology(node, shards.context.as_ref().map(|it| it.name)),
             open_bus: node.and_then(BusNode::why_open),
             is_leaving,
+            finalizes_at,
             witness: witness.map(|it| it.server.clone()),
             executor: env.executor.clone(),
             migration,
@@ -147,6 +149,7 @@ pub(crate) struct Reporter {
     topology: Option<Topology>,
     open_bus: Option<String>,
     is_leaving: bool,
+    finalizes_at: Option<Instant>,
     witness: Option<RaftServer>,
     executor: ExecutorHandle,
     migration: Option<Migration>,
@@ -178,6 +181,7 @@ impl Reporter {
         let (config, reads_config) = (self.config.clone(), self.reads_config.clone());
         let (executor, migration) = (self.executor.clone(), self.migration.clone());
         let (credentials, is_leaving) = (self.credentials.clone(), self.is_leaving);
+        let time_left = self.finalizes_at.map(|at| at - Instant::now());
         spawn(async move {
             let disk = disk.await.unwrap_or_default();
             let edits = match config {
@@ -202,6 +206,7 @@ impl Reporter {
             (report.open_bus, report.is_leaving) = (open_bus, is_leaving);
             report.logs.extend(witness_logs);
             report.rollback_edits = edits;
+            report.finalizes_in_seconds = time_left.map(|it| it.as_secs());
             report.usage.disk_bytes = disk.size_bytes.saturating_sub(disk.reserved_bytes);
             report.usage.disk_available_bytes = disk.available_bytes;
             match to {
@@ -254,7 +259,7 @@ async fn query_disk<T: Send + 'static>(
 /// Returns the edits that a rollback needs, in the files that a restart would read.
 fn rollback_edits(running: &Config) -> Vec<String> {
     // Reading a pipe again would block.
-    let read = |path: &Path| match path.is_file() {
+    let read = |path: &Path| match path.metadata()?.is_file() {
         true => std::fs::read(path),
         false => Ok(Vec::new()),
     };

@@ -5,6 +5,7 @@
 //! follow it. An empty node takes the stage of the system that it joins, so that replacing a disk
 //! or adding a shard does not prevent a rollback.
 
+use crate::bus::BusNode;
 use crate::membership::id_files;
 use crate::reply::reply;
 use crate::settings::{Env, Settings};
@@ -91,6 +92,12 @@ impl Upgrade {
         self.requests.push(token);
     }
 
+    /// Returns when `upgrade-finalize-seconds` ends the rollback period.
+    pub fn timer_end(&self, env: &Env) -> Option<Instant> {
+        let delay = Duration::from_secs(env.config.size("upgrade-finalize-seconds") as u64);
+        (self.stage == Reversible && !delay.is_zero()).then(|| self.since + delay)
+    }
+
     /// Waits until the timer expires.
     pub async fn expiry(&self) {
         match self.due {
@@ -136,17 +143,22 @@ fn next_stage(
 
 impl Upgrade {
     /// Moves to the next stage if its conditions hold, and answers `HOLDFAST FINALIZE`.
-    pub async fn advance(&mut self, env: &Env, group: Option<&Group>, bus: Option<&mut Bus>) {
+    pub async fn advance(&mut self, env: &Env, group: Option<&Group>, node: Option<&mut BusNode>) {
+        let before = self.stage;
         let mut refusal = "this node runs an earlier release".to_owned();
         if matches!(self.stage, New | Reversible) {
             refusal = self
-                .try_next_stage(env, group, bus.as_deref())
+                .try_next_stage(env, group, node.as_deref().map(|it| &it.bus))
                 .await
                 .err()
                 .unwrap_or_default();
         }
-        if let Some(bus) = bus.filter(|_| env.settings.quorum) {
-            bus.set_upgrade_stage(self.stage);
+        if let Some(node) = node.filter(|_| env.settings.quorum) {
+            node.bus.set_upgrade_stage(self.stage);
+            // The bus closes before the reply.
+            if before == Reversible && self.stage.is_final() {
+                node.review_access();
+            }
         }
         for token in std::mem::take(&mut self.requests) {
             let text = match self.stage.is_final() {
@@ -200,9 +212,7 @@ impl Upgrade {
         if self.stage == New || peers.contains(&Some(Old)) {
             self.since = now;
         }
-        let delay = Duration::from_secs(env.config.size("upgrade-finalize-seconds") as u64);
-        let is_timed = self.stage == Reversible && !delay.is_zero();
-        let end = is_timed.then(|| self.since + delay);
+        let end = self.timer_end(env);
         let is_requested = !self.requests.is_empty();
         let is_due = is_requested || end.is_some_and(|end| end <= now);
         let next = next_stage(self.stage, &peers, has_slots, is_due);

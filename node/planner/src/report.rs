@@ -29,6 +29,8 @@ pub struct NodeReport {
     /// Whether the node uses formats that prevent a rollback to the previous release. `None` if its
     /// release has no rollback period.
     pub is_finalized: Option<bool>,
+    /// The time left of `upgrade-finalize-seconds`, if that timer runs.
+    pub finalizes_in_seconds: Option<u64>,
     /// The edits without which the previous release would reject or misread the node's files.
     /// `None` if they were not checked.
     pub rollback_edits: Option<Vec<String>>,

@@ -139,7 +139,7 @@ impl BusNode {
     }
 
     /// Opens or closes the bus, and ends the links that must authenticate now.
-    pub(super) fn review_access(&mut self) {
+    pub(crate) fn review_access(&mut self) {
         let Some(guard) = self.guard.clone() else {
             return;
         };

@@ -234,8 +234,14 @@ impl Control {
         let node = self.host.as_ref().map(|host| &host.node);
         let migration = self.migrations.durable.clone();
         let is_leaving = self.shards.changing.is_some() || self.requests.is_witness_leaving();
-        self.reports
-            .reporter(&self.env, &self.shards, node, migration, is_leaving)
+        self.reports.reporter(
+            &self.env,
+            &self.shards,
+            node,
+            migration,
+            is_leaving,
+            self.upgrade.timer_end(&self.env),
+        )
     }
 
     fn show_members(&mut self) {
@@ -332,9 +338,9 @@ impl Control {
                 host.node.end_wait();
             }
         }
-        let bus = self.host.as_mut().map(|host| &mut host.node.bus);
+        let node = self.host.as_mut().map(|host| &mut host.node);
         self.upgrade
-            .advance(&self.env, self.shards.own_group(), bus)
+            .advance(&self.env, self.shards.own_group(), node)
             .await;
         if let Some(host) = &mut self.host {
             self.shards.ask_for_line(&host.node.bus);

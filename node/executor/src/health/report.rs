@@ -50,6 +50,7 @@ impl Executor {
             version: crate::VERSION.to_owned(),
             commit: Some(self.core.host.commit().unwrap_or_default().0.to_owned()),
             is_finalized: Some(self.core.finalized.get()),
+            finalizes_in_seconds: None,
             rollback_edits: None,
             is_derived: false,
             is_cluster: mode.is_cluster(),

@@ -176,11 +176,20 @@ fn upgrade(view: &View<'_>) -> Option<Problem> {
             format!("the upgrade is not finalized; the rollback check is pending on {unchecked}")
         }
     };
+    // The timer of a spare node finalizes the members too.
+    let nodes = view.cluster.nodes.values();
+    let timers = nodes.filter_map(|it| Some((it.report.as_ref()?.finalizes_in_seconds?, &it.name)));
+    let mut when = "To finalize it";
     if !old.is_empty() {
         text = format!("{text}. Not upgraded: {old}");
+        when = "When all nodes are upgraded";
+    } else if let Some((seconds, name)) = timers.min() {
+        let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+        text += &format!(
+            ". upgrade-finalize-seconds on {name} can finalize it in {hours} h {minutes} min"
+        );
     }
-    let remedy = "When all nodes are upgraded, run 'holdfast upgrade finalize HOST:PORT', or wait \
-                  for upgrade-finalize-seconds.";
+    let remedy = format!("{when}, run 'holdfast upgrade finalize HOST:PORT'.");
     (!pending.is_empty()).then(|| Note.problem("upgrade_not_finalized", text, remedy))
 }
 

@@ -200,7 +200,7 @@ fn a_new_disk_does_not_prevent_a_rollback() {
 }
 
 #[test]
-fn status_names_the_edit_that_a_rollback_needs() {
+fn status_shows_the_deadline_and_the_edits_for_a_rollback() {
     let mut cluster = Cluster::new();
     let nodes @ [a, b, witness] = cluster.plan_durable_server();
     Previous.start(&mut cluster, &nodes);
@@ -208,6 +208,12 @@ fn status_names_the_edit_that_a_rollback_needs() {
     for node in nodes {
         Current.restart(&mut cluster, node);
     }
+
+    expect(&mut cluster, "status", b, 0, "finalize it in 167 h");
+    cluster
+        .client(witness)
+        .ok("CONFIG SET upgrade-finalize-seconds 9000");
+    expect(&mut cluster, "status", b, 0, "finalize it in 2 h");
 
     let path = cluster.node_dir(b).with_extension("conf");
     let file = std::fs::read_to_string(&path).unwrap();
@@ -221,6 +227,8 @@ fn status_names_the_edit_that_a_rollback_needs() {
     expect(&mut cluster, "status", b, 0, ".added: prepend");
     std::fs::write(&added, "\nno-such-directive 1").unwrap();
     expect(&mut cluster, "status", b, 0, ".added: correct line 2");
+    std::fs::remove_file(&path).unwrap();
+    expect(&mut cluster, "status", b, 0, "make it readable");
     std::fs::write(&path, format!("#holdfast: {line}\n{file}")).unwrap();
     expect(&mut cluster, "status", b, 0, "can be rolled back");
     Previous.restart(&mut cluster, b);
