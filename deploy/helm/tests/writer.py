@@ -6,6 +6,7 @@ input stops the writes. Prints "ready" once all clients write, and the results a
 
 import binascii
 import collections
+import errno
 import json
 import os
 import socket
@@ -82,7 +83,7 @@ class Client(threading.Thread):
             except (ConnectionResetError, BrokenPipeError):
                 self.reconnects += 1
             except OSError as error:
-                self.errors[type(error).__name__] += 1
+                self.errors[errno.errorcode.get(error.errno, type(error).__name__)] += 1
             except ErrorReply as error:
                 code = str(error).split()[0]
                 if code != "MOVED" or self.kind != "cluster":
