@@ -62,15 +62,23 @@ impl Config {
     /// Returns the edits that the command line and the files need before a rollback, at most one
     /// per file. `read` returns a file's current contents.
     pub fn rollback_edits(&self, read: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Vec<String> {
+        let uses_tls =
+            self.int("tls-port") != 0 || self.yes("tls-cluster") || self.yes("tls-replication");
+        let has_client_identity = ["tls-client-cert-file", "tls-client-key-file"]
+            .iter()
+            .all(|name| !self.get(name).is_empty());
+        let pem = |path: &str| (Contents::Pem, self.home_path(path));
         let named = DIRECTIVES.iter().zip(&self.values);
         let named = named.filter_map(|(directive, path)| match directive.name {
             _ if path.is_empty() => None,
             "aclfile" => Some((Contents::Users, self.home_path(path))),
             "requirepass-file" | "primaryauth-file" => Some((Contents::Passwords, path.into())),
-            name if name.contains("tls")
-                && (name.ends_with("-file") || name.ends_with("_path")) =>
-            {
-                Some((Contents::Pem, self.home_path(path)))
+            "tls-cert-file" | "tls-key-file" | "tls-ca-cert-file" => uses_tls.then(|| pem(path)),
+            "tls-client-cert-file" | "tls-client-key-file" => {
+                (uses_tls && has_client_identity).then(|| pem(path))
+            }
+            "ldap.tls_ca_cert_path" | "ldap.tls_cert_path" | "ldap.tls_key_path" => {
+                (!self.get("ldap.servers").is_empty()).then(|| pem(path))
             }
             _ => None,
         });
@@ -129,6 +137,21 @@ mod tests {
             let found = edit_of_file(contents, file.as_bytes()).expect(file);
             assert!(found.contains(edit), "{file}: {found}");
         }
+    }
+
+    #[test]
+    fn unused_tls_files_are_not_checked() {
+        let mut config = Config::default();
+        for name in ["cert", "client-cert", "dh-params"] {
+            config.note(&format!("tls-{name}-file"), format!("/{name}"));
+        }
+        config.note("ldap.tls_cert_path", "/ldap".into());
+        let edits = |it: &Config| it.rollback_edits(|_| Err(io::ErrorKind::NotFound.into()));
+        assert!(edits(&config).is_empty());
+        config.note("tls-port", "6380".into());
+        assert_eq!(edits(&config), ["/cert: make it readable"]);
+        config.note("tls-client-key-file", "/client-key".into());
+        assert_eq!(edits(&config).len(), 3);
     }
 
     #[test]
