@@ -186,7 +186,8 @@ fn upgrade(view: &View<'_>) -> Option<Problem> {
     } else if let Some((seconds, name)) = timers.min() {
         let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
         text += &format!(
-            ". upgrade-finalize-seconds on {name} can finalize it in {hours} h {minutes} min"
+            ". It will be finalized automatically in {hours} h {minutes} min \
+             (upgrade-finalize-seconds on {name})"
         );
     }
     let remedy = format!("{when}, run 'holdfast upgrade finalize HOST:PORT'.");

@@ -104,6 +104,31 @@ fn a_closed_bus_admits_only_the_password_and_invited_nodes() {
 }
 
 #[test]
+fn the_bus_is_closed_when_finalize_replies() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&[
+        "durability quorum",
+        "requirepass pw",
+        "debug-format-level 9",
+    ]);
+    cluster.spawn(node);
+    let add = "AUTH pw; CLUSTER ADDSLOTSRANGE 0 16383";
+    wait(&mut cluster, &[node], add, "OK");
+    cluster.kill(node);
+    cluster.configure(node, "debug-format-level 0");
+    cluster.spawn(node);
+    let plain = cluster.add_node(&[]);
+    cluster.start(plain);
+    wait(&mut cluster, &[node], "AUTH pw; SET k v", "OK");
+    wait_open(&mut cluster, &[node], Some("not finalized"));
+
+    let finalize = "AUTH pw; HOLDFAST FINALIZE; HOLDFAST REPORT";
+    check(&cluster, &[node], finalize, "\"open_bus\":null");
+    meet(&mut cluster, plain, node);
+    wait_log(&mut cluster, node, "it does not authenticate");
+}
+
+#[test]
 fn a_new_node_brings_no_stranger_into_a_closed_cluster() {
     join_after_a_stranger(&[], meet);
     join_after_a_stranger(&[], |cluster, a, new| meet(cluster, new, a));

@@ -175,17 +175,15 @@ fn a_new_disk_does_not_prevent_a_rollback() {
     let nodes @ [a, b, witness] = cluster.plan_durable_server();
     Previous.start(&mut cluster, &nodes);
     cluster.wait_settled([a, b], witness);
-    for node in [a, b] {
+    Current.restart(&mut cluster, a);
+    for old in [b, witness] {
+        let refusal = format!("{} runs an earlier release", cluster.port(old));
+        expect(&mut cluster, "upgrade finalize -y", a, 1, &refusal);
+    }
+    for node in [b, witness] {
         Current.restart(&mut cluster, node);
     }
-    expect(
-        &mut cluster,
-        "upgrade finalize",
-        a,
-        1,
-        "runs an earlier release",
-    );
-    Current.restart(&mut cluster, witness);
+    expect(&mut cluster, "upgrade finalize", a, 1, "pass --yes");
     expect(&mut cluster, "status", a, 0, "can be rolled back");
 
     cluster.kill(b);
@@ -209,11 +207,11 @@ fn status_shows_the_deadline_and_the_edits_for_a_rollback() {
         Current.restart(&mut cluster, node);
     }
 
-    expect(&mut cluster, "status", b, 0, "finalize it in 167 h");
+    expect(&mut cluster, "status", b, 0, "automatically in 167 h");
     cluster
         .client(witness)
         .ok("CONFIG SET upgrade-finalize-seconds 9000");
-    expect(&mut cluster, "status", b, 0, "finalize it in 2 h");
+    expect(&mut cluster, "status", b, 0, "automatically in 2 h");
 
     let path = cluster.node_dir(b).with_extension("conf");
     let file = std::fs::read_to_string(&path).unwrap();

@@ -1,6 +1,7 @@
 //! `holdfast upgrade finalize`: ends the period in which an upgrade can be rolled back.
 
 use crate::common::command_line::execute;
+use crate::common::driver::confirm;
 use crate::common::inspection;
 use crate::common::observer::{Observer, connect};
 use crate::common::reconciler::REPLY_TIMEOUT;
@@ -19,7 +20,7 @@ running and upgraded. If the command is interrupted, run it again.";
 /// The definition of the command line.
 pub fn command() -> Command {
     let finalize = holdfast_args::command("finalize", "End the rollback period", DETAILS);
-    let yes = flag("yes", "Do not ask for confirmation at a terminal").short('y');
+    let yes = flag("yes", "Do not ask for confirmation").short('y');
     holdfast_args::command("upgrade", "Finalize an upgrade", DETAILS)
         .subcommand_required(true)
         .subcommand(finalize.arg(yes).args(inspection::args()))
@@ -34,12 +35,9 @@ fn finalize((mut observer, seed, matches): (Observer, String, ArgMatches)) -> Re
     let cluster = observer.observe(std::slice::from_ref(&seed));
     cluster.find(&seed).ok_or_else(|| cluster.silence(&seed))?;
     let pending = pending(&cluster)?;
-    let mut screen = Screen::new();
-    if !pending.is_empty() && !matches.get_flag("yes") && screen.is_interactive() {
-        let answer = screen.prompt("A finalized upgrade cannot be rolled back. Finalize? [y/N]");
-        if !matches!(answer.as_deref(), Some("y" | "yes")) {
-            return Err("not confirmed".into());
-        }
+    if !pending.is_empty() && !matches.get_flag("yes") {
+        println!("This finalizes the upgrade, which can then no longer be rolled back.");
+        confirm(&mut Screen::new())?;
     }
     for node in &pending {
         let connection = connect(observer.login(), &node.name, REPLY_TIMEOUT);
@@ -53,23 +51,27 @@ fn finalize((mut observer, seed, matches): (Observer, String, ArgMatches)) -> Re
     Ok(())
 }
 
-/// Returns the nodes that are not finalized, if all durable nodes can be.
+/// Returns the nodes that are not finalized, if all durable nodes can be. The error has a line for
+/// each node that prevents it.
 fn pending(cluster: &Cluster) -> Result<Vec<&Node>, String> {
-    let mut pending = Vec::new();
+    let (mut pending, mut obstacles) = (Vec::new(), Vec::new());
     for node in cluster.nodes.values() {
         match node.report.as_ref().map(|it| it.is_finalized) {
             None if cluster.is_server() && cluster.shards_of(node.id()).next().is_none() => {}
             None => {
                 let silence = cluster.silence(&node.name);
-                return Err(format!("{silence}. Start or remove it first"));
+                obstacles.push(format!("{silence}. Start or remove it first"));
             }
             Some(None) if node.peer.is_durable => {
                 let name = &node.name;
-                return Err(format!("{name} runs an earlier release. Upgrade it first"));
+                obstacles.push(format!("{name} runs an earlier release. Upgrade it first"));
             }
             Some(Some(false)) => pending.push(node),
             Some(None | Some(true)) => {}
         }
     }
-    Ok(pending)
+    match obstacles.is_empty() {
+        true => Ok(pending),
+        false => Err(obstacles.join("\n")),
+    }
 }

@@ -360,7 +360,7 @@ fn a_cluster_is_upgraded_rolled_back_and_finalized() {
             system.restore(Previous, &primaries);
         }
     }
-    expect(&mut system.cluster, "upgrade finalize", a, 0, "inalized");
+    expect(&mut system.cluster, "upgrade finalize -y", a, 0, "inalized");
     wait_for_level(&mut system.cluster, &[a, b, c, d], NEWEST_LEVEL);
     move_slots(&mut system);
     system.stop_counters();
