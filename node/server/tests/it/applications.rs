@@ -201,7 +201,7 @@ fn bullmq_has_one_address() {
     run_application("bullmq:witness", "bullmq");
 }
 
-/// With their default settings, no library refuses, loses or repeats a job, and no worker exits.
+/// Without retry settings, no library refuses, loses or repeats a job, and no worker exits.
 #[test]
 fn job_queues_behind_a_proxy_do_not_notice_fifty_kills() {
     let has_all = ["node_modules/bullmq", "arq"].map(|it| tools::tools_dir().join(it).is_dir());

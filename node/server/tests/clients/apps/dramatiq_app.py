@@ -10,7 +10,7 @@ from redis.sentinel import Sentinel
 if place.SENTINELS:
     broker = RedisBroker(client=Sentinel(place.SENTINELS, db=place.DB).master_for("mymaster"))
 else:
-    broker = RedisBroker(url=place.URL)
+    broker = RedisBroker(url=place.URL_WITH_LONG_TIMEOUT)
 dramatiq.set_broker(broker)
 
 

@@ -10,7 +10,7 @@ if place.SENTINELS:
     client = Sentinel(place.SENTINELS, db=place.DB).master_for("mymaster")
     huey = RedisHuey("app", connection_pool=client.connection_pool)
 else:
-    huey = RedisHuey("app", url=place.URL)
+    huey = RedisHuey("app", url=place.URL_WITH_LONG_TIMEOUT)
 
 
 @huey.task()

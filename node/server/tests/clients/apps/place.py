@@ -14,7 +14,9 @@ PORT = int(os.environ["APP_PORT"])
 DB = int(os.environ["APP_DB"])
 SENTINELS = [(HOST, int(port)) for port in os.environ["APP_SENTINELS"].split(",") if port]
 URL = f"redis://{HOST}:{PORT}/{DB}"
-#: Through `holdfast proxy`, every library runs with its default settings.
+#: For libraries that use redis-py's default timeout, which a failover can exceed on a loaded machine.
+URL_WITH_LONG_TIMEOUT = f"{URL}?socket_timeout=120"
+#: Through `holdfast proxy`, every library otherwise runs with its default settings.
 DEFAULTS = bool(os.environ["APP_DEFAULTS"])
 
 _DIR = Path(os.environ["APP_DIR"])
