@@ -60,7 +60,7 @@ impl Control {
             }
             (ToControl::HandOver, _) => self
                 .handover
-                .begin_shutdown(self.shards.own_group().cloned()),
+                .begin_shutdown(self.shards.own_group().cloned(), self.env.settings.cluster),
             (ToControl::Report(to), _) => self.reporter().report(to),
             (ToControl::Log(token, request, pools), _) => {
                 spawn(serve_command(executor, shard(), pools, token, *request));

@@ -24,6 +24,10 @@ const CLAIM_POLL: Duration = Duration::from_millis(10);
 /// Time allowed for other nodes to update their routing after the new leader has announced its
 /// slots. The announcement reaches them at about the same time as it reaches this node.
 const GRACE: Duration = Duration::from_millis(300);
+/// Replaces [`GRACE`] in a cluster, whose clients keep this node in their slot maps until it
+/// redirects them. With [`HANDOVER_LIMIT`] and [`CLAIM_LIMIT`], it must fit in the executor's
+/// `SUCCESSOR_MS`.
+const CLUSTER_GRACE: Duration = Duration::from_secs(1);
 
 /// Timeout and poll interval of `FAILOVER`'s wait for a replica that is ready to serve.
 const SUCCESSOR_LIMIT: Duration = Duration::from_secs(5);
@@ -141,7 +145,8 @@ impl Handover {
     ///
     /// The executor keeps redirecting clients until the other nodes know the new leader, because
     /// until then they still send clients to this node.
-    pub fn begin_shutdown(&self, group: Option<Group>) {
+    pub fn begin_shutdown(&self, group: Option<Group>, is_cluster: bool) {
+        let grace = if is_cluster { CLUSTER_GRACE } else { GRACE };
         let Handover { executor, turn, .. } = self.clone();
         let is_claimed = self.is_claimed_by_successor.clone();
         tokio::spawn(async move {
@@ -161,7 +166,7 @@ impl Handover {
                     // Continue the shutdown even if the new leader's announcement does not arrive
                     // in time.
                     let _ = timeout(CLAIM_LIMIT, claimed).await;
-                    sleep(GRACE).await;
+                    sleep(grace).await;
                 }
                 Ok(Some((_, Err(error)))) => warn!("Failed to hand the shard over: {error}"),
                 Err(_) => warn!("Timed out handing the shard over"),

@@ -254,6 +254,7 @@ fn a_primary_that_is_stopped_redirects_clients_until_all_know_the_next_one() {
     });
 
     // Keep reconnecting, with a read and a write each time, until the node has exited.
+    let began = Instant::now();
     cluster.terminate(primary);
     let port = cluster.port(primary);
     let ask = || -> std::io::Result<[Reply; 2]> {
@@ -272,6 +273,9 @@ fn a_primary_that_is_stopped_redirects_clients_until_all_know_the_next_one() {
         std::thread::sleep(Duration::from_millis(1));
     }
     assert!(redirected > 0, "{}", cluster.log(primary));
+    // A client that uses this shard only a few times per second must also be redirected.
+    let reachable = began.elapsed();
+    assert!(reachable >= Duration::from_secs(1), "{reachable:?}");
     for node in cluster.nodes().filter(|node| *node != primary) {
         assert_eq!(primary_port(&cluster, node, slot), Some(next), "{node:?}");
     }
