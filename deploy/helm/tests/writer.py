@@ -2,10 +2,12 @@
 
 Arguments: HOST PASSWORD MODE. Each line on standard input is a new password, and the end of the
 input stops the writes. Prints "ready" once all clients write, and the results as JSON at the end.
+Logs each error with its time and address on standard error.
 """
 
 import binascii
 import collections
+import datetime
 import errno
 import json
 import os
@@ -58,22 +60,32 @@ class Client(threading.Thread):
         super().__init__(daemon=True)
         self.kind, self.connections, self.slots = kind, {}, []
         self.keys, self.errors, self.reconnects, self.pause = [], collections.Counter(), 0, 0
-        self.finished = False
+        self.address, self.finished = SERVICE, False
+
+    def log(self, message):
+        when = datetime.datetime.now().time().isoformat("milliseconds")
+        # A single write keeps the lines of different threads apart.
+        sys.stderr.write(f"{when}: a {self.kind} client {message}\n")
+
+    def record_error(self, code, error):
+        self.errors[f"{code} ({self.kind})"] += 1
+        host, port = self.address
+        self.log(f"got {code} from {host}:{port}: {error}")
 
     def call(self, command, key, *arguments):
-        address = SERVICE
+        self.address = SERVICE
         if self.kind == "cluster":
             self.slots = self.slots or Connection(SERVICE).call("CLUSTER", "SLOTS")
             slot = binascii.crc_hqx(key.split("}")[0][1:].encode(), 0) % 16384
             for first, last, primary, *_ in self.slots:
                 if int(first) <= slot <= int(last):
-                    address = (primary[0], int(primary[1]))
-        if self.kind == "fresh" or address not in self.connections:
-            self.connections[address] = Connection(address)
+                    self.address = (primary[0], int(primary[1]))
+        if self.kind == "fresh" or self.address not in self.connections:
+            self.connections[self.address] = Connection(self.address)
             if self.kind == "cluster":
                 # Asks for redirections instead of forwarding.
-                self.connections[address].call("CLUSTER", "SLOTS")
-        return self.connections[address].call(command, key, *arguments)
+                self.connections[self.address].call("CLUSTER", "SLOTS")
+        return self.connections[self.address].call(command, key, *arguments)
 
     def retry(self, *words):
         deadline = time.monotonic() + 300
@@ -83,11 +95,11 @@ class Client(threading.Thread):
             except (ConnectionResetError, BrokenPipeError):
                 self.reconnects += 1
             except OSError as error:
-                self.errors[errno.errorcode.get(error.errno, type(error).__name__)] += 1
+                self.record_error(errno.errorcode.get(error.errno, type(error).__name__), error)
             except ErrorReply as error:
                 code = str(error).split()[0]
                 if code != "MOVED" or self.kind != "cluster":
-                    self.errors[code] += 1
+                    self.record_error(code, error)
             self.connections, self.slots = {}, []
             time.sleep(0.02)
         raise TimeoutError(f"{words[0]} keeps failing: {self.errors}")
@@ -99,8 +111,7 @@ class Client(threading.Thread):
             assert self.retry("SET", key, key) == "OK"
             pause = time.monotonic() - began
             if pause > max(self.pause, 1):
-                when = time.strftime("%T")
-                print(f"{when}: a {self.kind} client has waited {pause:.1f} s", file=sys.stderr)
+                self.log(f"has waited {pause:.1f} s")
             self.pause = max(self.pause, pause)
             self.keys.append(key)
         self.finished = True
