@@ -177,12 +177,16 @@ fn a_new_disk_does_not_prevent_a_rollback() {
     cluster.wait_settled([a, b], witness);
     Current.restart(&mut cluster, a);
     for old in [b, witness] {
-        let refusal = format!("{} runs an earlier release", cluster.port(old));
+        // The tool recognizes the real release by its report, and names each of its nodes. With the
+        // imitation, the first node that it asks refuses.
+        let name = release::previous_program().map(|_| cluster.port(old).to_string());
+        let refusal = format!("{} runs an earlier release", name.unwrap_or_default());
         expect(&mut cluster, "upgrade finalize -y", a, 1, &refusal);
     }
-    for node in [b, witness] {
-        Current.restart(&mut cluster, node);
-    }
+    Current.restart(&mut cluster, b);
+    let refusal = "runs an earlier release";
+    expect(&mut cluster, "upgrade finalize -y", a, 1, refusal);
+    Current.restart(&mut cluster, witness);
     expect(&mut cluster, "upgrade finalize", a, 1, "pass --yes");
     expect(&mut cluster, "status", a, 0, "can be rolled back");
 

@@ -16,7 +16,7 @@ pub enum Release {
     Current,
 }
 
-fn previous_program() -> Option<PathBuf> {
+pub fn previous_program() -> Option<PathBuf> {
     std::env::var_os("HOLDFAST_PREVIOUS").map(PathBuf::from)
 }
 
