@@ -63,7 +63,7 @@ class Client(threading.Thread):
         self.address, self.finished = SERVICE, False
 
     def log(self, message):
-        when = datetime.datetime.now().time().isoformat("milliseconds")
+        when = datetime.datetime.now().astimezone().time().isoformat("milliseconds")
         # A single write keeps the lines of different threads apart.
         sys.stderr.write(f"{when}: a {self.kind} client {message}\n")
 
