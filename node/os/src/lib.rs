@@ -8,6 +8,7 @@ pub mod errors;
 pub mod file_limit;
 pub mod locks;
 pub mod machine;
+pub mod memory;
 pub mod oom_score;
 pub mod proc_title;
 pub mod reaper;

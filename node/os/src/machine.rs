@@ -6,20 +6,10 @@ use std::net::{IpAddr, UdpSocket};
 /// Collects the facts for [`holdfast_config::Config::adapt_to`].
 pub fn describe() -> Machine {
     Machine {
-        memory_bytes: available_memory(),
+        memory_bytes: crate::memory::limit(),
         hostname: rustix::system::uname().nodename().to_string_lossy().into(),
         has_address,
     }
-}
-
-/// Returns the machine's memory or the limit of the process's cgroup, whichever is less, in bytes.
-pub fn available_memory() -> u64 {
-    let info = rustix::system::sysinfo();
-    let physical = info.totalram as u64 * u64::from(info.mem_unit);
-    let limit = crate::cgroup::memory_limit(|path| {
-        Some(String::from_utf8_lossy(&std::fs::read(path).ok()?).into())
-    });
-    limit.map_or(physical, |limit| limit.min(physical))
 }
 
 /// Tests an address with a socket, because a service's sandbox may forbid listing the interfaces.

@@ -17,14 +17,13 @@ use holdfast_os::errors::os_error_message;
 use holdfast_os::oom_score::OomScore;
 use holdfast_os::resources::{cpu_seconds, thread_cpu_us};
 use holdfast_os::supervised::Manager;
-use holdfast_os::{collation, file_limit};
+use holdfast_os::{collation, file_limit, memory};
 use holdfast_raft_log::disk;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, OnceLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// The production implementation of the executor's [`Host`].
@@ -52,8 +51,10 @@ impl Host for StdHost {
     }
 
     fn memory(&self) -> (u64, u64) {
-        let page = rustix::param::page_size() as u64;
-        (self.used_memory(), resident_pages().unwrap_or(0) * page)
+        (
+            self.used_memory(),
+            memory::sizes().map_or(0, |it| it.resident),
+        )
     }
 
     fn reaper(&self) -> Option<Box<dyn Reaper>> {
@@ -85,7 +86,15 @@ impl Host for StdHost {
     }
 
     fn memory_limit(&self) -> u64 {
-        holdfast_os::machine::available_memory()
+        memory::limit()
+    }
+
+    fn measure_memory(&self, used: u64) {
+        memory::measure(used);
+    }
+
+    fn memory_room(&self) -> u64 {
+        memory::room()
     }
 
     fn machine(&self) -> (String, u64) {
@@ -294,18 +303,6 @@ impl Host for StdHost {
     fn seed(&self) -> u64 {
         rand::random()
     }
-}
-
-fn resident_pages() -> Option<u64> {
-    // The file stays open, because opening it takes several times as long as reading it.
-    static STATM: OnceLock<File> = OnceLock::new();
-    if STATM.get().is_none() {
-        let _ = STATM.set(File::open("/proc/self/statm").ok()?);
-    }
-    let mut bytes = [0; 128];
-    let len = STATM.get()?.read_at(&mut bytes, 0).ok()?;
-    let text = str::from_utf8(&bytes[..len]).ok()?;
-    text.split(' ').nth(1)?.parse().ok()
 }
 
 fn sync_dir_of(path: &Path) -> io::Result<()> {

@@ -244,7 +244,7 @@ fn lists(executor: &mut Executor) -> Vec<u8> {
             mode: Mode::Replica,
             may_block: false,
             rng: &mut rng,
-            reply: &mut out,
+            reply: (&mut out).into(),
             blobs: None,
             fx: &mut fx,
         };

@@ -21,6 +21,8 @@ const HUGE_MIN: usize = 32 << 20;
 const STEP: usize = 64 * 1024;
 
 static USED: AtomicIsize = AtomicIsize::new(0);
+/// The part of [`USED`] that is in blocks of the C library.
+static HUGE: AtomicIsize = AtomicIsize::new(0);
 
 thread_local! {
     static PENDING: Cell<isize> = const { Cell::new(0) };
@@ -53,6 +55,13 @@ pub fn used_bytes() -> usize {
     usize::try_from(USED.load(Ordering::Relaxed)).unwrap_or(0)
 }
 
+/// Returns the size of all pages and large blocks that are in use, including those of
+/// [`Slabs`](crate::Slabs).
+#[inline]
+pub fn footprint_bytes() -> usize {
+    pool::taken_bytes().saturating_add_signed(HUGE.load(Ordering::Relaxed))
+}
+
 /// Returns the bytes that the calling thread has allocated, minus those that it has freed. The
 /// count can wrap, so only differences are meaningful.
 pub fn thread_balance() -> isize {
@@ -79,6 +88,15 @@ impl Source {
             true => Source::Pool(bytes),
             false => Source::System(bytes),
         }
+    }
+
+    /// Records that the blocks from this source have grown by `bytes`.
+    #[inline(always)]
+    fn count(self, bytes: isize) {
+        if let Source::System(_) = self {
+            HUGE.fetch_add(bytes, Ordering::Relaxed);
+        }
+        count(bytes);
     }
 
     #[inline]
@@ -146,7 +164,7 @@ unsafe fn alloc(layout: Layout, is_zeroed: bool) -> *mut u8 {
         }
     };
     if !block.is_null() {
-        count(source.bytes() as isize);
+        source.count(source.bytes() as isize);
         if is_zeroed && !is_clean {
             // SAFETY: the block has at least this size.
             unsafe { block.write_bytes(0, layout.size()) };
@@ -170,7 +188,7 @@ unsafe impl GlobalAlloc for Heap {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         let source = Source::of(layout);
-        count(-(source.bytes() as isize));
+        source.count(-(source.bytes() as isize));
         // SAFETY: the caller gives up a block that was allocated with this layout.
         unsafe {
             match source {
@@ -216,7 +234,7 @@ unsafe impl GlobalAlloc for Heap {
                 }
             };
             if !resized.is_null() {
-                count(new.bytes() as isize - old.bytes() as isize);
+                new.count(new.bytes() as isize - old.bytes() as isize);
             }
             resized
         }

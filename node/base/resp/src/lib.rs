@@ -2,7 +2,7 @@
 //!
 //! - [`RequestParser`] finds the next command in a client's query buffer. It returns the arguments
 //!   as spans of that buffer without copying, and resumes on new input without rescanning.
-//! - [`mod@write`] appends replies to a `Vec<u8>`.
+//! - [`mod@write`] appends replies to a `Vec<u8>`, and [`ReplyWriter`] does so within limits.
 //! - [`quoting`] splits and quotes the arguments of a line of text.
 //! - [`reply`] parses replies on outgoing connections.
 //! - [`skip`] finds reply boundaries, for forwarding replies without parsing them.
@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+mod bounded;
 pub mod number;
 pub mod quoting;
 pub mod reply;
@@ -18,6 +19,7 @@ mod request;
 pub mod skip;
 pub mod write;
 
+pub use bounded::{Memory, ReplyWriter, UNCHECKED_BYTES};
 pub use number::{format_double, format_i64, parse_i64};
 pub use request::{INLINE_MAX_BYTES, Limits, Parse, ProtocolError, RequestParser};
 

@@ -65,6 +65,9 @@ pub async fn run(
                 Ok(Err(MigrateFailure::Moved)) => {
                     write::error(&mut answer, b"TRYAGAIN The keys have moved to another node");
                 }
+                Ok(Err(MigrateFailure::NoMemory)) => {
+                    write::error(&mut answer, holdfast_engine::CmdError::NO_MEMORY.as_bytes());
+                }
                 Ok(Err(_)) => write::error(&mut answer, b"ERR This node has lost its leadership"),
                 Ok(Ok(dumped)) if dumped.is_empty() => write::simple(&mut answer, "NOKEY"),
                 Ok(Ok(dumped)) => {

@@ -91,7 +91,7 @@ fn main() {
                                     mode: Mode::Primary,
                                     may_block: true,
                                     rng: &mut rng,
-                                    reply: &mut reply,
+                                    reply: (&mut reply).into(),
                                     blobs: None,
                                     fx: &mut fx,
                                 },

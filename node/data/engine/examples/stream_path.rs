@@ -71,7 +71,7 @@ fn main() {
                         mode: Mode::Primary,
                         may_block: false,
                         rng: &mut rng,
-                        reply: &mut reply,
+                        reply: (&mut reply).into(),
                         blobs: None,
                         fx: &mut fx,
                     },

@@ -207,7 +207,7 @@ impl Engine {
             mode: Mode::Apply,
             may_block: false,
             rng: it.rng,
-            reply: it.reply,
+            reply: it.reply.into(),
             blobs: None,
             fx: it.fx,
         };

@@ -181,7 +181,8 @@ impl<'a> ScanArgs<'a> {
         mut cursor: u64,
         mut step: impl FnMut(u64, &mut dyn FnMut(&[u8], Option<&[u8]>)) -> u64,
     ) {
-        let mut body = Vec::new();
+        let mut buffer = Vec::new();
+        let mut body = call.reply.part(&mut buffer);
         let mut parts = 0;
         let mut looked_at = 0;
         // A sparse table has many empty buckets, so limit the steps. The client resumes from the
@@ -193,10 +194,10 @@ impl<'a> ScanArgs<'a> {
                 if !self.wants(element) {
                     return;
                 }
-                holdfast_resp::write::bulk(&mut body, element);
+                body.bulk(element);
                 parts += 1;
                 if let Some(value) = value.filter(|_| !self.keys_only) {
-                    holdfast_resp::write::bulk(&mut body, value);
+                    body.bulk(value);
                     parts += 1;
                 }
             });
@@ -208,7 +209,7 @@ impl<'a> ScanArgs<'a> {
         call.reply_array(2);
         call.reply_bulk(cursor.to_string().as_bytes());
         call.reply_array(parts);
-        call.reply.extend_from_slice(&body);
+        call.reply.append(&body);
     }
 }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_resp::{Proto, write};
+use holdfast_resp::{Proto, ReplyWriter, UNCHECKED_BYTES};
 
 use crate::blobs::Blobs;
 use crate::effects::Effects;
@@ -19,6 +19,10 @@ pub type CmdResult = Result<Outcome, CmdError>;
 
 /// The result of a command that has written its reply.
 pub const DONE: CmdResult = Ok(Outcome::Done);
+
+/// How many times its size a computed value takes while it is stored and logged: the command's own
+/// copy, the value, the effects in a buffer that doubles, the log entry and a replica's link.
+pub const LOGGED_COPIES: usize = 6;
 
 /// Determines how the engine treats expired keys and whether it generates effects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,7 +67,7 @@ pub struct Call<'a> {
     /// The source of randomness.
     pub rng: &'a mut Rng,
     /// The reply is appended here.
-    pub reply: &'a mut Vec<u8>,
+    pub reply: ReplyWriter<'a>,
     /// If set, long strings may be referenced here instead of being copied into `reply`.
     pub blobs: Option<&'a mut Blobs>,
     /// Collects the command's effects.
@@ -142,6 +146,48 @@ impl<'a> Call<'a> {
     #[inline]
     pub fn arg_is(&self, index: usize, word: &str) -> bool {
         self.arg(index).eq_ignore_ascii_case(word.as_bytes())
+    }
+
+    /// Returns how many bytes the command may allocate.
+    pub fn room(&self) -> usize {
+        self.spare_bytes().max(UNCHECKED_BYTES)
+    }
+
+    /// Returns the memory that remains once the pending effects have been copied to a log entry
+    /// and to the replicas' links.
+    #[inline]
+    pub(crate) fn spare_bytes(&self) -> usize {
+        (self.reply.memory().room()).saturating_sub(2 * self.fx.bytes().len())
+    }
+
+    /// Fails unless the command may allocate `bytes`. A command that can need far more memory than
+    /// its arguments take must call this before it changes anything.
+    #[inline]
+    pub fn check_room(&self, bytes: usize) -> Result<(), CmdError> {
+        match bytes <= UNCHECKED_BYTES || bytes <= self.spare_bytes() {
+            true => Ok(()),
+            false => Err(CmdError::NO_MEMORY),
+        }
+    }
+
+    /// Collects `items`, or fails if the command may not allocate that much.
+    pub fn collect<T>(&self, items: impl Iterator<Item = T>) -> Result<Vec<T>, CmdError> {
+        // A growing buffer and its successor take up to three times the space of the items.
+        let len_max = self.room() / 3 / size_of::<T>();
+        let all: Vec<T> = items.take(len_max).collect();
+        (all.len() < len_max)
+            .then_some(all)
+            .ok_or(CmdError::NO_MEMORY)
+    }
+
+    /// Fails if the reply was cut or exceeds `len_max`. A read whose reply has no other bound calls
+    /// this to stop early.
+    #[inline]
+    pub fn check_reply(&self, len_max: usize) -> Result<(), CmdError> {
+        match self.reply.is_cut() || self.reply.len() > len_max {
+            true => Err(CmdError::REPLY_TOO_LONG),
+            false => Ok(()),
+        }
     }
 
     /// Reports that `key` in the selected database was modified, and adds `changes` to the dirty
@@ -223,29 +269,39 @@ impl<'a> Call<'a> {
         self.fx.signal_ready(self.db, key);
     }
 
+    /// Replaces the reply that begins at `start` with an error.
+    #[cold]
+    pub(crate) fn fail(&mut self, start: usize, error: &CmdError) -> Outcome {
+        if let Some(blobs) = &mut self.blobs {
+            blobs.truncate(start);
+        }
+        self.reply.fail(start, error.as_bytes());
+        Outcome::Failed
+    }
+
     /// Replies with `+OK`.
     pub fn reply_ok(&mut self) {
-        write::ok(self.reply);
+        self.reply.ok();
     }
 
     pub fn reply_simple(&mut self, text: &str) {
-        write::simple(self.reply, text);
+        self.reply.simple(text);
     }
 
     #[inline]
     pub fn reply_int(&mut self, value: i64) {
-        write::int(self.reply, value);
+        self.reply.int(value);
     }
 
     /// Replies with a length or count as an integer.
     #[inline]
     pub fn reply_len(&mut self, value: usize) {
-        write::int(self.reply, value as i64);
+        self.reply.int(value as i64);
     }
 
     #[inline]
     pub fn reply_bulk(&mut self, bytes: &[u8]) {
-        write::bulk(self.reply, bytes);
+        self.reply.bulk(bytes);
     }
 
     /// Replies with a string that may be shared with the keyspace. Avoids the copy if the caller
@@ -254,42 +310,44 @@ impl<'a> Call<'a> {
         let Some(blobs) = &mut self.blobs else {
             return self.reply_bulk(&bytes);
         };
-        write::bulk_len(self.reply, bytes.len());
-        blobs.push(self.reply.len(), bytes);
-        self.reply.extend_from_slice(b"\r\n");
+        self.reply.bulk_len(bytes.len());
+        if !self.reply.is_cut() {
+            blobs.push(self.reply.len(), bytes);
+            self.reply.raw(b"\r\n");
+        }
     }
 
     /// Replies with an integer formatted as a bulk string.
     pub fn reply_bulk_int(&mut self, value: i64) {
-        write::bulk_int(self.reply, value);
+        self.reply.bulk_int(value);
     }
 
     /// Replies with a null value.
     pub fn reply_null(&mut self) {
-        write::null(self.reply, self.proto);
+        self.reply.null(self.proto);
     }
 
     /// Replies with a null array.
     pub fn reply_null_array(&mut self) {
-        write::null_array(self.reply, self.proto);
+        self.reply.null_array(self.proto);
     }
 
     /// Writes an array header.
     pub fn reply_array(&mut self, len: usize) {
-        write::array(self.reply, len);
+        self.reply.array(len);
     }
 
     /// Writes the header of a map with `pairs` entries.
     pub fn reply_map(&mut self, pairs: usize) {
-        write::map(self.reply, self.proto, pairs);
+        self.reply.map(self.proto, pairs);
     }
 
     /// Writes a set header.
     pub fn reply_set(&mut self, len: usize) {
-        write::set(self.reply, self.proto, len);
+        self.reply.set(self.proto, len);
     }
 
     pub fn reply_double(&mut self, value: f64) {
-        write::double(self.reply, self.proto, value);
+        self.reply.double(self.proto, value);
     }
 }

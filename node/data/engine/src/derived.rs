@@ -280,6 +280,7 @@ impl Engine {
                 // This command is internal, so no user's key permissions apply.
                 self.show_only(None);
                 let argv: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+                let mut unused = Vec::new();
                 let mut call = Call {
                     argv: &argv,
                     db,
@@ -289,7 +290,7 @@ impl Engine {
                     mode: Mode::Primary,
                     may_block: false,
                     rng: &mut Rng::new(now_ms),
-                    reply: &mut Vec::new(),
+                    reply: (&mut unused).into(),
                     blobs: None,
                     fx,
                 };

@@ -340,7 +340,9 @@ pub(crate) fn help(_: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let container = Engine::commands().iter().find(named);
     let container = container.expect("HELP is a subcommand of a container");
     let subcommands = container.subcommands.iter().map(|sub| &sub.spec);
-    write_help(call.reply, &container.spec, subcommands);
+    let mut help = Vec::new();
+    write_help(&mut help, &container.spec, subcommands);
+    call.reply.raw(&help);
     DONE
 }
 

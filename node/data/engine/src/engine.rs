@@ -4,7 +4,6 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 
 use holdfast_ids::SlotSet;
-use holdfast_resp::write;
 
 use crate::boxed;
 use crate::call::{Call, CmdError, Mode, Outcome};
@@ -40,6 +39,15 @@ pub trait ValueCodec: Send {
     /// Fails if the version or checksum is wrong or the content is malformed.
     fn load(&self, payload: &[u8]) -> Result<Value, BadPayload>;
 
+    /// Like [`load`](Self::load), but allocates no more than `room` reports at the time.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the value does not fit.
+    fn load_within(&self, payload: &[u8], _room: &dyn Fn() -> usize) -> Result<Value, BadPayload> {
+        self.load(payload)
+    }
+
     /// Deserializes a payload that another node has already accepted, ignoring this node's
     /// configured limits.
     ///
@@ -71,6 +79,8 @@ pub enum BadPayload {
     VersionOrChecksum,
     /// The content is malformed or has an unknown type.
     Malformed(String),
+    /// The decompressed value does not fit into memory.
+    NoMemory,
 }
 
 /// What happens to a key's expiry when it gets a new value.
@@ -366,24 +376,24 @@ impl Engine {
             Err(CmdError::wrong_arity(command.spec.name))
         } else if writes && command.spec.is_too_long(call) {
             Err(CmdError::TOO_LONG)
+        } else if command.spec.flags.has(Flags::DENYOOM) && call.spare_bytes() == 0 {
+            // Unlike `maxmemory`, this also stops a script or transaction that has already written.
+            Err(CmdError::NO_MEMORY)
         } else {
             (command.run)(self, call)
         };
-        let outcome = match result {
-            Ok(outcome) => outcome,
-            Err(error) => {
-                call.reply.truncate(reply_start);
-                if let Some(blobs) = &mut call.blobs {
-                    blobs.truncate(reply_start);
-                }
-                write::error(call.reply, error.as_bytes());
-                Outcome::Failed
-            }
-        };
+        let mut outcome = result.unwrap_or_else(|error| call.fail(reply_start, &error));
         if call.fx.enabled() && call.fx.dirty() != dirty && !call.fx.explicit {
             // A failed command must not be propagated: it would fail on replicas too and halt them.
             debug_assert_eq!(outcome, Outcome::Done, "{} has written", command.spec.name);
             call.fx.propagate(call.db, call.argv);
+        }
+        if call.reply.is_cut() {
+            let error = match writes && outcome == Outcome::Done {
+                true => CmdError::WRITE_REPLY_TOO_LONG,
+                false => CmdError::REPLY_TOO_LONG,
+            };
+            outcome = call.fail(reply_start, &error);
         }
         if is_unit {
             call.fx.end_unit();

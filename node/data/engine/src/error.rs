@@ -36,6 +36,17 @@ impl CmdError {
     pub const REPLY_TOO_LONG: CmdError =
         CmdError::Static("ERR reply exceeds the output buffer limit");
 
+    /// Like [`REPLY_TOO_LONG`](Self::REPLY_TOO_LONG), for a command that has changed data.
+    pub const WRITE_REPLY_TOO_LONG: CmdError =
+        CmdError::Static("ERR reply exceeds the output buffer limit, but the command was executed");
+
+    /// The message of [`NO_MEMORY`](Self::NO_MEMORY).
+    pub const NO_MEMORY_TEXT: &str =
+        "OOM command not allowed because it needs more memory than this node has left";
+
+    /// The command would take the process beyond the memory limit that its host sets.
+    pub const NO_MEMORY: CmdError = CmdError::Static(Self::NO_MEMORY_TEXT);
+
     /// Creates an error with a custom message, which must start with the error code.
     pub fn text(text: impl Into<Vec<u8>>) -> CmdError {
         CmdError::Text(text.into().into_boxed_slice())

@@ -46,6 +46,8 @@
 //!   The engine emits `new`, `expired` and `keymiss` itself.
 //! - Errors: return `Err(CmdError::…)`; any partial reply is discarded. A command must not fail
 //!   after changing data.
+//! - Memory: the reply checks its own limits. Call [`Call::check_room`] before any other allocation
+//!   that the size of the arguments does not bound, such as a copy of a stored value.
 //! - Blocking: if no data is available and `call.may_block` is set, return `Ok(Outcome::Block(…))`
 //!   without changing data or replying. The command is re-executed when a key is ready. If
 //!   `may_block` is not set, send the timeout reply immediately.

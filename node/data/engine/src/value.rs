@@ -301,6 +301,11 @@ impl<'a> ValueRef<'a> {
         self.content().map_or(0, Content::memory)
     }
 
+    /// Returns the approximate size of a complete copy of the value.
+    pub fn full_bytes(self) -> usize {
+        self.content().map_or_else(StrRef::len, Content::full_bytes)
+    }
+
     /// Adds the value to a digest, as `DEBUG DIGEST` does.
     pub fn digest(self, digest: &mut ValueDigest) {
         match self.content() {

@@ -61,6 +61,9 @@ pub(crate) struct Input<'a> {
     pub string_max: usize,
 }
 
+/// Part of the error for a string beyond [`Input::string_max`].
+pub(crate) const TOO_LONG: &str = "is longer than the limit";
+
 impl<'a> Input<'a> {
     pub fn take(&mut self, n: usize) -> Result<&'a [u8], Stop> {
         let end = self.at.checked_add(n).ok_or("length overflow")?;
@@ -112,7 +115,7 @@ impl<'a> Input<'a> {
         match usize::try_from(n) {
             Ok(n) if n <= self.string_max => Ok(n),
             _ => Err(Stop::Bad(format!(
-                "string of {n} bytes is longer than the limit of {}",
+                "string of {n} bytes {TOO_LONG} of {}",
                 self.string_max
             ))),
         }

@@ -4,7 +4,7 @@
 //! | type u8 | value | RDB version u16 LE | CRC-64 of all before it, LE |
 //! ```
 
-use crate::decode::{Decoded, Decoder, Input, Stop};
+use crate::decode::{Decoded, Decoder, Input, Stop, TOO_LONG};
 use crate::draft::{Draft, Packer};
 use crate::encode;
 use crate::format::{
@@ -33,6 +33,8 @@ pub struct DumpCodec {
 }
 
 const FOOTER_BYTES: usize = 10;
+/// The highest compression ratio of LZF.
+const EXPANSION_MAX: usize = 88;
 
 fn add_footer(out: &mut Vec<u8>, version: RdbVersion) {
     out.extend_from_slice(&version.number().to_le_bytes());
@@ -177,6 +179,10 @@ impl DumpCodec {
     /// # Errors
     /// Fails if the footer is invalid, or if the value is malformed or of an unsupported type.
     pub fn decode(&self, payload: &[u8]) -> Result<Value, BadPayload> {
+        self.decode_within(payload, &|| usize::MAX)
+    }
+
+    fn decode_within(&self, payload: &[u8], room: &dyn Fn() -> usize) -> Result<Value, BadPayload> {
         let body = self.without_footer(payload)?;
         let bad =
             |at: usize, reason: &str| BadPayload::Malformed(format!("{reason} (at offset {at})"));
@@ -193,6 +199,8 @@ impl DumpCodec {
         let mut decoder = Decoder::Start(kind);
         loop {
             let at = input.at;
+            // A string is decompressed, and then copied.
+            input.string_max = STRING_BYTES_MAX.min(room() / 2);
             match decoder.step(&mut input, &self.limits) {
                 Ok(None) => {}
                 Ok(Some(Decoded::Value(v))) if input.at == body.len() => return Ok(v),
@@ -200,6 +208,14 @@ impl DumpCodec {
                     return Err(bad(input.at, "trailing bytes after the value"));
                 }
                 Ok(Some(Decoded::Empty)) => return Err(bad(at, "collection without elements")),
+                // Unless the payload can expand that far, the length is corrupt.
+                Err(Stop::Bad(reason))
+                    if reason.contains(TOO_LONG)
+                        && input.string_max / EXPANSION_MAX < body.len()
+                        && input.string_max < STRING_BYTES_MAX =>
+                {
+                    return Err(BadPayload::NoMemory);
+                }
                 Err(stop) => return Err(stopped(at, stop)),
             }
         }
@@ -213,6 +229,10 @@ impl ValueCodec for DumpCodec {
 
     fn load(&self, payload: &[u8]) -> Result<Value, BadPayload> {
         self.decode(payload)
+    }
+
+    fn load_within(&self, payload: &[u8], room: &dyn Fn() -> usize) -> Result<Value, BadPayload> {
+        self.decode_within(payload, room)
     }
 
     fn load_applied(&self, payload: &[u8]) -> Result<Value, BadPayload> {

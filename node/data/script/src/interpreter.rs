@@ -11,7 +11,7 @@ use crate::shared::{Run, Shared, allocate};
 use crate::{Call, Server};
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
-use holdfast_resp::{Proto, write};
+use holdfast_resp::{Proto, ReplyWriter};
 use mlua_sys as sys;
 use std::ffi::{CStr, c_int};
 use std::ptr::NonNull;
@@ -424,7 +424,7 @@ impl Interpreter {
     }
 
     /// Appends the reply of a finished script to `out`.
-    pub fn finish(&mut self, proto: Proto, out: &mut Vec<u8>) -> Outcome {
+    pub fn finish(&mut self, proto: Proto, out: &mut ReplyWriter<'_>) -> Outcome {
         let lua = self.lua;
         set_hook(lua.0, None, 0);
         let run = self.shared().run.take();
@@ -446,18 +446,18 @@ impl Interpreter {
 
 /// Writes the error on top of the stack as a reply. Returns `true` if the error statistics do not
 /// include it yet.
-fn write_failure(lua: Stack, out: &mut Vec<u8>) -> bool {
+fn write_failure(lua: Stack, out: &mut ReplyWriter<'_>) -> bool {
     /// The length at which an error message is truncated if it is not an error table.
     const TEXT_BYTES_MAX: usize = 100;
     if lua.kind(-1) != Type::Table {
         let text = lua.text(-1).unwrap_or(b"execution failure");
         let text = &text[..text.len().min(TEXT_BYTES_MAX)];
-        write::error(out, &[b"ERR Error running script, ", text].concat());
+        out.error(&[b"ERR Error running script, ", text].concat());
         return true;
     }
     let error = ErrorInfo::of_top(lua);
     match error.place {
-        None => write::error(out, &error.text),
+        None => out.error(&error.text),
         Some((source, line)) => {
             let text = [
                 &error.text,
@@ -468,7 +468,7 @@ fn write_failure(lua: Stack, out: &mut Vec<u8>) -> bool {
                 b".",
             ]
             .concat();
-            write::error(out, &text);
+            out.error(&text);
         }
     }
     !error.counted

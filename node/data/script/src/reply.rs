@@ -2,7 +2,7 @@
 
 use crate::lua::{Raise, Stack, Type};
 use crate::shared::Shared;
-use holdfast_resp::{Proto, write};
+use holdfast_resp::{Proto, ReplyWriter};
 use smallvec::SmallVec;
 
 /// Pushes an error table, `{err = 'CODE text'}`. If `text` starts with `-`, it includes its own
@@ -227,7 +227,12 @@ struct Form {
 
 /// Pops the top value and appends it as a reply. `resp3` says whether the script selected RESP3.
 /// Returns `true` if the reply is an error that has not been counted yet.
-pub(crate) fn write_reply(lua: Stack, resp3: bool, proto: Proto, out: &mut Vec<u8>) -> bool {
+pub(crate) fn write_reply(
+    lua: Stack,
+    resp3: bool,
+    proto: Proto,
+    out: &mut ReplyWriter<'_>,
+) -> bool {
     // SAFETY: no other borrow of the shared state is live.
     unsafe { (*Shared::of(lua.0)).reply_is_cut = false };
     let form = Form {
@@ -239,7 +244,7 @@ pub(crate) fn write_reply(lua: Stack, resp3: bool, proto: Proto, out: &mut Vec<u
     write_value(lua, form, out)
 }
 
-fn write_value(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
+fn write_value(lua: Stack, form: Form, out: &mut ReplyWriter<'_>) -> bool {
     let Form {
         resp3,
         proto,
@@ -254,27 +259,27 @@ fn write_value(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
     let is_table = lua.kind(-1) == Type::Table;
     // Repeated references to the same table or long string can also produce huge output without a
     // cycle, so limit the size too.
-    let is_long = out.len() > end;
+    let is_long = out.len() > end || out.is_cut();
     *is_cut |= is_long;
     if depth > DEPTH_MAX || is_long || *is_cut && is_table || !lua.reserve(8) {
         *is_cut = true;
-        write::error(out, b"ERR reached lua stack limit");
+        out.error(b"ERR reached lua stack limit");
         lua.pop(1);
         return true;
     }
     match lua.kind(-1) {
-        Type::String => write::bulk(out, lua.text(-1).unwrap_or_default()),
-        Type::Number => write::int(out, whole(lua.number(-1).unwrap_or_default())),
+        Type::String => out.bulk(lua.text(-1).unwrap_or_default()),
+        Type::Number => out.int(whole(lua.number(-1).unwrap_or_default())),
         Type::Boolean => match (resp3, lua.truth(-1)) {
-            (false, true) => write::int(out, 1),
-            (false, false) => write::null(out, proto),
-            (true, value) => write::boolean(out, proto, value),
+            (false, true) => out.int(1),
+            (false, false) => out.null(proto),
+            (true, value) => out.boolean(proto, value),
         },
         Type::Table => {
             let depth = depth + 1;
             fails = write_table(lua, Form { depth, ..form }, out);
         }
-        _ => write::null(out, proto),
+        _ => out.null(proto),
     }
     lua.pop(1);
     fails
@@ -298,7 +303,7 @@ fn one_line(text: &[u8]) -> Vec<u8> {
     text.iter().map(blank).collect()
 }
 
-fn write_table(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
+fn write_table(lua: Stack, form: Form, out: &mut ReplyWriter<'_>) -> bool {
     let proto = form.proto;
     let string = |name| {
         lua.get(-1, name);
@@ -308,24 +313,24 @@ fn write_table(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
     };
     if string("err").is_some() {
         let error = ErrorInfo::of_top(lua);
-        write::error(out, &error.text);
+        out.error(&error.text);
         return !error.counted;
     }
     if let Some(text) = string("ok") {
-        out.push(b'+');
-        out.extend_from_slice(&text);
-        out.extend_from_slice(b"\r\n");
+        out.raw(b"+");
+        out.raw(&text);
+        out.raw(b"\r\n");
         return false;
     }
     lua.get(-1, "double");
     let double = lua.number(-1).filter(|_| lua.kind(-1) == Type::Number);
     lua.pop(1);
     if let Some(value) = double {
-        write::double(out, proto, value);
+        out.double(proto, value);
         return false;
     }
     if let Some(digits) = string("big_number") {
-        write::big_number(out, proto, &String::from_utf8_lossy(&digits));
+        out.big_number(proto, &String::from_utf8_lossy(&digits));
         return false;
     }
     lua.get(-1, "verbatim_string");
@@ -337,7 +342,7 @@ fn write_table(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
             let mut kind = *b"txt";
             let len = format.len().min(3);
             kind[..len].copy_from_slice(&format[..len]);
-            write::verbatim(out, proto, &kind, text);
+            out.verbatim(proto, &kind, text);
             true
         });
         lua.pop(2);
@@ -347,13 +352,8 @@ fn write_table(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
         }
     }
     lua.pop(1);
-    let start = out.len();
     // The header is inserted afterwards, once the number of elements is known.
-    let head = |out: &mut Vec<u8>, head: fn(&mut Vec<u8>, Proto, usize), len| {
-        let mut bytes = Vec::new();
-        head(&mut bytes, proto, len);
-        out.splice(start..start, bytes);
-    };
+    let header = out.len()..out.len();
     lua.get(-1, "map");
     if lua.kind(-1) == Type::Table {
         let mut pairs = 0;
@@ -364,7 +364,7 @@ fn write_table(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
             write_value(lua, form, out);
             pairs += 1;
         }
-        head(out, write::map, pairs);
+        out.replace(header, |out| out.map(proto, pairs));
         lua.pop(1);
         return false;
     }
@@ -379,7 +379,7 @@ fn write_table(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
             write_value(lua, form, out);
             len += 1;
         }
-        head(out, write::set, len);
+        out.replace(header, |out| out.set(proto, len));
         lua.pop(1);
         return false;
     }
@@ -394,7 +394,7 @@ fn write_table(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
         write_value(lua, form, out);
         len += 1;
     }
-    head(out, |out, _, len| write::array(out, len), len as usize);
+    out.replace(header, |out| out.array(len as usize));
     false
 }
 

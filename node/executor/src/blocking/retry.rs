@@ -7,10 +7,12 @@ use crate::caching::invalidation::end_caching_choice;
 use crate::connection::{Close, ConnId, Connection, State};
 use crate::core::Core;
 use crate::core::observer::Cost;
+use crate::core::output_limits::output_len_max;
 use crate::executor::Executor;
 use crate::persistence;
 use crate::texts::UNBLOCKED;
 use holdfast_engine::{Call, Flags, Mode, Outcome, Type, Wakes, key_slot};
+use holdfast_resp::ReplyWriter;
 use holdfast_resp::write;
 use smallvec::SmallVec;
 
@@ -135,6 +137,7 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
         true => table.own_words(entry.id, &argv),
         false => None,
     };
+    let len_max = output_len_max(&ex.core.settings, c);
     let mut call = Call {
         argv: own_words.as_deref().unwrap_or(&argv),
         db: c.db,
@@ -144,11 +147,12 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
         mode,
         may_block: true,
         rng: &mut ex.core.rng,
-        reply: &mut c.out.buf,
+        reply: ReplyWriter::new(&mut c.out.buf, len_max, &ex.core.host),
         blobs: None,
         fx: &mut ex.core.fx,
     };
     let outcome = ex.core.engine.execute(command, &mut call);
+    let is_cut = call.reply.is_cut();
     match outcome {
         Outcome::Block(block) => {
             ex.blocked.schedule_retry(&ex.core, id, block.wakes);
@@ -158,6 +162,10 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
         Outcome::Failed => ex.core.stats.fail(entry.id, &c.out.buf[start..]),
     }
     let reply_bytes = c.out.buf.len() - start;
+    if is_cut {
+        c.out.truncate(start);
+        ex.core.on_reply_cut(id);
+    }
     let took_ns = ex.core.observer.lap(begin_ns);
     if let Some(blocked) = ex.blocked.stop_waiting(&mut ex.core, id) {
         if let Some(c) = ex.core.conns.get_mut(id).filter(|_| blocked.is_silent) {

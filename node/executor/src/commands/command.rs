@@ -35,9 +35,12 @@ fn command_info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
     let table = ex.core.table;
     let proto = ex.core.conns[id].proto;
-    let out = ex.core.out(id);
-    write::array(out, argv.len() - 2);
+    write::array(ex.core.out(id), argv.len() - 2);
     for name in &argv[2..] {
+        if !ex.core.bound_output(id) {
+            return;
+        }
+        let out = ex.core.out(id);
         match table.by_name(name) {
             Some(e) => describe(out, proto, table, e),
             None => write::null(out, proto),
@@ -53,10 +56,12 @@ fn command_docs(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     } else {
         argv[2..].iter().filter_map(|n| table.by_name(n)).collect()
     };
-    let out = ex.core.out(id);
-    write::map(out, proto, chosen.len());
+    write::map(ex.core.out(id), proto, chosen.len());
     for e in chosen {
-        document(out, proto, table, e);
+        if !ex.core.bound_output(id) {
+            return;
+        }
+        document(ex.core.out(id), proto, table, e);
     }
 }
 

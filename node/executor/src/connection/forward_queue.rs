@@ -340,6 +340,13 @@ impl ForwardQueue {
         }
     }
 
+    /// Returns the size of the replies that are collected to be merged into one.
+    #[inline]
+    pub(crate) fn collected_bytes(&self) -> usize {
+        let parts = (self.parts.as_ref()).map_or(0, |it| it.complete_bytes + it.current.len());
+        parts + self.split.as_ref().map_or(0, |it| it.reply.len())
+    }
+
     /// Moves the replies whose turn has come to the client's output. Updates the selected database.
     pub(crate) fn deliver(
         &mut self,

@@ -200,6 +200,14 @@ impl<'a> Intake<'a> {
         Some(&mut partial.bytes)
     }
 
+    /// Returns the memory that further input may allocate at once: the rest of a large argument, a
+    /// doubled query buffer, and the command's lists of arguments.
+    pub fn growth(&self) -> usize {
+        let partial = self.large.as_ref().and_then(|it| it.partial.as_ref());
+        let rest = partial.map_or(0, |it| it.len.saturating_sub(it.bytes.capacity()));
+        rest + 2 * self.query.len() + 48 * self.parser.argc()
+    }
+
     /// Returns the offset and length of the argument that the parser is waiting for, if it is
     /// large.
     fn awaits_large(&self) -> Option<(usize, usize)> {

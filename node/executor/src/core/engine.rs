@@ -34,7 +34,11 @@ impl ValueCodec for LoggedCodec {
     }
 
     fn load(&self, payload: &[u8]) -> Result<Value, BadPayload> {
-        self.0.decode(payload).inspect_err(|e| {
+        self.load_within(payload, &|| usize::MAX)
+    }
+
+    fn load_within(&self, payload: &[u8], room: &dyn Fn() -> usize) -> Result<Value, BadPayload> {
+        self.0.load_within(payload, room).inspect_err(|e| {
             if let BadPayload::Malformed(reason) = e {
                 tracing::warn!("Bad data format in a RESTORE payload: {reason}");
             }
@@ -96,7 +100,7 @@ impl Core {
             mode: Mode::Primary,
             may_block: false,
             rng: &mut self.rng,
-            reply: &mut reply,
+            reply: (&mut reply).into(),
             blobs: None,
             fx: &mut self.fx,
         };
@@ -121,7 +125,7 @@ impl Core {
             mode,
             may_block: false,
             rng: &mut self.rng,
-            reply: &mut reply,
+            reply: (&mut reply).into(),
             blobs: None,
             fx: &mut self.fx,
         };

@@ -89,6 +89,15 @@ pub trait Host: Send {
         0
     }
 
+    /// Compares the process with its memory limits, given its `used_memory`.
+    fn measure_memory(&self, _used: u64) {}
+
+    /// Returns how many bytes a command may allocate within those limits. Cheap enough for every
+    /// command.
+    fn memory_room(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Returns the operating system name and the machine's total memory in bytes.
     fn machine(&self) -> (String, u64) {
         (std::env::consts::OS.into(), 0)

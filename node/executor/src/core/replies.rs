@@ -11,7 +11,7 @@ use crate::table::{Entry, Special};
 use crate::texts::as_redis;
 use holdfast_config::{OutputLimit, Settings};
 use holdfast_engine::Blobs;
-use holdfast_resp::{Proto, write};
+use holdfast_resp::{Proto, UNCHECKED_BYTES, write};
 use std::borrow::Cow;
 
 impl Core {
@@ -120,6 +120,10 @@ impl Core {
         needs: JournalPos,
         kind: HeldKind,
     ) {
+        let is_large = |c: &Connection| c.out.buf.len() + bytes.len() > UNCHECKED_BYTES;
+        if self.conns.get(id).is_some_and(is_large) && !self.make_output_room(id, bytes.len()) {
+            return;
+        }
         let Some(c) = self.conns.get_mut(id) else {
             return;
         };
@@ -271,14 +275,21 @@ impl Core {
             self.deliver_push(id, kept, needs, kind);
             return true;
         }
+        if c.close == Close::Now {
+            return true;
+        }
         c.out.make_room();
         let start = c.out.buf.len();
         encode(&mut c.out.buf, &mut c.out.blobs, c.proto);
         if needs == UNIT_END && !c.out.is_open() {
             self.holding.add_open(id);
         }
+        let is_large = c.out.buf.len() > UNCHECKED_BYTES;
         self.hold_reply(id, start, needs, kind);
         self.mark_dirty(id);
+        if is_large {
+            self.bound_output(id);
+        }
         true
     }
 

@@ -155,6 +155,7 @@ impl Executor {
         }
         // Evict clients before anything evicts keys.
         clients::evict_clients(self);
+        self.memory.headroom.check(&mut self.core);
         blocking::serve_acks(self);
         self.core.check_pause();
         if self.blocked.is_serving() {

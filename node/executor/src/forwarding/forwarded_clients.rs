@@ -18,6 +18,7 @@ use crate::connection::{Close, ConnId, Connection};
 use crate::core::Core;
 use crate::executor::Executor;
 use holdfast_acl::UserId;
+use holdfast_resp::{Memory, UNCHECKED_BYTES};
 use holdfast_shard::receipts::SessionId;
 
 /// A login counts as this much earlier than it appears, because its message took time to arrive.
@@ -63,6 +64,12 @@ impl Forwarding {
     /// Moves a forwarded client's sendable replies to its link. Returns whether the session is
     /// over.
     pub(crate) fn send_forwarded_client(&mut self, core: &mut Core, id: ConnId) -> bool {
+        // The last replies of a session are copied to the link at once.
+        if (core.conns.forwarded_client(id)).is_some_and(|it| it.end.is_some())
+            && core.conns[id].out.pending_bytes() > (core.host.room() / 4).max(UNCHECKED_BYTES)
+        {
+            core.evict_client(id, "its output does not fit into the node's memory");
+        }
         let Some(c) = core.conns.get_mut(id) else {
             return false;
         };
@@ -72,7 +79,9 @@ impl Forwarding {
         if client.is_detached {
             return false;
         }
-        let (link, session, end) = (client.link, client.session, client.end);
+        let (link, session) = (client.link, client.session);
+        // A client that this node has closed must not resume at the next primary.
+        let end = client.end.filter(|_| c.close != Close::Now);
         let Some(port) = self.ports.get_mut(&link) else {
             return true;
         };
@@ -232,6 +241,7 @@ pub(super) fn on_open(
     };
     (c.db, c.proto) = (choices.db, choices.proto);
     c.options.set_durability(choices.durability);
+    c.options.set_no_evict(!choices.is_evictable);
     c.options.set_no_touch(choices.no_touch);
     c.options.set_import_source(choices.import_source);
     c.options.set_wants_flat_search(choices.wants_flat_search);
@@ -274,8 +284,6 @@ fn new_forwarded_client(core: &mut Core, client: ForwardedClient, peer: &[u8]) -
     let (unix_ms, mono_ms) = (core.now.unix_ms(), core.now.mono_ms());
     let mut c = Connection::link(core.new_client_id(), peer, unix_ms, mono_ms);
     c.auth.log_in(UserId::DEFAULT);
-    // The client's own node enforces its memory limits.
-    c.options.set_no_evict(true);
     c.forwarding = Some(Box::new(Side::ForwardedClient(client)));
     core.conns.insert(|conn| Connection { conn, ..c })
 }

@@ -248,6 +248,15 @@ pub struct Frame {
 /// # Errors
 /// Fails if the payload length is invalid.
 pub fn next(bytes: &[u8], at: usize) -> Result<Option<Frame>, Invalid> {
+    Ok(announced(bytes, at)?.filter(|frame| frame.rest.end <= bytes.len()))
+}
+
+/// Like [`next`], but also returns a frame whose payload has not arrived yet.
+///
+/// # Errors
+/// Fails if the header is invalid.
+#[inline]
+pub fn announced(bytes: &[u8], at: usize) -> Result<Option<Frame>, Invalid> {
     let Some((head, session)) = bytes.get(at..at + HEAD).map(|head| head.split_at(8)) else {
         return Ok(None);
     };
@@ -263,7 +272,7 @@ pub fn next(bytes: &[u8], at: usize) -> Result<Option<Frame>, Invalid> {
         session: Session(session),
         rest: begin..end,
     };
-    Ok((end <= bytes.len()).then_some(frame))
+    Ok(Some(frame))
 }
 
 /// Wire codes for how a session ended, used in an [`End`].
@@ -317,6 +326,8 @@ pub struct Choices {
     pub login: Option<Login>,
     /// Set if the client's proxy must recognize the client's own changes (`NOLOOP`).
     pub origin: Option<Origin>,
+    /// Whether `maxmemory-clients` applies, because the client has not set `CLIENT NO-EVICT`.
+    pub is_evictable: bool,
 }
 
 impl Choices {
@@ -360,6 +371,8 @@ impl Choices {
             out.put_u64_le(origin.proxy);
             put_client(out, origin.client);
         }
+        // Earlier versions ignore this byte, which is too short to be an origin.
+        out.push(self.is_evictable.into());
     }
 
     /// Decodes the payload of an `Open` frame.
@@ -401,11 +414,14 @@ impl Choices {
             ticket: rest.try_get_u64_le().unwrap_or(0),
             timeout_ms: rest.try_get_u64_le().unwrap_or(0),
             login: Login::decode(rest).map(|it| it.0),
-            origin: rest.get(Login::BYTES..).and_then(|mut rest| {
-                let proxy = rest.try_get_u64_le().ok()?;
-                let client = take_client(&mut rest).ok()?;
-                Some(Origin { proxy, client })
-            }),
+            origin: {
+                rest = rest.get(Login::BYTES..).unwrap_or_default();
+                rest.try_get_u64_le().ok().and_then(|proxy| {
+                    let client = take_client(&mut rest).ok()?;
+                    Some(Origin { proxy, client })
+                })
+            },
+            is_evictable: rest.first() == Some(&1),
         })
     }
 }
@@ -445,6 +461,7 @@ mod tests {
             proto: Proto::Resp3,
             durability: DurabilityChoice::Quorum,
             no_touch: true,
+            is_evictable: true,
             wants_flat_search: true,
             import_source: true,
             has_written: false,

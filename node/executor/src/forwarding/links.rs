@@ -98,6 +98,8 @@ enum PrimaryLink {
 pub(super) struct Port {
     /// The start of an incomplete frame.
     pub input: Vec<u8>,
+    /// The remaining length of a frame that is discarded as it arrives.
+    pub skipped: usize,
     /// The output that precedes `out`.
     ahead: Vec<Bytes>,
     pub out: Vec<u8>,

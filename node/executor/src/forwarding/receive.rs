@@ -181,6 +181,9 @@ fn on_link_bytes(ex: &mut Executor, link: LinkId, mut bytes: Vec<u8>) {
     let Some(port) = ex.forwarding.ports.get_mut(&link) else {
         return;
     };
+    if port.skipped > 0 {
+        port.skipped -= bytes.drain(..port.skipped.min(bytes.len())).len();
+    }
     if !port.input.is_empty() {
         port.input.extend_from_slice(&bytes);
         bytes = std::mem::take(&mut port.input);
@@ -333,7 +336,30 @@ fn on_requests_of(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize
     if !reads.is_empty() {
         ex.on_reads(&reads, bytes);
     }
+    if let Some(frame) = frames::announced(bytes, at)?
+        && frame.kind == Some(Kind::Transaction)
+        && !admits_transaction(ex, link, &frame, bytes.len() - at)
+        && let Some(port) = ex.forwarding.ports.get_mut(&link)
+    {
+        port.skipped = frame.rest.end - bytes.len();
+        return Ok(bytes.len());
+    }
     Ok(at)
+}
+
+/// Applies the limits on a client's input to a transaction of which `received` bytes have arrived.
+/// Closes the client if they forbid it.
+fn admits_transaction(
+    ex: &mut Executor,
+    link: LinkId,
+    frame: &frames::Frame,
+    received: usize,
+) -> bool {
+    let bytes = frame.rest.len();
+    // The frame is collected in a buffer that doubles, and then copied into the queue.
+    let growth = (3 * bytes).saturating_sub(received);
+    let client = ex.forwarding.forwarded_client(link, frame.session);
+    client.is_some_and(|id| ex.core.bound_input(id, bytes, growth))
 }
 
 /// Executes a forwarded transaction, which the client's own node queued until `EXEC`.

@@ -18,6 +18,7 @@ use crate::journal::JournalPos;
 use crate::scripts::Cache;
 use bytes::Buf;
 use holdfast_raft_log::injected_bugs::injected;
+use holdfast_resp::UNCHECKED_BYTES;
 
 /// Delivered reply bytes are acknowledged to the primary in steps of this size.
 const ROOM_STEP_BYTES: u64 = WINDOW_BYTES as u64 / 4;
@@ -83,6 +84,16 @@ pub(super) fn put_unblock(out: &mut Vec<u8>, lane: &Lane) {
             out.extend_from_slice(&lane.answered.to_le_bytes());
         });
     }
+}
+
+/// Returns whether a client's limits allow `bytes` more bytes of replies. If not, it is closed.
+#[inline]
+fn bound_replies(core: &mut Core, id: ConnId, bytes: usize) -> bool {
+    let Some(c) = core.conns.get(id) else {
+        return true;
+    };
+    let collected = c.forward_queue().map_or(0, ForwardQueue::collected_bytes);
+    c.out.buf.len() + collected <= UNCHECKED_BYTES || core.make_output_room(id, collected + bytes)
 }
 
 impl Forwarding {
@@ -211,6 +222,9 @@ impl Forwarding {
     /// if possible.
     pub(super) fn deliver(&mut self, core: &mut Core, at: LaneId, bytes: &[u8]) {
         let id = at.client;
+        if !bound_replies(core, id, bytes.len()) {
+            return self.forget_client(core, id);
+        }
         let Some(c) = core.conns.get_mut(id) else {
             return;
         };

@@ -3,6 +3,7 @@
 pub(crate) mod commands;
 pub(crate) mod defrag;
 pub(crate) mod eviction;
+mod headroom;
 mod index_allowance;
 
 pub(crate) use eviction::{
@@ -46,6 +47,7 @@ pub struct MemoryUse {
     evicts_more: bool,
     notes: EvictionOverhead,
     pub(crate) index_allowance: IndexAllowance,
+    pub(crate) headroom: headroom::Headroom,
 }
 
 impl MemoryUse {
@@ -112,7 +114,7 @@ impl MemoryUse {
         if core.settings.memory_bytes_max == 0 && watch.is_due(used) {
             warn!(
                 "This node uses {} of the {} MB of memory available to it, and 'maxmemory' is not \
-                 set. The OS will kill the process if memory runs out. Set 'maxmemory', or move \
+                 set. It will refuse writes if memory runs out. Set 'maxmemory', or move \
                  data to other nodes",
                 used >> 20,
                 watch.limit >> 20
@@ -133,9 +135,20 @@ impl MemoryUse {
         self.notes.bytes += bytes;
     }
 
-    /// Returns whether `maxmemory` is set and was exceeded when the last client command arrived.
+    /// Returns the error for commands that add data, if `maxmemory` or the host's memory was used up
+    /// when the last client command arrived.
+    #[inline]
+    pub(crate) fn refusal(&self, core: &Core) -> Option<&'static str> {
+        match core.settings.memory_bytes_max > 0 && self.is_full() {
+            true => Some(crate::texts::OUT_OF_MEMORY),
+            false => {
+                (self.headroom.is_exhausted()).then_some(holdfast_engine::CmdError::NO_MEMORY_TEXT)
+            }
+        }
+    }
+
     pub(crate) fn is_out_of_memory(&self, core: &Core) -> bool {
-        core.settings.memory_bytes_max > 0 && self.is_full()
+        self.refusal(core).is_some()
     }
 }
 

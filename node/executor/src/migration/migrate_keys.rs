@@ -15,7 +15,7 @@ use holdfast_feed::migrated::{self, Fingerprint};
 use holdfast_ids::{ShardRole, SlotRanges};
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::reply::Reply;
-use holdfast_resp::{Proto, parse_i64, reply};
+use holdfast_resp::{Memory, Proto, UNCHECKED_BYTES, parse_i64, reply};
 use std::time::Duration;
 
 /// The parsed arguments of `MIGRATE`.
@@ -136,6 +136,8 @@ pub enum MigrateFailure {
     NotLeading,
     /// Writes to the keys are paused. Another `MIGRATE` may be sending them.
     Paused,
+    /// The serialized values do not fit into memory.
+    NoMemory,
     /// The keys' slots now belong to another shard.
     Moved,
 }
@@ -193,7 +195,7 @@ fn execute_own(core: &mut Core, db: u16, mode: Mode, argv: &[&[u8]]) -> Option<R
         mode,
         may_block: false,
         rng: &mut core.rng,
-        reply: &mut out,
+        reply: (&mut out).into(),
         blobs: None,
         fx: &mut core.fx,
     };
@@ -248,6 +250,7 @@ fn dump_keys(core: &mut Core, db: u16, keys: &[Vec<u8>]) -> (Vec<Dumped>, Vec<(u
 /// - `Paused`: writes to the keys are already paused. Another `MIGRATE` may be sending them,
 ///   and a second transfer could overwrite changes that clients have made on the target.
 /// - `Moved`: the slots of the keys now belong to another shard.
+/// - `NoMemory`: the node cannot hold the copies of the values.
 pub(crate) fn collect_keys(
     ex: &mut Executor,
     token: DeferredToken,
@@ -262,6 +265,12 @@ pub(crate) fn collect_keys(
     }
     if have_moved(&ex.core, keys) {
         return Err(MigrateFailure::Moved);
+    }
+    let values = keys.iter().filter_map(|key| ex.core.engine.stored(db, key));
+    // Each value is drafted, packed and encoded as a command.
+    let bytes: usize = values.map(|it| 3 * it.0.full_bytes()).sum();
+    if bytes > ex.core.host.room().max(UNCHECKED_BYTES) {
+        return Err(MigrateFailure::NoMemory);
     }
     let (out, slots) = dump_keys(&mut ex.core, db, keys);
     if let Ok(slots) = SlotRanges::new(&slots) {

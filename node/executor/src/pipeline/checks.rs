@@ -13,9 +13,7 @@ use crate::executor::Executor;
 use crate::pipeline::route::Elsewhere;
 use crate::settings::config_command::names_fixed;
 use crate::table::Entry;
-use crate::texts::{
-    MASTER_DOWN, NESTED_MULTI, NESTED_WATCH, NO_REPLICAS, OUT_OF_MEMORY, READ_ONLY,
-};
+use crate::texts::{MASTER_DOWN, NESTED_MULTI, NESTED_WATCH, NO_REPLICAS, READ_ONLY};
 use holdfast_engine::Flags;
 
 impl Executor {
@@ -109,8 +107,10 @@ impl Executor {
         while_loading: bool,
         has: impl Fn(Flags) -> bool,
     ) -> Option<&'static str> {
-        if self.memory.is_out_of_memory(&self.core) && has(Flags::DENYOOM) {
-            return Some(OUT_OF_MEMORY);
+        if let Some(text) = self.memory.refusal(&self.core)
+            && has(Flags::DENYOOM)
+        {
+            return Some(text);
         }
         if self.persist.restricts()
             && let Some(text) =

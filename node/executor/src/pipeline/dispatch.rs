@@ -8,6 +8,7 @@ use crate::connection::argv::{Argument, keep_argv, shared_buffers};
 use crate::connection::{Close, ConnId, Connection, ReplyMode, State};
 use crate::core::Core;
 use crate::core::observer::bytes_on_wire;
+use crate::core::output_limits::output_len_max;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::migration::exec::PauseId;
@@ -22,7 +23,7 @@ use crate::{
 };
 use holdfast_engine::spec::Channels;
 use holdfast_engine::{Call, Command, Flags, Group, Mode, Outcome};
-use holdfast_resp::Proto;
+use holdfast_resp::{Proto, ReplyWriter, UNCHECKED_BYTES};
 use smallvec::SmallVec;
 
 pub(crate) const NO_AUTH: &str = "NOAUTH Authentication required.";
@@ -34,9 +35,6 @@ const REPLY_TOO_LONG: &[u8] = b"-ERR reply exceeds the output buffer limit";
 const TURN_BYTES_MAX: usize = crate::journal::MIB;
 /// Maximum number of hash fields checked for expiry before a command that names no field.
 const EXPIRED_FIELDS_MAX: usize = 1000;
-/// Reply size above which the output limit is checked after each command, not only at the end of
-/// the turn. A client may pipeline thousands of commands.
-const UNCHECKED_REPLY_BYTES_MAX: usize = 1 << 20;
 
 impl Executor {
     /// Executes a client's command.
@@ -175,7 +173,12 @@ impl Executor {
         };
         // The buffer is cleared if the client was closed for its memory usage.
         let start = start.min(c.out.buf.len());
-        let has_much = c.out.buf.len() > UNCHECKED_REPLY_BYTES_MAX;
+        if c.close == Close::Now {
+            // The reply may be incomplete, so it must not be forwarded or become a receipt.
+            c.out.truncate(start);
+        }
+        // A client may pipeline thousands of commands, so large output is checked after each.
+        let has_much = c.out.buf.len() + c.out.blobs.bytes() > UNCHECKED_BYTES;
         // `ASKING` applies to a whole transaction.
         if was_asking && !c.transaction.is_open() {
             c.options.set_asking(false);
@@ -231,8 +234,8 @@ impl Executor {
         if self.core.current.keeps_pushes() {
             self.core.deliver_self_pushes(id);
         }
-        if has_much {
-            self.check_output_limit(id);
+        if has_much && !self.check_output_limit(id) {
+            self.core.bound_output(id);
         }
         self.after_effects();
     }
@@ -443,6 +446,7 @@ impl Executor {
             true => self.core.table.own_words(entry.id, argv),
             false => None,
         };
+        let len_max = output_len_max(&self.core.settings, c);
         let mut call = Call {
             argv: own_words.as_deref().unwrap_or(argv),
             db: c.db,
@@ -452,7 +456,7 @@ impl Executor {
             mode,
             may_block,
             rng: &mut self.core.rng,
-            reply: &mut c.out.buf,
+            reply: ReplyWriter::new(&mut c.out.buf, len_max, &self.core.host),
             // Scripts need the reply in one contiguous buffer.
             blobs: (id != ConnId::SCRIPT).then_some(&mut c.out.blobs),
             fx: &mut self.core.fx,
@@ -471,10 +475,13 @@ impl Executor {
                 }
             }
             Outcome::Failed => {
+                let is_cut = call.reply.is_cut();
                 let error = &c.out.buf[start..];
                 let too_long = error.starts_with(REPLY_TOO_LONG);
                 self.core.stats.fail(entry.id, error);
-                if too_long {
+                if is_cut {
+                    self.core.on_reply_cut(id);
+                } else if too_long && id != ConnId::SCRIPT {
                     close_for_long_reply(&mut self.core, id);
                 }
             }
@@ -600,7 +607,7 @@ fn import_mode_of(core: &mut Core, id: ConnId, command: &'static Command, argv: 
             mode: Mode::Primary,
             may_block: false,
             rng: &mut core.rng,
-            reply: &mut reply,
+            reply: (&mut reply).into(),
             blobs: None,
             fx: &mut core.fx,
         };

@@ -236,7 +236,7 @@ impl Executor {
             }
             self.core.dirty.add(c);
         }
-        check_query_limit(&mut self.core, id);
+        self.core.bound_buffered(id);
     }
 
     /// Appends new input to a connection's buffered input, and executes that. If the start of `data`
@@ -292,12 +292,13 @@ impl Executor {
                 _ => c.input.append(&batch.bytes[used..]),
             }
             self.resume(id);
-            check_query_limit(&mut self.core, id);
+            self.core.bound_buffered(id);
         }
     }
 
     /// Executes the commands of a batch and returns the number of bytes consumed.
     fn process_found(&mut self, id: ConnId, batch: &Batch) -> usize {
+        self.memory.headroom.check(&mut self.core);
         let mut at = 0;
         let mut argv: SmallVec<[&[u8]; 16]> = SmallVec::new();
         self.core.observer.start_batch();
@@ -431,6 +432,7 @@ impl Executor {
         ahead: &mut Ahead<'a>,
         mut parsed: Option<Share>,
     ) -> usize {
+        self.memory.headroom.check(&mut self.core);
         let Some(c) = self.core.conns.get_mut(id) else {
             return data.len();
         };
@@ -560,7 +562,7 @@ impl Executor {
             self.resume(id);
         }
         self.core.mark_dirty(id);
-        check_query_limit(&mut self.core, id);
+        self.core.bound_buffered(id);
     }
 
     pub(crate) fn on_deferred_reply(&mut self, id: ConnId, seq: u64, bytes: &[u8]) {
@@ -736,25 +738,6 @@ fn fetch_found(core: &mut Core, keys: &Keys<'_>, db: Option<u16>, into: &mut Opt
         core.stats.prefetch_entries += keys.0.len() as u64;
     }
     fetch(core, keys, db, into);
-}
-
-fn check_query_limit(core: &mut Core, id: ConnId) {
-    let Some(c) = core.conns.get_mut(id) else {
-        return;
-    };
-    let queued = c.transaction.queued_bytes();
-    let waiting = c.unexecuted_bytes();
-    if waiting + queued > core.settings.query_buffer_bytes_max {
-        tracing::warn!(
-            "Closing client that reached max query buffer length: id={} addr={} qbuf={}",
-            c.id,
-            c.info.peer_name(),
-            waiting
-        );
-        core.stats.query_limit_disconnections += 1;
-        c.close_when(Close::Now);
-        core.mark_dirty(id);
-    }
 }
 
 /// Whether the next command of a connection may be executed now.

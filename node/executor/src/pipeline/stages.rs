@@ -11,8 +11,9 @@
 //! 2. **Check the client** (`check_client`): replicas and monitors may not touch keys; then
 //!    authentication; then the subcommand, arity and ACL. Authentication precedes the other two so
 //!    that an unauthenticated client learns nothing about the command table. All later stages read
-//!    arguments and rely on the arity check. An `EXEC` that changes replicated settings then waits
-//!    for their latest version (`fetch_settings`), before any part of it is forwarded.
+//!    arguments and rely on the arity check. A large command must then fit the limits on input and
+//!    memory (`check_size`). An `EXEC` that changes replicated settings waits for their latest
+//!    version (`fetch_settings`), before any part of it is forwarded.
 //! 3. **Forward** (`forward`). After 2, so that only permitted commands leave the node. Before all
 //!    checks of this node's state, which is irrelevant to a command that another node executes.
 //! 4. **Wait for a suspended script** (`check_script`). Before any stage that reads or changes
@@ -49,6 +50,7 @@ use super::dispatch::have_all_flag;
 use crate::acl::refusal::Caller;
 use crate::connection::argv::keep_argv;
 use crate::connection::{ConnId, ReplyMode};
+use crate::core::input_limits::bytes_to_execute;
 use crate::executor::Executor;
 use crate::forwarding::Gate;
 use crate::forwarding::placement::Step;
@@ -57,7 +59,8 @@ use crate::rows::unknown_subcommand;
 use crate::table::{Entry, Special};
 use crate::texts::{LOADING, NOT_LOGGED};
 use crate::{acl, durability, forwarding, memory, persistence, search, settings, transactions};
-use holdfast_engine::Flags;
+use holdfast_engine::{CmdError, Flags};
+use holdfast_resp::{Memory, UNCHECKED_BYTES};
 use std::ops::ControlFlow;
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -110,6 +113,9 @@ impl Executor {
         let attempt = Attempt { id, entry, argv };
         let client = self.prepare(attempt)?;
         self.check_client(attempt, client)?;
+        if client.in_multi || self.core.observer.request_bytes > UNCHECKED_BYTES {
+            self.check_size(attempt)?;
+        }
         if entry.special == Special::Exec {
             settings::fetch_settings(self, id, entry, argv)?;
         }
@@ -214,6 +220,27 @@ impl Executor {
                 Continue(())
             }
             Err(refusal) => self.end_rejected(attempt, &refusal.for_client()),
+        }
+    }
+
+    /// Stage 2: closes the client if the command exceeds `client-query-buffer-limit`, and rejects
+    /// the command if the node lacks the memory for its copies.
+    fn check_size(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
+        let Attempt { id, entry, argv } = attempt;
+        let c = &self.core.conns[id];
+        let queued = c.transaction.queued_bytes();
+        let bytes = queued + self.core.observer.request_bytes;
+        // The primary has already executed its part of a split `EXEC`.
+        if bytes <= UNCHECKED_BYTES || c.forward_queue().is_some_and(|it| it.split.is_some()) {
+            return Continue(());
+        }
+        if !self.core.bound_input(id, bytes, 0) {
+            return Break(());
+        }
+        let needed = bytes_to_execute(&self.core, entry, argv, queued);
+        match needed > self.core.host.room().max(UNCHECKED_BYTES) {
+            true => self.end_rejected(attempt, CmdError::NO_MEMORY_TEXT),
+            false => Continue(()),
         }
     }
 

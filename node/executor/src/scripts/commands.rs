@@ -313,6 +313,11 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 .core
                 .reply_error(id, "ERR DUMP payload version or checksum are wrong");
         }
+        Err(BadPayload::NoMemory) => {
+            return ex
+                .core
+                .reply_error(id, holdfast_engine::CmdError::NO_MEMORY_TEXT);
+        }
         Err(BadPayload::Malformed(reason)) => {
             return ex.core.reply_error(id, &format!("ERR {reason}"));
         }

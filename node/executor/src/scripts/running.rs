@@ -6,10 +6,12 @@ use super::{Kind, Measured, Rest, Scripts, flags_with};
 use crate::connection::argv::keep_argv;
 use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::core::Core;
+use crate::core::output_limits::output_len_max;
 use crate::table::Entry;
+use holdfast_engine::CmdError;
 use holdfast_engine::Flags;
 use holdfast_engine::catalog::Kind as Definition;
-use holdfast_resp::{Proto, write};
+use holdfast_resp::{Proto, ReplyWriter, write};
 use holdfast_script::Interpreter;
 
 /// Writes the debugger's output lines as a reply.
@@ -75,13 +77,17 @@ impl Scripts {
             c.close_when(Close::AfterReplies);
         }
         let mut nowhere = Vec::new();
-        let (proto, out) = match core.conns.get_mut(id) {
-            Some(c) => (c.proto, &mut c.out.buf),
-            None => (Proto::Resp2, &mut nowhere),
+        let (proto, len_max, out) = match core.conns.get_mut(id) {
+            Some(c) => (c.proto, output_len_max(&core.settings, c), &mut c.out.buf),
+            None => (Proto::Resp2, 0, &mut nowhere),
         };
         let start = out.len();
-        let outcome = interpreter.finish(proto, out);
-        if outcome.has_new_error {
+        let mut out = ReplyWriter::new(out, len_max, &core.host);
+        let outcome = interpreter.finish(proto, &mut out);
+        if out.is_cut() {
+            out.fail(start, CmdError::WRITE_REPLY_TOO_LONG.as_bytes());
+            core.on_reply_cut(id);
+        } else if outcome.has_new_error {
             let text = out.get(start + 1..).unwrap_or_default();
             let code = text.split(|c| *c == b' ' || *c == b'\r').next();
             let code = String::from_utf8_lossy(code.unwrap_or_default()).into_owned();

@@ -23,6 +23,7 @@ mod links;
 mod listeners;
 mod logged;
 mod maintenance;
+mod memory_room;
 mod migrate;
 mod migration;
 mod migration_stream;

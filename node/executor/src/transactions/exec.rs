@@ -136,9 +136,14 @@ pub(crate) fn continue_transaction(
     let mut at = 0;
     while let Some(argv) = queue.get(at) {
         at += 1;
+        let start = ex.core.conns.get(id).map_or(0, |c| c.out.buf.len());
         ex.core.engine.offer(shared_buffers(argv));
         execute_queued(ex, id, argv);
         ex.core.engine.withdraw();
+        if !ex.core.bound_output(id) {
+            // The client is closed, but its transaction runs to the end.
+            ex.core.conns[id].out.truncate(start);
+        }
         if ex.scripts.is_paused() {
             ex.scripts.keep_transaction(queue.split_off(at));
             ex.core.current.set_within(false);

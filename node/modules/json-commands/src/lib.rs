@@ -19,7 +19,7 @@ use holdfast_json::{
     Budget, Change, Command, Context, Dialect, Document, Effect, Fault, Node, Outcome, Precision,
     Reply, ToSet, Value, apply, check_args, get_for_many, is_effect, run,
 };
-use holdfast_resp::{Proto, write};
+use holdfast_resp::Proto;
 
 use figures::Counted;
 
@@ -140,7 +140,8 @@ fn context(engine: &Engine, call: &Call<'_>) -> Context {
         max_size: config.json_bytes_max,
         max_depth: config.json_depth_max,
         max_answer: config.bulk_bytes_max,
-        budget: Budget::default(),
+        max_output: call.reply.bytes_left(),
+        budget: Budget::within(call.room()),
     }
 }
 
@@ -155,7 +156,10 @@ fn wrong_type(context: &Context, error: CmdError) -> CmdError {
     })
 }
 
-fn failed(call: &Call<'_>, fault: &Fault) -> CmdError {
+fn failed(call: &mut Call<'_>, fault: &Fault) -> CmdError {
+    if *fault == Fault::ReplyTooLong {
+        call.reply.cut();
+    }
     if *fault == Fault::Arguments {
         let name = String::from_utf8_lossy(call.arg(0)).to_lowercase();
         return CmdError::wrong_arity(&name);
@@ -175,7 +179,7 @@ fn answer(call: &mut Call<'_>, reply: &Reply) {
         Reply::Null => call.reply_null(),
         Reply::Int(value) => call.reply_int(*value),
         Reply::Double(value) => call.reply_double(*value),
-        Reply::Bool(value) => write::boolean(call.reply, call.proto, *value),
+        Reply::Bool(value) => call.reply.boolean(call.proto, *value),
         Reply::Simple(text) => call.reply_simple(text),
         Reply::Text(text) => call.reply_bulk(text),
         Reply::Array(items) => {
@@ -347,7 +351,7 @@ fn set(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn mget(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let last = call.argv.len() - 1;
     let context = context(engine, call);
-    let mut all = Vec::with_capacity(last - 1);
+    call.reply_array(last - 1);
     for at in 1..last {
         let document = match engine.read::<Json>(call, call.arg(at)) {
             Ok(json) => json.map(|json| json.document().clone()),
@@ -355,9 +359,10 @@ fn mget(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             Err(error) => return Err(wrong_type(&context, error)),
         };
         let reply = get_for_many(&context, document.as_ref(), call.arg(last));
-        all.push(reply.map_err(|fault| failed(call, &fault))?);
+        let reply = reply.map_err(|fault| failed(call, &fault))?;
+        answer(call, &reply);
+        call.check_reply(usize::MAX)?;
     }
-    answer(call, &Reply::Array(all));
     DONE
 }
 
@@ -384,6 +389,7 @@ fn mset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     for (key, to_set) in all {
         // Skip an update that an earlier one in this command has made invalid.
         let _ = change_by(engine, call, "json.mset", key, |context, document| {
+            context.budget.lift_memory_limit();
             to_set.set(context, document)
         });
     }
@@ -409,7 +415,9 @@ fn check_repeated_keys(
     for (key, updates) in by_key.into_iter().filter(|it| it.1.len() > 1) {
         let mut copy = engine.look::<Json>(call, key)?.map(Json::document).cloned();
         for to_set in updates {
-            if let Err(fault @ Fault::TooManyMatches) = to_set.clone().set(&context, &mut copy) {
+            if let Err(fault @ (Fault::TooManyMatches | Fault::NoMemory)) =
+                to_set.clone().set(&context, &mut copy)
+            {
                 return Err(failed(call, &fault));
             }
         }

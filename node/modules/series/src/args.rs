@@ -336,6 +336,7 @@ pub fn query(words: Words<'_>, name: &str) -> Result<Query, CmdError> {
         };
     }
     Ok(Query {
+        samples_max: usize::MAX,
         from: from.unwrap_or(0),
         to: to.unwrap_or(i64::MAX as u64),
         latest: find(words, "LATEST").is_some(),

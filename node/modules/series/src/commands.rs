@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Mode};
-use holdfast_resp::{Proto, format_i64, write};
+use holdfast_resp::{Proto, format_i64};
 
 use crate::aggregate::Kind;
 use crate::args::{self, NO_POLICY, find};
@@ -449,7 +449,7 @@ pub fn madd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                 rules::carry_out(engine, call, key, &changes);
                 call.reply_int(time as i64);
             }
-            Err(error) => write::error(call.reply, error.as_bytes()),
+            Err(error) => call.reply.error(error.as_bytes()),
         }
         // As in RedisTimeSeries, notify for rejected samples too.
         call.notify(EventClass::MODULE, "ts.add", key);
@@ -641,9 +641,11 @@ pub fn reply_value(call: &mut Call<'_>, value: f64) {
     if call.proto == Proto::Resp3 {
         return call.reply_double(value);
     }
-    call.reply.push(b'+');
-    text::write_value(call.reply, value);
-    call.reply.extend_from_slice(b"\r\n");
+    if let Some(out) = call.reply.reserve(64) {
+        out.push(b'+');
+        text::write_value(out, value);
+        out.extend_from_slice(b"\r\n");
+    }
 }
 
 pub fn reply_sample(call: &mut Call<'_>, sample: Sample) {

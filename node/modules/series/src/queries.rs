@@ -6,7 +6,7 @@ use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine};
-use holdfast_resp::{Proto, write};
+use holdfast_resp::Proto;
 
 use crate::aggregate::{Fold, Kind};
 use crate::args::{self, find};
@@ -35,7 +35,7 @@ fn reply_range(
     let key = call.arg(1);
     engine.touch_key(call, key);
     let series = seen(engine, call, key)?;
-    let query = args::query(&call.argv[2..], name)?;
+    let query = args::query(&call.argv[2..], name)?.within(call);
     let latest = latest(engine, call, series, &query);
     let samples = query.run(series, latest, is_reverse, &Cell::new(EMPTY_MAX))?;
     reply_samples(call, &samples);
@@ -168,7 +168,7 @@ fn reply_ranges(
     is_reverse: bool,
 ) -> CmdResult {
     let argv = call.argv;
-    let mut query = args::query(&argv[1..], name)?;
+    let mut query = args::query(&argv[1..], name)?.within(call);
     let words = &argv[3..];
     let filter = find(words, "FILTER");
     let filter = filter.ok_or(CmdError::Static("ERR TSDB: missing FILTER argument"))?;
@@ -345,7 +345,7 @@ pub fn mrevrange(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 /// Replies with a double, which RESP2 clients receive as a bulk string.
 fn reply_number(call: &mut Call<'_>, value: f64) {
-    write::double(call.reply, call.proto, value);
+    call.reply.double(call.proto, value);
 }
 
 pub fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {

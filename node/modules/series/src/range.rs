@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::iter;
 
-use holdfast_engine::CmdError;
+use holdfast_engine::{Call, CmdError};
 
 use crate::aggregate::{Fold, Kind, on_line};
 use crate::chunk::Sample;
@@ -49,9 +49,28 @@ pub struct Query {
     /// `FILTER_BY_VALUE`: the inclusive range of values to keep.
     pub values: Option<(f64, f64)>,
     pub aggregation: Option<Aggregation>,
+    /// The number of samples that fit into memory.
+    pub samples_max: usize,
 }
 
 impl Query {
+    /// Limits the query to the memory that `call` may allocate.
+    pub fn within(self, call: &Call<'_>) -> Query {
+        // The samples are collected in a buffer that doubles, and then written to the reply.
+        let samples_max = call.room() / (8 * size_of::<Sample>());
+        Query {
+            samples_max,
+            ..self
+        }
+    }
+
+    /// Fails if this many samples do not fit into memory.
+    pub fn check_len(&self, len: usize) -> Result<(), CmdError> {
+        (len <= self.samples_max)
+            .then_some(())
+            .ok_or(CmdError::NO_MEMORY)
+    }
+
     fn filter(&self, samples: &mut Vec<Sample>) {
         if let Some(times) = &self.times {
             samples.retain(|it| times.binary_search(&it.time).is_ok());
@@ -190,7 +209,8 @@ impl Out<'_> {
             self.error = Some(error);
             return false;
         }
-        self.samples.len() < self.query.count
+        self.error = self.query.check_len(self.samples.len()).err();
+        self.error.is_none() && self.samples.len() < self.query.count
     }
 
     fn fold(&mut self, mut samples: &[Sample]) -> Result<(), CmdError> {
@@ -325,6 +345,9 @@ impl Out<'_> {
         let steps = u64::try_from(steps).unwrap_or(u64::MAX).min(left as u64);
         let empty_left = self.empty_left.get().checked_sub(steps);
         self.empty_left.set(empty_left.ok_or(TOO_MANY)?);
+        // The series of a group hold their empty buckets at the same time.
+        self.query
+            .check_len((EMPTY_MAX - self.empty_left.get()) as usize)?;
         let last = self.samples.last().map_or(0.0, |last| last.value);
         let mut begin = from;
         for _ in 0..steps {

@@ -7,11 +7,10 @@ use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::rows::{ModuleCategory, Row, counted_keys, key_at};
 use holdfast_engine::{Call, CmdError, CmdResult, Command, Content, DONE, Engine, EventClass};
-use holdfast_resp::write;
 
 use crate::chunks::{CHUNK, Chunks};
 use crate::murmur;
-use crate::rows::{check_counters, double, int};
+use crate::rows::{check_chunks, check_counters, double, int};
 
 /// Maximum number of rows in a sketch that is loaded from a file.
 const DEPTH_MAX: u64 = 1 << 16;
@@ -127,6 +126,10 @@ impl Content for CountMin {
         self.counters.count()
     }
 
+    fn full_bytes(&self) -> usize {
+        self.counters.len()
+    }
+
     fn memory(&self) -> usize {
         size_of::<Self>() + self.counters.memory()
     }
@@ -232,6 +235,7 @@ fn incr_by(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
     let sketch = engine.write::<CountMin>(call, key)?.ok_or(NO_KEY)?;
     let pairs = call.argv[2..].chunks_exact(2);
+    check_chunks(call, sketch, pairs.len() * sketch.depth as usize, 0)?;
     let mut increments = Vec::with_capacity(pairs.len());
     for pair in pairs {
         match int(pair[1], "CMS: Cannot parse number")? {
@@ -242,7 +246,7 @@ fn incr_by(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     call.reply_array(increments.len());
     for (item, by) in &increments {
         match sketch.add(item, *by) {
-            u32::MAX => write::error(call.reply, b"CMS: INCRBY overflow"),
+            u32::MAX => call.reply.error(b"CMS: INCRBY overflow"),
             count => call.reply_int(count.into()),
         }
     }
@@ -301,6 +305,7 @@ fn merge(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         *sum = sum.checked_add(weight).ok_or(OVERFLOW)?;
     }
     let sources: Vec<_> = sources.into_values().collect();
+    call.check_room(sources.first().map_or(0, |it| it.0.full_bytes()))?;
     let merged = CountMin::merged(&sources).ok_or(OVERFLOW)?;
     if let Some(target) = engine.write::<CountMin>(call, key)? {
         *target = merged;

@@ -1,9 +1,9 @@
 //! Registers the module, and has the helpers that the commands of all sketch types share.
 
 use holdfast_engine::boxed::{Module, TypeRow};
-use holdfast_engine::{Call, CmdError, Engine, Mode, register_module};
-use holdfast_resp::write;
+use holdfast_engine::{Call, CmdError, Content, Engine, Mode, register_module};
 
+use crate::chunks::CHUNK;
 use crate::{bloom, count_min, cuckoo, t_digest, top_k};
 
 /// Returns whether to behave like RedisBloom where it differs from valkey-bloom.
@@ -35,9 +35,23 @@ pub fn check_counters(
     }
 }
 
+/// Fails unless there is memory for the chunks that `writes` scattered writes to a sketch allocate.
+/// `added` is the size of the layers that they may add.
+#[inline]
+pub fn check_chunks(
+    call: &Call<'_>,
+    sketch: &impl Content,
+    writes: usize,
+    added: usize,
+) -> Result<(), CmdError> {
+    (call.check_room(writes.saturating_mul(CHUNK))).or_else(|_| {
+        call.check_room((sketch.full_bytes().saturating_add(added)).saturating_sub(sketch.memory()))
+    })
+}
+
 /// Replies with a boolean, as RedisBloom does.
 pub fn reply_flag(call: &mut Call<'_>, value: bool) {
-    write::boolean(call.reply, call.proto, value);
+    call.reply.boolean(call.proto, value);
 }
 
 /// Parses an integer with Redis' rules, failing with `error`.

@@ -6,7 +6,6 @@
 use std::borrow::Borrow;
 
 use holdfast_engine::Call;
-use holdfast_resp::write;
 
 use crate::chunks::Chunks;
 
@@ -31,9 +30,9 @@ pub fn find<T: Borrow<Chunks>>(layers: impl Iterator<Item = T>, at: i64) -> Opti
 pub fn reply(call: &mut Call<'_>, layer: &Chunks, from: usize, at: i64) {
     let to = layer.len().min(from + PART_MAX);
     call.reply_int(at + (to - from) as i64);
-    write::bulk_len(call.reply, to - from);
+    call.reply.bulk_len(to - from);
     for piece in layer.pieces(from..to) {
-        call.reply.extend_from_slice(piece);
+        call.reply.raw(piece);
     }
-    call.reply.extend_from_slice(b"\r\n");
+    call.reply.raw(b"\r\n");
 }

@@ -8,10 +8,9 @@ use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::rows::{ModuleCategory, Row, key_at};
 use holdfast_engine::{Call, CmdError, CmdResult, Command, Content, DONE, Engine, EventClass, Rng};
-use holdfast_resp::write;
 
 use crate::chunks::Chunks;
-use crate::rows::{check_counters, double, int, reply_flag};
+use crate::rows::{check_chunks, check_counters, double, int, reply_flag};
 use crate::{murmur, power};
 
 /// Maximum k. Each added item may be searched for linearly among the k entries.
@@ -207,6 +206,10 @@ impl Content for TopK {
         self.buckets.count() + self.heap.len()
     }
 
+    fn full_bytes(&self) -> usize {
+        self.buckets.len().max(self.memory())
+    }
+
     fn memory(&self) -> usize {
         let items = self.heap.iter().map(|entry| entry.item.len());
         let entries = self.heap.capacity() * size_of::<Entry>() + items.sum::<usize>();
@@ -377,6 +380,7 @@ fn reply_item(call: &mut Call<'_>, item: Option<&[u8]>) {
 fn add(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (key, items) = (call.arg(1), &call.argv[2..]);
     let list = engine.write::<TopK>(call, key)?.ok_or(NO_KEY)?;
+    check_chunks(call, list, call.argv.len() * list.depth as usize, 0)?;
     call.reply_array(items.len());
     for item in items {
         reply_item(call, list.add(item, 1).as_deref());
@@ -392,6 +396,7 @@ fn incr_by(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let key = call.arg(1);
     let list = engine.write::<TopK>(call, key)?.ok_or(NO_KEY)?;
+    check_chunks(call, list, call.argv.len() * list.depth as usize, 0)?;
     let pairs = call.argv[2..].chunks_exact(2);
     let sound = |pair: &&[&[u8]]| {
         let by = holdfast_resp::parse_i64(pair[1]);
@@ -406,7 +411,7 @@ fn incr_by(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     if taken < pairs.len() {
         let error = b"TopK: increment must be an integer greater or equal to 0 and smaller or equal to 100,000";
-        write::error(call.reply, error);
+        call.reply.error(error);
     }
     if taken > 0 {
         if taken < pairs.len() {

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use holdfast_engine::{Call, CmdError};
-use holdfast_resp::{parse_i64, write};
+use holdfast_resp::parse_i64;
 
 use crate::code::{DIMS_MAX, floats};
 use crate::projection::Projection;
@@ -64,7 +64,7 @@ pub fn project(projection: &Projection, vector: &[f32]) -> Result<Vec<f32>, CmdE
 
 /// Replies with a boolean, which is 1 or 0 in RESP2.
 pub fn reply_flag(call: &mut Call<'_>, value: bool) {
-    write::boolean(call.reply, call.proto, value);
+    call.reply.boolean(call.proto, value);
 }
 
 /// Replies with an element's attributes, or with null if it has none.

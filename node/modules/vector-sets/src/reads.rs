@@ -147,9 +147,7 @@ pub fn vrandmember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         (Some(set), Some((count, true))) => {
             call.reply_array(count);
             for _ in 0..count {
-                if call.reply.len() > reply_max {
-                    return Err(CmdError::REPLY_TOO_LONG);
-                }
+                call.check_reply(reply_max)?;
                 reply_any(call, set);
             }
         }

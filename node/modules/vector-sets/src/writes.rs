@@ -147,6 +147,8 @@ pub fn vadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             addition.add_to(set, &code, call.rng.next_u64())
         }
         None => {
+            let projection = addition.reduce.unwrap_or(0) * addition.vector.len();
+            call.check_room(projection.min(MATRIX_MAX) * size_of::<f32>())?;
             let set = addition.new_set()?;
             let code = addition.code_for(&set)?;
             let set = engine.write_or_create(call, key, || set)?;

@@ -481,6 +481,9 @@ impl IoThread {
             self.seen.reads.fetch_add(1, Ordering::Relaxed);
             self.expected += 1;
             self.send(FromIo::Requests(conn, batch));
+        } else if !wire.can_grow() {
+            tracing::warn!("Evicting client: its input does not fit into the node's memory");
+            return self.close(index);
         } else {
             let (conn, grown) = (wire.conn, wire.has_grown());
             self.list(index);

@@ -302,6 +302,12 @@ impl Wire {
         self.query.capacity() + large
     }
 
+    /// Returns whether the node has the memory to receive more of the incomplete command.
+    pub(super) fn can_grow(&mut self) -> bool {
+        self.gathered_capacity() <= holdfast_resp::UNCHECKED_BYTES
+            || self.intake().growth() as u64 <= holdfast_os::memory::room()
+    }
+
     /// Returns whether the memory for the incomplete command has grown enough to notify the
     /// executor.
     pub(super) fn has_grown(&mut self) -> bool {

@@ -48,6 +48,7 @@ mod maintenance;
 mod make_cluster;
 mod members;
 mod memory;
+mod memory_cap;
 mod metrics;
 mod migration;
 mod move_in;

@@ -98,7 +98,7 @@ fn execute(engine: &mut Engine, words: &Words) -> Reply {
         mode: Mode::Apply,
         may_block: false,
         rng: &mut Rng::new(0),
-        reply: &mut bytes,
+        reply: (&mut bytes).into(),
         blobs: None,
         fx: &mut Effects::new(),
     };

@@ -6,7 +6,6 @@ use crate::policy::{AtProxy, Repeat, Runs};
 use crate::rows::{Row, key_after, key_at};
 use crate::spec::{Command, Group, Key, KeySpec};
 use crate::value::ValueRef;
-use holdfast_resp::write;
 use xxhash_rust::xxh3::xxh3_64;
 
 const DIGEST_LEN: usize = 16;
@@ -164,7 +163,7 @@ fn check_exec(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         Ok(false) => call.reply_null_array(),
         Err(reason) => {
             let prefix = b"EXECABORT Transaction discarded because of: ";
-            write::error(call.reply, &[prefix, reason.as_bytes()].concat());
+            call.reply.error(&[prefix, reason.as_bytes()].concat());
         }
     }
     DONE

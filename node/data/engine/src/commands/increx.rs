@@ -99,7 +99,7 @@ impl Number for Extended {
             // A RESP3 double, with more digits than an `f64` holds.
             Proto::Resp3 => {
                 for part in [",", &text, "\r\n"] {
-                    call.reply.extend_from_slice(part.as_bytes());
+                    call.reply.raw(part.as_bytes());
                 }
             }
         }

@@ -148,7 +148,9 @@ fn copy(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return DONE;
     }
     let ttl = engine.expiry(call, from).map_or(Ttl::Clear, Ttl::At);
-    if let Some(value) = engine.peek_value(call, from).map(ValueRef::for_others) {
+    let source = engine.peek_value(call, from);
+    call.check_room(source.map_or(0, ValueRef::full_bytes))?;
+    if let Some(value) = source.map(ValueRef::for_others) {
         in_db(call, db, |call| {
             let (old, new) = (engine.overwritten_type(call, to), value.ty());
             // Delete the destination first, so that replacing it emits the `new` keyspace event.
@@ -375,7 +377,10 @@ fn dump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         },
         value => engine.codec.dump(value),
     };
-    match engine.peek_value(call, key).map(payload) {
+    let value = engine.peek_value(call, key);
+    // The payload is drafted in a buffer that doubles, and then packed.
+    call.check_room(3 * value.map_or(0, ValueRef::full_bytes))?;
+    match value.map(payload) {
         Some(payload) => call.reply_bulk(&payload),
         None => call.reply_null(),
     }
@@ -420,12 +425,15 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let value: Value = match call.mode {
         Mode::Apply => engine.codec.load_applied(call.arg(3)),
-        Mode::Primary | Mode::Replica | Mode::Import => engine.codec.load(call.arg(3)),
+        Mode::Primary | Mode::Replica | Mode::Import => engine
+            .codec
+            .load_within(call.arg(3), &|| call.spare_bytes()),
     }
     .map_err(|error| match error {
         BadPayload::VersionOrChecksum => {
             CmdError::Static("ERR DUMP payload version or checksum are wrong")
         }
+        BadPayload::NoMemory => CmdError::NO_MEMORY,
         BadPayload::Malformed(_) => CmdError::Static("ERR Bad data format"),
     })?;
     let at = match ttl {

@@ -10,7 +10,7 @@ mod keys;
 mod ranges;
 mod scan;
 mod sort;
-mod strings;
+pub(crate) mod strings;
 
 use crate::spec::Command;
 use crate::types;

@@ -1,6 +1,6 @@
 //! Commands on parts of strings: `APPEND`, `STRLEN`, `GETRANGE`, `SETRANGE` and `LCS`.
 
-use super::strings::{TOO_LONG, check_len};
+use super::strings::{check_len, len_and_growth};
 use crate::call::{Call, CmdError, CmdResult, DONE};
 use crate::engine::{Engine, Ttl};
 use crate::events::EventClass;
@@ -11,10 +11,8 @@ use crate::value::{StrRef, ValueRef};
 fn append(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (key, tail) = (call.arg(1), call.arg(2));
     let place = engine.place(call, key);
-    let old = engine
-        .live(call, place, key)
-        .map(|e| e.as_str().map(StrRef::len).ok_or(CmdError::WRONG_TYPE));
-    let len = match old.transpose()? {
+    let (old, growth) = len_and_growth(engine.live(call, place, key), |old| old + tail.len())?;
+    let len = match old {
         None => {
             check_len(engine, call, tail.len())?;
             engine.set_string(call, place, key, tail, Ttl::Clear);
@@ -22,6 +20,7 @@ fn append(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         Some(old) => {
             check_len(engine, call, old + tail.len())?;
+            call.check_room(growth)?;
             if let Some(entry) = engine.live_for_change(call, place, key)
                 && let Some(room) = entry.str_mut(old + tail.len()).get_mut(old..)
             {
@@ -72,16 +71,14 @@ fn setrange(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let offset = usize::try_from(call.int_arg(2)?)
         .map_err(|_| CmdError::Static("ERR offset is out of range"))?;
     let place = engine.place(call, key);
-    let old = engine
-        .live(call, place, key)
-        .map(|e| e.as_str().map(StrRef::len).ok_or(CmdError::WRONG_TYPE));
-    let old = old.transpose()?;
+    let end = offset.saturating_add(value.len());
+    let (old, growth) = len_and_growth(engine.live(call, place, key), |_| end)?;
     if value.is_empty() {
         call.reply_len(old.unwrap_or(0));
         return DONE;
     }
-    let end = offset.checked_add(value.len()).ok_or(TOO_LONG)?;
     check_len(engine, call, end)?;
+    call.check_room(growth)?;
     if old.is_none() {
         engine.set_string(call, place, key, b"", Ttl::Clear);
     }
@@ -138,7 +135,7 @@ fn lcs(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let strings = CmdError::Static("ERR The specified keys must contain string values");
     let mut text = |i: usize| match engine.lookup_read(call, call.arg(i)) {
         None => Ok(Vec::new()),
-        Some(ValueRef::Str(s)) => Ok(s.text().to_vec()),
+        Some(ValueRef::Str(s)) => call.check_room(s.len()).map(|()| s.text().to_vec()),
         Some(_) => Err(strings.clone()),
     };
     // Look up both keys before reporting a type error for either.
@@ -175,6 +172,7 @@ fn lcs(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len",
         ));
     }
+    call.check_room((a.len() + 256) * (b.len() / 8 + 8))?;
     let table = LcsTable::new(&a, &b);
     let grows = |j: &usize| !a.is_empty() && table.grows(a.len() - 1, *j);
     let total = (0..b.len()).filter(grows).count();

@@ -13,7 +13,6 @@ use crate::slots::crc16;
 use crate::spec::{Command, Group};
 use crate::value::Type;
 use holdfast_ids::SLOTS;
-use holdfast_resp::write;
 use std::ops::RangeInclusive;
 
 const SLOT_BITS: u32 = SLOTS.trailing_zeros();
@@ -129,7 +128,7 @@ impl Found {
     /// Writes the keys as an array reply.
     pub fn reply_keys(&self, call: &mut Call<'_>) {
         call.reply_array(self.key_count);
-        call.reply.extend_from_slice(&self.keys);
+        call.reply.raw(&self.keys);
     }
 }
 
@@ -145,6 +144,7 @@ pub(super) fn walk(
     let cluster = engine.config().cluster;
     let (first, last) = (usize::from(*slots.start()), usize::from(*slots.end()));
     let mut keys = Vec::new();
+    let mut found = call.reply.part(&mut keys);
     let mut key_count = 0;
     let mut expired: Vec<Box<[u8]>> = Vec::new();
     let mut looked_at = 0u64;
@@ -173,7 +173,7 @@ pub(super) fn walk(
                     return;
                 }
                 if is_live(entry, call) {
-                    write::bulk(&mut keys, key);
+                    found.bulk(key);
                     key_count += 1;
                 } else {
                     expired.push(key.into());
@@ -192,6 +192,9 @@ pub(super) fn walk(
             break;
         }
         steps -= 1;
+    }
+    if found.is_cut() {
+        call.reply.cut();
     }
     if call.mode == Mode::Primary {
         for key in expired {
@@ -212,7 +215,8 @@ fn keys(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let only_slot = Some(pattern)
         .filter(|_| engine.config().cluster && !all)
         .and_then(pattern_slot);
-    let mut found = Vec::new();
+    let mut buffer = Vec::new();
+    let mut found = call.reply.part(&mut buffer);
     let mut count = 0;
     if let Some(db) = engine.dbs.get(usize::from(call.db)) {
         let slots = match only_slot {
@@ -225,14 +229,14 @@ fn keys(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         {
             table.for_each(&mut |entry| {
                 if (all || glob::matches(pattern, entry.key())) && is_live(entry, call) {
-                    write::bulk(&mut found, entry.key());
+                    found.bulk(entry.key());
                     count += 1;
                 }
             });
         }
     }
     call.reply_array(count);
-    call.reply.extend_from_slice(&found);
+    call.reply.append(&found);
     DONE
 }
 

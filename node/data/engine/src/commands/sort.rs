@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use self::order::Texts;
 use super::scan::pattern_slot;
-use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
+use crate::call::{Call, CmdError, CmdResult, DONE, LOGGED_COPIES, Mode};
 use crate::engine::{Engine, Ttl};
 use crate::events::EventClass;
 use crate::rows::{Row, key_at, unknown_keys};
@@ -176,15 +176,21 @@ fn select(
         false if o.desc && !is_set => (len - ranks.end, ranks.len()),
         false => (ranks.start, ranks.len()),
     };
-    let mut elements = Texts::default();
+    let (mut elements, mut copied) = (Texts::default(), Ok(()));
+    let mut copy = |element: Elem<'_>| {
+        if copied.is_ok() {
+            copied = elements.try_push(call, Some(element));
+        }
+    };
     match value {
-        ValueRef::List(v) => (v.iter_from(skipped, false)).visit(count, |e| elements.push(Some(e))),
-        ValueRef::Zset(v) => elements = v.iter().skip(skipped).take(count).map(|it| it.0).collect(),
-        ValueRef::Set(v) => elements = v.iter().skip(skipped).take(count).collect(),
+        ValueRef::List(v) => (v.iter_from(skipped, false)).visit(count, copy),
+        ValueRef::Zset(v) => v.iter().skip(skipped).take(count).for_each(|it| copy(it.0)),
+        ValueRef::Set(v) => v.iter().skip(skipped).take(count).for_each(copy),
         ValueRef::Str(_) | ValueRef::Hash(_) | ValueRef::Stream(_) | ValueRef::Boxed(_) => {
             return Err(CmdError::WRONG_TYPE);
         }
     }
+    copied?;
     if presorts {
         let order = order::by_bytes(&elements, false, if sorts { 0..len } else { ranks.clone() });
         elements = order.iter().map(|i| Elem::Str(elements.get(*i))).collect();
@@ -226,8 +232,10 @@ fn sorted(
     }
     let mut weights = Texts::default();
     if o.by.is_some() {
-        (0..elements.len())
-            .for_each(|i| weights.push(by.resolve(engine, call, elements.get(i), &mut key)));
+        for i in 0..elements.len() {
+            let weight = by.resolve(engine, call, elements.get(i), &mut key);
+            weights.try_push(call, weight)?;
+        }
     }
     let weights = if o.by.is_some() { &weights } else { elements };
     // As in Valkey, a stored result does not depend on the locale.
@@ -255,11 +263,9 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
                 call.reply_bulk(element);
             }
             for pattern in &o.get {
-                if call.reply.len() > reply_max {
-                    return Err(CmdError::REPLY_TOO_LONG);
-                }
+                call.check_reply(reply_max)?;
                 match pattern.resolve(engine, call, element, &mut key) {
-                    Some(value) => value.write_bulk(call.reply),
+                    Some(value) => value.write_bulk(&mut call.reply),
                     None => call.reply_null(),
                 }
             }
@@ -272,7 +278,8 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
     } else {
         for element in elements {
             for pattern in &o.get {
-                values.push(pattern.resolve(engine, call, element, &mut key));
+                let value = pattern.resolve(engine, call, element, &mut key);
+                values.try_push(call, value)?;
             }
         }
         (0..values.len()).map(|i| values.get(i)).collect()
@@ -287,7 +294,8 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
     } else {
         let limits = engine.limits();
         let mut list = ListValue::new();
-        let bytes = output.iter().map(|value| value.len()).sum();
+        let bytes: usize = output.iter().map(|value| value.len()).sum();
+        call.check_room(LOGGED_COPIES * (bytes + 8 * output.len()))?;
         list.prepare(bytes, output.len(), &limits);
         for value in &output {
             list.push(End::Right, value, &limits);

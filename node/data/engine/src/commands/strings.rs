@@ -6,6 +6,7 @@ use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
 use crate::engine::{Engine, Ttl};
 use crate::events::EventClass;
 use crate::keyspace::Place;
+use crate::keyspace::entry::Entry;
 use crate::keyspace::entry::STR_BYTES_MAX;
 use crate::policy::{AtProxy, Combine};
 use crate::rows::{Row, counted_keys, key_at, key_range, keys_from};
@@ -145,6 +146,20 @@ pub(super) fn check_len(engine: &Engine, call: &Call<'_>, len: usize) -> Result<
         engine.config().bulk_bytes_max.min(STR_BYTES_MAX)
     };
     if len > max { Err(TOO_LONG) } else { Ok(()) }
+}
+
+/// Returns the length of a string that is about to be changed in place, or `None` if the key is
+/// missing, and the memory that the change allocates. `end` maps that length to the change's end.
+#[inline]
+pub(crate) fn len_and_growth(
+    entry: Option<&mut Entry>,
+    end: impl Fn(usize) -> usize,
+) -> Result<(Option<usize>, usize), CmdError> {
+    let Some(entry) = entry else {
+        return Ok((None, end(0)));
+    };
+    let len = entry.as_str().ok_or(CmdError::WRONG_TYPE)?.len();
+    Ok((Some(len), entry.str_growth(end(len))))
 }
 
 /// Replaces the value of `key` with a string, and reports the change.

@@ -151,6 +151,7 @@ impl Engine {
         let read = self.codec.load_keys(u32::from(db), chunk, &mut batch);
         let mut keys = batch.keys.iter();
         let result = match read {
+            Err(BadPayload::NoMemory) => Err("not enough memory".into()),
             Err(BadPayload::Malformed(reason)) => Err(reason),
             Err(BadPayload::VersionOrChecksum) => Err("keys of another version".into()),
             Ok(()) => keys.try_for_each(|key| judge(key.slot, key.content.ty())),

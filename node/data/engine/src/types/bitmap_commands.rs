@@ -1,7 +1,8 @@
 //! Bitmap commands: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS` and `BITOP`.
 
 use super::bits::{self, Op};
-use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
+use crate::call::{Call, CmdError, CmdResult, DONE, LOGGED_COPIES, Mode};
+use crate::commands::strings::len_and_growth;
 use crate::engine::{Engine, Ttl};
 use crate::events::EventClass;
 use crate::keyspace::entry::STR_BYTES_MAX;
@@ -52,10 +53,8 @@ pub(super) fn to_change<'e>(
         return Err(BAD_OFFSET);
     }
     let place = engine.place(call, key);
-    let old = engine
-        .live(call, place, key)
-        .map(|e| e.as_str().map(StrRef::len).ok_or(CmdError::WRONG_TYPE))
-        .transpose()?;
+    let (old, growth) = len_and_growth(engine.live(call, place, key), |_| len)?;
+    call.check_room(growth)?;
     if old.is_none() {
         engine.set_string(call, place, key, b"", Ttl::Clear);
     }
@@ -264,15 +263,16 @@ fn bitop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         });
     }
     let views: SmallVec<[&[u8]; 4]> = texts.iter().map(|t| &**t).collect();
+    // The result of these operations is also part of the effects.
+    let is_extended = matches!(op, Op::Diff | Op::Diff1 | Op::AndOr | Op::One);
+    let longest = views.iter().map(|it| it.len()).max().unwrap_or(0);
+    call.check_room(longest * if is_extended { LOGGED_COPIES } else { 1 })?;
     let result = bits::combine(op, &views);
     drop(views);
     drop(texts);
     let len = result.len();
     // `exists` deletes an expired destination, which replicas must do before they store the result.
-    if matches!(op, Op::Diff | Op::Diff1 | Op::AndOr | Op::One)
-        && call.fx.enabled()
-        && (engine.exists(call, destination) || len > 0)
-    {
+    if is_extended && call.fx.enabled() && (engine.exists(call, destination) || len > 0) {
         propagate_extended(call, op, &result);
     }
     if len > 0 {

@@ -17,6 +17,11 @@ pub trait Content {
     /// Returns the approximate memory usage in bytes, excluding the key's entry.
     fn memory(&self) -> usize;
 
+    /// Like [`memory`](Self::memory), but includes the parts that are allocated on first use.
+    fn full_bytes(&self) -> usize {
+        self.memory()
+    }
+
     /// Frees up to `elements` elements of a deleted value. Returns `true` if more remain.
     ///
     /// After the first call, the value may only be discarded further or dropped.

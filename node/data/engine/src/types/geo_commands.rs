@@ -7,7 +7,7 @@ use crate::call::{Call, CmdError, CmdResult, DONE};
 use crate::engine::Engine;
 use crate::rows::{Row, key_at};
 use crate::spec::{Command, Group};
-use holdfast_resp::{format_i64, write};
+use holdfast_resp::format_i64;
 
 /// Parses the longitude and latitude at `index` and `index + 1`.
 pub(super) fn point_arg(call: &Call<'_>, index: usize) -> Result<Point, CmdError> {
@@ -59,6 +59,7 @@ fn geoadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         argv.extend(place.get(2));
     }
     let dirty = call.fx.dirty();
+    let mut reply = Vec::new();
     let result = zadd(
         engine,
         &mut Call {
@@ -70,11 +71,12 @@ fn geoadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             mode: call.mode,
             may_block: call.may_block,
             rng: call.rng,
-            reply: call.reply,
+            reply: call.reply.part(&mut reply),
             blobs: None,
             fx: call.fx,
         },
     )?;
+    call.reply.raw(&reply);
     if call.fx.dirty() != dirty {
         call.rewrite(&argv);
     }
@@ -84,7 +86,8 @@ fn geoadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 pub(super) fn reply_point(call: &mut Call<'_>, point: Point) {
     call.reply_array(2);
     for value in [point.lon, point.lat] {
-        write::double_text(call.reply, call.proto, &geo::format_coordinate(value));
+        call.reply
+            .double_text(call.proto, &geo::format_coordinate(value));
     }
 }
 

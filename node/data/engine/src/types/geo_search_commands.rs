@@ -4,7 +4,7 @@ use super::ZsetValue;
 use super::geo::{self, Point, Search, Shape};
 use super::geo_commands::{point_arg, reply_point, unit_arg};
 use super::listpack::Elem;
-use crate::call::{Call, CmdError, CmdResult, DONE};
+use crate::call::{Call, CmdError, CmdResult, DONE, LOGGED_COPIES};
 use crate::engine::{Engine, Ttl};
 use crate::events::EventClass;
 use crate::rows::{Row, key_after, key_at};
@@ -298,16 +298,22 @@ fn check_options(
 
 /// Returns the members inside the shape, ordered by cell and then by score. Stops after `limit`
 /// matches unless `limit` is 0.
-fn hits<'a>(zset: &'a ZsetValue, search: &Search, limit: usize) -> Vec<Hit<'a>> {
+fn hits<'a>(
+    call: &Call<'_>,
+    zset: &'a ZsetValue,
+    search: &Search,
+    limit: usize,
+) -> Result<Vec<Hit<'a>>, CmdError> {
     let mut found = Vec::new();
     for (from, behind) in search.ranges() {
         let start = zset.partition_by_score(|score| score < from);
         let end = zset.partition_by_score(|score| score < behind);
         for (member, score) in zset.range(start..end, false) {
             if limit > 0 && found.len() >= limit {
-                return found;
+                return Ok(found);
             }
             if let Some(distance) = search.distance_within(Point::of_score(score)) {
+                call.check_room(2 * size_of_val(&found[..]))?;
                 found.push(Hit {
                     member,
                     score,
@@ -317,7 +323,7 @@ fn hits<'a>(zset: &'a ZsetValue, search: &Search, limit: usize) -> Vec<Hit<'a>> 
             }
         }
     }
-    found
+    Ok(found)
 }
 
 /// Sorts by distance and keeps the first `count` hits. The sort is stable.
@@ -359,7 +365,7 @@ fn search(engine: &mut Engine, call: &mut Call<'_>, kind: Kind) -> CmdResult {
         o.descending = Some(false);
     }
     let search = Search::new(shape);
-    let mut hits = hits(zset, &search, if o.any { o.count } else { 0 });
+    let mut hits = hits(call, zset, &search, if o.any { o.count } else { 0 })?;
     let wanted = if o.count == 0 {
         hits.len()
     } else {
@@ -379,6 +385,13 @@ fn search(engine: &mut Engine, call: &mut Call<'_>, kind: Kind) -> CmdResult {
                     hit.score
                 }
             };
+            call.check_room(
+                LOGGED_COPIES
+                    * hits
+                        .iter()
+                        .map(|h| h.member.copy_bytes() + 32)
+                        .sum::<usize>(),
+            )?;
             let all: Vec<_> = hits.iter().map(|h| (h.member.to_vec(), score(h))).collect();
             store(engine, call, destination, &all, kind);
         }

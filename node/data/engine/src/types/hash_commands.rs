@@ -11,7 +11,7 @@ use crate::rng::select;
 use crate::rows::{Row, key_at};
 use crate::spec::{Command, Group};
 use crate::{Call, CmdError, CmdResult, DONE, Engine};
-use holdfast_resp::{Proto, format_i64, write};
+use holdfast_resp::{Proto, format_i64};
 
 pub const COMMANDS: &[Command] = &Group::Hash.commands([
     Row::write("hdel", -3, hdel)
@@ -233,7 +233,7 @@ fn reply_fields(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             Some(shared) => call.reply_shared(shared.clone()),
             None => call.reply_bulk(text),
         },
-        Some(value) => value.write_bulk(call.reply),
+        Some(value) => value.write_bulk(&mut call.reply),
         None => call.reply_null(),
     });
     DONE
@@ -243,7 +243,7 @@ fn reply_fields(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 pub(super) fn reply_field(call: &mut Call<'_>, hash: Option<&HashValue>, field: &[u8]) {
     let now = fields_now(call);
     match hash.and_then(|hash| hash.get(field, now)) {
-        Some(value) => value.write_bulk(call.reply),
+        Some(value) => value.write_bulk(&mut call.reply),
         None => call.reply_null(),
     }
 }
@@ -266,8 +266,8 @@ fn hgetall(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             now,
             #[inline(always)]
             |field, value| {
-                field.write_bulk(call.reply);
-                value.write_bulk(call.reply);
+                field.write_bulk(&mut call.reply);
+                value.write_bulk(&mut call.reply);
             },
         );
     }
@@ -279,7 +279,7 @@ fn hkeys(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let now = fields_now(call);
     call.reply_array(hash.map_or(0, |hash| live_len(hash, now)));
     if let Some(hash) = hash {
-        hash.each_live(now, |field, _| field.write_bulk(call.reply));
+        hash.each_live(now, |field, _| field.write_bulk(&mut call.reply));
     }
     DONE
 }
@@ -289,7 +289,7 @@ fn hvals(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let now = fields_now(call);
     call.reply_array(hash.map_or(0, |hash| live_len(hash, now)));
     if let Some(hash) = hash {
-        hash.each_live(now, |_, value| value.write_bulk(call.reply));
+        hash.each_live(now, |_, value| value.write_bulk(&mut call.reply));
     }
     DONE
 }
@@ -569,7 +569,7 @@ fn hrandfield(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let hash = engine.read::<HashValue>(call, key)?;
         match hash.and_then(|hash| draw(hash, call)) {
             None => call.reply_null(),
-            Some((field, ..)) => field.write_bulk(call.reply),
+            Some((field, ..)) => field.write_bulk(&mut call.reply),
         }
         return DONE;
     }
@@ -587,16 +587,17 @@ fn hrandfield(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return DONE;
     };
     let flat = with_values && call.proto == Proto::Resp2;
-    let mut body = Vec::new();
+    let mut buffer = Vec::new();
+    let mut body = call.reply.part(&mut buffer);
     let mut add = |(field, value, _): Field<'_>| {
         if with_values && !flat {
-            write::array(&mut body, 2);
+            body.array(2);
         }
         field.write_bulk(&mut body);
         if with_values {
             value.write_bulk(&mut body);
         }
-        body.len() <= reply_max
+        body.len() <= reply_max && !body.is_cut()
     };
     let mut total = 0;
     let fits = if repeat {
@@ -611,15 +612,16 @@ fn hrandfield(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         fits
     } else {
+        call.check_room(n.min(hash.len()) * 4 * size_of::<Field<'_>>())?;
         let picks = draw_distinct(hash, call, n);
         total = picks.len();
         picks.into_iter().all(add)
     };
-    if !fits {
+    if !fits && !body.is_cut() {
         return Err(CmdError::REPLY_TOO_LONG);
     }
     call.reply_array(if flat { total * 2 } else { total });
-    call.reply.extend_from_slice(&body);
+    call.reply.append(&body);
     DONE
 }
 

@@ -8,7 +8,6 @@ use crate::policy::{AtProxy, Repeat, Runs};
 use crate::rows::{Row, key_at, keys_from};
 use crate::spec::{Command, Group};
 use crate::value::{StrText, ValueRef};
-use holdfast_resp::write;
 use smallvec::SmallVec;
 
 const NOT_HLL: CmdError =
@@ -267,7 +266,7 @@ fn pfdebug(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             return Err(CmdError::Static("ERR HLL encoding is not sparse"));
         }
         hll::check_sparse(&text)?;
-        write::bulk(call.reply, hll::describe(&text).as_bytes());
+        call.reply.bulk(hll::describe(&text).as_bytes());
     } else if call.arg_is(1, "ENCODING") {
         call.reply_simple(match form {
             Form::Dense => "dense",

@@ -198,7 +198,7 @@ pub(super) fn take(
     let list = engine
         .write::<ListValue>(call, key)?
         .ok_or(CmdError::NO_SUCH_KEY)?;
-    list.pop(end, n, |element| element.write_bulk(call.reply));
+    list.pop(end, n, |element| element.write_bulk(&mut call.reply));
     list.shrink(&limits);
     let empty = list.is_empty();
     engine.removed_from(call, key, pop_event(end), empty, n as u64);
@@ -220,7 +220,7 @@ fn lrange(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let range = args::index_range(start, stop, list.len());
     call.reply_array(range.len());
     let elements = list.iter_from(range.start, false);
-    elements.visit(range.len(), |element| element.write_bulk(call.reply));
+    elements.visit(range.len(), |element| element.write_bulk(&mut call.reply));
     DONE
 }
 
@@ -238,7 +238,9 @@ fn lindex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     let index = call.int_arg(2)?;
     match absolute(index, list.len()) {
-        Some(i) => (list.iter_from(i, false)).visit(1, |element| element.write_bulk(call.reply)),
+        Some(i) => {
+            (list.iter_from(i, false)).visit(1, |element| element.write_bulk(&mut call.reply))
+        }
         None => call.reply_null(),
     }
     DONE

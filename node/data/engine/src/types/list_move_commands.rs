@@ -93,7 +93,7 @@ fn move_element(engine: &mut Engine, call: &mut Call<'_>, from: End, to: End) ->
     let element = element.ok_or(CmdError::NO_SUCH_KEY)?;
     if source == destination {
         if let Some(list) = engine.write::<ListValue>(call, source)? {
-            list.pop(from, 1, |element| element.write_bulk(call.reply));
+            list.pop(from, 1, |element| element.write_bulk(&mut call.reply));
             list.prepare(element.len(), 1, &limits);
             list.push(to, &element, &limits);
             list.shrink(&limits);

@@ -22,7 +22,7 @@ use super::packed::PackedBytes;
 pub(crate) use elem_set::ElemSet;
 use holdfast_heap::{Mover, Relocate};
 use holdfast_resp::number::IntText;
-use holdfast_resp::{format_i64, parse_i64, write};
+use holdfast_resp::{ReplyWriter, format_i64, parse_i64};
 
 /// Header size in bytes.
 const HEADER: usize = 6;
@@ -79,12 +79,21 @@ impl<'a> Elem<'a> {
         }
     }
 
+    /// Returns the approximate memory of a copy of the element in a collection.
+    #[inline]
+    pub(crate) fn copy_bytes(self) -> usize {
+        match self {
+            Elem::Str(s) => s.len() + 16,
+            Elem::Int(_) => 32,
+        }
+    }
+
     /// Appends the element to a reply, as a bulk string.
     #[inline(always)]
-    pub(crate) fn write_bulk(self, reply: &mut Vec<u8>) {
+    pub(crate) fn write_bulk(self, reply: &mut ReplyWriter<'_>) {
         match self {
-            Elem::Str(s) => write::bulk(reply, s),
-            Elem::Int(v) => write::bulk_int(reply, v),
+            Elem::Str(s) => reply.bulk(s),
+            Elem::Int(v) => reply.bulk_int(v),
         }
     }
 

@@ -5,6 +5,7 @@ use smallvec::SmallVec;
 use super::SetValue;
 use super::listpack::Elem;
 use crate::args::{self, ScanArgs};
+use crate::call::LOGGED_COPIES;
 use crate::logged_result::Examines;
 use crate::rows::{Row, counted_keys, key_at, keys_from};
 use crate::spec::{Command, Group};
@@ -217,8 +218,19 @@ fn smembers(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn reply_members(call: &mut Call<'_>, set: &SetValue) {
     call.reply_set(set.len());
     for member in set.iter() {
-        member.write_bulk(call.reply);
+        member.write_bulk(&mut call.reply);
     }
+}
+
+/// Returns the approximate size of a copy of `members`.
+fn copy_bytes(members: &[Elem<'_>]) -> usize {
+    members.iter().map(|it| it.copy_bytes()).sum()
+}
+
+/// Returns up to `n` distinct random members.
+fn sample<'s>(call: &mut Call<'_>, set: &'s SetValue, n: usize) -> Result<Vec<Elem<'s>>, CmdError> {
+    call.check_room(n.min(set.len()) * 4 * size_of::<Elem<'_>>())?;
+    Ok(set.sample(call.rng, n))
 }
 
 /// Maximum number of members per `SREM` effect of `SPOP key count`. More members are split into
@@ -242,8 +254,9 @@ fn spop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let len = set.len();
     let picks = match count {
         None => set.random(call.rng).into_iter().collect(),
-        Some(n) => set.sample(call.rng, n),
+        Some(n) => sample(call, set, n)?,
     };
+    call.check_room(LOGGED_COPIES * copy_bytes(&picks))?;
     let popped: Vec<Box<[u8]>> = picks.iter().map(Elem::to_boxed).collect();
     match count {
         None => call.reply_bulk(popped.first().map_or(&b""[..], |m| m)),
@@ -299,25 +312,23 @@ fn srandmember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     let Some((n, repeat)) = count else {
         let member = set.random(call.rng).ok_or(CmdError::NO_SUCH_KEY)?;
-        member.write_bulk(call.reply);
+        member.write_bulk(&mut call.reply);
         return DONE;
     };
     if !repeat {
-        let picks = set.sample(call.rng, n);
+        let picks = sample(call, set, n)?;
         call.reply_array(picks.len());
         for member in picks {
-            member.write_bulk(call.reply);
+            member.write_bulk(&mut call.reply);
         }
         return DONE;
     }
     // A negative count samples with replacement, in random order.
     call.reply_array(n);
     for _ in 0..n {
-        if call.reply.len() > reply_max {
-            return Err(CmdError::REPLY_TOO_LONG);
-        }
+        call.check_reply(reply_max)?;
         let member = set.random(call.rng).ok_or(CmdError::NO_SUCH_KEY)?;
-        member.write_bulk(call.reply);
+        member.write_bulk(&mut call.reply);
     }
     DONE
 }
@@ -380,18 +391,21 @@ fn combine(
     let limits = engine.limits();
     let sets = sets_of(engine, call, keys)?;
     let mut result = SetValue::new();
+    let mut add = |members: Vec<Elem<'_>>| {
+        (call.check_room(copy_bytes(&members) * 3 / 2)).map(|()| result.extend(&members, &limits))
+    };
     match operation {
-        Operation::Inter => result.extend(&Vec::from_iter(intersect(sets, usize::MAX)), &limits),
+        Operation::Inter => add(call.collect(intersect(sets, usize::MAX))?)?,
         Operation::Union => {
             for set in sets.into_iter().flatten() {
-                result.extend(&set.iter().collect::<Vec<_>>(), &limits);
+                add(call.collect(set.iter())?)?;
             }
         }
         Operation::Diff => {
             if let [Some(first), others @ ..] = &sets[..] {
                 let others: Vec<_> = others.iter().flatten().copied().collect();
                 let members = filter(first, others, false, usize::MAX);
-                result.extend(&Vec::from_iter(members), &limits);
+                add(call.collect(members)?)?;
             }
         }
     }

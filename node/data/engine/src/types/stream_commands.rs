@@ -356,7 +356,7 @@ fn add_in_steps(
         // because the record may have expired here.
         if known.is_some() || call.mode == Mode::Apply {
             idempotency::count_duplicate(call, stream);
-            reply::id(call.reply, known.unwrap_or_default());
+            reply::id(&mut call.reply, known.unwrap_or_default());
             return DONE;
         }
     }
@@ -458,7 +458,7 @@ fn range(engine: &mut Engine, call: &mut Call<'_>, back: bool) -> CmdResult {
         true => entries.len().min(count),
         false => 0,
     };
-    reply::counted(call.reply, guess, |out| {
+    reply::counted(&mut call.reply, guess, |out| {
         let mut n = 0;
         if back {
             for entry in entries.range_back(start, end).take(count) {

@@ -14,7 +14,7 @@ use crate::rows::{Row, key_at};
 use crate::spec::{Command, Group};
 use crate::value::DataType;
 use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Mode};
-use holdfast_resp::{format_i64, write};
+use holdfast_resp::format_i64;
 use smallvec::SmallVec;
 
 pub const COMMANDS: &[Command] = &Group::Stream.commands([
@@ -374,14 +374,14 @@ fn xpending(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (start, end) = ids.into_inner();
     let wanted =
         |(_, pending): &(StreamId, Pending)| idle == 0 || pending.is_idle_for(idle, now_ms);
-    reply::counted(call.reply, 0, |out| {
+    reply::counted(&mut call.reply, 0, |out| {
         let write = |(id, pending): (StreamId, Pending)| {
-            write::array(out, 4);
+            out.array(4);
             reply::id(out, id);
-            write::bulk(out, group.owner(&pending));
+            out.bulk(group.owner(&pending));
             let idle = now_ms.saturating_sub(pending.delivered_ms).max(0);
-            write::int(out, if pending.is_released() { -1 } else { idle });
-            write::int(out, pending.deliveries as i64);
+            out.int(if pending.is_released() { -1 } else { idle });
+            out.int(pending.deliveries as i64);
         };
         match own {
             None => {
@@ -419,8 +419,8 @@ fn pending_summary(call: &mut Call<'_>, group: &StreamGroup) {
         call.reply_null_array();
         return;
     };
-    reply::id(call.reply, first);
-    reply::id(call.reply, last);
+    reply::id(&mut call.reply, first);
+    reply::id(&mut call.reply, last);
     let busy = || group.consumers().filter(|c| !c.pending.is_empty());
     call.reply_array(busy().count());
     for consumer in busy() {
@@ -621,9 +621,9 @@ fn xclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             consumer.active_ms = now_ms;
         }
         if claim.just_id {
-            reply::id(call.reply, id);
+            reply::id(&mut call.reply, id);
         } else {
-            reply::entry(call.reply, &entry);
+            reply::entry(&mut call.reply, &entry);
         }
         claimed += 1;
         propagate_claim(call, (key, name), group, id_text, &pending);
@@ -638,7 +638,7 @@ fn xclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         // An entry may now become claimable earlier than blocked clients expect.
         call.signal_ready(key);
     }
-    reply::replace(call.reply, header..header, |out| write::array(out, claimed));
+    call.reply.replace(header..header, |out| out.array(claimed));
     DONE
 }
 
@@ -702,10 +702,10 @@ fn xautoclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         (pending.delivered_ms, pending.consumer) = (now_ms, owner);
         if just_id {
-            reply::id(call.reply, id);
+            reply::id(&mut call.reply, id);
         } else {
             pending.count();
-            cursor.resume_after(reply::entry(call.reply, &entry));
+            cursor.resume_after(reply::entry(&mut call.reply, &entry));
         }
         hand_over(call, (key, name), group, id, pending);
         claimed += 1;
@@ -715,12 +715,14 @@ fn xautoclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.modified_within(key, (claimed + deleted.len()) as u64);
     }
     let resume = pos.and_then(|pos| group.pending().at(pos));
-    reply::replace(call.reply, header..header, |out| {
-        write::array(out, 3);
+    call.reply.replace(header..header, |out| {
+        out.array(3);
         reply::id(out, resume.map_or(StreamId::MIN, |(id, _)| id));
-        write::array(out, claimed);
+        out.array(claimed);
     });
     call.reply_array(deleted.len());
-    deleted.iter().for_each(|id| reply::id(call.reply, *id));
+    deleted
+        .iter()
+        .for_each(|id| reply::id(&mut call.reply, *id));
     DONE
 }

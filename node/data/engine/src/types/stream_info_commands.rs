@@ -12,7 +12,6 @@ use crate::policy::{AtProxy, Repeat, Runs};
 use crate::rows::{Row, key_at};
 use crate::spec::{Command, Group};
 use crate::{Call, CmdError, CmdResult, DONE, Engine};
-use holdfast_resp::write;
 
 pub const COMMANDS: &[Command] =
     &Group::Stream.commands([Row::command("xinfo", -2, unknown_subcommand)
@@ -65,7 +64,7 @@ fn int(call: &mut Call<'_>, name: &str, value: i64) {
 
 fn id(call: &mut Call<'_>, name: &str, value: StreamId) {
     call.reply_bulk(name.as_bytes());
-    reply::id(call.reply, value);
+    reply::id(&mut call.reply, value);
 }
 
 fn text(call: &mut Call<'_>, name: &str, value: &[u8]) {
@@ -172,7 +171,7 @@ fn stream(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             for (name, entry) in [("first-entry", first), ("last-entry", last)] {
                 call.reply_bulk(name.as_bytes());
                 match entry {
-                    Some(entry) => drop(reply::entry(call.reply, &entry)),
+                    Some(entry) => drop(reply::entry(&mut call.reply, &entry)),
                     None => call.reply_null(),
                 }
             }
@@ -185,7 +184,7 @@ fn stream(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             call.reply_bulk(b"entries");
             call.reply_array(entries.len().min(count));
             for entry in entries.all().take(count) {
-                reply::entry(call.reply, &entry);
+                reply::entry(&mut call.reply, &entry);
             }
             call.reply_bulk(b"groups");
             call.reply_array(stream.groups.len());
@@ -227,11 +226,11 @@ fn full_group(
     call.reply_bulk(b"pending");
     call.reply_array(pending.len().min(count));
     for (id, p) in pending.iter().take(count) {
-        write::array(call.reply, 4);
-        reply::id(call.reply, id);
-        write::bulk(call.reply, group.owner(p));
-        write::int(call.reply, p.delivered_ms);
-        write::int(call.reply, p.deliveries as i64);
+        call.reply.array(4);
+        reply::id(&mut call.reply, id);
+        call.reply.bulk(group.owner(p));
+        call.reply.int(p.delivered_ms);
+        call.reply.int(p.deliveries as i64);
     }
     call.reply_bulk(b"consumers");
     call.reply_array(group.consumers_len());
@@ -245,10 +244,10 @@ fn full_group(
         call.reply_array(consumer.pending.len().min(count));
         for (id, ()) in consumer.pending.iter().take(count) {
             let p = pending.get(id);
-            write::array(call.reply, 3);
-            reply::id(call.reply, id);
-            write::int(call.reply, p.map_or(0, |p| p.delivered_ms));
-            write::int(call.reply, p.map_or(0, |p| p.deliveries as i64));
+            call.reply.array(3);
+            reply::id(&mut call.reply, id);
+            call.reply.int(p.map_or(0, |p| p.delivered_ms));
+            call.reply.int(p.map_or(0, |p| p.deliveries as i64));
         }
     }
 }

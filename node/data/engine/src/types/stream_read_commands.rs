@@ -13,7 +13,8 @@ use crate::policy::Repeat;
 use crate::rows::{Row, keys_after};
 use crate::spec::{Command, Group, Key};
 use crate::{Block, Call, CmdError, CmdResult, DONE, Engine, Outcome, Type, Wakes};
-use holdfast_resp::{Proto, write};
+use holdfast_resp::{Proto, ReplyWriter};
+use std::ops::Range;
 use std::time::Duration;
 
 pub const COMMANDS: &[Command] = &Group::Stream.commands([
@@ -273,9 +274,10 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         if let Some((entries, from)) = entries.filter(newer).zip(after.next()) {
             served.next(call, key);
             let mut range = entries.range(from, StreamId::MAX);
-            reply::counted(call.reply, 1, |out| {
+            reply::counted(&mut call.reply, 1, |out| {
                 let mut n = 0;
                 while n < read.most()
+                    && !out.is_cut()
                     && let Some(entry) = range.next()
                 {
                     let read = reply::entry(out, &entry);
@@ -295,8 +297,8 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 /// Builds the list of streams in a reply, whose length is known only at the end.
 struct Served {
-    /// Offset of the reply in the output buffer.
-    start: usize,
+    /// The position of the header in the output buffer.
+    header: Range<usize>,
     /// The count provisionally written to the header.
     said: usize,
     count: usize,
@@ -306,23 +308,24 @@ impl Served {
     /// Starts an empty reply for at most `most` streams.
     fn none(call: &Call<'_>, most: usize) -> Served {
         Served {
-            start: call.reply.len(),
+            header: call.reply.len()..call.reply.len(),
             said: most,
             count: 0,
         }
     }
 
-    fn header(call: &mut Call<'_>, streams: usize) {
-        match call.proto {
-            Proto::Resp2 => call.reply_array(streams),
-            Proto::Resp3 => call.reply_map(streams),
+    fn header(out: &mut ReplyWriter<'_>, proto: Proto, streams: usize) {
+        match proto {
+            Proto::Resp2 => out.array(streams),
+            Proto::Resp3 => out.map(proto, streams),
         }
     }
 
     /// Writes the prefix that precedes a stream's entries.
     fn next(&mut self, call: &mut Call<'_>, key: &[u8]) {
         if self.count == 0 {
-            Served::header(call, self.said);
+            Served::header(&mut call.reply, call.proto, self.said);
+            self.header.end = call.reply.len();
         }
         self.count += 1;
         if call.proto == Proto::Resp2 {
@@ -334,13 +337,9 @@ impl Served {
     /// Corrects the header to the number of streams actually served.
     fn finish(self, call: &mut Call<'_>) {
         if self.said != self.count {
-            let behind = call.reply.len();
-            Served::header(call, self.said);
-            let guessed = call.reply.len() - behind;
-            call.reply.truncate(behind);
-            Served::header(call, self.count);
-            let header = call.reply.split_off(behind);
-            call.reply.splice(self.start..self.start + guessed, header);
+            (call.reply).replace(self.header, |out| {
+                Served::header(out, call.proto, self.count)
+            });
         }
     }
 }
@@ -463,12 +462,12 @@ fn deliver(
     let now_ms = call.now_ms as i64;
     let header = call.reply.len();
     let guess = read.count.min(entries.len()).max(1);
-    write::array(call.reply, guess);
+    call.reply.array(guess);
     let behind_header = call.reply.len();
     let mut delivered = claimed.len();
     for (entry, mut pending) in claimed {
         let idle_ms = now_ms.saturating_sub(pending.delivered_ms);
-        reply::claimed_entry(call.reply, &entry, idle_ms, pending.deliveries);
+        reply::claimed_entry(&mut call.reply, &entry, idle_ms, pending.deliveries);
         (pending.delivered_ms, pending.consumer) = (now_ms, reader);
         pending.count();
         hand_over(call, named, group, entry.id, pending);
@@ -495,8 +494,8 @@ fn deliver(
         }
         group.last_id = id;
         let fields = match read.min_idle_ms {
-            Some(_) => reply::claimed_entry(call.reply, &entry, 0, 0),
-            None => reply::entry(call.reply, &entry),
+            Some(_) => reply::claimed_entry(&mut call.reply, &entry, 0, 0),
+            None => reply::entry(&mut call.reply, &entry),
         };
         range.resume_after(fields);
         delivered += 1;
@@ -515,7 +514,7 @@ fn deliver(
     }
     if delivered != guess {
         let header = header..behind_header;
-        reply::replace(call.reply, header, |out| write::array(out, delivered));
+        call.reply.replace(header, |out| out.array(delivered));
     }
 }
 
@@ -539,12 +538,12 @@ fn history(
     for id in ids {
         match cursor.get(id) {
             Some(entry) => {
-                cursor.resume_after(reply::entry(call.reply, &entry));
+                cursor.resume_after(reply::entry(&mut call.reply, &entry));
                 group.redeliver(id, now_ms);
             }
             None => {
                 call.reply_array(2);
-                reply::id(call.reply, id);
+                reply::id(&mut call.reply, id);
                 call.reply_null_array();
             }
         }

@@ -387,7 +387,7 @@ fn reply_entry(call: &mut Call<'_>, (member, score): Entry<'_>, with_score: bool
     }
     call.reply_bulk(member.bytes(&mut None));
     if with_score {
-        score.write(call.reply, call.proto);
+        score.write(&mut call.reply, call.proto);
     }
 }
 
@@ -590,14 +590,13 @@ fn zrandmember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let picks = if repeat {
         None
     } else {
+        call.check_room(n.min(zset.len()) * 4 * size_of::<usize>())?;
         Some(args::distinct_indexes(call, zset.len(), n))
     };
     let total = picks.as_ref().map_or(n, Vec::len);
     let (nested, mut by_rank) = (reply_header(call, total, with_scores), zset.by_rank());
     for i in 0..total {
-        if call.reply.len() > reply_max {
-            return Err(CmdError::REPLY_TOO_LONG);
-        }
+        call.check_reply(reply_max)?;
         let index = match &picks {
             Some(picks) => picks[i],
             None => call.rng.index(zset.len()),

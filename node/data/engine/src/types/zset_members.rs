@@ -166,6 +166,11 @@ impl Members {
         (self.used - self.dead) * UNIT
     }
 
+    /// Returns the total size of the members that are stored outside the records.
+    pub fn large_bytes(&self) -> usize {
+        self.large_bytes
+    }
+
     /// Formats the statistics for `DEBUG HTSTATS-KEY`.
     pub fn describe(&self) -> String {
         let mut text = format!(

@@ -397,6 +397,11 @@ fn range(
         ranks = cut(ranks, offset, limit, reverse);
     }
     if store {
+        // The members are measured only if a copy of the whole set would not fit.
+        if call.check_room(3 * zset.member_bytes()).is_err() {
+            let members = zset.range(ranks.clone(), false);
+            call.check_room(members.map(|it| it.0.copy_bytes() + 64).sum())?;
+        }
         let result = zset.copy_range(ranks, &limits);
         return store_result(engine, call, result, "zrangestore");
     }

@@ -145,6 +145,16 @@ impl Aggregate {
     }
 }
 
+/// The memory per member of a result that is being computed, in addition to the member itself.
+const MEMBER_BYTES: usize = 96;
+
+/// Deducts a member of the result, and its copy in the reply or the effects, from `room`.
+#[inline]
+fn charge(room: &mut usize, member: &[u8]) -> Result<(), CmdError> {
+    *room = (room.checked_sub(3 * member.len() + MEMBER_BYTES)).ok_or(CmdError::NO_MEMORY)?;
+    Ok(())
+}
+
 fn not_nan(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
@@ -216,6 +226,7 @@ impl<'a> Combine<'a> {
     /// Computes a union. Members are ordered only once their scores are final.
     fn union(
         &self,
+        call: &Call<'_>,
         sources: &[(Option<Source<'_>>, f64)],
         bytes_max: usize,
     ) -> Result<ZsetValue, CmdError> {
@@ -224,6 +235,8 @@ impl<'a> Combine<'a> {
             .map(|it| it.0.map_or(0, Source::len))
             .max()
             .unwrap_or(0);
+        let mut room = call.room();
+        call.check_room(largest * MEMBER_BYTES)?;
         let mut ids = Vec::with_capacity(largest);
         let mut members = Members::with_capacity(largest);
         for (source, weight) in sources {
@@ -235,7 +248,10 @@ impl<'a> Combine<'a> {
                     Some(id) => {
                         members.set_score(id, kept(self.aggregate.join(members.score(id), score)))
                     }
-                    None => ids.push(members.add(member, kept(score))),
+                    None => {
+                        charge(&mut room, member)?;
+                        ids.push(members.add(member, kept(score)));
+                    }
                 }
                 if members.bytes() > bytes_max {
                     return Err(CmdError::ZSET_TOO_LARGE);
@@ -263,7 +279,7 @@ impl<'a> Combine<'a> {
             sources.sort_by_key(|(s, _)| s.map_or(0, Source::len));
         }
         if operation == Operation::Union {
-            return self.union(&sources, bytes_max);
+            return self.union(call, &sources, bytes_max);
         }
         let Some(((Some(first), weight), others)) = sources.split_first() else {
             return Ok(ZsetValue::new());
@@ -274,7 +290,7 @@ impl<'a> Combine<'a> {
             .zip(args::lookups(first.len()))
             .filter_map(|((other, weight), lookups)| Some(((*other)?.scores(lookups), *weight)))
             .collect();
-        let (mut result, mut bytes) = (Vec::new(), 0);
+        let (mut result, mut bytes, mut room) = (Vec::new(), 0, call.room());
         for (element, score) in first.iter() {
             let mut buf = None;
             let member = element.bytes(&mut buf);
@@ -289,6 +305,7 @@ impl<'a> Combine<'a> {
                 })
             };
             if let Some(score) = score {
+                charge(&mut room, member)?;
                 result.push((element, score));
                 bytes += ZsetValue::bytes_of(member);
             }

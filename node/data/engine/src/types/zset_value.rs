@@ -14,7 +14,7 @@ use super::zset_members::{self, Members};
 use super::zset_tree::{Key, Tree};
 use holdfast_heap::{Mover, Relocate};
 use holdfast_resp::number::{DoubleText, is_short_fraction};
-use holdfast_resp::{Proto, format_double, write};
+use holdfast_resp::{Proto, ReplyWriter, format_double};
 
 /// Number of records moved per change while the member arena is being compacted.
 const STEP_MOVES: usize = 2;
@@ -92,10 +92,10 @@ impl<'a> Score<'a> {
 
     /// Appends the score to a reply.
     #[inline]
-    pub fn write(self, out: &mut Vec<u8>, proto: Proto) {
+    pub fn write(self, out: &mut ReplyWriter<'_>, proto: Proto) {
         match self {
-            Score::Text(text) if is_short_fraction(text) => write::double_text(out, proto, text),
-            _ => write::double(out, proto, self.get()),
+            Score::Text(text) if is_short_fraction(text) => out.double_text(proto, text),
+            _ => out.double(proto, self.get()),
         }
     }
 }
@@ -316,6 +316,14 @@ impl ZsetValue {
         match self {
             ZsetValue::Pack(_) => 0,
             ZsetValue::Ordered(o) => o.members.bytes(),
+        }
+    }
+
+    /// Returns the memory of all members and scores, in constant time.
+    pub(super) fn member_bytes(&self) -> usize {
+        match self {
+            ZsetValue::Pack(lp) => lp.memory(),
+            ZsetValue::Ordered(o) => o.members.bytes() + o.members.large_bytes(),
         }
     }
 

@@ -140,7 +140,7 @@ impl Ours {
                 mode: Mode::Primary,
                 may_block: false,
                 rng: &mut self.rng,
-                reply: &mut reply,
+                reply: (&mut reply).into(),
                 blobs: None,
                 fx: &mut self.fx,
             },
@@ -587,7 +587,7 @@ fn compare(seed: u64, rounds: usize, proto: Proto) {
                     mode: Mode::Primary,
                     may_block: false,
                     rng: &mut rng,
-                    reply: &mut reply,
+                    reply: (&mut reply).into(),
                     blobs: None,
                     fx: &mut fx,
                 };

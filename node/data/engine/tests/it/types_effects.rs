@@ -60,7 +60,7 @@ impl Node {
                 mode: Mode::Primary,
                 may_block: self.may_block,
                 rng: &mut self.rng,
-                reply: &mut reply,
+                reply: (&mut reply).into(),
                 blobs: None,
                 fx: &mut self.fx,
             },

@@ -36,7 +36,7 @@ impl Node {
                 mode: Mode::Primary,
                 may_block: true,
                 rng: &mut self.rng,
-                reply: &mut reply,
+                reply: (&mut reply).into(),
                 blobs: None,
                 fx: &mut self.fx,
             },

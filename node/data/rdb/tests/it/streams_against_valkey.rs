@@ -127,7 +127,7 @@ impl Ours {
                 mode: Mode::Primary,
                 may_block: false,
                 rng: &mut self.rng,
-                reply: &mut reply,
+                reply: (&mut reply).into(),
                 blobs: None,
                 fx: &mut self.fx,
             },

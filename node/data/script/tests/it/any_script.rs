@@ -128,7 +128,7 @@ fn run(lua: &mut Interpreter, code: &[u8]) -> Vec<u8> {
     };
     let progress = lua.start(&script, &[b"k"], &[b"a"], &mut Echo(0));
     assert_eq!(progress, Progress::Done);
-    lua.finish(Proto::Resp3, &mut out);
+    lua.finish(Proto::Resp3, &mut (&mut out).into());
     lua.forget(script);
     out
 }

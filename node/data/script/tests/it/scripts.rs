@@ -109,7 +109,7 @@ impl Test {
             progress = self.lua.resume(&mut self.server);
         }
         let mut out = Vec::new();
-        self.lua.finish(Proto::Resp2, &mut out);
+        self.lua.finish(Proto::Resp2, &mut (&mut out).into());
         self.lua.forget(script);
         String::from_utf8_lossy(&out).replace("\r\n", "|")
     }
@@ -472,7 +472,7 @@ fn libraries_register_functions_and_no_more() {
         let progress = lua.start_function(function, &[b"k"], args, &mut server);
         assert_eq!(progress, Progress::Done);
         let mut out = Vec::new();
-        lua.finish(Proto::Resp2, &mut out);
+        lua.finish(Proto::Resp2, &mut (&mut out).into());
         String::from_utf8_lossy(&out).replace("\r\n", "|")
     };
     assert_eq!(run(&functions[0], &[b"4"]), ":5|");
@@ -558,7 +558,7 @@ fn unsent_output_does_not_count_towards_reply_limit() {
     );
     let mut out = vec![0; (512 << 20) + 1];
     let before = out.len();
-    t.lua.finish(Proto::Resp2, &mut out);
+    t.lua.finish(Proto::Resp2, &mut (&mut out).into());
     assert_eq!(&out[before..], b"*2\r\n:1\r\n*1\r\n:2\r\n");
 }
 

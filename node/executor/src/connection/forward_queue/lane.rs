@@ -159,6 +159,7 @@ pub(crate) struct Chosen {
     pub proto: Proto,
     pub durability: DurabilityChoice,
     pub no_touch: bool,
+    pub no_evict: bool,
     pub wants_flat_search: bool,
     pub import_source: bool,
     pub tracks_reads: bool,

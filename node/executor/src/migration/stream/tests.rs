@@ -177,7 +177,7 @@ fn progress_of_group(engine: &mut Engine) -> Option<String> {
         mode: Mode::Apply,
         may_block: false,
         rng: &mut Rng::new(0),
-        reply: &mut reply,
+        reply: (&mut reply).into(),
         blobs: None,
         fx: &mut Effects::new(),
     };
@@ -219,6 +219,7 @@ fn target_matches_source_under_concurrent_writes() {
                 return;
             }
             now_ms += rng.below(3);
+            let mut unused = Vec::new();
             let mut call = Call {
                 argv: &argv,
                 db: 0,
@@ -228,7 +229,7 @@ fn target_matches_source_under_concurrent_writes() {
                 mode: Mode::Primary,
                 may_block: false,
                 rng: &mut source.rng,
-                reply: &mut Vec::new(),
+                reply: (&mut unused).into(),
                 blobs: None,
                 fx: &mut source.fx,
             };

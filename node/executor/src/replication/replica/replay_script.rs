@@ -195,7 +195,7 @@ pub(crate) fn end_paused_replay(
 /// Releases the interpreter and returns the script's reply.
 fn finish_replay(core: &mut Core, scripts: &mut Scripts, mut interpreter: Interpreter) -> Vec<u8> {
     let mut reply = Vec::new();
-    interpreter.finish(Proto::Resp2, &mut reply);
+    interpreter.finish(Proto::Resp2, &mut (&mut reply).into());
     // Reseed, so that clients' scripts get unpredictable random numbers.
     interpreter.seed_random(core.rng.next_u64() as i32);
     scripts.give_back(Kind::Script, interpreter);

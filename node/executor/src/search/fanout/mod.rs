@@ -200,7 +200,7 @@ impl FanOuts {
                 mode: Mode::Replica,
                 may_block: false,
                 rng: &mut core.rng,
-                reply: &mut reply,
+                reply: (&mut reply).into(),
                 blobs: None,
                 fx: &mut core.fx,
             };

@@ -130,6 +130,13 @@ impl Edit<'_> {
     }
 }
 
+/// Returns whether an edit of this many locations rebuilds their common ancestor.
+pub fn is_bulk(document: &Document, places: usize) -> bool {
+    /// Up to this many locations are edited individually, regardless of the document's size.
+    const FEW: usize = 100;
+    places > FEW && places * PIECE > document.text_len()
+}
+
 /// Edits a document and records the corresponding effects for replicas.
 pub struct Editor<'d, 'a> {
     context: &'d Context,
@@ -193,8 +200,6 @@ impl<'d, 'a> Editor<'d, 'a> {
         places: &[Vec<u32>],
         mut plan: impl FnMut(usize, Node<'_>) -> (Option<Edit<'a>>, T),
     ) -> Vec<T> {
-        /// Up to this many locations are edited individually, regardless of the document's size.
-        const FEW: usize = 100;
         if let [place] = places {
             let value = self.document.at(place).expect("a place leads to a value");
             let (edit, result) = plan(0, value);
@@ -204,7 +209,7 @@ impl<'d, 'a> Editor<'d, 'a> {
             return vec![result];
         }
         let mut order: Vec<usize> = (0..places.len()).collect();
-        if places.len() > FEW && places.len() * PIECE > self.document.text_len() {
+        if is_bulk(self.document, places.len()) {
             return in_order(self.all(places, order, plan));
         }
         order.sort_by(|a, b| places[*b].cmp(&places[*a]));

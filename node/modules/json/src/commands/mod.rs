@@ -40,6 +40,8 @@ pub struct Context {
     pub max_depth: usize,
     /// `proto-max-bulk-len`: the maximum reply size in bytes.
     pub max_answer: usize,
+    /// The reply size that the client's output limits allow.
+    pub max_output: usize,
     /// What the command's paths may still cost.
     pub budget: Budget,
 }
@@ -57,7 +59,24 @@ impl Context {
         purpose: Purpose,
     ) -> (Selection<'a>, Result<(), Fault>) {
         let budget = (!self.is_foreign).then_some(&self.budget);
-        select_within(budget, document.root(), path, purpose)
+        let (selection, result) = select_within(budget, document.root(), path, purpose);
+        let places = selection.found.len() + selection.missing.len();
+        if !matches!(purpose, Purpose::Read)
+            && edit::is_bulk(document, places)
+            && let Err(fault) = self.budget.allocate(document.text_len())
+        {
+            return (Selection::default(), Err(fault));
+        }
+        (selection, result)
+    }
+
+    /// Returns the size up to which a reply may grow, and the error for a larger one.
+    fn answer_limit(&self, max_output: usize) -> (usize, Fault) {
+        // The reply is built in a buffer that doubles, and then copied.
+        match max_output.min(self.budget.room() / 4) {
+            max if max < self.max_answer => (max, Fault::ReplyTooLong),
+            _ => (self.max_answer, Fault::AnswerTooLong),
+        }
     }
 
     /// Returns the maximum nesting depth of a client-supplied value.
@@ -118,12 +137,13 @@ impl Context {
         memory: usize,
         text: usize,
     ) -> Result<(), Fault> {
+        let growth = document.map_or(0, |_| memory.max(text));
         let memory = memory.saturating_add(document.map_or(0, Document::memory));
         let text = text.saturating_add(document.map_or(0, Document::text_len_about));
         let is_too_large = self.max_size > 0 && memory > self.max_size && !self.is_foreign;
         match is_too_large || text > MAX_TEXT {
             true => Err(Fault::TooLarge),
-            false => Ok(()),
+            false => self.budget.allocate(growth),
         }
     }
 
@@ -134,10 +154,10 @@ impl Context {
         format: &Format<'_>,
         level: usize,
     ) -> Result<(), Fault> {
-        match begin_line(out, format, level, self.max_answer) {
-            true => Ok(()),
-            false => Err(Fault::AnswerTooLong),
-        }
+        let (max, fault) = self.answer_limit(self.max_output);
+        begin_line(out, format, level, max)
+            .then_some(())
+            .ok_or(fault)
     }
 
     /// Writes a value into a formatted reply, indented to `level`.
@@ -148,10 +168,10 @@ impl Context {
         format: &Format<'_>,
         level: usize,
     ) -> Result<(), Fault> {
-        match node.write_formatted(out, format, level, self.max_answer) {
-            true => Ok(()),
-            false => Err(Fault::AnswerTooLong),
-        }
+        let (max, fault) = self.answer_limit(self.max_output);
+        node.write_formatted(out, format, level, max)
+            .then_some(())
+            .ok_or(fault)
     }
 }
 
@@ -192,21 +212,24 @@ pub enum Reply {
 }
 
 /// The remaining memory budget, in bytes, of a reply with many values.
-struct ReplyBudget(Cell<usize>);
+struct ReplyBudget(Cell<usize>, Fault);
 
 impl ReplyBudget {
     fn new(context: &Context) -> ReplyBudget {
-        ReplyBudget(Cell::new(context.max_answer))
+        // A value takes more memory here than in the output.
+        let (max, fault) =
+            context.answer_limit(context.max_output.saturating_mul(size_of::<Reply>()));
+        ReplyBudget(Cell::new(max), fault)
     }
 
     /// An unlimited budget, for replies that contain each value of a document at most once.
     fn endless() -> ReplyBudget {
-        ReplyBudget(Cell::new(usize::MAX))
+        ReplyBudget(Cell::new(usize::MAX), Fault::AnswerTooLong)
     }
 
     fn take(&self, bytes: usize) -> Result<(), Fault> {
         let left = self.0.get().checked_sub(bytes);
-        self.0.set(left.ok_or(Fault::AnswerTooLong)?);
+        self.0.set(left.ok_or_else(|| self.1.clone())?);
         Ok(())
     }
 
@@ -344,7 +367,9 @@ pub fn get_for_many(
             other => other,
         },
         Dialect::Redis => match redis::get_text(context, document, path) {
-            Err(fault) if fault != Fault::TooManyMatches => Ok(Reply::Null),
+            Err(fault) if !matches!(fault, Fault::TooManyMatches | Fault::ReplyTooLong) => {
+                Ok(Reply::Null)
+            }
             other => other,
         },
     }

@@ -7,6 +7,14 @@
 
 use std::cell::Cell;
 
+use super::Fault;
+
+/// The peak memory of a change, as a multiple of its size.
+const COPIES: usize = 6;
+/// The peak memory that a command uses per match, and per level of its location.
+const MATCH_BYTES: usize = 256;
+const LEVEL_BYTES: usize = 16;
+
 /// Maximum number of steps of one path, whatever the document's size.
 const PATH_STEPS_MAX: usize = 10_000_000;
 /// Maximum number of steps of all paths of a command.
@@ -61,6 +69,8 @@ impl Cost {
 pub struct Budget {
     reserve: Cell<Cost>,
     steps_left: Cell<usize>,
+    /// The memory that the command may still allocate, in bytes.
+    room: Cell<usize>,
 }
 
 impl Default for Budget {
@@ -70,6 +80,30 @@ impl Default for Budget {
 }
 
 impl Budget {
+    /// The budget of a command that may allocate `room` bytes.
+    pub fn within(room: usize) -> Budget {
+        Budget {
+            room: Cell::new(room),
+            ..Budget::default()
+        }
+    }
+
+    /// Lifts the limit on memory, for changes that have already been charged.
+    pub fn lift_memory_limit(&self) {
+        self.room.set(usize::MAX);
+    }
+
+    pub(crate) fn room(&self) -> usize {
+        self.room.get()
+    }
+
+    /// Charges the memory for building `bytes` of JSON, storing it, and logging its text.
+    pub(crate) fn allocate(&self, bytes: usize) -> Result<(), Fault> {
+        let left = self.room().checked_sub(bytes.saturating_mul(COPIES));
+        self.room.set(left.ok_or(Fault::NoMemory)?);
+        Ok(())
+    }
+
     /// A smaller budget, for a path that is evaluated on each of many documents.
     pub(super) fn per_document() -> Budget {
         Budget::with_reserve(100_000, 10_000)
@@ -84,6 +118,7 @@ impl Budget {
                 levels: 0,
             }),
             steps_left: Cell::new(COMMAND_STEPS_MAX),
+            room: Cell::new(usize::MAX),
         }
     }
 
@@ -95,7 +130,11 @@ impl Budget {
         let limit = Cost::allowance(size).zip(budget.reserve.get(), usize::saturating_add);
         Cost {
             steps: limit.steps.min(PATH_STEPS_MAX).min(budget.steps_left.get()),
-            matches: limit.matches.min(MATCHES_MAX),
+            matches: limit
+                .matches
+                .min(MATCHES_MAX)
+                .min(budget.room() / MATCH_BYTES),
+            levels: limit.levels.min(budget.room() / LEVEL_BYTES),
             ..limit
         }
     }

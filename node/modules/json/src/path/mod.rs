@@ -165,6 +165,8 @@ faults! {
     PathTooLong "LIMIT Query string size limit is exceeded"
     TooManyMatches "LIMIT Path matches too many values"
     AnswerTooLong "ERR string exceeds maximum allowed size (proto-max-bulk-len)"
+    NoMemory "OOM command not allowed because it needs more memory than this node has left"
+    ReplyTooLong "ERR reply exceeds the output buffer limit"
     NotInsertable "ERROR Cannot insert a member into a non-object value"
     Dollar "SYNTAXERR Dollar sign cannot apply to non-root element"
 }
@@ -198,6 +200,8 @@ impl Fault {
                 | Fault::PathTooLong
                 | Fault::TooManyMatches
                 | Fault::AnswerTooLong
+                | Fault::NoMemory
+                | Fault::ReplyTooLong
                 | Fault::Other(_)
         )
     }

@@ -47,6 +47,7 @@ fn context(dialect: Dialect) -> Context {
         max_size: 0,
         max_depth: 128,
         max_answer: 512 << 20,
+        max_output: usize::MAX,
         budget: Budget::default(),
     }
 }

@@ -114,6 +114,8 @@ pub(crate) struct View<'a> {
     pub settings: &'a Settings,
     /// The configured limit on the size of a reply.
     pub reply_bytes_max: usize,
+    /// What the client's output limits allow.
+    pub output_bytes_max: usize,
     /// Set instead of a reply by an aggregation with `WITHCURSOR`.
     pub cursor: Option<Cursor>,
     pub scratch: &'a mut Scratch,
@@ -288,7 +290,8 @@ pub(crate) fn with_index<R>(
             user: &engine.finding.user,
             dialects: Cell::default(),
             settings: &state.settings,
-            reply_bytes_max: engine.config().reply_bytes_max,
+            reply_bytes_max: crate::query::bytes_allowed(engine, call),
+            output_bytes_max: call.reply.bytes_left(),
             cursor: None,
             scratch: &mut state.scratch,
             keys: &keys,

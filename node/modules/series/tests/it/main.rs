@@ -196,7 +196,7 @@ fn commands_that_were_renamed() {
             mode: Mode::Primary,
             may_block: false,
             rng: &mut node.rng,
-            reply: &mut Vec::new(),
+            reply: (&mut Vec::new()).into(),
             blobs: None,
             fx: &mut node.fx,
         },

@@ -6,7 +6,7 @@ use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine, EventClass};
 use holdfast_resp::Proto;
 
 use super::{FIXED_SEED, Filter, Form, Refusal, Valkey};
-use crate::rows::{as_redis, is_applied, reply_flag};
+use crate::rows::{as_redis, check_chunks, is_applied, reply_flag};
 
 /// The parameters for creating the filter if it does not exist.
 struct Plan {
@@ -132,6 +132,15 @@ fn propagate(call: &mut Call<'_>, words: &[Vec<u8>]) {
     call.rewrite(&words);
 }
 
+/// Fails unless there is memory to add `items` items to a filter.
+fn check_room(call: &Call<'_>, filter: &Filter, items: usize) -> Result<(), CmdError> {
+    let last = filter.layers.last().expect("a filter has a layer");
+    let grows = last.items.saturating_add(items as u64) > last.capacity;
+    let growth = filter.growth().filter(|_| grows).unwrap_or(0) as usize;
+    let added = (last.bytes.len() + items).saturating_mul(2 * growth);
+    check_chunks(call, filter, items * (last.hashes as usize + 1), added)
+}
+
 /// Adds items to a filter, creating it if needed. The reply is an array if `several` is set.
 fn insert(
     engine: &mut Engine,
@@ -145,10 +154,11 @@ fn insert(
     let bytes_max = bytes_max(engine, call);
     let mut made = None;
     let filter = match engine.write::<Filter>(call, key)? {
-        Some(filter) => filter,
+        Some(filter) => check_room(call, filter, items.len()).map(|()| filter)?,
         None if !plan.may_create => return Err(CmdError::Static("ERR not found")),
         None => {
             let filter = plan.make(engine, call)?;
+            check_room(call, &filter, items.len())?;
             made = Some(filter.form.clone());
             engine.write_or_create(call, key, || filter)?
         }
@@ -178,7 +188,7 @@ fn insert(
         call.reply_array(answers.len() + usize::from(error.is_some()));
         answers.iter().for_each(|is_new| answer(call, *is_new));
         if let Some(error) = error {
-            holdfast_resp::write::error(call.reply, error.as_bytes());
+            call.reply.error(error.as_bytes());
         }
     } else if let Some(error) = error {
         return Err(CmdError::Static(error));

@@ -6,7 +6,7 @@ use holdfast_resp::Proto;
 
 use super::value::HEAD;
 use super::{CLIENT_LAYERS_MAX, Cuckoo, ITERATIONS_MAX, Place};
-use crate::rows::{int, is_applied, reply_flag};
+use crate::rows::{check_chunks, int, is_applied, reply_flag};
 use crate::scan;
 
 const NOT_FOUND: CmdError = CmdError::Static("ERR not found");
@@ -143,6 +143,17 @@ enum Added {
     NoRoom,
 }
 
+/// Fails unless there is memory to add `items` items to a filter, which may gain a layer.
+fn check_room(call: &Call<'_>, filter: &Cuckoo, items: usize) -> Result<(), CmdError> {
+    let last = filter.layers.last().map_or(0, |it| it.bytes.len());
+    check_chunks(
+        call,
+        filter,
+        items,
+        (last + items) * usize::from(filter.growth),
+    )
+}
+
 fn insert(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -158,9 +169,10 @@ fn insert(
         found if found.as_ref().map_or(1, |it| it.layers.len()) >= layers_max => {
             return Err(CmdError::Static("Maximum expansions reached"));
         }
-        Some(filter) => filter,
+        Some(filter) => check_room(call, filter, items.len()).map(|()| filter)?,
         None => {
             let filter = make(how.with)?;
+            check_room(call, &filter, items.len())?;
             is_made = true;
             engine.write_or_create(call, key, || filter)?
         }

@@ -16,6 +16,10 @@ impl Content for Cuckoo {
         self.layers.iter().map(|layer| layer.bytes.count()).sum()
     }
 
+    fn full_bytes(&self) -> usize {
+        self.layers.iter().map(|it| it.bytes.len()).sum()
+    }
+
     fn memory(&self) -> usize {
         let bytes = self.layers.iter().map(|layer| layer.bytes.memory());
         size_of::<Self>() + self.layers.capacity() * size_of::<Layer>() + bytes.sum::<usize>()

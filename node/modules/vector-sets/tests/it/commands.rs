@@ -254,6 +254,7 @@ fn searches_find_the_nearest_after_removals_and_with_filters() {
 
 /// Returns the size that `MEMORY USAGE` counts for the set `k`.
 fn memory(node: &mut Node) -> usize {
+    let mut unused = Vec::new();
     let call = Call {
         argv: &[],
         db: 0,
@@ -263,7 +264,7 @@ fn memory(node: &mut Node) -> usize {
         mode: node.mode,
         may_block: false,
         rng: &mut node.rng,
-        reply: &mut Vec::new(),
+        reply: (&mut unused).into(),
         blobs: None,
         fx: &mut node.fx,
     };

@@ -105,6 +105,7 @@ fn commands(data: &[u8]) {
             max_size: 1 << 20,
             max_depth: 128,
             max_answer: 1 << 20,
+            max_output: usize::MAX,
             budget: Default::default(),
         };
         let (mut document, mut copy) = (None, None);

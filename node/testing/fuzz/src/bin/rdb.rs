@@ -101,7 +101,7 @@ fn dump_after(commands: &str) -> Vec<u8> {
             mode: Mode::Primary,
             may_block: false,
             rng: &mut Rng::new(1),
-            reply: &mut out,
+            reply: (&mut out).into(),
             blobs: None,
             fx: &mut Effects::new(),
         };

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use std::ffi::CStr;
 use std::ops::Range;
 
+use crate::call::{Call, CmdError};
 use crate::config::Collate;
 use crate::types::listpack::Elem;
 
@@ -24,6 +25,16 @@ impl Texts {
             self.bytes.push(0);
         }
         self.ranges.push(start..self.bytes.len());
+    }
+
+    /// Like [`push`](Self::push), but fails unless there is memory to grow and sort the strings.
+    #[inline]
+    pub fn try_push(&mut self, call: &Call<'_>, text: Option<Elem<'_>>) -> Result<(), CmdError> {
+        call.check_room(
+            2 * (self.bytes.len() + text.map_or(0, Elem::copy_bytes)) + 64 * self.len(),
+        )?;
+        self.push(text);
+        Ok(())
     }
 
     pub fn len(&self) -> usize {

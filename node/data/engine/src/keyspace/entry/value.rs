@@ -622,6 +622,30 @@ impl Entry {
         }
     }
 
+    /// Returns how many bytes [`str_mut`](Self::str_mut) would allocate, at most.
+    #[inline]
+    pub fn str_growth(&self, len: usize) -> usize {
+        let (capacity, is_copied) = match self.kind() {
+            // SAFETY: the payload is a `Heap`, which has alignment 1.
+            Kind::Heap => (
+                unsafe { (*self.payload().cast::<Heap>()).cap } as usize,
+                false,
+            ),
+            Kind::Shared => {
+                // SAFETY: the payload is a `Shared`, and its copy is not dropped.
+                let text = std::mem::ManuallyDrop::new(unsafe {
+                    self.read_payload::<Shared>().into_arc()
+                });
+                (text.capacity(), Arc::strong_count(&text) > 1)
+            }
+            _ => (0, false),
+        };
+        match len > capacity || is_copied {
+            true => len.max(capacity + capacity / 2),
+            false => 0,
+        }
+    }
+
     /// Replaces the value with a value of any type.
     pub fn set_value(&mut self, value: Value, slabs: &mut Slabs) {
         match value {

@@ -175,7 +175,7 @@ pub fn execute(
             mode,
             may_block: false,
             rng,
-            reply: &mut out,
+            reply: (&mut out).into(),
             blobs: None,
             fx,
         },

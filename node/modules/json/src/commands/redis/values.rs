@@ -46,7 +46,7 @@ pub fn expand(
         _ => {
             let mut out = Vec::new();
             if !node.write_formatted(&mut out, format, 0, room.0.get()) {
-                return Err(Fault::AnswerTooLong);
+                return Err(room.1.clone());
             }
             room.take(out.len())?;
             Reply::Text(out)

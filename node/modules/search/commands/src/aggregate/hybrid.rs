@@ -475,7 +475,7 @@ pub(crate) fn merge_rankings(
         computed: Some(&value),
         deadline: request.options.deadline_by(&settings, scope),
     };
-    let output = rows.run(plan, engine.config().reply_bytes_max, call.rng)?;
+    let output = rows.run(plan, crate::query::bytes_allowed(engine, call), call.rng)?;
     request.reply(call, output, fused.len(), report, scope);
     Ok(())
 }

@@ -98,10 +98,11 @@ fn holds(condition: &[u8], schema: &Schema, source: Option<Source<'_>>) -> Resul
 /// reply.
 fn set_fields(engine: &mut Engine, call: &mut Call<'_>, argv: &[&[u8]]) -> CmdResult {
     let hset = Engine::command(argv[0]).expect("hashes are built in");
+    let mut unused = Vec::new();
     let mut inner = Call {
         argv,
         rng: &mut *call.rng,
-        reply: &mut Vec::new(),
+        reply: (&mut unused).into(),
         blobs: None,
         fx: &mut *call.fx,
         ..*call

@@ -3,7 +3,7 @@
 use holdfast_engine::rows::Row;
 use holdfast_engine::{Call, CmdResult, Command, DONE, Engine};
 use holdfast_index::{Algorithm, Field, Kind, Language, Schema, Source};
-use holdfast_resp::{Proto, write};
+use holdfast_resp::{Proto, ReplyWriter};
 
 use super::{UNKNOWN, named_index};
 use crate::aggregate::CURSORS_OF_INDEX_MAX;
@@ -43,33 +43,33 @@ fn flags(all: &[(bool, &'static str)]) -> Vec<Part<'static>> {
 }
 
 impl Part<'_> {
-    fn write(&self, out: &mut Vec<u8>, proto: Proto) {
-        let write_pairs = |out: &mut Vec<u8>, pairs: &Pairs<'_>| {
+    fn write(&self, out: &mut ReplyWriter<'_>, proto: Proto) {
+        let write_pairs = |out: &mut ReplyWriter<'_>, pairs: &Pairs<'_>| {
             for (name, value) in pairs {
-                write::simple(out, name);
+                out.simple(name);
                 value.write(out, proto);
             }
         };
         match self {
-            Text(text) => write::bulk(out, text),
-            Count(count) => write::int(out, *count as i64),
-            Real(value) => write::double(out, proto, *value),
+            Text(text) => out.bulk(text),
+            Count(count) => out.int(*count as i64),
+            Real(value) => out.double(proto, *value),
             List(items) => {
-                write::array(out, items.len());
+                out.array(items.len());
                 items.iter().for_each(|item| item.write(out, proto));
             }
             Map(pairs) => {
-                write::map(out, proto, pairs.len());
+                out.map(proto, pairs.len());
                 write_pairs(out, pairs);
             }
             Flagged(pairs, flags) => {
                 if proto == Proto::Resp3 {
-                    write::map(out, proto, pairs.len() + 1);
+                    out.map(proto, pairs.len() + 1);
                     write_pairs(out, pairs);
-                    write::simple(out, "flags");
-                    write::array(out, flags.len());
+                    out.simple("flags");
+                    out.array(flags.len());
                 } else {
-                    write::array(out, 2 * pairs.len() + flags.len());
+                    out.array(2 * pairs.len() + flags.len());
                     write_pairs(out, pairs);
                 }
                 flags.iter().for_each(|flag| flag.write(out, proto));
@@ -312,7 +312,7 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             ("state", word(state)),
         ]);
         pairs.extend(scope(&call.argv[2..], progress));
-        Map(pairs).write(call.reply, call.proto);
+        Map(pairs).write(&mut call.reply, call.proto);
         DONE
     })
 }

@@ -27,6 +27,12 @@ use request::Request;
 /// Memory limit for one query, applied separately to its rows and to its reply.
 pub(crate) const QUERY_BYTES_MAX: usize = 1 << 30;
 
+/// Returns the size up to which a query's rows, and its reply, may grow. Both are in buffers that
+/// double, and the reply is copied to the client's output.
+pub(crate) fn bytes_allowed(engine: &Engine, call: &Call<'_>) -> usize {
+    engine.config().reply_bytes_max.min(call.room() / 6)
+}
+
 pub(crate) fn reply_bytes_max(view: &View<'_>) -> usize {
     view.reply_bytes_max.min(QUERY_BYTES_MAX)
 }

@@ -115,7 +115,7 @@ pub(crate) fn merge_hits(
     frame.open(call, profile);
     for hit in hits {
         frame.open_result(call);
-        call.reply.extend_from_slice(hit.reply);
+        call.reply.raw(hit.reply);
         frame.close_result(call);
     }
     frame.close(call, profile);
@@ -132,7 +132,7 @@ pub(crate) fn write_misspelled(view: &View<'_>, call: &mut Call<'_>, all: &[Miss
             out.bytes(word);
         });
     });
-    call.reply.extend(out.0);
+    call.reply.raw(&out.0);
 }
 
 /// Suggested words, each with the number of documents that contain it.

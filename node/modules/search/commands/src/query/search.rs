@@ -72,7 +72,7 @@ pub(super) fn search(
     let hits = found.hits.get(request.offset..).unwrap_or_default();
     profile.step("Sorter", found.hits.len());
     let frame = request.frame(found.total, hits.len(), page.format);
-    let end_max = call.reply.len().saturating_add(reply_bytes_max(view));
+    let end_max = call.reply.len() + reply_bytes_max(view).min(view.output_bytes_max);
     frame.open(call, profile);
     let reasons = request.options.reasons(view, &query, hits)?;
     for (at, hit) in hits.iter().enumerate() {

@@ -13,7 +13,6 @@
 use holdfast_aggregate::Result;
 use holdfast_engine::fanout::{FanOut, Next, Progress};
 use holdfast_engine::{Call, Command, Engine};
-use holdfast_resp::write;
 
 use super::messages::{Batch, ShardResponse, Task};
 use super::round::{Gathered, Round, RoundOptions, Step};
@@ -104,13 +103,12 @@ impl FanOut for Coordinator {
                 Step::Failed(error) => Err(error),
             };
             if let Err(error) = result {
-                call.reply.clear();
-                write::error(call.reply, error.as_bytes());
+                call.reply.fail(0, error.as_bytes());
             }
         }
         match self.merge.take().map(|it| it.advance(engine, call)) {
             Some(Ok(unfinished)) => self.merge = unfinished,
-            Some(Err(error)) => write::error(call.reply, error.as_bytes()),
+            Some(Err(error)) => call.reply.error(error.as_bytes()),
             None => {}
         }
         match self.merge {
@@ -227,7 +225,7 @@ impl Coordinator {
             return Ok(());
         }
         if let Some(failed) = pieces.iter().find(|it| it.has_failed) {
-            write::error(call.reply, &failed.body);
+            call.reply.error(&failed.body);
             return Ok(());
         }
         let mut bodies = pieces.iter().filter(|it| !it.body.is_empty());
@@ -268,7 +266,7 @@ impl Coordinator {
                 self.ask_first(engine);
             }
             (Task::Install(_, true), _) => match bodies.all(|it| it.body == [1]) {
-                true => call.reply.append(&mut self.reply),
+                true => call.reply.adopt(std::mem::take(&mut self.reply)),
                 false => return Err(OVERTAKEN.into()),
             },
             (_, None) => match self.missing.take() {
@@ -364,7 +362,7 @@ impl Coordinator {
             Class::Documents => replies::documents(call, &bodies, self.names_several()),
             Class::Definitions | Class::Profile | Class::Change => {
                 let newest = pieces.iter().max_by_key(|it| it.version);
-                call.reply.extend(newest.iter().flat_map(|it| &it.body));
+                newest.iter().for_each(|it| call.reply.raw(&it.body));
                 Ok(())
             }
         }

@@ -10,7 +10,6 @@ use holdfast_engine::{
 };
 use holdfast_ids::SlotSet;
 use holdfast_index::DocId;
-use holdfast_resp::write;
 
 use super::messages::{Batch, Note, ShardResponse, SlotKeys, Task};
 use super::version::{self, History, Set, Version, digest};
@@ -110,9 +109,9 @@ fn respond(
     response.has_failed = body.is_err();
     response.body = body.unwrap_or_else(|error| error.as_bytes().to_vec());
     let head = response.head();
-    write::bulk_len(call.reply, head.len() + response.body.len());
+    call.reply.bulk_len(head.len() + response.body.len());
     for bytes in [&head[..], &response.body, b"\r\n"] {
-        call.reply.extend_from_slice(bytes);
+        call.reply.raw(bytes);
     }
     DONE
 }
@@ -249,11 +248,12 @@ fn reply_of(
         mode: call.mode,
         may_block: false,
         rng: call.rng,
-        reply: &mut reply,
+        reply: call.reply.part(&mut reply),
         blobs: None,
         fx: call.fx,
     };
     (command.run)(engine, &mut own)?;
+    own.check_reply(usize::MAX)?;
     Ok(reply)
 }
 
@@ -324,7 +324,7 @@ fn read(
     let query_at = argv.len() - words.len();
     sliced::start(engine, call, move |view, call| {
         write(view, call, &call.argv[query_at..], &mut out)?;
-        *call.reply = out.0;
+        call.reply.adopt(out.0);
         Ok(())
     })
 }

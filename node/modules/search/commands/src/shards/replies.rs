@@ -58,7 +58,7 @@ fn columns<'a>(call: &mut Call<'_>, replies: &[&'a [u8]]) -> Result<Vec<Vec<&'a 
         let items = columns.iter_mut().zip(split(reply)?.1);
         items.for_each(|(column, item)| column.push(item));
     }
-    call.reply.extend_from_slice(head);
+    call.reply.raw(head);
     Ok(columns)
 }
 
@@ -66,7 +66,7 @@ fn columns<'a>(call: &mut Call<'_>, replies: &[&'a [u8]]) -> Result<Vec<Vec<&'a 
 fn unusual(call: &mut Call<'_>, replies: &[&[u8]], is_usual: impl Fn(Reply) -> bool) {
     let found = replies.iter().find(|it| !is_usual(parse(it)));
     let chosen = found.or(replies.first()).copied();
-    call.reply.extend_from_slice(chosen.unwrap_or_default());
+    call.reply.raw(chosen.unwrap_or_default());
 }
 
 /// Merges replies to `FT.GET`, or to `FT.MGET` if `several` is set. At most one shard returns each
@@ -100,7 +100,7 @@ fn figures(call: &mut Call<'_>, replies: &[&[u8]], documents: usize, levels: u8)
         let [names, values] = pair else {
             return Err(UNREADABLE.into());
         };
-        call.reply.extend_from_slice(names[0]);
+        call.reply.raw(names[0]);
         let numbers = values.iter().map(|it| number(it));
         let name = parse(names[0]);
         match name.as_bytes().unwrap_or_default() {

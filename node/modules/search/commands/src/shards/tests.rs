@@ -26,7 +26,7 @@ fn with_call(merge: impl FnOnce(&mut Call<'_>) -> Result<()>) -> Result<()> {
         mode: Mode::Primary,
         may_block: false,
         rng: &mut Rng::new(1),
-        reply: &mut Vec::new(),
+        reply: (&mut Vec::new()).into(),
         blobs: None,
         fx: &mut Effects::new(),
     })

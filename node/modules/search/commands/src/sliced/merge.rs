@@ -37,8 +37,8 @@ impl Merge {
             (it.paused.take_memory(), it.settings.clone())
         });
         let (stack, scratch) = memory?;
+        let reply_bytes_max = crate::query::bytes_allowed(engine, call);
         let (call, user) = (OwnedCall::new(call, words), engine.finding.user.clone());
-        let reply_bytes_max = engine.config().reply_bytes_max;
         let task = Task::new(stack, engine.finding.clock, move |scope: &Scope<'_>| {
             let bodies: Vec<&[u8]> = responses.iter().map(|it| &it.body[..]).collect();
             let merging = Merging {

@@ -62,9 +62,9 @@ pub(crate) fn run_with(
 }
 
 fn write_reply(call: &mut Call<'_>, reply: Vec<u8>) {
-    match call.reply.is_empty() && reply.len() >= MOVED_BYTES_MIN {
-        true => *call.reply = reply,
-        false => call.reply.extend_from_slice(&reply),
+    match reply.len() >= MOVED_BYTES_MIN {
+        true => call.reply.adopt(reply),
+        false => call.reply.raw(&reply),
     }
 }
 
@@ -104,10 +104,17 @@ pub(crate) fn start(engine: &mut Engine, call: &mut Call<'_>, body: impl Body) -
 
 /// Returns the reply that `f` writes, and leaves the call's output unchanged.
 fn captured(call: &mut Call<'_>, f: impl FnOnce(&mut Call<'_>) -> Result<(), CmdError>) -> Reply {
-    let output = std::mem::take(call.reply);
-    let result = f(call);
-    let reply = std::mem::replace(call.reply, output);
-    result.map(|()| reply)
+    let mut reply = Vec::new();
+    let mut inner = Call {
+        rng: &mut *call.rng,
+        reply: call.reply.part(&mut reply),
+        blobs: None,
+        fx: &mut *call.fx,
+        ..*call
+    };
+    f(&mut inner)?;
+    inner.check_reply(usize::MAX)?;
+    Ok(reply)
 }
 
 /// If the current command had paused and its query has finished, returns the reply.
@@ -183,7 +190,8 @@ impl Context {
     ) -> QueryTask {
         let (filter, user) = (engine.take_key_filter(), engine.finding.user.clone());
         let may_have_expired = engine.may_have_expired(call.db, call.now_ms);
-        let reply_bytes_max = engine.config().reply_bytes_max;
+        let reply_bytes_max = crate::query::bytes_allowed(engine, call);
+        let output_bytes_max = call.reply.bytes_left();
         let call = OwnedCall::new(call, call.argv);
         Task::new(stack, engine.finding.clock, move |scope: &Scope<'_>| {
             let (reply, (result, remains)) = call.run(|call| {
@@ -196,6 +204,7 @@ impl Context {
                     dialects: Default::default(),
                     settings: &self.settings,
                     reply_bytes_max,
+                    output_bytes_max,
                     cursor: None,
                     scratch: &mut self.scratch,
                     keys: &keys,
@@ -250,7 +259,7 @@ impl OwnedCall {
             mode: Mode::Replica,
             may_block: false,
             rng: &mut Rng::new(self.seed),
-            reply: &mut reply,
+            reply: (&mut reply).into(),
             blobs: None,
             fx: &mut Effects::default(),
         });

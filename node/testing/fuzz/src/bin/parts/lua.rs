@@ -72,7 +72,7 @@ fn run(selector: u8, input: &[u8]) -> Vec<u8> {
     LUA.with_borrow_mut(|(lua, scripts)| {
         let script = &scripts[usize::from(selector) % scripts.len()];
         assert_eq!(lua.start(script, &[], &args, &mut NoServer), Progress::Done);
-        written(|out| _ = lua.finish(Proto::Resp2, out))
+        written(|out| _ = lua.finish(Proto::Resp2, &mut out.into()))
     })
 }
 

@@ -1,0 +1,62 @@
+//! Stops a client's input while it grows, and a large command before it executes.
+
+use crate::connection::{Close, ConnId};
+use crate::core::Core;
+use crate::table::{Entry, Special};
+use holdfast_engine::{Flags, Group};
+use holdfast_resp::{Memory, UNCHECKED_BYTES};
+
+impl Core {
+    /// Applies [`Core::bound_input`] to a client's unexecuted input.
+    #[inline]
+    pub(crate) fn bound_buffered(&mut self, id: ConnId) {
+        let Some(c) = self.conns.get_mut(id) else {
+            return;
+        };
+        let bytes = c.unexecuted_bytes() + c.transaction.queued_bytes();
+        if bytes > UNCHECKED_BYTES {
+            let growth = c.input.intake().growth();
+            self.bound_input(id, bytes, growth);
+        }
+    }
+
+    /// Returns whether a client may have `bytes` of input, for which `growth` more bytes of memory
+    /// are needed. If not, the client is closed.
+    #[cold]
+    pub(crate) fn bound_input(&mut self, id: ConnId, bytes: usize, growth: usize) -> bool {
+        let Some(c) = self.conns.get(id).filter(|c| c.close != Close::Now) else {
+            return false;
+        };
+        if bytes > self.settings.query_buffer_bytes_max {
+            tracing::warn!(
+                "Closing client that reached max query buffer length: id={} addr={} qbuf={bytes}",
+                c.id,
+                c.info.peer_name(),
+            );
+            self.stats.query_limit_disconnections += 1;
+            self.close_client(id, Close::Now);
+        } else if c.is_evictable() && (1..bytes).contains(&self.settings.client_bytes_max) {
+            self.evict_client(id, "its input exceeds maxmemory-clients");
+        } else if growth > self.host.room().max(UNCHECKED_BYTES) {
+            self.evict_client(id, "its input does not fit into the node's memory");
+        }
+        self.conns[id].close != Close::Now
+    }
+}
+
+/// Estimates the memory that a command needs in addition to its input, to store, log or forward its
+/// arguments. `queued` is the size of the client's transaction.
+pub(crate) fn bytes_to_execute(core: &Core, entry: &Entry, argv: &[&[u8]], queued: usize) -> usize {
+    let (spec, bytes) = (entry.spec, core.observer.request_bytes);
+    let copies = match spec.group {
+        _ if entry.special == Special::Exec => return 4 * queued,
+        // The keyspace and the log share the buffer of a whole string, but a replica copies it.
+        Group::String if argv.iter().any(|it| it.len() >= bytes - bytes / 16) => {
+            usize::from(core.fx.enabled() || !core.engine.has_offers())
+        }
+        Group::Module => 4,
+        _ if spec.flags.has(Flags::WRITE) || entry.runs_scripts => 3,
+        _ => 1,
+    };
+    copies * bytes + argv.len() * 32
+}

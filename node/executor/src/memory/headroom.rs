@@ -1,0 +1,81 @@
+//! Keeps the process within the memory that its host allows, whatever `maxmemory` is.
+//!
+//! Large allocations ask [`Host::memory_room`](crate::core::host::Host::memory_room) first. This
+//! module handles the sum of many small ones. When memory runs short, it closes the clients with
+//! the largest buffers. If the data is the cause, commands that add data are refused.
+
+use crate::connection::{ConnId, Connection};
+use crate::core::Core;
+
+/// Commands that add data are refused below this much room, so that a transaction or script that
+/// has started can finish.
+const ROOM_BYTES_MIN: u64 = 2 << 20;
+/// Clients are closed below this much room, before other clients' writes are refused.
+const SHORT_BYTES: u64 = 2 * ROOM_BYTES_MIN;
+/// Closing a client with smaller buffers is not worthwhile.
+const CLIENT_BYTES_MIN: usize = 64 * 1024;
+/// Total size of the larger clients' buffers that is tolerated while memory is short.
+const CLIENTS_BYTES_MAX: usize = 8 << 20;
+/// While memory is short, the clients are scanned each time that usage has grown by this much.
+const SCAN_STEP_BYTES: u64 = 2 << 20;
+/// Minimum interval between measurements of the process.
+const MEASURE_MS: u64 = 20;
+
+#[derive(Debug, Default)]
+pub(crate) struct Headroom {
+    next_measure_ms: u64,
+    /// The used memory at which the clients are scanned again, or 0 unless memory is short.
+    next_scan_bytes: u64,
+    is_exhausted: bool,
+}
+
+impl Headroom {
+    /// Returns whether commands that add data must be refused.
+    #[inline]
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_exhausted
+    }
+
+    /// Reacts to a shortage of memory. Called before each batch of commands, and periodically.
+    #[inline]
+    pub(crate) fn check(&mut self, core: &mut Core) {
+        if core.now.mono_ms() >= self.next_measure_ms {
+            self.next_measure_ms = core.now.mono_ms() + MEASURE_MS;
+            core.host.measure_memory(core.used_memory());
+        }
+        match core.host.memory_room() < SHORT_BYTES {
+            true => self.relieve(core),
+            false => (self.next_scan_bytes, self.is_exhausted) = (0, false),
+        }
+    }
+
+    #[cold]
+    fn relieve(&mut self, core: &mut Core) {
+        if core.used_memory() >= self.next_scan_bytes {
+            close_largest_clients(core);
+            self.next_scan_bytes = u64::MAX;
+        }
+        self.next_scan_bytes = (self.next_scan_bytes).min(core.used_memory() + SCAN_STEP_BYTES);
+        self.is_exhausted = core.host.memory_room() < ROOM_BYTES_MIN;
+    }
+}
+
+fn close_largest_clients(core: &mut Core) {
+    // `CLIENT NO-EVICT` does not apply, because the alternative is the end of the process.
+    let is_client = |c: &&Connection| !c.role.is_replica() && !c.role.is_import_link();
+    let all = core.conns.iter().filter(is_client);
+    let mut large: Vec<(usize, ConnId)> = (all.map(|c| (c.memory(), c.conn)))
+        .filter(|(bytes, id)| *bytes >= CLIENT_BYTES_MIN && !core.is_scripting(*id))
+        .collect();
+    large.sort_unstable_by_key(|(bytes, id)| (*bytes, id.index));
+    let mut total: usize = large.iter().map(|it| it.0).sum();
+    while total > CLIENTS_BYTES_MAX
+        && let Some((bytes, id)) = large.pop()
+    {
+        total -= bytes;
+        core.evict_client(id, "the node is short of memory");
+        let c = &mut core.conns[id];
+        c.out.abandon();
+        c.input.discard();
+    }
+}

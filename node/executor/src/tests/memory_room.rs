@@ -1,0 +1,156 @@
+//! Tests that input, replies and writes stop at their limits before the memory is used.
+
+use super::Test;
+use crate::connection::{Close, ConnId};
+use crate::core::host::Host;
+use holdfast_resp::write;
+use std::time::Duration;
+
+const MIB: usize = 1 << 20;
+
+/// A host that always has this many bytes left.
+struct Tight(usize);
+
+impl Host for Tight {
+    fn sleep(&self, _: Duration) {}
+
+    fn memory(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn memory_room(&self) -> u64 {
+        self.0 as u64
+    }
+
+    fn cpu_seconds(&self) -> (f64, f64) {
+        (0.0, 0.0)
+    }
+
+    fn seed(&self) -> u64 {
+        7
+    }
+}
+
+fn encode(lines: &str) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for line in lines.lines() {
+        write::command(&mut bytes, &line.split(' ').collect::<Vec<_>>());
+    }
+    bytes
+}
+
+/// Sends commands on a new connection.
+fn run(t: &mut Test, lines: &str) -> ConnId {
+    let id = t.connect();
+    t.send_bytes(id, &encode(lines));
+    t.finish_scripts();
+    id
+}
+
+fn ask(t: &mut Test, lines: &str) -> String {
+    let id = run(t, lines);
+    t.commit_all();
+    t.read(id)
+}
+
+fn is_closed(t: &Test, id: ConnId) -> bool {
+    t.ex.core.conns[id].close == Close::Now
+}
+
+#[test]
+fn reply_stops_at_each_limit_and_its_writes_stay() {
+    let read = format!("MGET{}", " page".repeat(3000));
+    let script = "redis.call('INCR','n');local\tt={};for\ti=1,3000\tdo\tt[i]=ARGV[1]end;return(t)";
+    let commands = [
+        format!("INCR n\n{read}\nINCR n"),
+        format!("MULTI\n{read}\n{read}\nINCR n\nEXEC"),
+        format!("MULTI\n{}INCR n\nEXEC", "GET page\n".repeat(3000)),
+        format!("INCR n\nCOMMAND DOCS{}", " set".repeat(30_000)),
+        format!("EVAL {script} 0 {}", "x".repeat(10_000)),
+    ];
+    for limit in [
+        Some(("client-output-buffer-limit", "normal 2mb 0 0")),
+        Some(("maxmemory-clients", "2mb")),
+        None,
+    ] {
+        for command in &commands {
+            let mut t = Test::with(true, limit.as_slice());
+            if limit.is_none() {
+                t.ex.core.host = Box::new(Tight(5 * MIB));
+            }
+            ask(&mut t, "SETRANGE page 9999 x");
+            let (id, name) = (run(&mut t, command), (limit, &command[..20]));
+            assert!(is_closed(&t, id), "{name:?}");
+            assert!(t.ex.core.conns[id].out.room() < 6 * MIB, "{name:?}");
+            assert_eq!(ask(&mut t, "GET n"), "$1\n1\n", "{name:?}");
+            assert_eq!(t.entries().concat().matches("INCR").count(), 1);
+        }
+    }
+}
+
+#[test]
+fn pop_whose_reply_is_cut_is_logged_whole() {
+    let mut t = Test::with(true, &[("client-output-buffer-limit", "normal 2mb 0 0")]);
+    ask(
+        &mut t,
+        &format!("RPUSH l {}\n", "x".repeat(10_000)).repeat(500),
+    );
+    t.entries();
+    let id = run(&mut t, "LPOP l 400");
+    assert!(is_closed(&t, id));
+    assert_eq!(ask(&mut t, "LLEN l"), ":100\n");
+    assert!(
+        t.entries()
+            .concat()
+            .as_bytes()
+            .ends_with(&encode("LPOP l 400"))
+    );
+}
+
+#[test]
+fn complete_command_above_the_query_limit_is_not_executed() {
+    let half = "x".repeat(MIB / 2);
+    for lines in [
+        format!("SET k {half}{half}"),
+        format!("MULTI\nSET k {half}\nSET k {half}\nEXEC"),
+    ] {
+        let mut t = Test::with(false, &[("client-query-buffer-limit", "1mb")]);
+        let id = run(&mut t, &lines);
+        assert!(is_closed(&t, id) && !t.ex.core.key_exists(0, b"k"));
+        assert_eq!(t.ex.core.stats.query_limit_disconnections, 1);
+    }
+}
+
+#[test]
+fn argument_that_cannot_fit_is_not_awaited() {
+    let mut t = Test::new(false);
+    t.ex.core.host = Box::new(Tight(16 * MIB));
+    for (announced, fits) in [(8 * MIB, true), (100 * MIB, false)] {
+        let id = t.connect();
+        t.send(id, &format!("*3\n$3\nSET\n$1\nk\n${announced}\n"));
+        t.send_bytes(id, &vec![b'x'; 2 * MIB]);
+        assert_eq!(is_closed(&t, id), !fits);
+    }
+}
+
+#[test]
+fn node_without_memory_reads_and_deletes_but_adds_nothing() {
+    let mut t = Test::new(false);
+    ask(&mut t, "SET k v");
+    t.ex.core.host = Box::new(Tight(0));
+    assert!(ask(&mut t, "SET n v").starts_with("-OOM "));
+    assert!(ask(&mut t, "MULTI\nDEL k\nSET n v\nEXEC").contains("-EXECABORT "));
+    assert_eq!(ask(&mut t, "GET k\nDEL k"), "$1\nv\n:1\n");
+    t.ex.core.host = Box::new(Tight(16 * MIB));
+    assert_eq!(ask(&mut t, "SET n v"), "+OK\n");
+}
+
+#[test]
+fn shortage_closes_the_largest_clients() {
+    let mut t = Test::new(false);
+    ask(&mut t, "SETRANGE page 9999 x");
+    let clients = [1, 100, 1000].map(|n| run(&mut t, &"GET page\n".repeat(n)));
+    t.ex.core.host = Box::new(Tight(3 * MIB));
+    assert_eq!(ask(&mut t, "SET k v"), "+OK\n");
+    assert_eq!(clients.map(|id| is_closed(&t, id)), [false, false, true]);
+}

@@ -1,0 +1,102 @@
+//! How much more memory the process can allocate before its host refuses or kills it.
+//!
+//! [`measure`] compares the process with each of its limits, and converts the tightest one into a
+//! ceiling for the heap. Between measurements, [`room`] only reads counters.
+
+use rustix::process::{Resource, getrlimit};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+const MIB: u64 = 1 << 20;
+
+/// The limit on resident memory.
+static RESIDENT_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
+/// The heap's footprint at which only the reserve is left.
+static CEILING: AtomicU64 = AtomicU64::new(u64::MAX);
+
+/// The sizes of the process, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Sizes {
+    pub resident: u64,
+    /// The resident memory that no file backs, and that the kernel therefore cannot drop.
+    anonymous: u64,
+    /// What `RLIMIT_AS` limits.
+    mapped: u64,
+    /// What `RLIMIT_DATA` limits.
+    writable: u64,
+}
+
+/// Returns the sizes of the process, or `None` without `/proc`.
+pub fn sizes() -> Option<Sizes> {
+    // The file stays open, because opening it takes several times as long as reading it.
+    static STATM: OnceLock<File> = OnceLock::new();
+    if STATM.get().is_none() {
+        let _ = STATM.set(File::open("/proc/self/statm").ok()?);
+    }
+    let mut bytes = [0; 160];
+    let len = STATM.get()?.read_at(&mut bytes, 0).ok()?;
+    let text = str::from_utf8(&bytes[..len]).ok()?;
+    let page = rustix::param::page_size() as u64;
+    let field = |at| Some(text.split(' ').nth(at)?.parse::<u64>().ok()? * page);
+    Some(Sizes {
+        resident: field(1)?,
+        anonymous: field(1)?.saturating_sub(field(2)?),
+        mapped: field(0)?,
+        writable: field(5)?,
+    })
+}
+
+fn rlimit(resource: Resource) -> u64 {
+    getrlimit(resource).current.unwrap_or(u64::MAX)
+}
+
+/// Reads the limits again, and returns the lowest in bytes: the machine's memory, the limit of the
+/// process's cgroup, `ulimit -d` or `ulimit -v`.
+pub fn limit() -> u64 {
+    let info = rustix::system::sysinfo();
+    let [physical, swap] =
+        [info.totalram, info.totalswap].map(|it| it as u64 * u64::from(info.mem_unit));
+    let cgroup = crate::cgroup::memory_limit(|path| {
+        Some(String::from_utf8_lossy(&std::fs::read(path).ok()?).into())
+    });
+    let resident = cgroup.unwrap_or(u64::MAX).min(physical + swap);
+    RESIDENT_MAX.store(resident, Relaxed);
+    (resident.min(physical)).min(rlimit(Resource::Data).min(rlimit(Resource::As)))
+}
+
+/// Returns the part of a limit that is kept for the log, for snapshots and for small commands.
+fn reserve(limit: u64) -> u64 {
+    (limit / 32 + 24 * MIB).min(limit / 8).min(256 * MIB)
+}
+
+/// Updates the result of [`room`], which takes a few microseconds. `used` is the size of all
+/// allocations, including the parts that are not resident yet.
+pub fn measure(used: u64) {
+    let footprint = holdfast_heap::footprint_bytes() as u64;
+    let reusable = holdfast_heap::free_bytes() as u64;
+    let spare = reusable;
+    let [resident, writable, mapped] = sizes().map_or([0; 3], |it| {
+        [
+            it.anonymous.saturating_sub(reusable),
+            it.writable.saturating_sub(spare),
+            it.mapped.saturating_sub(spare),
+        ]
+    });
+    let ceiling = |limit: u64, usage: u64| {
+        ((limit - reserve(limit)).saturating_add(footprint)).saturating_sub(usage.max(used))
+    };
+    let lowest = ceiling(RESIDENT_MAX.load(Relaxed), resident)
+        .min(ceiling(rlimit(Resource::Data), writable))
+        .min(ceiling(rlimit(Resource::As), mapped));
+    CEILING.store(lowest, Relaxed);
+}
+
+/// Returns how many bytes one command may allocate. That is never all the spare memory, so that
+/// other clients can continue.
+#[inline]
+pub fn room() -> u64 {
+    let spare = (CEILING.load(Relaxed)).saturating_sub(holdfast_heap::footprint_bytes() as u64);
+    spare - (spare / 2).min(16 * MIB)
+}

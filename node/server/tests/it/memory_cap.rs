@@ -1,0 +1,183 @@
+//! Sends generated commands with large results through a proxy to nodes with little memory and
+//! default settings. `PROPTEST_RNG_SEED` selects their sizes, order and wrapping.
+
+use crate::harness::client::{encode, words};
+use crate::harness::{Client, Cluster};
+use crate::proxy::Proxy;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use std::io::{self, ErrorKind, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+const CAP_BYTES: u64 = 160 << 20;
+/// The length of the elements that the commands multiply.
+const PAGE_BYTES: usize = 12_000;
+
+/// In a template, `PAGE` is an element, and `TIMES` of them do not fit into a node. `BYTES` is their
+/// size. The words between `<` and `>` are repeated that often, with `NTH` counting up.
+const SETUP: &[&str] = &[
+    "SET string PAGE",
+    "HSET hash f PAGE",
+    "SADD set PAGE",
+    "ZADD zset 1 PAGE",
+    "RPUSH list 1",
+    "SET weight:1 PAGE",
+    "XADD stream 1-1 f PAGE",
+    "XGROUP CREATE stream g 0",
+    "XREADGROUP GROUP g c STREAMS stream >",
+    "JSON.SET json $ \"PAGE\"",
+    "JSON.SET strings $ []",
+    "JSON.ARRAPPEND strings $ < \"\" >",
+    "JSON.SET arrays $ []",
+    "JSON.ARRAPPEND arrays $ < [] >",
+    "RPUSH ones < 1 >",
+    "VADD vectors VALUES 2 1 1 PAGE",
+    "TS.ADD series 1 1 LABELS a b",
+    "TS.ADD series 9000000 1",
+    "BF.RESERVE bloom 0.01 110000000",
+    "CF.RESERVE cuckoo 250000000",
+    "CMS.INITBYDIM cms 4000000 8",
+    "TOPK.RESERVE topk 10 2000000 8 0.9",
+    "FT.CREATE index PREFIX 1 hash SCHEMA f TAG",
+];
+
+const OVERSIZED: &[&str] = &[
+    "MGET < string >",
+    "SETRANGE new BYTES x",
+    "SETBIT new 4000000000 1",
+    "BITFIELD new SET u8 #BYTES 1",
+    "HMGET hash < f >",
+    "HGETEX hash PERSIST FIELDS TIMES < f >",
+    "HRANDFIELD hash -TIMES WITHVALUES",
+    "SRANDMEMBER set -TIMES",
+    "ZRANDMEMBER zset -TIMES WITHSCORES",
+    "SORT list < GET weight:* >",
+    "SORT ones BY weight:* ALPHA",
+    "SORT ones GET weight:* STORE new",
+    "XREAD STREAMS < stream > < 0 >",
+    "XCLAIM stream g c 0 < 1-1 >",
+    "JSON.MGET < json > $",
+    "JSON.GET strings INDENT PAGE $",
+    "JSON.SET strings $[*] \"PAGE\"",
+    "JSON.MSET new $ 1 strings $[*] \"PAGE\"",
+    "JSON.MERGE strings $[*] \"PAGE\"",
+    "JSON.STRAPPEND strings $[*] \"PAGE\"",
+    "JSON.ARRAPPEND arrays $[*] \"PAGE\"",
+    "VRANDMEMBER vectors -TIMES",
+    "TS.RANGE series - + AGGREGATION sum 1 EMPTY",
+    "TS.MRANGE - + AGGREGATION sum 1 EMPTY FILTER a=b",
+    "BF.MADD bloom < NTH >",
+    "CF.INSERT cuckoo ITEMS < NTH >",
+    "CMS.INCRBY cms < NTH 1 >",
+    "TOPK.ADD topk < NTH >",
+    "DUMP cuckoo",
+    "FT.MGET index < hash >",
+    "EVAL local\tt={};for\ti=1,TIMES\tdo\tt[i]=ARGV[1]end;return(t) 0 PAGE",
+    "EVAL return(redis.call('SRANDMEMBER','set',-TIMES)) 0",
+    "EVAL return(#string.rep(ARGV[1],TIMES)) 0 PAGE",
+];
+
+/// A linear congruential generator.
+struct Rng(u64);
+
+impl Rng {
+    fn index(&mut self, len: usize) -> usize {
+        self.0 = (self.0.wrapping_mul(6_364_136_223_846_793_005)).wrapping_add(1);
+        (self.0 >> 33) as usize % len
+    }
+}
+
+fn expand(template: &str, times: usize) -> Vec<u8> {
+    let text = (template.replace("TIMES", &times.to_string()))
+        .replace("BYTES", &(times * PAGE_BYTES).to_string())
+        .replace("PAGE", &"p".repeat(PAGE_BYTES));
+    let mut parts = text.split(" <");
+    let mut line = parts.next().unwrap_or_default().to_owned();
+    for (repeated, rest) in parts.filter_map(|it| it.split_once(" >")) {
+        line.extend((0..times).map(|nth| repeated.replace("NTH", &nth.to_string())));
+        line += rest;
+    }
+    let mut bytes = Vec::new();
+    encode(
+        &mut bytes,
+        &Vec::from_iter(line.split(' ').map(str::as_bytes)),
+    );
+    bytes
+}
+
+/// Pipelines commands, and returns the start of the last reply.
+fn send(client: &mut Client, templates: &[&str], times: usize) -> io::Result<String> {
+    let commands: Vec<_> = templates.iter().map(|it| expand(it, times)).collect();
+    client.socket().write_all(&commands.concat())?;
+    let mut last = String::new();
+    for _ in templates {
+        last = words(&client.receive()?).chars().take(200).collect();
+    }
+    Ok(last)
+}
+
+fn cap(pid: u32) {
+    let limit = Rlimit {
+        current: Some(CAP_BYTES),
+        maximum: Some(CAP_BYTES),
+    };
+    prlimit(Pid::from_raw(pid as i32), Resource::Data, limit).expect("a limit can be lowered");
+}
+
+/// Sends each oversized command, and checks that it ends with an error or with its connection.
+fn send_oversized(proxy: &Proxy, rng: &mut Rng) {
+    let (mut templates, mut increments) = (OVERSIZED.to_vec(), 0);
+    while !templates.is_empty() {
+        let template = templates.swap_remove(rng.index(templates.len()));
+        let hello = ["HELLO 2", "HELLO 3"][rng.index(2)];
+        let commands = match rng.index(2) {
+            0 => vec![hello, "INCR n", template],
+            _ => vec![hello, "MULTI", template, "INCR n", "EXEC"],
+        };
+        match send(&mut proxy.client(), &commands, 15_000 + rng.index(20_000)) {
+            Ok(reply) => assert!(
+                reply.contains("memory") || reply.contains("output buffer limit"),
+                "{commands:?}: {reply}"
+            ),
+            Err(e) => assert!(
+                !matches!(e.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock),
+                "{commands:?}: {e}"
+            ),
+        }
+        increments += 1;
+        let mut client = proxy.client();
+        assert_eq!(client.ask("GET n"), increments.to_string(), "{commands:?}");
+        assert_eq!(client.ask("EXISTS new"), "0", "{commands:?}");
+    }
+}
+
+#[test]
+fn oversized_commands_harm_only_their_client() {
+    let seed = std::env::var("PROPTEST_RNG_SEED").ok();
+    let mut rng = Rng(seed.and_then(|it| it.parse().ok()).unwrap_or(1));
+    let mut cluster = Cluster::steady();
+    let nodes = cluster.add_durable_server();
+    let proxy = Proxy::start(&cluster, nodes[0], "");
+    cap(proxy.pid());
+    nodes.iter().for_each(|node| cap(cluster.pid(*node)));
+    let mut other = proxy.client();
+    for template in SETUP {
+        let reply = send(&mut other, &[template], 20_000).expect("a reply");
+        assert!(!reply.contains("ERR"), "{template}: {reply}");
+    }
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for count in (1..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                assert_eq!(other.ask("INCR other"), u64::to_string(&count));
+                std::thread::sleep(std::time::Duration::from_millis(5));
+            }
+        });
+        let sent = scope.spawn(|| send_oversized(&proxy, &mut rng)).join();
+        is_done.store(true, Ordering::Relaxed);
+        sent.expect("all commands have ended as they should");
+    });
+    for node in nodes {
+        assert_eq!(cluster.ended(node), None, "{}", cluster.log(node));
+    }
+    cluster.wait_same_data(&nodes[..2]);
+}
