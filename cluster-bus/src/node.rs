@@ -113,6 +113,10 @@ pub(crate) struct Connections {
     /// Whether to connect by hostname next, if there is one, because the IP address was
     /// unreachable.
     pub try_name: bool,
+    /// The address from which the node connects, if it differs from the one at which it is known.
+    pub source_ip: String,
+    /// The ticks until `source_ip` becomes the node's address, unless a pong arrives first.
+    pub move_in_ticks: Option<u8>,
 }
 
 /// A known node. All timestamps are monotonic milliseconds.

@@ -10,6 +10,7 @@
 //! The bus does no work in the background, and its only source of time is the [`Now`] passed to
 //! each call. It is deterministic: the same seed and calls produce the same actions.
 
+mod addresses;
 mod claims;
 mod debug;
 mod disputes;
@@ -61,6 +62,8 @@ struct Link {
     peer_ip: String,
     /// The local IP address, as text; empty if unknown.
     local_ip: String,
+    /// For an inbound link, the address that the peer has dialed; empty if unknown.
+    dialed_ip: String,
     extensions: bool,
     holdfast: bool,
     /// Whether the peer understands the `OWNED_SLOTS` ping extension, which lists a shard's slots
@@ -156,7 +159,7 @@ pub struct Bus {
     current_epoch: u64,
     last_vote_epoch: u64,
     health: failure::Health,
-    own_address: receive::AddressDiscovery,
+    own_address: addresses::AddressDiscovery,
     forgotten: membership::Forgotten,
     members: BTreeSet<NodeId>,
     moves: own::SlotMoves,
@@ -266,7 +269,7 @@ impl Bus {
             current_epoch: 0,
             last_vote_epoch: 0,
             health: failure::Health::new(now),
-            own_address: receive::AddressDiscovery::default(),
+            own_address: addresses::AddressDiscovery::default(),
             forgotten: membership::Forgotten::default(),
             members: BTreeSet::new(),
             moves: own::SlotMoves::default(),
@@ -546,6 +549,13 @@ impl Bus {
             self.drop_link(id, now);
             self.actions.push_back(Action::Close { link: id });
         }
+    }
+
+    /// Returns whether a node is known to run Holdfast.
+    pub fn is_holdfast(&self, node: &NodeId) -> bool {
+        self.table
+            .lookup(node)
+            .is_some_and(|ix| self.table.node(ix).is_holdfast)
     }
 
     pub fn stats(&self) -> &Stats {

@@ -7,7 +7,6 @@ use crate::wire::{
 };
 use bytes::Bytes;
 use holdfast_ids::NodeId;
-use std::net::IpAddr;
 use tracing::{debug, info};
 
 /// Epochs up to this value are always accepted, regardless of the wall clock.
@@ -15,16 +14,6 @@ const EPOCHS_MIN: u64 = 1 << 40;
 /// The highest accepted epoch grows by this much per millisecond of wall-clock time. No cluster
 /// uses up epochs this fast, and the limit takes centuries to reach `u64::MAX`.
 const EPOCHS_PER_MS: u64 = 1 << 20;
-
-/// Progress of learning this node's own address from incoming connections.
-#[derive(Default, Debug)]
-pub(super) struct AddressDiscovery {
-    /// Whether this node has confirmed, since startup, the address at which peers reach it.
-    is_located: bool,
-    /// Until `is_located` is set: when a peer first connected to an address other than the stored
-    /// one.
-    elsewhere_since: Option<u64>,
-}
 
 impl Bus {
     /// Processes one complete message, as framed by [`crate::wire::frame_len`].
@@ -460,6 +449,7 @@ impl Bus {
             // slot epoch allows the sender to take a slot that our Raft log still lists as ours.
             self.take_claims(ix, header, body, now);
             self.take_config(ix, header, body.extensions.shard, now);
+            self.take_dialed_address(link, body);
             self.take_gossip(ix, body, now);
             self.take_extensions(ix, &body.extensions, now);
             self.follow_present_leader(ix, body.extensions.shard);
@@ -468,59 +458,6 @@ impl Bus {
             return Err(DropReason::UnknownSender);
         }
         Ok(())
-    }
-
-    /// Learns this node's IP address from the local address of an inbound connection.
-    fn learn_own_address(&mut self, kind: MessageType, link: LinkId, sender: Option<Ix>, now: Now) {
-        // In durable server mode, a `MEET` from a known node does not establish our address. Those
-        // nodes repeatedly send `MEET` to every configured node, including themselves, at whatever
-        // address the hostname resolves to.
-        let greets_again = self.cfg.server && sender.is_some();
-        if self.cfg.server && sender == Some(self.me) {
-            return;
-        }
-        let is_told = kind == MessageType::Meet && !greets_again || self.my().addr.ip.is_empty();
-        let may_be_old = !self.own_address.is_located && sender.is_some_and(|ix| ix != self.me);
-        if !self.cfg.announce_ip.is_empty() || !is_told && !may_be_old {
-            return;
-        }
-        let Some(local) = self
-            .links
-            .get(&link)
-            .map(|l| l.local_ip.clone())
-            .filter(|ip| !ip.is_empty())
-        else {
-            return;
-        };
-        if !is_told && !self.is_found_at(&local, now) {
-            return;
-        }
-        self.own_address.is_located = true;
-        let me = self.table.node_mut(self.me);
-        if me.addr.ip != local {
-            info!("IP address for this node updated to {local}");
-            me.addr.ip = local;
-            self.save(false);
-        }
-    }
-
-    /// Returns whether to adopt `local`, an address at which a known node has connected to us, as
-    /// our own address.
-    ///
-    /// The address loaded from `nodes.conf` may be stale, and clients would be redirected to it. A
-    /// different `local` does not prove that, because some nodes may use another network than
-    /// clients do. It is therefore adopted only if no node connects to the stored address within
-    /// one node timeout.
-    fn is_found_at(&mut self, local: &str, now: Now) -> bool {
-        if self.my().addr.ip == local {
-            return true;
-        }
-        // A loopback address is useless to remote clients.
-        if local.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
-            return false;
-        }
-        let since = *self.own_address.elsewhere_since.get_or_insert(now.mono_ms);
-        now.since(since) > self.cfg.node_timeout_ms
     }
 
     fn on_pong(&mut self, link: LinkId, now: Now) {
@@ -552,6 +489,7 @@ impl Bus {
         node.liveness.pong_received = Some(now.mono_ms);
         node.asked |= counts && !asks_again;
         node.liveness.ping_sent = None;
+        node.conn.move_in_ticks = None;
         if node.has(flags::PFAIL) {
             node.set(flags::PFAIL, false);
             self.changed(false);
@@ -581,6 +519,7 @@ impl Bus {
         );
         node.set(flags::NOADDR, true);
         node.addr.ip.clear();
+        node.conn.move_in_ticks = None;
         if node.addr.hostname.is_empty() {
             node.addr.port = 0;
             node.addr.tls_port = 0;
@@ -623,7 +562,15 @@ impl Bus {
         if ip.is_empty() {
             return;
         }
-        let ip = ip.to_owned();
+        let mut ip = ip.to_owned();
+        // A handshake that answers a `MEET` has dialed the source address too.
+        let is_chosen = !link.inbound
+            && link
+                .node
+                .is_some_and(|it| self.table.node(it).has(flags::MEET));
+        if !is_chosen && header.address.is_empty() {
+            ip = self.address_for_source(ix, ip, header, now);
+        }
         let (port, tls_port) = self.ordered_ports(header.port, header.other_port);
         self.set_address(ix, &ip, port, tls_port, header.bus_port, now);
     }
@@ -652,6 +599,7 @@ impl Bus {
             return;
         }
         let has_moved = node.addr.ip != ip || node.addr.bus_port != bus_port;
+        node.conn.move_in_ticks.take_if(|_| has_moved);
         node.addr.ip = ip.to_owned();
         node.addr.port = port;
         node.addr.tls_port = tls_port;

@@ -135,7 +135,8 @@ impl Bus {
             true => Vec::new(),
             false => self.pick_gossip(to),
         };
-        let gossip: Vec<_> = told.iter().map(|ix| self.gossip_about(*ix, now)).collect();
+        let mut gossip: Vec<_> = told.iter().map(|ix| self.gossip_about(*ix, now)).collect();
+        gossip.extend(self.dialed_address(&self.links[&link_id], now));
         let extensions = extended.then(|| self.extensions((to_holdfast, reads_epochs), news, now));
         let owned = match reads_epochs && self.leads() {
             true => &self.log.owned[..],
@@ -209,7 +210,7 @@ impl Bus {
         told
     }
 
-    fn gossip_about(&self, ix: Ix, now: Now) -> GossipOut<'_> {
+    pub(super) fn gossip_about(&self, ix: Ix, now: Now) -> GossipOut<'_> {
         let node = self.table.node(ix);
         let seconds = |at: Option<u64>| at.map_or(0, |at| (now.unix_of(at) / 1000) as u32);
         GossipOut {

@@ -59,6 +59,7 @@ impl Bus {
         let mut connects_left =
             self.table.len() as u64 * TICK_MS / half_timeout * CONNECTS_PER_HALF_TIMEOUT;
         for ix in self.table.places() {
+            self.move_if_silent(ix, now);
             self.tend_link(ix, &mut connects_left, now);
         }
         if self.ticks.iteration.is_multiple_of(RANDOM_PING_TICKS)

@@ -125,3 +125,54 @@ fn known_nodes_stay_connected_regardless_of_membership() {
             .all(|bus| bus.nodes().iter().all(|node| node.connected))
     );
 }
+
+const PUBLIC: [&str; 3] = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
+
+fn behind_nat() -> World {
+    let mut world = world(&[Some(Membership::Server(shard(0))); 3]);
+    world.translated = (0..).zip(PUBLIC.map(|it| [it, "198.51.100.1"])).collect();
+    greet(&mut world);
+    world
+}
+
+#[track_caller]
+fn assert_addresses(world: &World, expected: [&str; 3]) {
+    for bus in &world.buses {
+        assert_eq!([0, 1, 2].map(|n| bus.node(&name(n)).unwrap().ip), expected);
+    }
+}
+
+#[test]
+fn nodes_behind_nat_keep_the_addresses_at_which_they_are_reached() {
+    let mut world = behind_nat();
+    world.kill(1);
+    world.run(5000);
+    world.restart(1);
+    for _ in 0..100 {
+        world.run(100);
+        assert_addresses(&world, PUBLIC);
+    }
+}
+
+#[test]
+fn a_node_moves_to_its_source_address_if_its_former_one_is_silent() {
+    let mut world = behind_nat();
+    world.kill(1);
+    world.translated.insert(1, ["192.0.2.9"; 2]);
+    world.restart(1);
+    world.run(2000);
+    assert_addresses(&world, [PUBLIC[0], "192.0.2.9", PUBLIC[2]]);
+}
+
+#[test]
+fn a_node_prefers_an_address_that_needs_no_translation() {
+    let mut world = behind_nat();
+    world.kill(1);
+    world.translated.insert(0, ["10.0.0.1", "198.51.100.1"]);
+    world.networks.insert((1, 0), "10.0.0.1");
+    world.restart(1);
+    world.meet(1, 0);
+    world.run(3000);
+    assert_eq!(world.buses[2].node(&name(0)).unwrap().ip, PUBLIC[0]);
+    assert_eq!(world.buses[0].myself().ip, "10.0.0.1");
+}

@@ -22,6 +22,8 @@ pub struct World {
     places: Vec<usize>,
     /// The address at which one node connects to another, if it is not 127.0.0.1.
     pub networks: BTreeMap<(usize, usize), &'static str>,
+    /// The nodes behind NAT, each with the only address that leads to it, and its source address.
+    pub translated: BTreeMap<usize, [&'static str; 2]>,
     /// Maps each connection endpoint to its peer endpoint.
     ends: BTreeMap<(usize, LinkId), (usize, LinkId)>,
     /// The `nodes.conf` that each node last wrote.
@@ -85,6 +87,7 @@ impl World {
             starved: BTreeSet::new(),
             places: (0..nodes).collect(),
             networks: BTreeMap::new(),
+            translated: BTreeMap::new(),
             ends: BTreeMap::new(),
             disks: vec![String::new(); nodes],
             synced: vec![String::new(); nodes],
@@ -136,7 +139,8 @@ impl World {
 
     pub fn meet(&mut self, a: usize, b: usize) {
         let (now, port) = (self.now, 7000 + b as u16);
-        let met = self.buses[a].meet("127.0.0.1", port, port + 10000, now);
+        let ip = self.translated.get(&b).map_or("127.0.0.1", |it| it[0]);
+        let met = self.buses[a].meet(ip, port, port + 10000, now);
         met.unwrap();
     }
 
@@ -254,16 +258,25 @@ impl World {
                 log.push(format!("{n} {action:?}"));
             }
             match action {
-                Action::Connect { link, port, .. } => {
+                Action::Connect {
+                    link, host, port, ..
+                } => {
                     let to = self.places[usize::from(port) - 17000];
                     let now = self.now;
-                    if self.reachable(n, to) {
+                    let public = self.translated.get(&to).map(|it| it[0]);
+                    let source = self.translated.get(&n).map_or("127.0.0.1", |it| it[1]);
+                    if self.reachable(n, to) && public.is_none_or(|it| it == host) {
                         let local = self.networks.get(&(n, to)).copied();
                         let local = local.unwrap_or("127.0.0.1");
-                        let end = self.buses[to].on_accepted("127.0.0.1", local, now);
+                        let end = self.buses[to].on_accepted(source, local, now);
                         self.ends.insert((n, link), (to, end));
                         self.ends.insert((to, end), (n, link));
-                        self.buses[n].on_connected(link, "127.0.0.1", "127.0.0.1", now);
+                        self.buses[n].on_connected(
+                            link,
+                            public.unwrap_or("127.0.0.1"),
+                            "127.0.0.1",
+                            now,
+                        );
                     } else if self.dead.contains(&to) {
                         self.buses[n].on_disconnected(link, now);
                     }

@@ -3,11 +3,14 @@
 //! A node recognizes its entry by its own or announced address. Behind NAT or a Kubernetes service,
 //! it knows neither, but its `MEET` to that entry comes back to itself.
 
-use super::Forming;
+use super::{Forming, PAUSE_MS};
 use holdfast_cluster_bus::NodeView;
 use holdfast_executor::config::durable_nodes::NodePlace;
 use holdfast_ids::NodeId;
 use std::net::IpAddr;
+
+/// The rounds are limited, because a node may announce another address than the listed one.
+const COMPARE_ROUNDS: u8 = 3;
 
 type Entry = (NodePlace, Vec<IpAddr>);
 
@@ -30,6 +33,18 @@ impl Forming {
         {
             self.own_place = Some(place.clone());
         }
+    }
+
+    /// Returns whether a `MEET` round is needed because one of `others` may be known by its source
+    /// address. The reply moves it to the listed one.
+    pub(super) fn compares_addresses(&mut self, others: &[NodeView], now_ms: u64) -> bool {
+        let addresses = others.iter().map(|it| &it.ip);
+        if !addresses.clone().eq(&self.compared.0) {
+            self.compared = (addresses.cloned().collect(), COMPARE_ROUNDS);
+            self.greet_at = self.greet_at.min(now_ms + PAUSE_MS);
+        }
+        self.compared.1 > 0
+            && (self.found.is_empty() || others.iter().any(|it| self.is_elsewhere(it)))
     }
 
     /// Returns whether this node is known to be in its list.

@@ -191,6 +191,9 @@ pub(crate) struct Forming {
     found: Found,
     /// The entry at which this node has reached itself.
     own_place: Option<NodePlace>,
+    /// The addresses of the responsive nodes, and the `MEET` rounds left to compare them with the
+    /// list.
+    compared: (Vec<String>, u8),
     /// Round counter, used to rotate through the addresses of a host name.
     attempt: usize,
     /// When the next `MEET` round is due. All times here are milliseconds on the bus's clock.
@@ -319,7 +322,8 @@ impl Handler<'_> {
         // not listed. Skip this during startup, because peers reject a node that cannot yet say
         // which server it belongs to.
         let greets = lacks_some || has_spare || seeks_itself || forming.is_minority;
-        if greets && state != State::Starting {
+        let compares = forming.compares_addresses(&others, now.mono_ms);
+        if (greets || compares) && state != State::Starting {
             self.greet(forming, &others);
         }
         if is_under_way || now.mono_ms < forming.step_at {
@@ -491,6 +495,7 @@ impl Handler<'_> {
             }
             forming.found.clone_from(&found);
             forming.attempt += 1;
+            forming.compared.1 = forming.compared.1.saturating_sub(1);
             forming.census.on_greeted(now.mono_ms);
             for (place, addresses) in found {
                 let Some(ip) = addresses.get(forming.attempt % addresses.len().max(1)) else {
@@ -498,7 +503,12 @@ impl Handler<'_> {
                 };
                 let ip = ip.to_string();
                 let is_it = |node: &NodeView| node.ip == ip && node.bus_port == place.bus_port;
-                if !known.iter().any(is_it) && !is_it(&self.host.node.bus.myself()) {
+                // A `MEET` to another address of the same name would move the node there.
+                let is_known = known.iter().any(|it| {
+                    it.bus_port == place.bus_port
+                        && it.ip.parse().is_ok_and(|ip| addresses.contains(&ip))
+                });
+                if !is_known && !is_it(&self.host.node.bus.myself()) {
                     // If there are too many handshakes in progress, the next round retries.
                     let _ = self
                         .host
