@@ -20,6 +20,10 @@ type Socket = holdfast_raft_log::connection_faults::FaultyStream;
 #[cfg(not(madsim))]
 type Socket = TcpStream;
 
+/// How long an address may be silent before the next one is tried as well.
+#[cfg(not(madsim))]
+const STAGGER: std::time::Duration = std::time::Duration::from_millis(250);
+
 /// Tunes a connection between nodes for latency by setting `TCP_NODELAY`.
 pub fn set_low_latency(stream: &TcpStream) {
     // Ignore errors: the connection works without this option.
@@ -91,13 +95,24 @@ impl Tls {
     pub async fn reach_any(&self, places: &[SocketAddr]) -> io::Result<TcpStream> {
         let source = self.source();
         let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        for to in places.iter().copied() {
-            match connect_from(source.as_deref(), to).await {
-                Ok(stream) => return Ok(stream),
-                Err(error) => failed = error,
+        if let [only] = places {
+            return connect_from(source.as_deref(), *only).await;
+        }
+        let (mut untried, mut attempts) = (places.iter().copied(), tokio::task::JoinSet::new());
+        loop {
+            if let Some(to) = untried.next() {
+                let source = source.clone();
+                attempts.spawn(async move { connect_from(source.as_deref(), to).await });
+            }
+            match tokio::time::timeout(STAGGER, attempts.join_next()).await {
+                Ok(Some(ended)) => match ended? {
+                    Ok(stream) => return Ok(stream),
+                    Err(error) => failed = error,
+                },
+                Ok(None) => return Err(failed),
+                Err(_) => {}
             }
         }
-        Err(failed)
     }
 
     /// Tests the TLS port of another node, with the certificates that links would use.

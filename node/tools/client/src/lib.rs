@@ -19,6 +19,7 @@ pub mod login;
 mod nodes;
 pub mod options;
 mod password_file;
+mod race;
 mod stream;
 mod target;
 pub mod tls;

@@ -1,5 +1,6 @@
 //! Opening a connection and logging in.
 
+use crate::race::{Failure, first_success};
 use crate::tls::Tls;
 use crate::{Address, ClientError, Connection, PasswordFile, Stream};
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -11,6 +12,9 @@ use std::time::Duration;
 
 /// Default timeout for connecting, and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A connection, and the password that it has used.
+type LoggedIn = (Connection, Option<String>);
 
 /// A server address and the settings for connecting to it.
 #[derive(Clone, Debug)]
@@ -73,6 +77,18 @@ impl Target {
         self.log_in(timeout).map(|(link, _)| link)
     }
 
+    /// Like [`Target::connect_within`], for a host that has been resolved to `addresses`.
+    ///
+    /// # Errors
+    /// Those of [`Target::connect_within`].
+    pub fn connect_resolved(
+        &self,
+        addresses: &[SocketAddr],
+        timeout: Duration,
+    ) -> Result<Connection, ClientError> {
+        self.log_in_at_any(addresses, timeout).map(|(link, _)| link)
+    }
+
     /// Returns this target with only the login that the server accepts and needs.
     ///
     /// # Errors
@@ -107,11 +123,68 @@ impl Target {
         all
     }
 
-    /// Returns a connection, and the password that it has used.
-    fn log_in(&self, timeout: Duration) -> Result<(Connection, Option<String>), ClientError> {
-        let stream = self
-            .open(timeout)
-            .map_err(|e| ClientError::Io(format!("connecting to {}: {e}", self.address)))?;
+    fn connect_error(&self, error: &io::Error) -> ClientError {
+        ClientError::Io(format!("connecting to {}: {error}", self.address))
+    }
+
+    fn log_in(&self, timeout: Duration) -> Result<LoggedIn, ClientError> {
+        let failed = |error| self.connect_error(&error);
+        match &self.address {
+            Address::Unix(path) => {
+                let stream = Stream::Unix(UnixStream::connect(path).map_err(failed)?);
+                stream.set_timeouts(timeout).map_err(failed)?;
+                self.log_in_over(stream, timeout)
+            }
+            Address::Tcp(host, port) => {
+                let addresses = (host.as_str(), *port).to_socket_addrs().map_err(failed)?;
+                self.log_in_at_any(addresses.as_slice(), timeout)
+            }
+        }
+    }
+
+    fn log_in_at_any(
+        &self,
+        addresses: &[SocketAddr],
+        timeout: Duration,
+    ) -> Result<LoggedIn, ClientError> {
+        // One address of each family is usually the same server.
+        let is_rival = |a: &SocketAddr| {
+            addresses
+                .iter()
+                .any(|b| a != b && a.is_ipv4() == b.is_ipv4())
+        };
+        let (target, has_rivals) = (self.clone(), addresses.iter().any(is_rival));
+        first_success(addresses, move |address| {
+            let socket = tcp(address, timeout);
+            let has_connected = socket.is_ok();
+            let failed = |error| Failure {
+                error,
+                has_connected,
+            };
+            let stream = socket.and_then(|it| target.wrap(it));
+            let stream = stream.map_err(|error| failed(target.connect_error(&error)))?;
+            let (mut link, password) = target.log_in_over(stream, timeout).map_err(failed)?;
+            // The kernel also accepts connections for a frozen server, so only a reply counts.
+            if has_rivals
+                && password.is_none()
+                && let Err(error @ ClientError::Io(_)) = link.query(&["PING"])
+            {
+                return Err(failed(error));
+            }
+            Ok((link, password))
+        })
+    }
+
+    /// Performs the TLS handshake, if there is one.
+    fn wrap(&self, socket: TcpStream) -> io::Result<Stream> {
+        Ok(match (&self.tls, &self.address) {
+            (Some(tls), Address::Tcp(host, _)) => Stream::Tls(Box::new(tls.connect(host, socket)?)),
+            (Some(_), Address::Unix(_)) => return Err(io::ErrorKind::InvalidInput.into()),
+            (None, _) => Stream::Tcp(socket),
+        })
+    }
+
+    fn log_in_over(&self, stream: Stream, timeout: Duration) -> Result<LoggedIn, ClientError> {
         let mut link = Connection::new(stream, timeout, self.has_answered);
         let refused =
             |name: &str, text| ClientError::Refused(format!("{name} to {}: {text}", self.address));
@@ -152,35 +225,6 @@ impl Target {
         }
         Ok((link, password))
     }
-
-    fn open(&self, timeout: Duration) -> io::Result<Stream> {
-        match &self.address {
-            Address::Unix(path) => {
-                let stream = UnixStream::connect(path)?;
-                stream.set_read_timeout(Some(timeout))?;
-                stream.set_write_timeout(Some(timeout))?;
-                Ok(Stream::Unix(stream))
-            }
-            Address::Tcp(host, port) => {
-                let mut last = io::Error::new(
-                    io::ErrorKind::NotFound,
-                    "the host name does not resolve to an address",
-                );
-                for address in (host.as_str(), *port).to_socket_addrs()? {
-                    match tcp(address, timeout) {
-                        Ok(stream) => {
-                            return Ok(match &self.tls {
-                                None => Stream::Tcp(stream),
-                                Some(tls) => Stream::Tls(Box::new(tls.connect(host, stream)?)),
-                            });
-                        }
-                        Err(error) => last = error,
-                    }
-                }
-                Err(last)
-            }
-        }
-    }
 }
 
 fn needs_login(error: &str) -> bool {
@@ -218,5 +262,31 @@ fn tcp(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
                 return Ok(stream);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+    use std::net::TcpListener;
+
+    #[test]
+    fn a_frozen_server_does_not_hide_the_other_addresses_of_a_name() {
+        let [frozen, live] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let addresses = [&frozen, &live].map(|it| it.local_addr().unwrap());
+        let server = std::thread::spawn(move || {
+            let (mut stream, _) = live.accept().unwrap();
+            stream.write_all(b"+PONG\r\n").unwrap();
+            stream
+        });
+        let target = Target::plain(Address::Tcp("db".into(), 1));
+        let mut link = target
+            .connect_resolved(&addresses, Duration::from_secs(3600))
+            .unwrap();
+        assert!(
+            matches!(link.stream(), Stream::Tcp(it) if it.peer_addr().unwrap() == addresses[1])
+        );
+        server.join().unwrap();
     }
 }
