@@ -112,6 +112,16 @@ pub async fn connect(
     })
 }
 
+/// See [`crate::Group::verify_link`].
+pub async fn verify(context: &Context, callee: Callee, limit: Duration) -> Result<(), String> {
+    let secrets = context.secrets.get().ok_or("this node has yet to join")?;
+    let to = callee.id.unwrap_or_default();
+    let talk = |stream| handshake::verify(stream, context.shard, to, &secrets.present);
+    let limit = context.time_limit(limit);
+    let verified = try_each_address(&*context.links, &callee.name, limit, talk).await;
+    verified.map_err(|failure| failure.to_string())
+}
+
 /// Opens a connection to a node of a shard that this process is not a member of. Authenticates
 /// like a joining node, with the first of `logins` that is accepted.
 ///

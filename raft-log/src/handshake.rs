@@ -500,6 +500,29 @@ pub async fn query_lineage(
     Ok(u64::from_le_bytes(session.reveal(stream).await?))
 }
 
+/// Authenticates with the member `to` like [`connect`], without any effect on it. This uses a
+/// lineage query, because the end of another kind of connection can start an election.
+///
+/// # Errors
+/// Same as [`connect`].
+pub async fn verify(
+    mut stream: Transport,
+    shard: ShardId,
+    to: MemberId,
+    secret: &Secret,
+) -> Result<(), Failure> {
+    let query = Call {
+        purpose: Purpose::Line,
+        flags: ENCRYPTS,
+        shard,
+        to,
+        user: "",
+        known: &secret.0,
+    };
+    let session = call(&mut stream, query).await?;
+    session.reveal::<8>(&mut stream).await.map(drop)
+}
+
 /// The receiver's handshake parameters for a shard that it is a member of.
 pub struct Known {
     /// This node's member id in the shard.

@@ -500,6 +500,21 @@ impl RaftServer {
         Ok(())
     }
 
+    /// Like [`Group::verify_link`], but with the login that a node outside `shard` needs.
+    ///
+    /// # Errors
+    /// Returns the cause, as a message for the operator.
+    #[cfg(not(madsim))]
+    pub async fn verify_login(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+        limit: Duration,
+    ) -> Result<(), String> {
+        let answer = crate::connector::enroll(&*self.shared.links, shard, &node, limit).await?;
+        answer.map(drop).map_err(|refusal| refusal.to_string())
+    }
+
     /// Returns the group of a shard, if this process is a member of it.
     pub fn group(&self, shard: &ShardId) -> Option<Group> {
         self.shared

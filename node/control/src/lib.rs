@@ -14,7 +14,7 @@
 //! membership
 //! cluster  proxy
 //! settings  sentinel  replica_link  forwarding
-//! peers
+//! peers  link_checks
 //! bus  durable
 //! blocking  clock  names  reply  sync_files  rdb_reader  survivor
 //! ```
@@ -29,6 +29,9 @@ mod event_loop;
 mod forming;
 pub mod forwarding;
 mod leadership;
+// Simulated links have no handshake to verify.
+#[cfg(not(madsim))]
+mod link_checks;
 mod membership;
 pub mod migration;
 mod names;

@@ -17,7 +17,7 @@ use holdfast_executor::health::reporting::{OwnReport, ReportTo, Starting, Topolo
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::SetStarting;
 use holdfast_ids::NodeId;
-use holdfast_planner::report::{LogReport, Peer};
+use holdfast_planner::report::{LinkFailure, LogReport, Peer};
 use holdfast_raft_log::{Group, RaftServer, spawn};
 use holdfast_resp::write;
 use std::io;
@@ -40,6 +40,7 @@ const COPY_AGE_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct Reports {
     /// The Valkey replicas that could be elected in place of this shard.
     pub electable: Vec<NodeId>,
+    pub link_failures: Vec<LinkFailure>,
     files: Arc<dyn SyncFiles>,
     /// Held while a thread queries the free disk space.
     queries_disk: Arc<Mutex<()>>,
@@ -51,6 +52,7 @@ impl Reports {
     pub fn new(files: Arc<dyn SyncFiles>) -> Reports {
         Reports {
             electable: Vec::new(),
+            link_failures: Vec::new(),
             files,
             queries_disk: Arc::default(),
             reads_config: Arc::default(),
@@ -125,6 +127,7 @@ impl Reports {
             copied_at: Instant::now(),
             topology: self.topology(node, shards.context.as_ref().map(|it| it.name)),
             open_bus: node.and_then(BusNode::why_open),
+            link_failures: self.link_failures.clone(),
             is_leaving,
             finalizes_at,
             witness: witness.map(|it| it.server.clone()),
@@ -148,6 +151,7 @@ pub(crate) struct Reporter {
     copied_at: Instant,
     topology: Option<Topology>,
     open_bus: Option<String>,
+    link_failures: Vec<LinkFailure>,
     is_leaving: bool,
     finalizes_at: Option<Instant>,
     witness: Option<RaftServer>,
@@ -176,6 +180,7 @@ impl Reporter {
     pub fn report(&self, to: ReportTo) {
         let (topology, open_bus) = (self.topology.clone(), self.open_bus.clone());
         let witness_logs = self.witness_logs();
+        let link_failures = self.link_failures.clone();
         let (files, dir) = (self.files.clone(), self.dir.clone());
         let disk = query_disk(self.queries_disk.clone(), move || files.space(&dir));
         let (config, reads_config) = (self.config.clone(), self.reads_config.clone());
@@ -204,6 +209,7 @@ impl Reporter {
                 topology.add_to(&mut report);
             }
             (report.open_bus, report.is_leaving) = (open_bus, is_leaving);
+            report.link_failures = link_failures;
             report.logs.extend(witness_logs);
             report.rollback_edits = edits;
             report.finalizes_in_seconds = time_left.map(|it| it.as_secs());

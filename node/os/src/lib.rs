@@ -9,6 +9,7 @@ pub mod file_limit;
 pub mod locks;
 pub mod machine;
 pub mod memory;
+pub mod memory_pools;
 pub mod oom_score;
 pub mod proc_title;
 pub mod reaper;

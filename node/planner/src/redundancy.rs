@@ -2,6 +2,7 @@
 
 use crate::cluster::{Cluster, Node, Shard};
 use crate::compatibility::{self, Transfer};
+use crate::reachability::{BrokenLink, broken_links};
 use crate::report::Peer;
 use std::collections::BTreeSet;
 
@@ -80,6 +81,21 @@ impl<'a> Voters<'a> {
     pub fn without(mut self, fails: impl Fn(&Peer) -> bool) -> Voters<'a> {
         self.available.retain(|node| !fails(node));
         self
+    }
+
+    /// Makes nodes unavailable until all others can open links to each other, starting with the one
+    /// that has the most `broken` links.
+    pub(crate) fn linked(mut self, broken: &[BrokenLink<'_>]) -> Voters<'a> {
+        loop {
+            let is_available = |id: &&str| self.available.iter().any(|it| it.id == *id);
+            let links = broken.iter().map(|it| [it.from, it.to]);
+            let ends = Vec::from_iter(links.filter(|it| it.iter().all(is_available)).flatten());
+            let count = |id: &&&str| ends.iter().filter(|it| it == id).count();
+            let Some(worst) = ends.iter().max_by_key(count) else {
+                return self;
+            };
+            self = self.without(|it| it.id == *worst);
+        }
     }
 
     pub fn data_nodes(&self) -> usize {
@@ -218,7 +234,13 @@ pub fn ok_to_stop(cluster: &Cluster, nodes: &[&Node]) -> Result<(), String> {
         }
         let left = Voters::current(cluster, shard).without(|it| stops(&it.id));
         if left.can_lose_and_write().is_some() {
-            continue;
+            let mut broken = broken_links(cluster, shard);
+            broken.retain(|it| !stops(it.from) && !stops(it.to));
+            if left.linked(&broken).can_lose_and_write().is_some() {
+                continue;
+            }
+            let cause = broken[0].describe(cluster);
+            return Err(format!("shard {name} could stop, because {cause}"));
         }
         if left.can_lose().is_some() {
             return Err(format!(

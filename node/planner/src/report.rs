@@ -66,6 +66,13 @@ pub struct NodeReport {
     pub peers: Vec<Peer>,
     /// Why the node accepts bus messages without authentication, although it has a password.
     pub open_bus: Option<String>,
+    /// The peers in the node's shards to which it cannot open a new link.
+    pub link_failures: Vec<LinkFailure>,
+    /// Whether the node should copy a primary with Valkey's protocol, but receives nothing.
+    pub is_replication_stopped: bool,
+    /// The memory in bytes of the node's machine and of its limited control groups. Nodes that share
+    /// one report the same name for it. Empty if unknown.
+    pub memory_pools: BTreeMap<String, u64>,
     /// Whether the node is leaving a shard, which may still list it as a voter.
     pub is_leaving: bool,
     /// One entry per log that the node keeps. Only a witness has several.
@@ -91,6 +98,17 @@ pub struct NodeReport {
     pub is_maxmemory_shared: Option<bool>,
     /// The latest operation that has locked this node.
     pub operation: Option<Operation>,
+}
+
+/// Consecutive failed attempts to open a link.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkFailure {
+    /// The ID of the other node.
+    pub peer: String,
+    pub error: String,
+    /// Time since the start of the oldest attempt on which this finding depends.
+    pub age_ms: u64,
 }
 
 /// A node as the cluster bus describes it.

@@ -5,6 +5,7 @@
 //! interface: fields can be added, but not renamed.
 
 mod conditions;
+mod hosts;
 mod nodes;
 mod shards;
 mod system;
@@ -203,6 +204,7 @@ impl Status {
             problems.extend(system::formation(&view));
             problems.extend(shards::problems(&view));
             problems.extend(nodes.iter().flat_map(|node| nodes::problems(&view, node)));
+            problems.extend(hosts::overcommitted(cluster));
             problems.extend(system::problems(&view, operation.as_ref()));
         }
         if operation.as_ref().is_some_and(|it| it.is_running) {

@@ -97,6 +97,10 @@ impl Host for StdHost {
         memory::room()
     }
 
+    fn memory_pools(&self) -> std::collections::BTreeMap<String, u64> {
+        holdfast_os::memory_pools::describe()
+    }
+
     fn machine(&self) -> (String, u64) {
         static MACHINE: LazyLock<(String, u64)> = LazyLock::new(|| {
             let name = rustix::system::uname();

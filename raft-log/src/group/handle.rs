@@ -240,6 +240,17 @@ impl Group {
         self.connect_for(node, ConnectionKind::Settings).await
     }
 
+    /// Opens, authenticates and closes a connection to a member. Allows at least `limit` for each of
+    /// its addresses.
+    ///
+    /// # Errors
+    /// Returns the cause, as a message for the operator.
+    #[cfg(not(madsim))]
+    pub async fn verify_link(&self, name: NodeId, limit: Duration) -> Result<(), String> {
+        let id = self.core.id_of(name).ok();
+        crate::connector::verify(&self.core.context, Callee { name, id }, limit).await
+    }
+
     async fn connect_for(&self, name: NodeId, kind: ConnectionKind) -> std::io::Result<Transport> {
         let callee = Callee { name, id: None };
         self.core.context.connect(callee, kind).await

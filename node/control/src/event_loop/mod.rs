@@ -133,6 +133,8 @@ struct Control {
     replicator: Option<Arc<Replicator>>,
     upgrade: Upgrade,
     reports: Reports,
+    #[cfg(not(madsim))]
+    link_checks: Option<crate::link_checks::LinkChecks>,
     /// The task that replicates from this node's primary.
     following: Option<tokio::task::JoinHandle<()>>,
     files: Arc<dyn SyncFiles>,
@@ -286,6 +288,12 @@ impl Control {
         }
         if let Some(group) = shards.own_group() {
             handover.start_if_slow(group);
+        }
+        #[cfg(not(madsim))]
+        if let Some(checks) = &mut self.link_checks {
+            let now = std::time::Instant::now();
+            checks.on_tick(&host.node.bus, &env.config, now);
+            self.reports.link_failures = checks.failures(now);
         }
         warn_of_electable(&host.node.bus, &mut self.reports.electable);
         self.zone.on_tick(env, shards, &host.node, handover);

@@ -77,6 +77,8 @@ impl Control {
             replicator: None,
             upgrade: Upgrade::new(),
             reports: Reports::new(parts.files.clone()),
+            #[cfg(not(madsim))]
+            link_checks: None,
             following: None,
             files: parts.files,
             env,
@@ -175,6 +177,10 @@ impl Control {
         } = &self.env;
         if let Some(forwarding) = &self.forwarding {
             forwarding.on_config(config);
+        }
+        #[cfg(not(madsim))]
+        {
+            self.link_checks = Some(crate::link_checks::LinkChecks::new(server.clone()));
         }
         if !settings.cluster {
             self.forming = Forming::new(config.get("durable-nodes"));

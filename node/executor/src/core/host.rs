@@ -103,6 +103,11 @@ pub trait Host: Send {
         (std::env::consts::OS.into(), 0)
     }
 
+    /// See [`holdfast_planner::NodeReport::memory_pools`].
+    fn memory_pools(&self) -> std::collections::BTreeMap<String, u64> {
+        Default::default()
+    }
+
     /// Checks that the server can listen on the addresses of the new configuration.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use crate::core::control::{OwnReport, ReportTo, ToControl};
 use crate::executor::Executor;
 use crate::health::reporting::log_report;
 use crate::memory::commands::Overview;
+use crate::replication::replica::Stage;
 use crate::replication::role::role_name;
 use crate::settings::user_key;
 use crate::{acl, memory, settings};
@@ -18,6 +19,9 @@ use holdfast_raft_log::{Condition, GroupStatus, Leadership};
 use holdfast_slot_migration::ShardSlots;
 use std::time::Duration;
 use tokio::sync::oneshot;
+
+/// How late the ping of a primary may be before its stream counts as stopped.
+const PING_GRACE_S: i64 = 5;
 
 impl Executor {
     /// Returns what the executor knows. In a cluster or with a log, the node's ID may be empty
@@ -72,6 +76,9 @@ impl Executor {
             is_routing: mode.is_cluster() && routing.is_some_and(|it| it.is_healthy),
             peers: Vec::new(),
             open_bus: None,
+            link_failures: Vec::new(),
+            is_replication_stopped: is_replication_stopped(self),
+            memory_pools: self.core.host.memory_pools(),
             is_leaving: false,
             logs: log.into_iter().collect(),
             usage: usage(self),
@@ -159,6 +166,21 @@ fn own_log(ex: &Executor) -> Option<(String, LogReport)> {
         me.map(|it| it.member.name.to_string()).unwrap_or_default(),
         log,
     ))
+}
+
+/// The link to a frozen primary stays open until `repl-timeout`, so silence counts too.
+fn is_replication_stopped(ex: &Executor) -> bool {
+    let core = &ex.core;
+    let Some(link) = ex.upstream.primary() else {
+        return core.leads() && core.shard.journal.origin().is_some();
+    };
+    match link.stage {
+        Stage::Connect | Stage::Connecting | Stage::Handshake => true,
+        Stage::Sync => false,
+        Stage::Connected => {
+            link.silent_s(core.now) > core.config.int("repl-ping-replica-period") + PING_GRACE_S
+        }
+    }
 }
 
 fn serves_log(core: &Core, status: &GroupStatus, election_timeout: Duration) -> bool {

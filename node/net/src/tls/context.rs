@@ -126,6 +126,8 @@ impl Base<'_> {
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_cert_resolver(self.shown(identity)?);
         client.enable_sni = false;
+        // A resumed session skips the certificates, and would hide an expired one until a restart.
+        client.resumption = rustls::client::Resumption::disabled();
         Ok(Arc::new(client))
     }
 }

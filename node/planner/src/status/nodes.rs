@@ -7,6 +7,7 @@ use super::{NodeStatus, Problem, Role, State, View, list, percent};
 use crate::Condition;
 use crate::Reported::Known;
 use crate::cluster::{Node, Shard, is_denial};
+use crate::reachability::slow_primary;
 use crate::report::{NodeReport, split_address};
 
 /// The usage at which memory or a disk counts as nearly full.
@@ -79,11 +80,13 @@ fn state(view: &View<'_>, node: &Node, shards: &[&Shard]) -> State {
             it.member(id)
                 .is_some_and(|it| it.condition != Condition::Down)
         };
+        let is_followed = |it: &&Shard| slow_primary(cluster, it).is_some_and(|it| it.id() == id);
         return match cluster.errors.get(&node.name) {
             Some(error) if is_denial(error) => State::Denied,
             Some(error) if error.starts_with("BUSY") => unready(Condition::Busy),
             Some(error) if error.starts_with("LOADING") => unready(Condition::Loading),
             _ if node.peer.is_connected && led.any(is_counted) => State::Unreachable,
+            _ if shards.iter().any(is_followed) => State::Unreachable,
             _ => unready(Condition::Down),
         };
     };
@@ -111,6 +114,14 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
     if let Some(report) = view.cluster.report(&node.id) {
         found.extend(memory(view, node, report));
         found.extend(resources(node, report));
+        found.extend(report.is_replication_stopped.then(|| {
+            Warning.problem(
+                "replication_stopped",
+                format!("{} receives nothing from the server that it replicates", node.name),
+                "Its server log has the cause. Outside a cluster, run REPLICAOF again if the source \
+                 has a new primary.",
+            )
+        }));
     }
     let shard = node.shards.first().filter(|_| node.shards.len() == 1);
     for problem in &mut found {
@@ -147,6 +158,7 @@ fn availability(view: &View<'_>, node: &NodeStatus) -> Option<Problem> {
             return None;
         }
         State::Unready(Known(Condition::NoQuorum)) if lacks_primary => return None,
+        State::Unreachable if node.role == Role::Primary => return None,
         State::Unready(Known(Condition::Down)) => down(view, node),
         State::Unready(condition) => not_ready(explain(condition)),
         State::Denied => not_ready(("rejects the login", LOGIN_REMEDY)),

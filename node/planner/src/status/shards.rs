@@ -6,6 +6,7 @@ use super::{Problem, ShardStatus, Verdict, View, list};
 use crate::Condition;
 use crate::Reported::Known;
 use crate::cluster::{Shard, plain_shard_id};
+use crate::reachability::{broken_links, slow_primary};
 use crate::redundancy::{Domain, Voters};
 use crate::report::Member;
 use holdfast_ids::SlotSet;
@@ -16,15 +17,18 @@ const PAUSE_MS_MAX: u64 = 60_000;
 /// The lag above which an archive counts as stalled.
 const ARCHIVE_LAG_MS_MAX: u64 = 60_000;
 
+const PRIMARY_UNREACHABLE: &str = "primary_unreachable";
+
 pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> ShardStatus {
     let cluster = view.cluster;
-    let is_serving = outage(view, shard).is_none_or(|it| it.kind == super::WRITES_REJECTED);
+    let is_serving = outage(view, shard)
+        .is_none_or(|it| [super::WRITES_REJECTED, PRIMARY_UNREACHABLE].contains(&it.kind));
     let slots = if view.is_cluster {
         shard.slots.clone()
     } else {
         SlotSet::full()
     };
-    let voters = Voters::current(cluster, shard);
+    let voters = Voters::current(cluster, shard).linked(&broken_links(cluster, shard));
     let node = |it: &Member| &cluster.nodes[&it.id];
     let has_zones = shard.voters().any(|it| !node(it).peer.zone.is_empty());
     let has_count = shard.data_members().any(|it| node(it).answers());
@@ -53,6 +57,7 @@ pub(super) fn problems(view: &View<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for shard in &view.shards {
         let mut found = Vec::from_iter(outage(view, shard).or_else(|| redundancy(view, shard)));
+        found.extend(new_links(view, shard));
         found.extend(
             Domain::ALL
                 .iter()
@@ -66,6 +71,21 @@ pub(super) fn problems(view: &View<'_>) -> Vec<Problem> {
         problems.extend(found);
     }
     problems
+}
+
+/// Reports a shard that depends on links that could not be opened again.
+fn new_links(view: &View<'_>, shard: &Shard) -> Option<Problem> {
+    let broken = broken_links(view.cluster, shard);
+    let mut text = broken.first()?.describe(view.cluster);
+    if broken.len() > 1 {
+        text += &format!("; {} links fail in all", broken.len());
+    }
+    Some(Warning.problem(
+        "link_failed",
+        text,
+        "A failover or restart needs new links. Check the nodes' addresses, firewalls and \
+         passwords. A TLS certificate must be current, and allow serverAuth and clientAuth.",
+    ))
 }
 
 /// Reports a shard whose recent writes a continuous backup lacks.
@@ -125,6 +145,17 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         let text = "cannot be checked, because a data node rejects the login";
         let text = format!("{} {text}", view.subject(shard));
         return Some(severity.problem("login_rejected", text, super::nodes::LOGIN_REMEDY));
+    }
+    if let Some(node) = slow_primary(cluster, shard) {
+        return Some(Warning.problem(
+            PRIMARY_UNREACHABLE,
+            format!(
+                "{} cannot be checked, because its primary {} does not answer in time",
+                view.subject(shard),
+                node.name
+            ),
+            "A quorum still follows it. Check its load, and the network to its client port.",
+        ));
     }
     if !shard.data_members().any(answers) {
         let remedy = recovery("A shard is lost");

@@ -1,4 +1,5 @@
 mod outages;
+mod risks;
 
 use super::Verdict::{AtRisk, Healthy, NotServing};
 use super::*;

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use crate::harness::{Cluster, NodeRef};
+use crate::tls::certificates::Authority;
 
 /// Runs `holdfast` with the addresses of `nodes` appended. Returns the exit code and all output.
 pub fn holdfast(cluster: &Cluster, line: &str, nodes: &[NodeRef]) -> (Option<i32>, String) {
@@ -72,4 +73,61 @@ fn a_durable_server_is_observed_through_its_witness() {
     cluster.kill(b);
     expect(cluster, "status", witness, 2, "no data node");
     expect(cluster, "status --wait-healthy 0", a, 2, "does not answer");
+}
+
+#[test]
+fn an_expired_certificate_is_reported_while_the_open_links_work() {
+    let authority = Authority::new();
+    let tls = [
+        "tls-port {tls-port}",
+        "cluster-port {bus-port}",
+        "tls-cluster yes",
+    ];
+    let lines = authority
+        .directives()
+        .into_iter()
+        .chain(tls.map(String::from));
+    let cluster = &mut lines.fold(Cluster::steady(), |cluster, line| cluster.common(&line));
+    let [a, _, witness] = cluster.add_durable_shard();
+    authority.sign_until("expired", 2001);
+    for (name, code, text) in [
+        ("expired", 1, "cannot open a new link"),
+        ("node", 0, "HEALTHY"),
+    ] {
+        let path = authority.path(name).display().to_string();
+        let files = format!("tls-client-cert-file {path}.crt tls-client-key-file {path}.key");
+        cluster.client(witness).ok(&format!("CONFIG SET {files}"));
+        expect(cluster, "status", a, code, text);
+        cluster.client(a).ok("SET key 1");
+    }
+}
+
+#[test]
+fn the_risks_of_a_plain_shard_are_reported() {
+    let cluster = &mut Cluster::new();
+    let [a, b] = [(); 2].map(|()| cluster.add_node(&["repl-diskless-sync-delay 0"]));
+    cluster.start_all();
+    cluster.meet_all();
+    cluster.add_slots(a, 0, 16383);
+    cluster.replicate(b, a);
+    for node in [a, b] {
+        cluster
+            .client(node)
+            .ok("ACL SETUSER copy on >new +@all ~* &*");
+    }
+    expect(cluster, "status", a, 0, "HEALTHY");
+
+    cluster
+        .client(b)
+        .ok("CONFIG SET primaryuser copy primaryauth old");
+    expect(cluster, "status", a, 1, "rejected the password");
+    cluster.client(a).run("CLIENT KILL TYPE replica");
+    expect(cluster, "status --json", a, 1, "replication_stopped");
+    cluster.client(b).ok("CONFIG SET primaryauth new");
+    expect(cluster, "status", a, 0, "HEALTHY");
+
+    for node in [a, b] {
+        cluster.client(node).ok("CONFIG SET maxmemory 75%");
+    }
+    expect(cluster, "status --json", a, 1, "maxmemory_above_host");
 }

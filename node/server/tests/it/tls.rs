@@ -638,6 +638,43 @@ fn untrusted_peer_certificate_is_logged() {
     wait_logged(&mut cluster, first, &words);
 }
 
+/// A resumed session would hide a certificate that has expired since the first handshake.
+#[test]
+fn a_node_resumes_no_session_with_its_peers() {
+    use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
+    let authority = Authority::new();
+    let (cluster, node) = one_node(&authority, &[]);
+    let key = PrivateKeyDer::from_pem_file(authority.path("node.key")).expect("a key");
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("versions")
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate(&authority.path("node.crt"))], key);
+    let config = Arc::new(config.expect("a certificate"));
+    let port = crate::harness::cluster::free_port();
+    let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("bound");
+    let peer = std::thread::spawn(move || {
+        [(); 2].map(|()| {
+            let session = rustls::ServerConnection::new(config.clone()).expect("a session");
+            let mut stream =
+                rustls::StreamOwned::new(session, listener.accept().expect("a node").0);
+            stream.read_exact(&mut [0; 6]).expect("a ping");
+            stream.write_all(b"+PONG\r\n").expect("sent");
+            stream.conn.handshake_kind()
+        })
+    });
+    for _ in 0..2 {
+        cluster
+            .client(node)
+            .ok(&format!("HOLDFAST TLSCHECK 127.0.0.1 {port}"));
+    }
+    assert_eq!(
+        peer.join().expect("two links"),
+        [Some(HandshakeKind::Full); 2]
+    );
+}
+
 #[test]
 fn redis_py_speaks_tls() {
     let authority = Authority::new();

@@ -3,6 +3,9 @@
 //! Each query runs on its own thread, because name resolution cannot be cancelled. A round ends at
 //! a deadline and leaves unfinished queries behind. Until such a query ends, later rounds report
 //! its address as silent without waiting for it. A late report is never used.
+//!
+//! A silent node may only be slow. The deadline is therefore extended while no node has answered, or
+//! while the others are in contact with that node.
 
 mod derived;
 mod link;
@@ -13,6 +16,8 @@ use super::command_line::{Environment, parse_place};
 use super::driver::with_advice;
 use holdfast_args::{Arg, ArgMatches, option, value};
 use holdfast_client::{Address, ClientError, Connection, Endpoint, Target, options};
+use holdfast_planner::reachability::{TIMED_OUT, is_heard_by_peers};
+use holdfast_planner::report::join_address;
 use holdfast_planner::{Cluster, NodeReport, Observation, Probe};
 use link::Link;
 use std::collections::BTreeMap;
@@ -30,6 +35,8 @@ pub const DEFAULT_SEED: &str = "127.0.0.1:6379";
 
 /// How long a round waits for the first report, and from then on for all others.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1300);
+/// How often a round is extended by that time for a slow node.
+const EXTENSIONS_MAX: usize = 4;
 /// How long an address may be silent before the node's other addresses are tried as well.
 const FALLBACK_DELAY: Duration = Duration::from_millis(400);
 /// Interval of searching the reports for new addresses, which takes quadratic time.
@@ -37,8 +44,6 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
 /// Together, these limits stay below the usual limit of 1024 open files.
 const QUERIES_MAX: usize = 256;
 const IDLE_LINKS_MAX: usize = 512;
-
-const TIMED_OUT: &str = "timed out";
 
 /// The options that name a node and say how to log in.
 pub fn args() -> impl Iterator<Item = Arg> {
@@ -111,10 +116,12 @@ pub struct Observer {
     cluster_name: Option<String>,
     /// Whether the login must be allowed `HOLDFAST REPORT`. If not, a refused report is derived.
     pub needs_permission: bool,
-    /// The time limit of a round.
+    /// The time limit of a round, and of each extension.
     pub timeout: Duration,
     links: BTreeMap<String, Link>,
     queries: BTreeMap<String, Query>,
+    /// The addresses that have answered without delay since the round began or was extended.
+    prompt: Vec<String>,
     /// Holds at most one answer per entry of `queries`.
     answers: Receiver<Answer>,
     sender: Sender<Answer>,
@@ -135,6 +142,10 @@ pub fn connect(login: &Target, name: &str, timeout: Duration) -> Result<Connecti
     login.at(address).connect_within(timeout)
 }
 
+fn has_report(round: &Observation) -> bool {
+    round.probes.values().any(|it| it.report.is_ok())
+}
+
 impl Observer {
     /// Creates an observer that logs in like `login`, whose address is ignored.
     pub fn new(login: Target) -> Observer {
@@ -147,6 +158,7 @@ impl Observer {
             timeout: ROUND_TIMEOUT,
             links: BTreeMap::new(),
             queries: BTreeMap::new(),
+            prompt: Vec::new(),
             answers,
             sender,
         }
@@ -185,16 +197,43 @@ impl Observer {
         while let Ok(answer) = self.answers.try_recv() {
             self.on_answer(answer, &mut round);
         }
+        self.prompt.clear();
+        let (mut extensions, mut has_begun) = (0, false);
+        let mut cluster = loop {
+            self.collect(&mut round);
+            if has_report(&round) && !std::mem::replace(&mut has_begun, true) {
+                extensions = 0;
+            }
+            let mut identified = round.clone();
+            derived::identify(&mut identified);
+            let cluster = Cluster::new(&identified);
+            if extensions == EXTENSIONS_MAX || !self.awaits_slow_node(&cluster) {
+                break cluster;
+            }
+            extensions += 1;
+            // New reports show whether the silent node has failed in the meantime.
+            for address in std::mem::take(&mut self.prompt) {
+                self.start(address, &mut round);
+            }
+        };
+        self.queries.values_mut().for_each(|it| it.is_late = true);
+        self.links.retain(|at, _| round.probes.contains_key(at));
+        self.replace_shared_names(&mut cluster);
+        cluster
+    }
+
+    /// Queries the pending addresses, until all have answered or the time limit has passed.
+    fn collect(&mut self, round: &mut Observation) {
         let mut deadline = Instant::now() + self.timeout;
-        let mut has_report = false;
+        let mut has_report = has_report(round);
         while Instant::now() < deadline {
-            self.mark_silent(&mut round, FALLBACK_DELAY);
+            self.mark_silent(round, FALLBACK_DELAY);
             let pending = round.pending();
             if pending.is_empty() && !self.is_waiting() {
                 break;
             }
             for address in pending {
-                self.start(address, &mut round);
+                self.start(address, round);
             }
             let until = deadline.min(Instant::now() + DISCOVERY_INTERVAL);
             let left = || until.saturating_duration_since(Instant::now());
@@ -204,14 +243,46 @@ impl Observer {
                 if answer.result.is_ok() && !std::mem::replace(&mut has_report, true) {
                     deadline = Instant::now() + self.timeout;
                 }
-                self.on_answer(answer, &mut round);
+                self.on_answer(answer, round);
             }
         }
-        self.mark_silent(&mut round, Duration::ZERO);
-        self.queries.values_mut().for_each(|it| it.is_late = true);
-        self.links.retain(|at, _| round.probes.contains_key(at));
-        derived::identify(&mut round);
-        Cluster::new(&round)
+        self.mark_silent(round, Duration::ZERO);
+    }
+
+    fn awaits_slow_node(&self, cluster: &Cluster) -> bool {
+        let mut awaited = self.queries.iter().filter(|(_, it)| !it.is_late);
+        awaited.any(|(address, _)| match cluster.find(address) {
+            Some(node) => !node.answers() && is_heard_by_peers(cluster, node),
+            None => cluster.nodes.is_empty(),
+        })
+    }
+
+    /// Gives a node its own address if it was reached by a name that also leads to other nodes.
+    /// Otherwise a command for this node could arrive at one of those.
+    fn replace_shared_names(&self, cluster: &mut Cluster) {
+        for (name, link) in self.links.iter().filter(|it| it.1.resolved.len() > 1) {
+            let Some(node) = cluster.find(name).filter(|it| it.name == *name) else {
+                continue;
+            };
+            let mut owners = link
+                .resolved
+                .iter()
+                .filter_map(|it| cluster.find(&it.to_string()));
+            if owners.all(|it| it.id() == node.id()) {
+                continue;
+            }
+            // A certificate is more likely to list the host name.
+            let host = match self.login.tls.is_some() && !node.peer.hostname.is_empty() {
+                true => node.peer.hostname.clone(),
+                false => link.ip.to_string(),
+            };
+            let (id, own) = (
+                node.id().to_owned(),
+                join_address(&host, link.resolved[0].port()),
+            );
+            cluster.addresses.insert(own.clone(), id.clone());
+            cluster.nodes.entry(id).and_modify(|it| it.name = own);
+        }
     }
 
     fn is_waiting(&self) -> bool {
@@ -306,6 +377,9 @@ impl Observer {
             Ok(report)
         });
         if !query.is_late {
+            if report.is_ok() && query.started.elapsed() < FALLBACK_DELAY {
+                self.prompt.push(address.clone());
+            }
             round.probes.insert(address, query.probe(report));
         }
     }

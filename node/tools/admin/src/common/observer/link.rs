@@ -4,16 +4,18 @@ use super::derived;
 use holdfast_client::{ClientError, Connection, Place, Stream, Target};
 use holdfast_ids::SLOTS;
 use holdfast_planner::NodeReport;
-use std::net::{IpAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 /// Longer than a round, so that a slowly opened connection is available to the next one.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(7);
 const REPLY_BYTES_MAX: usize = 8 << 20;
 
 pub struct Link {
     connection: Connection,
-    ip: IpAddr,
+    pub ip: IpAddr,
+    /// All addresses of the name that was dialed.
+    pub resolved: Vec<SocketAddr>,
     /// Whether the node has rejected `HOLDFAST REPORT`.
     is_derived: bool,
 }
@@ -35,9 +37,10 @@ pub fn query(
         return Ok(found);
     }
     let resolved = (place.host.as_str(), place.port).to_socket_addrs();
-    let resolved = resolved.into_iter().flatten().min_by_key(|it| it.is_ipv6());
-    on_ip(resolved.ok_or("the host name does not resolve")?.ip());
-    let link = Link::open(&login.at(place.clone().into()));
+    let resolved = Vec::from_iter(resolved.into_iter().flatten());
+    let first = resolved.iter().min_by_key(|it| it.is_ipv6());
+    on_ip(first.ok_or("the host name does not resolve")?.ip());
+    let link = Link::open(&login.at(place.clone().into()), resolved);
     link.and_then(fetch).map_err(|error| {
         let text = error.to_string();
         let prefix = format!(" to {place}: ");
@@ -47,8 +50,8 @@ pub fn query(
 }
 
 impl Link {
-    fn open(target: &Target) -> Result<Link, ClientError> {
-        let mut connection = target.connect_within(TIMEOUT)?;
+    fn open(target: &Target, resolved: Vec<SocketAddr>) -> Result<Link, ClientError> {
+        let mut connection = target.connect_resolved(&resolved, TIMEOUT)?;
         connection.set_reply_bytes_max(REPLY_BYTES_MAX);
         let peer = match connection.stream() {
             Stream::Tcp(stream) => stream.peer_addr()?,
@@ -58,6 +61,7 @@ impl Link {
         Ok(Link {
             connection,
             ip: peer.ip(),
+            resolved,
             is_derived: false,
         })
     }

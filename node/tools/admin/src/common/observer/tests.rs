@@ -175,3 +175,25 @@ fn the_commit_of_an_earlier_release_comes_from_info() {
     assert_eq!(report.commit.as_deref(), Some("dcdc155c"));
     node.join().expect("one connection");
 }
+
+#[test]
+fn a_round_waits_for_a_slow_node_that_its_peer_hears() {
+    let (seed, mut observer, seeds) = listen(Duration::from_secs(2));
+    let (slow, ..) = listen(UNLIMITED);
+    let port = slow.local_addr().expect("bound").port();
+    let peer = format!(r#"{{"id":"b","ip":"127.0.0.1","port":{port},"is_connected":true}}"#);
+    let report = format!(r#"+{{"me":{{"id":"a"}},"commit":"","peers":[{peer}]}}"#);
+    std::thread::spawn(move || {
+        let (mut stream, _) = seed.accept().expect("a client");
+        while stream.read_exact(&mut [0; REQUEST.len()]).is_ok() {
+            write!(stream, "{report}\r\n").expect("sent");
+        }
+    });
+    let delay = observer.timeout + FALLBACK_DELAY;
+    std::thread::spawn(move || {
+        let (mut stream, _) = slow.accept().expect("a client");
+        std::thread::sleep(delay);
+        answer(&mut stream, "b");
+    });
+    assert!(observer.observe(&seeds).report("b").is_some());
+}

@@ -1,0 +1,209 @@
+//! Regularly verifies that a new link to each peer in this node's shards succeeds.
+//!
+//! Open links outlive an expired certificate, a changed password and a new firewall rule, but a
+//! failover or restart needs new ones. Failures are only logged and reported. They do not affect
+//! readiness or elections, because one cause usually reaches all nodes while they still serve.
+
+use holdfast_cluster_bus::Bus;
+use holdfast_executor::config::Config;
+use holdfast_ids::{NodeId, ShardId};
+use holdfast_planner::report::LinkFailure;
+use holdfast_raft_log::RaftServer;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+use tracing::{info, warn};
+
+/// The interval between the checks of one peer, in a small system.
+const INTERVAL_MIN: Duration = Duration::from_secs(2);
+/// The interval grows with the cluster, so that a witness of all shards makes and answers at most
+/// ten checks per second.
+const INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
+/// A failed check is repeated this many times as often.
+const RETRY_FACTOR: u32 = 8;
+/// Timeout for each address of a peer. It is longer than that of a real link, to tolerate load.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between updates of the list of peers.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a link to a peer must prove.
+#[derive(Clone, Copy, PartialEq)]
+struct Proofs {
+    /// The shard whose secret is needed, or [`RaftServer::CLUSTER`] between plain nodes.
+    shard: ShardId,
+    needs_login: bool,
+}
+
+/// The recent results for one peer.
+#[derive(Default)]
+struct History {
+    /// The start of the latest check, if it failed.
+    failed_at: Option<Instant>,
+    /// If the latest two checks failed: the start of the first, and the error of the second.
+    failure: Option<(Instant, String)>,
+}
+
+impl History {
+    fn record(&mut self, began: Instant, result: Result<(), String>) {
+        let previous = std::mem::replace(&mut self.failed_at, result.is_err().then_some(began));
+        self.failure = previous.zip(result.err());
+    }
+}
+
+struct Peer {
+    proofs: Proofs,
+    /// The start of the running check, or else of the next one.
+    starts_at: Instant,
+    running: Option<oneshot::Receiver<Result<(), String>>>,
+    history: History,
+}
+
+pub(crate) struct LinkChecks {
+    server: RaftServer,
+    peers: BTreeMap<NodeId, Peer>,
+    listed_at: Option<Instant>,
+}
+
+impl LinkChecks {
+    pub fn new(server: RaftServer) -> LinkChecks {
+        LinkChecks {
+            server,
+            peers: BTreeMap::new(),
+            listed_at: None,
+        }
+    }
+
+    /// Collects the results of finished checks, and starts those that are due.
+    pub fn on_tick(&mut self, bus: &Bus, config: &Config, now: Instant) {
+        let interval = INTERVAL_MIN.max(INTERVAL_PER_NODE * bus.node_count() as u32);
+        if self.listed_at.is_none_or(|at| now >= at + LIST_INTERVAL) {
+            self.listed_at = Some(now);
+            let wanted = match config.get("durability") {
+                "quorum" => members(&self.server, bus, config),
+                _ => plain_peers(bus, config),
+            };
+            self.peers
+                .retain(|id, it| wanted.get(id) == Some(&it.proofs));
+            for (id, proofs) in wanted {
+                self.peers.entry(id).or_insert_with(|| Peer {
+                    proofs,
+                    // IDs are random, so this spreads the checks over the interval.
+                    starts_at: now + interval * u32::from(id.0[0] ^ bus.my_id().0[1]) / 256,
+                    running: None,
+                    history: History::default(),
+                });
+            }
+        }
+        for (&id, peer) in &mut self.peers {
+            match peer.running.as_mut().map(oneshot::Receiver::try_recv) {
+                Some(Ok(result)) => peer.finish(id, result, interval),
+                None if now >= peer.starts_at => {
+                    let (sender, receiver) = oneshot::channel();
+                    let check = check(self.server.clone(), id, peer.proofs);
+                    tokio::spawn(async move { sender.send(check.await) });
+                    (peer.starts_at, peer.running) = (now, Some(receiver));
+                }
+                Some(Err(_)) | None => {}
+            }
+        }
+    }
+
+    pub fn failures(&self, now: Instant) -> Vec<LinkFailure> {
+        let failures = self.peers.iter().filter_map(|(id, peer)| {
+            let (began, error) = peer.history.failure.clone()?;
+            Some(LinkFailure {
+                peer: id.to_string(),
+                error,
+                age_ms: (now - began).as_millis() as u64,
+            })
+        });
+        failures.collect()
+    }
+}
+
+impl Peer {
+    fn finish(&mut self, id: NodeId, result: Result<(), String>, interval: Duration) {
+        let pause = if result.is_ok() {
+            interval
+        } else {
+            interval / RETRY_FACTOR
+        };
+        let had_failed = self.history.failure.is_some();
+        self.history.record(self.starts_at, result);
+        (self.starts_at, self.running) = (self.starts_at + pause, None);
+        match (&self.history.failure, had_failed) {
+            (Some((_, error)), false) => warn!("Cannot open a new link to node {id}: {error}"),
+            (None, true) => info!("New links to node {id} succeed again"),
+            _ => {}
+        }
+    }
+}
+
+/// Returns the other members of this node's logs. They need no password among themselves, but a
+/// node that forwards to other shards does, and its own peers stand in for those.
+fn members(server: &RaftServer, bus: &Bus, config: &Config) -> BTreeMap<NodeId, Proofs> {
+    let forwards = config.forwards_commands() && !config.yes("witness");
+    let mut peers = BTreeMap::new();
+    for group in server.groups() {
+        if group.is_stopping() || group.removed().get() {
+            continue;
+        }
+        for id in group.member_names() {
+            let needs_login = forwards && bus.node(&id).is_some_and(|it| !it.witness);
+            peers.insert(
+                id,
+                Proofs {
+                    shard: group.shard(),
+                    needs_login,
+                },
+            );
+        }
+    }
+    peers.remove(&bus.my_id());
+    peers
+}
+
+/// Returns the nodes that this plain replica may have to copy after a failover. The cluster port of
+/// Valkey takes no logins, and that of Holdfast none by certificate.
+fn plain_peers(bus: &Bus, config: &Config) -> BTreeMap<NodeId, Proofs> {
+    let me = bus.myself();
+    if !me.replica || config.get("tls-auth-clients-user") != "off" {
+        return BTreeMap::new();
+    }
+    let proofs = Proofs {
+        shard: RaftServer::CLUSTER,
+        needs_login: true,
+    };
+    let nodes = bus.nodes().into_iter();
+    let peers = nodes.filter(|it| !it.myself && it.shard == me.shard && bus.is_holdfast(&it.id));
+    peers.map(|it| (it.id, proofs)).collect()
+}
+
+async fn check(server: RaftServer, node: NodeId, proofs: Proofs) -> Result<(), String> {
+    if let Some(group) = server.group(&proofs.shard) {
+        group.verify_link(node, TIMEOUT).await?;
+    }
+    if proofs.needs_login {
+        server.verify_login(proofs.shard, node, TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_failures_in_a_row_are_reported_until_the_next_success() {
+        let (mut history, start) = (History::default(), Instant::now());
+        let reported = (0..).zip("x.xxx.".chars()).map(|(second, outcome)| {
+            let result = (outcome == '.').then_some(()).ok_or_else(String::new);
+            history.record(start + Duration::from_secs(second), result);
+            history.failure.as_ref().map(|it| (it.0 - start).as_secs())
+        });
+        assert_eq!(
+            Vec::from_iter(reported),
+            [None, None, None, Some(2), Some(3), None]
+        );
+    }
+}

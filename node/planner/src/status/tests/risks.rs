@@ -1,0 +1,77 @@
+//! Risks that no node's condition shows.
+
+use super::*;
+use crate::redundancy::ok_to_stop;
+use crate::report::LinkFailure;
+
+fn cannot_link(from: &str, to: &str) -> World {
+    let failure = LinkFailure {
+        peer: to.into(),
+        error: "no answer".into(),
+        age_ms: 3000,
+    };
+    cluster()
+        .with_all(|it| it.usage.uptime_s = 60)
+        .with(from, |it| it.link_failures.push(failure))
+}
+
+#[test]
+fn a_link_that_cannot_be_opened_is_a_risk() {
+    let status = check(cannot_link("w1", "b1"), AtRisk, "link_failed");
+    assert_eq!(
+        [0, 1].map(|it| status.shards[it].can_lose),
+        [Some(0), Some(1)]
+    );
+    let cluster = cannot_link("w1", "b1").observe();
+    let may_stop = |id: &str| ok_to_stop(&cluster, &[&cluster.nodes[id]]).is_ok();
+    assert_eq!(
+        ["a1", "b1", "w1", "a2"].map(may_stop),
+        [false, true, true, true]
+    );
+}
+
+#[test]
+fn a_restart_explains_a_failed_link() {
+    let world = cannot_link("w1", "b1");
+    check(
+        world.clone().without("b1"),
+        AtRisk,
+        "no_spare_voter node_down",
+    );
+    check(world.with("b1", |it| it.usage.uptime_s = 2), Healthy, "");
+}
+
+#[test]
+fn a_slow_primary_is_no_outage_while_a_quorum_follows_it() {
+    let slow = |world| failing(world, "a1", "timed out");
+    check(slow(cluster()), AtRisk, "primary_unreachable");
+    let cut_off = cluster()
+        .without("w1")
+        .with("b1", |it| it.condition = Condition::NoQuorum.into());
+    for world in [
+        slow(cluster().without("a1")),
+        slow(cut_off),
+        failing(cluster(), "a1", "Connection refused"),
+    ] {
+        assert_eq!(Status::of(&world.observe()).verdict, NotServing);
+    }
+}
+
+#[test]
+fn the_maxmemory_of_data_nodes_adds_up_on_a_host() {
+    let sharing = |nodes: &str, maxmemory| {
+        cluster().with_all(|it| {
+            let host = if nodes.contains(&it.me.id) {
+                "shared"
+            } else {
+                &it.me.id
+            };
+            it.memory_pools.insert(host.into(), 1000);
+            it.usage.maxmemory_bytes = maxmemory;
+        })
+    };
+    check(sharing("a1 a2", 500), Healthy, "");
+    check(sharing("a1 w1", 750), Healthy, "");
+    let status = check(sharing("a1 a2", 750), AtRisk, "maxmemory_above_host");
+    assert!(status.headline.contains("a1:6379, a2:6379 adds up to 150%"));
+}
