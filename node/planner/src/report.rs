@@ -70,8 +70,8 @@ pub struct NodeReport {
     pub link_failures: Vec<LinkFailure>,
     /// Whether the node should copy a primary with Valkey's protocol, but receives nothing.
     pub is_replication_stopped: bool,
-    /// The memory in bytes of the node's machine and of its limited control groups. Nodes that share
-    /// one report the same name for it. Empty if unknown.
+    /// The memory in bytes of the node's machine and of its limited control groups. Nodes that
+    /// share one report the same name for it. Empty if unknown.
     pub memory_pools: BTreeMap<String, u64>,
     /// Whether the node is leaving a shard, which may still list it as a voter.
     pub is_leaving: bool,

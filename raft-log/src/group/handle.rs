@@ -240,8 +240,8 @@ impl Group {
         self.connect_for(node, ConnectionKind::Settings).await
     }
 
-    /// Opens, authenticates and closes a connection to a member. Allows at least `limit` for each of
-    /// its addresses.
+    /// Opens, authenticates and closes a connection to a member. Allows at least `limit` for each
+    /// of its addresses.
     ///
     /// # Errors
     /// Returns the cause, as a message for the operator.

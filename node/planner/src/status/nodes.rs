@@ -118,8 +118,8 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
             Warning.problem(
                 "replication_stopped",
                 format!("{} receives nothing from the server that it replicates", node.name),
-                "Its server log has the cause. Outside a cluster, run REPLICAOF again if the source \
-                 has a new primary.",
+                "Its server log has the cause. Outside a cluster, run REPLICAOF again if the \
+                 source has a new primary.",
             )
         }));
     }

@@ -643,7 +643,7 @@ fn untrusted_peer_certificate_is_logged() {
 fn a_node_resumes_no_session_with_its_peers() {
     use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
     let authority = Authority::new();
-    let (cluster, node) = one_node(&authority, &[]);
+    let (cluster, node) = one_node(&authority, &["cluster-enabled yes"]);
     let key = PrivateKeyDer::from_pem_file(authority.path("node.key")).expect("a key");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider)

@@ -4,8 +4,8 @@
 //! a deadline and leaves unfinished queries behind. Until such a query ends, later rounds report
 //! its address as silent without waiting for it. A late report is never used.
 //!
-//! A silent node may only be slow. The deadline is therefore extended while no node has answered, or
-//! while the others are in contact with that node.
+//! A silent node may only be slow. The deadline is therefore extended while no node has answered,
+//! while the others are in contact with that node, and in one round for a seed that none knows.
 
 mod derived;
 mod link;
@@ -122,6 +122,8 @@ pub struct Observer {
     queries: BTreeMap<String, Query>,
     /// The addresses that have answered without delay since the round began or was extended.
     prompt: Vec<String>,
+    /// The addresses that had no report in the previous round.
+    failed: Vec<String>,
     /// Holds at most one answer per entry of `queries`.
     answers: Receiver<Answer>,
     sender: Sender<Answer>,
@@ -159,6 +161,7 @@ impl Observer {
             links: BTreeMap::new(),
             queries: BTreeMap::new(),
             prompt: Vec::new(),
+            failed: Vec::new(),
             answers,
             sender,
         }
@@ -218,6 +221,7 @@ impl Observer {
         };
         self.queries.values_mut().for_each(|it| it.is_late = true);
         self.links.retain(|at, _| round.probes.contains_key(at));
+        self.failed = cluster.errors.keys().cloned().collect();
         self.replace_shared_names(&mut cluster);
         cluster
     }
@@ -253,7 +257,8 @@ impl Observer {
         let mut awaited = self.queries.iter().filter(|(_, it)| !it.is_late);
         awaited.any(|(address, _)| match cluster.find(address) {
             Some(node) => !node.answers() && is_heard_by_peers(cluster, node),
-            None => cluster.nodes.is_empty(),
+            None if cluster.nodes.is_empty() => true,
+            None => cluster.seeds.contains(address) && !self.failed.contains(address),
         })
     }
 
