@@ -78,6 +78,12 @@ impl<'a> ReplyWriter<'a> {
         }
     }
 
+    /// Creates a writer for a reply of which only an error is read.
+    #[inline]
+    pub fn unread(buf: &'a mut Vec<u8>) -> Self {
+        ReplyWriter::new(buf, 0, &Unlimited)
+    }
+
     /// Returns a writer with the same limits, for a part that [`append`](Self::append) adds later.
     pub fn part<'b>(&self, buf: &'b mut Vec<u8>) -> ReplyWriter<'b>
     where

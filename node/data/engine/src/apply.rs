@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use holdfast_resp::{Limits, Parse, Proto, RequestParser};
+use holdfast_resp::{Limits, Parse, Proto, ReplyWriter, RequestParser};
 use smallvec::SmallVec;
 
 use crate::call::{Call, Mode, Outcome};
@@ -59,7 +59,7 @@ pub struct Foreign<'a> {
     /// Unix time in milliseconds.
     pub now_ms: u64,
     pub rng: &'a mut Rng,
-    pub reply: &'a mut Vec<u8>,
+    pub reply: ReplyWriter<'a>,
     pub fx: &'a mut Effects,
 }
 
@@ -207,7 +207,7 @@ impl Engine {
             mode: Mode::Apply,
             may_block: false,
             rng: it.rng,
-            reply: it.reply.into(),
+            reply: it.reply,
             blobs: None,
             fx: it.fx,
         };
@@ -361,7 +361,7 @@ impl Engine {
             proto: Proto::Resp2,
             now_ms,
             rng: &mut state.rng,
-            reply: &mut state.reply,
+            reply: ReplyWriter::unread(&mut state.reply),
             fx: &mut state.fx,
         };
         let outcome = self.execute_foreign(command, foreign);

@@ -388,7 +388,7 @@ impl Engine {
             debug_assert_eq!(outcome, Outcome::Done, "{} has written", command.spec.name);
             call.fx.propagate(call.db, call.argv);
         }
-        if call.reply.is_cut() {
+        if call.reply.is_cut() && call.mode != Mode::Apply {
             let error = match writes && outcome == Outcome::Done {
                 true => CmdError::WRITE_REPLY_TOO_LONG,
                 false => CmdError::REPLY_TOO_LONG,

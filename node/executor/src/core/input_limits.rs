@@ -51,7 +51,7 @@ pub(crate) fn bytes_to_execute(core: &Core, entry: &Entry, argv: &[&[u8]], queue
     let copies = match spec.group {
         _ if entry.special == Special::Exec => return 4 * queued,
         // The keyspace and the log share the buffer of a whole string, but a replica copies it.
-        Group::String if argv.iter().any(|it| it.len() >= bytes - bytes / 16) => {
+        Group::String if argv.iter().skip(2).any(|it| it.len() >= bytes - bytes / 16) => {
             usize::from(core.fx.enabled() || !core.engine.has_offers())
         }
         Group::Module => 4,

@@ -18,6 +18,9 @@ const CLIENT_BYTES_MIN: usize = 64 * 1024;
 const CLIENTS_BYTES_MAX: usize = 8 << 20;
 /// While memory is short, the clients are scanned each time that usage has grown by this much.
 const SCAN_STEP_BYTES: u64 = 2 << 20;
+/// Budget for freeing deleted data while memory is short.
+const FREE_STEPS: usize = 16;
+const FREE_STEP_KEYS: usize = 256;
 /// Minimum interval between measurements of the process.
 const MEASURE_MS: u64 = 20;
 
@@ -51,6 +54,12 @@ impl Headroom {
 
     #[cold]
     fn relieve(&mut self, core: &mut Core) {
+        // Deleted data is otherwise freed in the background, which new writes can outpace.
+        for _ in 0..FREE_STEPS {
+            if core.host.memory_room() >= SHORT_BYTES || !core.engine.free_step(FREE_STEP_KEYS) {
+                break;
+            }
+        }
         if core.used_memory() >= self.next_scan_bytes {
             close_largest_clients(core);
             self.next_scan_bytes = u64::MAX;

@@ -35,7 +35,7 @@ use holdfast_engine::{
 };
 use holdfast_ids::SlotSet;
 use holdfast_rdb::{DumpCodec, KeyChunk};
-use holdfast_resp::{Limits, Parse, Proto, RequestParser, format_i64, write};
+use holdfast_resp::{Limits, Parse, Proto, ReplyWriter, RequestParser, format_i64, write};
 use std::any::Any;
 use std::cell::LazyCell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -484,7 +484,7 @@ impl Target<'_> {
             proto: Proto::Resp2,
             now_ms: self.now_ms,
             rng: self.rng,
-            reply: &mut reply,
+            reply: ReplyWriter::unread(&mut reply),
             fx: self.fx,
         };
         match self.engine.execute_foreign(command, foreign) {

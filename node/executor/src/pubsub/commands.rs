@@ -7,8 +7,9 @@ use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::pubsub::Kind;
 use crate::rows::*;
+use holdfast_engine::call::{CmdError, LOGGED_COPIES};
 use holdfast_engine::glob;
-use holdfast_resp::write;
+use holdfast_resp::{Memory, UNCHECKED_BYTES, write};
 use holdfast_shard::receipts::Message;
 use std::collections::BTreeSet;
 
@@ -103,6 +104,14 @@ pub(crate) fn sunsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
+    // The message is copied for subscribers, for the links to other nodes and into the effects. A
+    // script can publish any number before the first is sent.
+    let bytes = LOGGED_COPIES * (argv[1].len() + argv[2].len());
+    if (bytes > UNCHECKED_BYTES || id == ConnId::SCRIPT)
+        && bytes + 2 * ex.core.fx.bytes().len() > ex.core.host.room()
+    {
+        return ex.core.reply_error(id, CmdError::NO_MEMORY_TEXT);
+    }
     let message = Message {
         channel: argv[1],
         text: argv[2],

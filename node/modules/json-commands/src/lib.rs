@@ -140,7 +140,10 @@ fn context(engine: &Engine, call: &Call<'_>) -> Context {
         max_size: config.json_bytes_max,
         max_depth: config.json_depth_max,
         max_answer: config.bulk_bytes_max,
-        max_output: call.reply.bytes_left(),
+        max_output: match call.mode {
+            Mode::Apply => usize::MAX,
+            _ => call.reply.bytes_left(),
+        },
         budget: Budget::within(call.room()),
     }
 }

@@ -27,7 +27,7 @@ use crate::table::{Entry, Run};
 use crate::{migration, scripts};
 use holdfast_engine::spec::Channels;
 use holdfast_engine::{Flags, Foreign, Group, Outcome};
-use holdfast_resp::{Limits, Parse, Proto, RequestParser, parse_i64};
+use holdfast_resp::{Limits, Parse, Proto, ReplyWriter, RequestParser, parse_i64};
 use smallvec::SmallVec;
 use std::ops::Range;
 
@@ -620,7 +620,7 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
                 proto: Proto::Resp2,
                 now_ms: ex.core.now.unix_ms(),
                 rng: &mut ex.core.rng,
-                reply: &mut stream.reply,
+                reply: ReplyWriter::unread(&mut stream.reply),
                 fx: &mut ex.core.fx,
             };
             if ex.core.engine.execute_foreign(command, foreign) == Outcome::Failed {

@@ -318,7 +318,7 @@ impl Server for Replay<'_> {
                     proto,
                     now_ms: ex.core.now.unix_ms(),
                     rng: &mut ex.core.rng,
-                    reply,
+                    reply: reply.into(),
                     fx: &mut ex.core.fx,
                 };
                 ex.core.engine.set_in_script(true);

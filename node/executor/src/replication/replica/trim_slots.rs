@@ -63,7 +63,7 @@ fn scan_keys(core: &mut Core, cursor: &mut Vec<u8>) -> Vec<Reply> {
         proto: Proto::Resp2,
         now_ms: core.now.unix_ms(),
         rng: &mut core.rng,
-        reply: &mut bytes,
+        reply: (&mut bytes).into(),
         fx: &mut core.fx,
     };
     let scan = Engine::command(b"scan").expect("a built-in command");
