@@ -6,7 +6,7 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
-use std::ptr::null_mut;
+use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 use crate::region::{self, GRANULE, PAGE};
@@ -83,7 +83,7 @@ impl Source {
         if let Some(class) = shared::class_of(layout) {
             return Source::Class(class);
         }
-        let bytes = layout.size().next_multiple_of(region::os_page());
+        let bytes = layout.size().next_multiple_of(GRANULE);
         match bytes < HUGE_MIN && layout.align() <= PAGE {
             true => Source::Pool(bytes),
             false => Source::System(bytes),
@@ -134,6 +134,13 @@ pub fn block_bytes(bytes: usize) -> usize {
     }
 }
 
+/// Runs a request for `bytes` more bytes from the C library.
+#[cold]
+fn from_system(bytes: usize, request: impl Fn() -> *mut u8) -> *mut u8 {
+    pool::make_way(bytes);
+    pool::or_after_purge(|| NonNull::new(request())).map_or(null_mut(), NonNull::as_ptr)
+}
+
 /// The global allocator. Binaries install it with `#[global_allocator]`.
 #[derive(Debug)]
 pub struct Heap;
@@ -155,12 +162,12 @@ unsafe fn alloc(layout: Layout, is_zeroed: bool) -> *mut u8 {
             })
         }
         Source::System(bytes) => {
-            pool::make_way(bytes);
             // SAFETY: the size is not zero.
-            match is_zeroed {
-                true => (unsafe { System.alloc_zeroed(layout) }, true),
-                false => (unsafe { System.alloc(layout) }, false),
-            }
+            let block = from_system(bytes, || match is_zeroed {
+                true => unsafe { System.alloc_zeroed(layout) },
+                false => unsafe { System.alloc(layout) },
+            });
+            (block, is_zeroed)
         }
     };
     if !block.is_null() {
@@ -207,8 +214,9 @@ unsafe impl GlobalAlloc for Heap {
             let (old, new) = (Source::of(layout), Source::of(wanted));
             let resized = match (old, new) {
                 (Source::System(from), Source::System(to)) => {
-                    pool::make_way(to.saturating_sub(from));
-                    System.realloc(block, layout, size)
+                    from_system(to.saturating_sub(from), || {
+                        System.realloc(block, layout, size)
+                    })
                 }
                 (Source::Class(from), Source::Class(to)) if from == to => return block,
                 (Source::Pool(from), Source::Pool(to))

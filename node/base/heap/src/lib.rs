@@ -10,7 +10,7 @@
 //!    ▼                           ▼                                 ▼
 //!  pool: runs of 4 KiB granules. A size class takes 64 KiB pages.
 //!    ▼
-//!  region: one reserved address range
+//!  region: one address range, mapped where it is in use
 //! ```
 //!
 //! Memory returns to the OS in three ways:
@@ -25,13 +25,14 @@
 //!
 //! Each granule belongs to exactly one free run of the pool, large block or page. Each page belongs
 //! to one size class, and only the holder of that class's `&mut` accesses the page's state and its
-//! free blocks. The region is never unmapped. Code that holds a lock neither allocates nor panics,
+//! free blocks. Only free runs are unmapped. Code that holds a lock neither allocates nor panics,
 //! and a class's lock is always taken before the pool's.
 
 mod cache;
 mod class;
 mod clearing;
 mod global;
+mod mapping;
 mod pool;
 mod region;
 mod relocate;
@@ -42,7 +43,7 @@ mod slabs;
 pub use cache::flush as flush_thread_cache;
 pub use clearing::Clearing;
 pub use global::{Heap, block_bytes, footprint_bytes, thread_balance, used_bytes};
-pub use pool::{Chunk, free_bytes, release_step, taken_bytes};
+pub use pool::{Chunk, free_bytes, release_step, spare_mapped_bytes, taken_bytes};
 pub use relocate::{Mover, Relocate};
 pub use slabs::{EXACT_MAX, PIECE_MAX, Ref, Slabs, piece_bytes};
 

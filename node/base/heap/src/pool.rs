@@ -1,7 +1,9 @@
 //! The free runs of the heap, from which pages and large blocks are taken.
 //!
 //! A free run is *dirty* if it may be resident, and *clean* if it is zeroed and not resident.
-//! Adjacent runs of the same kind are merged. Dirty runs are reused first.
+//! Adjacent runs of the same kind are merged. Dirty runs are reused first. Clean runs may be
+//! unmapped. If OS pages are larger than granules, the ends of a clean run stay resident as long as
+//! they share a page with another run.
 //!
 //! ```text
 //!  tags of a free run   │ length << 2 | kind │ before │ after │ 0 … 0 │ length << 2 | kind │
@@ -11,11 +13,13 @@
 //! `after` link a clean run into the list of its bin. A dirty run holds them in its own memory.
 //! Clean runs of fewer than four granules are too short for any request, and are in no list.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustix::mm::{Advice, madvise};
 
+use crate::mapping::{self, Units};
 use crate::region::{self, GRANULE, PAGE, Region};
 
 /// Runs below this length in granules have a bin each. Longer ones have eight bins per doubling.
@@ -54,6 +58,7 @@ impl Kind {
 /// Positions and lengths are in granules.
 struct Pool {
     region: Region,
+    units: Units,
     /// The first run of each bin, by kind.
     bins: [[u32; BINS]; 2],
     /// One bit for each bin that is not empty.
@@ -66,7 +71,8 @@ struct Pool {
 }
 
 static POOL: Mutex<Pool> = Mutex::new(Pool {
-    region: Region::UNRESERVED,
+    region: Region::EMPTY,
+    units: Units::NONE,
     bins: [[NONE; BINS]; 2],
     filled: [0; 2],
     dirty: 0,
@@ -87,6 +93,10 @@ fn bin_of(len: usize) -> usize {
     let doublings = (len / EXACT_BINS).ilog2() as usize;
     let eighth = len >> (doublings + 2) & 7;
     (EXACT_BINS + doublings * 8 + eighth).min(BINS - 1)
+}
+
+fn bytes_of(start: usize, len: usize) -> Range<usize> {
+    start * GRANULE..(start + len) * GRANULE
 }
 
 impl Pool {
@@ -152,7 +162,8 @@ impl Pool {
         }
     }
 
-    fn insert(&mut self, kind: Kind, mut start: usize, mut len: usize) {
+    /// Adds a run, and returns the bytes of the run that it has become a part of.
+    fn insert(&mut self, kind: Kind, mut start: usize, mut len: usize) -> Range<usize> {
         if let Some(more) = self.len_at(kind, start + len) {
             self.unlink(kind, start + len, more);
             len += more;
@@ -163,6 +174,34 @@ impl Pool {
             len += more;
         }
         self.link(kind, start, len);
+        bytes_of(start, len)
+    }
+
+    /// Adds a run that has been [cleared](region::clear), and returns to the OS what it shares only
+    /// with its clean neighbors.
+    fn insert_cleared(&mut self, start: usize, len: usize) {
+        let (added, page) = (bytes_of(start, len), region::os_page());
+        let free = self.insert(Kind::Clean, start, len);
+        for edge in [added.start, added.end] {
+            let at = edge / page * page;
+            if at != edge && free.start <= at && at + page <= free.end {
+                // SAFETY: the page lies within a free run.
+                unsafe { region::discard(at, page) };
+            }
+        }
+        // SAFETY: a clean run is not accessed before `claim` has mapped it.
+        unsafe { self.units.unmap(added, free) };
+    }
+
+    /// Like [`Pool::cut`], for memory that is about to be used. Fails if it cannot be mapped.
+    fn claim(&mut self, kind: Kind, run: (usize, usize), at: usize, len: usize) -> Option<()> {
+        if kind == Kind::Clean && self.units.map(bytes_of(at, len)).is_none() {
+            // SAFETY: the run is still clean.
+            unsafe { self.units.unmap(bytes_of(at, len), bytes_of(run.0, run.1)) };
+            return None;
+        }
+        self.cut(kind, run, at, len);
+        Some(())
     }
 
     /// Removes `len` granules at `at` from a free run.
@@ -223,15 +262,23 @@ pub(crate) struct Run {
     pub is_clean: bool,
 }
 
-/// Takes `bytes` bytes, a multiple of the OS page size. `align` must be a power of two of at most
+/// Takes `bytes` bytes, a multiple of [`GRANULE`]. `align` must be a power of two of at most
 /// [`PAGE`]. Returns `None` if the OS has no more memory.
 pub(crate) fn take(bytes: usize, align: usize) -> Option<Run> {
-    take_preferring(Kind::Dirty, bytes, align)
+    or_after_purge(|| take_preferring(Kind::Dirty, bytes, align))
 }
 
 /// Takes a page that is not resident, for a caller that may use only a part of it.
 pub(crate) fn take_clean_page() -> Option<Run> {
-    take_preferring(Kind::Clean, PAGE, PAGE)
+    or_after_purge(|| take_preferring(Kind::Clean, PAGE, PAGE))
+}
+
+/// Repeats a request that the OS has refused, after returning all free runs to it.
+pub(crate) fn or_after_purge<T>(request: impl Fn() -> Option<T>) -> Option<T> {
+    request().or_else(|| {
+        purge(free_bytes());
+        request()
+    })
 }
 
 fn take_preferring(wanted: Kind, bytes: usize, align: usize) -> Option<Run> {
@@ -239,7 +286,7 @@ fn take_preferring(wanted: Kind, bytes: usize, align: usize) -> Option<Run> {
     let mut pool = lock();
     let (kind, run) = pool.provide(len, align, wanted)?;
     let at = run.0.next_multiple_of(align);
-    pool.cut(kind, run, at, len);
+    pool.claim(kind, run, at, len)?;
     drop(pool);
     on_taken(kind, bytes);
     Some(Run {
@@ -253,8 +300,9 @@ pub(crate) fn take_at(offset: usize, bytes: usize) -> bool {
     let (at, len) = (offset / GRANULE, bytes / GRANULE);
     let mut pool = lock();
     for kind in [Kind::Dirty, Kind::Clean] {
-        if let Some(whole) = pool.len_at(kind, at).filter(|whole| *whole >= len) {
-            pool.cut(kind, (at, whole), at, len);
+        if let Some(whole) = pool.len_at(kind, at).filter(|whole| *whole >= len)
+            && pool.claim(kind, (at, whole), at, len).is_some()
+        {
             drop(pool);
             on_taken(kind, bytes);
             return true;
@@ -277,7 +325,7 @@ pub(crate) fn make_way(bytes: usize) {
     purge(free_bytes().saturating_sub(kept).min(bytes));
 }
 
-/// Puts whole OS pages back.
+/// Puts whole granules back.
 ///
 /// # Safety
 ///
@@ -289,7 +337,7 @@ pub(crate) unsafe fn put(offset: usize, bytes: usize) {
 
 /// Returns about `bytes` bytes of dirty runs to the OS, the shortest runs first.
 pub(crate) fn purge(bytes: usize) {
-    let mut left = bytes.next_multiple_of(region::os_page()) / GRANULE;
+    let mut left = bytes.div_ceil(GRANULE);
     while left > 0 {
         let mut pool = lock();
         let Some((start, whole)) = pool.find(Kind::Dirty, 1, 1) else {
@@ -301,8 +349,8 @@ pub(crate) fn purge(bytes: usize) {
         pool.cut(Kind::Dirty, (start, whole), at, len);
         drop(pool);
         // SAFETY: the range was free, and is in no run until it is inserted again.
-        unsafe { region::discard(at * GRANULE, len * GRANULE) };
-        lock().insert(Kind::Clean, at, len);
+        unsafe { region::clear(at * GRANULE, len * GRANULE) };
+        lock().insert_cleared(at, len);
         left -= len;
     }
 }
@@ -328,6 +376,12 @@ pub fn release_step() -> bool {
 #[inline]
 pub fn taken_bytes() -> usize {
     TAKEN_BYTES.load(Ordering::Relaxed)
+}
+
+/// Returns the free memory that is mapped. It counts against `RLIMIT_AS` and `RLIMIT_DATA`, but is
+/// available for new blocks. Costs two loads.
+pub fn spare_mapped_bytes() -> usize {
+    mapping::mapped_bytes().saturating_sub(taken_bytes())
 }
 
 /// Returns the free memory that has not been returned to the OS yet.

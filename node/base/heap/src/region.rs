@@ -5,24 +5,24 @@
 //!                                                                       ▲ BASE
 //! ```
 //!
-//! The range is reserved without access rights, which costs no memory, and made accessible as the
-//! heap grows. A location in the heap is an offset from its start. The tables are separate from the
-//! pages, because aligned headers would all compete for the same few cache sets.
+//! The tables are [mapped](crate::mapping) as the heap grows, and stay mapped. A location in the
+//! heap is an offset from its start. The tables are separate from the pages, because aligned
+//! headers would all compete for the same few cache sets.
 
 use std::cell::UnsafeCell;
-use std::ffi::c_void;
-use std::ptr::null_mut;
+use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::atomic::{AtomicPtr, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 
-use rustix::mm::{Advice, MapFlags, MprotectFlags, ProtFlags, madvise, mmap_anonymous, mprotect};
-use rustix::process::{Resource, getrlimit};
+use rustix::mm::{Advice, madvise};
+
+use crate::mapping::{self, UNIT};
 
 /// The unit in which memory is returned to the OS, unless its pages are larger.
 pub(crate) const GRANULE: usize = 1 << 12;
 /// The unit in which size classes take memory. No OS page is larger.
 pub(crate) const PAGE: usize = 1 << 16;
 /// Maximum size of the heap: an offset fits in five bytes.
-const BYTES_MAX: usize = 1 << 40;
+pub(crate) const BYTES_MAX: usize = 1 << 40;
 /// The heap grows by multiples of this size.
 const STEP: usize = 4 << 20;
 /// The table of sizes has a fixed size, so that its address follows from [`BASE`].
@@ -33,7 +33,7 @@ pub(crate) const LEAVING: u16 = 1 << 15;
 
 static BASE: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 static PAGES: AtomicPtr<Page> = AtomicPtr::new(null_mut());
-/// The accessible bytes of the heap. A reader that observes a value also observes the pointers.
+/// The bytes that the tables cover. A reader that observes a value also observes the pointers.
 static LEN: AtomicUsize = AtomicUsize::new(0);
 
 /// The description of a page.
@@ -63,71 +63,52 @@ pub(crate) struct PageState {
 /// The right to grow the heap, and to access the tags. The pool has the only one.
 pub(crate) struct Region {
     tags: *mut u32,
-    reserved: usize,
+    /// The mapped bytes of each table.
+    mapped: [usize; 3],
 }
 
 // SAFETY: the mapping is not tied to a thread.
 unsafe impl Send for Region {}
 
 impl Region {
-    pub const UNRESERVED: Region = Region {
+    pub const EMPTY: Region = Region {
         tags: null_mut(),
-        reserved: 0,
+        mapped: [0; 3],
     };
 
-    /// Reserves as much as the OS allows, but leaves part of a limited address space for stacks
-    /// and huge blocks.
-    fn reserve(&mut self) -> Option<()> {
-        let limit = getrlimit(Resource::As).current;
-        let mut bytes = limit.map_or(BYTES_MAX, |limit| {
-            let left = (limit / 4).max(512 << 20).min(limit / 2);
-            BYTES_MAX.min((limit - left) as usize)
-        });
-        loop {
-            bytes = bytes / STEP * STEP;
-            if bytes == 0 {
-                return None;
-            }
-            let [tags, pages, _] = table_bytes(bytes);
-            let tables = tags + pages + SIZES_BYTES;
-            let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
-            let len = PAGE + tables + bytes;
-            // SAFETY: this creates a new mapping at an address that the kernel chooses.
-            let Ok(start) = (unsafe { mmap_anonymous(null_mut(), len, ProtFlags::empty(), flags) })
-            else {
-                bytes /= 2;
-                continue;
-            };
-            let start = start.map_addr(|at| at.next_multiple_of(PAGE));
-            // Otherwise a process would use several huge pages before it can apply `disable-thp`.
-            // SAFETY: the range is within the mapping, and the advice does not change its content.
-            let _ = unsafe { madvise(start, tables + STEP, Advice::LinuxNoHugepage) };
-            (self.tags, self.reserved) = (start.cast(), bytes);
-            PAGES.store(start.wrapping_byte_add(tags).cast(), Ordering::Relaxed);
-            BASE.store(start.wrapping_byte_add(tables).cast(), Ordering::Relaxed);
-            return Some(());
-        }
+    /// Chooses the address of the range, by mapping its first page.
+    fn place(&mut self) -> Option<()> {
+        let mut starts = mapping::candidates().map(with_exposed_provenance_mut::<u8>);
+        let start = starts.find(|it| mapping::map_at(*it, PAGE).is_some())?;
+        let [tags, pages, sizes] = table_bytes(BYTES_MAX);
+        let tables = (tags + pages + sizes).next_multiple_of(UNIT);
+        (self.tags, self.mapped[0]) = (start.cast(), PAGE);
+        PAGES.store(start.wrapping_add(tags).cast(), Ordering::Relaxed);
+        BASE.store(start.wrapping_add(tables), Ordering::Relaxed);
+        Some(())
     }
 
-    /// Appends at least `bytes` zeroed bytes to the heap, and returns their offset and length.
+    /// Appends at least `bytes` unmapped bytes to the heap, and returns their offset and length.
     pub fn grow(&mut self, bytes: usize) -> Option<(usize, usize)> {
-        if self.reserved == 0 {
-            self.reserve()?;
+        if self.tags.is_null() {
+            self.place()?;
         }
         let (old, added) = (len(), bytes.next_multiple_of(STEP));
-        if added > self.reserved - old {
+        if added > BYTES_MAX - old {
             return None;
         }
-        let [tags, pages, sizes] = table_bytes(old + added);
-        let parts: [(*mut c_void, usize); 4] = [
-            (self.tags.cast(), tags),
-            (PAGES.load(Ordering::Relaxed).cast(), pages),
-            (address(0).wrapping_sub(SIZES_BYTES).cast(), sizes),
-            (address(old).cast(), added),
+        let starts: [*mut u8; 3] = [
+            self.tags.cast(),
+            PAGES.load(Ordering::Relaxed).cast(),
+            address(0).wrapping_sub(SIZES_BYTES),
         ];
-        for (at, len) in parts {
-            // SAFETY: the range is within the mapping, and only gains access rights.
-            unsafe { mprotect(at, len, MprotectFlags::READ | MprotectFlags::WRITE) }.ok()?;
+        let tables = starts.into_iter().zip(table_bytes(old + added));
+        for ((start, needed), mapped) in tables.zip(&mut self.mapped) {
+            if needed > *mapped {
+                mapping::map_at(start.wrapping_add(*mapped), needed - *mapped)?;
+                refuse_huge_pages(start, needed);
+                *mapped = needed;
+            }
         }
         LEN.store(old + added, Ordering::Release);
         Some((old, added))
@@ -141,6 +122,11 @@ impl Region {
             len => unsafe { std::slice::from_raw_parts_mut(self.tags, len / GRANULE) },
         }
     }
+}
+
+pub(crate) fn refuse_huge_pages(at: *mut u8, bytes: usize) {
+    // SAFETY: the advice does not change the content of the range.
+    let _ = unsafe { madvise(at.cast(), bytes, Advice::LinuxNoHugepage) };
 }
 
 /// Returns the sizes of the tags, pages and sizes of a heap of `bytes` bytes.
@@ -222,5 +208,24 @@ pub(crate) unsafe fn discard(offset: usize, bytes: usize) {
             crate::sanitizer::unpoison(address(offset), bytes);
             address(offset).write_bytes(0, bytes);
         }
+    }
+}
+
+/// Zeroes a range of granules, and returns the OS pages that lie within it to the OS.
+///
+/// # Safety
+///
+/// The caller must own the range, and must not need its content.
+pub(crate) unsafe fn clear(offset: usize, bytes: usize) {
+    let (page, end) = (os_page(), offset + bytes);
+    let first = offset.next_multiple_of(page).min(end);
+    let last = (end / page * page).max(first);
+    // SAFETY: the three parts make up the range.
+    unsafe {
+        address(offset).write_bytes(0, first - offset);
+        if first < last {
+            discard(first, last - first);
+        }
+        address(last).write_bytes(0, end - last);
     }
 }

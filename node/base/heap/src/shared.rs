@@ -53,6 +53,9 @@ pub(crate) fn class_of(layout: Layout) -> Option<usize> {
         Some((size - 1) / 8)
     } else if size <= SMALL_MAX {
         Some(TINY_CLASSES + (size - TINY_MAX - 1) / 16)
+    } else if size > PAGE / 3 && region::os_page() == PAGE {
+        // Two such blocks leave up to a third of a page unused, which would be resident.
+        None
     } else {
         let size = match layout.align() {
             0..=16 => size,
@@ -143,7 +146,11 @@ mod tests {
             for size in 1..=BLOCK_MAX {
                 let layout = Layout::from_size_align(size, align).unwrap();
                 let Some(class) = class_of(layout) else {
-                    assert!(align > 16 && size > 16 << 10, "{layout:?}");
+                    let has_large_pages = region::os_page() == PAGE;
+                    assert!(
+                        (align > 16 || has_large_pages) && size > 16 << 10,
+                        "{layout:?}"
+                    );
                     continue;
                 };
                 let block = size_of_class(class);

@@ -1,5 +1,7 @@
 //! Tests of the allocator, installed as this program's global allocator.
 
+#[cfg(not(asan))]
+mod address_space;
 mod os_pages;
 
 use std::alloc::{GlobalAlloc, Layout};
@@ -260,11 +262,35 @@ fn free_memory_is_released_after_an_idle_period_or_to_make_way() {
     }
     assert!(period() < MIB);
 
-    let kept = survivors(100_000, 2);
+    // Only whole OS pages can be released, so the holes grow with them.
+    let kept = survivors(100_000 * (page_bytes() / 4096), 2);
     let before = (resident_bytes(), holdfast_heap::free_bytes());
     let large = std::hint::black_box(vec![1u8; 24 * MIB]);
-    assert!(before.1 > 30 * MIB && resident_bytes() < before.0 + 2 * MIB);
+    let after = resident_bytes();
+    assert!(
+        before.1 > 30 * MIB && after < before.0 + 2 * MIB,
+        "{before:?} {after}"
+    );
     drop((kept, large));
+}
+
+#[test]
+#[cfg_attr(asan, ignore = "shadow memory is resident too")]
+fn large_blocks_take_their_size_and_return_the_os_pages_that_they_share() {
+    let (_turn, mut slabs) = alone();
+    for size in [22_000, 31_000, 40_000, 66_000] {
+        let before = resident_bytes();
+        let mut blocks = std::hint::black_box(vec![vec![1u8; size]; 500]);
+        let grown = resident_bytes() - before;
+        assert!(grown < 500 * size / 5 * 6, "{size}: {grown}");
+        for parity in [0, 1] {
+            (parity..500)
+                .step_by(2)
+                .for_each(|at| blocks[at] = Vec::new());
+            holdfast_heap::purge(&mut slabs);
+        }
+        assert!(resident_bytes() < before + MIB, "{size}");
+    }
 }
 
 #[test]

@@ -38,10 +38,14 @@ fn untouched_parts() -> usize {
     }
     // These cover at least 1 GiB, which is more than the tests use.
     let mut flags = [0u8; 1 << 18];
-    let start = std::ptr::without_provenance_mut(*HEAP_START);
-    // SAFETY: the call writes one byte per page.
-    let result = unsafe { libc::mincore(start, flags.len() * real, flags.as_mut_ptr()) };
-    assert_eq!(result, 0);
+    const UNIT: usize = 2 << 20;
+    for (unit, flags) in flags.chunks_mut(UNIT / real).enumerate() {
+        let start = std::ptr::without_provenance_mut(*HEAP_START + unit * UNIT);
+        // SAFETY: the call writes one byte per page.
+        let result = unsafe { libc::mincore(start, UNIT, flags.as_mut_ptr()) };
+        let is_unmapped = std::io::Error::last_os_error().raw_os_error() == Some(libc::ENOMEM);
+        assert!(result == 0 || is_unmapped);
+    }
     let pages = flags.chunks(page_bytes() / real);
     let resident = pages.filter(|parts| parts.contains(&1));
     resident.flatten().filter(|part| **part == 0).count()

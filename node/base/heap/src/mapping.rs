@@ -1,0 +1,105 @@
+//! Maps the heap's address range on demand, and unmaps the parts that are free.
+//!
+//! Nothing is reserved, because a reservation counts against `RLIMIT_AS` and is written to core
+//! files. Instead the range lies far from the addresses that the kernel chooses. If another mapping
+//! is in the way nevertheless, the allocation fails: no mapping is ever replaced.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+
+use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
+
+use crate::region::{self, BYTES_MAX};
+
+/// The unit in which the heap is mapped and unmapped.
+pub(crate) const UNIT: usize = 2 << 20;
+/// Limits the separate mappings, of which Linux allows a process 65,530.
+const PIECES_MAX: usize = 8192;
+
+/// One bit per unit. It is not a field of [`Units`], so that it takes no room in the executable.
+static IS_MAPPED: [AtomicU64; BYTES_MAX / UNIT / 64] = [const { AtomicU64::new(0) }; _];
+static MAPPED_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// Returns possible starts of the range, from a quarter of the address space upwards. Linux puts
+/// programs at the bottom or at two thirds, and other mappings near the top, above a third or below
+/// a sixth.
+pub(crate) fn candidates() -> impl Iterator<Item = usize> {
+    // SAFETY: the call takes no pointers. Its result is an address in the main thread's stack.
+    let top = unsafe { libc::getauxval(libc::AT_RANDOM) } as usize;
+    let step = (top / 32).max(UNIT);
+    // The kernel has randomized the program's address.
+    let random = ((&raw const MAPPED_BYTES).addr() << 9) % step;
+    (8..32).map(move |it| (it * step + random).next_multiple_of(UNIT))
+}
+
+/// Maps zeroed memory at exactly `at`, and exposes its provenance.
+pub(crate) fn map_at(at: *mut u8, bytes: usize) -> Option<()> {
+    let access = ProtFlags::READ | ProtFlags::WRITE;
+    let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
+    // SAFETY: without `MAP_FIXED`, the address is a hint that the kernel follows if it is free.
+    let start = unsafe { mmap_anonymous(at.cast(), bytes, access, flags) }.ok()?;
+    if start.expose_provenance() != at.addr() {
+        // SAFETY: nothing refers to the new mapping.
+        let _ = unsafe { munmap(start, bytes) };
+        return None;
+    }
+    Some(())
+}
+
+pub(crate) fn mapped_bytes() -> usize {
+    MAPPED_BYTES.load(Relaxed)
+}
+
+fn is_mapped(unit: usize) -> bool {
+    (IS_MAPPED.get(unit / 64)).is_some_and(|it| it.load(Relaxed) >> (unit % 64) & 1 == 1)
+}
+
+fn mapped_neighbors(unit: usize) -> usize {
+    usize::from(is_mapped(unit.wrapping_sub(1))) + usize::from(is_mapped(unit + 1))
+}
+
+/// The right to map and unmap the heap. The pool has the only one. Ranges are offsets in the heap.
+pub(crate) struct Units {
+    /// The number of separate mappings.
+    pieces: usize,
+}
+
+impl Units {
+    pub const NONE: Units = Units { pieces: 0 };
+
+    /// Maps all units that overlap `range`. After a failure, some of them may be mapped.
+    pub fn map(&mut self, range: Range<usize>) -> Option<()> {
+        for unit in (range.start / UNIT..range.end.div_ceil(UNIT)).filter(|it| !is_mapped(*it)) {
+            map_at(region::address(unit * UNIT), UNIT)?;
+            // Otherwise a process would use huge pages before it can apply `disable-thp`.
+            if unit < 2 {
+                region::refuse_huge_pages(region::address(unit * UNIT), UNIT);
+            }
+            IS_MAPPED[unit / 64].fetch_or(1 << (unit % 64), Relaxed);
+            MAPPED_BYTES.fetch_add(UNIT, Relaxed);
+            self.pieces = self.pieces + 1 - mapped_neighbors(unit);
+        }
+        Some(())
+    }
+
+    /// Unmaps the units that overlap `range` and lie within `free`.
+    ///
+    /// # Safety
+    ///
+    /// Nothing may access `free` before it is mapped again.
+    pub unsafe fn unmap(&mut self, range: Range<usize>, free: Range<usize>) {
+        let first = (range.start / UNIT).max(free.start.div_ceil(UNIT));
+        let end = range.end.div_ceil(UNIT).min(free.end / UNIT);
+        for unit in (first..end).filter(|it| is_mapped(*it)) {
+            let pieces = self.pieces + mapped_neighbors(unit) - 1;
+            // SAFETY: the unit lies within `free`.
+            if pieces <= PIECES_MAX.max(self.pieces)
+                && unsafe { munmap(region::address(unit * UNIT).cast(), UNIT) }.is_ok()
+            {
+                IS_MAPPED[unit / 64].fetch_and(!(1 << (unit % 64)), Relaxed);
+                MAPPED_BYTES.fetch_sub(UNIT, Relaxed);
+                self.pieces = pieces;
+            }
+        }
+    }
+}
