@@ -15,7 +15,7 @@ use holdfast_executor::config::{self, Config};
 use holdfast_executor::executor::Executor;
 use holdfast_executor::health::reporting::{OwnReport, ReportTo, Starting, Topology, log_report};
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
-use holdfast_executor::requests::SetStarting;
+use holdfast_executor::requests::{CheckPasswords, SetStarting};
 use holdfast_ids::NodeId;
 use holdfast_planner::report::{LinkFailure, LogReport, Peer};
 use holdfast_raft_log::{Group, RaftServer, spawn};
@@ -193,6 +193,10 @@ impl Reporter {
                 Some(it) => query_disk(reads_config, move || Ok(rollback_edits(&it))).await,
                 None => None,
             };
+            if let Ok(Some(read)) = executor.run_now(CheckPasswords()).await {
+                // After a timeout, the report uses the files as last read.
+                let _ = timeout(DISK_TIMEOUT, read).await;
+            }
             // Read the jobs before the log, so that a job that ends in between is not missing from
             // a report that still has the old slots.
             let jobs = match migration {

@@ -30,9 +30,8 @@ pub fn from_args<S: AsRef<str>>(args: &[S]) -> Result<Config, ConfigError> {
     })
 }
 
-/// Reads the configuration as a restart would. Returns `None` if there are no files, or if one
-/// cannot be read twice, such as a pipe.
-pub fn reread(config: &Config) -> Option<Result<Config, ConfigError>> {
+/// Returns the main file and the password files.
+fn paths(config: &Config) -> Vec<&str> {
     let args = config.command_line();
     let main = args.first().filter(|it| !it.starts_with("--"));
     let mut paths = vec![
@@ -41,9 +40,19 @@ pub fn reread(config: &Config) -> Option<Result<Config, ConfigError>> {
     ];
     paths.extend(main.map(String::as_str));
     paths.retain(|path| !path.is_empty());
-    let has_files = !paths.is_empty() || !config.get("aclfile").is_empty();
-    let are_regular = paths.iter().all(|it| Path::new(it).is_file());
-    (has_files && are_regular && !config.has_read_pipe()).then(|| from_args(args))
+    paths
+}
+
+pub(crate) fn has_files(config: &Config) -> bool {
+    !paths(config).is_empty() || !config.get("aclfile").is_empty()
+}
+
+/// Reads the configuration as a restart would. Returns `None` if there are no files, or if one
+/// cannot be read twice, such as a pipe.
+pub fn reread(config: &Config) -> Option<Result<Config, ConfigError>> {
+    let are_regular = paths(config).iter().all(|it| Path::new(it).is_file());
+    (has_files(config) && are_regular && !config.has_read_pipe())
+        .then(|| from_args(config.command_line()))
 }
 
 /// Removes possible passwords from an invalid line, which is about to be logged. The line may have

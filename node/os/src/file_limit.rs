@@ -1,31 +1,95 @@
-//! Raises the file descriptor limit and derives the maximum number of clients from it.
+//! Raises the file descriptor limit, and divides it among the listeners and the node's own needs.
 //!
-//! The node needs descriptors of its own for data files, the log and links to other nodes: few when
-//! idle, more in a large cluster or while saving. Client admission therefore depends on the number
-//! actually open. That number is inferred from a new socket's descriptor, since the kernel always
-//! assigns the lowest free one.
+//! The kernel always assigns the lowest free descriptor, so a new socket's number tells how many
+//! are in use, whatever has opened them. Each listener keeps only the sockets below its own mark:
+//!
+//! ```text
+//!  0                                │◄─────────────── reserve ───────────────►│ limit
+//!  │ Sentinel port │ client ports   │ cluster and metrics ports │ files and outgoing links
+//! ```
+//!
+//! Anyone can connect to the cluster and metrics ports, so they also limit their anonymous
+//! connections, and close the oldest to admit a new one.
 
 use holdfast_config::Config;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Descriptors that every node has open shortly after startup.
 const OWN_FILES: u64 = 32;
 /// Lower and upper bound of the descriptors reserved for the node's later use. Within these bounds,
-/// the reserve is an eighth of the limit.
+/// the reserve is an eighth of the limit. A process with peers reserves twice as much.
 const SPARE_FILES: [u64; 2] = [32, 256];
 /// Extra descriptors requested for links to the nodes of a large cluster, and for connections from
 /// unauthenticated peers. Without them, such links could use up the descriptors that the log needs
 /// once `maxclients` is reached. If the kernel does not grant them, `maxclients` is not reduced.
 const LINK_FILES: u64 = 10_000;
 
-fn spare(files: u64) -> u64 {
-    let [least, most] = SPARE_FILES;
-    (files / 8).clamp(least, most)
+static HAS_PEERS: AtomicBool = AtomicBool::new(false);
+
+/// The kinds of listeners whose connections stay out of the reserve.
+#[derive(Clone, Copy, Debug)]
+pub enum Port {
+    /// TCP, TLS and Unix sockets.
+    Client,
+    /// It needs no password, so it leaves some descriptors for the client ports.
+    Sentinel,
+}
+
+/// The descriptors that all listeners share.
+#[derive(Clone, Copy, Debug)]
+pub struct Budget {
+    files: u64,
+    reserve: u64,
+}
+
+impl Budget {
+    fn new(files: u64, has_peers: bool) -> Budget {
+        let [least, most] = SPARE_FILES;
+        let own = (files / 8).clamp(least, most);
+        let for_peers = if has_peers { (files / 8).min(most) } else { 0 };
+        Budget {
+            files,
+            reserve: own + for_peers,
+        }
+    }
+
+    /// Reads the limit, which another process can change at any time.
+    pub fn current() -> Budget {
+        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        Budget::new(files, HAS_PEERS.load(Ordering::Relaxed))
+    }
+
+    fn leaves(self, fd: i32, kept: u64) -> bool {
+        u64::try_from(fd).unwrap_or(0) + kept < self.files
+    }
+
+    /// Returns whether a connection that has been accepted as `fd` may stay open.
+    pub fn admits(self, port: Port, fd: i32) -> bool {
+        match port {
+            Port::Client => self.leaves(fd, self.reserve),
+            Port::Sentinel => self.leaves(fd, self.reserve + self.files / 8),
+        }
+    }
+
+    /// Returns how many anonymous connections the cluster or metrics port may hold, including one
+    /// that has been accepted as `fd`. The result is 0 if that one must be closed.
+    pub fn anonymous_max(self, fd: i32) -> usize {
+        let max = if self.admits(Port::Client, fd) {
+            self.files / 8
+        } else if self.leaves(fd, self.reserve / 4) {
+            self.reserve / 8
+        } else {
+            0
+        };
+        usize::try_from(max).unwrap_or(usize::MAX)
+    }
 }
 
 /// Returns how many clients fit within a limit of `files` descriptors.
 fn room(files: u64) -> u64 {
-    files.saturating_sub(OWN_FILES + spare(files)).max(1)
+    let reserve = Budget::new(files, HAS_PEERS.load(Ordering::Relaxed)).reserve;
+    files.saturating_sub(OWN_FILES + reserve).max(1)
 }
 
 /// Raises the descriptor limit to cover `clients` plus the node's own needs. Returns the number of
@@ -52,7 +116,9 @@ pub fn allow_clients(clients: u64) -> u64 {
 }
 
 /// Raises the descriptor limit for `maxclients`, and lowers `maxclients` if that is not possible.
-pub fn raise(config: &mut Config) {
+/// `has_peers` says whether the process has links to other nodes.
+pub fn raise(config: &mut Config, has_peers: bool) {
+    HAS_PEERS.store(has_peers, Ordering::Relaxed);
     let clients = config.size("maxclients") as u64;
     let possible = allow_clients(clients);
     if possible < clients {
@@ -67,16 +133,21 @@ pub fn raise(config: &mut Config) {
     }
 }
 
-/// Returns whether enough descriptors remain for the node after accepting a client on `fd`.
-pub fn has_spare_descriptors(fd: i32) -> bool {
-    let files = getrlimit(Resource::Nofile).current;
-    let open = u64::try_from(fd).unwrap_or(0);
-    files.is_none_or(|files| open + spare(files) < files)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn listeners_stop_in_order_and_leave_descriptors_for_files() {
+        let budget = Budget::new(1024, true);
+        let end = |port| (0..).find(|fd| !budget.admits(port, *fd));
+        assert_eq!(
+            [Port::Sentinel, Port::Client].map(end),
+            [Some(640), Some(768)]
+        );
+        let anonymous = [767, 768, 959, 960].map(|fd| budget.anonymous_max(fd));
+        assert_eq!(anonymous, [128, 32, 32, 0]);
+    }
 
     /// A low file descriptor limit, as some hosts and service managers impose, must still leave
     /// most descriptors for clients.

@@ -42,6 +42,16 @@ pub fn refuse_huge_pages() {
     }
 }
 
+/// Stops the C library from reserving 64 MiB for each thread, which would count against `ulimit -v`
+/// and be written to core files. The server hardly uses that allocator.
+pub fn share_malloc_arena() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    // SAFETY: the call takes no pointers.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+}
+
 /// Returns the calling thread's CPU time in microseconds.
 pub fn thread_cpu_us() -> u64 {
     let mut time = libc::timespec {

@@ -113,6 +113,7 @@ pub fn on_listening(executor: ExecutorHandle) -> io::Result<()> {
 /// Redirects stdout and stderr to `/dev/null`, and only then notifies the parent: printing to a
 /// pipe that it has closed would panic. Later output only goes to the log file.
 fn release_parent() {
+    crate::logging::flush();
     let parent = io::stdout().as_fd().try_clone_to_owned();
     if let Ok(null) = File::options().write(true).open("/dev/null") {
         for fd in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {

@@ -8,7 +8,7 @@ use holdfast_executor::mailbox::{ControlInbox, ExecutorHandle};
 use holdfast_net::tls::Tls;
 use holdfast_raft_log::disk::StdDisk;
 use holdfast_raft_log::ticks;
-use std::io::{self, Write};
+use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -80,8 +80,7 @@ fn spawn(parts: Parts, inbox: ControlInbox) -> io::Result<()> {
                 Err(panic) => panic.to_string(),
             };
             tracing::error!("{failure}");
-            // Unlike `eprintln!`, this does not panic if stderr is closed.
-            let _ = writeln!(io::stderr(), "{failure}");
+            crate::logging::print_error(format!("{failure}\n"));
             crate::files::file::end_process();
         })?;
     Ok(())

@@ -6,6 +6,7 @@ use holdfast_engine::derived::CacheLoader;
 use holdfast_engine::{Collate, Reaper};
 use holdfast_executor::config::Config;
 use holdfast_executor::core::directory::Directory;
+use holdfast_executor::core::host::{FileJob, InstallTls};
 use holdfast_executor::core::ticks::Ticks;
 use holdfast_executor::executor::{Host, TlsInfo};
 use holdfast_executor::mailbox::ExecutorHandle;
@@ -126,7 +127,7 @@ impl Host for StdHost {
     }
 
     fn has_spare_fds(&self, fd: i32) -> bool {
-        file_limit::has_spare_descriptors(fd)
+        file_limit::Budget::current().admits(file_limit::Port::Client, fd)
     }
 
     fn can_use_dir(&self, path: &std::path::Path) -> Result<(), String> {
@@ -226,7 +227,7 @@ impl Host for StdHost {
 
     fn report_rdb(&self, path: &std::path::Path) {
         if let Some(report) = self.build.report_rdb {
-            report(path);
+            logging::print(report(path));
         }
     }
 
@@ -253,9 +254,17 @@ impl Host for StdHost {
         collation::current()
     }
 
-    fn use_tls(&self, config: &Config) -> Result<(), String> {
-        self.tls.put(Tls::prepare(config)?);
-        Ok(())
+    fn has_file_threads(&self) -> bool {
+        self.executor.is_some()
+    }
+
+    fn spawn_file_job(&self, job: FileJob) {
+        crate::files::jobs::spawn(self, job);
+    }
+
+    fn prepare_tls(&self, config: &Config) -> Result<InstallTls, String> {
+        let (tls, prepared) = (self.tls.clone(), Tls::prepare(config)?);
+        Ok(Box::new(move || tls.put(prepared)))
     }
 
     fn open_directory(&self, config: &Config) -> Result<Option<Box<dyn Directory>>, String> {
@@ -271,6 +280,7 @@ impl Host for StdHost {
     }
 
     fn pause_process(&self) {
+        logging::flush();
         // SAFETY: `raise` does not access memory.
         unsafe { libc::raise(libc::SIGSTOP) };
     }
@@ -285,6 +295,14 @@ impl Host for StdHost {
 
     fn configure_log(&self, config: &Config) {
         logging::configure(config);
+    }
+
+    fn dropped_log_lines(&self) -> u64 {
+        logging::dropped_lines()
+    }
+
+    fn print(&self, text: String) {
+        logging::print(text);
     }
 
     fn show_as_replica(&self, replica: bool) {

@@ -6,22 +6,32 @@
 //! | `DEBUG` | verbose | `-` |
 //! | `INFO` | notice | `*` |
 //! | `WARN`, `ERROR` | warning | `#` |
+//!
+//! Lines go through a [`Queue`], so that no thread waits for the log's reader. Every way to end the
+//! process, except for a fatal signal, must call [`flush`].
 
+mod catch_up;
 mod crash;
+mod exit;
 mod line;
+mod queue;
 mod syslog;
 mod zone;
 
+pub use catch_up::CatchUp;
+
 use holdfast_executor::config::Config;
 use line::{Line, Style};
+use queue::Queue;
+use rustix::fs::FileType;
 use std::fmt::Write as _;
 use std::fs::{File, Metadata as FileMetadata};
 use std::io::{self, Write as _};
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 use syslog::Syslog;
 use tracing::field::{Field, Visit};
@@ -34,6 +44,77 @@ static LEVEL: AtomicU8 = AtomicU8::new(2);
 
 /// Whether log lines show the replica role.
 static IS_REPLICA: AtomicBool = AtomicBool::new(false);
+
+/// The time in which the process ends after a panic. Printing a backtrace can take seconds.
+const PANIC_DEADLINE_S: u32 = 20;
+
+static LOG_FILE: OnceLock<Mutex<LogFile>> = OnceLock::new();
+
+static TO_STDOUT: Queue = Queue::new(|text| io::stdout().write_all(text.as_bytes()));
+static TO_STDERR: Queue = Queue::new(|text| io::stderr().write_all(text.as_bytes()));
+static TO_FILE: Queue = Queue::new(|text| {
+    let file = LOG_FILE.get().ok_or(io::ErrorKind::NotFound)?;
+    (file.lock().unwrap_or_else(PoisonError::into_inner)).write(text)
+});
+
+/// Returns the queue of the log.
+fn queue() -> &'static Queue {
+    LOG_FILE.get().map_or(&TO_STDOUT, |_| &TO_FILE)
+}
+
+fn is_regular_file() -> bool {
+    // SAFETY: the descriptor stays open for the lifetime of the process.
+    let log = unsafe { BorrowedFd::borrow_raw(crash::log_fd()) };
+    rustix::fs::fstat(log).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_file())
+}
+
+/// Starts the thread that writes the log. Until then, lines are only queued.
+///
+/// # Errors
+/// Fails if the system refuses the thread.
+pub fn start() -> io::Result<()> {
+    queue().start()
+}
+
+/// Returns the number of lines that were not written, including those for syslog.
+pub fn dropped_lines() -> u64 {
+    queue::DROPPED.load(Ordering::Relaxed)
+}
+
+/// Queues text for standard output.
+pub fn print(text: String) {
+    TO_STDOUT.push(text);
+    // After a failure, the next call or `flush` tries again.
+    let _ = TO_STDOUT.start();
+}
+
+/// Queues a fatal error for standard error. [`flush`] writes it after the log.
+pub fn print_error(text: String) {
+    TO_STDERR.push(text);
+}
+
+/// Returns whether a last message to standard error would not wait for a reader.
+pub fn can_print_error() -> bool {
+    exit::make_room(libc::STDERR_FILENO)
+}
+
+/// Waits until the queued lines have been written, but gives up on a stalled destination.
+pub fn flush() {
+    for (queue, fd) in [
+        (&TO_FILE, crash::log_fd()),
+        (&TO_STDOUT, libc::STDOUT_FILENO),
+        (&TO_STDERR, libc::STDERR_FILENO),
+    ] {
+        if queue.has_written(queue.queued()) {
+            continue;
+        }
+        match queue.start() {
+            Ok(()) => exit::await_lines(queue, fd),
+            Err(_) if exit::make_room(fd) => queue.drain(),
+            Err(_) => {}
+        }
+    }
+}
 
 /// Sets the role shown after the pid in each line: `S` for a replica, otherwise `M`.
 pub fn show_replica(replica: bool) {
@@ -97,20 +178,21 @@ pub fn init(config: &Config) -> io::Result<()> {
     let path = Some(config.get("logfile")).filter(|name| !name.is_empty());
     let file = path.map(|name| LogFile::open(&config.path(name)));
     let file = file.transpose()?;
-    if let Some(file) = &file {
-        crash::log_to(&file.spare);
+    if let Some(file) = file {
+        LOG_FILE.get_or_init(|| {
+            crash::log_to(&file.spare);
+            Mutex::new(file)
+        });
     }
     crash::watch();
     // A test may have installed a subscriber already, which is then kept.
     let _ = tracing::subscriber::set_global_default(Log {
-        file: file.map(Mutex::new),
         syslog: Syslog::named(config),
     });
     Ok(())
 }
 
 struct Log {
-    file: Option<Mutex<LogFile>>,
     syslog: Option<Syslog>,
 }
 
@@ -180,6 +262,20 @@ fn line_of(rank: u8, text: &str) -> Line<'_> {
     }
 }
 
+fn format_line(rank: u8, text: &str) -> String {
+    let mut line = String::with_capacity(text.len() + 128);
+    // Refresh the UTC offset, which changes with daylight saving time.
+    zone::look_up(now_ms());
+    // Writing to a `String` cannot fail.
+    let _ = line_of(rank, text).write(Style::current(), &mut line);
+    line
+}
+
+fn notice_of_drops(count: u64) -> String {
+    let text = format!("Dropped {count} log lines, because the log was slow or not writable");
+    format_line(3, &text)
+}
+
 /// Collects an event's message and its remaining fields.
 #[derive(Default)]
 struct Text {
@@ -239,20 +335,7 @@ impl Subscriber for Log {
         if let Some(syslog) = &self.syslog {
             syslog.send(rank(event.metadata().level()), &text.message);
         }
-        let mut line = String::with_capacity(text.message.len() + 128);
-        // Refresh the UTC offset, which changes with daylight saving time.
-        zone::look_up(now_ms());
-        // Writing to a `String` cannot fail.
-        let _ = line_of(rank(event.metadata().level()), &text.message)
-            .write(Style::current(), &mut line);
-        // A logging failure must not stop the server.
-        let _ = match &self.file {
-            Some(file) => match file.lock() {
-                Ok(mut file) => file.write(&line),
-                Err(_) => Ok(()),
-            },
-            None => std::io::stdout().lock().write_all(line.as_bytes()),
-        };
+        queue().push(format_line(rank(event.metadata().level()), &text.message));
     }
 
     fn enter(&self, _: &span::Id) {}
@@ -266,7 +349,11 @@ pub fn abort_on_panic() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         tracing::error!("=== HOLDFAST BUG: terminating the process: {info}");
-        before(info);
+        exit::set_deadline(PANIC_DEADLINE_S);
+        flush();
+        if can_print_error() {
+            before(info);
+        }
         std::process::abort();
     }));
 }
@@ -281,20 +368,14 @@ mod tests {
     fn the_level_changes_at_any_time() {
         let logs = || tracing::enabled!(Level::DEBUG);
         let foreign = || tracing::enabled!(target: "openraft", Level::INFO);
-        tracing::subscriber::with_default(
-            Log {
-                file: None,
-                syslog: None,
-            },
-            || {
-                set_level("notice");
-                assert!(!logs() && !foreign());
-                set_level("verbose");
-                assert!(logs() && !foreign());
-                set_level("notice");
-                assert!(!logs());
-            },
-        );
+        tracing::subscriber::with_default(Log { syslog: None }, || {
+            set_level("notice");
+            assert!(!logs() && !foreign());
+            set_level("verbose");
+            assert!(logs() && !foreign());
+            set_level("notice");
+            assert!(!logs());
+        });
     }
 
     #[test]

@@ -10,19 +10,23 @@ use holdfast_control::proxy::{self, Login, Parts};
 use holdfast_executor::config::{Config, read_passwords};
 use holdfast_executor::mailbox::{ControlInbox, ToExecutor, control_queue};
 use holdfast_net::tls::Tls;
-use holdfast_os::resources::refuse_huge_pages;
+use holdfast_os::resources::{refuse_huge_pages, share_malloc_arena};
 use holdfast_os::{file_limit, runtime_files};
 use holdfast_raft_log::Credentials;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::time::Duration;
+
+/// The interval at which the password file is read.
+const PASSWORD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Where the proxy gets its password.
 pub enum Password {
     /// Empty if none is needed.
     Text(String),
-    /// The first line of a file, which is read again for each connection.
+    /// The first line of a file, which is read again regularly.
     File(String),
 }
 
@@ -47,6 +51,11 @@ pub struct Options {
 pub fn run(options: Options, build: Build) -> io::Result<()> {
     let outcome = serve(options, build);
     runtime_files::remove_all();
+    logging::flush();
+    // The caller would hang while it prints the error.
+    if outcome.is_err() && !logging::can_print_error() {
+        std::process::exit(1);
+    }
     outcome
 }
 
@@ -67,14 +76,16 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
         ));
     }
     check_socket_path(config.get("unixsocket"))?;
+    share_malloc_arena();
     let login = login(options.user, options.password)?;
     logging::init(&config)?;
+    logging::start()?;
     logging::abort_on_panic();
     let password = login().password;
     if password.trim() != password {
         tracing::warn!("The proxy's password starts or ends with a blank, which is sent with it");
     }
-    file_limit::raise(&mut config);
+    file_limit::raise(&mut config, true);
     refuse_huge_pages();
     holdfast_engine::hash_with_secret(rand::random());
     let (tls, clock) = (Tls::default(), Clock::default());
@@ -118,13 +129,27 @@ fn login(user: String, password: Password) -> io::Result<Login> {
             (read(&path).map_err(unusable)?, Some(path))
         }
     };
-    let latest = std::sync::Mutex::new(initial);
+    let latest = Arc::new(Mutex::new(initial));
+    // The file's volume may stall, so the control thread does not read it.
+    let reader = path.map(|path| {
+        let (latest, thread) = (latest.clone(), std::thread::Builder::new());
+        thread.name("password".into()).spawn(move || {
+            loop {
+                std::thread::park_timeout(PASSWORD_INTERVAL);
+                // The file may be missing briefly while it is replaced.
+                if let Ok(current) = read(&path) {
+                    *latest.lock().unwrap_or_else(PoisonError::into_inner) = current;
+                }
+            }
+        })
+    });
+    let reader = reader.transpose()?;
     Ok(Arc::new(move || {
-        let mut password = latest.lock().expect("a panic aborts the process");
-        // The file may be missing briefly while it is replaced.
-        if let Some(Ok(current)) = path.as_deref().map(read) {
-            *password = current;
+        // If this password has just been replaced, the retry gets the new one.
+        if let Some(reader) = &reader {
+            reader.thread().unpark();
         }
+        let password = latest.lock().unwrap_or_else(PoisonError::into_inner);
         Credentials {
             user: user.clone(),
             password: password.clone(),

@@ -14,11 +14,11 @@ use holdfast_os::affinity::{self, Part};
 use holdfast_os::locks::{lock_dir, mark_in_use};
 use holdfast_os::oom_score::OomScore;
 use holdfast_os::proc_title::ProcTitle;
-use holdfast_os::resources::refuse_huge_pages;
+use holdfast_os::resources::{refuse_huge_pages, share_malloc_arena};
 use holdfast_os::supervised::Manager;
 use holdfast_os::{collation, file_limit, runtime_files, umask};
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -29,8 +29,8 @@ use std::time::Duration;
 pub struct Build {
     /// The name and date of the commit that the executable was built from, if known.
     pub commit: Option<(&'static str, &'static str)>,
-    /// Prints a diagnosis of an RDB file that could not be loaded.
-    pub report_rdb: Option<fn(&Path)>,
+    /// Returns a diagnosis of an RDB file that could not be loaded.
+    pub report_rdb: Option<fn(&Path) -> String>,
 }
 
 const USAGE: &str = "\
@@ -116,7 +116,7 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
     logging::abort_on_panic();
     // Copy the arguments before the process title overwrites them.
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    match start(config, program, arguments.clone(), build) {
+    let code = match start(config, program, arguments.clone(), build) {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(delay)) => {
             std::thread::sleep(delay);
@@ -128,11 +128,12 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
             // Remove the files silently, so that the error is the last log line.
             runtime_files::remove_all();
             tracing::error!("{e}");
-            // Unlike `eprintln!`, this does not panic if stderr is closed.
-            let _ = writeln!(io::stderr(), "{e}");
+            logging::print_error(format!("{e}\n"));
             ExitCode::FAILURE
         }
-    }
+    };
+    logging::flush();
+    code
 }
 
 /// Re-executes the program with `arguments`, which start with the program's name. Returns only on
@@ -141,6 +142,7 @@ pub(crate) fn re_exec(arguments: &[OsString]) -> io::Error {
     let Some((name, arguments)) = arguments.split_first() else {
         return io::ErrorKind::Unsupported.into();
     };
+    logging::flush();
     umask::give_back();
     match holdfast_executor::commands::executable() {
         // `exec` closes all descriptors except the standard streams.
@@ -198,7 +200,10 @@ fn start(
     adapt_to_machine(&mut config);
     affinity::prepare(&config);
     affinity::join(Part::Beside);
-    file_limit::raise(&mut config);
+    share_malloc_arena();
+    logging::start()?;
+    let has_peers = config.has_bus();
+    file_limit::raise(&mut config, has_peers);
     if config.yes("disable-thp") {
         refuse_huge_pages();
     }
@@ -282,6 +287,7 @@ fn start(
     }
     let executor = driver.run()?;
     Manager::of(&config).on_stopping();
+    crate::files::jobs::finish();
     // Remove temporary files here. The thread that writes a cancelled save may not notice the
     // cancellation and clean up before the process exits.
     let _unfinished = crate::files::file::remove_unfinished();

@@ -69,8 +69,10 @@ fn build() -> Build {
     Build {
         commit: env!("HOLDFAST_COMMIT").split_once(' '),
         report_rdb: Some(|path| {
-            // If standard output is closed, the log still has the error.
-            let _ = holdfast_offline::check_rdb::report(path, &mut std::io::stdout().lock());
+            let mut text = Vec::new();
+            // The log has the error either way.
+            let _ = holdfast_offline::check_rdb::report(path, &mut text);
+            String::from_utf8_lossy(&text).into_owned()
         }),
     }
 }

@@ -204,6 +204,12 @@ impl Config {
         self.file_has_primary = self.has_primary() && self.get("durability") != "quorum";
     }
 
+    /// Records that the configuration file now matches an earlier copy of this configuration.
+    pub fn note_file_of(&mut self, mut written: Config) {
+        written.note_file();
+        self.file_has_primary = written.file_has_primary;
+    }
+
     /// Returns which setting would make this node start as a replica next time, regardless of its
     /// current role: `config-file`, `command-line` or `no`.
     ///

@@ -464,6 +464,7 @@ impl Dispatcher {
         #[cfg(not(madsim))]
         let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&holdfast_net::listen::KEEPALIVE);
         let local = stream.local_addr().ok().map(|addr| addr.ip());
+        let unknown_peers_max = unknown_peers_max(&stream);
         let mut stream = self.tls.accept(Link::Cluster, stream).await?;
         let mut head = [0; 4];
         stream.read_exact(&mut head).await?;
@@ -473,6 +474,7 @@ impl Dispatcher {
             peer: peer.ip(),
             local,
             node: None,
+            unknown_peers_max,
         };
         #[cfg(not(madsim))]
         if head == holdfast_raft_log::MAGIC {
@@ -538,6 +540,21 @@ pub(super) async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     TcpListener::bind((host, port)).await
 }
 
+/// Returns how many unknown peers may be connected, including this new one.
+#[cfg(not(madsim))]
+fn unknown_peers_max(stream: &TcpStream) -> usize {
+    use std::os::fd::AsRawFd;
+    let budget = holdfast_os::file_limit::Budget::current();
+    budget
+        .anonymous_max(stream.as_raw_fd())
+        .min(UNKNOWN_PEERS_MAX)
+}
+
+#[cfg(madsim)]
+fn unknown_peers_max(_: &TcpStream) -> usize {
+    UNKNOWN_PEERS_MAX
+}
+
 /// Accepts connections until the bus shuts down.
 pub(super) async fn accept(listener: TcpListener, dispatcher: Dispatcher) {
     let mut unknown_peers: VecDeque<JoinHandle<()>> = VecDeque::new();
@@ -545,10 +562,16 @@ pub(super) async fn accept(listener: TcpListener, dispatcher: Dispatcher) {
         match listener.accept().await {
             Ok((stream, peer)) => {
                 unknown_peers.retain(|task| !task.is_finished());
-                if unknown_peers.len() >= UNKNOWN_PEERS_MAX
+                let max = unknown_peers_max(&stream);
+                while unknown_peers.len() >= max
                     && let Some(oldest) = unknown_peers.pop_front()
                 {
                     oldest.abort();
+                    // Its descriptor must be free before the next one is taken.
+                    let _ = oldest.await;
+                }
+                if max == 0 {
+                    continue;
                 }
                 let dispatcher = dispatcher.clone();
                 unknown_peers.push_back(tokio::task::spawn(async move {

@@ -44,7 +44,7 @@ use holdfast_net::listen::is_absent;
 use holdfast_net::tls::Tls;
 use holdfast_raft_log::disk::{self, Disk};
 use holdfast_raft_log::{Clock, Moment, Transport, ticks};
-use link::{Access, Dispatcher, LinkTask, LongMessagePermits, UNKNOWN_PEERS_MAX};
+use link::{Access, Dispatcher, LinkTask, LongMessagePermits};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -124,6 +124,8 @@ pub struct Accepted {
     local: Option<IpAddr>,
     /// The node that has authenticated, if any.
     node: Option<NodeId>,
+    /// How many unknown peers the budget of descriptors allowed when this one connected.
+    unknown_peers_max: usize,
 }
 
 impl std::fmt::Debug for Accepted {
@@ -407,7 +409,9 @@ impl BusNode {
             BusEvent::Accepted(accepted) if !self.admits(&accepted) => {}
             BusEvent::Accepted(accepted) => {
                 // Evict the oldest unknown peer, so that unknown peers cannot lock out real nodes.
-                if let (Some((oldest, _)), UNKNOWN_PEERS_MAX..) = self.unknown_peers() {
+                while let (Some((oldest, _)), count) = self.unknown_peers()
+                    && count >= accepted.unknown_peers_max
+                {
                     self.disconnect(oldest, now);
                 }
                 if self.accepted >= ACCEPTED_MAX {

@@ -206,6 +206,7 @@ async fn peer_that_reads_no_replies_is_disconnected() {
     let unknown_peer = unknown_peer.expect("a connection");
     let (stream, peer) = listener.accept().await.expect("the same");
     let accepted = Accepted {
+        unknown_peers_max: link::UNKNOWN_PEERS_MAX,
         stream: Transport::Tcp(stream),
         head: holdfast_cluster_bus::wire::SIGNATURE.to_vec(),
         node: None,

@@ -21,6 +21,8 @@ use std::sync::Arc;
 
 /// Returns the proxy's login. It is called for each new connection, so that a changed password file
 /// takes effect.
+///
+/// It must not block.
 pub type Login = Arc<dyn Fn() -> Credentials + Send + Sync>;
 
 /// What a proxy's control plane needs from its process.

@@ -19,9 +19,13 @@ use holdfast_ids::NodeId;
 #[cfg(not(madsim))]
 use holdfast_net::listen::{KEEPALIVE, listen_all};
 use holdfast_net::tls::Tls;
+#[cfg(not(madsim))]
+use holdfast_os::file_limit::{Budget, Port};
 use holdfast_raft_log::Group;
 use holdfast_resp::{Limits, Parse, RequestParser, write};
 use std::io;
+#[cfg(not(madsim))]
+use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -153,6 +157,13 @@ async fn accept(listener: TcpListener, shared: Shared, room: Arc<Semaphore>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
+                #[cfg(not(madsim))]
+                if !Budget::current().admits(Port::Sentinel, stream.as_raw_fd()) {
+                    // Best effort: the connection is closed either way.
+                    let _ = socket2::SockRef::from(&stream)
+                        .send(b"-ERR max number of clients reached\r\n");
+                    continue;
+                }
                 let Ok(permit) = room.clone().try_acquire_owned() else {
                     continue;
                 };

@@ -17,7 +17,7 @@ use crate::error::ControlError;
 use file::SettingsFile;
 use holdfast_executor::config::Config;
 use holdfast_executor::mailbox::ExecutorHandle;
-use holdfast_executor::requests::{RestoreSettings, SetSettingsStanding};
+use holdfast_executor::requests::{RefreshConfig, RestoreSettings, SetSettingsStanding};
 use holdfast_executor::settings::{Feed, Standing};
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log::disk::Disk;
@@ -25,6 +25,11 @@ use holdfast_raft_log::{Group, RaftServer, spawn};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long a change waits for the node's configuration files, which may be on a stalled volume.
+const FILES_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 struct Progress {
@@ -150,6 +155,13 @@ impl Replicator {
             has_caught_up: self.progress().has_caught_up,
             others,
         };
+        // A node that leaves its cluster takes the current passwords from its files.
+        if told.is_attached
+            && !is_attached
+            && let Ok(Some(read)) = self.executor.run_now(RefreshConfig()).await
+        {
+            let _ = timeout(FILES_TIMEOUT, read).await;
+        }
         if *told != standing {
             // Fails only if the process is shutting down.
             let _ = self
@@ -165,8 +177,24 @@ impl Replicator {
     async fn save(self: &Arc<Self>) -> bool {
         // A separate task keeps the writes in order even if the caller times out.
         let this = self.clone();
-        let saving = spawn(async move { this.file.lock().await.save(&this.feed).await });
+        let saving = spawn(async move {
+            let mut file = this.file.lock().await;
+            this.await_files().await;
+            file.save(&this.feed).await
+        });
         saving.await.unwrap_or(false)
+    }
+
+    /// Waits briefly for the record of the edits that a change has superseded, so that both are
+    /// saved together.
+    async fn await_files(&self) {
+        let mut is_reading = self.feed.is_reading_files.subscribe();
+        if timeout(FILES_TIMEOUT, is_reading.wait_for(|it| !it))
+            .await
+            .is_err()
+        {
+            self.feed.is_reading_files.send_replace(false);
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use crate::connection::directory::Directory;
 use crate::connection::{Close, ConnId, Connection};
 use crate::core::Core;
 use crate::core::describe::client_line;
+use crate::core::host::Host;
 use crate::core::logins::{Login, Logins, SharedLogins};
 use crate::table::{Entry, Table};
 use holdfast_acl::{
@@ -463,7 +464,8 @@ impl Access {
     /// # Errors
     /// Fails if no ACL file is configured, or it is unreadable or invalid.
     pub(crate) fn load_users(&mut self, core: &Core) -> Result<Consequences, String> {
-        read_users(core, &core.config, &mut self.users).map(|it| it.consequences)
+        let text = read_acl_file(&*core.host, &core.config)?;
+        read_users(core, &core.config, &text, &mut self.users).map(|it| it.consequences)
     }
 
     /// Returns whether a client that logs in as `name` must present a password, and may use this
@@ -500,22 +502,6 @@ impl Access {
         }
     }
 
-    /// Saves the users to `aclfile`.
-    ///
-    /// # Errors
-    /// Returns the error text for the client. The details are logged.
-    pub(crate) fn save_users(&self, core: &Core) -> Result<(), String> {
-        let name = acl_file(core)?;
-        let text = self.users.to_file();
-        core.host
-            .replace_file(&core.config.home_path(&name), &text)
-            .map_err(|e| {
-                tracing::warn!("The ACL file '{name}' cannot be written: {e}");
-                "There was an error trying to save the ACLs. Please check the server logs for more information"
-                    .into()
-            })
-    }
-
     /// Returns the users as configuration file lines, or nothing if `aclfile` is set. The default
     /// user is omitted if `requirepass` fully describes it.
     pub(crate) fn user_lines(&self, core: &Core, config: &Config) -> Vec<String> {
@@ -547,23 +533,27 @@ pub(crate) struct Loaded {
     pub has_default: bool,
 }
 
-/// Replaces `users` with those in `aclfile`. If `config` names a password, a file without a line
+/// Returns the contents of `aclfile`, or the error text for the client.
+pub(crate) fn read_acl_file(host: &dyn Host, config: &Config) -> Result<Vec<u8>, String> {
+    let name = acl_file(config)?;
+    (host.read_file(&config.home_path(&name)))
+        .map_err(|e| format!("Error loading ACLs, opening file '{name}': {e}"))
+}
+
+/// Replaces `users` with those in `text`. If `config` names a password, a file without a line
 /// for the default user leaves that user as it is, instead of making it open.
 ///
 /// # Errors
-/// Fails if no ACL file is configured, or it is unreadable or invalid.
+/// Fails if no ACL file is configured, or it is invalid.
 pub(crate) fn read_users(
     core: &Core,
     config: &Config,
+    text: &[u8],
     users: &mut Users,
 ) -> Result<Loaded, String> {
-    let name = acl_file(core)?;
-    let text = core
-        .host
-        .read_file(&core.config.home_path(&name))
-        .map_err(|e| format!("Error loading ACLs, opening file '{name}': {e}"))?;
+    let name = acl_file(&core.config)?;
     let mut text =
-        plain_text(&text).map_err(|e| format!("Error loading ACLs from '{name}': {e}"))?;
+        plain_text(text).map_err(|e| format!("Error loading ACLs from '{name}': {e}"))?;
     let has_default = text.split(|c| *c == b'\n').any(|line| {
         let words = line.trim_ascii().split(|c| *c == b' ');
         words.take(2).eq([&b"user"[..], b"default"])
@@ -650,8 +640,8 @@ pub(crate) fn would_forbid(
     Some(refusal.message_in_full(user, &entry.full_name, argv))
 }
 
-fn acl_file(core: &Core) -> Result<String, String> {
-    match core.config.get("aclfile") {
+pub(crate) fn acl_file(config: &Config) -> Result<String, String> {
+    match config.get("aclfile") {
         "" => Err(NO_FILE.into()),
         name => Ok(name.into()),
     }

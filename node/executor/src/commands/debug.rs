@@ -16,7 +16,6 @@ use holdfast_config::parse_memory;
 use holdfast_engine::{Mode, StrValue, Value};
 use holdfast_resp::write;
 use holdfast_shard::fields::to_hex;
-use std::io::Write as _;
 use std::time::Duration;
 
 const HELP: &[&str] = &[
@@ -487,8 +486,7 @@ fn encoded(ex: &mut Executor, id: ConnId, encoding: &[u8], key: &[u8]) {
         info.value_bytes,
         key = String::from_utf8_lossy(key)
     );
-    // This is only debug output, so ignore write errors.
-    let _ = std::io::stdout().lock().write_all(text.as_bytes());
+    ex.core.host.print(text);
     let mut name = encoding;
     name[..1].make_ascii_uppercase();
     write::simple(

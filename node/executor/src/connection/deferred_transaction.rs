@@ -98,6 +98,22 @@ impl InTurn {
         self.begun.buf.extend_from_slice(bytes);
     }
 
+    /// Replaces each occurrence of `placeholder` in the reply so far.
+    pub fn replace(&mut self, placeholder: &[u8], reply: &[u8]) {
+        let (begun, len, mut tails) = (&mut self.begun, placeholder.len(), Vec::new());
+        while let Some(at) = begun.buf.windows(len).rposition(|it| it == placeholder) {
+            tails.push(Replies::new(
+                begun.buf.split_off(at + len),
+                begun.blobs.split_off(at + len),
+            ));
+            begun.buf.truncate(at);
+        }
+        for tail in tails.into_iter().rev() {
+            begun.buf.extend_from_slice(reply);
+            begun.append(tail);
+        }
+    }
+
     /// See [`Output::settle`](super::output::Output::settle).
     pub fn settle(&mut self, behind: (JournalPos, HeldKind)) {
         for (_, needs, kind) in self.pushes.iter_mut().filter(|it| it.1 == UNIT_END) {

@@ -16,6 +16,8 @@ pub struct Multi {
     pub bytes: usize,
     /// The database that will be selected when the next queued command runs.
     pub db: u16,
+    /// Whether `EXEC` has to look for commands that use the node's files.
+    pub has_admin_commands: bool,
     /// How far `EXEC` has come in fetching the replicated settings, if it changes them.
     pub fetch: Option<Fetch>,
 }

@@ -34,6 +34,12 @@ impl Now {
     }
 }
 
+/// Puts a TLS configuration into effect for new connections.
+pub type InstallTls = Box<dyn FnOnce() + Send>;
+
+/// Work on files that may stall. See [`Host::spawn_file_job`].
+pub type FileJob = Box<dyn FnOnce(&dyn Host) + Send>;
+
 /// Operating system services that the driver provides to the executor. The simulator has its own
 /// implementation.
 pub trait Host: Send {
@@ -289,12 +295,21 @@ pub trait Host: Send {
         None
     }
 
-    /// Applies the TLS configuration. It takes effect immediately for new connections.
+    /// Returns whether the host implements [`Host::spawn_file_job`]. Otherwise the executor accesses
+    /// configuration files itself.
+    fn has_file_threads(&self) -> bool {
+        false
+    }
+
+    /// Runs `job` on another thread, and then sends `CollectFileResults` to the executor.
+    fn spawn_file_job(&self, _job: FileJob) {}
+
+    /// Reads the files of a TLS configuration, and validates it.
     ///
     /// # Errors
-    /// Returns a reason for the server log. The previous configuration stays in effect.
-    fn use_tls(&self, _config: &Config) -> Result<(), String> {
-        Ok(())
+    /// Returns a reason for the server log.
+    fn prepare_tls(&self, _config: &Config) -> Result<InstallTls, String> {
+        Ok(Box::new(|| {}))
     }
 
     /// Returns the directory that the `ldap.*` directives describe, or `None` if LDAP is disabled.
@@ -328,6 +343,14 @@ pub trait Host: Send {
 
     /// Applies the logging configuration (`loglevel`, `log-format` and others).
     fn configure_log(&self, _config: &Config) {}
+
+    /// Returns the number of log lines that could not be written.
+    fn dropped_log_lines(&self) -> u64 {
+        0
+    }
+
+    /// Prints to standard output, without waiting for its reader.
+    fn print(&self, _text: String) {}
 
     /// Sets whether log lines identify this node as a replica.
     fn show_as_replica(&self, _replica: bool) {}

@@ -11,7 +11,7 @@ pub(crate) mod files;
 pub(crate) mod format_levels;
 pub mod gate;
 mod holding;
-pub(crate) mod host;
+pub mod host;
 pub(crate) mod input_limits;
 pub(crate) mod leadership;
 mod listening;

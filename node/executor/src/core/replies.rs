@@ -356,6 +356,7 @@ impl Core {
             return;
         };
         multi.db = selected.unwrap_or(multi.db);
+        multi.has_admin_commands |= entry.spec.flags.has(holdfast_engine::Flags::ADMIN);
         // An aborted transaction will not run, so there is no need to store further commands.
         if !multi.aborted {
             multi.bytes += argv.iter().map(|a| a.len() + 16).sum::<usize>();

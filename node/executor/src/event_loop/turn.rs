@@ -369,6 +369,7 @@ impl Executor {
         self.expire_cycle();
         self.defrag.tick(&mut self.core);
         self.core.host.reload_tls(&self.core.config, now);
+        crate::settings::collect_file_results(self);
     }
 
     fn expire_cycle(&mut self) {

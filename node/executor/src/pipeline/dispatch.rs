@@ -154,6 +154,7 @@ impl Executor {
             // The next command starts its own timeout.
             c.waits_since_ms = None;
             self.queries.forget(&mut self.core, id);
+            self.shared_settings.end_file_wait(id);
         }
     }
 

@@ -81,6 +81,7 @@ impl Executor {
         self.pubsub.drop_subscriptions(&mut self.core, id);
         self.watchers.unwatch(&mut self.core, id);
         self.caching.stop(&mut self.core, id);
+        self.shared_settings.forget_client(id);
         migration::migrate_on_closed(self, id);
         self.replicas.forget_replica(&mut self.core, id);
         self.core.stop_monitoring(id);

@@ -13,7 +13,8 @@
 //!    that an unauthenticated client learns nothing about the command table. All later stages read
 //!    arguments and rely on the arity check. A large command must then fit the limits on input and
 //!    memory (`check_size`). An `EXEC` that changes replicated settings waits for their latest
-//!    version (`fetch_settings`), before any part of it is forwarded.
+//!    version (`fetch_settings`), before any part of it is forwarded. Commands that use
+//!    configuration files wait here too (`await_files`).
 //! 3. **Forward** (`forward`). After 2, so that only permitted commands leave the node. Before all
 //!    checks of this node's state, which is irrelevant to a command that another node executes.
 //! 4. **Wait for a suspended script** (`check_script`). Before any stage that reads or changes
@@ -117,7 +118,10 @@ impl Executor {
             self.check_size(attempt)?;
         }
         if entry.special == Special::Exec {
+            settings::await_files(self, id, entry, argv)?;
             settings::fetch_settings(self, id, entry, argv)?;
+        } else if entry.spec.flags.has(Flags::ADMIN) {
+            settings::await_files(self, id, entry, argv)?;
         }
         let step = self.forward(attempt, client)?;
         self.check_script(attempt)?;

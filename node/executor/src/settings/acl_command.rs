@@ -1,13 +1,14 @@
 //! The `ACL` command and its subcommands.
 
 use super::changes::change_settings;
-use super::files::note_saved_users;
+use super::file_io::{Target, Write};
+use super::file_waits::write_and_reply;
 use super::rollback::check_reversible;
-use crate::acl::would_forbid;
+use crate::acl::{acl_file, would_forbid};
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::rows::*;
-use crate::settings::Verb;
+use crate::settings::{Verb, values_of};
 use crate::texts::NOT_AN_INTEGER;
 use holdfast_acl::{Commands as _, Context, LogEntry, Selector, Why};
 use holdfast_engine::Acl;
@@ -138,13 +139,19 @@ fn load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    match ex.access.save_users(&ex.core) {
-        Ok(()) => {
-            note_saved_users(ex);
-            write::ok(ex.core.out(id));
-        }
-        Err(reason) => ex.core.reply_error(id, &format!("ERR {reason}")),
+    if let Err(reason) = acl_file(&ex.core.config) {
+        return ex.core.reply_error(id, &format!("ERR {reason}"));
     }
+    let write = Write {
+        text: ex.access.users.to_file(),
+        config: ex.core.config.clone(),
+        values: values_of(&ex.core.config, &ex.access.users),
+    };
+    if ex.core.is_executing_transaction() {
+        // The transaction may load the file next.
+        ex.shared_settings.io.contents.acl = Some(Ok(write.text.clone()));
+    }
+    write_and_reply(ex, id, Target::Acl, write);
 }
 
 fn cat(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {

@@ -1,6 +1,7 @@
 //! Applies the [replicated map](crate::settings) to this node.
 
-use super::files::take_edits;
+use super::file_io::Reads;
+use super::files::{read_superseded_edits, take_edits};
 use super::late_logins::{close_late_logins, warn_of_late_changes};
 use super::passwords::adopt_passwords;
 use crate::acl;
@@ -125,7 +126,12 @@ pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {
 /// thread. A system without passwords or changes needs no keys, and keeps an empty map.
 pub(super) fn publish_settings(ex: &mut Executor) {
     ex.shared_settings.compact_settings(ex.core.finalized.get());
-    ex.shared_settings.discard_superseded_edits(&ex.core);
+    let superseded = ex.shared_settings.changed_parts();
+    let reads = Reads::for_record(ex);
+    let reads_files = reads.config && !superseded.is_empty();
+    if let Some(feed) = ex.shared_settings.feed.as_ref().filter(|_| reads_files) {
+        feed.is_reading_files.send_replace(true);
+    }
     let is_replicating = acl::replicates_settings(ex);
     let shared = &mut ex.shared_settings;
     shared
@@ -158,6 +164,9 @@ pub(super) fn publish_settings(ex: &mut Executor) {
     ex.access.set_node_keys(&ex.core, keys.collect());
     shared.publish(ex.core.now);
     warn_of_lockout(ex);
+    if reads_files {
+        read_superseded_edits(ex, reads, superseded);
+    }
 }
 
 /// Logs the recovery steps when no remaining user can log in and change users. A restart alone
@@ -272,7 +281,7 @@ fn apply_directive(ex: &mut Executor, key: &[u8]) -> Result<(), String> {
     let value = ex.shared_settings.state.value(key).unwrap_or_default();
     let value = String::from_utf8_lossy(&value);
     if ex.core.config.get(name) != value {
-        set_directives(ex, &[(name, &value)], false)?;
+        set_directives(ex, &[(name, &value)], None)?;
         info!("Applied the replicated setting {name} '{value}'");
     }
     Ok(())

@@ -1,14 +1,18 @@
 //! The `CONFIG` command and its subcommands.
 
+use super::certificates::{self, LDAP, Loaded, TLS};
 use super::changes::change_settings;
-use super::files::note_rewritten_file;
+use super::file_io::{Batch, Reads, Target, Write};
+use super::file_waits::write_and_reply;
+use super::files::{Files, note_rewritten_file};
 use super::passwords::credentials_to_write;
 use crate::connection::ConnId;
+use crate::core::Core;
 use crate::core::control::ToControl;
 use crate::executor::Executor;
 use crate::replication::role::{primary_endpoint, role_name};
 use crate::rows::*;
-use crate::settings::Verb;
+use crate::settings::{Verb, values_of};
 use crate::texts::LOADING;
 use crate::{persistence, replication};
 use holdfast_config::{Config, SetError};
@@ -55,8 +59,8 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     change_settings(ex, id, Verb::SetConfig, argv);
 }
 
-/// Executes `CONFIG SET` on this node.
-pub(crate) fn set_for_client(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> Result<(), String> {
+/// Returns the names and values in a `CONFIG SET`.
+pub(super) fn pairs_of<'a>(argv: &[&'a [u8]]) -> Result<Vec<(&'a str, &'a str)>, String> {
     let mut pairs: Vec<(&str, &str)> = Vec::new();
     for pair in argv[2..].chunks_exact(2) {
         let (Ok(name), Ok(value)) = (std::str::from_utf8(pair[0]), std::str::from_utf8(pair[1]))
@@ -70,12 +74,21 @@ pub(crate) fn set_for_client(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> R
         };
         pairs.push((name, value));
     }
+    Ok(pairs)
+}
+
+pub(super) fn may_set_protected(core: &Core, id: ConnId) -> bool {
+    // A loopback client of a proxy is not on this machine.
+    let local = core.conns[id].info.is_local() && !core.conns[id].is_forwarded_client();
+    core.settings.protected_configs.permits(local)
+}
+
+/// Executes `CONFIG SET` on this node.
+pub(crate) fn set_for_client(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> Result<(), String> {
+    let pairs = pairs_of(argv)?;
     if ex.persist.is_loading() && names_fixed(argv) {
         return Err(LOADING.into());
     }
-    // A loopback client of a proxy is not on this machine.
-    let local = ex.core.conns[id].info.is_local() && !ex.core.conns[id].is_forwarded_client();
-    let protected = ex.core.settings.protected_configs.permits(local);
     for id in pairs
         .iter()
         .filter_map(|(name, _)| holdfast_config::lookup(name))
@@ -84,17 +97,17 @@ pub(crate) fn set_for_client(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> R
         let saved = ex.reporting.saved_values.entry(name);
         saved.or_insert_with(|| ex.core.config.get(name).to_owned());
     }
-    set_directives(ex, &pairs, protected)
+    set_directives(ex, &pairs, Some(id))
 }
 
-/// Puts all of `pairs` into effect, or none. `protected` permits protected directives.
+/// Puts all of `pairs` into effect, or none. `client` is `None` for a replicated change.
 pub(crate) fn set_directives(
     ex: &mut Executor,
     pairs: &[(&str, &str)],
-    protected: bool,
+    client: Option<ConnId>,
 ) -> Result<(), String> {
     let mut new = ex.core.config.clone();
-    match set_checked(ex, &mut new, pairs, protected) {
+    match set_checked(ex, &mut new, pairs, client) {
         Ok(names) => {
             if names.contains(&LOCALE) {
                 ex.core.host.use_locale(new.get(LOCALE));
@@ -133,8 +146,9 @@ fn set_checked(
     ex: &mut Executor,
     new: &mut Config,
     pairs: &[(&str, &str)],
-    protected: bool,
+    client: Option<ConnId>,
 ) -> Result<Vec<&'static str>, SetError> {
+    let protected = client.is_some_and(|id| may_set_protected(&ex.core, id));
     let set = new.set_all(pairs, protected).and_then(|names| {
         match ex.core.host.can_listen(&ex.core.config, new) {
             Ok(()) => Ok(names),
@@ -192,44 +206,34 @@ fn set_checked(
         }
         Ok(names)
     });
-    let mut directory = None;
-    let set = set.and_then(|names| {
-        if let Some(name) = names.iter().find(|name| name.starts_with("ldap.")) {
-            let (name, opened) = (name.to_string(), ex.core.host.open_directory(new));
-            directory = Some(opened.map_err(|reason| SetError::Refused { name, reason })?);
-        }
-        Ok(names)
-    });
+    let names = set?;
+    let refusal = |prefix: &str, reason: String| {
+        let name = names.iter().find(|name| name.starts_with(prefix));
+        let name = name.unwrap_or(&prefix).to_string();
+        SetError::Refused { name, reason }
+    };
+    // Reload even if no value changed. This is how operators load new certificates from the same
+    // paths.
+    let Loaded { directory, tls } = certificates::take(ex, client, new, &names);
+    let directory = directory.transpose().map_err(|it| refusal(LDAP, it))?;
     // The remaining steps come last because they take effect immediately.
-    let set = set.and_then(|names| {
-        if let Some(name) = names.iter().find(|name| name.starts_with("oom-score-adj")) {
-            let set = ex.core.host.set_oom_score(new, role_name(ex) == "slave");
-            set.map_err(|_| SetError::Refused {
-                name: name.to_string(),
-                reason: "Failed to set current oom_score_adj. Check server logs.".into(),
-            })?;
+    if names.iter().any(|name| name.starts_with("oom-score-adj")) {
+        let set = ex.core.host.set_oom_score(new, role_name(ex) == "slave");
+        let reason = "Failed to set current oom_score_adj. Check server logs.";
+        set.map_err(|_| refusal("oom-score-adj", reason.into()))?;
+    }
+    if let Some(tls) = tls {
+        ex.reporting.tls_error = tls.map(|install| install()).err();
+        if let Some(reason) = &ex.reporting.tls_error {
+            tracing::warn!("{reason}");
+            let reason = "Unable to update TLS configuration. Check server logs.";
+            return Err(refusal(TLS, reason.into()));
         }
-        Ok(names)
-    });
-    set.and_then(|names| {
-        // Reload even if no value changed. This is how operators load new certificates from the
-        // same paths.
-        if let Some(name) = names.iter().find(|name| name.starts_with("tls-")) {
-            ex.reporting.tls_error = None;
-            ex.core.host.use_tls(new).map_err(|reason| {
-                tracing::warn!("{reason}");
-                ex.reporting.tls_error = Some(reason);
-                SetError::Refused {
-                    name: name.to_string(),
-                    reason: "Unable to update TLS configuration. Check server logs.".into(),
-                }
-            })?;
-        }
-        if let Some(directory) = directory {
-            ex.access.set_directory(directory);
-        }
-        Ok(names)
-    })
+    }
+    if let Some(directory) = directory {
+        ex.access.set_directory(directory);
+    }
+    Ok(names)
 }
 
 fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -244,37 +248,55 @@ fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     write::ok(ex.core.out(id));
 }
 
-/// Rewrites the config file that the server was started with. If `all` is set, directives at their
-/// default value are written too.
+/// Returns the new text of the config file. If `all` is set, directives at their default value are
+/// written too.
+fn compose_file(ex: &Executor, all: bool) -> Result<Write, String> {
+    let old = ex.shared_settings.io.contents.main(&ex.core)?;
+    let before = ex.shared_settings.read_files(&ex.core);
+    let (config, users) = credentials_to_write(ex, &old, before.as_ref());
+    Ok(Write {
+        text: config.rewritten(&old, all, &users).into_bytes(),
+        config: ex.core.config.clone(),
+        values: values_of(&ex.core.config, &ex.access.users),
+    })
+}
+
+/// Rewrites the config file for `DEBUG`, which blocks the executor.
 ///
 /// # Errors
 /// Fails if there is no config file, or if it cannot be read or written.
 pub(crate) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
-    let Some(path) = ex.core.config.file() else {
-        let text = "The server is running without a config file";
-        return Err(io::Error::other(text));
-    };
-    let old = match ex.core.host.read_file(path) {
-        Ok(file) => {
-            let text = holdfast_config::plain_text(&file).map_err(io::Error::other)?;
-            String::from_utf8_lossy(&text).into_owned()
-        }
-        Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
-        Err(e) => return Err(e),
-    };
-    let before = ex.shared_settings.read_files(&ex.core);
-    let (config, users) = credentials_to_write(ex, &old, before.as_ref());
-    let new = config.rewritten(&old, all, &users);
-    ex.core.host.replace_file(path, new.as_bytes())?;
-    ex.core.config.note_file();
-    // The command line overrides the file at the next start.
-    ex.reporting.saved_values.retain(|name, _| {
-        let args = ex.core.config.command_line().iter();
-        args.filter_map(|it| holdfast_config::lookup(it.strip_prefix("--")?))
-            .any(|id| holdfast_config::DIRECTIVES[id].name == *name)
+    let reads = Reads::for_rewrite(ex);
+    let [read, mut write] = [(); 2].map(|()| Batch {
+        reads,
+        ..Batch::default()
     });
-    note_rewritten_file(ex, before.as_ref());
-    Ok(())
+    read.run_here(ex);
+    let new = compose_file(ex, all).map_err(io::Error::other)?;
+    write.writes.insert(Target::Main, new);
+    write.run_here(ex).into_values().collect()
+}
+
+/// Records that the config file has been written. Directives may have changed again meanwhile.
+pub(super) fn note_rewritten(ex: &mut Executor, write: &Write, before: Option<&Files>) {
+    ex.core.config.note_file_of(write.config.clone());
+    ex.reporting.saved_values.retain(|name, saved| {
+        // The command line overrides the file at the next start.
+        let args = ex.core.config.command_line().iter();
+        let mut ids = args.filter_map(|it| holdfast_config::lookup(it.strip_prefix("--")?));
+        if ids.any(|id| holdfast_config::DIRECTIVES[id].name == *name) {
+            return true;
+        }
+        write.config.get(name).clone_into(saved);
+        saved != ex.core.config.get(name)
+    });
+    note_rewritten_file(ex, &write.values, before);
+}
+
+/// Logs a failure of `CONFIG REWRITE`, and returns its error reply.
+pub(super) fn rewrite_error(reason: &str) -> String {
+    tracing::warn!("CONFIG REWRITE failed: {reason}");
+    format!("ERR Rewriting config file: {reason}")
 }
 
 fn config_rewrite(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -283,16 +305,9 @@ fn config_rewrite(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             .core
             .reply_error(id, "ERR The server is running without a config file");
     }
-    match rewrite_file(ex, false) {
-        Ok(()) => {
-            tracing::info!("CONFIG REWRITE executed with success.");
-            write::ok(ex.core.out(id));
-        }
-        Err(e) => {
-            tracing::warn!("CONFIG REWRITE failed: {e}");
-            ex.core
-                .reply_error(id, &format!("ERR Rewriting config file: {e}"));
-        }
+    match compose_file(ex, false) {
+        Ok(write) => write_and_reply(ex, id, Target::Main, write),
+        Err(reason) => ex.core.reply_error(id, &rewrite_error(&reason)),
     }
 }
 

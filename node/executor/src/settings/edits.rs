@@ -59,6 +59,10 @@ impl Parts {
         Parts::of(digests(key, new).into_iter().filter(|it| !old.contains(it)))
     }
 
+    pub fn add(&mut self, other: Parts) {
+        self.0 |= other.0;
+    }
+
     fn has(self, digest: u32) -> bool {
         self.0 & (1 << (digest & 3)) != 0
     }

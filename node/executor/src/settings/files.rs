@@ -3,11 +3,11 @@
 
 use super::apply::publish_settings;
 use super::changes::{record_user, share_user};
+use super::file_io::{self, Contents, Reads, Write};
 use super::rollback::check_reversible;
 use crate::acl;
 use crate::acl::{Access, read_users};
 use crate::connection::ConnId;
-use crate::connection::deferred_transaction::SavedOn;
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::settings::SharedSettings;
@@ -79,11 +79,13 @@ fn change_by(
 
 /// Returns the default user as the previous release reads it, if that may differ. There, an ACL
 /// file hides `requirepass`, and each line of `requirepass-file` is one password.
-fn previous_default_user(core: &Core, config: &Config) -> Option<Vec<u8>> {
+fn previous_default_user(core: &Core, config: &Config, files: &Contents) -> Option<Vec<u8>> {
     let mut users = Users::new(core.table, false);
     if !config.get("aclfile").is_empty() {
         let is_hidden = !config.default_passwords().is_empty()
-            && !read_users(core, config, &mut users).ok()?.has_default;
+            && !read_users(core, config, &files.acl(core).ok()?, &mut users)
+                .ok()?
+                .has_default;
         return is_hidden.then(|| users.default_user().describe());
     }
     let lines = Some(config.password_file_lines()).filter(|it| !it.is_empty())?;
@@ -111,7 +113,9 @@ fn warn_of_comments(ex: &Executor, previous: &[u8]) {
 pub(super) fn take_edits(ex: &mut Executor) {
     let values = values_of(&ex.core.config, &ex.access.users);
     // It is not an edit that this release reads other passwords from the same files.
-    if let Some(previous) = previous_default_user(&ex.core, &ex.core.config) {
+    if let Some(previous) =
+        previous_default_user(&ex.core, &ex.core.config, &ex.shared_settings.io.contents)
+    {
         let files = &mut ex.shared_settings.state.files;
         let declared = values.value(DEFAULT_USER);
         let is_previous = |it: &Entry| match ex.core.config.get("aclfile") {
@@ -180,7 +184,8 @@ fn take_edit(ex: &mut Executor, key: Vec<u8>, reading: &Reading) {
 /// Executes `ACL LOAD`.
 pub(super) fn load_acl_file(ex: &mut Executor, id: ConnId) -> Result<(), String> {
     let mut users = ex.access.users.clone();
-    let loaded = read_users(&ex.core, &ex.core.config, &mut users)?;
+    let text = ex.shared_settings.io.contents.acl(&ex.core)?;
+    let loaded = read_users(&ex.core, &ex.core.config, &text, &mut users)?;
     let old = values_of(&ex.core.config, &ex.access.users);
     let new = values_of(&ex.core.config, &users);
     for key in new.differences(&old) {
@@ -241,18 +246,47 @@ fn load_user(
     }
 }
 
-/// Returns the configuration that a restart would read. Returns `None` if a file is invalid or
-/// cannot be read twice, such as a pipe.
-pub(super) fn read_config(core: &Core) -> Option<Config> {
-    crate::config::reread(&core.config)?.ok()
+/// Reads what the files say about the values that have just changed. Otherwise the next start
+/// would take an earlier edit for the latest change, and could restore a retired password.
+pub(super) fn read_superseded_edits(
+    ex: &mut Executor,
+    reads: Reads,
+    changed: BTreeMap<Vec<u8>, Parts>,
+) {
+    file_io::request(ex, |batch| {
+        batch.reads.add(reads);
+        for (key, parts) in changed {
+            batch.superseded.entry(key).or_default().add(parts);
+        }
+    });
 }
 
-/// Records that `ACL SAVE` has written the current users.
-pub(super) fn note_saved_users(ex: &mut Executor) {
-    let current = values_of(&ex.core.config, &ex.access.users);
-    note_written(ex, &ex.core.config.clone(), &current, is_user);
+/// Completes [`read_superseded_edits`].
+pub(super) fn discard_superseded_edits(ex: &mut Executor, changed: &BTreeMap<Vec<u8>, Parts>) {
+    if changed.is_empty() {
+        return;
+    }
+    let shared = &mut ex.shared_settings;
+    if let Some(Files { config, values }) = shared.read_files(&ex.core) {
+        for (key, parts) in changed {
+            (shared.state.files).read(key, values.value(key), *parts);
+        }
+        shared.note_for_rollback(&ex.core, &config, &values, |key| changed.contains_key(key));
+        shared.publish(ex.core.now);
+    }
+    if let Some(feed) = &shared.feed
+        && (shared.io.next.as_ref()).is_none_or(|it| it.superseded.is_empty())
+    {
+        feed.is_reading_files.send_replace(false);
+    }
+}
+
+/// Records the users that `ACL SAVE` has written.
+pub(super) fn note_saved_users(ex: &mut Executor, write: &Write) {
+    ex.shared_settings.io.contents.acl = Some(Ok(write.text.clone()));
+    note_written(ex, &write.config, &write.values, is_user);
     // Deleting a saved user's line must revoke its access, as it does with `ACL LOAD`.
-    for key in current.keys().filter(|key| is_user(key)) {
+    for key in write.values.keys().filter(|key| is_user(key)) {
         ex.shared_settings.state.files.forget_absence(key);
     }
     publish_settings(ex);
@@ -260,10 +294,9 @@ pub(super) fn note_saved_users(ex: &mut Executor) {
 
 /// Records what `CONFIG REWRITE` has changed in the files. They are read again, because
 /// arguments and includes override the main file.
-pub(super) fn note_rewritten_file(ex: &mut Executor, before: Option<&Files>) {
-    ex.shared_settings.stale_passwords.take();
+pub(super) fn note_rewritten_file(ex: &mut Executor, current: &Map, before: Option<&Files>) {
+    ex.shared_settings.next_password_check_ms = 0;
     if let Some(Files { config, values }) = ex.shared_settings.read_files(&ex.core) {
-        let current = values_of(&ex.core.config, &ex.access.users);
         note_written(ex, &config, &values, |key| match before {
             Some(before) => before.values.value(key) != values.value(key),
             None => current.value(key) == values.value(key),
@@ -271,7 +304,6 @@ pub(super) fn note_rewritten_file(ex: &mut Executor, before: Option<&Files>) {
     }
 }
 
-/// The reply waits for the record, because the next start could misjudge an edit without it.
 fn note_written(
     ex: &mut Executor,
     config: &Config,
@@ -281,7 +313,6 @@ fn note_written(
     if ex.shared_settings.feed.is_none() {
         return;
     }
-    ex.core.current.note_settings(SavedOn::ThisNode);
     let state = &mut ex.shared_settings.state;
     let keys: BTreeSet<_> = state.files.keys().chain(values.keys()).cloned().collect();
     for key in keys.iter().filter(|key| is_written(key)) {
@@ -312,7 +343,8 @@ impl SharedSettings {
         }
         let keys = own.keys().chain(values.keys()).filter(|it| is_recorded(it));
         for key in BTreeSet::from_iter(keys) {
-            let value = (key == DEFAULT_USER).then(|| previous_default_user(core, config));
+            let value = (key == DEFAULT_USER)
+                .then(|| previous_default_user(core, config, &self.io.contents));
             let value = value.flatten().or_else(|| values.value(key).cloned());
             if value.as_ref() != own.value(key) {
                 previous.put(key.clone(), Entry::unversioned(value));
@@ -320,12 +352,11 @@ impl SharedSettings {
         }
     }
 
-    /// Reads what the files say about the values that have just changed. Otherwise the next start
-    /// would take an earlier edit for the latest change, and could restore a retired password.
-    pub(super) fn discard_superseded_edits(&mut self, core: &Core) {
+    /// Returns the parts of values that have changed since the last snapshot.
+    pub(super) fn changed_parts(&self) -> BTreeMap<Vec<u8>, Parts> {
         let published = self.feed.as_ref().map(|it| it.latest());
         let Some(published) = published.filter(|it| it.generation > 0) else {
-            return;
+            return BTreeMap::new();
         };
         let (old, new) = (&published.state, &self.state);
         let keys = new
@@ -354,24 +385,16 @@ impl SharedSettings {
                 )
             })
         });
-        let changed: BTreeMap<_, _> = changed.filter(|(_, parts)| !parts.is_empty()).collect();
-        if !changed.is_empty()
-            && let Some(Files { config, values }) = self.read_files(core)
-        {
-            for (key, parts) in &changed {
-                (self.state.files).read(key, values.value(key), *parts);
-            }
-            self.note_for_rollback(core, &config, &values, |key| changed.contains_key(key));
-        }
+        changed.filter(|(_, parts)| !parts.is_empty()).collect()
     }
 
-    /// Like [`read_config`], with the users. Returns `None` on a plain node.
+    /// Returns what a restart would find in the files, as last read, or `None` on a plain node.
     pub(super) fn read_files(&self, core: &Core) -> Option<Files> {
         self.feed.as_ref()?;
-        let config = read_config(core)?;
+        let config = self.io.contents.config.clone()?;
         let mut users = Access::of(&config, core.table).ok()?.users;
         if !core.config.get("aclfile").is_empty() {
-            read_users(core, &config, &mut users).ok()?;
+            read_users(core, &config, &self.io.contents.acl(core).ok()?, &mut users).ok()?;
         }
         let values = values_of(&config, &users);
         Some(Files { config, values })

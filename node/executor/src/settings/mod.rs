@@ -5,11 +5,14 @@
 
 pub(crate) mod acl_command;
 mod apply;
+mod certificates;
 mod changes;
 mod checkpoints;
 mod comparable;
 pub(crate) mod config_command;
 mod edits;
+mod file_io;
+mod file_waits;
 mod files;
 mod horizon;
 mod late_logins;
@@ -31,6 +34,8 @@ mod transactions;
 pub(crate) use apply::{merge_settings, restore_settings, set_settings_standing};
 pub(crate) use changes::{execute_change, finish_change};
 pub(crate) use comparable::comparable_settings;
+pub(crate) use file_io::collect_file_results;
+pub(crate) use file_waits::await_files;
 pub(crate) use late_logins::{close_logins, now_ms, revoked_at_ms};
 pub(crate) use passwords::{lacks_primaryauth, note_password, stale_passwords};
 pub(crate) use transactions::fetch_settings;
@@ -51,10 +56,9 @@ use crate::core::control::DeferredToken;
 use crate::core::host::Now;
 use holdfast_acl::UserId;
 use holdfast_ids::NodeId;
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// How long the other nodes still accept the previous password after `CONFIG SET requirepass`, so
 /// that a script which sets it on each node in turn can log in.
@@ -151,6 +155,8 @@ pub struct Feed {
     pub updated: Notify,
     /// Notified for each new [`Change`].
     pub requested: Notify,
+    /// Set while the files are read after a change. The snapshot that follows has their record.
+    pub is_reading_files: watch::Sender<bool>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -199,8 +205,9 @@ pub(crate) struct SharedSettings {
     /// For the users with which nodes log in, the password that a client has presented last.
     /// `CONFIG REWRITE` needs it, because the map has only hashes.
     pub seen_passwords: BTreeMap<Vec<u8>, String>,
-    /// The result of the last check of the configured passwords, and its monotonic time.
-    pub stale_passwords: RefCell<Option<(Vec<String>, u64)>>,
+    /// The monotonic time before which reports do not read the configured passwords again.
+    pub next_password_check_ms: u64,
+    pub io: file_io::FileIo,
 }
 
 impl SharedSettings {

@@ -3,7 +3,7 @@
 //! `requirepass` and `primaryauth` keep their startup values during a rotation, so the files may be
 //! more recent than they are, or both may be outdated. An emptied node needs a current one to join.
 
-use super::files::read_config;
+use super::file_io::refresh_config;
 use crate::acl;
 use crate::acl::directive_for;
 use crate::core::control::ToControl;
@@ -12,6 +12,7 @@ use crate::settings::files::{Files, is_open};
 use crate::settings::user_key;
 use holdfast_acl::PasswordHash;
 use holdfast_config::{Config, DIRECTIVES, lookup, split_args};
+use tokio::sync::oneshot;
 
 const PASSWORDS: [&str; 2] = ["requirepass", "primaryauth"];
 /// Reports read the files at most this often.
@@ -130,7 +131,7 @@ fn password_to_write(ex: &Executor, old: &str, name: &str, may_add: bool) -> Str
 /// Replaces the retired passwords of the running configuration by current ones, from the files
 /// or from a client. A node that leaves its cluster loses its key, and needs them to join again.
 pub(super) fn adopt_passwords(ex: &mut Executor) {
-    let files = read_config(&ex.core);
+    let files = ex.shared_settings.io.contents.config.clone();
     for name in PASSWORDS {
         let (old, user) = (ex.core.config.get(name), user_of(&ex.core.config, name));
         let is_retired = !(old.is_empty() && name == "primaryauth")
@@ -158,36 +159,46 @@ pub(crate) fn lacks_primaryauth(ex: &Executor) -> bool {
         && !is_user_replicated(ex, user_of(config, "primaryauth"))
 }
 
-/// Returns the directives in this node's files or arguments whose password does not work.
-pub(crate) fn stale_passwords(ex: &Executor) -> Vec<String> {
-    let stale = |config: &Config| {
-        let is_stale = |name: &&str| {
-            let (user, password) = (user_of(config, name), config.get(name));
-            let passwords = match *name {
-                "requirepass" => config.default_passwords(),
-                _ => vec![password],
-            };
-            // Until a command changes its user, `primaryauth` may be meant for another server.
-            !password.is_empty()
-                && (*name == "requirepass" || is_user_replicated(ex, user))
-                && passwords.iter().any(|it| !ex.access.enforces(user, it))
+/// Returns the directives in `config` whose password does not work.
+fn stale_in(ex: &Executor, config: &Config) -> Vec<String> {
+    let is_stale = |name: &&str| {
+        let (user, password) = (user_of(config, name), config.get(name));
+        let passwords = match *name {
+            "requirepass" => config.default_passwords(),
+            _ => vec![password],
         };
-        let names = PASSWORDS.into_iter().filter(is_stale);
-        Vec::from_iter(names.map(|name| directive_for(config, name)))
+        // Until a command changes its user, `primaryauth` may be meant for another server.
+        !password.is_empty()
+            && (*name == "requirepass" || is_user_replicated(ex, user))
+            && passwords.iter().any(|it| !ex.access.enforces(user, it))
     };
-    let in_memory = stale(&ex.core.config);
-    if in_memory.is_empty() && !PASSWORDS.iter().any(|name| is_unsaved(ex, name)) {
-        return in_memory;
-    }
-    // The files may have been updated since the start.
+    let names = PASSWORDS.into_iter().filter(is_stale);
+    Vec::from_iter(names.map(|name| directive_for(config, name)))
+}
+
+/// Returns whether the files, which may have been updated since the start, have to be consulted.
+fn are_in_doubt(ex: &Executor) -> bool {
+    PASSWORDS.iter().any(|name| is_unsaved(ex, name)) || !stale_in(ex, &ex.core.config).is_empty()
+}
+
+/// Starts reading the files for [`stale_passwords`], if that is necessary and due.
+pub(super) fn check_passwords(ex: &mut Executor) -> Option<oneshot::Receiver<()>> {
     let now_ms = ex.core.now.mono_ms();
-    let mut checked = ex.shared_settings.stale_passwords.borrow_mut();
-    checked.take_if(|(_, at_ms)| now_ms >= *at_ms + CHECK_INTERVAL_MS);
-    let check = || {
-        (
-            read_config(&ex.core).map_or(in_memory, |it| stale(&it)),
-            now_ms,
-        )
-    };
-    checked.get_or_insert_with(check).0.clone()
+    if now_ms < ex.shared_settings.next_password_check_ms || !are_in_doubt(ex) {
+        return None;
+    }
+    ex.shared_settings.next_password_check_ms = now_ms + CHECK_INTERVAL_MS;
+    refresh_config(ex)
+}
+
+/// Returns the directives in this node's arguments or files, as last read, whose password does not
+/// work.
+pub(crate) fn stale_passwords(ex: &Executor) -> Vec<String> {
+    let saved = ex.shared_settings.io.contents.config.as_ref();
+    stale_in(
+        ex,
+        saved
+            .filter(|_| are_in_doubt(ex))
+            .unwrap_or(&ex.core.config),
+    )
 }

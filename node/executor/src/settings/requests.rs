@@ -4,12 +4,19 @@ use crate::core::control::DeferredToken;
 use crate::mailbox::requests;
 use crate::settings::{Change, Feed, Outcome, Standing};
 use std::sync::Arc;
+use tokio::sync::oneshot;
 
 requests! { ex:
     RestoreSettings(feed: Arc<Feed>, state: super::State) -> () {
         super::restore_settings(ex, feed, state)
     }
     SetSettingsStanding(standing: Standing) -> () { super::set_settings_standing(ex, standing) }
+    /// Reports that a [file job](crate::executor::Host::spawn_file_job) has finished.
+    CollectFileResults() -> () { super::collect_file_results(ex) }
+    /// Reads the configuration files again, if there are any. The receiver resolves afterwards.
+    RefreshConfig() -> Option<oneshot::Receiver<()>> { super::file_io::refresh_config(ex) }
+    /// Like [`RefreshConfig`], if the next report depends on the passwords in the files.
+    CheckPasswords() -> Option<oneshot::Receiver<()>> { super::passwords::check_passwords(ex) }
     MergeSettings(map: super::Received) -> () { super::merge_settings(ex, map) }
     ExecuteChange(change: Change) -> Outcome { super::execute_change(ex, &change) }
     FinishChange(token: DeferredToken, outcome: Outcome) -> () { super::finish_change(ex, token, &outcome) }

@@ -76,7 +76,9 @@ impl SharedSettings {
     /// `finish_change`.
     #[cold]
     pub(crate) fn await_saved_settings(&mut self, core: &mut Core, id: ConnId) {
-        let (Some(feed), Some(c)) = (&self.feed, core.conns.get_mut(id)) else {
+        let awaits_writes = self.awaits_writes(id);
+        let Some(c) = (core.conns.get_mut(id)).filter(|_| awaits_writes || self.feed.is_some())
+        else {
             return;
         };
         // A sequential transaction collects the dependencies of its commands, and waits at its end.
@@ -102,6 +104,10 @@ impl SharedSettings {
             SavedOn::Quorum => Verb::Confirm,
         };
         let argv = Default::default();
-        feed.request(Change { token, verb, argv });
+        let change = Change { token, verb, argv };
+        match &self.feed {
+            Some(feed) if !awaits_writes => feed.request(change),
+            _ => self.hold_for_writes(change),
+        }
     }
 }

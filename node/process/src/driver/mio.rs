@@ -244,6 +244,7 @@ impl MioDriver {
     pub fn run(mut self) -> io::Result<Executor> {
         let mut events = Events::with_capacity(EVENTS_MAX);
         let mut yielding = Yielding::default();
+        let mut log = crate::logging::CatchUp::new();
         loop {
             events.clear();
             if self.must_poll() {
@@ -332,6 +333,7 @@ impl MioDriver {
             if std::mem::take(&mut self.executor.core.for_driver.tls_writes_resumed) {
                 self.resume_tls_writes();
             }
+            log.before_replies();
             self.write_all();
             self.executor.core.on_turn_over();
             self.end_handshakes();

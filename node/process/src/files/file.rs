@@ -68,6 +68,7 @@ pub fn remove_unfinished() -> impl Sized {
 pub fn end_process() -> ! {
     let _unfinished = remove_unfinished();
     holdfast_os::runtime_files::remove_all();
+    crate::logging::flush();
     std::process::exit(1);
 }
 

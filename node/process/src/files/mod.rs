@@ -4,6 +4,7 @@
 mod commands;
 pub mod file;
 pub mod graphs;
+pub mod jobs;
 pub mod log_file;
 #[cfg(test)]
 mod round_trip_tests;

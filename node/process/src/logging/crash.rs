@@ -5,6 +5,7 @@
 //! functions, and writes to a descriptor opened in advance. This rules out a stack trace; use a
 //! core dump for that.
 
+use super::exit;
 use super::line::Style;
 use std::ffi::{c_int, c_void};
 use std::fmt::{self, Write};
@@ -21,6 +22,9 @@ const FATAL: [c_int; 5] = [
     libc::SIGILL,
     libc::SIGABRT,
 ];
+
+/// The time in which the process ends after a fatal signal. It does not cut a core dump short.
+const DEADLINE_S: u32 = 5;
 
 /// The descriptor to which the handler writes.
 static LOG: AtomicI32 = AtomicI32::new(libc::STDOUT_FILENO);
@@ -40,6 +44,11 @@ pub(super) fn set_wanted(is_wanted: bool) {
 /// Sets the file to which crashes are logged. It must stay open for the lifetime of the process.
 pub(super) fn log_to(file: &impl AsFd) {
     LOG.store(file.as_fd().as_raw_fd(), Ordering::Relaxed);
+}
+
+/// Returns a descriptor of the log.
+pub(super) fn log_fd() -> c_int {
+    LOG.load(Ordering::Relaxed)
 }
 
 /// Installs the signal handlers.
@@ -71,7 +80,9 @@ pub(super) fn watch() {
 extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
     // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`.
     let code = unsafe { (*info).si_code };
-    if IS_WANTED.load(Ordering::Relaxed) && super::writes(3) {
+    exit::set_deadline(DEADLINE_S);
+    exit::await_lines(super::queue(), log_fd());
+    if exit::make_room(log_fd()) && IS_WANTED.load(Ordering::Relaxed) && super::writes(3) {
         // Keep the buffers in separate variables. With a tuple, an unoptimized build would keep two
         // copies of each, and the signal stack is small.
         let mut text = Buffer::new();
@@ -83,7 +94,7 @@ extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_voi
             holdfast_executor::VERSION
         );
         let _ = super::line_of(3, text.as_str()).write(Style::current(), &mut line);
-        let (log, bytes) = (LOG.load(Ordering::Relaxed), line.as_str().as_bytes());
+        let (log, bytes) = (log_fd(), line.as_str().as_bytes());
         // SAFETY: the pointer and length come from a valid slice.
         unsafe { libc::write(log, bytes.as_ptr().cast(), bytes.len()) };
     }

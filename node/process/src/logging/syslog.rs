@@ -4,6 +4,7 @@ use holdfast_executor::config::Config;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 
 const SOCKET: &str = "/dev/log";
@@ -53,7 +54,12 @@ impl Syslog {
         if !is_sent {
             // The daemon may have restarted, so reconnect and retry once.
             *socket = self.connect().ok();
-            let _ = socket.as_ref().map(|s| s.send(line.as_bytes()));
+            if socket
+                .as_ref()
+                .is_none_or(|s| s.send(line.as_bytes()).is_err())
+            {
+                super::queue::DROPPED.fetch_add(1, Ordering::Relaxed);
+            }
         }
     }
 

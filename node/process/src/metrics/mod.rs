@@ -15,18 +15,22 @@ use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_net::listen::listen_all;
 use holdfast_net::tls::Tls;
+use holdfast_os::file_limit::Budget;
 use holdfast_raft_log::Condition;
 use status::Gatherer;
+use std::collections::VecDeque;
 use std::io;
 use std::net::TcpListener;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
 
-/// Maximum number of concurrent connections; additional ones are closed. Large enough that scrapes
-/// blocked on a busy executor do not crowd out `/livez`.
+/// Maximum number of concurrent connections. Beyond it, the oldest is closed, so that idle or
+/// blocked ones do not crowd out `/livez`.
 const CONNECTIONS_MAX: usize = 64;
 /// Timeout for each phase: reading the request, collecting the metrics and writing the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,6 +62,9 @@ const PAGE: [(&str, &str, &str); 3] = [
 /// Forbids outside resources, inline scripts, and any conversion of a string to markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src data:; base-uri 'none'; require-trusted-types-for 'script'";
+
+/// The tasks of the open connections, oldest first.
+type Connections = Arc<Mutex<VecDeque<JoinHandle<()>>>>;
 
 /// The sources of the responses.
 struct Sources {
@@ -100,7 +107,7 @@ fn listen(config: &Config, sources: Sources) -> io::Result<()> {
 }
 
 async fn serve(listeners: Vec<TcpListener>, sources: Arc<Sources>) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let open = Connections::default();
     let mut tasks = Vec::new();
     for listener in listeners {
         let listener = match tokio::net::TcpListener::from_std(listener) {
@@ -113,7 +120,7 @@ async fn serve(listeners: Vec<TcpListener>, sources: Arc<Sources>) {
         tasks.push(tokio::spawn(accept(
             listener,
             sources.clone(),
-            room.clone(),
+            open.clone(),
         )));
     }
     for task in tasks {
@@ -122,19 +129,28 @@ async fn serve(listeners: Vec<TcpListener>, sources: Arc<Sources>) {
     }
 }
 
-async fn accept(listener: tokio::net::TcpListener, sources: Arc<Sources>, room: Arc<Semaphore>) {
+async fn accept(listener: tokio::net::TcpListener, sources: Arc<Sources>, open: Connections) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let Ok(permit) = room.clone().try_acquire_owned() else {
+                let max = Budget::current().anonymous_max(stream.as_raw_fd());
+                let mut open = open.lock().await;
+                open.retain(|task| !task.is_finished());
+                while open.len() >= max.min(CONNECTIONS_MAX)
+                    && let Some(oldest) = open.pop_front()
+                {
+                    oldest.abort();
+                    // Its descriptor must be free before the next one is taken.
+                    let _ = oldest.await;
+                }
+                if max == 0 {
                     continue;
-                };
+                }
                 let sources = sources.clone();
-                tokio::spawn(async move {
+                open.push_back(tokio::spawn(async move {
                     // A slow or disconnected client is dropped and has to retry.
                     let _ = answer(stream, &sources).await;
-                    drop(permit);
-                });
+                }));
             }
             Err(e) => {
                 tracing::warn!("Error accepting a metrics connection: {e}");

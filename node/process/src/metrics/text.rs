@@ -42,6 +42,7 @@ const COUNTERS: &[&str] = &[
     "eventloop_cycles",
     "eventloop_duration_cmd_sum",
     "eventloop_duration_sum",
+    "dropped_log_lines",
     "evicted_clients",
     "evicted_keys",
     "evicted_scripts",

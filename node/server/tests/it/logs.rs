@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -69,4 +70,33 @@ fn log_redacts_client_data_if_configured() {
         assert!(log.contains(&format!("Query buffer: {shown}\n")), "{log}");
         assert_eq!(log.contains("secret"), hides == "no", "{log}");
     }
+}
+
+/// A pipe can be enlarged for the last lines. A socket cannot, so the exit has to give up.
+#[test]
+fn a_stalled_reader_costs_log_lines_but_blocks_neither_commands_nor_the_exit() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["enable-debug-command yes"]);
+    let mut run = |log: OwnedFd, last: &str| {
+        let mut command = cluster.command(node);
+        command.stdout(log.try_clone().unwrap()).stderr(log);
+        cluster.spawn_by(node, command);
+        cluster.wait_answers(node);
+        let mut client = cluster.client(node);
+        (0..100).for_each(|_| client.ok(&format!("DEBUG LOG {}", "x".repeat(20_000))));
+        assert_ne!(client.info("stats", "dropped_log_lines").unwrap(), "0");
+        assert!(client.try_run(last).is_err());
+        cluster.wait_end(node)
+    };
+    for (last, line) in [
+        ("SHUTDOWN NOSAVE", "bye bye"),
+        ("DEBUG SEGFAULT", "crashed by signal"),
+    ] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        run(writer.into(), last);
+        let log = std::io::read_to_string(reader).unwrap();
+        assert!(log.contains("# Dropped ") && log.lines().last().unwrap().contains(line));
+    }
+    let (_reader, writer) = std::os::unix::net::UnixStream::pair().unwrap();
+    assert!(run(writer.into(), "SHUTDOWN NOSAVE").success());
 }

@@ -53,6 +53,10 @@ impl Executor {
         let own = [
             ("connected_clients", self.core.conns.len()),
             ("waiting_clients", waiting.count()),
+            (
+                "dropped_log_lines",
+                self.core.host.dropped_log_lines() as usize,
+            ),
             ("used_memory", self.core.host.used_memory() as usize),
         ];
         for (name, value) in proxy.flat_map(|it| it.figures(&self.core)).chain(own) {

@@ -1,0 +1,172 @@
+//! Loads the TLS and LDAP certificates for a parked `CONFIG SET` on another thread.
+//!
+//! Each client has its own thread, so that a command can replace files that are stalled.
+
+use super::config_command::{may_set_protected, pairs_of};
+use super::file_io;
+use crate::connection::ConnId;
+use crate::connection::directory::Directory;
+use crate::core::Core;
+use crate::core::host::{Host, InstallTls};
+use crate::executor::Executor;
+use holdfast_config::{Config, DIRECTIVES, lookup};
+
+/// Limits the threads. Further clients wait for one of them to finish.
+const LOADERS_MAX: usize = 16;
+
+pub(super) const TLS: &str = "tls-";
+pub(super) const LDAP: &str = "ldap.";
+
+fn is_relevant(name: &str) -> bool {
+    name.starts_with(TLS) || name.starts_with(LDAP) || name == "dir"
+}
+
+/// What a `CONFIG SET` loads.
+#[derive(PartialEq, Eq)]
+struct Inputs {
+    values: Vec<String>,
+    loads_tls: bool,
+    loads_ldap: bool,
+}
+
+impl Inputs {
+    /// `config` is the result of setting `names`. Returns `None` if that loads nothing.
+    fn of(config: &Config, names: &[&str]) -> Option<Inputs> {
+        let [loads_tls, loads_ldap] =
+            [TLS, LDAP].map(|prefix| names.iter().any(|it| it.starts_with(prefix)));
+        let relevant = DIRECTIVES.iter().filter(|it| is_relevant(it.name));
+        (loads_tls || loads_ldap).then(|| Inputs {
+            values: relevant.map(|it| config.get(it.name).to_owned()).collect(),
+            loads_tls,
+            loads_ldap,
+        })
+    }
+
+    fn load(&self, host: &dyn Host, config: &Config) -> Loaded {
+        Loaded {
+            directory: self.loads_ldap.then(|| host.open_directory(config)),
+            tls: self.loads_tls.then(|| host.prepare_tls(config)),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Loaded {
+    pub directory: Option<Result<Option<Box<dyn Directory>>, String>>,
+    pub tls: Option<Result<InstallTls, String>>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Idle,
+    AwaitsThread,
+    Loading,
+    Loaded,
+}
+
+/// What has been loaded for one client.
+#[derive(Default)]
+pub(super) struct Certificates {
+    stage: Stage,
+    loaded: Vec<(Inputs, Loaded)>,
+}
+
+impl Certificates {
+    /// Makes the next command load again. The results stay, because the current command may still
+    /// be waiting for a quorum or a script.
+    pub fn expire(&mut self) {
+        self.stage = Stage::Idle;
+    }
+}
+
+/// The configurations that a command or transaction is about to set.
+#[derive(Default)]
+pub(super) struct Plan {
+    latest: Option<Box<Config>>,
+    steps: Vec<(Inputs, Config)>,
+}
+
+impl Plan {
+    /// Adds a `CONFIG SET`, unless it is invalid.
+    pub fn add(&mut self, core: &Core, id: ConnId, argv: &[&[u8]]) {
+        let pairs = pairs_of(argv).unwrap_or_default();
+        let mut ids = pairs.iter().filter_map(|it| lookup(it.0));
+        if !core.host.has_file_threads() || !ids.any(|it| is_relevant(DIRECTIVES[it].name)) {
+            return;
+        }
+        let mut new = self.latest.as_deref().unwrap_or(&core.config).clone();
+        if let Ok(names) = new.set_all(&pairs, may_set_protected(core, id)) {
+            self.steps
+                .extend(Inputs::of(&new, &names).map(|it| (it, new.clone())));
+            self.latest = Some(Box::new(new));
+        }
+    }
+
+    /// Returns whether all steps have been loaded. Otherwise the client is retried later.
+    pub fn is_loaded(self, ex: &mut Executor, id: ConnId) -> bool {
+        if self.steps.is_empty() {
+            return true;
+        }
+        let io = &mut ex.shared_settings.io;
+        let own = &mut io.waiters.entry(id).or_default().certificates;
+        // Another client may have changed the configuration meanwhile.
+        let is_same = (own.loaded.iter().map(|it| &it.0)).eq(self.steps.iter().map(|it| &it.0));
+        match own.stage {
+            Stage::Loaded if is_same => return true,
+            Stage::Loading => {}
+            _ if io.loaders == LOADERS_MAX => own.stage = Stage::AwaitsThread,
+            _ => {
+                (own.stage, io.loaders) = (Stage::Loading, io.loaders + 1);
+                file_io::spawn(ex, move |host| {
+                    let loaded = Vec::from_iter(self.steps.into_iter().map(|(inputs, config)| {
+                        let loaded = inputs.load(host, &config);
+                        (inputs, loaded)
+                    }));
+                    Box::new(move |ex| on_loaded(ex, id, loaded))
+                });
+            }
+        }
+        false
+    }
+}
+
+fn on_loaded(ex: &mut Executor, id: ConnId, loaded: Vec<(Inputs, Loaded)>) {
+    let io = &mut ex.shared_settings.io;
+    io.loaders -= 1;
+    let own = io.waiters.get_mut(&id).map(|it| &mut it.certificates);
+    if let Some(own) = own.filter(|it| it.stage == Stage::Loading) {
+        (own.stage, own.loaded) = (Stage::Loaded, loaded);
+        ex.core.retry_later(id);
+    }
+    for (id, waiter) in &io.waiters {
+        if waiter.certificates.stage == Stage::AwaitsThread {
+            ex.core.retry_later(*id);
+        }
+    }
+}
+
+/// Returns the certificates for `new`, in which `names` have been set. They are loaded here if the
+/// host has no threads, or if the [`Plan`] was wrong: an earlier step may have been refused.
+pub(super) fn take(
+    ex: &mut Executor,
+    client: Option<ConnId>,
+    new: &Config,
+    names: &[&str],
+) -> Loaded {
+    let Some(inputs) = Inputs::of(new, names) else {
+        return Loaded::default();
+    };
+    let planned = client.and_then(|id| {
+        let all = &mut ex
+            .shared_settings
+            .io
+            .waiters
+            .get_mut(&id)?
+            .certificates
+            .loaded;
+        let at = all.iter().position(|it| it.0 == inputs)?;
+        Some(all.remove(at).1)
+    });
+    planned.unwrap_or_else(|| inputs.load(&*ex.core.host, new))
+}
