@@ -76,7 +76,7 @@ fn reserve(limit: u64) -> u64 {
 pub fn measure(used: u64) {
     let footprint = holdfast_heap::footprint_bytes() as u64;
     let reusable = holdfast_heap::free_bytes() as u64;
-    let spare = reusable;
+    let spare = holdfast_heap::spare_mapped_bytes() as u64;
     let [resident, writable, mapped] = sizes().map_or([0; 3], |it| {
         [
             it.anonymous.saturating_sub(reusable),
