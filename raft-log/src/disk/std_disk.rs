@@ -200,7 +200,16 @@ pub(super) fn sync_file(file: &File, path: &Path) -> io::Result<()> {
 }
 
 fn sync_all_names(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()?;
+    File::open(dir)?.sync_all().map_err(|e| match e.kind() {
+        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => {
+            let text = format!(
+                "the file system does not support fsync on directories, so new files could be \
+                 lost in a crash. Use a directory on a local file system, such as ext4 or XFS: {e}"
+            );
+            io::Error::new(e.kind(), text)
+        }
+        _ => e,
+    })?;
     note_sync(dir);
     Ok(())
 }
@@ -502,6 +511,8 @@ mod tests {
             // procfs does not support directory sync.
             let synced = disk.sync_dir(Path::new("/proc")).await;
             assert_eq!(synced.is_ok(), is_synced, "{synced:?}");
+            let error = synced.err().map(|it| it.to_string());
+            assert!(error.is_none_or(|it| it.contains("fsync on directories")));
             let nowhere = disk.sync_dir(Path::new("/proc/none")).await;
             assert!(nowhere.is_err());
         }

@@ -7,6 +7,7 @@
 mod checks;
 mod conflicts;
 pub mod durable_nodes;
+mod invisible;
 mod machine;
 mod mode;
 mod modules;
@@ -24,6 +25,7 @@ mod values;
 
 pub use checks::is_plain;
 pub use holdfast_resp::quoting::{quote, split_bytes};
+pub use invisible::invisible_character;
 pub use machine::{Machine, is_host_name};
 pub use mode::NodeMode;
 pub use modules::{NO_MODULES, is_built_in};

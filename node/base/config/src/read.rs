@@ -3,6 +3,7 @@
 mod node_lists;
 
 use super::conflicts::idle_warning;
+use super::invisible::invisible_character;
 use super::modules::is_module_tuning;
 use super::rewrite::unmarked;
 use super::{
@@ -74,6 +75,14 @@ impl fmt::Display for ConfigError {
 }
 
 impl std::error::Error for ConfigError {}
+
+/// Adds to the reason for rejecting `line` what a reader cannot see in it.
+fn explained(reason: String, line: &[u8]) -> String {
+    match invisible_character(line) {
+        Some(found) => format!("{reason}\nThe line contains {found}"),
+        None => reason,
+    }
+}
 
 /// Converts command-line arguments to configuration file lines.
 ///
@@ -165,7 +174,7 @@ impl Config {
             let line = line.trim();
             let fail = |reason: String| ConfigError {
                 text: line.to_string(),
-                ..ConfigError::new(None, reason)
+                ..ConfigError::new(None, explained(reason, line.as_bytes()))
             };
             let words = split_args(line)
                 .ok_or_else(|| fail("Unbalanced quotes in configuration line".into()))?;
@@ -221,7 +230,7 @@ impl Config {
             let fail = |reason: String| ConfigError {
                 line: i + 1,
                 text: String::from_utf8_lossy(bytes).into_owned(),
-                ..ConfigError::new(Some(path), reason)
+                ..ConfigError::new(Some(path), explained(reason, line))
             };
             let line = std::str::from_utf8(bytes)
                 .map_err(|_| fail("The line is not UTF-8 text".into()))?
@@ -380,6 +389,21 @@ mod tests {
         assert_eq!(c.get("port"), "7001");
         let error = read(b"port 7001\nrequirepass f\xfcr\n").unwrap_err();
         assert_eq!((error.line, error.file.is_some()), (2, true));
+    }
+
+    #[test]
+    fn errors_name_invisible_characters() {
+        let f = file("");
+        for (line, end) in [
+            (&b"port\xa01"[..], "non-breaking space (U+00A0) at column 5"),
+            (" port\u{a0}1".as_bytes(), "(U+00A0) at column 6"),
+            ("port 1\u{200b}".as_bytes(), "(U+200B) at column 7"),
+            ("pört\t1".as_bytes(), "number of arguments"),
+        ] {
+            std::fs::write(f.path(), line).unwrap();
+            let error = Config::from_args(&[f.path().to_str().unwrap()]).unwrap_err();
+            assert!(error.reason.ends_with(end), "{error}");
+        }
     }
 
     #[test]

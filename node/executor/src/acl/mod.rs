@@ -16,7 +16,7 @@ use crate::table::{Entry, Table};
 use holdfast_acl::{
     Consequences, Context, Denied, Event, Log, PasswordHash, Request, User, UserId, Users, Why,
 };
-use holdfast_config::{Config, is_sensitive, plain_text, quote};
+use holdfast_config::{Config, invisible_character, is_sensitive, plain_text, quote};
 use holdfast_engine::sha1::sha1;
 use holdfast_engine::{Flags, Key};
 use std::cell::OnceCell;
@@ -564,11 +564,22 @@ pub(crate) fn read_users(
     }
     let consequences = users
         .load(core.table, &name, &text)
-        .map_err(|error| error.0)?;
+        .map_err(|error| error.0 + &invisible_characters(&text))?;
     Ok(Loaded {
         consequences,
         has_default,
     })
+}
+
+/// Returns sentences that name the first few invisible characters of an ACL file, outside comments.
+fn invisible_characters(text: &[u8]) -> String {
+    let lines = text.split(|c| *c == b'\n').enumerate();
+    let rules = lines.filter(|(_, line)| !line.trim_ascii().starts_with(b"#"));
+    let notes = rules.filter_map(|(at, line)| {
+        let found = invisible_character(line)?;
+        Some(format!(". Line {} contains {found}", at + 1))
+    });
+    notes.take(5).collect()
 }
 
 /// Returns `name`, or `name-file` if the password comes from there.

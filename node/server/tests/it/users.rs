@@ -24,6 +24,10 @@ fn users_are_persisted_in_the_acl_file() {
         client.error("AUTH ann other").split(' ').next(),
         Some("WRONGPASS")
     );
+    std::fs::write(&file, "#\u{a0}\nuser ann on\u{a0}nopass\n").expect("written");
+    let error = client.error("ACL LOAD");
+    let end = "performed. Line 2 contains a non-breaking space (U+00A0) at column 12";
+    assert!(error.ends_with(end), "{error}");
     client.ok("ACL SETUSER bob on nopass ~b* +get");
     client.ok("ACL SAVE");
     cluster.kill(node);
