@@ -279,6 +279,23 @@ impl Core {
         }
     }
 
+    /// Returns whether a segment or the snapshot is in use, but no longer in the directory.
+    pub async fn has_lost_files(&self) -> bool {
+        let disk = &*self.context.disk;
+        for extent in self.log.extents() {
+            // Compaction may remove the segment in the meantime.
+            if matches!(disk.stat(&extent.path).await, Ok(None))
+                && self.log.has_segment(extent.number)
+            {
+                return true;
+            }
+        }
+        match self.snapshots.current().and_then(|stored| stored.file) {
+            Some(file) => matches!(disk.stat(&file.path).await, Ok(None)),
+            None => false,
+        }
+    }
+
     /// Describes a damaged segment or snapshot that is still in use.
     pub fn damage(&self) -> Option<String> {
         self.log.damage().or_else(|| {

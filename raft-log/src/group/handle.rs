@@ -143,6 +143,11 @@ impl Group {
         self.is_damaged()
     }
 
+    /// Returns whether a segment or the snapshot has been deleted while it is in use.
+    pub async fn has_lost_files(&self) -> bool {
+        self.core.has_lost_files().await
+    }
+
     /// Changes [`GroupConfig::scrub_rate`].
     pub fn set_scrub_rate(&self, bytes_per_s: u64) {
         self.core

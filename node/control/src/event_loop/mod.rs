@@ -9,6 +9,7 @@
 
 mod inbox;
 mod messages;
+mod rescue;
 mod start;
 
 use crate::bus::{BusEvent, BusStartError};
@@ -21,6 +22,7 @@ use crate::leadership::plain_replicas::warn_of_electable;
 use crate::leadership::watchdog::{self, Watchdog};
 use crate::leadership::zone::ZonePreference;
 use crate::membership::committed_slots::ShardReport;
+use crate::membership::member::MemberEvent;
 use crate::membership::{Shards, id_files};
 use crate::migration::Migrations;
 use crate::migration::sockets::Sockets;
@@ -81,7 +83,7 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
     if parts.config.get("durability") == "quorum" {
         readiness::hold(&executor).await?;
     }
-    let control = tokio::select! {
+    let mut control = tokio::select! {
         biased;
         control = Control::start(parts) => control?,
         // Allow shutdown during startup, which may be replaying a long log or waiting for disk
@@ -101,7 +103,12 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
             executor.clone(),
         ));
     }
-    match control.serve(inbox).await {
+    let served = control.serve(inbox).await;
+    if served.is_err() && rescue::is_needed(control.shards.own_group()).await {
+        rescue::save(&executor).await;
+    }
+    drop(control);
+    match served {
         Err(ControlError::Executor(ExecutorGone)) => Ok(()),
         Err(error) => Err(error),
         Ok(()) => {
@@ -141,7 +148,7 @@ struct Control {
 }
 
 impl Control {
-    async fn serve(mut self, mut inbox: Inbox) -> Result<(), ControlError> {
+    async fn serve(&mut self, mut inbox: Inbox) -> Result<(), ControlError> {
         self.show_members();
         // A message from the executor that is postponed by one iteration, so that the bus can first
         // publish its pending changes and the message is handled with an up-to-date view.
@@ -175,6 +182,12 @@ impl Control {
                 biased;
                 event = self.shards.events.recv(), if self.shards.context.is_some() => {
                     if let Some(event) = event {
+                        // Restarting the group empties the keyspace.
+                        if let MemberEvent::Damaged(group, _) = &event
+                            && rescue::is_needed(Some(group)).await
+                        {
+                            rescue::save(&self.env.executor).await;
+                        }
                         let node = self.host.as_mut().map(|host| &mut host.node);
                         let handled = self.shards.on_event(event, &self.env.config, node);
                         handled.map_err(ControlError::Failed)?;
@@ -415,6 +428,9 @@ impl Control {
     async fn shut_down(&mut self) {
         if let Some(group) = self.shards.own_group().cloned() {
             handover::at_exit(&group).await;
+        }
+        if rescue::is_needed(self.shards.own_group()).await {
+            rescue::save(&self.env.executor).await;
         }
         self.shards.stop().await;
         if let Some(host) = &mut self.host

@@ -30,6 +30,11 @@ requests! { ex:
         let engine = ex.core.new_engine();
         super::enter_shard(ex, *journal, engine);
     }
+    /// Saves the keyspace as an RDB file, because the log can no longer restore it.
+    RescueData() -> () {
+        ex.snapshot.abort_shard_snapshot(&mut ex.core);
+        crate::persistence::rescue_data(ex);
+    }
     EndLogRead() -> () { super::end_log_read(ex) }
     NoteReader(group: GroupCell, note: ReaderNote) -> Option<Result<bool, FeedError>> {
         Some(super::of_group(ex, &group)?.core.shard.journal.quorum_mut()?.note_reader(note))

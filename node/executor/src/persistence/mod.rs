@@ -16,6 +16,7 @@ pub(crate) mod huge_values;
 mod pace;
 pub(crate) mod pressure;
 pub mod rdb;
+mod rescue;
 mod snapshots;
 
 #[cfg(test)]
@@ -25,6 +26,7 @@ pub(crate) use aof::lifecycle::{
     start_aof_with_file, stop_aof, take_aof_settings, waits_for_disk, write_first_base,
 };
 pub(crate) use huge_values::{give_huge_values, gives_huge_values, waits_for_snapshot};
+pub(crate) use rescue::rescue_data;
 #[cfg(test)]
 pub(crate) use snapshots::begin_background_save;
 pub(crate) use snapshots::{

@@ -113,6 +113,16 @@ pub(crate) fn begin_snapshot(
         // incomplete. The journal check above may not detect the import yet.
         return Err(crate::texts::LOADING.into());
     }
+    begin_unverified_snapshot(ex, request, version, keys)
+}
+
+/// Like [`begin_snapshot`], whether or not the data is complete and current.
+pub(super) fn begin_unverified_snapshot(
+    ex: &mut Executor,
+    request: SaveRequest,
+    version: RdbVersion,
+    keys: Keys,
+) -> Result<Saving, String> {
     ex.flush_effects();
     let (for_replicas, is_log_base) = (request.send.is_some(), request.is_log_base);
     let out = ex.core.host.create_rdb(request);

@@ -173,3 +173,35 @@ fn the_scrub_restores_deleted_metadata() {
     cluster.start(node);
     assert_eq!(cluster.client(node).ask("GET key"), "acknowledged");
 }
+
+#[test]
+fn keys_are_saved_before_a_node_without_its_log_exits() {
+    for is_stopped in [true, false] {
+        let mut cluster = Cluster::new().common("cluster-enabled no");
+        let node = cluster.add_node(&["durability quorum", "raft-segment-bytes 512kb"]);
+        cluster.start(node);
+        let mut client = cluster.client(node);
+        wait_until("a write", || client.run("SET order paid").is_ok());
+        let dir = cluster.node_dir(node).to_owned();
+        fs::rename(dir.join("raft"), cluster.dir().join("lost")).expect("moved");
+        if is_stopped {
+            cluster.terminate(node);
+        }
+        // The log fails when it needs another segment, with a write in flight.
+        let filler = format!("SET filler {}", "x".repeat(200_000));
+        wait_until("the exit", || {
+            is_stopped || client.try_run(&filler).is_err()
+        });
+        cluster.wait_end(node);
+
+        let reader = cluster.add_node(&["durability async"]);
+        fs::create_dir_all(cluster.node_dir(reader)).expect("a directory");
+        fs::copy(
+            dir.join("dump.rdb"),
+            cluster.node_dir(reader).join("dump.rdb"),
+        )
+        .expect("a file");
+        cluster.start(reader);
+        assert_eq!(cluster.client(reader).ask("GET order"), "paid");
+    }
+}
