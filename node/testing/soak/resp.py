@@ -36,6 +36,9 @@ class Connection:
         self._input.close()
         self._socket.close()
 
+    def set_timeout(self, seconds: float) -> None:
+        self._socket.settimeout(seconds)
+
     def call(self, *command: bytes | str | int) -> Reply:
         self.send([command])
         return self.read()

@@ -12,6 +12,7 @@ from .client import Client, Profile, Traffic
 from .cluster import Cluster
 from .failure import Failure, wait_until
 from .faults import Injector, schedule
+from .impatient import ImpatientClient
 
 
 def log(message: str) -> None:
@@ -37,6 +38,10 @@ class Run:
             Client(f"client-{number}", seed, profile, self._traffic)
             for number, profile in enumerate(_profiles(cluster))
         ]
+        self._impatient = [
+            ImpatientClient(f"impatient-{number}", seed, proxy)
+            for number, proxy in enumerate(cluster.proxies * 2)
+        ]
         self._threads: list[threading.Thread] = []
         self._errors: list[str] = []
         self._faults: Counter[str] = Counter()
@@ -47,6 +52,8 @@ class Run:
         self._cluster.start()
         for client in self._clients:
             self._spawn(client.name, partial(client.run, rate))
+        for impatient in self._impatient:
+            self._spawn(impatient.name, partial(impatient.run, self._traffic.stop))
         self._spawn("sampler", partial(samples.record, csv, self._cluster.processes, self._traffic))
         log("the cluster is healthy, and the clients have started")
 
@@ -92,6 +99,8 @@ class Run:
         reads = sum(int(info["durability_confirmed_reads"]) for info in infos)
         log(f"at least {reads} reads at replicas and {len(self._snapshots)} snapshots")
         audit.wait_for_expiry()
+        for impatient in self._impatient:
+            impatient.finish()
         groups = {name: state for client in self._clients for name, state in client.groups.items()}
         for proxy in cluster.proxies:
             log(f"{proxy.name} has the model's {audit.compare_with_model(proxy, groups)} keys")
@@ -107,6 +116,7 @@ class Run:
         self._traffic.stop.set()
         self._cluster.close()
         counts = sum((client.counts.copy() for client in self._clients), Counter[str]())
+        counts = sum((client.counts.copy() for client in self._impatient), counts)
         for title, counter in (
             ("clients", counts),
             (f"{self._faults.total()} faults", self._faults),

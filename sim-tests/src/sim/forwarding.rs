@@ -1,10 +1,12 @@
 //! Checks that clients of a proxy and of surviving nodes do not notice faults.
 //!
-//! Faults are injected one at a time, so every shard always has a quorum. Clients never retry. An
-//! error or a closed connection fails the run, unless the fault hit the client's own node.
+//! Faults are injected one at a time, so every shard always has a quorum. Only [`impatient`]
+//! clients retry. An error or a closed connection fails the run, unless the fault hit the client's
+//! own node.
 
 mod client;
 mod counters;
+mod impatient;
 mod queues;
 
 use super::afterwards;
@@ -95,11 +97,17 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
     queues::create(client_at(proxy)).await;
     world.begin();
     let machines = (0..=proxy).chain([proxy; 2]);
-    let writers: Vec<_> = machines
+    let mut writers: Vec<_> = machines
         .map(|at| spawn_local(counters::write(client_at(at))))
         .collect();
     let workers =
         queues::workers(proxy).map(|(queue, at)| spawn_local(queues::work(client_at(at), queue)));
+    let mut rng = root.derive("impatient", 0);
+    if rng.chance(0.5) {
+        for at in [proxy, rng.index(proxy), rng.index(proxy)] {
+            writers.push(spawn_local(impatient::write(client_at(at))));
+        }
+    }
 
     for (_, fault) in &world.plan.faults {
         if run.has_failed() {
