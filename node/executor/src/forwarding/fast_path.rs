@@ -2,6 +2,7 @@
 //! and involves no connection state. [`Forwarding::keep_command`] is the general form.
 
 use super::links::Forwarding;
+use super::suspects::is_light;
 use crate::connection::argv::SHARED_BYTES_MIN;
 use crate::connection::forward_queue::lane::{Command, Effect};
 use crate::connection::forward_queue::{Awaited, Heading};
@@ -79,6 +80,7 @@ impl Forwarding {
             len,
             since_ms: now_ms,
             effect,
+            is_light: is_light(entry, argv),
             slot: heading.and_then(|it| it.slot),
             ..Command::default()
         };

@@ -13,6 +13,7 @@ use super::scripts::Sharing;
 use super::sentinel_grace::SentinelGrace;
 use super::silence::Silence;
 use super::subrequests;
+use super::suspects::Screening;
 use crate::connection::ConnId;
 use crate::connection::forward_queue::lane::{Lane, ReplicaUse};
 use crate::connection::forwarded_client::{LinkId, Session};
@@ -60,6 +61,7 @@ pub(super) struct Uplink {
     pub link: LinkId,
     is_open: bool,
     pub silence: Silence,
+    pub screening: Option<Screening>,
     pub offer: Offer,
     /// Version of the routing table that was last checked for the node's slots.
     table: Option<u64>,
@@ -313,6 +315,7 @@ impl Forwarding {
             link,
             is_open: to.is_none(),
             silence: Silence::default(),
+            screening: None,
             offer: Offer::Wait,
             table: None,
             had_slots: false,

@@ -11,6 +11,7 @@
 //!   [`split`] handles commands that run in several places.
 //! - [`sending`] and [`relay`]: a client's commands and their replies.
 //! - [`outcomes`]: what happens to unanswered commands when the primary changes.
+//! - [`suspects`]: finds the command among them that makes primaries fail.
 //! - [`sentinel_grace`]: delays the writes at a former primary until Sentinel clients have left.
 //! - [`silence`]: notices a primary whose packets are lost.
 //! - [`recovery`]: asks the next primary which of them were committed. [`receipts`] answers, and
@@ -69,6 +70,7 @@ mod silence;
 mod split;
 mod subrequests;
 mod subscribers;
+mod suspects;
 mod watches;
 
 pub(crate) use dispatch::{

@@ -3,6 +3,7 @@
 
 use super::links::{Forwarding, next_destination};
 use super::relay::{LaneId, break_watches, lanes_of};
+use super::suspects::{STRIKES_MAX, count_loss, has_turn};
 use crate::caching::invalidation::{forget_stale, note_stale};
 use crate::connection::forward_queue::LOST;
 use crate::connection::forward_queue::lane::{Command, Effect, Lane, Recovery};
@@ -25,13 +26,18 @@ pub(super) const RESEND_DELAY_MS: u64 = 20;
 /// Maximum number of link failures that a read may be in flight for. At this count it fails instead
 /// of being resent, because it could be what crashes one primary after another.
 const LOSSES_MAX: u8 = 2;
-/// The same limit for any command of a recorded session.
+/// The same limit for any command of a recorded session. [Strikes](super::suspects) end a command
+/// earlier, unless the links were dead before it was sent.
 const RECORDED_LOSSES_MAX: u8 = 5;
 
 /// The reply to a command that no primary accepted in time. Client libraries know `LOADING` and
 /// retry.
 const NO_PRIMARY: &[u8] =
     b"-LOADING No primary answers at present. The command was not executed\r\n";
+
+/// The reply to a command that may be what makes primaries fail. Client libraries do not retry it.
+const SUSPECTED: &[u8] = b"-ERR The primary failed repeatedly while this command was in flight. \
+    The command had no effect, and is not repeated because it may be the cause\r\n";
 
 /// The reply to a [positional](Effect::Positions) read that was interrupted. Client libraries do
 /// not retry it.
@@ -58,6 +64,12 @@ pub(super) enum Outcome {
 }
 
 impl Outcome {
+    /// Returns the outcome of a command that had no effect.
+    fn not_repeated(command: &Command) -> Outcome {
+        let is_suspected = command.strikes >= STRIKES_MAX;
+        Outcome::Refused(if is_suspected { SUSPECTED } else { NO_PRIMARY }.to_vec())
+    }
+
     /// Returns the outcome of a command that may have been executed and has no reply.
     pub fn in_doubt(command: &Command, takes_error: bool) -> Outcome {
         match command.effect {
@@ -84,18 +96,31 @@ pub(super) fn outcomes_in_doubt(lane: &Lane, begun: usize, takes_error: bool) ->
 /// Returns the outcomes if the lane's first `begun` commands may have started, and the log has only
 /// those with `replies`. An empty reply was too large to be kept.
 pub(super) fn outcomes_of_recovery(lane: &Lane, begun: usize, replies: &[&[u8]]) -> Vec<Outcome> {
-    let fails = |it: &Command| it.is_unlogged || it.losses >= RECORDED_LOSSES_MAX && !it.blocks;
+    let fails = |it: &Command| {
+        it.is_unlogged
+            || it.strikes >= STRIKES_MAX
+            || it.losses >= RECORDED_LOSSES_MAX && !it.blocks
+    };
     let last = lane.commands.iter().take(begun).rposition(fails);
     let count = last.map_or(0, |last| last + 1).max(replies.len());
     let outcome = |(at, command): (usize, &Command)| match replies.get(at) {
         Some(reply) if !reply.is_empty() => Outcome::Executed(reply.to_vec()),
         None if !command.is_unlogged && command.effect != Effect::Publishes => {
-            Outcome::Refused(NO_PRIMARY.to_vec())
+            Outcome::not_repeated(command)
         }
         _ => Outcome::in_doubt(command, true),
     };
     let commands = lane.commands.iter().take(count);
     commands.enumerate().map(outcome).collect()
+}
+
+/// Returns the outcomes of a lane's unsent commands, up to the last one with too many strikes.
+pub(super) fn outcomes_of_strikes(lane: &Lane) -> Vec<Outcome> {
+    let last = lane
+        .commands
+        .iter()
+        .rposition(|it| it.strikes >= STRIKES_MAX);
+    outcomes_of_recovery(lane, last.map_or(0, |last| last + 1), &[])
 }
 
 impl Forwarding {
@@ -154,7 +179,11 @@ impl Forwarding {
         silent_since_ms: Option<u64>,
     ) {
         let lost = self.sessions.extract_if(.., |(node, _), _| *node == to);
-        for (_, at) in lost.collect::<Vec<_>>() {
+        let lost: Vec<LaneId> = lost.map(|(_, at)| at).collect();
+        if lost.iter().any(|at| at.get(core).is_some_and(has_turn)) {
+            self.strike_waiting(core, to);
+        }
+        for at in lost {
             self.on_session_over(core, at, None);
             if let Some((lane, since_ms)) = at.get_mut(core).zip(silent_since_ms) {
                 lane.unsent_since_ms = (lane.unsent_since_ms).min(since_ms.max(lane.sent_since_ms));
@@ -184,8 +213,7 @@ impl Forwarding {
         lane.asked = None;
         lane.replica.give_up();
         if end.is_none() {
-            let sent = lane.commands.iter_mut().take(begun);
-            sent.for_each(|command| command.losses = command.losses.saturating_add(1));
+            count_loss(lane, begun);
         }
         if !end.is_some_and(|end| end.is_refused) {
             lane.unsent_since_ms = now_ms;
@@ -351,6 +379,8 @@ mod tests {
                 } else {
                     1
                 },
+                strikes: 1,
+                is_light: false,
                 is_silent: false,
                 caches_script: false,
                 scripts: Box::default(),

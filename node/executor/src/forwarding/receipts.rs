@@ -56,6 +56,9 @@ pub(super) fn on_recover(
     rest: &[u8],
 ) -> Result<(), Invalid> {
     let request = Recover::decode(rest)?;
+    if super::suspects::is_still_executing(ex, link, session) {
+        return Ok(());
+    }
     let is_permitted = ex.forwarding.may_name(&ex.access, link, &request.user);
     let out = ex.forwarding.forwarder_out(link).ok_or(Invalid)?;
     if !is_permitted {

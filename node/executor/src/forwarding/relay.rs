@@ -4,6 +4,7 @@
 use super::frames::{self, Kind, Offer, PROBE};
 use super::links::Forwarding;
 use super::recovery::acknowledge;
+use super::suspects::screened_session;
 use crate::caching::invalidation::{forget_stale, note_stale};
 use crate::connection::argv::keep_argv;
 use crate::connection::forward_queue::ForwardQueue;
@@ -358,6 +359,9 @@ impl Forwarding {
         }
         if frame.kind == Some(Kind::Offer) {
             return self.on_offer(to, Offer::decode(rest).unwrap_or(Offer::Unrecorded));
+        }
+        if let Some(session) = screened_session(frame.session) {
+            return self.on_survived(core, to, session);
         }
         let mut lane = self.sessions.get(&(to, frame.session)).copied();
         if lane.is_none() && injected("reply_to_neighbour") {

@@ -8,6 +8,7 @@ use super::placement::may_write;
 use super::recovery::acknowledge;
 use super::relay::{LaneId, break_watches, lanes_of, put_unblock, queue_of};
 use super::scripts::put_script;
+use super::suspects::is_light;
 use crate::acl::Access;
 use crate::connection::argv::{Argument, SHARED_BYTES_MIN, shared_buffers};
 use crate::connection::forward_queue::lane::{
@@ -296,13 +297,15 @@ impl Forwarding {
         };
         let len = encoder.bytes.len() - encoder.start;
         passed.lanes[lane].bytes = encoder.bytes;
+        let blocks = entry.spec.may_block(argv);
         let command = Command {
             len,
+            is_light: encoder.shared.is_empty() && is_light(entry, argv) || blocks,
             shared: encoder.shared.into(),
             since_ms,
             effect: traits.effect,
             is_unlogged: traits.is_unlogged,
-            blocks: entry.spec.may_block(argv),
+            blocks,
             unblock: None,
             is_exec,
             has_watches: is_exec && passed.watches(),
@@ -312,6 +315,7 @@ impl Forwarding {
                 Marks::Unwatched
             },
             losses: 0,
+            strikes: 0,
             is_silent,
             caches_script: traits.runs_scripts && remembers,
             scripts: ahead.into(),
@@ -369,8 +373,17 @@ impl Forwarding {
             if !self.continue_recovery(core, access, migrate, at)
                 && let Some((to, upto)) = self.prepare_lane(core, migrate, at)
             {
+                let repeats = at
+                    .get(core)
+                    .is_some_and(|it| it.sent < upto && it.commands[it.sent].losses > 0);
+                if repeats && !self.admit_suspects(core, at, to, upto) {
+                    continue;
+                }
                 self.update_session(core, access, at, to, upto);
                 self.send_lane(core, cache, at, upto);
+                if repeats {
+                    self.ask_for_survival(core, at);
+                }
             }
         }
     }

@@ -13,7 +13,7 @@ use super::frames::{NO_CLIENT, Offer, Recover, Ticket};
 use super::links::{Forwarding, dial, sessions_of};
 use super::messages::FIRST_PROBE_LINK;
 use crate::connection::forward_queue::lane::Lane;
-use crate::connection::forwarded_client::LinkId;
+use crate::connection::forwarded_client::{LinkId, Session};
 use crate::core::Core;
 use holdfast_ids::{NodeId, ShardId};
 
@@ -45,7 +45,7 @@ impl Silence {
 }
 
 /// Asks for the recovery of a session that cannot exist, which has an answer and no effect.
-fn put_ping(out: &mut Vec<u8>) {
+pub(super) fn put_ping(out: &mut Vec<u8>, session: Session) {
     let ticket = Ticket {
         shard: ShardId::default(),
         index: 0,
@@ -57,7 +57,7 @@ fn put_ping(out: &mut Vec<u8>) {
         answered,
         user,
     };
-    request.put(out, NO_CLIENT);
+    request.put(out, session);
 }
 
 impl Forwarding {
@@ -66,6 +66,9 @@ impl Forwarding {
         let mut uplinks = self.uplinks.values_mut();
         if let Some(uplink) = uplinks.find(|it| it.link == link || it.silence.probe == Some(link)) {
             uplink.silence = Silence::starting(now_ms);
+            if let Some(screening) = &mut uplink.screening {
+                screening.is_link_alive |= uplink.link == link;
+            }
         }
         if link.is_probe() {
             self.hang_up(link);
@@ -119,7 +122,7 @@ impl Forwarding {
                 silent.push(node);
             } else if silence.pinged_ms.is_none() {
                 silence.pinged_ms = Some(now_ms);
-                put_ping(&mut port.out);
+                put_ping(&mut port.out, NO_CLIENT);
             } else if silence.pinged_ms.is_some_and(is_over)
                 && silence.probe.is_none()
                 && self.links.is_some()

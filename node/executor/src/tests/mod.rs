@@ -45,6 +45,7 @@ mod script;
 mod session;
 mod shared_settings;
 mod snapshot;
+mod suspects;
 mod unauthenticated;
 mod waiting;
 

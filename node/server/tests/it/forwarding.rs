@@ -2,6 +2,7 @@
 //! clients' commands. Cluster nodes do the same with `cluster-pass-on`.
 
 mod failover;
+mod suspects;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

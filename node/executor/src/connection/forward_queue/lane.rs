@@ -87,6 +87,10 @@ pub(crate) struct Command {
     pub marks: Marks,
     /// Number of link failures while the command was in flight.
     pub losses: u8,
+    /// Number of those failures that the command may have caused.
+    pub strikes: u8,
+    /// The command takes too little time and memory to be a likely cause of a crash.
+    pub is_light: bool,
     /// The reply is suppressed (`CLIENT REPLY`).
     pub is_silent: bool,
     /// The command runs a script, and the client may cache every key that the script reads.
@@ -99,6 +103,11 @@ pub(crate) struct Command {
 }
 
 impl Command {
+    /// Returns whether the command is a likely cause of a crash that it was in flight for.
+    pub fn is_prime_suspect(&self) -> bool {
+        self.strikes > u8::from(self.is_light)
+    }
+
     pub fn writes(&self) -> bool {
         self.effect == Effect::Writes
     }
@@ -194,6 +203,18 @@ impl ReplicaUse {
     }
 }
 
+/// What the loss of the link would say about a lane's commands in flight.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Blame {
+    /// They are among the possible causes.
+    #[default]
+    Shared,
+    /// They are the only prime suspects that the other node has not survived.
+    Sole,
+    /// Nothing, because the link may have been dead before they were sent.
+    None,
+}
+
 /// A sequence of commands that execute in order, on one node at a time.
 ///
 /// A command never changes its lane. If its slot moves, it is sent to the new owner when the lane's
@@ -217,6 +238,9 @@ pub(crate) struct Lane {
     /// The value of `answered` that the primary knows.
     pub acknowledged: u64,
     pub inbox: Inbox,
+    pub blame: Blame,
+    /// The node for which interrupted commands await their turn to be repeated.
+    pub awaited_turn: Option<Option<NodeId>>,
     pub session: Option<Opened>,
     pub recovery: Option<Box<Recovery>>,
     /// The node named by an `ASK` redirection of the first command. The command's slot is being
