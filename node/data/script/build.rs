@@ -4,7 +4,22 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 /// Source patches as `(file, old text, new text)`. The old text must occur exactly once.
-const CHANGES: [(&str, &str, &str); 5] = [
+const CHANGES: [(&str, &str, &str); 6] = [
+    // A collector step of bounded length. `LUA_GCSTEP` also pays all debt that large allocations
+    // have left, which can take a whole cycle. See `src/memory.rs`.
+    (
+        "lgc.c",
+        "void luaC_fullgc (lua_State *L) {",
+        "int holdfast_gc_step (lua_State *L) {
+  global_State *g = G(L);
+  g->gcdept = 0;
+  g->GCthreshold = g->totalbytes;
+  luaC_step(L);
+  return g->gcstate == GCSpause;
+}
+
+void luaC_fullgc (lua_State *L) {",
+    ),
     // Stock Lua hashes at most 31 bytes of a long string. Strings that differ only in other bytes
     // would share one hash chain, making each insertion linear. See `src/hash.rs`.
     (

@@ -3,6 +3,7 @@
 use crate::debugger::session;
 use crate::interpreter::{may_continue, raise_kill, weigh};
 use crate::lua::{Function, Raise, Returned, Stack, Type, function};
+use crate::memory::{NO_MEMORY, QUOTE_COPIES};
 use crate::reply::{arguments, mark_as_counted, push_error, push_field, push_reply};
 use crate::shared::{Run, Shared};
 use crate::{Called, LogLevel, Options};
@@ -29,6 +30,9 @@ fn execute(lua: Stack, raises: bool) -> Returned {
         Err(raise) if raises => return Err(raise),
         Err(_) => return Ok(1),
     };
+    // A write copies its arguments, which may all be the same long string, into the data and the
+    // effects.
+    lua.require(lua.may_buffer(argv.iter().map(|it| 2 * it.len()).sum()))?;
     if let Some(debugger) = session(lua) {
         debugger.on_command(&argv);
     }
@@ -59,8 +63,9 @@ fn execute(lua: Stack, raises: bool) -> Returned {
         debugger.on_reply(reply.map_err(|text| &text[..]));
     }
     let failed = match called {
-        Ok(_) => push_reply(lua, &reply).unwrap_or_else(|()| {
-            push_error(lua, b"The reply is nested too deeply for a script");
+        Ok(_) => push_reply(lua, &reply).unwrap_or_else(|text| {
+            lua.set_top(0);
+            push_error(lua, text.as_bytes());
             true
         }),
         Err(text) => {
@@ -102,6 +107,7 @@ fn error_reply(lua: Stack) -> Returned {
         push_error(lua, b"wrong number or type of arguments");
         return Ok(1);
     };
+    lua.require(lua.may_buffer(text.len() * QUOTE_COPIES))?;
     match text.first() {
         Some(b'-') => push_error(lua, text),
         _ => push_error(lua, &[b"-", text].concat()),
@@ -156,6 +162,7 @@ fn log(lua: Stack) -> Returned {
         _ => return Err(raise(lua, "Invalid log level.")),
     };
     let words: Vec<&[u8]> = (2..=count).filter_map(|at| lua.text(at)).collect();
+    lua.require(lua.may_buffer(words.iter().map(|it| it.len() * QUOTE_COPIES).sum()))?;
     let text = words.join(&b' ');
     // `run` is `None` while a library is being loaded.
     //
@@ -299,6 +306,7 @@ pub(crate) fn handle_error(lua: Stack) -> Returned {
     // A read-only table must not be modified, so wrap it like a non-table value.
     if lua.kind(1) != Type::Table || crate::sandbox::is_protected(lua, 1) {
         let text = match (lua.text(1), lua.kind(1)) {
+            (Some(text), _) if !lua.may_buffer(text.len() * QUOTE_COPIES) => NO_MEMORY.into(),
             (Some(text), _) => text.to_vec(),
             (None, Type::Nil) => b"nil".to_vec(),
             (None, Type::Boolean) => lua.truth(1).to_string().into_bytes(),

@@ -4,7 +4,8 @@ use crate::api;
 use crate::debugger::{Debugger, on_line};
 use crate::library::{Function, LOADING_STEP, LOADING_STEPS_MAX, Loading, register};
 use crate::libs;
-use crate::lua::{GLOBALS, REGISTRY, Raise, Stack, State, Type, enter, function};
+use crate::lua::{GLOBALS, REGISTRY, Raise, Returned, Stack, State, Type, enter, function};
+use crate::memory::{Collection, ELEMENT_BYTES, NO_MEMORY, collect_some};
 use crate::reply::{ErrorInfo, push_error, write_reply};
 use crate::sandbox::{self, protect, refuse_missing};
 use crate::shared::{Run, Shared, allocate};
@@ -86,6 +87,8 @@ pub struct Interpreter {
     /// Whether the script ended successfully, leaving its result on top of the stack.
     succeeded: bool,
     runs: u32,
+    /// The collection between scripts, if one is in progress.
+    collection: Option<Collection>,
 }
 
 // SAFETY: the interpreter exclusively owns the Lua state and the coroutine stack, and neither
@@ -126,6 +129,8 @@ impl Interpreter {
         // SAFETY: `shared` is the user data that `allocate` expects.
         let state = unsafe { sys::lua_newstate(allocate, shared.cast()) };
         assert!(!state.is_null(), "enough memory to create the Lua state");
+        // SAFETY: no Lua code is running.
+        unsafe { (*shared).state = state };
         let lua = Stack(state);
         type Open = unsafe extern "C-unwind" fn(*mut State) -> c_int;
         let libraries: [(Open, &str); 4] = [
@@ -166,6 +171,7 @@ impl Interpreter {
             add_library_globals(lua, options);
         }
         lua.set_top(0);
+        lua.heap().live = lua.heap().used;
         Interpreter {
             lua,
             // SAFETY: the pointer came from `Box::into_raw`, so it is not null.
@@ -175,6 +181,7 @@ impl Interpreter {
             suspended: None,
             succeeded: false,
             runs: 0,
+            collection: None,
         }
     }
 
@@ -186,7 +193,52 @@ impl Interpreter {
     /// Returns the number of bytes allocated by Lua.
     pub fn memory(&self) -> usize {
         // SAFETY: as in `shared`.
-        unsafe { self.shared.as_ref().used }
+        unsafe { self.shared.as_ref().heap.used }
+    }
+
+    /// Returns the part of [`Interpreter::memory`] that no collection has shown to outlive the
+    /// scripts that allocated it.
+    pub fn garbage(&self) -> usize {
+        // SAFETY: as in `shared`.
+        let heap = unsafe { &self.shared.as_ref().heap };
+        heap.used.saturating_sub(heap.live)
+    }
+
+    /// Makes scripts fail before they exhaust the `room` bytes that the process can still allocate.
+    pub fn limit_memory(&mut self, room: u64) {
+        self.shared()
+            .heap
+            .fit_into(usize::try_from(room).unwrap_or(usize::MAX));
+    }
+
+    /// Reverts [`Interpreter::limit_memory`].
+    pub fn lift_memory_limit(&mut self) {
+        self.shared().heap.lift_limits();
+    }
+
+    /// Returns whether [`Interpreter::collect_step`] has work left.
+    pub fn is_collecting(&self) -> bool {
+        self.collection.is_some()
+    }
+
+    /// Starts or continues a collection of all garbage, for about 200 µs. No script may be
+    /// suspended, but scripts may run between the steps.
+    pub fn collect_step(&mut self) {
+        debug_assert!(self.suspended.is_none());
+        let lua = self.lua;
+        // The last script's arguments are garbage too.
+        lua.get_element(REGISTRY, REAL_GLOBALS);
+        for name in ["KEYS", "ARGV"] {
+            lua.push_nil();
+            lua.set(-2, name);
+        }
+        lua.pop(1);
+        let mut collection = self.collection.take().unwrap_or_default();
+        if !collection.step(lua) {
+            self.collection = Some(collection);
+        } else if !collection.is_interrupted {
+            lua.heap().live = lua.heap().used;
+        }
     }
 
     /// Seeds `math.random`, like `math.randomseed`.
@@ -212,6 +264,7 @@ impl Interpreter {
     }
 
     fn compile_as(&mut self, code: &[u8], name: &CStr) -> Result<(), String> {
+        self.collect_if_needed();
         let lua = self.lua;
         lua.compile(code, name).map_err(|Raise| {
             let text = lua.text(-1).unwrap_or_default();
@@ -287,6 +340,9 @@ impl Interpreter {
     ) -> Progress {
         debug_assert!(!self.for_functions);
         self.begin(script.0, server, "Script killed by user with SCRIPT KILL.");
+        if !self.has_room_for(keys, args) {
+            return self.fail_for_memory();
+        }
         let lua = self.lua;
         lua.get_element(REGISTRY, REAL_GLOBALS);
         push_texts(lua, keys);
@@ -308,9 +364,27 @@ impl Interpreter {
         debug_assert!(self.for_functions);
         let kill_text = "Script killed by user with FUNCTION KILL.";
         self.begin(function.place, server, kill_text);
+        if !self.has_room_for(keys, args) {
+            return self.fail_for_memory();
+        }
         push_texts(self.lua, keys);
         push_texts(self.lua, args);
         self.execute(2)
+    }
+
+    fn has_room_for(&self, keys: &[&[u8]], args: &[&[u8]]) -> bool {
+        let sizes = keys
+            .iter()
+            .chain(args)
+            .map(|it| it.len() + 4 * ELEMENT_BYTES);
+        self.lua.has_room(sizes.sum())
+    }
+
+    /// Ends a run before its first instruction.
+    fn fail_for_memory(&mut self) -> Progress {
+        self.lua.push_bytes(NO_MEMORY.as_bytes());
+        self.succeeded = false;
+        Progress::Done
     }
 
     /// Prepares a run and pushes the error handler and the function.
@@ -318,6 +392,9 @@ impl Interpreter {
         assert!(self.suspended.is_none(), "one script at a time");
         self.lua.set_top(0);
         self.collect_if_needed();
+        if let Some(collection) = &mut self.collection {
+            collection.is_interrupted = true;
+        }
         self.lua.get_element(REGISTRY, HANDLER);
         self.lua.get_element(REGISTRY, place);
         let shared = self.shared();
@@ -346,17 +423,16 @@ impl Interpreter {
     /// Runs a full garbage collection if memory use is high. Lua fails an allocation without
     /// collecting first, so garbage from earlier scripts could otherwise make the next one fail.
     fn collect_if_needed(&mut self) {
-        let shared = self.shared();
-        if shared.used <= shared.collect_threshold {
+        let heap = &mut self.shared().heap;
+        heap.plan_collection(0);
+        if heap.used <= heap.collect_above {
             return;
         }
-        // SAFETY: the state is valid; see the rules in `lua.rs`.
-        unsafe { sys::lua_gc(self.lua.0, sys::LUA_GCCOLLECT, 0) };
-        // Raise the threshold if much memory is still live, to avoid collecting before every
-        // script.
-        let shared = self.shared();
-        let middle = |from: usize| from + shared.limit.saturating_sub(from) / 2;
-        shared.collect_threshold = middle(0).max(middle(shared.used));
+        self.collection = Some(Collection::default());
+        while self.is_collecting() {
+            self.collect_step();
+        }
+        self.shared().heap.plan_collection(0);
     }
 
     /// Enables the debugger for the next script. `source` is the script text that the client sent.
@@ -373,9 +449,13 @@ impl Interpreter {
     }
 
     fn execute(&mut self, arguments: c_int) -> Progress {
-        let stack = self.stack.take().unwrap_or_else(|| {
-            DefaultStack::new(STACK_BYTES).expect("memory for the scripts' stack")
-        });
+        let Some(stack) = self
+            .stack
+            .take()
+            .or_else(|| DefaultStack::new(STACK_BYTES).ok())
+        else {
+            return self.fail_for_memory();
+        };
         let lua = self.lua;
         let body = move |yielder: &Yielder<(), ()>, ()| {
             // SAFETY: no other borrow of the shared state is live.
@@ -437,8 +517,7 @@ impl Interpreter {
         self.shared().spare_reply = run.map(|run| run.reply).unwrap_or_default();
         self.runs += 1;
         if self.runs.is_multiple_of(COLLECT_EVERY) {
-            // SAFETY: the state is valid; see the rules in `lua.rs`.
-            unsafe { sys::lua_gc(lua.0, sys::LUA_GCSTEP, COLLECT_EVERY as c_int) };
+            collect_some(lua, COLLECT_EVERY as usize);
         }
         Outcome { has_new_error }
     }
@@ -577,14 +656,34 @@ pub(crate) fn weigh(lua: Stack, bytes: usize) {
     if bytes < HEAVY_BYTES {
         return;
     }
-    // SAFETY: the state is valid; see the rules in `lua.rs`.
+    // Library loading uses a different hook, which must stay in place.
+    //
+    // SAFETY: no other borrow of the shared state is live.
+    if unsafe { (*Shared::of(lua.0)).run.is_some() } {
+        interrupt_soon(lua.0);
+    }
+}
+
+/// Schedules the running script's count hook for its next instruction.
+#[cold]
+pub(crate) fn interrupt_soon(state: *mut State) {
+    // SAFETY: the state is valid, and Lua allows these calls at any time, even in a signal handler.
     unsafe {
-        // Library loading uses a different hook, which must stay in place.
-        let runs = (*Shared::of(lua.0)).run.is_some();
-        if runs && sys::lua_gethookmask(lua.0) == sys::LUA_MASKCOUNT {
-            sys::lua_sethook(lua.0, Some(on_step), sys::LUA_MASKCOUNT, 1);
+        if sys::lua_gethookmask(state) == sys::LUA_MASKCOUNT {
+            sys::lua_sethook(state, Some(on_step), sys::LUA_MASKCOUNT, 1);
         }
     }
+}
+
+/// Collects the running script's garbage, within its time slices.
+fn collect_while_running(lua: Stack) -> Returned {
+    let mut collection = Collection::default();
+    while !collection.step(lua) {
+        worked(lua)?;
+    }
+    let heap = lua.heap();
+    heap.plan_collection(heap.used);
+    Ok(0)
 }
 
 /// The count hook, which periodically checks whether the script may continue.
@@ -596,6 +695,10 @@ unsafe extern "C-unwind" fn on_step(state: *mut State, _: *mut sys::lua_Debug) {
         }
         if !may_continue(state) {
             enter(state, |lua| Err(raise_kill(lua)));
+        }
+        let heap = Stack(state).heap();
+        if heap.used > heap.collect_above {
+            enter(state, collect_while_running);
         }
     }
 }

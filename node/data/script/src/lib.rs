@@ -16,6 +16,7 @@ mod interpreter;
 mod library;
 mod libs;
 mod lua;
+mod memory;
 mod pattern;
 mod random;
 mod reply;

@@ -73,7 +73,18 @@ pub(crate) unsafe fn enter(state: *mut State, body: impl FnOnce(Stack) -> Return
     let shared = Shared::of(state);
     // SAFETY: `shared` lives as long as the state.
     let before = unsafe { std::mem::replace(&mut (*shared).lenient, true) };
+    // SAFETY: as above.
+    let used = unsafe { (*shared).heap.used };
     let returned = body(Stack(state));
+    // SAFETY: `shared` is still valid.
+    if returned.is_ok() && unsafe { (*shared).heap.is_overdrawn() && (*shared).heap.used > used } {
+        // SAFETY: as below. The allocation fails, which raises Lua's own memory error. Unlike other
+        // errors, that does not call the error handler, which would allocate too.
+        unsafe {
+            (*shared).lenient = false;
+            sys::lua_newuserdata(state, isize::MAX as usize);
+        }
+    }
     // SAFETY: `shared` is still valid. The error is on the stack, and no frame between here and Lua
     // has anything to drop.
     unsafe {

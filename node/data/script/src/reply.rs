@@ -1,6 +1,7 @@
 //! Conversion between RESP replies and Lua values.
 
 use crate::lua::{Raise, Stack, Type};
+use crate::memory::{ELEMENT_BYTES, FIELD_BYTES, NO_MEMORY, QUOTE_COPIES};
 use crate::shared::Shared;
 use holdfast_resp::{Proto, ReplyWriter};
 use smallvec::SmallVec;
@@ -40,15 +41,28 @@ pub(crate) fn mark_as_counted(lua: Stack) {
 /// error.
 ///
 /// # Errors
-/// Fails if the reply is malformed or nested too deeply.
-pub(crate) fn push_reply(lua: Stack, reply: &[u8]) -> Result<bool, ()> {
-    let mut reader = Reader { rest: reply };
-    reader.push(lua)?;
+/// Fails if the reply is malformed, nested too deeply or too large.
+pub(crate) fn push_reply(lua: Stack, reply: &[u8]) -> Result<bool, &'static str> {
+    let mut reader = Reader {
+        rest: reply,
+        len: reply.len(),
+        is_too_large: false,
+    };
+    reader.push(lua).map_err(|()| match reader.is_too_large {
+        true => NO_MEMORY,
+        false => "The reply is nested too deeply for a script",
+    })?;
     Ok(reply.first() == Some(&b'-'))
 }
 
+/// The memory of a reply up to this size is checked only after its conversion.
+const UNCHECKED_BYTES_MAX: usize = 4096;
+
 struct Reader<'a> {
     rest: &'a [u8],
+    /// The length of the whole reply.
+    len: usize,
+    is_too_large: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -75,6 +89,22 @@ impl<'a> Reader<'a> {
         self.rest = rest;
         let line = self.line()?;
         let len = || holdfast_resp::parse_i64(line).ok_or(());
+        // A growing table doubles, and briefly has both sizes.
+        let unit = match kind {
+            b'$' | b'=' => 1,
+            b'*' => 3 * ELEMENT_BYTES,
+            b'%' | b'~' => 3 * FIELD_BYTES,
+            _ => 0,
+        };
+        if self.len > UNCHECKED_BYTES_MAX {
+            let bytes = usize::try_from(len().unwrap_or(0))
+                .unwrap_or(0)
+                .saturating_mul(unit);
+            self.is_too_large = !lua.has_room(bytes) || !lua.may_buffer(self.len + bytes);
+            if self.is_too_large {
+                return Err(());
+            }
+        }
         match kind {
             b':' => lua.push_number(len()? as f64),
             b'$' => match usize::try_from(len()?) {
@@ -179,19 +209,27 @@ pub(crate) struct ErrorInfo {
     pub counted: bool,
 }
 
+/// Returns `text`, or a substitute if there is no memory to build a message from it.
+fn quotable(lua: Stack, text: &[u8]) -> &[u8] {
+    match lua.may_buffer(text.len() * QUOTE_COPIES) {
+        true => text,
+        false => NO_MEMORY.as_bytes(),
+    }
+}
+
 impl ErrorInfo {
     /// Reads the error on top of the stack, which is a string or a table.
     pub fn of_top(lua: Stack) -> ErrorInfo {
         if lua.kind(-1) != Type::Table {
             let text = lua.text(-1).unwrap_or(b"unknown error");
             return ErrorInfo {
-                text: [b"ERR ", text].concat(),
+                text: [b"ERR ", quotable(lua, text)].concat(),
                 ..ErrorInfo::default()
             };
         }
         let field = |name| {
             lua.get(-1, name);
-            let value = lua.text(-1).map(<[u8]>::to_vec);
+            let value = lua.text(-1).map(|it| quotable(lua, it).to_vec());
             lua.pop(1);
             value
         };

@@ -10,6 +10,7 @@ use crate::interpreter::{REAL_GLOBALS, raise_kill};
 use crate::lua::{
     Function, GLOBALS, REGISTRY, Raise, Returned, Stack, State, Type, enter, function,
 };
+use crate::memory::QUOTE_COPIES;
 use crate::shared::Shared;
 use mlua_sys as sys;
 use std::ffi::{c_int, c_void};
@@ -81,6 +82,7 @@ pub(crate) fn refuse_missing(lua: Stack) {
 
 pub(crate) fn missing(lua: Stack) -> Returned {
     let name = lua.text(2).unwrap_or(b"?");
+    lua.require(lua.may_buffer(name.len() * QUOTE_COPIES))?;
     let name = String::from_utf8_lossy(name).into_owned();
     Err(lua.error(&format!(
         "Script attempted to access nonexistent global variable '{name}'"
@@ -302,11 +304,7 @@ fn collectgarbage(lua: Stack) -> Returned {
         _ => lua.text_argument(1)?,
     };
     let number = match option {
-        b"count" => {
-            // SAFETY: no other borrow of the shared state is live.
-            let used = unsafe { (*Shared::of(lua.0)).used };
-            used as f64 / 1024.0
-        }
+        b"count" => lua.heap().used as f64 / 1024.0,
         b"collect" | b"step" => {
             // SAFETY: the state is valid; see the rules in `lua.rs`.
             unsafe { sys::lua_gc(lua.0, sys::LUA_GCCOLLECT, 0) };
@@ -315,6 +313,7 @@ fn collectgarbage(lua: Stack) -> Returned {
         b"stop" | b"restart" => 0.0,
         b"setpause" | b"setstepmul" => 200.0,
         _ => {
+            lua.require(lua.may_buffer(option.len() * QUOTE_COPIES))?;
             let option = String::from_utf8_lossy(option).into_owned();
             return Err(lua.bad_argument(1, &format!("invalid option '{option}'")));
         }

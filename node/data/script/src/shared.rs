@@ -3,6 +3,7 @@
 
 use crate::libs::json;
 use crate::lua::State;
+use crate::memory::Heap;
 use crate::random::Random;
 use crate::{Call, Called, Interrupt, LogLevel, Server};
 use corosensei::Yielder;
@@ -12,12 +13,9 @@ use std::ptr::{NonNull, null_mut};
 
 /// The Rust-side state of an interpreter.
 pub(crate) struct Shared {
-    /// The number of bytes allocated by Lua.
-    pub used: usize,
-    /// The memory limit, above which Lua's allocations fail.
-    pub limit: usize,
-    /// The memory use above which a full garbage collection runs before the next script.
-    pub collect_threshold: usize,
+    pub heap: Heap,
+    /// The main thread of the Lua state.
+    pub state: *mut State,
     /// Set while Rust code runs. Allocations then ignore the limit, because an out-of-memory error
     /// would longjmp over Rust frames.
     pub lenient: bool,
@@ -137,9 +135,8 @@ impl Run {
 impl Shared {
     pub fn new(limit: usize, seed: u64) -> Shared {
         Shared {
-            used: 0,
-            limit,
-            collect_threshold: limit / 2,
+            heap: Heap::new(limit),
+            state: null_mut(),
             lenient: true,
             random: Random::new(seed),
             json: json::Configs::default(),
@@ -225,14 +222,14 @@ pub(crate) unsafe extern "C" fn allocate(
         if new == 0 {
             if old > 0 {
                 dealloc(block.cast(), layout(old));
-                (*shared).used -= old;
+                (*shared).heap.used -= old;
             }
             return null_mut();
         }
         let more = new.saturating_sub(old);
         let lenient = (*shared).lenient;
         if new > isize::MAX as usize / 2
-            || more > 0 && !lenient && (*shared).used + more > (*shared).limit
+            || more > 0 && !lenient && (*shared).heap.used + more > (*shared).heap.limit
         {
             return null_mut();
         }
@@ -246,7 +243,10 @@ pub(crate) unsafe extern "C" fn allocate(
             }
             return null_mut();
         }
-        (*shared).used = (*shared).used - old + new;
+        (*shared).heap.used = (*shared).heap.used - old + new;
+        if (*shared).heap.used > (*shared).heap.collect_above && (*shared).run.is_some() {
+            crate::interpreter::interrupt_soon((*shared).state);
+        }
         made.cast()
     }
 }

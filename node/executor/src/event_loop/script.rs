@@ -37,7 +37,11 @@ impl Executor {
         let (interpreter, run) = (&mut paused.interpreter, &mut paused.run);
         let progress = match &mut paused.replayed {
             Some(replayed) => replication::resume_replay(self, interpreter, run, replayed),
-            None => interpreter.resume(&mut Access { ex: self, run }),
+            None => {
+                // The script's writes and other clients' input may have used memory.
+                interpreter.limit_memory(self.core.host.memory_room());
+                interpreter.resume(&mut Access { ex: self, run })
+            }
         };
         let took_ns = self.core.observer.now_ns().saturating_sub(begun_ns);
         for measured in &mut paused.measured {

@@ -70,6 +70,7 @@ impl Executor {
         at = at.min(self.cron.fields_due_ms());
         if self.cron.expires_more()
             || self.caching.has_work()
+            || self.scripts.is_collecting()
             || persistence::gives_huge_values(self)
             || self.indexing.is_busy()
             || self.queries.is_busy()
@@ -208,6 +209,7 @@ impl Executor {
         if is_due || self.core.engine.has_more_to_free() {
             self.expire_cycle();
         }
+        self.scripts.collect_garbage(now, is_cron_due);
         memory::evict_keys(self);
         self.defrag.step(&mut self.core);
         search::derive(self, is_cron_due);

@@ -55,6 +55,7 @@ pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
         + bytes_for_quorum(&ex.core)
         + bytes_for_snapshots(ex)
         + ex.log_memory.bytes()
+        + ex.scripts.garbage_bytes()
         + ex.migrate.buffer_bytes(&ex.core)
 }
 

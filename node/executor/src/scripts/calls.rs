@@ -2,13 +2,14 @@
 
 use crate::acl::refusal::{Caller, Refusal};
 use crate::connection::{Close, ConnId, State};
+use crate::core::Core;
 use crate::executor::Executor;
 use crate::scripts::running::write_lines;
 use crate::scripts::shard_scope::misses_shards;
 use crate::scripts::{Run, Scripts};
 use crate::table::Entry;
 use crate::texts::unsupported_command;
-use holdfast_engine::{Flags, Sinks};
+use holdfast_engine::{CmdError, Flags, Sinks};
 use holdfast_resp::{Limits, Parse, Proto, RequestParser};
 use holdfast_script::{Called, Interrupt, LogLevel, Server};
 
@@ -21,6 +22,17 @@ pub(crate) struct Access<'a> {
 /// Maximum length of one argument of a debugger command.
 const DEBUG_BYTES_MAX: usize = 1 << 20;
 
+/// A script that has used less memory than this since its first write may always continue.
+const SMALL_WRITES_BYTES: u64 = 4 << 20;
+
+/// Returns whether a script has used so much of the process's memory that further writes, and
+/// the copies of its effects, might not fit.
+fn exhausts_memory(core: &Core, run: &Run) -> bool {
+    let room = core.host.memory_room();
+    run.memory_room.saturating_sub(room) > SMALL_WRITES_BYTES
+        && room < run.memory_room / 4 + 2 * core.fx.len() as u64
+}
+
 impl Access<'_> {
     /// Checks whether the script may execute a command.
     fn check_command(&mut self, entry: &'static Entry, argv: &[&[u8]]) -> Result<(), Box<Refusal>> {
@@ -30,7 +42,7 @@ impl Access<'_> {
         ex.permits(Caller::Script { is_read_only }, id, entry, argv)?;
         let flags = entry.spec.flags;
         // Check the server's state, such as `OOM`, only before the script's first write. After
-        // that, the script must not be stopped midway.
+        // that, the script is stopped midway only to save the process.
         if !run.has_written {
             let denied = match run.allows_oom {
                 true => Flags::WRITE,
@@ -40,6 +52,11 @@ impl Access<'_> {
             if let Some(text) = ex.cannot_take(true, has) {
                 return Err(Box::new(Refusal::State(text)));
             }
+            if flags.has(Flags::WRITE) {
+                run.memory_room = ex.core.host.memory_room();
+            }
+        } else if flags.has(Flags::DENYOOM) && exhausts_memory(&ex.core, run) {
+            return Err(Box::new(Refusal::State(CmdError::NO_MEMORY_TEXT)));
         }
         ex.scripts.has_written = run.has_written;
         if !ex.core.is_alone() {

@@ -323,7 +323,7 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
     };
     ex.scripts.follow_functions(&mut ex.core);
-    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
+    let mut interpreter = ex.scripts.take_limited(Kind::Function, &mut ex.core);
     let loaded = &mut ex.scripts.loaded;
     let restored = loaded.restore(
         &mut interpreter,

@@ -26,7 +26,7 @@ impl Scripts {
         replaces: bool,
     ) -> Result<Vec<u8>, String> {
         self.follow_functions(core);
-        let mut interpreter = self.take(Kind::Function, &mut core.rng);
+        let mut interpreter = self.take_limited(Kind::Function, core);
         let loaded = self.loaded.load(
             &mut interpreter,
             code,

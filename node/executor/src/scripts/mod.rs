@@ -9,6 +9,7 @@
 mod cache;
 pub(crate) mod calls;
 pub(crate) mod commands;
+mod garbage;
 mod libraries;
 mod loading;
 pub(crate) mod running;
@@ -116,6 +117,8 @@ pub(crate) struct Run {
     pub slot: Option<u16>,
     /// Whether the script has called a write command.
     pub has_written: bool,
+    /// What the process could still allocate at the script's first write, in bytes.
+    pub memory_room: u64,
     /// Whether the script can be suspended.
     pub may_pause: bool,
     /// Whether the script has been killed. It then no longer waits for anything.
@@ -178,6 +181,8 @@ pub(crate) struct Scripts {
     /// The value of the `lua-enable-insecure-api` directive.
     allows_insecure: bool,
     paused: Option<Box<Paused>>,
+    /// The earliest start of the next garbage collection, by the monotonic clock.
+    next_collection_ms: u64,
 
     /// Whether the running script can be suspended.
     pub can_wait: bool,
@@ -242,7 +247,16 @@ impl Scripts {
         })
     }
 
-    pub fn give_back(&mut self, kind: Kind, interpreter: Interpreter) {
+    /// Like [`Scripts::take`], for a client's code, which must fit into the process's memory.
+    /// Replayed scripts and stored libraries have no such limit, because replicas would diverge.
+    pub fn take_limited(&mut self, kind: Kind, core: &mut Core) -> Interpreter {
+        let mut interpreter = self.take(kind, &mut core.rng);
+        interpreter.limit_memory(core.host.memory_room());
+        interpreter
+    }
+
+    pub fn give_back(&mut self, kind: Kind, mut interpreter: Interpreter) {
+        interpreter.lift_memory_limit();
         let place = match kind {
             Kind::Script => &mut self.for_scripts,
             Kind::Function => &mut self.for_functions,

@@ -31,6 +31,7 @@ impl Run {
             crosses_slots: true,
             slot: None,
             has_written: false,
+            memory_room: 0,
             may_pause,
             is_killed: false,
             awaits: None,
@@ -87,7 +88,7 @@ pub(super) fn run_script(
     if let Some(reads) = ex.core.conns[id].script_reads() {
         reads.begin_script(keys);
     }
-    let mut interpreter = ex.scripts.take(kind, &mut ex.core.rng);
+    let mut interpreter = ex.scripts.take_limited(kind, &mut ex.core);
     if ex.core.conns[id].script_debug.is_on() && kind == Kind::Script && run.may_pause {
         tracing::info!("Holdfast synchronous debugging eval session started");
         interpreter.debug(argv[1]);

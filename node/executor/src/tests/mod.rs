@@ -42,6 +42,7 @@ mod replication;
 mod resync;
 mod routing;
 mod script;
+mod script_memory;
 mod session;
 mod shared_settings;
 mod snapshot;

@@ -168,3 +168,15 @@ fn node_shuts_down_during_an_endless_script() {
     let left = cluster.client(node).run("EXISTS k");
     assert_eq!(text(&left).as_deref(), Some("0"));
 }
+
+#[test]
+fn garbage_of_scripts_evicts_no_keys() {
+    let mut cluster = Cluster::new().common("maxmemory-policy allkeys-lru");
+    let node = cluster.add_node(&["cluster-enabled no", "maxmemory 32mb"]);
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    let script = "local s = ('x'):rep(4e7) return redis.call('incr', 'n')";
+    for count in ["1", "2", "3"] {
+        assert_eq!(ask(&mut client, &["EVAL", script, "0"]), count);
+    }
+}

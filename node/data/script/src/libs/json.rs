@@ -2,6 +2,7 @@
 
 use crate::interpreter::weigh;
 use crate::lua::{Function, Raise, Returned, Stack, Type, function};
+use crate::memory::{ELEMENT_BYTES, FIELD_BYTES, QUOTE_COPIES};
 use crate::shared::Shared;
 use holdfast_resp::format_i64;
 use std::ffi::c_int;
@@ -94,6 +95,7 @@ fn word_option(lua: Stack, at: c_int, now: usize, words: &[&str]) -> Result<usiz
         Type::Boolean => usize::from(lua.truth(at)),
         _ => {
             let word = lua.text_argument(at)?;
+            lua.require(lua.may_buffer(word.len() * QUOTE_COPIES))?;
             let found = words.iter().position(|known| known.as_bytes() == word);
             found.ok_or_else(|| {
                 let word = String::from_utf8_lossy(word).into_owned();
@@ -169,6 +171,7 @@ fn decode_invalid_numbers(lua: Stack) -> Returned {
 fn new(lua: Stack) -> Returned {
     // SAFETY: no other borrow of the shared state is live.
     let Configs(all) = unsafe { &mut (*Shared::of(lua.0)).json };
+    lua.require(lua.may_buffer(3 * size_of_val(&all[..])))?;
     all.push(Config::default());
     push(lua, all.len() - 1);
     Ok(1)
@@ -212,11 +215,11 @@ fn encode(lua: Stack) -> Returned {
     let mut encoder = Encoder {
         lua,
         config: *config(lua),
-        out: Vec::with_capacity(128),
+        out: Vec::with_capacity(512),
     };
     encoder.value(0)?;
     weigh(lua, encoder.out.len());
-    lua.push_bytes(&encoder.out);
+    lua.push_output(encoder.out)?;
     Ok(1)
 }
 
@@ -242,8 +245,9 @@ impl Encoder {
         if self.out.len() > BYTES_MAX {
             return Err(lua.error("Cannot serialise, the text is too long"));
         }
+        lua.reserve_output(&mut self.out, 0)?;
         match lua.kind(-1) {
-            Type::String => self.string(lua.text(-1).unwrap_or_default()),
+            Type::String => self.string(lua.text(-1).unwrap_or_default())?,
             Type::Number => self.number(-1)?,
             Type::Boolean => self.out.extend_from_slice(match lua.truth(-1) {
                 true => b"true",
@@ -263,6 +267,7 @@ impl Encoder {
                     Some(len @ 1..) => self.array(len, depth)?,
                     _ => self.object(depth)?,
                 }
+                lua.reserve_output(&mut self.out, 0)?;
             }
             _ => return Err(self.refuse(-1, "type not supported")),
         }
@@ -329,7 +334,7 @@ impl Encoder {
                     self.out.extend_from_slice(b"\":");
                 }
                 Type::String => {
-                    self.string(lua.text(-2).unwrap_or_default());
+                    self.string(lua.text(-2).unwrap_or_default())?;
                     self.out.push(b':');
                 }
                 _ => return Err(self.refuse(-2, "table key must be a number or string")),
@@ -361,9 +366,18 @@ impl Encoder {
         Ok(())
     }
 
-    fn string(&mut self, text: &[u8]) {
-        self.out.reserve(text.len() + 2);
+    fn string(&mut self, text: &[u8]) -> Result<(), Raise> {
         self.out.push(b'"');
+        for piece in text.chunks(4096) {
+            // The longest escape has six bytes.
+            self.lua.reserve_output(&mut self.out, 6 * piece.len())?;
+            self.escape(piece);
+        }
+        self.out.push(b'"');
+        Ok(())
+    }
+
+    fn escape(&mut self, text: &[u8]) {
         for byte in text {
             let escape = match byte {
                 b'"' | b'\\' | b'/' => *byte,
@@ -386,7 +400,6 @@ impl Encoder {
             };
             self.out.extend_from_slice(&[b'\\', escape]);
         }
-        self.out.push(b'"');
     }
 }
 
@@ -430,6 +443,8 @@ fn decode(lua: Stack) -> Returned {
     if matches!(text, [0, _, ..] | [_, 0, ..]) {
         return Err(lua.error("JSON parser does not support UTF-16 or UTF-32"));
     }
+    // A string is decoded into a growing buffer, and then copied.
+    lua.require(lua.may_buffer(3 * text.len()))?;
     let mut decoder = Decoder {
         lua,
         config: *config(lua),
@@ -662,7 +677,9 @@ impl Decoder<'_> {
         self.lua.push_table(0, 0);
         let mut token = self.next();
         if !matches!(token.kind, Kind::ObjectEnd) {
-            loop {
+            for len in 0.. {
+                self.lua
+                    .require(self.lua.has_room_for_entry(len, FIELD_BYTES))?;
                 match &token.kind {
                     Kind::String(name) => self.lua.push_bytes(name),
                     _ => return Err(self.unexpected("object key string", &token)),
@@ -691,7 +708,9 @@ impl Decoder<'_> {
         self.lua.push_table(0, 0);
         let mut token = self.next();
         if !matches!(token.kind, Kind::ArrayEnd) {
-            for i in 1.. {
+            for i in 1..c_int::MAX {
+                self.lua
+                    .require(self.lua.has_room_for_entry(i as usize - 1, ELEMENT_BYTES))?;
                 self.value(token)?;
                 self.lua.set_element(-2, i);
                 token = self.next();

@@ -4,6 +4,7 @@ use super::json::BYTES_MAX;
 use crate::api::set_function;
 use crate::interpreter::weigh;
 use crate::lua::{Raise, Returned, Stack, Type, function};
+use crate::memory::{ELEMENT_BYTES, FIELD_BYTES, NO_MEMORY};
 use std::ffi::c_int;
 
 /// Tables nested deeper than this are encoded as nil.
@@ -25,7 +26,7 @@ fn pack(lua: Stack) -> Returned {
         write(lua, &mut out, 0)?;
     }
     weigh(lua, out.len());
-    lua.push_bytes(&out);
+    lua.push_output(out)?;
     Ok(1)
 }
 
@@ -89,9 +90,11 @@ fn write(lua: Stack, out: &mut Vec<u8>, depth: u32) -> Result<(), Raise> {
     if out.len() > BYTES_MAX {
         return Err(lua.error("MessagePack pack: too long"));
     }
+    lua.reserve_output(out, 0)?;
     match lua.kind(-1) {
         Type::String => {
             let text = lua.text(-1).unwrap_or_default();
+            lua.reserve_output(out, text.len())?;
             match text.len() {
                 len @ 0..32 => out.push(0xA0 | len as u8),
                 len => write_sized(out, [0xD9, 0xDA, 0xDB], len),
@@ -151,6 +154,11 @@ enum Bad {
     Short,
     Format,
     Deep,
+    Memory,
+}
+
+fn require(has_room: bool) -> Result<(), Bad> {
+    has_room.then_some(()).ok_or(Bad::Memory)
 }
 
 struct Reader<'a> {
@@ -174,6 +182,7 @@ impl<'a> Reader<'a> {
 
     fn text(&mut self, len: u64) -> Result<(), Bad> {
         let text = self.bytes(len as usize)?;
+        require(self.lua.has_room(text.len()))?;
         self.lua.push_bytes(text);
         Ok(())
     }
@@ -181,6 +190,7 @@ impl<'a> Reader<'a> {
     fn array(&mut self, len: u64, depth: u32) -> Result<(), Bad> {
         self.lua.push_table(0, 0);
         for i in 1..=len {
+            require(self.lua.has_room_for_entry(i as usize - 1, ELEMENT_BYTES))?;
             self.value(depth + 1)?;
             self.lua.set_element(-2, i as c_int);
         }
@@ -189,7 +199,8 @@ impl<'a> Reader<'a> {
 
     fn map(&mut self, len: u64, depth: u32) -> Result<(), Bad> {
         self.lua.push_table(0, 0);
-        for _ in 0..len {
+        for i in 0..len {
+            require(self.lua.has_room_for_entry(i as usize, FIELD_BYTES))?;
             self.value(depth + 1)?;
             let is_key = match self.lua.kind(-1) {
                 Type::Nil => false,
@@ -275,6 +286,7 @@ fn read(lua: Stack, limit: i64, offset: i64) -> Returned {
     while !reader.rest.is_empty() && (all || count < limit) {
         reader.value(0).map_err(|bad| {
             lua.error(match bad {
+Bad::Memory => NO_MEMORY,
                 Bad::Short => "Missing bytes in input.",
                 Bad::Format => "Bad data format in input.",
                 Bad::Deep => {

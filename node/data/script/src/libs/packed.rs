@@ -116,6 +116,7 @@ fn pack(lua: Stack) -> Returned {
         if out.len() > BYTES_MAX {
             return Err(lua.error("too long to pack"));
         }
+        lua.reserve_output(&mut out, item.padding)?;
         out.resize(out.len() + item.padding, 0);
         if item.kind == b'x' {
             out.push(0);
@@ -143,6 +144,7 @@ fn pack(lua: Stack) -> Returned {
                 let Some(text) = text.get(..size) else {
                     return Err(lua.bad_argument(at + 1, "string too short"));
                 };
+                lua.reserve_output(&mut out, text.len())?;
                 out.extend_from_slice(text);
                 if item.kind == b's' {
                     out.push(0);
@@ -164,7 +166,7 @@ fn pack(lua: Stack) -> Returned {
             }
         }
     }
-    lua.push_bytes(&out);
+    lua.push_output(out)?;
     Ok(1)
 }
 
@@ -199,6 +201,7 @@ fn unpack(lua: Stack) -> Returned {
         let end = at.checked_add(item.size).filter(|end| *end <= data.len());
         let mut end = end.ok_or_else(short)?;
         let bytes = &data[at..end];
+        lua.require(lua.has_room(item.size))?;
         if !lua.reserve(2) {
             return Err(lua.error("stack overflow (too many results)"));
         }

@@ -28,6 +28,11 @@ impl Server for Fake {
         };
         match &words[0].to_ascii_lowercase()[..] {
             "get" => write::bulk(out, b"value"),
+            "large" => write::bulk(out, &vec![b'x'; 5 << 20]),
+            "many" => {
+                write::array(out, 50_000);
+                (0..50_000).for_each(|_| write::ok(out));
+            }
             "missing" => write::null(out, proto),
             "ok" => write::ok(out),
             "fail" => write::error(out, b"WRONGTYPE that is wrong"),
@@ -382,6 +387,48 @@ fn garbage_is_collected_between_scripts() {
     for _ in 0..20 {
         assert_eq!(t.raw("return {(('y'):rep(1e5)):len()}"), "*1|:100000|");
     }
+}
+
+#[test]
+fn scripts_fail_before_they_exhaust_the_process() {
+    const ROOM: usize = 4 << 20;
+    let mut t = Test::new();
+    for code in [
+        "s:rep(100)",
+        "for i = 1, 1e6 do t[i] = {} end",
+        "cjson.encode(t)",
+        "cjson.encode(('\\1'):rep(6e5))",
+        "cmsgpack.pack(t)",
+        "struct.pack(('s'):rep(#t), unpack(t))",
+        "cjson.decode('[' .. ('[],'):rep(1e5) .. '1]')",
+        "cmsgpack.unpack('\\221\\0\\2\\0\\0' .. ('\\144'):rep(2^17))",
+        "redis.call('large')",
+        "redis.call('many')",
+        "redis.call('ok', unpack(t))",
+        "redis.log(0, unpack(t))",
+        "error(s:rep(8))",
+        "for i = 1, 3e4 do t[i] = 0 end for i = 1, 3e4 do t[i] = redis.status_reply('a') end",
+    ] {
+        t.lua.lift_memory_limit();
+        t.lua.limit_memory(ROOM as u64);
+        let start = "local s, t = ('x'):rep(1e5), {} for i = 1, 100 do t[i] = s end";
+        let reply = t.raw(&format!("{start} {code}"));
+        assert!(reply.contains("not enough memory"), "{code}: {reply:.99}");
+        assert!(t.lua.memory() < ROOM, "{code}");
+        assert_eq!(t.raw("return 1"), ":1|");
+    }
+}
+
+#[test]
+fn garbage_does_not_count_against_the_script_that_made_it() {
+    let mut t = Test::new();
+    t.lua.limit_memory(16 << 20);
+    let code = "
+        local s, kept = ('x'):rep(5e5), {}
+        for i = 1, 2e4 do kept[i] = {} end
+        for i = 1, 100 do local garbage = s .. i end
+        return redis.call('ok')";
+    assert_eq!(t.raw(code), "+OK|");
 }
 
 /// A failing finalizer must not affect later scripts. With `lua-enable-insecure-api`, the collector
