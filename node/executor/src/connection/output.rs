@@ -91,6 +91,8 @@ pub struct Output {
     pub buf: Vec<u8>,
     /// Long shared strings to be inserted at offsets in `buf`.
     pub blobs: Blobs,
+    /// Whether output was dropped at a limit, so that no further reply may follow.
+    pub is_cut: bool,
     sent: usize,
     /// End of the writable part of `buf`. Only meaningful while `held` is not empty.
     free: usize,
@@ -135,6 +137,7 @@ impl Output {
 
     /// Discards all pending output.
     pub fn abandon(&mut self) {
+        self.is_cut = true;
         self.buf = Vec::new();
         self.blobs = Blobs::default();
         self.held.clear();

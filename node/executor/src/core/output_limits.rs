@@ -45,7 +45,7 @@ fn configured_limit(settings: &Settings, c: &Connection) -> Option<(usize, Limit
 #[inline(always)]
 pub(crate) fn output_len_max(settings: &Settings, c: &Connection) -> usize {
     let is_unlimited = settings.output_normal.hard_bytes | settings.client_bytes_max == 0;
-    match is_unlimited && c.subs.is_none() && c.close != Close::Now {
+    match is_unlimited && c.subs.is_none() && !c.out.is_cut {
         true => usize::MAX,
         false => limited_len_max(settings, c),
     }
@@ -53,7 +53,7 @@ pub(crate) fn output_len_max(settings: &Settings, c: &Connection) -> usize {
 
 fn limited_len_max(settings: &Settings, c: &Connection) -> usize {
     match configured_limit(settings, c) {
-        _ if c.close == Close::Now && c.conn != ConnId::SCRIPT => 0,
+        _ if c.out.is_cut => 0,
         Some((max, _)) => {
             (c.out.buf.len()).saturating_add(max.saturating_sub(c.out.pending_bytes()))
         }
@@ -73,7 +73,8 @@ impl Core {
     }
 
     fn close_for_output(&mut self, id: ConnId) {
-        let c = &self.conns[id];
+        let c = &mut self.conns[id];
+        c.out.is_cut = id != ConnId::SCRIPT;
         if id == ConnId::SCRIPT || c.close == Close::Now {
             return;
         }

@@ -64,12 +64,6 @@ impl Forwarding {
     /// Moves a forwarded client's sendable replies to its link. Returns whether the session is
     /// over.
     pub(crate) fn send_forwarded_client(&mut self, core: &mut Core, id: ConnId) -> bool {
-        // The last replies of a session are copied to the link at once.
-        if (core.conns.forwarded_client(id)).is_some_and(|it| it.end.is_some())
-            && core.conns[id].out.pending_bytes() > (core.host.room() / 4).max(UNCHECKED_BYTES)
-        {
-            core.evict_client(id, "its output does not fit into the node's memory");
-        }
         let Some(c) = core.conns.get_mut(id) else {
             return false;
         };
@@ -79,9 +73,7 @@ impl Forwarding {
         if client.is_detached {
             return false;
         }
-        let (link, session) = (client.link, client.session);
-        // A client that this node has closed must not resume at the next primary.
-        let end = client.end.filter(|_| c.close != Close::Now);
+        let (link, session, end) = (client.link, client.session, client.end);
         let Some(port) = self.ports.get_mut(&link) else {
             return true;
         };
@@ -93,6 +85,11 @@ impl Forwarding {
             }
             Some(None) => frames::put_number(&mut port.out, Kind::UndeclaredReads, session, 0),
             None => {}
+        }
+        // The last replies of a session are copied to the link at once. If they do not fit, the
+        // forwarding node recovers them as it does after the loss of the link.
+        if end.is_some() && c.out.pending_bytes() > (core.host.room() / 4).max(UNCHECKED_BYTES) {
+            c.out.abandon();
         }
         let has_room = port.has_room();
         let mut room = match end {

@@ -514,17 +514,18 @@ mod tests {
         let (kind, session, rest) = read();
         assert_eq!((kind, session), (Some(Kind::Open), 1 << 40));
         assert_eq!(Choices::decode(rest).as_ref(), Ok(&choices));
-        let without_note = &rest[..rest.len() - 79];
+        let without_note = &rest[..rest.len() - 80];
         let earlier = Choices {
             databases: 0,
             ticket: 0,
             timeout_ms: 0,
             login: None,
             origin: None,
+            is_evictable: false,
             ..choices
         };
         assert_eq!(Choices::decode(without_note), Ok(earlier));
-        assert_eq!(Choices::decode(&rest[..rest.len() - 80]), Err(Invalid));
+        assert_eq!(Choices::decode(&rest[..rest.len() - 81]), Err(Invalid));
         let (kind, session, rest) = read();
         assert_eq!((kind, session, number(rest)), (Some(Kind::Ended), 2, 7));
         assert_eq!((read().2.len(), read().2.len()), (PIECE_BYTES, 1));

@@ -174,7 +174,7 @@ impl Executor {
         };
         // The buffer is cleared if the client was closed for its memory usage.
         let start = start.min(c.out.buf.len());
-        if c.close == Close::Now {
+        if c.out.is_cut {
             // The reply may be incomplete, so it must not be forwarded or become a receipt.
             c.out.truncate(start);
         }

@@ -117,7 +117,10 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
         found.extend(report.is_replication_stopped.then(|| {
             Warning.problem(
                 "replication_stopped",
-                format!("{} receives nothing from the server that it replicates", node.name),
+                format!(
+                    "{} receives nothing from the server that it replicates",
+                    node.name
+                ),
                 "Its server log has the cause. Outside a cluster, run REPLICAOF again if the \
                  source has a new primary.",
             )
