@@ -16,6 +16,7 @@ pub use crate::acl::Access;
 pub use crate::connection::batch::{Batch, Framed, READS_MAX, Read};
 pub use crate::connection::flow::{Flow, Trim};
 pub use crate::connection::input::shrink_large;
+pub use crate::connection::io_meter::{IoAccounts, IoMeter};
 pub use crate::connection::large_argument::{
     Intake, LargeArgument, LargeArguments, reported_query_len,
 };
@@ -48,6 +49,7 @@ use crate::blocking::BlockedClients;
 use crate::caching::Caching;
 use crate::clients::maintenance::Maintenance;
 use crate::clients::memory::ClientMemory;
+use crate::clients::overload::Overload;
 use crate::core::Core;
 use crate::core::reader_memory::ReaderMemory;
 use crate::durability::group_commit::GroupCommit;
@@ -116,6 +118,7 @@ pub struct Executor {
     pub(crate) group_commit: GroupCommit,
     /// Accounting of client memory usage.
     pub(crate) client_memory: ClientMemory,
+    pub(crate) overload: Overload,
     /// Messages deferred until the running script ends.
     pub(crate) kept_messages: VecDeque<ToExecutor>,
     /// Commands that are delayed until a running snapshot has copied the huge values that they

@@ -17,6 +17,7 @@
 //! migrations.
 
 // What all features build on.
+mod account;
 mod connection;
 pub mod core;
 pub mod journal;

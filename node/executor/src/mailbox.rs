@@ -2,9 +2,10 @@
 //! asynchronously for capacity ([`ExecutorHandle::send`]). The opposite direction is
 //! [`ControlOut`].
 
+pub use crate::account::{Account, Charge};
 pub use crate::core::control::{
-    ClientInfo, ControlInbox, ControlOut, CountedBytes, DeferredToken, LinkBytes, StartControl,
-    TO_CONTROL_MAX, ToControl, control_queue,
+    ClientInfo, ControlInbox, ControlOut, DeferredToken, StartControl, TO_CONTROL_MAX, ToControl,
+    control_queue,
 };
 
 use crate::core::routing::Routing;

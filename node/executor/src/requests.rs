@@ -13,9 +13,10 @@ pub use crate::migration::requests::*;
 pub use crate::replication::requests::*;
 pub use crate::settings::requests::*;
 
+use crate::account::Account;
 use crate::connection::ConnId;
 use crate::connection::directory::Directory;
-use crate::core::control::{DeferredToken, LinkBytes};
+use crate::core::control::DeferredToken;
 use crate::executor::Executor;
 use crate::mailbox::{ToExecutor, requests};
 use crate::{acl, shutdown};
@@ -24,7 +25,7 @@ use holdfast_shard::finalized::Finalized;
 
 requests! { ex:
     /// Sets the shared counter of bytes queued for other nodes.
-    CountLinkBytes(bytes: LinkBytes) -> () { ex.pubsub.count_with(bytes); }
+    CountLinkBytes(bytes: Account) -> () { ex.pubsub.count_with(bytes); }
     EndHandOver() -> () { shutdown::end_hand_over(ex) }
     /// Reports the primary that the Sentinel port has announced to its clients.
     NoteAnnounced(primary: NodeId) -> () { ex.forwarding.peers.announced = Some(primary); }

@@ -16,6 +16,9 @@ use crate::rt;
 /// Proposals are held back while the leader's disk lags the committed entries by more than
 /// `backlog_bytes_max` divided by this.
 const DISK_LAG_DIVISOR: u64 = 8;
+/// The upper bound of that lag. The entries stay in memory, of which a small node has little spare.
+const DISK_LAG_BYTES_MAX: u64 = 32 << 20;
+
 /// Submits proposals to openraft in order.
 pub(super) async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
     while let Some(Some(pending)) = proposals.recv().await {
@@ -58,7 +61,8 @@ pub(super) async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver
 async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
     let flushed = core.log.watch_flushed();
     let (mut last, mut since) = (flushed.get(), core.clock.now());
-    while core.log.overdue_bytes() > core.config.backlog_bytes_max / DISK_LAG_DIVISOR
+    let lag_max = (core.config.backlog_bytes_max / DISK_LAG_DIVISOR).min(DISK_LAG_BYTES_MAX);
+    while core.log.overdue_bytes() > lag_max
         && !fence.is_broken()
         && !core.stopping.load(Ordering::Relaxed)
     {

@@ -5,7 +5,7 @@ use super::{Accepted, BusEvent};
 use bytes::{Buf, Bytes, BytesMut};
 use holdfast_cluster_bus::LinkId;
 use holdfast_cluster_bus::wire::{DropReason, frame_len};
-use holdfast_executor::mailbox::CountedBytes;
+use holdfast_executor::mailbox::Charge;
 use holdfast_ids::NodeId;
 #[cfg(not(madsim))]
 use holdfast_net::listen::{BACKLOG, listen_tcp};
@@ -80,7 +80,7 @@ pub(super) fn stance_frame(stance: Stance) -> Bytes {
 #[derive(Debug)]
 struct Waiting {
     packet: Bytes,
-    _counted: CountedBytes,
+    _counted: Charge,
 }
 
 /// A handle to a connection's task. Dropping it closes the connection.
@@ -194,7 +194,7 @@ impl LinkTask {
         }
     }
 
-    pub fn send(&self, packet: Bytes, counted: CountedBytes) {
+    pub fn send(&self, packet: Bytes, counted: Charge) {
         self.queued
             .fetch_add(packet.len() as u64, Ordering::Relaxed);
         // If the task has ended, its final event is already in flight.

@@ -38,7 +38,7 @@ use holdfast_cluster_bus::bus::TICK_MS;
 use holdfast_cluster_bus::wire::{DropReason, MessageType, type_of};
 use holdfast_cluster_bus::{Action, Bus, BusConfig, LinkId, NodesConf, Now};
 use holdfast_executor::config::plain_text;
-use holdfast_executor::mailbox::LinkBytes;
+use holdfast_executor::mailbox::Account;
 use holdfast_ids::{NodeId, ShardId, SlotSet};
 use holdfast_net::listen::is_absent;
 use holdfast_net::tls::Tls;
@@ -182,7 +182,7 @@ pub struct BusNode {
     /// Links whose send queue may be non-empty.
     sending: BTreeSet<LinkId>,
     /// Total bytes queued for sending on all links.
-    pub link_bytes: LinkBytes,
+    pub link_bytes: Account,
     accepted: usize,
     helpers: Vec<JoinHandle<()>>,
     started: Moment,
@@ -273,7 +273,7 @@ impl BusNode {
             ticked: false,
             links: BTreeMap::new(),
             sending: BTreeSet::new(),
-            link_bytes: LinkBytes::default(),
+            link_bytes: Account::default(),
             accepted: 0,
             helpers: Vec::new(),
             started,
@@ -529,7 +529,7 @@ impl BusNode {
         if self.unwritten.is_some() && type_of(&packet) == Some(MessageType::FailoverAuthAck) {
             self.vote = Some((link, packet));
         } else if let Some(task) = self.links.get(&link) {
-            let counted = self.link_bytes.count(packet.len());
+            let counted = self.link_bytes.charge(packet.len());
             task.send(packet, counted);
             self.sending.insert(link);
         }

@@ -10,7 +10,7 @@
 use super::{Addresses, Forwarding, Nodes};
 use bytes::Bytes;
 use holdfast_executor::forwarding::{FromLinks, LinkId, ToLinks};
-use holdfast_executor::mailbox::{CountedBytes, ExecutorGone, ExecutorHandle, ToExecutor};
+use holdfast_executor::mailbox::{Charge, ExecutorGone, ExecutorHandle, ToExecutor};
 use holdfast_executor::requests::SetLinks;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{Group, RaftServer, Transport, ticks};
@@ -146,7 +146,7 @@ impl Driver {
 struct Piece {
     bytes: Bytes,
     /// Accounts for the bytes until they are written, and is then dropped.
-    counted: CountedBytes,
+    counted: Charge,
 }
 
 /// Runs a link until either end closes it or nothing is received for `silence`.

@@ -42,6 +42,11 @@ impl Blobs {
         self.queue.is_empty()
     }
 
+    /// Returns the strings that have not been written completely.
+    pub fn strings(&self) -> impl Iterator<Item = &Arc<Vec<u8>>> {
+        self.queue.iter().map(|blob| &blob.bytes)
+    }
+
     /// Returns the total unwritten bytes of all blobs.
     #[inline]
     pub fn bytes(&self) -> usize {

@@ -81,6 +81,7 @@ pub(crate) fn check_clients(ex: &mut Executor) {
         c.activity.sample(in_transit, now);
         let idle_ms = c.activity.idle_ms(now);
         c.input.shrink(idle_ms);
+        ex.core.dirty.note_change(c);
         let is_silent = idle_ms >= SILENT_MS;
         if is_silent {
             c.input.parser().give_back();
@@ -117,6 +118,7 @@ pub(crate) fn check_clients(ex: &mut Executor) {
             // A client that waits for a commit is not idle.
             && c.out.held_len() == 0
             && !c.awaits_primary()
+&& !ex.core.budget.suspends(c)
             // If another node forwards this client's commands, that node applies the timeout.
             && !c.is_forwarded_client()
             // As in Valkey, a reply counts as activity too. It may have been sent long after

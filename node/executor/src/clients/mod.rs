@@ -7,5 +7,7 @@ mod filter;
 pub(crate) mod limits;
 pub(crate) mod maintenance;
 pub(crate) mod memory;
+pub(crate) mod overload;
 
 pub(crate) use limits::{check_clients, evict_clients};
+pub(crate) use overload::{is_at_maxclients, relieve_overload, serve_detached};

@@ -3,6 +3,7 @@
 use super::ConnId;
 use super::large_argument::{LargeArgument, put_together};
 use super::replies::Replies;
+use crate::account::Charge;
 use crate::table::Entry;
 use std::borrow::Cow;
 
@@ -39,6 +40,8 @@ pub struct Batch {
     spans: Vec<(u32, u32)>,
     /// The replies to write to the socket.
     pub replies: Replies,
+    /// The I/O thread's charges for the input, until the executor receives it.
+    pub charges: Option<[Charge; 2]>,
 }
 
 impl Batch {
@@ -78,6 +81,18 @@ impl Batch {
         match self.large.is_empty() {
             true => Cow::Borrowed(&self.bytes),
             false => Cow::Owned(put_together(&self.bytes, &self.large)),
+        }
+    }
+
+    /// Returns the memory of the input: the part that [`Batch::clear`] keeps, and the rest.
+    #[inline]
+    pub fn input_capacity(&self) -> (usize, usize) {
+        let index = self.commands.capacity() * size_of::<Framed>()
+            + self.spans.capacity() * size_of::<(u32, u32)>();
+        let large: usize = self.large.iter().map(|it| it.bytes.capacity()).sum();
+        match self.bytes.capacity() {
+            bytes @ ..=KEEP_BYTES => (index + bytes, large),
+            bytes => (index, large + bytes),
         }
     }
 

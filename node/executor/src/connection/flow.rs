@@ -17,6 +17,7 @@ pub struct Flow {
     query_capacity: AtomicUsize,
     reply_room: AtomicUsize,
     handshaking: AtomicBool,
+    hung_up: AtomicBool,
 }
 
 impl Flow {
@@ -47,6 +48,15 @@ impl Flow {
     /// Sets whether a TLS handshake is in progress.
     pub fn set_handshaking(&self, on: bool) {
         self.handshaking.store(on, Ordering::Relaxed);
+    }
+
+    /// Records that the peer has closed its side.
+    pub fn on_hang_up(&self) {
+        self.hung_up.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_hung_up(&self) -> bool {
+        self.hung_up.load(Ordering::Relaxed)
     }
 
     /// Returns the total number of bytes written.

@@ -219,6 +219,23 @@ impl ForwardQueue {
         !self.order.is_empty()
     }
 
+    /// Returns the size of the unanswered commands, with their bookkeeping.
+    pub(crate) fn unanswered_bytes(&self) -> usize {
+        self.command_bytes + self.order.len() * (size_of::<Awaited>() + size_of::<Command>())
+    }
+
+    /// Returns the memory of the commands and the undelivered replies.
+    pub(crate) fn capacity(&self) -> usize {
+        let lanes: usize = self.lanes.iter().map(Lane::capacity).sum();
+        let stored = self
+            .lanes
+            .iter()
+            .map(|it| it.bytes.len().saturating_sub(it.start));
+        let shared = self.command_bytes.saturating_sub(stored.sum());
+        let parts = (self.parts.as_ref()).map_or(0, |it| it.complete_bytes + it.current.capacity());
+        lanes + shared + parts + self.order.capacity() * size_of::<Awaited>()
+    }
+
     /// Returns the existing lane in which a command belongs.
     fn find_lane(&self, heading: Heading) -> Option<usize> {
         match self.wrote {

@@ -169,6 +169,16 @@ impl Input {
         shrink_large(&mut self.large, idle_ms);
     }
 
+    /// Frees the capacity that was reserved for further input.
+    pub(crate) fn release_spare(&mut self) {
+        if self.query.len() < self.query.capacity() / 2 {
+            self.query.shrink_to_fit();
+        }
+        if let Some(large) = &mut self.large {
+            large.release_spare();
+        }
+    }
+
     /// Returns how many bytes of the query buffer precede the last `len` bytes of input. Returns 0
     /// if some input is stored separately.
     pub(crate) fn len_before(&self, len: usize) -> usize {

@@ -149,6 +149,12 @@ impl LargeArguments {
         };
     }
 
+    /// Frees all unused capacity.
+    pub(crate) fn release_spare(&mut self) {
+        self.used = false;
+        self.shrink(true);
+    }
+
     /// Frees the spare buffer if it was not used since the last call. If the client is idle
     /// (`is_silent`), also shrinks the incomplete argument's buffer.
     pub(crate) fn shrink(&mut self, is_silent: bool) {

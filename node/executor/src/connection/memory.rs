@@ -13,6 +13,12 @@ impl Connection {
     /// Returns this client's memory usage in bytes: buffers, queued commands, watched keys and
     /// subscriptions.
     pub(crate) fn memory(&self) -> usize {
+        let query = self.out.elsewhere_query().map_or(0, |(_, n)| n);
+        self.own_memory() + query + self.out.blobs.bytes() + self.out.in_flight()
+    }
+
+    /// Like [`Connection::memory`], without shared strings and the data that an I/O thread holds.
+    pub(super) fn own_memory(&self) -> usize {
         let subscriptions = self.subs.as_ref().map_or(0, |s| {
             s.channels.len() + s.patterns.len() + s.shard_channels.len()
         });
@@ -29,10 +35,8 @@ impl Connection {
             + tracking
             + in_turn
             + self.argv_bytes()
-            + self.query_capacity()
+            + self.input.capacity()
             + self.out.room()
-            + self.out.blobs.bytes()
-            + self.out.in_flight()
             + multi
             + (self.watched_keys() + subscriptions) * NODE_BYTES
     }

@@ -13,7 +13,9 @@ pub(crate) mod forwarded_client;
 mod id;
 mod identity;
 pub(crate) mod input;
+pub(crate) mod io_meter;
 pub(crate) mod large_argument;
+pub(crate) mod load;
 mod memory;
 pub(crate) mod options;
 pub(crate) mod output;
@@ -236,6 +238,7 @@ pub struct Connection {
     pub last_write: crate::journal::JournalPos,
     /// Memory usage last recorded for `maxmemory-clients`.
     pub(crate) noted_bytes: usize,
+    pub(crate) load: load::Load,
     /// The connection is already in the list of connections that must be flushed or closed at the
     /// end of this event loop iteration.
     pub(crate) dirty: bool,
@@ -282,6 +285,7 @@ impl Connection {
             activity: Activity::new(mono_ms),
             last_write: Default::default(),
             noted_bytes: 0,
+            load: load::Load::default(),
             dirty: false,
             holding: false,
         }
@@ -314,8 +318,7 @@ impl Connection {
     /// sent.
     pub fn is_full(&self) -> bool {
         let forwarding = self.forwarding.as_deref();
-        self.out.held_len() >= HELD_PER_CONNECTION_MAX
-            || forwarding.is_some_and(|side| side.is_full(&self.out))
+        self.out.holds_too_much() || forwarding.is_some_and(|side| side.is_full(&self.out))
     }
 
     /// Returns the total argument size of the waiting command, if any.
@@ -399,6 +402,7 @@ impl Connections {
             c.auth.reset(true);
             // Mark it as already dirty, so that it is never queued for the driver.
             c.dirty = true;
+            c.load.has_changed = true;
             Box::new(c)
         })
     }

@@ -16,7 +16,9 @@
 //! are always inside a reply. Internal offsets and lengths refer to `buf` alone, while the sizes
 //! reported to callers include the strings.
 
+use super::HELD_PER_CONNECTION_MAX;
 use super::flow::{Elsewhere, Flow, Trim};
+use super::load::SMALL_BYTES;
 use super::replies::Replies;
 use crate::journal::JournalPos;
 use holdfast_engine::Blobs;
@@ -99,6 +101,8 @@ pub struct Output {
     held: VecDeque<Held>,
     /// Total length in `buf` of the held replies.
     held_bytes: usize,
+    /// No command executes until all of `held` is released. Only meaningful while that is not empty.
+    is_limited: bool,
     /// Number of entries in `held` from the first one that waits for [`UNIT_END`] to the end, or 0
     /// if none waits for it.
     open: usize,
@@ -358,6 +362,35 @@ impl Output {
         self.held.len()
     }
 
+    /// Returns the memory of the held replies, without shared strings.
+    #[inline]
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.held_bytes + self.held.len() * size_of::<Held>()
+    }
+
+    /// Returns the memory of the list of held replies.
+    pub(crate) fn index_bytes(&self) -> usize {
+        self.held.capacity() * size_of::<Held>()
+    }
+
+    /// Stops the client until its held replies are released, unless they are small.
+    pub(crate) fn limit_held(&mut self) {
+        self.is_limited |= self.held_bytes() >= SMALL_BYTES;
+    }
+
+    /// Returns whether held replies must be released before the next command executes.
+    #[inline]
+    pub(crate) fn holds_too_much(&self) -> bool {
+        !self.held.is_empty() && (self.is_limited || self.held.len() >= HELD_PER_CONNECTION_MAX)
+    }
+
+    /// Returns whether the I/O thread has seen the peer close its side.
+    pub(crate) fn has_hung_up_elsewhere(&self) -> bool {
+        self.elsewhere
+            .as_ref()
+            .is_some_and(|e| e.flow.has_hung_up())
+    }
+
     /// Returns whether all output has been written or handed over.
     pub fn is_empty(&self) -> bool {
         self.sent == self.buf.len()
@@ -390,7 +423,7 @@ impl Output {
         }
         self.held_bytes += len;
         match self.held.back_mut() {
-            None => self.free = start,
+            None => (self.free, self.is_limited) = (start, false),
             // Merge adjacent entries of these kinds. Read and write replies stay separate, so that
             // each can be replaced by an error.
             Some(last)

@@ -4,6 +4,7 @@
 //! accepting client commands until they have been sent ([`ControlOut::is_congested`]).
 
 use super::logins::SharedLogins;
+use crate::account::Charge;
 use crate::connection::ConnId;
 use crate::core::reader_memory::Pools;
 use bytes::Bytes;
@@ -20,7 +21,6 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::{fmt, io};
 use tokio::sync::{mpsc, oneshot};
@@ -111,7 +111,7 @@ pub enum ToControl {
         /// Nodes that have received the message over a peer link.
         except: Vec<NodeId>,
         /// Accounts for the message's memory until it is dropped.
-        counted: CountedBytes,
+        counted: Charge,
     },
     /// Directives that `CONFIG SET` changed, with their new values.
     Config(Vec<(&'static str, String)>),
@@ -146,38 +146,6 @@ pub enum ToControl {
     /// The process is shutting down. The control thread must finish its essential work and then
     /// send [`ToExecutor::Exit`].
     Shutdown,
-}
-
-/// Total size of the messages queued for other cluster nodes, reported as `mem_cluster_links`.
-/// Clones share one counter.
-#[derive(Debug, Clone, Default)]
-pub struct LinkBytes(Arc<AtomicU64>);
-
-impl LinkBytes {
-    /// Returns the current total in bytes.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    /// Adds `bytes` to the total until the returned guard is dropped.
-    #[must_use]
-    pub fn count(&self, bytes: usize) -> CountedBytes {
-        let (bytes, all) = (bytes as u64, self.clone());
-        all.0.fetch_add(bytes, Ordering::Relaxed);
-        CountedBytes { bytes, all }
-    }
-}
-
-#[derive(Debug, Default)]
-pub struct CountedBytes {
-    bytes: u64,
-    all: LinkBytes,
-}
-
-impl Drop for CountedBytes {
-    fn drop(&mut self) {
-        self.all.0.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
 }
 
 /// The receiving end of the queue to the control thread.

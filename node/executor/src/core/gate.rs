@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, VecDeque};
 /// the other.
 type Key = u64;
 
-/// Approximate memory per entry in either the tree or the queue, including their spare capacity.
-const NOTE_BYTES: usize = 24;
+/// Approximate memory per entry in the tree, including its spare capacity.
+const NOTE_BYTES: usize = 28;
 
 /// If a commit covers all tracked writes and there are this many, they are dropped without lookups.
 const CLEARED_MIN: usize = 64;
@@ -136,7 +136,8 @@ impl Gate {
     /// Returns the approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         let writes = self.writes.borrow();
-        (writes.keys.len() + writes.order.len() + writes.unindexed.len()) * NOTE_BYTES
+        let queued = writes.order.capacity() + writes.unindexed.capacity();
+        writes.keys.len() * NOTE_BYTES + queued * size_of::<(JournalPos, Key)>()
     }
 
     /// Returns the number of tracked writes, including superseded ones.

@@ -1,5 +1,6 @@
 //! [`Core`], the state shared by all parts of the executor.
 
+pub(crate) mod budget;
 mod commits;
 pub mod control;
 pub(crate) mod current;
@@ -39,6 +40,7 @@ pub use crate::connection::directory;
 use crate::connection::dirty::Dirty;
 use crate::connection::{Close, ConnId, Connections, State};
 use crate::table::Table;
+use budget::Budget;
 use control::{ControlOut, DeferredToken};
 use current::Current;
 use holdfast_config::{Config, Settings};
@@ -119,6 +121,7 @@ pub struct Core {
     pub conns: Connections,
     /// Connections that the driver must flush or close.
     pub(crate) dirty: Dirty,
+    pub(crate) budget: Budget,
     /// The command being executed.
     pub(crate) current: Current,
     /// Clients whose replies are withheld until a commit, a leadership check or a disk sync.
@@ -194,6 +197,7 @@ impl Core {
             own_table,
             conns: Connections::default(),
             dirty: Dirty::default(),
+            budget: Budget::default(),
             current: Current::default(),
             holding: Holding::default(),
             postponed: Postponed::default(),

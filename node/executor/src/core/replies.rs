@@ -182,6 +182,9 @@ impl Core {
             super::recorder::keep_reply(c, start);
         }
         c.out.hold(start, needs, kind, now, round);
+        if self.budget.is_exhausted() {
+            c.out.limit_held();
+        }
         if c.out.held_len() > 0 {
             self.holding.add(c);
         }

@@ -206,6 +206,7 @@ pub(crate) fn watch_quorum(ex: &mut Executor) {
 
 /// Records that the quorum has committed something.
 pub(super) fn note_progress(ex: &mut Executor) {
+    ex.core.budget.progress_ms = ex.core.now.mono_ms();
     ex.core.shard.commits.rest(ex.core.now.mono_ms());
     // Active expiry may have been throttled until this commit.
     if ex.core.shard.commits.has_many_expired() {

@@ -263,6 +263,12 @@ impl LargeWrites {
     pub(crate) fn log_more(&mut self, core: &mut Core) {
         let part_bytes = self.lengths.part;
         while let Some(i) = self.next() {
+            // The parts of aborted writes also stay in memory until they commit.
+            let pending =
+                (core.shard.journal.quorum()).map_or(0, |it| it.replica().pending_bytes().1);
+            if pending > core.budget.log_bytes_max() / 2 {
+                return;
+            }
             let Some(write) = self.writes.get_mut(i) else {
                 return;
             };

@@ -150,9 +150,11 @@ impl Executor {
     /// exist.
     pub fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
         into.clear();
+        crate::clients::relieve_overload(self);
         if self.forwarding.is_active() {
             forwarding::send_over_links(self);
         }
+        crate::clients::serve_detached(self);
         self.core.dirty.take(&mut self.core.conns, into);
         if self.core.settings.client_bytes_max > 0 {
             // Update the clients' memory usage again, since output may have been added after the

@@ -45,6 +45,7 @@ impl Executor {
         let access = Access::of(&config, table)?;
         let mut core = Core::new(config, [table, Table::shared()], codec, control, host, now);
         core.engine.with_cache(|cache, _| cache.enable());
+        core.size_budget(0);
 
         let replicas = Replicas::new(core.random_id());
 
@@ -62,7 +63,10 @@ impl Executor {
             aof: AppendOnly::default(),
             replicas,
             upstream: Upstream::default(),
-            forwarding: Forwarding::new(core.settings.mode.is_durable_server()),
+            forwarding: Forwarding::new(
+                core.settings.mode.is_durable_server(),
+                core.budget.io.buffers.clone(),
+            ),
             scripts: Scripts::default(),
             io_threads: None,
             cron: Cron::new(now.mono_ms()),
@@ -72,6 +76,7 @@ impl Executor {
             shutdown: None,
             group_commit: GroupCommit::default(),
             client_memory: ClientMemory::default(),
+            overload: Default::default(),
             kept_messages: VecDeque::new(),
             huge_values: HugeValues::default(),
             indexing: Indexing::default(),

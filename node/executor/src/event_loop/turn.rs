@@ -68,6 +68,7 @@ impl Executor {
             at = at.min(due.max(self.core.now.mono_ms()));
         }
         at = at.min(self.cron.fields_due_ms());
+        at = at.min(self.overload.deadline_ms(&self.core));
         if self.cron.expires_more()
             || self.caching.has_work()
             || self.scripts.is_collecting()
@@ -148,6 +149,7 @@ impl Executor {
     fn run_due_work(&mut self) {
         self.core.stats.turns += 1;
         self.cron.set_done(false);
+        self.core.budget.needs_turn = false;
         if self.forwarding.is_active() {
             forwarding::process_loopback(self);
         }
@@ -359,6 +361,8 @@ impl Executor {
         change_stream::reclaim_from_readers(self, now);
         clients::check_clients(self);
         self.memory.watch(&self.core);
+        self.core.size_budget(self.memory.process_limit());
+        memory::measure_buffers(self);
         memory::make_room(self);
         // As in Valkey, a postponed initial AOF rewrite goes before the next RDB save. Otherwise a
         // failing save that is retried immediately could starve it.

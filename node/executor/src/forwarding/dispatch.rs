@@ -20,6 +20,7 @@ use crate::forwarding::placement::{
 };
 use crate::forwarding::relay::wait_for_answers;
 use crate::forwarding::sending::is_of_shard;
+use crate::journal::quorum::BACKLOG_FULL;
 use crate::migration::exec::ExecMigrations;
 use crate::scripts::shard_scope::misses_migrating_keys;
 use crate::table::{Entry, Run, Special};
@@ -99,6 +100,13 @@ pub(crate) fn forward(
                 let text =
                     "TRYAGAIN A slot is being migrated key by key, so the command would miss keys";
                 ex.reject(id, entry, text);
+                return Step::Done;
+            }
+            if ex.core.refuses_forwarded_writes()
+                && ex.large_writes.executing().is_none()
+                && ex.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE))
+            {
+                ex.reject(id, entry, BACKLOG_FULL);
                 return Step::Done;
             }
             return Step::Here;

@@ -14,10 +14,10 @@ use super::sentinel_grace::SentinelGrace;
 use super::silence::Silence;
 use super::subrequests;
 use super::suspects::Screening;
+use crate::account::{Account, Charge};
 use crate::connection::ConnId;
 use crate::connection::forward_queue::lane::{Lane, ReplicaUse};
 use crate::connection::forwarded_client::{LinkId, Session};
-use crate::core::control::LinkBytes;
 use crate::core::routing::Endpoint;
 use crate::core::{Core, RunState};
 use crate::forwarding::link_auth::Gate;
@@ -39,6 +39,9 @@ const OWN: u64 = 0;
 pub(crate) const OWN_ENDS: [LinkId; 2] = [LinkId::Dialled(OWN), LinkId::Accepted(OWN)];
 /// Limit on a link's queued bytes. At the limit, no more commands or replies are sent over it.
 pub(super) const LINK_BYTES_MAX: u64 = 64 << 20;
+/// The lower limit for commands. They then wait in their connections, where they count towards the
+/// budget for waiting work and can still be dropped.
+const COMMAND_BACKLOG_BYTES_MAX: u64 = 8 << 20;
 
 /// Delay before redialling a link that was lost or failed to connect.
 const REDIAL_MS: u64 = 50;
@@ -102,8 +105,10 @@ pub(super) struct Port {
     pub input: Vec<u8>,
     /// The remaining length of a frame that is discarded as it arrives.
     pub skipped: usize,
+    pub input_charge: Charge,
     /// The output that precedes `out`.
     ahead: Vec<Bytes>,
+    ahead_bytes: u64,
     pub out: Vec<u8>,
     /// Whether the dialling end has requested keyspace events.
     pub wants_events: bool,
@@ -111,7 +116,7 @@ pub(super) struct Port {
     /// send this shard's part of a command that goes to all shards.
     pub takes_clients: bool,
     /// Bytes that the driver has yet to send.
-    pub queued: LinkBytes,
+    pub queued: Account,
     /// Forwarded clients whose replies wait for link capacity.
     pub held_up: Vec<ConnId>,
     pub scripts: Sharing,
@@ -128,6 +133,11 @@ impl Port {
         self.queued.get() < LINK_BYTES_MAX
     }
 
+    /// Whether further commands may be queued.
+    pub fn takes_commands(&self) -> bool {
+        self.backlog() + self.ahead_bytes < COMMAND_BACKLOG_BYTES_MAX
+    }
+
     /// Returns the number of unsent bytes, including those of the current turn.
     pub fn backlog(&self) -> u64 {
         self.queued.get() + self.out.len() as u64
@@ -136,6 +146,7 @@ impl Port {
     /// Appends to the output without copying. The caller must append more to `out` afterwards.
     pub fn put_shared(&mut self, bytes: Bytes) {
         let before = std::mem::take(&mut self.out);
+        self.ahead_bytes += (before.len() + bytes.len()) as u64;
         self.ahead.extend([before.into(), bytes]);
     }
 }
@@ -161,6 +172,8 @@ pub(crate) struct Forwarding {
     /// Whether this node belongs to a durable server.
     pub(super) is_on: bool,
     pub(super) links: Option<Links>,
+    /// The account for the buffers of all links.
+    pub(super) buffers: Account,
     pub asking: Asking,
     pub peers: Peers,
     pub gate: Gate,
@@ -203,8 +216,9 @@ pub(crate) struct Forwarding {
 
 impl Forwarding {
     /// Creates the state without any links.
-    pub fn new(is_on: bool) -> Forwarding {
+    pub fn new(is_on: bool, buffers: Account) -> Forwarding {
         Forwarding {
+            buffers,
             is_on,
             ..Forwarding::default()
         }
@@ -365,17 +379,22 @@ impl Forwarding {
             if port.out.is_empty() {
                 continue;
             }
-            let last = Bytes::from(std::mem::take(&mut port.out));
+            port.ahead_bytes = 0;
+            let capacity = port.out.capacity();
+            let mut last = Bytes::from(std::mem::take(&mut port.out));
             let other_end = match link {
                 LinkId::Dialled(own @ (OWN | subrequests::OWN)) => Some(LinkId::Accepted(*own)),
                 LinkId::Accepted(own @ (OWN | subrequests::OWN)) => Some(LinkId::Dialled(*own)),
                 _ => None,
             };
+            if other_end.is_none() {
+                last = self.buffers.attach(last, capacity);
+            }
             for bytes in std::mem::take(&mut port.ahead).into_iter().chain([last]) {
                 if let Some(link) = other_end {
                     self.own.push((link, bytes));
                 } else if let Some(links) = &self.links {
-                    let counted = port.queued.count(bytes.len());
+                    let counted = port.queued.charge(bytes.len());
                     // If the link driver has stopped, the link is lost and its clients are notified
                     // of that.
                     let _ = links.send(ToLinks::Send {

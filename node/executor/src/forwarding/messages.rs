@@ -1,8 +1,8 @@
 //! Messages between the executor and the link driver.
 
 use super::subrequests;
+use crate::account::Charge;
 use crate::connection::forwarded_client::LinkId;
-use crate::core::control::CountedBytes;
 use bytes::Bytes;
 use holdfast_ids::NodeId;
 use tokio::sync::mpsc;
@@ -71,7 +71,7 @@ pub enum ToLinks {
         link: LinkId,
         bytes: Bytes,
         /// Must be dropped once the bytes are written to the socket.
-        counted: CountedBytes,
+        counted: Charge,
     },
     /// Closes the link after flushing earlier data. There is no response.
     Close { link: LinkId },

@@ -188,6 +188,8 @@ fn on_link_bytes(ex: &mut Executor, link: LinkId, mut bytes: Vec<u8>) {
         port.input.extend_from_slice(&bytes);
         bytes = std::mem::take(&mut port.input);
     }
+    let mut charge = std::mem::take(&mut port.input_charge);
+    charge.set(&ex.forwarding.buffers, bytes.capacity());
     let read = match link {
         LinkId::Dialled(_) => on_answers(ex, link, &bytes),
         LinkId::Accepted(_) => on_requests_of(ex, link, &bytes),
@@ -198,7 +200,7 @@ fn on_link_bytes(ex: &mut Executor, link: LinkId, mut bytes: Vec<u8>) {
                 && read < bytes.len()
             {
                 bytes.drain(..read);
-                port.input = bytes;
+                (port.input, port.input_charge) = (bytes, charge);
             }
         }
         Err(Invalid) => {

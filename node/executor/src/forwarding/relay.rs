@@ -169,7 +169,7 @@ impl Forwarding {
 
     /// Closes a client's connection. Its commands are dropped at once, because they would otherwise
     /// be resent before the connection is removed.
-    pub(super) fn disconnect(&mut self, core: &mut Core, id: ConnId, when: Close) {
+    pub(crate) fn disconnect(&mut self, core: &mut Core, id: ConnId, when: Close) {
         self.forget_client(core, id);
         core.close_client(id, when);
     }
@@ -198,6 +198,7 @@ impl Forwarding {
     /// Handles reply bytes received in a lane's session.
     fn on_forwarded_replies(&mut self, core: &mut Core, at: LaneId, bytes: &[u8]) {
         let now_ms = core.now.mono_ms();
+        core.budget.progress_ms = now_ms;
         let Some(lane) = at.get_mut(core) else {
             return;
         };

@@ -430,7 +430,10 @@ impl Forwarding {
             self.settle(core, at, vec![Outcome::Aborted]);
             return None;
         }
-        let Some(to) = to.filter(|_| offer != Offer::Wait) else {
+        let port = to.and_then(|to| self.uplink_buffers(to));
+        let is_congested =
+            lane.sent < lane.commands.len() && port.is_some_and(|it| !it.takes_commands());
+        let Some(to) = to.filter(|_| offer != Offer::Wait && !is_congested) else {
             self.list_sender(core, at.client);
             return None;
         };

@@ -74,6 +74,11 @@ pub trait Journal: Any + Send {
         0
     }
 
+    /// Returns the memory of all entries, including those that wait for a disk or the quorum.
+    fn memory_bytes(&self) -> u64 {
+        self.position().0.saturating_sub(self.durable().0)
+    }
+
     /// Whether the effects have a consumer. If not, the engine does not encode them and replies
     /// never wait.
     fn wants_effects(&self) -> bool;

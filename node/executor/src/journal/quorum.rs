@@ -3,6 +3,7 @@
 
 #[cfg(test)]
 use super::mock_group::Group;
+use crate::account::Account;
 use crate::journal::MIB;
 use crate::journal::recoveries::Recoveries;
 use crate::journal::status;
@@ -48,6 +49,10 @@ pub const PART_BYTES: usize = MIB / 2;
 /// member cannot apply a write that is split over several entries, so each write must fit in one.
 const WHOLE_BYTES_MAX: usize = 32 << 20;
 
+/// The entries that the log caches once they are durable, and its whole memory at that point.
+const CACHE_BYTES: u64 = 4 << 20;
+const RESTING_BYTES: u64 = 7 << 20;
+
 /// A replica that has been unresponsive for this long is omitted from the replica list.
 const REPLICA_GONE: Duration = Duration::from_secs(5);
 
@@ -61,7 +66,7 @@ const REBUILDING: &str = "LOADING This node is rebuilding its data";
 const REMOVED_FROM_SHARD: &str = "CLUSTERDOWN This node was removed from its shard while it was offline, \
      and its data is stale. In a cluster, rejoin it with CLUSTER REPLICATE";
 /// Error for writes while the uncommitted backlog is too large.
-const BACKLOG_FULL: &str =
+pub(crate) const BACKLOG_FULL: &str =
     "NOREPLICAS Too many writes waiting for the quorum of this shard. Try again later.";
 
 /// Holds the Raft group once it has started. The group and the executor start independently.
@@ -71,6 +76,8 @@ pub type GroupCell = Arc<OnceLock<Group>>;
 pub struct QuorumJournal {
     replica: Replica,
     group: GroupCell,
+    /// The entries that this node has proposed and that any thread still holds.
+    entries: Account,
     /// The in-memory state is being rebuilt or may contain writes that never commit, so it must not
     /// be read.
     distrusted: bool,
@@ -98,6 +105,7 @@ impl QuorumJournal {
         QuorumJournal {
             replica,
             group,
+            entries: Account::default(),
             distrusted: false,
             is_removed_from_shard: false,
             loading: false,
@@ -116,6 +124,7 @@ impl QuorumJournal {
         QuorumJournal {
             replica,
             group: self.group.clone(),
+            entries: self.entries.clone(),
             distrusted: false,
             is_removed_from_shard: self.is_removed_from_shard,
             loading: self.loading,
@@ -300,10 +309,12 @@ impl QuorumJournal {
     }
 
     pub(crate) fn send(&self, proposal: Proposal) {
+        let len = proposal.payload.len();
+        let payload = self.entries.attach(proposal.payload, len);
         // Only warn. If the log rejects an entry, this node is no longer the leader and all later
         // entries are rejected too. The entries stay pending here until a later leader's entry
         // commits, which shows that they were lost.
-        if let Err(error) = propose(&self.group, proposal.leadership, proposal.payload) {
+        if let Err(error) = propose(&self.group, proposal.leadership, payload) {
             warn!("the log refused an entry: {error}");
         }
     }
@@ -502,6 +513,14 @@ impl Journal for QuorumJournal {
 
     fn cached_bytes(&self) -> u64 {
         self.group.get().map_or(0, Group::cached_bytes)
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        // The log's figure includes the entries of other leaders, but dates from its last sync.
+        let cached = self.cached_bytes();
+        let uncached = self.entries.get().saturating_sub(CACHE_BYTES);
+        let waiting = uncached.max(self.replica.pending_bytes().0);
+        cached.max(cached.min(RESTING_BYTES) + waiting)
     }
 
     fn wants_effects(&self) -> bool {

@@ -1,9 +1,9 @@
 //! `maxmemory`: evicts keys before commands, in bounded steps.
 
+use crate::connection::ConnId;
 use crate::core::Core;
 use crate::executor::Executor;
-use crate::memory::bytes_for_quorum;
-use crate::persistence::rdb::save::Saving;
+use crate::memory::{bytes_for_others, measure_buffers};
 
 /// Keys evicted per step at the default `maxmemory-eviction-tenacity` of 10. Takes about half a
 /// millisecond, as in Valkey.
@@ -19,44 +19,12 @@ const FREE_FIRST: (usize, usize) = (16, 64);
 /// Budget for freeing flushed data when nothing is left to evict.
 const FREE_LAST: (usize, usize) = (64, 1000);
 
+/// A write with more input than this is refused if that input cannot fit.
+const LARGE_INPUT_BYTES: u64 = 1 << 20;
+
 /// Returns the size of the replication backlog in bytes.
 pub(super) fn backlog_bytes(ex: &Executor) -> u64 {
     ex.replicas.backlog().map_or(0, |(_, len)| len as u64)
-}
-
-/// Returns the memory used because replicas lag: their output buffers, and the backlog's excess
-/// over its configured size.
-fn bytes_for_replicas(ex: &Executor) -> u64 {
-    let outputs = ex.replicas.iter().filter_map(|(id, _)| {
-        let c = ex.core.conns.get(id)?;
-        Some(c.out.room())
-    });
-    let backlog = ex.replicas.bytes_beyond(ex.core.settings.backlog_bytes);
-    (outputs.sum::<usize>() + backlog) as u64
-}
-
-/// Returns the memory of the snapshots' output, until it is written or sent to a replica.
-fn bytes_for_snapshots(ex: &Executor) -> u64 {
-    let transfer = ex.replicas.transfer().map(|it| it.saving());
-    let savings = [ex.persist.saving(), ex.aof.rewriting(), transfer];
-    let saves = savings.into_iter().flatten().map(Saving::bytes_beyond_sink);
-    let sinks = ex.core.engine.snapshot_file_bytes();
-    (sinks + saves.sum::<usize>() + ex.snapshot.writing_bytes()) as u64
-}
-
-/// Returns the memory of the data queued for replicas, disks, the quorum, log readers and slot
-/// migrations.
-///
-/// This memory must not trigger eviction, because evicting a key adds to these queues. It adds
-/// the deletion, and also the old value if a running snapshot has not written it yet.
-pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
-    bytes_for_replicas(ex)
-        + ex.aof.buffered_bytes(&ex.core)
-        + bytes_for_quorum(&ex.core)
-        + bytes_for_snapshots(ex)
-        + ex.log_memory.bytes()
-        + ex.scripts.garbage_bytes()
-        + ex.migrate.buffer_bytes(&ex.core)
 }
 
 #[cfg(madsim)]
@@ -90,27 +58,56 @@ pub(crate) fn note_inherited_usage(ex: &mut Executor, is_replaying: bool) {
 /// because nothing can be evicted, in which case commands that need memory must be refused. A
 /// large eviction continues at the end of later turns.
 pub(crate) fn make_room(ex: &mut Executor) -> bool {
+    make_room_with(ex, None)
+}
+
+/// Like [`make_room`], before a client's command. Its input evicts nothing until it has become
+/// data, but also returns `false` if that input is large and could not be kept.
+#[inline]
+pub(crate) fn make_room_for(ex: &mut Executor, client: ConnId) -> bool {
+    make_room_with(ex, Some(client))
+}
+
+fn make_room_with(ex: &mut Executor, client: Option<ConnId>) -> bool {
     let max = ex.core.settings.memory_bytes_max;
     if max != ex.memory.index_allowance.limit() {
         note_usage_for_indexes(ex);
     }
     let reserved = ex.defrag.reserved_bytes();
-    if max == 0 || ex.core.used_memory() + reserved <= max || has_room(ex) {
+    let is_below = max == 0 || ex.core.used_memory() + reserved <= max;
+    let mut input_bytes = 0;
+    if !is_below {
+        if let Some(c) = client.and_then(|id| ex.core.conns.get_mut(id)) {
+            input_bytes = (ex.core.observer.request_bytes + c.transaction.queued_bytes()) as u64;
+            ex.core.dirty.note_change(c);
+        }
+        measure_buffers(ex);
+    }
+    let fits = input_bytes <= LARGE_INPUT_BYTES || can_store(ex, input_bytes);
+    if is_below || has_room(ex) {
         ex.memory.set_evicts_more(false);
         ex.core.stats.note_full(false, ex.core.now.mono_us);
-        return true;
+        return fits;
     }
     let mut room = true;
     let took_ns = ex.timed(|ex| room = evict_some(ex));
     ex.core.note_latency("eviction-cycle", took_ns);
     let is_full = !room || ex.memory.evicts_more();
     ex.core.stats.note_full(is_full, ex.core.now.mono_us);
-    room
+    room && fits
 }
 
-/// Returns the effective memory limit: `maxmemory` plus the data queued for replicas, disks,
-/// the quorum and slot migrations, the pending notifications about evicted keys, and the
-/// allowance for indexes.
+/// Returns whether `bytes` of further data could fit, if necessary after eviction.
+#[cold]
+fn can_store(ex: &Executor, bytes: u64) -> bool {
+    match ex.core.config.get("maxmemory-policy") {
+        "noeviction" => ex.core.used_memory() + bytes <= memory_limit(ex),
+        _ => ex.memory.at_start() + bytes <= ex.core.settings.memory_bytes_max,
+    }
+}
+
+/// Returns the effective memory limit: `maxmemory` plus all buffers, the pending notifications
+/// about evicted keys, and the allowance for indexes.
 pub(crate) fn memory_limit(ex: &Executor) -> u64 {
     let waiting = bytes_for_others(ex);
     let notes = ex.memory.eviction_bytes(ex.core.now.mono_ms());

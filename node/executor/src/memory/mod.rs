@@ -1,13 +1,15 @@
 //! Tracks memory usage, including the temporary overhead of eviction.
 
+mod buffers;
 pub(crate) mod commands;
 pub(crate) mod defrag;
 pub(crate) mod eviction;
 mod headroom;
 mod index_allowance;
 
+pub(crate) use buffers::{bytes_for_others, bytes_for_quorum, measure_buffers};
 pub(crate) use eviction::{
-    bytes_for_others, evict_keys, make_room, memory_limit, note_inherited_usage,
+    evict_keys, make_room, make_room_for, memory_limit, note_inherited_usage,
 };
 
 use crate::core::Core;
@@ -46,6 +48,7 @@ pub struct MemoryUse {
     /// Whether usage exceeds `maxmemory` and evictable keys remain.
     evicts_more: bool,
     notes: EvictionOverhead,
+    shared_strings: buffers::SharedStrings,
     pub(crate) index_allowance: IndexAllowance,
     pub(crate) headroom: headroom::Headroom,
 }
@@ -185,22 +188,6 @@ impl Watch {
         }
         is_due
     }
-}
-
-/// Returns the memory held for replication: entries that are uncommitted or cached for slightly
-/// lagging members, and the tracking of their keys.
-pub(crate) fn bytes_for_quorum(core: &Core) -> u64 {
-    if !core.shard.gated {
-        return 0;
-    }
-    let (given, committed) = (
-        core.shard.journal.position().0,
-        core.shard.journal.durable().0,
-    );
-    let entries = given
-        .saturating_sub(committed)
-        .max(core.shard.journal.cached_bytes());
-    entries + (core.fx.len() + core.shard.gate.memory_bytes()) as u64
 }
 
 #[cfg(test)]

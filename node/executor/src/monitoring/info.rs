@@ -180,6 +180,7 @@ fn info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             w => w,
         })
         .collect();
+    memory::measure_buffers(ex);
     let (text, gap) = parts(ex, &wanted);
     // A transaction cannot wait for the control thread, so it gets an empty cluster section.
     if let Some(at) = gap
@@ -382,6 +383,7 @@ fn clients(ex: &Executor, out: &mut String) {
             .core
             .conns
             .iter()
+            .filter(|c| !c.load.is_detached)
             .filter(|c| !c.role.is_replica() && !c.is_forwarded_client())
             .count(),
         "cluster_connections" = 2 * nodes.saturating_sub(1),

@@ -134,6 +134,8 @@ impl Executor {
 
     /// Like [`Executor::dispatch`], for a stored command that is being retried.
     pub(crate) fn execute_owned(&mut self, id: ConnId, argv: &[Argument]) {
+        // The command has left its connection, but is not data yet.
+        let _charge = (self.core.budget.io.buffers).charge(argv.iter().map(|it| it.len()).sum());
         self.core.engine.offer(shared_buffers(argv));
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
         self.core.observer.start();

@@ -14,7 +14,7 @@ use crate::pipeline::parse_ahead::{
     AHEAD_MAX, Ahead, Begun, GROUP_MAX, GROUP_READS_MAX, Group, Keys, Parsed, STEPS, Share, before,
 };
 use crate::scripts::running::on_script_reply;
-use crate::{acl, durability, migration, transactions};
+use crate::{acl, clients, durability, migration, transactions};
 use holdfast_acl::UserId;
 use holdfast_engine::Prefetch;
 use holdfast_resp::{Limits, Parse, RequestParser, write};
@@ -30,8 +30,7 @@ impl Executor {
     /// # Errors
     /// If the connection is refused, returns the bytes to write before closing it.
     pub fn on_accept(&mut self, info: AcceptInfo) -> Result<ConnId, &'static [u8]> {
-        let is_full = self.core.conns.len() - self.forwarding.forwarded_clients()
-            >= self.core.settings.maxclients;
+        let is_full = clients::is_at_maxclients(self);
         if is_full || !self.core.host.has_spare_fds(info.fd) {
             self.core.stats.rejected_connections += 1;
             return Err(b"-ERR max number of clients reached\r\n");
@@ -50,6 +49,7 @@ impl Executor {
                 c.auth.log_in(UserId::DEFAULT);
                 c.auth.login = login;
             }
+            self.core.dirty.note_change(&mut c);
             c
         }))
     }
@@ -90,6 +90,7 @@ impl Executor {
         if let Some(c) = self.core.conns.get(id) {
             self.client_memory.forget(c);
         }
+        self.overload.forget(&mut self.core, id);
         self.core.conns.remove(id);
     }
 
@@ -104,6 +105,7 @@ impl Executor {
             return true;
         };
         c.input.end();
+        self.core.dirty.note_change(c);
         let gives_up = match c.state {
             State::Blocked(_) => true,
             // A slot migration link keeps waiting, because it has no client that could retry.
@@ -200,6 +202,7 @@ impl Executor {
         for Begun { read, parsed } in group.begun.drain(..) {
             let data = &buffer[read.from..read.to];
             self.on_read(read.conn, data, &mut group.ahead, parsed);
+            self.core.account_for_input(read.conn);
         }
         durability::append_if_ample(self);
     }
@@ -367,7 +370,9 @@ impl Executor {
                 let (batches, keys) = &groups[n % STEPS];
                 prefetch_values(&self.core, keys);
                 for (id, batch) in &mut arrived[batches.clone()] {
+                    batch.charges = None;
                     self.on_requests(*id, batch);
+                    self.core.account_for_input(*id);
                 }
                 durability::append_if_ample(self);
             }
@@ -538,6 +543,7 @@ impl Executor {
     pub fn wants_bytes(&self, id: ConnId) -> bool {
         self.core.conns.get(id).is_some_and(|c| {
             c.close == Close::Open
+                && !self.core.budget.suspends(c)
                 && (matches!(c.state, State::Ready) && !c.is_full()
                     || c.unexecuted_bytes() < crate::connection::WAITING_QUERY_BYTES_MAX)
         })
@@ -564,6 +570,7 @@ impl Executor {
         }
         self.core.mark_dirty(id);
         self.core.bound_buffered(id);
+        self.core.account_for_input(id);
     }
 
     pub(crate) fn on_deferred_reply(&mut self, id: ConnId, seq: u64, bytes: &[u8]) {

@@ -17,6 +17,7 @@ impl Executor {
             // must not resume in the middle of another client's command.
             return self.core.postponed.unblock_all(resumable);
         }
+        self.core.budget.needs_turn |= !resumable.is_empty();
         for id in resumable {
             self.resume(id);
         }
@@ -70,6 +71,9 @@ pub(crate) fn sync_log(ex: &mut Executor) {
     let waiting = ex.core.holding.len();
     ex.release_held();
     let answered = waiting.saturating_sub(ex.core.holding.len());
+    if answered > 0 {
+        ex.core.budget.progress_ms = ex.core.now.mono_ms();
+    }
     // A single client is never delayed.
     let more_comes = waiting > before.max(1) || answered > 1;
     ex.aof

@@ -25,8 +25,7 @@
 //!    A command that fans out to all shards is not routed, but waits for the client's forwarded
 //!    commands so that replies stay in order.
 //! 6. **Free memory** (`free_memory`): evict clients, then keys, then entries of the tracking
-//!    table. Clients go first because their buffers may be what fills the memory. Before 7, whose
-//!    `OOM` check uses the result.
+//!    table. Before 7, whose `OOM` check uses the result.
 //! 7. **Check the server** (`check_server`): wait for a short load, or reject with `OOM`,
 //!    `LOADING`, `MISCONF` or `NOREPLICAS`. Before 9, so that a command that fails anyway does not
 //!    wait for a pause first.
@@ -137,7 +136,10 @@ impl Executor {
         if client.may_be_subscriber {
             self.check_subscriber(attempt)?;
         }
-        if self.core.pause.is_some() || self.aof.awaits_base(&self.core) {
+        if self.core.pause.is_some()
+            || self.core.budget.is_file_behind
+            || self.aof.awaits_base(&self.core)
+        {
             self.check_pause(attempt)?;
         }
         if flags.has(Flags::NO_AUTH) {
@@ -313,14 +315,13 @@ impl Executor {
     /// `Break` if this client itself is evicted.
     #[inline(always)]
     fn free_memory(&mut self, id: ConnId) -> ControlFlow<()> {
-        // Evict clients before keys, because their pending replies may be what fills the memory.
         if self.core.settings.client_bytes_max > 0
             && self.client_memory.is_evicted(&mut self.core, id)
         {
             return Break(());
         }
         if self.core.settings.memory_bytes_max > 0 && !self.scripts.is_paused() {
-            let has_room = self.ahead_of_reply(id, memory::make_room);
+            let has_room = self.ahead_of_reply(id, |ex| memory::make_room_for(ex, id));
             self.memory.note_full(!has_room);
         }
         if self.caching.is_active() && self.caching.tracks_too_much(&self.core) {
@@ -364,12 +365,14 @@ impl Executor {
         }
     }
 
-    /// Stage 9: delays the command during a pause, or while the append-only file lacks its base
-    /// file. Rejects it if writing that file has failed.
+    /// Stage 9: delays the command during a pause, or while the append-only file lags or lacks its
+    /// base file. Rejects it if writing that file has failed.
     #[cold]
     fn check_pause(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
         let Attempt { id, entry, argv } = attempt;
-        let is_paused = self.core.pause.is_some() && self.is_paused(id, entry, argv);
+        let is_paused = self.core.pause.is_some() && self.is_paused(id, entry, argv)
+            || self.core.budget.is_file_behind
+                && self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE));
         if !is_paused && !self.waits_for_base(id, entry, argv) {
             return Continue(());
         }

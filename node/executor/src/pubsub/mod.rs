@@ -3,12 +3,13 @@
 pub(crate) mod commands;
 pub(crate) mod remote;
 
+use crate::account::Account;
 use crate::connection::output::{FREE, HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
 use crate::connection::text::Text;
 use crate::connection::{Close, ConnId, Connection, Subscriptions};
 use crate::core::Core;
-use crate::core::control::{LinkBytes, ToControl};
+use crate::core::control::ToControl;
 use crate::core::observer::bytes_on_wire;
 use crate::journal::JournalPos;
 use crate::pubsub::remote::{Event, Published};
@@ -74,7 +75,7 @@ pub struct Channels {
     /// Whether any messages wait for the end of the current transaction or script.
     is_open: bool,
     /// Bytes queued for other nodes of the cluster.
-    link_bytes: LinkBytes,
+    link_bytes: Account,
     /// Names whose subscriber count has changed. `Some` only while other nodes cache the counts.
     changed: Option<Vec<(Kind, Box<[u8]>)>>,
 }
@@ -174,7 +175,7 @@ impl Channels {
     }
 
     /// Shares the counter of queued bytes with the cluster bus.
-    pub(crate) fn count_with(&mut self, bytes: LinkBytes) {
+    pub(crate) fn count_with(&mut self, bytes: Account) {
         self.link_bytes = bytes;
     }
 
@@ -252,7 +253,7 @@ impl Channels {
             channel: Bytes::copy_from_slice(channel),
             message: Bytes::copy_from_slice(message),
             sharded,
-            counted: self.link_bytes.count(bytes),
+            counted: self.link_bytes.charge(bytes),
             except: Vec::new(),
         };
         self.send_behind(core, forwarding, Message::Published(message), bytes, needs);

@@ -30,6 +30,7 @@ mod migration_stream;
 mod modules;
 mod outages;
 mod output;
+mod overload;
 mod plain_import;
 mod proxy;
 mod queries;

@@ -212,6 +212,7 @@ impl IoThread {
                     && let Some(Some(wire)) = self.wires.get_mut(index as usize)
                 {
                     wire.peer_closed = true;
+                    wire.flow.on_hang_up();
                 }
                 if event.is_writable() {
                     self.write(index);
@@ -537,6 +538,7 @@ impl IoThread {
                 }
             }
         }
+        wire.charge_buffers();
         if written > 0 {
             self.seen.writes.fetch_add(1, Ordering::Relaxed);
             if Flow::on_written(&wire.flow, written) {

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use holdfast_control::forwarding::{Ends, Made};
 use holdfast_executor::forwarding::{FromLinks, LinkId, ToLinks};
-use holdfast_executor::mailbox::CountedBytes;
+use holdfast_executor::mailbox::Charge;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::Transport;
 use mio::unix::SourceFd;
@@ -196,7 +196,7 @@ impl Links {
                         // Stop counting a closing link's queued data against the budget shared with
                         // other links.
                         for (_, counted) in &mut link.pieces {
-                            *counted = CountedBytes::default();
+                            *counted = Charge::default();
                         }
                         self.write_one(id, registry);
                     }
@@ -235,7 +235,7 @@ struct Link {
     /// The file descriptor of `stream`.
     socket: RawFd,
     /// The chunks waiting to be written. `written` bytes of the first one have been sent.
-    pieces: VecDeque<(Bytes, CountedBytes)>,
+    pieces: VecDeque<(Bytes, Charge)>,
     written: usize,
     is_flushed: bool,
     is_readable: bool,

@@ -1,6 +1,6 @@
 use super::*;
 use holdfast_executor::config;
-use holdfast_executor::mailbox::LinkBytes;
+use holdfast_executor::mailbox::Account;
 use holdfast_net::tls::{Link as Use, Tls};
 use mio::{Events, Poll as Epoll};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,7 +15,7 @@ struct End {
     links: Links,
     asks: holdfast_executor::forwarding::Links,
     ends: Ends,
-    queued: LinkBytes,
+    queued: Account,
     is_open: bool,
     is_lost: bool,
     bytes: Vec<u8>,
@@ -29,7 +29,7 @@ impl End {
             links,
             asks,
             ends,
-            queued: LinkBytes::default(),
+            queued: Account::default(),
             is_open: false,
             is_lost: false,
             bytes: Vec::new(),
@@ -58,7 +58,7 @@ impl End {
         self.ask(ToLinks::Send {
             link: LINK,
             bytes: bytes.to_vec().into(),
-            counted: self.queued.count(bytes.len()),
+            counted: self.queued.charge(bytes.len()),
         });
     }
 

@@ -273,7 +273,10 @@ impl MioDriver {
                         let Some(Some(s)) = self.sockets.get_mut(index) else {
                             continue;
                         };
-                        s.peer_closed |= event.is_read_closed();
+                        if event.is_read_closed() {
+                            s.peer_closed = true;
+                            self.executor.on_hang_up(s.conn);
+                        }
                         let core = &mut self.executor.core;
                         let has_output = core.conns.get(s.conn).is_some_and(|c| !c.out.is_empty());
                         if event.is_writable() && (has_output || s.stream.wants_write()) {
@@ -678,7 +681,7 @@ impl MioDriver {
             None => {
                 let room = match socket.follows_argument {
                     true => HEAD_BYTES,
-                    false => READ_BYTES,
+                    false => self.executor.read_bytes(READ_BYTES),
                 };
                 (socket.stream.read(&mut self.buffer[*at..*at + room]), room)
             }
@@ -746,6 +749,10 @@ impl MioDriver {
             self.write_one(*id);
         }
         self.dirty = dirty;
+        while let Some(conn) = self.executor.next_detached() {
+            self.remotes.close_socket(conn);
+            self.close_socket(conn.index);
+        }
     }
 
     fn write_one(&mut self, id: ConnId) {
@@ -884,14 +891,17 @@ impl MioDriver {
     }
 
     fn close(&mut self, index: u32) {
-        if let Some(slot) = self.sockets.get_mut(index as usize)
-            && let Some(mut socket) = slot.take()
-        {
-            deregister(self.poll.registry(), &mut socket.stream);
-            self.executor.on_closed(socket.conn);
-            self.unread.retain(|i| *i != index);
-            self.stalled.retain(|i| *i != index);
+        if let Some(conn) = self.close_socket(index) {
+            self.executor.on_closed(conn);
         }
+    }
+
+    fn close_socket(&mut self, index: u32) -> Option<ConnId> {
+        let mut socket = self.sockets.get_mut(index as usize)?.take()?;
+        deregister(self.poll.registry(), &mut socket.stream);
+        self.unread.retain(|i| *i != index);
+        self.stalled.retain(|i| *i != index);
+        Some(socket.conn)
     }
 
     /// Applies changed directives to the driver. New listen addresses were already probed before

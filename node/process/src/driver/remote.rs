@@ -4,7 +4,9 @@
 use super::io_thread::{IoThread, Seen, Sleeper};
 use super::stream::Stream;
 use super::wire::{Framing, FromIo, ToIo, Wire};
-use holdfast_executor::executor::{Batch, Close, ConnId, Executor, Flow, IoThreadStats, READS_MAX};
+use holdfast_executor::executor::{
+    Batch, Close, ConnId, Executor, Flow, IoMeter, IoThreadStats, READS_MAX,
+};
 use holdfast_queue::{Consumer, Producer, ring};
 use std::collections::VecDeque;
 use std::io;
@@ -197,7 +199,8 @@ impl Remotes {
             leaving: false,
             stalled: false,
         });
-        let wire = Box::new(Wire::new(conn, stream, flow, raw));
+        let mut wire = Box::new(Wire::new(conn, stream, flow, raw));
+        wire.meter = IoMeter::new(executor.core.io_accounts());
         self.threads[thread].send(ToIo::Adopt(wire));
         executor.core.mark_dirty(conn);
     }
@@ -321,6 +324,21 @@ impl Remotes {
         }
     }
 
+    /// Closes a connection's socket, if an I/O thread owns it.
+    ///
+    /// Its index can be reused without waiting for a confirmation. The thread handles messages in
+    /// order, so it closes this connection before it receives a new one with the same index.
+    pub fn close_socket(&mut self, conn: ConnId) {
+        if let Some(thread) = self
+            .get_mut(conn)
+            .filter(|it| !it.leaving)
+            .map(|it| it.thread)
+        {
+            self.threads[thread].send(ToIo::Close(conn));
+        }
+        self.remove(conn);
+    }
+
     /// Hands a connection's pending output to its I/O thread, and lets the thread resume reading if
     /// the executor wants more input.
     pub fn hand_over(&mut self, executor: &mut Executor, conn: ConnId) {
@@ -334,14 +352,7 @@ impl Remotes {
             return;
         }
         if c.close == Close::Now {
-            // The connection's index can be reused without waiting for a confirmation. Its I/O
-            // thread handles messages in order, so it closes this connection before it receives a
-            // new one with the same index.
-            if !remote.leaving {
-                let thread = &mut self.threads[remote.thread];
-                thread.send(ToIo::Close(conn));
-            }
-            self.conns[conn.index as usize] = None;
+            self.close_socket(conn);
             return executor.on_closed(conn);
         }
         if remote.leaving || remote.closing {

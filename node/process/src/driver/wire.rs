@@ -7,7 +7,7 @@
 use super::stream::Stream;
 use holdfast_executor::commands::Table;
 use holdfast_executor::executor::{
-    Batch, Close, ConnId, Flow, Intake, LargeArgument, LargeArguments, QUERY_BYTES_MIN,
+    Batch, Close, ConnId, Flow, Intake, IoMeter, LargeArgument, LargeArguments, QUERY_BYTES_MIN,
     QUERY_KEEP_BYTES, Replies, Trim, reported_query_len, shrink_large, shrink_query,
 };
 use holdfast_resp::{Limits, Parse, RequestParser};
@@ -64,6 +64,9 @@ pub struct Wire {
     pub conn: ConnId,
     pub(super) stream: Stream,
     pub(super) flow: Arc<Flow>,
+    pub(super) meter: IoMeter,
+    /// The memory that the batch keeps between commands.
+    batch_bytes: usize,
     /// The query buffer, which holds an incomplete command.
     pub(super) query: Vec<u8>,
     /// The largest input seen since the query buffer was last trimmed, including input that
@@ -120,6 +123,8 @@ impl Wire {
             conn,
             stream,
             flow,
+            meter: IoMeter::default(),
+            batch_bytes: 0,
             query: Vec::new(),
             query_peak: 0,
             lent_query: false,
@@ -163,8 +168,17 @@ impl Wire {
         };
         batch.clear();
         self.frame_into(&mut batch, fresh, framing);
-        self.note_query();
+        if batch.bytes.is_empty() && !self.meter.admits(self.arriving_bytes()) {
+            // The executor decides when the rest is read.
+            self.intake().put_together();
+            batch.bytes = std::mem::take(&mut self.query);
+        }
         let any = !batch.bytes.is_empty();
+        if any {
+            let (kept, passed) = batch.input_capacity();
+            (self.batch_bytes, batch.charges) = (kept, self.meter.pass_on(passed));
+        }
+        self.note_query();
         self.batch = Some(batch);
         any
     }
@@ -238,7 +252,23 @@ impl Wire {
         }
     }
 
-    fn note_query(&self) {
+    /// Returns the known size of the incomplete command.
+    fn arriving_bytes(&self) -> usize {
+        let apart = self.large.as_ref().map_or(0, |large| large.wire_bytes());
+        let awaited = self.parser.awaited_bulk().map_or(0, |(_, len)| len);
+        (self.query.len() + apart).max(awaited)
+    }
+
+    /// Updates the charge for this connection's memory.
+    pub(super) fn charge_buffers(&mut self) {
+        let output: usize = self.out.iter().map(|it| it.buf.capacity()).sum();
+        let fixed = size_of::<Wire>() + size_of::<Batch>();
+        self.meter
+            .set_buffers(fixed + self.batch_bytes + self.gathered_capacity() + output);
+    }
+
+    fn note_query(&mut self) {
+        self.charge_buffers();
         let len = reported_query_len(&self.query, self.large.as_deref(), &self.parser);
         self.flow.note_query(len, self.gathered_capacity());
     }
@@ -290,6 +320,8 @@ impl Wire {
         if room == 0 {
             **batch = Batch::default();
             self.parser.give_back();
+            self.batch_bytes = 0;
+            self.charge_buffers();
         } else {
             batch.replies.buf = Vec::with_capacity(room as usize);
         }

@@ -57,6 +57,7 @@ mod offered;
 mod one_server;
 mod operate;
 mod operations;
+mod overload;
 mod persistence;
 mod plain_migration;
 mod point_in_time;

@@ -28,6 +28,7 @@ pub(crate) struct Uncommitted {
     /// Earlier batches, each with the journal position at which all its changes are committed.
     closed: VecDeque<(u64, Batch)>,
     closed_bytes: usize,
+    closed_capacity: usize,
 }
 
 impl Uncommitted {
@@ -70,7 +71,10 @@ impl Engine {
             match list.closed.back_mut() {
                 // Once the list is full, add no more batches, however long commits stall.
                 Some((end, last)) if last.is_incomplete && batch.keys.is_empty() => *end = executed,
-                _ => list.closed.push_back((executed, batch)),
+                _ => {
+                    list.closed_capacity += batch.keys.capacity();
+                    list.closed.push_back((executed, batch));
+                }
             }
         }
         while list
@@ -80,11 +84,17 @@ impl Engine {
             && let Some((_, Batch { mut keys, .. })) = list.closed.pop_front()
         {
             list.closed_bytes -= keys.len();
+            list.closed_capacity -= keys.capacity();
             if keys.capacity() <= SPARE_BYTES_MAX {
                 keys.clear();
                 list.open.keys = keys;
             }
         }
+    }
+
+    /// Returns the memory of the recorded keys.
+    pub fn uncommitted_bytes(&self) -> usize {
+        self.uncommitted.closed_capacity + self.uncommitted.open.keys.capacity()
     }
 
     /// Stops recording modified keys, and discards the list.

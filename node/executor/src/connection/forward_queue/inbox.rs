@@ -69,6 +69,10 @@ impl Inbox {
         self.bytes.len() - self.start
     }
 
+    pub fn capacity(&self) -> usize {
+        self.bytes.capacity()
+    }
+
     /// Returns whether a reply has been delivered in part.
     pub fn is_streaming(&self) -> bool {
         self.streamed.is_some()

@@ -369,6 +369,12 @@ impl Lane {
         Ok(())
     }
 
+    /// Returns the lane's memory, without shared arguments.
+    pub(super) fn capacity(&self) -> usize {
+        let commands = self.commands.capacity() * size_of::<Command>();
+        size_of::<Lane>() + commands + self.bytes.capacity() + self.inbox.capacity()
+    }
+
     /// Frees unused capacity.
     pub(super) fn shrink(&mut self) {
         self.commands.shrink_to_fit();

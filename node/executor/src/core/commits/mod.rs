@@ -11,7 +11,6 @@ mod timing;
 use super::observer::histogram::Histogram;
 use crate::connection::ConnId;
 use crate::journal::JournalPos;
-use crate::journal::quorum::BACKLOG_BYTES_MAX;
 
 /// Minimum commit latency for a write to enter the slow log, if that is enabled. A healthy disk
 /// never takes this long.
@@ -19,9 +18,6 @@ const SLOW_US: u64 = 1_000_000;
 /// A slow write is used to estimate the quorum's throughput only if at least this many uncommitted
 /// bytes were ahead of it. With fewer, its latency may just come from a brief disk stall.
 const SAMPLE_BACKLOG_BYTES_MIN: u64 = 1 << 20;
-/// In-flight bytes above which writes are throttled, regardless of throughput. Above twice this,
-/// writes are rejected.
-const IN_FLIGHT_BYTES_MAX: u64 = BACKLOG_BYTES_MAX / 2;
 /// Active expiry pauses when its uncommitted deletions exceed this size, which is about 100,000
 /// keys. The limit is raised to half of all uncommitted bytes if that is more.
 const EXPIRED_BYTES_MAX: u64 = 4 << 20;
@@ -78,9 +74,10 @@ impl Commits {
         }
     }
 
-    /// Returns whether client writes are being throttled because the quorum is lagging.
+    /// Returns whether client writes are being throttled because the quorum has proved slow. A
+    /// burst that only fills the budget does not count.
     pub(crate) fn holds_back(&self) -> bool {
-        self.holds_back
+        self.holds_back && self.in_flight_max.is_some()
     }
 
     /// Records the end position of a client write. Positions may arrive out of order, since a

@@ -1,6 +1,6 @@
 //! Times commits and throttles writes while the quorum is lagging.
 
-use super::{EXPIRED_BYTES_MAX, IN_FLIGHT_BYTES_MAX, SLOW_US, Timed};
+use super::{EXPIRED_BYTES_MAX, SLOW_US, Timed};
 use crate::connection::ConnId;
 use crate::core::Core;
 use crate::core::observer::commandlog::{LogEntry, LogKind, shortened_to};
@@ -73,7 +73,7 @@ impl Core {
     /// Returns whether writes must be throttled, because more data is uncommitted than the quorum
     /// can commit before the timeout.
     ///
-    /// Above `IN_FLIGHT_BYTES_MAX`, this is always so. Below it, the measured limit `in_flight_max`
+    /// Above the budget's share, this is always so. Below it, the measured limit `in_flight_max`
     /// applies, but only while some client write is uncommitted. The reason is that other traffic,
     /// such as a slot import, can keep the log full for hours and would starve clients. Once the
     /// earlier client writes commit, all clients resume together and share the next log entry.
@@ -90,7 +90,8 @@ impl Core {
         let written = self.shard.commits.written;
         let is_theirs =
             written > self.shard.journal.durable() && written <= self.shard.journal.position();
-        (is_slow && is_theirs || in_flight > IN_FLIGHT_BYTES_MAX) && !self.has_quorum_stopped(true)
+        (is_slow && is_theirs || in_flight > self.budget.log_bytes_max())
+            && !self.has_quorum_stopped(true)
     }
 
     /// Returns whether active expiry should pause because too many of its deletions are
@@ -137,6 +138,14 @@ impl Core {
         match self.shard.journal.in_flight_bytes() {
             0 => self.shard.commits.rest(now_ms),
             _ => self.shard.commits.stand_still(now_ms),
+        }
+        if self.leads()
+            && self.shard.journal.in_flight() == 0
+            && self.pause().is_none()
+            && self.holding.len() == 0
+        {
+            // An idle log is not stalled.
+            self.budget.progress_ms = now_ms;
         }
         if self.shard.commits.holds_back && !self.is_quorum_behind() {
             self.shard.commits.holds_back = false;

@@ -51,7 +51,10 @@ impl Executor {
         let proxy = self.forwarding.proxy().into_iter();
         let waiting = self.core.conns.iter().filter(|c| c.awaits_primary());
         let own = [
-            ("connected_clients", self.core.conns.len()),
+            (
+                "connected_clients",
+                self.core.conns.len() - self.overload.detached(),
+            ),
             ("waiting_clients", waiting.count()),
             (
                 "dropped_log_lines",

@@ -315,6 +315,13 @@ impl AppendOnly {
         }
     }
 
+    /// Whether writes must wait for the disk. Unlike with [`Self::is_aof_behind`], input is still
+    /// read, so that closed connections are noticed.
+    pub(crate) fn exceeds_budget(&self, core: &Core) -> bool {
+        core.settings.syncs_always
+            && self.buffered_bytes(core) > core.budget.log_bytes_max().min(BEHIND_BYTES / 2)
+    }
+
     /// Whether the disk lags so far that clients must wait.
     pub(crate) fn is_aof_behind(&self, core: &Core) -> bool {
         core.settings.syncs_always && self.buffered_bytes(core) > BEHIND_BYTES

@@ -1,0 +1,262 @@
+//! Keeps connections that their clients have closed from crowding out live ones during a stall.
+//!
+//! A client that has given up looks like one that sends, half-closes and reads its replies. Its
+//! connection therefore loses only what others need, oldest first:
+//!
+//! 1. It stops counting towards `maxclients` at once.
+//! 2. If there are many, it loses its socket. Its commands still execute.
+//! 3. If the [budget](crate::core::budget) runs short, it loses its unexecuted commands too.
+//!
+//! The end of a connection can also be hidden behind input that is not being read. The number of
+//! such connections is limited, except for those that are older than the overload.
+
+use crate::connection::load::{Admission, SMALL_BYTES};
+use crate::connection::replies::Replies;
+use crate::connection::{Close, ConnId, Connection, State};
+use crate::core::Core;
+use crate::core::budget::STALL_MS;
+use crate::executor::Executor;
+
+/// Interval between reviews of the closed connections.
+const REVIEW_MS: u64 = 20;
+/// Interval between scans of all connections while the budget is exhausted.
+const SCAN_MS: u64 = 100;
+/// A connection that waits this long is stalled even if others progress, as with another shard.
+const WAIT_MS_MAX: u64 = 2000;
+/// The closed connections that keep their sockets during a stall.
+const CLOSED_SOCKETS_MAX: usize = 64;
+/// The new connections that may remain unread during a stall.
+const UNREAD_MAX: usize = 256;
+/// Minimum interval between warnings.
+const WARN_MS: u64 = 60_000;
+
+const REFUSED: &[u8] = b"-TRYAGAIN Too many commands are waiting. The command was not executed\r\n";
+
+/// The state of the reviews. Times are monotonic.
+#[derive(Debug, Default)]
+pub(crate) struct Overload {
+    next_review_ms: u64,
+    next_scan_ms: u64,
+    next_warning_ms: u64,
+    /// The count of rejected connections at the last review.
+    rejected: u64,
+    /// The connections whose sockets the driver should close.
+    detaching: Vec<ConnId>,
+    /// Number of connections that have lost their sockets.
+    detached: usize,
+}
+
+impl Overload {
+    pub fn detached(&self) -> usize {
+        self.detached
+    }
+
+    /// Called before a connection is removed.
+    pub fn forget(&mut self, core: &mut Core, id: ConnId) {
+        if let Some(c) = core.conns.get(id) {
+            self.detached -= usize::from(c.load.is_detached);
+            core.budget.sharing.remove(&id);
+        }
+    }
+
+    /// Returns when the next turn is needed.
+    pub fn deadline_ms(&self, core: &Core) -> u64 {
+        match &core.budget {
+            it if it.needs_turn => core.now.mono_ms(),
+            it if it.is_exhausted() || !it.closed.is_empty() => self.next_review_ms,
+            _ => u64::MAX,
+        }
+    }
+
+    fn warn(&mut self, now_ms: u64) {
+        if now_ms >= self.next_warning_ms {
+            self.next_warning_ms = now_ms + WARN_MS;
+            tracing::warn!(
+                "Too many commands are waiting: dropping the oldest closed or unread connections"
+            );
+        }
+    }
+}
+
+impl Executor {
+    /// Records that the peer has closed its side, which may be long before its input is read.
+    pub fn on_hang_up(&mut self, id: ConnId) {
+        if let Some(c) = self.core.conns.get_mut(id) {
+            c.load.has_hung_up = true;
+            self.core.dirty.note_change(c);
+        }
+    }
+
+    /// Returns a connection whose socket the driver must close, without calling
+    /// [`Executor::on_closed`].
+    pub fn next_detached(&mut self) -> Option<ConnId> {
+        loop {
+            let id = self.overload.detaching.pop()?;
+            if let Some(c) = self.core.conns.get_mut(id) {
+                (c.load.is_detached, c.info.fd) = (true, -1);
+                c.out.write_here(Replies::default());
+                self.core.dirty.add(c);
+                self.overload.detached += 1;
+                return Some(id);
+            }
+        }
+    }
+
+    /// Returns how much the driver should read from a connection at once, given its usual amount.
+    #[inline]
+    pub fn read_bytes(&self, usual: usize) -> usize {
+        match self.core.budget.is_exhausted() {
+            true => usual.min(SMALL_BYTES),
+            false => usual,
+        }
+    }
+}
+
+fn sockets(ex: &Executor) -> usize {
+    ex.core.conns.len() - ex.forwarding.forwarded_clients() - ex.overload.detached
+}
+
+fn has_socket(c: &Connection) -> bool {
+    !c.load.is_detached && !c.is_forwarded_client()
+}
+
+fn closed(core: &Core) -> impl Iterator<Item = &Connection> {
+    (core.budget.closed.iter()).filter_map(|(id, _)| core.conns.get(*id))
+}
+
+/// Returns whether live clients have reached `maxclients`.
+pub(crate) fn is_at_maxclients(ex: &mut Executor) -> bool {
+    let Some(excess) = sockets(ex).checked_sub(ex.core.settings.maxclients) else {
+        return false;
+    };
+    ex.core.settle_accounts();
+    let mut closed = closed(&ex.core).filter(|c| has_socket(c));
+    closed.nth(excess).is_none()
+}
+
+/// Applies the budget at the end of a turn.
+pub(crate) fn relieve_overload(ex: &mut Executor) {
+    let now_ms = ex.core.now.mono_ms();
+    let is_file_behind = ex.aof.exceeds_budget(&ex.core);
+    if std::mem::replace(&mut ex.core.budget.is_file_behind, is_file_behind) && !is_file_behind {
+        ex.core.retry_parked_later();
+    }
+    if now_ms >= ex.overload.next_review_ms {
+        ex.overload.next_review_ms = now_ms + REVIEW_MS;
+        ex.core.settle_accounts();
+        review_closed(ex);
+        if ex.core.budget.is_exhausted() && now_ms >= ex.overload.next_scan_ms {
+            ex.overload.next_scan_ms = now_ms + SCAN_MS;
+            review_unread(ex);
+        }
+    }
+    if ex.core.budget.is_exhausted() {
+        ex.core.settle_accounts();
+    }
+}
+
+/// Does the driver's work for the connections without sockets.
+pub(crate) fn serve_detached(ex: &mut Executor) {
+    if ex.overload.detached == 0 {
+        return;
+    }
+    for id in (ex.core.dirty).take_some(&mut ex.core.conns, |c| c.load.is_detached) {
+        let c = &mut ex.core.conns[id];
+        let bytes = c.out.ready().map(<[u8]>::len).sum();
+        c.out.on_written(bytes);
+        if c.close == Close::Now || ex.is_over(id) {
+            ex.on_closed(id);
+        }
+    }
+}
+
+/// Returns how long a connection that waits since `since_ms` has seen no progress.
+fn stalled_ms(core: &Core, since_ms: u64) -> u64 {
+    let now_ms = core.now.mono_ms();
+    match now_ms.saturating_sub(since_ms) {
+        waited_ms @ WAIT_MS_MAX.. => waited_ms,
+        waited_ms => waited_ms.min(now_ms.saturating_sub(core.budget.progress_ms)),
+    }
+}
+
+fn review_closed(ex: &mut Executor) {
+    let free = ex.core.settings.maxclients.saturating_sub(sockets(ex));
+    let (core, overload) = (&mut ex.core, &mut ex.overload);
+    overload.detaching.clear();
+    core.budget.closed.retain_mut(|(id, since_ms)| {
+        core.conns.get_mut(*id).is_some_and(|c| {
+            if c.load.commands != c.activity.commands() {
+                (c.load.commands, *since_ms) = (c.activity.commands(), core.now.mono_ms());
+            }
+            c.load.is_listed = c.load.waiting.bytes() > 0 || c.load.admission == Admission::Queued;
+            c.load.is_listed
+        })
+    });
+    let mut sockets = closed(core).filter(|c| has_socket(c)).count();
+    // Rejections below `maxclients` mean that file descriptors have run out.
+    let rejected = core.stats.rejected_connections;
+    let (sockets_max, grace_ms) = match std::mem::replace(&mut overload.rejected, rejected) {
+        before if before < rejected => (0, REVIEW_MS),
+        _ if sockets > free => (free.max(1), REVIEW_MS),
+        _ => (CLOSED_SOCKETS_MAX, STALL_MS),
+    };
+    // Closed connections get half of the share, unless live ones need it.
+    let max = core.budget.waiting_bytes_max();
+    let cost = |c: &Connection| c.load.waiting.bytes() as u64;
+    let mut excess = (closed(core).map(cost).sum::<u64>().saturating_sub(max / 2))
+        .max(core.budget.waiting_bytes().saturating_sub(max / 4 * 3));
+    for at in 0..core.budget.closed.len() {
+        let (id, since_ms) = core.budget.closed[at];
+        let (c, stalled_ms) = (&core.conns[id], stalled_ms(core, since_ms));
+        let loses_socket = has_socket(c) && sockets > sockets_max && stalled_ms >= grace_ms;
+        let loses_commands = stalled_ms >= STALL_MS
+            && (excess > 0 || loses_socket && c.close == Close::Open && !c.input.is_over());
+        let has_commands = c.awaits_primary()
+            || c.close == Close::Open
+                && !(matches!(c.state, State::Ready) && c.input.is_empty() && c.input.is_over());
+        if loses_commands || loses_socket && !has_commands {
+            sockets -= usize::from(has_socket(c));
+            excess = excess.saturating_sub(cost(c));
+            if has_commands {
+                overload.warn(core.now.mono_ms());
+            }
+            ex.forwarding.disconnect(core, id, Close::Now);
+        } else if loses_socket && c.input.is_over() {
+            sockets -= 1;
+            overload.detaching.push(id);
+        }
+    }
+}
+
+fn review_unread(ex: &mut Executor) {
+    let free = ex.core.settings.maxclients.saturating_sub(sockets(ex));
+    let (now_ms, core) = (ex.core.now.mono_ms(), &mut ex.core);
+    let first = core.budget.exhausted_from.unwrap_or(u64::MAX);
+    let mut unread = Vec::new();
+    for c in core.conns.iter_mut() {
+        // Neither the end of a reservation nor a hang-up on an I/O thread causes an event.
+        if c.load.waiting.bytes() > 0 || c.load.admission == Admission::Queued {
+            core.dirty.note_change(c);
+        }
+        if c.id >= first && c.exceeds_allowance() && has_socket(c) && c.close == Close::Open {
+            unread.push((c.id, c.conn));
+        }
+    }
+    unread.sort_unstable();
+    let kept = UNREAD_MAX.min(usize::midpoint(unread.len(), free));
+    unread.truncate(unread.len().saturating_sub(kept));
+    for (_, id) in unread {
+        let c = &core.conns[id];
+        if stalled_ms(core, now_ms.saturating_sub(c.activity.idle_ms(now_ms))) < STALL_MS {
+            continue;
+        }
+        ex.overload.warn(now_ms);
+        if c.waiting_bytes() == 0 {
+            core.append_free(id, REFUSED);
+            core.stats.count_error("TRYAGAIN");
+            core.close_client(id, Close::AfterReplies);
+        } else {
+            ex.forwarding.disconnect(core, id, Close::Now);
+        }
+    }
+}

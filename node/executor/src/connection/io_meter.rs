@@ -1,0 +1,78 @@
+//! Charges the buffers that I/O threads hold, and limits the large commands that they read without
+//! asking the executor.
+
+use super::load::SMALL_BYTES;
+use crate::account::{Account, Charge};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Smaller changes are not charged, so that small commands do not write to shared counters.
+const STEP_BYTES: usize = 1024;
+/// The most that one command reserves, so that a huge one leaves room for others.
+const RESERVED_BYTES_MAX: usize = 8 << 20;
+
+/// The accounts that the executor shares with its I/O threads.
+#[derive(Debug, Clone, Default)]
+pub struct IoAccounts {
+    /// The memory of all clients and forwarding links.
+    pub(crate) buffers: Account,
+    /// The large commands that have not reached the executor yet.
+    arriving: Account,
+    arriving_max: Arc<AtomicU64>,
+}
+
+impl IoAccounts {
+    pub(crate) fn set_arriving_max(&self, bytes: u64) {
+        self.arriving_max.store(bytes, Relaxed);
+    }
+}
+
+/// The charges of one connection on an I/O thread.
+#[derive(Debug, Default)]
+pub struct IoMeter {
+    accounts: IoAccounts,
+    buffers: Charge,
+    arriving: Charge,
+}
+
+impl IoMeter {
+    pub fn new(accounts: IoAccounts) -> IoMeter {
+        IoMeter {
+            accounts,
+            buffers: Charge::default(),
+            arriving: Charge::default(),
+        }
+    }
+
+    /// Records the memory of the connection's buffers.
+    #[inline]
+    pub fn set_buffers(&mut self, bytes: usize) {
+        if bytes.abs_diff(self.buffers.bytes()) >= STEP_BYTES {
+            self.buffers.set(&self.accounts.buffers, bytes);
+        }
+    }
+
+    /// Returns whether the thread may read the rest of a command of at least `bytes`. If not, it
+    /// must pass the input to the executor, which queues the command for admission.
+    pub fn admits(&mut self, bytes: usize) -> bool {
+        if bytes < SMALL_BYTES {
+            return true;
+        }
+        let all = &self.accounts;
+        let admits =
+            self.arriving.bytes() > 0 || all.arriving.get() < all.arriving_max.load(Relaxed);
+        if admits {
+            (self.arriving).set(&all.arriving, bytes.min(RESERVED_BYTES_MAX));
+        }
+        admits
+    }
+
+    /// Returns the charges for `bytes` of input that is being sent to the executor.
+    #[inline]
+    pub fn pass_on(&mut self, bytes: usize) -> Option<[Charge; 2]> {
+        (bytes > 0 || self.arriving.bytes() > 0).then(|| {
+            let arriving = std::mem::take(&mut self.arriving);
+            [self.accounts.buffers.charge(bytes), arriving]
+        })
+    }
+}

@@ -1,0 +1,222 @@
+//! The node's budget for work that waits: for a commit, a disk, a primary or the end of a pause.
+//!
+//! Clients that time out and reconnect evade every limit per connection, so the budget covers all
+//! of them together. It has two shares, because waiting commands need room in the log to finish.
+//!
+//! | share | holds | when it is used up |
+//! |---|---|---|
+//! | a third | writes that are not durable yet | Writes wait before execution. |
+//! | the rest | commands and replies in connections | Large commands and pipelines are not read. |
+//!
+//! A large command is admitted as a whole, in order of arrival, so that incomplete commands cannot
+//! block each other. Small ones, such as health checks, are always read. `clients/overload.rs`
+//! takes the budget back from clients that have gone.
+//!
+//! Connections are measured lazily. A change lists the connection, and [`Core::settle_accounts`]
+//! updates the listed ones before a decision depends on them.
+
+use super::Core;
+use crate::account::Account;
+use crate::connection::io_meter::IoAccounts;
+use crate::connection::load::{Admission, SMALL_BYTES};
+use crate::connection::{ConnId, Connection};
+use std::collections::{BTreeSet, VecDeque};
+
+/// The budget is this fraction of `maxmemory`, within the range below. With its copies in links and
+/// its bookkeeping, it fits into the spare memory that `docs/sizing.md` asks for.
+const MEMORY_DIVISOR: u64 = 16;
+const BYTES_MIN: u64 = 48 << 20;
+/// More could not be worked off soon after a stall.
+const BYTES_MAX: u64 = 192 << 20;
+/// One connection is charged at most this fraction of the share, so that a huge command does not
+/// stop all others.
+const CONNECTION_DIVISOR: u64 = 4;
+/// An admitted command reserves its size for this long, so that slow senders block nobody.
+const RESERVED_MS: u64 = 250;
+/// Input after which the accounts are settled.
+const UNSETTLED_BYTES_MAX: u64 = 256 << 10;
+/// Time without progress after which waiting work counts as stalled.
+pub(crate) const STALL_MS: u64 = 250;
+
+/// The accounts of all connections, and the limit on their waiting work.
+#[derive(Debug, Default)]
+pub(crate) struct Budget {
+    bytes_max: u64,
+    pub io: IoAccounts,
+    /// The output buffers of replicas.
+    pub replicas: Account,
+    waiting: Account,
+    /// While the connections' share is used up, the ID of the first client that has connected since.
+    pub exhausted_from: Option<u64>,
+    /// Whether the append-only file has used up the share for writes.
+    pub is_file_behind: bool,
+    /// The connections that await admission. Some may no longer do so.
+    queue: VecDeque<ConnId>,
+    /// The waiting connections that their clients have closed, oldest first, with the time of their
+    /// last progress.
+    pub closed: Vec<(ConnId, u64)>,
+    /// The connections whose output refers to shared strings.
+    pub sharing: BTreeSet<ConnId>,
+    /// When a commit or a reply of another node last arrived.
+    pub progress_ms: u64,
+    /// Whether a client was resumed after this turn's replies were released.
+    pub needs_turn: bool,
+    settled_at_bytes: u64,
+}
+
+impl Budget {
+    /// Returns the share for writes that are not durable yet.
+    #[inline]
+    pub fn log_bytes_max(&self) -> u64 {
+        self.bytes_max / 3
+    }
+
+    /// Returns the share for connections.
+    pub fn waiting_bytes_max(&self) -> u64 {
+        self.bytes_max - self.log_bytes_max()
+    }
+
+    pub fn waiting_bytes(&self) -> u64 {
+        self.waiting.get()
+    }
+
+    #[inline]
+    pub fn is_exhausted(&self) -> bool {
+        self.exhausted_from.is_some()
+    }
+
+    /// Returns whether the connection must not be read for now.
+    #[inline]
+    pub fn suspends(&self, c: &Connection) -> bool {
+        self.is_exhausted() && c.exceeds_allowance()
+    }
+
+    fn room(&self) -> u64 {
+        (self.waiting_bytes_max()).saturating_sub(self.waiting.get())
+    }
+
+    /// Updates a connection's charges, and queues it if its command needs admission.
+    fn measure(&mut self, c: &mut Connection, now_ms: u64) {
+        let (mut waiting, arriving) = (c.waiting_bytes(), c.arriving_bytes());
+        match c.load.admission {
+            _ if arriving < SMALL_BYTES => c.load.admission = Admission::Unneeded,
+            Admission::Granted { offset, at_ms } if offset == command_offset(c) => {
+                if now_ms < at_ms + RESERVED_MS {
+                    waiting = waiting.saturating_sub(c.unexecuted_bytes()) + arriving;
+                }
+            }
+            Admission::Queued => {}
+            Admission::Unneeded | Admission::Granted { .. } => {
+                c.load.admission = Admission::Queued;
+                self.queue.push_back(c.conn);
+            }
+        }
+        let most = (self.waiting_bytes_max() / CONNECTION_DIVISOR) as usize;
+        c.load.waiting.set(&self.waiting, waiting.min(most));
+        if waiting > 0 || c.load.admission == Admission::Queued {
+            let is_closed = c.is_peer_closed();
+            if is_closed && !std::mem::replace(&mut c.load.is_listed, true) {
+                c.load.commands = c.activity.commands();
+                self.closed.push((c.conn, now_ms));
+            }
+            let is_reading = matches!(c.load.admission, Admission::Granted { .. });
+            if !is_reading && (is_closed || self.is_exhausted()) {
+                c.input.release_spare();
+            }
+        }
+        let (account, bytes) = match &c.role {
+            role if role.is_replica() => (&self.replicas, c.out.room()),
+            // The migration reports these, apart from the keys that it is about to store.
+            role if role.is_import_link() => (&self.io.buffers, 0),
+            _ => (&self.io.buffers, c.buffer_bytes()),
+        };
+        c.load.buffers.set(account, bytes);
+        if c.load.has_blobs == c.out.blobs.is_empty() {
+            c.load.has_blobs ^= true;
+            match c.load.has_blobs {
+                true => self.sharing.insert(c.conn),
+                false => self.sharing.remove(&c.conn),
+            };
+        }
+    }
+}
+
+/// Returns where the first unexecuted command starts in all of the client's input.
+fn command_offset(c: &Connection) -> u64 {
+    (c.activity.bytes_in()).wrapping_sub(c.unexecuted_bytes() as u64)
+}
+
+impl Core {
+    /// Sizes the budget. `process_limit` is the memory that the process may use, or 0 if unknown.
+    pub(crate) fn size_budget(&mut self, process_limit: u64) {
+        let memory = match self.settings.memory_bytes_max {
+            _ if self.settings.is_proxy || self.config.yes("witness") => 0,
+            0 if process_limit == 0 => u64::MAX,
+            0 => process_limit / 4 * 3,
+            max => max,
+        };
+        self.budget.bytes_max = (memory / MEMORY_DIVISOR).clamp(BYTES_MIN, BYTES_MAX);
+        self.settle_accounts();
+    }
+
+    /// Measures the connections that have changed, and admits the large commands that fit.
+    pub(crate) fn settle_accounts(&mut self) {
+        let (budget, now_ms) = (&mut self.budget, self.now.mono_ms());
+        for id in self.dirty.drain_changed() {
+            if let Some(c) = self.conns.get_mut(id) {
+                c.load.has_changed = false;
+                budget.measure(c, now_ms);
+            }
+        }
+        while budget.room() > 0
+            && let Some(id) = budget.queue.pop_front()
+        {
+            if let Some(c) = self.conns.get_mut(id)
+                && c.load.admission == Admission::Queued
+            {
+                let (offset, at_ms) = (command_offset(c), now_ms);
+                c.load.admission = Admission::Granted { offset, at_ms };
+                budget.measure(c, now_ms);
+            }
+        }
+        if budget.queue.len() > 2 * self.conns.len() {
+            budget.queue.retain(|id| self.conns.get(*id).is_some());
+        }
+        let (room, first) = (budget.room(), budget.exhausted_from);
+        budget.exhausted_from = (room == 0).then(|| first.unwrap_or(self.next_client_id));
+        budget.io.set_arriving_max(room / 2);
+        budget.settled_at_bytes = self.stats.bytes_in;
+    }
+
+    /// Settles the accounts if the input that a connection has just received may matter to them.
+    #[inline]
+    pub(crate) fn account_for_input(&mut self, id: ConnId) {
+        let unsettled = (self.stats.bytes_in).wrapping_sub(self.budget.settled_at_bytes);
+        let is_large = |c: &Connection| c.arriving_bytes() + c.out.held_bytes() >= SMALL_BYTES;
+        if unsettled >= UNSETTLED_BYTES_MAX
+            || self.budget.is_exhausted()
+            || self.conns.get(id).is_some_and(is_large)
+        {
+            self.settle_accounts();
+        }
+    }
+
+    /// Returns whether writes that other nodes forward must be refused. Their links are always
+    /// read, and the budgets of several nodes add up to more than this node's.
+    #[inline]
+    pub(crate) fn refuses_forwarded_writes(&self) -> bool {
+        let budget = &self.budget;
+        let is_stalled = || {
+            self.shard.journal.in_flight() > 0
+                && self.now.mono_ms() >= budget.progress_ms + STALL_MS
+        };
+        budget.is_exhausted()
+            && budget.waiting.get() > budget.bytes_max
+            && (self.pause().is_some() || is_stalled())
+    }
+
+    /// Returns the accounts to which I/O threads charge their buffers.
+    pub fn io_accounts(&self) -> IoAccounts {
+        self.budget.io.clone()
+    }
+}

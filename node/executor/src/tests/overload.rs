@@ -1,0 +1,170 @@
+//! Tests of the budget for waiting work, and of connections that are closed while they wait.
+
+use super::Test;
+use super::durable_server::Server;
+use crate::connection::{AcceptInfo, Close, ConnId};
+use crate::core::budget::STALL_MS;
+use crate::journal::MIB;
+
+/// The size of a large value.
+const LEN: usize = MIB / 2;
+
+fn large_set() -> Vec<u8> {
+    let mut bytes = Vec::new();
+    holdfast_resp::write::command(&mut bytes, &[&b"SET"[..], b"k", &vec![b'x'; LEN]]);
+    bytes
+}
+
+/// Returns a primary with the smallest budget.
+fn small_node() -> Test {
+    Test::with(true, &[("maxmemory", "100mb")])
+}
+
+/// Runs a turn after `ms`, and closes connections and sockets as a driver does.
+fn turn(t: &mut Test, ms: u64) {
+    t.pass(ms);
+    let mut dirty = Vec::new();
+    t.ex.take_dirty(&mut dirty);
+    for id in dirty {
+        if (t.ex.core.conns.get(id)).is_some_and(|c| c.close == Close::Now) {
+            t.ex.on_closed(id);
+        }
+    }
+    while t.ex.next_detached().is_some() {}
+}
+
+/// Feeds as much of `rest` as the executor wants.
+fn feed(t: &mut Test, id: ConnId, rest: &mut &[u8]) {
+    while !rest.is_empty() && t.ex.wants_bytes(id) {
+        let len = t.ex.read_bytes(64 << 10).min(rest.len());
+        t.ex.on_bytes(id, rest.split_off(..len).unwrap());
+    }
+}
+
+/// Connects clients that each send `bytes`. Returns them with their unread input.
+fn crowd<'a>(t: &mut Test, count: usize, bytes: &'a [u8]) -> Vec<(ConnId, &'a [u8])> {
+    let start = |_| {
+        let (id, mut rest) = (t.connect(), bytes);
+        feed(t, id, &mut rest);
+        (id, rest)
+    };
+    (0..count).map(start).collect()
+}
+
+#[test]
+fn patient_clients_wait_within_the_budget_and_get_no_error() {
+    let (mut t, set) = (small_node(), large_set());
+    let mut clients = crowd(&mut t, 200, &set);
+    turn(&mut t, 2 * STALL_MS);
+    assert!(t.ex.core.stats.bytes_in < 56 << 20);
+    let probe = crowd(&mut t, 1, b"PING\r\n")[0].0;
+    assert_eq!(t.read(probe), "+PONG\n");
+    for _ in 0..30 {
+        t.commit_all();
+        t.journal().entries.clear();
+        turn(&mut t, 1);
+        for (id, rest) in &mut clients {
+            feed(&mut t, *id, rest);
+        }
+    }
+    for (id, _) in clients {
+        assert_eq!(t.read(id), "+OK\n");
+        t.ex.on_closed(id);
+    }
+    t.ex.on_closed(probe);
+    let budget = &t.ex.core.budget;
+    assert_eq!((budget.waiting_bytes(), budget.io.buffers.get()), (0, 0));
+}
+
+#[test]
+fn closed_connections_give_way_only_during_a_stall() {
+    let (mut t, set) = (small_node(), large_set());
+    for (id, _) in crowd(&mut t, 120, &set) {
+        t.ex.on_hang_up(id);
+    }
+    let live = crowd(&mut t, 1, &set)[0].0;
+    turn(&mut t, 1);
+    turn(&mut t, STALL_MS / 2);
+    assert!(t.ex.core.conns.len() == 121 && !t.ex.wants_bytes(live));
+    turn(&mut t, STALL_MS);
+    assert!(t.ex.core.conns.len() <= 65 && t.ex.wants_bytes(live));
+}
+
+#[test]
+fn unread_connections_do_not_pile_up() {
+    let (mut t, set) = (small_node(), large_set());
+    let old = t.connect();
+    let clients = crowd(&mut t, 500, &set);
+    feed(&mut t, old, &mut &set[..]);
+    turn(&mut t, 1);
+    turn(&mut t, 2 * STALL_MS);
+    assert!(t.read(clients[150].0).starts_with("-TRYAGAIN "));
+    assert_eq!(t.read(old) + &t.read(clients[499].0), "");
+}
+
+#[test]
+fn silent_senders_do_not_keep_their_reservations() {
+    let (mut t, set) = (small_node(), large_set());
+    crowd(&mut t, 70, &set[..100]);
+    let live = crowd(&mut t, 1, &set)[0].0;
+    assert!(!t.ex.wants_bytes(live));
+    turn(&mut t, 1000);
+    assert!(t.ex.wants_bytes(live));
+}
+
+#[test]
+fn held_replies_are_within_the_budget() {
+    let mut t = small_node();
+    let writer = t.connect();
+    t.send(writer, &format!("RPUSH l {}\n", "x".repeat(10_000)));
+    let reads = b"LINDEX l 0\r\n".repeat(100);
+    let clients = crowd(&mut t, 80, &reads);
+    assert!(t.ex.core.budget.waiting_bytes() < 36 << 20);
+    t.commit_all();
+    (0..3).for_each(|_| turn(&mut t, 0));
+    assert_eq!(t.read(clients[79].0).lines().count(), 200);
+}
+
+#[test]
+fn closed_connections_do_not_count_towards_maxclients() {
+    let mut t = Test::with(true, &[("maxclients", "2")]);
+    let clients = crowd(&mut t, 2, b"INCR n\r\n");
+    assert!(!t.ex.on_input_over(clients[0].0));
+    t.connect();
+    assert!(t.ex.on_accept(AcceptInfo::default()).is_err());
+}
+
+#[test]
+fn commands_outlive_the_sockets_of_closed_connections() {
+    let mut server = Server::new();
+    server.commits = false;
+    for _ in 0..100 {
+        let client = server.connect(1);
+        // `PING` waits for the first reply, so the second write has not been forwarded.
+        server.ask(client, "INCR n\nPING\nINCR n\n");
+        server.nodes[1].t.ex.on_input_over(client.1);
+    }
+    let t = &mut server.nodes[1].t;
+    (0..2).for_each(|_| turn(t, STALL_MS));
+    assert_eq!(t.ex.overload.detached(), 36);
+    server.commits = true;
+    (0..5).for_each(|_| server.pass(5));
+    let reader = server.connect(0);
+    assert_eq!(server.ask(reader, "GET n\n"), "$3\n200\n");
+    assert_eq!(server.nodes[1].t.ex.core.conns.len(), 64);
+}
+
+#[test]
+fn a_stalled_primary_refuses_forwarded_writes_beyond_its_budget() {
+    let (mut server, set) = (Server::new(), large_set());
+    let admin = server.connect(0);
+    server.nodes[0].t.ex.core.settings.memory_bytes_max = 100 << 20;
+    server.nodes[0].t.ex.core.size_budget(0);
+    server.ask(admin, "CLIENT PAUSE 10000 WRITE\n");
+    let clients = crowd(&mut server.nodes[1].t, 110, &set);
+    server.run();
+    assert!(server.read((1, clients[109].0)).starts_with("-NOREPLICAS "));
+    server.ask(admin, "CLIENT UNPAUSE\n");
+    (0..5).for_each(|_| server.pass(5));
+    assert_eq!(server.read((1, clients[0].0)), "+OK\n");
+}
