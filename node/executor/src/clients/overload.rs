@@ -38,6 +38,8 @@ pub(crate) struct Overload {
     next_review_ms: u64,
     next_scan_ms: u64,
     next_warning_ms: u64,
+    /// Until then, clients are assumed to be giving up, because abandoned commands were dropped.
+    impatient_until_ms: u64,
     /// The count of rejected connections at the last review.
     rejected: u64,
     /// The connections whose sockets the driver should close.
@@ -218,6 +220,7 @@ fn review_closed(ex: &mut Executor) {
             sockets -= usize::from(has_socket(c));
             excess = excess.saturating_sub(cost(c));
             if has_commands {
+                overload.impatient_until_ms = core.now.mono_ms() + WAIT_MS_MAX;
                 overload.warn(core.now.mono_ms());
             }
             ex.forwarding.disconnect(core, id, Close::Now);
@@ -243,11 +246,26 @@ fn review_unread(ex: &mut Executor) {
         }
     }
     unread.sort_unstable();
-    let kept = UNREAD_MAX.min(usize::midpoint(unread.len(), free));
+    let mut kept = UNREAD_MAX.min(usize::midpoint(unread.len(), free));
+    let is_impatient = now_ms < ex.overload.impatient_until_ms;
+    if is_impatient {
+        // Most of these commands are abandoned too, and would delay live ones after the stall.
+        let mut room = core.budget.waiting_bytes_max() as usize;
+        let fitting = unread.iter().rev().take_while(|(_, id)| {
+            room = room.saturating_sub(core.conns[*id].arriving_bytes());
+            room > 0
+        });
+        kept = kept.min(fitting.count() + 1);
+    }
     unread.truncate(unread.len().saturating_sub(kept));
     for (_, id) in unread {
         let c = &core.conns[id];
-        if stalled_ms(core, now_ms.saturating_sub(c.activity.idle_ms(now_ms))) < STALL_MS {
+        // Patient clients may queue for as long as the server makes progress.
+        let since_ms = match is_impatient {
+            true => c.activity.last_seen_ms(),
+            false => c.activity.last_seen_ms().max(core.budget.progress_ms),
+        };
+        if stalled_ms(core, since_ms) < STALL_MS {
             continue;
         }
         ex.overload.warn(now_ms);

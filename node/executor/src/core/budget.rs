@@ -31,8 +31,9 @@ const BYTES_MAX: u64 = 192 << 20;
 /// One connection is charged at most this fraction of the share, so that a huge command does not
 /// stop all others.
 const CONNECTION_DIVISOR: u64 = 4;
-/// An admitted command reserves its size for this long, so that slow senders block nobody.
-const RESERVED_MS: u64 = 250;
+/// An admitted command reserves its size while its bytes keep arriving, but at most for this long,
+/// so that slow senders cannot starve others.
+const RESERVED_MS: u64 = 2000;
 /// Input after which the accounts are settled.
 const UNSETTLED_BYTES_MAX: u64 = 256 << 10;
 /// Time without progress after which waiting work counts as stalled.
@@ -101,7 +102,8 @@ impl Budget {
         match c.load.admission {
             _ if arriving < SMALL_BYTES => c.load.admission = Admission::Unneeded,
             Admission::Granted { offset, at_ms } if offset == command_offset(c) => {
-                if now_ms < at_ms + RESERVED_MS {
+                let active_ms = at_ms.max(c.activity.last_seen_ms());
+                if now_ms < (at_ms + RESERVED_MS).min(active_ms + STALL_MS) {
                     waiting = waiting.saturating_sub(c.unexecuted_bytes()) + arriving;
                 }
             }

@@ -136,7 +136,8 @@ impl Gate {
     /// Returns the approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         let writes = self.writes.borrow();
-        let queued = writes.order.capacity() + writes.unindexed.capacity();
+        // Only `order` keeps much capacity after a stall.
+        let queued = writes.order.capacity() + writes.unindexed.len();
         writes.keys.len() * NOTE_BYTES + queued * size_of::<(JournalPos, Key)>()
     }
 

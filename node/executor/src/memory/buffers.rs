@@ -72,10 +72,9 @@ pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
 fn bytes_for_clients(ex: &Executor) -> u64 {
     let core = &ex.core;
     // Migrations and the quorum report the effects that they will receive.
-    let effects = match core.shard.gated {
-        _ if ex.migrate.migrates() => 0,
-        true => core.fx.capacity().saturating_sub(core.fx.len()),
-        false => core.fx.capacity(),
+    let effects = match core.shard.gated || ex.migrate.migrates() {
+        true => 0,
+        false => core.fx.len(),
     };
     (core.budget.io.buffers.get() + ex.memory.shared_strings.bytes + effects as u64)
         .saturating_sub(FIXED_BYTES)

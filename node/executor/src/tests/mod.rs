@@ -269,6 +269,7 @@ impl Test {
         let bytes = c.out.ready().collect::<Vec<_>>().concat();
         c.out.on_written(bytes.len());
         c.activity.on_sent(bytes.len());
+        self.ex.core.dirty.note_change(c);
         String::from_utf8_lossy(&bytes).replace("\r\n", "\n")
     }
 

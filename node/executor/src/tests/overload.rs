@@ -100,6 +100,11 @@ fn unread_connections_do_not_pile_up() {
     turn(&mut t, 2 * STALL_MS);
     assert!(t.read(clients[150].0).starts_with("-TRYAGAIN "));
     assert_eq!(t.read(old) + &t.read(clients[499].0), "");
+    // Fewer are kept once clients are seen to give up.
+    assert_eq!(t.read(clients[400].0), "");
+    t.ex.on_hang_up(clients[50].0);
+    (0..2).for_each(|_| turn(&mut t, STALL_MS));
+    assert!(t.read(clients[400].0).starts_with("-TRYAGAIN "));
 }
 
 #[test]
@@ -108,6 +113,7 @@ fn silent_senders_do_not_keep_their_reservations() {
     crowd(&mut t, 70, &set[..100]);
     let live = crowd(&mut t, 1, &set)[0].0;
     assert!(!t.ex.wants_bytes(live));
+    turn(&mut t, 1000);
     turn(&mut t, 1000);
     assert!(t.ex.wants_bytes(live));
 }
