@@ -133,6 +133,7 @@ pub struct Engine {
     pub(crate) snapshots: Snapshots,
     pub(crate) uncommitted: Uncommitted,
     pub(crate) retained: Retained,
+    pub(crate) resumables: crate::task::Resumables,
     /// The change feed; see [`crate::changes`].
     pub(crate) feed: Feed,
     pub(crate) garbage: crate::garbage::Garbage,
@@ -184,6 +185,7 @@ impl Engine {
             snapshots: Snapshots::default(),
             uncommitted: Uncommitted::default(),
             retained: Retained::default(),
+            resumables: Default::default(),
             feed: Feed::default(),
             garbage: Default::default(),
             hidden: None,

@@ -158,6 +158,8 @@ bit_set! {
         KEY_PATTERNS = "key_patterns",
         /// Would give a misleading reply for the change stream, which is not a key.
         NO_CHANGE_STREAM = "no_change_stream",
+        /// May run in slices as a [`Resumable`](crate::task::Resumable).
+        RESUMABLE = "resumable",
         /// Executed immediately even inside a transaction.
         NOT_QUEUED = "not_queued",
         /// Executes the queued commands of a transaction.

@@ -4,10 +4,15 @@
 //! [`Task`]. If the first slice does not complete the task, the module keeps it, and the command
 //! returns without a reply. The executor grants further slices through [`Tasks`], and executes the
 //! command again with the same ticket to obtain the reply.
+//!
+//! A command whose module has no derived state uses a [`Resumable`], which the engine keeps.
 
 mod coroutine;
+mod resumable;
 
 pub use coroutine::{Reading, Scope, Stack, Task};
+pub use resumable::Resumable;
+pub(crate) use resumable::Resumables;
 
 use crate::engine::Engine;
 
@@ -83,11 +88,13 @@ impl Engine {
         self.with_states(|all, engine| Some(f(all.iter_mut().find_map(|it| it.tasks())?, engine)))
     }
 
-    /// Calls [`Tasks::run_slice`].
+    /// Calls [`Tasks::run_slice`], and gives a slice to the next [`Resumable`].
     pub fn run_task_slice(&mut self, slice: Slice) -> Activity {
         let activity = self.with_tasks(|tasks, engine| tasks.run_slice(engine, slice));
         self.release_retained();
-        activity.unwrap_or_default()
+        let mut activity = activity.unwrap_or_default();
+        activity.has_more |= self.resume_next(slice);
+        activity
     }
 
     /// Runs all tasks to completion, and frees the values that were kept for them.
@@ -97,12 +104,14 @@ impl Engine {
     }
 
     pub fn task_status(&mut self, ticket: Ticket) -> Status {
-        let status = self.with_tasks(|tasks, _| tasks.status(ticket));
+        let status = self.resumables.status(ticket);
+        let status = status.or_else(|| self.with_tasks(|tasks, _| tasks.status(ticket)));
         status.unwrap_or(Status::Gone)
     }
 
     /// Calls [`Tasks::cancel`].
     pub fn cancel_task(&mut self, ticket: Ticket) {
+        self.resumables.cancel(ticket);
         self.with_tasks(|tasks, _| tasks.cancel(ticket));
     }
 

@@ -415,8 +415,8 @@ impl Executor {
         } else {
             Mode::Primary
         };
-        let finds_keys = crate::search::schedule::finds_keys(&command.spec);
-        if finds_keys {
+        let may_pause = crate::search::schedule::may_pause(&command.spec);
+        if may_pause {
             search::prepare_finding(&mut self.core, &self.access, id, entry.spec);
             let permit = may_block.then(|| self.queries.permit(&mut self.core, id));
             self.core.engine.finding.permit = permit.flatten();
@@ -495,7 +495,7 @@ impl Executor {
                 return;
             }
         }
-        if finds_keys {
+        if may_pause {
             self.queries.park_if_paused(&mut self.core, id, argv);
         }
         if writes && mode == Mode::Primary {

@@ -96,7 +96,10 @@ impl Queries {
         let ticket = match (self.status(core, id), self.clients.get(&id)) {
             (Status::Finished { .. }, Some(query)) => query.ticket,
             (_, Some(query)) if query.starts >= STARTS_MAX => return None,
-            _ => {
+            (_, earlier) => {
+                if let Some(query) = earlier {
+                    core.engine.cancel_task(query.ticket);
+                }
                 self.tickets += 1;
                 Ticket(self.tickets)
             }

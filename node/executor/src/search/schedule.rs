@@ -30,6 +30,12 @@ pub(crate) fn finds_keys(spec: &CommandSpec) -> bool {
     spec.group == Group::Module && spec.has_unknown_keys()
 }
 
+/// Returns whether this is a module command that may run in slices.
+#[inline]
+pub(crate) fn may_pause(spec: &CommandSpec) -> bool {
+    spec.group == Group::Module && (spec.has_unknown_keys() || spec.flags.has(Flags::RESUMABLE))
+}
+
 impl Executor {
     /// Saves the graphs of the search indexes before the process exits. Blocks until it is done.
     pub fn save_graphs(&mut self) {
@@ -50,6 +56,10 @@ impl Executor {
 /// access.
 #[cold]
 pub(crate) fn prepare_finding(core: &mut Core, access: &Access, id: ConnId, spec: &CommandSpec) {
+    core.engine.finding.clock = core.clock;
+    if spec.flags.has(Flags::RESUMABLE) {
+        return;
+    }
     let (Some(c), Some(keys)) = (core.conns.get(id), spec.keys.first()) else {
         return;
     };
@@ -59,7 +69,6 @@ pub(crate) fn prepare_finding(core: &mut Core, access: &Access, id: ConnId, spec
     finding.deletable = access
         .users
         .permitted_keys(c.auth.user(), Key::RM.and(Key::DELETE));
-    finding.clock = core.clock;
     let user = access.users.get(c.auth.user());
     let name = user.map_or(&[][..], |user| user.name());
     name.clone_into(&mut finding.user);

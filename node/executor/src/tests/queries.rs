@@ -340,3 +340,75 @@ fn a_spelling_check_pauses_and_uses_its_dictionary() {
     let reply = t.answer(reader);
     assert!(reply.contains("word6") && reply.contains("ward"), "{reply}");
 }
+
+/// Returns a server with a vector set in which `e0` is nearest to the target of [`SIMILAR`].
+fn with_vector_set(elements: usize) -> (Test, ConnId, ConnId) {
+    let mut t = Test::new(false);
+    let (reader, other) = (t.connect(), t.connect());
+    for n in 0..elements {
+        let add = format!("VADD s VALUES 2 300 {n} e{n} NOQUANT EF 8 SETATTR '{{\"n\":{n}}}'\n");
+        assert_eq!(t.ask(other, &add), ":1\n");
+    }
+    t.ex.queries.polls = Some(1);
+    (t, reader, other)
+}
+
+const SIMILAR: &str = "VSIM s VALUES 2 1 0 COUNT 3";
+
+#[test]
+fn a_long_vsim_admits_writes_and_describes_the_set_when_it_replies() {
+    for query in [
+        format!("{SIMILAR} TRUTH WITHSCORES\n"),
+        format!("{SIMILAR} EF 20 FILTER .n>=0 WITHATTRIBS\n"),
+        "VSIM s ELE e4 COUNT 1 TRUTH\n".into(),
+    ] {
+        let (mut t, reader, other) = with_vector_set(1000);
+        for write in [
+            "PING\n",
+            "VREM s e0\n",
+            "VADD s VALUES 2 1 0 new NOQUANT SETATTR '{\"n\":0}'\n",
+            "VSETATTR s e1 {}\n",
+            "VADD s VALUES 2 0 1 e4 NOQUANT\n",
+            "COPY s c\nVREM c e2\nRENAME c s\n",
+            "DEL s\nVADD s VALUES 2 1 1 e4\n",
+        ] {
+            t.pause(reader, &query);
+            t.send(other, write);
+            assert_ne!(t.read(other), "");
+            let reply = t.answer(reader);
+            t.send(other, &format!("MULTI\n{query}EXEC\n"));
+            assert_eq!(
+                t.read(other),
+                format!("+OK\n+QUEUED\n*1\n{reply}"),
+                "{query}{write}"
+            );
+        }
+    }
+}
+
+#[test]
+fn many_long_vsims_end_although_their_results_keep_being_removed() {
+    let (mut t, _, other) = with_vector_set(1000);
+    let mut readers = Vec::from_iter((0..12).map(|_| t.connect()));
+    for reader in &readers {
+        t.pause(*reader, "VSIM s VALUES 2 1 0 COUNT 1 TRUTH\n");
+    }
+    for removed in 0..500 {
+        t.send(other, &format!("VREM s e{removed}\n"));
+        t.pass(0);
+        let nearest = [removed, removed + 1].map(|n| format!("\ne{n}\n"));
+        readers.retain(|reader| {
+            let reply = t.read(*reader);
+            assert!(
+                reply.is_empty() || nearest.iter().any(|it| reply.ends_with(it)),
+                "{removed}: {reply}"
+            );
+            reply.is_empty()
+        });
+    }
+    assert!(readers.is_empty());
+    assert!(
+        t.ask(other, "INFO commandstats\n")
+            .contains("vsim:calls=12,")
+    );
+}

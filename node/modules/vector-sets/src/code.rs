@@ -37,7 +37,7 @@ impl Quantization {
 }
 
 /// An encoded vector.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Code<'a> {
     /// The direction, in the graph's format.
     pub words: Cow<'a, [u32]>,
@@ -48,7 +48,7 @@ pub struct Code<'a> {
 }
 
 /// The encoding parameters shared by all vectors of a set.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Coding {
     pub quantization: Quantization,
     pub dims: usize,

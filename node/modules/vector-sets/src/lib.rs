@@ -14,6 +14,8 @@ mod projection;
 mod rdb;
 mod reads;
 mod rows;
+mod search;
 mod set;
 mod similar;
+mod watch;
 mod writes;

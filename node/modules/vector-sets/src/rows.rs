@@ -84,6 +84,7 @@ const COMMANDS: &[Command] = &ModuleCategory("vectorset").commands([
         .docs("8.0.0", "O(log(N))")
         .summary("Replaces or removes the attributes of an element."),
     Row::read("vsim", -4, similar::vsim)
+        .flags("resumable")
         .keys(&[key_at(1, "RO access")])
         .args(
             "key:key (ELE=element | FP32=vector | VALUES={num:int value:double...}<values>)<input> \

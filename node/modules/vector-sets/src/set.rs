@@ -9,10 +9,11 @@ use holdfast_engine::Content;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::types::chunked::Chunked;
 use holdfast_heap::{Mover, Relocate};
-use holdfast_vector::{Graph, Metric, Options, Query, Scratch};
+use holdfast_vector::{Graph, Metric, Options, Scratch};
 
 use crate::code::{Code, Coding, float_bytes};
 use crate::projection::Projection;
+use crate::watch::Watches;
 
 /// The valid values of `M`.
 pub const M_RANGE: std::ops::RangeInclusive<usize> = 4..=4096;
@@ -37,7 +38,7 @@ const NAME_BYTES: usize = 16 + 32;
 
 thread_local! {
     /// Working memory shared by all sets. It holds no state between graph calls.
-    static SCRATCH: RefCell<Scratch> = RefCell::default();
+    pub static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
 #[derive(Clone, Debug)]
@@ -61,6 +62,7 @@ pub struct VectorSet {
     pub projection: Option<Projection>,
     /// The total number of vectors added or replaced.
     pub insertions: u64,
+    pub watches: Watches,
     graph: Graph,
     /// The elements, stored densely so that one can be picked at random.
     elements: Chunked<Element>,
@@ -80,6 +82,7 @@ impl VectorSet {
             m,
             projection,
             insertions: 0,
+            watches: Watches::default(),
             graph: Graph::new(Options {
                 links: m.min(LINKS_MAX),
                 ..Options::new(coding.dims, Metric::InnerProduct, format)
@@ -148,19 +151,6 @@ impl VectorSet {
         }
     }
 
-    /// Returns the node ids and distances of the nearest elements that `accept` allows.
-    pub fn search(
-        &self,
-        code: &Code<'_>,
-        query: Query,
-        accept: impl FnMut(u32) -> bool,
-    ) -> Vec<(u32, f32)> {
-        let node = self.coding.node(code, 0);
-        SCRATCH
-            .with_borrow_mut(|scratch| self.graph.search_coded(scratch, &node, query, accept))
-            .expect("a code of this set's coding")
-    }
-
     /// Adds an element or replaces its vector, and returns whether it is new. The random number
     /// `chance` determines its graph level.
     pub fn insert(&mut self, name: &[u8], code: &Code<'_>, effort: usize, chance: u64) -> bool {
@@ -199,6 +189,7 @@ impl VectorSet {
 
     /// Registers the element for a newly inserted graph node.
     fn enter(&mut self, name: Arc<[u8]>, attributes: Box<[u8]>, code: &Code<'_>, place: u32) {
+        self.watches.on_change(place);
         let index = self.len() as u32;
         match self.indexes.get_mut(place as usize) {
             Some(old) => *old = index,
@@ -229,6 +220,7 @@ impl VectorSet {
 
     fn take(&mut self, name: &[u8]) -> Option<Element> {
         let place = self.places.remove(name)?;
+        self.watches.on_change(place);
         self.graph.set_effort(REMOVAL_EFFORT);
         SCRATCH.with_borrow_mut(|scratch| self.graph.remove(scratch, place));
         let index = self.index(place);
@@ -270,6 +262,7 @@ impl VectorSet {
         let Some(index) = self.places.get(name).map(|place| self.index(*place)) else {
             return false;
         };
+        self.watches.on_change(self.elements[index].place);
         let old = std::mem::replace(&mut self.elements[index].attributes, new.into());
         self.text_bytes = self.text_bytes - old.len() + new.len();
         self.with_attributes -= usize::from(!old.is_empty());

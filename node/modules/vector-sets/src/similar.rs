@@ -2,32 +2,26 @@
 
 use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine};
 use holdfast_resp::Proto;
-use holdfast_vector::Query;
 
 use crate::args::{self, INVALID_VECTOR, reply_attributes};
 use crate::code::Code;
 use crate::filter::Filter;
 use crate::projection::Projection;
+use crate::search::SetSearch;
 use crate::set::VectorSet;
-
-/// Default for `FILTER-EF`: the number of nodes that a filtered search visits per requested result.
-const VISITS_PER_RESULT: usize = 100;
-
-/// Visiting one node costs about as much as scanning this many.
-const SCANNED_PER_VISIT: usize = 16;
 
 /// The options of `VSIM`.
 #[derive(Default)]
-struct Options {
+pub struct Options {
     with_scores: bool,
     with_attributes: bool,
-    is_exact: bool,
-    count: usize,
+    pub is_exact: bool,
+    pub count: usize,
     /// `EPSILON`: the maximum amount by which a result's score may be below 1.
     epsilon: f64,
-    width: usize,
-    filter: Option<Filter>,
-    filter_effort: Option<usize>,
+    pub width: usize,
+    pub filter: Option<Filter>,
+    pub filter_effort: Option<usize>,
 }
 
 impl Options {
@@ -70,34 +64,6 @@ impl Options {
         }
         Ok(it)
     }
-
-    /// Returns the node ids and distances of the results.
-    fn search(&self, set: &VectorSet, code: &Code<'_>) -> Vec<(u32, f32)> {
-        let count = self.count.min(set.len());
-        let visits = match (&self.filter, self.filter_effort) {
-            (None, _) => usize::MAX,
-            (Some(_), Some(effort)) => effort,
-            (Some(_), None) => count.saturating_mul(VISITS_PER_RESULT),
-        };
-        let mut matcher = self.filter.as_ref().map(Filter::matcher);
-        let mut search = |width, most| {
-            let accept = |place| match &mut matcher {
-                Some(matcher) => matcher.accepts(&set.at(place).attributes),
-                None => true,
-            };
-            set.search(code, Query { count, width, most }, accept)
-        };
-        if !self.is_exact {
-            // The start node counts as the first visit.
-            let found = search(self.width, visits - 1);
-            // Too few results mean that the search ran out of visits or reachable nodes. Fall back
-            // to a scan if that costs no more than the visit budget.
-            if found.len() == count || set.len() > visits.saturating_mul(SCANNED_PER_VISIT) {
-                return found;
-            }
-        }
-        search(usize::MAX, usize::MAX)
-    }
 }
 
 /// Parses the query vector. Returns it with the index of the next argument.
@@ -122,14 +88,25 @@ fn target(call: &Call<'_>, set: &VectorSet) -> Result<(Code<'static>, usize), Cm
 }
 
 pub fn vsim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let Some(set) = engine.read::<VectorSet>(call, call.arg(1))? else {
+    let earlier = engine.take_resumed::<SetSearch>();
+    // A command that pauses counts as one access.
+    let set = match earlier.is_some() && engine.peek_value(call, call.arg(1)).is_some() {
+        true => engine.peek::<VectorSet>(call, call.arg(1))?,
+        false => engine.read::<VectorSet>(call, call.arg(1))?,
+    };
+    let Some(set) = set else {
         call.reply_array(0);
         return DONE;
     };
     let (code, next) = target(call, set)?;
-    let options = Options::parse(call, next)?;
-    let found = options.search(set, &code).into_iter();
+    let search = SetSearch::new(call, set.coding, code, Options::parse(call, next)?);
+    let Some((found, options)) = search.run(engine, earlier) else {
+        return DONE;
+    };
+    let set = engine.peek::<VectorSet>(call, call.arg(1))?;
+    let set = set.expect("a search does not modify keys");
     let found: Vec<(u32, f64)> = found
+        .into_iter()
         .map(|(place, distance)| (place, set.coding.score(distance)))
         .take_while(|(_, score)| 1.0 - score <= options.epsilon)
         .collect();

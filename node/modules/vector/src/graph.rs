@@ -2,6 +2,7 @@
 
 mod repair;
 mod saved;
+mod stepwise;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -14,6 +15,7 @@ use crate::search::{Near, Scratch};
 use crate::{Metric, Options, Query};
 
 pub use saved::{Restorer, Unclaimed};
+pub use stepwise::Search;
 
 /// An HNSW index. Each vector is identified by the node id (`place`) that insertion assigns to it.
 /// Mapping names to ids is up to the caller.
@@ -369,6 +371,14 @@ impl Graph {
         Ok(self.nearest(scratch, target, query, accept))
     }
 
+    /// Returns whether a graph search would visit most nodes anyway, with random memory access.
+    fn prefers_scan(&self, query: Query) -> bool {
+        // Retired nodes widen the search in proportion to their share.
+        let width = query.width.max(query.count);
+        let passed = width.saturating_mul(1 + self.retired() / self.len().max(1));
+        self.nodes.len() / 32 <= passed && self.nodes.len() <= query.most
+    }
+
     fn nearest(
         &self,
         scratch: &mut Scratch,
@@ -380,11 +390,7 @@ impl Graph {
             return Vec::new();
         }
         let width = query.width.max(query.count);
-        // A graph search of this width would visit most nodes anyway, with random memory access, so
-        // scan instead. Retired nodes widen the search in proportion to their share.
-        let passed = width.saturating_mul(1 + self.retired() / self.len());
-        let sees_all = self.nodes.len() / 32 <= passed && self.nodes.len() <= query.most;
-        if sees_all {
+        if self.prefers_scan(query) {
             self.scan(scratch, target, query.count, accept);
         } else if let Some(start) = self.descend(scratch, target, 0) {
             self.explore::<true>(scratch, target, (start, 0), (width, query.most), accept);

@@ -29,7 +29,7 @@ mod search;
 mod visited;
 
 pub use codes::Format;
-pub use graph::{Coded, Graph, Restorer, Unclaimed};
+pub use graph::{Coded, Graph, Restorer, Search, Unclaimed};
 pub use search::Scratch;
 
 /// A distance metric.

@@ -44,7 +44,7 @@ pub struct Scratch {
     /// The candidates whose links have not been followed yet.
     open: BinaryHeap<Reverse<Near>>,
     /// The nearest nodes so far, as a max-heap with the farthest on top.
-    found: BinaryHeap<Near>,
+    pub(crate) found: BinaryHeap<Near>,
     sorted: Vec<Near>,
     links: Vec<u32>,
     distances: Vec<f32>,
@@ -125,14 +125,25 @@ impl Graph {
         scratch: &mut Scratch,
         target: Target<'_>,
         (start, level): (Near, usize),
-        (width, mut most): (usize, usize),
+        limits: (usize, usize),
+        mut accept: impl FnMut(u32) -> bool,
+    ) {
+        self.begin_at(scratch, (start, level), &mut accept);
+        self.expand::<VIA_RETIRED>(scratch, target, level, limits, accept);
+    }
+
+    /// Prepares a beam search from `start`.
+    #[inline]
+    pub(crate) fn begin_at(
+        &self,
+        scratch: &mut Scratch,
+        (start, level): (Near, usize),
         mut accept: impl FnMut(u32) -> bool,
     ) {
         let Scratch {
             visited,
             open,
             found,
-            distances,
             ..
         } = scratch;
         visited.clear(self.nodes.len());
@@ -143,12 +154,32 @@ impl Graph {
         if self.nodes.get(start.place()).is_current(level) && accept(start.place()) {
             found.push(start);
         }
-        while let Some(Reverse(next)) = open.pop() {
-            let full = found.len() >= width && found.peek().is_some_and(|worst| next > *worst);
-            if full || most == 0 {
-                break;
+    }
+
+    /// Continues a beam search for at most `most` nodes. Returns whether it is complete.
+    #[inline]
+    pub(crate) fn expand<const VIA_RETIRED: bool>(
+        &self,
+        scratch: &mut Scratch,
+        target: Target<'_>,
+        level: usize,
+        (width, most): (usize, usize),
+        mut accept: impl FnMut(u32) -> bool,
+    ) -> bool {
+        let Scratch {
+            visited,
+            open,
+            found,
+            distances,
+            ..
+        } = scratch;
+        for _ in 0..most {
+            let Some(Reverse(next)) = open.pop() else {
+                return true;
+            };
+            if found.len() >= width && found.peek().is_some_and(|worst| next > *worst) {
+                return true;
             }
-            most -= 1;
             let links = visited.add(self.links(next.place(), level));
             self.kernel.distances(target, &self.nodes, links, distances);
             for (link, distance) in links.iter().zip(distances.iter()) {
@@ -172,6 +203,7 @@ impl Graph {
                 }
             }
         }
+        false
     }
 
     /// Fills `found` with the nearest accepted nodes by scanning all nodes.
@@ -193,6 +225,19 @@ impl Graph {
         scratch: &mut Scratch,
         target: Target<'_>,
         count: usize,
+        places: impl Iterator<Item = u32>,
+        accept: impl FnMut(u32) -> bool,
+    ) {
+        scratch.found.clear();
+        self.scan_more(scratch, target, count, places, accept);
+    }
+
+    /// Like `scan_places`, but keeps the nodes that are already in `found`.
+    pub(crate) fn scan_more(
+        &self,
+        scratch: &mut Scratch,
+        target: Target<'_>,
+        count: usize,
         left: impl Iterator<Item = u32>,
         mut accept: impl FnMut(u32) -> bool,
     ) {
@@ -202,7 +247,6 @@ impl Graph {
             distances,
             ..
         } = scratch;
-        found.clear();
         let mut left = left.peekable();
         while left.peek().is_some() {
             places.clear();

@@ -18,6 +18,11 @@ impl Visited {
         for place in self.seen.drain(..) {
             self.bits[place as usize / 64] = 0;
         }
+        self.grow(places);
+    }
+
+    /// Ensures capacity for `places` nodes.
+    pub(crate) fn grow(&mut self, places: usize) {
         let words = places.div_ceil(64);
         if self.bits.len() < words {
             self.bits.resize(words, 0);

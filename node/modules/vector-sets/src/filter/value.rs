@@ -1,6 +1,6 @@
 //! Values of filter expressions, and the conversions between their types.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use super::json;
 
@@ -14,7 +14,7 @@ pub enum Value<'a> {
     Number(f64),
     Text(&'a [u8]),
     /// A string that cannot borrow from its source, for example because it was unescaped.
-    Owned(Rc<[u8]>),
+    Owned(Arc<[u8]>),
     /// An array in the attributes, as unparsed JSON text.
     Array(&'a [u8]),
     /// A list literal in the expression.
