@@ -7,7 +7,7 @@
 
 use holdfast_ids::{NodeId, SlotSet};
 
-use crate::call::Call;
+use crate::call::{Call, CmdResult};
 use crate::engine::Engine;
 use crate::spec::{Command, CommandSpec};
 
@@ -42,6 +42,24 @@ pub type InDatabase = (u16, Box<dyn FanOut>);
 /// The fan-out hooks. At most one module registers them.
 #[linkme::distributed_slice]
 pub static SPREAD: [Spread];
+
+/// The [`CommandSpec::module_data`] of a read that needs each shard's keys, but no definitions.
+/// The module that registers [`SPREAD`] fans it out.
+pub struct Gather {
+    /// Writes a shard's result, for the keys that [`Engine::serves`] accepts.
+    pub part: fn(&Command, &mut Engine, &mut Call<'_>) -> CmdResult,
+    /// Writes the client's reply, given the shards' results.
+    pub merge: fn(&Command, &mut Call<'_>, &[&[u8]]) -> CmdResult,
+}
+
+impl Gather {
+    pub fn of(spec: &CommandSpec) -> Option<&'static Gather> {
+        spec.module_data?.downcast_ref()
+    }
+}
+
+/// A node's error for a command that it cannot execute as a [`Part`].
+pub const INVALID_PART: &str = "ERR This is not a valid part of a command for all shards";
 
 /// This node's view of a shard.
 #[derive(Clone, Debug)]

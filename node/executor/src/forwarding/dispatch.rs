@@ -25,7 +25,7 @@ use crate::migration::exec::ExecMigrations;
 use crate::scripts::shard_scope::misses_migrating_keys;
 use crate::table::{Entry, Run, Special};
 use crate::{blocking, transactions};
-use holdfast_engine::fanout::SPREAD;
+use holdfast_engine::fanout::{INVALID_PART, SPREAD};
 use holdfast_engine::policy::{AtProxy, Runs};
 use holdfast_engine::{Flags, Group};
 use holdfast_raft_log::injected_bugs::injected;
@@ -66,11 +66,7 @@ pub(crate) fn forward(
             if forwarded_client.part.is_some()
                 && !(is_part() && (!is_internal || entry.spec.syscmd))
             {
-                ex.reject(
-                    id,
-                    entry,
-                    "ERR This is not a valid part of a command for all shards",
-                );
+                ex.reject(id, entry, INVALID_PART);
                 return Step::Done;
             }
             if forwarded_client.has_unknown_user && !is_internal {

@@ -105,7 +105,7 @@ pub fn select(
     let mut keys = Vec::new();
     for term in &terms {
         engine.each_with(call, term, &mut |key, value| {
-            let series = Series::from_ref(value);
+            let series = Series::from_ref(value).filter(|_| engine.serves(key));
             if series.is_some_and(|it| conditions.iter().all(|condition| condition.is_met(it))) {
                 keys.push(key.into());
             }

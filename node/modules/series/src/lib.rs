@@ -16,6 +16,7 @@ mod rows;
 mod rule;
 mod rules;
 mod series;
+mod shards;
 mod text;
 
 pub use rules::linked_keys;

@@ -19,7 +19,7 @@ use crate::rules;
 use crate::series::Series;
 
 /// Returns the open compaction bucket if the query has `LATEST`.
-fn latest(engine: &Engine, call: &Call<'_>, series: &Series, query: &Query) -> Option<Sample> {
+pub fn latest(engine: &Engine, call: &Call<'_>, series: &Series, query: &Query) -> Option<Sample> {
     match query.latest {
         true => rules::latest(engine, call, series),
         false => None,
@@ -53,7 +53,7 @@ pub fn revrange(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 type LabelRef<'a> = (&'a [u8], &'a [u8]);
 
 /// Writes a map header in RESP3, or the header of an array of pairs in RESP2.
-fn reply_pairs(call: &mut Call<'_>, len: usize) {
+pub fn reply_pairs(call: &mut Call<'_>, len: usize) {
     match call.proto {
         Proto::Resp3 => call.reply_map(len),
         Proto::Resp2 => call.reply_array(len),
@@ -101,7 +101,7 @@ fn labels_of(series: &Series) -> Vec<LabelRef<'_>> {
 }
 
 /// Selects the matching series and records an access to each. This deletes those that have expired.
-fn found(
+pub fn found(
     engine: &mut Engine,
     call: &mut Call<'_>,
     conditions: &[&[u8]],
@@ -143,9 +143,9 @@ pub fn mget(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 /// `GROUPBY label REDUCE reducer`
-struct Groups<'a> {
-    label: &'a [u8],
-    reducer: Kind,
+pub struct Groups<'a> {
+    pub label: &'a [u8],
+    pub reducer: Kind,
 }
 
 fn groups<'a>(words: &[&'a [u8]], at: usize, name: &str) -> Result<Groups<'a>, CmdError> {
@@ -161,14 +161,17 @@ fn groups<'a>(words: &[&'a [u8]], at: usize, name: &str) -> Result<Groups<'a>, C
     Ok(Groups { label, reducer })
 }
 
-fn reply_ranges(
-    engine: &mut Engine,
-    call: &mut Call<'_>,
-    name: &str,
-    is_reverse: bool,
-) -> CmdResult {
+/// The arguments of `TS.MRANGE` and `TS.MREVRANGE`.
+pub struct Ranges<'a> {
+    pub query: Query,
+    pub shown: Shown<'a>,
+    pub conditions: &'a [&'a [u8]],
+    pub groups: Option<Groups<'a>>,
+}
+
+pub fn parse_ranges<'a>(call: &Call<'a>, name: &str) -> Result<Ranges<'a>, CmdError> {
     let argv = call.argv;
-    let mut query = args::query(&argv[1..], name)?.within(call);
+    let query = args::query(&argv[1..], name)?.within(call);
     let words = &argv[3..];
     let filter = find(words, "FILTER");
     let filter = filter.ok_or(CmdError::Static("ERR TSDB: missing FILTER argument"))?;
@@ -186,6 +189,26 @@ fn reply_ranges(
         ));
     }
     let groups = group_by.map(|at| groups(words, at, name)).transpose()?;
+    Ok(Ranges {
+        query,
+        shown,
+        conditions,
+        groups,
+    })
+}
+
+fn reply_ranges(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    name: &str,
+    is_reverse: bool,
+) -> CmdResult {
+    let Ranges {
+        mut query,
+        shown,
+        conditions,
+        groups,
+    } = parse_ranges(call, name)?;
     let keys = found(engine, call, conditions)?;
     if let Some(groups) = groups {
         let count = std::mem::replace(&mut query.count, usize::MAX);
@@ -232,7 +255,7 @@ fn reply_list(call: &mut Call<'_>, name: &[u8], items: &[&[u8]]) {
 /// Merges several series by reducing the samples with equal timestamps, and returns up to `count`
 /// samples. NaN marks an empty bucket and is ignored unless all values are NaN. The inputs are
 /// streamed in a k-way merge, so none has to be held in memory in full.
-fn reduce(
+pub fn reduce(
     mut answers: Vec<impl Iterator<Item = Result<Sample, CmdError>>>,
     reducer: Kind,
     count: usize,
@@ -305,34 +328,45 @@ fn reply_groups(
             answers.push(query.iter(series, latest, &empty_left));
         }
         let samples = reduce(answers, groups.reducer, count, is_reverse)?;
-        let sources = keys.join(&b","[..]);
-        let reducer = groups.reducer.name().as_bytes();
-        let labels: [LabelRef<'_>; 3] = [
-            (groups.label, value),
-            (b"__reducer__", reducer),
-            (b"__source__", &sources),
-        ];
-        let is_map = call.proto == Proto::Resp3;
-        if !is_map {
-            call.reply_array(3);
-        }
-        call.reply_bulk(&[groups.label, b"=", value].concat());
-        if is_map {
-            call.reply_array(4);
-        }
-        // RESP3 reports the reducer and sources as separate maps instead of labels.
-        let own = match (is_map, shown) {
-            (true, Shown::All) => &labels[..1],
-            _ => &labels[..],
-        };
-        reply_labels(call, own, shown);
-        if is_map {
-            reply_list(call, b"reducers", &[reducer]);
-            reply_list(call, b"sources", &keys);
-        }
-        reply_samples(call, &samples);
+        reply_group(call, (groups, shown), value, &keys, &samples);
     }
     DONE
+}
+
+/// Writes the entry for the series `keys`, whose label has `value`.
+pub fn reply_group(
+    call: &mut Call<'_>,
+    (groups, shown): (&Groups<'_>, &Shown<'_>),
+    value: &[u8],
+    keys: &[&[u8]],
+    samples: &[Sample],
+) {
+    let sources = keys.join(&b","[..]);
+    let reducer = groups.reducer.name().as_bytes();
+    let labels: [LabelRef<'_>; 3] = [
+        (groups.label, value),
+        (b"__reducer__", reducer),
+        (b"__source__", &sources),
+    ];
+    let is_map = call.proto == Proto::Resp3;
+    if !is_map {
+        call.reply_array(3);
+    }
+    call.reply_bulk(&[groups.label, b"=", value].concat());
+    if is_map {
+        call.reply_array(4);
+    }
+    // RESP3 reports the reducer and sources as separate maps instead of labels.
+    let own = match (is_map, shown) {
+        (true, Shown::All) => &labels[..1],
+        _ => &labels[..],
+    };
+    reply_labels(call, own, shown);
+    if is_map {
+        reply_list(call, b"reducers", &[reducer]);
+        reply_list(call, b"sources", keys);
+    }
+    reply_samples(call, samples);
 }
 
 pub fn mrange(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {

@@ -10,6 +10,7 @@ use crate::commands::{
 };
 use crate::queries::{info, mget, mrange, mrevrange, queryindex, range, revrange};
 use crate::series::Series;
+use crate::shards;
 
 macro_rules! settings {
     () => {
@@ -152,24 +153,28 @@ const COMMANDS: &[Command] = &ModuleCategory("timeseries").commands([
         )
         .summary("Adds samples to time series."),
     Row::read("ts.mget", -3, mget)
+        .module_data(&shards::SERIES)
         .at_proxy(AtProxy::AllShards(Merge::Concat))
         .keys(FILTERED)
         .args(concat!("[LATEST] ", shown!(), "FILTER=filter..."))
         .docs("1.0.0", PER_MATCH)
         .summary("Returns the last samples of all time series with some labels."),
     Row::read("ts.mrange", -4, mrange)
+        .module_data(&shards::RANGES)
         .at_proxy(AtProxy::AllShards(Merge::Concat))
         .keys(FILTERED)
         .args(MRANGE)
         .docs("1.0.0", PER_RANGES)
         .summary("Returns samples of all time series with some labels."),
     Row::read("ts.mrevrange", -4, mrevrange)
+        .module_data(&shards::RANGES)
         .at_proxy(AtProxy::AllShards(Merge::Concat))
         .keys(FILTERED)
         .args(MRANGE)
         .docs("1.0.0", PER_RANGES)
         .summary("Returns samples of all time series with some labels, the last one first."),
     Row::read("ts.queryindex", -2, queryindex)
+        .module_data(&shards::KEYS)
         .at_proxy(AtProxy::AllShards(Merge::Concat))
         .keys(FILTERED)
         .args("filter...")

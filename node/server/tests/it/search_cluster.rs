@@ -516,3 +516,43 @@ fn error_names_the_unavailable_slots() {
     cluster.start(b);
     assert_eq!(say(&mut c, "FT.SEARCH items * LIMIT 0 0"), "60");
 }
+
+#[test]
+fn label_queries_reply_as_one_server_does() {
+    let (cluster, nodes) = two_shards_and_a_spare("durability async");
+    let mut single = Cluster::new();
+    let alone = single.add_node(&["cluster-enabled no"]);
+    single.start_all();
+    let (mut router, mut reference) = (cluster.router(), single.client(alone));
+    for n in 0..40 {
+        let key = ["a", "{b}1", "{b}2", "c", "d"][n % 5];
+        let line = format!("TS.ADD {key} {} 0.{n} LABELS all y odd {}", n / 3, n % 2);
+        assert_eq!(router.run(&line), reference.run(&line));
+    }
+    // The keys of this slot are on two shards.
+    let [from, to, _] = nodes;
+    for (node, mark, other) in [(to, "IMPORTING", from), (from, "MIGRATING", to)] {
+        let line = format!("CLUSTER SETSLOT {SLOT} {mark} {}", cluster.id(other));
+        cluster.client(node).ok(&line);
+    }
+    let line = format!("MIGRATE 127.0.0.1 {} {{b}}1 0 60000", cluster.port(to));
+    cluster.client(from).ok(&line);
+    for (node, hello) in nodes.into_iter().zip(["HELLO 2", "HELLO 3", "HELLO 2"]) {
+        let mut client = cluster.client(node);
+        client.run(hello);
+        reference.run(hello);
+        for query in [
+            "TS.QUERYINDEX all=y",
+            "TS.QUERYINDEX all!=y",
+            "TS.MGET WITHLABELS FILTER all=y",
+            "TS.MRANGE - + FILTER all=n",
+            "TS.MREVRANGE - + AGGREGATION avg 4 FILTER odd=0",
+            "TS.MRANGE - + COUNT 5 WITHLABELS FILTER all=y GROUPBY odd REDUCE avg",
+            "TS.MREVRANGE - + COUNT 3 FILTER all=y GROUPBY all REDUCE std.p",
+        ] {
+            assert_eq!(client.run(query), reference.run(query), "{query}");
+        }
+        let error = client.error("EVAL return(redis.call('TS.QUERYINDEX','all=y')) 0");
+        assert!(error.contains("needs all shards"), "{error}");
+    }
+}

@@ -10,13 +10,25 @@ use crate::search::fanout::layout::is_primary;
 use crate::search::schedule::next_deletions;
 use crate::table::{Entry, Run};
 use holdfast_engine::catalog::Kind;
-use holdfast_engine::fanout::{Part, SPREAD};
+use holdfast_engine::fanout::{Gather, Part, SPREAD};
+use holdfast_engine::policy::AtProxy;
 use holdfast_engine::{Command, Flags, Group};
 use holdfast_ids::ShardRole;
 
 pub(crate) fn concerns_all(core: &Core, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
     let is_client = core.conns.get(id).is_some_and(|c| c.part().is_none());
-    is_client && (SPREAD.first()).is_some_and(|it| (it.concerns_all)(entry.spec, argv))
+    is_client
+        && (SPREAD.first()).is_some_and(|it| (it.concerns_all)(entry.spec, argv))
+        && !is_merged_by_proxy(core, id, entry)
+}
+
+/// Returns whether the client's proxy sends the command to each shard itself.
+fn is_merged_by_proxy(core: &Core, id: ConnId, entry: &Entry) -> bool {
+    let client = core.conns.get(core.client_behind(id));
+    matches!(entry.spec.at_proxy, AtProxy::AllShards(_))
+        && client
+            .and_then(|c| c.forwarded_client())
+            .is_some_and(|it| it.is_proxied)
 }
 
 /// Sends a command to all shards, and blocks the client until they have answered.
@@ -157,6 +169,9 @@ impl FanOuts {
         // definitions of its own.
         if routing.role == ShardRole::Witness {
             return routing.from_witness().is_none();
+        }
+        if Gather::of(entry.spec).is_some() {
+            return !self.layout.has_all(core);
         }
         // If this shard has no search index definitions, always ask the other shards, even if it
         // owns all slots. It may have just received the slots from a shard that still has the

@@ -10,14 +10,16 @@ use crate::connection::{ConnId, State};
 use crate::core::Core;
 use crate::forwarding::frames::Choices;
 use crate::forwarding::links::Forwarding;
-use holdfast_engine::fanout::{Answer, FanOut, Next, Progress, Question, SPREAD};
-use holdfast_engine::{Call, Mode};
+use holdfast_engine::fanout::{Answer, FanOut, INVALID_PART, Next, Progress, Question, SPREAD};
+use holdfast_engine::{Call, CmdError, Mode};
 use holdfast_ids::NodeId;
+use holdfast_resp::ReplyWriter;
 use layout::{Layout, is_primary};
 use std::collections::BTreeMap;
 
 /// Retry delay for search definitions that have not reached all shards.
 const SHARE_AGAIN_MS: u64 = 1000;
+const WARNING_INTERVAL_MS: u64 = 60_000;
 
 /// A client waiting for a reply, with the sequence number of its [`State::Deferred`].
 pub(crate) type Waiter = (ConnId, u64);
@@ -44,6 +46,8 @@ pub(crate) struct FanOuts {
     shared_with: Vec<NodeId>,
     /// When to check whether the primaries differ from `shared_with`, on the monotonic clock.
     share_at_ms: Option<u64>,
+    /// The monotonic time before which a shard that rejects parts is not logged again.
+    quiet_until_ms: u64,
 }
 
 impl FanOuts {
@@ -149,6 +153,15 @@ impl FanOuts {
             self.share(core);
         }
         for ((number, at), answer) in forwarding.asking.take_answers() {
+            if let Answer::Given(reply) = &answer
+                && reply.trim_ascii_end().strip_prefix(b"-") == Some(INVALID_PART.as_bytes())
+                && now_ms >= self.quiet_until_ms
+            {
+                self.quiet_until_ms = now_ms + WARNING_INTERVAL_MS;
+                tracing::warn!(
+                    "Label queries such as TS.MRANGE cover only this shard until all primaries are upgraded"
+                );
+            }
             if let Some(running) = self.running.get_mut(&number) {
                 (running.answers[at], running.due_ms) = (answer, 0);
             }
@@ -200,7 +213,7 @@ impl FanOuts {
                 mode: Mode::Replica,
                 may_block: false,
                 rng: &mut core.rng,
-                reply: (&mut reply).into(),
+                reply: ReplyWriter::new(&mut reply, usize::MAX, &core.host),
                 blobs: None,
                 fx: &mut core.fx,
             };
@@ -220,7 +233,12 @@ impl FanOuts {
                     running.due_ms = until_ms;
                     return None;
                 }
-                Next::Done => return Some(reply),
+                Next::Done => {
+                    if call.reply.is_cut() {
+                        call.reply.fail(0, CmdError::NO_MEMORY.as_bytes());
+                    }
+                    return Some(reply);
+                }
             }
         }
     }

@@ -5,6 +5,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `asker.rs` | coordinates a command from the first request to the reply |
+//! | `gather.rs` | coordinates the reads of other modules, which need no definitions |
 //! | `round.rs` | queries the shards until each slot is covered exactly once |
 //! | `part.rs` | executes a request on a shard |
 //! | `version.rs` | decides which of two shards has the newer definitions |
@@ -15,6 +16,7 @@
 //! Query hits and rows are merged in `query/parts.rs` and `aggregate/parts.rs`.
 
 mod asker;
+mod gather;
 mod messages;
 mod offer;
 mod part;
@@ -27,7 +29,7 @@ pub(crate) mod wire;
 
 pub(crate) use messages::ShardResponse;
 
-use holdfast_engine::fanout::{SPREAD, Spread};
+use holdfast_engine::fanout::{Gather, SPREAD, Spread};
 use holdfast_engine::linkme;
 
 use crate::rows::Class;
@@ -43,9 +45,12 @@ fn info_has(argv: &[&[u8]], option: &str) -> bool {
 static FAN_OUT: Spread = Spread {
     concerns_all: |spec, argv| match Class::of(spec) {
         Some(Class::Info) => !info_has(argv, "LOCAL"),
-        class => class.is_some(),
+        class => class.is_some() || Gather::of(spec).is_some(),
     },
-    begin: asker::begin,
+    begin: |command, argv| match Gather::of(&command.spec) {
+        Some(hooks) => gather::begin(command, hooks, argv),
+        None => asker::begin(command, argv),
+    },
     part: part::command_for,
     share: asker::share,
     after_flush: version::after_flush,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_engine::fanout::{Part, Serving};
+use holdfast_engine::fanout::{Gather, Part, Serving};
 use holdfast_engine::rows::Row;
 use holdfast_engine::{
     Call, CmdError, CmdResult, Command, CommandSpec, DONE, Engine, Flags, key_slot,
@@ -40,7 +40,8 @@ static WRITING: Command =
 
 /// Returns the internal command that executes a shard's part of `spec`. Clients cannot call it.
 pub(super) fn command_for(spec: &CommandSpec) -> Option<&'static Command> {
-    Class::of(spec).map(|_| match spec.flags.has(Flags::WRITE) {
+    let is_part = Class::of(spec).is_some() || Gather::of(spec).is_some();
+    is_part.then(|| match spec.flags.has(Flags::WRITE) {
         true => &WRITING,
         false => &READING,
     })
@@ -163,6 +164,10 @@ fn carry_out(
     decides: bool,
     has_slots: bool,
 ) -> Result<Vec<u8>, CmdError> {
+    if let Some(gather) = Gather::of(&command.spec) {
+        let argv = call.argv;
+        return written_by(call, argv, |call| (gather.part)(command, engine, call));
+    }
     let class = Class::of(&command.spec);
     let deletes = deletes_documents(&command.spec, call.argv);
     match (task, class) {
@@ -238,6 +243,15 @@ fn reply_of(
     command: &Command,
     argv: &[&[u8]],
 ) -> Result<Vec<u8>, CmdError> {
+    written_by(call, argv, |call| (command.run)(engine, call))
+}
+
+/// Returns the reply that `run` writes for `argv`, within the limits of `call`.
+pub(super) fn written_by(
+    call: &mut Call<'_>,
+    argv: &[&[u8]],
+    run: impl FnOnce(&mut Call<'_>) -> CmdResult,
+) -> Result<Vec<u8>, CmdError> {
     let mut reply = Vec::new();
     let mut own = Call {
         argv,
@@ -252,7 +266,7 @@ fn reply_of(
         blobs: None,
         fx: call.fx,
     };
-    (command.run)(engine, &mut own)?;
+    run(&mut own)?;
     own.check_reply(usize::MAX)?;
     Ok(reply)
 }
