@@ -30,6 +30,7 @@ impl Executor {
         if !self.core.shard.leadership.set(role, term) {
             return;
         }
+        (self.scripts.cache).on_role(role == ShardRole::Primary, term);
         self.core.holding.abandon_round();
         // Reset the quorum timer, since silence under an earlier leader says nothing about this
         // term.

@@ -145,6 +145,8 @@ wire_enum! {
         /// Sent by a replica, and returned by the primary with the
         /// [read index](super::read_index).
         ReadIndex = 34,
+        /// Both directions: the [epochs](super::scripts) of the last flush and of the next scripts.
+        ScriptEpochs = 35,
         /// Both directions: a message between a proxy and a node. Its first byte is the type.
         Proxy = 64,
     }

@@ -9,7 +9,7 @@ use super::published::Dropped;
 use super::read_index::ReadRequests;
 use super::relay::LaneId;
 use super::replica_reads::ReplicaReads;
-use super::scripts::Sharing;
+use super::scripts::{LinkEpochs, Sharing};
 use super::sentinel_grace::SentinelGrace;
 use super::silence::Silence;
 use super::subrequests;
@@ -120,6 +120,7 @@ pub(super) struct Port {
     /// Forwarded clients whose replies wait for link capacity.
     pub held_up: Vec<ConnId>,
     pub scripts: Sharing,
+    pub script_epochs: LinkEpochs,
     /// Set if the other node has subscribed to this node's status updates, such as subscriber
     /// counts and `MONITOR` lines.
     pub watcher: Option<Watcher>,

@@ -230,7 +230,15 @@ fn on_answers(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize, In
                 (ex.pubsub).deliver_published(&mut ex.core, channel, rest, false);
             }
             Some(Kind::ShareScripts) => ex.forwarding.on_share_scripts(link),
-            Some(Kind::Script) => on_script(&mut ex.scripts, link, rest)?,
+            Some(Kind::Script) => on_script(
+                &mut ex.scripts,
+                link,
+                ex.forwarding.script_epoch(link),
+                rest,
+            )?,
+            Some(Kind::ScriptEpochs) => {
+                (ex.forwarding).on_script_epochs(&mut ex.scripts.cache, link, rest)?
+            }
             Some(Kind::FlushScripts) => drop(ex.scripts.forget_scripts()),
             _ if link.is_for_watching() => {
                 (ex.forwarding.peers).on_frame(&mut ex.core, link, &frame, rest)?;
@@ -318,11 +326,19 @@ fn on_requests_of(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize
             (Some(Kind::ReadIndex), _) if !link.is_restricted() => {
                 (ex.forwarding.read_requests).on_request(&ex.core, (link, frame.session), rest)?;
             }
-            (Some(Kind::Script), Some(_)) => on_script(&mut ex.scripts, link, rest)?,
+            (Some(Kind::Script), Some(_)) => on_script(&mut ex.scripts, link, None, rest)?,
             // The remaining frame kinds apply only to a durable server. In a cluster, each node
             // has its own scripts, subscribers and clients.
             _ if !ex.core.settings.mode.is_durable_server() => {}
-            (Some(Kind::Script), _) => on_script(&mut ex.scripts, link, rest)?,
+            (Some(Kind::Script), _) => on_script(
+                &mut ex.scripts,
+                link,
+                ex.forwarding.script_epoch(link),
+                rest,
+            )?,
+            (Some(Kind::ScriptEpochs), _) => {
+                (ex.forwarding).on_script_epochs(&mut ex.scripts.cache, link, rest)?
+            }
             // These act in no user's name.
             _ if link.is_restricted() => {}
             (Some(Kind::ShareScripts), _) => ex.forwarding.on_share_scripts(link),

@@ -10,6 +10,10 @@
 //! 2. On a new link, a node sends all its scripts before any command. The new primary thus has them
 //!    before the next `EVALSHA`, even if it has just started.
 //!
+//! A node or proxy may have missed a `SCRIPT FLUSH`. Both ends therefore send their [`Epochs`] ahead
+//! of their scripts (8 bytes each, little-endian), and discard the scripts that precede the latest
+//! flush. Release 1.0 ignores that frame, and its scripts count as current.
+//!
 //! Cluster nodes do not sync their caches. Instead, a node caches the scripts that it forwards, and
 //! forwards an `EVALSHA` of a cached script as `EVAL`, which every version understands. If the
 //! client cannot call `EVAL`, the command stays as it is, and a script frame precedes it.
@@ -24,8 +28,9 @@ use super::frames::{self, Invalid, Kind, NO_CLIENT};
 use super::links::Forwarding;
 use crate::connection::forwarded_client::{LinkId, Session};
 use crate::core::Core;
-use crate::scripts::{Cache, Change, Scripts, sha_of};
+use crate::scripts::{Cache, Change, Epochs, Scripts, sha_of};
 use crate::table::{Entry, Table};
+use bytes::{Buf, BufMut};
 use holdfast_engine::Flags;
 use holdfast_resp::{Limits, Parse, RequestParser};
 use holdfast_script::sha1;
@@ -39,6 +44,32 @@ pub(super) enum Sharing {
     /// The other end needs all scripts, because the link is new or had no capacity for an update.
     Behind,
     Current,
+}
+
+/// The epochs that were last exchanged on a link.
+#[derive(Debug, Default)]
+pub(super) struct LinkEpochs {
+    sent: Option<Epochs>,
+    received: Option<Epochs>,
+}
+
+impl LinkEpochs {
+    fn send(&mut self, out: &mut Vec<u8>, epochs: Epochs) {
+        if self.sent.replace(epochs) != Some(epochs) {
+            frames::put(out, Kind::ScriptEpochs, NO_CLIENT, |out| {
+                out.put_u64_le(epochs.flushed);
+                out.put_u64_le(epochs.current);
+            });
+        }
+    }
+
+    fn send_script(&mut self, out: &mut Vec<u8>, cache: &Cache, sha: &[u8; 20]) {
+        if let Some(current) = cache.epoch_of(sha) {
+            let flushed = cache.epochs().flushed;
+            self.send(out, Epochs { flushed, current });
+            put_script(out, NO_CLIENT, cache, sha);
+        }
+    }
 }
 
 /// Writes a script frame. A script that is sent for a client's command is never pinned.
@@ -64,16 +95,17 @@ impl Forwarding {
                 _ if !port.has_room() => port.scripts = Sharing::Behind,
                 Sharing::Behind => {
                     port.scripts = Sharing::Current;
+                    port.script_epochs.send(&mut port.out, cache.epochs());
                     frames::put_number(&mut port.out, Kind::ShareScripts, NO_CLIENT, 0);
                     for sha in cache.by_last_use() {
-                        put_script(&mut port.out, NO_CLIENT, cache, &sha);
+                        port.script_epochs.send_script(&mut port.out, cache, &sha);
                     }
                 }
                 Sharing::Current => {
                     for change in &changes {
                         match (change, link) {
                             (Change::Script(sha), _) => {
-                                put_script(&mut port.out, NO_CLIENT, cache, sha)
+                                port.script_epochs.send_script(&mut port.out, cache, sha)
                             }
                             (Change::Flush, LinkId::Accepted(_)) => {
                                 frames::put_number(&mut port.out, Kind::FlushScripts, NO_CLIENT, 0);
@@ -84,7 +116,40 @@ impl Forwarding {
                     }
                 }
             }
+            // A restricted proxy receives no scripts, but must learn of flushes.
+            if port.script_epochs.received.is_some() && port.has_room() {
+                port.script_epochs.send(&mut port.out, cache.epochs());
+            }
         }
+    }
+
+    /// Handles the epochs of the other end of a link.
+    pub(crate) fn on_script_epochs(
+        &mut self,
+        cache: &mut Cache,
+        link: LinkId,
+        mut rest: &[u8],
+    ) -> Result<(), Invalid> {
+        let (flushed, current) = (rest.try_get_u64_le()?, rest.try_get_u64_le()?);
+        let epochs = Epochs { flushed, current };
+        if let Some(port) = self.ports.get_mut(&link) {
+            port.script_epochs.received = Some(epochs);
+        }
+        // A proxy's user may lack the permission to flush.
+        if !link.is_restricted() && cache.catch_up(epochs) {
+            // The others will also discard the scripts that only this primary has used since.
+            for (link, port) in &mut self.ports {
+                if matches!(link, LinkId::Accepted(_)) && port.scripts == Sharing::Current {
+                    port.scripts = Sharing::Behind;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the epoch of the scripts that the other end of a link now shares.
+    pub(crate) fn script_epoch(&self, link: LinkId) -> Option<u64> {
+        Some(self.ports.get(&link)?.script_epochs.received?.current)
     }
 
     /// Handles the announcement that the other end of a link shares its scripts.
@@ -137,7 +202,12 @@ fn cached_script<'a>(entry: &Entry, argv: &[&'a [u8]]) -> Option<(&'a [u8], bool
 }
 
 /// Stores a script of another node. The primary relays it to the remaining nodes.
-pub(crate) fn on_script(scripts: &mut Scripts, link: LinkId, rest: &[u8]) -> Result<(), Invalid> {
+pub(crate) fn on_script(
+    scripts: &mut Scripts,
+    link: LinkId,
+    epoch: Option<u64>,
+    rest: &[u8],
+) -> Result<(), Invalid> {
     let (is_pinned, rest) = rest.split_first().ok_or(Invalid)?;
     let (sha, body) = rest.split_first_chunk().ok_or(Invalid)?;
     // Other users would run the script under that hash.
@@ -145,7 +215,11 @@ pub(crate) fn on_script(scripts: &mut Scripts, link: LinkId, rest: &[u8]) -> Res
         return Err(Invalid);
     }
     let relays = matches!(link, LinkId::Accepted(_));
-    scripts.cache.store(*sha, body, *is_pinned == 1, relays);
+    let Epochs { flushed, current } = scripts.cache.epochs();
+    let epoch = epoch.unwrap_or(current);
+    if epoch >= flushed {
+        (scripts.cache).store_from(epoch, *sha, body, *is_pinned == 1, relays);
+    }
     Ok(())
 }
 

@@ -28,6 +28,17 @@ struct Cached {
     used: Option<u64>,
     /// The value of [`Cache::additions`] when the script was last announced to other nodes.
     announced: u64,
+    /// The latest [`Epochs::current`] in which the script was loaded or used.
+    epoch: u64,
+}
+
+/// Orders scripts and flushes across the nodes of a durable server. An epoch is a Raft term in the
+/// upper 32 bits, and the number of flushes in that term in the lower ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Epochs {
+    /// The epoch that the latest known flush began. It has removed the scripts of earlier ones.
+    pub flushed: u64,
+    pub current: u64,
 }
 
 /// A cache change to replicate to other nodes.
@@ -61,6 +72,9 @@ pub(crate) struct Cache {
     retired: Vec<Script>,
     /// Pending changes. Recording starts with the first call to [`Cache::take_changes`].
     changes: Option<Vec<Change>>,
+    epochs: Epochs,
+    /// Whether this node is a durable primary. Only its flushes apply to other nodes.
+    leads: bool,
 }
 
 impl Cache {
@@ -110,7 +124,59 @@ impl Cache {
     pub fn flush(&mut self) -> Cache {
         let flushed = std::mem::take(self);
         self.changes = flushed.changes.as_ref().map(|_| vec![Change::Flush]);
+        (self.epochs, self.leads) = (flushed.epochs, flushed.leads);
+        if self.leads {
+            self.epochs.current = self.epochs.current.saturating_add(1);
+            self.epochs.flushed = self.epochs.current;
+        }
         flushed
+    }
+
+    pub fn epochs(&self) -> Epochs {
+        self.epochs
+    }
+
+    pub fn epoch_of(&self, sha: &[u8; 20]) -> Option<u64> {
+        self.scripts.get(sha).map(|it| it.epoch)
+    }
+
+    pub fn on_role(&mut self, leads: bool, term: u64) {
+        self.leads = leads;
+        if leads {
+            self.epochs.current = self.epochs.current.max(term << 32);
+        }
+    }
+
+    /// Adopts another node's epochs. If this node has missed a flush, removes the scripts that
+    /// precede it, and returns `true`.
+    pub fn catch_up(&mut self, Epochs { flushed, current }: Epochs) -> bool {
+        self.epochs.current = self.epochs.current.max(current).max(flushed);
+        if flushed <= self.epochs.flushed {
+            return false;
+        }
+        self.epochs.flushed = flushed;
+        for (_, cached) in self.scripts.extract_if(.., |_, it| it.epoch < flushed) {
+            self.evictable -= usize::from(cached.used.is_some());
+            self.body_bytes -= cached.body.len();
+            self.retired.extend(cached.script);
+        }
+        true
+    }
+
+    /// Like [`Cache::store`], for a script that another node last used in `epoch`.
+    pub fn store_from(
+        &mut self,
+        epoch: u64,
+        sha: [u8; 20],
+        body: &[u8],
+        pinned: bool,
+        announces: bool,
+    ) {
+        let epoch = epoch
+            .min(self.epochs.current)
+            .max(self.epoch_of(&sha).unwrap_or(0));
+        self.store(sha, body, pinned, announces);
+        self.scripts.entry(sha).and_modify(|it| it.epoch = epoch);
     }
 
     /// Looks up a compiled script without marking it as used.
@@ -122,6 +188,7 @@ impl Cache {
     pub fn find(&mut self, sha: &[u8; 20]) -> Option<Known> {
         let cached = self.scripts.get_mut(sha)?;
         let known = cached.known();
+        cached.epoch = self.epochs.current;
         if let Some(used) = &mut cached.used {
             self.uses += 1;
             *used = self.uses;
@@ -138,6 +205,7 @@ impl Cache {
         let Some(cached) = self.scripts.get_mut(sha) else {
             return false;
         };
+        cached.epoch = self.epochs.current;
         if cached.used.take().is_some() {
             self.evictable -= 1;
             self.note(Change::Script(*sha));
@@ -212,6 +280,7 @@ impl Cache {
             body: body.into(),
             used: (!pinned).then_some(self.uses),
             announced: self.additions,
+            epoch: self.epochs.current,
         };
         self.scripts.insert(sha, cached);
         evicted

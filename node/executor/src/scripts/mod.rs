@@ -18,7 +18,7 @@ mod start;
 
 pub(crate) use start::{pause_replay, reply_without_client, run_without_client};
 
-pub(crate) use cache::{Cache, Change};
+pub(crate) use cache::{Cache, Change, Epochs};
 pub(crate) use libraries::{Found, Policy};
 
 use crate::connection::replies::Replies;

@@ -191,6 +191,18 @@ impl Server {
         }
     }
 
+    /// Cuts a node off while `meanwhile` runs. It keeps its state, and then reconnects.
+    pub fn partition(&mut self, node: usize, meanwhile: impl FnOnce(&mut Server)) {
+        for wire in self.wires.clone() {
+            if wire.iter().any(|(end, _)| *end == node) {
+                self.cut(wire);
+            }
+        }
+        self.nodes[node].is_alive = false;
+        meanwhile(self);
+        self.nodes[node].is_alive = true;
+    }
+
     fn cut(&mut self, wire: Wire) {
         self.wires.retain(|other| *other != wire);
         for (node, link) in wire {

@@ -347,3 +347,54 @@ fn a_client_that_deletes_its_user_gets_the_reply_although_another_shard_closes_i
     assert_eq!(cluster.output(client), ":1");
     assert!(cluster.is_closed(client));
 }
+
+fn scripts_exist(server: &Server, node: usize, bodies: [&str; 2]) -> [bool; 2] {
+    let cache = &server.nodes[node].t.ex.scripts.cache;
+    bodies.map(|it| cache.body(&holdfast_script::sha1(it.as_bytes())).is_some())
+}
+
+#[test]
+fn a_node_or_proxy_that_missed_a_flush_does_not_restore_the_scripts() {
+    for (user, absent) in [("default", 1), ("default", PROXY), ("px", PROXY)] {
+        let mut server = server(user);
+        server.say_at(absent, "SCRIPT LOAD return(1)");
+        server.partition(absent, |it| assert_eq!(it.say_at(0, "SCRIPT FLUSH"), "+OK"));
+        server.wait(1000);
+        assert_eq!(server.say_at(absent, "DBSIZE"), ":0");
+        server.say_at(absent, "SCRIPT LOAD return(2)");
+        for node in [0, 2, absent] {
+            let found = scripts_exist(&server, node, ["return(1)", "return(2)"]);
+            assert_eq!(found, [false, true], "{user} {absent} {node}");
+        }
+    }
+}
+
+#[test]
+fn a_primary_that_learns_of_a_flush_keeps_only_later_scripts() {
+    let mut server = Server::new();
+    server.say_at(0, "SCRIPT LOAD return(1); SCRIPT LOAD return(2)");
+    server.partition(1, |it| assert_eq!(it.say_at(0, "SCRIPT FLUSH"), "+OK"));
+    server.kill(0);
+    server.stall(&[(2, 1)]);
+    server.elect(1);
+    server.nodes[1].t.ex.scripts.cache.on_role(true, 2);
+    assert_eq!(server.say_at(1, "EVAL return(2) 0"), ":2");
+    server.stall(&[]);
+    server.wait(1000);
+    for node in [1, 2] {
+        let found = scripts_exist(&server, node, ["return(1)", "return(2)"]);
+        assert_eq!(found, [false, true], "{node}");
+    }
+}
+
+#[test]
+fn a_restricted_proxy_does_not_learn_the_new_names_of_commands() {
+    let mut server = server("px");
+    let core = &mut server.nodes[0].t.ex.core;
+    core.config = crate::config::from_args(&["--rename-command", "ECHO", "say"]).unwrap();
+    set_user(&mut server, 0, "bob");
+    server.wait(200);
+    for command in ["ECHO a", "SAY a"] {
+        assert_contains(&server.say_at(PROXY, command), "-ERR unknown command");
+    }
+}

@@ -2,6 +2,7 @@
 
 use super::logins::{ProxyLogin, UnnamedLogin};
 use super::reach::Reach;
+use super::renames;
 use super::wire::{self, Lead, MIRRORED, Progress, Type, Wishes};
 use crate::acl::Access;
 use crate::caching::{Caching, ChangedKeys};
@@ -309,6 +310,7 @@ impl Forwarding {
                         }
                     }
                     wire::put(out, Type::Directives, proxies.directives.as_bytes());
+                    renames::put(out, core, link.is_restricted());
                 }
                 wire::put_with(out, Type::Lead, |out| {
                     proxies.lead.iter().for_each(|it| it.encode(out));

@@ -3,6 +3,7 @@
 
 use super::order::Order;
 use super::owners::{self, Claim};
+use super::renames::{self, Renames, Tables};
 use super::replicas::Replicas;
 use super::vouchers;
 use super::wire::{self, Decision, Lead, Progress, Type, Wishes};
@@ -72,6 +73,7 @@ pub(crate) struct NodeSettings {
     /// Whether `users` lacks the passwords, because the proxy is [restricted](super::logins).
     pub is_restricted: bool,
     pub directives: String,
+    pub renames: Renames,
     pub databases: u16,
     pub is_cluster: bool,
 }
@@ -125,6 +127,7 @@ impl Waiter {
 pub(crate) struct Proxy {
     /// A random number by which the nodes match this proxy's links.
     pub id: u64,
+    pub(super) tables: Tables,
     nodes: BTreeMap<NodeId, (KnownNode, Feed)>,
     dialled: u64,
     arrivals: u64,
@@ -305,6 +308,7 @@ impl Proxy {
             }
             Type::Verdict => self.decisions.extend([wire::verdict(body)?]),
             Type::Directives => feed.settings.directives = String::from_utf8_lossy(body).into(),
+            Type::Renames => feed.settings.renames = renames::decode(body)?,
             Type::Lead if body.is_empty() => self.has_news |= feed.lead.take().is_some(),
             Type::Lead => {
                 let lead = Lead::decode(body)?;

@@ -32,6 +32,7 @@ mod merge;
 mod order;
 mod owners;
 mod reach;
+mod renames;
 mod replicas;
 mod shards;
 pub(crate) mod turn;

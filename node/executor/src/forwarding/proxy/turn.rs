@@ -268,6 +268,9 @@ fn drain(core: &mut Core, forwarding: &mut Forwarding, exit_at_ms: u64) {
 
 impl Forwarding {
     fn mirror_directives(&mut self, core: &mut Core, primary: &NodeSettings) {
+        if let Some(proxy) = self.proxy_mut() {
+            core.table = proxy.tables.get(&primary.renames);
+        }
         let lines = primary.directives.lines();
         let pairs = lines.filter_map(|it| it.split_once(' '));
         for (name, value) in pairs.filter(|(name, _)| MIRRORED.contains(name)) {

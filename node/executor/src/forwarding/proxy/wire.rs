@@ -65,6 +65,8 @@ wire_enum! {
         /// From the node: 1 if it is a replica that [serves reads](super::replicas) (1 byte), and
         /// its `availability-zone`.
         Reads = 23,
+        /// From a primary: its [`rename-command` directives](super::renames).
+        Renames = 24,
     }
 }
 

@@ -220,3 +220,23 @@ fn commands_for_all_shards_cover_a_slot_that_moves_meanwhile() {
     found.dedup();
     assert_eq!(found, keys);
 }
+
+#[test]
+fn renamed_commands_are_those_of_the_nodes() {
+    let mut cluster = Cluster::steady()
+        .common("rename-command MONITOR \"\"")
+        .common("rename-command ECHO say")
+        .common("rename-command INCR bump");
+    let [seed, ..] = cluster.add_durable_server();
+    let proxy = Proxy::start(&cluster, seed, "");
+    check(
+        &mut proxy.client(),
+        &[
+            ("MONITOR", "unknown command"),
+            ("ECHO a", "unknown command"),
+            ("INCR n", "unknown command"),
+        ],
+    );
+    let mut client = proxy.client();
+    assert_eq!([client.ask("SAY a"), client.ask("BUMP n")], ["a", "1"]);
+}
