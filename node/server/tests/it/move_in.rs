@@ -254,6 +254,10 @@ fn move_to_and_fro(cluster: &mut Cluster, old: NodeRef, data: [NodeRef; 2], name
     migrated(cluster, [old, new], &["--finish", "--yes"]);
     assert_eq!(roles(cluster, [old, new]), ["master", "master"]);
 
+    let error = cluster.client(old).error("SET late 1");
+    assert!(error.starts_with("NOREPLICAS"), "{error}");
+    cluster.client(old).ok("CONFIG SET min-replicas-to-write 0");
+
     // A write that reaches only the old server makes the migration incomplete.
     cluster.client(old).ok("SET late 1");
     let output = refused(cluster, [old, new], &["--finish", "--yes"]);
@@ -847,6 +851,7 @@ fn old_server_stays_a_replica_after_a_restart() {
     assert_eq!(roles(&cluster, both), ["slave", "master"]);
     migrated(&cluster, both, &["--finish", "--yes"]);
     assert!(!names_primary(&config_file(&cluster, old)));
+    assert!(config_file(&cluster, old).contains("min-replicas-to-write 1000000"));
 
     let (cluster, both @ [old, _]) = two(&["appendonly no"]);
     let output = migrated(&cluster, both, &["--yes"]);
@@ -905,4 +910,14 @@ fn a_large_value_is_read_only_once() {
         reads.as_ref().is_some_and(|it| it.starts_with("calls=1,")),
         "{reads:?}"
     );
+}
+
+#[test]
+fn clients_are_not_moved_to_a_server_that_finish_has_fenced() {
+    let (cluster, both @ [_, new]) = two(&[]);
+    cluster
+        .client(new)
+        .ok("CONFIG SET min-replicas-to-write 1000000");
+    let output = refused(&cluster, both, &["--yes"]);
+    assert!(output.contains("an earlier --finish"), "{output}");
 }

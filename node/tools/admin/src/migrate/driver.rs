@@ -133,6 +133,9 @@ impl Move {
         }
         let [from, to] = &self.look(TIME_LIMIT)?;
         let step = self.next_step(from, to)?;
+        if matches!(step, Step::Attach { .. } | Step::Switch { .. } | Step::Join) {
+            super::fence::check_absent(&mut self.to)?;
+        }
         let begins = matches!(
             step,
             Step::Attach { .. } | Step::Stop(Obstacle::NotEmpty { .. })

@@ -1,6 +1,6 @@
 //! `--finish`: detaches the old server once its clients have left.
 
-use super::{Move, clients};
+use super::{Move, clients, fence};
 use crate::common::peer::PeerError;
 use crate::common::screen::counted;
 use std::time::Duration;
@@ -40,6 +40,8 @@ impl Move {
         if !self.options.ignore_clients {
             self.disconnect_clients()?;
         }
+        // A replica rejects writes, so this order leaves no moment at which it accepts one.
+        let fenced = fence::raise(&mut self.from);
         let detached = self
             .from
             .facts()
@@ -49,9 +51,17 @@ impl Move {
             });
         detached.map_err(|e| format!("{}: {e}", self.from.place))?;
         self.screen.line(&format!(
-            "{} is detached, and its writes are no longer replicated. Stop it, and disable its service.",
+            "{} is detached. Stop it, and disable its service.",
             self.from.place
         ));
+        self.screen.line(&match fenced {
+            Ok(()) => format!("It rejects writes. To reuse it, run {}.", fence::REMEDY),
+            Err(error) => format!(
+                "Warning: {} accepts writes again, and they are lost. Stop it now. It could not be \
+                 made to reject them: {error}",
+                self.from.place
+            ),
+        });
         // The switch may have saved its role as a replica.
         if let Err(error) = self.from.forget_primary() {
             self.screen.line(&format!(

@@ -84,6 +84,7 @@ mod config_check;
 mod dialog;
 mod driver;
 mod eviction;
+mod fence;
 mod finish;
 mod options;
 mod preflight;
