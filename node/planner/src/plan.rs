@@ -104,6 +104,7 @@ pub fn is_drained(shape: &Shape, cluster: &Cluster) -> bool {
             && matched.all_known().is_ok()
             && matched.omitted().all(|it| {
                 (shape.force || !it.log.awaits_archive)
+                    && removal::awaited_reader(&matched, it).is_none()
                     && removal::shared_witness(&matched, it).is_none()
             })
             && slots::all_served(&matched).is_ok()

@@ -175,6 +175,8 @@ pub struct LogReport {
     pub slowest_archive: Option<String>,
     /// Whether an archive has yet to store the last change of the shard's slots.
     pub awaits_archive: bool,
+    /// Whether the shard is drained, and a reader of the change stream at this node lacks its end.
+    pub awaits_reader: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -223,6 +225,8 @@ pub struct Usage {
     pub uncounted_bytes: u64,
     /// An estimate of what `maxmemory-policy` allows the node to evict. `None` if it is unknown.
     pub evictable_bytes: Option<u64>,
+    /// `evicted_keys`, or 0 if unknown.
+    pub evicted_keys: u64,
     /// The file system of the node's data, without reserved blocks. Both are 0 if unknown.
     pub disk_bytes: u64,
     pub disk_available_bytes: u64,

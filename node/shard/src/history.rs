@@ -74,6 +74,19 @@ impl History {
         self.base
     }
 
+    /// Returns the index of the last record before which the shard owned a slot, or 0. This may
+    /// replay thousands of records.
+    pub fn into_last_owning_change(mut self) -> u64 {
+        let mut last = 0;
+        while let Some(record) = self.records.front() {
+            if !self.base.owned().is_empty() {
+                last = record.index;
+            }
+            self.advance_base();
+        }
+        last
+    }
+
     fn advance_base(&mut self) {
         let Some(past) = self.records.pop_front() else {
             return;

@@ -11,6 +11,7 @@ mod cursor;
 mod kept;
 pub mod log_reads;
 mod page;
+mod positions;
 pub(crate) mod request;
 pub(crate) mod requests;
 mod tail;
@@ -31,6 +32,7 @@ use holdfast_raft_log::Committed;
 use holdfast_shard::replica::Replica;
 use kept::KeptCursors;
 use page::Page;
+use positions::Positions;
 use std::collections::{BTreeMap, VecDeque};
 use tail::Tail;
 
@@ -73,6 +75,7 @@ pub(crate) struct Readers {
     /// The readers that have work to do. Some may have been unblocked since.
     ready: VecDeque<ConnId>,
     pub kept: KeptCursors,
+    pub positions: Positions,
     pub tail: Tail,
     last_seq: u64,
 }

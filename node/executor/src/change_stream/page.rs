@@ -36,6 +36,8 @@ struct Unfinished {
 #[derive(Debug)]
 pub(crate) struct Page {
     entries: usize,
+    /// The ID of the last entry.
+    pub end: Option<Position>,
     body: Vec<u8>,
     unfinished: Option<Box<Unfinished>>,
     charge: Charge,
@@ -45,6 +47,7 @@ impl Page {
     pub fn new(charge: Charge) -> Page {
         Page {
             entries: 0,
+            end: None,
             body: Vec::new(),
             unfinished: None,
             charge,
@@ -65,6 +68,7 @@ impl Page {
             .iter()
             .filter_map(|(name, value)| Some((name, (*value)?)));
         self.entries += 1;
+        self.end = Some(id);
         write::array(&mut self.body, 2);
         write::bulk(&mut self.body, id_text(id).as_bytes());
         write::array(&mut self.body, 2 * (fields.clone().count() + further));

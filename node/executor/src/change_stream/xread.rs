@@ -125,6 +125,7 @@ fn begin_change_read(
             let (head, body, _) = page.into_reply(key, c.proto);
             c.out.buf.extend([head, body].concat());
             retain_log(&mut ex.core, &ex.log_memory, id);
+            (ex.blocked.readers.positions).on_reached(id, applied, ex.core.now.mono_ms());
             return Ok(());
         }
     };
@@ -152,6 +153,9 @@ fn begin_change_read(
         progress_ms: ex.core.now.mono_ms() + PROGRESS_MS,
     };
     let readers = &mut ex.blocked.readers;
+    if let Start::At(position) = start {
+        (readers.positions).on_request(id, position, ex.core.now.mono_ms());
+    }
     if let Start::At(position) = start
         && let Some(cursor) = readers.kept.take(position, rights)
     {
@@ -243,6 +247,9 @@ pub(crate) fn on_changes_fetched(ex: &mut Executor, token: DeferredToken, batch:
                 .insert(id, reader, Stage::Scanning(Box::new(cursor)));
         }
         Err(error) => {
+            if matches!(error, FeedError::TooOld(_) | FeedError::OtherHistory(_)) {
+                waiting.readers.positions.forget(id);
+            }
             let mut reply = Vec::new();
             // An ID does not name its shard, and that of a trimmed entry cannot be checked.
             let hint = match error {
@@ -323,6 +330,9 @@ fn on_no_changes(ex: &mut Executor, id: ConnId, reader: Reader, cursor: &Cursor)
 }
 
 fn send_page(ex: &mut Executor, id: ConnId, page: Page) {
+    if let Some(end) = page.end {
+        (ex.blocked.readers.positions).on_reached(id, end, ex.core.now.mono_ms());
+    }
     let c = &ex.core.conns[id];
     if let State::Blocked(blocked) = &c.state {
         let (mut head, mut body, charge) = page.into_reply(&blocked.keys[0], c.proto);

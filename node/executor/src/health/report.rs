@@ -160,6 +160,7 @@ fn own_log(ex: &Executor) -> Option<(String, LogReport)> {
         archive_lag_ms,
         slowest_archive,
         awaits_archive: journal.awaits_archive(),
+        awaits_reader: ex.blocked.readers.positions.lack_drained_entry(&ex.core),
         ..log_report(slots.shard(), &status)
     };
     Some((
@@ -283,6 +284,7 @@ fn usage(ex: &Executor) -> Usage {
         .dataset()
         .min(memory.used.saturating_sub(uncounted_bytes));
     Usage {
+        evicted_keys: core.engine.stats().evicted_keys,
         uptime_s: (core.now.mono_us - core.started().mono_us) / 1_000_000,
         keys,
         definitions: definitions.iter().sum::<usize>() as u64,

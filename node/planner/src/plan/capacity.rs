@@ -35,9 +35,7 @@ pub(super) fn overflow(
     let from = matched.cluster.primary_report(source)?;
     target.data_nodes().filter(|_| bytes > 0).find_map(|node| {
         let usage = usage_after_joining(node.report.as_ref()?, from);
-        // A source that stays gains the room that a target of at least its size loses.
-        let is_even = matched.wanted(source).is_some() && limit(&usage) >= limit(&from.usage);
-        let shortage = shortage(&usage, bytes, matched.shape.may_evict || is_even)?;
+        let shortage = shortage(&usage, bytes, matched.shape.may_evict)?;
         Some(format!("{} {shortage}", node.name))
     })
 }

@@ -163,6 +163,8 @@ fn finish_work_in_progress(cluster: &mut Cluster) {
     }
     // A node that is joining a shard also reports that it is leaving its previous one.
     cluster.reports_mut().for_each(|it| it.is_leaving = false);
+    let logs = cluster.reports_mut().flat_map(|it| &mut it.logs);
+    logs.for_each(|it| it.awaits_reader = false);
     let mut moves = Vec::new();
     let is_server = cluster.is_server();
     for shard in &mut cluster.shards {

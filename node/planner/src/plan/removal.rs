@@ -149,6 +149,14 @@ pub(super) fn drained_shards(matched: &Matched<'_>) -> Result<Next, String> {
     Ok(Next::first(shards.map(|it| dissolve(matched, it))))
 }
 
+/// Returns the name of a node at which a reader lacks the last changes of a drained shard.
+pub(super) fn awaited_reader<'a>(matched: &Matched<'a>, shard: &Shard) -> Option<&'a str> {
+    let members = shard.data_members().filter(|_| !matched.shape.force);
+    let mut nodes = members.filter_map(|it| matched.cluster.nodes.get(&it.id));
+    let node = nodes.find(|node| node.reports(|it| it.logs.iter().any(|log| log.awaits_reader)))?;
+    Some(&node.name)
+}
+
 fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
     let (cluster, name) = (matched.cluster, shard.name());
     matched.all_known()?;
@@ -168,6 +176,12 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
              it or run '{}'",
             shard.log.describe_archive(),
             shard.log.unregister_command()
+        ));
+    }
+    if let Some(node) = awaited_reader(matched, shard) {
+        return Err(format!(
+            "a reader of the change stream at {node} lacks the last changes of shard {name}. Let \
+             it catch up, or pass --force"
         ));
     }
     if matched.is_founded() {

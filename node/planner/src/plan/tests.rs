@@ -307,12 +307,13 @@ fn buffers_do_not_keep_a_full_cluster_from_growing() {
 }
 
 #[test]
-fn a_full_cache_is_rebalanced_but_shrinks_only_on_request() {
+fn a_full_cache_is_rebalanced_or_shrinks_only_on_request() {
     let uneven = World::cluster(&TWO)
         .with("a1", |it| it.logs[0].slots = vec![(0, 999)])
         .with("a2", |it| it.logs[0].slots = vec![(1000, 16383)]);
     for (policy, evictable_mib, shards, may_evict, expected) in [
-        ("allkeys-lru", 80, 2, false, "move 7192 slots"),
+        ("allkeys-lru", 80, 2, false, "pass --allow-eviction"),
+        ("allkeys-lru", 80, 2, true, "move 7192 slots"),
         ("allkeys-lru", 80, 1, false, "pass --allow-eviction"),
         ("allkeys-lru", 80, 1, true, "move 15384 slots"),
         ("volatile-lru", 20, 1, true, "Raise 'maxmemory'"),

@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 
+use crate::harness::client::words;
 use crate::harness::load::Load;
 use crate::harness::{Cluster, NodeRef};
 
@@ -445,14 +446,7 @@ fn a_durable_server_is_restarted_and_gets_a_new_node() {
 
 #[test]
 fn a_full_target_is_named_and_a_cache_evicts_on_request() {
-    let mut cluster = Cluster::new();
-    let nodes = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
-    cluster.start_all();
-    declare(
-        &cluster,
-        "[[shard]]\nnodes = ['#0']\n[[shard]]\nnodes = ['#1']",
-    );
-    check(&cluster, "apply cluster.toml --yes --force", 0, "done");
+    let (cluster, nodes) = two_nodes();
     let mut clients = nodes.map(|node| cluster.client(node));
     clients[0].ok("CONFIG SET maxmemory 24mb");
 
@@ -524,4 +518,41 @@ fn form_rejects_unequal_databases_and_status_reports_hidden_keys() {
         let output = holdfast(cluster, "status #3").output().unwrap();
         String::from_utf8_lossy(&output.stdout).contains("has keys in database 3")
     });
+}
+
+/// Starts two durable nodes, and forms a cluster in which each is a shard.
+fn two_nodes() -> (Cluster, [NodeRef; 2]) {
+    let mut cluster = Cluster::new();
+    let nodes = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
+    cluster.start_all();
+    declare(
+        &cluster,
+        "[[shard]]\nnodes = ['#0']\n[[shard]]\nnodes = ['#1']",
+    );
+    check(&cluster, "apply cluster.toml --yes --force", 0, "done");
+    (cluster, nodes)
+}
+
+#[test]
+fn a_removal_waits_for_stream_readers_and_reports_unplanned_evictions() {
+    let (cluster, nodes) = two_nodes();
+    let mut clients = nodes.map(|node| cluster.client(node));
+    let name = format!("__changes__:{}", clients[1].ask("CLUSTER MYSHARDID"));
+    let (mut reader, mut id) = (cluster.client(nodes[1]), "$".to_owned());
+    let mut read = || {
+        let entry = words(&reader.run(&format!("XREAD COUNT 1 STREAMS {name} {id}")));
+        id = entry.split(' ').nth(1).expect("an ID").to_owned();
+        entry
+    };
+    read();
+    clients[1].ok("SET a last");
+
+    let mut remove = Running::start(&mut holdfast(&cluster, "shard remove #1 --node #0 --yes"));
+    remove.read_until("a reader of the change stream");
+    clients[0].ok("CONFIG SET maxmemory 1 maxmemory-policy allkeys-lru");
+    remove.read_until("evicts keys, because");
+    clients[0].ok("CONFIG SET maxmemory 0");
+    while !read().contains("last") {}
+    while !read().contains("drained") {}
+    remove.read_until("done");
 }

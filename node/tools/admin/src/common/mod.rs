@@ -7,6 +7,7 @@ pub mod command_line;
 pub mod damage;
 pub mod data_files;
 pub mod driver;
+mod evictions;
 pub mod facts;
 pub mod hook;
 pub mod inspection;

@@ -2,6 +2,7 @@
 
 use super::catch_up::CatchUp;
 use super::driver::{Driver, POLL_INTERVAL, REFUSAL_DELAY};
+use super::evictions::Evictions;
 use super::hook::Hook;
 use super::inspection::printable;
 use super::lease::Lease;
@@ -9,7 +10,7 @@ use super::observer::{Observer, connect};
 use holdfast_client::{ClientError, Connection, NodeLine, Target};
 use holdfast_planner::report::LogReport;
 use holdfast_planner::step::{Call, slot_count};
-use holdfast_planner::{Cluster, Condition, Next, Shape, Step, next_step};
+use holdfast_planner::{Cluster, Condition, Next, Shape, Step};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::thread::sleep;
@@ -39,6 +40,7 @@ pub struct Reconciler {
     planned: usize,
     started: usize,
     catch_up: CatchUp,
+    evictions: Evictions,
     keys_sent: u64,
     /// When slots last moved to another primary.
     redirected: Option<Instant>,
@@ -68,6 +70,7 @@ impl Reconciler {
             planned: plan.iter().map(work).sum(),
             started: 0,
             catch_up: CatchUp::default(),
+            evictions: Evictions::default(),
             keys_sent: 0,
             redirected: None,
             removed: BTreeSet::new(),
@@ -113,7 +116,11 @@ impl Reconciler {
     ) -> Result<bool, String> {
         lease.confirm(cluster)?;
         let cluster = &*self.with_stuck_nodes_hung(shape, cluster);
-        let activity = match self.driver.accept(next_step(shape, cluster))? {
+        for warning in self.evictions.warnings(cluster) {
+            self.driver.screen.line(&warning);
+        }
+        let next = self.evictions.next_step(shape, cluster);
+        let activity = match self.driver.accept(next)? {
             Next::Done => {
                 self.driver.screen.step("done");
                 return Ok(true);

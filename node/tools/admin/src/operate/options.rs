@@ -41,7 +41,7 @@ fn change(name: &'static str, summary: &'static str, details: &'static str) -> C
             flag("yes", "Do not ask for confirmation").short('y'),
             flag(
                 "force",
-                "Proceed even if this reduces redundancy, or leaves a gap in an archive",
+                "Proceed even if this reduces redundancy, or an archive or stream reader misses writes",
             ),
             option(
                 "timeout",

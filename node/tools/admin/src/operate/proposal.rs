@@ -165,8 +165,8 @@ pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
     let is_deleted = |it: &Shard| it.is_durable && deletes_log(&steps, it);
     if cluster.shards.iter().any(is_deleted) {
         screen.line(
-            "This deletes a shard's log, including any changes that stream readers have not \
-             received. Only an archive can then undo its writes.",
+            "This deletes a shard's log once the active stream readers have its last changes. \
+             Stopped readers lose them, and only an archive can then undo its writes.",
         );
     }
 }
