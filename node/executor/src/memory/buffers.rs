@@ -66,7 +66,10 @@ pub(crate) fn measure_buffers(ex: &mut Executor) {
 
 /// Returns the memory of all buffers, and the garbage of scripts.
 pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
-    bytes_for_clients(ex) + bytes_for_quorum(&ex.core) + bytes_for_streams(ex) + ex.scripts.garbage_bytes()
+    bytes_for_clients(ex)
+        + bytes_for_quorum(&ex.core)
+        + bytes_for_streams(ex)
+        + ex.scripts.garbage_bytes()
 }
 
 fn bytes_for_clients(ex: &Executor) -> u64 {

@@ -73,7 +73,7 @@ fn make_room_with(ex: &mut Executor, client: Option<ConnId>) -> bool {
     if max != ex.memory.index_allowance.limit() {
         note_usage_for_indexes(ex);
     }
-    let reserved = ex.defrag.reserved_bytes();
+    let reserved = reserved_bytes(ex);
     let is_below = max == 0 || ex.core.used_memory() + reserved <= max;
     let mut input_bytes = 0;
     if !is_below {
@@ -115,9 +115,20 @@ pub(crate) fn memory_limit(ex: &Executor) -> u64 {
     max.saturating_add(waiting + notes + ex.memory.index_allowance.total_bytes())
 }
 
+/// Returns the part of `maxmemory` that a cache leaves unused: for waste, and because its writes
+/// would otherwise be refused at the host's limit before it evicts.
+#[inline]
+fn reserved_bytes(ex: &Executor) -> u64 {
+    let usable = match ex.memory.process_limit() {
+        0 => u64::MAX,
+        limit => limit - (limit / 16 + (96 << 20)).min(limit / 4).min(1 << 30),
+    };
+    ex.defrag.reserved_bytes() + ex.core.settings.memory_bytes_max.saturating_sub(usable)
+}
+
 /// Returns the usage down to which keys are evicted.
 fn eviction_limit(ex: &Executor) -> u64 {
-    (memory_limit(ex)).saturating_sub(ex.defrag.reserved_bytes())
+    (memory_limit(ex)).saturating_sub(reserved_bytes(ex))
 }
 
 fn has_room(ex: &Executor) -> bool {
