@@ -146,8 +146,12 @@ pub(crate) fn relieve_overload(ex: &mut Executor) {
     if now_ms >= ex.overload.next_review_ms {
         ex.overload.next_review_ms = now_ms + REVIEW_MS;
         ex.core.settle_accounts();
+        let scans = ex.core.budget.is_exhausted() && now_ms >= ex.overload.next_scan_ms;
+        if scans {
+            excuse_uploads(&mut ex.core);
+        }
         review_closed(ex);
-        if ex.core.budget.is_exhausted() && now_ms >= ex.overload.next_scan_ms {
+        if scans {
             ex.overload.next_scan_ms = now_ms + SCAN_MS;
             review_unread(ex);
         }
@@ -178,6 +182,24 @@ fn stalled_ms(core: &Core, since_ms: u64) -> u64 {
     match now_ms.saturating_sub(since_ms) {
         waited_ms @ WAIT_MS_MAX.. => waited_ms,
         waited_ms => waited_ms.min(now_ms.saturating_sub(core.budget.progress_ms)),
+    }
+}
+
+/// Restarts the stall timers if the budget is only reserved for commands that are still arriving.
+/// Slow senders are not an overload, and must not cost other clients their commands.
+fn excuse_uploads(core: &mut Core) {
+    let (now_ms, budget) = (core.now.mono_ms(), &mut core.budget);
+    let waiting: usize = core.conns.iter().map(Connection::waiting_bytes).sum();
+    if waiting == 0 {
+        budget.progress_ms = now_ms;
+    }
+    if now_ms >= budget.progress_ms + STALL_MS || waiting as u64 > budget.waiting_bytes_max() / 8 {
+        return;
+    }
+    for (id, since_ms) in &mut budget.closed {
+        if core.conns.get(*id).is_some_and(|c| c.waiting_bytes() == 0) {
+            *since_ms = now_ms;
+        }
     }
 }
 

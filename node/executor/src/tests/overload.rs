@@ -119,6 +119,21 @@ fn silent_senders_do_not_keep_their_reservations() {
 }
 
 #[test]
+fn slow_senders_cost_other_clients_no_command() {
+    let (mut t, set) = (Test::with(false, &[("maxmemory", "100mb")]), large_set());
+    let slow = crowd(&mut t, 64, &set[..100]);
+    let queued = crowd(&mut t, 300, &set[..100]);
+    t.ex.on_hang_up(queued[0].0);
+    for _ in 0..10 {
+        turn(&mut t, 100);
+        slow.iter().for_each(|(id, _)| t.ex.on_bytes(*id, b"x"));
+    }
+    assert!(t.ex.core.budget.is_exhausted());
+    let open = t.ex.core.conns.iter().filter(|c| c.close == Close::Open);
+    assert_eq!(open.count(), slow.len() + queued.len());
+}
+
+#[test]
 fn held_replies_are_within_the_budget() {
     let mut t = small_node();
     let writer = t.connect();
