@@ -515,6 +515,15 @@ impl RaftServer {
         answer.map(drop).map_err(|refusal| refusal.to_string())
     }
 
+    /// Returns whether this node would admit the user as which it logs in elsewhere, given the
+    /// right password.
+    #[cfg(not(madsim))]
+    pub fn admits_own_user(&self) -> bool {
+        let (links, from) = (&self.shared.links, std::net::Ipv4Addr::LOCALHOST);
+        let admission = links.admission(&links.credentials().user, from.into());
+        admission != crate::Admission::Passwords(Vec::new())
+    }
+
     /// Returns the group of a shard, if this process is a member of it.
     pub fn group(&self, shard: &ShardId) -> Option<Group> {
         self.shared

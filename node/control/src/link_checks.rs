@@ -80,7 +80,7 @@ impl LinkChecks {
             self.listed_at = Some(now);
             let wanted = match config.get("durability") {
                 "quorum" => members(&self.server, bus, config),
-                _ => plain_peers(bus, config),
+                _ => plain_peers(&self.server, bus, config),
             };
             self.peers
                 .retain(|id, it| wanted.get(id) == Some(&it.proofs));
@@ -164,10 +164,11 @@ fn members(server: &RaftServer, bus: &Bus, config: &Config) -> BTreeMap<NodeId, 
 }
 
 /// Returns the nodes that this plain replica may have to copy after a failover. The cluster port of
-/// Valkey takes no logins, and that of Holdfast none by certificate.
-fn plain_peers(bus: &Bus, config: &Config) -> BTreeMap<NodeId, Proofs> {
+/// Valkey takes no logins, and that of Holdfast none by certificate or of a user that may only
+/// replicate.
+fn plain_peers(server: &RaftServer, bus: &Bus, config: &Config) -> BTreeMap<NodeId, Proofs> {
     let me = bus.myself();
-    if !me.replica || config.get("tls-auth-clients-user") != "off" {
+    if !me.replica || config.get("tls-auth-clients-user") != "off" || !server.admits_own_user() {
         return BTreeMap::new();
     }
     let proofs = Proofs {
