@@ -6,6 +6,7 @@ use holdfast_os::locks::lock;
 use holdfast_raft_log::disk;
 use std::fs::File;
 use std::io;
+use std::path::Path;
 
 /// Locks `nodes.conf`, because two nodes that shared it would have the same node id. The lock on
 /// the data directory does not cover this: the file may be outside that directory, and a copied
@@ -48,7 +49,7 @@ pub fn check_data_matches_durability(config: &Config) -> io::Result<()> {
             logs.display()
         )));
     }
-    if !quorum || has_logs || config.yes("witness") {
+    if !quorum || has_logs && !has_only_directories(&logs) || config.yes("witness") {
         return Ok(());
     }
     for directive in ["dbfilename", "appenddirname"] {
@@ -77,9 +78,32 @@ pub fn check_data_matches_durability(config: &Config) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns whether `dir` is known to hold no file at any depth, as after a cleanup job.
+fn has_only_directories(dir: &Path) -> bool {
+    let is_bare = |entry: std::fs::DirEntry| {
+        entry.file_type().is_ok_and(|it| it.is_dir()) && has_only_directories(&entry.path())
+    };
+    std::fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|it| it.is_ok_and(is_bare)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn empty_directories_are_no_log() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().display().to_string();
+        let args = ["--durability", "quorum", "--dir", &path];
+        let config = holdfast_executor::config::from_args(&args[..]).expect("a configuration");
+        let log = config.raft_dir().join("shard/log");
+        std::fs::create_dir_all(&log).expect("created");
+        check_data_matches_durability(&config).expect("there are no keys");
+        File::create(dir.path().join("dump.rdb")).expect("created");
+        check_data_matches_durability(&config).expect_err("the keys would be ignored");
+        File::create(log.join("segment")).expect("created");
+        check_data_matches_durability(&config).expect("there is a log");
+    }
 
     /// Two nodes must not share a `nodes.conf`, because they would have the same node id. One of
     /// them would also find that the file does not match its log, and advise the operator to remove
