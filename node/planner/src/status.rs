@@ -204,8 +204,8 @@ impl Status {
             problems.extend(system::formation(&view));
             problems.extend(shards::problems(&view));
             problems.extend(nodes.iter().flat_map(|node| nodes::problems(&view, node)));
-            problems.extend(hosts::overcommitted(cluster));
             problems.extend(system::problems(&view, operation.as_ref()));
+            problems.extend(hosts::overcommitted(cluster));
         }
         if operation.as_ref().is_some_and(|it| it.is_running) {
             // The operation is about to use or remove these, and their remedies would undo it.
@@ -228,6 +228,16 @@ impl Status {
         };
         status.headline = status.summary();
         status
+    }
+
+    /// Returns whether a wait for health is over. An overcommitted host does not prolong it,
+    /// because the nodes are ready, and only a change of the configuration ends that warning.
+    pub fn is_settled(&self) -> bool {
+        let awaited = self
+            .problems
+            .iter()
+            .filter(|it| it.kind != hosts::OVERCOMMITTED);
+        Verdict::of(awaited) == Verdict::Healthy
     }
 
     pub fn to_json(&self) -> String {

@@ -5,6 +5,8 @@ use super::{Problem, list};
 use crate::Cluster;
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(super) const OVERCOMMITTED: &str = "maxmemory_above_host";
+
 #[derive(Default)]
 struct Pool<'a> {
     size_bytes: u64,
@@ -41,7 +43,7 @@ pub(super) fn overcommitted(cluster: &Cluster) -> Vec<Problem> {
     let problem =
         |pool: Pool<'_>| {
             Warning.problem(
-            "maxmemory_above_host",
+            OVERCOMMITTED,
             format!(
                 "the maxmemory of {} adds up to {}% of the memory of their host or container",
                 list(pool.nodes),

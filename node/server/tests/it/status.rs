@@ -123,6 +123,12 @@ fn the_risks_of_a_plain_shard_are_reported() {
     expect(cluster, "status", a, 1, "rejected the password");
     cluster.client(a).run("CLIENT KILL TYPE replica");
     expect(cluster, "status --json", a, 1, "replication_stopped");
+    // The permissions that Valkey documents suffice for a failover.
+    for node in [a, b] {
+        cluster
+            .client(node)
+            .ok("ACL SETUSER copy -@all +psync +replconf +ping");
+    }
     cluster.client(b).ok("CONFIG SET primaryauth new");
     expect(cluster, "status", a, 0, "HEALTHY");
 
@@ -130,4 +136,5 @@ fn the_risks_of_a_plain_shard_are_reported() {
         cluster.client(node).ok("CONFIG SET maxmemory 75%");
     }
     expect(cluster, "status --json", a, 1, "maxmemory_above_host");
+    expect(cluster, "status --wait-healthy 1s", a, 0, "adds up to");
 }

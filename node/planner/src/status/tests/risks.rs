@@ -74,4 +74,6 @@ fn the_maxmemory_of_data_nodes_adds_up_on_a_host() {
     check(sharing("a1 w1", 750), Healthy, "");
     let status = check(sharing("a1 a2", 750), AtRisk, "maxmemory_above_host");
     assert!(status.headline.contains("a1:6379, a2:6379 adds up to 150%"));
+    assert!(status.is_settled());
+    assert!(!Status::of(&sharing("a1 a2", 750).without("b1").observe()).is_settled());
 }

@@ -187,12 +187,13 @@ fn report_health(
     let began = Instant::now();
     loop {
         let status = Status::of(&options.observer.observe(seeds));
+        let is_settled = status.is_settled();
         let stops_reads =
             |it: &Problem| it.severity == Severity::Critical && it.kind != WRITES_REJECTED;
         let (headline, serves_reads) = (status.headline, !status.problems.iter().any(stops_reads));
         match status.verdict {
             Verdict::Healthy => screen.line(&format!("Healthy: {headline}.")),
-            _ if began.elapsed() < SETTLE_TIMEOUT => {
+            _ if !is_settled && began.elapsed() < SETTLE_TIMEOUT => {
                 sleep(POLL_INTERVAL);
                 continue;
             }

@@ -87,13 +87,17 @@ impl Monitor {
         let mut headline = String::new();
         loop {
             let status = self.observe();
+            let verdict = match self.wait {
+                Some(_) if status.is_settled() => Verdict::Healthy,
+                _ => status.verdict,
+            };
             let is_last = match self.wait {
-                Some(limit) => status.verdict == Verdict::Healthy || started.elapsed() >= limit,
+                Some(limit) => verdict == Verdict::Healthy || started.elapsed() >= limit,
                 None => !self.is_watching,
             };
             if is_last || self.is_watching {
                 if self.print(&status).is_err() || is_last {
-                    return status.verdict;
+                    return verdict;
                 }
             } else if status.headline != headline {
                 let _ = writeln!(io::stderr(), "waiting: {}", printable(&status.headline));
@@ -160,7 +164,7 @@ fn expect_backup(status: &mut Status) {
         return;
     }
     let message = "no continuous backup is running";
-    if status.verdict == Verdict::Healthy {
+    if status.is_settled() {
         (status.verdict, status.headline) = (Verdict::AtRisk, message.into());
     }
     let problem = Problem {
