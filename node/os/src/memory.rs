@@ -15,6 +15,9 @@ const MIB: u64 = 1 << 20;
 static RESIDENT_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The heap's footprint at which only the reserve is left.
 static CEILING: AtomicU64 = AtomicU64::new(u64::MAX);
+/// The ceiling for the footprint together with the gaps between blocks. Gaps count against
+/// `RLIMIT_AS` and `RLIMIT_DATA`, and new blocks may not fit into them.
+static MAPPED_CEILING: AtomicU64 = AtomicU64::new(u64::MAX);
 
 /// The sizes of the process, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -87,16 +90,24 @@ pub fn measure(used: u64) {
     let ceiling = |limit: u64, usage: u64| {
         ((limit - reserve(limit)).saturating_add(footprint)).saturating_sub(usage.max(used))
     };
+    let [writable_max, mapped_max] = [Resource::Data, Resource::As].map(rlimit);
     let lowest = ceiling(RESIDENT_MAX.load(Relaxed), resident)
-        .min(ceiling(rlimit(Resource::Data), writable))
-        .min(ceiling(rlimit(Resource::As), mapped));
+        .min(ceiling(writable_max, writable))
+        .min(ceiling(mapped_max, mapped));
     CEILING.store(lowest, Relaxed);
+    // Gaps may take half of the reserve, so that deleting keys on a full node admits the writes
+    // that refill them.
+    let with_gaps = |limit, usage| ceiling(limit, usage).saturating_add(reserve(limit) / 2);
+    let lowest = with_gaps(writable_max, writable).min(with_gaps(mapped_max, mapped));
+    MAPPED_CEILING.store(lowest, Relaxed);
 }
 
 /// Returns how many bytes one command may allocate. That is never all the spare memory, so that
 /// other clients can continue.
 #[inline]
 pub fn room() -> u64 {
-    let spare = (CEILING.load(Relaxed)).saturating_sub(holdfast_heap::footprint_bytes() as u64);
+    let gaps = holdfast_heap::stranded_bytes() as u64;
+    let ceiling = (CEILING.load(Relaxed)).min(MAPPED_CEILING.load(Relaxed).saturating_sub(gaps));
+    let spare = ceiling.saturating_sub(holdfast_heap::footprint_bytes() as u64);
     spare - (spare / 2).min(16 * MIB)
 }

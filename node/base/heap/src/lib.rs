@@ -43,6 +43,7 @@ mod slabs;
 pub use cache::flush as flush_thread_cache;
 pub use clearing::Clearing;
 pub use global::{Heap, block_bytes, footprint_bytes, thread_balance, used_bytes};
+pub use mapping::stranded_bytes;
 pub use pool::{Chunk, free_bytes, release_step, spare_mapped_bytes, taken_bytes};
 pub use relocate::{Mover, Relocate};
 pub use slabs::{EXACT_MAX, PIECE_MAX, Ref, Slabs, piece_bytes};

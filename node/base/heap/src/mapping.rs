@@ -5,11 +5,11 @@
 //! is in the way nevertheless, the allocation fails: no mapping is ever replaced.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
-use crate::region::{self, BYTES_MAX};
+use crate::region::{self, BYTES_MAX, GRANULE};
 
 /// The unit in which the heap is mapped and unmapped.
 pub(crate) const UNIT: usize = 2 << 20;
@@ -19,6 +19,9 @@ const PIECES_MAX: usize = 8192;
 /// One bit per unit. It is not a field of [`Units`], so that it takes no room in the executable.
 static IS_MAPPED: [AtomicU64; BYTES_MAX / UNIT / 64] = [const { AtomicU64::new(0) }; _];
 static MAPPED_BYTES: AtomicUsize = AtomicUsize::new(0);
+/// The number of granules in use, per unit.
+static USED: [AtomicU16; BYTES_MAX / UNIT] = [const { AtomicU16::new(0) }; _];
+static STRANDED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Returns possible starts of the range, from a quarter of the address space upwards. Linux puts
 /// programs at the bottom or at two thirds, and other mappings near the top, above a third or below
@@ -50,6 +53,13 @@ pub(crate) fn mapped_bytes() -> usize {
     MAPPED_BYTES.load(Relaxed)
 }
 
+/// Returns the free memory that cannot be unmapped, because it lies between blocks that are in use.
+/// Only blocks that fit into these gaps can use it. Costs one load.
+#[inline]
+pub fn stranded_bytes() -> usize {
+    STRANDED_BYTES.load(Relaxed)
+}
+
 fn is_mapped(unit: usize) -> bool {
     (IS_MAPPED.get(unit / 64)).is_some_and(|it| it.load(Relaxed) >> (unit % 64) & 1 == 1)
 }
@@ -66,6 +76,21 @@ pub(crate) struct Units {
 
 impl Units {
     pub const NONE: Units = Units { pieces: 0 };
+
+    /// Records that the granules of `range` have been taken or put back.
+    pub fn set_used(&mut self, range: Range<usize>, is_used: bool) {
+        let gaps = |used: usize| (UNIT - used) % UNIT;
+        let (mut at, mut stranded) = (range.start, stranded_bytes());
+        while at < range.end {
+            let (count, bytes) = (&USED[at / UNIT], (UNIT - at % UNIT).min(range.end - at));
+            let old = usize::from(count.load(Relaxed)) * GRANULE;
+            let new = if is_used { old + bytes } else { old - bytes };
+            count.store((new / GRANULE) as u16, Relaxed);
+            stranded = stranded + gaps(new) - gaps(old);
+            at += bytes;
+        }
+        STRANDED_BYTES.store(stranded, Relaxed);
+    }
 
     /// Maps all units that overlap `range`. After a failure, some of them may be mapped.
     pub fn map(&mut self, range: Range<usize>) -> Option<()> {

@@ -201,6 +201,7 @@ impl Pool {
             return None;
         }
         self.cut(kind, run, at, len);
+        self.units.set_used(bytes_of(at, len), true);
         Some(())
     }
 
@@ -332,7 +333,9 @@ pub(crate) fn make_way(bytes: usize) {
 /// The caller must own the range, and must not use it again.
 pub(crate) unsafe fn put(offset: usize, bytes: usize) {
     TAKEN_BYTES.fetch_sub(bytes, Ordering::Relaxed);
-    lock().insert(Kind::Dirty, offset / GRANULE, bytes / GRANULE);
+    let mut pool = lock();
+    pool.units.set_used(offset..offset + bytes, false);
+    pool.insert(Kind::Dirty, offset / GRANULE, bytes / GRANULE);
 }
 
 /// Returns about `bytes` bytes of dirty runs to the OS, the shortest runs first.
@@ -379,7 +382,7 @@ pub fn taken_bytes() -> usize {
 }
 
 /// Returns the free memory that is mapped. It counts against `RLIMIT_AS` and `RLIMIT_DATA`, but is
-/// available for new blocks. Costs two loads.
+/// available for new blocks, unless it is [stranded](crate::stranded_bytes). Costs two loads.
 pub fn spare_mapped_bytes() -> usize {
     mapping::mapped_bytes().saturating_sub(taken_bytes())
 }

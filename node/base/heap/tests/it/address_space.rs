@@ -52,4 +52,13 @@ fn blocks_of_any_size_can_use_what_a_limit_leaves() {
         holdfast_heap::purge(&mut slabs);
         assert!(status_bytes(field) < before + 8 * MIB);
     }
+
+    // Gaps between blocks stay mapped, and are reported.
+    let mut blocks = Vec::from_iter((0..1024).map(|_| Vec::<u8>::with_capacity(MIB / 8)));
+    std::hint::black_box(&mut blocks);
+    assert!(holdfast_heap::stranded_bytes() < 16 * MIB);
+    blocks.iter_mut().step_by(2).for_each(Vec::shrink_to_fit);
+    assert!((60 * MIB..80 * MIB).contains(&holdfast_heap::stranded_bytes()));
+    drop(std::hint::black_box(blocks));
+    assert!(holdfast_heap::stranded_bytes() < 16 * MIB);
 }
