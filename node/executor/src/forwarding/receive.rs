@@ -243,7 +243,10 @@ fn on_answers(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize, In
             _ if link.is_for_watching() => {
                 (ex.forwarding.peers).on_frame(&mut ex.core, link, &frame, rest)?;
             }
-            _ if link.is_for_asking() => ex.forwarding.on_subrequest_answer(link, &frame, rest),
+            _ if link.is_for_asking() => {
+                ex.forwarding
+                    .on_subrequest_answer(link, &frame, rest, &ex.core.host)
+            }
             _ => ex
                 .forwarding
                 .on_answer(&mut ex.core, &mut ex.scripts.cache, link, &frame, rest),

@@ -9,10 +9,11 @@ use super::frames::{self, Choices, Frame, Kind};
 use super::links::{Forwarding, dial, redial_at_ms};
 use super::messages::FIRST_ASKING_LINK;
 use crate::connection::forwarded_client::{LinkId, Session, WINDOW_BYTES};
+use holdfast_engine::CmdError;
 use holdfast_engine::fanout::{Answer, Question};
 use holdfast_ids::NodeId;
 use holdfast_resp::skip::Skip;
-use holdfast_resp::write;
+use holdfast_resp::{Memory, UNCHECKED_BYTES, write};
 use std::collections::BTreeMap;
 
 /// ID of the loopback link over which this node sends its own shard's part of an all-shard command
@@ -23,7 +24,10 @@ pub(super) const OWN: u64 = u64::MAX;
 /// commands.
 const BATCH_BYTES_MAX: usize = 1 << 30;
 
-const TOO_MUCH: &[u8] = b"-OOM The replies from the shards exceed 1 GiB on this node\r\n";
+/// The room that buffered replies need, as a multiple of their size: to grow, and to be merged.
+const ANSWER_COPIES: usize = 3;
+
+const TOO_MUCH: &str = "OOM The replies from the shards exceed 1 GiB on this node";
 const UNREACHABLE: &str = "cannot be reached";
 const REFUSES: &str =
     "rejected this node: check 'primaryauth' and 'primaryuser', or it runs an older version";
@@ -68,14 +72,25 @@ struct AnswerMemory {
 }
 
 impl AnswerMemory {
-    /// Adds `bytes` to a fan-out's total. Returns `false` if that would exceed the limit.
-    fn add(&mut self, fan_out: u64, bytes: usize) -> bool {
-        let has_room = self.total + bytes <= BATCH_BYTES_MAX;
-        if has_room {
-            self.total += bytes;
-            *self.by_fan_out.entry(fan_out).or_default() += bytes;
+    /// Adds `bytes` to a fan-out's total. Fails if that would exceed the limit, or the `room` that
+    /// the process has left.
+    fn add(&mut self, fan_out: u64, bytes: usize, room: usize) -> Result<(), &'static str> {
+        let own = self.by_fan_out.get(&fan_out).unwrap_or(&0) + bytes;
+        let total = self.total + bytes;
+        if total > BATCH_BYTES_MAX {
+            return Err(TOO_MUCH);
         }
-        has_room
+        // A small fan-out fails only if no memory is left, which large ones do not bring about.
+        let needed = match own > UNCHECKED_BYTES {
+            true => ANSWER_COPIES * total,
+            false => own,
+        };
+        if total > UNCHECKED_BYTES && needed > room {
+            return Err(CmdError::NO_MEMORY_TEXT);
+        }
+        self.total = total;
+        self.by_fan_out.insert(fan_out, own);
+        Ok(())
     }
 
     fn release(&mut self, fan_out: u64) {
@@ -229,7 +244,13 @@ impl Forwarding {
     }
 
     /// Handles a frame received in response to one shard's part of an all-shard command.
-    pub(crate) fn on_subrequest_answer(&mut self, link: LinkId, frame: &Frame, rest: &[u8]) {
+    pub(crate) fn on_subrequest_answer(
+        &mut self,
+        link: LinkId,
+        frame: &Frame,
+        rest: &[u8],
+        memory: &dyn Memory,
+    ) {
         let asked = self.asking.asked.get_mut(&frame.session);
         let Some(asked) = asked.filter(|it| LinkId::Dialled(it.link) == link) else {
             return;
@@ -237,10 +258,10 @@ impl Forwarding {
         let lost = Answer::Lost("does not serve its shard");
         let answer = match frame.kind {
             Some(Kind::Replies) => match asked.skip.on_bytes(rest) {
-                Ok((len, _)) if !self.asking.memory.add(asked.asker.0, len) => {
-                    Answer::Given(TOO_MUCH.to_vec())
-                }
-                Ok((len, is_end)) => {
+                Ok((len, is_end)) => 'answer: {
+                    if let Err(text) = self.asking.memory.add(asked.asker.0, len, memory.room()) {
+                        break 'answer Answer::Given(format!("-{text}\r\n").into_bytes());
+                    }
                     asked.reply.extend_from_slice(&rest[..len]);
                     if !is_end {
                         let unconfirmed = asked.reply.len() - asked.confirmed;
@@ -272,9 +293,21 @@ mod tests {
     #[test]
     fn fan_outs_share_answer_memory_limit() {
         let mut memory = AnswerMemory::default();
-        assert!(memory.add(1, BATCH_BYTES_MAX - 10) && memory.add(2, 10));
-        assert!(!memory.add(3, 1));
+        assert_eq!(memory.add(1, BATCH_BYTES_MAX - 10, usize::MAX), Ok(()));
+        assert_eq!(memory.add(2, 10, usize::MAX), Ok(()));
+        assert_eq!(memory.add(3, 1, usize::MAX), Err(TOO_MUCH));
         memory.release(2);
-        assert!(memory.add(3, 10) && !memory.add(1, 1));
+        assert_eq!(memory.add(3, 10, usize::MAX), Ok(()));
+        assert_eq!(memory.add(1, 1, usize::MAX), Err(TOO_MUCH));
+    }
+
+    #[test]
+    fn large_answers_stop_at_the_hosts_limit_before_small_ones() {
+        let (mut memory, room) = (AnswerMemory::default(), 30 << 20);
+        assert_eq!(memory.add(1, 100, 0), Ok(()));
+        assert_eq!(memory.add(2, 9 << 20, room), Ok(()));
+        assert_eq!(memory.add(2, 1 << 20, room), Err(CmdError::NO_MEMORY_TEXT));
+        assert_eq!(memory.add(3, 1 << 20, room), Ok(()));
+        assert_eq!(memory.add(4, 100, 0), Err(CmdError::NO_MEMORY_TEXT));
     }
 }
