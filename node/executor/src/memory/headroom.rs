@@ -52,6 +52,15 @@ impl Headroom {
         }
     }
 
+    /// Called before a transaction or script writes. Earlier commands of its batch may have used up
+    /// the room, and it must be refused as a whole rather than fail midway.
+    #[inline]
+    pub(crate) fn check_before_unit(&mut self, core: &Core) {
+        // As in `Call::check_room`, the pending effects are still to be copied.
+        let needed = ROOM_BYTES_MIN + 2 * core.fx.bytes().len() as u64;
+        self.is_exhausted = core.host.memory_room() < needed;
+    }
+
     #[cold]
     fn relieve(&mut self, core: &mut Core) {
         // Deleted data is otherwise freed in the background, which new writes can outpace.

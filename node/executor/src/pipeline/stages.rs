@@ -233,6 +233,9 @@ impl Executor {
     /// the command if the node lacks the memory for its copies.
     fn check_size(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
         let Attempt { id, entry, argv } = attempt;
+        if entry.special == Special::Exec {
+            self.memory.headroom.check_before_unit(&self.core);
+        }
         let c = &self.core.conns[id];
         let queued = c.transaction.queued_bytes();
         let bytes = queued + self.core.observer.request_bytes;

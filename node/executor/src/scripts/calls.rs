@@ -44,6 +44,9 @@ impl Access<'_> {
         // Check the server's state, such as `OOM`, only before the script's first write. After
         // that, the script is stopped midway only to save the process.
         if !run.has_written {
+            if flags.has(Flags::DENYOOM) && !ex.core.is_executing_transaction() {
+                ex.memory.headroom.check_before_unit(&ex.core);
+            }
             let denied = match run.allows_oom {
                 true => Flags::WRITE,
                 false => Flags::WRITE.and(Flags::DENYOOM),

@@ -4,6 +4,7 @@ use super::Test;
 use crate::connection::{Close, ConnId};
 use crate::core::host::Host;
 use holdfast_resp::write;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 const MIB: usize = 1 << 20;
@@ -153,4 +154,43 @@ fn shortage_closes_the_largest_clients() {
     t.ex.core.host = Box::new(Tight(3 * MIB));
     assert_eq!(ask(&mut t, "SET k v"), "+OK\n");
     assert_eq!(clients.map(|id| is_closed(&t, id)), [false, false, true]);
+}
+
+/// A host that has 128 KiB less room each time that it is asked.
+struct Filling(AtomicU64);
+
+impl Host for Filling {
+    fn sleep(&self, _: Duration) {}
+
+    fn memory(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn memory_room(&self) -> u64 {
+        64_u64.saturating_sub(self.0.fetch_add(1, Ordering::Relaxed)) << 17
+    }
+
+    fn cpu_seconds(&self) -> (f64, f64) {
+        (0.0, 0.0)
+    }
+
+    fn seed(&self) -> u64 {
+        7
+    }
+}
+
+#[test]
+fn pipeline_that_fills_the_memory_leaves_no_partial_transaction() {
+    for unit in [
+        "MULTI\nINCR a\nINCR b\nEXEC\n",
+        "EVAL redis.call('INCR','a');redis.call('INCR','b') 0\n",
+    ] {
+        for asked in 0..6 {
+            let mut t = Test::new(false);
+            t.ex.core.host = Box::new(Filling(AtomicU64::new(asked)));
+            assert!(ask(&mut t, &unit.repeat(40)).contains("OOM "));
+            assert!(t.ex.core.key_exists(0, b"a"));
+            assert_eq!(ask(&mut t, "GET a"), ask(&mut t, "GET b"), "{unit}");
+        }
+    }
 }
