@@ -272,6 +272,17 @@ impl Config {
     pub fn raft_dir(&self) -> PathBuf {
         self.path("raft")
     }
+
+    /// The file in which a durable node saves its keys if its log is lost.
+    ///
+    /// A node without peers uses `dbfilename`, with which it refuses to start empty. Any other node
+    /// may start and copy the data from a peer, but does not bootstrap a new server.
+    pub fn rescue_file(&self) -> PathBuf {
+        match self.yes("cluster-enabled") || !self.get("durable-nodes").is_empty() {
+            true => self.path("rescued.rdb"),
+            false => self.path(self.get("dbfilename")),
+        }
+    }
 }
 
 /// Like [`Config::hash_numbers`], but for an arbitrary secret.

@@ -185,6 +185,7 @@ impl Control {
         if !settings.cluster {
             self.forming = Forming::new(config.get("durable-nodes"));
             if let Some(forming) = &mut self.forming {
+                forming.has_rescued_keys = disk.stat(&config.rescue_file()).await?.is_some();
                 forming
                     .restore_conflict(disk.clone(), &settings.raft_dir)
                     .await?;

@@ -74,6 +74,8 @@ struct View {
     is_witness: bool,
     /// Whether this node is known to be in its own `durable-nodes`.
     is_listed: bool,
+    /// An empty server must not take the place of such keys.
+    has_rescued_keys: bool,
     state: State,
     /// The other nodes that respond.
     others: Vec<NodeView>,
@@ -143,7 +145,7 @@ fn next(view: &View) -> Step {
             let is_first = !view.is_witness && first.is_none_or(|first| view.me < first);
             let is_declared = view.others.iter().all(|node| !node.undeclared);
             match view.state == State::Free && are_free && is_complete && is_declared {
-                true if is_first && view.is_listed => Step::Found,
+                true if is_first && view.is_listed && !view.has_rescued_keys => Step::Found,
                 _ => Step::Wait,
             }
         }
@@ -215,6 +217,8 @@ pub(crate) struct Forming {
     verdict: Verdict,
     /// Whether this node votes in a server whose voters are not a majority of the listed nodes.
     is_minority: bool,
+    /// Whether this node has saved its keys after losing its log.
+    pub has_rescued_keys: bool,
 }
 
 impl Forming {
@@ -334,6 +338,7 @@ impl Handler<'_> {
             me,
             is_witness: self.env.settings.witness,
             is_listed,
+            has_rescued_keys: forming.has_rescued_keys,
             surplus: forming.surplus(&others),
             state,
             has_vote: self.has_vote(),
@@ -599,6 +604,12 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
     let answering = view.others.len() + 1;
     let is_next =
         view.state == State::Alone || view.state == State::Free && answering >= view.wanted;
+    if is_next && view.has_rescued_keys {
+        return "Waiting for the durable server: this node has lost its log, and saved its keys in \
+             rescued.rdb. If no node has the log, rename it to 'dbfilename' and run 'holdfast \
+             make-durable'. To start empty, move it away and restart"
+            .into();
+    }
     if is_next && !view.is_listed && !forming.found.is_empty() {
         return format!(
             "Waiting for the durable server: this node cannot bootstrap it, because \
@@ -695,6 +706,7 @@ mod tests {
             me: id(me),
             is_witness: false,
             is_listed: true,
+            has_rescued_keys: false,
             surplus: Vec::new(),
             state,
             known: others.len(),
@@ -717,6 +729,18 @@ mod tests {
             ..view(1, State::Free, vec![free(2), free(3)])
         };
         assert_eq!(next(&of_witness), Step::Wait);
+    }
+
+    #[test]
+    fn a_node_with_rescued_keys_joins_but_does_not_bootstrap() {
+        let step = |other| {
+            next(&View {
+                has_rescued_keys: true,
+                ..view(2, State::Free, vec![witness(1), other])
+            })
+        };
+        assert_eq!(step(free(3)), Step::Wait);
+        assert!(matches!(step(primary(3)), Step::Join { .. }));
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Saves the keyspace of a durable node whose log is lost.
 //!
-//! The file is named by `dbfilename`, because a node that has this file and no log refuses to start
-//! instead of serving an empty database. It may include writes that were not acknowledged.
+//! The file may include writes that were not acknowledged.
 
 use super::rdb::save::{Keys, save_request};
 use super::snapshots::{abort_slower_snapshots, begin_unverified_snapshot, run_save};
@@ -18,7 +17,7 @@ pub(crate) fn rescue_data(ex: &mut Executor) {
     if is_empty || core.shard.journal.refusal(false) == Some(LOADING) {
         return;
     }
-    let path = core.config.path(core.config.get("dbfilename"));
+    let path = core.config.rescue_file();
     let file = path.display();
     match save(ex, &path) {
         Ok(()) => error!(
