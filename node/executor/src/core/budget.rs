@@ -62,6 +62,8 @@ pub(crate) struct Budget {
     pub progress_ms: u64,
     /// Whether a client was resumed after this turn's replies were released.
     pub needs_turn: bool,
+    /// Whether admitted commands may have to wait, and so reserve their size.
+    reserves: bool,
     settled_at_bytes: u64,
 }
 
@@ -103,7 +105,7 @@ impl Budget {
             _ if arriving < SMALL_BYTES => c.load.admission = Admission::Unneeded,
             Admission::Granted { offset, at_ms } if offset == command_offset(c) => {
                 let active_ms = at_ms.max(c.activity.last_seen_ms());
-                if now_ms < (at_ms + RESERVED_MS).min(active_ms + STALL_MS) {
+                if self.reserves && now_ms < (at_ms + RESERVED_MS).min(active_ms + STALL_MS) {
                     waiting = waiting.saturating_sub(c.unexecuted_bytes()) + arriving;
                 }
             }
@@ -163,6 +165,10 @@ impl Core {
 
     /// Measures the connections that have changed, and admits the large commands that fit.
     pub(crate) fn settle_accounts(&mut self) {
+        self.budget.reserves = self.shard.gated
+            || self.settings.is_proxy
+            || self.settings.syncs_always
+            || self.pause.is_some();
         let (budget, now_ms) = (&mut self.budget, self.now.mono_ms());
         for id in self.dirty.drain_changed() {
             if let Some(c) = self.conns.get_mut(id) {

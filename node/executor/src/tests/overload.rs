@@ -120,7 +120,7 @@ fn silent_senders_do_not_keep_their_reservations() {
 
 #[test]
 fn slow_senders_cost_other_clients_no_command() {
-    let (mut t, set) = (Test::with(false, &[("maxmemory", "100mb")]), large_set());
+    let (mut t, set) = (Test::with(true, &[("maxmemory", "100mb")]), large_set());
     let slow = crowd(&mut t, 64, &set[..100]);
     let queued = crowd(&mut t, 300, &set[..100]);
     t.ex.on_hang_up(queued[0].0);
@@ -188,4 +188,11 @@ fn a_stalled_primary_refuses_forwarded_writes_beyond_its_budget() {
     server.ask(admin, "CLIENT UNPAUSE\n");
     (0..5).for_each(|_| server.pass(5));
     assert_eq!(server.read((1, clients[0].0)), "+OK\n");
+}
+
+#[test]
+fn slow_senders_delay_nobody_where_commands_do_not_wait() {
+    let mut t = Test::with(false, &[("maxmemory", "100mb")]);
+    let slow = crowd(&mut t, 300, &large_set()[..100]);
+    assert!(slow.iter().all(|(id, _)| t.ex.wants_bytes(*id)));
 }
