@@ -85,6 +85,8 @@ fn a_lower_maxmemory_keeps_the_documents_that_fit() {
         assert!(number(&mut c, "mem_not_counted_for_evict") > 0);
 
         // A limit that the node was within when it was set applies to all index memory.
+        // The garbage of scripts is exempt too, so it is freed first.
+        c.ok("SCRIPT FLUSH SYNC");
         c.ok("CONFIG SET maxmemory 16mb");
         c.run("SETRANGE large 20000000 x");
         assert_eq!(number(&mut c, "mem_not_counted_for_evict"), 0);
