@@ -59,8 +59,7 @@ fn rlimit(resource: Resource) -> u64 {
 /// process's cgroup, `ulimit -d` or `ulimit -v`.
 pub fn limit() -> u64 {
     let info = rustix::system::sysinfo();
-    let [physical, swap] =
-        [info.totalram, info.totalswap].map(|it| it as u64 * u64::from(info.mem_unit));
+    let [physical, swap] = [info.totalram, info.totalswap].map(|it| it * u64::from(info.mem_unit));
     let cgroup = crate::cgroup::memory_limit(|path| {
         Some(String::from_utf8_lossy(&std::fs::read(path).ok()?).into())
     });

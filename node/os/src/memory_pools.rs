@@ -14,7 +14,7 @@ pub fn describe() -> BTreeMap<String, u64> {
         return BTreeMap::new();
     };
     let (machine, info) = (boot_id.trim(), rustix::system::sysinfo());
-    let physical = info.totalram as u64 * u64::from(info.mem_unit);
+    let physical = info.totalram * u64::from(info.mem_unit);
     let pools = RefCell::new(BTreeMap::from([(machine.to_owned(), physical)]));
     crate::cgroup::memory_limit(|path| {
         let text = String::from_utf8_lossy(&fs::read(path).ok()?).into_owned();

@@ -104,7 +104,7 @@ impl Plan {
     }
 
     /// Returns whether all steps have been loaded. Otherwise the client is retried later.
-    pub fn is_loaded(self, ex: &mut Executor, id: ConnId) -> bool {
+    pub fn ensure_loaded(self, ex: &mut Executor, id: ConnId) -> bool {
         if self.steps.is_empty() {
             return true;
         }

@@ -82,7 +82,7 @@ pub(crate) fn await_files(
             _ => {}
         }
     });
-    if (reads == Reads::default() || has_read(ex, id, reads)) && plan.is_loaded(ex, id) {
+    if (reads == Reads::default() || has_read(ex, id, reads)) && plan.ensure_loaded(ex, id) {
         return Continue(());
     }
     ex.core.conns[id].state = State::Parked(keep_argv(&ex.core.engine, argv));

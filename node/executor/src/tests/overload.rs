@@ -193,6 +193,7 @@ fn a_stalled_primary_refuses_forwarded_writes_beyond_its_budget() {
 #[test]
 fn slow_senders_delay_nobody_where_commands_do_not_wait() {
     let mut t = Test::with(false, &[("maxmemory", "100mb")]);
-    let slow = crowd(&mut t, 300, &large_set()[..100]);
+    let set = large_set();
+    let slow = crowd(&mut t, 300, &set[..100]);
     assert!(slow.iter().all(|(id, _)| t.ex.wants_bytes(*id)));
 }

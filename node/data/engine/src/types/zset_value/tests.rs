@@ -203,7 +203,7 @@ fn scores_from_other_servers_are_reformatted() {
         lp.push_pair(b"member", stored.as_bytes());
         let zset = ZsetValue::from_listpack(lp, &TypeLimits::default()).unwrap();
         let ((_, score), mut reply) = (zset.by_rank()(0), Vec::new());
-        score.write(&mut reply, Proto::Resp3);
+        score.write(&mut (&mut reply).into(), Proto::Resp3);
         assert_eq!(reply, format!(",{want}\r\n").as_bytes());
         assert_eq!(score.text(&mut None), want.as_bytes());
     }
