@@ -145,6 +145,11 @@ impl Forwarding {
         counts.map(|it| it.receivers(channel, sharded)).sum()
     }
 
+    /// Returns the size of the frames that this turn has added to all links.
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.ports.values().map(|port| port.out.len()).sum()
+    }
+
     /// Records in the core whether other nodes want events.
     pub(super) fn note_interest(&self, core: &mut Core) {
         core.interest.remote_subscribers = self.sends_events();

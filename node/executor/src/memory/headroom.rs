@@ -18,8 +18,9 @@ const CLIENT_BYTES_MIN: usize = 64 * 1024;
 const CLIENTS_BYTES_MAX: usize = 8 << 20;
 /// While memory is short, the clients are scanned each time that usage has grown by this much.
 const SCAN_STEP_BYTES: u64 = 2 << 20;
-/// Budget for freeing deleted data while memory is short.
-const FREE_STEPS: usize = 16;
+/// Budget for freeing deleted data while memory is short. It is large, because a page becomes free
+/// only with the last of its keys.
+const FREE_STEPS: usize = 256;
 const FREE_STEP_KEYS: usize = 256;
 /// Minimum interval between measurements of the process.
 const MEASURE_MS: u64 = 20;

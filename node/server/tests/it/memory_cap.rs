@@ -73,6 +73,7 @@ const OVERSIZED: &[&str] = &[
     "FT.MGET index < hash >",
     "EVAL local\tt={};for\ti=1,TIMES\tdo\tt[i]=ARGV[1]end;return(t) 0 PAGE",
     "EVAL return(redis.call('SRANDMEMBER','set',-TIMES)) 0",
+    "EVAL for\ti=1,TIMES\tdo\tredis.call('PUBLISH','c',ARGV[1])end 0 PAGE",
     "EVAL return(#string.rep(ARGV[1],TIMES)) 0 PAGE",
 ];
 
