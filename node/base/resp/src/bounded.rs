@@ -193,12 +193,31 @@ impl<'a> ReplyWriter<'a> {
         write::error(self.buf, text);
     }
 
+    /// Like [`write::bulk`].
+    pub fn bulk(&mut self, bytes: &[u8]) {
+        if write::short_bulk(self.buf, bytes) {
+            return;
+        }
+        // Both are tail calls, so that the short form saves no registers.
+        match self.buf.capacity() - self.buf.len() >= bytes.len() + LINE_BYTES {
+            true => write::long_bulk(self.buf, bytes),
+            false => self.grow_for_bulk(bytes),
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn grow_for_bulk(&mut self, bytes: &[u8]) {
+        if self.grow(bytes.len() + LINE_BYTES) {
+            write::long_bulk(self.buf, bytes);
+        }
+    }
+
     bounded! {
         simple(text: &str) => text.len();
         ok() => 0;
         error(text: &[u8]) => text.len();
         int(value: i64) => 0;
-        bulk(bytes: &[u8]) => bytes.len();
         bulk_len(len: usize) => 0;
         bulk_int(value: i64) => 0;
         null(proto: Proto) => 0;

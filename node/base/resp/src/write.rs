@@ -71,8 +71,53 @@ pub fn int(out: &mut Vec<u8>, value: i64) {
 }
 
 /// Appends a binary-safe bulk string.
-#[inline]
 pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
+    if !short_bulk(out, bytes) {
+        long_bulk(out, bytes);
+    }
+}
+
+/// Appends a bulk string of 1 to 32 bytes with copies of a fixed size, if the buffer has the
+/// capacity. Returns whether it did.
+#[inline(always)]
+pub(crate) fn short_bulk(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
+    const ROOM: usize = 40;
+    /// Copies a string of `N` to `2 * N` bytes as two pieces, which may overlap.
+    #[inline(always)]
+    fn copy<const N: usize>(to: &mut [u8], from: &[u8]) {
+        let tail = from.len() - N;
+        to[..N].copy_from_slice(&from[..N]);
+        to[tail..tail + N].copy_from_slice(&from[tail..]);
+        to[from.len()..from.len() + 2].copy_from_slice(CRLF);
+    }
+    let (start, len) = (out.len(), bytes.len());
+    if !(1..=32).contains(&len) || out.capacity() - start < ROOM {
+        return false;
+    }
+    out.extend_from_slice(&[0; ROOM]);
+    let (to, digits) = (&mut out[start..start + ROOM], len as u8);
+    if len < 10 {
+        to[..4].copy_from_slice(&[b'$', b'0' + digits, b'\r', b'\n']);
+        match len {
+            8.. => copy::<8>(&mut to[4..], bytes),
+            4.. => copy::<4>(&mut to[4..], bytes),
+            2.. => copy::<2>(&mut to[4..], bytes),
+            _ => copy::<1>(&mut to[4..], bytes),
+        }
+        out.truncate(start + len + 6);
+    } else {
+        to[..5].copy_from_slice(&[b'$', b'0' + digits / 10, b'0' + digits % 10, b'\r', b'\n']);
+        match len {
+            16.. => copy::<16>(&mut to[5..], bytes),
+            _ => copy::<8>(&mut to[5..], bytes),
+        }
+        out.truncate(start + len + 7);
+    }
+    true
+}
+
+#[inline(never)]
+pub(crate) fn long_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 24);
     header(out, b'$', bytes.len() as i64);
     out.extend_from_slice(bytes);
@@ -267,7 +312,12 @@ mod tests {
         let plain = |text: &str| format!("${}\r\n{text}\r\n", text.len());
         let letters: String = ('!'..='~').cycle().take(1100).collect();
         for text in (0..1100).map(|len| &letters[..len]) {
-            check(&plain(text), |o| bulk(o, text.as_bytes()));
+            for capacity in [0, 39, 40] {
+                check(&plain(text), |o| {
+                    o.reserve_exact(capacity);
+                    bulk(o, text.as_bytes());
+                });
+            }
         }
         let powers = (0..19).map(|n| 10i64.pow(n));
         let numbers = powers.flat_map(|n| [n, n - 1, -n, 1 - n]);

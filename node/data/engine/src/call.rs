@@ -172,12 +172,15 @@ impl<'a> Call<'a> {
 
     /// Collects `items`, or fails if the command may not allocate that much.
     pub fn collect<T>(&self, items: impl Iterator<Item = T>) -> Result<Vec<T>, CmdError> {
-        // A growing buffer and its successor take up to three times the space of the items.
-        let len_max = self.room() / 3 / size_of::<T>();
-        let all: Vec<T> = items.take(len_max).collect();
-        (all.len() < len_max)
-            .then_some(all)
-            .ok_or(CmdError::NO_MEMORY)
+        let mut all = Vec::new();
+        for item in items {
+            if all.len() == all.capacity() {
+                self.check_room(2 * size_of_val(&all[..]))?;
+                all.reserve(64);
+            }
+            all.push(item);
+        }
+        Ok(all)
     }
 
     /// Fails if the reply was cut or exceeds `len_max`. A read whose reply has no other bound calls

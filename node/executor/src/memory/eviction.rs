@@ -168,7 +168,7 @@ fn evict_some(ex: &mut Executor) -> bool {
     let limit = eviction_limit(ex);
     free_down_to(&mut ex.core, limit, FREE_FIRST);
     let begun = ex.core.used_memory();
-    let excess = begun.saturating_sub(eviction_limit(ex));
+    let excess = begun.saturating_sub(limit);
     let mut freed = 0;
     let mut room = false;
     let mut found = true;
@@ -179,7 +179,7 @@ fn evict_some(ex: &mut Executor) -> bool {
         // Also stop once `excess` bytes have been freed. Memory for client-side cache
         // invalidations is not yet added to the limit here. With long keys it can equal what
         // the evictions free, so the first condition might never be met.
-        if freed >= excess || has_room(ex) {
+        if freed >= excess || evicted > 1 && has_room(ex) {
             room = true;
             break;
         }
