@@ -60,6 +60,8 @@ impl Forgotten {
 pub(super) struct Admission {
     /// Whether all unknown nodes are rejected.
     is_suspended: bool,
+    /// Whether unknown nodes that belong to no server are rejected.
+    needs_server: bool,
     /// The membership in the latest handshake reply from each IP address and bus port.
     replies: BTreeMap<(String, u16), Membership>,
 }
@@ -98,6 +100,12 @@ impl Bus {
 
     pub fn membership(&self) -> Membership {
         self.membership
+    }
+
+    /// Sets whether this node meets only members of a durable server. The other nodes then cannot
+    /// bootstrap a new one, because they wait for all listed nodes.
+    pub fn require_server(&mut self, needs_server: bool) {
+        self.admission.needs_server = needs_server;
     }
 
     /// Sets whether all unknown nodes are rejected.
@@ -143,6 +151,7 @@ impl Bus {
         // Compare configuration hashes instead of trusting that the node reached our address. Stale
         // DNS can lead a new node to an unrelated server.
         let is_foreign = match (other, self.cfg.admission_digest) {
+            (Membership::Free(_), _) if self.admission.needs_server => true,
             (Membership::Free(digest), Some(own)) => digest != own,
             _ => false,
         };

@@ -308,6 +308,7 @@ impl Handler<'_> {
             (State::Starting, _) | (_, None) => Membership::Starting,
             (_, Some(shard)) => Membership::Server(shard),
         });
+        bus.require_server(forming.has_rescued_keys && state == State::Free);
         let me = bus.my_id();
         let is_under_way = forming.request.is_some_and(|it| self.host.ctl.awaits(it));
         let others: Vec<NodeView> = bus.nodes().into_iter().filter(|it| !it.myself).collect();
@@ -604,10 +605,10 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
     let answering = view.others.len() + 1;
     let is_next =
         view.state == State::Alone || view.state == State::Free && answering >= view.wanted;
-    if is_next && view.has_rescued_keys {
+    if view.state == State::Free && view.has_rescued_keys {
         return "Waiting for the durable server: this node has lost its log, and saved its keys in \
-             rescued.rdb. If no node has the log, rename it to 'dbfilename' and run 'holdfast \
-             make-durable'. To start empty, move it away and restart"
+             rescued.rdb. If no node has the log, move that file away, restart, and load it with \
+             'holdfast restore'"
             .into();
     }
     if is_next && !view.is_listed && !forming.found.is_empty() {

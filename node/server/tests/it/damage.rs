@@ -205,3 +205,31 @@ fn keys_are_saved_before_a_node_without_its_log_exits() {
         assert_eq!(cluster.client(reader).ask("GET order"), "paid");
     }
 }
+
+#[test]
+fn rescued_keys_let_a_node_rejoin_but_prevent_an_empty_server() {
+    let mut cluster = Cluster::steady();
+    let nodes = cluster.add_durable_server();
+    let primary = cluster.primary();
+    let replica = nodes[usize::from(nodes[0] == primary)];
+    let dir = cluster.node_dir(replica).to_owned();
+    let rescue = || {
+        fs::create_dir_all(&dir).expect("a directory");
+        fs::write(dir.join("rescued.rdb"), "").expect("a file");
+    };
+    cluster.client(primary).ok("SET order paid");
+    cluster.kill(replica);
+    cluster.wipe(replica);
+    rescue();
+    cluster.start(replica);
+    cluster.wait_same_data(&[primary, replica]);
+
+    for node in nodes {
+        cluster.kill(node);
+        cluster.wipe(node);
+    }
+    rescue();
+    nodes.into_iter().for_each(|node| cluster.spawn(node));
+    cluster.wait_log(replica, "saved its keys in rescued.rdb");
+    cluster.wait_log(primary, "2 of its 3 nodes respond, have the same");
+}
