@@ -28,7 +28,7 @@ use std::fmt::Write as _;
 use std::fs::{File, Metadata as FileMetadata};
 use std::io::{self, Write as _};
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -206,6 +206,12 @@ struct LogFile {
 }
 
 fn open(path: &Path) -> io::Result<File> {
+    // Opening a FIFO only for writing would wait for a reader.
+    if std::fs::metadata(path).is_ok_and(|it| it.file_type().is_fifo())
+        && let Ok(fifo) = File::options().read(true).append(true).open(path)
+    {
+        return Ok(fifo);
+    }
     File::options().append(true).create(true).open(path)
 }
 
@@ -364,6 +370,14 @@ mod tests {
 
     /// Call sites cache whether they are enabled, so a level change in either direction must
     /// invalidate the cache.
+    #[test]
+    fn fifo_opens_without_a_reader() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
+        assert!(LogFile::open(&path).is_ok());
+    }
+
     #[test]
     fn the_level_changes_at_any_time() {
         let logs = || tracing::enabled!(Level::DEBUG);
