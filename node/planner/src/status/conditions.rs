@@ -31,7 +31,7 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
         ),
         Busy => (
             "is blocked by a command or script",
-            "Wait, or run SCRIPT KILL on it.",
+            "Wait, or run SCRIPT KILL on it. If the script has written, run SHUTDOWN NOSAVE.",
         ),
         Joining => (
             "has not finished joining",
