@@ -12,13 +12,24 @@ const STEP_BYTES: usize = 1024;
 const RESERVED_BYTES_MAX: usize = 8 << 20;
 
 /// The accounts that the executor shares with its I/O threads.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct IoAccounts {
     /// The memory of all clients and forwarding links.
     pub(crate) buffers: Account,
     /// The large commands that have not reached the executor yet.
     arriving: Account,
     arriving_max: Arc<AtomicU64>,
+}
+
+/// Accounts without a budget admit every command.
+impl Default for IoAccounts {
+    fn default() -> Self {
+        IoAccounts {
+            buffers: Account::default(),
+            arriving: Account::default(),
+            arriving_max: Arc::new(u64::MAX.into()),
+        }
+    }
 }
 
 impl IoAccounts {

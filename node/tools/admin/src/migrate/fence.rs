@@ -1,6 +1,6 @@
 //! Makes a detached server reject writes, which would never reach the server that replaced it.
 //!
-//! Redis and Valkey have no read-only mode for a primary, so it is told to require more replicas
+//! Redis and Valkey have no read-only mode for a primary, so it is set to require more replicas
 //! than it can have. Unlike a pause, this gives clients an error, and can be saved in its file.
 
 use crate::common::peer::{Peer, PeerError};
