@@ -53,7 +53,7 @@ impl Connection {
             None => 0,
             Some(Side::Client(queue)) => size_of::<Side>() + queue.capacity(),
             Some(Side::ForwardedClient(client)) => {
-                size_of::<Side>() + client.recording.as_ref().map_or(0, |it| it.kept.size())
+                size_of::<Side>() + client.recording.as_ref().map_or(0, |it| it.kept.capacity())
             }
         };
         let tls = if self.info.tls { TLS_BYTES } else { 0 };

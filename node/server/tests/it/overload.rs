@@ -73,3 +73,23 @@ fn retries_without_a_quorum_evict_no_keys_and_release_their_sockets() {
     cluster.wait("writes to resume", |_| admin.run("SET k v").is_ok());
     assert_eq!(number(&mut admin, "stats", "evicted_keys"), 0);
 }
+
+#[test]
+fn unread_replies_of_forwarded_clients_evict_no_keys() {
+    let mut cluster = Cluster::steady();
+    let nodes = cluster.add_durable_server();
+    let primary = cluster.primary();
+    let mut admin = cluster.client(primary);
+    admin.run("SETRANGE page 9999 x");
+    limit_memory(&mut admin);
+    let mut readers = [(); 16].map(|()| cluster.client(nodes[usize::from(nodes[0] == primary)]));
+    for reader in &mut readers {
+        let gets = b"GET page\r\n".repeat(1500);
+        reader.socket().write_all(&gets).expect("sent");
+    }
+    for reader in &mut readers {
+        (0..300).for_each(|_| drop(reader.receive().expect("a reply")));
+    }
+    admin.ok("SET k v");
+    assert_eq!(number(&mut admin, "stats", "evicted_keys"), 0);
+}

@@ -76,6 +76,11 @@ impl Run {
         self.bytes.len()
     }
 
+    /// Returns the size of the buffer that holds them.
+    pub fn capacity(&self) -> usize {
+        self.bytes.capacity()
+    }
+
     /// Adds a command's receipt. If it does not follow the others, it replaces them.
     #[inline]
     pub fn push(&mut self, command: u64, receipt: Receipt<'_>) {
