@@ -10,7 +10,7 @@ use holdfast_engine::{Call, CmdError, CmdResult, Command, Content, DONE, Engine,
 
 use crate::chunks::{CHUNK, Chunks};
 use crate::murmur;
-use crate::rows::{check_chunks, check_counters, double, int};
+use crate::rows::{check_chunks, check_counters, check_new, double, int};
 
 /// Maximum number of rows in a sketch that is loaded from a file.
 const DEPTH_MAX: u64 = 1 << 16;
@@ -189,6 +189,7 @@ fn create(engine: &mut Engine, call: &mut Call<'_>, width: u64, depth: u64) -> C
     let too_large = "CMS: Insufficient memory to create the key";
     check_counters(call, (width, depth), 4, [too_large, "CMS: invalid depth"])?;
     let sketch = CountMin::new(width, depth).ok_or(CmdError::Static(too_large))?;
+    check_new(call, &sketch)?;
     engine.write_or_create(call, key, || sketch)?;
     call.notify(EventClass::MODULE, "cms.init", key);
     call.modified(key, 1);

@@ -35,6 +35,12 @@ pub fn check_counters(
     }
 }
 
+/// Fails unless a new sketch would fit into memory when it is full. Loading it takes that much even
+/// while it is empty.
+pub fn check_new(call: &Call<'_>, sketch: &impl Content) -> Result<(), CmdError> {
+    call.check_room(sketch.full_bytes())
+}
+
 /// Fails unless there is memory for the chunks that `writes` scattered writes to a sketch allocate.
 /// `added` is the size of the layers that they may add.
 #[inline]

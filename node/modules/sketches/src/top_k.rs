@@ -10,7 +10,7 @@ use holdfast_engine::rows::{ModuleCategory, Row, key_at};
 use holdfast_engine::{Call, CmdError, CmdResult, Command, Content, DONE, Engine, EventClass, Rng};
 
 use crate::chunks::Chunks;
-use crate::rows::{check_chunks, check_counters, double, int, reply_flag};
+use crate::rows::{check_chunks, check_counters, check_new, double, int, reply_flag};
 use crate::{murmur, power};
 
 /// Maximum k. Each added item may be searched for linearly among the k entries.
@@ -363,6 +363,7 @@ fn reserve(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let too_large = "ERR Insufficient memory to create topk data structure";
     check_counters(call, (width, depth), 8, [too_large, "TopK: invalid depth"])?;
     let list = TopK::new(k as usize, width, depth, decay).ok_or(CmdError::Static(too_large))?;
+    check_new(call, &list)?;
     engine.write_or_create(call, key, || list)?;
     call.notify(EventClass::MODULE, "topk.reserve", key);
     call.modified(key, 1);

@@ -69,6 +69,10 @@ const OVERSIZED: &[&str] = &[
     "CF.INSERT cuckoo ITEMS < NTH >",
     "CMS.INCRBY cms < NTH 1 >",
     "TOPK.ADD topk < NTH >",
+    "BF.RESERVE new 0.01 110000000",
+    "CF.RESERVE new 250000000",
+    "CMS.INITBYDIM new 4000000 8",
+    "TOPK.RESERVE new 10 2000000 8 0.9",
     "DUMP cuckoo",
     "FT.MGET index < hash >",
     "EVAL local\tt={};for\ti=1,TIMES\tdo\tt[i]=ARGV[1]end;return(t) 0 PAGE",
@@ -159,12 +163,18 @@ fn oversized_commands_harm_only_their_client() {
     let nodes = cluster.add_durable_server();
     let proxy = Proxy::start(&cluster, nodes[0], "");
     cap(proxy.pid());
-    nodes.iter().for_each(|node| cap(cluster.pid(*node)));
     let mut other = proxy.client();
     for template in SETUP {
         let reply = send(&mut other, &[template], 20_000).expect("a reply");
         assert!(!reply.contains("ERR"), "{template}: {reply}");
     }
+    nodes.iter().for_each(|node| cap(cluster.pid(*node)));
+    // A node notices a new limit a moment later.
+    cluster.wait("the limit to apply", |_| {
+        let reply = words(&other.run("CF.RESERVE probe 250000000"));
+        other.run("DEL probe");
+        reply.contains("memory")
+    });
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {

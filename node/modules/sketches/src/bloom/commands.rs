@@ -4,7 +4,7 @@ use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine, EventClass};
 use holdfast_resp::Proto;
 
 use super::{Filter, Form, files, redis_option};
-use crate::rows::{as_redis, int, is_applied, reply_flag};
+use crate::rows::{as_redis, check_new, int, is_applied, reply_flag};
 use crate::scan;
 
 fn exist(engine: &mut Engine, call: &mut Call<'_>, several: bool) -> CmdResult {
@@ -226,6 +226,7 @@ pub fn load_chunk(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         None if at == 1 => {
             let filter = files::of_head(bytes).ok_or(BAD)?;
             check_size(engine, call, &filter)?;
+            check_new(call, &filter)?;
             engine.write_or_create(call, key, || filter)?;
         }
         None => return Err(NOT_FOUND),
@@ -265,6 +266,7 @@ pub fn load(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let filter = files::of_valkey_dump(dump).map_err(CmdError::Static)?;
     check_size(engine, call, &filter)?;
+    check_new(call, &filter)?;
     engine.write_or_create(call, key, || filter)?;
     call.notify(EventClass::GENERIC, "bloom.reserve", key);
     call.modified(key, 1);

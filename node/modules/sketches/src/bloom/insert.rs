@@ -6,7 +6,7 @@ use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine, EventClass};
 use holdfast_resp::Proto;
 
 use super::{FIXED_SEED, Filter, Form, Refusal, Valkey};
-use crate::rows::{as_redis, check_chunks, is_applied, reply_flag};
+use crate::rows::{as_redis, check_chunks, check_new, is_applied, reply_flag};
 
 /// The parameters for creating the filter if it does not exist.
 struct Plan {
@@ -160,6 +160,7 @@ fn insert(
             let filter = plan.make(engine, call)?;
             check_room(call, &filter, items.len())?;
             made = Some(filter.form.clone());
+            check_new(call, &filter)?;
             engine.write_or_create(call, key, || filter)?
         }
     };
@@ -337,6 +338,7 @@ pub fn reserve(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return Err(CmdError::Static("ERR item exists"));
     }
     let filter = plan.make(engine, call)?;
+    check_new(call, &filter)?;
     propagate(call, &plan.effect(&filter.form, key, &[]));
     engine.write_or_create(call, key, || filter)?;
     call.notify(EventClass::GENERIC, "bloom.reserve", key);

@@ -6,7 +6,7 @@ use holdfast_resp::Proto;
 
 use super::value::HEAD;
 use super::{CLIENT_LAYERS_MAX, Cuckoo, ITERATIONS_MAX, Place};
-use crate::rows::{check_chunks, int, is_applied, reply_flag};
+use crate::rows::{check_chunks, check_new, int, is_applied, reply_flag};
 use crate::scan;
 
 const NOT_FOUND: CmdError = CmdError::Static("ERR not found");
@@ -116,6 +116,7 @@ fn reserve(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         ..defaults
     };
     let filter = make(with)?;
+    check_new(call, &filter)?;
     engine.write_or_create(call, key, || filter)?;
     propagate_new(call, with);
     call.notify(EventClass::MODULE, "cf.reserve", key);
@@ -174,6 +175,7 @@ fn insert(
             let filter = make(how.with)?;
             check_room(call, &filter, items.len())?;
             is_made = true;
+            check_new(call, &filter)?;
             engine.write_or_create(call, key, || filter)?
         }
     };
@@ -424,6 +426,7 @@ fn load_chunk(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                 is_quick || is_applied(call)
             });
             let filter = filter.ok_or(CmdError::Static("Couldn't create filter!"))?;
+            check_new(call, &filter)?;
             engine.write_or_create(call, key, || filter)?;
         }
         (_, None) => return Err(NOT_FOUND),
