@@ -145,9 +145,10 @@ impl Forwarding {
         counts.map(|it| it.receivers(channel, sharded)).sum()
     }
 
-    /// Returns the size of the frames that this turn has added to all links.
-    pub(crate) fn unsent_bytes(&self) -> usize {
-        self.ports.values().map(|port| port.out.len()).sum()
+    /// Returns the size of the frames that this turn has added to all links, if each also gets a
+    /// copy of `held` bytes of messages.
+    pub(crate) fn unsent_bytes(&self, held: usize) -> usize {
+        self.ports.values().map(|port| port.out.len() + held).sum()
     }
 
     /// Records in the core whether other nodes want events.

@@ -108,7 +108,8 @@ fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
     // script can publish any number before the first is sent.
     let bytes = LOGGED_COPIES * (argv[1].len() + argv[2].len());
     if (bytes > UNCHECKED_BYTES || id == ConnId::SCRIPT)
-        && bytes + 2 * (ex.core.fx.bytes().len() + ex.forwarding.unsent_bytes())
+        && bytes
+            + 2 * (ex.core.fx.bytes().len() + ex.forwarding.unsent_bytes(ex.pubsub.outgoing.bytes))
             > ex.core.host.room()
     {
         return ex.core.reply_error(id, CmdError::NO_MEMORY_TEXT);
