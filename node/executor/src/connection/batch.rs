@@ -42,6 +42,8 @@ pub struct Batch {
     pub replies: Replies,
     /// The I/O thread's charges for the input, until the executor receives it.
     pub charges: Option<[Charge; 2]>,
+    /// The executor's charge for the replies, until the I/O thread receives them.
+    pub reply_charge: Option<Charge>,
 }
 
 impl Batch {
@@ -57,6 +59,14 @@ impl Batch {
             args_end: self.spans.len() as u32,
             end: end as u32,
         });
+    }
+
+    /// Frees large input once it has been handled, because it is no longer charged.
+    #[inline]
+    pub(crate) fn free_large_input(&mut self) {
+        if !self.large.is_empty() || self.bytes.capacity() > holdfast_resp::UNCHECKED_BYTES {
+            self.clear();
+        }
     }
 
     /// Returns the arguments of command `i`.

@@ -33,6 +33,12 @@ impl Default for IoAccounts {
 }
 
 impl IoAccounts {
+    /// Charges a buffer of `bytes` that is on its way to an I/O thread.
+    #[inline]
+    pub(crate) fn in_transit(&self, bytes: usize) -> Option<Charge> {
+        (bytes >= SMALL_BYTES).then(|| self.buffers.charge(bytes))
+    }
+
     pub(crate) fn set_arriving_max(&self, bytes: u64) {
         self.arriving_max.store(bytes, Relaxed);
     }
@@ -61,6 +67,15 @@ impl IoMeter {
         if bytes.abs_diff(self.buffers.bytes()) >= STEP_BYTES {
             self.buffers.set(&self.accounts.buffers, bytes);
         }
+    }
+
+    /// Charges what the next read may allocate for an incomplete large command, of which `gathered`
+    /// bytes are buffered. The executor would otherwise take that memory for data until the read ends.
+    #[inline]
+    pub fn charge_ahead(&self, gathered: usize) -> Option<Charge> {
+        // A buffer grows at most fourfold, or else to the command's size.
+        let arriving = self.arriving.bytes();
+        (arriving > 0).then(|| self.accounts.buffers.charge(4 * gathered + arriving))
     }
 
     /// Returns whether the thread may read the rest of a command of at least `bytes`. If not, it

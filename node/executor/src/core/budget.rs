@@ -17,6 +17,7 @@
 
 use super::Core;
 use crate::account::Account;
+use crate::connection::batch::Batch;
 use crate::connection::io_meter::IoAccounts;
 use crate::connection::load::{Admission, SMALL_BYTES};
 use crate::connection::{ConnId, Connection};
@@ -221,6 +222,12 @@ impl Core {
         budget.is_exhausted()
             && budget.waiting.get() > budget.bytes_max
             && (self.pause().is_some() || is_stalled())
+    }
+
+    /// Charges the replies in a batch until an I/O thread has taken them.
+    #[inline]
+    pub fn charge_replies(&self, batch: &mut Batch) {
+        batch.reply_charge = self.budget.io.in_transit(batch.replies.buf.capacity());
     }
 
     /// Returns the accounts to which I/O threads charge their buffers.

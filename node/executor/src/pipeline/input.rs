@@ -372,6 +372,7 @@ impl Executor {
                 for (id, batch) in &mut arrived[batches.clone()] {
                     batch.charges = None;
                     self.on_requests(*id, batch);
+                    batch.free_large_input();
                     self.core.account_for_input(*id);
                 }
                 durability::append_if_ample(self);

@@ -321,6 +321,7 @@ impl IoThread {
                     return;
                 }
                 wire.close = wire.close.max(close);
+                let _charge = batch.reply_charge.take();
                 let replies = std::mem::take(&mut batch.replies);
                 let to_write = !replies.is_empty();
                 if own {
@@ -447,7 +448,11 @@ impl IoThread {
         if wire.batch.is_none() || wire.close != Close::Open {
             return;
         }
+        let ahead = wire.meter.charge_ahead(wire.gathered_capacity());
         let (read, room) = wire.read(&mut self.buffer);
+        if ahead.is_some() {
+            wire.charge_buffers();
+        }
         if wire.flow.is_handshaking() && !wire.stream.is_handshaking() {
             wire.flow.set_handshaking(false);
         }
@@ -475,9 +480,9 @@ impl IoThread {
                 return self.close(index);
             }
         };
-        if wire.frame(&self.buffer[..n], &self.framing)
-            && let Some(batch) = wire.batch.take()
-        {
+        let has_input = wire.frame(&self.buffer[..n], &self.framing);
+        drop(ahead);
+        if has_input && let Some(batch) = wire.batch.take() {
             let conn = wire.conn;
             self.seen.reads.fetch_add(1, Ordering::Relaxed);
             self.expected += 1;

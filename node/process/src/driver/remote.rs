@@ -395,6 +395,7 @@ impl Remotes {
             let vessel = vessel.get_or_insert_default();
             written = c.out.hand_over(&mut vessel.replies);
             c.activity.on_sent(written);
+            executor.core.charge_replies(vessel);
         }
         let mut close = Close::Open;
         if executor.is_over(conn) {

@@ -329,7 +329,7 @@ impl Wire {
     }
 
     /// Returns the memory allocated for the incomplete command.
-    fn gathered_capacity(&self) -> usize {
+    pub(super) fn gathered_capacity(&self) -> usize {
         let large = self.large.as_ref().map_or(0, |l| l.capacity());
         self.query.capacity() + large
     }
