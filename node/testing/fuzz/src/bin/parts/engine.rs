@@ -17,7 +17,7 @@ pub fn reply_of(argv: &[&[u8]], run: impl FnOnce(&mut Call<'_>)) -> Vec<u8> {
             mode: Mode::Primary,
             may_block: false,
             rng: &mut Rng::new(1),
-            reply,
+            reply: reply.into(),
             blobs: None,
             fx: &mut Effects::new(),
         })
