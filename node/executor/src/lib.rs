@@ -11,10 +11,8 @@
 //! import each other in one direction, in the order that `docs/architecture.md` lists.
 //!
 //! A feature's functions take [`core::Core`] and the state that they need, or the whole
-//! [`Executor`](executor::Executor) if they need the state of several features. Code that must run
-//! a higher feature's functions calls a method of `Executor`, which routes the event. For example,
-//! `flush_effects` hands new writes to the journal, the files, the replicas and the slot
-//! migrations.
+//! [`Executor`](executor::Executor) if they need the state of several features. They record outcomes
+//! in `Core`, such as effects and woken clients, and the pipeline acts on them.
 
 // What all features build on.
 mod account;

@@ -129,7 +129,7 @@ fn load_some(ex: &mut Executor) -> Option<bool> {
             Step::Keys(batch) => {
                 replication::resume_replication_history(ex);
                 propagate_expired(ex, &batch);
-                let may_be_copy = ex.upstream.may_be_copy(&ex.core);
+                let may_be_copy = ex.core.may_be_copy();
                 if let Err(e) = ex.persist.put_read_keys(&mut ex.core, may_be_copy, batch) {
                     tracing::error!("{e}");
                     return Some(false);
@@ -183,7 +183,7 @@ fn end_loading(ex: &mut Executor, well: bool) {
 /// Propagates deletions for the expired keys and hash fields that the load skips. Replicas that
 /// resume this node's stream still have them.
 fn propagate_expired(ex: &mut Executor, batch: &LoadBatch) {
-    if ex.upstream.may_be_copy(&ex.core) || !ex.replicas.is_active() {
+    if ex.core.may_be_copy() || !ex.replicas.is_active() {
         return;
     }
     let now_ms = ex.core.now.unix_ms();
@@ -196,7 +196,6 @@ fn propagate_expired(ex: &mut Executor, batch: &LoadBatch) {
         argv.extend(fields.iter().map(|field| &**field));
         ex.core.fx.propagate(db as u16, &argv);
     }
-    ex.flush_effects();
 }
 
 /// Executes one chunk of an append-only file's commands.
@@ -260,12 +259,12 @@ fn reopen_aof(ex: &mut Executor) {
 /// # Errors
 /// Fails if the files are invalid. The cause has been logged.
 pub(crate) fn load_aof_now(ex: &mut Executor) -> Result<(), ()> {
-    ex.flush_effects();
+    ex.core.expect_flushed();
     ex.aof.drain();
     // The loaded commands must not be appended to the file again.
     ex.core.fx.set_enabled(false);
     let loaded = load_aof_files_now(ex);
-    ex.encode_effects();
+    ex.core.update_encoding();
     loaded
 }
 

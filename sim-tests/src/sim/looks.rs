@@ -120,8 +120,11 @@ impl Looks {
                 refused,
             };
         }
-        let role = executor.core.shard.leadership.role();
-        let is_replica = role == ShardRole::Replica;
+        let is_replica = executor.core.role().is_replica();
+        let role = match is_replica {
+            true => ShardRole::Replica,
+            false => ShardRole::Primary,
+        };
         let took_over = known.role == Some(ShardRole::Replica) && !is_replica;
         let has_started = known.role.is_none() && !is_replica;
         if took_over {

@@ -3,10 +3,9 @@
 //! When the verdict arrives, the command starts again, and so sees the users as they are then.
 //! Local passwords are tried first, so that nodes and local users never wait for the directory.
 
-use crate::connection::argv::keep_argv;
 use crate::connection::auth::Login;
 use crate::connection::directory::{Inquiry, PASSWORD_BYTES_MAX};
-use crate::connection::{ConnId, State};
+use crate::connection::{ConnId, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::table::Entry;
@@ -89,7 +88,7 @@ pub(crate) fn wait_for_directory(
             ))
         });
         if inquiry.poll().is_none() {
-            c.state = State::Parked(keep_argv(&ex.core.engine, argv));
+            ex.core.park(id, Wait::Directory, argv);
             return Break(());
         }
     }
@@ -98,7 +97,5 @@ pub(crate) fn wait_for_directory(
 
 /// Retries a login whose verdict has arrived.
 pub(crate) fn resume_login(core: &mut Core, id: ConnId) {
-    if core.conns.get(id).is_some_and(|c| c.auth.inquiry.is_some()) {
-        core.retry_later(id);
-    }
+    core.wake_client(id, Wait::Directory);
 }

@@ -4,15 +4,14 @@
 mod retry;
 
 pub(crate) use retry::{
-    acks_received, expire_waiting, redirect_displaced, rerun_blocked, serve_acks, serve_ready,
-    unblock_on_request,
+    acks_received, expire_waiting, rerun_blocked, serve_acks, serve_ready, unblock_on_request,
 };
 
 use super::change_stream::Readers;
 use crate::caching::invalidation::end_caching_choice;
 use crate::connection::argv::{Argument, keep_argv};
 use crate::connection::output::{HeldKind, Output};
-use crate::connection::{Blocked, Close, ConnId, Connection, OwnedArgv, ReplyMode, State};
+use crate::connection::{Blocked, Close, ConnId, Connection, OwnedArgv, ReplyMode, State, Wait};
 use crate::core::Core;
 use crate::core::observer::Cost;
 use crate::core::recorder::Positioned;
@@ -609,9 +608,7 @@ impl BlockedClients {
             let Some(argv) = self.take_command(core, conn) else {
                 continue;
             };
-            if let Some(c) = core.conns.get_mut(conn) {
-                c.state = State::Parked(argv);
-            }
+            core.park_owned(conn, Wait::NextPrimary, argv);
             self.displaced.push(Displaced {
                 conn,
                 slot,
@@ -664,11 +661,10 @@ impl BlockedClients {
     }
 
     /// Schedules a retry for the clients that were blocked on a key when this node lost leadership,
-    /// once the next primary is known or their deadline has passed. Returns whether there were any
-    /// such clients, ready or not.
-    pub(crate) fn park_displaced(&mut self, core: &mut Core) -> bool {
+    /// once the next primary is known or their deadline has passed.
+    pub(crate) fn wake_displaced(&mut self, core: &mut Core) {
         if self.displaced.is_empty() {
-            return false;
+            return;
         }
         let now_ms = core.now.mono_ms();
         let leads = core.leads();
@@ -686,10 +682,9 @@ impl BlockedClients {
                 // The client has closed its sending side, so close the connection. Retrying its
                 // command could pop an element that no client receives.
                 true => core.close_client(id, Close::AfterReplies),
-                false => core.postponed.park(id),
+                false => core.wake_client(id, Wait::NextPrimary),
             }
         }
-        true
     }
 
     /// Unblocks all clients in `WAIT` or `WAITAOF` with `error`.

@@ -4,7 +4,7 @@
 use crate::acl::refusal::Caller;
 use crate::blocking::{AcksWanted, BlockedClients};
 use crate::caching::invalidation::end_caching_choice;
-use crate::connection::{Close, ConnId, Connection, State};
+use crate::connection::{Close, ConnId, Connection, State, Wait};
 use crate::core::Core;
 use crate::core::observer::Cost;
 use crate::core::output_limits::output_len_max;
@@ -110,12 +110,17 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
         return;
     };
     let writes = command.spec.flags.has(Flags::WRITE);
-    if ex.core.pause.is_some() && ex.is_paused(id, entry, &argv)
-        || writes && (ex.aof.awaits_base(&ex.core) || ex.core.are_leaving(&blocked.keys))
-    {
+    let wait = if ex.core.pause.is_some() && ex.is_paused(id, entry, &argv) {
+        Some(Wait::Pause)
+    } else if writes && ex.aof.awaits_base(&ex.core) {
+        Some(Wait::AppendOnlyFile)
+    } else {
+        (writes && ex.core.are_leaving(&blocked.keys)).then_some(Wait::Route)
+    };
+    if let Some(wait) = wait {
         // The command is retried when writes resume.
         if let Some(argv) = ex.blocked.take_command(&mut ex.core, id) {
-            ex.park(id, argv);
+            ex.park(id, wait, argv);
         }
         return;
     }
@@ -124,7 +129,7 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
     ex.core.refresh_time();
     // Expired keys must not be deleted on a replica, or by a read that is currently not allowed
     // to write.
-    let keeps = ex.upstream.is_copy(&ex.core) || !writes && ex.read_must_not_write(command, &argv);
+    let keeps = ex.core.role().is_copy() || !writes && ex.read_must_not_write(command, &argv);
     let Some(c) = ex.core.conns.get_mut(id) else {
         return;
     };
@@ -198,14 +203,6 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
     ex.core.fx.clear_touched();
     ex.core.mark_dirty(id);
     ex.core.postponed.unblock(id);
-}
-
-/// Retries the commands of clients that were blocked when this node lost leadership, once the
-/// next primary is known.
-pub(crate) fn redirect_displaced(ex: &mut Executor) {
-    if ex.blocked.park_displaced(&mut ex.core) {
-        ex.retry_parked();
-    }
 }
 
 /// Re-executes the commands whose retry is due, and unblocks the clients that have timed out.

@@ -12,7 +12,7 @@
 
 use crate::connection::load::{Admission, SMALL_BYTES};
 use crate::connection::replies::Replies;
-use crate::connection::{Close, ConnId, Connection, State};
+use crate::connection::{Close, ConnId, Connection, State, Wait};
 use crate::core::Core;
 use crate::core::budget::STALL_MS;
 use crate::executor::Executor;
@@ -141,7 +141,7 @@ pub(crate) fn relieve_overload(ex: &mut Executor) {
     let now_ms = ex.core.now.mono_ms();
     let is_file_behind = ex.aof.exceeds_budget(&ex.core);
     if std::mem::replace(&mut ex.core.budget.is_file_behind, is_file_behind) && !is_file_behind {
-        ex.core.retry_parked_later();
+        ex.core.wake(Wait::AppendOnlyFile);
     }
     if now_ms >= ex.overload.next_review_ms {
         ex.overload.next_review_ms = now_ms + REVIEW_MS;

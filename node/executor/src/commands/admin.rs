@@ -112,7 +112,7 @@ fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 /// client's last write as being on disk. A witness counts, because it also stores the log. No
 /// voters are counted while the write is uncommitted.
 fn wait(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if ex.upstream.is_copy(&ex.core) {
+    if ex.core.role().is_copy() {
         return ex.core.reply_error(id, "ERR WAIT cannot be used with replica instances. Please also note that if a replica is configured to be writable (which is not the default) writes to replicas are just local and are not propagated.");
     }
     let Some(wanted) = parse_i64(argv[1]) else {
@@ -149,7 +149,7 @@ fn waitaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Ok(ms) => ms,
         Err(text) => return ex.core.reply_error(id, text),
     };
-    if ex.upstream.is_copy(&ex.core) {
+    if ex.core.role().is_copy() {
         return ex.core.reply_error(id, "ERR WAITAOF cannot be used with replica instances. Please also note that writes to replicas are just local and are not propagated.");
     }
     if local > 0 && !ex.core.shard.gated && ex.aof.synced().is_none() {

@@ -278,7 +278,7 @@ fn debug_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]])
             if ex.core.shard.journal.gates_replies() {
                 // Only the primary may create keys. Refuse as well while the shard replicates an
                 // external server, because the shard must then contain only that server's keys.
-                if ex.core.shard.journal.serving().is_none() || ex.upstream.has_primary() {
+                if ex.core.shard.journal.serving().is_none() || ex.core.role().has_primary() {
                     return ex.core.reply_error(id, NOT_A_PRIMARY);
                 }
                 if bytes > ex.core.settings.write_bytes_max {
@@ -553,7 +553,7 @@ fn reload(ex: &mut Executor, id: ConnId, options: &[&[u8]]) {
     if save && persistence::save_now(ex).is_err() {
         return ex.core.reply_error(id, "ERR");
     }
-    let may_be_copy = ex.upstream.may_be_copy(&ex.core);
+    let may_be_copy = ex.core.may_be_copy();
     match ex.persist.load_now(&mut ex.core, may_be_copy, how) {
         Ok(()) => {
             tracing::info!("DB reloaded by DEBUG RELOAD");

@@ -19,6 +19,7 @@ pub(crate) mod load;
 mod memory;
 pub(crate) mod options;
 pub(crate) mod output;
+mod parked;
 pub(crate) mod pending_write;
 pub(crate) mod query;
 pub(crate) mod replies;
@@ -33,6 +34,8 @@ pub use argv::OwnedArgv;
 pub use holdfast_certificate_info::CertificateNames;
 pub use id::ConnId;
 pub use options::{DurabilityChoice, ReplyMode};
+pub use parked::Parked;
+pub(crate) use parked::Wait;
 pub use transaction::{Multi, Watched};
 
 use activity::Activity;
@@ -117,9 +120,8 @@ pub enum State {
     Blocked(Box<Blocked>),
     /// Waiting for the control thread's reply with this sequence number.
     Deferred(u64),
-    /// This command cannot be executed yet and will be retried, for example once this node or
-    /// another serves its slot again.
-    Parked(OwnedArgv),
+    /// The command cannot be executed yet.
+    Parked(Parked),
     /// Waiting for the arguments of this large write to reach the shard's log.
     Logging(Box<pending_write::Held>),
     /// Waiting for the client's script to finish.
@@ -208,9 +210,6 @@ pub struct Connection {
     /// Original arrival time of a command that is being re-executed after a wait, on the monotonic
     /// clock.
     pub(crate) waits_since_ms: Option<u64>,
-    /// The client's write is delayed because the quorum is not committing earlier writes fast
-    /// enough.
-    pub(crate) held_back: bool,
     pub(crate) read_wait: ReadWait,
     /// The current transaction, if the control thread executes its commands.
     pub(crate) in_turn: Option<Box<InTurn>>,
@@ -266,7 +265,6 @@ impl Connection {
             out: Output::default(),
             state: State::Ready,
             waits_since_ms: None,
-            held_back: false,
             read_wait: ReadWait::default(),
             in_turn: None,
             close: Close::Open,
@@ -325,7 +323,7 @@ impl Connection {
     pub(crate) fn argv_bytes(&self) -> usize {
         let argv = match &self.state {
             State::Blocked(blocked) => &blocked.argv,
-            State::Parked(argv) => argv,
+            State::Parked(parked) => &parked.argv,
             State::Logging(held) => return held.bytes(),
             State::Ready | State::Deferred(_) | State::Scripting | State::ShuttingDown => return 0,
         };

@@ -30,7 +30,7 @@ impl Current {
     #[inline]
     pub(crate) fn begin(&mut self, client: ConnId, reply_start: usize) {
         // Commands do not nest: a client unblocked by a command runs after it. See
-        // `Executor::retry_parked`.
+        // `Executor::retry_woken`.
         debug_assert!(self.client.is_none());
         self.client = Some(client);
         self.reply_start = reply_start;

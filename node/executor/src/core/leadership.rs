@@ -1,6 +1,7 @@
 //! Tracks this node's role in its shard, the current leader, and how long the leader or the quorum
 //! has been unresponsive.
 
+use super::role::NodeRole;
 use crate::journal::Journal;
 use holdfast_ids::{NodeId, ShardRole};
 use holdfast_raft_log::{Clock, Moment};
@@ -19,8 +20,7 @@ pub(crate) const SILENCE_MS_MIN: u64 = 2000;
 /// current turn.
 #[derive(Debug)]
 pub struct Leadership {
-    /// This node's role. A leader that has yet to apply earlier entries counts as a replica.
-    role: ShardRole,
+    role: NodeRole,
     /// The latest known Raft term, or `None` if the shard has no log.
     term: Option<u64>,
     /// Whether this node is the Raft leader.
@@ -48,8 +48,8 @@ impl Leadership {
     /// Creates the initial state. `has_log` is set if a Raft log determines leadership.
     pub(crate) fn new(has_log: bool) -> Leadership {
         let (role, term) = match has_log {
-            true => (ShardRole::Replica, Some(0)),
-            false => (ShardRole::Primary, None),
+            true => (NodeRole::Follower, Some(0)),
+            false => (NodeRole::Primary, None),
         };
         Leadership {
             role,
@@ -67,7 +67,7 @@ impl Leadership {
 
     /// Returns this node's role in its shard.
     #[inline]
-    pub fn role(&self) -> ShardRole {
+    pub fn role(&self) -> NodeRole {
         self.role
     }
 
@@ -79,38 +79,40 @@ impl Leadership {
     /// Returns whether this node leads its durable shard and has applied all earlier entries.
     #[inline]
     pub fn leads(&self) -> bool {
-        self.term.is_some() && self.role == ShardRole::Primary
+        matches!(self.role, NodeRole::Leader | NodeRole::CopyingLeader)
     }
 
     /// Returns whether this node is a follower in a durable shard, with or without a current
     /// leader. Replicated writes then arrive through the log.
     #[inline]
     pub fn follows_log(&self) -> bool {
-        self.term.is_some() && self.role == ShardRole::Replica
+        self.role == NodeRole::Follower
     }
 
-    /// Returns whether this node replicates a primary under `durability async`.
-    #[inline]
-    pub fn follows_primary(&self) -> bool {
-        self.term.is_none() && self.role == ShardRole::Replica
-    }
-
-    /// Returns whether this node is a primary without a Raft log.
-    #[inline]
-    pub fn stands_alone(&self) -> bool {
-        self.term.is_none() && self.role == ShardRole::Primary
-    }
-
-    /// Sets a role that was chosen by an operator or the cluster rather than by Raft.
-    pub fn set_without_log(&mut self, role: ShardRole) {
-        (self.role, self.term) = (role, None);
+    /// Records whether this node copies a primary with Valkey's protocol.
+    pub(super) fn set_has_primary(&mut self, has_primary: bool) {
+        use NodeRole::*;
+        self.role = match (self.role, has_primary) {
+            (Primary | Replica, false) => Primary,
+            (Primary | Replica, true) => Replica,
+            (Leader | CopyingLeader, false) => Leader,
+            (Leader | CopyingLeader, true) => CopyingLeader,
+            (Follower, _) => Follower,
+        };
     }
 
     /// Sets the role and term from the shard's log. Returns whether they changed.
     pub(crate) fn set(&mut self, role: ShardRole, term: u64) -> bool {
-        let before = (self.role, self.term);
-        (self.role, self.term) = (role, Some(term));
-        before != (self.role, self.term)
+        let leads = role == ShardRole::Primary;
+        if (self.leads(), self.term) == (leads, Some(term)) {
+            return false;
+        }
+        self.term = Some(term);
+        self.role = match leads {
+            true => NodeRole::Leader,
+            false => NodeRole::Follower,
+        };
+        true
     }
 
     /// Records the Raft leader: this node if `here` is set, otherwise `node`.

@@ -24,7 +24,7 @@ mod postponed;
 pub mod reader_memory;
 pub(crate) mod recorder;
 pub(crate) mod replies;
-mod role;
+pub mod role;
 mod rounds;
 pub mod routing;
 pub mod served;
@@ -108,6 +108,7 @@ pub struct Core {
     pub settings: Settings,
     pub engine: Engine,
     pub fx: Effects,
+    consumers: sinks::Consumers,
     pub rng: Rng,
     pub stats: Stats,
     /// Measurements of commands and turns, and the `MONITOR` clients.
@@ -191,6 +192,7 @@ impl Core {
             settings,
             engine,
             fx: Effects::new(),
+            consumers: Default::default(),
             rng,
             stats: Stats::new(table.entries().len()),
             table,
@@ -318,21 +320,6 @@ impl Core {
             true => self.conns.script_caller.unwrap_or(id),
             false => id,
         }
-    }
-
-    /// Schedules a retry of all parked commands at the end of the turn.
-    pub(crate) fn retry_parked_later(&mut self) {
-        self.postponed.retry_parked();
-    }
-
-    /// Schedules a retry of one client's parked command at the end of the turn.
-    pub(crate) fn retry_later(&mut self, id: ConnId) {
-        self.postponed.retry(id);
-    }
-
-    /// Schedules a client to resume at the end of the turn.
-    pub(crate) fn resume_later(&mut self, id: ConnId) {
-        self.postponed.unblock(id);
     }
 }
 

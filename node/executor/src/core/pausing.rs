@@ -1,6 +1,7 @@
 //! Client pauses, and the commands that wait for them to end.
 
 use super::{Core, Pause};
+use crate::connection::Wait;
 use holdfast_engine::key_slot;
 
 impl Core {
@@ -28,11 +29,10 @@ impl Core {
         }
     }
 
-    /// Ends the pause. Parked commands are retried at the end of the turn, because a transaction
-    /// may be running now.
+    /// Ends the pause.
     pub(crate) fn end_pause(&mut self) {
         if self.pause.take().is_some() {
-            self.retry_parked_later();
+            self.wake(Wait::Pause);
         }
     }
 

@@ -1,70 +1,79 @@
-//! Queues of clients whose commands are waiting, and of clients that can resume.
+//! Parked clients, by what they wait for, and the clients that can resume.
+//!
+//! Features park and wake clients. Waking only queues a client, because a transaction or script
+//! may be running. The pipeline retries the commands (`pipeline/parking.rs`).
 
-use crate::connection::ConnId;
-use std::collections::VecDeque;
+use super::Core;
+use crate::connection::argv::keep_argv;
+use crate::connection::{ConnId, Connections, OwnedArgv, Parked, State, Wait};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Clients by [`Parked::order`].
+type Queue = BTreeMap<u64, ConnId>;
 
 /// The queues of waiting and resumable clients.
 #[derive(Debug, Default)]
 pub(crate) struct Postponed {
-    /// Clients whose commands wait for a state change. See
-    /// [`Executor::retry_parked`](crate::executor::Executor::retry_parked).
-    parked: Vec<ConnId>,
-    /// Parked clients that are retried after those in `parked`.
-    yielding: Vec<ConnId>,
-    /// Clients whose commands wait for a file to finish loading.
-    awaiting_load: Vec<ConnId>,
-    /// Clients whose commands are due for a retry, in order.
-    retrying: VecDeque<ConnId>,
+    /// The clients of each [shared](Wait::is_shared) reason.
+    parked: BTreeMap<Wait, Queue>,
+    /// Clients whose commands are due for a retry, with those commands' orders.
+    woken: VecDeque<(u64, ConnId)>,
+    /// The client whose command is being retried, and that command's order.
+    retried: Option<(ConnId, u64)>,
+    last_order: u64,
     /// Clients that have received their reply and can continue with their buffered input.
     unblocked: Vec<ConnId>,
 }
 
 impl Postponed {
-    pub fn park(&mut self, id: ConnId) {
-        self.parked.push(id);
+    /// Returns whether a client waits for a shared reason.
+    pub fn has_parked(&self, wait: Wait) -> bool {
+        self.parked.get(&wait).is_some_and(|it| !it.is_empty())
     }
 
-    /// Lets the client that was just parked go last in the next retry. Otherwise a client with a
-    /// long pipeline would be parked again, and so be retried, before the others every time.
-    pub fn yield_to_others(&mut self) {
-        self.yielding.extend(self.parked.pop());
+    /// Queues a parked client until its reason is woken.
+    pub fn enqueue(&mut self, id: ConnId, parked: &Parked) {
+        if parked.wait.is_shared() {
+            let queue = self.parked.entry(parked.wait).or_default();
+            queue.insert(parked.order, id);
+        }
     }
 
-    pub fn has_parked(&self) -> bool {
-        !self.parked.is_empty() || !self.yielding.is_empty()
-    }
-
-    /// Queues all parked commands for a retry.
-    pub fn retry_parked(&mut self) {
-        self.retrying.extend(self.parked.drain(..));
-        self.retrying.extend(self.yielding.drain(..));
-    }
-
-    pub fn await_load(&mut self, id: ConnId) {
-        self.awaiting_load.push(id);
-    }
-
-    pub fn awaits_load(&self) -> bool {
-        !self.awaiting_load.is_empty()
-    }
-
-    /// Ends the wait for data to load. The commands that were waiting are queued to run again.
-    pub fn end_load(&mut self) {
-        self.retrying.extend(self.awaiting_load.drain(..));
-    }
-
-    /// Queues one client's command for a retry.
-    pub fn retry(&mut self, id: ConnId) {
-        self.retrying.push_back(id);
+    /// Removes a client that has closed or is being retried.
+    pub fn remove(&mut self, parked: &Parked) {
+        if let Some(queue) = self.parked.get_mut(&parked.wait) {
+            queue.remove(&parked.order);
+        }
     }
 
     /// Takes the next client whose command is due for a retry.
-    pub fn next_retry(&mut self) -> Option<ConnId> {
-        self.retrying.pop_front()
+    pub fn next_retry(&mut self, conns: &Connections) -> Option<ConnId> {
+        let is_current = |(order, id): &(u64, ConnId)| {
+            let state = conns.get(*id).map(|c| &c.state);
+            matches!(state, Some(State::Parked(parked)) if parked.order == *order)
+        };
+        let mut woken = std::iter::from_fn(|| self.woken.pop_front());
+        woken.find(is_current).map(|(_, id)| id)
     }
 
     pub fn has_retries(&self) -> bool {
-        !self.retrying.is_empty()
+        !self.woken.is_empty()
+    }
+
+    /// Lets a command that is being retried keep its order if it is parked again.
+    pub fn keep_order(&mut self, id: ConnId, order: u64) {
+        self.retried = Some((id, order));
+    }
+
+    /// Reverts [`Self::keep_order`].
+    pub fn forget_order(&mut self) {
+        self.retried = None;
+    }
+
+    fn order_of(&mut self, id: ConnId) -> u64 {
+        self.last_order += 1;
+        let kept = self.retried.take_if(|(retried, _)| *retried == id);
+        kept.map_or(self.last_order, |(_, order)| order)
     }
 
     /// Queues a client to resume.
@@ -87,5 +96,52 @@ impl Postponed {
 
     pub fn is_unblocked(&self, id: ConnId) -> bool {
         self.unblocked.contains(&id)
+    }
+}
+
+impl Core {
+    /// Parks a client's current command until it is woken for `wait`.
+    pub(crate) fn park(&mut self, id: ConnId, wait: Wait, argv: &[&[u8]]) {
+        self.park_owned(id, wait, keep_argv(&self.engine, argv));
+    }
+
+    pub(crate) fn park_owned(&mut self, id: ConnId, wait: Wait, argv: OwnedArgv) {
+        if let Some(c) = self.conns.get_mut(id) {
+            let order = self.postponed.order_of(id);
+            let parked = Parked { wait, order, argv };
+            self.postponed.enqueue(id, &parked);
+            c.state = State::Parked(parked);
+        }
+    }
+
+    /// Wakes the clients that wait for a [shared](Wait::is_shared) reason.
+    pub(crate) fn wake(&mut self, wait: Wait) {
+        debug_assert!(wait.is_shared());
+        let queue = self.postponed.parked.remove(&wait);
+        self.postponed.woken.extend(queue.into_iter().flatten());
+    }
+
+    /// Wakes the clients of all shared reasons, after the node's role or slots have changed. Their
+    /// commands may now belong on another node.
+    pub(crate) fn reroute_parked(&mut self) {
+        let queues = std::mem::take(&mut self.postponed.parked);
+        self.postponed
+            .woken
+            .extend(Queue::from_iter(queues.into_values().flatten()));
+    }
+
+    /// Wakes a client if it is parked for `wait`.
+    pub(crate) fn wake_client(&mut self, id: ConnId, wait: Wait) {
+        debug_assert!(!wait.is_shared());
+        if let Some(State::Parked(parked)) = self.conns.get(id).map(|c| &c.state)
+            && parked.wait == wait
+        {
+            self.postponed.woken.push_back((parked.order, id));
+        }
+    }
+
+    /// Schedules a client to resume at the end of the turn.
+    pub(crate) fn resume_later(&mut self, id: ConnId) {
+        self.postponed.unblock(id);
     }
 }

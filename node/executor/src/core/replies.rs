@@ -5,7 +5,7 @@ use super::Core;
 use crate::connection::argv::keep_argv;
 use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
-use crate::connection::{Close, ConnId, Connection, ReplyMode, State};
+use crate::connection::{Close, ConnId, Connection, ReplyMode};
 use crate::journal::JournalPos;
 use crate::table::{Entry, Special};
 use crate::texts::as_redis;
@@ -366,15 +366,6 @@ impl Core {
             multi.queue.push(keep_argv(&self.engine, argv));
         }
         write::simple(&mut c.out.buf, "QUEUED");
-    }
-
-    /// Delays a command because a file has just started loading. The command is retried when the
-    /// load finishes, or once the load has taken unusually long.
-    pub(crate) fn wait_for_load(&mut self, id: ConnId, argv: &[&[u8]]) {
-        if let Some(c) = self.conns.get_mut(id) {
-            c.state = State::Parked(keep_argv(&self.engine, argv));
-            self.postponed.await_load(id);
-        }
     }
 }
 

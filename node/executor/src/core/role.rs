@@ -1,14 +1,75 @@
-//! `Core` queries about this node's role in its shard and the responsiveness of its quorum.
+//! This node's role in its shard, and the responsiveness of its quorum.
 
 use super::Core;
 use super::leadership::SILENCE_MS_MIN;
 use crate::connection::{ConnId, Connection, DurabilityChoice};
-use crate::core::routing::Standing;
+use crate::core::routing::{Routing, Standing};
 use crate::texts::Unserved;
 use holdfast_config::NodeMode;
-use holdfast_ids::NodeId;
+use holdfast_ids::{NodeId, ShardRole};
+
+/// Where this node's writes come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeRole {
+    /// Executes clients' writes, without a log.
+    Primary,
+    /// Copies a primary, without a log.
+    Replica,
+    /// Leads a durable shard, and executes clients' writes.
+    Leader,
+    /// Leads a durable shard that copies an outside primary.
+    CopyingLeader,
+    /// Applies a durable shard's log. This includes a Raft leader that has yet to apply earlier
+    /// entries.
+    Follower,
+}
+
+impl NodeRole {
+    /// Whether the node copies a primary with Valkey's protocol.
+    #[inline]
+    pub fn has_primary(self) -> bool {
+        matches!(self, NodeRole::Replica | NodeRole::CopyingLeader)
+    }
+
+    /// Whether the node is not its shard's primary.
+    #[inline]
+    pub fn is_replica(self) -> bool {
+        matches!(self, NodeRole::Replica | NodeRole::Follower)
+    }
+
+    /// Whether the data comes from another server, which alone may change it.
+    #[inline]
+    pub fn is_copy(self) -> bool {
+        !matches!(self, NodeRole::Primary | NodeRole::Leader)
+    }
+}
 
 impl Core {
+    #[inline]
+    pub fn role(&self) -> NodeRole {
+        self.shard.leadership.role()
+    }
+
+    /// Changes the role when this node starts or stops copying a primary.
+    pub(crate) fn set_has_primary(&mut self, has_primary: bool) {
+        self.shard.leadership.set_has_primary(has_primary);
+        self.update_encoding();
+    }
+
+    /// Whether this node is a replica, or the cluster may be about to make it one. Such a node must
+    /// not expire or evict keys.
+    ///
+    /// A cluster node starts loading its RDB file before it learns its role. If it deleted a key in
+    /// that window, its data would no longer match the file's replication offset, and it could not
+    /// resume the primary's stream from there.
+    pub(crate) fn may_be_copy(&self) -> bool {
+        let routing = self.shard.routing.as_deref();
+        let routing = routing.filter(|_| !self.settings.mode.is_durable());
+        // The initial routing table (version 0) does not know the role yet.
+        let may_follow = |it: &Routing| it.version == 0 || it.role == ShardRole::Replica;
+        self.role().is_copy() || routing.is_some_and(may_follow)
+    }
+
     /// Returns whether this node leads its durable shard and has applied all earlier entries.
     #[inline]
     pub fn leads(&self) -> bool {
@@ -121,7 +182,7 @@ impl Core {
     /// Returns whether this node replicates a primary under `durability async`.
     #[inline]
     pub(crate) fn follows(&self) -> bool {
-        self.shard.leadership.follows_primary()
+        self.role() == NodeRole::Replica
     }
 
     /// Returns whether this node is a standalone primary without paused writes, so that every
@@ -129,7 +190,7 @@ impl Core {
     #[inline]
     pub(crate) fn is_alone(&self) -> bool {
         self.shard.routing.is_none()
-            && self.shard.leadership.stands_alone()
+            && self.role() == NodeRole::Primary
             && !self.shard.served.is_paused()
     }
 

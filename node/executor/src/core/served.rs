@@ -97,7 +97,7 @@ impl Served {
         self.outranked && self.owned.as_ref().is_some_and(is_lost)
     }
 
-    /// Replaces the set of slots whose writes are paused. Call `Executor::retry_parked` afterwards.
+    /// Replaces the set of slots whose writes are paused. Wake `Wait::Route` afterwards.
     pub(crate) fn pause(&mut self, slots: SlotSet) {
         self.paused = (!slots.is_empty()).then_some(slots);
     }

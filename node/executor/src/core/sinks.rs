@@ -13,6 +13,7 @@
 
 use crate::connection::Connections;
 use crate::connection::dirty::Dirty;
+use crate::core::Core;
 use crate::core::host::Now;
 use crate::core::observer::stats::Stats;
 use crate::journal::AnyJournal;
@@ -107,4 +108,48 @@ impl Sink for AnyJournal {
 
     /// Does nothing, because the log itself determines what is committed.
     fn on_break(&mut self, _: &mut SinkContext<'_>) {}
+}
+
+/// The optional consumers that currently need effects. Each feature sets its own flag, with
+/// [`Core::set_consumers`].
+#[derive(Debug, Default)]
+pub(crate) struct Consumers {
+    pub file: bool,
+    pub replicas: bool,
+    pub migrations: bool,
+}
+
+impl Core {
+    pub(crate) fn set_consumers(&mut self, change: impl FnOnce(&mut Consumers)) {
+        change(&mut self.consumers);
+        self.update_encoding();
+    }
+
+    /// Encodes effects only if they have a consumer. A durable shard's log always needs them.
+    ///
+    /// On a replica, only the append-only file can need them, and only if clients may write. Its
+    /// own replicas receive the primary's stream unchanged.
+    pub(crate) fn update_encoding(&mut self) {
+        let Consumers {
+            file,
+            replicas,
+            migrations,
+        } = self.consumers;
+        let wanted = match self.follows() {
+            true => file && !self.settings.replica_read_only,
+            false => file || replicas || migrations,
+        };
+        if let Some(journal) = self.shard.journal.plain() {
+            journal.set_wants_effects(wanted);
+            self.fx.set_enabled(wanted);
+        }
+    }
+
+    /// Asserts that the consumers have all effects, except those of a running transaction or
+    /// script. The pipeline ensures this before a request from another thread, an administrative
+    /// command, and a step of a failover or shutdown.
+    #[track_caller]
+    pub(crate) fn expect_flushed(&self) {
+        debug_assert!(self.fx.is_empty() || self.fx.is_in_unit());
+    }
 }

@@ -83,8 +83,8 @@ impl Executor {
         }
         replication::show_role(self);
         self.core.update_tracking();
-        blocking::redirect_displaced(self);
-        self.retry_parked();
+        self.blocked.wake_displaced(&mut self.core);
+        self.core.reroute_parked();
     }
 }
 
@@ -293,7 +293,7 @@ pub(crate) fn take_leadership(ex: &mut Executor, leadership: Leadership) -> bool
     }
     show_leadership(ex);
     if is_new {
-        ex.retry_parked();
+        ex.core.reroute_parked();
     }
     rebuild
 }
@@ -375,7 +375,7 @@ pub(crate) fn hash_with(ex: &mut Executor, secret: &[u8]) {
 fn show_slots(ex: &mut Executor) {
     own_slots(&mut ex.core);
     migration::rerun_blocked_elsewhere(ex);
-    ex.retry_parked();
+    ex.core.reroute_parked();
 }
 
 /// Like [`Executor::replace_engine`], for an engine created with the startup configuration.

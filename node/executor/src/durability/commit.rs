@@ -6,7 +6,7 @@
 use crate::blocking::BlockedClients;
 use crate::connection::forwarded_client::EndReason;
 use crate::connection::output::{HeldKind, UNIT_END};
-use crate::connection::{ConnId, Connection, State};
+use crate::connection::{ConnId, Connection, State, Wait};
 use crate::core::Core;
 use crate::durability::large_writes::expire_large_writes;
 use crate::executor::Executor;
@@ -65,7 +65,7 @@ pub(crate) fn end_log_read(ex: &mut Executor) {
     }
     ex.core.shard.leadership.on_log_read(ex.core.now.mono_ms());
     ex.core.warn_of_unseen_database();
-    ex.retry_parked();
+    ex.core.wake(Wait::Route);
 }
 
 /// On a replica, refreshes the cached state of its contact with a leader. Checking that on
@@ -92,8 +92,8 @@ pub(crate) fn watch_election(ex: &mut Executor) {
             .shard
             .leadership
             .expects_leader_soon(ex.core.now.mono_ms());
-    if is_unled && ex.core.postponed.has_parked() {
-        ex.retry_parked();
+    if is_unled {
+        ex.core.wake(Wait::Route);
     }
 }
 
@@ -128,7 +128,7 @@ pub(crate) fn expire_held(ex: &mut Executor) {
     let limit = ex.core.settings.durability_timeout_ms;
     expire_large_writes(ex, limit);
     if ex.migrate.expire_leaving(now, limit) {
-        ex.retry_parked();
+        ex.core.wake(Wait::Route);
     }
     // Restart the timeout whenever a part of a large write commits. That shows that the quorum
     // is working, and the entries queued behind that write will commit too.
@@ -200,7 +200,7 @@ pub(crate) fn watch_quorum(ex: &mut Executor) {
         return_to_forwarders(&mut ex.core, &mut ex.blocked, blocked);
         let error = ex.core.unserved().no_quorum_read;
         ex.blocked.unblock_all(&mut ex.core, error);
-        ex.retry_parked();
+        ex.core.wake(Wait::Route);
     }
 }
 

@@ -171,15 +171,14 @@ fn has_ample_batch(ex: &Executor) -> bool {
     ex.core.holding.len() > 1 && ex.group_commit.is_ample(in_flight, ex.core.now.mono_us)
 }
 
-/// Called between groups of clients. Appends the batch if it is ample.
+/// Called between groups of clients. Returns whether the batch is large enough to be appended.
 #[inline]
-pub(crate) fn append_if_ample(ex: &mut Executor) {
-    if ex.core.shard.gated && !ex.core.fx.is_empty() {
-        ex.group_commit.on_effects(ex.core.now.mono_us);
-        if has_ample_batch(ex) {
-            ex.flush_effects();
-        }
+pub(crate) fn is_batch_ample(ex: &mut Executor) -> bool {
+    if !ex.core.shard.gated || ex.core.fx.is_empty() {
+        return false;
     }
+    ex.group_commit.on_effects(ex.core.now.mono_us);
+    has_ample_batch(ex)
 }
 
 pub(crate) fn batch_ms(core: &Core, migrate: &ExecMigrations) -> u64 {

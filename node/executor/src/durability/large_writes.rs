@@ -15,7 +15,7 @@ use crate::connection::Close;
 use crate::connection::argv::keep_argv;
 use crate::connection::output::FREE;
 use crate::connection::pending_write::Held;
-use crate::connection::{ConnId, OwnedArgv, ReplyMode, State};
+use crate::connection::{ConnId, OwnedArgv, ReplyMode, State, Wait};
 use crate::core::Core;
 use crate::durability::commit::note_progress;
 use crate::executor::Executor;
@@ -415,7 +415,7 @@ fn execute_logged(ex: &mut Executor, id: ConnId, unit: u64) {
 
 /// Called when the Raft term or this node's state has changed. Large writes whose arguments
 /// were still being logged have not been executed yet, so they are queued to start over, here
-/// or on another node ([`Executor::retry_parked`]).
+/// or on another node.
 pub(crate) fn restart_large_writes(ex: &mut Executor) {
     for id in ex.large_writes.take_all() {
         let Some(c) = ex.core.conns.get_mut(id) else {
@@ -427,7 +427,7 @@ pub(crate) fn restart_large_writes(ex: &mut Executor) {
                 if held.is_silent {
                     c.reply = ReplyMode::SkipNext;
                 }
-                ex.park(id, held.into_argv());
+                ex.park(id, Wait::Route, held.into_argv());
             }
             other => c.state = other,
         }

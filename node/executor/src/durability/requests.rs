@@ -114,7 +114,7 @@ requests! { ex:
     }
     /// Captures keys for another member's repair.
     BeginPatch(group: GroupCell, names: KeyNames, applied: u64) -> Option<Result<SnapshotId, &'static str>> {
-        super::of_group(ex, &group)?.flush_turn();
+        super::of_group(ex, &group)?.core.expect_flushed();
         Some(ex.snapshot.patches.begin(&mut ex.core, names, applied))
     }
     StepPatch(id: SnapshotId) -> SnapshotStep { ex.snapshot.patches.step(&mut ex.core, id) }

@@ -8,7 +8,6 @@ use crate::journal::JournalPos;
 use crate::persistence;
 use crate::persistence::pressure::Pressure;
 use crate::persistence::rdb::save::{is_full, write_sizes};
-use crate::replication::replica::Upstream;
 use holdfast_engine::{Engine, Flags, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::SlotSet;
 use holdfast_raft_log::EntryId;
@@ -297,12 +296,8 @@ impl Snapshots {
     /// reason.
     ///
     /// Aborting the snapshot is not an option, because log compaction depends on it.
-    pub(crate) fn is_shard_snapshot_behind(
-        &mut self,
-        core: &mut Core,
-        upstream: &Upstream,
-    ) -> bool {
-        let (is_copy, now_ms) = (upstream.is_copy(core), core.now.mono_ms());
+    pub(crate) fn is_shard_snapshot_behind(&mut self, core: &mut Core) -> bool {
+        let (is_copy, now_ms) = (core.role().is_copy(), core.now.mono_ms());
         let Some(snapshot) = &mut self.running else {
             return false;
         };
@@ -423,7 +418,7 @@ impl Snapshots {
 /// Starts a point-in-time snapshot of the whole shard. Returns `None` if no entry has ever been
 /// applied or a snapshot is already running.
 pub(crate) fn begin_shard_snapshot(ex: &mut Executor) -> Option<()> {
-    ex.flush_turn();
+    ex.core.expect_flushed();
     ex.snapshot.begin(&mut ex.core)
 }
 

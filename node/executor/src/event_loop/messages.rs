@@ -10,7 +10,7 @@ use crate::executor::Executor;
 use crate::mailbox::ToExecutor;
 use crate::replication::role::role_name;
 use crate::shutdown::ShutdownOptions;
-use crate::{blocking, forwarding, persistence, pipeline, replication, shutdown};
+use crate::{forwarding, persistence, pipeline, replication, shutdown};
 
 impl Executor {
     /// Starts a turn at time `now`.
@@ -54,9 +54,10 @@ impl Executor {
                     replication::show_role(self);
                 }
                 self.pubsub.drop_moved_channels(&mut self.core);
-                blocking::redirect_displaced(self);
+                self.blocked.wake_displaced(&mut self.core);
                 self.blocked.redirect(&mut self.core);
-                self.retry_parked();
+                self.core.reroute_parked();
+                self.retry_woken();
             }
             ToExecutor::Reply { token, bytes } => {
                 self.on_deferred_reply(token.conn, token.seq, &bytes)
@@ -76,6 +77,9 @@ impl Executor {
                     self.flush_effects();
                 }
                 request(self);
+                if !self.scripts.is_paused() {
+                    self.retry_woken();
+                }
             }
             ToExecutor::Read { read, now } => {
                 if !now {
@@ -87,12 +91,14 @@ impl Executor {
             ToExecutor::Visit(visit) => {
                 self.flush_effects();
                 visit(self);
+                self.retry_woken();
             }
             ToExecutor::Forwarding(news) => forwarding::on_forwarding(self, news),
             ToExecutor::Shutdown { .. } if self.core.settings.is_proxy => {
                 self.forwarding.stop_proxy(&mut self.core)
             }
             ToExecutor::Shutdown { interrupted } => {
+                self.flush_effects();
                 let words = self.core.config.get(match interrupted {
                     true => "shutdown-on-sigint",
                     false => "shutdown-on-sigterm",

@@ -60,7 +60,7 @@ impl Executor {
     /// if this node has lost leadership since the keys were read.
     pub fn sends_keys(&self, token: DeferredToken) -> Option<bool> {
         self.migrate
-            .sends_keys(&self.core, self.upstream.is_copy(&self.core), token)
+            .sends_keys(&self.core, self.core.role().is_copy(), token)
     }
 
     /// Returns whether the control thread's view of the shard's slots is up to date. Each period in
@@ -74,7 +74,7 @@ impl Executor {
     /// deleting them, because they may be the only copy. Returns `None` while the dataset is being
     /// loaded or rebuilt, when an empty result would be misleading.
     pub fn held_slots(&self) -> Option<Vec<Held>> {
-        held_slots(&self.core, self.upstream.has_primary())
+        held_slots(&self.core, self.core.role().has_primary())
     }
 
     /// Returns a notice for each slot import in progress.

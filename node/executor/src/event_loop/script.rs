@@ -1,6 +1,6 @@
 //! Resumes a suspended script, one time slice per turn.
 
-use crate::connection::{ConnId, State};
+use crate::connection::{ConnId, State, Wait};
 use crate::core::observer::Cost;
 use crate::executor::Executor;
 use crate::scripts::calls::Access;
@@ -54,7 +54,8 @@ impl Executor {
             self.scripts.set_aside(paused);
             if self.scripts.has_become_late(&self.core) {
                 // Retry parked commands, so that they get the `BUSY` error.
-                self.retry_parked();
+                self.core.wake(Wait::Script);
+                self.retry_woken();
             }
             return false;
         }
@@ -161,7 +162,8 @@ impl Executor {
         }
         self.core.mark_dirty(id);
         // The others go first, so that a pipeline of long scripts cannot starve them.
-        self.retry_parked();
+        self.core.wake(Wait::Script);
+        self.retry_woken();
         self.resume(id);
     }
 }

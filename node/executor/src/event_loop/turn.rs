@@ -108,7 +108,7 @@ impl Executor {
             && self.core.run_state == RunState::Running
             && self.shutdown.is_none()
             && self.core.shard.journal.in_flight() == 0
-            && !self.upstream.has_primary()
+            && !self.core.role().has_primary()
             && !self.replicas.is_active()
             && !self.migrate.migrates()
             // A tick checks only a limited number of clients. With more clients than that, slower
@@ -215,6 +215,8 @@ impl Executor {
         memory::evict_keys(self);
         self.defrag.step(&mut self.core);
         search::derive(self, is_cron_due);
+        // The commands that were woken above go before new input, which could fill a backlog again.
+        self.retry_woken();
         if self.scripts.is_paused() {
             return self.end_turn_of_script();
         }
@@ -231,11 +233,12 @@ impl Executor {
         }
         replication::primary_turn(self);
         self.announce_maintenance();
+        if self.shutdown.is_some() {
+            self.flush_effects();
+        }
         shutdown::shutdown_turn(self);
-        let is_shard_behind = self
-            .snapshot
-            .is_shard_snapshot_behind(&mut self.core, &self.upstream);
-        let is_copy = self.upstream.is_copy(&self.core);
+        let is_shard_behind = self.snapshot.is_shard_snapshot_behind(&mut self.core);
+        let is_copy = self.core.role().is_copy();
         let is_behind = self
             .persist
             .is_saving_behind(&mut self.core, &mut self.aof, is_copy)
@@ -340,7 +343,7 @@ impl Executor {
             self.caching.watch_contact(&mut self.core);
             self.forwarding.replica_reads.review_members();
             self.replicas.count_near_members(&self.core);
-            blocking::redirect_displaced(self);
+            self.blocked.wake_displaced(&mut self.core);
             self.core.shard.journal.tick();
             durability::track_uncommitted(&mut self.core, &self.scripts);
             self.snapshot.request_if_replay_is_slow(&self.core);
@@ -368,6 +371,9 @@ impl Executor {
         // failing save that is retried immediately could starve it.
         persistence::aof_cron(self);
         persistence::persistence_cron(self);
+        if self.upstream.is_failing_over() {
+            self.flush_effects();
+        }
         // Check the failover first: it waits for a replica to reach the end of the stream, which
         // the periodic `PING` would move.
         replication::replica_cron(self);
@@ -400,7 +406,7 @@ impl Executor {
             || self.core.run_state != RunState::Running
             || self.persist.is_loading()
             || self.core.settings.import_mode
-            || self.upstream.may_be_copy(&self.core)
+            || self.core.may_be_copy()
             || self.scripts.is_paused()
             || self.core.keeps_expired_keys()
             // Do not expire keys on a leader that was removed from its shard. If it kept writing to
@@ -441,7 +447,8 @@ impl Executor {
             self.on_deferred_reply(client.conn, client.seq, &reply);
         }
         if self.aof.rewrite_turn(&mut self.core, &mut self.persist) {
-            self.encode_effects();
+            self.core
+                .set_consumers(|it| it.file = self.aof.wants_effects());
         }
     }
 }

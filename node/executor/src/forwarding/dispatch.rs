@@ -4,12 +4,11 @@
 use super::split::{await_split, finish_split, split_transaction};
 use crate::blocking::BlockedClients;
 use crate::caching::commands::is_witness;
-use crate::connection::argv::keep_argv;
 use crate::connection::forward_queue::lane::ReplicaUse;
 use crate::connection::forward_queue::{ForwardQueue, Heading};
 use crate::connection::forwarded_client::{End, EndReason, LinkId, Session};
 use crate::connection::side::Side;
-use crate::connection::{Close, ConnId, OwnedArgv, State};
+use crate::connection::{Close, ConnId, OwnedArgv, State, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::forwarding::frames;
@@ -247,7 +246,7 @@ fn ask_peers(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]
     if is_local || is_held || !ex.forwarding.gather(id, &words, ex.core.now.mono_ms()) {
         return Step::Here;
     }
-    ex.core.conns[id].state = State::Parked(keep_argv(&ex.core.engine, argv));
+    ex.core.park(id, Wait::Peers, argv);
     Step::Done
 }
 
@@ -637,10 +636,9 @@ impl Forwarding {
         // A request follows the messages on each peer link.
         let waits =
             self.take_gathered(id).is_none() && self.gather(id, &[b"ping"], core.now.mono_ms());
-        let c = &mut core.conns[id];
         if waits {
-            c.state = State::Parked(keep_argv(&core.engine, argv));
-        } else if let Some(passed) = c.forward_queue_mut() {
+            core.park(id, Wait::Peers, argv);
+        } else if let Some(passed) = core.conns[id].forward_queue_mut() {
             passed.has_published_here = false;
         }
         waits

@@ -12,7 +12,7 @@ use super::frames::{self, Invalid, Kind};
 use super::links::Forwarding;
 use crate::clients::commands::{kill_clients, list_clients, unblock_client};
 use crate::connection::forwarded_client::{LinkId, Session};
-use crate::connection::{ConnId, State};
+use crate::connection::{ConnId, State, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
 use bytes::{Buf, BufMut};
@@ -121,7 +121,7 @@ impl Forwarding {
                 peer.is_responsive &= peer.link.is_none_or(|it| !gather.awaited.contains(&it));
             }
             gathers.finished.insert(id, gather.sum);
-            core.retry_later(id);
+            core.wake_client(id, Wait::Peers);
         }
     }
 

@@ -6,14 +6,13 @@ use super::links::Forwarding;
 use super::recovery::acknowledge;
 use super::suspects::screened_session;
 use crate::caching::invalidation::{forget_stale, note_stale};
-use crate::connection::argv::keep_argv;
 use crate::connection::forward_queue::ForwardQueue;
 use crate::connection::forward_queue::inbox::Broken;
 use crate::connection::forward_queue::lane::{Lane, Marks, Opened};
 use crate::connection::forwarded_client::{End, LinkId, WINDOW_BYTES};
 use crate::connection::output::HeldKind;
 use crate::connection::side::Side;
-use crate::connection::{Close, ConnId, Connection, State, WAITING_QUERY_BYTES_MAX};
+use crate::connection::{Close, ConnId, Connection, WAITING_QUERY_BYTES_MAX, Wait};
 use crate::core::Core;
 use crate::journal::JournalPos;
 use crate::scripts::Cache;
@@ -59,10 +58,10 @@ pub(crate) fn wait_for_answers(core: &mut Core, id: ConnId, argv: &[&[u8]]) {
     let Some(c) = core.conns.get_mut(id) else {
         return;
     };
-    c.state = State::Parked(keep_argv(&core.engine, argv));
     if let Some(queue) = c.forward_queue_mut() {
         queue.is_waiting = true;
     }
+    core.park(id, Wait::Replies, argv);
 }
 
 /// Makes the client's next `EXEC` fail if it has watched keys in the lane's session, and the
@@ -270,7 +269,7 @@ impl Forwarding {
             forget_stale(core, id, &keys);
         }
         if is_waiting {
-            core.retry_later(id);
+            core.wake_client(id, Wait::Replies);
         } else if may_resume {
             core.resume_later(id);
         }

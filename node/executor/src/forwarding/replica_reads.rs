@@ -12,9 +12,8 @@ use super::frames::Invalid;
 use super::links::{Forwarding, dial, redial_at_ms};
 use super::messages::FIRST_READ_LINK;
 use super::read_index::{EXPIRY_LAG_MS, ReadIndex};
-use crate::connection::argv::keep_argv;
 use crate::connection::forwarded_client::{EndReason, LinkId, Session};
-use crate::connection::{ConnId, Connection, DurabilityChoice, ReadWait, State};
+use crate::connection::{ConnId, Connection, DurabilityChoice, ReadWait, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::table::{Entry, Run, Special};
@@ -178,7 +177,7 @@ impl ReplicaReads {
     pub(crate) fn release(&mut self, core: &mut Core) {
         for waiter in self.waiters.drain(..) {
             if (core.conns.get(waiter.id)).is_some_and(|c| c.read_wait.round == waiter.round) {
-                core.retry_later(waiter.id);
+                core.wake_client(waiter.id, Wait::ReadRound);
             }
         }
     }
@@ -267,10 +266,8 @@ pub(crate) fn await_round(
         return Continue(true);
     }
     let (round, since_ms) = (reads.begun + 1, core.now.mono_ms());
-    let state = State::Parked(keep_argv(&core.engine, argv));
-    let c = &mut core.conns[id];
-    c.state = state;
-    c.read_wait = ReadWait {
+    core.park(id, Wait::ReadRound, argv);
+    core.conns[id].read_wait = ReadWait {
         round,
         received,
         has_lapsed,

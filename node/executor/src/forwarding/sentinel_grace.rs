@@ -9,8 +9,7 @@
 
 use super::links::Forwarding;
 use super::relay::wait_for_answers;
-use crate::connection::argv::keep_argv;
-use crate::connection::{Close, ConnId, State};
+use crate::connection::{Close, ConnId, Wait};
 use crate::core::Core;
 
 /// Time for clients to react to the last announcement.
@@ -49,7 +48,7 @@ impl Forwarding {
         if core.conns[id].awaits_primary() {
             wait_for_answers(core, id, argv);
         } else {
-            core.conns[id].state = State::Parked(keep_argv(&core.engine, argv));
+            core.park(id, Wait::SentinelGrace, argv);
         }
         grace.clients.push(id);
         true
@@ -72,7 +71,7 @@ impl Forwarding {
         let over = self.sentinel_grace.take_if(is_over);
         for id in over.into_iter().flat_map(|it| it.clients) {
             match core.conns.get(id).is_some_and(|c| !c.input.is_over()) {
-                true => core.retry_later(id),
+                true => core.wake_client(id, Wait::SentinelGrace),
                 false => core.close_client(id, Close::AfterReplies),
             }
         }

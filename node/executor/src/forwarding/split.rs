@@ -9,7 +9,7 @@ pub(super) mod parts;
 
 use crate::connection::argv::keep_argv;
 use crate::connection::forward_queue::{Split, SplitCommand, Target};
-use crate::connection::{ConnId, Connection};
+use crate::connection::{ConnId, Connection, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::forwarding::placement::may_forward_in_transaction;
@@ -72,7 +72,7 @@ pub(super) fn finish_split(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return wait_for_answers(&mut ex.core, id, argv);
     }
     if ex.scripts.is_paused() {
-        return ex.park(id, keep_argv(&ex.core.engine, argv));
+        return ex.park(id, Wait::Script, keep_argv(&ex.core.engine, argv));
     }
     let passed = ex.core.conns[id].forward_queue_mut();
     let Some(split) = passed.and_then(|passed| passed.split.take()) else {

@@ -43,7 +43,7 @@ fn note_usage_for_indexes(ex: &mut Executor) {
 
 /// Extends the allowance for indexes to data that this node could not refuse.
 pub(crate) fn note_inherited_usage(ex: &mut Executor, is_replaying: bool) {
-    let is_receiving = is_replaying || ex.upstream.may_be_copy(&ex.core);
+    let is_receiving = is_replaying || ex.core.may_be_copy();
     if is_receiving {
         // A past peak may have been a client's buffer.
         ex.memory.index_allowance.forget_peak();
@@ -143,7 +143,7 @@ fn evict_some(ex: &mut Executor) -> bool {
     }
     // Replicas evict only when their primary does, and the data must not change during a pause
     // or a suspended script.
-    if ex.upstream.may_be_copy(&ex.core)
+    if ex.core.may_be_copy()
         || ex.persist.is_loading()
         || ex.core.pause().is_some()
         || ex.core.shard.served.is_paused()

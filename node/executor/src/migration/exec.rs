@@ -264,6 +264,11 @@ impl ExecMigrations {
         self.leadership.is_some() || moves_plainly(core)
     }
 
+    /// Must be called when an export or import has started or ended.
+    pub(crate) fn update_consumers(&self, core: &mut Core) {
+        core.set_consumers(|it| it.migrations = self.migrates());
+    }
+
     /// Whether slots are being migrated to or from this node.
     pub(crate) fn migrates(&self) -> bool {
         !self.exports.is_empty() || !self.imports.is_empty()
@@ -310,7 +315,7 @@ pub(crate) fn migrate_on_leadership(ex: &mut Executor) {
         return;
     }
     // No slots may move while the shard is being dissolved or replicates an external primary.
-    let may_move = !ex.migrate.is_paused_for(PauseId::End) && !ex.upstream.has_primary();
+    let may_move = !ex.migrate.is_paused_for(PauseId::End) && !ex.core.role().has_primary();
     let journal = &ex.core.shard.journal;
     let slots = journal.slots().filter(|_| may_move);
     let (term, slots) = journal
@@ -351,7 +356,7 @@ pub(super) fn drop_migrations(ex: &mut Executor) {
     migrate.paused.retain(|id, _| *id == PauseId::End);
     migrate.leaving.clear();
     migrate.begun.clear();
-    ex.encode_effects();
+    ex.migrate.update_consumers(&mut ex.core);
     ex.migrate.publish_pauses(&mut ex.core);
-    ex.retry_parked();
+    ex.core.reroute_parked();
 }

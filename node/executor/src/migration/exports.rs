@@ -88,7 +88,7 @@ pub(crate) fn begin_export(
     out: mpsc::UnboundedSender<Vec<u8>>,
     flow: Arc<Flow>,
 ) -> Option<u64> {
-    ex.flush_effects();
+    ex.core.expect_flushed();
     if !ex.migrate.may_move(&ex.core) {
         return None;
     }
@@ -116,7 +116,7 @@ pub(crate) fn begin_export(
     };
     ex.migrate.exports.insert(job, export);
     ex.migrate.tapped_db = core.fx.selected_db().unwrap_or(0);
-    ex.encode_effects();
+    ex.migrate.update_consumers(&mut ex.core);
     Some(keys as u64)
 }
 
@@ -148,7 +148,7 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
                 }
                 SnapshotProgress::Unknown => {
                     (ex.migrate).abort_unfinished_exports(core, "the dataset was replaced");
-                    ex.encode_effects();
+                    ex.migrate.update_consumers(&mut ex.core);
                     return None;
                 }
             }
@@ -177,7 +177,7 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
 /// Ends an export job's snapshot and its capture of effects.
 pub(crate) fn end_export(ex: &mut Executor, job: JobId) {
     if ex.migrate.end_export(&mut ex.core, job) {
-        ex.encode_effects();
+        ex.migrate.update_consumers(&mut ex.core);
     }
 }
 

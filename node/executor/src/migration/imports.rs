@@ -4,13 +4,13 @@
 use super::exec::{ExecEvent, ExecMigrations, message};
 use super::plain::moves_plainly;
 use super::stream::{KeyForm, Target, command_len, library_in, offer_in};
-use crate::connection::{Close, ConnId};
+use crate::connection::{Close, ConnId, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::memory;
 use holdfast_engine::KEYS_EFFECT;
-use holdfast_ids::{JobId, ShardRole, SlotRanges, SlotSet};
+use holdfast_ids::{JobId, SlotRanges, SlotSet};
 use holdfast_shard::entry::Level;
 use holdfast_slot_migration::LinkMessage;
 use std::collections::VecDeque;
@@ -198,7 +198,7 @@ impl ExecMigrations {
 
     /// Handles a command from an import link. Returns the job if the command is data to execute.
     fn data_of(&mut self, core: &mut Core, conn: ConnId, argv: &[&[u8]]) -> Option<JobId> {
-        if core.shard.leadership.role() == ShardRole::Replica {
+        if core.role().is_replica() {
             // This node is no longer the leader, so the command could not be logged. Drop it. The
             // link is about to be closed.
             return None;
@@ -265,7 +265,7 @@ impl ExecMigrations {
                 // Enough data has committed for the link to continue. Clear the flag so that it is
                 // retried only once: if it has to wait again, that may be for another reason.
                 import.waits = false;
-                core.retry_parked_later();
+                core.wake(Wait::Import);
             }
             let is_due = now_ms.saturating_sub(import.reported_ms) >= REPORT_INTERVAL_MS;
             if import.reported > before || is_coming && is_due {
@@ -310,7 +310,7 @@ pub(crate) fn begin_import(
         ..Import::default()
     };
     ex.migrate.imports.insert(conn, import);
-    ex.encode_effects();
+    ex.migrate.update_consumers(&mut ex.core);
     true
 }
 
@@ -319,7 +319,7 @@ pub(crate) fn close_import(ex: &mut Executor, job: JobId) {
     if let Some(conn) = ex.migrate.import_conn(job) {
         ex.migrate.imports.remove(&conn);
         ex.core.close_client(conn, Close::AfterReplies);
-        ex.encode_effects();
+        ex.migrate.update_consumers(&mut ex.core);
     }
 }
 
@@ -327,7 +327,7 @@ pub(crate) fn close_import(ex: &mut Executor, job: JobId) {
 pub(crate) fn migrate_on_closed(ex: &mut Executor, conn: ConnId) {
     if let Some(import) = ex.migrate.imports.remove(&conn) {
         ex.migrate.report(ExecEvent::LinkClosed(import.job));
-        ex.encode_effects();
+        ex.migrate.update_consumers(&mut ex.core);
     }
 }
 

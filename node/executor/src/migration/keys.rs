@@ -5,7 +5,7 @@ use super::held::{DropStep, foreign_slots};
 use super::slots::{has_pending_records, propose_record};
 use crate::core::Core;
 use crate::executor::Executor;
-use holdfast_ids::{SLOTS, ShardRole, SlotRanges, SlotSet};
+use holdfast_ids::{SLOTS, SlotRanges, SlotSet};
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::parse_i64;
 use holdfast_slot_migration::SlotRecord;
@@ -20,8 +20,8 @@ const KEYS_PER_UNLINK: usize = 1000;
 /// (`Reason::Foreign`). Takes them from `slots`, starting at slot `from`. The deletions go
 /// through the Raft log like client writes.
 pub(crate) fn drop_foreign(ex: &mut Executor, slots: &SlotRanges, from: u16) -> DropStep {
-    ex.flush_effects();
-    if ex.core.shard.journal.serving().is_none() || ex.upstream.is_copy(&ex.core) {
+    ex.core.expect_flushed();
+    if ex.core.shard.journal.serving().is_none() || ex.core.role().is_copy() {
         return DropStep::NotLeading;
     }
     // An uncommitted slot record may assign the slots to this shard or open them for import.
@@ -32,7 +32,7 @@ pub(crate) fn drop_foreign(ex: &mut Executor, slots: &SlotRanges, from: u16) -> 
     {
         return DropStep::Later;
     }
-    let foreign = foreign_slots(&ex.core, ex.upstream.has_primary());
+    let foreign = foreign_slots(&ex.core, ex.core.role().has_primary());
     let (mut gone, mut last) = (0, None);
     let is_due = |slot: &u16| *slot >= from && foreign.contains(*slot);
     for slot in slots.iter().filter(is_due) {
@@ -119,7 +119,7 @@ pub(crate) fn slot_to_flush(argv: &[&[u8]]) -> Result<u16, &'static str> {
 /// then delete keys. If the replica deleted keys that its primary has, a partial resync would
 /// never restore them.
 pub(crate) fn lose_slots(ex: &mut Executor, slots: SlotSet) {
-    if ex.core.shard.leadership.role() == ShardRole::Replica
+    if ex.core.role().is_replica()
         || ex.persist.loses_later(&slots)
         || injected("lost_keys_kept")
         || ex.upstream.loses_when_taken_over(&slots)

@@ -12,7 +12,7 @@ use crate::journal::JournalPos;
 use crate::texts::NOT_AN_INTEGER;
 use holdfast_engine::{Call, Cause, Engine, Mode, Outcome, ValueRef, key_slot};
 use holdfast_feed::migrated::{self, Fingerprint};
-use holdfast_ids::{ShardRole, SlotRanges};
+use holdfast_ids::SlotRanges;
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::reply::Reply;
 use holdfast_resp::{Memory, Proto, UNCHECKED_BYTES, parse_i64, reply};
@@ -257,7 +257,7 @@ pub(crate) fn collect_keys(
     db: u16,
     keys: &[Vec<u8>],
 ) -> Result<Vec<Dumped>, MigrateFailure> {
-    if ex.upstream.is_copy(&ex.core) || !ex.core.shard.journal.lease_valid() {
+    if ex.core.role().is_copy() || !ex.core.shard.journal.lease_valid() {
         return Err(MigrateFailure::NotLeading);
     }
     if ex.migrate.are_paused_by_others(token, keys) || ex.core.pause().is_some() {
@@ -292,7 +292,7 @@ pub(crate) fn finish_migrate(
     fingerprints: &[Fingerprint],
     answer: &[u8],
 ) -> bool {
-    let is_copy = ex.upstream.is_copy(&ex.core);
+    let is_copy = ex.core.role().is_copy();
     let may_delete = !is_copy && ex.migrate.is_paused_for(PauseId::Command(token));
     if !gone.is_empty() && may_delete && ex.is_paused_by_clients() {
         return false;
@@ -343,8 +343,7 @@ pub(crate) fn finish_migrate(
         }
         // A successful reply without a deletion, such as `NOKEY` or the result of `COPY`, still
         // reveals whether the keys exist. It must be confirmed like a read.
-        let has_read =
-            answer.starts_with(b"+") && ex.core.shard.leadership.role() != ShardRole::Replica;
+        let has_read = answer.starts_with(b"+") && !ex.core.role().is_replica();
         let kind = match wrote > 0 {
             true => HeldKind::Write,
             false if has_read => HeldKind::Read,

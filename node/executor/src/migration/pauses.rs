@@ -2,6 +2,7 @@
 //! until the new owner serves the slots.
 
 use super::exec::{ExecMigrations, PauseId, migrate_on_leadership};
+use crate::connection::Wait;
 use crate::core::Core;
 use crate::executor::Executor;
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
@@ -32,11 +33,11 @@ impl Leaving {
 /// Pauses writes to `slots`. For a migration job, returns the position at which its stream
 /// ends.
 pub(crate) fn pause_slots(ex: &mut Executor, id: PauseId, slots: &SlotRanges) -> u64 {
-    ex.flush_effects();
     ex.migrate.paused.insert(id, slots.clone());
     ex.migrate.publish_pauses(&mut ex.core);
-    ex.retry_parked();
+    ex.core.wake(Wait::Route);
     let PauseId::Job(job) = id else { return 0 };
+    ex.core.expect_flushed();
     ex.migrate.seal(&mut ex.core, job)
 }
 
@@ -47,7 +48,7 @@ pub(crate) fn resume_slots(ex: &mut Executor, id: PauseId) {
             migrate_on_leadership(ex);
         }
         ex.migrate.publish_pauses(&mut ex.core);
-        ex.retry_parked();
+        ex.core.wake(Wait::Route);
     }
 }
 
@@ -59,7 +60,7 @@ pub(crate) fn release_handed_off(ex: &mut Executor, job: JobId, target: NodeId) 
         if ex.migrate.gone.len() > GONE_MAX {
             ex.migrate.gone.pop_front();
         }
-        ex.retry_parked();
+        ex.core.wake(Wait::Route);
     }
 }
 

@@ -11,9 +11,10 @@ use super::keys::owns;
 use super::slots::first_with_keys;
 use crate::connection::ConnId;
 use crate::core::Core;
+use crate::core::role::NodeRole;
 use crate::executor::Executor;
 use holdfast_config::NodeMode;
-use holdfast_ids::{JobId, NodeId, ShardRole, SlotRanges};
+use holdfast_ids::{JobId, NodeId, SlotRanges};
 use holdfast_slot_migration::{ImportNotice, SlotError};
 use std::collections::BTreeMap;
 
@@ -188,7 +189,7 @@ impl ExecMigrations {
 pub(crate) fn moves_plainly(core: &Core) -> bool {
     core.shard.routing.is_some()
         && !core.settings.mode.is_durable()
-        && core.shard.leadership.stands_alone()
+        && core.role() == NodeRole::Primary
 }
 
 impl Executor {
@@ -214,7 +215,7 @@ pub(crate) fn begin_plain_import(
     source: NodeId,
     slots: &SlotRanges,
 ) -> Result<(), String> {
-    ex.flush_effects();
+    ex.core.expect_flushed();
     if ex.upstream.is_being_replaced() {
         // The replica that is taking over has been given the final offset, so the replication
         // stream must not grow.
@@ -237,7 +238,7 @@ pub(crate) fn begin_plain_import(
 /// Takes ownership of a job's slots. Must be called before the routing table assigns them to
 /// this node.
 pub(crate) fn adopt_plain_import(ex: &mut Executor, job: JobId) {
-    ex.flush_effects();
+    ex.core.expect_flushed();
     if ex.migrate.show_import(&mut ex.core, job) {
         let (well, message) = (true, String::new());
         propagate_import(ex, &ImportNotice::Ended { job, well, message });
@@ -253,7 +254,7 @@ pub(crate) fn drop_plain_import(ex: &mut Executor, job: JobId, message: &str) ->
         // delete, and nothing to wait for even if this node is now a replica.
         return Dropping::Done;
     }
-    if ex.core.shard.leadership.role() == ShardRole::Replica {
+    if ex.core.role().is_replica() {
         return Dropping::NotOurs;
     }
     if ex.persist.is_loading() || ex.upstream.is_being_replaced() {
@@ -283,7 +284,6 @@ fn drop_some_keys(ex: &mut Executor, slot: u16) {
         break;
     }
     ex.note_background_writes();
-    ex.flush_effects();
 }
 
 /// Aborts all slot migrations when this node becomes a replica. Slots that were being imported

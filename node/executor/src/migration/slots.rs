@@ -43,7 +43,7 @@ fn may_end_service(applied: &Applied) -> bool {
 /// Returns `None` if this node is not the active leader. Also returns `None` if the shard is
 /// being dissolved, because any slots that it acquired now would be lost together with its log.
 pub(crate) fn propose_record(ex: &mut Executor, record: SlotRecord) -> Option<RecordId> {
-    ex.flush_turn();
+    ex.flush_effects();
     if ex.migrate.is_paused_for(PauseId::End) {
         return None;
     }
@@ -103,7 +103,7 @@ pub(crate) fn settle_slots(ex: &mut Executor) {
 /// # Errors
 /// Returns the reason why the shard cannot be dissolved.
 pub(crate) fn end_shard(ex: &mut Executor, with_slots: bool) -> Result<(), ShardStillNeeded> {
-    ex.flush_effects();
+    ex.core.expect_flushed();
     if !ex.core.is_known_empty() {
         return Err(ShardStillNeeded::HasKeys);
     }
@@ -151,7 +151,7 @@ pub(crate) fn migrate_on_records(ex: &mut Executor, records: &[AppliedRecord]) {
     if applied.any(may_end_service) {
         rerun_blocked_elsewhere(ex);
     }
-    ex.retry_parked();
+    ex.core.reroute_parked();
 }
 
 /// Updates the migration state after a log entry that changes slot state was applied.
@@ -192,7 +192,7 @@ fn note_record(ex: &mut Executor, record: &SlotRecord, outcome: &Result<Applied,
     }
     migrate.report(ExecEvent::Record(record.clone()));
     if has_ended {
-        ex.encode_effects();
+        ex.migrate.update_consumers(&mut ex.core);
     }
 }
 
@@ -228,12 +228,12 @@ pub(crate) fn propose_stage(ex: &mut Executor, record: SlotRecord) -> Option<Slo
 
 /// Proposes a slot record that only concerns this shard, and returns whether it did.
 pub(crate) fn propose_slots(ex: &mut Executor, record: SlotRecord) -> bool {
-    ex.flush_effects();
+    ex.core.expect_flushed();
     let (core, migrate) = (&mut ex.core, &mut ex.migrate);
     // A shard that replicates an external primary must not import slots. Starting an import (a
     // `Stage` record) deletes the slots' existing keys, here the ones replicated from that
     // primary, and may do so more than once.
-    if migrate.is_paused_for(PauseId::End) || ex.upstream.has_primary() {
+    if migrate.is_paused_for(PauseId::End) || core.role().has_primary() {
         return false;
     }
     let flushed = |job: &JobId| {

@@ -5,6 +5,7 @@
 //! and other clients continue.
 
 use crate::connection::ConnId;
+use crate::connection::Wait;
 use crate::connection::argv::keep_argv;
 use crate::core::Core;
 use crate::executor::Executor;
@@ -75,7 +76,7 @@ pub(crate) fn waits_for_snapshot(
     }
     if waits {
         ex.huge_values.await_one(&ex.core);
-        ex.park(id, keep_argv(&ex.core.engine, argv));
+        ex.park(id, Wait::Snapshot, keep_argv(&ex.core.engine, argv));
     }
     waits
 }
@@ -114,10 +115,10 @@ pub(crate) fn give_huge_values(ex: &mut Executor) {
     for _ in 0..CHUNKS_PER_TURN {
         if !core.engine.snapshot_give_piece() {
             ex.huge_values.had_room_ms = None;
-            return core.retry_parked_later();
+            return core.wake(Wait::Snapshot);
         }
         if core.engine.snapshot_gave_large() {
-            return core.retry_parked_later();
+            return core.wake(Wait::Snapshot);
         }
         if core.host.thread_cpu_us() >= until_us {
             break;

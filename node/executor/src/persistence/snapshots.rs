@@ -251,7 +251,7 @@ pub(super) fn run_save(ex: &mut Executor, mut saving: Saving) -> Result<u64, Str
 fn abort_outgoing_snapshots(ex: &mut Executor, why: &'static str) {
     ex.replicas.abort_unfinished_transfer(&mut ex.core, why);
     if ex.migrate.abort_unfinished_exports(&mut ex.core, why) {
-        ex.encode_effects();
+        ex.migrate.update_consumers(&mut ex.core);
     }
 }
 

@@ -120,7 +120,7 @@ impl Executor {
             return Some(text);
         }
         let lacks_copies = self.core.settings.replicas_min > 0
-            && !self.upstream.is_copy(&self.core)
+            && !self.core.role().is_copy()
             && has(Flags::WRITE)
             && self.replicas.lacks_replicas(&self.core);
         lacks_copies.then_some(NO_REPLICAS)

@@ -5,7 +5,7 @@ use crate::acl::Access;
 use crate::caching::invalidation::end_caching_choice;
 use crate::change_stream::request::may_name_stream;
 use crate::connection::argv::{Argument, keep_argv, shared_buffers};
-use crate::connection::{Close, ConnId, Connection, ReplyMode, State};
+use crate::connection::{Close, ConnId, Connection, ReplyMode, State, Wait};
 use crate::core::Core;
 use crate::core::observer::bytes_on_wire;
 use crate::core::output_limits::output_len_max;
@@ -54,12 +54,18 @@ impl Executor {
             return;
         };
         if c.role.is_import_link() {
-            let waits = self.aof.awaits_base(&self.core) && !self.aof.base_has_failed();
-            // During a leadership transfer, commands executed now would not be logged.
-            let waits = waits || self.migrate.is_paused_for(PauseId::HandOver);
-            let waits = waits || self.migrate.holds_import(&self.core, id, argv);
-            if waits || self.scripts.is_paused() {
-                return self.park(id, keep_argv(&self.core.engine, argv));
+            let wait = if self.aof.awaits_base(&self.core) && !self.aof.base_has_failed() {
+                Some(Wait::AppendOnlyFile)
+            } else if self.migrate.is_paused_for(PauseId::HandOver) {
+                // During a leadership transfer, commands executed now would not be logged.
+                Some(Wait::Route)
+            } else if self.migrate.holds_import(&self.core, id, argv) {
+                Some(Wait::Import)
+            } else {
+                self.scripts.is_paused().then_some(Wait::Script)
+            };
+            if let Some(wait) = wait {
+                return self.park(id, wait, keep_argv(&self.core.engine, argv));
             }
             if self.core.engine.derives() && search::import_waits_for_derived(self, id, argv) {
                 return;
@@ -361,6 +367,10 @@ impl Executor {
                 _ => self.run_data_here(id, entry, command, argv, may_block),
             },
             Run::Server(f) => {
+                if entry.spec.flags.has(Flags::ADMIN) {
+                    // The command may change the role, or who consumes the effects.
+                    self.flush_effects();
+                }
                 self.functions[f](self, id, argv);
                 // The error itself was counted when it was written.
                 if self
@@ -408,7 +418,7 @@ impl Executor {
             !command.spec.flags.has(Flags::WRITE) && self.read_must_not_write(command, argv);
         // A writable replica executes its clients' writes as a primary would.
         let writes = self.core.follows() && command.spec.flags.has(Flags::WRITE);
-        let mode = if self.upstream.is_copy(&self.core) && !writes || keeps {
+        let mode = if self.core.role().is_copy() && !writes || keeps {
             Mode::Replica
         } else if self.core.settings.import_mode {
             import_mode_of(&mut self.core, id, command, argv)

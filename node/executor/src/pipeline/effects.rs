@@ -10,25 +10,7 @@ use std::borrow::Cow;
 impl Executor {
     pub(crate) fn end_stream(&mut self) {
         self.flush_effects();
-        self.replicas.end_stream();
-        self.encode_effects();
-    }
-
-    /// Turns the encoding of effects (the commands that replicate a write) on or off. They are only
-    /// encoded if the append-only file, a replica or a slot migration needs them.
-    ///
-    /// On a replica, only the append-only file can need them, and only if clients may write. Its
-    /// own replicas receive the primary's stream unchanged.
-    pub(crate) fn encode_effects(&mut self) {
-        let is_logged = self.aof.wants_effects();
-        let wanted = match self.core.follows() {
-            true => is_logged && !self.core.settings.replica_read_only,
-            false => is_logged || self.replicas.is_active() || self.migrate.migrates(),
-        };
-        if let Some(journal) = self.core.shard.journal.plain() {
-            journal.set_wants_effects(wanted);
-            self.core.fx.set_enabled(wanted);
-        }
+        self.replicas.end_stream(&mut self.core);
     }
 
     /// Passes bytes of the primary's replication stream, once executed, to this node's append-only
@@ -132,7 +114,7 @@ impl Executor {
             // Malformed effects would stop the other members.
             assert_eq!(Engine::check_effects(&self.core.fx.outline()), Ok(()));
         }
-        if self.core.settings.mode.is_durable() && self.upstream.has_primary() {
+        if self.core.settings.mode.is_durable() && self.core.role().has_primary() {
             self.upstream.note_origin(&mut self.core);
         }
         if self.core.shard.gated {
@@ -165,12 +147,6 @@ impl Executor {
             // its own `SELECT`.
             self.core.fx.reset_stream();
         }
-    }
-
-    /// Puts the writes executed so far in this event loop iteration into a log entry, so that any
-    /// entry proposed afterwards is ordered after them.
-    pub fn flush_turn(&mut self) {
-        self.flush_effects();
     }
 
     /// Must be called after writes that no client command caused, such as expiry or eviction. Makes

@@ -89,6 +89,9 @@ impl Executor {
         self.forwarding.forget_client(&mut self.core, id);
         if let Some(c) = self.core.conns.get(id) {
             self.client_memory.forget(c);
+            if let State::Parked(parked) = &c.state {
+                self.core.postponed.remove(parked);
+            }
         }
         self.overload.forget(&mut self.core, id);
         self.core.conns.remove(id);
@@ -204,7 +207,9 @@ impl Executor {
             self.on_read(read.conn, data, &mut group.ahead, parsed);
             self.core.account_for_input(read.conn);
         }
-        durability::append_if_ample(self);
+        if durability::is_batch_ample(self) {
+            self.flush_effects();
+        }
     }
 
     /// Prefetches the keys of the next commands in a stream. Returns the length of those commands
@@ -375,7 +380,9 @@ impl Executor {
                     batch.free_large_input();
                     self.core.account_for_input(*id);
                 }
-                durability::append_if_ample(self);
+                if durability::is_batch_ample(self) {
+                    self.flush_effects();
+                }
             }
         }
     }

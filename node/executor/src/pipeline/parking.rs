@@ -2,10 +2,12 @@
 
 use crate::connection::Close;
 use crate::connection::ConnId;
+use crate::connection::Connection;
 use crate::connection::DurabilityChoice;
 use crate::connection::OwnedArgv;
 use crate::connection::ReadWait;
 use crate::connection::State;
+use crate::connection::Wait;
 use crate::connection::argv::keep_argv;
 use crate::connection::forwarded_client::EndReason;
 use crate::connection::output::HeldKind;
@@ -29,7 +31,7 @@ impl Executor {
     /// that is not responding.
     pub(crate) fn wait_for_slot(&mut self, id: ConnId, argv: &[&[u8]]) {
         if !self.core.quorum_is_silent() {
-            return self.park(id, keep_argv(&self.core.engine, argv));
+            return self.park(id, Wait::Route, keep_argv(&self.core.engine, argv));
         }
         if self
             .core
@@ -52,18 +54,16 @@ impl Executor {
         }
     }
 
-    /// Parks a command until it can be retried ([`Executor::retry_parked`]), here or on another
-    /// node.
-    pub(crate) fn park(&mut self, id: ConnId, argv: OwnedArgv) {
+    /// Parks a command that this node would execute, unless the primary can execute it instead.
+    pub(crate) fn park(&mut self, id: ConnId, wait: Wait, argv: OwnedArgv) {
         if forwarding::returns_to_primary(self, id) {
             return;
         }
+        self.core.park_owned(id, wait, argv);
         let writes_wait = super::pause::writes_wait(&self.core, &self.aof);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        c.state = State::Parked(argv);
-        self.core.postponed.park(id);
         if c.input.is_over() && writes_wait && !c.role.is_import_link() {
             // Close as `on_input_over` does. The input may have ended while the command was being
             // retried.
@@ -72,7 +72,7 @@ impl Executor {
         }
     }
 
-    /// Retries the commands that had to wait. Those that still have to wait are queued again.
+    /// Retries the commands that have been woken. Those that still have to wait are parked again.
     ///
     /// If this is called during another command, the retry is postponed to the end of the event
     /// loop iteration. Retrying at once would cause three problems:
@@ -81,9 +81,11 @@ impl Executor {
     /// - Their push messages would split its reply.
     /// - If a retried script were suspended, the script's client would receive the rest of that
     ///   reply.
-    pub fn retry_parked(&mut self) {
-        self.core.retry_parked_later();
-        if self.core.current.client().is_none() && !self.core.is_executing_transaction() {
+    pub(crate) fn retry_woken(&mut self) {
+        if self.core.postponed.has_retries()
+            && self.core.current.client().is_none()
+            && !self.core.is_executing_transaction()
+        {
             self.retry_some();
         }
     }
@@ -101,15 +103,19 @@ impl Executor {
             if self.blocked.is_serving() {
                 return;
             }
-            let Some(id) = self.core.postponed.next_retry() else {
+            let Some(id) = self.core.postponed.next_retry(&self.core.conns) else {
                 return;
             };
             let c = self.core.conns.get(id);
-            if c.is_some_and(|c| c.held_back && !c.input.is_over()) && self.core.throttles_writes()
+            let is_throttled =
+                |c: &Connection| matches!(&c.state, State::Parked(it) if it.wait == Wait::Commit);
+            if c.is_some_and(|c| is_throttled(c) && !c.input.is_over())
+                && self.core.throttles_writes()
+                && let State::Parked(parked) = &self.core.conns[id].state
             {
                 // Still throttled. Park it again directly, to avoid copying its possibly large
                 // arguments.
-                self.core.postponed.park(id);
+                self.core.postponed.enqueue(id, parked);
                 continue;
             }
             if !self.retry(id) {
@@ -132,17 +138,19 @@ impl Executor {
         let Some(c) = c.filter(|c| matches!(c.state, State::Parked(_))) else {
             return false;
         };
-        let State::Parked(argv) = std::mem::replace(&mut c.state, State::Ready) else {
+        let State::Parked(parked) = std::mem::replace(&mut c.state, State::Ready) else {
             return false;
         };
-        c.held_back = false;
+        self.core.postponed.remove(&parked);
         if c.read_wait.round != 0 {
             c.read_wait = ReadWait::default();
         }
         if c.close != Close::Open {
             return false;
         }
-        self.execute_owned(id, &argv);
+        self.core.postponed.keep_order(id, parked.order);
+        self.execute_owned(id, &parked.argv);
+        self.core.postponed.forget_order();
         transactions::continue_sequential_exec(self, id);
         // Schedule a flush of the reply. That normally happens after reading from the client, but
         // no read preceded this retry.
@@ -178,10 +186,7 @@ impl Executor {
 
     /// Parks a write until the quorum has caught up.
     pub(crate) fn hold_back(&mut self, id: ConnId, argv: &[&[u8]]) {
-        self.park(id, keep_argv(&self.core.engine, argv));
-        if let Some(c) = self.core.conns.get_mut(id) {
-            c.held_back = true;
-        }
+        self.park(id, Wait::Commit, keep_argv(&self.core.engine, argv));
     }
 
     /// Resumes the commands that unblocked clients sent while they were blocked. Must not be called
@@ -260,7 +265,42 @@ impl Executor {
 /// Schedules a retry of the commands that wait for a short load, once the load has finished or
 /// is taking too long.
 pub(crate) fn end_wait_for_load(core: &mut Core, persist: &Persistence) {
-    if core.postponed.awaits_load() && !persist.is_loading_briefly(core) {
-        core.postponed.end_load();
+    if core.postponed.has_parked(Wait::Load) && !persist.is_loading_briefly(core) {
+        core.wake(Wait::Load);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::connection::Wait;
+    use crate::tests::Test;
+
+    #[test]
+    fn a_command_is_woken_by_its_reason_and_keeps_its_place() {
+        let mut t = Test::new(false);
+        let (first, second, admin) = (t.connect(), t.connect(), t.connect());
+        (t.ex.core).park(first, Wait::Snapshot, &[b"RPUSH", b"l", b"a"]);
+        t.send(admin, "CLIENT PAUSE 100000 WRITE\n");
+        t.send(second, "RPUSH l b\n");
+
+        t.ex.core.wake(Wait::Index);
+        t.ex.core.wake_client(first, Wait::Replies);
+        assert!(!t.ex.core.postponed.has_retries());
+
+        t.ex.core.wake(Wait::Snapshot);
+        t.ex.retry_woken();
+        assert_eq!(t.read(first), "");
+        t.send(admin, "CLIENT UNPAUSE\n");
+        assert_eq!([t.read(first), t.read(second)], [":1\n", ":2\n"]);
+    }
+
+    #[test]
+    fn a_closed_client_leaves_its_queue() {
+        let mut t = Test::new(false);
+        let client = t.connect();
+        t.ex.core.park(client, Wait::Route, &[b"GET", b"k"]);
+        assert!(t.ex.core.postponed.has_parked(Wait::Route));
+        t.ex.on_closed(client);
+        assert!(!t.ex.core.postponed.has_parked(Wait::Route));
     }
 }

@@ -123,8 +123,7 @@ impl Executor {
 
     /// Whether this node is a replica that refuses client writes.
     pub(crate) fn refuses_writes_as_copy(&self) -> bool {
-        self.upstream.is_copy(&self.core)
-            && (!self.core.follows() || self.core.settings.replica_read_only)
+        self.core.role().is_copy() && (!self.core.follows() || self.core.settings.replica_read_only)
     }
 
     fn send_elsewhere(
@@ -287,7 +286,7 @@ impl Executor {
         if self.core.shard.gated {
             check_journal(&self.core, &self.scripts, id, &wanted)?;
         }
-        if self.upstream.has_primary()
+        if self.core.role().has_primary()
             && let Some(elsewhere) = self.refuses_as_replica(id, entry, argv, &wanted)
         {
             return Err(elsewhere);
@@ -541,7 +540,7 @@ impl Executor {
 
     /// Whether the link to the primary is down and this node is configured not to serve stale data.
     pub(crate) fn is_stale(&self) -> bool {
-        self.upstream.has_primary()
+        self.core.role().has_primary()
             && !self.core.settings.serves_stale_data
             && !self.upstream.is_linked()
     }

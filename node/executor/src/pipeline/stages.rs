@@ -49,7 +49,7 @@ use super::dispatch::NO_AUTH;
 use super::dispatch::have_all_flag;
 use crate::acl::refusal::Caller;
 use crate::connection::argv::keep_argv;
-use crate::connection::{ConnId, ReplyMode};
+use crate::connection::{ConnId, ReplyMode, Wait};
 use crate::core::input_limits::bytes_to_execute;
 use crate::executor::Executor;
 use crate::forwarding::Gate;
@@ -286,12 +286,12 @@ impl Executor {
             if !self.persist.is_loading_briefly(&self.core) {
                 return self.end_rejected(attempt, LOADING);
             }
-            self.core.wait_for_load(attempt.id, attempt.argv);
+            self.core.park(attempt.id, Wait::Load, attempt.argv);
             return Break(());
         }
         match self.scripts.busy_text() {
             Some(text) => self.end_rejected(attempt, text),
-            None => self.end_parked(attempt),
+            None => self.end_parked(attempt, Wait::Script),
         }
     }
 
@@ -350,7 +350,7 @@ impl Executor {
             && (self.persist.load_forbids(while_loading, has)
                 || is_fixed_while_loading(entry, argv))
         {
-            self.core.wait_for_load(id, argv);
+            self.core.park(id, Wait::Load, argv);
             return Break(());
         }
         match self.cannot_take(while_loading, has) {
@@ -373,15 +373,17 @@ impl Executor {
     #[cold]
     fn check_pause(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
         let Attempt { id, entry, argv } = attempt;
-        let is_paused = self.core.pause.is_some() && self.is_paused(id, entry, argv)
-            || self.core.budget.is_file_behind
-                && self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE));
-        if !is_paused && !self.waits_for_base(id, entry, argv) {
+        if self.is_paused(id, entry, argv) {
+            return self.end_parked(attempt, Wait::Pause);
+        }
+        let is_behind = self.core.budget.is_file_behind
+            && self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE));
+        if !is_behind && !self.waits_for_base(id, entry, argv) {
             return Continue(());
         }
-        match !is_paused && self.aof.base_has_failed() {
+        match !is_behind && self.aof.base_has_failed() {
             true => self.end_rejected(attempt, NOT_LOGGED),
-            false => self.end_parked(attempt),
+            false => self.end_parked(attempt, Wait::AppendOnlyFile),
         }
     }
 
@@ -430,8 +432,8 @@ impl Executor {
 
     /// Ends the attempt, and parks the command for a retry.
     #[cold]
-    fn end_parked(&mut self, Attempt { id, argv, .. }: Attempt<'_>) -> ControlFlow<()> {
-        self.park(id, keep_argv(&self.core.engine, argv));
+    fn end_parked(&mut self, Attempt { id, argv, .. }: Attempt<'_>, wait: Wait) -> ControlFlow<()> {
+        self.park(id, wait, keep_argv(&self.core.engine, argv));
         Break(())
     }
 

@@ -43,7 +43,7 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     // file, while `valkey-cli --replica` needs the stream too. So send the stream if this node can,
     // and otherwise only the file.
     let has_file = ex.core.shard.journal.slots().is_some();
-    let streams = ex.core.leads() && !ex.upstream.has_primary();
+    let streams = ex.core.leads() && !ex.core.role().has_primary();
     let f = ex.replicas.handshake(id);
     f.rdb_only |= has_file && argv.len() == 1 && !streams;
     let has_file = has_file && f.rdb_only;
@@ -53,7 +53,7 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             "NOMASTERLINK Can't SYNC while not connected with my master",
         );
     }
-    if ex.core.settings.mode.is_durable() && ex.upstream.has_primary() && !has_file {
+    if ex.core.settings.mode.is_durable() && ex.core.role().has_primary() && !has_file {
         // This shard is itself a replica of an external primary, and the requester may be that very
         // server. Sending it the stream would create a loop in which each write is replicated back
         // and logged here again.
@@ -209,7 +209,7 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Some("ERR FAILOVER already in progress.")
     } else if ex.shutdown.is_some() {
         Some("ERR FAILOVER is not possible while the server shuts down.")
-    } else if ex.upstream.has_primary() {
+    } else if ex.core.role().has_primary() {
         Some("ERR FAILOVER is not valid when server is a replica.")
     } else if ex.upstream.unapplied(&ex.core) > 0 {
         Some(
@@ -369,7 +369,7 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     };
     let is_forced = says([b"no-one", b"force"]);
     // A primary is incomplete if it has started from incomplete files.
-    if is_forced && !ex.core.settings.mode.is_durable() && !ex.upstream.is_copy(&ex.core) {
+    if is_forced && !ex.core.settings.mode.is_durable() && !ex.core.role().is_copy() {
         accept_unapplied(ex);
         return write::ok(ex.core.out(id));
     }

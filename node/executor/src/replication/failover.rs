@@ -1,6 +1,7 @@
 //! Failover, in which another node replaces this primary, either through `FAILOVER` or by a cluster
 //! decision. No data is lost, because writes are paused until the successor has caught up.
 
+use crate::connection::Wait;
 use crate::core::control::DeferredToken;
 use crate::core::{Core, Pause};
 use crate::executor::Executor;
@@ -110,7 +111,7 @@ impl Upstream {
 /// Pauses client writes and the primary's own background writes. Returns the final replication
 /// offset.
 pub(crate) fn pause_for_takeover(ex: &mut Executor, for_ms: u64) -> u64 {
-    ex.flush_effects();
+    ex.core.expect_flushed();
     let until_ms = ex.core.now.mono_ms().saturating_add(for_ms);
     // Writes may already be paused for another internal reason.
     let own = ex.pause_of_clients().map(|asked| *asked);
@@ -166,7 +167,7 @@ pub(crate) fn send_setslot(ex: &mut Executor, argv: &[Bytes]) -> Option<(u64, us
     let is_online = |(_, f): (_, &ReplicaConn)| f.stage == primary::Stage::Online;
     let has_readers = count > 0 || !ex.replicas.iter().any(is_online);
     if has_readers && ex.replicas.is_active() {
-        ex.flush_effects();
+        ex.core.expect_flushed();
         let mut bytes = Vec::new();
         write::command(&mut bytes, argv);
         // Send the command to replicas but not to the append-only file. Replayed from the file
@@ -264,6 +265,7 @@ pub(super) fn on_failover_accepted(ex: &mut Executor) {
 fn end_handover(ex: &mut Executor) {
     if let Some(handover) = ex.upstream.handover.take() {
         ex.core.end_own_pause(handover.pause);
+        ex.core.wake(Wait::Route);
     }
 }
 
@@ -277,8 +279,7 @@ pub(super) fn handover_cron(ex: &mut Executor) {
         abort_handover(ex, "Replica never caught up before timeout");
         return;
     }
-    // Include this turn's writes.
-    ex.flush_effects();
+    ex.core.expect_flushed();
     let end = ex.core.shard.journal.position().0;
     // Consider only online replicas. One that is still loading has acknowledged offset 0, which
     // could equal the end of the stream.

@@ -15,7 +15,7 @@ pub fn role_name(ex: &Executor) -> &'static str {
         let is_their_primary = core.leads() && client.is_some_and(|c| c.is_forwarded_client());
         routing.role != ShardRole::Primary && !is_their_primary || core.follows_log()
     });
-    match ex.upstream.has_primary() || is_copy {
+    match ex.core.role().has_primary() || is_copy {
         true => "slave",
         false => "master",
     }

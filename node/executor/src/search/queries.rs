@@ -4,7 +4,7 @@
 //! passes all checks again and then collects its reply. The reply therefore waits for commits and
 //! for the lease like that of any read, which is valid only if the node's role is still the same.
 
-use crate::connection::{Close, ConnId, State};
+use crate::connection::{Close, ConnId, State, Wait};
 use crate::core::Core;
 use holdfast_engine::task::{Permit, Slice, Status, Ticket};
 use std::collections::BTreeMap;
@@ -162,7 +162,7 @@ impl Queries {
         (self.is_busy, self.ran_ns) = (activity.has_more, core.observer.now_ns());
         // Waiting queries go first, so that a client with a pipeline of queries cannot starve them.
         if activity.admits_waiting {
-            core.retry_parked_later();
+            core.wake(Wait::Index);
         }
         self.clients.retain(|id, query| {
             if !is_parked(core, *id) {
@@ -171,7 +171,7 @@ impl Queries {
             }
             if query.is_asleep && query.status(core) != Status::Running {
                 query.is_asleep = false;
-                core.postponed.retry(*id);
+                core.wake_client(*id, Wait::Query);
             }
             true
         });

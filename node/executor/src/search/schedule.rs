@@ -5,7 +5,7 @@
 
 use crate::acl::Access;
 use crate::connection::argv::keep_argv;
-use crate::connection::{ConnId, State};
+use crate::connection::{ConnId, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::memory;
@@ -95,17 +95,11 @@ pub(crate) fn derive(ex: &mut Executor, is_cron_due: bool) {
         .indexing
         .step(&mut ex.core, is_replaying, ex.queries.is_busy())
     {
-        // Retry now, before newly arriving writes can refill the backlog.
-        ex.retry_parked();
+        ex.core.wake(Wait::Index);
     }
     if ex.core.engine.derives() && ex.core.settings.memory_bytes_max > 0 {
         memory::note_inherited_usage(ex, is_replaying);
     }
-}
-
-/// Parks a command until [`crate::search::queries`] retries it.
-fn await_query(core: &mut Core, id: ConnId, argv: &[&[u8]]) {
-    core.conns[id].state = State::Parked(keep_argv(&core.engine, argv));
 }
 
 /// Delays a command until the search indexes that it reads or writes have caught up. Returns
@@ -119,7 +113,7 @@ pub(crate) fn waits_for_derived(
     if ex.queries.has_clients() {
         match ex.queries.status(&mut ex.core, id) {
             Status::Running => {
-                await_query(&mut ex.core, id, argv);
+                ex.core.park(id, Wait::Query, argv);
                 return true;
             }
             Status::Finished { .. } => return false,
@@ -167,21 +161,20 @@ fn may_wait_longer(ex: &Executor, id: ConnId) -> bool {
         .is_some_and(|c| c.waits_since_ms.is_none_or(is_recent))
 }
 
-/// Parks a command. It keeps its place in the queue, unless it is new or `has_worked`.
+/// Parks a command. It keeps its place in the queue, unless it `has_worked`.
 fn park_for_index(ex: &mut Executor, id: ConnId, argv: &[&[u8]], has_worked: bool) {
     let Some(c) = ex.core.conns.get_mut(id) else {
         return;
     };
-    let goes_last = has_worked || c.waits_since_ms.is_none();
-    if goes_last {
+    if has_worked {
+        ex.core.postponed.forget_order();
+    }
+    if has_worked || c.waits_since_ms.is_none() {
         ex.indexing.targets.remove(&id);
         c.waits_since_ms = Some(ex.core.now.mono_ms());
     }
     ex.indexing.await_one(&ex.core);
-    ex.park(id, keep_argv(&ex.core.engine, argv));
-    if goes_last {
-        ex.core.postponed.yield_to_others();
-    }
+    ex.park(id, Wait::Index, keep_argv(&ex.core.engine, argv));
 }
 
 /// Whether a command may write to an index that has a full backlog.
@@ -214,7 +207,7 @@ fn outpaces_index(ex: &mut Executor, id: ConnId, entry: &Entry, argv: &[&[u8]]) 
 fn deletes_early(ex: &mut Executor, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
     if !entry.spec.flags.has(Flags::WRITE)
         || ex.core.settings.mode.is_cluster()
-        || ex.upstream.may_be_copy(&ex.core)
+        || ex.core.may_be_copy()
     {
         return false;
     }
@@ -279,7 +272,7 @@ impl Queries {
         let permit = core.engine.finding.permit.take();
         if let Some(permit) = permit.filter(|it| it.has_paused) {
             self.add(core, id, permit.ticket);
-            await_query(core, id, argv);
+            core.park(id, Wait::Query, argv);
         }
     }
 }

@@ -5,6 +5,7 @@
 use super::config_command::{may_set_protected, pairs_of};
 use super::file_io;
 use crate::connection::ConnId;
+use crate::connection::Wait;
 use crate::connection::directory::Directory;
 use crate::core::Core;
 use crate::core::host::{Host, InstallTls};
@@ -125,6 +126,9 @@ impl Plan {
                     }));
                     Box::new(move |ex| on_loaded(ex, id, loaded))
                 });
+                // A host without threads has already finished.
+                let waiter = ex.shared_settings.io.waiters.get(&id);
+                return waiter.is_some_and(|it| it.certificates.stage == Stage::Loaded);
             }
         }
         false
@@ -137,11 +141,11 @@ fn on_loaded(ex: &mut Executor, id: ConnId, loaded: Vec<(Inputs, Loaded)>) {
     let own = io.waiters.get_mut(&id).map(|it| &mut it.certificates);
     if let Some(own) = own.filter(|it| it.stage == Stage::Loading) {
         (own.stage, own.loaded) = (Stage::Loaded, loaded);
-        ex.core.retry_later(id);
+        ex.core.wake_client(id, Wait::Files);
     }
     for (id, waiter) in &io.waiters {
         if waiter.certificates.stage == Stage::AwaitsThread {
-            ex.core.retry_later(*id);
+            ex.core.wake_client(*id, Wait::Files);
         }
     }
 }

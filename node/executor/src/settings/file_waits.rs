@@ -10,9 +10,8 @@ use super::certificates::{self, Certificates};
 use super::changes::finish_change;
 use super::config_command::rewrite_error;
 use super::file_io::{self, Reads, Target, Write, Written};
-use crate::connection::argv::keep_argv;
 use crate::connection::deferred_transaction::SavedOn;
-use crate::connection::{ConnId, State};
+use crate::connection::{ConnId, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::settings::{Change, Outcome, SharedSettings};
@@ -85,7 +84,7 @@ pub(crate) fn await_files(
     if (reads == Reads::default() || has_read(ex, id, reads)) && plan.ensure_loaded(ex, id) {
         return Continue(());
     }
-    ex.core.conns[id].state = State::Parked(keep_argv(&ex.core.engine, argv));
+    ex.core.park(id, Wait::Files, argv);
     Break(())
 }
 
@@ -174,7 +173,7 @@ pub(super) fn on_batch(ex: &mut Executor, written: &Written) {
     }
     for (id, waiter) in &io.waiters {
         if waiter.reads_in == Some(io.finished) {
-            ex.core.retry_later(*id);
+            ex.core.wake_client(*id, Wait::Files);
         }
     }
 }

@@ -6,10 +6,9 @@
 //! notes what its reply depends on, and the wait begins when the reply is complete.
 
 use crate::acl;
-use crate::connection::argv::keep_argv;
 use crate::connection::deferred_transaction::{InTurn, SavedOn};
 use crate::connection::transaction::Fetch;
-use crate::connection::{Close, ConnId, State};
+use crate::connection::{Close, ConnId, State, Wait};
 use crate::core::Core;
 use crate::core::control::DeferredToken;
 use crate::executor::Executor;
@@ -46,9 +45,8 @@ pub(crate) fn fetch_settings(
             return Break(());
         }
     };
-    let c = &mut ex.core.conns[id];
-    c.state = State::Parked(keep_argv(&ex.core.engine, argv));
-    if let Some(multi) = c.transaction.multi_mut() {
+    ex.core.park(id, Wait::Settings, argv);
+    if let Some(multi) = ex.core.conns[id].transaction.multi_mut() {
         multi.fetch = Some(Fetch::Awaited(seq));
     }
     Break(())
@@ -67,7 +65,7 @@ pub(super) fn finish_fetch(core: &mut Core, token: DeferredToken, reply: &[u8]) 
         Some(error) => Fetch::Failed(String::from_utf8_lossy(error).trim_end().into()),
         None => Fetch::Done,
     };
-    core.retry_later(token.conn);
+    core.wake_client(token.conn, Wait::Settings);
     true
 }
 

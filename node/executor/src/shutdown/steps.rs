@@ -42,7 +42,7 @@ pub(crate) fn begin_shutdown(ex: &mut Executor, options: ShutdownOptions, client
     }
     let timeout_ms = shutdown_timeout_ms(&ex.core);
     // Replicas must also get this turn's writes.
-    ex.flush_effects();
+    ex.core.expect_flushed();
     let awaited = match !options.now && timeout_ms > 0 {
         true => await_others(ex, options),
         false => None,
@@ -211,14 +211,14 @@ pub(crate) fn shutdown_turn(ex: &mut Executor) {
             (!has_led).then(|| await_replicas(ex, options)).flatten()
         }
         Awaited::Replicas { .. } => {
-            ex.flush_effects();
+            ex.core.expect_flushed();
             if !may_end(ex, options) && !is_late {
                 return;
             }
             None
         }
     };
-    ex.flush_effects();
+    ex.core.expect_flushed();
     let timeout_ms = shutdown_timeout_ms(&ex.core);
     if let (Some(next), Some(pending)) = (next, &mut ex.shutdown) {
         return pending.await_next(&ex.core, next, timeout_ms);

@@ -704,7 +704,7 @@ fn a_replicas_file_has_what_clients_write_there() {
     // Queue a local write just before the promotion. It must not advance the replication offset,
     // because it is not part of the stream that this node sends as a primary.
     t.ex.core.fx.propagate(0, &[b"INCR", b"n"]);
-    crate::replication::replica_of_no_one(&mut t.ex);
+    t.request(crate::requests::LeadInCluster(false));
     assert_eq!(t.ex.core.shard.journal.position().0, end);
     t.send(client, "INCR n\nSELECT 2\nINCR n\n");
 

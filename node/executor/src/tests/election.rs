@@ -1,6 +1,7 @@
 //! Tests of the replies that clients get while a shard's leader changes.
 
 use super::Test;
+use crate::connection::Wait;
 use crate::core::control::{ToControl, control_queue};
 use crate::core::routing::{Endpoint, Routing};
 use crate::durability::exec::own_slots;
@@ -59,10 +60,12 @@ fn clients_are_sent_to_the_new_leader_once_log_and_table_agree() {
     t.send(client, "SET x 1\n");
     assert_eq!(t.read(client), "", "nobody leads yet");
     t.ex.core.note_leader(false, Some(id(2)));
-    t.ex.retry_parked();
+    t.ex.core.wake(Wait::Route);
+    t.ex.retry_woken();
     assert_eq!(t.read(client), "", "the other one may not serve yet");
     t.ex.core.shard.routing = Some(table(2));
-    t.ex.retry_parked();
+    t.ex.core.wake(Wait::Route);
+    t.ex.retry_woken();
     assert_eq!(t.read(client), "-MOVED 16287 10.0.0.1:7002\n");
 
     // The wait for a leader times out.
@@ -140,7 +143,8 @@ fn clients_wait_for_a_leader_from_the_end_of_reading_the_log() {
     assert_eq!(t.read(client), "");
     t.ex.core.note_leader(false, Some(id(2)));
     t.ex.core.shard.routing = Some(table(2));
-    t.ex.retry_parked();
+    t.ex.core.wake(Wait::Route);
+    t.ex.retry_woken();
     assert_eq!(t.read(client), "-MOVED 16287 10.0.0.1:7002\n");
 }
 
@@ -633,7 +637,8 @@ fn a_read_in_a_paused_slot_does_not_say_that_a_key_has_expired() {
     t.send(a, "GET l\nGET k\n");
     assert_eq!(t.read(a), "$1\nv\n");
     t.ex.core.shard.served.pause(SlotSet::new());
-    t.ex.retry_parked();
+    t.ex.core.wake(Wait::Route);
+    t.ex.retry_woken();
     t.pass(1);
     t.commit_all();
     assert_eq!(t.read(a), "$-1\n");
@@ -654,7 +659,8 @@ fn a_read_in_a_paused_slot_does_not_say_that_a_field_has_expired() {
     t.send(a, "HGET h f\n");
     assert_eq!(t.read(a), "");
     t.ex.core.shard.served.pause(SlotSet::new());
-    t.ex.retry_parked();
+    t.ex.core.wake(Wait::Route);
+    t.ex.retry_woken();
     t.pass(1);
     t.commit_all();
     assert_eq!(t.read(a), "$-1\n");

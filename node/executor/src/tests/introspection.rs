@@ -149,7 +149,6 @@ fn a_primary_counts_what_its_replicas_are_sent() {
     let mut t = Test::new(false);
     let (replica, client) = (t.connect(), t.connect());
     t.ex.replicas.adopt_stream(&mut t.ex.core, start());
-    t.ex.encode_effects();
     t.ex.replicas.handshake(replica).stage = primary::Stage::Online;
     t.send(client, "SET k v\n");
     t.read(client);

@@ -1,6 +1,7 @@
 //! Tests of an executor that learns late of leadership changes in its Raft group.
 
 use super::Test;
+use crate::connection::Wait;
 use crate::journal::AnyJournal;
 use crate::journal::AsyncJournal;
 use crate::journal::mock_group::{Group, ME};
@@ -31,12 +32,13 @@ fn parked_write_fails_when_a_snapshot_precedes_the_leadership_change() {
     );
     let client = t.connect();
     let words = [&b"SET"[..], b"k", b"v"].map(Into::into);
-    t.ex.park(client, words.into());
+    t.ex.park(client, Wait::Route, words.into());
 
     // This node is not the group's leader.
     assert!(cell.set(Group::default()).is_ok());
     let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
     assert!(crate::durability::install_state(&mut t.ex, engine, replica()).is_some());
+    t.ex.retry_woken();
     t.ex.flush_effects();
     assert_eq!(t.ex.core.engine.dbsize(0), 0);
     let told = t.read(client);

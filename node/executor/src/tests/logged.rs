@@ -4,7 +4,7 @@
 
 use super::Test;
 use crate::config;
-use crate::connection::{Close, ConnId};
+use crate::connection::{Close, ConnId, Wait};
 use crate::core::files::Loaded;
 use crate::core::routing::{Endpoint, Routing};
 use crate::journal::quorum::QuorumJournal;
@@ -407,7 +407,7 @@ fn a_shard_succeeds_its_primary_once_it_has_the_whole_stream() {
     assert!(succeed("x", 100).is_err());
     let proposed = succeed("s", 100);
     assert!(succeed("s", 100).is_err(), "it follows nobody");
-    assert!(!t.ex.upstream.has_primary());
+    assert!(!t.ex.core.role().has_primary());
 
     let record = proposed.expect("it can").expect("it has all");
     assert!(t.ex.awaits_outcome(record));
@@ -438,7 +438,7 @@ fn slot_imports_and_following_exclude_each_other() {
     let assign = SlotRecord::Assign { slots, taken };
     assert_eq!(crate::migration::slot_change_refusal(&t.ex, &assign), None);
     ask(&mut t, "REPLICAOF primary 6379\n");
-    assert!(t.ex.upstream.has_primary());
+    assert!(t.ex.core.role().has_primary());
     assert!(!crate::migration::propose_slots(&mut t.ex, stage));
     assert!(crate::migration::slot_change_refusal(&t.ex, &assign).is_some());
 }
@@ -451,13 +451,13 @@ fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
     let mut t = leader_with_slots(None);
     let refused = ask(&mut t, "REPLICAOF primary 6379\n");
     assert!(refused.contains("CLUSTER ADDSLOTSRANGE"), "{refused}");
-    assert!(!t.ex.upstream.has_primary());
+    assert!(!t.ex.core.role().has_primary());
     let followed = crate::replication::replicate_by_log(&mut t.ex, "primary".into(), 6379);
     assert!(followed.is_ok(), "{followed:?}");
 
     let mut t = leader_with_slots(Some(SlotRanges::all()));
     assert_eq!(ask(&mut t, "REPLICAOF primary 6379\n"), "", "not committed");
-    assert!(t.ex.upstream.has_primary());
+    assert!(t.ex.core.role().has_primary());
     let slots = SlotRanges::all();
     let refused = crate::migration::slot_change_refusal(&t.ex, &SlotRecord::Unassign { slots });
     assert!(refused.is_some_and(|why| why.contains("REPLICAOF NO ONE")));
@@ -479,7 +479,7 @@ fn promotion_with_keys_in_unowned_slots_requires_force() {
         let kept = t.ex.upstream.promotion_refusal(&t.ex.core);
         assert_eq!(kept.is_some(), is_kept, "{kept:?}");
         assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
-        assert!(!t.ex.upstream.has_primary());
+        assert!(!t.ex.core.role().has_primary());
     }
 }
 
@@ -514,7 +514,7 @@ fn promotion_before_the_full_sync_requires_force() {
         assert!(ask(&mut t, "PSYNC ? -1\n").starts_with('-'));
     }
     assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
-    assert!(!t.ex.upstream.has_primary());
+    assert!(!t.ex.core.role().has_primary());
 }
 
 /// A shard's data may come from a different server, or replication id, than the primary it now
@@ -552,7 +552,7 @@ fn promotion_with_data_of_another_history_requires_force() {
     t.ex.upstream.on_link_down(&mut t.ex.core, link);
     assert!(t.ex.upstream.promotion_refusal(&t.ex.core).is_some());
     assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
-    assert!(!t.ex.upstream.has_primary());
+    assert!(!t.ex.core.role().has_primary());
 }
 
 /// When `REPLICAOF` points a shard at a different server, the log records that the shard's current
@@ -598,9 +598,9 @@ fn promotion_after_failed_commands_requires_force() {
     assert_eq!(at.map(|at| at.executed), Some(100 + unknown.len() as u64));
     let refused = ask(&mut t, "REPLICAOF NO ONE\n");
     assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
-    assert!(t.ex.upstream.has_primary());
+    assert!(t.ex.core.role().has_primary());
     assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
-    assert!(!t.ex.upstream.has_primary());
+    assert!(!t.ex.core.role().has_primary());
 }
 
 /// Replication stops if the primary uses a database that the shard lacks. Keys in that database
@@ -689,12 +689,11 @@ fn a_shard_follows_once_its_log_says_so() {
     }
 }
 
-/// After a rebuild, waiting clients resume slightly before the leader starts serving. A `REPLICAOF`
-/// among them must be rejected. Otherwise the log would name an external primary while this leader
-/// still accepted client writes, and the next leader would overwrite those writes with the
-/// primary's data.
+/// After a rebuild, a waiting `REPLICAOF` must not run before the leader starts serving. Otherwise
+/// the log would name an external primary while this leader still accepted client writes, and the
+/// next leader would overwrite those writes with the primary's data.
 #[test]
-fn replicaof_is_rejected_until_the_leader_serves() {
+fn parked_replicaof_runs_only_once_the_leader_serves() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "SET k v\n");
     t.ex.flush_effects();
@@ -706,17 +705,16 @@ fn replicaof_is_rejected_until_the_leader_serves() {
     );
     let client = t.connect();
     let words = [&b"REPLICAOF"[..], b"other", b"6379"].map(Into::into);
-    t.ex.park(client, words.into());
+    t.ex.park(client, Wait::Route, words.into());
 
     let shard = ShardSlots::new(ShardId([9; 20]));
     let replica = Replica::new(MemberId([1; 20]), shard).at_level(Level::NEWEST);
     let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
     assert!(crate::durability::install_state(&mut t.ex, engine, replica).is_some());
-    let told = t.read(client);
-    assert!(told.starts_with("-CLUSTERDOWN "), "{told}");
-    // Now the leader is serving.
-    assert_eq!(ask(&mut t, "REPLICAOF other 6379\n"), "", "not committed");
-    assert!(t.ex.upstream.has_primary());
+    assert!(!t.ex.core.role().has_primary());
+    t.ex.retry_woken();
+    assert_eq!(t.read(client), "", "not committed");
+    assert_eq!(t.ex.core.role(), crate::core::role::NodeRole::CopyingLeader);
 }
 
 /// A leader that is removed from its shard stops replicating from its external primary. Other
@@ -730,9 +728,9 @@ fn a_leader_that_was_removed_follows_nobody() {
         reached: Reached::Nothing,
         is_unrelated: false,
     });
-    assert!(t.ex.upstream.has_primary());
+    assert!(t.ex.core.role().has_primary());
     crate::durability::on_removed(&mut t.ex);
-    assert!(!t.ex.upstream.has_primary());
+    assert!(!t.ex.core.role().has_primary());
     assert!(
         t.ex.core.shard.journal.origin().is_some(),
         "the log says the same"
@@ -742,7 +740,7 @@ fn a_leader_that_was_removed_follows_nobody() {
         &mut t.ex,
         Leadership::Leader(LeadershipId { term, first_index }),
     );
-    assert!(!t.ex.upstream.has_primary(), "it is elected again");
+    assert!(!t.ex.core.role().has_primary(), "it is elected again");
     for line in ["REPLICAOF other 6379\n", "REPLICAOF NO ONE\n"] {
         let refused = ask(&mut t, line);
         assert!(refused.starts_with("-CLUSTERDOWN "), "{refused}");
@@ -838,7 +836,7 @@ fn replicaof_is_rejected_if_a_standalone_shard_has_keys() {
     let refused = ask(&mut t, "REPLICAOF primary 6379\n");
     assert!(refused.contains("FLUSHALL"), "{refused}");
     ask(&mut t, "FLUSHALL\nREPLICAOF primary 6379\n");
-    assert!(t.ex.upstream.has_primary());
+    assert!(t.ex.core.role().has_primary());
 }
 
 /// `REPLICAOF` is rejected while a slot is being imported with `MIGRATE`. The full sync would
@@ -928,5 +926,5 @@ fn a_shard_with_a_member_of_an_older_version_follows_nobody() {
     let mut t = leader(Level::FUNCTIONS);
     let refused = ask(&mut t, "REPLICAOF primary 6379\n");
     assert!(refused.contains("newest version"), "{refused}");
-    assert!(!t.ex.upstream.has_primary());
+    assert!(!t.ex.core.role().has_primary());
 }

@@ -13,6 +13,7 @@ use crate::mailbox::ToExecutor;
 use crate::migration::exec::{ExecEvent, PauseId, ShardStillNeeded};
 use crate::migration::stream::KeyForm;
 use crate::replication::primary::Stage;
+use crate::requests::{EndShard, ReleaseHandedOff};
 use holdfast_engine::{ApplyState, key_slot};
 use holdfast_ids::{JobId, MemberId, NodeId, ShardId, SlotEpoch, SlotRanges};
 use holdfast_raft_log::{Committed, Leadership as LogLeadership, LeadershipId};
@@ -663,7 +664,7 @@ fn paused_writers_are_redirected_after_a_batched_hand_off() {
     commit_together(&mut t, moves.map(|(_, job)| SlotRecord::HandOff { job }));
     for ((key, job), client) in moves.into_iter().zip(clients) {
         assert_eq!(t.read(client), "", "the new owner of {key} is not ready");
-        crate::migration::release_handed_off(&mut t.ex, job, target_node);
+        t.request(ReleaseHandedOff(job, target_node));
         let moved = format!("-MOVED {} 10.0.0.1:7003\n", slot_of(key));
         assert_eq!(t.read(client), moved);
     }
@@ -756,7 +757,7 @@ fn dissolving_shard_accepts_no_writes() {
     let mut t = Test::new(true);
     let client = t.connect();
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
-    assert_eq!(crate::migration::end_shard(&mut t.ex, true), Ok(()));
+    assert_eq!(t.request(EndShard(true)), Ok(()));
     t.take_leadership(None);
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     t.send(client, "SET k v\n");
@@ -772,7 +773,7 @@ fn dissolving_shard_imports_no_slots() {
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let (job, slots) = (JobId([1; 20]), SlotRanges::single(key_slot(b"k")));
     assert!(crate::migration::begin_import(&mut t.ex, link, job, &slots));
-    assert_eq!(crate::migration::end_shard(&mut t.ex, true), Ok(()));
+    assert_eq!(t.request(EndShard(true)), Ok(()));
     t.send(link, "SET k v\n");
     crate::migration::propose_slots(&mut t.ex, SlotRecord::Staged { job, position: 0 });
     assert_eq!(t.entries(), Vec::<String>::new());
@@ -789,10 +790,7 @@ fn dissolving_shard_imports_no_slots() {
     };
     let mine = t.journal().slots.as_mut().unwrap();
     assert!(mine.apply(&stage).is_ok());
-    assert_eq!(
-        crate::migration::end_shard(&mut t.ex, true),
-        Err(ShardStillNeeded::Moves)
-    );
+    assert_eq!(t.request(EndShard(true)), Err(ShardStillNeeded::Moves));
 }
 
 /// A shard that is being removed from the cluster cannot be assigned slots. Otherwise the operator
@@ -806,13 +804,10 @@ fn dissolving_shard_cannot_be_assigned_slots() {
     let lead = || leader_of(ShardSlots::new(ShardId([9; 20])));
     let mut t = lead();
     assert!(crate::migration::propose_record(&mut t.ex, assign()).is_some());
-    assert_eq!(
-        crate::migration::end_shard(&mut t.ex, false),
-        Err(ShardStillNeeded::Moves)
-    );
+    assert_eq!(t.request(EndShard(false)), Err(ShardStillNeeded::Moves));
 
     let mut t = lead();
-    assert_eq!(crate::migration::end_shard(&mut t.ex, false), Ok(()));
+    assert_eq!(t.request(EndShard(false)), Ok(()));
     assert!(crate::migration::slot_change_refusal(&t.ex, &assign()).is_some());
     assert_eq!(crate::migration::propose_record(&mut t.ex, assign()), None);
     crate::migration::resume_slots(&mut t.ex, PauseId::End);
@@ -878,17 +873,11 @@ fn shard_with_slots_or_keys_cannot_be_dissolved() {
     let (slots, taken) = (SlotRanges::all(), 1);
     assert!(shard.apply(&SlotRecord::Assign { slots, taken }).is_ok());
     let mut t = leader_of(shard);
-    assert_eq!(
-        crate::migration::end_shard(&mut t.ex, false),
-        Err(ShardStillNeeded::HasSlots)
-    );
+    assert_eq!(t.request(EndShard(false)), Err(ShardStillNeeded::HasSlots));
     assert!(t.ex.core.execute_quietly(0, &[b"SET", b"k", b"v"]));
-    assert_eq!(
-        crate::migration::end_shard(&mut t.ex, true),
-        Err(ShardStillNeeded::HasKeys)
-    );
+    assert_eq!(t.request(EndShard(true)), Err(ShardStillNeeded::HasKeys));
     assert!(t.ex.core.execute_quietly(0, &[b"DEL", b"k"]));
-    assert_eq!(crate::migration::end_shard(&mut t.ex, true), Ok(()));
+    assert_eq!(t.request(EndShard(true)), Ok(()));
 }
 
 /// `CLUSTER FLUSHSLOT` must not delete keys that this shard kept hidden when another shard took

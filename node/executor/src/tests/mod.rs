@@ -273,6 +273,15 @@ impl Test {
         String::from_utf8_lossy(&bytes).replace("\r\n", "\n")
     }
 
+    /// Executes a request of the control thread.
+    pub fn request<A: crate::mailbox::Ask>(&mut self, ask: A) -> A::Answer {
+        let (sender, mut answer) = tokio::sync::oneshot::channel();
+        let (request, now) = (ask.request(Some(sender)), false);
+        self.ex
+            .on_message(crate::mailbox::ToExecutor::Request { request, now });
+        answer.try_recv().expect("no script is suspended")
+    }
+
     pub fn commit_all(&mut self) {
         let upto = self.ex.core.shard.journal.position();
         self.commit(upto);

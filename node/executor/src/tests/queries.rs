@@ -2,6 +2,7 @@
 
 use super::Test;
 use crate::connection::ConnId;
+use crate::connection::Wait;
 use crate::core::ticks::Ticks;
 use holdfast_engine::Engine;
 use holdfast_engine::retained::RETAINED_BYTES_MAX;
@@ -139,7 +140,7 @@ fn more_queries_than_may_pause_are_all_answered() {
     let (mut t, ..) = indexed(false);
     let clients: Vec<_> = (0..20).map(|_| t.connect()).collect();
     clients.iter().for_each(|id| t.pause(*id, SUM));
-    assert!(t.ex.core.postponed.has_parked());
+    assert!(t.ex.core.postponed.has_parked(Wait::Index));
     for id in clients {
         assert_eq!(t.answer(id), sum(TOTAL));
     }

@@ -3,6 +3,7 @@
 
 use super::Test;
 use crate::connection::ConnId;
+use crate::connection::Wait;
 use crate::journal::quorum::QuorumJournal;
 use crate::journal::{JournalPos, ReplicaView};
 use crate::mailbox::ToExecutor;
@@ -284,7 +285,8 @@ fn a_command_that_has_waited_is_not_executed_within_another() {
     t.send(b, "SET k v\n");
     t.ex.core.pause = None;
     t.ex.core.current.set_client(Some(a));
-    t.ex.retry_parked();
+    t.ex.core.wake(Wait::Pause);
+    t.ex.retry_woken();
     assert!(!t.ex.core.key_exists(0, b"k"));
     t.ex.core.current.set_client(None);
     t.pass(0);

@@ -76,7 +76,6 @@ pub(crate) fn start_with(t: &mut Test, keys: LoadBatch) -> String {
 fn a_primary_advertises_its_replication_offset_to_the_cluster() {
     let mut t = Test::new(false);
     adopt_stream(&mut t);
-    t.ex.encode_effects();
     let (client, facts) = (t.connect(), Arc::<StreamFacts>::default());
     crate::replication::show_stream_in(&mut t.ex, facts.clone());
     assert_eq!(facts.offset(), 100);
@@ -127,7 +126,6 @@ fn a_replica_keeps_an_estimate_for_itself() {
     t.send(client, "GET k\n");
     let before = t.read(client);
     adopt_stream(&mut t);
-    t.ex.encode_effects();
     crate::replication::replica_of(&mut t.ex, "primary".into(), 6379);
     t.send(client, "PFCOUNT k\n");
     assert_eq!(t.read(client), ":3\n");
@@ -432,7 +430,6 @@ fn flushslot_is_replicated_as_one_command() {
     for (version, word) in [("9.0.0", "FLUSHSLOT"), ("8.1.0", "UNLINK")] {
         let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
         let stream = adopt_stream(&mut t);
-        t.ex.encode_effects();
         let (replica, client) = (t.connect(), t.connect());
         t.send(replica, &format!("REPLCONF version {version}\n"));
         assert_eq!(t.read(replica), "+OK\n");
@@ -456,7 +453,6 @@ fn flushslot_is_replicated_as_one_command() {
 fn replicas_say_how_far_they_are_during_a_pause() {
     let mut t = Test::new(false);
     let stream = adopt_stream(&mut t);
-    t.ex.encode_effects();
     let (replica, client) = (t.connect(), t.connect());
     t.send(replica, &format!("PSYNC {stream} 101\n"));
     t.send(client, "CLIENT PAUSE 100000\n");
@@ -471,7 +467,6 @@ fn replicas_say_how_far_they_are_during_a_pause() {
 fn replicas_replace_a_library_only_if_the_primary_has_done_so() {
     let mut t = Test::new(false);
     let stream = adopt_stream(&mut t);
-    t.ex.encode_effects();
     let (replica, client) = (t.connect(), t.connect());
     t.send(replica, &format!("PSYNC {stream} 101\n"));
     t.read(replica);

@@ -175,7 +175,7 @@ mod tests {
         // retried, but will be throttled again.
         t.ex.core.shard.commits.holds_back = false;
         assert!(!t.ex.on_input_over(b));
-        t.ex.core.retry_parked_later();
+        t.ex.core.reroute_parked();
         t.pass(0);
         assert!(t.ex.is_over(b));
         t.commit_all();
@@ -250,11 +250,11 @@ mod tests {
         let id = t.connect();
         t.send(id, "SET late 1\n");
         let words = |t: &Test| match &t.ex.core.conns[id].state {
-            State::Parked(argv) => argv[0].as_ptr(),
+            State::Parked(parked) => parked.argv[0].as_ptr(),
             state => panic!("{state:?}"),
         };
         let before = words(&t);
-        t.ex.core.retry_parked_later();
+        t.ex.core.reroute_parked();
         t.pass(0);
         assert_eq!(words(&t), before);
     }

@@ -2,6 +2,7 @@
 
 use super::{EXPIRED_BYTES_MAX, SLOW_US, Timed};
 use crate::connection::ConnId;
+use crate::connection::Wait;
 use crate::core::Core;
 use crate::core::observer::commandlog::{LogEntry, LogKind, shortened_to};
 use crate::core::observer::secret_arguments;
@@ -149,7 +150,7 @@ impl Core {
         }
         if self.shard.commits.holds_back && !self.is_quorum_behind() {
             self.shard.commits.holds_back = false;
-            self.retry_parked_later();
+            self.wake(Wait::Commit);
         }
     }
 

@@ -1,10 +1,9 @@
 //! The stages of the command path that only a [proxy](crate::forwarding::proxy) has.
 
 use crate::acl::login::credentials;
-use crate::connection::argv::keep_argv;
 use crate::connection::directory::Verdict;
 use crate::connection::forward_queue::Target;
-use crate::connection::{ConnId, State};
+use crate::connection::{ConnId, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::forwarding::dispatch::{forward, forward_command, forward_in_cluster};
@@ -99,7 +98,7 @@ pub(super) fn is_met(
     match proxy.wait(id, need, ex.core.now.mono_ms()) {
         Some(true) => return true,
         Some(false) => ex.reject(id, entry, NO_PRIMARY),
-        None => c.state = State::Parked(keep_argv(&ex.core.engine, argv)),
+        None => ex.core.park(id, Wait::Feed, argv),
     }
     false
 }

@@ -8,7 +8,7 @@ use super::replicas::Replicas;
 use super::vouchers;
 use super::wire::{self, Decision, Lead, Progress, Type, Wishes};
 use crate::connection::forwarded_client::LinkId;
-use crate::connection::{ConnId, State};
+use crate::connection::{ConnId, State, Wait};
 use crate::core::Core;
 use crate::core::routing::{Endpoint, Routing};
 use crate::forwarding::frames::{self, Invalid};
@@ -441,7 +441,7 @@ impl Proxy {
             let since_ms = waiter.since_ms.min(self.last_contact_ms);
             if waiter.is_met.is_none() && (is_met || is_late(core, since_ms)) {
                 waiter.is_met = Some(is_met);
-                core.retry_later(*id);
+                core.wake_client(*id, Wait::Feed);
             }
         }
     }

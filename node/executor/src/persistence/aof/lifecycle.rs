@@ -4,6 +4,7 @@ use super::files::{aof_dir, aof_path, temporary_incr};
 use super::rewrite::begin_base;
 pub(crate) use super::rewrite::begin_rewrite;
 use super::{AofState, Manifest, Saved, UNAPPLIED_NOTE};
+use crate::connection::Wait;
 use crate::core::files::LogOut;
 use crate::core::sinks::Piece;
 use crate::executor::Executor;
@@ -62,7 +63,7 @@ pub(crate) fn begin_logging(ex: &mut Executor, out: Box<dyn LogOut>) {
     (aof.given, aof.noted_at, aof.out_bytes, aof.noted_s) = (0, 0, 0, 0);
     aof.offsets.clear();
     aof.synced = ex.core.shard.journal.position();
-    ex.encode_effects();
+    ex.core.set_consumers(|it| it.file = true);
     begin_aof_file(ex);
 }
 
@@ -136,13 +137,13 @@ pub(crate) fn take_aof_settings(ex: &mut Executor, changed: &[&'static str]) {
         ex.aof.set_sync_policy(&ex.core, &ex.persist);
         release_synced(ex);
         // Writes may have been waiting for a base file.
-        ex.core.retry_parked_later();
+        ex.core.wake(Wait::AppendOnlyFile);
     }
     if changed.contains(&"aof-disable-auto-gc") {
         ex.aof.drop_history(&ex.core);
     }
     if changed.contains(&"replica-read-only") {
-        ex.encode_effects();
+        ex.core.update_encoding();
     }
 }
 
@@ -217,9 +218,9 @@ pub(crate) fn stop_aof(ex: &mut Executor) {
     }
     (aof.state, aof.was_suspended, aof.is_scheduled) = (AofState::Off, false, false);
     aof.offsets.clear();
-    ex.encode_effects();
+    ex.core.set_consumers(|it| it.file = false);
     release_synced(ex);
-    ex.core.retry_parked_later();
+    ex.core.wake(Wait::AppendOnlyFile);
     ex.blocked.unblock_aof_waiters(&mut ex.core);
 }
 

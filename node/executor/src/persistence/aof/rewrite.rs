@@ -3,6 +3,7 @@
 use super::files::{aof_dir, aof_path, temporary_incr};
 use super::lifecycle::{begin_aof_file, begin_logging};
 use super::{AofState, AppendOnly, Rewrite};
+use crate::connection::Wait;
 use crate::core::Core;
 use crate::core::files::SaveRequest;
 use crate::executor::Executor;
@@ -39,7 +40,7 @@ pub(crate) fn begin_rewrite(ex: &mut Executor) -> Result<(), ()> {
         ex.aof.failures += 1;
         let now_ms = ex.core.now.mono_ms();
         if (ex.aof).drop_unlisted_incr(&mut ex.core, &mut ex.persist, now_ms) {
-            ex.encode_effects();
+            ex.core.set_consumers(|it| it.file = false);
         }
     })?;
     let (core, aof) = (&ex.core, &mut ex.aof);
@@ -176,7 +177,7 @@ impl AppendOnly {
         let pause_ms = BASE_RETRY_MS.max(now_ms.saturating_sub(begun_ms));
         self.base_not_before_ms = now_ms + pause_ms;
         // Retry the parked writes, so that they get an error instead of waiting indefinitely.
-        core.retry_parked_later();
+        core.wake(Wait::AppendOnlyFile);
         was_open
     }
 
@@ -192,7 +193,7 @@ impl AppendOnly {
         self.put_files(core, &files, manifest)?;
         if self.state == AofState::Waiting {
             (self.state, self.includes_aof) = (AofState::On, true);
-            core.retry_parked_later();
+            core.wake(Wait::AppendOnlyFile);
         }
         self.measure_aof(core);
         // Include the writes made during the rewrite. Otherwise a heavy write load would trigger

@@ -11,10 +11,8 @@ use crate::executor::Executor;
 /// Starts replication for `SYNC` or `PSYNC`. `asked` is the requested replication ID and the
 /// 1-based offset of the next byte.
 pub(crate) fn follow(ex: &mut Executor, id: ConnId, asked: Option<(&[u8], i64)>) {
-    ex.flush_effects();
-    if ex.replicas.follow(&mut ex.core, id, asked) {
-        ex.encode_effects();
-    }
+    ex.core.expect_flushed();
+    ex.replicas.follow(&mut ex.core, id, asked);
 }
 
 /// Resumes the replication history recorded in the file that this node loaded at startup.
@@ -24,7 +22,6 @@ pub(crate) fn resume_replication_history(ex: &mut Executor) {
     };
     ex.upstream.select_streamed_db(db);
     ex.replicas.resume_stream_at(&mut ex.core, start, db);
-    ex.encode_effects();
 }
 
 /// Does the work for replicas at the end of each event loop iteration: requests

@@ -9,19 +9,19 @@ use crate::persistence::rdb::aux_fields::StreamStart;
 use crate::replication::replica::Upstream;
 
 impl Replicas {
-    /// Creates the backlog. Returns `false` if it already exists or this node has no stream to
-    /// serve.
-    pub(crate) fn begin_stream(&mut self, core: &mut Core) -> bool {
+    /// Creates the backlog, unless it exists or this node has no stream to serve.
+    pub(crate) fn begin_stream(&mut self, core: &mut Core) {
         if self.backlog.is_some() {
-            return false;
+            return;
         }
         let is_plain = core.shard.journal.plain().is_some();
         if !is_plain && core.shard.journal.serving().is_none() {
-            return false;
+            return;
         }
         // The new stream starts after the uncommitted effects.
         self.uncommitted.clear();
         self.backlog = Some(Backlog::new(core.shard.journal.position().0));
+        core.set_consumers(|it| it.replicas = true);
         self.is_new = true;
 
         core.fx.reset_stream();
@@ -34,11 +34,11 @@ impl Replicas {
             "Replication backlog created, my new replication ID is '{}'",
             self.id
         );
-        true
     }
 
     /// Frees the backlog.
-    pub(crate) fn end_stream(&mut self) {
+    pub(crate) fn end_stream(&mut self, core: &mut Core) {
+        core.set_consumers(|it| it.replicas = false);
         self.backlog = None;
         self.before = None;
     }
@@ -50,6 +50,7 @@ impl Replicas {
             journal.set_position(JournalPos(start.offset));
         }
         self.backlog = Some(Backlog::new(start.offset));
+        core.set_consumers(|it| it.replicas = true);
         self.is_new = false;
         self.id = start.id;
         self.before = None;

@@ -9,17 +9,12 @@ use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::write;
 
 impl Replicas {
-    /// Handles `SYNC` and `PSYNC`. Returns whether this created the backlog.
-    pub(crate) fn follow(
-        &mut self,
-        core: &mut Core,
-        id: ConnId,
-        asked: Option<(&[u8], i64)>,
-    ) -> bool {
+    /// Handles `SYNC` and `PSYNC`.
+    pub(crate) fn follow(&mut self, core: &mut Core, id: ConnId, asked: Option<(&[u8], i64)>) {
         let now_s = core.now.unix_us / 1_000_000;
         if let Some((name, offset)) = asked {
             if self.try_partial_resync(core, id, name, offset) {
-                return false;
+                return;
             }
             self.syncs.refused += u64::from(!name.starts_with(b"?"));
             if self.handshake(id).takes_dual_channel {
@@ -28,7 +23,7 @@ impl Replicas {
                      sync isn't possible. Full sync will continue with dedicated RDB channel."
                 );
                 write::simple(core.out(id), "DUALCHANNELSYNC");
-                return false;
+                return;
             }
         }
         self.syncs.full += 1;
@@ -41,12 +36,13 @@ impl Replicas {
         }
         // A backup of a durable shard needs no stream.
         let needs_stream = !core.settings.mode.is_durable() || !self.handshake(id).rdb_only;
-        let has_begun = needs_stream && self.begin_stream(core);
+        if needs_stream {
+            self.begin_stream(core);
+        }
         if let Some(c) = core.conns.get_mut(id) {
             c.reply = ReplyMode::Off;
             c.role.mark_replica();
         }
-        has_begun
     }
 
     /// Accepts a partial resync if the backlog still has the requested offset. Returns whether it

@@ -42,7 +42,7 @@ impl Transfer {
 /// passed.
 pub(super) fn is_transfer_due(ex: &Executor) -> bool {
     let core = &ex.core;
-    if ex.aof.awaits_base(core) && !ex.upstream.is_copy(core) && !ex.aof.base_has_failed() {
+    if ex.aof.awaits_base(core) && !core.role().is_copy() && !ex.aof.base_has_failed() {
         // Do not start the transfer while client writes are waiting for the AOF base file. All
         // running snapshots share one scan of the keyspace, so the slowest replica would slow
         // down the base file, and with it those writes.
@@ -100,7 +100,6 @@ fn contents_for(core: &Core, f: &ReplicaConn, has_expiring_fields: bool) -> (Rdb
 /// Starts an RDB transfer to the first waiting replica and all others that can share the same
 /// file.
 pub(super) fn begin_transfer(ex: &mut Executor) {
-    ex.flush_effects();
     let core = &mut ex.core;
     let mut databases = (0..=u16::MAX).take(core.engine.databases_len());
     let has_expiring_fields = databases.any(|db| core.engine.expiring_hashes_len(db) > 0);
@@ -126,8 +125,9 @@ pub(super) fn begin_transfer(ex: &mut Executor) {
         send: Some(framing),
         ..save_request(core, temporary.clone(), temporary)
     };
-    let at = core.shard.journal.position().0;
     let begun = begin_snapshot(ex, request, version, keys);
+    // The snapshot has flushed the pending effects.
+    let at = ex.core.shard.journal.position().0;
     let (core, replicas) = (&mut ex.core, &mut ex.replicas);
     let Ok(saving) = begun.inspect_err(|e| tracing::warn!("BGSAVE for replication failed: {e}"))
     else {

@@ -198,7 +198,7 @@ pub(crate) fn apply_stream(ex: &mut Executor, link: u64, bytes: &[u8]) -> Option
     }
     if ex.core.follows() {
         // Earlier client writes on this replica must come first in the append-only file.
-        ex.flush_effects();
+        ex.core.expect_flushed();
     }
     let mut stream = ex.upstream.take_stream(&ex.core, link)?;
     ex.core.stats.streamed_in += bytes.len() as u64;

@@ -122,7 +122,7 @@ impl Upstream {
 
     /// Removes and returns the primary, and closes the link.
     pub(crate) fn unlink(&mut self, core: &mut Core) -> Option<Box<PrimaryConn>> {
-        let up = self.primary_conn.take()?;
+        let up = self.replace_primary(core, None)?;
         core.control.send(ToControl::Follow(None));
         Some(up)
     }

@@ -74,7 +74,7 @@ pub(crate) fn follow_refusal(ex: &mut Executor, host: Option<&str>) -> Option<&'
     if is_spread && host.is_some_and(is_local) {
         return Some(IS_LOCAL);
     }
-    if host.is_none() || ex.upstream.has_primary() {
+    if host.is_none() || ex.core.role().has_primary() {
         return None;
     }
     if core.shard.journal.level() < Some(Level::ORIGINS) {
@@ -122,8 +122,8 @@ pub(crate) fn may_discard_keys(ex: &mut Executor, id: ConnId, reason: &str) -> b
 /// primary's history.
 pub(super) fn follow_by_log(ex: &mut Executor, host: String, port: u16, is_unrelated: bool) {
     ex.upstream.drop_long_keys(&mut ex.core);
-    ex.flush_effects();
-    let before = ex.upstream.primary_conn.take();
+    ex.core.expect_flushed();
+    let before = ex.upstream.replace_primary(&mut ex.core, None);
     let origin = Origin {
         host,
         port,
@@ -140,8 +140,8 @@ pub(super) fn follow_by_log(ex: &mut Executor, host: String, port: u16, is_unrel
 /// whether it was following a primary.
 pub(super) fn lead_by_log(ex: &mut Executor) -> bool {
     ex.upstream.drop_long_keys(&mut ex.core);
-    // Log what has been executed from the stream, together with its offset.
-    ex.flush_effects();
+    // What has been executed from the stream must be in the log, together with its offset.
+    ex.core.expect_flushed();
     let Some(up) = ex.upstream.unlink(&mut ex.core) else {
         return false;
     };
@@ -158,7 +158,7 @@ pub(super) fn lead_by_log(ex: &mut Executor) -> bool {
     ex.upstream.show_upstream(&mut ex.core);
     show_role(ex);
     migration::migrate_on_leadership(ex);
-    ex.retry_parked();
+    ex.core.reroute_parked();
     true
 }
 
@@ -178,7 +178,7 @@ pub(crate) fn replicate_by_log(
     }
     let owns_slots = |slots: &ShardSlots| !slots.owned().is_empty();
     let is_used = ex.core.shard.journal.slots().is_some_and(owns_slots)
-        || !ex.upstream.has_primary() && !ex.core.is_known_empty();
+        || !ex.core.role().has_primary() && !ex.core.is_known_empty();
     if is_used {
         return Err("ERR To set a master the node must be empty and without assigned slots.");
     }
@@ -209,7 +209,7 @@ pub(crate) fn follow_successor(ex: &mut Executor, from: &(String, u16), to: (Str
 /// # Errors
 /// Returns an error text if the takeover can never succeed.
 fn may_succeed_primary(ex: &mut Executor, end: &StreamStart) -> Result<bool, String> {
-    ex.flush_effects();
+    ex.core.expect_flushed();
     let core = &ex.core;
     if core.shard.journal.serving().is_none() {
         return Err(NOT_LEADING.into());
@@ -314,7 +314,7 @@ fn link_to(ex: &mut Executor, origin: Origin) {
     }
     up.journaled = origin.reached.offset();
     (up.reached, up.is_unrelated) = (origin.reached, origin.is_unrelated);
-    ex.upstream.primary_conn = Some(Box::new(up));
+    ex.upstream.replace_primary(&mut ex.core, Some(up));
     ex.upstream.show_upstream(&mut ex.core);
     show_role(ex);
     begin_link(ex);

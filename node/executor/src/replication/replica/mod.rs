@@ -37,13 +37,11 @@ pub use logged_sync::PausedPrimary;
 use super::failover::{Handover, Takeover};
 use crate::connection::Connection;
 use crate::core::host::Now;
-use crate::core::routing::Routing;
 use crate::core::{Core, RunState};
 use crate::journal::JournalPos;
 use crate::persistence::command_stream::Incoming;
 use failed_writes::Unapplied;
 use holdfast_config::NodeMode;
-use holdfast_ids::ShardRole;
 use holdfast_shard::origin::Reached;
 use logged_file::LongKey;
 use own::OwnKeys;
@@ -107,11 +105,6 @@ impl Upstream {
         self.primary_conn.as_deref()
     }
 
-    #[inline]
-    pub(crate) fn has_primary(&self) -> bool {
-        self.primary_conn.is_some()
-    }
-
     /// Returns the number of the latest link.
     pub fn last_link(&self) -> u64 {
         self.links
@@ -122,24 +115,15 @@ impl Upstream {
         self.own_keys.keys.len()
     }
 
-    /// Whether this node's data is replicated from another server, which alone may change it.
-    #[inline]
-    pub(crate) fn is_copy(&self, core: &Core) -> bool {
-        core.shard.leadership.role() == ShardRole::Replica || self.primary_conn.is_some()
-    }
-
-    /// Whether this node is a replica, or the cluster may be about to make it one. Such a node must
-    /// not expire or evict keys.
-    ///
-    /// A cluster node starts loading its RDB file before it learns its role. If it deleted a key in
-    /// that window, its data would no longer match the file's replication offset, and it could not
-    /// resume the primary's stream from there.
-    pub(crate) fn may_be_copy(&self, core: &Core) -> bool {
-        let routing = core.shard.routing.as_deref();
-        let routing = routing.filter(|_| !core.settings.mode.is_durable());
-        // The initial routing table (version 0) does not know the role yet.
-        let may_follow = |it: &Routing| it.version == 0 || it.role == ShardRole::Replica;
-        self.is_copy(core) || routing.is_some_and(may_follow)
+    /// Replaces the primary, which changes the node's role. Returns the previous one.
+    fn replace_primary(
+        &mut self,
+        core: &mut Core,
+        up: Option<PrimaryConn>,
+    ) -> Option<Box<PrimaryConn>> {
+        core.set_has_primary(up.is_some());
+        debug_assert_eq!(core.role().has_primary(), up.is_some());
+        std::mem::replace(&mut self.primary_conn, up.map(Box::new))
     }
 
     /// Whether the link is up and streaming.
@@ -179,21 +163,21 @@ impl Upstream {
         let selected = self.streamed_db().or(selected);
         stream.db = selected.unwrap_or(0);
         self.links += 1;
-        self.primary_conn = Some(Box::new(PrimaryConn {
+        let up = PrimaryConn {
             down_since_ms,
             is_unrelated,
             stream,
             takes_over: self.handover.is_some(),
             begins_in_unit: was_primary && core.fx.is_in_unit(),
             ..PrimaryConn::new(host, port, self.links, core.now.mono_ms())
-        }));
+        };
         if was_primary {
             tracing::info!(
                 "Before turning into a replica, using my own primary parameters to synthesize a cached primary: \
                  I may be able to synchronize with the new primary with just a partial transfer."
             );
         }
-        core.shard.leadership.set_without_log(ShardRole::Replica);
+        self.replace_primary(core, Some(up));
         self.show_upstream(core);
     }
 

@@ -14,7 +14,6 @@ use crate::replication::failover::{
 use crate::replication::role::show_role;
 use crate::{migration, persistence};
 use holdfast_config::NodeMode;
-use holdfast_ids::ShardRole;
 use holdfast_resp::write;
 use holdfast_shard::origin::Reached;
 use std::path::Path;
@@ -42,11 +41,10 @@ pub(crate) fn replica_of(ex: &mut Executor, host: String, port: u16) {
         return follow_by_log(ex, host, port, true);
     }
 
-    ex.flush_effects();
+    ex.core.expect_flushed();
     abort_sync(ex);
     let selected = ex.replicas.selected_before;
     ex.upstream.set_primary(&mut ex.core, host, port, selected);
-    ex.encode_effects();
     match ex.core.fx.is_empty() {
         // Write a `SELECT` to the append-only file, because the primary's stream may have
         // selected its database before this node started.
@@ -69,22 +67,20 @@ pub(crate) fn replica_of_no_one(ex: &mut Executor) -> bool {
     if ex.core.settings.mode.is_durable() {
         return lead_by_log(ex);
     }
-    if !ex.upstream.has_primary() {
+    if !ex.core.role().has_primary() {
         return false;
     }
     // Client writes on a replica must not enter the new replication stream.
-    ex.flush_effects();
+    ex.core.expect_flushed();
     abort_sync(ex);
     ex.upstream.unlink(&mut ex.core);
-    ex.core.shard.leadership.set_without_log(ShardRole::Primary);
     ex.upstream.show_upstream(&mut ex.core);
     ex.replicas.begin_history(&mut ex.core);
     accept_unapplied(ex);
-    ex.encode_effects();
     ex.core.fx.reset_stream();
     persistence::resume_aof(ex);
     show_role(ex);
-    ex.retry_parked();
+    ex.core.reroute_parked();
     true
 }
 
@@ -129,7 +125,7 @@ fn adopt_as_aof_base(ex: &mut Executor, file: &Path) -> bool {
 pub(crate) fn replica_cron(ex: &mut Executor) {
     handover_cron(ex);
     takeover_cron(ex);
-    if ex.upstream.has_primary() {
+    if ex.core.role().has_primary() {
         begin_link(ex);
         if ex.upstream.expire_own_keys(&mut ex.core) {
             ex.after_effects();
@@ -316,7 +312,7 @@ pub(crate) fn on_synced(
     // Blocked clients may find their keys in the new data.
     ex.blocked.signal_exchanged(&mut ex.core, &[None]);
     ex.after_effects();
-    ex.retry_parked();
+    ex.core.reroute_parked();
 }
 
 /// Aborts the load of a primary's RDB file, if one is in progress.

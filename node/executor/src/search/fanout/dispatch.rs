@@ -99,7 +99,7 @@ pub(crate) fn run_in_cluster(
     let Some((note, executed)) = note.zip(executed) else {
         return ex.run_data(id, entry, command, argv, may_block);
     };
-    let has_data = !ex.upstream.has_primary() || ex.upstream.is_linked();
+    let has_data = !ex.core.role().has_primary() || ex.upstream.is_linked();
     let serving = ex.fan_outs.layout.serving(&ex.core);
     ex.core.engine.finding.part = Some(Part {
         command,

@@ -2,6 +2,7 @@
 
 use super::{leader_of, leader_with_an_open_slot};
 use crate::migration::held::{DropStep, Reason, begin_held_export, export_held_step};
+use crate::requests::DropForeign;
 use holdfast_engine::{SlotFilter, key_slot};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
 use holdfast_rdb::{DumpCodec, RdbSink, RdbVersion};
@@ -24,7 +25,7 @@ fn keys_of_a_slot_that_the_shard_does_not_own_are_listed_and_dropped() {
     assert_eq!((held[0].reason, held[0].keys), (Reason::Foreign, 1));
     assert_eq!(held[0].slots, SlotRanges::single(foreign));
     let all = SlotRanges::all();
-    let step = crate::migration::drop_foreign(&mut t.ex, &all, 0);
+    let step = t.request(DropForeign(all.clone(), 0));
     let next = foreign + 1;
     assert!(matches!(step, DropStep::Dropped { next: n, .. } if n == next));
     let left = [b"a", b"b", b"c"].map(|key| t.ex.core.key_exists(0, key));
@@ -36,10 +37,7 @@ fn keys_of_a_slot_that_the_shard_does_not_own_are_listed_and_dropped() {
     assert!(t.ex.held_slots().is_some_and(|held| held.is_empty()));
     // `drop_foreign` logs a record after its deletions, and cannot continue until that record is
     // committed.
-    assert_eq!(
-        crate::migration::drop_foreign(&mut t.ex, &all, next),
-        DropStep::Later
-    );
+    assert_eq!(t.request(DropForeign(all.clone(), next)), DropStep::Later);
 }
 
 /// A manual slot migration ends with `CLUSTER SETSLOT … NODE`, which claims the slot. If that claim
@@ -71,7 +69,7 @@ fn keys_of_a_claim_can_be_dropped_once_it_is_over_and_their_slot_is_closed() {
             false => Reason::InDoubt,
         };
         assert_eq!((held.len(), held[0].reason, held[0].keys), (1, reason, 1));
-        let step = crate::migration::drop_foreign(&mut t.ex, &slots, 0);
+        let step = t.request(DropForeign(slots.clone(), 0));
         assert_eq!(matches!(step, DropStep::Dropped { .. }), is_over);
         assert_eq!(t.ex.core.key_exists(0, b"b"), !is_over);
     }
@@ -112,7 +110,7 @@ fn a_slot_with_many_keys_is_not_dropped_in_one_go() {
                 .execute_quietly(0, &[b"SET", key.as_bytes(), b"v"])
         );
     }
-    let step = crate::migration::drop_foreign(&mut t.ex, &SlotRanges::all(), 0);
+    let step = t.request(DropForeign(SlotRanges::all(), 0));
     assert!(matches!(step, DropStep::Dropped { next, .. } if next == slot));
     assert_eq!(t.ex.core.engine.slot_count(slot), 1);
 }

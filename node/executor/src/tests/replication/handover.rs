@@ -110,7 +110,6 @@ fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
     let mut t = Test::new(false);
     let (replica, client) = (t.connect(), t.connect());
     adopt_stream(&mut t);
-    t.ex.encode_effects();
     t.ex.replicas.handshake(replica).stage = primary::Stage::Online;
     crate::replication::on_replica_ack(&mut t.ex, replica, 90, None);
     t.send(client, "FAILOVER\n");
@@ -131,7 +130,6 @@ fn failover_is_checked_before_the_next_ping() {
     let mut t = Test::with(false, &[("repl-ping-replica-period", "1")]);
     let (replica, client) = (t.connect(), t.connect());
     adopt_stream(&mut t);
-    t.ex.encode_effects();
     t.ex.replicas.handshake(replica).stage = primary::Stage::Online;
     crate::replication::on_replica_ack(&mut t.ex, replica, 90, None);
     t.send(client, "FAILOVER\n");
@@ -174,7 +172,6 @@ fn wait_covers_the_pop_of_a_blocking_command() {
     let mut t = Test::new(false);
     let (replica, client, other) = (t.connect(), t.connect(), t.connect());
     adopt_stream(&mut t);
-    t.ex.encode_effects();
     t.ex.replicas.handshake(replica).stage = primary::Stage::Online;
     crate::replication::on_replica_ack(&mut t.ex, replica, 100, None);
     t.send(client, "BLPOP list 0\n");
@@ -195,7 +192,6 @@ fn many_wait_commands_are_answered_incrementally() {
     let mut t = Test::new(false);
     let replica = t.connect();
     adopt_stream(&mut t);
-    t.ex.encode_effects();
     t.ex.replicas.handshake(replica).stage = primary::Stage::Online;
     crate::replication::on_replica_ack(&mut t.ex, replica, 100, None);
     let clients: Vec<ConnId> = (0..3000).map(|_| t.connect()).collect();
@@ -294,7 +290,6 @@ fn replicas_are_asked_at_once_whether_they_have_a_setslot() {
     let mut t = Test::new(false);
     let replica = t.connect();
     adopt_stream(&mut t);
-    t.ex.encode_effects();
     let follower = t.ex.replicas.handshake(replica);
     (follower.stage, follower.version) = (primary::Stage::Online, 9 << 16);
     let argv = ["CLUSTER", "SETSLOT", "1", "STABLE"].map(Bytes::from);
@@ -312,7 +307,6 @@ fn replicas_are_asked_at_once_whether_they_have_a_setslot() {
 fn a_setslot_is_in_the_stream_while_no_replica_is_there() {
     let mut t = Test::new(false);
     adopt_stream(&mut t);
-    t.ex.encode_effects();
     let argv = ["CLUSTER", "SETSLOT", "1", "STABLE"].map(Bytes::from);
     let (upto, count) =
         crate::replication::send_setslot(&mut t.ex, &argv).expect("the stream goes on");
@@ -326,7 +320,6 @@ fn a_setslot_is_in_the_stream_while_no_replica_is_there() {
 fn setslot_is_not_appended_during_a_takeover_pause() {
     let mut t = Test::new(false);
     adopt_stream(&mut t);
-    t.ex.encode_effects();
     let end = crate::replication::pause_for_takeover(&mut t.ex, 1000);
     let argv = ["CLUSTER", "SETSLOT", "1", "STABLE"].map(Bytes::from);
     assert_eq!(crate::replication::send_setslot(&mut t.ex, &argv), None);
