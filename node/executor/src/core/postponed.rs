@@ -56,6 +56,10 @@ impl Postponed {
         woken.find(is_current).map(|(_, id)| id)
     }
 
+    pub fn woken_len(&self) -> usize {
+        self.woken.len()
+    }
+
     pub fn has_retries(&self) -> bool {
         !self.woken.is_empty()
     }
@@ -121,8 +125,8 @@ impl Core {
         self.postponed.woken.extend(queue.into_iter().flatten());
     }
 
-    /// Wakes the clients of all shared reasons, after the node's role or slots have changed. Their
-    /// commands may now belong on another node.
+    /// Wakes the clients of all shared reasons, after the node's role, slots or quorum have
+    /// changed. Their commands may now be redirected or rejected.
     pub(crate) fn reroute_parked(&mut self) {
         let queues = std::mem::take(&mut self.postponed.parked);
         self.postponed

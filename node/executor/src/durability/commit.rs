@@ -200,7 +200,7 @@ pub(crate) fn watch_quorum(ex: &mut Executor) {
         return_to_forwarders(&mut ex.core, &mut ex.blocked, blocked);
         let error = ex.core.unserved().no_quorum_read;
         ex.blocked.unblock_all(&mut ex.core, error);
-        ex.core.wake(Wait::Route);
+        ex.core.reroute_parked();
     }
 }
 

@@ -76,8 +76,10 @@ impl Executor {
                     // under which they were executed.
                     self.flush_effects();
                 }
+                let woken = self.core.postponed.woken_len();
                 request(self);
-                if !self.scripts.is_paused() {
+                // The commands that the request has woken go before new input.
+                if self.core.postponed.woken_len() > woken && !self.scripts.is_paused() {
                     self.retry_woken();
                 }
             }
