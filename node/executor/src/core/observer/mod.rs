@@ -113,7 +113,7 @@ pub struct Observer {
     monitors: Vec<ConnId>,
     /// Buffered lines for `MONITOR` clients on other nodes of a durable server, or `None` if there
     /// are no such clients.
-    monitor_lines: Option<Vec<Vec<u8>>>,
+    monitor_lines: Option<monitor::Lines>,
     turn_ns: u64,
     /// Value of the command counter at the start of the turn.
     commands_at_turn: u64,

@@ -7,6 +7,11 @@ use crate::core::observer::commandlog::REDACTED;
 use crate::core::observer::{Observer, secret_arguments};
 use crate::table::Entry;
 use holdfast_engine::Flags;
+use holdfast_resp::{Memory, UNCHECKED_BYTES};
+
+/// The arguments of one line, and one turn's lines for other nodes, may each take this fraction of
+/// the free memory. Escaping can quadruple them, and every link copies them.
+const ROOM_DIVISOR: usize = 32;
 
 /// Appends `bytes` as a quoted string, escaping unprintable characters.
 fn repr(bytes: &[u8], out: &mut String) {
@@ -29,6 +34,13 @@ fn repr(bytes: &[u8], out: &mut String) {
     out.push('"');
 }
 
+/// The lines that wait to be sent to other nodes and proxies.
+#[derive(Debug, Default)]
+pub(super) struct Lines {
+    lines: Vec<Vec<u8>>,
+    bytes: usize,
+}
+
 impl Observer {
     /// Returns whether a local client is in `MONITOR` mode.
     pub(crate) fn has_own_monitors(&self) -> bool {
@@ -38,13 +50,13 @@ impl Observer {
     /// Takes the lines recorded for other nodes and proxies since the last call.
     pub(crate) fn take_monitor_lines(&mut self) -> Vec<Vec<u8>> {
         let lines = self.monitor_lines.as_mut().map(std::mem::take);
-        lines.unwrap_or_default()
+        lines.unwrap_or_default().lines
     }
 
     /// Starts or stops recording lines for other nodes and proxies.
     pub(crate) fn record_monitor_lines(&mut self, records: bool) {
         if records != self.monitor_lines.is_some() {
-            self.monitor_lines = records.then(Vec::new);
+            self.monitor_lines = records.then(Lines::default);
             self.update();
         }
     }
@@ -109,13 +121,22 @@ impl Core {
         let (s, us) = (us / 1_000_000, us % 1_000_000);
         let mut line = format!("+{s}.{us:06} [{db} {caller}]");
         let secret = secret_arguments(entry, argv);
+        let bytes_max = (self.host.room() / ROOM_DIVISOR).max(UNCHECKED_BYTES);
         for (i, arg) in argv.iter().enumerate() {
             let shown = if secret.contains(&i) { REDACTED } else { arg };
             line.push(' ');
+            if line.len() + shown.len() > bytes_max {
+                line += &format!("\"... ({} more arguments)\"", argv.len() - i);
+                break;
+            }
             repr(shown, &mut line);
         }
-        if let Some(lines) = &mut self.observer.monitor_lines {
-            lines.push(line.clone().into_bytes());
+        // Lines are dropped here as they are on a congested link.
+        if let Some(recorded) = &mut self.observer.monitor_lines
+            && recorded.bytes < bytes_max
+        {
+            recorded.bytes += line.len();
+            recorded.lines.push(line.clone().into_bytes());
         }
         self.show_monitor_line(line.into_bytes());
     }
