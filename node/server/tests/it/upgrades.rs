@@ -4,7 +4,7 @@
 //! can also run the real previous release.
 
 mod data;
-mod release;
+pub(crate) mod release;
 mod round_trip;
 
 use crate::exactly_once::{LONG_TIMEOUT, Workers, durability};
@@ -13,7 +13,7 @@ use crate::harness::cluster::{TIME_LIMIT, tail};
 use crate::harness::*;
 use crate::migration::flat;
 use crate::status::expect;
-use release::Release::{Current, Previous};
+use release::Release::{Current, Level9};
 
 const OLDER: &str = "debug-format-level 1";
 const NEWEST: &str = "debug-format-level 0";
@@ -173,13 +173,13 @@ fn the_level_rises_when_all_nodes_are_upgraded_at_once() {
 fn a_new_disk_does_not_prevent_a_rollback() {
     let mut cluster = Cluster::new();
     let nodes @ [a, b, witness] = cluster.plan_durable_server();
-    Previous.start(&mut cluster, &nodes);
+    Level9.start(&mut cluster, &nodes);
     cluster.wait_settled([a, b], witness);
     Current.restart(&mut cluster, a);
     for old in [b, witness] {
         // The tool recognizes the real release by its report, and names each of its nodes. With the
         // imitation, the first node that it asks refuses.
-        let name = release::previous_program().map(|_| cluster.port(old).to_string());
+        let name = release::has_level_9().then(|| cluster.port(old).to_string());
         let refusal = format!("{} runs an earlier release", name.unwrap_or_default());
         expect(&mut cluster, "upgrade finalize -y", a, 1, &refusal);
     }
@@ -195,7 +195,7 @@ fn a_new_disk_does_not_prevent_a_rollback() {
     Current.start(&mut cluster, &[b]);
     expect(&mut cluster, "status", a, 0, "can be rolled back");
     for node in nodes {
-        Previous.restart(&mut cluster, node);
+        Level9.restart(&mut cluster, node);
         cluster.wait_complete(3);
     }
     wait_for_level(&mut cluster, &[a, b], UPGRADED_LEVEL);
@@ -205,7 +205,7 @@ fn a_new_disk_does_not_prevent_a_rollback() {
 fn status_shows_the_deadline_and_the_edits_for_a_rollback() {
     let mut cluster = Cluster::new();
     let nodes @ [a, b, witness] = cluster.plan_durable_server();
-    Previous.start(&mut cluster, &nodes);
+    Level9.start(&mut cluster, &nodes);
     cluster.wait_settled([a, b], witness);
     for node in nodes {
         Current.restart(&mut cluster, node);
@@ -233,14 +233,14 @@ fn status_shows_the_deadline_and_the_edits_for_a_rollback() {
     expect(&mut cluster, "status", b, 0, "make it readable");
     std::fs::write(&path, format!("#holdfast: {line}\n{file}")).unwrap();
     expect(&mut cluster, "status", b, 0, "can be rolled back");
-    Previous.restart(&mut cluster, b);
+    Level9.restart(&mut cluster, b);
 }
 
 /// Follows the order of `valkey-cli --cluster create`.
 #[test]
 fn a_cluster_is_created_from_nodes_of_both_releases() {
     let mut cluster = Cluster::new();
-    let [new, old] = [Current, Previous].map(|release| {
+    let [new, old] = [Current, Level9].map(|release| {
         let node = cluster.add_node(&["durability quorum"]);
         release.start(&mut cluster, &[node]);
         node

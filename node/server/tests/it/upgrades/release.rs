@@ -1,23 +1,39 @@
 //! Runs the programs of this release and of the previous one.
 //!
 //! `HOLDFAST_PREVIOUS` names the previous release's `holdfast-server`, as `.ci/rollback` sets it.
-//! Without it, the current program imitates that release.
+//! Without it, the current program imitates `dcdc155c`, the last release with other formats.
 
-use crate::harness::cluster::TIME_LIMIT;
+use crate::harness::cluster::{TIME_LIMIT, server_program};
 use crate::harness::{Cluster, NodeRef};
 use crate::tools;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Release {
+    /// A release whose upgrade must be finalized. A later previous release imitates it.
+    Level9,
     Previous,
     Current,
 }
 
-pub fn previous_program() -> Option<PathBuf> {
+fn previous_program() -> Option<PathBuf> {
     std::env::var_os("HOLDFAST_PREVIOUS").map(PathBuf::from)
+}
+
+/// Returns whether `HOLDFAST_PREVIOUS` names a release before 1.0.
+pub fn has_level_9() -> bool {
+    static VERSION: LazyLock<String> =
+        LazyLock::new(|| tools::run(&mut Release::Previous.command("--version"), TIME_LIMIT).1);
+    VERSION.contains("0.1.0")
+}
+
+/// Returns whether `HOLDFAST_PREVIOUS` names a release with the current formats, which leaves
+/// nothing to finalize.
+pub fn has_final_formats() -> bool {
+    previous_program().is_some() && !has_level_9()
 }
 
 fn node_file(cluster: &Cluster, node: NodeRef, extension: &str) -> PathBuf {
@@ -26,9 +42,8 @@ fn node_file(cluster: &Cluster, node: NodeRef, extension: &str) -> PathBuf {
 
 impl Release {
     fn command(self, args: &str) -> Command {
-        let previous = previous_program().filter(|_| self == Release::Previous);
-        let current = PathBuf::from(env!("CARGO_BIN_EXE_holdfast-server"));
-        let mut command = Command::new(previous.unwrap_or(current));
+        let previous = previous_program().filter(|_| self != Release::Current);
+        let mut command = Command::new(previous.unwrap_or_else(server_program));
         command.env_clear().args(args.split_whitespace());
         command
     }
@@ -58,10 +73,11 @@ impl Release {
             cluster.command(node);
         }
         fs::create_dir_all(cluster.node_dir(node)).unwrap();
-        let imitation = match (previous_program(), self) {
-            (Some(_), _) => "",
-            (None, Release::Previous) => "--debug-format-level 9",
-            (None, Release::Current) => "--debug-format-level 0",
+        let imitation = match self {
+            _ if has_level_9() => "",
+            Release::Previous if has_final_formats() => "",
+            Release::Level9 | Release::Previous => "--debug-format-level 9",
+            Release::Current => "--debug-format-level 0",
         };
         self.spawn_with(cluster, node, &format!("{} {imitation}", config.display()));
     }

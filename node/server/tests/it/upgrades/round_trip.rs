@@ -3,6 +3,7 @@
 
 use super::data::Contents;
 use super::release::Release::{self, Current, Previous};
+use super::release::has_final_formats;
 use super::{NEWEST_LEVEL, UPGRADED_LEVEL, data, wait_for_level};
 use crate::exactly_once::{LONG_TIMEOUT, Workers, durability};
 use crate::harness::{Client, Cluster, NodeRef};
@@ -205,7 +206,7 @@ impl System {
     fn under_load(&mut self, change: impl FnOnce(&mut Cluster)) {
         let workers = Workers::start(&self.tools, self.proxies[0], self.next_db);
         self.next_db += 1;
-        // In the previous release, a proxy's first `WATCH` does not survive a failover.
+        // Before release 1.0, a proxy's first `WATCH` does not survive a failover.
         workers.wait_for_progress(&mut self.cluster);
         change(&mut self.cluster);
         workers.finish(&mut self.cluster);
@@ -282,7 +283,11 @@ fn a_server_is_upgraded_rolled_back_and_finalized() {
             system.write(node);
             system.check_replica();
         }
-        wait_for_level(&mut system.cluster, &[a, b], UPGRADED_LEVEL);
+        let level = match has_final_formats() {
+            true => NEWEST_LEVEL,
+            false => UPGRADED_LEVEL,
+        };
+        wait_for_level(&mut system.cluster, &[a, b], level);
         if release == Previous {
             let primary = system.cluster.primary();
             system.restore(Previous, &[primary]);
