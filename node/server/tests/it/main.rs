@@ -83,6 +83,7 @@ mod search_applications;
 mod search_cluster;
 mod sentinel;
 mod sentinel_port;
+mod sessions;
 mod shared_settings;
 mod slow_primary;
 mod stalled_files;
