@@ -235,6 +235,16 @@ fn write_large(out: &mut Vec<u8>, large: &Large, from: usize, enough: usize) -> 
     large.text
 }
 
+impl Node<'_> {
+    /// Returns the length of the compact JSON text.
+    pub fn text_len(self) -> usize {
+        match self {
+            Node::Packed(bytes) => value_len(bytes),
+            Node::Large(large) => large.text,
+        }
+    }
+}
+
 impl Document {
     /// Returns the length of the compact JSON text. For a large document, the length is cached.
     pub fn text_len(&self) -> usize {

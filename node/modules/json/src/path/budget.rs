@@ -54,6 +54,11 @@ impl Cost {
         }
     }
 
+    /// Returns whether the matches may take more than `room` bytes.
+    pub fn exceeds(self, room: usize) -> bool {
+        self.matches > room / MATCH_BYTES || self.levels > room / LEVEL_BYTES
+    }
+
     fn zip(self, other: Cost, combine: impl Fn(usize, usize) -> usize) -> Cost {
         Cost {
             steps: combine(self.steps, other.steps),
@@ -105,8 +110,11 @@ impl Budget {
     }
 
     /// A smaller budget, for a path that is evaluated on each of many documents.
-    pub(super) fn per_document() -> Budget {
-        Budget::with_reserve(100_000, 10_000)
+    pub(super) fn per_document(room: usize) -> Budget {
+        Budget {
+            room: Cell::new(room),
+            ..Budget::with_reserve(100_000, 10_000)
+        }
     }
 
     fn with_reserve(steps: usize, matches: usize) -> Budget {

@@ -13,7 +13,7 @@ mod valkey;
 use std::borrow::Cow;
 
 pub use budget::Budget;
-pub use select::{Found, Purpose, Selection, select, select_within, unique};
+pub use select::{Found, Purpose, Selection, select, select_nodes, select_within, unique};
 
 use crate::tree::Document;
 

@@ -1,6 +1,6 @@
 //! Path evaluation: finds the values that a path selects.
 
-use super::budget::Budget;
+use super::budget::{Budget, Cost};
 use super::filter::Shared;
 use super::{Dialect, Fault, Path, Step};
 use crate::parse::MAX_DEPTH;
@@ -74,7 +74,20 @@ pub fn select<'a>(
     path: &Path,
     purpose: Purpose,
 ) -> (Selection<'a>, Result<(), Fault>) {
-    select_within(Some(&Budget::per_document()), root, path, purpose)
+    select_within(Some(&Budget::per_document(usize::MAX)), root, path, purpose)
+}
+
+/// Returns the values that [`select`] finds for a read.
+///
+/// # Errors
+///
+/// Also fails, with [`Fault::NoMemory`], if the search may take more than `room` bytes.
+pub fn select_nodes<'a>(root: Node<'a>, path: &Path, room: usize) -> Result<Vec<Node<'a>>, Fault> {
+    let budget = Budget::per_document(room);
+    match evaluate(Some(&budget), root, path, Purpose::Read) {
+        (_, Err(_), spent) if spent.exceeds(room) => Err(Fault::NoMemory),
+        (all, result, _) => result.map(|()| all.found.into_iter().map(|it| it.node).collect()),
+    }
 }
 
 /// Like [`select`], but charges a command's budget. Without a budget, the cost is not limited.
@@ -84,6 +97,16 @@ pub fn select_within<'a>(
     path: &Path,
     purpose: Purpose,
 ) -> (Selection<'a>, Result<(), Fault>) {
+    let (selection, result, _) = evaluate(budget, root, path, purpose);
+    (selection, result)
+}
+
+fn evaluate<'a>(
+    budget: Option<&Budget>,
+    root: Node<'a>,
+    path: &Path,
+    purpose: Purpose,
+) -> (Selection<'a>, Result<(), Fault>, Cost) {
     let mut shared = Shared::default();
     shared.limit = Budget::limit(budget, root.memory());
     let mut search = Search::new(path.dialect, root, &mut shared);
@@ -95,7 +118,7 @@ pub fn select_within<'a>(
     if let Some(budget) = budget {
         budget.charge(search.shared.spent, root.memory());
     }
-    (search.into, result)
+    (search.into, result, search.shared.spent)
 }
 
 /// Removes duplicates, keeping each first occurrence. Compares locations, because distinct but
