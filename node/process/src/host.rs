@@ -2,7 +2,7 @@
 
 use crate::logging;
 use crate::run::{Build, re_exec};
-use holdfast_engine::derived::CacheLoader;
+use holdfast_engine::derived::{CacheLoader, MemoryGauge};
 use holdfast_engine::{Collate, Reaper};
 use holdfast_executor::config::Config;
 use holdfast_executor::core::directory::Directory;
@@ -96,6 +96,10 @@ impl Host for StdHost {
 
     fn memory_room(&self) -> u64 {
         memory::room()
+    }
+
+    fn memory_gauge(&self) -> MemoryGauge {
+        MemoryGauge(Some(memory::room))
     }
 
     fn memory_pools(&self) -> std::collections::BTreeMap<String, u64> {

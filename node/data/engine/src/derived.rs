@@ -84,6 +84,9 @@ pub trait Derived: Any + Relocate + Send {
     /// Returns whether some command could still be delayed until more steps have run.
     fn is_building(&self, now_ms: u64) -> bool;
 
+    /// Describes a part of this state that was incomplete for lack of memory at the last step.
+    fn shortage(&self) -> Option<&str>;
+
     /// Returns the next command that deletes an expired item, with its database. Only called on a
     /// primary.
     fn expired(&mut self, engine: &Engine, now_ms: u64) -> Option<(u16, Vec<Vec<u8>>)>;
@@ -112,12 +115,25 @@ pub trait Derived: Any + Relocate + Send {
 #[linkme::distributed_slice]
 pub static DERIVED: [fn() -> Box<dyn Derived>];
 
+/// Reads how much memory the host has left, on any thread. The default gauge has no limit.
+#[derive(Clone, Copy, Default)]
+pub struct MemoryGauge(pub Option<fn() -> u64>);
+
+impl MemoryGauge {
+    /// Returns how many bytes may still be allocated.
+    pub fn room(self) -> usize {
+        let bytes = self.0.and_then(|read| read().try_into().ok());
+        bytes.unwrap_or(usize::MAX)
+    }
+}
+
 /// All derived state of an engine.
 pub(crate) struct States {
     all: Vec<Box<dyn Derived>>,
     is_active: bool,
     /// [`Catalog::changes`](crate::catalog::Catalog::changes) at the last step.
     catalog_seen: u64,
+    memory: MemoryGauge,
 }
 
 impl Default for States {
@@ -138,6 +154,7 @@ impl States {
             all,
             is_active: false,
             catalog_seen: 0,
+            memory: MemoryGauge::default(),
         }
     }
 
@@ -157,7 +174,10 @@ impl States {
     }
 
     pub fn successor(&self) -> States {
-        States::of(self.all.iter().map(|it| it.successor()).collect())
+        States {
+            memory: self.memory,
+            ..States::of(self.all.iter().map(|it| it.successor()).collect())
+        }
     }
 }
 
@@ -326,6 +346,21 @@ impl Engine {
     pub fn derived_is_building(&self, now_ms: u64) -> bool {
         let mut all = self.feed.derived.all.iter();
         all.any(|it| it.is_building(now_ms))
+    }
+
+    /// Limits the derived state of this engine and its successors. Call it before any is built.
+    pub fn limit_derived(&mut self, memory: MemoryGauge) {
+        self.feed.derived.memory = memory;
+    }
+
+    /// Returns the gauge that derived state must consult before it grows.
+    pub fn derived_memory(&self) -> MemoryGauge {
+        self.feed.derived.memory
+    }
+
+    /// Returns the first [`Derived::shortage`].
+    pub fn derived_shortage(&self) -> Option<&str> {
+        self.feed.derived.all.iter().find_map(|it| it.shortage())
     }
 
     /// Calls [`Derived::tidy`] until a state has work left. Returns whether one has.

@@ -7,7 +7,7 @@ use crate::connection::directory::Directory;
 use crate::core::ticks::Ticks;
 pub use holdfast_certificate_info::{CertificateInfo, TlsInfo};
 use holdfast_config::Config;
-use holdfast_engine::derived::CacheLoader;
+use holdfast_engine::derived::{CacheLoader, MemoryGauge};
 use holdfast_engine::{Collate, Reaper};
 use std::io;
 use std::path::PathBuf;
@@ -102,6 +102,11 @@ pub trait Host: Send {
     /// command.
     fn memory_room(&self) -> u64 {
         u64::MAX
+    }
+
+    /// Returns a gauge that reads [`Host::memory_room`] without access to the host.
+    fn memory_gauge(&self) -> MemoryGauge {
+        MemoryGauge::default()
     }
 
     /// Returns the operating system name and the machine's total memory in bytes.

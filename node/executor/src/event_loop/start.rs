@@ -45,6 +45,7 @@ impl Executor {
         let access = Access::of(&config, table)?;
         let mut core = Core::new(config, [table, Table::shared()], codec, control, host, now);
         core.engine.with_cache(|cache, _| cache.enable());
+        core.engine.limit_derived(core.host.memory_gauge());
         core.size_budget(0);
 
         let replicas = Replicas::new(core.random_id());

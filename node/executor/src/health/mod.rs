@@ -118,7 +118,7 @@ fn local_condition(ex: &Executor) -> Condition {
         Condition::NoQuorum
     } else if ex.scripts.busy_text().is_some() {
         Condition::Busy
-    } else if ex.indexing.is_building() {
+    } else if ex.indexing.is_incomplete() {
         Condition::Indexing
     } else {
         Condition::Ready

@@ -16,6 +16,8 @@ const STRETCHED_US_MAX: u64 = 10_000;
 /// How often commands that wait for derived state are retried while work remains. They may be able
 /// to run before all of the work is done.
 const RETRY_MS: u64 = 10;
+/// Minimum interval between warnings about an index that lacks memory.
+const WARN_MS: u64 = 60_000;
 
 /// The progress of updates to derived state.
 #[derive(Default)]
@@ -24,6 +26,9 @@ pub(crate) struct Indexing {
     is_busy: bool,
     /// Whether enough work remains that commands would have to wait for it.
     is_building: bool,
+    /// Whether an index lacks documents for which the host has no memory.
+    lacks_memory: bool,
+    next_warning_ms: u64,
     /// The thread's CPU time at the end of the last slice, if that slice left a full backlog.
     backlogged_at_us: Option<u64>,
     /// A moving average of the CPU time between slices during a backlog. Averaging keeps one long
@@ -46,6 +51,11 @@ impl Indexing {
     /// Returns whether an index was being built as of the last turn.
     pub fn is_building(&self) -> bool {
         self.is_building
+    }
+
+    /// Like [`is_building`](Self::is_building), but includes builds that wait for memory.
+    pub fn is_incomplete(&self) -> bool {
+        self.is_building || self.lacks_memory
     }
 
     /// Returns whether the last slice left a full backlog, so that background deletions should
@@ -76,10 +86,12 @@ impl Indexing {
         let derives = core.engine.derives();
         if !derives || is_replaying && self.retry_at_ms.is_none() {
             (self.is_building, self.backlogged_at_us) = (derives, None);
+            self.lacks_memory = false;
             return self.retry_at_ms.take().is_some();
         }
         let was_backlogged = core.engine.derived_is_backlogged();
         let has_more = self.run_slice(core);
+        self.note_shortage(core);
         if has_more {
             self.graphs.begin_load(core);
             self.is_busy |= self.is_backlogged() || !self.graphs.is_loading();
@@ -93,6 +105,18 @@ impl Indexing {
         // The retried commands may leave new work.
         self.is_busy |= retries;
         retries
+    }
+
+    fn note_shortage(&mut self, core: &Core) {
+        let shortage = core.engine.derived_shortage();
+        self.lacks_memory = shortage.is_some();
+        if let Some(index) = shortage.filter(|_| core.now.mono_ms() >= self.next_warning_ms) {
+            self.next_warning_ms = core.now.mono_ms() + WARN_MS;
+            tracing::warn!(
+                "Not enough memory to complete {index}, so its queries fail. Delete keys, drop an \
+                 index, or raise the memory limit of the process"
+            );
+        }
     }
 
     /// Runs the steps of one slice. Returns whether work remains.

@@ -70,7 +70,7 @@ fn await_others(ex: &mut Executor, options: ShutdownOptions) -> Option<Awaited> 
         && !options.force
     {
         // Waiting is pointless if this node cannot answer queries either.
-        if !ex.indexing.is_building()
+        if !ex.indexing.is_incomplete()
             && let Some((condition, node)) = successor_without_indexes(ex)
         {
             let node = health::address_of(&ex.core, &node);

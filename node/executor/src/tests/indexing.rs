@@ -2,6 +2,7 @@
 
 use super::Test;
 use crate::connection::ConnId;
+use holdfast_engine::derived::MemoryGauge;
 use std::ops::Range;
 
 const GRAPH: &str = "VECTOR HNSW 6 TYPE UINT8 DIM 4 DISTANCE_METRIC L2";
@@ -196,4 +197,21 @@ fn queries_are_answered_during_mass_expiry() {
     (0..8).for_each(|_| t.pass(0));
     let (reply, turns) = ask(&mut t, id, COUNT);
     assert!(reply == "*1\n:0\n" && turns < 3, "{reply} {turns}");
+}
+
+#[test]
+fn an_index_that_lacks_memory_delays_no_client() {
+    let mut t = Test::new(false);
+    let id = t.connect();
+    t.ex.core.engine.limit_derived(MemoryGauge(Some(|| 0)));
+    ask(&mut t, id, &writes(0..10));
+    ask(&mut t, id, &format!("FT.CREATE i SCHEMA v {GRAPH}\n"));
+    fill(&mut t, id, "");
+    assert!(t.ex.indexing.is_incomplete());
+    let (reply, turns) = ask(&mut t, id, COUNT);
+    assert!(reply.starts_with("-OOM") && turns == 0, "{reply}");
+    assert_eq!(ask(&mut t, id, "DEL d1\n"), (":1\n".into(), 0));
+    assert_eq!(ask(&mut t, id, "FT.DROPINDEX i\n"), ("+OK\n".into(), 0));
+    settle(&mut t);
+    assert!(!t.ex.indexing.is_incomplete());
 }

@@ -141,6 +141,14 @@ impl Graph {
         size_of::<Self>() + self.nodes.memory() + self.uppers.len() * upper + free
     }
 
+    /// Returns the size in bytes of the block of nodes that the next insertion allocates, if any.
+    pub fn growth(&self) -> usize {
+        match self.free.is_empty() {
+            true => self.nodes.growth(),
+            false => 0,
+        }
+    }
+
     /// Returns a node's vector, up to quantization error. With [`Metric::Cosine`], it is
     /// normalized.
     pub fn vector(&self, place: u32) -> Vec<f32> {

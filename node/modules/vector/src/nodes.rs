@@ -64,6 +64,17 @@ impl Nodes {
         !self.blocks.is_empty()
     }
 
+    /// Returns how many bytes the next [`grow`](Self::grow) allocates.
+    pub(crate) fn growth(&self) -> usize {
+        let full = self.stride << self.shift;
+        let words = match self.blocks.last() {
+            None => self.stride,
+            Some(last) if last.len() < full && last.has_room(self.stride) => 0,
+            Some(last) => (last.len() * 2).min(full),
+        };
+        words * size_of::<u32>()
+    }
+
     /// Allocates a node and returns its id.
     pub(crate) fn grow(&mut self) -> u32 {
         let full = self.stride << self.shift;

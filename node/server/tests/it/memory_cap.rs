@@ -192,3 +192,30 @@ fn oversized_commands_harm_only_their_client() {
     }
     cluster.wait_same_data(&nodes[..2]);
 }
+
+#[test]
+fn an_index_that_does_not_fit_stops_no_node() {
+    let mut cluster = Cluster::steady();
+    let nodes = cluster.add_durable_server();
+    nodes.iter().for_each(|node| cap(cluster.pid(*node)));
+    let proxy = Proxy::start(&cluster, nodes[0], "");
+    let mut client = proxy.client();
+    let page = "a".repeat(120_000);
+    for key in 0..40 {
+        assert_eq!(client.ask(&format!("HSET {key} f {page}")), "1");
+    }
+    let create = "FT.CREATE i SCHEMA < f AS fNTH TAG SORTABLE UNF NOINDEX >";
+    assert_eq!(send(&mut client, &[create], 40).expect("a reply"), "OK");
+    for node in &nodes[..2] {
+        cluster.wait("the build to pause", |it| {
+            it.log(*node).contains("to complete search index 'i'")
+        });
+    }
+    let count = "FT.SEARCH i * LIMIT 0 0";
+    assert!(words(&client.run(count)).contains("OOM"));
+    assert_eq!(
+        send(&mut client, &["DEL < NTH >"], 38).expect("a reply"),
+        "38"
+    );
+    cluster.wait("the build to finish", |_| words(&client.run(count)) == "2");
+}

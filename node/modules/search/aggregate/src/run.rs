@@ -1,6 +1,7 @@
 //! Pipeline execution. Each row passes through the stages until one of them drops or buffers it.
 
 use crate::Result;
+use crate::expression::Expression;
 use crate::plan::{Columns, Plan, Source, Stage};
 use crate::value::{Text, Value};
 
@@ -9,7 +10,7 @@ pub trait Documents {
     fn load(&mut self, document: usize, source: &Source) -> Result<Option<Value>>;
 
     /// Returns all fields of the document, for `LOAD *`.
-    fn load_all(&mut self, document: usize) -> Vec<(Text, Value)>;
+    fn load_all(&mut self, document: usize) -> Result<Vec<(Text, Value)>>;
 
     /// Returns a random number in `0..bound`.
     fn random(&mut self, bound: usize) -> usize;
@@ -44,6 +45,13 @@ impl Budget {
 
     pub fn refund(&mut self, bytes: usize) {
         self.used -= bytes;
+    }
+
+    /// Evaluates an expression, whose temporary values may be as large as the whole budget.
+    fn evaluate(&self, expression: &Expression, inputs: &[usize], row: &Row) -> Result<Value> {
+        const BYTES_MIN: usize = 1 << 20;
+        let property = |at: usize| row.cell(inputs[at]).cloned();
+        expression.evaluate_within(&property, self.bytes_max.max(BYTES_MIN))
     }
 
     fn check(&self, bytes: usize) -> Result<()> {
@@ -236,7 +244,7 @@ impl Run {
                 }
                 Stage::LoadAll(targets) => {
                     row.others.clear();
-                    for (name, value) in documents.load_all(row.document) {
+                    for (name, value) in documents.load_all(row.document)? {
                         match targets.get(&name) {
                             Some(Some(column)) => row.set(*column, value),
                             Some(None) => {}
@@ -245,13 +253,13 @@ impl Run {
                     }
                 }
                 Stage::Apply(expression, inputs, column) => {
-                    let value = expression.evaluate(&|it| row.cell(inputs[it]).cloned())?;
+                    let value = budget.evaluate(expression, inputs, &row)?;
                     gained += value.memory();
                     budget.check(gained)?;
                     row.set(*column, value);
                 }
                 Stage::Filter(expression, inputs) => {
-                    if !expression.holds(&|it| row.cell(inputs[it]).cloned())? {
+                    if !budget.evaluate(expression, inputs, &row)?.is_true() {
                         return Ok(());
                     }
                 }

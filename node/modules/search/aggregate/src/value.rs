@@ -108,7 +108,7 @@ impl Value {
         }
     }
 
-    pub(crate) fn is_true(&self) -> bool {
+    pub fn is_true(&self) -> bool {
         match self.first() {
             Value::Number(number) => *number != 0.0,
             Value::Text(text) => !text.is_empty(),

@@ -11,6 +11,7 @@
 //! | `definitions.rs` | indexes, aliases, synonyms and dictionaries in the catalog |
 //! | `state.rs` | all indexes of an engine, kept in sync with the catalog |
 //! | `live.rs`, `backlog.rs` | one index and its pending keys |
+//! | `shortage.rs` | documents for which the host has no memory |
 //! | `pace.rs`, `saved.rs` | backpressure; the records of the graph file |
 //! | `lifetime.rs`, `figures.rs` | temporary indexes; the `INFO` sections |
 //! | `source.rs`, `reader.rs` | access to hashes and JSON documents, and extraction of indexed values |
@@ -37,6 +38,7 @@ mod rows;
 mod saved;
 mod settings;
 mod shards;
+mod shortage;
 mod sliced;
 mod source;
 mod state;

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use holdfast_engine::Engine;
-use holdfast_engine::derived::WalkCursor;
+use holdfast_engine::derived::{MemoryGauge, WalkCursor};
 use holdfast_index::{
     Algorithm, DocId, Document, GraphLoader, Index, Kind, Rejected, Schema, Value,
 };
@@ -19,6 +19,7 @@ use crate::lifetime::Lifetime;
 use crate::pace::Pace;
 use crate::reader::Reader;
 use crate::saved::{Lookup, VECTORS_MIN};
+use crate::shortage::{BACKFILL_MARGIN_BYTES, Shortage};
 use crate::source::Source;
 
 /// Maximum number of hashes with expired fields that a query reindexes before it runs.
@@ -27,6 +28,8 @@ const DUE_MAX: usize = 1024;
 /// limits of pending keys, the index is rebuilt.
 const OVERFLOW_KEYS: usize = 1 << 20;
 const OVERFLOW_BYTES: usize = 256 << 20;
+/// The memory of a queued key, excluding its name.
+const QUEUED_KEY_BYTES: usize = 96;
 
 const KEY_US: usize = 2;
 const VALUE_BYTES_PER_US: usize = 16;
@@ -67,6 +70,15 @@ struct Backfill {
     is_for_options: bool,
 }
 
+impl Backfill {
+    fn new() -> Backfill {
+        Backfill {
+            next: Some(WalkCursor::default()),
+            ..Backfill::default()
+        }
+    }
+}
+
 /// The state of an index that is missing documents because it reached its `MAXMEMORY`.
 #[derive(Clone, Copy)]
 struct Overflow {
@@ -88,6 +100,8 @@ pub(crate) struct Live {
     /// Whether changes were missed, which invalidates the entire index.
     is_lost: bool,
     overflow: Option<Overflow>,
+    pub memory: MemoryGauge,
+    shortage: Shortage,
     pub failures: Failures,
     pub field_failures: Vec<Failures>,
     /// The number of commands that have used the index.
@@ -121,7 +135,7 @@ fn work_of(kind: &Kind, value: &Value<'_>) -> usize {
 impl Live {
     /// Creates an index and schedules its backfill. Returns `None` if the schema has a malformed
     /// path or filter.
-    pub fn new(db: u16, schema: Schema, seed: u64) -> Option<Live> {
+    pub fn new(db: u16, schema: Schema, seed: u64, memory: MemoryGauge) -> Option<Live> {
         let mut live = Live {
             db,
             reader: Reader::new(&schema).ok()?,
@@ -136,6 +150,8 @@ impl Live {
             backfill: None,
             is_lost: false,
             overflow: None,
+            memory,
+            shortage: Shortage::default(),
             failures: Failures::default(),
             field_failures: Vec::new(),
             uses: 0,
@@ -209,10 +225,7 @@ impl Live {
         self.field_failures
             .resize(fields.len(), Failures::default());
         self.overflow = None;
-        self.backfill = Some(Backfill {
-            next: Some(WalkCursor::default()),
-            ..Backfill::default()
-        });
+        self.backfill = Some(Backfill::new());
     }
 
     /// Cancels the backfill, so that existing keys are not indexed.
@@ -286,8 +299,49 @@ impl Live {
         self.overflow.is_some()
     }
 
-    /// Restarts the backfill if the missing documents may now fit within the limit.
+    /// Returns whether documents are missing because the host has no memory for them.
+    pub fn lacks_memory(&self) -> bool {
+        self.shortage.len() > 0
+    }
+
+    /// Returns how many bytes the next document may take.
+    fn room(&self) -> usize {
+        let margin = self.backfill.as_ref().map_or(0, |_| BACKFILL_MARGIN_BYTES);
+        self.memory.room().saturating_sub(margin)
+    }
+
+    /// Leaves a document out of the index until the host has `needed` bytes for it.
+    fn postpone(&mut self, key: &Key, needed: usize) {
+        self.index_mut().remove(key);
+        self.expiring.set(key, None);
+        if !self.lacks_memory() {
+            let message = "The node does not have enough memory to index the document";
+            self.failures.add(message, key);
+        }
+        if !self.shortage.add(key, needed) {
+            self.backfill = Some(Backfill::new());
+        }
+    }
+
+    /// Queues the postponed documents if the host has memory again.
+    fn resume(&mut self) {
+        if self.lacks_memory()
+            && let Some(keys) = self.shortage.take_if_fits(self.room())
+        {
+            keys.for_each(|key| _ = self.pending.push(&key));
+        }
+    }
+
+    /// Invalidates the index if its queues exceed `allowed` bytes and have no room to double.
+    pub fn limit_queues(&mut self, allowed: usize) {
+        let keys = self.pending.len() + self.shortage.len();
+        let bytes = keys * QUEUED_KEY_BYTES + self.pending.bytes();
+        self.is_lost |= bytes > allowed && bytes > self.memory.room();
+    }
+
+    /// Continues with the missing documents if they may fit now.
     pub fn retry(&mut self) {
+        self.resume();
         if self.overflow.is_some_and(|it| it.may_fit) {
             self.begin_backfill();
         }
@@ -298,7 +352,9 @@ impl Live {
     fn is_fresh(&self) -> bool {
         let start = Some(WalkCursor::default());
         let reads_all = |it: &Backfill| it.next == start && !it.is_for_options;
-        self.backfill.as_ref().is_some_and(reads_all) && self.index.is_empty()
+        self.backfill.as_ref().is_some_and(reads_all)
+            && self.index.is_empty()
+            && !self.lacks_memory()
     }
 
     pub fn on_key(&mut self, key: &[u8]) {
@@ -394,12 +450,16 @@ impl Live {
         self.backfill.is_none() && (delays_query || self.pace.is_behind(self.pending.len()))
     }
 
+    /// Returns whether the index is being built, and the build is not paused.
+    fn is_building(&self) -> bool {
+        (self.backfill.is_some() || self.index.is_restoring()) && !self.lacks_memory()
+    }
+
     /// Returns whether the backlog is too large even for a query that cannot wait.
     pub fn is_behind(&self, now_ms: u64) -> bool {
-        self.backfill.is_some()
+        self.is_building()
             || self.pace.is_behind(self.pending.len())
             || self.due(now_ms).count() > DUE_MAX
-            || self.index.is_restoring()
     }
 
     /// Iterates over the hashes with an expired indexed field. The list is complete unless the
@@ -411,7 +471,7 @@ impl Live {
     /// Estimates the fraction of keys indexed, from 0 to 1. Only a complete index reports 1.
     pub fn progress(&self, engine: &Engine, now_ms: u64) -> f64 {
         let all = engine.dbsize(self.db).max(1);
-        if self.is_over_limit() {
+        if self.is_over_limit() || self.lacks_memory() {
             return (self.index.len() as f64 / all as f64).min(0.99);
         } else if !self.is_behind(now_ms) {
             return 1.0;
@@ -425,7 +485,8 @@ impl Live {
         !self.is_frozen() && self.index_mut().repair(budget_us)
     }
 
-    /// Indexes keys until the budget is spent. Returns whether the index is up to date.
+    /// Indexes keys until the budget is spent. Returns whether the index is up to date, except for
+    /// documents that do not fit.
     pub fn advance(&mut self, engine: &Engine, now_ms: u64, budget_us: &mut usize) -> bool {
         if self.is_frozen() {
             return !self.awaits_queries(now_ms);
@@ -434,13 +495,13 @@ impl Live {
         if self.awaits_graphs(engine, *budget_us) {
             return false;
         }
+        self.resume();
         loop {
             self.backfill
                 .take_if(|it| it.next.is_none() && it.batch.is_empty());
             if self.pending.len() == 0 {
                 self.pace.on_drained();
-                let is_built = self.backfill.is_none() && !self.index.is_restoring();
-                if is_built && self.due(now_ms).next().is_none() {
+                if !self.is_building() && self.due(now_ms).next().is_none() {
                     return true;
                 }
             }
@@ -453,7 +514,9 @@ impl Live {
 
     /// Does the next unit of work, and returns its estimate in microseconds.
     fn work(&mut self, engine: &Engine, now_ms: u64) -> usize {
-        if let Some(backfill) = &mut self.backfill {
+        if !self.lacks_memory()
+            && let Some(backfill) = &mut self.backfill
+        {
             backfill.has_turn = !backfill.has_turn || self.pending.len() == 0;
             if backfill.has_turn {
                 return match backfill.batch.pop_front() {
@@ -489,7 +552,9 @@ impl Live {
             let source = engine
                 .stored(self.db, key)
                 .and_then(|it| Source::of(it.0, 0));
-            self.index.find(key).is_some() && source.is_some_and(|it| self.reader.finds_options(it))
+            let is_large = |it| self.reader.check_room(it, self.memory.room()).is_err();
+            self.index.find(key).is_some()
+                && source.is_some_and(|it| is_large(it) || self.reader.finds_options(it))
         };
         let mut each = |key: &[u8]| {
             *walked += 1;
@@ -503,15 +568,25 @@ impl Live {
 
     /// Reindexes one key. Returns the estimated work in microseconds.
     fn read(&mut self, engine: &Engine, key: &Key, now_ms: u64) -> usize {
+        self.shortage.remove(key);
         let is_spared = self.lifetime.as_ref().is_some_and(|it| it.spares(key));
         let stored = engine.stored(self.db, key).filter(|_| !is_spared);
         let source = stored.and_then(|(value, _)| Source::of(value, now_ms));
         // A hash whose fields have all expired is about to be deleted.
         let source =
             source.filter(|it| !matches!(it, Source::Hash(it) if it.iter().next().is_none()));
+        let room_before = self.room();
+        let accepted = source.map_or(Ok(false), |it| {
+            self.reader.check_room(it, room_before)?;
+            self.reader.accepts(key, it, room_before)
+        });
+        if let Err(needed) = accepted {
+            self.postpone(key, needed);
+            return TEXT_REMOVAL_US;
+        }
         let expiry = source.and_then(|source| self.reader.first_expiry(source));
         self.expiring.set(key, expiry);
-        let Some(source) = source.filter(|source| self.reader.accepts(key, *source)) else {
+        let Some(source) = source.filter(|_| accepted == Ok(true)) else {
             let was_indexed = self.index_mut().remove(key);
             let mut fields = self.index.schema().fields.iter();
             return match was_indexed {
@@ -533,7 +608,18 @@ impl Live {
                 score: self.reader.score(source),
                 language: self.reader.language(source),
             };
-            self.index_mut().put(key, &document)
+            let room = self.room();
+            let mut fits = self.index.check_put(key, &document, room);
+            // Adding a document takes less memory than comparing it with its previous version.
+            if fits.is_err() && self.index_mut().remove(key) {
+                fits = self.index.check_put(key, &document, room);
+            }
+            let Err(needed) = fits else {
+                return self.index_mut().put(key, &document);
+            };
+            // The next attempt must have room for `values` too.
+            self.postpone(key, needed + room_before.saturating_sub(room));
+            Ok(())
         });
         if let Err(Rejected { field, message }) = put {
             self.index_mut().remove(key);

@@ -1,12 +1,22 @@
 //! Extracts the values that a schema indexes from a hash or a JSON document.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 
 use holdfast_aggregate::{Expression, Value as Operand};
 use holdfast_index::{Kind, Language, Rejected, Schema, Source as On, Value};
-use holdfast_json::{Node, Path, Value as Json};
+use holdfast_json::{Fault, Node, Path, Value as Json};
+use holdfast_resp::UNCHECKED_BYTES;
 
-use crate::source::{Source, follow, parse_path};
+use crate::source::{REPEATED_BYTES_MAX, Source, follow, parse_path};
+
+/// The memory for finding a JSON value, and for extracting one. Each has at least one byte.
+const MATCH_BYTES: usize = 256;
+const ITEM_BYTES: usize = 64;
+/// The memory for a filter, as a multiple of the text that it handles.
+const FILTER_COPIES: usize = 4;
+/// The memory for the text of a JSON value, as a multiple of its size.
+const JSON_COPIES: usize = 16;
 
 /// A field of a hash, or a path into a JSON document.
 struct Place {
@@ -27,7 +37,7 @@ impl Place {
 
     fn nodes<'a>(&self, source: Source<'a>) -> Option<Vec<Node<'a>>> {
         match (source, &self.path) {
-            (Source::Json(document), Some(path)) => follow(document, path),
+            (Source::Json(document), Some(path)) => follow(document, path, usize::MAX).ok(),
             _ => Some(Vec::new()),
         }
     }
@@ -97,19 +107,71 @@ impl Reader {
         })
     }
 
-    /// Returns whether the key has the schema's key type and passes its filter.
-    pub fn accepts(&self, key: &[u8], source: Source<'_>) -> bool {
-        if matches!(source, Source::Json(_)) != (self.on == On::Json) {
-            return false;
+    /// Iterates over the places that are read as text: those of the options and of the filter.
+    fn text_places(&self) -> impl Iterator<Item = &Place> {
+        let properties = self.filter.iter().flat_map(|(_, properties)| properties);
+        let filtered = properties.filter_map(|property| match property {
+            Property::Key => None,
+            Property::Text(place) | Property::Number(place) => Some(place),
+        });
+        self.score.iter().chain(&self.language).chain(filtered)
+    }
+
+    /// Checks that following the paths into a key takes no more than about `room` bytes.
+    ///
+    /// # Errors
+    ///
+    /// Returns the room with which another attempt is worthwhile.
+    pub fn check_room(&self, source: Source<'_>, room: usize) -> Result<(), usize> {
+        let room = room.max(UNCHECKED_BYTES);
+        let mut needed = 0;
+        let Source::Json(document) = source else {
+            return Ok(());
+        };
+        let places = || self.fields.iter().chain(self.text_places());
+        let each = document.memory() * MATCH_BYTES + REPEATED_BYTES_MAX * ITEM_BYTES;
+        if each.saturating_mul(places().count()) <= room {
+            return Ok(());
         }
-        self.filter.as_ref().is_none_or(|(expression, properties)| {
-            let operand = |at: usize| match &properties[at] {
-                Property::Key => Some(Operand::text(key)),
-                Property::Text(place) => place.text(source).map(|it| Operand::text(&it)),
-                Property::Number(place) => place.number(source).map(Operand::Number),
+        for (at, path) in places().flat_map(|it| &it.path).enumerate() {
+            needed += match follow(document, path, room) {
+                Err(Fault::NoMemory) => return Err(more_than(room)),
+                Err(_) => 0,
+                Ok(nodes) if at < self.fields.len() => extracted_bytes(&nodes),
+                Ok(nodes) => nodes.first().map_or(0, |it| JSON_COPIES * it.memory()),
             };
-            expression.holds(&operand).unwrap_or(false)
-        })
+        }
+        if needed <= room { Ok(()) } else { Err(needed) }
+    }
+
+    /// Returns whether the key has the schema's key type and passes its filter.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`check_room`](Self::check_room) if the filter needs more than `room` bytes.
+    pub fn accepts(&self, key: &[u8], source: Source<'_>, room: usize) -> Result<bool, usize> {
+        if matches!(source, Source::Json(_)) != (self.on == On::Json) {
+            return Ok(false);
+        }
+        let Some((expression, properties)) = &self.filter else {
+            return Ok(true);
+        };
+        let room = room.max(UNCHECKED_BYTES);
+        let (bytes_max, copied) = (room / FILTER_COPIES, Cell::new(0));
+        let copy = |text: &[u8]| {
+            copied.update(|bytes| bytes + text.len());
+            (copied.get() <= bytes_max).then(|| Operand::text(text))
+        };
+        let operand = |at: usize| match &properties[at] {
+            Property::Key => copy(key),
+            Property::Text(place) => place.text(source).and_then(|it| copy(&it)),
+            Property::Number(place) => place.number(source).map(Operand::Number),
+        };
+        match expression.evaluate_within(&operand, bytes_max) {
+            _ if copied.get() > bytes_max => Err(copied.get() * FILTER_COPIES),
+            Err(error) if error == Expression::NO_MEMORY => Err(more_than(room)),
+            result => Ok(result.is_ok_and(|it| it.is_true())),
+        }
     }
 
     /// Extracts the values of all schema fields.
@@ -160,13 +222,8 @@ impl Reader {
         let Source::Hash(hash) = source else {
             return None;
         };
-        let properties = self.filter.iter().flat_map(|(_, properties)| properties);
-        let filtered = properties.filter_map(|property| match property {
-            Property::Key => None,
-            Property::Text(place) | Property::Number(place) => Some(place),
-        });
-        let places = self.fields.iter().chain(&self.score).chain(&self.language);
-        hash.first_expiry(places.chain(filtered).map(|place| &place.text[..]))
+        let places = self.fields.iter().chain(self.text_places());
+        hash.first_expiry(places.map(|place| &place.text[..]))
     }
 }
 
@@ -178,6 +235,21 @@ fn items(node: Node<'_>) -> impl Iterator<Item = Node<'_>> {
     };
     let listed = list.into_iter().flatten().map(|(_, item)| item);
     listed.chain(single).filter(|it| !is_null(*it))
+}
+
+/// Returns the room for the next attempt at work whose need is unknown.
+fn more_than(room: usize) -> usize {
+    room.saturating_add(room / 4)
+}
+
+/// Estimates the memory that [`json_value`] takes.
+fn extracted_bytes(nodes: &[Node<'_>]) -> usize {
+    let all = nodes.iter().flat_map(|node| items(*node));
+    let each = all.map(|item| match item.value() {
+        Json::Array(vector) => ITEM_BYTES + 2 * size_of::<f64>() * vector.len(),
+        _ => ITEM_BYTES,
+    });
+    each.sum()
 }
 
 fn is_null(node: Node<'_>) -> bool {

@@ -7,10 +7,11 @@
 use std::any::Any;
 
 use holdfast_engine::Engine;
-use holdfast_engine::derived::{Cache, CacheLoader, CacheStatus, Saved};
+use holdfast_engine::derived::{Cache, CacheLoader, CacheStatus, MemoryGauge, Saved};
 use holdfast_index::{GraphLoader, SaveCursor};
 
 use crate::live::Live;
+use crate::shortage::BACKFILL_MARGIN_BYTES;
 use crate::state::State;
 
 /// Must be increased when any part of a record changes. Records of other versions are ignored.
@@ -67,13 +68,14 @@ impl Saving {
 }
 
 /// The decoder of each waiting index, with the prefix of its records.
-struct Loader(Vec<(Vec<u8>, GraphLoader)>);
+struct Loader(Vec<(Vec<u8>, GraphLoader, MemoryGauge)>);
 
 impl CacheLoader for Loader {
     fn read(&mut self, record: &[u8]) {
-        for (prefix, loader) in &mut self.0 {
+        for (prefix, loader, memory) in &mut self.0 {
             if let Some(rest) = record.strip_prefix(&prefix[..]) {
-                loader.read(rest);
+                let room = || memory.room().saturating_sub(BACKFILL_MARGIN_BYTES);
+                loader.read(rest, &room);
             }
         }
     }
@@ -89,7 +91,7 @@ impl Cache for State {
         for (db, name, live) in self.indexes.named() {
             if live.lookup == Lookup::Wanted {
                 live.lookup = Lookup::Running;
-                loaders.push((prefix(db, name), live.index.graph_loader()));
+                loaders.push((prefix(db, name), live.index.graph_loader(), live.memory));
             }
         }
         (!loaders.is_empty()).then(|| Box::new(Loader(loaders)) as _)

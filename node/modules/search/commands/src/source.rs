@@ -6,7 +6,10 @@ use holdfast_engine::ValueRef;
 use holdfast_engine::types::HashValue;
 use holdfast_engine::types::hash_value::NO_EXPIRY;
 use holdfast_engine::types::listpack::Elem;
-use holdfast_json::{Dialect, Document, Fault, Node, Path, Purpose};
+use holdfast_json::{Dialect, Document, Fault, Node, Path};
+
+/// By how much the matches of an indexed path may exceed the size of their document.
+pub(crate) const REPEATED_BYTES_MAX: usize = 1 << 20;
 
 /// The value of an indexable key.
 #[derive(Clone, Copy)]
@@ -74,12 +77,16 @@ pub(crate) fn parse_path(text: &[u8]) -> Result<Path, Fault> {
     }
 }
 
-/// Returns the values that a path selects, or `None` if there are too many or they are much larger
-/// than the document. A path can select the same value many times.
-pub(crate) fn follow<'a>(document: &'a Document, path: &Path) -> Option<Vec<Node<'a>>> {
-    const REPEATED_BYTES_MAX: usize = 1 << 20;
-    let (selection, result) = holdfast_json::select(document.root(), path, Purpose::Read);
-    let nodes: Vec<Node<'a>> = selection.found.into_iter().map(|it| it.node).collect();
+/// Returns the values that a path selects. Fails if finding them takes more than `room` bytes, or
+/// if they are too many or much larger than the document. A path can select a value many times.
+pub(crate) fn follow<'a>(
+    document: &'a Document,
+    path: &Path,
+    room: usize,
+) -> Result<Vec<Node<'a>>, Fault> {
+    let nodes = holdfast_json::select_nodes(document.root(), path, room)?;
     let bytes: usize = nodes.iter().map(|it| it.memory()).sum();
-    (result.is_ok() && bytes <= document.memory() + REPEATED_BYTES_MAX).then_some(nodes)
+    (bytes <= document.memory() + REPEATED_BYTES_MAX)
+        .then_some(nodes)
+        .ok_or(Fault::TooManyMatches)
 }

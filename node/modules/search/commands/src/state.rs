@@ -21,6 +21,9 @@ use crate::sliced::Paused;
 
 /// Work budget of one background step between commands.
 const STEP_US: usize = 100;
+/// The memory that the key queues of a database's indexes may take even if the host has no room.
+const QUEUES_BYTES: usize = 4 << 20;
+const LOGGED_NAME_BYTES: usize = 128;
 
 /// An index and the definitions it was built from.
 struct Built {
@@ -121,6 +124,8 @@ pub(crate) struct State {
     retired: Vec<Built>,
     /// The index at which the next step starts, for round-robin fairness.
     next: usize,
+    /// Describes the first index that lacked memory at the last step.
+    shortage: Option<String>,
 }
 
 impl State {
@@ -180,7 +185,7 @@ impl State {
 fn build(engine: &Engine, db: u16, name: &[u8], body: &[u8], is_cached: bool) -> Option<Built> {
     let [seed, _] = engine.config().hash_seed;
     let mut built = Built {
-        live: Live::new(db, schema_in(body)?, seed)?,
+        live: Live::new(db, schema_in(body)?, seed, engine.derived_memory())?,
         body: body.to_vec(),
         synonyms: BTreeSet::new(),
     };
@@ -197,8 +202,11 @@ impl Derived for State {
     }
 
     fn on_key(&mut self, db: u16, key: &[u8]) {
+        let count = self.indexes.0.get(&db).map_or(0, BTreeMap::len);
+        let allowed = QUEUES_BYTES / count.max(1);
         for live in self.indexes.of(Some(db)) {
             live.on_key(key);
+            live.limit_queues(allowed);
             if live.is_lost() {
                 self.synced = None;
             }
@@ -242,7 +250,16 @@ impl Derived for State {
         };
         let unfinished = unfinished_in(first, usize::MAX).or_else(|| unfinished_in(0, first));
         self.next = unfinished.map_or(0, |at| at + 1);
+        let short = self.indexes.named().find(|it| it.2.lacks_memory());
+        self.shortage = short.map(|(db, name, _)| {
+            let name = name[..name.len().min(LOGGED_NAME_BYTES)].escape_ascii();
+            format!("search index '{name}' in database {db}")
+        });
         unfinished.is_some()
+    }
+
+    fn shortage(&self) -> Option<&str> {
+        self.shortage.as_deref()
     }
 
     fn tidy(&mut self) -> bool {

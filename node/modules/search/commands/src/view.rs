@@ -3,9 +3,11 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
+use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::task::{Reading, Scope};
 use holdfast_engine::{Call, CmdError, Engine, Mode};
 use holdfast_index::{DocId, Hashes, Index, Scratch};
+use holdfast_resp::UNCHECKED_BYTES;
 
 use crate::aggregate::{Cursor, Cursors, open_cursor};
 use crate::definitions::Definitions;
@@ -24,6 +26,9 @@ const EXPIRED_MAX: usize = 1000;
 
 const OVER_LIMIT: CmdError = CmdError::Static(
     "OOM The documents do not fit in the MAXMEMORY of the index. Delete some, or raise it with FT.ALTER",
+);
+const NO_MEMORY: CmdError = CmdError::Static(
+    "OOM The index is incomplete because the node does not have enough memory. Delete keys, or drop an index",
 );
 const UNREADABLE: CmdError =
     CmdError::Static("ERR This version cannot read the definition of the index");
@@ -116,6 +121,7 @@ pub(crate) struct View<'a> {
     pub reply_bytes_max: usize,
     /// What the client's output limits allow.
     pub output_bytes_max: usize,
+    pub memory: MemoryGauge,
     /// Set instead of a reply by an aggregation with `WITHCURSOR`.
     pub cursor: Option<Cursor>,
     pub scratch: &'a mut Scratch,
@@ -162,6 +168,11 @@ impl Remains {
 }
 
 impl<'a> View<'a> {
+    /// Returns how many bytes the query may allocate now.
+    pub fn room(&self) -> usize {
+        self.memory.room().max(UNCHECKED_BYTES)
+    }
+
     pub fn into_remains(self) -> Remains {
         Remains {
             expired: self.keys.expired.take(),
@@ -262,6 +273,9 @@ pub(crate) fn prepare(
     if live.is_over_limit() && call.mode != Mode::Apply {
         return Err(OVER_LIMIT);
     }
+    if live.lacks_memory() && call.mode != Mode::Apply {
+        return Err(NO_MEMORY);
+    }
     live.uses += 1;
     Ok(live.index.clone())
 }
@@ -292,6 +306,7 @@ pub(crate) fn with_index<R>(
             settings: &state.settings,
             reply_bytes_max: crate::query::bytes_allowed(engine, call),
             output_bytes_max: call.reply.bytes_left(),
+            memory: engine.derived_memory(),
             cursor: None,
             scratch: &mut state.scratch,
             keys: &keys,

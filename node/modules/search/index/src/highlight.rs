@@ -79,27 +79,26 @@ impl Index {
 
 impl Highlighter {
     /// Returns the byte ranges of the query's terms in the text of a field.
-    pub fn matches(&self, field: usize, text: &[u8]) -> Vec<Range<usize>> {
-        self.find(field, text)
-            .into_iter()
-            .map(|found| found.bytes)
-            .collect()
+    pub fn matches(&self, field: usize, text: &[u8]) -> impl Iterator<Item = Range<usize>> {
+        self.find(field, text).map(|found| found.bytes)
     }
 
-    fn find(&self, field: usize, text: &[u8]) -> Vec<Match<'_>> {
+    fn find(&self, field: usize, text: &[u8]) -> impl Iterator<Item = Match<'_>> {
         let field = self
             .schema
             .fields
             .get(field)
             .filter(|field| !field.no_index);
-        let Some(Kind::Text { no_stem, .. }) = field.map(|field| &field.kind) else {
-            return Vec::new();
+        let (text, no_stem) = match field.map(|field| &field.kind) {
+            Some(Kind::Text { no_stem, .. }) => (text, *no_stem),
+            _ => (&[][..], true),
         };
-        let (mut matches, mut buffer, mut position) = (Vec::new(), Vec::new(), 0);
-        for bytes in self.language.split(text, &self.schema) {
+        let (mut buffer, mut position) = (Vec::new(), 0);
+        let words = self.language.split(text, &self.schema);
+        words.filter_map(move |bytes| {
             let word = normalize(&text[bytes.clone()], self.schema.language, &mut buffer);
             if word.is_empty() || self.schema.is_stopword(word) {
-                continue;
+                return None;
             }
             position += 1;
             let by_stem = || {
@@ -111,16 +110,14 @@ impl Highlighter {
                     .get_key_value(&field?.phonetic.and_then(|_| sound(word))?)
             };
             let found = self.words.get_key_value(word);
-            if let Some((term, &rarity)) = found.or_else(by_stem).or_else(by_sound) {
-                matches.push(Match {
-                    bytes,
-                    position,
-                    term,
-                    rarity,
-                });
-            }
-        }
-        matches
+            let (term, &rarity) = found.or_else(by_stem).or_else(by_sound)?;
+            Some(Match {
+                bytes,
+                position,
+                term,
+                rarity,
+            })
+        })
     }
 
     /// Renders a field's text, applying `HIGHLIGHT` if `tags` is given and `SUMMARIZE` if `summary`
@@ -132,7 +129,7 @@ impl Highlighter {
         tags: Option<Tags<'_>>,
         summary: Option<&Summary<'_>>,
     ) -> Vec<u8> {
-        let matches = self.find(field, text);
+        let matches: Vec<_> = self.find(field, text).collect();
         match summary {
             Some(summary) if !matches.is_empty() => {
                 summarize(text, &matches, tags.unwrap_or_default(), summary)

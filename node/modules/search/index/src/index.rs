@@ -110,7 +110,7 @@ impl Index {
         let Some(doc) = self.docs.find(key) else {
             return false;
         };
-        self.text.set(doc, &self.schema, self.schema.language, &[]);
+        self.text.remove(doc);
         self.stores.iter_mut().for_each(|store| store.remove(doc));
         self.total_len -= u64::from(self.docs.value(doc).len);
         self.docs.remove(doc);

@@ -21,6 +21,7 @@
 
 mod chinese;
 mod document;
+mod estimate;
 mod explain;
 mod fields;
 mod geometry;

@@ -22,6 +22,9 @@ const FREE: u32 = 0;
 const CURRENT: u32 = 1;
 const RETIRED: u32 = 2;
 
+/// The memory that [`Restorer::finish`] takes per node.
+const FINISH_BYTES: usize = 64;
+
 /// The nodes of a restored graph that no vector has claimed, by the hash of their code.
 #[derive(Default)]
 pub struct Unclaimed(BTreeSet<(u64, u32)>);
@@ -104,13 +107,21 @@ impl Restorer {
     }
 
     /// Adds the next nodes. Returns `None` unless `bytes` is a sequence of valid nodes.
-    pub fn read(mut self, bytes: &[u8]) -> Option<Restorer> {
+    pub fn read(self, bytes: &[u8]) -> Option<Restorer> {
+        self.read_within(bytes, &|| usize::MAX)
+    }
+
+    /// Like [`read`](Self::read), but also gives up when `room` returns too few bytes to finish.
+    pub fn read_within(mut self, bytes: &[u8], room: &dyn Fn() -> usize) -> Option<Restorer> {
         let (words, []) = bytes.as_chunks() else {
             return None;
         };
         let words: Vec<u32> = words.iter().map(|it| u32::from_le_bytes(*it)).collect();
         let mut rest = &words[..];
         while let Some(&state) = rest.split_off_first() {
+            if room() <= self.states.len() * FINISH_BYTES + self.graph.growth() {
+                return None;
+            }
             match state {
                 FREE => _ = self.graph.nodes.grow(),
                 CURRENT | RETIRED => self.read_node(&mut rest)?,

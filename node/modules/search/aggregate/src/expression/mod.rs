@@ -67,10 +67,25 @@ impl Expression {
     /// Evaluates the expression. `property` maps an index into [`properties`](Self::properties) to
     /// its value. A missing value is an error, except as the argument of `exists`.
     pub fn evaluate(&self, property: &dyn Fn(usize) -> Option<Value>) -> Result<Value> {
+        self.evaluate_within(property, usize::MAX)
+    }
+
+    /// The error of an evaluation that exceeds the caller's limit.
+    pub const NO_MEMORY: &str = "The expression needs too much memory";
+
+    /// Like [`evaluate`](Self::evaluate), but handles at most `bytes_max` of text.
+    pub fn evaluate_within(
+        &self,
+        property: &dyn Fn(usize) -> Option<Value>,
+        bytes_max: usize,
+    ) -> Result<Value> {
         let mut evaluation = Evaluation {
             names: &self.properties,
             property,
-            work: Work(WORK_BYTES_MAX),
+            work: match bytes_max < WORK_BYTES_MAX {
+                true => Work(bytes_max, Self::NO_MEMORY),
+                false => Work(WORK_BYTES_MAX, "Expression handles too much text"),
+            },
         };
         evaluation.of(&self.root)
     }
@@ -81,13 +96,13 @@ impl Expression {
     }
 }
 
-/// The remaining part of the [`WORK_BYTES_MAX`] budget.
-struct Work(usize);
+/// The remaining part of the [`WORK_BYTES_MAX`] budget, and the error for exceeding it.
+struct Work(usize, &'static str);
 
 impl Work {
     fn spend(&mut self, bytes: usize) -> Result<()> {
         let left = self.0.checked_sub(bytes);
-        self.0 = left.ok_or("Expression handles too much text")?;
+        self.0 = left.ok_or(self.1)?;
         Ok(())
     }
 }

@@ -184,16 +184,16 @@ impl Documents for Shop {
         })
     }
 
-    fn load_all(&mut self, document: usize) -> Vec<(Text, Value)> {
+    fn load_all(&mut self, document: usize) -> Result<Vec<(Text, Value)>> {
         let field = |(id, name): (usize, &str)| {
             let value = self.load(document, &Source::Attribute(id)).ok()??;
             Some((name.as_bytes().into(), value))
         };
-        ATTRIBUTES
+        Ok(ATTRIBUTES
             .into_iter()
             .enumerate()
             .filter_map(field)
-            .collect()
+            .collect())
     }
 
     fn random(&mut self, bound: usize) -> usize {

@@ -80,7 +80,8 @@ impl<'a> Loader<'a> {
         let Some(source) = documents.get(key) else {
             return Ok(None);
         };
-        let cell = self.selectors[name].read(key, source, self.hits.format)?;
+        let cell =
+            self.selectors[name].read(key, source, self.hits.format, self.hits.view.room())?;
         Ok(cell.map(Cell::into_value))
     }
 
@@ -138,10 +139,10 @@ impl Documents for Loader<'_> {
     }
 
     /// Numeric fields keep their original text in replies, but act as numbers in expressions.
-    fn load_all(&mut self, at: usize) -> Vec<(Text, Value)> {
+    fn load_all(&mut self, at: usize) -> Result<Vec<(Text, Value)>> {
         let documents = self.hits.view.keys.documents();
         let Some(source) = documents.get(self.key(at)) else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let schema = self.hits.view.index.schema();
         let is_numeric = |name: &[u8]| {
@@ -150,7 +151,7 @@ impl Documents for Loader<'_> {
                 .is_some_and(|it| schema.fields[it].kind == Kind::Numeric)
         };
         let mut all = Vec::new();
-        for (name, cell) in reader::read_all(source, self.hits.format) {
+        for (name, cell) in reader::read_all(source, self.hits.format, self.hits.view.room())? {
             let mut value = cell.into_value();
             if let Some(number) = value
                 .as_text()
@@ -163,7 +164,7 @@ impl Documents for Loader<'_> {
                 all.push((Text::from(&*name), value));
             }
         }
-        all
+        Ok(all)
     }
 
     fn random(&mut self, bound: usize) -> usize {

@@ -57,7 +57,7 @@ impl Loads {
             check(&row)?;
         }
         if self.all {
-            row.fields(&documents.load_all(at));
+            row.fields(&documents.load_all(at)?);
         }
         out.bytes(&row.0);
         check(&row)
@@ -138,8 +138,8 @@ impl Documents for Loader<'_> {
         Ok(self.values.get(found).cloned().flatten())
     }
 
-    fn load_all(&mut self, at: usize) -> Vec<(Text, Value)> {
-        self.open(at).map(|()| self.all.clone()).unwrap_or_default()
+    fn load_all(&mut self, at: usize) -> Result<Vec<(Text, Value)>> {
+        self.open(at).map(|()| self.all.clone())
     }
 
     fn random(&mut self, bound: usize) -> usize {

@@ -249,7 +249,8 @@ pub(crate) fn early_deletions(
         && schema.prefixes.iter().all(|it| allows_prefix(it, may_use))
         && !live.is_behind(now_ms)
         && live.advance(engine, 0, &mut { usize::MAX })
-        && !live.is_over_limit();
+        && !live.is_over_limit()
+        && !live.lacks_memory();
     let batch = is_due.then(|| live.drop_batches.next(live.index.len(), now_ms))?;
     (live.index.len() > batch.saturating_mul(2)).then(|| {
         // A hash with an expired field may no longer match the index's filter.

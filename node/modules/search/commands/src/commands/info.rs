@@ -296,7 +296,9 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         pairs.push(errors(&live.failures, engine));
         pairs.push(("field statistics", field_errors(live, engine)));
         // The same progress under valkey-search's field names.
-        let state = if is_building {
+        let state = if live.lacks_memory() {
+            "backfill_paused_by_oom"
+        } else if is_building {
             "backfill_in_progress"
         } else if live.is_over_limit() {
             "out_of_memory"

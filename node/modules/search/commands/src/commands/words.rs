@@ -1,7 +1,7 @@
 //! Commands for synonyms and dictionaries, and `FT.TAGVALS`.
 
 use holdfast_engine::rows::Row;
-use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
+use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Mode};
 use holdfast_index::Kind;
 
 use super::indexes::require_index;
@@ -23,6 +23,21 @@ fn add_all(engine: &mut Engine, call: &mut Call<'_>, names: impl Iterator<Item =
     added
 }
 
+/// Fails unless there is room to define each argument under a name that repeats `prefix_len` bytes.
+fn check_room(call: &Call<'_>, prefix_len: usize) -> Result<(), CmdError> {
+    // A definition is held by the catalog, by its index, and by the log.
+    const COPIES: usize = 8;
+    const OVERHEAD_BYTES: usize = 64;
+    let each = call
+        .argv
+        .iter()
+        .map(|it| OVERHEAD_BYTES + prefix_len + it.len());
+    match call.mode == Mode::Apply {
+        true => Ok(()),
+        false => call.check_room(COPIES * each.sum::<usize>()),
+    }
+}
+
 fn reply_words(call: &mut Call<'_>, words: &[&[u8]]) -> CmdResult {
     call.reply_set(words.len());
     words.iter().for_each(|word| call.reply_bulk(word));
@@ -36,6 +51,7 @@ fn synupdate(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     // documents without a scan.
     let first = 3 + usize::from(call.arg_is(3, "SKIPINITIALSCAN"));
     let (group, words) = (call.arg(2), call.argv[first..].iter());
+    check_room(call, index.len() + group.len())?;
     let names = words.map(|word| Name::synonym(&index, group, word));
     add_all(engine, call, names);
     call.reply_ok();
@@ -47,7 +63,7 @@ fn syndump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     State::with(engine, |state, _| {
         let index = &live(&mut state.indexes, call.db, &name)?.index;
         // Sort for a deterministic reply, because nodes may add synonyms in different orders.
-        let mut all: Vec<_> = index.synonyms().collect();
+        let mut all = call.collect(index.synonyms())?;
         all.sort_unstable();
         call.reply_map(all.len());
         for (word, groups) in all {
@@ -63,6 +79,7 @@ fn syndump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 fn dictadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (dictionary, words) = (call.arg(1), call.argv[2..].iter());
+    check_room(call, dictionary.len())?;
     let added = add_all(engine, call, words.map(|it| Name::word(dictionary, it)));
     call.reply_len(added);
     DONE
@@ -83,7 +100,7 @@ fn dictdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 fn dictdump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let words = Definitions::of(engine, call.db).list(&Name::words(call.arg(1)));
-    reply_words(call, &words.map(|(word, _)| word).collect::<Vec<_>>())
+    reply_words(call, &call.collect(words.map(|(word, _)| word))?)
 }
 
 fn tagvals(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -96,7 +113,7 @@ fn tagvals(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             return Err(CmdError::Static("Not a tag field"));
         }
         view.require_all_keys()?;
-        reply_words(call, &view.index.tag_values(field).collect::<Vec<_>>())
+        reply_words(call, &call.collect(view.index.tag_values(field))?)
     })
 }
 

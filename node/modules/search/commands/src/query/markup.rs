@@ -3,6 +3,7 @@
 use holdfast_aggregate::{Result, shown};
 use holdfast_index::{Highlighter, Kind, Query, Summary};
 
+use super::check_room;
 use super::request::{Names, Request, Tags};
 use crate::view::View;
 
@@ -94,8 +95,20 @@ impl<'a> Markup<'a> {
         let each = tags + it.summary.map_or(0, |it| it.separator.len());
         match each.saturating_mul(text.len()) <= LITTLE {
             true => 0,
-            false => each.saturating_mul(self.highlighter.matches(it.field, text).len()),
+            false => each.saturating_mul(self.highlighter.matches(it.field, text).count()),
         }
+    }
+
+    /// Fails if rendering a field may take more than `room` bytes, excluding its tags.
+    pub fn check_room(&self, name: &[u8], text: &[u8], room: usize) -> Result<()> {
+        const MATCH_BYTES: usize = 128;
+        const COPIES: usize = 4;
+        let bytes = |matches: usize| COPIES * text.len() + MATCH_BYTES * matches;
+        check_room(bytes(text.len()), room).or_else(|_| {
+            let marked = self.fields.iter().find(|it| it.name == name);
+            let matches = marked.map_or(0, |it| self.highlighter.matches(it.field, text).count());
+            check_room(bytes(matches), room)
+        })
     }
 
     /// Renders a field with markup. Returns `None` if no markup applies to it.

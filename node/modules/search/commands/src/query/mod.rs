@@ -37,6 +37,14 @@ pub(crate) fn reply_bytes_max(view: &View<'_>) -> usize {
     view.reply_bytes_max.min(QUERY_BYTES_MAX)
 }
 
+/// Fails unless `bytes` fit into `room`, which comes from [`View::room`].
+pub(crate) fn check_room(bytes: usize, room: usize) -> Result<()> {
+    match bytes <= room {
+        true => Ok(()),
+        false => Err(holdfast_json::Fault::NoMemory.text().to_string()),
+    }
+}
+
 /// Runs a command on the index named by its first argument.
 fn on_index(
     engine: &mut Engine,

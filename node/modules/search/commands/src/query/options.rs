@@ -148,6 +148,7 @@ impl<'a> Options<'a> {
     }
 
     pub fn query(&self, view: &View<'_>, text: &[u8]) -> Result<Query> {
+        super::check_room(Query::parse_bytes(text, &self.params), view.room())?;
         let syntax = Syntax {
             dialect: self.dialect_in(view),
             params: &self.params,
@@ -251,7 +252,7 @@ impl<'a> Options<'a> {
             let documents = view.keys.documents();
             let read = documents
                 .get(key)
-                .map(|it| selector.read(key, it, Format::First));
+                .map(|it| selector.read(key, it, Format::First, view.room()));
             hit.score = match read.transpose()?.flatten() {
                 Some(Cell::Bytes(own)) if !own.is_empty() && own.len() == self.payload.len() => {
                     let pairs = own.iter().zip(self.payload);

@@ -4,13 +4,18 @@ use std::borrow::Cow;
 
 use holdfast_aggregate::{EXACT_INTEGERS_END, Result, Value, parse_number};
 use holdfast_index::{DocId, Index, Kind, Schema, Sortable};
-use holdfast_json::{Node, Path, Purpose, Value as Json};
+use holdfast_json::{Node, Path, Value as Json};
 
+use super::check_room;
 use crate::source::{Source, parse_path};
 
 /// Limit on the total size of a path's additional matches. A path can select the same value many
 /// times.
 const MATCHES_BYTES_MAX: usize = 64 << 20;
+/// A value is serialized into a buffer that doubles, and copied from there.
+const COPIES: usize = 3;
+/// The memory of a hash field or an expanded JSON value, excluding its text.
+const ITEM_BYTES: usize = 192;
 
 /// How the matches of a JSON path are rendered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,26 +87,29 @@ impl Selector {
         }
     }
 
+    /// Returns the value, or fails if converting it may take more than `room` bytes.
     pub fn read<'a>(
         &self,
         key: &'a [u8],
         source: Source<'a>,
         format: Format,
+        room: usize,
     ) -> Result<Option<Cell<'a>>> {
         Ok(match (self, source) {
             (Selector::Key, _) => Some(Cell::Bytes(key.into())),
             (Selector::Field { name, numeric }, Source::Hash(fields)) => {
-                fields.get(name).map(|bytes| {
+                let bytes = fields.get(name);
+                check_room(bytes.as_ref().map_or(0, |it| it.len()), room)?;
+                bytes.map(|bytes| {
                     let number = numeric.then(|| parse_number(&bytes)).flatten();
                     let number = number.map(|it| Value::stored(it, &bytes));
                     number.map_or(Cell::Bytes(bytes), Cell::Value)
                 })
             }
             (Selector::Path { path, sortable }, Source::Json(document)) => {
-                let (selection, result) =
-                    holdfast_json::select(document.root(), path, Purpose::Read);
-                result.map_err(|fault| fault.text().to_string())?;
-                let nodes: Vec<Node<'_>> = selection.found.iter().map(|it| it.node).collect();
+                let nodes = holdfast_json::select_nodes(document.root(), path, room);
+                let nodes = nodes.map_err(|fault| fault.text().to_string())?;
+                check_nodes(&nodes, format, room)?;
                 match nodes[..] {
                     [] => None,
                     [first, ..] if format == Format::First => Some(single(first)),
@@ -114,18 +122,58 @@ impl Selector {
     }
 }
 
+/// Fails if converting the matches of a path may take more than `room` bytes.
+fn check_nodes(nodes: &[Node<'_>], format: Format, room: usize) -> Result<()> {
+    let used = nodes.iter().take(if format == Format::First {
+        1
+    } else {
+        usize::MAX
+    });
+    // Each value has at least one byte, so small matches need not be measured.
+    let size: usize = used.clone().map(|it| it.memory()).sum();
+    if size.saturating_mul(2 * ITEM_BYTES) <= room {
+        return Ok(());
+    }
+    check_room(size, room)?;
+    check_room(used.map(|it| converted_bytes(*it, format)).sum(), room)
+}
+
+fn converted_bytes(node: Node<'_>, format: Format) -> usize {
+    match node.value() {
+        Json::Array(items) | Json::Object(items) if format == Format::Expanded => {
+            let each = items
+                .iter()
+                .map(|(name, it)| name.len() + converted_bytes(it, format));
+            each.map(|bytes| ITEM_BYTES + bytes).sum()
+        }
+        _ => COPIES * node.text_len(),
+    }
+}
+
+type Named<'a> = (Cow<'a, [u8]>, Cell<'a>);
+
 /// Returns all fields of a document with their names. A JSON document is a single value named `$`.
-pub(crate) fn read_all<'a>(source: Source<'a>, format: Format) -> Vec<(Cow<'a, [u8]>, Cell<'a>)> {
+pub(crate) fn read_all<'a>(
+    source: Source<'a>,
+    format: Format,
+    room: usize,
+) -> Result<Vec<Named<'a>>> {
     match source {
-        Source::Hash(fields) => (fields.iter())
-            .map(|(name, value)| (name, Cell::Bytes(value)))
-            .collect(),
+        Source::Hash(fields) => {
+            let mut bytes = 0;
+            let each = fields.iter().map(|(name, value)| {
+                bytes += ITEM_BYTES + name.len() + value.len();
+                check_room(bytes, room).map(|()| (name, Cell::Bytes(value)))
+            });
+            each.collect()
+        }
         Source::Json(document) => {
+            check_nodes(&[document.root()], format, room)?;
             let whole = match format {
                 Format::First => single(document.root()),
                 _ => Cell::Value(several(&[document.root()], format)),
             };
-            vec![(Cow::Borrowed(&b"$"[..]), whole)]
+            Ok(vec![(Cow::Borrowed(&b"$"[..]), whole)])
         }
     }
 }
@@ -149,11 +197,12 @@ pub(crate) fn shown_sortable(
     doc: DocId,
     field: usize,
     source: Option<Source<'_>>,
+    room: usize,
 ) -> Option<Value> {
     let (schema, sort_key) = (index.schema(), sortable(index, doc, field)?);
     let stored = source.filter(|_| is_rounded(&sort_key)).map(|source| {
         let selector = Selector::new(schema, &schema.fields[field].name);
-        selector.read(index.key(doc), source, Format::First)
+        selector.read(index.key(doc), source, Format::First, room)
     });
     match stored {
         Some(Ok(Some(Cell::Value(stored)))) if *stored.first() == sort_key => Some(stored),

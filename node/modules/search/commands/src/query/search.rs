@@ -14,7 +14,7 @@ use super::reader::{self, Cell, Format, Selector};
 use super::reply::{label, reply_value};
 use super::request::Request;
 use super::trees::reply_reason;
-use super::{distance_names, reply_bytes_max};
+use super::{check_room, distance_names, reply_bytes_max};
 use crate::source::Source;
 use crate::view::View;
 
@@ -177,7 +177,7 @@ impl<'a> Page<'a> {
             Some(Column::Read(selector)) => {
                 let documents = view.keys.documents();
                 let source = documents.get(key);
-                let read = source.map(|it| selector.read(key, it, self.format));
+                let read = source.map(|it| selector.read(key, it, self.format, view.room()));
                 read.transpose()?.flatten().map(Cell::into_value)
             }
         })
@@ -223,10 +223,16 @@ impl<'a> Page<'a> {
             };
             compare_cells(a.0.as_ref(), b.0.as_ref(), descending).then(tie)
         };
-        let mut top = Top::new(end);
+        let size = |it: &(Option<Value>, usize)| {
+            3 * size_of_val(it) + it.0.as_ref().map_or(0, Value::memory)
+        };
+        let (mut top, mut kept_bytes, room) = (Top::new(end), 0, view.room());
         for (at, hit) in found.hits.iter().enumerate() {
             deadline.check()?;
-            top.offer((self.sort_value(view, &found, hit)?, at), order, drop);
+            let entry = (self.sort_value(view, &found, hit)?, at);
+            kept_bytes += size(&entry);
+            check_room(kept_bytes, room)?;
+            top.offer(entry, order, |it| kept_bytes -= size(&it));
         }
         let sorted = top.take(order, drop).into_iter();
         found.hits = sorted
@@ -254,11 +260,14 @@ impl<'a> Page<'a> {
                 .map(Value::Number)
                 .map(Cell::Value)),
             Column::Sortable(field) => {
-                Ok(reader::shown_sortable(self.index, hit.doc, *field, source).map(Cell::Value))
+                Ok(
+                    reader::shown_sortable(self.index, hit.doc, *field, source, view.room())
+                        .map(Cell::Value),
+                )
             }
-            Column::Read(selector) => {
-                source.map_or(Ok(None), |it| selector.read(key, it, self.format))
-            }
+            Column::Read(selector) => source.map_or(Ok(None), |it| {
+                selector.read(key, it, self.format, view.room())
+            }),
         };
         let value = |column: &Option<Column>| -> Result<Value> {
             let cell = column.as_ref().map(cell).transpose()?.flatten();
@@ -292,13 +301,14 @@ impl<'a> Page<'a> {
             }
         }
         if let (None, Some(source)) = (&request.returned, source) {
-            self.add_document(&mut fields, source);
+            self.add_document(&mut fields, source, view.room())?;
         }
-        self.reply_fields(call, &fields, end_max)
+        self.reply_fields(view, call, &fields, end_max)
     }
 
     fn reply_fields(
         &self,
+        view: &View<'_>,
         call: &mut Call<'_>,
         fields: &[(Cow<'_, [u8]>, Cell<'_>)],
         end_max: usize,
@@ -308,8 +318,12 @@ impl<'a> Page<'a> {
         for (name, cell) in fields {
             call.reply_bulk(name);
             match (cell, &self.markup) {
-                (Cell::Bytes(text), None) => call.reply_bulk(text),
+                (Cell::Bytes(text), None) => {
+                    check_size(call.reply.len() + text.len(), end_max)?;
+                    call.reply_bulk(text);
+                }
                 (Cell::Bytes(text), Some(markup)) => {
+                    markup.check_room(name, text, view.room())?;
                     check_size(
                         call.reply
                             .len()
@@ -327,12 +341,17 @@ impl<'a> Page<'a> {
 
     /// Appends the document's fields. A hash field replaces a sort key of the same name, but not a
     /// distance.
-    fn add_document<'s>(&self, fields: &mut Vec<(Cow<'s, [u8]>, Cell<'s>)>, source: Source<'s>) {
+    fn add_document<'s>(
+        &self,
+        fields: &mut Vec<(Cow<'s, [u8]>, Cell<'s>)>,
+        source: Source<'s>,
+        room: usize,
+    ) -> Result<()> {
         let leading = fields.len();
         let is_distance = |name: &[u8]| {
             (self.columns.iter()).any(|it| it.0 == name && matches!(it.1, Column::Distance(_)))
         };
-        for (name, cell) in reader::read_all(source, self.format) {
+        for (name, cell) in reader::read_all(source, self.format, room)? {
             match fields[..leading].iter_mut().find(|it| it.0 == name) {
                 Some(_) if is_distance(&name) => {}
                 Some(field) => field.1 = cell,
@@ -340,6 +359,7 @@ impl<'a> Page<'a> {
                 None => fields.push((name, cell)),
             }
         }
+        Ok(())
     }
 }
 

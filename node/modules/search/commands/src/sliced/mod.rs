@@ -191,6 +191,7 @@ impl Context {
         let (filter, user) = (engine.take_key_filter(), engine.finding.user.clone());
         let may_have_expired = engine.may_have_expired(call.db, call.now_ms);
         let reply_bytes_max = crate::query::bytes_allowed(engine, call);
+        let memory = engine.derived_memory();
         let output_bytes_max = call.reply.bytes_left();
         let call = OwnedCall::new(call, call.argv);
         Task::new(stack, engine.finding.clock, move |scope: &Scope<'_>| {
@@ -205,6 +206,7 @@ impl Context {
                     settings: &self.settings,
                     reply_bytes_max,
                     output_bytes_max,
+                    memory,
                     cursor: None,
                     scratch: &mut self.scratch,
                     keys: &keys,

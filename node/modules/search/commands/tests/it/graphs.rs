@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use holdfast_engine::Rng;
-use holdfast_engine::derived::{Cache, Saved};
+use holdfast_engine::derived::{Cache, MemoryGauge, Saved};
 use holdfast_fixtures::Node;
 
 fn vector(seed: u64) -> String {
@@ -91,6 +91,22 @@ fn only_documents_that_changed_since_the_save_are_linked_again() {
     assert!(found(&mut node, 0..60, 0) <= 1);
     assert!(found(&mut node, 0..50, 5000) >= 47);
     assert!(found(&mut node, 60..160, 0) >= 95);
+}
+
+#[test]
+fn a_saved_graph_is_not_loaded_without_room() {
+    let mut node = new_node("L2");
+    fill(&mut node, 0..300, 0);
+    let records = save(&mut node, |_| {});
+    let mut before = new_node("L2");
+    before.engine.limit_derived(MemoryGauge(Some(|| 1 << 20)));
+    node.engine.succeed(&before.engine);
+    node.run("FT.INFO i");
+    let mut loader = cache(&mut node, |it| it.begin_load()).expect("the index waits");
+    records.iter().for_each(|record| loader.read(record));
+    assert_eq!(cache(&mut node, |it| it.end_load(Some(&mut *loader))), 0);
+    settle(&mut node);
+    assert!(node.run("FT.SEARCH i *").contains("OOM"));
 }
 
 #[test]

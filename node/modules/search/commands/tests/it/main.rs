@@ -4,5 +4,6 @@ mod foreign;
 mod graphs;
 mod life;
 mod matching;
+mod memory;
 mod options;
 mod queries;

@@ -22,6 +22,10 @@ const GAP_LEN: u32 = 99;
 /// Default minimum length of a word to be stemmed, in bytes.
 const SHORTEST_STEMMED: usize = 4;
 
+/// A longer token sequence is removed without counting its tokens first, which is slower but takes
+/// no memory.
+const TALLIED_BYTES_MAX: usize = 16 << 10;
+
 /// A word or stem id, shifted left by one, with the low bit set for stems. A stem shares the
 /// position of the preceding word.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -157,6 +161,33 @@ impl Text {
         counts
     }
 
+    /// Returns the size of a document's token sequence in bytes.
+    pub(crate) fn encoded_len(&self, doc: u32) -> usize {
+        self.tokens.get(doc).map_or(0, |tokens| tokens.len())
+    }
+
+    /// Removes a document's text, using a bounded amount of memory.
+    pub(crate) fn remove(&mut self, doc: u32) {
+        let tokens = self.tokens.replace(doc, None).unwrap_or_default();
+        self.tokens_size -= tokens.len();
+        if tokens.len() <= TALLIED_BYTES_MAX {
+            let old = self.tally(&tokens);
+            self.positions -= old.positions;
+            return self.change(doc, &old, &Tally::default());
+        }
+        // Skips most repeats of frequent words.
+        let mut recent = vec![None; 4096];
+        walk(&tokens, |token, _, _| {
+            self.positions -= usize::from(!token.is_stem());
+            let at = token.0 as usize % recent.len();
+            match token.is_stem() {
+                _ if recent[at].replace(token) == Some(token) => {}
+                true => self.stems.unset(token.id(), doc),
+                false => self.words.unset(token.id(), doc),
+            }
+        });
+    }
+
     fn change(&mut self, doc: u32, old: &Tally, new: &Tally) {
         old.tokens
             .iter()
@@ -248,16 +279,18 @@ impl Text {
     }
 
     fn tally(&self, tokens: &[u8]) -> Tally {
-        let mut all = Vec::with_capacity(tokens.len());
+        let varints = tokens.iter().filter(|byte| **byte < 0x80).count();
+        let mut all = Vec::with_capacity(varints);
         walk(tokens, |token, bit, _| {
             all.push(token.0 << 8 | u64::from(bit))
         });
         all.sort_unstable();
+        let distinct = || all.chunk_by(|a, b| a >> 8 == b >> 8);
         let mut tally = Tally {
-            tokens: Vec::with_capacity(all.len()),
+            tokens: Vec::with_capacity(distinct().count()),
             positions: 0,
         };
-        for same in all.chunk_by(|a, b| a >> 8 == b >> 8) {
+        for same in distinct() {
             let (token, mut frequency, mut fields): (_, u32, Mask) = (Token(same[0] >> 8), 0, 0);
             for bit in same.iter().map(|packed| *packed as u8) {
                 let weight = self.fields[usize::from(bit)].weight;

@@ -386,6 +386,12 @@ impl Index {
         all.map(|it| it.graph.len()).sum()
     }
 
+    /// Returns the memory that the graphs allocate for one more vector each.
+    pub(crate) fn joint_graph_growth(&self) -> usize {
+        let all = self.graphs().flat_map(|it| &it.linked);
+        all.map(|it| it.graph.growth()).sum()
+    }
+
     /// Returns the totals of all HNSW fields.
     pub fn graph_counts(&self) -> GraphCounts {
         let mut sum = GraphCounts::default();

@@ -185,6 +185,16 @@ impl Expr {
 }
 
 impl Query {
+    /// Returns an upper estimate of the memory that parsing `text` takes.
+    pub fn parse_bytes(text: &[u8], params: &[(&[u8], &[u8])]) -> usize {
+        const TOKEN_BYTES: usize = 128;
+        const COPIES: usize = 3;
+        let longest = params.iter().map(|it| it.1.len()).max().unwrap_or(0);
+        let substituted = memchr::memchr_iter(b'$', text).count() * longest;
+        COPIES * (text.len() + substituted.min(parser::SUBSTITUTED_BYTES_MAX))
+            + TOKEN_BYTES * text.len().min(lexer::TOKENS_MAX)
+    }
+
     pub fn parse(schema: &Schema, text: &[u8], syntax: &Syntax<'_>) -> Result<Query, Error> {
         let (mut filter, mut nearest) = parser::parse(schema, text, syntax)?;
         let mut names = Vec::new();

@@ -17,7 +17,7 @@ const DEPTH_MAX: usize = 256;
 pub(super) const LONGEST_PHRASE: usize = 1024;
 
 /// Maximum number of bytes that parameter substitution may add to a query.
-const SUBSTITUTED_BYTES_MAX: usize = 64 << 20;
+pub(super) const SUBSTITUTED_BYTES_MAX: usize = 64 << 20;
 
 /// The binding power of each operator, and of each token that continues an expression as an
 /// implicit AND. An operand extends over all tokens that bind more tightly than its operator.

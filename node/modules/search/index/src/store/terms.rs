@@ -89,6 +89,13 @@ impl<T: Default> Terms<T> {
         }
     }
 
+    /// Removes a document from a term's posting list, if the term still exists and lists it.
+    pub(crate) fn unset(&mut self, id: u32, doc: u32) {
+        if self.table.ids().has(id) {
+            self.set(id, doc, None);
+        }
+    }
+
     /// Iterates over the terms in id order, which is also their order in memory.
     pub(crate) fn unordered(&self) -> impl Iterator<Item = (u32, &[u8])> {
         self.table.ids().iter(0).map(|id| (id, self.name(id)))

@@ -73,7 +73,12 @@ enum Progress {
 }
 
 impl Progress {
-    fn read(self, options: &VectorOptions, record: &[u8]) -> Option<Progress> {
+    fn read(
+        self,
+        options: &VectorOptions,
+        record: &[u8],
+        room: &dyn Fn() -> usize,
+    ) -> Option<Progress> {
         let ([is_quantized, is_last], nodes) = record.split_first_chunk()?;
         let format = [Format::Float32, Format::Int8].get(usize::from(*is_quantized))?;
         let restorer = match self {
@@ -81,7 +86,7 @@ impl Progress {
             Progress::Partial(restorer) => restorer,
             Progress::Complete(..) | Progress::Invalid => return None,
         };
-        let restorer = restorer.read(nodes)?;
+        let restorer = restorer.read_within(nodes, room)?;
         if *is_last == 0 {
             return Some(Progress::Partial(restorer));
         }
@@ -95,11 +100,14 @@ pub struct GraphLoader(Vec<(Vec<u8>, VectorOptions, Progress)>);
 
 impl GraphLoader {
     /// Decodes the next record. Ignores it if the index has no field with the same definition.
-    pub fn read(&mut self, record: &[u8]) {
+    /// Discards the graph when `room`, which returns the bytes that are left, runs out.
+    pub fn read(&mut self, record: &[u8], room: &dyn Fn() -> usize) {
         for (id, options, progress) in &mut self.0 {
             if let Some(rest) = record.strip_prefix(&id[..]) {
                 let before = std::mem::replace(progress, Progress::Invalid);
-                *progress = before.read(options, rest).unwrap_or(Progress::Invalid);
+                *progress = before
+                    .read(options, rest, room)
+                    .unwrap_or(Progress::Invalid);
             }
         }
     }
