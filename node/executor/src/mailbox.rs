@@ -2,7 +2,7 @@
 //! asynchronously for capacity ([`ExecutorHandle::send`]). The opposite direction is
 //! [`ControlOut`].
 
-pub use crate::account::{Account, Charge};
+pub use crate::account::{Account, Buffer, Charge};
 pub use crate::core::control::{
     ClientInfo, ControlInbox, ControlOut, DeferredToken, StartControl, TO_CONTROL_MAX, ToControl,
     control_queue,

@@ -25,7 +25,10 @@ use holdfast_shard::finalized::Finalized;
 
 requests! { ex:
     /// Sets the shared counter of bytes queued for other nodes.
-    CountLinkBytes(bytes: Account) -> () { ex.pubsub.count_with(bytes); }
+    CountLinkBytes(bytes: Account) -> () {
+        ex.core.budget.bus = bytes.clone();
+        ex.pubsub.count_with(bytes);
+    }
     EndHandOver() -> () { shutdown::end_hand_over(ex) }
     /// Reports the primary that the Sentinel port has announced to its clients.
     NoteAnnounced(primary: NodeId) -> () { ex.forwarding.peers.announced = Some(primary); }

@@ -3,13 +3,13 @@
 use crate::logging;
 use crate::run::{Build, re_exec};
 use holdfast_engine::derived::{CacheLoader, MemoryGauge};
-use holdfast_engine::{Collate, Reaper};
+use holdfast_engine::{Collate, Reaper, Value};
 use holdfast_executor::config::Config;
 use holdfast_executor::core::directory::Directory;
 use holdfast_executor::core::host::{FileJob, InstallTls};
 use holdfast_executor::core::ticks::Ticks;
 use holdfast_executor::executor::{Host, TlsInfo};
-use holdfast_executor::mailbox::ExecutorHandle;
+use holdfast_executor::mailbox::{Account, ExecutorHandle};
 use holdfast_executor::persistence::{
     GraphsIn, GraphsOut, LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
@@ -58,8 +58,13 @@ impl Host for StdHost {
         )
     }
 
-    fn reaper(&self) -> Option<Box<dyn Reaper>> {
-        Some(Box::new(holdfast_os::reaper::ReaperThread::start()?))
+    fn reaper(&self, account: &Account) -> Option<Box<dyn Reaper>> {
+        let account = account.clone();
+        // Measuring a huge collection would stall the executor, so it stays data until it is freed.
+        let charge = move |value: &Value| {
+            matches!(value, Value::Str(_)).then(|| account.charge(value.as_ref().full_bytes()))
+        };
+        Some(Box::new(holdfast_os::reaper::ReaperThread::start(charge)?))
     }
 
     fn used_memory(&self) -> u64 {

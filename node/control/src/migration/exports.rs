@@ -73,7 +73,7 @@ impl Exports {
             let mut bytes = Vec::new();
             encode(&mut bytes);
             // A failed link reports its own `Down` event.
-            let _ = export.link.out.send(bytes);
+            let _ = export.link.out.send(bytes.into());
         }
     }
 

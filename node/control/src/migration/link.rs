@@ -5,6 +5,7 @@ use super::exec::message;
 use crate::peers::directory::Peer;
 use crate::peers::resp::{accepted, read_reply, send};
 use crate::peers::{Credentials, connect_to};
+use holdfast_executor::mailbox::Buffer;
 use holdfast_executor::migration::stream::{KeyForm, TAKES_CHUNKS};
 use holdfast_resp::reply::Reply;
 use holdfast_resp::{Limits, Parse, RequestParser};
@@ -52,7 +53,7 @@ impl LinkEvent {
 
 /// The link's send queue. It is unbounded because the job limits it: the snapshot pauses while too
 /// much is in flight, and the job fails if writes outpace the link.
-pub type LinkOut = mpsc::UnboundedSender<Vec<u8>>;
+pub type LinkOut = mpsc::UnboundedSender<Buffer>;
 
 /// State shared between a link's task and its handle.
 #[derive(Debug, Default)]
@@ -116,7 +117,7 @@ async fn run(
     peer: &Peer,
     credentials: &Credentials,
     connect_limit: Duration,
-    (mut rx, shared): (mpsc::UnboundedReceiver<Vec<u8>>, &Shared),
+    (mut rx, shared): (mpsc::UnboundedReceiver<Buffer>, &Shared),
     event: &(impl Fn(LinkEvent) + Send + Sync),
 ) -> Result<(), String> {
     let mut stream = connect_to(peer, credentials, connect_limit).await?;
@@ -170,7 +171,7 @@ async fn run(
         }
     };
     let writing = async {
-        let mut long: Option<Vec<u8>> = None;
+        let mut long: Option<Buffer> = None;
         loop {
             let next = match long.take() {
                 Some(bytes) => Some(bytes),

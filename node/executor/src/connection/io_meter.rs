@@ -16,12 +16,12 @@ const RESERVED_BYTES_MAX: usize = 8 << 20;
 pub struct IoAccounts {
     /// The memory of all clients and forwarding links.
     pub(crate) buffers: Account,
-    /// The large commands that have not reached the executor yet.
+    /// The bytes reserved for large commands that have not reached the executor yet.
     arriving: Account,
     arriving_max: Arc<AtomicU64>,
 }
 
-/// Accounts without a budget admit every command.
+/// Every command is admitted until the executor sets a limit.
 impl Default for IoAccounts {
     fn default() -> Self {
         IoAccounts {
@@ -33,7 +33,7 @@ impl Default for IoAccounts {
 }
 
 impl IoAccounts {
-    /// Charges a buffer of `bytes` that is on its way to an I/O thread.
+    /// Charges a buffer of `bytes` while it is queued for an I/O thread. Small ones are ignored.
     #[inline]
     pub(crate) fn in_transit(&self, bytes: usize) -> Option<Charge> {
         (bytes >= SMALL_BYTES).then(|| self.buffers.charge(bytes))
@@ -69,11 +69,12 @@ impl IoMeter {
         }
     }
 
-    /// Charges what the next read may allocate for an incomplete large command, of which `gathered`
-    /// bytes are buffered. The executor would otherwise take that memory for data until the read ends.
+    /// Charges in advance the memory that the next read of a large command may allocate. `gathered`
+    /// is the size of the part that has arrived. Without this charge, the executor could count the
+    /// new memory as data and evict keys before [`IoMeter::set_buffers`] reports it.
     #[inline]
     pub fn charge_ahead(&self, gathered: usize) -> Option<Charge> {
-        // A buffer grows at most fourfold, or else to the command's size.
+        // One read grows the buffer to at most four times its length, or to the command's size.
         let arriving = self.arriving.bytes();
         (arriving > 0).then(|| self.accounts.buffers.charge(4 * gathered + arriving))
     }
@@ -93,7 +94,8 @@ impl IoMeter {
         admits
     }
 
-    /// Returns the charges for `bytes` of input that is being sent to the executor.
+    /// Returns the charges that accompany `bytes` of input to the executor: one for its memory, and
+    /// the command's reservation.
     #[inline]
     pub fn pass_on(&mut self, bytes: usize) -> Option<[Charge; 2]> {
         (bytes > 0 || self.arriving.bytes() > 0).then(|| {

@@ -2,7 +2,7 @@
 //! [budget for waiting work](crate::core::budget).
 
 use super::side::Side;
-use super::{Close, Connection, State};
+use super::{Close, Connection, OwnedArgv, State};
 use crate::account::Charge;
 
 /// Input and replies below this size are never delayed by the budget.
@@ -11,6 +11,9 @@ pub const SMALL_BYTES: usize = 16 * 1024;
 const WAITING_BYTES_MIN: usize = 4 * 1024;
 /// Approximate memory of a TLS session.
 const TLS_BYTES: usize = 8 * 1024;
+/// Approximate memory of a key's entry in the index of watching or blocked clients.
+const WATCH_BYTES: usize = 192;
+const BLOCKED_KEY_BYTES: usize = 320;
 
 /// Whether the rest of an incomplete large command may be read.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -56,8 +59,25 @@ impl Connection {
                 size_of::<Side>() + client.recording.as_ref().map_or(0, |it| it.kept.capacity())
             }
         };
+        let padding = self.transaction.multi().map_or(0, |it| {
+            it.padding_bytes + (it.queue.capacity() - it.queue.len()) * size_of::<OwnedArgv>()
+        });
         let tls = if self.info.tls { TLS_BYTES } else { 0 };
-        self.own_memory() + self.out.index_bytes() + forwarding + tls
+        self.own_memory() + self.out.index_bytes() + self.key_bytes() + padding + forwarding + tls
+    }
+
+    /// Returns the memory of the keys that the client watches or is blocked on. The connection and
+    /// an index each have a copy of the name.
+    fn key_bytes(&self) -> usize {
+        let blocked: usize = match &self.state {
+            State::Blocked(it) => it
+                .keys
+                .iter()
+                .map(|key| 2 * key.len() + BLOCKED_KEY_BYTES)
+                .sum(),
+            _ => 0,
+        };
+        blocked + 2 * self.transaction.watched_bytes() + self.watched_keys() * WATCH_BYTES
     }
 
     /// Returns the size of the commands and replies that wait for the server, or 0 if there are

@@ -70,10 +70,4 @@ impl Connection {
         self.input.spare_capacity()
             + elsewhere.map_or(0, |(len, capacity)| capacity.saturating_sub(len))
     }
-
-    /// Returns the total memory used for buffered input.
-    pub(crate) fn query_capacity(&self) -> usize {
-        let elsewhere = self.out.elsewhere_query().map_or(0, |(_, n)| n);
-        self.input.capacity() + elsewhere
-    }
 }

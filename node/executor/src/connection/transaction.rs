@@ -14,6 +14,8 @@ pub struct Multi {
     pub aborted: bool,
     /// Size of the queued commands, counted against the client's limits.
     pub bytes: usize,
+    /// What the allocator adds to `bytes`.
+    pub padding_bytes: usize,
     /// The database that will be selected when the next queued command runs.
     pub db: u16,
     /// Whether `EXEC` has to look for commands that use the node's files.
@@ -59,6 +61,8 @@ pub struct Transaction {
     executing: u32,
     /// Watched keys and their state at the time of `WATCH`.
     watched: BTreeMap<Key, Watched>,
+    /// The total length of their names.
+    watched_bytes: usize,
     /// A watched key has changed.
     watch_broken: bool,
 }
@@ -133,6 +137,10 @@ impl Transaction {
         &self.watched
     }
 
+    pub(crate) fn watched_bytes(&self) -> usize {
+        self.watched_bytes
+    }
+
     pub(crate) fn watched_mut(&mut self, key: &Key) -> Option<&mut Watched> {
         self.watched.get_mut(key)
     }
@@ -142,6 +150,7 @@ impl Transaction {
         let is_new = !self.watched.contains_key(key);
         if is_new {
             self.watched.insert(key.clone(), was);
+            self.watched_bytes += key.1.len();
         }
         is_new
     }
@@ -158,6 +167,7 @@ impl Transaction {
     /// Clears all watches, and returns the keys that were watched.
     pub(crate) fn unwatch(&mut self) -> BTreeMap<Key, Watched> {
         self.watch_broken = false;
+        self.watched_bytes = 0;
         std::mem::take(&mut self.watched)
     }
 }

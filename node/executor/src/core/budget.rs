@@ -45,8 +45,10 @@ pub(crate) const STALL_MS: u64 = 250;
 pub(crate) struct Budget {
     bytes_max: u64,
     pub io: IoAccounts,
-    /// The output buffers of replicas.
-    pub replicas: Account,
+    /// All other memory that is not data, such as the buffers of files, replicas and migrations.
+    pub buffers: Account,
+    /// The messages that are queued on the cluster bus.
+    pub bus: Account,
     waiting: Account,
     /// While the connections' share is used up, the ID of the first client that has connected since.
     pub exhausted_from: Option<u64>,
@@ -130,9 +132,8 @@ impl Budget {
             }
         }
         let (account, bytes) = match &c.role {
-            role if role.is_replica() => (&self.replicas, c.out.room()),
-            // The migration reports these, apart from the keys that it is about to store.
-            role if role.is_import_link() => (&self.io.buffers, 0),
+            role if role.is_replica() => (&self.buffers, c.out.room()),
+            role if role.is_import_link() => (&self.buffers, c.buffer_bytes()),
             _ => (&self.io.buffers, c.buffer_bytes()),
         };
         c.load.buffers.set(account, bytes);

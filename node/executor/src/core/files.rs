@@ -1,5 +1,6 @@
 //! The interface between the executor and the threads that read and write its files.
 
+use crate::account::Account;
 use holdfast_config::Settings;
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::derived::{CacheLoader, Saved};
@@ -31,6 +32,8 @@ pub struct SaveRequest {
     /// Set if the file is for replicas. Its bytes are then returned through [`RdbOut::take_bytes`],
     /// and no file is kept.
     pub send: Option<Framing>,
+    /// The account for the drafts that have not been written or taken yet.
+    pub account: Account,
 }
 
 /// How the end of an RDB transfer is signaled to a replica.
@@ -63,11 +66,6 @@ pub trait RdbOut: Send {
 
     /// Returns the result, or `None` if the writer has not finished.
     fn outcome(&mut self) -> Option<Result<(), String>>;
-
-    /// Returns the memory of the submitted drafts that have not been written or taken yet.
-    fn memory_bytes(&self) -> usize {
-        0
-    }
 
     /// Takes the next chunk of a file that is for replicas.
     fn take_bytes(&mut self) -> Option<Vec<u8>> {
@@ -104,6 +102,9 @@ pub enum SyncPolicy {
 
 /// Writer for the append-only file.
 pub trait LogOut: Send {
+    /// Sets the account for the bytes that wait for the disk.
+    fn charge_to(&mut self, _account: &Account) {}
+
     /// Appends bytes, which have been passed to the operating system on return. With
     /// [`SyncPolicy::Always`], they are instead written by the following [`LogOut::commit`].
     fn append(&mut self, bytes: &[u8]);

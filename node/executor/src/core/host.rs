@@ -3,6 +3,7 @@
 use super::files::{
     GraphsIn, GraphsOut, LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
+use crate::account::Account;
 use crate::connection::directory::Directory;
 use crate::core::ticks::Ticks;
 pub use holdfast_certificate_info::{CertificateInfo, TlsInfo};
@@ -148,7 +149,8 @@ pub trait Host: Send {
     }
 
     /// Returns the helper that frees large values on a background thread, if there is one.
-    fn reaper(&self) -> Option<Box<dyn Reaper>> {
+    /// It charges the strings that it has yet to free to the account.
+    fn reaper(&self, _account: &Account) -> Option<Box<dyn Reaper>> {
         None
     }
 

@@ -174,7 +174,8 @@ impl Core {
         let hash_seed = config.hash_numbers().map_or(drawn, |[a, b, ..]| [a, b]);
         let run_id = random_id(&mut rng);
         let mut engine = Engine::new(engine_config(&config, &settings, hash_seed), codec);
-        if let Some(reaper) = host.reaper() {
+        let budget = Budget::default();
+        if let Some(reaper) = host.reaper(&budget.buffers) {
             engine.set_reaper(reaper);
         }
         let ticks = host.ticks();
@@ -199,7 +200,7 @@ impl Core {
             own_table,
             conns: Connections::default(),
             dirty: Dirty::default(),
-            budget: Budget::default(),
+            budget,
             current: Current::default(),
             holding: Holding::default(),
             postponed: Postponed::default(),

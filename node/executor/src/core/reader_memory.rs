@@ -3,6 +3,7 @@
 //! A read starts only while its [`Pool`] has room, and then takes what it needs without waiting
 //! again. Reads therefore cannot deadlock, and a record of any size can be read.
 
+use crate::account::{self, Account};
 use crate::connection::ConnId;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -21,15 +22,18 @@ pub struct Pool {
     /// Limits the concurrent reads, and starts them in order of arrival.
     pub permits: Semaphore,
     bytes: AtomicUsize,
+    /// The node's account for memory that is not data.
+    account: Account,
     /// Each starved read holds a clone.
     starved: Arc<()>,
 }
 
 impl Pool {
-    fn new(reads: usize) -> Arc<Pool> {
+    fn new(reads: usize, account: &Account) -> Arc<Pool> {
         Arc::new(Pool {
             permits: Semaphore::new(reads),
             bytes: AtomicUsize::default(),
+            account: account.clone(),
             starved: Arc::default(),
         })
     }
@@ -46,11 +50,13 @@ impl Pool {
 
     #[must_use]
     pub fn charge(self: &Arc<Pool>, bytes: usize) -> Charge {
-        self.bytes.fetch_add(bytes, Relaxed);
-        Charge {
+        let mut charge = Charge {
             pool: self.clone(),
-            bytes,
-        }
+            bytes: 0,
+            memory: self.account.charge(0),
+        };
+        charge.set(bytes);
+        charge
     }
 }
 
@@ -59,6 +65,7 @@ impl Pool {
 pub struct Charge {
     pool: Arc<Pool>,
     bytes: usize,
+    memory: account::Charge,
 }
 
 impl Charge {
@@ -71,6 +78,8 @@ impl Charge {
             .bytes
             .fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
         self.bytes = bytes;
+        // The margin covers the allocator's size classes.
+        self.memory.resize(bytes + bytes / 4);
     }
 
     /// Returns a further charge to the same pool.
@@ -100,13 +109,20 @@ pub struct Pools {
     pub large: Arc<Pool>,
 }
 
+impl Pools {
+    fn new(account: &Account) -> Pools {
+        Pools {
+            lookups: Pool::new(2, account),
+            ordinary: Pool::new(4, account),
+            large: Pool::new(1, account),
+        }
+    }
+}
+
+#[cfg(test)]
 impl Default for Pools {
     fn default() -> Pools {
-        Pools {
-            lookups: Pool::new(2),
-            ordinary: Pool::new(4),
-            large: Pool::new(1),
-        }
+        Pools::new(&Account::default())
     }
 }
 
@@ -121,7 +137,7 @@ struct Unsent {
 }
 
 /// The executor's side of the accounting.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ReaderMemory {
     /// For the change stream.
     pub stream: Pools,
@@ -131,14 +147,12 @@ pub(crate) struct ReaderMemory {
 }
 
 impl ReaderMemory {
-    /// Returns the memory in use, with a margin for the allocator's size classes.
-    pub fn bytes(&self) -> u64 {
-        let bytes: usize = [&self.stream, &self.archive]
-            .into_iter()
-            .flat_map(|it| [&it.lookups, &it.ordinary, &it.large])
-            .map(|it| it.bytes.load(Relaxed))
-            .sum();
-        (bytes + bytes / 4) as u64
+    pub fn new(account: &Account) -> ReaderMemory {
+        ReaderMemory {
+            stream: Pools::new(account),
+            archive: Pools::new(account),
+            unsent: Vec::new(),
+        }
     }
 
     /// Keeps a reply charged for as long as the returned reference lives.
@@ -197,7 +211,8 @@ mod tests {
 
     #[test]
     fn only_a_slow_client_that_starves_others_is_stalled() {
-        let (mut memory, id) = (ReaderMemory::default(), ConnId::SCRIPT);
+        let account = Account::default();
+        let (mut memory, id) = (ReaderMemory::new(&account), ConnId::SCRIPT);
         let pools = memory.stream.clone();
         let reply = memory.track(id, vec![0; 100], pools.large.charge(0), 0);
         let _other = pools.ordinary.starve();
@@ -205,8 +220,9 @@ mod tests {
         let _same = pools.large.starve();
         assert_eq!(memory.stalled(2 * PACE_MS, |_| Some(PACE_BYTES)), []);
         assert_eq!(memory.stalled(3 * PACE_MS, |_| Some(PACE_BYTES - 1)), [id]);
+        assert!(account.get() > 0);
         drop(reply);
         memory.release_sent();
-        assert_eq!(memory.bytes(), 0);
+        assert_eq!(account.get(), 0);
     }
 }

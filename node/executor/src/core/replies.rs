@@ -363,6 +363,8 @@ impl Core {
         // An aborted transaction will not run, so there is no need to store further commands.
         if !multi.aborted {
             multi.bytes += argv.iter().map(|a| a.len() + 16).sum::<usize>();
+            let padding = |it: &&[u8]| holdfast_heap::block_bytes(it.len()) - it.len();
+            multi.padding_bytes += argv.iter().map(padding).sum::<usize>();
             multi.queue.push(keep_argv(&self.engine, argv));
         }
         write::simple(&mut c.out.buf, "QUEUED");

@@ -160,21 +160,21 @@ impl PatchExports {
             return SnapshotStep::Aborted;
         };
         if writer.ready_bytes() > 0 {
-            return SnapshotStep::Bytes(writer.take_part());
+            return SnapshotStep::Bytes(core.budget.buffers.adopt(writer.take_part()));
         }
         let progress = core.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS);
         let Some(writer) = shard_writer(&mut core.engine, id) else {
             return SnapshotStep::Aborted;
         };
         if progress == SnapshotProgress::More || writer.ready_bytes() > 0 {
-            return SnapshotStep::Bytes(writer.take_part());
+            return SnapshotStep::Bytes(core.budget.buffers.adopt(writer.take_part()));
         }
         let Some(last) = export.last else {
             return SnapshotStep::Waits;
         };
         writer.aux(AUX_CONTAINS, last.index.to_string().as_bytes());
         writer.finish();
-        let bytes = writer.take();
+        let bytes = core.budget.buffers.adopt(writer.take());
         self.end(core, id);
         SnapshotStep::Done(bytes, last)
     }

@@ -2,6 +2,7 @@
 
 use super::patch::PatchExports;
 use super::replay_cost::{ReplayCost, load_time};
+use crate::account::Buffer;
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
@@ -68,8 +69,6 @@ struct ShardSnapshot {
     /// file still contains those keys, so it also lists these slots.
     emptied: SlotSet,
     finished: bool,
-    /// The memory of the last step's output, which is being written until the next step.
-    writing_bytes: usize,
     /// Slower snapshots are not aborted in favor of this one until the log has grown past this
     /// position.
     waits_upto: JournalPos,
@@ -99,12 +98,12 @@ struct Settled {
 #[derive(Debug)]
 pub enum SnapshotStep {
     /// The next bytes of the file. Empty if all visited keys had already been written.
-    Bytes(Vec<u8>),
+    Bytes(Buffer),
     /// No output yet. The snapshot is waiting for slower snapshots or for its contents to be
     /// committed.
     Waits,
     /// The final bytes of the file, and the last entry that the snapshot covers.
-    Done(Vec<u8>, EntryId),
+    Done(Buffer, EntryId),
     /// The in-memory state turned out to contain uncommitted writes, or was replaced.
     Aborted,
 }
@@ -143,11 +142,6 @@ impl Snapshots {
     /// Returns the number of snapshot bytes waiting for the disk.
     pub(crate) fn waiting_bytes(&self) -> Option<usize> {
         self.running.as_ref().map(|it| it.ready_bytes)
-    }
-
-    /// Returns the memory of the output that is being written to the disk.
-    pub(crate) fn writing_bytes(&self) -> usize {
-        self.running.as_ref().map_or(0, |it| it.writing_bytes)
     }
 
     /// Aborts the snapshot and all patches, because the data is about to be replaced or repaired.
@@ -248,7 +242,6 @@ impl Snapshots {
             settled: None,
             emptied: SlotSet::default(),
             finished: false,
-            writing_bytes: 0,
             waits_upto: JournalPos(position.0.saturating_add(more)),
             pressure: Pressure::new(core),
             held_since_ms: None,
@@ -335,7 +328,6 @@ impl Snapshots {
         };
         let id = snapshot.id;
         snapshot.pressure.on_taken();
-        snapshot.writing_bytes = 0;
         // All running snapshots share one scan of the keyspace, so a step also queues keys for the
         // others. Those for slot migrations drain more slowly than a disk, so do not step while
         // their buffers are full.
@@ -355,13 +347,11 @@ impl Snapshots {
         // output. That can be a lot of data, so take it in parts.
         let writer = shard_writer(&mut core.engine, id).filter(|it| it.ready_bytes() > 0);
         if let Some(writer) = writer {
-            let bytes = writer.take_part();
-            snapshot.writing_bytes = bytes.capacity();
-            return SnapshotStep::Bytes(bytes);
+            return SnapshotStep::Bytes(core.budget.buffers.adopt(writer.take_part()));
         }
         if !snapshot.finished {
             return match steps {
-                true => SnapshotStep::Bytes(Vec::new()),
+                true => SnapshotStep::Bytes(Buffer::default()),
                 false => SnapshotStep::Waits,
             };
         }
@@ -395,7 +385,10 @@ impl Snapshots {
         sink.writer.finish();
         self.cost
             .on_snapshot_done(Duration::from_millis(core.now.mono_ms()));
-        SnapshotStep::Done(sink.writer.take(), settled.covers)
+        SnapshotStep::Done(
+            core.budget.buffers.adopt(sink.writer.take()),
+            settled.covers,
+        )
     }
 
     /// Returns whether a snapshot is running and most of its output so far has been written.

@@ -32,7 +32,7 @@ impl Executor {
             self.core.engine.defrag_end();
         }
         self.indexing.graphs.on_new_engine();
-        if let Some(reaper) = self.core.host.reaper() {
+        if let Some(reaper) = self.core.host.reaper(&self.core.budget.buffers) {
             self.core.engine.set_reaper(reaper);
         }
         if let Some(routing) = &self.core.shard.routing

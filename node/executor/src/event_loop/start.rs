@@ -6,6 +6,7 @@ use crate::commands::functions;
 use crate::core::Core;
 use crate::core::control::{ControlOut, ToControl};
 use crate::core::host::{Host, Now};
+use crate::core::reader_memory::ReaderMemory;
 use crate::durability::group_commit::GroupCommit;
 use crate::event_loop::cron::Cron;
 use crate::executor::Executor;
@@ -15,6 +16,7 @@ use crate::memory::MemoryUse;
 use crate::persistence::Persistence;
 use crate::persistence::aof::AppendOnly;
 use crate::persistence::huge_values::HugeValues;
+use crate::pubsub::Channels;
 use crate::replication;
 use crate::replication::primary::Replicas;
 use crate::replication::replica::Upstream;
@@ -68,7 +70,7 @@ impl Executor {
                 core.settings.mode.is_durable_server(),
                 core.budget.io.buffers.clone(),
             ),
-            scripts: Scripts::default(),
+            scripts: Scripts::new(&core.budget.buffers),
             io_threads: None,
             cron: Cron::new(now.mono_ms()),
             defrag: Default::default(),
@@ -83,11 +85,11 @@ impl Executor {
             indexing: Indexing::default(),
             queries: Queries::default(),
             fan_outs: Default::default(),
-            pubsub: Default::default(),
+            pubsub: Channels::new(&core.budget.io.buffers),
             watchers: Default::default(),
             caching: Default::default(),
             blocked: Default::default(),
-            log_memory: Default::default(),
+            log_memory: ReaderMemory::new(&core.budget.buffers),
             maintenance: Default::default(),
             reporting: Default::default(),
             functions: functions(),

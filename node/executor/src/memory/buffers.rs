@@ -1,17 +1,20 @@
 //! The memory that is not data, and so causes neither eviction nor `OOM` errors.
 //!
-//! Connections, I/O threads, forwarding links and log entries charge an
-//! [`Account`](crate::account::Account) until they are dropped. A new buffer should do the same.
-//! Files, snapshots and migrations already count their bytes for flow control, and report those.
+//! The owner of a buffer charges it to an [`Account`](crate::account::Account), normally
+//! `core.budget.buffers`. The engine and the log cannot, because their crates are below this one, so
+//! they report their totals. Memory that nothing charges counts as data. The end-to-end tests in
+//! `buffers.rs` detect such memory.
 
 use crate::core::Core;
 use crate::executor::Executor;
-use crate::persistence::rdb::save::Saving;
 use std::sync::Arc;
 
 /// Client buffers up to this size are part of the process's fixed overhead, so that `maxmemory`
 /// applies to `used_memory` itself on a quiet server.
 const FIXED_BYTES: u64 = 64 << 10;
+/// Within a turn, the buffers are measured again once memory has changed by this much. This limits
+/// the data that an outdated measurement can evict.
+const DRIFT_BYTES_MAX: u64 = 16 << 10;
 /// Shared strings are scanned again after memory has changed by this much for each, which amortizes
 /// the scan.
 const SLACK_BYTES_EACH: u64 = 512;
@@ -22,7 +25,7 @@ const SCAN_MS: u64 = 1000;
 /// The long strings that only replies keep alive, such as messages and overwritten values. A string
 /// that a key shares is data. Nothing reports when that ends, so references are counted.
 #[derive(Debug, Default)]
-pub(super) struct SharedStrings {
+struct SharedStrings {
     /// Their size at the last scan, plus `slack_bytes`.
     bytes: u64,
     slack_bytes: u64,
@@ -58,29 +61,62 @@ impl SharedStrings {
     }
 }
 
+/// The last measurement of all buffers, which a full cache consults for every command.
+#[derive(Debug, Default)]
+pub(super) struct Buffers {
+    bytes: u64,
+    /// The used memory and the turn at that time.
+    used_bytes: u64,
+    turn: u64,
+    /// The changes since then that may cancel out in the used memory.
+    drift_bytes: u64,
+    shared_strings: SharedStrings,
+}
+
+impl Buffers {
+    /// Records that `bytes` of data may have taken the place of buffers, or the reverse.
+    #[inline]
+    pub(super) fn note_drift(&mut self, bytes: u64) {
+        self.drift_bytes = self.drift_bytes.saturating_add(bytes);
+    }
+}
+
+/// Returns the used memory without the buffers.
+#[inline]
+pub(super) fn data_bytes(ex: &mut Executor) -> u64 {
+    let (used, last) = (ex.core.used_memory(), &ex.memory.buffers);
+    let drift = used
+        .abs_diff(last.used_bytes)
+        .saturating_add(last.drift_bytes);
+    if drift < DRIFT_BYTES_MAX && last.turn == ex.core.stats.turns {
+        return used.saturating_sub(last.bytes);
+    }
+    measure_buffers(ex);
+    (ex.memory.buffers.used_bytes).saturating_sub(ex.memory.buffers.bytes)
+}
+
 /// Brings [`bytes_for_others`] up to date.
 pub(crate) fn measure_buffers(ex: &mut Executor) {
     ex.core.settle_accounts();
-    ex.memory.shared_strings.refresh(&ex.core);
+    ex.memory.buffers.shared_strings.refresh(&ex.core);
+    // Other threads allocate and free buffers meanwhile. Only memory that is in use both before and
+    // after the accounts are read can be data.
+    let (before, bytes) = (ex.core.used_memory(), bytes_for_others(ex));
+    let last = &mut ex.memory.buffers;
+    last.used_bytes = before.min(ex.core.used_memory());
+    (last.bytes, last.turn, last.drift_bytes) = (bytes, ex.core.stats.turns, 0);
 }
 
-/// Returns the memory of all buffers, and the garbage of scripts.
+/// Returns all memory that is not data.
 pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
-    bytes_for_clients(ex)
-        + bytes_for_quorum(&ex.core)
-        + bytes_for_streams(ex)
-        + ex.scripts.garbage_bytes()
-}
-
-fn bytes_for_clients(ex: &Executor) -> u64 {
-    let core = &ex.core;
-    // Migrations and the quorum report the effects that they will receive.
-    let effects = match core.shard.gated || ex.migrate.migrates() {
-        true => 0,
-        false => core.fx.len(),
-    };
-    (core.budget.io.buffers.get() + ex.memory.shared_strings.bytes + effects as u64)
-        .saturating_sub(FIXED_BYTES)
+    let (core, budget) = (&ex.core, &ex.core.budget);
+    let logged = if core.shard.gated { core.fx.len() } else { 0 };
+    let effects = (core.fx.capacity().max(core.fx.len()) - logged) as u64;
+    let clients = budget.io.buffers.get() + ex.memory.buffers.shared_strings.bytes;
+    (clients + effects + budget.bus.get()).saturating_sub(FIXED_BYTES)
+        + budget.buffers.get()
+        + core.engine.snapshot_file_bytes() as u64
+        + bytes_for_quorum(core)
 }
 
 /// Returns the memory of the shard's log: its entries, the tracking of their keys, and the receipts
@@ -90,22 +126,9 @@ pub(crate) fn bytes_for_quorum(core: &Core) -> u64 {
         return 0;
     }
     let journal = &core.shard.journal;
-    let receipts = journal.shard_state().map_or(0, |it| it.receipts.size());
+    let receipts = journal
+        .shard_state()
+        .map_or(0, |it| it.receipts.memory_bytes());
     let keys = core.shard.gate.memory_bytes() + core.engine.uncommitted_bytes();
     journal.memory_bytes() + (core.fx.len() + keys + receipts) as u64
-}
-
-/// Returns the data queued for replicas, files, readers of the log and slot migrations.
-fn bytes_for_streams(ex: &Executor) -> u64 {
-    let transfer = ex.replicas.transfer().map(|it| it.saving());
-    let savings = [ex.persist.saving(), ex.aof.rewriting(), transfer];
-    let saves = savings.into_iter().flatten().map(Saving::bytes_beyond_sink);
-    let snapshots =
-        ex.core.engine.snapshot_file_bytes() + saves.sum::<usize>() + ex.snapshot.writing_bytes();
-    let backlog = ex.replicas.bytes_beyond(ex.core.settings.backlog_bytes);
-    (snapshots + backlog) as u64
-        + ex.core.budget.replicas.get()
-        + ex.aof.buffered_bytes(&ex.core)
-        + ex.log_memory.bytes()
-        + ex.migrate.buffer_bytes(&ex.core)
 }

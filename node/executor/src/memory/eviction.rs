@@ -1,9 +1,8 @@
 //! `maxmemory`: evicts keys before commands, in bounded steps.
 
 use crate::connection::ConnId;
-use crate::core::Core;
 use crate::executor::Executor;
-use crate::memory::{bytes_for_others, measure_buffers};
+use crate::memory::buffers::{bytes_for_others, data_bytes};
 
 /// Keys evicted per step at the default `maxmemory-eviction-tenacity` of 10. Takes about half a
 /// millisecond, as in Valkey.
@@ -58,17 +57,28 @@ pub(crate) fn note_inherited_usage(ex: &mut Executor, is_replaying: bool) {
 /// because nothing can be evicted, in which case commands that need memory must be refused. A
 /// large eviction continues at the end of later turns.
 pub(crate) fn make_room(ex: &mut Executor) -> bool {
-    make_room_with(ex, None)
+    make_room_with(ex, None, 0)
 }
 
 /// Like [`make_room`], before a client's command. Its input evicts nothing until it has become
 /// data, but also returns `false` if that input is large and could not be kept.
 #[inline]
 pub(crate) fn make_room_for(ex: &mut Executor, client: ConnId) -> bool {
-    make_room_with(ex, Some(client))
+    make_room_with(ex, Some(client), 0)
 }
 
-fn make_room_with(ex: &mut Executor, client: Option<ConnId>) -> bool {
+/// Like [`make_room`], but `bytes` of a link's buffers already count as data, so that a key that
+/// cannot fit is refused before it is loaded.
+pub(crate) fn make_room_to_store(ex: &mut Executor, link: ConnId, bytes: usize) -> bool {
+    let buffered = ex.core.conns.get_mut(link).map_or(0, |c| {
+        ex.core.dirty.note_change(c);
+        c.buffer_bytes()
+    });
+    ex.memory.buffers.note_drift(bytes as u64);
+    make_room_with(ex, None, bytes.min(buffered) as u64)
+}
+
+fn make_room_with(ex: &mut Executor, client: Option<ConnId>, storing: u64) -> bool {
     let max = ex.core.settings.memory_bytes_max;
     if max != ex.memory.index_allowance.limit() {
         note_usage_for_indexes(ex);
@@ -76,22 +86,20 @@ fn make_room_with(ex: &mut Executor, client: Option<ConnId>) -> bool {
     let reserved = reserved_bytes(ex);
     let is_below = max == 0 || ex.core.used_memory() + reserved <= max;
     let mut input_bytes = 0;
-    if !is_below {
-        if let Some(c) = client.and_then(|id| ex.core.conns.get_mut(id)) {
-            input_bytes = (ex.core.observer.request_bytes + c.transaction.queued_bytes()) as u64;
-            ex.core.dirty.note_change(c);
-        }
-        measure_buffers(ex);
+    if !is_below && let Some(c) = client.and_then(|id| ex.core.conns.get_mut(id)) {
+        input_bytes = (ex.core.observer.request_bytes + c.transaction.queued_bytes()) as u64;
+        ex.core.dirty.note_change(c);
     }
     let fits = input_bytes <= LARGE_INPUT_BYTES || can_store(ex, input_bytes);
-    if is_below || has_room(ex) {
-        ex.memory.set_evicts_more(false);
-        ex.core.stats.note_full(false, ex.core.now.mono_us);
-        return fits;
-    }
     let mut room = true;
-    let took_ns = ex.timed(|ex| room = evict_some(ex));
-    ex.core.note_latency("eviction-cycle", took_ns);
+    if is_below || excess_bytes(ex, reserved + storing) == 0 {
+        ex.memory.set_evicts_more(false);
+    } else {
+        let took_ns = ex.timed(|ex| room = evict_some(ex, reserved, storing));
+        ex.core.note_latency("eviction-cycle", took_ns);
+    }
+    // The command may turn its input into data without allocating.
+    ex.memory.buffers.note_drift(input_bytes + storing);
     let is_full = !room || ex.memory.evicts_more();
     ex.core.stats.note_full(is_full, ex.core.now.mono_us);
     room && fits
@@ -99,20 +107,25 @@ fn make_room_with(ex: &mut Executor, client: Option<ConnId>) -> bool {
 
 /// Returns whether `bytes` of further data could fit, if necessary after eviction.
 #[cold]
-fn can_store(ex: &Executor, bytes: u64) -> bool {
+fn can_store(ex: &mut Executor, bytes: u64) -> bool {
     match ex.core.config.get("maxmemory-policy") {
-        "noeviction" => ex.core.used_memory() + bytes <= memory_limit(ex),
+        "noeviction" => excess_bytes(ex, bytes) == 0,
         _ => ex.memory.at_start() + bytes <= ex.core.settings.memory_bytes_max,
     }
 }
 
-/// Returns the effective memory limit: `maxmemory` plus all buffers, the pending notifications
-/// about evicted keys, and the allowance for indexes.
-pub(crate) fn memory_limit(ex: &Executor) -> u64 {
-    let waiting = bytes_for_others(ex);
+/// Returns `maxmemory` plus the pending notifications about evicted keys and the allowance for
+/// indexes.
+#[inline]
+fn data_limit(ex: &Executor) -> u64 {
     let notes = ex.memory.eviction_bytes(ex.core.now.mono_ms());
     let max = ex.core.settings.memory_bytes_max;
-    max.saturating_add(waiting + notes + ex.memory.index_allowance.total_bytes())
+    max.saturating_add(notes + ex.memory.index_allowance.total_bytes())
+}
+
+/// Returns the effective limit on the used memory, which includes all buffers.
+pub(crate) fn memory_limit(ex: &Executor) -> u64 {
+    data_limit(ex).saturating_add(bytes_for_others(ex))
 }
 
 /// Returns the part of `maxmemory` that a cache leaves unused: for waste, and because its writes
@@ -126,20 +139,17 @@ fn reserved_bytes(ex: &Executor) -> u64 {
     ex.defrag.reserved_bytes() + ex.core.settings.memory_bytes_max.saturating_sub(usable)
 }
 
-/// Returns the usage down to which keys are evicted.
-fn eviction_limit(ex: &Executor) -> u64 {
-    (memory_limit(ex)).saturating_sub(reserved_bytes(ex))
-}
-
-fn has_room(ex: &Executor) -> bool {
-    ex.core.used_memory() <= eviction_limit(ex)
+/// Returns by how much the data and `more` bytes exceed the limit.
+#[inline]
+fn excess_bytes(ex: &mut Executor, more: u64) -> u64 {
+    (data_bytes(ex).saturating_add(more)).saturating_sub(data_limit(ex))
 }
 
 #[cold]
-fn evict_some(ex: &mut Executor) -> bool {
+fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     // Nothing is evicted in `import-mode`.
     if ex.core.settings.import_mode {
-        return ex.core.used_memory() <= memory_limit(ex);
+        return excess_bytes(ex, storing) == 0;
     }
     // Replicas evict only when their primary does, and the data must not change during a pause
     // or a suspended script.
@@ -165,21 +175,15 @@ fn evict_some(ex: &mut Executor) -> bool {
     }
     ex.memory.index_allowance.refresh(&ex.core.engine);
     // Free already deleted data before evicting anything.
-    let limit = eviction_limit(ex);
-    free_down_to(&mut ex.core, limit, FREE_FIRST);
+    let excess = free_deleted(ex, reserved + storing, FREE_FIRST);
     let begun = ex.core.used_memory();
-    let excess = begun.saturating_sub(limit);
     let mut freed = 0;
     let mut room = false;
     let mut found = true;
     for evicted in 1..=keys.max(1) {
-        // Stop when memory is within the limit. The limit must be recomputed each time, because
-        // data queued for replicas and disks is added to it, and each eviction may queue more.
-        //
-        // Also stop once `excess` bytes have been freed. Memory for client-side cache
-        // invalidations is not yet added to the limit here. With long keys it can equal what
-        // the evictions free, so the first condition might never be met.
-        if freed >= excess || evicted > 1 && has_room(ex) {
+        // Stop once `excess` bytes have been freed, even if memory is still over the limit. With
+        // long keys, invalidations for client-side caches can take as much as the evictions free.
+        if freed >= excess || evicted > 1 && excess_bytes(ex, reserved + storing) == 0 {
             room = true;
             break;
         }
@@ -191,6 +195,7 @@ fn evict_some(ex: &mut Executor) -> bool {
             break;
         };
         freed += bytes;
+        ex.memory.buffers.note_drift(bytes);
         if evicted.is_multiple_of(REFRESH_KEYS) {
             ex.memory.index_allowance.refresh(&ex.core.engine);
         }
@@ -205,22 +210,21 @@ fn evict_some(ex: &mut Executor) -> bool {
         );
     }
     if !found {
-        let limit = memory_limit(ex);
-        free_down_to(&mut ex.core, limit, FREE_LAST);
         // Waste is a reason to evict, but not to refuse commands.
-        room = ex.core.used_memory() <= memory_limit(ex);
+        room = free_deleted(ex, storing, FREE_LAST) == 0;
     }
     ex.memory.set_evicts_more(found && !room);
     room || found
 }
 
-/// Frees flushed or lazily deleted data while memory usage exceeds `max`.
-fn free_down_to(core: &mut Core, max: u64, (steps, keys): (usize, usize)) {
+/// Frees flushed or lazily deleted data until `more` bytes fit. Returns the remaining excess.
+fn free_deleted(ex: &mut Executor, more: u64, (steps, keys): (usize, usize)) -> u64 {
     for _ in 0..steps {
-        if core.used_memory() <= max || !core.engine.free_step(keys) {
+        if excess_bytes(ex, more) == 0 || !ex.core.engine.free_step(keys) {
             break;
         }
     }
+    excess_bytes(ex, more)
 }
 
 /// Continues an eviction that did not finish in an earlier turn, unless the indexes must catch

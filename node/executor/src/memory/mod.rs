@@ -9,7 +9,7 @@ mod index_allowance;
 
 pub(crate) use buffers::{bytes_for_others, bytes_for_quorum, measure_buffers};
 pub(crate) use eviction::{
-    evict_keys, make_room, make_room_for, memory_limit, note_inherited_usage,
+    evict_keys, make_room, make_room_for, make_room_to_store, memory_limit, note_inherited_usage,
 };
 
 use crate::core::Core;
@@ -48,7 +48,7 @@ pub struct MemoryUse {
     /// Whether usage exceeds `maxmemory` and evictable keys remain.
     evicts_more: bool,
     notes: EvictionOverhead,
-    shared_strings: buffers::SharedStrings,
+    buffers: buffers::Buffers,
     pub(crate) index_allowance: IndexAllowance,
     pub(crate) headroom: headroom::Headroom,
 }

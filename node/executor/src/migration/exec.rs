@@ -16,7 +16,6 @@ use holdfast_ids::{JobId, NodeId, SlotRanges};
 use holdfast_slot_migration::{ImportNotice, LinkMessage, ShardSlots, SlotRecord};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tokio::sync::mpsc;
 
 /// A migration event that the executor reports to the control thread.
 #[derive(Debug)]
@@ -149,13 +148,7 @@ pub struct ExecMigrations {
     /// their slots nor been aborted.
     pub(super) begun: BTreeSet<JobId>,
     pub(super) exports: BTreeMap<JobId, Export>,
-    /// The send queues of aborted exports, with the bytes that they hold until the control thread
-    /// closes their links.
-    pub(super) closing: Vec<(mpsc::UnboundedSender<Vec<u8>>, u64)>,
     pub(crate) imports: BTreeMap<ConnId, Import>,
-    /// The size of the imported command for which room is being made. It counts as data, although
-    /// it is still in its link's buffer.
-    pub(crate) storing: usize,
     pub(super) paused: BTreeMap<PauseId, SlotRanges>,
     /// Number of connections that `MIGRATE` has cached.
     pub(super) sockets: usize,
@@ -198,27 +191,6 @@ impl ExecMigrations {
             bytes_underway: self.exports.values().map(|e| e.flow.in_flight()).sum(),
             bytes_executed: self.imports.values().map(|i| i.executed).sum(),
         }
-    }
-
-    /// Returns the memory of the data that migrations have buffered, in either direction.
-    pub(crate) fn buffer_bytes(&self, core: &Core) -> u64 {
-        let closing = self.closing.iter().filter(|(out, _)| !out.is_closed());
-        let closing: u64 = closing.map(|(_, bytes)| bytes).sum();
-        if !self.migrates() {
-            return closing;
-        }
-        let exports = self.exports.values();
-        let sending = exports.map(|it| it.stream.memory_bytes() as u64 + it.flow.in_flight());
-        let links = self.imports.keys().filter_map(|id| core.conns.get(*id));
-        let receiving: usize = links.map(|c| c.query_capacity() + c.argv_bytes()).sum();
-        // During a migration, the effects hold a copy of every large value. A durable shard already
-        // counts their length as data for the quorum.
-        let effects = match core.fx.len() {
-            0 => 0,
-            len if core.shard.gated => core.fx.capacity().saturating_sub(len),
-            _ => core.fx.capacity(),
-        };
-        closing + sending.sum::<u64>() + (receiving.saturating_sub(self.storing) + effects) as u64
     }
 
     pub(crate) fn report(&self, event: ExecEvent) {

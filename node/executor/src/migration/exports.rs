@@ -3,6 +3,7 @@
 
 use super::exec::{ExecEvent, ExecMigrations, ExportStep, Flow};
 use super::stream::{KeyForm, KeySink, Stream, tap_from};
+use crate::account::Buffer;
 use crate::connection::Connection;
 use crate::core::Core;
 use crate::core::sinks::{Piece, Sink, SinkContext};
@@ -41,7 +42,7 @@ pub(super) struct Export {
     /// The server's command counter at the last snapshot step. If it has changed, clients are
     /// active and the next step is kept shorter.
     commands_seen: u64,
-    out: mpsc::UnboundedSender<Vec<u8>>,
+    out: mpsc::UnboundedSender<Buffer>,
     pub flow: Arc<Flow>,
     /// Whether writes are paused and the stream is closed to further data.
     pub ended: bool,
@@ -67,9 +68,8 @@ impl Export {
         let len = bytes.len() as u64;
         (self.flow.streamed).store(self.stream.position(), Ordering::Relaxed);
         if !bytes.is_empty() {
-            // Many buffers may be queued and only their length is accounted for, so drop spare
-            // capacity.
-            bytes.shrink_to_fit();
+            // Many buffers may be queued, and flow control limits only their length.
+            bytes.edit(Vec::shrink_to_fit);
             // If the link is closed, its own task has already reported that.
             let _ = self.out.send(bytes);
         }
@@ -85,7 +85,7 @@ pub(crate) fn begin_export(
     job: JobId,
     slots: &SlotRanges,
     form: KeyForm,
-    out: mpsc::UnboundedSender<Vec<u8>>,
+    out: mpsc::UnboundedSender<Buffer>,
     flow: Arc<Flow>,
 ) -> Option<u64> {
     ex.core.expect_flushed();
@@ -95,7 +95,7 @@ pub(crate) fn begin_export(
     let link = ex.shown_export();
     let core = &mut ex.core;
     let keys: usize = slots.iter().map(|slot| core.engine.slot_count(slot)).sum();
-    let stream = Stream::default();
+    let stream = Stream::new(&core.budget.buffers);
     let set = slots.to_set();
     let filter = SlotFilter::Only(set.clone());
     let sink = Box::new(KeySink::new(stream.clone(), form, flow.clone()));
@@ -193,10 +193,6 @@ impl ExecMigrations {
             return false;
         };
         export.flow.ended.store(true, Ordering::Relaxed);
-        self.closing.retain(|(out, _)| !out.is_closed());
-        if export.flow.in_flight() > 0 {
-            self.closing.push((export.out, export.flow.in_flight()));
-        }
         if let Some(id) = export.snapshot {
             core.engine.snapshot_abort(id);
         }

@@ -348,7 +348,7 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     } else if let Some(code) = library_in(argv) {
         ex.scripts.import_library(&mut ex.core, &code);
         Ok(())
-    } else if make_room_for_import(ex, argv) {
+    } else if memory::make_room_to_store(ex, conn, argv.iter().map(|it| it.len()).sum()) {
         let before = ex.core.fx.len();
         let result = execute_import(ex, conn, argv);
         ex.migrate.moved_bytes += ex.core.fx.len() - before;
@@ -367,15 +367,6 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     let len = command_len(argv);
     import.executed += len;
     ex.core.stats.slots_in += len;
-}
-
-/// Like `memory::make_room`, but the size of the command counts against `maxmemory`, so
-/// that a key that cannot fit is refused before it is loaded.
-fn make_room_for_import(ex: &mut Executor, argv: &[&[u8]]) -> bool {
-    ex.migrate.storing = argv.iter().map(|it| it.len()).sum();
-    let has_room = memory::make_room(ex);
-    ex.migrate.storing = 0;
-    has_room
 }
 
 /// Returns the form in which bulk-imported keys are propagated, or `None` if nothing consumes

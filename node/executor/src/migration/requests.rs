@@ -1,6 +1,7 @@
 //! [Requests](crate::requests) of the control thread about slot migrations, `MIGRATE` and held
 //! keys.
 
+use crate::account::Buffer;
 use crate::core::control::DeferredToken;
 use crate::mailbox::{ToExecutor, requests};
 use crate::migration::exec::{Events, ExportStep, Flow, PauseId, ShardStillNeeded};
@@ -42,7 +43,7 @@ requests! { ex:
         job: JobId,
         slots: SlotRanges,
         form: KeyForm,
-        out: mpsc::UnboundedSender<Vec<u8>>,
+        out: mpsc::UnboundedSender<Buffer>,
         flow: Arc<Flow>,
     ) -> Option<u64> {
         super::begin_export(ex, job, &slots, form, out, flow)

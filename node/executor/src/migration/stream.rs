@@ -25,6 +25,7 @@
 //! Between durable shards, the stream ends with one `PING LIBRARY piece...` per function library.
 
 use super::exec::Flow;
+use crate::account::{Account, Buffer};
 use crate::core::format_levels::{modules, redis8};
 use crate::table::{Entry, Run, Table};
 use holdfast_engine::catalog::Kind;
@@ -89,7 +90,7 @@ pub(crate) fn library_in(argv: &[&[u8]]) -> Option<Vec<u8>> {
 
 #[derive(Debug, Default)]
 struct Inner {
-    bytes: Vec<u8>,
+    bytes: Buffer,
     position: u64,
     keys: u64,
     /// The database that the stream has selected.
@@ -133,20 +134,21 @@ impl Inner {
         for keys in [first, rest].into_iter().filter(|keys| !keys.is_empty()) {
             self.write(self.chunk_db, &[KEYS_EFFECT, keys]);
         }
-        chunk.clear();
-        self.chunk = chunk;
+        // The chunk is not charged, so it must not keep the capacity of a large key.
+        if chunk.len() <= 2 * CHUNK_BYTES {
+            chunk.clear();
+            self.chunk = chunk;
+        }
     }
 
     fn write(&mut self, db: u16, argv: &[&[u8]]) {
         let before = self.bytes.len();
         if self.db != Some(db) {
             self.db = Some(db);
-            write::command(
-                &mut self.bytes,
-                &[&b"SELECT"[..], format_i64(i64::from(db)).as_bytes()],
-            );
+            let db = format_i64(i64::from(db));
+            (self.bytes).edit(|out| write::command(out, &[&b"SELECT"[..], db.as_bytes()]));
         }
-        write::command(&mut self.bytes, argv);
+        self.bytes.edit(|out| write::command(out, argv));
         self.position += (self.bytes.len() - before) as u64;
     }
 }
@@ -157,15 +159,22 @@ impl Inner {
 pub struct Stream(Arc<Mutex<Inner>>);
 
 impl Stream {
+    /// Creates a stream whose bytes are charged to `account` until they have been sent.
+    pub fn new(account: &Account) -> Stream {
+        let stream = Stream::default();
+        stream.lock().bytes = account.adopt(Vec::new());
+        stream
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the buffered bytes.
-    pub fn take(&self) -> Vec<u8> {
+    pub fn take(&self) -> Buffer {
         let mut inner = self.lock();
         inner.end_chunk();
-        std::mem::take(&mut inner.bytes)
+        inner.bytes.take()
     }
 
     /// Returns the total number of bytes written to the stream.
@@ -179,12 +188,6 @@ impl Stream {
     pub fn gathered(&self) -> usize {
         let inner = self.lock();
         inner.bytes.len() + inner.chunk.len()
-    }
-
-    /// Returns the memory of the buffered bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        let inner = self.lock();
-        inner.bytes.capacity() + inner.chunk.len()
     }
 
     /// Returns the number of snapshot keys written to the stream.

@@ -3,7 +3,7 @@
 pub(crate) mod commands;
 pub(crate) mod remote;
 
-use crate::account::Account;
+use crate::account::{Account, Charge};
 use crate::connection::output::{FREE, HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
 use crate::connection::text::Text;
@@ -61,6 +61,9 @@ pub(crate) trait Skips: Fn(Kind, &[u8], ConnId) -> bool {}
 
 impl<F: Fn(Kind, &[u8], ConnId) -> bool> Skips for F {}
 
+/// Approximate memory of a channel's entry and its set of subscribers, without its name.
+const CHANNEL_BYTES: usize = 160;
+
 /// Subscribers by channel. The per-connection view is [`crate::connection::Subscriptions`].
 #[derive(Debug, Default)]
 pub struct Channels {
@@ -76,11 +79,26 @@ pub struct Channels {
     is_open: bool,
     /// Bytes queued for other nodes of the cluster.
     link_bytes: Account,
+    /// Covers the maps of subscribers, and all copies of the names.
+    charge: Charge,
     /// Names whose subscriber count has changed. `Some` only while other nodes cache the counts.
     changed: Option<Vec<(Kind, Box<[u8]>)>>,
 }
 
 impl Channels {
+    pub(crate) fn new(account: &Account) -> Channels {
+        Channels {
+            charge: account.charge(0),
+            ..Channels::default()
+        }
+    }
+
+    /// Returns the memory that a subscription adds. The only one of a channel includes its entry.
+    fn subscription_bytes(name: &[u8], is_only: bool) -> usize {
+        let name = holdfast_heap::block_bytes(name.len());
+        name + usize::from(is_only) * (name + CHANNEL_BYTES)
+    }
+
     /// Whether any subscription could match a keyspace event. Every pattern is assumed to match.
     pub(crate) fn may_match_events(&self) -> bool {
         let has_channel = |prefix: &[u8]| {
@@ -115,6 +133,8 @@ impl Channels {
         if is_new {
             let subscribers = self.of_mut(kind).entry(name.into()).or_default();
             subscribers.insert(c.conn);
+            let bytes = Self::subscription_bytes(name, subscribers.len() == 1);
+            self.charge.resize(self.charge.bytes() + bytes);
             self.note_changed(kind, name);
         }
         is_new
@@ -131,9 +151,12 @@ impl Channels {
         let map = self.of_mut(kind);
         if let Some(set) = map.get_mut(name) {
             set.remove(&id);
+            let bytes = Self::subscription_bytes(name, set.is_empty());
             if set.is_empty() {
                 map.remove(name);
             }
+            self.charge
+                .resize(self.charge.bytes().saturating_sub(bytes));
             self.note_changed(kind, name);
         }
     }
@@ -293,9 +316,14 @@ impl Channels {
         if self.outgoing.waiting.is_empty() && needs == JournalPos(0) {
             return send_to_nodes(core, forwarding, message);
         }
+        let charge = self.charge.another(match message {
+            Message::Published(_) => size_of::<Waiting>(),
+            Message::Event(_) => bytes,
+        });
         let outgoing = &mut self.outgoing;
         outgoing.bytes += bytes;
         outgoing.waiting.push_back(Waiting {
+            _charge: charge,
             message,
             bytes,
             needs,
@@ -519,8 +547,9 @@ impl Channels {
             .cloned()
             .collect();
         for name in moved {
-            let ids = self.shard_channels.remove(&name);
+            let ids = self.shard_channels.get(&name).cloned();
             for id in ids.into_iter().flatten() {
+                self.remove_subscriber(id, Kind::Shard, &name);
                 let Some(c) = core.conns.get_mut(id) else {
                     continue;
                 };
@@ -581,6 +610,8 @@ struct Waiting {
     bytes: usize,
     needs: JournalPos,
     since_ms: u64,
+    /// Covers what the message does not charge itself.
+    _charge: Charge,
 }
 
 impl Outgoing {

@@ -12,11 +12,12 @@ const GARBAGE_BYTES_MIN: usize = 256 << 10;
 const REST_MS_PER_STEP: u64 = 4;
 
 impl Scripts {
-    /// Returns the Lua memory that is garbage, or will be when the suspended script ends.
-    pub(crate) fn garbage_bytes(&self) -> u64 {
+    /// Charges the Lua memory that is garbage, or will be when the suspended script ends.
+    pub(super) fn charge_garbage(&mut self) {
         let idle = self.for_scripts.iter().chain(&self.for_functions);
         let all = idle.chain(self.paused().map(|it| &it.interpreter));
-        all.map(Interpreter::garbage).sum::<usize>() as u64
+        let bytes = all.map(Interpreter::garbage).sum();
+        self.garbage.resize(bytes);
     }
 
     /// Returns whether the next turn has a collection to continue.
@@ -37,5 +38,6 @@ impl Scripts {
                 self.next_collection_ms = self.next_collection_ms.max(now_ms) + REST_MS_PER_STEP;
             }
         }
+        self.charge_garbage();
     }
 }

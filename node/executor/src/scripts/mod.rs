@@ -21,6 +21,7 @@ pub(crate) use start::{pause_replay, reply_without_client, run_without_client};
 pub(crate) use cache::{Cache, Change, Epochs};
 pub(crate) use libraries::{Found, Policy};
 
+use crate::account::{Account, Charge};
 use crate::connection::replies::Replies;
 use crate::connection::{ConnId, OwnedArgv};
 use crate::core::Core;
@@ -183,6 +184,7 @@ pub(crate) struct Scripts {
     paused: Option<Box<Paused>>,
     /// The earliest start of the next garbage collection, by the monotonic clock.
     next_collection_ms: u64,
+    garbage: Charge,
 
     /// Whether the running script can be suspended.
     pub can_wait: bool,
@@ -199,6 +201,14 @@ pub(crate) struct Scripts {
 }
 
 impl Scripts {
+    /// Creates the state, which charges Lua's garbage to `account`.
+    pub fn new(account: &Account) -> Scripts {
+        Scripts {
+            garbage: account.charge(0),
+            ..Scripts::default()
+        }
+    }
+
     /// Returns whether a script is suspended, in which case nothing else may access the data.
     #[inline]
     pub fn is_paused(&self) -> bool {
@@ -262,6 +272,7 @@ impl Scripts {
             Kind::Function => &mut self.for_functions,
         };
         *place = Some(interpreter);
+        self.charge_garbage();
     }
 
     /// Applies `lua-enable-insecure-api`. A change resets both interpreters and the script cache.
@@ -277,7 +288,13 @@ impl Scripts {
     /// to drop.
     pub fn forget_scripts(&mut self) -> impl Send + use<> {
         self.streamed.clear();
-        (self.cache.flush(), self.for_scripts.take())
+        let lua = self.for_scripts.take();
+        // Another thread may free the interpreter.
+        let charge = self
+            .garbage
+            .another(lua.as_ref().map_or(0, Interpreter::memory));
+        self.charge_garbage();
+        (self.cache.flush(), lua, charge)
     }
 
     /// Returns the source of the scripts that the primary may call by SHA-1.
@@ -290,6 +307,7 @@ impl Scripts {
     pub fn forget_functions(&mut self) {
         self.loaded = Loaded::default();
         self.for_functions = None;
+        self.charge_garbage();
     }
 
     /// Returns the Lua heap size in bytes, for scripts and for functions.
@@ -329,6 +347,7 @@ impl Scripts {
     /// Suspends a script until its next time slice.
     pub fn set_aside(&mut self, paused: Box<Paused>) {
         self.paused = Some(paused);
+        self.charge_garbage();
     }
 
     /// Takes the suspended script in order to resume it.

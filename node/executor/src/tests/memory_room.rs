@@ -1,8 +1,11 @@
 //! Tests that input, replies and writes stop at their limits before the memory is used.
 
 use super::Test;
+use super::durable_server::Server;
 use crate::connection::{Close, ConnId};
+use crate::core::control::DeferredToken;
 use crate::core::host::Host;
+use crate::migration::migrate_keys::MigrateFailure;
 use holdfast_resp::write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -192,5 +195,96 @@ fn pipeline_that_fills_the_memory_leaves_no_partial_transaction() {
             assert!(t.ex.core.key_exists(0, b"a"));
             assert_eq!(ask(&mut t, "GET a"), ask(&mut t, "GET b"), "{unit}");
         }
+    }
+}
+
+#[test]
+fn forwarded_transaction_that_cannot_fit_is_not_collected() {
+    let sets = format!("SET k {}\n", "x".repeat(10_000)).repeat(200);
+    for (room, fits) in [(64 * MIB, true), (5 * MIB, false)] {
+        let mut server = Server::new();
+        let (client, other) = (server.connect(1), server.connect(1));
+        server.nodes[0].t.ex.core.host = Box::new(Tight(room));
+        server.piece = 64 << 10;
+        server.ask(client, &format!("MULTI\n{sets}EXEC\n"));
+        assert_eq!(server.is_closed(client), !fits);
+        let primary = &mut server.nodes[0].t.ex.core;
+        assert_eq!(primary.key_exists(0, b"k"), fits);
+        // The link skips the rest of the frame, and stays usable.
+        assert_eq!(server.ask(other, "INCR n\n"), ":1\n");
+    }
+}
+
+#[test]
+fn restore_and_migrate_refuse_a_value_whose_copies_cannot_fit() {
+    let mut t = Test::new(false);
+    ask(&mut t, &format!("SETRANGE k {} x", 3 * MIB));
+    let value = t.ex.core.engine.stored(0, b"k").unwrap().0;
+    let payload = holdfast_rdb::DumpCodec::default().encode(value);
+    assert!(payload.len() < MIB / 8, "the payload is compressed");
+    let mut restore = Vec::new();
+    write::command(&mut restore, &[&b"RESTORE"[..], b"copy", b"0", &payload]);
+    let conn = t.connect();
+    for (room, reply, failure) in [
+        (5 * MIB, "-OOM ", Some(MigrateFailure::NoMemory)),
+        (64 * MIB, "+OK", None),
+    ] {
+        t.ex.core.host = Box::new(Tight(room));
+        t.send_bytes(conn, &restore);
+        assert!(t.read(conn).starts_with(reply), "{reply}");
+        let token = DeferredToken { conn, seq: 1 };
+        let sent = crate::migration::collect_keys(&mut t.ex, token, 0, &[b"k".to_vec()]);
+        assert_eq!(sent.err(), failure);
+    }
+}
+
+/// A host whose process may use this many bytes.
+struct Limited(usize);
+
+impl Host for Limited {
+    fn sleep(&self, _: Duration) {}
+
+    fn memory(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn memory_limit(&self) -> u64 {
+        self.0 as u64
+    }
+
+    fn cpu_seconds(&self) -> (f64, f64) {
+        (0.0, 0.0)
+    }
+
+    fn seed(&self) -> u64 {
+        7
+    }
+}
+
+#[test]
+fn cache_evicts_earlier_near_the_limit_of_its_host() {
+    let sets: Vec<_> = (0..1800).map(|n| format!("SET {n} {n:0500}")).collect();
+    for (limit, policy, evicts) in [
+        (MIB, "allkeys-lru", true),
+        (2 * MIB, "allkeys-lru", false),
+        (MIB, "noeviction", false),
+    ] {
+        let mut t = Test::with(false, &[("maxmemory", "1mb"), ("maxmemory-policy", policy)]);
+        t.ex.core.host = Box::new(Limited(limit));
+        t.pass(1000);
+        let id = t.connect();
+        for lines in sets.chunks(10) {
+            t.send_bytes(id, &encode(&lines.join("\n")));
+            assert_eq!(t.read(id), "+OK\n".repeat(10));
+        }
+        let kept = t.ex.core.engine.stored_len();
+        assert!(
+            if evicts {
+                (1400..1600).contains(&kept)
+            } else {
+                kept == 1800
+            },
+            "{kept}"
+        );
     }
 }

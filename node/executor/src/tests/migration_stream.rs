@@ -37,7 +37,7 @@ fn export(commands: &str) -> Vec<Vec<u8>> {
         .done
     {}
     crate::migration::pause_slots(&mut t.ex, PauseId::Job(JOB), &slots);
-    std::iter::from_fn(|| sent.try_recv().ok()).collect()
+    std::iter::from_fn(|| Some(sent.try_recv().ok()?.to_vec())).collect()
 }
 
 fn import(t: &mut Test, stream: &[Vec<u8>]) {
@@ -117,15 +117,15 @@ fn buffers_of_a_migration_do_not_count_against_maxmemory() {
     source.ex.on_bytes(client, b"SETRANGE big 0 x\r\n");
     assert!(sent.is_empty() && is_exempt(&source));
     source.ex.end_turn();
-    let stream = sent.try_recv().expect("the key");
     assert!(is_exempt(&source));
-    // The queue of an aborted export lasts until its link is closed.
+    // The queue of an aborted export lasts until its link has emptied it.
     assert!(source.ex.migrate.end_export(&mut source.ex.core, JOB));
     assert!(is_exempt(&source));
-    drop(sent);
+    let stream = sent.try_recv().expect("the key").to_vec();
     assert!(!is_exempt(&source));
 
     let (mut target, _) = leader(true);
     import(&mut target, &[stream[..LEN].to_vec()]);
+    crate::memory::measure_buffers(&mut target.ex);
     assert!(target.ex.core.engine.stored_len() == 0 && is_exempt(&target));
 }

@@ -70,7 +70,7 @@ fn the_bytes_of_slots_are_counted() {
     let begun = crate::migration::begin_export(&mut t.ex, job, &slots, KeyForm::Single, out, flow);
     assert_eq!(begun, Some(1));
     while !crate::migration::export_step(&mut t.ex, job).is_some_and(|step| step.done) {}
-    let pieces = std::iter::from_fn(|| sent.try_recv().ok());
+    let pieces = std::iter::from_fn(|| Some(sent.try_recv().ok()?.to_vec()));
     let bytes: u64 = pieces.map(|piece| piece.len() as u64).sum();
     assert!(bytes > 0);
     assert_eq!(t.ex.core.stats.slots_out, bytes);

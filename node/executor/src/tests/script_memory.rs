@@ -21,14 +21,14 @@ fn garbage_is_exempt_until_it_is_collected_in_steps() {
     ] {
         t.send(id, &command);
         assert!(!t.read(id).contains("ERR"));
-        assert!(t.ex.scripts.garbage_bytes() > 1_000_000, "{command:.9}");
+        assert!(t.ex.core.budget.buffers.get() > 1_000_000, "{command:.9}");
         t.pass(10_000);
         assert!(t.ex.scripts.is_collecting());
         while t.ex.scripts.is_collecting() {
             t.pass(0);
         }
         // The other interpreter may have too little for a collection.
-        assert!(t.ex.scripts.garbage_bytes() < 10_000);
+        assert!(t.ex.core.budget.buffers.get() < 10_000);
         assert!(t.ex.scripts.memory().iter().all(|it| *it < 200_000));
     }
 }

@@ -4,6 +4,7 @@ use super::commands::make_key;
 use holdfast_control::rdb_reader::read_from;
 use holdfast_control::sync_files::{DiskSpace, Kept, Pieces, SyncFiles};
 use holdfast_engine::types::TypeLimits;
+use holdfast_executor::mailbox::{Account, Charge};
 use holdfast_executor::persistence::{Framing, LoadRequest, RdbIn, RdbOut, SaveRequest};
 use holdfast_ids::{JobId, SlotRanges};
 use holdfast_raft_log::disk::{Taken, create_for, sync_names, write_back_parts};
@@ -14,7 +15,6 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
@@ -93,33 +93,12 @@ fn unlink(path: &Path) -> io::Result<Option<File>> {
     Ok(last)
 }
 
-/// Adds a buffer's size to a save's memory usage, until this is dropped.
-struct Charge {
-    total: Arc<AtomicUsize>,
-    bytes: usize,
-}
-
-impl Charge {
-    fn new(total: &Arc<AtomicUsize>, bytes: usize) -> Charge {
-        total.fetch_add(bytes, Ordering::Relaxed);
-        let total = total.clone();
-        Charge { total, bytes }
-    }
-
-    /// Packs the draft that this charge is for, and returns the output with its own charge.
-    fn pack(self, packer: &mut Packer, draft: Draft) -> (Vec<u8>, Charge) {
-        let more = draft.packing_bytes().saturating_sub(self.bytes);
-        let _packing = Charge::new(&self.total, more);
-        let bytes = packer.pack(draft);
-        let charge = Charge::new(&self.total, bytes.capacity());
-        (bytes, charge)
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
+/// Packs a draft, and transfers its charge to the output.
+fn pack(packer: &mut Packer, draft: Draft, mut charge: Charge) -> (Vec<u8>, Charge) {
+    charge.resize(draft.packing_bytes().max(charge.bytes()));
+    let bytes = packer.pack(draft);
+    charge.resize(bytes.capacity());
+    (bytes, charge)
 }
 
 /// A chunk of a file for replicas. Small chunks are not charged.
@@ -136,8 +115,7 @@ struct FileOut {
     from: Receiver<Result<(), String>>,
     /// The encoded bytes to send to replicas.
     bytes: Option<Receiver<Chunk>>,
-    /// The sum of all [`Charge`]s.
-    memory: Arc<AtomicUsize>,
+    account: Account,
     finishing: bool,
     outcome: Option<Result<(), String>>,
     is_given_up: GivenUp,
@@ -165,7 +143,7 @@ pub fn create(request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
     let (to, drafts) = sync_channel(QUEUE);
     let (say, from) = sync_channel(1);
     let (send, bytes) = sync_channel(QUEUE);
-    let is_sent = request.send.is_some();
+    let (is_sent, account) = (request.send.is_some(), request.account.clone());
     let is_given_up = GivenUp::default();
     let given_up = is_given_up.clone();
     std::thread::Builder::new()
@@ -190,7 +168,7 @@ pub fn create(request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
         to: Some(to),
         from,
         bytes: is_sent.then_some(bytes),
-        memory: Arc::default(),
+        account,
         finishing: false,
         outcome: None,
         is_given_up,
@@ -210,7 +188,7 @@ fn write(
     loop {
         match drafts.recv() {
             Ok(Message::Draft(draft, charge)) => {
-                let (bytes, _charge) = charge.pack(&mut packer, draft);
+                let (bytes, _charge) = pack(&mut packer, draft, charge);
                 file.write_all(&bytes)?;
                 let len = bytes.len();
                 drop(bytes);
@@ -369,7 +347,7 @@ fn transmit(
     }
     loop {
         let (bytes, charge) = match drafts.recv() {
-            Ok(Message::Draft(draft, charge)) => charge.pack(&mut packer, draft),
+            Ok(Message::Draft(draft, charge)) => pack(&mut packer, draft, charge),
             Ok(Message::Finish) => break,
             Err(_) => return Ok(false),
         };
@@ -399,7 +377,7 @@ impl RdbOut for FileOut {
             // The save has already failed, so discard the draft.
             return Ok(());
         };
-        let charge = Charge::new(&self.memory, draft.len());
+        let charge = self.account.charge(draft.len());
         match to.try_send(Message::Draft(draft, charge)) {
             Ok(()) => Ok(()),
             Err(TrySendError::Full(Message::Draft(draft, _))) => Err(draft),
@@ -411,7 +389,7 @@ impl RdbOut for FileOut {
     }
 
     fn give(&mut self, draft: Draft) {
-        let charge = Charge::new(&self.memory, draft.len());
+        let charge = self.account.charge(draft.len());
         if let Some(to) = &self.to
             && to.send(Message::Draft(draft, charge)).is_err()
         {
@@ -446,10 +424,6 @@ impl RdbOut for FileOut {
             }
         }
         self.outcome.take()
-    }
-
-    fn memory_bytes(&self) -> usize {
-        self.memory.load(Ordering::Relaxed)
     }
 
     fn take_bytes(&mut self) -> Option<Vec<u8>> {
@@ -669,6 +643,7 @@ mod tests {
             is_log_base: false,
             as_commands: false,
             notes_time: false,
+            account: Account::default(),
             send: None,
         };
         let save = |is_given_up: bool| {

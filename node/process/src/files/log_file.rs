@@ -11,7 +11,7 @@
 //! with trailing zeros.
 
 use super::file::end_process;
-use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
+use holdfast_executor::mailbox::{Account, Buffer, Charge, ExecutorHandle, ToExecutor};
 use holdfast_executor::persistence::{LogIn, LogOut, SyncPolicy};
 use holdfast_raft_log::disk::is_full;
 use std::fs::{File, OpenOptions};
@@ -37,9 +37,18 @@ const SETTLED_BYTES: u64 = 8 << 20;
 /// rest is synced.
 const ROUNDS_MAX: u32 = 5;
 
+/// Bytes for the sync thread, which stay charged until they are written.
+enum Part {
+    Own(Buffer),
+    Shared {
+        bytes: Arc<Vec<u8>>,
+        _charge: Charge,
+    },
+}
+
 enum Job {
     /// Write and sync these bytes. The number is the total byte count including them.
-    Write(Arc<Vec<u8>>, u64),
+    Write(Part, u64),
     /// Sync up to this total byte count. The bytes are already written, or will be by earlier jobs.
     Sync(u64),
     /// Use this file for subsequent jobs.
@@ -71,7 +80,8 @@ struct FileLog {
     /// Total bytes for which a sync has been requested.
     syncing: u64,
     /// Bytes not yet passed to the kernel or, with [`SyncPolicy::Always`], to the sync thread.
-    unwritten: Vec<u8>,
+    unwritten: Buffer,
+    account: Account,
     /// Progress of the background syncs that [`LogOut::settles_soon`] starts: the total byte count
     /// that the current one will cover, and how many have been started.
     ahead: (u64, u32),
@@ -118,7 +128,8 @@ impl FileLog {
             policy,
             given: 0,
             syncing: 0,
-            unwritten: Vec::new(),
+            unwritten: Buffer::default(),
+            account: Account::default(),
             ahead: (0, 0),
             shared,
             jobs: Some(jobs),
@@ -152,18 +163,18 @@ impl FileLog {
         if self.policy != SyncPolicy::Always {
             return self.write();
         }
-        let bytes = std::mem::take(&mut self.unwritten);
+        let bytes = self.unwritten.take();
         self.syncing = self.given;
-        self.send(Job::Write(Arc::new(bytes), self.given));
+        self.send(Job::Write(Part::Own(bytes), self.given));
     }
 
     /// Writes the buffered bytes to the file. On failure, keeps the remainder and records the
     /// error.
     fn write(&mut self) {
         let done = self.write_some(&self.unwritten);
-        self.unwritten.drain(..done);
+        self.unwritten.edit(|it| drop(it.drain(..done)));
         if self.unwritten.is_empty() && self.unwritten.capacity() > KEEP_BYTES {
-            self.unwritten = Vec::new();
+            drop(self.unwritten.take());
         }
     }
 
@@ -187,6 +198,11 @@ impl FileLog {
 }
 
 impl LogOut for FileLog {
+    fn charge_to(&mut self, account: &Account) {
+        self.unwritten = account.adopt(self.unwritten.edit(std::mem::take));
+        self.account = account.clone();
+    }
+
     fn append(&mut self, bytes: &[u8]) {
         self.given += bytes.len() as u64;
         if self.policy == SyncPolicy::Always {
@@ -207,7 +223,8 @@ impl LogOut for FileLog {
         self.flush_buffer();
         self.given += bytes.len() as u64;
         self.syncing = self.given;
-        self.send(Job::Write(bytes.clone(), self.given));
+        let (bytes, _charge) = (bytes.clone(), self.account.charge(bytes.capacity()));
+        self.send(Job::Write(Part::Shared { bytes, _charge }, self.given));
     }
 
     fn commit(&mut self) {
@@ -341,8 +358,11 @@ impl Syncing {
                 }
                 next = jobs.try_recv().ok();
             }
-            for bytes in parts {
-                self.write(&bytes);
+            for part in parts {
+                match &part {
+                    Part::Own(bytes) => self.write(bytes),
+                    Part::Shared { bytes, .. } => self.write(bytes),
+                }
             }
             if let Some(upto) = upto {
                 self.sync(upto);
@@ -522,7 +542,7 @@ mod tests {
     }
 
     /// The log must release its buffer after a large write. A retained buffer would permanently
-    /// count as used memory and cause evictions.
+    /// count as used memory.
     #[test]
     fn a_large_write_leaves_no_large_buffer() {
         let (mut log, _dir) = file_log(SyncPolicy::EverySecond);

@@ -260,11 +260,11 @@ impl World {
         };
         match self.ask(StepShardSnapshot) {
             SnapshotStep::Bytes(bytes) => {
-                file.extend(bytes);
+                file.extend_from_slice(&bytes);
                 self.snapshot = Some(file);
             }
             SnapshotStep::Done(bytes, last) => {
-                file.extend(bytes);
+                file.extend_from_slice(&bytes);
                 self.start_member(file, last);
             }
             other => panic!("{other:?}"),

@@ -12,6 +12,7 @@ mod archive_clocks;
 mod backup;
 mod bad_input;
 mod bench;
+mod buffers;
 mod bus_auth;
 mod bus_interop;
 mod change_stream;

@@ -14,10 +14,26 @@ pub(super) const SESSIONS_MAX: usize = 200_000;
 /// Maximum number of unanswered commands in a session. No forwarder sends that many.
 const UNANSWERED_MAX: u64 = 1 << 20;
 
+/// Allocated bytes. They differ between members, so comparisons and hashes ignore them.
+#[derive(Clone, Copy, Debug, Default, Eq)]
+struct Capacity(usize);
+
+impl PartialEq for Capacity {
+    fn eq(&self, _: &Capacity) -> bool {
+        true
+    }
+}
+
+impl std::hash::Hash for Capacity {
+    fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Session {
     user: Box<[u8]>,
     run: Run,
+    /// This session's part of [`Usage::capacity`].
+    capacity: Capacity,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -34,18 +50,30 @@ struct Usage {
     watching: usize,
     sessions: usize,
     bytes: usize,
+    capacity: Capacity,
 }
 
 impl Usage {
+    /// Updates the capacity after a session's receipts have changed.
+    fn measure(&mut self, run: &Run, counted: &mut Capacity) {
+        self.capacity.0 = self.capacity.0 - counted.0 + run.capacity();
+        counted.0 = run.capacity();
+    }
+
     fn release(&mut self, session: &Session) {
         self.sessions -= 1;
         self.bytes -= session.run.size();
+        self.capacity.0 -= session.capacity.0;
     }
 }
 
 impl Ticket {
     fn record(&mut self, it: &Recorded<'_>, usage: &mut Usage) {
-        let Session { user, run } = match self.sessions.entry(it.session) {
+        let Session {
+            user,
+            run,
+            capacity,
+        } = match self.sessions.entry(it.session) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(_) if usage.sessions == SESSIONS_MAX => {
                 self.is_incomplete = true;
@@ -64,11 +92,13 @@ impl Ticket {
             run.restart(it.first);
         }
         if usage.bytes + run.size() + it.receipts.len() > TABLE_BYTES_MAX {
-            return run.restart(it.end);
+            run.restart(it.end);
+            return usage.measure(run, capacity);
         }
         run.bytes.extend_from_slice(it.receipts);
         run.end = it.end;
         usage.bytes += run.size();
+        usage.measure(run, capacity);
     }
 }
 
@@ -95,6 +125,11 @@ impl Table {
         self.usage.bytes
     }
 
+    /// Returns the table's memory, assuming that the nodes of its maps are half full.
+    pub fn memory_bytes(&self) -> usize {
+        self.usage.capacity.0 + self.usage.sessions * 2 * size_of::<(u64, Session)>()
+    }
+
     /// Whether the table has reached three quarters of one of its limits.
     pub fn is_nearly_full(&self) -> bool {
         self.usage.bytes > TABLE_BYTES_MAX / 4 * 3 || self.usage.sessions > SESSIONS_MAX / 4 * 3
@@ -119,10 +154,11 @@ impl Table {
                 Change::Receipts(it) => selected.as_mut().ok_or(Malformed)?.record(&it, usage),
                 Change::Answered { session, answered } => {
                     let sessions = &mut selected.as_mut().ok_or(Malformed)?.sessions;
-                    if let Some(Session { run, .. }) = sessions.get_mut(&session) {
+                    if let Some(Session { run, capacity, .. }) = sessions.get_mut(&session) {
                         usage.bytes -= run.size();
                         run.trim(answered);
                         usage.bytes += run.size();
+                        usage.measure(run, capacity);
                     }
                 }
                 Change::Close { session } => {

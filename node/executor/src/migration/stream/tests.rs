@@ -544,7 +544,7 @@ fn the_tap_takes_the_effects_of_its_slots_and_counts_them() {
         let argv: Vec<&[u8]> = argv.iter().map(|a| a.as_bytes()).collect();
         len += command_len(&argv);
     }
-    assert_eq!(stream.take(), expect);
+    assert_eq!(*stream.take(), expect);
     assert_eq!((position, len), (expect.len() as u64, expect.len() as u64));
 
     let mut effects = Vec::new();

@@ -56,9 +56,10 @@ pub(crate) fn open_aof(ex: &mut Executor) -> Result<(), String> {
 }
 
 /// Directs all subsequent effects to `out`.
-pub(crate) fn begin_logging(ex: &mut Executor, out: Box<dyn LogOut>) {
+pub(crate) fn begin_logging(ex: &mut Executor, mut out: Box<dyn LogOut>) {
     ex.flush_effects();
     let aof = &mut ex.aof;
+    out.charge_to(&ex.core.budget.buffers);
     aof.out = Some(out);
     (aof.given, aof.noted_at, aof.out_bytes, aof.noted_s) = (0, 0, 0, 0);
     aof.offsets.clear();

@@ -1,6 +1,7 @@
 //! Writes a snapshot as an RDB file, in paced steps. [`Saving`] serves `SAVE` and `BGSAVE`, the
 //! base of the append-only file, and transfers to replicas.
 
+use crate::account::Charge;
 use crate::core::Core;
 use crate::core::files::{RdbOut, SaveRequest};
 use crate::journal::JournalPos;
@@ -58,6 +59,8 @@ pub struct Saving {
     /// it.
     waiting: VecDeque<Draft>,
     waiting_bytes: usize,
+    /// Covers `waiting` once the snapshot has ended. Until then, its sink reports them.
+    charge: Charge,
     pressure: Pressure,
     pace: Pace,
     stage: Stage,
@@ -138,6 +141,9 @@ impl Saving {
                     break;
                 }
             }
+        }
+        if self.stage == Stage::Finishing {
+            self.charge.resize(self.waiting_bytes);
         }
         if self.stage == Stage::Finishing
             && self.waiting.is_empty()
@@ -236,14 +242,6 @@ impl Saving {
         self.waiting_bytes
     }
 
-    /// Returns the memory of the output that the snapshot's sink no longer accounts for.
-    pub(crate) fn bytes_beyond_sink(&self) -> usize {
-        match self.stage {
-            Stage::Snapshot => self.out.memory_bytes(),
-            Stage::Finishing | Stage::Aborted => self.out.memory_bytes() + self.waiting_bytes,
-        }
-    }
-
     /// Whether any bytes have been taken for replicas.
     pub(crate) fn has_given_bytes(&self) -> bool {
         self.given_bytes
@@ -335,6 +333,7 @@ impl Persistence {
             out,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
+            charge: core.budget.buffers.charge(0),
             pressure: Pressure::new(core),
             pace: Pace::new(core.now.mono_us),
             stage: Stage::Snapshot,
@@ -421,6 +420,7 @@ impl Persistence {
             saving.abort(core);
             saving.waiting.clear();
             saving.waiting_bytes = 0;
+            saving.charge.resize(0);
             saving.out.give_up();
             saving.stage = Stage::Aborted;
             self.answer_client(Err("the disk is stalled"));
@@ -529,6 +529,7 @@ pub(crate) fn save_request(core: &Core, path: PathBuf, temporary: PathBuf) -> Sa
         as_commands: false,
         notes_time: false,
         send: None,
+        account: core.budget.buffers.clone(),
     }
 }
 

@@ -3,6 +3,7 @@
 //! The bytes are stored in fixed-size blocks, so that trimming frees memory and growing never moves
 //! existing data.
 
+use crate::account::{Account, Charge};
 use std::collections::VecDeque;
 
 /// Size of a block.
@@ -22,17 +23,23 @@ pub(crate) struct Backlog {
     end: u64,
     /// Blocks added since the last call to `free_some`.
     added: usize,
+    /// The size at the last trim. As in Valkey, this much counts against `maxmemory`.
+    most: usize,
+    /// Covers the memory beyond `most`.
+    charge: Charge,
 }
 
 impl Backlog {
     /// Creates an empty backlog at stream offset `at`.
-    pub fn new(at: u64) -> Self {
+    pub fn new(at: u64, account: &Account) -> Self {
         Backlog {
             blocks: VecDeque::new(),
             base: at,
             start: at,
             end: at,
             added: 0,
+            most: 0,
+            charge: account.charge(0),
         }
     }
 
@@ -50,11 +57,7 @@ impl Backlog {
         (self.end - self.start) as usize
     }
 
-    /// Returns the allocated size in bytes, which is at least `len`.
-    pub fn memory(&self) -> usize {
-        self.blocks.len() * BLOCK_BYTES
-    }
-
+    /// Appends bytes. The next [`Backlog::trim`] charges them.
     pub fn push(&mut self, mut bytes: &[u8]) {
         self.end += bytes.len() as u64;
         while !bytes.is_empty() {
@@ -77,7 +80,7 @@ impl Backlog {
     pub fn trim(&mut self, most: usize, needed: Option<u64>) {
         let from = self.end.saturating_sub(most as u64);
         let from = needed.map_or(from, |needed| from.min(needed));
-        self.start = self.start.max(from);
+        (self.start, self.most) = (self.start.max(from), most);
         self.free_some();
     }
 
@@ -86,11 +89,12 @@ impl Backlog {
         for _ in 0..FREE_BATCH_BLOCKS + std::mem::take(&mut self.added) {
             let next = self.base + BLOCK_BYTES as u64;
             if self.blocks.len() < 2 || next > self.start {
-                return;
+                break;
             }
             self.blocks.pop_front();
             self.base = next;
         }
+        (self.charge).resize(self.blocks.len() * BLOCK_BYTES - self.len().min(self.most));
     }
 
     /// Appends the bytes in `from..upto` to `out`. The range must be within the backlog.
@@ -117,7 +121,7 @@ mod tests {
 
     #[test]
     fn trim_keeps_needed_bytes() {
-        let mut b = Backlog::new(100);
+        let mut b = Backlog::new(100, &Account::default());
         b.push(b"abcdef");
         assert_eq!((b.start(), b.end(), b.len()), (100, 106, 6));
         b.trim(3, Some(101));
@@ -143,7 +147,7 @@ mod tests {
     fn blocks_read_as_one_contiguous_buffer() {
         const AT: u64 = 7;
         let all: Vec<u8> = (0..6 * BLOCK_BYTES).map(|i| (i % 251) as u8).collect();
-        let mut b = Backlog::new(AT);
+        let mut b = Backlog::new(AT, &Account::default());
         let mut done = 0;
         for len in [1, BLOCK_BYTES - 1, BLOCK_BYTES, 3, 2 * BLOCK_BYTES + 5, 100] {
             b.push(&all[done..done + len]);
@@ -163,7 +167,7 @@ mod tests {
 
     #[test]
     fn trimmed_blocks_are_freed_incrementally() {
-        let mut b = Backlog::new(0);
+        let mut b = Backlog::new(0, &Account::default());
         let count = 3 * FREE_BATCH_BLOCKS;
         b.push(&vec![0; count * BLOCK_BYTES]);
         b.trim(0, Some(0));

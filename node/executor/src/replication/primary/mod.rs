@@ -259,12 +259,6 @@ impl Replicas {
         replica.filter(|f| f.stage != Stage::Handshake)
     }
 
-    /// Returns the backlog's memory usage beyond the last `most` bytes of the stream.
-    pub(crate) fn bytes_beyond(&self, most: usize) -> usize {
-        let backlog = self.backlog.as_ref();
-        backlog.map_or(0, |b| b.memory() - b.len().min(most))
-    }
-
     /// Appends a chunk to the backlog and sends it to all caught-up replicas. The others get it
     /// from the backlog later.
     fn feed(&mut self, piece: &Piece<'_>, context: &mut SinkContext<'_>) {

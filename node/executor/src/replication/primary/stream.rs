@@ -20,7 +20,10 @@ impl Replicas {
         }
         // The new stream starts after the uncommitted effects.
         self.uncommitted.clear();
-        self.backlog = Some(Backlog::new(core.shard.journal.position().0));
+        self.backlog = Some(Backlog::new(
+            core.shard.journal.position().0,
+            &core.budget.buffers,
+        ));
         core.set_consumers(|it| it.replicas = true);
         self.is_new = true;
 
@@ -49,7 +52,7 @@ impl Replicas {
         if let Some(journal) = core.shard.journal.plain() {
             journal.set_position(JournalPos(start.offset));
         }
-        self.backlog = Some(Backlog::new(start.offset));
+        self.backlog = Some(Backlog::new(start.offset, &core.budget.buffers));
         core.set_consumers(|it| it.replicas = true);
         self.is_new = false;
         self.id = start.id;

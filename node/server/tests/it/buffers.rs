@@ -1,0 +1,253 @@
+//! Tests that only data counts against `maxmemory`.
+//!
+//! Each load makes a cache hold several megabytes while its data stays the same. A buffer that no
+//! account covers then shows in `INFO` or, if it is short-lived, evicts a key. Add a load for each
+//! new kind of buffer.
+
+use crate::harness::cluster::NodeRef;
+use crate::harness::{Client, Cluster};
+use std::io::Write;
+
+const MIB: i64 = 1 << 20;
+/// The memory that a load must hold, and the part of it that may count as data.
+const LOAD_BYTES_MIN: i64 = 4 * MIB;
+const GAP_BYTES_MAX: i64 = MIB;
+/// Overwrites the value of `page` with one of the same size.
+const REWRITE: &str = "SETRANGE page 0";
+
+struct Cache {
+    cluster: Cluster,
+    node: NodeRef,
+    admin: Client,
+    /// The connections that keep the load in place.
+    held: Vec<Client>,
+}
+
+type Load = (&'static str, fn(&mut Cache));
+
+impl Cache {
+    fn new(cluster: Cluster, node: NodeRef) -> Cache {
+        let mut admin = cluster.client(node);
+        admin.ok("CONFIG SET maxmemory-policy allkeys-lru slowlog-max-len 0 rdbcompression no");
+        admin.ok("CONFIG SET repl-backlog-size 16kb repl-diskless-sync-delay 0 repl-timeout 3600");
+        admin.run("SETRANGE page 9999 x");
+        let held = Vec::new();
+        Cache {
+            cluster,
+            node,
+            admin,
+            held,
+        }
+    }
+
+    /// Returns the used memory, and the part of it that counts against `maxmemory`.
+    fn memory(admin: &mut Client) -> (i64, i64) {
+        let info = admin.ask("INFO memory");
+        let [used, exempt] = ["used_memory:", "mem_not_counted_for_evict:"].map(|name| {
+            let text = info.split_whitespace().find_map(|it| it.strip_prefix(name));
+            text.expect(name).parse::<i64>().expect("a number")
+        });
+        (used, used - exempt)
+    }
+
+    /// Sends inline commands on a new connection that never reads.
+    fn hold_at(&mut self, node: NodeRef, lines: &str) {
+        let mut client = self.cluster.client(node);
+        client.socket().write_all(lines.as_bytes()).expect("sent");
+        self.held.push(client);
+    }
+
+    fn hold(&mut self, lines: &str) {
+        self.hold_at(self.node, lines);
+    }
+
+    /// Holds one command with 500 names on each of 30 connections.
+    fn hold_names(&mut self, command: &str) {
+        for client in 0..30 {
+            let names: Vec<_> = (0..500).map(|n| format!("{client}:{n:090}")).collect();
+            self.hold(&format!("{command} {} 0\n", names.join(" ")));
+        }
+    }
+
+    /// Runs 12 MB of commands.
+    fn repeat(&mut self, command: &str) {
+        for _ in 0..12 {
+            let lines = pages(command, 100);
+            self.admin
+                .socket()
+                .write_all(lines.as_bytes())
+                .expect("sent");
+            (0..100).for_each(|_| drop(self.admin.receive().expect("a reply")));
+        }
+    }
+
+    /// Connects a client that reads only the first reply.
+    fn listen(&mut self, command: &str) {
+        let mut client = self.cluster.client(self.node);
+        client.run(command);
+        self.held.push(client);
+    }
+
+    fn other_node(&self) -> NodeRef {
+        let mut nodes = self.cluster.nodes();
+        nodes.find(|it| *it != self.node).expect("another node")
+    }
+
+    fn check(&mut self, (name, load): Load) {
+        let (used, data) = Cache::memory(&mut self.admin);
+        let limit = data + 3 * GAP_BYTES_MAX;
+        self.admin.ok(&format!("CONFIG SET maxmemory {limit}"));
+        load(self);
+        let (admin, mut shown) = (&mut self.admin, 0);
+        self.cluster.wait(&format!("{name} to be exempt"), |_| {
+            let now = Cache::memory(admin);
+            let (held, gap) = (now.0 - used, now.1 - data);
+            if std::mem::replace(&mut shown, held / MIB) != held / MIB {
+                eprintln!("{name}: {gap} of {held} bytes count as data");
+            }
+            let evicted = admin.info("stats", "evicted_keys");
+            assert_eq!(evicted.as_deref(), Some("0"), "{name}");
+            held >= LOAD_BYTES_MIN && gap < GAP_BYTES_MAX
+        });
+    }
+}
+
+/// Returns `count` commands whose last argument has the size of `page`.
+fn pages(command: &str, count: usize) -> String {
+    format!("{command} {}\n", "x".repeat(10_000)).repeat(count)
+}
+
+fn plain(directives: &[&str]) -> Cache {
+    let mut cluster = Cluster::new();
+    let node =
+        cluster.add_node(&[&["cluster-enabled no", "durability async"], directives].concat());
+    cluster.start(node);
+    Cache::new(cluster, node)
+}
+
+#[test]
+fn clients_are_not_data() {
+    let loads: [Load; 8] = [
+        ("replies", |it| it.hold(&"GET page\n".repeat(1500))),
+        ("input", |it| {
+            it.hold(&format!(
+                "*2\r\n$4\r\nECHO\r\n$7000000\r\n{}",
+                "x".repeat(6_000_000)
+            ));
+        }),
+        ("a transaction", |it| {
+            it.hold(&format!(
+                "MULTI\n{}",
+                "MGET a b c d e f g h i\n".repeat(30_000)
+            ));
+        }),
+        ("messages", |it| {
+            it.listen("SUBSCRIBE news");
+            it.repeat("PUBLISH news");
+        }),
+        ("a monitor", |it| {
+            it.listen("MONITOR");
+            it.repeat("EXISTS");
+        }),
+        ("subscriptions", |it| it.hold_names("SUBSCRIBE")),
+        ("watches", |it| it.hold_names("WATCH")),
+        ("blocked clients", |it| it.hold_names("BLPOP")),
+    ];
+    for load in loads {
+        plain(&[]).check(load);
+    }
+}
+
+#[test]
+fn files_replicas_and_garbage_are_not_data() {
+    plain(&[]).check(("garbage", |it| {
+        it.admin.ok("DEBUG PAUSE-CRON 1");
+        it.admin.run("EVAL return#('x'):rep(6e6) 0");
+    }));
+    plain(&[]).check(("the backlog", |it| {
+        it.listen("PSYNC ? -1");
+        it.repeat(REWRITE);
+    }));
+    plain(&["appendonly yes", "appendfsync always"]).check(("the append-only file", |it| {
+        it.admin.ok("DEBUG AOF-FLUSH-SLEEP 600000000");
+        (0..9).for_each(|_| it.hold(&pages(REWRITE, 100)));
+    }));
+    let loads: [Load; 2] = [
+        ("a transfer", |it| {
+            it.admin.ok("CONFIG SET rdb-key-save-delay 600000000");
+            it.listen("PSYNC ? -1");
+            it.admin.run("SETRANGE large 0 y");
+        }),
+        ("a stalled snapshot", |it| {
+            it.hold("REPLCONF capa eof\nPSYNC ? -1\n");
+        }),
+    ];
+    for load in loads {
+        let mut cache = plain(&[]);
+        cache.admin.run("SETRANGE large 16000000 x");
+        cache.check(load);
+    }
+}
+
+#[test]
+fn logs_and_links_are_not_data() {
+    let mut cluster = Cluster::steady().common("durability-timeout 600000");
+    cluster.add_durable_server();
+    let node = cluster.primary();
+    let mut cache = Cache::new(cluster, node);
+    let loads: [Load; 3] = [
+        ("readers of the log", |it| {
+            it.admin.run("XREAD STREAMS __changes__ $");
+            it.repeat(REWRITE);
+            (0..2).for_each(|_| it.hold(&"XREAD STREAMS __changes__ 0\n".repeat(8)));
+        }),
+        ("forwarded replies", |it| {
+            (0..8).for_each(|_| it.hold_at(it.other_node(), &"GET page\n".repeat(1500)));
+        }),
+        ("uncommitted writes", |it| {
+            let others = it.cluster.nodes().filter(|node| *node != it.node);
+            others.for_each(|node| it.cluster.pause(node, true));
+            (0..12).for_each(|_| it.hold(&pages(REWRITE, 100)));
+        }),
+    ];
+    loads.into_iter().for_each(|load| cache.check(load));
+}
+
+#[test]
+fn migrations_and_the_bus_are_not_data() {
+    let mut cluster = Cluster::steady();
+    let [node, target] = [(); 2].map(|()| cluster.add_node(&["durability async"]));
+    cluster.start_all();
+    cluster.add_slots(node, 0, 16383);
+    cluster.meet_all();
+    cluster.wait_healthy();
+    let id = cluster.id(target);
+    let mut cache = Cache::new(cluster, node);
+    cache.admin.run("SETRANGE large 12000000 x");
+    cache.admin.ok("CONFIG SET rdb-key-save-delay 600000000");
+    (cache.admin).ok(&format!(
+        "CLUSTER MIGRATESLOTS SLOTSRANGE 0 16383 NODE {id}"
+    ));
+    cache.cluster.wait("the export to begin", |_| {
+        cache.admin.ask("CLIENT LIST").contains("flags=E")
+    });
+    cache.cluster.pause(target, true);
+    cache.check(("a migration", |it| drop(it.admin.run("SETRANGE large 0 y"))));
+    cache.check(("the bus", |it| it.repeat("PUBLISH news")));
+}
+
+#[test]
+fn overwritten_strings_are_not_data() {
+    let mut cache = plain(&[]);
+    cache.admin.run("SETRANGE large 16000000 x");
+    let limit = Cache::memory(&mut cache.admin).1 + GAP_BYTES_MAX;
+    cache.admin.ok(&format!("CONFIG SET maxmemory {limit}"));
+    for _ in 0..10 {
+        let replace = [
+            ("SET large x", "OK"),
+            ("SETRANGE large 16000000 x", ""),
+            ("DBSIZE", "2"),
+        ];
+        crate::proxy::check(&mut cache.admin, &replace);
+    }
+}
