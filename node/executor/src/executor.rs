@@ -20,6 +20,7 @@ pub use crate::connection::io_meter::{IoAccounts, IoMeter};
 pub use crate::connection::large_argument::{
     Intake, LargeArgument, LargeArguments, reported_query_len,
 };
+pub use crate::connection::load::parser_bytes;
 pub use crate::connection::output::{FIRST_CHUNK_BYTES, HeldKind, Output};
 pub use crate::connection::pending_write::Held;
 pub use crate::connection::query::{QUERY_BYTES_MIN, QUERY_KEEP_BYTES, shrink_query};

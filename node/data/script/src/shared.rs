@@ -213,6 +213,11 @@ pub(crate) unsafe extern "C" fn allocate(
     new: usize,
 ) -> *mut c_void {
     const ALIGN: usize = 16;
+    // The heap's size includes the allocator's rounding, which would otherwise count as data.
+    let taken = |size: usize| match size.next_multiple_of(ALIGN) {
+        small @ ..=1024 => small,
+        large => holdfast_heap::block_bytes(large),
+    };
     // SAFETY: sizes are limited to half of `isize::MAX`, so the layouts are valid. The caller
     // guarantees the rest.
     unsafe {
@@ -222,7 +227,7 @@ pub(crate) unsafe extern "C" fn allocate(
         if new == 0 {
             if old > 0 {
                 dealloc(block.cast(), layout(old));
-                (*shared).heap.used -= old;
+                (*shared).heap.used -= taken(old);
             }
             return null_mut();
         }
@@ -243,7 +248,7 @@ pub(crate) unsafe extern "C" fn allocate(
             }
             return null_mut();
         }
-        (*shared).heap.used = (*shared).heap.used - old + new;
+        (*shared).heap.used = (*shared).heap.used - taken(old) + taken(new);
         if (*shared).heap.used > (*shared).heap.collect_above && (*shared).run.is_some() {
             crate::interpreter::interrupt_soon((*shared).state);
         }

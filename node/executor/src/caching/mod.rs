@@ -13,6 +13,7 @@ pub(crate) mod commands;
 pub(crate) mod invalidation;
 mod table;
 
+use crate::account::Account;
 use crate::caching::invalidation::{
     Keys, behind_effects, encode_keys, forget_stale, note_stale, send_invalidation,
 };
@@ -26,6 +27,7 @@ use crate::core::Core;
 use crate::journal::JournalPos;
 use holdfast_engine::{Changes, Command, CommandSpec, Flags, Key, key_slot};
 use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_resp::{Memory, UNCHECKED_BYTES};
 use std::collections::BTreeMap;
 
 /// Number of keys evicted per step when the table exceeds `tracking-table-max-keys`. The number
@@ -86,6 +88,8 @@ pub(crate) struct Caching {
     /// Number of consecutive eviction steps that left the table over its limit.
     still_full: usize,
     freeing: bool,
+    /// Whether a read went unrecorded for lack of memory, so that all caches must be invalidated.
+    has_overflowed: bool,
     /// Whether this node has lost contact with its shard and has already invalidated all caches.
     is_out_of_touch: bool,
     /// `Some` while a proxy has tracking clients.
@@ -93,6 +97,13 @@ pub(crate) struct Caching {
 }
 
 impl Caching {
+    pub fn new(account: &Account) -> Caching {
+        Caching {
+            table: KeyTable::new(account),
+            ..Caching::default()
+        }
+    }
+
     /// Whether any client has tracking enabled.
     #[inline]
     pub fn is_active(&self) -> bool {
@@ -101,7 +112,7 @@ impl Caching {
 
     /// Whether incremental work is left for the next turn.
     pub fn has_work(&self) -> bool {
-        self.freeing || self.leaving.is_some() || self.still_full > 0
+        self.freeing || self.has_overflowed || self.leaving.is_some() || self.still_full > 0
     }
 
     /// Returns the `INFO` counts: tracking clients, tracked keys, (key, client) pairs, and
@@ -148,7 +159,7 @@ impl Caching {
             self.table.clear();
             self.freeing = true;
             self.leaving = None;
-            self.still_full = 0;
+            (self.still_full, self.has_overflowed) = (0, false);
             core.interest.caches = self.for_proxies.is_some();
             core.update_tracking();
         }
@@ -190,6 +201,10 @@ impl Caching {
     ) {
         let client = core.conns.get(id).and_then(|c| c.tracking.as_ref());
         if !client.is_some_and(|t| t.remembers()) {
+            return;
+        }
+        if self.table.bytes() > UNCHECKED_BYTES && self.table.bytes() > core.host.room() {
+            self.has_overflowed = true;
             return;
         }
         let conns = &core.conns;
@@ -409,13 +424,16 @@ impl Caching {
     /// Whether the table exceeds `tracking-table-max-keys`.
     pub(crate) fn tracks_too_much(&self, core: &Core) -> bool {
         let max = core.settings.tracked_keys_max;
-        max > 0 && self.table.keys() > max
+        self.has_overflowed || max > 0 && self.table.keys() > max
     }
 
     /// Evicts a batch of tracked keys if the table is over its limit. Each call that leaves it over
     /// the limit makes the next batch larger.
     #[cold]
     pub(crate) fn bound(&mut self, core: &mut Core) {
+        if std::mem::take(&mut self.has_overflowed) {
+            self.invalidate_all(core, (JournalPos(0), HeldKind::Free));
+        }
         let effort = EVICTIONS_PER_STEP * (self.still_full + 1);
         for _ in 0..effort.min(EVICTIONS_PER_STEP_MAX) {
             let victim = match self.tracks_too_much(core) {

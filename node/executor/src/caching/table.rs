@@ -4,6 +4,7 @@
 //! [`ConnId`], which is never reused. Entries of disconnected clients can therefore stay until
 //! their key changes or its client list grows.
 
+use crate::account::{Account, Charge};
 use crate::connection::ConnId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,6 +14,11 @@ type Key = Box<[u8]>;
 /// Once a key's client list has at least this length, disconnected clients are removed from it
 /// whenever its length reaches a power of two.
 const PRUNED_FROM: usize = 8;
+
+/// Approximate memory of a key's entry in the table, without its name.
+const ENTRY_BYTES: usize = 60;
+/// A table up to this size is part of the process's fixed overhead.
+const FIXED_BYTES: usize = 512 << 10;
 
 /// The clients that track one key. Most keys have only one.
 #[derive(Debug)]
@@ -26,6 +32,14 @@ enum Holders {
 const _: () = assert!(size_of::<Holders>() <= 16);
 
 impl Holders {
+    /// Returns the memory of the list.
+    fn bytes(&self) -> usize {
+        match self {
+            Holders::One(_) => 0,
+            Holders::Many(ids) => size_of::<Vec<ConnId>>() + ids.capacity() * size_of::<ConnId>(),
+        }
+    }
+
     fn as_slice(&self) -> &[ConnId] {
         match self {
             Holders::One(id) => std::slice::from_ref(id),
@@ -43,9 +57,33 @@ pub(crate) struct KeyTable {
     hand: Key,
     /// Cleared tables that are being freed incrementally.
     discarded: Vec<BTreeMap<Key, Holders>>,
+    /// The memory of `keys` and of `discarded`.
+    bytes: usize,
+    discarded_bytes: usize,
+    charge: Charge,
+}
+
+fn entry_bytes(key: &[u8]) -> usize {
+    ENTRY_BYTES + holdfast_heap::block_bytes(key.len())
 }
 
 impl KeyTable {
+    pub fn new(account: &Account) -> KeyTable {
+        KeyTable {
+            charge: account.charge(0),
+            ..KeyTable::default()
+        }
+    }
+
+    /// Returns the memory of the tracked keys.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn update_charge(&mut self) {
+        (self.charge).resize((self.bytes + self.discarded_bytes).saturating_sub(FIXED_BYTES));
+    }
+
     /// Returns the number of tracked keys.
     pub fn keys(&self) -> usize {
         self.keys.len()
@@ -68,8 +106,13 @@ impl KeyTable {
         let Some(holders) = self.keys.get_mut(key) else {
             self.keys.insert(key.into(), Holders::One(id));
             self.items += 1;
+            self.bytes += entry_bytes(key);
+            self.update_charge();
+            // Cleared tables must shrink faster than this one grows.
+            self.free_step(2);
             return;
         };
+        self.bytes -= holders.bytes();
         match holders {
             Holders::One(other) if *other == id => {}
             Holders::One(other) => {
@@ -90,11 +133,15 @@ impl KeyTable {
                 }
             }
         }
+        self.bytes += holders.bytes();
+        self.update_charge();
     }
 
     /// Removes a key and returns its clients.
     pub fn take(&mut self, key: &[u8]) -> Option<Vec<ConnId>> {
         let holders = self.keys.remove(key)?;
+        self.bytes -= entry_bytes(key) + holders.bytes();
+        self.update_charge();
         let ids = match holders {
             Holders::One(id) => vec![id],
             Holders::Many(ids) => *ids,
@@ -158,6 +205,7 @@ impl KeyTable {
             self.discarded.push(std::mem::take(&mut self.keys));
         }
         self.items = 0;
+        self.discarded_bytes += std::mem::take(&mut self.bytes);
     }
 
     /// Frees up to `count` keys of cleared tables. Returns whether any remain.
@@ -166,9 +214,11 @@ impl KeyTable {
             let Some(table) = self.discarded.last_mut() else {
                 return false;
             };
-            if table.pop_first().is_none() {
-                self.discarded.pop();
+            match table.pop_first() {
+                Some((key, holders)) => self.discarded_bytes -= entry_bytes(&key) + holders.bytes(),
+                None => drop(self.discarded.pop()),
             }
+            self.update_charge();
         }
         !self.discarded.is_empty()
     }
@@ -178,6 +228,11 @@ impl KeyTable {
     fn check(&self) {
         let items: usize = self.keys.values().map(|h| h.as_slice().len()).sum();
         assert_eq!(items, self.items);
+        let entries = self
+            .keys
+            .iter()
+            .map(|(key, it)| entry_bytes(key) + it.bytes());
+        assert_eq!(entries.sum::<usize>(), self.bytes);
         for holders in self.keys.values() {
             assert!(holders.as_slice().is_sorted());
         }

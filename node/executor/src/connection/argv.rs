@@ -62,6 +62,12 @@ pub(crate) fn keep_argv(engine: &Engine, argv: &[&[u8]]) -> OwnedArgv {
     argv.iter().map(|it| Argument::keep(engine, it)).collect()
 }
 
+/// Returns the memory of a kept command beyond the length of its arguments.
+pub(crate) fn overhead_of(argv: &[Argument]) -> usize {
+    let padding = |it: &Argument| holdfast_heap::block_bytes(it.len()) - it.len();
+    size_of_val(argv) + argv.iter().map(padding).sum::<usize>()
+}
+
 /// Returns the buffers to [offer](Engine::offer) when a kept command is executed.
 pub(crate) fn shared_buffers(argv: &[Argument]) -> impl Iterator<Item = Arc<Vec<u8>>> {
     argv.iter().filter_map(|it| match it {

@@ -204,6 +204,10 @@ impl Input {
         self.query.capacity() + large + self.batch_bytes
     }
 
+    pub(super) fn parser_bytes(&self) -> usize {
+        super::load::parser_bytes(self.parser.argc())
+    }
+
     /// Allocated bytes that hold no input.
     pub(super) fn spare_capacity(&self) -> usize {
         let large = self

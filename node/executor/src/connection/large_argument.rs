@@ -426,7 +426,7 @@ mod tests {
         for cut in [1, 20, 3000, 5030, 5040] {
             let (replies, _) = send(&mut t, id, bytes.as_bytes(), &[cut, 65_536]);
             assert_eq!(replies, expected);
-            assert!(cut < 3000 || t.ex.core.conns[id].query_capacity() == QUERY_BYTES_MIN);
+            assert!(cut < 3000 || t.ex.core.conns[id].input.capacity() == QUERY_BYTES_MIN);
             t.ex.core.conns[id].input.discard();
         }
     }
@@ -523,14 +523,14 @@ mod tests {
         let mut t = Test::new(false);
         let id = t.connect();
         t.send(id, "*3\n$3\nSET\n$1\nk\n$500000000\n");
-        assert!(t.ex.core.conns[id].query_capacity() <= 16 * 1024);
+        assert!(t.ex.core.conns[id].input.capacity() <= 16 * 1024);
         t.send(id, "v");
-        assert!(t.ex.core.conns[id].query_capacity() <= 17 * 1024 + AHEAD_BYTES);
+        assert!(t.ex.core.conns[id].input.capacity() <= 17 * 1024 + AHEAD_BYTES);
         // An idle client's buffer shrinks to the bytes actually received.
         for _ in 0..60 {
             t.pass(100);
         }
-        assert!(t.ex.core.conns[id].query_capacity() <= 1024);
+        assert!(t.ex.core.conns[id].input.capacity() <= 1024);
         assert_eq!(t.ex.core.conns[id].query_len(), 1);
     }
 

@@ -1,6 +1,7 @@
 //! What a connection charges to the node's accounts: the memory of its buffers, and its part of the
 //! [budget for waiting work](crate::core::budget).
 
+use super::argv::overhead_of;
 use super::side::Side;
 use super::{Close, Connection, OwnedArgv, State};
 use crate::account::Charge;
@@ -48,6 +49,12 @@ pub(crate) struct Load {
     pub is_detached: bool,
 }
 
+/// Returns the memory of a parser's list of `argc` arguments.
+#[inline]
+pub fn parser_bytes(argc: usize) -> usize {
+    argc.next_power_of_two() * size_of::<&[u8]>()
+}
+
 impl Connection {
     /// Returns the memory that this connection holds on the executor's thread, without strings that
     /// its output shares.
@@ -59,25 +66,32 @@ impl Connection {
                 size_of::<Side>() + client.recording.as_ref().map_or(0, |it| it.kept.capacity())
             }
         };
-        let padding = self.transaction.multi().map_or(0, |it| {
-            it.padding_bytes + (it.queue.capacity() - it.queue.len()) * size_of::<OwnedArgv>()
-        });
         let tls = if self.info.tls { TLS_BYTES } else { 0 };
-        self.own_memory() + self.out.index_bytes() + self.key_bytes() + padding + forwarding + tls
+        self.own_memory() + self.out.index_bytes() + self.overhead_bytes() + forwarding + tls
     }
 
-    /// Returns the memory of the keys that the client watches or is blocked on. The connection and
-    /// an index each have a copy of the name.
-    fn key_bytes(&self) -> usize {
-        let blocked: usize = match &self.state {
-            State::Blocked(it) => it
-                .keys
-                .iter()
-                .map(|key| 2 * key.len() + BLOCKED_KEY_BYTES)
-                .sum(),
-            _ => 0,
+    /// Returns the most memory that closing this connection can free.
+    pub(crate) fn footprint(&self) -> usize {
+        self.memory() + self.overhead_bytes() + self.subs.as_ref().map_or(0, |it| it.bytes)
+    }
+
+    /// Returns the memory that `maxmemory-clients` ignores: the cost of each kept argument, and the
+    /// keys that the client watches or is blocked on, whose names are also in an index.
+    fn overhead_bytes(&self) -> usize {
+        let waiting = match &self.state {
+            State::Blocked(it) => {
+                let keys = it.keys.iter().map(|key| 2 * key.len() + BLOCKED_KEY_BYTES);
+                keys.sum::<usize>() + overhead_of(&it.argv)
+            }
+            State::Parked(it) => overhead_of(&it.argv),
+            State::Logging(it) => overhead_of(&it.commands[0]),
+            State::Ready | State::Deferred(_) | State::Scripting | State::ShuttingDown => 0,
         };
-        blocked + 2 * self.transaction.watched_bytes() + self.watched_keys() * WATCH_BYTES
+        let queued = self.transaction.multi().map_or(0, |it| {
+            it.padding_bytes + (it.queue.capacity() - it.queue.len()) * size_of::<OwnedArgv>()
+        });
+        let watched = 2 * self.transaction.watched_bytes() + self.watched_keys() * WATCH_BYTES;
+        waiting + queued + watched + self.input.parser_bytes()
     }
 
     /// Returns the size of the commands and replies that wait for the server, or 0 if there are

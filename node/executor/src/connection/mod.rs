@@ -177,6 +177,8 @@ pub struct Subscriptions {
     pub patterns: BTreeSet<Box<[u8]>>,
     /// Shard channels from `SSUBSCRIBE`.
     pub shard_channels: BTreeSet<Box<[u8]>>,
+    /// The memory of all of them, if no other client shares any.
+    pub bytes: usize,
 }
 
 impl Subscriptions {

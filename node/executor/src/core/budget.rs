@@ -16,10 +16,10 @@
 //! updates the listed ones before a decision depends on them.
 
 use super::Core;
-use crate::account::Account;
+use crate::account::{Account, Charge};
 use crate::connection::batch::Batch;
 use crate::connection::io_meter::IoAccounts;
-use crate::connection::load::{Admission, SMALL_BYTES};
+use crate::connection::load::{Admission, SMALL_BYTES, parser_bytes};
 use crate::connection::{ConnId, Connection};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -37,6 +37,8 @@ const CONNECTION_DIVISOR: u64 = 4;
 const RESERVED_MS: u64 = 2000;
 /// Input after which the accounts are settled.
 const UNSETTLED_BYTES_MAX: u64 = 256 << 10;
+/// From this number of arguments, their bookkeeping needs significant memory.
+pub(crate) const MANY_ARGUMENTS: usize = 4096;
 /// Time without progress after which waiting work counts as stalled.
 pub(crate) const STALL_MS: u64 = 250;
 
@@ -95,6 +97,12 @@ impl Budget {
     #[inline]
     pub fn suspends(&self, c: &Connection) -> bool {
         self.is_exhausted() && c.exceeds_allowance()
+    }
+
+    /// Charges the lists of arguments that the parser and the pipeline hold during a long command.
+    #[inline]
+    pub fn charge_arguments(&self, argc: usize) -> Option<Charge> {
+        (argc >= MANY_ARGUMENTS).then(|| self.io.buffers.charge(2 * parser_bytes(argc)))
     }
 
     fn room(&self) -> u64 {

@@ -6,6 +6,9 @@ use crate::table::{Entry, Special};
 use holdfast_engine::{Flags, Group};
 use holdfast_resp::{Memory, UNCHECKED_BYTES};
 
+/// Approximate memory for each key or channel that a client waits for, without its name.
+const INDEXED_NAME_BYTES: usize = 400;
+
 impl Core {
     /// Applies [`Core::bound_input`] to a client's unexecuted input.
     #[inline]
@@ -48,8 +51,14 @@ impl Core {
 /// arguments. `queued` is the size of the client's transaction.
 pub(crate) fn bytes_to_execute(core: &Core, entry: &Entry, argv: &[&[u8]], queued: usize) -> usize {
     let (spec, bytes) = (entry.spec, core.observer.request_bytes);
+    let indexes_names = spec.flags.has(Flags::BLOCKING)
+        || matches!(
+            spec.name,
+            "watch" | "subscribe" | "psubscribe" | "ssubscribe"
+        );
     let copies = match spec.group {
         _ if entry.special == Special::Exec => return 4 * queued,
+        _ if indexes_names => return 3 * bytes + argv.len() * INDEXED_NAME_BYTES,
         // The keyspace and the log share the buffer of a whole string, but a replica copies it.
         Group::String if argv.iter().skip(2).any(|it| it.len() >= bytes - bytes / 16) => {
             usize::from(core.fx.enabled() || !core.engine.has_offers())

@@ -1,6 +1,7 @@
 //! Construction of the executor.
 
 use crate::acl::Access;
+use crate::caching::Caching;
 use crate::clients::memory::ClientMemory;
 use crate::commands::functions;
 use crate::core::Core;
@@ -87,7 +88,7 @@ impl Executor {
             fan_outs: Default::default(),
             pubsub: Channels::new(&core.budget.io.buffers),
             watchers: Default::default(),
-            caching: Default::default(),
+            caching: Caching::new(&core.budget.buffers),
             blocked: Default::default(),
             log_memory: ReaderMemory::new(&core.budget.buffers),
             maintenance: Default::default(),

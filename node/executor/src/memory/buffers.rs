@@ -113,7 +113,9 @@ pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
     let logged = if core.shard.gated { core.fx.len() } else { 0 };
     let effects = (core.fx.capacity().max(core.fx.len()) - logged) as u64;
     let clients = budget.io.buffers.get() + ex.memory.buffers.shared_strings.bytes;
-    (clients + effects + budget.bus.get()).saturating_sub(FIXED_BYTES)
+    // A link charges its output only at the end of the turn. Until then, its buffer doubles.
+    let links = 2 * ex.forwarding.unsent_bytes(0) as u64;
+    (clients + links + effects + budget.bus.get()).saturating_sub(FIXED_BYTES)
         + budget.buffers.get()
         + core.engine.snapshot_file_bytes() as u64
         + bytes_for_quorum(core)

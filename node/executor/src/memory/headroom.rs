@@ -83,7 +83,7 @@ fn close_largest_clients(core: &mut Core) {
     // `CLIENT NO-EVICT` does not apply, because the alternative is the end of the process.
     let is_client = |c: &&Connection| !c.role.is_replica() && !c.role.is_import_link();
     let all = core.conns.iter().filter(is_client);
-    let mut large: Vec<(usize, ConnId)> = (all.map(|c| (c.memory(), c.conn)))
+    let mut large: Vec<(usize, ConnId)> = (all.map(|c| (c.footprint(), c.conn)))
         .filter(|(bytes, id)| *bytes >= CLIENT_BYTES_MIN && !core.is_scripting(*id))
         .collect();
     large.sort_unstable_by_key(|(bytes, id)| (*bytes, id.index));

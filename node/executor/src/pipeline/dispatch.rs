@@ -4,7 +4,8 @@
 use crate::acl::Access;
 use crate::caching::invalidation::end_caching_choice;
 use crate::change_stream::request::may_name_stream;
-use crate::connection::argv::{Argument, keep_argv, shared_buffers};
+use crate::connection::argv::{Argument, keep_argv, overhead_of, shared_buffers};
+use crate::connection::load::parser_bytes;
 use crate::connection::{Close, ConnId, Connection, ReplyMode, State, Wait};
 use crate::core::Core;
 use crate::core::observer::bytes_on_wire;
@@ -141,7 +142,9 @@ impl Executor {
     /// Like [`Executor::dispatch`], for a stored command that is being retried.
     pub(crate) fn execute_owned(&mut self, id: ConnId, argv: &[Argument]) {
         // The command has left its connection, but is not data yet.
-        let _charge = (self.core.budget.io.buffers).charge(argv.iter().map(|it| it.len()).sum());
+        let bytes: usize = argv.iter().map(|it| it.len()).sum();
+        let overhead = overhead_of(argv) + parser_bytes(argv.len());
+        let _charge = self.core.budget.io.buffers.charge(bytes + overhead);
         self.core.engine.offer(shared_buffers(argv));
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
         self.core.observer.start();

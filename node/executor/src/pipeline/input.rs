@@ -5,6 +5,7 @@ use crate::blocking::BlockedClients;
 use crate::connection::batch::Batch;
 use crate::connection::batch::Read;
 use crate::connection::large_argument::LargeArgument;
+use crate::connection::load::SMALL_BYTES;
 use crate::connection::output::FREE;
 use crate::connection::{AcceptInfo, Close, ConnId, Connection, State};
 use crate::core::Core;
@@ -335,6 +336,7 @@ impl Executor {
                 self.core.observer.request_bytes += bytes.sum::<usize>();
                 offer(&mut self.core, &batch.large);
             }
+            let _arguments = self.core.budget.charge_arguments(argv.capacity());
             self.dispatch_found(id, command.entry, &argv);
             if i == 0 {
                 self.core.engine.withdraw();
@@ -472,6 +474,7 @@ impl Executor {
                     share
                 }
             };
+            let _arguments = self.core.budget.charge_arguments(ahead.argv.capacity());
             if !commands.is_empty() {
                 self.core.observer.start_batch();
             }
@@ -507,6 +510,11 @@ impl Executor {
                     self.core.observer.request_bytes = consumed;
                     self.core.observer.start();
                     self.dispatch(id, &argv);
+                    drop(argv);
+                    // The parser's copy of an inline command is not charged.
+                    if consumed >= SMALL_BYTES {
+                        parser = Default::default();
+                    }
                 }
                 Err(e) => {
                     tracing::debug!(

@@ -49,7 +49,9 @@ use super::dispatch::NO_AUTH;
 use super::dispatch::have_all_flag;
 use crate::acl::refusal::Caller;
 use crate::connection::argv::keep_argv;
+use crate::connection::load::SMALL_BYTES;
 use crate::connection::{ConnId, ReplyMode, Wait};
+use crate::core::budget::MANY_ARGUMENTS;
 use crate::core::input_limits::bytes_to_execute;
 use crate::executor::Executor;
 use crate::forwarding::Gate;
@@ -113,7 +115,7 @@ impl Executor {
         let attempt = Attempt { id, entry, argv };
         let client = self.prepare(attempt)?;
         self.check_client(attempt, client)?;
-        if client.in_multi || self.core.observer.request_bytes > UNCHECKED_BYTES {
+        if client.in_multi || self.core.observer.request_bytes > SMALL_BYTES {
             self.check_size(attempt)?;
         }
         if entry.special == Special::Exec {
@@ -239,8 +241,9 @@ impl Executor {
         let c = &self.core.conns[id];
         let queued = c.transaction.queued_bytes();
         let bytes = queued + self.core.observer.request_bytes;
+        let is_small = bytes <= UNCHECKED_BYTES && argv.len() < MANY_ARGUMENTS;
         // The primary has already executed its part of a split `EXEC`.
-        if bytes <= UNCHECKED_BYTES || c.forward_queue().is_some_and(|it| it.split.is_some()) {
+        if is_small || c.forward_queue().is_some_and(|it| it.split.is_some()) {
             return Continue(());
         }
         if !self.core.bound_input(id, bytes, 0) {

@@ -29,6 +29,8 @@ const OUTGOING_BYTES_MAX: usize = 64 << 20;
 /// Keyspace events for other nodes are dropped once the queue reaches this size. It is lower than
 /// `OUTGOING_BYTES_MAX`, so that room remains for messages that clients publish.
 const EVENT_BYTES_MAX: usize = OUTGOING_BYTES_MAX / 4;
+/// The number of entries for which an empty queue keeps its capacity.
+const OUTGOING_SPARE_MAX: usize = 1024;
 
 /// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,8 +131,10 @@ impl Channels {
     /// Adds a subscription, and returns whether it is new. The caller must then call
     /// [`Channels::note_interest`].
     pub(crate) fn subscribe(&mut self, c: &mut Connection, kind: Kind, name: &[u8]) -> bool {
-        let is_new = kind.of(c.subs.get_or_insert_default()).insert(name.into());
+        let subs = c.subs.get_or_insert_default();
+        let is_new = kind.of(subs).insert(name.into());
         if is_new {
+            subs.bytes += Self::subscription_bytes(name, true);
             let subscribers = self.of_mut(kind).entry(name.into()).or_default();
             subscribers.insert(c.conn);
             let bytes = Self::subscription_bytes(name, subscribers.len() == 1);
@@ -142,7 +146,12 @@ impl Channels {
 
     /// Removes a subscription. The caller must then call [`Channels::note_interest`].
     pub(crate) fn unsubscribe(&mut self, c: &mut Connection, kind: Kind, name: &[u8]) {
-        if c.subs.as_mut().is_some_and(|s| kind.of(s).remove(name)) {
+        if let Some(subs) = &mut c.subs
+            && kind.of(subs).remove(name)
+        {
+            subs.bytes = subs
+                .bytes
+                .saturating_sub(Self::subscription_bytes(name, true));
             self.remove_subscriber(c.conn, kind, name);
         }
     }
@@ -316,10 +325,14 @@ impl Channels {
         if self.outgoing.waiting.is_empty() && needs == JournalPos(0) {
             return send_to_nodes(core, forwarding, message);
         }
-        let charge = self.charge.another(match message {
-            Message::Published(_) => size_of::<Waiting>(),
-            Message::Event(_) => bytes,
-        });
+        // The queue may be half empty.
+        let charge = self.charge.another(
+            size_of::<Waiting>()
+                + match message {
+                    Message::Published(_) => size_of::<Waiting>(),
+                    Message::Event(_) => bytes,
+                },
+        );
         let outgoing = &mut self.outgoing;
         outgoing.bytes += bytes;
         outgoing.waiting.push_back(Waiting {
@@ -557,6 +570,9 @@ impl Channels {
                     continue;
                 };
                 subs.shard_channels.remove(&name);
+                subs.bytes = subs
+                    .bytes
+                    .saturating_sub(Self::subscription_bytes(&name, true));
                 let left = subs.shard_channels.len();
                 if subs.is_empty() {
                     c.subs = None;
@@ -637,6 +653,9 @@ impl Outgoing {
         self.waiting.front().filter(|it| it.needs <= durable)?;
         let first = self.waiting.pop_front()?;
         self.bytes -= first.bytes;
+        if self.waiting.capacity() > (4 * self.waiting.len()).max(OUTGOING_SPARE_MAX) {
+            self.waiting.shrink_to(2 * self.waiting.len());
+        }
         Some(first.message)
     }
 }

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 /// Maximum number of cached scripts from `EVAL`. Scripts from `SCRIPT LOAD` are pinned and do not
 /// count.
 const KEPT_MAX: usize = 500;
+/// Maximum size of their text, without the newest one.
+const KEPT_BYTES_MAX: usize = 16 << 20;
 /// A script that is in use is sent to the other nodes again once this many scripts have been added
 /// since it was last sent. Those nodes do not see it being called, and would otherwise evict it
 /// from their caches.
@@ -266,7 +268,7 @@ impl Cache {
     /// Adds the text of a new script. Returns the number of scripts evicted for it.
     fn insert(&mut self, sha: [u8; 20], body: &[u8], flags: Option<u8>, pinned: bool) -> u64 {
         let mut evicted = 0;
-        while !pinned && self.evictable >= KEPT_MAX {
+        while !pinned && self.is_full() {
             self.forget_oldest();
             evicted += 1;
         }
@@ -284,6 +286,13 @@ impl Cache {
         };
         self.scripts.insert(sha, cached);
         evicted
+    }
+
+    fn is_full(&self) -> bool {
+        let evictable = self.scripts.values().filter(|it| it.used.is_some());
+        self.evictable >= KEPT_MAX
+            || self.body_bytes > KEPT_BYTES_MAX
+                && evictable.map(|it| it.body.len()).sum::<usize>() > KEPT_BYTES_MAX
     }
 
     fn forget_oldest(&mut self) {

@@ -10,7 +10,7 @@ use crate::scripts::running::keys_of_script;
 use crate::scripts::{Kind, Policy, Program, sha_of};
 use holdfast_engine::BadPayload;
 use holdfast_engine::catalog::Kind::Library;
-use holdfast_resp::write;
+use holdfast_resp::{Memory, UNCHECKED_BYTES, write};
 use holdfast_script::{FLAGS, sha1};
 use holdfast_shard::entry::Level;
 use holdfast_shard::fields::to_hex;
@@ -110,6 +110,11 @@ fn fcall_ro(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn script_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let sha = sha1(argv[2]);
+    // Nothing evicts these scripts, so they must leave memory for the data.
+    let bytes = ex.scripts.cache.bytes() + argv[2].len();
+    if bytes > ex.core.host.room().max(UNCHECKED_BYTES) && !ex.scripts.cache.is_pinned(&sha) {
+        return (ex.core).reply_error(id, holdfast_engine::CmdError::NO_MEMORY_TEXT);
+    }
     match ex.scripts.known(&mut ex.core, sha, argv[2], true) {
         Ok(_) => write::bulk(ex.core.out(id), to_hex(&sha).as_bytes()),
         Err(text) => ex.core.reply_error(id, &format!("ERR {text}")),

@@ -11,13 +11,19 @@ const GARBAGE_BYTES_MIN: usize = 256 << 10;
 /// the time under a stream of scripts.
 const REST_MS_PER_STEP: u64 = 4;
 
+/// A script cache up to this size is part of the process's fixed overhead.
+const FIXED_BYTES: usize = 256 << 10;
+
 impl Scripts {
-    /// Charges the Lua memory that is garbage, or will be when the suspended script ends.
-    pub(super) fn charge_garbage(&mut self) {
+    /// Charges the cached scripts, and the Lua memory that is garbage or will be when the suspended
+    /// script ends. Function libraries are data.
+    pub(super) fn update_charge(&mut self) {
         let idle = self.for_scripts.iter().chain(&self.for_functions);
         let all = idle.chain(self.paused().map(|it| &it.interpreter));
-        let bytes = all.map(Interpreter::garbage).sum();
-        self.garbage.resize(bytes);
+        let garbage: usize = all.map(Interpreter::garbage).sum();
+        let compiled = (self.for_scripts.as_ref()).map_or(0, |it| it.memory() - it.garbage());
+        let cached = (compiled + self.cache.bytes()).saturating_sub(FIXED_BYTES);
+        self.charge.resize(garbage + cached);
     }
 
     /// Returns whether the next turn has a collection to continue.
@@ -38,6 +44,6 @@ impl Scripts {
                 self.next_collection_ms = self.next_collection_ms.max(now_ms) + REST_MS_PER_STEP;
             }
         }
-        self.charge_garbage();
+        self.update_charge();
     }
 }

@@ -184,7 +184,7 @@ pub(crate) struct Scripts {
     paused: Option<Box<Paused>>,
     /// The earliest start of the next garbage collection, by the monotonic clock.
     next_collection_ms: u64,
-    garbage: Charge,
+    charge: Charge,
 
     /// Whether the running script can be suspended.
     pub can_wait: bool,
@@ -201,10 +201,10 @@ pub(crate) struct Scripts {
 }
 
 impl Scripts {
-    /// Creates the state, which charges Lua's garbage to `account`.
+    /// Creates the state, which charges the cache and Lua's garbage to `account`.
     pub fn new(account: &Account) -> Scripts {
         Scripts {
-            garbage: account.charge(0),
+            charge: account.charge(0),
             ..Scripts::default()
         }
     }
@@ -272,7 +272,7 @@ impl Scripts {
             Kind::Function => &mut self.for_functions,
         };
         *place = Some(interpreter);
-        self.charge_garbage();
+        self.update_charge();
     }
 
     /// Applies `lua-enable-insecure-api`. A change resets both interpreters and the script cache.
@@ -288,13 +288,11 @@ impl Scripts {
     /// to drop.
     pub fn forget_scripts(&mut self) -> impl Send + use<> {
         self.streamed.clear();
-        let lua = self.for_scripts.take();
-        // Another thread may free the interpreter.
-        let charge = self
-            .garbage
-            .another(lua.as_ref().map_or(0, Interpreter::memory));
-        self.charge_garbage();
-        (self.cache.flush(), lua, charge)
+        let (cache, lua) = (self.cache.flush(), self.for_scripts.take());
+        // Another thread may free them.
+        let bytes = cache.bytes() + lua.as_ref().map_or(0, Interpreter::memory);
+        self.update_charge();
+        (cache, lua, self.charge.another(bytes))
     }
 
     /// Returns the source of the scripts that the primary may call by SHA-1.
@@ -307,7 +305,7 @@ impl Scripts {
     pub fn forget_functions(&mut self) {
         self.loaded = Loaded::default();
         self.for_functions = None;
-        self.charge_garbage();
+        self.update_charge();
     }
 
     /// Returns the Lua heap size in bytes, for scripts and for functions.
@@ -347,7 +345,7 @@ impl Scripts {
     /// Suspends a script until its next time slice.
     pub fn set_aside(&mut self, paused: Box<Paused>) {
         self.paused = Some(paused);
-        self.charge_garbage();
+        self.update_charge();
     }
 
     /// Takes the suspended script in order to resume it.

@@ -288,3 +288,34 @@ fn cache_evicts_earlier_near_the_limit_of_its_host() {
         );
     }
 }
+
+#[test]
+fn shortage_closes_clients_that_wait_for_many_names() {
+    let names: Vec<_> = (0..20_000).map(|n| format!("{n:0150}")).collect();
+    for command in ["WATCH", "SUBSCRIBE", "BLPOP"] {
+        let (mut t, line) = (Test::new(false), format!("{command} {} 0", names.join(" ")));
+        let id = run(&mut t, &line);
+        t.read(id);
+        t.ex.core.host = Box::new(Tight(12 * MIB));
+        assert!(ask(&mut t, &line).starts_with("-OOM "), "{command}");
+        t.ex.core.host = Box::new(Tight(3 * MIB));
+        t.pass(0);
+        assert!(is_closed(&t, id), "{command}");
+    }
+}
+
+#[test]
+fn tracked_keys_and_scripts_stay_within_the_memory() {
+    let mut t = Test::new(false);
+    t.ex.core.host = Box::new(Tight(5 * MIB));
+    let id = run(&mut t, "HELLO 3\nCLIENT TRACKING on");
+    let text = "x".repeat(MIB / 2);
+    let mut repeat = |command: &str, rest: &str, count| {
+        (0..count).for_each(|n| t.send_bytes(id, &encode(&format!("{command} --{n}{text}{rest}"))));
+        t.read(id)
+    };
+    assert!(repeat("GET", "", 11).ends_with("_\n>2\n$10\ninvalidate\n_\n"));
+    assert_eq!(repeat("SCRIPT LOAD", "", 11).matches("-OOM ").count(), 2);
+    assert!(!repeat("EVAL", " 0", 44).contains('-'));
+    assert_eq!(t.ex.core.stats.evicted_scripts, 3);
+}

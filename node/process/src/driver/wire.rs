@@ -8,7 +8,7 @@ use super::stream::Stream;
 use holdfast_executor::commands::Table;
 use holdfast_executor::executor::{
     Batch, Close, ConnId, Flow, Intake, IoMeter, LargeArgument, LargeArguments, QUERY_BYTES_MIN,
-    QUERY_KEEP_BYTES, Replies, Trim, reported_query_len, shrink_large, shrink_query,
+    QUERY_KEEP_BYTES, Replies, Trim, parser_bytes, reported_query_len, shrink_large, shrink_query,
 };
 use holdfast_resp::{Limits, Parse, RequestParser};
 use smallvec::SmallVec;
@@ -262,7 +262,7 @@ impl Wire {
     /// Updates the charge for this connection's memory.
     pub(super) fn charge_buffers(&mut self) {
         let output: usize = self.out.iter().map(|it| it.buf.capacity()).sum();
-        let fixed = size_of::<Wire>() + size_of::<Batch>();
+        let fixed = size_of::<Wire>() + size_of::<Batch>() + parser_bytes(self.parser.argc());
         self.meter
             .set_buffers(fixed + self.batch_bytes + self.gathered_capacity() + output);
     }

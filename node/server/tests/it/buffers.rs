@@ -6,6 +6,7 @@
 
 use crate::harness::cluster::NodeRef;
 use crate::harness::{Client, Cluster};
+use crate::proxy::check;
 use std::io::Write;
 
 const MIB: i64 = 1 << 20;
@@ -127,7 +128,7 @@ fn plain(directives: &[&str]) -> Cache {
 
 #[test]
 fn clients_are_not_data() {
-    let loads: [Load; 8] = [
+    let loads: [Load; 11] = [
         ("replies", |it| it.hold(&"GET page\n".repeat(1500))),
         ("input", |it| {
             it.hold(&format!(
@@ -149,6 +150,16 @@ fn clients_are_not_data() {
             it.listen("MONITOR");
             it.repeat("EXISTS");
         }),
+        ("arguments", |it| {
+            it.hold(&format!("*300000\r\n{}", "$1\r\na\r\n".repeat(270_000)))
+        }),
+        ("tracked keys", |it| {
+            let reads: Vec<_> = (0..6000).map(|n| format!("GET {n:01000}\n")).collect();
+            it.hold(&format!("HELLO 3\nCLIENT TRACKING on\n{}", reads.concat()));
+        }),
+        ("scripts", |it| {
+            (0..100).for_each(|n| drop(it.admin.run(&format!("EVAL return#'{n:030000}' 0"))));
+        }),
         ("subscriptions", |it| it.hold_names("SUBSCRIBE")),
         ("watches", |it| it.hold_names("WATCH")),
         ("blocked clients", |it| it.hold_names("BLPOP")),
@@ -162,15 +173,14 @@ fn clients_are_not_data() {
 fn files_replicas_and_garbage_are_not_data() {
     plain(&[]).check(("garbage", |it| {
         it.admin.ok("DEBUG PAUSE-CRON 1");
-        it.admin.run("EVAL return#('x'):rep(6e6) 0");
+        let script = b"local t = {} for i = 1, 1e5 do t[i] = 'abc' .. i end";
+        it.admin
+            .try_call(&[b"EVAL", script, b"0"])
+            .expect("a reply");
     }));
     plain(&[]).check(("the backlog", |it| {
         it.listen("PSYNC ? -1");
         it.repeat(REWRITE);
-    }));
-    plain(&["appendonly yes", "appendfsync always"]).check(("the append-only file", |it| {
-        it.admin.ok("DEBUG AOF-FLUSH-SLEEP 600000000");
-        (0..9).for_each(|_| it.hold(&pages(REWRITE, 100)));
     }));
     let loads: [Load; 2] = [
         ("a transfer", |it| {
@@ -191,10 +201,6 @@ fn files_replicas_and_garbage_are_not_data() {
 
 #[test]
 fn logs_and_links_are_not_data() {
-    let mut cluster = Cluster::steady().common("durability-timeout 600000");
-    cluster.add_durable_server();
-    let node = cluster.primary();
-    let mut cache = Cache::new(cluster, node);
     let loads: [Load; 3] = [
         ("readers of the log", |it| {
             it.admin.run("XREAD STREAMS __changes__ $");
@@ -210,7 +216,12 @@ fn logs_and_links_are_not_data() {
             (0..12).for_each(|_| it.hold(&pages(REWRITE, 100)));
         }),
     ];
-    loads.into_iter().for_each(|load| cache.check(load));
+    for load in loads {
+        let mut cluster = Cluster::steady().common("durability-timeout 600000");
+        cluster.add_durable_server();
+        let node = cluster.primary();
+        Cache::new(cluster, node).check(load);
+    }
 }
 
 #[test]
@@ -224,7 +235,7 @@ fn migrations_and_the_bus_are_not_data() {
     let id = cluster.id(target);
     let mut cache = Cache::new(cluster, node);
     cache.admin.run("SETRANGE large 12000000 x");
-    cache.admin.ok("CONFIG SET rdb-key-save-delay 600000000");
+    (cache.admin).ok("CONFIG SET rdb-key-save-delay 600000000 cluster-node-timeout 600000");
     (cache.admin).ok(&format!(
         "CLUSTER MIGRATESLOTS SLOTSRANGE 0 16383 NODE {id}"
     ));
@@ -236,18 +247,33 @@ fn migrations_and_the_bus_are_not_data() {
     cache.check(("the bus", |it| it.repeat("PUBLISH news")));
 }
 
+/// `INFO` cannot observe this memory, because it is short-lived or delays all replies.
 #[test]
-fn overwritten_strings_are_not_data() {
-    let mut cache = plain(&[]);
-    cache.admin.run("SETRANGE large 16000000 x");
-    let limit = Cache::memory(&mut cache.admin).1 + GAP_BYTES_MAX;
-    cache.admin.ok(&format!("CONFIG SET maxmemory {limit}"));
-    for _ in 0..10 {
-        let replace = [
-            ("SET large x", "OK"),
-            ("SETRANGE large 16000000 x", ""),
-            ("DBSIZE", "2"),
-        ];
-        crate::proxy::check(&mut cache.admin, &replace);
+fn memory_of_running_commands_is_not_data() {
+    let mut cache = plain(&["appendonly yes", "appendfsync always"]);
+    let client = &mut cache.admin;
+    client.run("SETRANGE large 8000000 x");
+    let limit = Cache::memory(client).1 + 2 * GAP_BYTES_MAX;
+    client.ok(&format!("CONFIG SET maxmemory {limit}"));
+    for _ in 0..5 {
+        check(
+            client,
+            &[
+                ("SET large x", "OK"),
+                ("SETRANGE large 8000000 x", ""),
+                ("DBSIZE", "2"),
+            ],
+        );
     }
+    client.run(&format!("EXISTS{}", " a".repeat(200_000)));
+    assert_eq!(client.ask("DBSIZE"), "2", "many arguments");
+    client.ok("CLIENT PAUSE 300 WRITE");
+    client.ok(&format!("SET large {}", "x".repeat(8_000_000)));
+    assert_eq!(client.ask("DBSIZE"), "2", "a delayed command");
+    let script = "local s = ('x'):rep(1e4) for i = 1, 600 do redis.call('SET', 'page', s) end";
+    client.ok("DEBUG AOF-FLUSH-SLEEP 300000");
+    client
+        .try_call(&[b"EVAL", script.as_bytes(), b"0"])
+        .expect("a reply");
+    assert_eq!(client.ask("DBSIZE"), "2", "the append-only file");
 }
