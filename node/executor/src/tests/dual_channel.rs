@@ -319,9 +319,12 @@ fn replica_output_buffers_do_not_cause_eviction() {
     t.ex.core.host = Box::new(OneWord);
     let (follower, other) = (t.connect(), t.connect());
     t.send(follower, "SYNC\n");
-    let keys: String = (0..5000).map(|n| format!("SET key:{n} 1\n")).collect();
-    t.send(other, &keys);
-    t.read(other);
+    // This host does not count buffers as used memory, so the others must stay small.
+    let sets: Vec<_> = (0..5000).map(|n| format!("SET key:{n} 1\n")).collect();
+    for batch in sets.chunks(100) {
+        t.send(other, &batch.concat());
+        t.read(other);
+    }
     let waiting = vec![0; 10 << 20];
     t.ex.core.conns[follower]
         .out

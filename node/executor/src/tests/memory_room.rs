@@ -219,9 +219,11 @@ fn forwarded_transaction_that_cannot_fit_is_not_collected() {
 fn restore_and_migrate_refuse_a_value_whose_copies_cannot_fit() {
     let mut t = Test::new(false);
     ask(&mut t, &format!("SETRANGE k {} x", 3 * MIB));
-    let value = t.ex.core.engine.stored(0, b"k").unwrap().0;
-    let payload = holdfast_rdb::DumpCodec::default().encode(value);
-    assert!(payload.len() < MIB / 8, "the payload is compressed");
+    // A string of 3 MiB in LZF: one literal byte, and references that each repeat it 264 times.
+    let lzf = [&[0, b'x'][..], &[0xe0, 255, 0].repeat(12_000)].concat();
+    let [packed, len] = [lzf.len() as u32, 1 + 264 * 12_000].map(u32::to_be_bytes);
+    let mut payload = [&[0, 0xc3, 0x80][..], &packed, &[0x80], &len, &lzf, &[10, 0]].concat();
+    payload.extend(holdfast_rdb::crc64(&payload).to_le_bytes());
     let mut restore = Vec::new();
     write::command(&mut restore, &[&b"RESTORE"[..], b"copy", b"0", &payload]);
     let conn = t.connect();

@@ -189,7 +189,8 @@ fn files_replicas_and_garbage_are_not_data() {
             it.admin.run("SETRANGE large 0 y");
         }),
         ("a stalled snapshot", |it| {
-            it.hold("REPLCONF capa eof\nPSYNC ? -1\n");
+            it.listen("REPLCONF capa eof");
+            it.held[0].send(&[b"SYNC"]).expect("sent");
         }),
     ];
     for load in loads {

@@ -1,5 +1,6 @@
 //! Mock disks for tests, one in memory and one with delayed syncs, and nodes that use them.
 
+use crate::account::{Account, Charge};
 use crate::core::files::{LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy};
 use crate::core::host::Host;
 use crate::persistence::aof::AofState;
@@ -285,6 +286,7 @@ pub(crate) struct Disk {
     pub(crate) syncing: AtomicU64,
     /// Number of once-per-second ticks received.
     pub(crate) ticks: AtomicU64,
+    unwritten: Mutex<Charge>,
 }
 
 impl Disk {
@@ -304,8 +306,13 @@ pub(crate) struct Behind {
 }
 
 impl LogOut for Behind {
+    fn charge_to(&mut self, account: &Account) {
+        *self.disk.unwritten.lock().unwrap() = account.charge(0);
+    }
+
     fn append(&mut self, bytes: &[u8]) {
         self.given += bytes.len() as u64;
+        (self.disk.unwritten.lock().unwrap()).resize(self.unwritten() as usize);
     }
 
     fn commit(&mut self) {
