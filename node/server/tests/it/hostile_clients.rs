@@ -192,7 +192,8 @@ fn invalidation_messages_do_not_cascade_evictions() {
         }
     }
     let used = number(&mut client, "memory", "used_memory");
-    client.ok(&format!("CONFIG SET maxmemory {}", used - 300_000));
+    let data = used - number(&mut client, "memory", "mem_not_counted_for_evict");
+    client.ok(&format!("CONFIG SET maxmemory {}", data - 300_000));
     wait_until("eviction to end", || {
         number(&mut client, "stats", "evicted_keys") > 0
             && number(&mut client, "stats", "current_eviction_exceeded_time") == 0
