@@ -236,7 +236,7 @@ impl Core {
     /// Charges the replies in a batch until an I/O thread has taken them.
     #[inline]
     pub fn charge_replies(&self, batch: &mut Batch) {
-        batch.reply_charge = self.budget.io.in_transit(batch.replies.buf.capacity());
+        batch.reply_charge = self.budget.io.in_transit(batch.replies.memory_bytes());
     }
 
     /// Returns the accounts to which I/O threads charge their buffers.

@@ -261,7 +261,7 @@ impl Wire {
 
     /// Updates the charge for this connection's memory.
     pub(super) fn charge_buffers(&mut self) {
-        let output: usize = self.out.iter().map(|it| it.buf.capacity()).sum();
+        let output: usize = self.out.iter().map(Replies::memory_bytes).sum();
         let fixed = size_of::<Wire>() + size_of::<Batch>() + parser_bytes(self.parser.argc());
         self.meter
             .set_buffers(fixed + self.batch_bytes + self.gathered_capacity() + output);
