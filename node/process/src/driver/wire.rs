@@ -310,6 +310,8 @@ impl Wire {
     pub(super) fn trim(&mut self, trim: Trim) {
         let awaited = self.parser.awaited_bulk();
         let idle_ms = u64::from(trim.idle_ms);
+        // Shrinking a buffer may copy it.
+        let _copy = self.meter.charge_ahead(self.gathered_capacity());
         shrink_query(&mut self.query, &mut self.query_peak, awaited, idle_ms);
         shrink_large(&mut self.large, idle_ms);
         self.note_query();
