@@ -33,7 +33,7 @@ pub(crate) fn finds_keys(spec: &CommandSpec) -> bool {
 /// Returns whether this is a module command that may run in slices.
 #[inline]
 pub(crate) fn may_pause(spec: &CommandSpec) -> bool {
-    spec.group == Group::Module && (spec.has_unknown_keys() || spec.flags.has(Flags::RESUMABLE))
+    spec.flags.has(Flags::RESUMABLE) || spec.group == Group::Module && spec.has_unknown_keys()
 }
 
 impl Executor {

@@ -413,3 +413,26 @@ fn many_long_vsims_end_although_their_results_keep_being_removed() {
             .contains("vsim:calls=12,")
     );
 }
+
+#[test]
+fn randomkey_scans_for_a_live_key_in_slices() {
+    let mut t = Test::new(false);
+    let (reader, other) = (t.connect(), t.connect());
+    t.ask(
+        other,
+        "EVAL \"for i = 1, 5000 do redis.call('SET', i, 1, 'PX', 9) end\" 0\n",
+    );
+    t.ex.core.switches.cron_paused = true;
+    t.pass(10);
+    t.ex.queries.polls = Some(1);
+    t.pause(reader, "RANDOMKEY\n");
+    assert_eq!(t.answer(reader), "$-1\n");
+    t.ask(other, "SET live 1\n");
+    for _ in 0..10 {
+        assert_eq!(t.ask(reader, "RANDOMKEY\n"), "$4\nlive\n");
+    }
+    assert!(
+        t.ask(reader, "MULTI\nRANDOMKEY\nEXEC\n")
+            .ends_with("live\n")
+    );
+}

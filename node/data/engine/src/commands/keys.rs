@@ -1,6 +1,7 @@
 //! Generic commands that work on keys of any type.
 
 use super::expire::has_passed;
+use super::random_key::randomkey;
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
 use crate::docs::{help, unknown_subcommand};
 use crate::engine::{BadPayload, Engine, Ttl};
@@ -210,38 +211,6 @@ fn move_(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn dbsize(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let size = engine.dbsize(call.db);
     call.reply_len(size);
-    DONE
-}
-
-/// Maximum number of expired keys that `RANDOMKEY` samples before giving up.
-const RANDOM_TRIES: usize = 100;
-
-fn randomkey(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let mut expired = None;
-    for _ in 0..RANDOM_TRIES {
-        let Some(db) = engine.dbs.get(usize::from(call.db)) else {
-            break;
-        };
-        let drawn = match &engine.hidden {
-            // Nearly all keys may be in hidden slots, so exclude those slots instead of retrying.
-            Some(hidden) => db.random_beside(hidden, call.rng),
-            None => db.random(call.rng),
-        };
-        let Some(entry) = drawn else { break };
-        let key: Box<[u8]> = entry.key().into();
-        let place = engine.place(call, &key);
-        if engine.live(call, place, &key).is_some() {
-            call.reply_bulk(&key);
-            return DONE;
-        }
-        expired = Some(key);
-    }
-    match expired {
-        // A replica cannot delete expired keys. Returning one is better than claiming that the
-        // database is empty.
-        Some(key) if call.mode == Mode::Replica => call.reply_bulk(&key),
-        _ => call.reply_null(),
-    }
     DONE
 }
 
@@ -571,7 +540,7 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
         .summary("Returns the number of keys in the database."),
     Row::read("randomkey", 1, randomkey)
         .at_proxy(AtProxy::AllShards(Merge::AnyValue))
-        .flags("touches_arbitrary_keys")
+        .flags("touches_arbitrary_keys resumable")
         .tips("request_policy:all_shards response_policy:special nondeterministic_output")
         .docs("1.0.0", "O(1)")
         .summary("Returns a random key."),

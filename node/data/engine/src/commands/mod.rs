@@ -7,6 +7,7 @@ mod counters;
 pub(crate) mod expire;
 mod increx;
 mod keys;
+mod random_key;
 mod ranges;
 mod scan;
 mod sort;
