@@ -12,6 +12,7 @@ use crate::durability::large_writes::Lengths;
 use crate::executor::Executor;
 use crate::journal::AnyJournal;
 use holdfast_engine::{ApplyState, Engine, EngineConfig, Group, Rng, key_slot};
+use holdfast_fixtures::Node;
 use holdfast_fixtures::calls::Calls;
 use holdfast_fixtures::diary::shown;
 use holdfast_fixtures::held::held;
@@ -58,6 +59,72 @@ fn a_member_that_applies_the_log_has_the_same_data() {
     // unblocks a client. This is the only case in which a log entry both refers to separately
     // logged arguments and contains the effects of two commands.
     assert!(served > 0, "nobody was served behind a large write");
+}
+
+/// Runs commands on a primary, applies their effects to a copy as separate log entries, and
+/// compares the replies to `queries` after each.
+fn check_copy(lines: impl IntoIterator<Item = impl AsRef<str>>, queries: &[&str]) -> Node {
+    let [mut primary, mut copy] = [1, 2].map(|seed| Node::new(false, seed));
+    for line in lines {
+        let line = line.as_ref();
+        primary.now_ms += 10;
+        copy.now_ms += 10;
+        primary.run(line);
+        let (effects, state) = (primary.fx.take_bytes(), &mut ApplyState::default());
+        copy.engine.apply(&effects, state, copy.now_ms).unwrap();
+        for query in queries {
+            assert_eq!(primary.run(query), copy.run(query), "{query} after {line}");
+        }
+    }
+    primary
+}
+
+#[test]
+fn a_copy_has_the_same_consumers_and_deliveries() {
+    let polls = [
+        "XREADGROUP GROUP g a STREAMS s >",
+        "XREADGROUP GROUP g b STREAMS s 0",
+        "XREADGROUP GROUP g c NOACK STREAMS s >",
+        "XREADGROUP GROUP g d CLAIM 9999 STREAMS s >",
+        "XCLAIM s g e 9999 1",
+        "XAUTOCLAIM s g f 9999 0",
+    ];
+    let deliveries = [
+        "XADD s 1 f v",
+        "XADD s 2 f v",
+        "XGROUP CREATE s g 0",
+        "XREADGROUP GROUP g busy STREAMS s >",
+        "XREADGROUP GROUP g busy STREAMS s 0",
+        "XDEL s 2",
+        "XREADGROUP GROUP g busy STREAMS s 0",
+    ];
+    let queries = ["XINFO GROUPS s", "XPENDING s g - + 9"];
+    let mut primary = check_copy(deliveries.iter().chain(&polls), &queries);
+    for poll in polls {
+        primary.run(poll);
+        assert!(primary.fx.is_empty(), "{poll}");
+    }
+}
+
+#[test]
+fn a_copy_of_a_vector_set_has_the_same_graph() {
+    let lines = (0..100).map(|n| format!("VADD v VALUES 2 50 {n} e{n} M 4"));
+    check_copy(lines, &["VINFO v", "VLINKS v e0"]);
+}
+
+#[test]
+fn a_copy_of_a_downsampled_series_has_the_same_chunks() {
+    let lines = [
+        "TS.CREATE t",
+        "TS.CREATE d CHUNK_SIZE 48 ENCODING UNCOMPRESSED",
+        "TS.CREATERULE t d AGGREGATION sum 10",
+        "TS.ADD t 145 1",
+        "TS.ADD d 140 1",
+        "TS.MADD t 101 1 t 83 1 t 66 1",
+        // This recomputes the bucket at 100, and then reopens it.
+        "TS.DEL t 103 181",
+    ];
+    check_copy(lines, &["TS.INFO d DEBUG"]);
 }
 
 struct World {

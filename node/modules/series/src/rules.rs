@@ -91,12 +91,14 @@ pub fn named(series: &Series, changes: Changes) -> Vec<(Box<[u8]>, Change)> {
 
 /// Applies the changes from the rules of `key` to their destinations. Replicas compute the same
 /// changes when they apply the write to `key`, but the results are propagated explicitly as well.
+/// Those effects must therefore change nothing on a node that has the rule.
 pub fn carry_out(
     engine: &mut Engine,
     call: &mut Call<'_>,
     key: &[u8],
     changes: &[(Box<[u8]>, Change)],
 ) {
+    let mut applied = Vec::new();
     for (to, change) in changes {
         if !can_link(engine, key, to) {
             continue;
@@ -112,20 +114,40 @@ pub fn carry_out(
                 if sample.time < series.oldest() {
                     continue;
                 }
-                series.put(*sample);
-                let (time, value) = (text::time(sample.time), text::value(sample.value));
+                // The effect cannot express the sign of a NaN.
+                let value = if sample.value.is_nan() {
+                    f64::NAN
+                } else {
+                    sample.value
+                };
+                series.put(Sample { value, ..*sample });
                 call.notify(EventClass::MODULE, "ts.add:dest", to);
-                call.rewrite(&[b"TS.ADD", to, &time, &value, b"ON_DUPLICATE", b"LAST"]);
             }
             Change::Remove { from, to: last } => {
                 if series.remove(*from, *last) == 0 {
                     continue;
                 }
-                let (from, last) = (text::time(*from), text::time(*last));
-                call.rewrite(&[b"TS.DEL", to, &from, &last]);
             }
         }
         call.modified(to, 1);
+        applied.push((to, change));
+    }
+    for (at, &(to, change)) in applied.iter().enumerate() {
+        match change {
+            Change::Put(sample) => {
+                // A later change of the same rule may have removed the sample. Adding it a second
+                // time would start or split a chunk.
+                let is_last = applied.get(at + 1).is_none_or(|next| next.0 != to);
+                if is_last || peek(engine, call, to).is_some_and(|it| it.at(sample.time).is_some())
+                {
+                    let (time, value) = (text::time(sample.time), text::value(sample.value));
+                    call.rewrite(&[b"TS.ADD", to, &time, &value, b"ON_DUPLICATE", b"LAST"]);
+                }
+            }
+            Change::Remove { from, to: last } => {
+                call.rewrite(&[b"TS.DEL", to, &text::time(*from), &text::time(*last)]);
+            }
+        }
     }
 }
 

@@ -106,7 +106,10 @@ impl<'a> VaddArgs<'a> {
     }
 
     /// Adds the element. Returns whether it is new.
-    fn add_to(&self, set: &mut VectorSet, code: &Code<'_>, chance: u64) -> bool {
+    fn add_to(&self, set: &mut VectorSet, code: &Code<'_>) -> bool {
+        // The name determines the element's level in the graph, so that all nodes agree on it.
+        let hash = holdfast_engine::sha1::sha1(self.name);
+        let chance = u64::from_le_bytes(std::array::from_fn(|i| hash[i]));
         let is_new = set.insert(self.name, code, self.effort, chance);
         if let Some(attributes) = self.attributes {
             set.set_attributes(self.name, attributes);
@@ -144,7 +147,7 @@ pub fn vadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let is_new = match engine.write::<VectorSet>(call, key)? {
         Some(set) => {
             let code = addition.code_for(set)?;
-            addition.add_to(set, &code, call.rng.next_u64())
+            addition.add_to(set, &code)
         }
         None => {
             let projection = addition.reduce.unwrap_or(0) * addition.vector.len();
@@ -152,7 +155,7 @@ pub fn vadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             let set = addition.new_set()?;
             let code = addition.code_for(&set)?;
             let set = engine.write_or_create(call, key, || set)?;
-            addition.add_to(set, &code, call.rng.next_u64())
+            addition.add_to(set, &code)
         }
     };
     addition.propagate(call);

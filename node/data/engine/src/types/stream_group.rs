@@ -86,11 +86,9 @@ impl StreamGroup {
         &self.pending
     }
 
-    /// Records another delivery of a pending entry to its owner.
-    pub(super) fn redeliver(&mut self, id: StreamId, now_ms: i64) {
-        let Some(pending) = self.pending.get_mut(id) else {
-            return;
-        };
+    /// Records another delivery of a pending entry to its owner, and returns its new state.
+    pub(super) fn redeliver(&mut self, id: StreamId, now_ms: i64) -> Option<Pending> {
+        let pending = self.pending.get_mut(id)?;
         let before = *pending;
         pending.delivered_ms = now_ms;
         pending.count();
@@ -98,6 +96,7 @@ impl StreamGroup {
             order.remove(id, &before);
             order.insert(id, pending);
         }
+        Some(*pending)
     }
 
     pub fn released_len(&self) -> usize {

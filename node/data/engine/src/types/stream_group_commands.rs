@@ -482,6 +482,15 @@ pub(super) fn propagate_claim(
     ]);
 }
 
+/// Replicates a new consumer that no propagated `XCLAIM` creates.
+pub(super) fn propagate_consumer(
+    call: &mut Call<'_>,
+    (key, name): (&[u8], &[u8]),
+    consumer: &[u8],
+) {
+    call.rewrite(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer]);
+}
+
 /// Replicates the group's read position as an `XGROUP SETID`.
 pub(super) fn propagate_group_id(
     call: &mut Call<'_>,
@@ -630,6 +639,9 @@ fn xclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         moved_on = false;
         call.modified_within(key, 1);
     }
+    if created && claimed == 0 {
+        propagate_consumer(call, (key, name), consumer);
+    }
     if moved_on {
         propagate_group_id(call, (key, name), group);
         call.modified_within(key, 1);
@@ -710,6 +722,9 @@ fn xautoclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         hand_over(call, (key, name), group, id, pending);
         claimed += 1;
         count -= 1;
+    }
+    if created && claimed == 0 {
+        propagate_consumer(call, (key, name), consumer);
     }
     if claimed + deleted.len() > 0 {
         call.modified_within(key, (claimed + deleted.len()) as u64);

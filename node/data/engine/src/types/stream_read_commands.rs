@@ -4,7 +4,8 @@ use super::StreamValue;
 use super::stream_entries::StreamEntries;
 use super::stream_group::{Pending, StreamGroup, UNKNOWN_READ};
 use super::stream_group_commands::{
-    hand_over, no_group_to_read, note_consumer_created, propagate_group_id,
+    hand_over, no_group_to_read, note_consumer_created, propagate_claim, propagate_consumer,
+    propagate_group_id,
 };
 use super::stream_id::{StreamId, parse_strict};
 use super::stream_node::Entry;
@@ -395,9 +396,6 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let (reader, created) = group.find_or_create(consumer, now_ms);
         if created {
             note_consumer_created(call, key);
-            if read.no_ack {
-                call.rewrite(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer]);
-            }
         }
         if let Some(consumer) = group.consumer_mut(reader) {
             consumer.seen_ms = now_ms;
@@ -422,9 +420,8 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                 .is_some_and(|last| last > group.last_id),
             Wanted::History(_) => true,
         };
-        if created && as_redis && !read.no_ack && !(serve && wanted == Wanted::New) {
-            // No `XCLAIM` will create the consumer on replicas.
-            call.rewrite(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer]);
+        if created && (read.no_ack || !serve || wanted != Wanted::New) {
+            propagate_consumer(call, (key, name), consumer);
         }
         if !serve {
             continue;
@@ -435,7 +432,7 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             Wanted::History(after) => {
                 // The maximum ID has no successor.
                 let from = after.next().unwrap_or(StreamId::MAX);
-                history(call, entries, group, reader, from, read.most());
+                history(call, (key, name), entries, group, reader, from, read.most());
             }
         }
         // Redis does not count rereading pending entries as a change.
@@ -518,9 +515,11 @@ fn deliver(
     }
 }
 
-/// Redelivers a consumer's pending entries. As in Valkey, this is not replicated.
+/// Redelivers a consumer's pending entries. Unlike Valkey, this replicates the delivery counts, by
+/// which applications detect entries that always fail.
 fn history(
     call: &mut Call<'_>,
+    named: (&[u8], &[u8]),
     entries: &StreamEntries,
     group: &mut StreamGroup,
     reader: u32,
@@ -539,7 +538,11 @@ fn history(
         match cursor.get(id) {
             Some(entry) => {
                 cursor.resume_after(reply::entry(&mut call.reply, &entry));
-                group.redeliver(id, now_ms);
+                if let Some(pending) = group.redeliver(id, now_ms)
+                    && call.fx.enabled()
+                {
+                    propagate_claim(call, named, group, &id.text(), &pending);
+                }
             }
             None => {
                 call.reply_array(2);

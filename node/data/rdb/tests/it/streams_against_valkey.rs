@@ -454,7 +454,8 @@ fn replies_effects_and_payloads_are_valkeys() {
             correct_negative_lags(&own, &mut theirs);
             assert_eq!(own, theirs, "seed {seed}, step {step}: {line}");
             assert_eq!(
-                own_effects, their_effects,
+                without_additions(&line, own_effects, &their_effects),
+                their_effects,
                 "seed {seed}, step {step}: {line}"
             );
             if step % 50 == 49 {
@@ -463,6 +464,19 @@ fn replies_effects_and_payloads_are_valkeys() {
         }
         assert_eq!(ours.engine.digest(), ours.copy.digest());
     }
+}
+
+/// Removes the effects that Valkey lacks: those of redeliveries, and of consumers without entries.
+fn without_additions(line: &str, mut own: Vec<String>, theirs: &[String]) -> Vec<String> {
+    let rereads = line.starts_with("XREADGROUP") && !line.ends_with('>');
+    let is_addition =
+        |it: &str| it.starts_with("XGROUP CREATECONSUMER") || rereads && it.starts_with("XCLAIM");
+    let before = own.len();
+    own.retain(|it| !is_addition(it) || theirs.contains(it));
+    if own.len() < before && theirs.len() <= 1 {
+        own.retain(|it| it != "MULTI" && it != "EXEC");
+    }
+    own
 }
 
 /// Checks that streams without groups have identical payloads, and that each server restores the
