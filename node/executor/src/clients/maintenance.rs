@@ -11,6 +11,9 @@
 //! - `SMIGRATED` lists no moves. For a listed move, node-redis fails the commands that are blocked
 //!   on the source, whatever their slot. redis-py reloads its slot table in either case. go-redis
 //!   rejects the empty list, and restores its time-outs on `MIGRATED` instead.
+//! - go-redis also raises the time-out with which it drains an idle connection, so any later push
+//!   delays a command by 10 s. A connection can become idle at any time, so this library receives
+//!   no announcements. In case it does not give its name, the end precedes the delayed replies.
 
 use crate::connection::options::Notifications;
 use crate::connection::output::HeldKind;
@@ -104,7 +107,7 @@ impl Maintenance {
         }
         // Messages would pile up on a connection that is not in use.
         let is_in_use = |c: &Connection| c.activity.bytes_in() != c.options.notified_at_bytes();
-        self.notified = recipients(core, is_in_use);
+        self.notified = recipients(core, |c| is_in_use(c) && !uses_library(c, "go-redis"));
         for id in &self.notified {
             let c = &mut core.conns[*id];
             c.options.set_notified_at_bytes(c.activity.bytes_in());
@@ -112,7 +115,7 @@ impl Maintenance {
         push(core, &self.notified, &message);
     }
 
-    fn announce_end(&mut self, core: &mut Core) {
+    pub(crate) fn announce_end(&mut self, core: &mut Core) {
         let notified = std::mem::take(&mut self.notified);
         match self.change.filter(|_| !notified.is_empty()) {
             None => {}
@@ -122,19 +125,15 @@ impl Maintenance {
                 push(core, &notified, &message);
             }
             Some(Change::Migration { .. }) => {
-                let those = |filter: fn(&Connection) -> bool| -> Vec<ConnId> {
-                    let is_chosen = |id: &ConnId| core.conns.get(*id).is_some_and(filter);
-                    notified.iter().copied().filter(is_chosen).collect()
-                };
-                // A client that does not name its library receives both messages.
-                let others = those(|c| !uses_library(c, "go-redis"));
-                let go_redis = those(|c| uses_library(c, "go-redis") || is_unnamed(c));
+                // A client that does not name its library may be go-redis.
+                let mut unnamed = notified.clone();
+                unnamed.retain(|id| core.conns.get(*id).is_some_and(is_unnamed));
                 let mut message = self.header(core, "SMIGRATED", 1);
                 write::array(&mut message, 0);
-                push(core, &others, &message);
+                push(core, &notified, &message);
                 let mut message = self.header(core, "MIGRATED", 1);
                 write::bulk(&mut message, SHARDS);
-                push(core, &go_redis, &message);
+                push(core, &unnamed, &message);
             }
         }
     }

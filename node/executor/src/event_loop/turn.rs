@@ -310,6 +310,14 @@ impl Executor {
         }
     }
 
+    /// Announces the end of a change before the commands that it has delayed are answered.
+    pub(crate) fn announce_end_of_maintenance(&mut self) {
+        let announced = self.maintenance.change();
+        if announced.is_some() && announced != self.change_in_progress() {
+            self.maintenance.announce_end(&mut self.core);
+        }
+    }
+
     fn change_in_progress(&self) -> Option<Change> {
         let leadership = &self.core.shard.leadership;
         let awaits_leader = leadership.follows_log()

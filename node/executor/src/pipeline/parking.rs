@@ -95,6 +95,7 @@ impl Executor {
         if !self.core.may_resume() {
             return;
         }
+        self.announce_end_of_maintenance();
         let mut end_ns = None;
         for _ in 0..RETRIES_PER_TURN {
             // Stop while blocked clients whose keys are ready are being served. They must go first,

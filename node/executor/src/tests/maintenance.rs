@@ -55,3 +55,24 @@ fn reads_wait_for_a_handover() {
     t.pass(1);
     assert_eq!(t.read(c), ":0\n");
 }
+
+#[test]
+fn announcement_ends_before_a_delayed_reply_and_omits_go_redis() {
+    let (mut t, c) = notified_client();
+    let go_redis = t.connect();
+    t.send(
+        go_redis,
+        "HELLO 3\nCLIENT MAINT_NOTIFICATIONS ON\nCLIENT SETINFO LIB-NAME go-redis(,go1)\n",
+    );
+    t.read(go_redis);
+    crate::migration::pause_slots(&mut t.ex, PauseId::HandOver, &SlotRanges::all());
+    t.send(c, "EXISTS k\n");
+    crate::migration::resume_slots(&mut t.ex, PauseId::HandOver);
+    t.pass(1);
+    let output = t.read(c);
+    assert!(
+        output.contains("FAILED_OVER") && output.ends_with(":0\n"),
+        "{output}"
+    );
+    assert_eq!(t.read(go_redis), "");
+}

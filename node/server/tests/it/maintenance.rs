@@ -245,7 +245,6 @@ fn libraries_follow_a_slot_migration_and_a_failover() {
     ));
     for (client, ends) in [
         (&mut c, &["SMIGRATED"][..]),
-        (&mut go_redis, &[r#"MIGRATED ["1"]"#]),
         (&mut unnamed, &["SMIGRATED", r#"MIGRATED ["1"]"#]),
     ] {
         assert_eq!(next_push(client), Some(format!("SMIGRATING 1-3,{slot}")));
@@ -254,6 +253,7 @@ fn libraries_follow_a_slot_migration_and_a_failover() {
         }
         assert_eq!(client.ask("PING"), "PONG");
     }
+    assert!(!go_redis.has_input());
     counters.advance(&mut cluster, target);
 
     let replica = shards[1][usize::from(shards[1][0] == target)];
