@@ -107,9 +107,12 @@ impl ReplicaReads {
 
     fn is_supported(&mut self, core: &Core) -> bool {
         *self.is_supported.get_or_insert_with(|| {
-            let group = core.shard.journal.quorum().map(|it| it.group());
-            let level = group.map(|group| group.and_then(|it| it.oldest_level()));
-            level.is_some_and(|level| level.is_none_or(|it| Level(it) >= Level::FINALIZED))
+            core.shard.journal.quorum().is_some_and(|journal| {
+                let oldest = journal.group().and_then(|it| it.oldest_level());
+                // Once the level is in force, an older node may try to join, but cannot lead.
+                journal.replica().level() >= Level::FINALIZED
+                    || oldest.is_none_or(|it| Level(it) >= Level::FINALIZED)
+            })
         })
     }
 
@@ -262,7 +265,7 @@ pub(crate) fn await_round(
         core.current.read_time_ms = Some(reads.time_ms);
         return Continue(false);
     }
-    if reads.is_stalled || !reads.is_supported(core) {
+    if reads.is_stalled || core.shard.journal.is_unread() || !reads.is_supported(core) {
         return Continue(true);
     }
     let (round, since_ms) = (reads.begun + 1, core.now.mono_ms());

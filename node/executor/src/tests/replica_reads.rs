@@ -28,6 +28,10 @@ struct Shard {
 
 impl Shard {
     fn new(directives: &[(&str, &str)]) -> Shard {
+        Shard::at_level(Level::NEWEST, directives)
+    }
+
+    fn at_level(level: Level, directives: &[(&str, &str)]) -> Shard {
         let mut server = Server::of(&[&[("durable-nodes", "a:1 b:1 c:1")], directives].concat());
         server.commits = false;
         server.kill(2);
@@ -44,7 +48,7 @@ impl Shard {
             state.oldest_level = Level::NEWEST.0;
             drop(state);
             assert!(cell.set(group.clone()).is_ok());
-            let replica = Replica::new(ME, ShardSlots::new(group.shard())).at_level(Level::NEWEST);
+            let replica = Replica::new(ME, ShardSlots::new(group.shard())).at_level(level);
             let ex = &mut server.nodes[node].t.ex;
             ex.set_journal(QuorumJournal::new(replica, cell).into());
             Arc::make_mut(ex.core.shard.routing.as_mut().unwrap()).introduced = true;
@@ -200,8 +204,19 @@ fn an_unconfirmed_read_is_counted_or_fails() {
 }
 
 #[test]
-fn reads_do_not_wait_while_a_member_runs_an_earlier_release() {
+fn reads_wait_while_an_earlier_release_tries_to_join_a_finalized_shard() {
     let mut shard = Shard::new(&[("replica-serve-stale-data", "no")]);
+    shard.groups[REPLICA].play().oldest_level = Level::PREVIOUS.0;
+    shard.wait(200);
+    shard.write("SET k v\n");
+    assert_eq!(shard.ask("EXISTS k\n"), "");
+    shard.apply(REPLICA);
+    assert_eq!((&*shard.ask(""), shard.stale_reads()), (":1\n", 0));
+}
+
+#[test]
+fn reads_do_not_wait_while_a_member_runs_an_earlier_release() {
+    let mut shard = Shard::at_level(Level::PREVIOUS, &[("replica-serve-stale-data", "no")]);
     shard.groups[REPLICA].play().oldest_level = Level::PREVIOUS.0;
     shard.wait(200);
     shard.write("SET k v\n");
