@@ -214,6 +214,29 @@ impl Bus {
         }
     }
 
+    /// Under `durability quorum`: returns the connected node that has announced, since this node's
+    /// start, that it leads this shard with a quorum, and whose claim to slots was accepted.
+    pub fn announced_leader(&self) -> Option<NodeId> {
+        let leads = |(ix, node): &(Ix, &Node)| {
+            *ix != self.me
+                && node.shard == self.my().shard
+                && node.votes()
+                && node.is_followed()
+                && node.heard_epoch != 0
+                && self.is_linked(node)
+        };
+        let leaders = self.table.iter().filter(leads);
+        let (_, latest) = leaders.max_by_key(|(_, node)| node.heard_epoch)?;
+        Some(latest.id)
+    }
+
+    /// Under `durability quorum`: becomes a replica of the shard's leader while this node loads its
+    /// data, and so cannot call [`Bus::set_self`] yet.
+    pub fn follow_while_loading(&mut self, leader: NodeId) {
+        self.log.leader_wanted = Some(leader).filter(|leader| *leader != self.my().id);
+        self.follow_wanted_leader();
+    }
+
     /// Under `durability quorum`: returns whether another node leads this shard and has announced
     /// it. That announcement is broadcast to all nodes.
     pub fn has_heard_leader(&self) -> bool {

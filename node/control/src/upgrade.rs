@@ -88,6 +88,10 @@ impl Upgrade {
         Ok(self.stage.is_final())
     }
 
+    pub fn stage(&self) -> UpgradeStage {
+        self.stage
+    }
+
     pub fn request(&mut self, token: DeferredToken) {
         self.requests.push(token);
     }

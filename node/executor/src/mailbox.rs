@@ -335,6 +335,11 @@ impl ExecutorInbox {
         self.wake_flag.lie_down();
     }
 
+    /// Returns the number of queued messages.
+    pub fn queued(&self) -> usize {
+        self.rx.len()
+    }
+
     /// Returns the next message, if one is queued.
     pub fn try_next(&mut self) -> Option<ToExecutor> {
         self.rx.try_recv().ok()

@@ -558,8 +558,7 @@ impl ClusterHost {
     }
 
     /// Under `durability quorum`: returns a provisional routing table, built from `nodes.conf`, for
-    /// the executor to use at startup. It is needed because [`ClusterHost::settle`] sends the first
-    /// regular table only after the Raft log is replayed, which may take a long time.
+    /// the executor to use at startup. [`ClusterHost::settle`] sends the first regular table.
     pub fn last_known(&self) -> ToExecutor {
         let table = last_known_routing(&self.node.bus, &self.ctl.options);
         ToExecutor::Routing(Arc::new(table))

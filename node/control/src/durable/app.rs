@@ -13,7 +13,8 @@ use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{
     AbortShardSnapshot, ApplyAfterScript, ApplyEntries, Applying, Ask, BeginShardSnapshot,
-    DropOutdatedState, HashWith, InstallState, IsDiskBehind, NewEngine, StepShardSnapshot,
+    DropOutdatedState, HashWith, InstallState, IsDiskBehind, NewEngine, ReplayEntries,
+    StepShardSnapshot,
 };
 use holdfast_ids::{MemberId, ShardId};
 use holdfast_raft_log::disk::{Disk, is_full};
@@ -254,8 +255,8 @@ impl Shard {
         entries.all(|entry| entry.leader != self.me && entry.payload.is_some())
     }
 
-    /// Waits until a batch is applied and handles its result. If the state had to be rebuilt,
-    /// returns the entries that remain to be applied.
+    /// Waits until a batch is applied and handles its result. Returns the entries that remain to be
+    /// applied after a rebuild of the state, or after a slice of the replay.
     async fn conclude(
         &self,
         outcome: oneshot::Receiver<Outcome>,
@@ -313,7 +314,13 @@ impl Shard {
                 bytes += payload_bytes(&entry);
                 batch.push_back(entry);
             }
-            let outcome = self.hand_over(batch, false).await?;
+            let outcome = match self.group.get() {
+                Some(_) => self.hand_over(batch, false).await?,
+                None => {
+                    let replay = ReplayEntries(self.group.clone(), batch);
+                    self.executor.begin(replay).await.map_err(gone)?
+                }
+            };
             let rest = self.conclude(outcome).await?;
             if !rest.is_empty() {
                 entries = rest.into_iter().chain(entries).collect();
@@ -455,7 +462,8 @@ impl App for ShardApp {
         // start a new term of leadership, which requires all earlier entries to be applied first.
         let is_proposal = |entry: &Committed| entry.payload.is_some();
         let bytes: usize = entries.iter().map(payload_bytes).sum();
-        if bytes <= APPLY_BYTES && entries.iter().all(is_proposal) {
+        let is_loaded = self.shard.group.get().is_some();
+        if is_loaded && bytes <= APPLY_BYTES && entries.iter().all(is_proposal) {
             *turn = PendingApply::Batch(self.shard.hand_over(entries.into(), true).await?);
             return Ok(());
         }

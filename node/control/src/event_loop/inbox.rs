@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Maximum number of messages buffered while the loop is blocked. Further messages stay in the
 /// queue. Once the queue is also full, the executor stops accepting client commands.
-const KEPT_MAX: usize = TO_CONTROL_MAX;
+pub(super) const KEPT_MAX: usize = TO_CONTROL_MAX;
 
 /// Buffer length at which pub/sub messages are dropped. They are best-effort and would arrive late,
 /// so they must not block clients.
@@ -21,7 +21,7 @@ const PUBLISHED_MAX: usize = 1024;
 const BUFFER_DELAY: Duration = Duration::from_millis(500);
 
 /// How long log replay may take at startup before cluster commands are answered with `-LOADING`.
-const LOADING_REPLY_DELAY: Duration = Duration::from_secs(2);
+pub(super) const LOADING_REPLY_DELAY: Duration = Duration::from_secs(2);
 
 /// The control loop's message inbox. See the module documentation.
 pub struct Inbox {
@@ -57,6 +57,20 @@ impl Inbox {
         };
         self.took_command = matches!(next, Some(ToControl::Command { .. }));
         next
+    }
+
+    /// Like [`Inbox::next`], but waits only for a shutdown unless the caller `has_room`.
+    pub async fn next_if(&mut self, has_room: bool) -> Option<ToControl> {
+        match has_room {
+            true => self.next().await,
+            false => self.queue.recv_until_end(false).await,
+        }
+    }
+
+    /// Returns messages to the front of the inbox.
+    pub fn put_back(&mut self, mut messages: VecDeque<ToControl>) {
+        messages.append(&mut self.kept);
+        self.kept = messages;
     }
 
     /// Waits for a shutdown request, buffering the messages that precede it. This lets the process

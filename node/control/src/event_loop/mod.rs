@@ -5,9 +5,11 @@
 //! other parts that it needs. Slow operations run as tasks, which report back over a channel.
 //!
 //! - `start`: creates the features.
+//! - `loading`: runs instead of the loop while a data node loads its data.
 //! - `inbox`, `messages`: receive and route the executor's messages.
 
 mod inbox;
+mod loading;
 mod messages;
 mod rescue;
 mod start;
@@ -83,23 +85,29 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
     if parts.config.get("durability") == "quorum" {
         readiness::hold(&executor).await?;
     }
-    let mut control = tokio::select! {
+    // Allow shutdown during startup, which may be replaying a long log or waiting for disk space.
+    // Abandoning startup is equivalent to a crash.
+    let started = tokio::select! {
         biased;
-        control = Control::start(parts) => control?,
-        // Allow shutdown during startup, which may be replaying a long log or waiting for disk
-        // space. Abandoning startup is equivalent to a crash.
-        () = inbox.end_of_start(&executor) => {
-            // The executor may already have stopped.
-            let _ = executor.send(ToExecutor::Exit).await;
-            return Ok(());
-        }
+        started = Control::start(parts) => Some(started?),
+        () = inbox.end_of_start(&executor) => None,
+    };
+    let loaded = match started {
+        Some((control, Some(pending))) => Box::pin(control.load(pending, &mut inbox)).await?,
+        started => started.map(|(control, _)| control),
+    };
+    let Some(mut control) = loaded else {
+        // The executor may already have stopped.
+        let _ = executor.send(ToExecutor::Exit).await;
+        return Ok(());
     };
     if control.env.settings.quorum {
         // The executor may already have stopped.
         let _ = executor.begin_now(SetStarting(None)).await;
+        control.start_replicator();
         tokio::spawn(readiness::announce(
             control.shards.groups(),
-            control.replicator.clone(),
+            control.settings_catch_up.take(),
             executor.clone(),
         ));
     }
@@ -138,6 +146,8 @@ struct Control {
     sentinel: Option<Sentinel>,
     /// Set on a durable node that has a bus.
     replicator: Option<Arc<Replicator>>,
+    /// The task in which `replicator` fetches the changes that this node has missed.
+    settings_catch_up: Option<tokio::task::JoinHandle<()>>,
     upgrade: Upgrade,
     reports: Reports,
     #[cfg(not(madsim))]
@@ -232,6 +242,13 @@ impl Control {
                     }
                 },
             }
+        }
+    }
+
+    /// Starts exchanging users and settings, unless that has begun during the load.
+    fn start_replicator(&mut self) {
+        if self.settings_catch_up.is_none() {
+            self.settings_catch_up = self.replicator.clone().map(|it| tokio::spawn(it.start()));
         }
     }
 

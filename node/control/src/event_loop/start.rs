@@ -19,7 +19,7 @@ use crate::requests::Requests;
 use crate::sentinel::Sentinel;
 use crate::settings::{Env, Settings};
 use crate::shared_settings::Replicator;
-use crate::startup;
+use crate::startup::{self, PendingMember};
 use crate::upgrade::Upgrade;
 use holdfast_executor::config::Config;
 use holdfast_executor::requests::ShareFinalized;
@@ -49,7 +49,10 @@ fn raft_server(config: &Config, links: NodeLinks) -> RaftServer {
 }
 
 impl Control {
-    pub(super) async fn start(parts: Parts) -> Result<Control, ControlError> {
+    /// Starts everything but the group of a data node, which is left to [`Control::load`].
+    pub(super) async fn start(
+        parts: Parts,
+    ) -> Result<(Control, Option<PendingMember>), ControlError> {
         let mut settings = Settings::of(&parts.config).map_err(ControlError::Config)?;
         settings.credentials.tls = parts.tls.clone();
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
@@ -75,6 +78,7 @@ impl Control {
             forwarding: None,
             sentinel: None,
             replicator: None,
+            settings_catch_up: None,
             upgrade: Upgrade::new(),
             reports: Reports::new(parts.files.clone()),
             #[cfg(not(madsim))]
@@ -114,7 +118,7 @@ impl Control {
                 control.migrations.start_plain(&control.env, host);
             }
             if !settings.cluster {
-                return Ok(control);
+                return Ok((control, None));
             }
         }
         let links = NodeLinks::new(parts.tls, config);
@@ -133,13 +137,13 @@ impl Control {
             control.forwarding = forwarding;
             control.start_services(&server, &links).await?;
         }
-        let (env, mut node) = (&control.env, control.host.as_mut().map(|it| &mut it.node));
+        let (env, node) = (&control.env, control.host.as_mut().map(|it| &mut it.node));
         let reports = &control.reports;
         reports.report_starting(env, node.as_deref(), name).await?;
         (parts.on_listening)();
         if !env.settings.quorum {
             // A non-durable node only uses the links for commands that span all shards.
-            return Ok(control);
+            return Ok((control, None));
         }
         let shards = &mut control.shards;
         let context = Context {
@@ -155,11 +159,8 @@ impl Control {
             is_formed: control.forming.as_ref().map(Forming::is_formed),
             finalized: env.finalized.clone(),
         };
-        startup::start_groups(shards, context, &env.settings, node.as_deref_mut(), files).await?;
-        if let Some(node) = node {
-            control.migrations.start_durable(env, shards, node).await?;
-        }
-        Ok(control)
+        let pending = startup::start_groups(shards, context, &env.settings, node, files).await?;
+        Ok((control, pending))
     }
 
     /// Starts the features of a node that has a bus.

@@ -5,7 +5,7 @@ pub(crate) mod readiness;
 use crate::bus::{BusNode, CONF_MAX_BYTES, conf_checksum};
 use crate::error::ControlError;
 use crate::membership::committed_slots::ShardReport;
-use crate::membership::member::{self, Context};
+use crate::membership::member::{self, Context, Member};
 use crate::membership::{Shards, id_files, witness_records};
 use crate::requests::quorum;
 use crate::settings::Settings;
@@ -256,14 +256,14 @@ pub(crate) async fn read_files(
     Ok(Files { named, had_conf })
 }
 
-/// Starts this node's groups, or bootstraps its first group if the node is new.
+/// Validates the logs and starts a witness's groups. For a data node, returns the group to start.
 pub(crate) async fn start_groups(
     shards: &mut Shards,
     context: Context,
     settings: &Settings,
     node: Option<&mut BusNode>,
     Files { named, had_conf }: Files,
-) -> Result<(), ControlError> {
+) -> Result<Option<PendingMember>, ControlError> {
     let shard = node.as_ref().map(|node| node.bus.my_shard());
     raft::disk::remove_temporary(&*context.disk, &settings.raft_dir, None).await;
     let known = context.known_shards().await?;
@@ -273,7 +273,7 @@ pub(crate) async fn start_groups(
         start_witness_groups(shards, &context, settings, known).await?;
         shards.context = Some(context);
         shards.publish(ShardReport::default(), node);
-        return Ok(());
+        return Ok(None);
     }
     // This file exists if a move to another shard was interrupted.
     let entering: Option<ShardId> =
@@ -328,32 +328,57 @@ pub(crate) async fn start_groups(
         // announces about itself.
         node.bus.enter_shard(shard);
     }
-    let member = context.start_member(shard, must_exist).await?;
-    if !member.group.is_initialized() {
-        if named.is_none() {
-            let initialized = member.group.initialize().await;
-            initialized.map_err(member::MemberError::from)?;
-        } else {
-            info!(
-                "This node has no data of shard {shard} yet. If none arrives within a minute \
+    // If the interrupted move to another shard has succeeded, this node has left all other shards,
+    // or had no data in them.
+    let obsolete = known.into_iter().filter(|other| entered && *other != shard);
+    Ok(Some(PendingMember {
+        context,
+        shard,
+        is_new: named.is_none(),
+        must_exist,
+        knows_peers: must_exist && had_conf,
+        obsolete: obsolete.collect(),
+    }))
+}
+
+/// The group of a data node whose files are valid, before its data is loaded.
+pub(crate) struct PendingMember {
+    pub context: Context,
+    pub shard: ShardId,
+    /// Whether the node was already in this shard and has its `nodes.conf`. Otherwise the bus must
+    /// not run before the group has started, because it would write that file too early.
+    pub knows_peers: bool,
+    is_new: bool,
+    must_exist: bool,
+    /// The shards whose logs must be deleted.
+    obsolete: Vec<ShardId>,
+}
+
+impl PendingMember {
+    /// Loads the data and starts the group, or bootstraps it if the node is new.
+    pub async fn start(&self, name_file: &Path) -> Result<Member, ControlError> {
+        let (context, shard) = (&self.context, self.shard);
+        let member = context.start_member(shard, self.must_exist).await?;
+        if !member.group.is_initialized() {
+            if self.is_new {
+                let initialized = member.group.initialize().await;
+                initialized.map_err(member::MemberError::from)?;
+            } else {
+                info!(
+                    "This node has no data of shard {shard} yet. If none arrives within a minute \
                  and this is a cluster, run CLUSTER REPLICATE again"
-            );
+                );
+            }
         }
-    }
-    if entered {
-        // The interrupted move to another shard has succeeded, so delete the logs of all other
-        // shards. This node has left them, or had no data in them.
-        for other in known.into_iter().filter(|other| *other != shard) {
-            quorum::remove(&context, other).await;
+        for other in &self.obsolete {
+            quorum::remove(context, *other).await;
         }
+        context.arrive(shard).await?;
+        // Write the ID file last, so that the node can start afresh after a crash before this
+        // point.
+        id_files::write(&*context.disk, name_file, context.name).await?;
+        Ok(member)
     }
-    context.arrive(shard).await?;
-    // Write the ID file last, so that the node can start afresh after a crash before this
-    // point.
-    id_files::write(&*context.disk, &settings.name_file, context.name).await?;
-    shards.member = Some(member);
-    shards.context = Some(context);
-    Ok(())
 }
 
 /// Starts a witness's group for each shard in `known`, and rejoins those whose logs are lost.

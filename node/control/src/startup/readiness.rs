@@ -4,11 +4,9 @@
 //! Only then can the shards tolerate restarting the next node, so `PING` and the service manager
 //! notification wait until that point.
 
-use crate::shared_settings::Replicator;
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{BeginCatchingUp, EndCatchingUp};
 use holdfast_raft_log::{Group, Leadership};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::warn;
 
@@ -33,12 +31,14 @@ pub async fn hold(
 /// declares it ready.
 pub async fn announce(
     groups: Vec<Group>,
-    replicator: Option<Arc<Replicator>>,
+    settings_catch_up: Option<tokio::task::JoinHandle<()>>,
     executor: ExecutorHandle,
 ) {
     let began = Instant::now();
-    if let Some(replicator) = replicator {
-        replicator.start().await;
+    if let Some(task) = settings_catch_up
+        && task.await.is_err()
+    {
+        return;
     }
     for group in groups {
         while !has_caught_up(&group) {

@@ -103,6 +103,16 @@ impl Core {
         self.shard.journal.show_readers(self.shard.readers > 0);
     }
 
+    /// Returns whether this follower sends even `READONLY` clients to its primary, because it is
+    /// loading or rebuilding its data, or has not caught up since it started.
+    pub(crate) fn leaves_reads_to_primary(&self) -> bool {
+        let is_behind = self.shard.catches_up && self.is_cut_off();
+        let journal = self.shard.journal.quorum();
+        let is_rebuilding = journal.is_some_and(|it| !it.readable());
+        self.shard.journal.is_unread()
+            || (is_behind || is_rebuilding) && self.shard.leadership.other_leader().is_some()
+    }
+
     /// Records the Raft leader: this node if `here` is set, otherwise `node`.
     pub(crate) fn note_leader(&mut self, here: bool, node: Option<NodeId>) {
         self.shard

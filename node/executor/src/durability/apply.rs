@@ -171,7 +171,23 @@ pub(crate) fn end_script_of_replica(ex: &mut Executor, leadership: Leadership) -
 }
 
 /// Applies committed entries in order.
-pub(crate) fn apply_committed(ex: &mut Executor, mut entries: VecDeque<Committed>) -> AppliedBatch {
+pub(crate) fn apply_committed(ex: &mut Executor, entries: VecDeque<Committed>) -> AppliedBatch {
+    apply_until(ex, entries, None)
+}
+
+/// Applies entries for one slice of the replay at startup, and returns the rest in the result. A
+/// small entry can take long to apply, and clients wait to be redirected in the meantime.
+pub(crate) fn replay_slice(ex: &mut Executor, entries: VecDeque<Committed>) -> AppliedBatch {
+    const SLICE_NS: u64 = 5_000_000;
+    let end_ns = ex.core.observer.now_ns() + SLICE_NS;
+    apply_until(ex, entries, Some(end_ns))
+}
+
+fn apply_until(
+    ex: &mut Executor,
+    mut entries: VecDeque<Committed>,
+    end_ns: Option<u64>,
+) -> AppliedBatch {
     let mut batch = AppliedBatch::default();
     let now_ms = ex.core.now.unix_ms();
     let (mut has_committed, mut parts) = (false, Vec::new());
@@ -236,8 +252,11 @@ pub(crate) fn apply_committed(ex: &mut Executor, mut entries: VecDeque<Committed
         for (db, key) in state.fx.take_ready().iter() {
             ex.core.fx.signal_ready(db, key);
         }
+        if end_ns.is_some_and(|end_ns| ex.core.observer.now_ns() >= end_ns) {
+            break;
+        }
     }
-    if batch.has_diverged {
+    if batch.has_diverged || end_ns.is_some() {
         batch.rest = entries;
     }
     batch.is_disk_behind = crate::persistence::pressure::holds_log(&ex.core);
@@ -315,7 +334,10 @@ fn show_leadership(ex: &mut Executor) {
         .journal
         .quorum()
         .and_then(|journal| journal.leader());
-    ex.core.note_leader(role == ShardRole::Primary, leader);
+    // During the load, the journal knows no leader, and `NoteLeaderWhileLoading` reports it.
+    if !ex.core.shard.journal.is_unread() {
+        ex.core.note_leader(role == ShardRole::Primary, leader);
+    }
     ex.forwarding.replica_reads.review_members();
     ex.on_role(role, term);
     migration::migrate_on_leadership(ex);

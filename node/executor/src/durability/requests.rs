@@ -35,6 +35,12 @@ requests! { ex:
         ex.snapshot.abort_shard_snapshot(&mut ex.core);
         crate::persistence::rescue_data(ex);
     }
+    /// Names the leader to which clients are sent until [`EndLogRead`].
+    NoteLeaderWhileLoading(leader: Option<holdfast_ids::NodeId>) -> () {
+        if ex.core.shard.journal.is_unread() {
+            ex.core.note_leader(false, leader);
+        }
+    }
     EndLogRead() -> () { super::end_log_read(ex) }
     NoteReader(group: GroupCell, note: ReaderNote) -> Option<Result<bool, FeedError>> {
         Some(super::of_group(ex, &group)?.core.shard.journal.quorum_mut()?.note_reader(note))
@@ -52,6 +58,10 @@ requests! { ex:
             surprise.notify_one();
         }
         applied
+    }
+    /// Applies some of the entries at startup. The caller must send the rest again.
+    ReplayEntries(group: GroupCell, entries: VecDeque<Committed>) -> Option<Applying> {
+        Some(Ok(super::apply::replay_slice(super::of_group(ex, &group)?, entries)))
     }
     ApplyAfterScript(group: GroupCell, entries: VecDeque<Committed>) -> Option<AppliedBatch> {
         Some(super::apply_committed(super::of_group(ex, &group)?, entries))

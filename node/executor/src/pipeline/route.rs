@@ -191,6 +191,10 @@ impl Executor {
             Elsewhere::Behind => self.hold_back(id, argv),
             Elsewhere::Refused(text) => self.reject(id, entry, text),
             Elsewhere::Redirect(host, port) => self.redirect(id, entry, &host, port),
+            // A plain primary that has just restarted may be about to learn of its successor.
+            Elsewhere::Route(Route::Down) if self.persist.is_loading_briefly(&self.core) => {
+                self.core.wait_for_load(id, argv);
+            }
             Elsewhere::Route(route) => {
                 let mut text = Vec::new();
                 match route {
@@ -369,7 +373,9 @@ impl Executor {
             slot: Some(slot),
             crossslot: wanted.keys.crossslot,
             write: wanted.write,
-            readonly: c.options.readonly(),
+            readonly: c.options.readonly()
+                && !self.core.leaves_reads_to_primary()
+                && !(self.core.follows() && self.persist.load_forbids(false, |_| false)),
             asking,
             // The forwarding node sent `ASKING` on behalf of its client.
             asked_there: c.options.asking() && is_forwarded_client,
@@ -630,20 +636,22 @@ fn refuses_old_reads(core: &Core, has_slot: bool) -> Option<Elsewhere<'static>> 
 }
 
 /// Routes a command with keys while this node is still loading its Raft log. The node serves
-/// nothing yet and has no contact with other nodes, so any redirection is based on
-/// `nodes.conf`.
+/// nothing yet. Its routing table comes from `nodes.conf` at first, and then from the bus.
 fn place_unread<'r>(core: &Core, routing: &'r Routing, query: &Query) -> Elsewhere<'r> {
     let route = routing.route(query, KeyPresence::default);
-    let is_ours = query.standing.is_some_and(|it| it.owned);
     let is_known = match &route {
-        // The slot belongs to this node's shard, and `nodes.conf` names another member as its
-        // primary. Trust that only briefly. The information may be outdated, and if this node
-        // is the leader, the other node would redirect clients back.
-        Route::Moved(_, to) if is_ours || routing.shard.contains(&to.node) => {
-            let timeout_ms = core.settings.node_timeout_ms;
-            core.shard
-                .leadership
-                .is_leader_fresh(core.now.mono_ms(), timeout_ms)
+        // The slot belongs to this node's shard, and the table names another member as its
+        // primary. Without contact with that leader, trust the table only briefly. It may be
+        // outdated, and the other node could redirect clients back.
+        Route::Moved(_, to) if routing.shard.contains(&to.node) => {
+            let (leadership, timeout_ms) = (&core.shard.leadership, core.settings.node_timeout_ms);
+            match leadership.other_leader() {
+                Some(leader) => leader == to.node,
+                None => {
+                    !routing.failed.contains(&to.node)
+                        && leadership.is_leader_fresh(core.now.mono_ms(), timeout_ms)
+                }
+            }
         }
         Route::Moved(..) | Route::CrossSlot => true,
         _ => false,

@@ -76,7 +76,7 @@ fn clients_are_sent_to_the_new_leader_once_log_and_table_agree() {
     assert_ne!(t.read(client), "");
 }
 
-/// While a node replays its log at startup, it cannot learn who leads its shard, so it redirects
+/// While a node replays its log at startup and has no contact with a leader, it redirects
 /// clients to the slot's last known owner. It avoids replying `-CLUSTERDOWN` because client
 /// libraries pass that error on to the application.
 #[test]
@@ -783,4 +783,24 @@ fn no_ask_for_an_expired_key_until_its_deletion_is_committed() {
     assert_eq!(t.read(client), "$-1\n");
     t.send(client, "GET x\n");
     assert_eq!(t.read(client), "-ASK 16287 10.0.0.1:7002\n");
+}
+
+#[test]
+fn rebuilding_replica_redirects_its_readers() {
+    let mut t = Test::with(
+        false,
+        &[("durability", "quorum"), ("cluster-enabled", "yes")],
+    );
+    let client = t.connect();
+    let replica = Replica::new(MemberId([1; 20]), ShardSlots::new(ShardId([9; 20])));
+    let mut journal = QuorumJournal::new(replica, Default::default());
+    journal.distrust();
+    t.ex.set_journal(journal.into());
+    t.ex.core.shard.served.own(SlotSet::full());
+    let mut routing = Routing::clone(&table(2));
+    (routing.role, routing.primary) = (ShardRole::Replica, Some(id(2)));
+    t.ex.core.shard.routing = Some(Arc::new(routing));
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.send(client, "CLIENT DURABILITY async\nREADONLY\nGET x\n");
+    assert_eq!(t.read(client), "+OK\n+OK\n-MOVED 16287 10.0.0.1:7002\n");
 }

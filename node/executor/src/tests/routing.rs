@@ -237,3 +237,25 @@ fn migration_source_sends_no_ask_while_loading() {
     t.send(client, "RPUSH k v\n");
     assert_eq!(t.read(client), "-ASK 7629 10.0.0.1:7001\n");
 }
+
+#[test]
+fn former_plain_primary_redirects_writers_and_readers_while_loading() {
+    let mut t = in_cluster();
+    let [me, successor] = [1, 2].map(|n| NodeId([n; 20]));
+    let table = |owner| Routing::new(me, vec![end(owner)], (0..16384).map(|slot| (slot, 0)));
+    t.ex.on_message(ToExecutor::Routing(Arc::new(table(me))));
+    let file = Box::new(File([Loaded::Accepted].into()));
+    t.ex.persist
+        .begin_loading(&t.ex.core, &t.ex.aof, Some(file), Purpose::Start);
+    let client = t.connect();
+    t.send(client, "READONLY\nSET k v\nGET k\n");
+    assert_eq!(t.read(client), "+OK\n");
+    let mut routing = table(successor);
+    (routing.role, routing.primary) = (ShardRole::Replica, Some(successor));
+    routing.state_ok = true;
+    t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+    let follow = crate::requests::FollowInCluster("10.0.0.1".into(), 7001, false);
+    t.ex.on_message(ToExecutor::request(follow));
+    t.pass(SHORT_LOAD_MS);
+    assert_eq!(t.read(client), "-MOVED 7629 10.0.0.1:7001\n".repeat(2));
+}

@@ -62,7 +62,7 @@ fn writes(record: &Record, text: &str) -> bool {
     matches!(&record.body, Body::Effects(effects) if contains(effects, text))
 }
 
-fn pin(client: &mut Client, which: Which) -> Snapshot {
+pub fn pin(client: &mut Client, which: Which) -> Snapshot {
     Snapshot::decode(call(client, Request::Snapshot(which)).unwrap().into()).unwrap()
 }
 

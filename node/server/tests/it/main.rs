@@ -42,6 +42,7 @@ mod large_values;
 mod large_writes;
 mod ldap;
 mod load_memory;
+mod loading_node;
 mod local_cluster;
 mod log_reader;
 mod logs;
