@@ -257,5 +257,6 @@ fn former_plain_primary_redirects_writers_and_readers_while_loading() {
     let follow = crate::requests::FollowInCluster("10.0.0.1".into(), 7001, false);
     t.ex.on_message(ToExecutor::request(follow));
     t.pass(SHORT_LOAD_MS);
+    t.pass(0);
     assert_eq!(t.read(client), "-MOVED 7629 10.0.0.1:7001\n".repeat(2));
 }

@@ -175,9 +175,9 @@ fn effects_and_events() {
 }
 
 /// A replica's vector set must equal its primary's, although the replica draws different random
-/// levels and so builds a different graph.
+/// numbers.
 #[test]
-fn replicas_are_equal_despite_different_graphs() {
+fn replicas_have_the_same_elements_and_graph() {
     for options in ["Q8", "NOQUANT M 4", "BIN M 4096"] {
         let (mut node, mut copy, mut rng) = (node(1), node(2), Rng::new(3));
         for step in 0..1500 {
@@ -192,7 +192,7 @@ fn replicas_are_equal_despite_different_graphs() {
         let effects = node.fx.take_bytes();
         assert_eq!(copy.engine.apply(&effects, &mut copy.apply, 1), Ok(()));
         assert!(node.engine.digest() == copy.engine.digest(), "{options}");
-        assert_ne!(node.run("DUMP k"), copy.run("DUMP k"));
+        assert_eq!(node.run("DUMP k"), copy.run("DUMP k"));
     }
 }
 
