@@ -39,6 +39,7 @@ requests! { ex:
     NoteLeaderWhileLoading(leader: Option<holdfast_ids::NodeId>) -> () {
         if ex.core.shard.journal.is_unread() {
             ex.core.note_leader(false, leader);
+            ex.core.wake(crate::connection::Wait::Route);
         }
     }
     EndLogRead() -> () { super::end_log_read(ex) }

@@ -4,8 +4,8 @@
 use super::departed::after_departure;
 use super::dispatch::have_all_flag;
 use crate::change_stream::request::Name;
-use crate::connection::ConnId;
 use crate::connection::forwarded_client::EndReason;
+use crate::connection::{ConnId, Wait};
 use crate::core::Core;
 use crate::core::format_levels::{self, modules, redis8};
 use crate::core::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
@@ -193,7 +193,7 @@ impl Executor {
             Elsewhere::Redirect(host, port) => self.redirect(id, entry, &host, port),
             // A plain primary that has just restarted may be about to learn of its successor.
             Elsewhere::Route(Route::Down) if self.persist.is_loading_briefly(&self.core) => {
-                self.core.wait_for_load(id, argv);
+                self.core.park(id, Wait::Load, argv);
             }
             Elsewhere::Route(route) => {
                 let mut text = Vec::new();
