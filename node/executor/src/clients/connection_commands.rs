@@ -47,7 +47,7 @@ fn select(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             if own.is_some() {
                 ex.core.engine.make_database(db);
             }
-            ex.core.conns[id].db = db;
+            ex.core.conns[id].select(db);
             write::ok(ex.core.out(id));
         }
         _ => ex.core.reply_error(id, "ERR DB index is out of range"),

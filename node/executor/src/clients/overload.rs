@@ -83,6 +83,7 @@ impl Overload {
 impl Executor {
     /// Records that the peer has closed its side, which may be long before its input is read.
     pub fn on_hang_up(&mut self, id: ConnId) {
+        self.forwarding.note_closed(&mut self.core, id);
         if let Some(c) = self.core.conns.get_mut(id) {
             c.load.has_hung_up = true;
             self.core.dirty.note_change(c);

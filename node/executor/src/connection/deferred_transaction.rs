@@ -54,6 +54,8 @@ pub(crate) struct InTurn {
     pub(crate) depends: Depends,
     /// The error that replaces the reply if this node lost leadership during the transaction.
     pub(crate) lost: Option<&'static [u8]>,
+    /// Whether the transaction has changed the client's database.
+    pub(crate) changes_db: bool,
     /// Whether all commands have run. Later push messages may refer to their results, so they must
     /// follow the reply.
     pub(crate) has_run: bool,

@@ -19,6 +19,7 @@
 
 pub(crate) mod inbox;
 pub(crate) mod lane;
+pub(crate) mod state;
 
 use super::OwnedArgv;
 use super::output::Output;
@@ -27,7 +28,8 @@ use crate::journal::JournalPos;
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
 use inbox::{Broken, complete_len};
-use lane::{Command, Lane, ReplicaUse};
+use lane::{Command, Effect, Lane, ReplicaUse};
+use state::Prelude;
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 
@@ -84,7 +86,7 @@ impl fmt::Debug for Target {
 #[derive(Debug, Default)]
 pub(crate) struct Awaited {
     pub lane: usize,
-    /// Encoded length of the command.
+    /// Encoded length of the command, and of the local replies that follow it.
     pub len: usize,
     pub target: Target,
     /// The command is ordered relative to those for other shards, because it blocks, has no keys,
@@ -94,8 +96,10 @@ pub(crate) struct Awaited {
     /// The client caches the result and expects invalidations (`CLIENT TRACKING`).
     pub is_cached: bool,
     pub may_publish: bool,
-    /// The database that becomes selected if the command succeeds.
-    pub selects: Option<u16>,
+    /// The command is a transaction that may change the database.
+    pub selects: bool,
+    /// The client's permissions for its next commands depend on the outcome.
+    pub stops_input: bool,
     /// Output that this node has produced for the client, such as an error. To preserve the order,
     /// it is sent after this reply.
     pub behind: Option<Box<Replies>>,
@@ -106,7 +110,7 @@ impl Awaited {
     fn is_verbatim(&self) -> bool {
         matches!(self.target, Target::Client)
             && !self.is_watch
-            && self.selects.is_none()
+            && !self.selects
             && self.behind.is_none()
     }
 }
@@ -182,8 +186,15 @@ pub(crate) struct ForwardQueue {
     /// Number of barriers in `order`.
     barriers: usize,
     parts: Option<Box<Parts>>,
-    /// Number of `WATCH` commands forwarded since the last `EXEC`, excluding failed ones.
-    watches: usize,
+    /// The lane whose unanswered transactions decide the client's database. They are barriers, so
+    /// later commands join that lane and run in whichever database results.
+    pub(crate) undecided: Option<usize>,
+    /// A command in `order`, or one that it has overlapped with, changes users or settings.
+    pub(crate) administers: bool,
+    /// The place of the connection's end in the order of arrival.
+    pub(crate) closed_at: Option<u64>,
+    /// Whether keys may be watched after the last queued command.
+    watches: bool,
     /// The watched keys and their databases. In a cluster, all of the keys are in `watched_slot`.
     pub(crate) watched: BTreeSet<(u16, Box<[u8]>)>,
     watched_slot: Option<u16>,
@@ -299,9 +310,22 @@ impl ForwardQueue {
         at
     }
 
-    /// Queues a command whose encoding has been appended to its lane's buffer.
+    /// Queues a command whose encoding has been appended to its lane's buffer. `db` is the client's
+    /// database.
     #[inline(always)]
-    pub(crate) fn push(&mut self, command: Command, awaited: Awaited, now_ms: u64) {
+    pub(crate) fn push(&mut self, mut command: Command, awaited: Awaited, db: u16, now_ms: u64) {
+        let lane = &mut self.lanes[awaited.lane];
+        let selects = self.undecided.is_none() && lane.last_db.replace(db) != Some(db);
+        command.prelude = Prelude {
+            db: selects.then_some(db),
+            unwatches: std::mem::take(&mut lane.unwatches_next),
+        };
+        if awaited.selects {
+            (self.undecided, lane.last_db) = (Some(awaited.lane), None);
+            lane.selecting += 1;
+        }
+        self.administers =
+            self.administers && self.awaits_answers() || command.effect == Effect::Administers;
         if command.writes() {
             self.wrote = Some((awaited.lane, command.slot));
         }
@@ -371,6 +395,9 @@ impl ForwardQueue {
         proto: Proto,
         db: &mut u16,
     ) -> Result<(), Broken> {
+        if let Some(lane) = self.undecided.take_if(|it| self.lanes[*it].selecting == 0) {
+            *db = self.lanes[lane].db;
+        }
         while let Some(first) = self.order.front() {
             let buffer = match first.target {
                 Target::Client => Some(&mut out.buf),
@@ -384,30 +411,21 @@ impl ForwardQueue {
                     Some(&mut parts.current)
                 }
             };
-            let inbox = &mut self.lanes[first.lane].inbox;
-            let may_have_selected = first.selects.is_some() && !inbox.starts_with(b"-EXECABORT ");
-            let head = inbox.deliver(buffer);
-            let Some((head, done)) = head.and_then(|it| Some((it, self.order.pop_front()?))) else {
+            let is_final = self.lanes[first.lane].inbox.deliver(buffer);
+            let Some((is_final, done)) =
+                is_final.and_then(|it| Some((it, self.order.pop_front()?)))
+            else {
                 break;
             };
             self.command_bytes -= done.len;
             self.barriers -= usize::from(done.is_barrier);
-            // An error can replace the reply of a command that has run.
-            if done.is_watch && head.kind == b'-' {
-                self.lanes[done.lane].has_failed_watch = true;
-                self.forget_watch();
-            } else if may_have_selected && head.kind == b'-' {
+            if is_final {
                 return Err(Broken::UnknownDatabase);
             }
-            if let Some(selected) = done
-                .selects
-                .filter(|_| head.kind == b'*' && head.number >= 0)
-            {
-                *db = selected;
-                // The primary has executed the same `SELECT`.
-                if let Some(opened) = &mut self.lanes[done.lane].session {
-                    opened.chosen.db = selected;
-                }
+            // A failed `WATCH` must not bind later commands to its node.
+            let lane = &self.lanes[done.lane];
+            if done.is_watch && lane.holds_watches && !lane.may_watch() {
+                self.unwatch();
             }
             if let Target::Part(merge) = done.target
                 && let Some(mut parts) = self.parts.take()
@@ -440,28 +458,13 @@ impl ForwardQueue {
 
     /// Returns whether keys are watched on the primary.
     pub fn watches(&self) -> bool {
-        self.watches > 0
-    }
-
-    /// Returns whether the client has received a successful reply to a `WATCH` in this lane. An
-    /// unanswered `WATCH` does not count, since it can be resent.
-    pub(crate) fn has_watched(&self, lane: usize) -> bool {
-        let unanswered = self.order.iter().filter(|it| it.is_watch);
-        self.lanes[lane].holds_watches && self.watches > unanswered.count()
-    }
-
-    /// Stops counting a failed `WATCH`, so that it does not bind later commands to its node.
-    fn forget_watch(&mut self) {
-        self.watches = self.watches.saturating_sub(1);
-        if !self.watches() {
-            self.unwatch();
-        }
+        self.watches
     }
 
     /// Clears all watches.
     pub(crate) fn unwatch(&mut self) {
         self.watched.clear();
-        self.watches = 0;
+        self.watches = false;
         for lane in &mut self.lanes {
             lane.holds_watches = false;
         }
@@ -472,7 +475,7 @@ impl ForwardQueue {
         self.watched
             .extend(keys.iter().map(|key| (db, Box::from(*key))));
         self.watched_slot = slot;
-        self.watches += 1;
+        self.watches = true;
         self.lanes[lane].holds_watches = true;
     }
 
@@ -501,17 +504,12 @@ impl ForwardQueue {
         self.awaits_answers() || self.watches()
     }
 
-    /// Returns whether the client's further commands must wait. This is the case if the queue has
-    /// reached its count or size limit. It is also the case if this node has rejected a command and
-    /// the error is still queued behind forwarded replies, or if a reply decides their database.
+    /// Returns whether the client's further commands must wait.
     pub fn is_full(&self) -> bool {
         self.order.len() >= COMMANDS_MAX
             || self.is_stale_overdue
             || self.command_bytes >= COMMAND_BYTES_MAX
-            || self
-                .order
-                .back()
-                .is_some_and(|last| last.behind.is_some() || last.selects.is_some())
+            || self.order.back().is_some_and(|last| last.stops_input)
     }
 
     /// Returns whether the client has received only part of a reply.
@@ -527,6 +525,8 @@ impl ForwardQueue {
     /// Queues local output to follow all outstanding replies.
     pub(crate) fn append_after_replies(&mut self, output: Replies) {
         if let Some(last) = self.order.back_mut() {
+            last.len += output.len();
+            self.command_bytes += output.len();
             last.behind.get_or_insert_default().append(output);
         }
     }

@@ -1,11 +1,14 @@
 //! State of a forwarded client (`ForwardedClient`): a local connection that represents a client of
 //! another node, which forwards its commands here.
 
+use super::Multi;
+use super::forward_queue::state::Prelude;
 use super::id::ConnId;
 use super::script_reads::ScriptReads;
 use crate::journal::JournalPos;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_shard::receipts::{Run, SessionId};
+use std::collections::VecDeque;
 
 /// Identifies an inter-node link on this node. Numbers are never reused within a variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -56,12 +59,25 @@ pub struct Origin {
     pub client: ConnId,
 }
 
+/// A prelude whose command has not started.
+#[derive(Debug)]
+pub(crate) struct PendingPrelude {
+    /// The command's number in the session.
+    pub(crate) number: u64,
+    pub(crate) prelude: Prelude,
+    /// The transaction, if the command is its `EXEC`.
+    pub(crate) multi: Option<Box<Multi>>,
+}
+
 #[derive(Debug)]
 pub(crate) struct ForwardedClient {
     pub(crate) link: LinkId,
     pub(crate) session: Session,
     /// Number of commands started, including the current one.
     pub(crate) begun: u64,
+    pub(crate) preludes: VecDeque<PendingPrelude>,
+    /// The memory of `preludes`, with their transactions.
+    pub(crate) prelude_bytes: usize,
     /// Set once this node has ended the session.
     pub(crate) end: Option<End>,
     /// Reply bytes in flight to the client.

@@ -63,7 +63,9 @@ impl Connection {
             None => 0,
             Some(Side::Client(queue)) => size_of::<Side>() + queue.capacity(),
             Some(Side::ForwardedClient(client)) => {
-                size_of::<Side>() + client.recording.as_ref().map_or(0, |it| it.kept.capacity())
+                size_of::<Side>()
+                    + client.prelude_bytes
+                    + client.recording.as_ref().map_or(0, |it| it.kept.capacity())
             }
         };
         let tls = if self.info.tls { TLS_BYTES } else { 0 };
@@ -113,6 +115,7 @@ impl Connection {
             + self.unexecuted_bytes()
             + self.argv_bytes()
             + self.transaction.queued_bytes()
+            + self.forwarded_client().map_or(0, |it| it.prelude_bytes)
             + self.out.held_bytes()
             + queue.map_or(0, |it| it.unanswered_bytes())
     }

@@ -84,6 +84,8 @@ struct Held {
     /// For a read: the number of the first quorum check that counts for it. A quorum check confirms
     /// that this node is still the leader, and only counts if it started after the read.
     round: u64,
+    /// See [`Output::next_changes_db`].
+    changes_db: bool,
 }
 
 /// The output of one connection.
@@ -95,6 +97,9 @@ pub struct Output {
     pub blobs: Blobs,
     /// Whether output was dropped at a limit, so that no further reply may follow.
     pub is_cut: bool,
+    /// The next reply is that of a transaction that has changed the database. If an error replaces
+    /// it, the client cannot know its database, so the output ends there.
+    pub(crate) next_changes_db: bool,
     sent: usize,
     /// End of the writable part of `buf`. Only meaningful while `held` is not empty.
     free: usize,
@@ -418,6 +423,7 @@ impl Output {
             false => self.held_end(),
         };
         let len = self.buf.len() - start;
+        let changes_db = std::mem::take(&mut self.next_changes_db);
         if len == 0 || (self.held.is_empty() && kind == HeldKind::Free) {
             return;
         }
@@ -447,7 +453,10 @@ impl Output {
             kind,
             since_ms: now_ms,
             round,
+            changes_db,
         });
+        // A later write commits only if an earlier one does. A read can fail on its own.
+        self.is_limited |= changes_db && kind == HeldKind::Read;
     }
 
     /// Holds all unwritten output that is not yet held as one reply that depends on `needs`.
@@ -469,6 +478,7 @@ impl Output {
                 kind: HeldKind::Free,
                 since_ms: now_ms,
                 round: 0,
+                changes_db: false,
             });
         }
         !self.held.is_empty()
@@ -559,7 +569,8 @@ impl Output {
         let mut blobs = self.blobs.split_off(self.free);
         let mut at = 0;
         let mut count = 0;
-        for held in &mut self.held {
+        let mut last = None;
+        for (index, held) in self.held.iter_mut().enumerate() {
             let old = &tail[at..at + held.len];
             at += held.len;
             let behind = blobs.split_off(held.len);
@@ -567,6 +578,7 @@ impl Output {
             let new = match replace(held.kind, held.needs, held.since_ms) {
                 Some(error) => {
                     count += 1;
+                    last = held.changes_db.then_some(index);
                     held.kind = HeldKind::Free;
                     held.needs = JournalPos(0);
                     error
@@ -578,6 +590,13 @@ impl Output {
             };
             held.len = new.len();
             self.buf.extend_from_slice(new);
+            if last.is_some() {
+                break;
+            }
+        }
+        if let Some(last) = last {
+            self.held.truncate(last + 1);
+            self.is_cut = true;
         }
         self.held_bytes = self.buf.len() - self.free;
         count

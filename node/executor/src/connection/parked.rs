@@ -23,6 +23,8 @@ pub(crate) enum Wait {
     Index,
     /// The commit of an import link's earlier data.
     Import,
+    /// Earlier writes that this node has forwarded, and must now execute itself.
+    InheritedWrites,
     /// The next primary, after the client was blocked at this one.
     NextPrimary,
     /// The result of the client's query.
@@ -51,9 +53,8 @@ impl Wait {
     pub(crate) fn is_shared(self) -> bool {
         use Wait::*;
         match self {
-            Route | Commit | Pause | AppendOnlyFile | Script | Load | Snapshot | Index | Import => {
-                true
-            }
+            Route | Commit | Pause | AppendOnlyFile | Script | Load | Snapshot | Index | Import
+            | InheritedWrites => true,
             NextPrimary | Query | Directory | Files | Settings | Replies | Peers | Feed
             | ReadRound | SentinelGrace => false,
         }

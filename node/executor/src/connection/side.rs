@@ -27,14 +27,19 @@ impl Side {
         }
     }
 
-    /// Counts the start of a command.
-    pub fn begin_command(&mut self) {
-        if let Side::ForwardedClient(client) = self {
-            if client.begun > 0 {
-                client.waited_ms = 0;
-            }
-            client.begun += 1;
+    /// Counts the start of a command. Returns whether a prelude must be applied first.
+    pub fn begin_command(&mut self) -> bool {
+        let Side::ForwardedClient(client) = self else {
+            return false;
+        };
+        if client.begun > 0 {
+            client.waited_ms = 0;
         }
+        client.begun += 1;
+        client
+            .preludes
+            .front()
+            .is_some_and(|it| it.number < client.begun)
     }
 
     /// Undoes the count for a command that had to wait and is about to be retried.
@@ -57,6 +62,14 @@ impl Connection {
         match self.forwarding.as_deref_mut() {
             Some(Side::Client(queue)) => Some(queue),
             _ => None,
+        }
+    }
+
+    /// Selects a database, whatever the outcome of the transactions in flight.
+    pub(crate) fn select(&mut self, db: u16) {
+        self.db = db;
+        if let Some(queue) = self.forward_queue_mut() {
+            queue.undecided = None;
         }
     }
 

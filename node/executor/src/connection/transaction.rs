@@ -59,6 +59,8 @@ pub struct Transaction {
     had_multi: bool,
     /// The number of commands in the transaction that `EXEC` is executing, or 0.
     executing: u32,
+    /// The database in which the latest transaction started.
+    first_db: u16,
     /// Watched keys and their state at the time of `WATCH`.
     watched: BTreeMap<Key, Watched>,
     /// The total length of their names.
@@ -94,13 +96,16 @@ impl Transaction {
         self.multi.take()
     }
 
-    /// Records that `EXEC` starts to execute a transaction of `len` commands.
-    pub(crate) fn begin_exec(&mut self, len: usize) {
+    /// Records that `EXEC` starts to execute a transaction of `len` commands in database `db`.
+    pub(crate) fn begin_exec(&mut self, len: usize, db: u16) {
+        self.first_db = db;
         self.executing = u32::try_from(len).unwrap_or(u32::MAX);
     }
 
-    pub(crate) fn end_exec(&mut self) {
+    /// Returns the database in which the transaction started.
+    pub(crate) fn end_exec(&mut self) -> u16 {
         self.executing = 0;
+        self.first_db
     }
 
     /// Whether `CLIENT LIST` shows the flag `x`. As in Valkey, it stays until `EXEC` has finished.

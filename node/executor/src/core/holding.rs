@@ -4,7 +4,7 @@
 use super::rounds::Rounds;
 use crate::connection::dirty::Dirty;
 use crate::connection::output::{HeldKind, Output};
-use crate::connection::{ConnId, Connection, Connections};
+use crate::connection::{Close, ConnId, Connection, Connections};
 use crate::journal::{Journal, JournalPos};
 
 /// The set of clients with held replies.
@@ -48,6 +48,9 @@ impl Holding {
         for id in &self.clients {
             if let Some(c) = conns.get_mut(*id) {
                 self.failed += f(&mut c.out) as u64;
+                if c.out.is_cut {
+                    c.close_when(Close::AfterReplies);
+                }
             }
         }
     }

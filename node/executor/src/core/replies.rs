@@ -124,7 +124,7 @@ impl Core {
         if self.conns.get(id).is_some_and(is_large) && !self.make_output_room(id, bytes.len()) {
             return;
         }
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.conns.get_mut(id).filter(|c| !c.out.is_cut) else {
             return;
         };
         let start = c.out.buf.len();

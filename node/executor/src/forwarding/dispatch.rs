@@ -1,6 +1,10 @@
-//! Decides whether a command is forwarded to another node or executed locally. See
-//! [`crate::forwarding`].
+//! Takes a command to its [destination](super::destination): forwards, parks or refuses it, or
+//! leaves it to this node.
 
+use super::destination::{Destination, Refusal, destination, has_keys};
+use super::fast_path::plain_effect;
+use super::proxy::dispatch::{forward_info, has_prerequisites};
+use super::proxy::shards::forward_to_shards;
 use super::split::{await_split, finish_split, split_transaction};
 use crate::blocking::BlockedClients;
 use crate::caching::commands::is_witness;
@@ -14,8 +18,8 @@ use crate::executor::Executor;
 use crate::forwarding::frames;
 use crate::forwarding::links::{Forwarding, primary_of};
 use crate::forwarding::placement::{
-    Place, Step, ends_watches, follows_write, forwards_for, goes_to_primary, is_queued,
-    may_be_delayed, may_forward_in_transaction, may_publish, may_write, redirection_of,
+    Place, Step, ends_watches, follows_write, forwards_for, may_be_delayed,
+    may_forward_in_transaction, may_publish, may_write, redirection_of, situation,
 };
 use crate::forwarding::relay::wait_for_answers;
 use crate::forwarding::sending::is_of_shard;
@@ -23,9 +27,10 @@ use crate::journal::quorum::BACKLOG_FULL;
 use crate::migration::exec::ExecMigrations;
 use crate::scripts::shard_scope::misses_migrating_keys;
 use crate::table::{Entry, Run, Special};
+use crate::texts::{NO_CLUSTER, NO_PRIMARY};
 use crate::{blocking, transactions};
 use holdfast_engine::fanout::{INVALID_PART, SPREAD};
-use holdfast_engine::policy::{AtProxy, Runs};
+use holdfast_engine::policy::{AtProxy, Merge, Runs};
 use holdfast_engine::{Flags, Group};
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::{parse_i64, write};
@@ -40,8 +45,23 @@ fn is_barrier(entry: &Entry) -> bool {
         || entry.spec.flags.has(Flags::WATCHES)
 }
 
-/// Forwards a command if necessary. Runs right after the permission checks. On a cluster node,
-/// forwarding is decided later by [`forward_in_cluster`].
+/// Returns whether the open transaction only reads and writes keys, and so is no barrier.
+fn is_plain_transaction(core: &Core, id: ConnId) -> bool {
+    let c = &core.conns[id];
+    let is_plain = |argv: &OwnedArgv| {
+        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        core.table
+            .find(&argv)
+            .is_some_and(|it| !is_barrier(it) || matches!(it.spec.name, "ping" | "echo"))
+    };
+    c.watched_keys() == 0
+        && c.transaction
+            .multi()
+            .is_some_and(|it| it.queue.iter().all(is_plain))
+}
+
+/// Forwards a command if necessary. Runs right after the permission checks. In a cluster, most
+/// commands continue to [`forward_in_cluster`].
 pub(crate) fn forward(
     ex: &mut Executor,
     id: ConnId,
@@ -51,87 +71,176 @@ pub(crate) fn forward(
     if injected("passed_read_from_memory") {
         ex.core.set_readonly(id, true);
     }
-    let leads = ex.core.leads();
+    let (leads, is_proxy) = (ex.core.leads(), ex.core.settings.is_proxy);
     let Some(c) = ex.core.conns.get(id) else {
         return Step::Done;
     };
-    let passed = match c.forwarding.as_deref() {
-        Some(Side::ForwardedClient(forwarded_client)) => {
-            let is_internal = forwarded_client
-                .part
-                .as_ref()
-                .is_some_and(|it| it.is_internal);
-            let is_part = || SPREAD.iter().any(|it| (it.part)(entry.spec).is_some());
-            if forwarded_client.part.is_some()
-                && !(is_part() && (!is_internal || entry.spec.syscmd))
-            {
-                ex.reject(id, entry, INVALID_PART);
-                return Step::Done;
-            }
-            if forwarded_client.has_unknown_user && !is_internal {
-                let text = match forwarded_client.part {
-                    Some(_) => "NOPERM Not all shards accept the user of this connection",
-                    None => "NOPERM The primary does not accept the user of this connection",
-                };
-                ex.reject(id, entry, text);
-                return Step::Done;
-            }
-            // In a cluster, routing rejects only commands with keys. Others, such as `WAIT`, `INFO`
-            // and `SCAN`, were also meant for the primary.
-            let mode = ex.core.settings.mode;
-            let covers_shard =
-                mode.is_cluster() && matches!(entry.spec.at_proxy, AtProxy::AllShards(_));
-            let is_unrouted =
-                (entry.spec.keys.is_empty() || covers_shard) && forwarded_client.part.is_none();
-            let needs_primary = mode.is_durable_server() && !forwarded_client.is_replica_read;
-            if !leads && (needs_primary || mode.is_durable() && is_unrouted) {
-                end_forwarded_client(&mut ex.core, &mut ex.blocked, id, EndReason::Refused);
-                return Step::Done;
-            }
-            if covers_shard
-                && forwarded_client.is_proxied
-                && misses_migrating_keys(&ex.core, entry, argv)
-            {
-                let text =
-                    "TRYAGAIN A slot is being migrated key by key, so the command would miss keys";
-                ex.reject(id, entry, text);
-                return Step::Done;
-            }
-            if ex.core.refuses_forwarded_writes()
-                && ex.large_writes.executing().is_none()
-                && ex.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE))
-            {
-                ex.reject(id, entry, BACKLOG_FULL);
-                return Step::Done;
-            }
-            return Step::Here;
-        }
-        _ if !ex.core.settings.mode.is_durable_server() => return Step::Here,
-        Some(Side::Client(passed)) => Some(passed),
+    let queue = match c.forwarding.as_deref() {
+        Some(Side::ForwardedClient(_)) => return admit_forwarded(ex, id, entry, argv),
+        Some(Side::Client(queue)) => Some(queue),
         None => None,
     };
-    if passed.is_some_and(|passed| passed.split.is_some()) {
+    if queue.is_some_and(|it| it.split.is_some()) {
         finish_split(ex, id, argv);
         return Step::Done;
     }
-    if leads && passed.is_none_or(|passed| !passed.is_bound()) {
-        let position = ex.core.shard.journal.position();
-        if passed.is_some()
-            && let Some(c) = ex.core.conns.get_mut(id)
-        {
-            c.take_over_writes(position);
+    // Shortcuts for the most frequent destinations, which spare collecting the situation.
+    if !ex.core.settings.mode.is_durable_server() {
+        if !is_proxy || plain_effect(entry).is_some() && has_keys(entry, argv) {
+            return Step::Here;
         }
-        return here_or_everywhere(ex, id, entry, argv);
-    }
-    if ex.forwarding.uses_replicas() && read_at_replica(ex, id, entry, argv) {
-        return Step::Done;
-    }
-    if ex.forwarding.sentinel_grace.is_none()
+    } else if leads && queue.is_none_or(|it| !it.is_bound()) {
+        if queue.is_some() {
+            let position = ex.core.shard.journal.position();
+            ex.core.conns[id].take_over_writes(position);
+        }
+        if !matches!(entry.spec.runs, Runs::AllNodes) {
+            return execute_here(ex, id, entry, argv);
+        }
+    } else if ex.forwarding.sentinel_grace.is_none()
+        && !ex.forwarding.uses_replicas()
         && (ex.forwarding).forward_plain(&mut ex.core, id, entry, argv, None)
     {
         return Step::Done;
     }
-    forward_to_primary(ex, id, entry, argv)
+    if is_proxy
+        && matches!(entry.spec.at_proxy, AtProxy::Local)
+        && !has_prerequisites(ex, id, entry, argv)
+    {
+        return Step::Done;
+    }
+    dispatch(ex, id, entry, argv, None)
+}
+
+/// In a cluster, forwards a command if necessary once routing has found its `place`.
+pub(crate) fn forward_in_cluster(
+    ex: &mut Executor,
+    id: ConnId,
+    entry: &'static Entry,
+    argv: &[&[u8]],
+    place: Place,
+) -> Step {
+    if entry.spec.flags.has(Flags::SLOT_MAP)
+        && let Some(c) = ex.core.conns.get_mut(id)
+    {
+        c.options.set_knows_slots(true);
+    }
+    match ex.core.conns.get(id).filter(|c| !c.is_forwarded_client()) {
+        Some(c) if c.forwarding.is_none() && !forwards_for(&ex.core, c) => Step::Here,
+        Some(c) if c.forwarding.is_none() && place == Place::Here => {
+            execute_here(ex, id, entry, argv)
+        }
+        Some(_) => dispatch(ex, id, entry, argv, Some(place)),
+        None => Step::Here,
+    }
+}
+
+/// Acts on the destination of a local client's command.
+#[inline(never)]
+fn dispatch(
+    ex: &mut Executor,
+    id: ConnId,
+    entry: &'static Entry,
+    argv: &[&[u8]],
+    place: Option<Place>,
+) -> Step {
+    let c = &ex.core.conns[id];
+    let proto = c.proto;
+    match destination(entry, argv, &situation(ex, c, entry, argv, place)) {
+        Destination::ByKeys => return Step::Here,
+        Destination::Unrouted => return Step::Queue,
+        Destination::Here => {
+            if place.is_none_or(|it| it == Place::Here) || entry.special == Special::Exec {
+                end_forwarding(ex, id, entry, argv);
+            }
+            return execute_here(ex, id, entry, argv);
+        }
+        Destination::AllNodes => return ask_peers(ex, id, entry, argv),
+        Destination::Shard(slot) => return forward_to_shard(ex, id, entry, argv, slot),
+        Destination::Primary => forward_to_primary(ex, id, entry, argv),
+        Destination::AllShards(merge) => forward_to_shards(ex, id, entry, argv, merge),
+        Destination::AfterReplies => wait_for_answers(&mut ex.core, id, argv),
+        Destination::ProxyInfo => {
+            let text = ex.proxy_info();
+            write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
+        }
+        Destination::Nowhere(Refusal::NoCluster) => ex.reject(id, entry, NO_CLUSTER),
+        Destination::Nowhere(Refusal::NoPrimary) => ex.reject(id, entry, NO_PRIMARY),
+        Destination::Nowhere(Refusal::Unavailable(how)) => {
+            let text = format!("ERR '{}' is not available {how}", entry.full_name);
+            ex.reject(id, entry, &text);
+        }
+        Destination::Nowhere(Refusal::WatchedHere) => {
+            write::null_array(ex.core.out(id), proto);
+            transactions::discard(ex, id);
+        }
+    }
+    Step::Done
+}
+
+/// Leaves a command to this node. A write first waits for [earlier ones](super::arrival) that this
+/// node has forwarded and must now execute itself.
+#[inline]
+fn execute_here(ex: &mut Executor, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> Step {
+    if ex.forwarding.may_inherit()
+        && ex.large_writes.executing().is_none()
+        && ex.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE))
+        && ex.forwarding.delays_local_write(&ex.core, &ex.migrate, id)
+    {
+        ex.core.park(id, Wait::InheritedWrites, argv);
+        return Step::Done;
+    }
+    Step::Here
+}
+
+/// Checks a command that another node has forwarded here.
+#[inline]
+fn admit_forwarded(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
+    let leads = ex.core.leads();
+    let Some(forwarded_client) = ex.core.conns[id].forwarded_client() else {
+        return Step::Here;
+    };
+    let is_internal = forwarded_client
+        .part
+        .as_ref()
+        .is_some_and(|it| it.is_internal);
+    let is_part = || SPREAD.iter().any(|it| (it.part)(entry.spec).is_some());
+    if forwarded_client.part.is_some() && !(is_part() && (!is_internal || entry.spec.syscmd)) {
+        ex.reject(id, entry, INVALID_PART);
+        return Step::Done;
+    }
+    if forwarded_client.has_unknown_user && !is_internal {
+        let text = match forwarded_client.part {
+            Some(_) => "NOPERM Not all shards accept the user of this connection",
+            None => "NOPERM The primary does not accept the user of this connection",
+        };
+        ex.reject(id, entry, text);
+        return Step::Done;
+    }
+    // In a cluster, routing rejects only commands with keys. Others, such as `WAIT`, `INFO`
+    // and `SCAN`, were also meant for the primary.
+    let mode = ex.core.settings.mode;
+    let covers_shard = mode.is_cluster() && matches!(entry.spec.at_proxy, AtProxy::AllShards(_));
+    let is_unrouted =
+        (entry.spec.keys.is_empty() || covers_shard) && forwarded_client.part.is_none();
+    let needs_primary = mode.is_durable_server() && !forwarded_client.is_replica_read;
+    if !leads && (needs_primary || mode.is_durable() && is_unrouted) {
+        end_forwarded_client(&mut ex.core, &mut ex.blocked, id, EndReason::Refused);
+        return Step::Done;
+    }
+    if covers_shard && forwarded_client.is_proxied && misses_migrating_keys(&ex.core, entry, argv) {
+        let text = "TRYAGAIN A slot is being migrated key by key, so the command would miss keys";
+        ex.reject(id, entry, text);
+        return Step::Done;
+    }
+    if ex.core.refuses_forwarded_writes()
+        && ex.large_writes.executing().is_none()
+        && ex.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE))
+    {
+        ex.reject(id, entry, BACKLOG_FULL);
+        return Step::Done;
+    }
+    Step::Here
 }
 
 /// In a durable server's proxy, sends a read to a replica, or parks a command until the client's
@@ -153,78 +262,57 @@ fn read_at_replica(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &
 #[inline]
 fn forward_to(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]], to: Heading) {
     if !(ex.forwarding).forward_plain(&mut ex.core, id, entry, argv, Some(to)) {
-        forward_command(ex, id, entry, argv, Some(to));
+        forward_or_split(ex, id, entry, argv, Some(to));
     }
 }
 
-/// Continues `forward` for a durable server's client whose data commands are forwarded.
-#[inline(never)]
-fn forward_to_primary(
+/// Forwards a command, or the part of a transaction that the primary executes.
+fn forward_or_split(
     ex: &mut Executor,
     id: ConnId,
     entry: &'static Entry,
     argv: &[&[u8]],
-) -> Step {
+    to: Option<Heading>,
+) {
+    let split = split_transaction(ex, id);
+    forward_command(ex, id, entry, argv, to);
+    if let Some(split) = split {
+        await_split(&mut ex.core, id, argv, split);
+    }
+}
+
+/// Forwards a command to the primary of a durable server, unless it must wait or is refused.
+fn forward_to_primary(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) {
+    if ex.forwarding.uses_replicas()
+        && (read_at_replica(ex, id, entry, argv)
+            || (ex.forwarding).forward_plain(&mut ex.core, id, entry, argv, None))
+    {
+        return;
+    }
     let c = &ex.core.conns[id];
-    let passed = c.forward_queue();
-    let is_exec = entry.special == Special::Exec;
-    let may_go = !c.transaction.is_open() || is_exec;
-    let is_queued = !may_go && is_queued(entry);
-    if may_go && goes_to_primary(&ex.core, &ex.scripts, id, entry, argv) {
-        if passed.is_some_and(|it| it.has_published_here)
-            && may_publish(ex.core.table, c, entry)
-            && ex.forwarding.await_published(&mut ex.core, id, argv)
-        {
-            return Step::Done;
-        }
-        match (
-            forwarding_refusal(ex, id, entry),
-            redirection_of(&ex.core, id),
-        ) {
-            (Some(text), _) => ex.reject(id, entry, &text),
-            (None, Some((host, port))) => ex.redirect(id, entry, &host, port),
-            (None, None)
-                if !entry.spec.flags.has(Flags::READONLY)
-                    && (ex.forwarding).await_sentinel_grace(&mut ex.core, id, argv) => {}
-            (None, None) => {
-                let split = split_transaction(ex, id);
-                forward_command(ex, id, entry, argv, None);
-                if let Some(split) = split {
-                    await_split(&mut ex.core, id, argv, split);
-                }
-            }
-        }
-        return Step::Done;
+    if c.forward_queue().is_some_and(|it| it.has_published_here)
+        && may_publish(ex.core.table, c, entry)
+        && ex.forwarding.await_published(&mut ex.core, id, argv)
+    {
+        return;
     }
-    if passed.is_some_and(|passed| passed.awaits_answers()) {
-        wait_for_answers(&mut ex.core, id, argv);
-        return Step::Done;
-    }
-    if ends_watches(c, entry) {
-        ex.forwarding.end_watches(&mut ex.core, id);
-    }
-    match is_queued {
-        true => Step::Queue,
-        false => here_or_everywhere(ex, id, entry, argv),
+    let is_info = matches!(entry.spec.at_proxy, AtProxy::AllShards(Merge::Info));
+    match (
+        forwarding_refusal(ex, id, entry),
+        redirection_of(&ex.core, id),
+    ) {
+        (Some(text), _) => ex.reject(id, entry, &text),
+        (None, Some((host, port))) => ex.redirect(id, entry, &host, port),
+        (None, None) if is_info && ex.caching.is_active() => forward_info(ex, id, entry, argv),
+        (None, None)
+            if !entry.spec.flags.has(Flags::READONLY)
+                && (ex.forwarding).await_sentinel_grace(&mut ex.core, id, argv) => {}
+        (None, None) => forward_or_split(ex, id, entry, argv, None),
     }
 }
 
-/// Handles a command that is not forwarded. `CLIENT LIST`, `KILL` and `UNBLOCK` also concern
-/// the clients of the other nodes of a durable server, so those nodes are asked first. Other
-/// commands simply execute here.
-#[inline]
-fn here_or_everywhere(
-    ex: &mut Executor,
-    id: ConnId,
-    entry: &'static Entry,
-    argv: &[&[u8]],
-) -> Step {
-    match entry.spec.runs {
-        Runs::AllNodes => ask_peers(ex, id, entry, argv),
-        _ => Step::Here,
-    }
-}
-
+/// Asks the other nodes of a durable server to apply a command such as `CLIENT KILL` to their
+/// clients, before it executes here.
 #[cold]
 fn ask_peers(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
     if ex.forwarding.has_gathered(id) {
@@ -250,72 +338,22 @@ fn ask_peers(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]
     Step::Done
 }
 
-/// On a cluster node, acts on the routing decision `place`. Forwards the command, parks it
-/// until earlier forwarded commands are answered, or leaves it to this node to execute or
-/// refuse.
-pub(crate) fn forward_in_cluster(
+/// Forwards a command to the primary of `slot`, unless it must wait or is refused.
+fn forward_to_shard(
     ex: &mut Executor,
     id: ConnId,
     entry: &'static Entry,
     argv: &[&[u8]],
-    place: Place,
+    slot: Option<u16>,
 ) -> Step {
-    let is_here = place == Place::Here;
-    if entry.spec.flags.has(Flags::SLOT_MAP)
-        && let Some(c) = ex.core.conns.get_mut(id)
-    {
-        c.options.set_knows_slots(true);
+    let mut heading = heading(&ex.core, &ex.migrate, entry, slot);
+    if entry.special == Special::Exec && ex.core.settings.is_proxy {
+        heading.is_barrier = !is_plain_transaction(&ex.core, id);
     }
-    let Some(c) = ex.core.conns.get(id) else {
-        return Step::Here;
-    };
-    let passes = forwards_for(&ex.core, c);
-    if c.is_forwarded_client() || !passes && c.forwarding.is_none() {
-        return Step::Here;
-    }
-    let is_exec = entry.special == Special::Exec;
-    // Do not forward an `EXEC` that is bound to fail or has no `MULTI`. Only this node knows
-    // the reason, and so can give the right error.
-    let is_over = is_exec && (!c.transaction.is_open() || c.transaction.is_doomed());
-    // Subscriptions are not forwarded, because shard messages reach only the shard's own nodes.
-    let may_go = passes
-        && !is_over
-        && entry.special != Special::Subscriber
-        && !entry.spec.flags.has(Flags::ASKING);
-    let passed = c.forward_queue();
-    let slot = match place {
-        Place::Primary(slot) if may_go => Some(slot),
-        // `WAIT` goes to the node that executed the last write.
-        Place::Here if follows_write(entry) => passed.and_then(ForwardQueue::wrote),
-        _ => None,
-    };
-    if c.transaction.is_open() && !is_exec && slot.is_some() {
-        return Step::Queue;
-    }
-    let awaits = passed.is_some_and(ForwardQueue::awaits_answers);
-    let Some(slot) = slot else {
-        let ends_watches = ends_watches(c, entry);
-        if is_here && awaits {
-            wait_for_answers(&mut ex.core, id, argv);
-            return Step::Done;
-        }
-        if passed.is_some() && (is_here || is_exec) {
-            end_forwarding(ex, id, entry, argv, ends_watches);
-        }
-        return Step::Here;
-    };
-    if is_exec && !c.transaction.watched().is_empty() {
-        // Abort the transaction: its keys are watched on this node, which does not see changes
-        // on the executing node.
-        let proto = c.proto;
-        write::null_array(ex.core.out(id), proto);
-        transactions::discard(ex, id);
-        return Step::Done;
-    }
-    let heading = heading(&ex.core, &ex.migrate, entry, slot);
     let at_replica = (ex.forwarding).replica_heading(&ex.core, id, entry, heading);
     let heading = at_replica.unwrap_or(heading);
-    let waits = awaits && passed.is_some_and(|passed| !passed.admits(heading));
+    let queue = ex.core.conns[id].forward_queue();
+    let waits = queue.is_some_and(|it| it.awaits_answers() && !it.admits(heading));
     let node = heading.to.flatten();
     if node.is_some_and(|node| ex.forwarding.is_refused_by(&node)) {
         return Step::Here;
@@ -351,17 +389,13 @@ pub(super) fn heading(
 
 /// Updates the forwarding state before this node executes a command, or refuses a transaction,
 /// for a client whose earlier commands were forwarded.
-fn end_forwarding(
-    ex: &mut Executor,
-    id: ConnId,
-    entry: &Entry,
-    argv: &[&[u8]],
-    ends_watches: bool,
-) {
-    let writes = may_write(entry, ex.scripts.flags_of(&ex.core, entry, argv));
+fn end_forwarding(ex: &mut Executor, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
+    let writes = ex.core.settings.mode.is_cluster()
+        && may_write(entry, ex.scripts.flags_of(&ex.core, entry, argv));
     let Some(c) = ex.core.conns.get_mut(id) else {
         return;
     };
+    let ends_watches = ends_watches(c, entry);
     let Some(Side::Client(passed)) = c.forwarding.as_deref_mut() else {
         return;
     };
@@ -369,7 +403,7 @@ fn end_forwarding(
         passed.forget_write();
     }
     // The slot of the watched keys has moved here, so it is unknown whether they have changed.
-    if entry.special == Special::Exec && passed.watches() {
+    if entry.special == Special::Exec && ends_watches && passed.watches() {
         c.transaction.break_watch();
     }
     if ends_watches {
@@ -395,7 +429,7 @@ fn forwarding_refusal(ex: &mut Executor, id: ConnId, entry: &Entry) -> Option<Co
     // A transaction can be split, so that some of its commands execute on this node after the
     // primary has replied. Do not allow that with `CLIENT TRACKING`: an invalidation could
     // overtake the reply while the reply waits for those local commands.
-    let may_split = is_server && c.tracking.is_none();
+    let may_split = c.tracking.is_none();
     let (multi, mut db) = (c.transaction.take()?, c.db);
     let is_forwarded = |argv: &OwnedArgv| {
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
@@ -413,8 +447,10 @@ fn forwarding_refusal(ex: &mut Executor, id: ConnId, entry: &Entry) -> Option<Co
     let refusal = multi.queue.iter().enumerate().find_map(|(at, argv)| {
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
         let entry = table.find(&argv)?;
-        let is_taken = may_forward_in_transaction(entry, is_server)
-            || may_split && may_be_delayed(entry, &argv, Some(at) > last_forwarded);
+        // In a cluster, only commands about the connection mean the same on every node.
+let is_own = is_server || matches!(entry.spec.at_proxy, AtProxy::Local) && entry.spec.keys.is_empty();
+let is_taken = may_forward_in_transaction(entry, is_server)
+            || may_split && is_own && may_be_delayed(entry, &argv, Some(at) > last_forwarded);
         match is_taken {
             true if denial_aborts => ex.forbids_queued(id, entry, &argv, &mut db),
             true => None,

@@ -13,7 +13,7 @@ use holdfast_engine::{Flags, Group};
 use holdfast_resp::write;
 
 /// Returns the effect of a plain command, or `None` for any other.
-fn plain_effect(entry: &Entry) -> Option<Effect> {
+pub(super) fn plain_effect(entry: &Entry) -> Option<Effect> {
     const SPECIAL: Flags = Flags::BLOCKING.and(Flags::PUBSUB).and(Flags::ASKING);
     let spec = entry.spec;
     let is_plain = matches!(entry.run, Run::Data(_))
@@ -79,6 +79,7 @@ impl Forwarding {
         let command = Command {
             len,
             since_ms: now_ms,
+            arrival: self.arrivals.number(passed),
             effect,
             is_light: is_light(entry, argv),
             slot: heading.and_then(|it| it.slot),
@@ -90,7 +91,7 @@ impl Forwarding {
             is_barrier: heading.is_some_and(|it| it.is_barrier),
             ..Awaited::default()
         };
-        passed.push(command, awaited, now_ms);
+        passed.push(command, awaited, c.db, now_ms);
         if !std::mem::replace(&mut passed.is_listed, true) {
             self.listed.push(c.conn);
         }

@@ -205,6 +205,8 @@ pub(super) fn on_open(
                 link,
                 session,
                 begun: 0,
+                preludes: Default::default(),
+                prelude_bytes: 0,
                 end: None,
                 unread: 0,
                 waited_ms: 0,

@@ -147,6 +147,15 @@ wire_enum! {
         ReadIndex = 34,
         /// Both directions: the [epochs](super::scripts) of the last flush and of the next scripts.
         ScriptEpochs = 35,
+        /// Sent by the dialling node, and returned by the other if it takes `Prelude` frames and
+        /// sends `State` frames.
+        WantPreludes = 36,
+        /// Sent to the executing node, before a command or its `Transaction` frame: the command's
+        /// number (8 bytes), a database (2 bytes), whether to select it, and whether to unwatch.
+        Prelude = 37,
+        /// Sent by the executing node, before the reply to a command that has selected a database
+        /// or watched keys: its number (8 bytes), the database (2 bytes), whether keys are watched.
+        State = 38,
         /// Both directions: a message between a proxy and a node. Its first byte is the type.
         Proxy = 64,
     }

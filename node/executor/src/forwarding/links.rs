@@ -1,7 +1,8 @@
 //! Forwarding links between nodes: their lifecycle and buffers, and the choice of the node that
 //! gets a client's commands.
 
-use super::frames::Offer;
+use super::arrival::Arrivals;
+use super::frames::{self, Kind, NO_CLIENT, Offer};
 use super::messages::{Links, ToLinks};
 use super::peers::{Peers, Watcher};
 use super::proxy::logins::ProxyLogin;
@@ -22,10 +23,12 @@ use crate::core::routing::Endpoint;
 use crate::core::{Core, RunState};
 use crate::forwarding::link_auth::Gate;
 use crate::forwarding::subrequests::Asking;
+use crate::journal::JournalPos;
 use crate::migration::exec::ExecMigrations;
 use bytes::Bytes;
 use holdfast_ids::{NodeId, ShardRole};
 use holdfast_raft_log::GroupStatus;
+use holdfast_shard::receipts::TicketId;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -66,6 +69,8 @@ pub(super) struct Uplink {
     pub silence: Silence,
     pub screening: Option<Screening>,
     pub offer: Offer,
+    /// The latest write, in the order of arrival, that the other node has answered.
+    pub answered_write: u64,
     /// Version of the routing table that was last checked for the node's slots.
     table: Option<u64>,
     /// Whether the other node has owned slots at any time since the link was opened.
@@ -115,6 +120,8 @@ pub(super) struct Port {
     /// Whether the other end may forward any client command over this link. If not, it may only
     /// send this shard's part of a command that goes to all shards.
     pub takes_clients: bool,
+    /// Whether both ends use [preludes](super::preludes).
+    pub has_preludes: bool,
     /// Bytes that the driver has yet to send.
     pub queued: Account,
     /// Forwarded clients whose replies wait for link capacity.
@@ -129,6 +136,12 @@ pub(super) struct Port {
 }
 
 impl Port {
+    /// Starts a forwarding link. The answer about preludes precedes the first offer.
+    fn negotiate(&mut self) {
+        frames::put_number(&mut self.out, Kind::WantPreludes, NO_CLIENT, 0);
+        Offer::request(&mut self.out);
+    }
+
     /// Whether the link has capacity for more data.
     pub fn has_room(&self) -> bool {
         self.queued.get() < LINK_BYTES_MAX
@@ -194,6 +207,9 @@ pub(crate) struct Forwarding {
     pub(super) awaited: Option<Arc<str>>,
     /// Clients that have something to send.
     pub(super) listed: Vec<ConnId>,
+    pub(super) arrivals: Arrivals,
+    /// The ticket that last started the history for [watches](super::watches), and where.
+    pub(super) history_start: Option<(TicketId, JournalPos)>,
     /// The lanes with an open session or a recovery request, by destination and session number.
     pub(super) sessions: BTreeMap<(Option<NodeId>, Session), LaneId>,
     /// When the replies of idle sessions are next acknowledged.
@@ -233,6 +249,7 @@ impl Forwarding {
             || self.has_feed_links()
             || !self.uplinks.is_empty()
             || !self.listed.is_empty()
+            || self.may_inherit()
             || !self.barred.is_empty()
             || self.replica_reads.is_active()
     }
@@ -252,6 +269,16 @@ impl Forwarding {
                 core.now.mono_ms().saturating_sub(since_ms) < core.settings.durability_timeout_ms
             }
         }
+    }
+
+    /// Whether this is a durable server's node or proxy whose commands no primary takes at present.
+    pub(super) fn lacks_primary(&self, core: &Core) -> bool {
+        let is_open = |to| {
+            self.uplinks
+                .get(&to)
+                .is_some_and(|it| it.offer != Offer::Wait)
+        };
+        self.is_on && known_primary(core).is_none_or(|to| to.is_some() && !is_open(to))
     }
 
     /// Returns the status of this node's shard, if it belongs to a durable server.
@@ -322,7 +349,10 @@ impl Forwarding {
             }
             None => {
                 self.open(LinkId::Accepted(OWN), true);
-                Offer::request(&mut self.ports.entry(LinkId::Dialled(OWN)).or_default().out);
+                self.ports
+                    .entry(LinkId::Dialled(OWN))
+                    .or_default()
+                    .negotiate();
                 LinkId::Dialled(OWN)
             }
         };
@@ -332,6 +362,7 @@ impl Forwarding {
             silence: Silence::default(),
             screening: None,
             offer: Offer::Wait,
+            answered_write: 0,
             table: None,
             had_slots: false,
             has_slots: false,
@@ -471,7 +502,7 @@ impl Forwarding {
                 proxy.put_vouchers(&mut port.out);
             }
             if is_wanted {
-                Offer::request(&mut port.out);
+                port.negotiate();
             }
             if is_wanted && self.is_on {
                 (port.scripts, self.primary_shares_scripts) = (Sharing::Behind, false);

@@ -6,10 +6,11 @@
 //! client ─► connection on this node ═══ one link for all clients ═══► forwarded client on the primary
 //! ```
 //!
-//! - [`placement`]: which commands the primary executes.
-//! - [`dispatch`]: decides whether a command is forwarded. [`plain`] is the fast path, and
+//! - [`destination`]: decides where a command executes, from what [`placement`] collects.
+//! - [`dispatch`]: acts on that decision. [`fast_path`] is the shortcut for plain commands, and
 //!   [`split`] handles commands that run in several places.
-//! - [`sending`] and [`relay`]: a client's commands and their replies.
+//! - [`sending`] and [`relay`]: a client's commands and their replies. [`preludes`] keeps the
+//!   session's state in order with them, and [`arrival`] orders the writes of different clients.
 //! - [`outcomes`]: what happens to unanswered commands when the primary changes.
 //! - [`suspects`]: finds the command among them that makes primaries fail.
 //! - [`sentinel_grace`]: delays the writes at a former primary until Sentinel clients have left.
@@ -33,13 +34,15 @@
 //! - [`frames`]: the wire format.
 //!
 //! A client's session settings stay on its own node, which sends them to the primary. Transactions
-//! are also queued there until `EXEC`. Only watches and blocking state live on the primary. A
-//! command that executes locally waits until all earlier forwarded commands are answered, so the
-//! two nodes never have to agree on an order.
+//! are also queued there until `EXEC`. Watches and blocking state live on the primary. A command
+//! that executes locally waits until all earlier forwarded commands are answered, unless it is
+//! independent of them.
 //!
 //! The link driver treats the data as an opaque byte stream and does not preserve message
 //! boundaries.
 
+mod arrival;
+mod destination;
 mod dispatch;
 mod fast_path;
 mod forwarded_clients;
@@ -54,6 +57,7 @@ pub(crate) mod messages;
 mod outcomes;
 mod peers;
 pub(crate) mod placement;
+mod preludes;
 pub mod proxy;
 mod published;
 mod read_index;
@@ -76,7 +80,8 @@ mod watches;
 pub(crate) use dispatch::{
     end_forwarded_client, end_forwarded_clients, forward, forward_in_cluster,
 };
-pub(crate) use proxy::dispatch::{forward_as_proxy, has_proxy_started};
+pub(crate) use preludes::apply_prelude;
+pub(crate) use proxy::dispatch::has_proxy_started;
 pub(crate) use receive::{expire_forwarded, on_forwarding, process_loopback, send_over_links};
 pub(crate) use replica_reads::{admit_read, await_round, returns_to_primary, serve_replica_reads};
 pub(crate) use split::parts::split_by_slot;

@@ -7,6 +7,7 @@ use super::suspects::{STRIKES_MAX, count_loss, has_turn};
 use crate::caching::invalidation::{forget_stale, note_stale};
 use crate::connection::forward_queue::LOST;
 use crate::connection::forward_queue::lane::{Command, Effect, Lane, Recovery};
+use crate::connection::forward_queue::state::Report;
 use crate::connection::forwarded_client::End;
 use crate::connection::side::Side;
 use crate::connection::{Close, DurabilityChoice};
@@ -39,6 +40,10 @@ const NO_PRIMARY: &[u8] =
 const SUSPECTED: &[u8] = b"-ERR The primary failed repeatedly while this command was in flight. \
     The command had no effect, and is not repeated because it may be the cause\r\n";
 
+/// The reply to the commands ahead of such a command in its pipeline.
+const BEFORE_SUSPECT: &[u8] = b"-ERR The primary failed repeatedly while this command was in \
+    flight. The command had no effect. A later command of its pipeline may be the cause\r\n";
+
 /// The reply to a [positional](Effect::Positions) read that was interrupted. Client libraries do
 /// not retry it.
 const POSITION_LOST: &[u8] = b"-ERR The primary changed or was disconnected during this read. \
@@ -65,9 +70,27 @@ pub(super) enum Outcome {
 
 impl Outcome {
     /// Returns the outcome of a command that had no effect.
-    fn not_repeated(command: &Command) -> Outcome {
-        let is_suspected = command.strikes >= STRIKES_MAX;
-        Outcome::Refused(if is_suspected { SUSPECTED } else { NO_PRIMARY }.to_vec())
+    fn not_repeated(command: &Command, precedes_suspect: bool) -> Outcome {
+        let error = match command.strikes {
+            STRIKES_MAX.. => SUSPECTED,
+            _ if precedes_suspect => BEFORE_SUSPECT,
+            _ => NO_PRIMARY,
+        };
+        Outcome::Refused(error.to_vec())
+    }
+
+    /// Returns what the outcome says about the session's state.
+    fn report(&self) -> Report {
+        match self {
+            // A receipt is the original reply, so an error means that the command was rejected.
+            Outcome::Executed(reply) if reply.starts_with(b"-") => Report::Unchanged,
+            Outcome::Refused(_) | Outcome::Aborted => Report::Unchanged,
+            Outcome::Executed(_)
+            | Outcome::ReadLost
+            | Outcome::PositionLost
+            | Outcome::Uncertain
+            | Outcome::Disconnect => Report::Missing,
+        }
     }
 
     /// Returns the outcome of a command that may have been executed and has no reply.
@@ -103,10 +126,11 @@ pub(super) fn outcomes_of_recovery(lane: &Lane, begun: usize, replies: &[&[u8]])
     };
     let last = lane.commands.iter().take(begun).rposition(fails);
     let count = last.map_or(0, |last| last + 1).max(replies.len());
+    let suspect = (lane.commands.iter().take(count)).rposition(|it| it.strikes >= STRIKES_MAX);
     let outcome = |(at, command): (usize, &Command)| match replies.get(at) {
         Some(reply) if !reply.is_empty() => Outcome::Executed(reply.to_vec()),
         None if !command.is_unlogged && command.effect != Effect::Publishes => {
-            Outcome::not_repeated(command)
+            Outcome::not_repeated(command, Some(at) < suspect)
         }
         _ => Outcome::in_doubt(command, true),
     };
@@ -132,9 +156,19 @@ impl Forwarding {
         let Some(Side::Client(queue)) = c.forwarding.as_deref_mut() else {
             return;
         };
-        let lane = &queue.lanes[at.index];
+        let lane = &mut queue.lanes[at.index];
+        if lane
+            .commands
+            .iter()
+            .take(outcomes.len())
+            .any(Command::ends_watches)
+        {
+            // The session's watches end although it never sees the command.
+            self.close_session(lane);
+        }
         let mut replies = Vec::new();
-        for (outcome, command) in outcomes.iter().zip(&lane.commands) {
+        for (outcome, command) in outcomes.iter().zip(&mut lane.commands) {
+            command.report = outcome.report();
             match outcome {
                 Outcome::Executed(reply) | Outcome::Refused(reply) => replies.extend(reply),
                 Outcome::Aborted => write::null_array(&mut replies, c.proto),
@@ -163,6 +197,7 @@ impl Forwarding {
         let me = core.shard.routing.as_deref().map(|routing| routing.me);
         let again_ms = core.now.mono_ms() + RESEND_DELAY_MS;
         if let Some(lane) = at.get_mut(core) {
+            lane.returned_by = lane.is_busy().then_some(from);
             match end.asked.filter(|_| is_next && lane.is_busy()) {
                 Some(node) => lane.asked = Some((Some(node) != me).then_some(node)),
                 None => lane.again = Some((from, again_ms)),
@@ -354,7 +389,7 @@ mod tests {
     use super::*;
 
     /// Returns a lane with one command per letter: a read, a write, a blocking pop, an `XREAD` from
-    /// `$`, a `MIGRATE`, or a write that was in flight for too many link failures.
+    /// `$`, a `MIGRATE`, a suspect, or a write that was in flight for too many link failures.
     fn lane(letters: &str) -> Lane {
         let mut lane = Lane::default();
         for letter in letters.bytes() {
@@ -371,20 +406,13 @@ mod tests {
                 is_unlogged: letter == b'm',
                 blocks: b"bx".contains(&letter),
                 unblock: None,
-                is_exec: false,
-                has_watches: false,
-                marks: Default::default(),
                 losses: if letter == b'!' {
                     RECORDED_LOSSES_MAX
                 } else {
                     1
                 },
-                strikes: 1,
-                is_light: false,
-                is_silent: false,
-                caches_script: false,
-                scripts: Box::default(),
-                slot: None,
+                strikes: if letter == b's' { STRIKES_MAX } else { 1 },
+                ..Command::default()
             };
             lane.push(command, 0);
         }
@@ -410,6 +438,11 @@ mod tests {
         check("rwbw", &[b"", b"", b""], &[ReadLost, Uncertain, Disconnect]);
         check("wmw", &[], &[refused(), Uncertain]);
         check("!w", &[], &[refused()]);
+        check(
+            "wsw",
+            &[],
+            &[BEFORE_SUSPECT, SUSPECTED].map(|it| Refused(it.into())),
+        );
         assert_eq!(
             outcomes_in_doubt(&lane("rwrw"), 3, true),
             [ReadLost, Uncertain]

@@ -1,15 +1,15 @@
-//! Decides which client commands are forwarded and which are executed locally, from the
-//! [policy](holdfast_engine::policy) in each command's row.
+//! Collects what a command's [destination](super::destination) depends on: the
+//! [policy](holdfast_engine::policy) in its row, and the state of the node and the client.
 
+use super::destination::{ClientState, ProxyState, Queued, Situation};
 use super::links::primary_of_clients;
 use crate::connection::forward_queue::ForwardQueue;
-use crate::connection::side::Side;
-use crate::connection::{ConnId, Connection, Multi};
+use crate::connection::{ConnId, Connection, ReplyMode};
 use crate::core::Core;
+use crate::executor::Executor;
 use crate::scripts::Scripts;
 use crate::table::{Entry, Run, Special, Table};
 use holdfast_engine::policy::{AtProxy, InTransaction, Runs};
-use holdfast_engine::spec::Channels;
 use holdfast_engine::{Flags, Group, key_slot};
 use smallvec::SmallVec;
 
@@ -35,7 +35,7 @@ pub(crate) enum Place {
 }
 
 /// Returns whether a command needs the data or other state that only the primary has.
-fn needs_primary(entry: &Entry) -> bool {
+pub(super) fn needs_primary(entry: &Entry) -> bool {
     matches!(entry.spec.runs, Runs::Primary | Runs::LastWriter)
 }
 
@@ -142,80 +142,85 @@ pub(crate) fn redirection_of(core: &Core, id: ConnId) -> Option<(String, u16)> {
     Some((host.to_owned(), port))
 }
 
-pub(crate) fn goes_to_primary(
-    core: &Core,
-    scripts: &Scripts,
-    id: ConnId,
+/// Describes the situation in which a local client sends a command.
+pub(super) fn situation(
+    ex: &Executor,
+    c: &Connection,
     entry: &Entry,
     argv: &[&[u8]],
-) -> bool {
-    let Some(c) = core.conns.get(id) else {
-        return false;
+    place: Option<Place>,
+) -> Situation {
+    let (core, queue) = (&ex.core, c.forward_queue());
+    let is_cluster = !core.settings.mode.is_durable_server();
+    let is_served_here = |entry: &Entry, argv: &[&[u8]]| {
+        !is_cluster && is_served_here(core, &ex.scripts, c, entry, argv)
     };
-    if entry.special != Special::Exec {
-        return must_go(core, scripts, id, entry, argv) || publishes_at_primary(c, entry);
-    }
-    let Some(multi) = c.transaction.multi() else {
-        return false;
+    let proxy = ex.forwarding.proxy().filter(|_| place.is_none());
+    let publishes_at_primary = queue.is_some_and(|it| it.publishes_at_primary);
+    let mut at = Situation {
+        is_cluster,
+        leads: core.leads(),
+        is_replica: core.role().is_replica(),
+        lacks_primary: ex.forwarding.lacks_primary(core),
+        // The first two visit all nodes, and concern few commands.
+        proxy: proxy.map(|proxy| ProxyState {
+            is_down: entry.special == Special::Subscriber && !proxy.is_ready(core),
+            is_stalled: entry.spec.name == "ping" && proxy.is_stalled(),
+            home_slot: watched_slot(core, c.conn).unwrap_or_else(|| proxy.home_slot()),
+        }),
+        place,
+        is_served_here: is_served_here(entry, argv),
+        client: ClientState {
+            is_redirected: !forwards_for(core, c),
+            in_multi: c.transaction.is_open(),
+            is_subscriber: c.is_subscriber(),
+            is_reply_off: c.reply == ReplyMode::Off,
+            watches_here: !c.transaction.watched().is_empty(),
+            watches_elsewhere: queue.is_some_and(ForwardQueue::watches),
+            awaits_replies: c.awaits_primary(),
+            awaits_administration: queue.is_some_and(|it| it.administers),
+            awaits_pushes: c.tracking.is_some() || c.is_subscriber() && publishes_at_primary,
+            publishes_at_primary,
+            wrote: queue.and_then(ForwardQueue::wrote),
+        },
+        queued: None,
     };
-    let watches = matches!(c.forwarding.as_deref(), Some(Side::Client(it)) if it.watches());
-    let has_conditions = argv.len() > 1;
-    !multi.aborted
-        && !c.transaction.is_watch_broken()
-        && (watches || has_conditions || any_must_go(core, scripts, id, multi))
-}
-
-fn any_must_go(core: &Core, scripts: &Scripts, id: ConnId, multi: &Multi) -> bool {
-    let (mut publishes, mut has_local_command) = (false, false);
-    for argv in &multi.queue {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-        let Some(entry) = core.table.find(&argv) else {
-            continue;
-        };
-        if must_go(core, scripts, id, entry, &argv) {
-            return true;
+    if entry.special == Special::Exec
+        && let Some(multi) = c.transaction.multi().filter(|_| !c.transaction.is_doomed())
+    {
+        let mut queued = Queued::default();
+        for argv in &multi.queue {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            if let Some(entry) = core.table.find(&argv) {
+                at.is_served_here = is_served_here(entry, &argv);
+                queued.add(entry, &argv, &at);
+            }
         }
-        publishes |= publishes_at_primary(&core.conns[id], entry);
-        has_local_command |= !may_forward_in_transaction(entry, true);
+        at.queued = Some(queued);
     }
-    // No command needs the primary. Forwarding would only serve to keep the client's published
-    // messages in order, which is optional. So do not forward a transaction that has a command such
-    // as `SUBSCRIBE`, which cannot be forwarded and would abort it.
-    publishes && !has_local_command
+    at
 }
 
-/// Returns whether a `PUBLISH` or `SPUBLISH` must be forwarded, to keep it in order with the
-/// messages that the client's forwarded scripts and transactions have published.
-fn publishes_at_primary(c: &Connection, entry: &Entry) -> bool {
-    entry.spec.channels == Channels::Published
-        && c.forward_queue().is_some_and(|it| it.publishes_at_primary)
-}
-
-/// Returns whether only the primary can execute a command for this client. A `READONLY` client
-/// reads locally if this node has data.
-pub(crate) fn must_go(
+/// See [`Situation::is_served_here`].
+fn is_served_here(
     core: &Core,
     scripts: &Scripts,
-    id: ConnId,
+    c: &Connection,
     entry: &Entry,
     argv: &[&[u8]],
 ) -> bool {
-    if core.settings.is_proxy {
-        return leaves_proxy(entry);
-    }
     let reads_here = || {
         let has_data = core.shard.journal.slots().is_some();
         let reads = matches!(entry.run, Run::Data(_)) || entry.runs_scripts;
         has_data && reads && !may_write(entry, scripts.flags_of(core, entry, argv))
     };
-    let is_reader =
-        (core.conns.get(id)).is_some_and(|c| c.options.readonly() && !c.reads_at_primary());
+    let is_reader = c.options.readonly() && !c.reads_at_primary();
     // `SCRIPT KILL` and similar commands refer to the locally running script, if there is one.
     let controls_script = || {
         let is_control = entry.spec.flags.has(Flags::ALLOW_BUSY);
         scripts.is_paused() && entry.spec.group == Group::Scripting && is_control
     };
-    needs_primary(entry) && !(is_reader && reads_here()) && !controls_script()
+    is_reader && reads_here() || controls_script()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use super::gather::on_request;
 use super::late_logins::review_login;
 use super::links::{OWN_ENDS, known_primary};
 use super::messages::{FromLinks, Links};
+use super::preludes::{on_prelude, open_transaction};
 use super::proxy::denials;
 use super::proxy::turn::{on_feed_message, serve_feed_links};
 use super::proxy::wire::{self, Type};
@@ -14,7 +15,7 @@ use super::receipts::{advance_recovery, on_recover};
 use super::scripts::on_script;
 use super::watches::on_rewatch;
 use crate::connection::batch::{READS_MAX, Read};
-use crate::connection::forwarded_client::LinkId;
+use crate::connection::forwarded_client::{LinkId, Session};
 use crate::connection::{ConnId, Connection, Multi, OwnedArgv};
 use crate::executor::Executor;
 use crate::pubsub::remote::Published;
@@ -67,10 +68,7 @@ pub(crate) fn send_over_links(ex: &mut Executor) {
     // events.
     let asks = ex.core.forwards_commands() && ex.pubsub.may_match_events();
     ex.forwarding.ask_for_events(asks);
-    for id in std::mem::take(&mut ex.forwarding.listed) {
-        ex.forwarding
-            .send_forwarded(&mut ex.core, &ex.scripts.cache, &ex.access, &ex.migrate, id);
-    }
+    (ex.forwarding).send_listed(&mut ex.core, &ex.scripts.cache, &ex.access, &ex.migrate);
     (ex.forwarding).answer_read_requests(&ex.core, ex.scripts.is_paused());
     if ex.forwarding.replica_reads.is_active() {
         ex.forwarding.request_read_index(&mut ex.core);
@@ -229,6 +227,11 @@ fn on_answers(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize, In
                 let channel = frames::take_sized(&mut rest)?;
                 (ex.pubsub).deliver_published(&mut ex.core, channel, rest, false);
             }
+            Some(Kind::WantPreludes) => {
+                if let Some(port) = ex.forwarding.ports.get_mut(&link) {
+                    port.has_preludes = true;
+                }
+            }
             Some(Kind::ShareScripts) => ex.forwarding.on_share_scripts(link),
             Some(Kind::Script) => on_script(
                 &mut ex.scripts,
@@ -261,7 +264,7 @@ fn on_requests_of(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize
     let mut at = 0;
     let mut reads: Vec<Read> = Vec::new();
     while let Some(frame) = frames::next(bytes, at)? {
-        at = frame.rest.end;
+        let start = std::mem::replace(&mut at, frame.rest.end);
         let has_login = || (ex.forwarding.ports.get(&link)).is_some_and(|it| it.login.is_some());
         if link.is_restricted() && frame.kind != Some(Kind::Proxy) && !has_login() {
             return Err(Invalid);
@@ -297,7 +300,9 @@ fn on_requests_of(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize
         let rest = &bytes[frame.rest];
         match (frame.kind, forwarded_client) {
             (Some(Kind::Open), _) => forwarded_clients::on_open(ex, link, frame.session, rest)?,
-            (Some(Kind::Transaction), Some(id)) => on_transaction(ex, link, id, rest)?,
+            (Some(Kind::Transaction | Kind::Prelude), Some(id)) => {
+                at = on_pipeline(ex, (link, frame.session), id, bytes, start)?;
+            }
             (Some(Kind::InputOver), Some(id)) => {
                 ex.on_input_over(id);
                 ex.core.mark_dirty(id);
@@ -308,6 +313,12 @@ fn on_requests_of(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize
                 id.into_iter().for_each(|id| drop_forwarded_client(ex, id));
             }
             (Some(Kind::Rewatch), Some(id)) => on_rewatch(ex, id, rest)?,
+            (Some(Kind::WantPreludes), _) => {
+                if let Some(port) = ex.forwarding.ports.get_mut(&link) {
+                    port.has_preludes = true;
+                    frames::put_number(&mut port.out, Kind::WantPreludes, frames::NO_CLIENT, 0);
+                }
+            }
             (Some(Kind::WantTicket), _) => {
                 ex.core.shard.recorder.offers.entry(link).or_default();
             }
@@ -383,8 +394,41 @@ fn admits_transaction(
     client.is_some_and(|id| ex.core.bound_input(id, bytes, growth))
 }
 
-/// Executes a forwarded transaction, which the client's own node queued until `EXEC`.
-fn on_transaction(ex: &mut Executor, link: LinkId, id: ConnId, rest: &[u8]) -> Result<(), Invalid> {
+/// Executes the consecutive commands and transactions of one session as one read, so that they
+/// share a commit as they would on a socket. Returns the offset of the next frame.
+fn on_pipeline(
+    ex: &mut Executor,
+    (link, session): (LinkId, Session),
+    id: ConnId,
+    bytes: &[u8],
+    mut at: usize,
+) -> Result<usize, Invalid> {
+    let mut input = Vec::new();
+    while let Some(frame) = frames::next(bytes, at)?.filter(|it| it.session == session) {
+        let rest = &bytes[frame.rest.clone()];
+        match frame.kind {
+            Some(Kind::Prelude) => on_prelude(&mut ex.core, id, rest)?,
+            Some(Kind::Transaction) => input.extend(on_transaction(ex, link, id, rest)?),
+            Some(Kind::Commands) if input.len() + rest.len() < frames::PIECE_BYTES => {
+                input.extend(rest)
+            }
+            _ => break,
+        }
+        at = frame.rest.end;
+    }
+    if !input.is_empty() {
+        ex.on_bytes(id, &input);
+    }
+    Ok(at)
+}
+
+/// Takes a transaction that the client's own node has queued. Returns its encoded `EXEC`.
+fn on_transaction<'a>(
+    ex: &mut Executor,
+    link: LinkId,
+    id: ConnId,
+    rest: &'a [u8],
+) -> Result<&'a [u8], Invalid> {
     let mut parser = RequestParser::new();
     let mut queue: Vec<OwnedArgv> = Vec::new();
     let (mut last, mut end) = (0, 0);
@@ -403,17 +447,13 @@ fn on_transaction(ex: &mut Executor, link: LinkId, id: ConnId, rest: &[u8]) -> R
         end += consumed;
     }
     queue.pop();
-    let Some(c) = ex.core.conns.get_mut(id) else {
-        return Ok(());
-    };
-    c.transaction.begin(Box::new(Multi {
+    let multi = Multi {
         queue,
         bytes: last,
-        db: c.db,
         ..Multi::default()
-    }));
-    ex.on_bytes(id, &rest[last..]);
-    Ok(())
+    };
+    open_transaction(&mut ex.core, id, Box::new(multi));
+    Ok(&rest[last..])
 }
 
 /// Closes all forwarded clients of a link.

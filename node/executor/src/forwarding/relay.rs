@@ -3,6 +3,7 @@
 
 use super::frames::{self, Kind, Offer, PROBE};
 use super::links::Forwarding;
+use super::preludes::decode_report;
 use super::recovery::acknowledge;
 use super::suspects::screened_session;
 use crate::caching::invalidation::{forget_stale, note_stale};
@@ -12,7 +13,7 @@ use crate::connection::forward_queue::lane::{Lane, Marks, Opened};
 use crate::connection::forwarded_client::{End, LinkId, WINDOW_BYTES};
 use crate::connection::output::HeldKind;
 use crate::connection::side::Side;
-use crate::connection::{Close, ConnId, Connection, WAITING_QUERY_BYTES_MAX, Wait};
+use crate::connection::{Close, ConnId, Connection, ReplyMode, WAITING_QUERY_BYTES_MAX, Wait};
 use crate::core::Core;
 use crate::journal::JournalPos;
 use crate::scripts::Cache;
@@ -24,7 +25,7 @@ use holdfast_resp::UNCHECKED_BYTES;
 const ROOM_STEP_BYTES: u64 = WINDOW_BYTES as u64 / 4;
 
 /// Identifies one [`Lane`] of a local client.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LaneId {
     pub client: ConnId,
     pub index: usize,
@@ -67,10 +68,16 @@ pub(crate) fn wait_for_answers(core: &mut Core, id: ConnId, argv: &[&[u8]]) {
 /// Makes the client's next `EXEC` fail if it has watched keys in the lane's session, and the
 /// next session cannot restore those watches.
 pub(super) fn break_watches(core: &mut Core, at: LaneId) {
-    if at.get(core).is_some_and(|lane| !lane.marks.are_known())
-        && queue_of(core, at.client).is_some_and(|it| it.has_watched(at.index))
-    {
-        core.conns[at.client].transaction.break_watch();
+    let Some(lane) = at
+        .get_mut(core)
+        .filter(|it| matches!(it.marks, Marks::Missing))
+    else {
+        return;
+    };
+    match lane.commands.iter_mut().find(|it| it.ends_watches()) {
+        Some(command) => command.is_doomed |= !command.prelude.unwatches,
+        None if lane.holds_watches => core.conns[at.client].transaction.break_watch(),
+        None => {}
     }
 }
 
@@ -97,14 +104,22 @@ fn bound_replies(core: &mut Core, id: ConnId, bytes: usize) -> bool {
 }
 
 impl Forwarding {
-    /// Clears the client's watches on the primary, unless replies are still outstanding.
+    /// Clears the client's watches on the primary, after its outstanding commands.
     pub(crate) fn end_watches(&mut self, core: &mut Core, id: ConnId) {
-        if let Some(queue) = queue_of(core, id).filter(|it| !it.awaits_answers()) {
+        if let Some(queue) = queue_of(core, id) {
             for lane in queue.lanes.iter_mut().filter(|it| it.holds_watches) {
-                lane.marks = Marks::Unwatched;
-                self.close_session(lane);
+                lane.unwatches_next = true;
+                self.unwatch_if_idle(lane);
             }
             queue.unwatch();
+        }
+    }
+
+    /// Ends a lane's watches by closing its session, if no command has followed their end.
+    fn unwatch_if_idle(&mut self, lane: &mut Lane) {
+        if !lane.is_busy() && std::mem::take(&mut lane.unwatches_next) {
+            lane.marks = Marks::Unwatched;
+            self.close_session(lane);
         }
     }
 
@@ -182,12 +197,15 @@ impl Forwarding {
     /// Notifies the primary that a local client has closed its sending side, which matters if the
     /// client is blocked there.
     pub(crate) fn report_input_over(&mut self, core: &mut Core, id: ConnId) {
+        self.note_closed(core, id);
         if core.conns.get(id).is_some_and(Connection::awaits_primary) {
             self.list_sender(core, id);
         }
     }
 
+    /// Lists a client whose commands have had to wait.
     pub(super) fn list_sender(&mut self, core: &mut Core, id: ConnId) {
+        self.arrivals.is_disturbed = true;
         if let Some(queue) = queue_of(core, id).filter(|queue| !queue.is_listed) {
             queue.is_listed = true;
             self.listed.push(id);
@@ -247,13 +265,17 @@ impl Forwarding {
             if why != Broken::UnknownDatabase {
                 return self.disconnect(core, id, Close::Now);
             }
+            if let Some(split) = queue.split.take().filter(|_| c.reply == ReplyMode::On) {
+                c.out.buf.extend(split.reply);
+            }
             core.hold_reply(id, start, JournalPos(0), HeldKind::Free);
             return self.disconnect(core, id, Close::AfterReplies);
         }
+        self.unwatch_if_idle(&mut queue.lanes[at.index]);
         if !queue.is_bound() {
             // This node executes later commands for its own shard without the loopback link.
             let is_here = |lane: &Lane| lane.session.is_some_and(|it| it.to.is_none());
-            let is_over = |lane: &&mut Lane| is_here(lane) || lane.has_failed_watch;
+            let is_over = |lane: &&mut Lane| is_here(lane) || lane.has_stale_watches;
             for lane in queue.lanes.iter_mut().filter(is_over) {
                 self.close_session(lane);
             }
@@ -374,7 +396,10 @@ impl Forwarding {
             return;
         };
         match frame.kind {
-            Some(Kind::Recovered) => self.on_recovered(core, cache, at, rest),
+            Some(Kind::Recovered) => {
+                self.on_recovered(core, cache, at, rest);
+                self.note_answered(core, at, to);
+            }
             _ if at.get(core).is_none_or(|it| it.session.is_none()) => {}
             Some(kind @ (Kind::Rewritten | Kind::Watched)) => {
                 match (at.get_mut(core), rest.try_get_u64_le()) {
@@ -383,7 +408,16 @@ impl Forwarding {
                     _ => {}
                 }
             }
-            Some(Kind::Replies) => self.on_forwarded_replies(core, at, rest),
+            Some(Kind::State) => {
+                if let (Some(lane), Ok((number, report))) = (at.get_mut(core), decode_report(rest))
+                {
+                    lane.report(number, report);
+                }
+            }
+            Some(Kind::Replies) => {
+                self.on_forwarded_replies(core, at, rest);
+                self.note_answered(core, at, to);
+            }
             Some(Kind::UndeclaredRead) => note_stale(core, at.client, Some(rest)),
             Some(Kind::UndeclaredReads) => note_stale(core, at.client, None),
             Some(Kind::Ended) => self.on_ended(core, at, to, End::decode(rest)),

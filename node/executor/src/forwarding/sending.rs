@@ -5,8 +5,9 @@ use super::frames::{Choices, Kind, Offer};
 use super::links::{Forwarding, Port, next_destination, primary_of};
 use super::outcomes::Outcome;
 use super::placement::may_write;
+use super::preludes::put_prelude;
 use super::recovery::acknowledge;
-use super::relay::{LaneId, break_watches, lanes_of, put_unblock, queue_of};
+use super::relay::{LaneId, break_watches, put_unblock, queue_of};
 use super::scripts::put_script;
 use super::suspects::is_light;
 use crate::acl::Access;
@@ -14,6 +15,7 @@ use crate::connection::argv::{Argument, SHARED_BYTES_MIN, shared_buffers};
 use crate::connection::forward_queue::lane::{
     Chosen, Command, Effect, Lane, Marks, Opened, ReplicaUse,
 };
+use crate::connection::forward_queue::state::{Prelude, Report};
 use crate::connection::forward_queue::{Awaited, ForwardQueue, Heading, LOST, Target};
 use crate::connection::forwarded_client::{Origin, Session};
 use crate::connection::side::Side;
@@ -24,6 +26,7 @@ use crate::migration::exec::ExecMigrations;
 use crate::scripts::{Cache, Scripts, sha_of};
 use crate::table::{Entry, Special};
 use bytes::Bytes;
+use holdfast_acl::UserId;
 use holdfast_engine::fanout::SPREAD;
 use holdfast_engine::policy::Repeat;
 use holdfast_engine::{Engine, Flags, Group};
@@ -107,9 +110,13 @@ fn write_commands(
     let mut from = lane.start + lane.sent_bytes;
     let mut at = from;
     let mut last_scripts: &[[u8; 20]] = &[];
-    for command in lane.commands.range_mut(lane.sent..upto) {
+    for (index, command) in (lane.sent..).zip(lane.commands.range_mut(lane.sent..upto)) {
         let out = &mut port.out;
         command.marks.forget();
+        command.report = match port.has_preludes {
+            true => Report::Unchanged,
+            false => Report::Missing,
+        };
         if command.writes() {
             let is_async = chosen.durability == DurabilityChoice::Async;
             lane.async_write_at = is_async.then_some(to);
@@ -126,6 +133,10 @@ fn write_commands(
             for sha in last_scripts {
                 put_script(out, session, cache, sha);
             }
+        }
+        if index > 0 && command.has_prelude() {
+            // Ahead of the pending commands, so that the other node executes all as one read.
+            put_prelude(out, session, lane.answered + index as u64, command.prelude);
         }
         if command.is_exec || !command.shared.is_empty() {
             frames::put_stream(out, Kind::Commands, session, &lane.bytes[from..at]);
@@ -206,7 +217,7 @@ impl Chosen {
         Chosen {
             asks: lane.asked.is_some(),
             is_replica_read: lane.replica.is_at_replica(),
-            db: c.db,
+            db: lane.db,
             proto: c.proto,
             durability: c.options.durability(),
             no_touch: c.options.no_touch(),
@@ -247,10 +258,12 @@ impl Forwarding {
             false => None,
         };
 
+        let mut selects = None;
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             if let Some(entry) = core.table.find(&argv) {
                 traits.add(core, scripts, (entry, &argv));
+                selects = core.selected_by(entry, &argv).or(selects);
             }
         }
 
@@ -265,7 +278,7 @@ impl Forwarding {
         let is_silent = c.reply != ReplyMode::On;
         let is_tracking = c.tracking.is_some();
         let remembers = c.tracking.as_ref().is_some_and(|it| it.remembers());
-        let db = c.db;
+        let (db, user) = (c.db, c.auth.user());
         let side = c
             .forwarding
             .get_or_insert_with(|| Box::new(Side::Client(ForwardQueue::default())));
@@ -298,17 +311,22 @@ impl Forwarding {
         let len = encoder.bytes.len() - encoder.start;
         passed.lanes[lane].bytes = encoder.bytes;
         let blocks = entry.spec.may_block(argv);
+        let selects = selects.filter(|next| *next != db || passed.undecided.is_some());
         let command = Command {
             len,
             is_light: encoder.shared.is_empty() && is_light(entry, argv) || blocks,
             shared: encoder.shared.into(),
             since_ms,
+            arrival: self.arrivals.number(passed),
+            prelude: Prelude::default(),
+            report: Report::Unchanged,
             effect: traits.effect,
             is_unlogged: traits.is_unlogged,
             blocks,
             unblock: None,
             is_exec,
-            has_watches: is_exec && passed.watches(),
+            is_doomed: is_exec && passed.watches() && !passed.lanes[lane].holds_watches,
+            selects,
             marks: if is_watch {
                 Marks::Missing
             } else {
@@ -334,28 +352,24 @@ impl Forwarding {
             is_cached: is_tracking
                 && (is_exec || entry.runs_scripts || !command.writes() || !read.is_empty()),
             may_publish: traits.may_publish,
-            selects: queue.map(|multi| multi.db).filter(|next| *next != db),
+            selects: selects.is_some(),
+            stops_input: selects.is_some() && !has_all_databases(access, user),
             behind: None,
         };
-        passed.push(command, awaited, now_ms);
+        passed.push(command, awaited, db, now_ms);
+        if !std::mem::replace(&mut passed.is_listed, true) {
+            self.listed.push(id);
+        }
         if is_watch {
             passed.watch(lane, db, &argv[1..], slot);
         } else if is_exec {
             passed.unwatch();
         }
         (read.iter()).for_each(|key| core.conns[id].note_stale(Some(key)));
-        self.list_sender(core, id);
     }
 
-    /// Sends a client's queued commands to their destinations, unless they have to wait.
-    pub(crate) fn send_forwarded(
-        &mut self,
-        core: &mut Core,
-        cache: &Cache,
-        access: &Access,
-        migrate: &ExecMigrations,
-        id: ConnId,
-    ) {
+    /// Marks a client as taken from the list of senders.
+    pub(super) fn unlist_sender(&mut self, core: &mut Core, id: ConnId) {
         if let Some(passed) = queue_of(core, id) {
             passed.is_listed = false;
         }
@@ -367,24 +381,31 @@ impl Forwarding {
             && let Some(passed) = c.forward_queue()
             && passed.lanes.iter().any(|it| it.sent < it.commands.len())
         {
-            return self.disconnect(core, id, Close::Now);
+            self.disconnect(core, id, Close::Now);
         }
-        for at in lanes_of(core, id) {
-            if !self.continue_recovery(core, access, migrate, at)
-                && let Some((to, upto)) = self.prepare_lane(core, migrate, at)
-            {
-                let repeats = at
-                    .get(core)
-                    .is_some_and(|it| it.sent < upto && it.commands[it.sent].losses > 0);
-                if repeats && !self.admit_suspects(core, at, to, upto) {
-                    continue;
-                }
-                self.update_session(core, access, at, to, upto);
-                self.send_lane(core, cache, at, upto);
-                if repeats {
-                    self.ask_for_survival(core, at);
-                }
-            }
+    }
+
+    /// Sends a lane's next commands while they are due, unless they have to wait.
+    pub(super) fn send_forwarded(
+        &mut self,
+        core: &mut Core,
+        (cache, access, migrate): (&Cache, &Access, &ExecMigrations),
+        at: LaneId,
+        is_due: impl Fn(&Command) -> bool,
+    ) {
+        let Some((to, upto)) = self.prepare_lane(core, migrate, at, is_due) else {
+            return;
+        };
+        let repeats = at
+            .get(core)
+            .is_some_and(|it| it.sent < upto && it.commands[it.sent].losses > 0);
+        if repeats && !self.admit_suspects(core, at, to, upto) {
+            return;
+        }
+        self.update_session(core, access, migrate, at, to, upto);
+        self.send_lane(core, cache, at, upto);
+        if repeats {
+            self.ask_for_survival(core, at);
         }
     }
 
@@ -395,19 +416,21 @@ impl Forwarding {
         core: &mut Core,
         migrate: &ExecMigrations,
         at: LaneId,
+        is_due: impl Fn(&Command) -> bool,
     ) -> Option<(Option<NodeId>, usize)> {
         let now_ms = core.now.mono_ms();
-        if let Some(lane) = at.get_mut(core).filter(|it| it.is_unsent())
-            && let ReplicaUse::At(node) = lane.replica
-            && (!self.reaches(Some(node)) || lane.avoids(Some(node), now_ms))
-        {
-            lane.replica.give_up();
+        if let Some(lane) = at.get_mut(core).filter(|it| it.is_unsent()) {
+            if lane.apply_first_prelude() || lane.has_stale_watches && !lane.is_watching() {
+                self.close_session(lane);
+            }
+            if let ReplicaUse::At(node) = lane.replica
+                && (!self.reaches(Some(node)) || lane.avoids(Some(node), now_ms))
+            {
+                lane.replica.give_up();
+            }
         }
         let lane = at.get(core)?;
-        let (has_watches, is_at_replica) = (
-            lane.commands.front()?.has_watches,
-            lane.replica.is_at_replica(),
-        );
+        let (first, is_at_replica) = (lane.commands.front()?, lane.replica.is_at_replica());
         if lane.sent == 0 && is_abandoned(&core.conns[at.client], lane, now_ms) {
             self.disconnect(core, at.client, Close::AfterReplies);
             return None;
@@ -423,14 +446,14 @@ impl Forwarding {
             None => Offer::Wait,
         };
         let restores_watches = lane.marks.are_known() && offer != Offer::Unrecorded;
-        if has_watches && !stays && !restores_watches {
+        let loses_watches = lane.is_watching() && !stays && !restores_watches;
+        if first.is_doomed || first.is_exec && loses_watches {
             // The transaction's keys were watched in another session.
-            let lane = at.get_mut(core)?;
-            self.close_session(lane);
             self.settle(core, at, vec![Outcome::Aborted]);
             return None;
         }
         let port = to.and_then(|to| self.uplink_buffers(to));
+        let takes_preludes = port.as_ref().is_some_and(|it| it.has_preludes);
         let is_congested =
             lane.sent < lane.commands.len() && port.is_some_and(|it| !it.takes_commands());
         let Some(to) = to.filter(|_| offer != Offer::Wait && !is_congested) else {
@@ -448,6 +471,7 @@ impl Forwarding {
         let mut last_slot = None;
         let is_for_node = |it: &&Command| {
             !is_held(it)
+                && is_due(it)
                 && (is_at_replica
                     || last_slot.replace(it.slot) == Some(it.slot)
                     || primary_of(core, migrate, it.slot) == Some(to))
@@ -464,7 +488,7 @@ impl Forwarding {
             && lane.session.is_some_and(|it| it.ticket.is_none())
             && lane.sent == 0
             && !lane.holds_watches
-            && !has_watches;
+            && !lane.is_watching();
         if !stays || is_outdated {
             if !restores_watches {
                 at.get_mut(core)?.marks.forget();
@@ -475,7 +499,7 @@ impl Forwarding {
         if has_held {
             self.list_sender(core, at.client);
         }
-        Some((to, upto))
+        Some((to, at.get(core)?.pipelined(upto, takes_preludes)))
     }
 
     /// Opens the lane's session, or sends the client's settings if they have changed.
@@ -483,6 +507,7 @@ impl Forwarding {
         &mut self,
         core: &mut Core,
         access: &Access,
+        migrate: &ExecMigrations,
         at: LaneId,
         to: Option<NodeId>,
         upto: usize,
@@ -493,7 +518,8 @@ impl Forwarding {
         let c = &core.conns[at.client];
         let chosen = Chosen::of(c, lane);
         let (session, ticket) = match lane.session {
-            Some(opened) if opened.chosen == chosen => return,
+            // `Open` takes effect on arrival, so it would also apply to commands in flight.
+            Some(opened) if lane.sent > 0 || opened.chosen == chosen => return,
             Some(opened) => (opened.session, opened.ticket),
             None => {
                 self.sessions_begun += 1;
@@ -516,6 +542,8 @@ impl Forwarding {
                 }),
             ..choices_of(core, access, c, lane, to, chosen)
         };
+        let mut later = lane.commands.range(upto..);
+        let is_home = later.all(|it| primary_of(core, migrate, it.slot) == Some(to));
         if let Some((out, lane)) = self.uplink_out(to).zip(at.get_mut(core)) {
             acknowledge(out, lane);
             frames::put(out, Kind::Open, session, |out| choices.encode(out));
@@ -524,7 +552,7 @@ impl Forwarding {
             {
                 frames::put(out, Kind::Rewatch, session, |out| out.extend(marks));
             }
-            if !chosen.asks && upto == lane.commands.len() {
+            if !chosen.asks && is_home {
                 lane.home = Some(to);
             }
             // `ASKING` applies to only one command.
@@ -556,6 +584,9 @@ impl Forwarding {
         let sends_first = lane.sent == 0;
         if sends_first {
             lane.sent_since_ms = core.now.mono_ms();
+        }
+        if lane.returned_by.is_some() && lane.commands.range(lane.sent..upto).any(Command::writes) {
+            lane.returned_by = None;
         }
         acknowledge(&mut port.out, lane);
         write_commands(port, lane, cache, upto, opened, &mut c.last_write);
@@ -614,6 +645,14 @@ fn choices_of(
         peer: peer.unwrap_or_default().into(),
         ..Choices::default()
     }
+}
+
+/// Returns whether a user's permissions are the same in all databases.
+fn has_all_databases(access: &Access, user: UserId) -> bool {
+    access.users.get(user).is_some_and(|user| {
+        let mut selectors = user.selectors().iter().chain([user.root()]);
+        selectors.all(|it| it.describe_databases() == "alldbs")
+    })
 }
 
 /// Returns whether a queued command would pop an element that no client receives.

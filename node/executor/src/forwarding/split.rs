@@ -1,4 +1,4 @@
-//! Transactions of a durable server's client that mix commands for the primary with commands about
+//! Forwarded transactions that mix commands for the primary with commands about
 //! the client's own connection or node, such as `CLIENT SETNAME` or `CONFIG GET`.
 //!
 //! The primary executes its part as one transaction while `EXEC` is parked here. If that succeeds,
@@ -87,7 +87,8 @@ pub(super) fn finish_split(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     for command in split.queue {
         match command {
             SplitCommand::Local(argv) => {
-                ex.core.conns[id].transaction.begin_exec(count);
+                let c = &mut ex.core.conns[id];
+                c.transaction.begin_exec(count, c.db);
                 ex.core.fx.begin_unit();
                 transactions::continue_transaction(ex, id, vec![argv]);
                 ex.core.settle_unit();

@@ -142,6 +142,9 @@ impl Forwarding {
         let is_late = now_ms >= screening.began_ms + turns_ms;
         let blame = if !screening.is_link_alive {
             is_late.then_some(Blame::None)
+        } else if has_turn(lane) {
+            // The commands of other clients have arrived between these and the lane's earlier ones.
+            Some(Blame::Sole)
         } else if strikes.is_none() || is_late {
             Some(Blame::Shared)
         } else if screening
@@ -166,6 +169,23 @@ impl Forwarding {
             self.list_sender(core, at.client);
         }
         blame.is_some()
+    }
+
+    /// Lets a lane wait for the [earlier writes](super::arrival) of other clients. If those are
+    /// taking turns, it waits for a turn too.
+    pub(super) fn await_turn(&mut self, core: &mut Core, at: LaneId, to: Option<NodeId>) {
+        let now_ms = core.now.mono_ms();
+        let screening = self.uplinks.get(&to).and_then(|it| it.screening.as_ref());
+        if let Some((screening, lane)) = screening.zip(at.get_mut(core))
+            && screening.is_link_alive
+            && now_ms < screening.began_ms + LAST_TURNS_MS
+        {
+            lane.awaited_turn = Some(to);
+            if screening.used_ms == now_ms {
+                lane.unsent_since_ms = now_ms;
+            }
+        }
+        self.list_sender(core, at.client);
     }
 
     /// Sends the ping that follows a lane's repeated commands.

@@ -30,9 +30,15 @@ pub(crate) fn send_watch_marks(ex: &mut Executor, id: ConnId, keys: &[&[u8]]) ->
     }
     if starts_history {
         // The members' histories start after the entry with the mark. End that entry here, and
-        // hold the reply until it is committed.
-        ex.append_to_stream(&[b"PING"]);
-        position = ex.core.executed_position();
+        // hold the reply until it is committed. Further `WATCH` commands share it meanwhile.
+        position = match ex.forwarding.history_start {
+            Some((marked, start)) if marked == ticket && start > position => start,
+            _ => {
+                ex.append_to_stream(&[b"PING"]);
+                ex.core.executed_position()
+            }
+        };
+        ex.forwarding.history_start = Some((ticket, position));
         ex.core.current.note_read(position);
     }
     let (core, out) = (&mut ex.core, ex.forwarding.forwarder_out(link)?);

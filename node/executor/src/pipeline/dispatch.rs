@@ -75,8 +75,9 @@ impl Executor {
             self.after_effects();
             return self.bound_turn();
         }
+        let mut has_prelude = false;
         if let Some(side) = &mut c.forwarding {
-            side.begin_command();
+            has_prelude = side.begin_command();
             if let Some(recording) = c
                 .forwarded_client_mut()
                 .and_then(|it| it.recording.as_mut())
@@ -90,6 +91,9 @@ impl Executor {
             c.reply = ReplyMode::Skip;
         }
         let was_asking = c.options.asking();
+        if has_prelude {
+            forwarding::apply_prelude(self, id);
+        }
         self.core.current.begin(id, start);
         match entry {
             Some(entry) => self.checked(id, entry, argv),
@@ -200,6 +204,7 @@ impl Executor {
             // This command is part of a transaction whose commands run one at a time. Add its reply
             // to the transaction's reply, which is not complete yet.
             whole.add(c.out.take_since(start), self.core.current.take_depends());
+            whole.changes_db |= c.out.next_changes_db;
         } else if c.reply != ReplyMode::On {
             match c.reply {
                 ReplyMode::Skip => {

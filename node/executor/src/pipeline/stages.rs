@@ -263,11 +263,7 @@ impl Executor {
             return Continue(Step::Here);
         }
         let Attempt { id, entry, argv } = attempt;
-        let step = match self.core.settings.is_proxy {
-            true => forwarding::forward_as_proxy(self, id, entry, argv),
-            false => forwarding::forward(self, id, entry, argv),
-        };
-        match step {
+        match forwarding::forward(self, id, entry, argv) {
             Step::Done => Break(()),
             step => Continue(step),
         }

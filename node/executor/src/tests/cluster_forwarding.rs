@@ -322,7 +322,7 @@ fn a_client_can_go_on_after_a_watch_that_failed() {
     assert_eq!(cluster.ask(client, next), done);
     // An aborted transaction clears its watches.
     let client = cluster.connect(0);
-    let told = cluster.ask(client, "WATCH k\nMULTI\nCLIENT ID\nGET k\nEXEC\n");
+    let told = cluster.ask(client, "WATCH k\nMULTI\nLASTSAVE\nGET k\nEXEC\n");
     assert!(told.contains("-EXECABORT "), "{told}");
     assert_eq!(cluster.ask(client, next), done);
     // The slot's owner is unreachable.

@@ -333,7 +333,14 @@ fn primary_death_retries_only_commands_that_are_safe() {
             "GET k\nINCR k\nGET k\n",
             format!("{unread}{uncertain}$-1\n"),
         ),
-        ("INCR k\nPING\nINCR k\n", format!("{uncertain}+PONG\n:1\n")),
+        (
+            "INCR k\nPING\nINCR k\n",
+            format!("{uncertain}+PONG\n{uncertain}"),
+        ),
+        (
+            "INCR k\nREADWRITE\nINCR k\n",
+            format!("{uncertain}+OK\n:1\n"),
+        ),
     ] {
         let mut server = Server::new();
         // Stop commits and revoke the primary's lease, so that it can reply to neither writes nor

@@ -11,6 +11,7 @@ mod dual_channel;
 mod durable_server;
 mod election;
 mod forwarding;
+mod forwarding_order;
 mod forwarding_state;
 mod histories;
 mod indexing;

@@ -398,3 +398,20 @@ fn a_restricted_proxy_does_not_learn_the_new_names_of_commands() {
         assert_contains(&server.say_at(PROXY, command), "-ERR unknown command");
     }
 }
+
+#[test]
+fn transactions_for_different_shards_overlap() {
+    let mut cluster = cluster();
+    cluster.stall(&[(PROXY, 0)]);
+    cluster.say_at(PROXY, "MULTI; INCR b; EXEC; PING; MULTI; INCR k; EXEC");
+    assert_eq!(cluster.say_at(1, "GET k"), "$1 1");
+}
+
+#[test]
+fn a_transaction_in_a_cluster_can_have_connection_commands() {
+    let commands = "WATCH k; EXEC; MULTI; CLIENT SETNAME a; INCR k; EXEC; CLIENT GETNAME";
+    assert_eq!(
+        cluster().say_at(PROXY, commands),
+        cluster().say_at(1, commands)
+    );
+}

@@ -50,6 +50,7 @@ fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     ex.core.note_watched(id, &argv[1..]);
     write::ok(ex.core.out(id));
     ex.on_watched(id, &argv[1..]);
+    ex.forwarding.report_state(&ex.core, id);
 }
 
 fn unwatch(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {

@@ -36,7 +36,7 @@ pub(super) fn exec(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let Some(mut multi) = c.transaction.take() else {
         return ex.core.reply_error(id, "ERR EXEC without MULTI");
     };
-    let proto = c.proto;
+    let (proto, db) = (c.proto, c.db);
     let broken = c.transaction.is_watch_broken() || watched_key_expired(&mut ex.core, id);
     ex.watchers.unwatch(&mut ex.core, id);
     if multi.aborted || broken {
@@ -83,7 +83,9 @@ pub(super) fn exec(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if asks_cluster && multi.queue.iter().all(in_turn) {
         return exec_sequentially(ex, id, multi.queue.into());
     }
-    ex.core.conns[id].transaction.begin_exec(multi.queue.len());
+    ex.core.conns[id]
+        .transaction
+        .begin_exec(multi.queue.len(), db);
     ex.core.fx.begin_unit();
     let queue = continue_transaction(ex, id, std::mem::take(&mut multi.queue));
     if ex.scripts.is_paused() {
@@ -155,8 +157,11 @@ pub(crate) fn continue_transaction(
     ex.core.current.set_within(false);
     ex.core.control.release();
     ex.core.fx.end_unit();
-    if let Some(c) = ex.core.conns.get_mut(id) {
-        c.transaction.end_exec();
+    if let Some(c) = ex.core.conns.get_mut(id)
+        && c.transaction.end_exec() != c.db
+    {
+        c.out.next_changes_db = ex.core.shard.gated;
+        ex.forwarding.report_state(&ex.core, id);
     }
     queue
 }
@@ -169,8 +174,8 @@ fn execute_queued(ex: &mut Executor, id: ConnId, argv: &OwnedArgv) {
             Ok(()) => ex.run(id, entry, &argv, false),
             Err(refusal) => {
                 ex.core.reply_error(id, &refusal.for_exec());
-                // A forwarded client's own node has allowed the command, and would now assume
-                // the wrong database.
+                // A forwarded client's own node has allowed the command, and would assume the
+                // wrong database if it recovered this reply.
                 if entry.selects_db()
                     && let Some(c) = ex.core.conns.get_mut(id)
                     && c.is_forwarded_client()
@@ -262,10 +267,14 @@ fn end_sequential_exec(ex: &mut Executor, id: ConnId) {
     let start = c.out.buf.len();
     if let Some(error) = whole.lost {
         c.out.buf.extend_from_slice(error);
+        if whole.changes_db {
+            c.close_when(Close::AfterReplies);
+        }
         ex.core.current.resume(Depends::default());
     } else {
         ex.core.current.resume(whole.depends);
         c.out.put_back(whole.begun);
+        c.out.next_changes_db = whole.changes_db;
     }
     for (message, needs, kind) in whole.pushes {
         ex.core.current.keep_push(message, needs, kind);

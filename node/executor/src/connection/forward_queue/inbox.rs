@@ -6,7 +6,7 @@
 
 use super::KEEP_BYTES;
 use crate::connection::forwarded_client::WINDOW_BYTES;
-use holdfast_resp::skip::{Head, Skip};
+use holdfast_resp::skip::Skip;
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hasher};
 
@@ -55,8 +55,8 @@ pub(crate) struct Inbox {
     /// The undelivered bytes, beginning at offset `start`.
     bytes: Vec<u8>,
     start: usize,
-    /// The undelivered length and the first line of each complete reply.
-    complete: VecDeque<(usize, Head)>,
+    /// The undelivered length of each complete reply, and whether the connection ends with it.
+    complete: VecDeque<(usize, bool)>,
     /// Undelivered length of the incomplete reply.
     partial: usize,
     parser: Skip,
@@ -78,9 +78,23 @@ impl Inbox {
         self.streamed.is_some()
     }
 
-    /// Returns whether the undelivered bytes start with `prefix`.
-    pub fn starts_with(&self, prefix: &[u8]) -> bool {
-        self.bytes[self.start..].starts_with(prefix)
+    /// Returns whether the reply that has just been completed starts with `prefix`.
+    pub fn last_starts_with(&self, prefix: &[u8]) -> bool {
+        let len = self.complete.back().map_or(0, |it| it.0);
+        self.bytes[self.bytes.len() - len..].starts_with(prefix)
+    }
+
+    /// Makes the reply that has just been completed the last one that the client gets.
+    pub fn end_with_last(&mut self) {
+        if let Some((_, is_final)) = self.complete.back_mut() {
+            *is_final = true;
+        }
+    }
+
+    pub fn is_last_array(&self) -> bool {
+        self.parser
+            .head()
+            .is_some_and(|it| it.kind == b'*' && it.number >= 0)
     }
 
     /// Returns whether the reply received last is an error.
@@ -111,9 +125,8 @@ impl Inbox {
         self.bytes.extend_from_slice(new);
         self.partial += new.len();
         if is_end {
-            let head = self.parser.head().ok_or(Broken::Invalid)?;
             let len = std::mem::take(&mut self.partial);
-            self.complete.push_back((len, head));
+            self.complete.push_back((len, false));
         }
         Ok(is_end)
     }
@@ -134,12 +147,12 @@ impl Inbox {
     }
 
     /// Moves the deliverable bytes of the first reply to `out`, or drops them if that is `None`.
-    /// Returns the reply's first line if these were its last bytes.
-    pub fn deliver(&mut self, out: Option<&mut Vec<u8>>) -> Option<Head> {
-        let (len, head) = match self.complete.pop_front() {
-            Some((len, head)) => {
+    /// If these were its last bytes, returns whether the connection ends with it.
+    pub fn deliver(&mut self, out: Option<&mut Vec<u8>>) -> Option<bool> {
+        let (len, is_final) = match self.complete.pop_front() {
+            Some((len, is_final)) => {
                 self.streamed = None;
-                (len, Some(head))
+                (len, Some(is_final))
             }
             None if self.partial >= PARTIAL_BYTES_MAX || self.is_streaming() => {
                 let streamed = self.streamed.get_or_insert_default();
@@ -152,7 +165,7 @@ impl Inbox {
             out.extend_from_slice(&self.bytes[self.start..self.start + len]);
         }
         consume(&mut self.bytes, &mut self.start, len);
-        head
+        is_final
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::inbox::{Broken, Inbox, consume};
 use super::push_back;
+use super::state::{Prelude, Report};
 use crate::connection::DurabilityChoice;
 use crate::connection::forwarded_client::{Session, Ticket};
 use bytes::Bytes;
@@ -35,7 +36,7 @@ impl Marks {
         }
     }
 
-    fn add(&mut self, more: Marks) {
+    pub(super) fn add(&mut self, more: Marks) {
         match (&mut *self, more) {
             (_, Marks::Unwatched) => {}
             (Marks::Unwatched, Marks::Known(more)) if more.len() <= MARKS_BYTES_MAX => {
@@ -73,6 +74,10 @@ pub(crate) struct Command {
     /// The large arguments that are left out of that encoding, each with its offset in it.
     pub shared: Box<[(usize, Bytes)]>,
     pub since_ms: u64,
+    /// The command's place in the order in which all clients' commands have arrived.
+    pub arrival: u64,
+    pub prelude: Prelude,
+    pub report: Report,
     pub effect: Effect,
     /// The command changes state outside the shard's log, so the log cannot show that it did not run.
     pub is_unlogged: bool,
@@ -81,8 +86,10 @@ pub(crate) struct Command {
     /// Set by `CLIENT UNBLOCK`, to whether the client gets an error.
     pub unblock: Option<bool>,
     pub is_exec: bool,
-    /// The command is an `EXEC` with watched keys.
-    pub has_watches: bool,
+    /// The command is an `EXEC` whose watches were lost.
+    pub is_doomed: bool,
+    /// The database that a transaction selects if it runs.
+    pub selects: Option<u16>,
     /// For a `WATCH`, the marks from its latest execution.
     pub marks: Marks,
     /// Number of link failures while the command was in flight.
@@ -250,8 +257,20 @@ pub(crate) struct Lane {
     pub again: Option<(Option<NodeId>, u64)>,
     /// The client's `WATCH` commands were sent in this lane.
     pub holds_watches: bool,
-    /// The session may watch keys although the client has received an error for them.
-    pub has_failed_watch: bool,
+    /// The watches end before the next command that is queued.
+    pub unwatches_next: bool,
+    /// The session may watch keys that the client does not.
+    pub has_stale_watches: bool,
+    /// The database after the answered commands.
+    pub db: u16,
+    /// The database after all commands, unless it depends on a transaction's outcome.
+    pub last_db: Option<u16>,
+    /// Number of commands that are transactions with `SELECT`.
+    pub selecting: usize,
+    /// The node that has ended the last session, until the lane sends again.
+    pub returned_by: Option<Option<NodeId>>,
+    /// The [`Command::arrival`] of a write that has just been answered.
+    pub answered_write: Option<u64>,
     /// The marks of the answered `WATCH` commands, until their `EXEC` is answered.
     pub marks: Marks,
     /// The node that executed the last write, if its reply did not wait for the quorum
@@ -310,6 +329,7 @@ impl Lane {
     pub fn push(&mut self, command: Command, now_ms: u64) {
         if self.sent == self.commands.len() {
             self.unsent_since_ms = now_ms;
+            self.returned_by = None;
         }
         if let Some(slot) = command.slot {
             self.slots.push_back(slot);
@@ -335,6 +355,13 @@ impl Lane {
     pub fn mark(&mut self, number: u64, marks: &[u8]) {
         if let Some(index) = self.index_of(number) {
             self.commands[index].marks = Marks::Known(marks.to_vec());
+        }
+    }
+
+    /// Records the report about the session's command `number`.
+    pub fn report(&mut self, number: u64, report: Report) {
+        if let Some(index) = self.index_of(number) {
+            self.commands[index].report = report;
         }
     }
 
@@ -383,20 +410,20 @@ impl Lane {
         self.inbox.shrink();
     }
 
-    /// Drops the first command, which has been answered. The reply to a `WATCH` must be the last
-    /// in the inbox.
+    /// Drops the first command, which has been answered.
     #[inline]
     pub(super) fn pop(&mut self, now_ms: u64) {
-        let Some(command) = self.commands.pop_front() else {
+        let Some(mut command) = self.commands.pop_front() else {
             return;
         };
         if command.slot.is_some() {
             self.slots.pop_front();
         }
-        if command.is_exec {
-            self.marks = Marks::Unwatched;
-        } else if !matches!(command.marks, Marks::Unwatched) && !self.inbox.is_last_error() {
-            self.marks.add(command.marks);
+        if command.has_prelude() || command.is_watch() {
+            self.advance_state(&mut command);
+        }
+        if command.writes() {
+            self.answered_write = Some(command.arrival);
         }
         self.asked = None;
         if self.sent > 0 {
@@ -415,7 +442,7 @@ impl Lane {
     pub fn leave(&mut self) -> Option<Opened> {
         (self.sent, self.sent_bytes, self.answered) = (0, 0, 0);
         (self.is_input_over_sent, self.unconfirmed, self.acknowledged) = (false, 0, 0);
-        self.has_failed_watch = false;
+        self.has_stale_watches = false;
         self.inbox.interrupt();
         self.session.take()
     }

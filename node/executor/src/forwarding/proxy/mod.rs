@@ -34,7 +34,7 @@ mod owners;
 mod reach;
 mod renames;
 mod replicas;
-mod shards;
+pub(super) mod shards;
 pub(crate) mod turn;
 pub(crate) mod vouchers;
 pub(crate) mod wire;

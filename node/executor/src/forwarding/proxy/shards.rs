@@ -27,7 +27,7 @@ use holdfast_resp::parse_i64;
 const LOG_ENTRIES: i64 = 10;
 const SLOTS_MOVED: &str = "TRYAGAIN Slots moved during the command, so it may have missed keys";
 
-pub(super) fn forward_to_shards(
+pub(crate) fn forward_to_shards(
     ex: &mut Executor,
     id: ConnId,
     entry: &'static Entry,

@@ -1,0 +1,426 @@
+//! Sends the writes of all clients in the order of their arrival.
+//!
+//! A client that gives up on a write sends its next one on another connection. If the first were
+//! executed later, it would undo an acknowledged write. Commands are therefore numbered, and a
+//! write waits while an earlier one for its slot is *held*:
+//!
+//! - unsent, for example during a recovery, a resend delay or another suspect's turn;
+//! - *stranded* at a node that no longer serves the slot, and may return it;
+//! - or still in the input of a connection that was closed during a stall.
+//!
+//! A durable server counts as one slot. A blocking command and those after it hold nothing up,
+//! because they may be waiting for a later write.
+//!
+//! A primary can also return one write and execute the next. Their order is then lost, so the first
+//! is dropped if its connection is closed.
+
+use super::frames::Offer;
+use super::links::{Forwarding, known_primary, primary_of, sessions_of};
+use super::relay::{LaneId, lanes_of, queue_of};
+use crate::acl::Access;
+use crate::connection::forward_queue::ForwardQueue;
+use crate::connection::forward_queue::lane::{Command, Lane};
+use crate::connection::side::Side;
+use crate::connection::{Close, ConnId, Connection, State, Wait};
+use crate::core::Core;
+use crate::core::budget::STALL_MS;
+use crate::migration::exec::ExecMigrations;
+use crate::scripts::Cache;
+use holdfast_ids::NodeId;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+/// A closed connection whose command has waited this long may have been given up. Until then, it is
+/// taken for a client that half-closes after its last command.
+const IMPATIENT_MS: u64 = 50;
+/// How long the remaining input of such a connection may delay other clients after the stall.
+const DRAIN_MS: u64 = 1000;
+
+/// A closed connection with commands that have not been sent.
+#[derive(Debug)]
+struct Closed {
+    id: ConnId,
+    /// The number of the connection's end.
+    arrival: u64,
+    /// Set once the connection has stalled, to the time until which it holds up later writes.
+    until_ms: Option<u64>,
+    /// The slots of its latest commands, which stand in for those of its remaining input.
+    slots: Vec<Option<u16>>,
+}
+
+/// The order of arrival, and what is held in it.
+#[derive(Debug, Default)]
+pub(super) struct Arrivals {
+    /// The number of the latest command.
+    latest: u64,
+    /// Whether a listed client has commands from an earlier turn.
+    pub is_disturbed: bool,
+    /// The routing table's version and the shard's primary when `stranded` was collected.
+    view: (u64, Option<Option<NodeId>>),
+    stranded: Vec<LaneId>,
+    /// The lanes with held writes for which this node has become the primary.
+    inherited: Vec<LaneId>,
+    /// Whether this node has forwarded commands that it has inherited, or could inherit.
+    may_inherit: bool,
+    closed: Vec<Closed>,
+}
+
+impl Arrivals {
+    /// Returns the number of lanes and connections for which local writes may be waiting.
+    fn awaited(&self) -> usize {
+        self.inherited.len() + self.closed.len()
+    }
+
+    /// Numbers a client's next command. The input of a closed connection arrived before its end.
+    #[inline]
+    pub fn number(&mut self, queue: &ForwardQueue) -> u64 {
+        self.latest += 1;
+        queue.closed_at.unwrap_or(self.latest)
+    }
+}
+
+/// The state of one pass over the unsent commands.
+#[derive(Default)]
+struct Pass {
+    /// The number of each slot's earliest held write.
+    held: BTreeMap<Option<u16>, u64>,
+    /// The nodes that took no commands. They get none in this pass, even if their links drain.
+    stopped: Vec<Option<NodeId>>,
+    /// The number of the latest write that each node may be executing. Filled on demand.
+    in_flight: BTreeMap<Option<NodeId>, u64>,
+}
+
+impl Pass {
+    fn hold(&mut self, slot: Option<u16>, arrival: u64) {
+        let earliest = self.held.entry(slot).or_insert(arrival);
+        *earliest = arrival.min(*earliest);
+    }
+
+    fn hold_all<'a>(&mut self, core: &Core, writes: impl Iterator<Item = &'a Command>) {
+        let count = if core.settings.mode.is_cluster() {
+            usize::MAX
+        } else {
+            1
+        };
+        writes
+            .take(count)
+            .for_each(|it| self.hold(it.slot, it.arrival));
+    }
+
+    fn delays(&self, command: &Command) -> bool {
+        command.writes()
+            && self
+                .held
+                .get(&command.slot)
+                .is_some_and(|it| *it < command.arrival)
+    }
+}
+
+/// Returns a lane's writes from index `from` up to its first blocking command.
+fn writes(lane: &Lane, from: usize) -> impl Iterator<Item = &Command> {
+    let commands = lane.commands.iter().take_while(|it| !it.blocks);
+    commands.skip(from).filter(|it| it.writes())
+}
+
+/// Returns the commands of a lane that is in flight at a node other than their primary.
+fn stranded<'a>(
+    core: &'a Core,
+    migrate: &'a ExecMigrations,
+    at: LaneId,
+) -> impl Iterator<Item = &'a Command> {
+    let lane = at.get(core).filter(|it| it.sent > 0 && it.asked.is_none());
+    let node = lane.and_then(|it| it.session).map(|it| it.to);
+    let commands = lane
+        .into_iter()
+        .flat_map(|it| &it.commands)
+        .take_while(|it| !it.blocks);
+    commands.filter(move |it| primary_of(core, migrate, it.slot).is_some_and(|to| Some(to) != node))
+}
+
+/// Returns whether this node must execute a lane's next write, and has not received it yet.
+fn is_inherited(core: &Core, migrate: &ExecMigrations, at: LaneId) -> bool {
+    at.get(core).is_some_and(|lane| {
+        let is_here = lane.sent > 0 && lane.session.is_some_and(|it| it.to.is_none());
+        let next = writes(lane, 0).next().filter(|_| !is_here);
+        next.is_some_and(|it| primary_of(core, migrate, it.slot) == Some(None))
+    })
+}
+
+/// Returns whether a connection has commands that wait for its own earlier ones.
+fn has_backlog(c: &Connection) -> bool {
+    let mut lanes = c.forward_queue().into_iter().flat_map(|it| &it.lanes);
+    c.close == Close::Open
+        && (matches!(c.state, State::Parked(_))
+            || !c.input.is_empty()
+            || !c.input.is_over()
+            || lanes.any(|it| it.sent < it.commands.len()))
+}
+
+impl Forwarding {
+    /// Records that a client has closed its side, so that nothing more arrives from it.
+    pub(crate) fn note_closed(&mut self, core: &mut Core, id: ConnId) {
+        let is_proxy = core.settings.is_proxy;
+        if let Some(c) = core.conns.get_mut(id)
+            && (c.awaits_primary() || is_proxy && matches!(c.state, State::Parked(_)))
+            && let Side::Client(queue) = &mut **(c.forwarding)
+                .get_or_insert_with(|| Box::new(Side::Client(ForwardQueue::default())))
+            && queue.closed_at.is_none()
+        {
+            let arrival = self.arrivals.number(queue);
+            queue.closed_at = Some(arrival);
+            self.arrivals.closed.push(Closed {
+                id,
+                arrival,
+                until_ms: None,
+                slots: vec![None],
+            });
+        }
+    }
+
+    /// Returns whether [`Self::delays_local_write`] may return `true`.
+    #[inline]
+    pub(super) fn may_inherit(&self) -> bool {
+        self.arrivals.may_inherit
+    }
+
+    /// Returns whether a write must be parked, because this node has just become the primary for
+    /// earlier writes that it holds.
+    pub(super) fn delays_local_write(
+        &mut self,
+        core: &Core,
+        migrate: &ExecMigrations,
+        id: ConnId,
+    ) -> bool {
+        self.follow_primaries(core, migrate);
+        // The inherited writes may in turn be waiting for the rest of a closed connection.
+        let arrival = core.conns[id]
+            .forward_queue()
+            .and_then(|it| it.closed_at)
+            .unwrap_or(u64::MAX);
+        let mut lanes = self.arrivals.inherited.iter().filter_map(|at| at.get(core));
+        let mut closed = self.arrivals.closed.iter();
+        self.is_on && closed.any(|it| it.until_ms.is_some() && it.arrival < arrival)
+            || lanes.any(|lane| {
+                writes(lane, 0)
+                    .next()
+                    .is_some_and(|it| it.arrival < arrival)
+            })
+    }
+
+    /// Collects the stranded and the inherited lanes if any slot may have a new primary.
+    fn follow_primaries(&mut self, core: &Core, migrate: &ExecMigrations) {
+        let version = core.shard.routing.as_ref().map_or(0, |it| it.version);
+        let view = (version, known_primary(core));
+        if std::mem::replace(&mut self.arrivals.view, view) == view {
+            return;
+        }
+        let open = self.sessions.values().copied();
+        let is_stranded = |at: &LaneId| stranded(core, migrate, *at).next().is_some();
+        self.arrivals.stranded = open.clone().filter(is_stranded).collect();
+        let all = open.chain(self.listed.iter().flat_map(|id| lanes_of(core, *id)));
+        self.arrivals.inherited = all.filter(|at| is_inherited(core, migrate, *at)).collect();
+    }
+
+    /// Sends the commands of the listed clients, as far as they need not wait.
+    pub(super) fn send_listed(
+        &mut self,
+        core: &mut Core,
+        cache: &Cache,
+        access: &Access,
+        migrate: &ExecMigrations,
+    ) {
+        let mut pass = self.begin_pass(core, migrate);
+        // Usually all commands are from this turn, and the clients are listed in their order.
+        let is_sorted = !std::mem::take(&mut self.arrivals.is_disturbed) && pass.held.is_empty();
+        let next_of = |core: &Core, at: LaneId| {
+            let next = at.get(core).and_then(|it| it.commands.get(it.sent));
+            Reverse((next.map_or(0, |it| it.arrival), at))
+        };
+        let mut lanes = BinaryHeap::new();
+        for id in std::mem::take(&mut self.listed) {
+            self.unlist_sender(core, id);
+            for at in lanes_of(core, id) {
+                if !is_sorted {
+                    lanes.push(next_of(core, at));
+                } else if !self.continue_recovery(core, access, migrate, at) {
+                    self.send_forwarded(core, (cache, access, migrate), at, |_| true);
+                }
+            }
+        }
+        while let Some(Reverse((_, at))) = lanes.pop() {
+            let last = lanes.peek().map_or(u64::MAX, |it| it.0.0);
+            let sent = at.get(core).map_or(0, |it| it.sent);
+            if !self.continue_recovery(core, access, migrate, at)
+                && !self.awaits_others(core, migrate, at, &mut pass)
+            {
+                let is_due = |it: &Command| it.arrival <= last && !pass.delays(it);
+                self.send_forwarded(core, (cache, access, migrate), at, is_due);
+            }
+            match at.get(core).filter(|it| it.sent < it.commands.len()) {
+                Some(lane) if lane.sent > sent => lanes.push(next_of(core, at)),
+                Some(_) => self.hold_unsent(core, migrate, at, &mut pass),
+                None => {}
+            }
+        }
+        let forwards = !self.sessions.is_empty() || !self.listed.is_empty();
+        self.arrivals.may_inherit = self.arrivals.awaited() > 0
+            || forwards && !core.settings.is_proxy && !(self.is_on && core.leads());
+    }
+
+    /// Starts a pass with the held writes that no listed client may have.
+    fn begin_pass(&mut self, core: &mut Core, migrate: &ExecMigrations) -> Pass {
+        let mut pass = Pass::default();
+        let awaited = self.arrivals.awaited();
+        self.follow_primaries(core, migrate);
+        self.arrivals.stranded.retain(|at| {
+            pass.hold_all(core, stranded(core, migrate, *at).filter(|it| it.writes()));
+            stranded(core, migrate, *at).next().is_some()
+        });
+        if !self.arrivals.closed.is_empty() {
+            self.hold_closed(core, &mut pass);
+        }
+        let arrivals = &mut self.arrivals;
+        arrivals
+            .inherited
+            .retain(|at| is_inherited(core, migrate, *at));
+        if arrivals.awaited() < awaited
+            || arrivals.inherited.is_empty() && (!self.is_on || arrivals.closed.is_empty())
+        {
+            core.wake(Wait::InheritedWrites);
+        }
+        pass
+    }
+
+    fn hold_closed(&mut self, core: &Core, pass: &mut Pass) {
+        let (now_ms, is_cluster) = (core.now.mono_ms(), core.settings.mode.is_cluster());
+        let lacks_primary = self.lacks_primary(core);
+        self.arrivals.closed.retain_mut(|closed| {
+            let c = core.conns.get(closed.id).filter(|c| has_backlog(c));
+            let Some(queue) = c.and_then(Connection::forward_queue) else {
+                return false;
+            };
+            // A client that is blocked, or reads no replies, could hold up the others forever.
+            if queue.is_owing || queue.blocking_lane().is_some() {
+                return false;
+            }
+            let firsts = queue.lanes.iter().filter_map(|it| it.commands.front());
+            let limit_ms = closed.until_ms.map_or(IMPATIENT_MS, |_| STALL_MS);
+            if lacks_primary || firsts.clone().any(|it| now_ms >= it.since_ms + limit_ms) {
+                closed.until_ms = Some(now_ms + DRAIN_MS);
+                if is_cluster {
+                    closed.slots = firsts.map(|it| it.slot).collect();
+                }
+            }
+            if closed.until_ms.is_some() {
+                closed
+                    .slots
+                    .iter()
+                    .for_each(|slot| pass.hold(*slot, closed.arrival));
+            }
+            closed.until_ms.is_none_or(|it| now_ms < it)
+        });
+    }
+
+    /// Returns whether the commands of other clients keep a lane from sending its next one.
+    fn awaits_others(
+        &mut self,
+        core: &mut Core,
+        migrate: &ExecMigrations,
+        at: LaneId,
+        pass: &mut Pass,
+    ) -> bool {
+        let next = at.get(core).and_then(|it| it.commands.get(it.sent));
+        let Some((next, to)) = next.zip(next.and_then(|it| primary_of(core, migrate, it.slot)))
+        else {
+            return false;
+        };
+        let waits = next.writes() && pass.stopped.contains(&to)
+            || pass.delays(next)
+            || self.may_be_overtaken(core, at, to, pass);
+        if waits {
+            self.await_turn(core, at, to);
+        }
+        waits
+    }
+
+    /// Returns whether `to` has returned a closed connection's write, and may have executed a later
+    /// one. Once that is answered, the connection's commands are dropped.
+    fn may_be_overtaken(
+        &mut self,
+        core: &mut Core,
+        at: LaneId,
+        to: Option<NodeId>,
+        pass: &mut Pass,
+    ) -> bool {
+        let is_closed = core.conns[at.client].is_peer_closed();
+        let lane = at
+            .get(core)
+            .filter(|it| is_closed && it.returned_by == Some(to));
+        let first = lane.and_then(|it| writes(it, 0).next());
+        let Some(first) = first.filter(|it| core.now.mono_ms() >= it.since_ms + IMPATIENT_MS)
+        else {
+            return false;
+        };
+        if self
+            .uplinks
+            .get(&to)
+            .is_some_and(|it| it.answered_write > first.arrival)
+        {
+            self.disconnect(core, at.client, Close::AfterReplies);
+            return true;
+        }
+        let latest = pass.in_flight.entry(to).or_insert_with(|| {
+            let lanes = self
+                .sessions
+                .range(sessions_of(to))
+                .filter_map(|it| it.1.get(core));
+            let started = lanes.flat_map(|lane| {
+                let count = lane.recovery.as_ref().map_or(lane.sent, |it| it.begun);
+                lane.commands.iter().take(count).take_while(|it| !it.blocks)
+            });
+            started
+                .filter(|it| it.writes())
+                .map(|it| it.arrival)
+                .max()
+                .unwrap_or(0)
+        });
+        *latest > first.arrival
+    }
+
+    /// Makes later writes wait for those that a lane could not send.
+    fn hold_unsent(
+        &mut self,
+        core: &mut Core,
+        migrate: &ExecMigrations,
+        at: LaneId,
+        pass: &mut Pass,
+    ) {
+        // A client that is not listed again only waits for its own replies, as on a primary.
+        let is_listed = queue_of(core, at.client).is_some_and(|it| it.is_listed);
+        let Some(lane) = at.get(core).filter(|_| is_listed) else {
+            return;
+        };
+        let to = primary_of(core, migrate, lane.commands[lane.sent].slot);
+        let Some(to) = to.filter(|to| !pass.stopped.contains(to)) else {
+            return;
+        };
+        // This spares each turn a scan of everything that waits for a failed shard.
+        let is_open = self.offer_of(to) != Offer::Wait
+            && self
+                .uplink_buffers(to)
+                .is_some_and(|it| it.takes_commands());
+        match is_open {
+            true => pass.hold_all(core, writes(lane, lane.sent)),
+            false => pass.stopped.push(to),
+        }
+    }
+
+    /// Records that node `from` has answered a lane's commands.
+    pub(super) fn note_answered(&mut self, core: &mut Core, at: LaneId, from: Option<NodeId>) {
+        if let Some(arrival) = at.get_mut(core).and_then(|it| it.answered_write.take())
+            && let Some(uplink) = self.uplinks.get_mut(&from)
+        {
+            uplink.answered_write = uplink.answered_write.max(arrival);
+        }
+    }
+}

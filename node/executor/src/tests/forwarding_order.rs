@@ -1,0 +1,205 @@
+//! Tests of the order of forwarded commands: within a pipeline, and among the writes of all clients.
+
+use super::durable_server::{PROXY, Server};
+use crate::connection::ConnId;
+use crate::connection::forwarded_client::EndReason;
+use crate::forwarding::end_forwarded_client;
+use holdfast_ids::SlotSet;
+
+/// Pipelines that leave `n` at 2 in database 0.
+const PIPELINES: [&str; 9] = [
+    "MULTI; INCR n; EXEC; MULTI; INCR n; EXEC",
+    "INCR n; PING; ECHO a; NOSUCH; PUBLISH c m; CLIENT REPLY SKIP; PING; INCR n",
+    "INCR n; SELECT 1; INCR n; SELECT 99; GET n; SELECT 0; INCR n",
+    "INCR n; MULTI; SELECT 1; INCR n; EXEC; INCR n; MULTI; SELECT 0; INCR n; EXEC",
+    "MULTI; INCR n; SELECT 1; EXEC; SELECT 0; INCR n",
+    "WATCH n; INCR n; MULTI; SELECT 1; INCR n; EXEC; INCR n",
+    "WATCH n; INCR n; UNWATCH; MULTI; INCR n; EXEC",
+    "WATCH n; INCR n; MULTI; DISCARD; WATCH k; MULTI; INCR n; EXEC",
+    "WATCH n; INCR n; MULTI; SELECT 1; NOSUCH; EXEC; MULTI; PING; EXEC; MULTI; INCR n; EXEC",
+];
+
+fn with_proxy() -> Server {
+    let mut server = Server::new();
+    server.nodes[0].t.ex.core.shard.served.own(SlotSet::full());
+    server.add_proxy("default", false);
+    server
+}
+
+/// Returns a value on the first node, even if it is uncommitted.
+fn peek(server: &mut Server, key: &str) -> String {
+    let told = server.say_at(0, &format!("CLIENT DURABILITY async; GET {key}"));
+    told.rsplit(' ').next().unwrap().into()
+}
+
+fn abandon(server: &mut Server, (node, id): (usize, ConnId)) {
+    server.wait(100);
+    server.nodes[node].t.ex.on_input_over(id);
+    server.run();
+}
+
+#[test]
+fn a_pipeline_executes_before_its_first_commit() {
+    let mut server = with_proxy();
+    for pipeline in PIPELINES {
+        let [direct, replica, proxy] = [0, 1, PROXY].map(|node| {
+            server.say_at(0, "FLUSHALL");
+            server.commits = false;
+            let client = server.connect(node);
+            let early = server.say(client, pipeline);
+            assert_eq!(peek(&mut server, "n"), "2", "{node}: {pipeline}");
+            server.commits = true;
+            [early, server.output(client), server.say(client, "GET n")]
+        });
+        assert_eq!([&replica, &proxy], [&direct; 2], "{pipeline}");
+    }
+}
+
+#[test]
+fn a_pipeline_keeps_its_state_behind_a_blocked_command() {
+    for pipeline in PIPELINES {
+        let run = |node, primary, has_preludes: bool| {
+            let mut server = Server::new();
+            server.piece = 7;
+            if !has_preludes {
+                server
+                    .nodes
+                    .iter_mut()
+                    .for_each(|it| it.t.ex.forwarding.disable_preludes());
+            }
+            let client = server.connect(node);
+            server.say(
+                client,
+                &format!("SELECT 2; BLPOP l 0; SELECT 0; {pipeline}"),
+            );
+            server.elect(primary);
+            server.wait(30);
+            server.say_at(primary, "SELECT 2; RPUSH l v");
+            [server.output(client), server.say(client, "GET n")]
+        };
+        let direct = run(0, 0, true);
+        for (primary, has_preludes) in [(0, true), (0, false), (1, true), (2, true)] {
+            assert_eq!(
+                run(1, primary, has_preludes),
+                direct,
+                "{primary}: {pipeline}"
+            );
+        }
+    }
+}
+
+#[test]
+fn lost_watches_abort_only_their_own_transaction() {
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.say(
+        client,
+        "WATCH k; BLPOP l 0; MULTI; INCR n; EXEC; MULTI; INCR n; EXEC",
+    );
+    server.elect(2);
+    server.say_at(2, "RPUSH l v");
+    let told = server.output(client);
+    assert!(told.ends_with("+QUEUED *-1 +OK +QUEUED *1 :1"), "{told}");
+}
+
+#[test]
+fn an_error_in_place_of_a_change_of_database_is_the_last_reply() {
+    for node in [0, 1] {
+        for body in ["GET pending", "INCR n", "INCR n; CLIENT SETNAME a"] {
+            let mut server = Server::new();
+            let client = server.connect(node);
+            server.commits = false;
+            server.say_at(0, "SET pending 1");
+            server.say(client, &format!("MULTI; {body}; SELECT 1; EXEC; PING"));
+            server.wait(1100);
+            let told = server.output(client);
+            assert!(
+                told.starts_with('-') && !told.contains("PONG"),
+                "{node}, {body}: {told}"
+            );
+            assert!(server.is_closed(client));
+        }
+    }
+}
+
+#[test]
+fn a_transaction_that_finds_no_primary_keeps_the_database() {
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.kill(0);
+    server.say(client, "GET k; SELECT 2; MULTI; SELECT 1; GET k; EXEC");
+    server.wait(1100);
+    server.elect(2);
+    server.say(client, "SET k v");
+    assert_eq!(server.say_at(2, "SELECT 2; GET k"), "+OK $1 v");
+}
+
+#[test]
+fn held_writes_resume_in_the_order_of_arrival() {
+    for primary in [1, 2] {
+        let mut server = Server::new();
+        let clients = [(); 3].map(|()| server.connect(1));
+        server.kill(0);
+        for (value, client) in [0, 1, 0, 1].into_iter().enumerate() {
+            server.say(clients[client], &format!("APPEND k {value}"));
+        }
+        server.elect(primary);
+        server.say(clients[2], "APPEND k 4");
+        assert_eq!(server.say_at(1, "GET k"), "$5 01234");
+    }
+}
+
+#[test]
+fn a_write_waits_for_one_that_the_former_primary_may_return() {
+    let mut server = Server::new();
+    server.stall(&[(1, 0)]);
+    server.say_at(1, "APPEND k a");
+    server.elect(2);
+    server.say_at(1, "APPEND k b");
+    server.stall(&[]);
+    assert_eq!(server.say_at(1, "GET k"), "$2 ab");
+}
+
+#[test]
+fn a_write_waits_for_the_rest_of_an_abandoned_pipeline() {
+    for (primary, waiting) in [(1, "APPEND k c"), (1, "PING"), (2, "APPEND k c")] {
+        let mut server = Server::new();
+        let client = server.connect(1);
+        server.kill(0);
+        server.say(client, "APPEND k a; CLIENT SETNAME a; APPEND k b");
+        abandon(&mut server, client);
+        server.say_at(1, waiting);
+        server.elect(primary);
+        server.say_at(1, "APPEND k d");
+        server.wait(30);
+        assert_eq!(
+            server.say_at(1, "GET k"),
+            if waiting == "PING" {
+                "$3 abd"
+            } else {
+                "$4 abcd"
+            }
+        );
+    }
+}
+
+#[test]
+fn an_abandoned_write_is_dropped_only_if_it_was_overtaken() {
+    for (is_overtaken, expected) in [(true, "b"), (false, "ab")] {
+        let mut server = Server::new();
+        let client = server.connect(1);
+        server.say_at(0, "CLIENT PAUSE 5000 WRITE");
+        server.say(client, "APPEND k a");
+        server.stall(if is_overtaken { &[(0, 1)] } else { &[] });
+        server.wait(100);
+        let ex = &mut server.nodes[0].t.ex;
+        let session = ex.forwarding.all_forwarded_clients()[0];
+        end_forwarded_client(&mut ex.core, &mut ex.blocked, session, EndReason::Deposed);
+        server.say_at(0, "CLIENT UNPAUSE");
+        server.nodes[1].t.ex.on_input_over(client.1);
+        server.say_at(1, "APPEND k b");
+        server.stall(&[]);
+        server.wait(50);
+        assert_eq!(peek(&mut server, "k"), expected);
+    }
+}
