@@ -7,6 +7,7 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 
+use crate::app_calls::CallHandler;
 use crate::disk::{Disk, DiskFile, OpenMode, Taken};
 use crate::fetch::KeySource;
 use crate::retention::RetentionSource;
@@ -72,6 +73,11 @@ impl SnapshotWriter {
         check_free_space(&*self.file, bytes).await
     }
 
+    /// Returns the length and the CRC-32C of the bytes so far.
+    pub fn written(&self) -> (u64, u32) {
+        (self.len, self.checksum)
+    }
+
     pub(crate) async fn sync(&self) -> io::Result<()> {
         self.file.sync().await
     }
@@ -134,6 +140,11 @@ pub trait App: Send + 'static {
         None
     }
 
+    /// Like [`App::key_source`], for the requests of a [`Caller`](crate::Caller).
+    fn call_handler(&self) -> Option<CallHandler> {
+        None
+    }
+
     /// Returns what tells the group which entries and snapshots readers need. Called once at
     /// startup. The source runs concurrently with the other methods.
     fn retention_source(&self) -> Option<RetentionSource> {
@@ -170,6 +181,7 @@ pub(crate) trait DynApp: Send + 'static {
     fn begin_snapshot<'a>(&'a mut self, path: &'a Path) -> BoxFuture<'a, SnapshotTask>;
     fn install_snapshot(&mut self, snapshot: SnapshotInfo) -> BoxFuture<'_, ()>;
     fn key_source(&self) -> Option<KeySource>;
+    fn call_handler(&self) -> Option<CallHandler>;
     fn retention_source(&self) -> Option<RetentionSource>;
 }
 
@@ -188,6 +200,10 @@ impl<A: App> DynApp for A {
 
     fn key_source(&self) -> Option<KeySource> {
         App::key_source(self)
+    }
+
+    fn call_handler(&self) -> Option<CallHandler> {
+        App::call_handler(self)
     }
 
     fn retention_source(&self) -> Option<RetentionSource> {

@@ -28,8 +28,8 @@ pub type KeySource = Box<dyn Fn(KeyRequest) -> mpsc::Receiver<io::Result<Bytes>>
 
 pub(crate) type ChunkStream = Pin<Box<dyn Stream<Item = Result<wire::FetchChunk, Status>> + Send>>;
 
-/// The reply to a [`KeyRequest`].
-pub struct Fetched(Streaming<wire::FetchChunk>);
+/// The reply to a [`KeyRequest`] or to a [`Caller`](crate::Caller).
+pub struct Fetched(pub(crate) Streaming<wire::FetchChunk>);
 
 impl Fetched {
     /// Returns the next chunk, or `None` at the end of the stream.
@@ -42,7 +42,7 @@ impl Fetched {
     }
 }
 
-fn to_io(status: Status) -> io::Error {
+pub(crate) fn to_io(status: Status) -> io::Error {
     match status.code() {
         Code::Unimplemented => io::ErrorKind::Unsupported.into(),
         _ => io::Error::other(status.message().to_owned()),
@@ -73,12 +73,16 @@ impl Core {
     pub(crate) fn serve_keys(&self, request: wire::FetchRequest) -> Option<ChunkStream> {
         let wire::FetchRequest { applied, keys, .. } = request;
         let chunks = self.key_source.as_ref()?(KeyRequest { applied, keys });
-        Some(Box::pin(stream::unfold(chunks, |mut chunks| async {
-            let chunk = match chunks.recv().await? {
-                Ok(data) => Ok(wire::FetchChunk { data }),
-                Err(error) => Err(Status::unavailable(error.to_string())),
-            };
-            Some((chunk, chunks))
-        })))
+        Some(chunk_stream(chunks))
     }
+}
+
+pub(crate) fn chunk_stream(chunks: mpsc::Receiver<io::Result<Bytes>>) -> ChunkStream {
+    Box::pin(stream::unfold(chunks, |mut chunks| async {
+        let chunk = match chunks.recv().await? {
+            Ok(data) => Ok(wire::FetchChunk { data }),
+            Err(error) => Err(Status::unavailable(error.to_string())),
+        };
+        Some((chunk, chunks))
+    }))
 }

@@ -60,6 +60,7 @@ pub(crate) struct Core {
     pub snapshots: Snapshots,
     /// Answers other members' requests for keys.
     pub key_source: Option<crate::fetch::KeySource>,
+    pub call_handler: Option<crate::CallHandler>,
     pub retention_source: Option<crate::RetentionSource>,
     pub context: Arc<Context>,
     pub leadership: watch::Sender<Leadership>,

@@ -145,6 +145,7 @@ pub mod injected_bugs;
 
 mod acks;
 mod app;
+mod app_calls;
 mod background;
 #[cfg(not(madsim))]
 mod channel;
@@ -197,6 +198,7 @@ mod types;
 pub mod watch;
 
 pub use app::{App, NoApp, SnapshotTask, SnapshotWriter, Written};
+pub use app_calls::{CallHandler, Caller};
 pub use background::on_thread;
 pub use clock::{Clock, Moment};
 pub use error::{ChangeError, ProposeError, ReadError, StartError};

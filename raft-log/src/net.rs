@@ -138,7 +138,7 @@ impl Context {
         self.client_that(true, callee)
     }
 
-    fn client_that(
+    pub(crate) fn client_that(
         self: &Arc<Self>,
         pings: bool,
         callee: Callee,

@@ -54,7 +54,7 @@ pub struct File {
     pub path: PathBuf,
     pub len: u64,
     /// crc32c of the content. `None` if an early version wrote the file.
-    checksum: Option<u32>,
+    pub(crate) checksum: Option<u32>,
     /// Whether the content read back differs from what was written.
     damaged: AtomicBool,
     /// The snapshot store to notify when the file is no longer used.

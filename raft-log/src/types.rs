@@ -121,6 +121,11 @@ pub struct SnapshotInfo {
 }
 
 impl SnapshotInfo {
+    /// Returns the CRC-32C of the file as it was written, if that is known.
+    pub fn checksum(&self) -> Option<u32> {
+        self.keep.0.as_ref()?.checksum
+    }
+
     /// Describes a file that no group owns, and that is never removed automatically.
     pub fn of_file(path: PathBuf, len: u64, last: EntryId) -> SnapshotInfo {
         SnapshotInfo {

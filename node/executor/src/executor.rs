@@ -59,6 +59,7 @@ use crate::durability::repair::Repair;
 use crate::durability::snapshot::Snapshots;
 use crate::event_loop::cron::Cron;
 use crate::forwarding::links::Forwarding;
+use crate::health::copies::Copies;
 use crate::health::reporting::Reporting;
 use crate::mailbox::ToExecutor;
 use crate::memory::defrag::Defrag;
@@ -139,6 +140,8 @@ pub struct Executor {
     pub(crate) maintenance: Maintenance,
     /// The operators' lock, and what the node reports while it starts.
     pub(crate) reporting: Reporting,
+    /// The comparison with the shard's other data nodes.
+    pub copies: Copies,
 }
 
 impl std::fmt::Debug for Executor {

@@ -487,7 +487,8 @@ impl Cluster {
         let log = report.log(&shard.id).filter(|_| member.is_witness);
         let own = log.and_then(|log| log.members.iter().find(|it| it.id == id));
         match own.map_or(&report.condition, |it| &it.condition) {
-            Reported::Known(Condition::Ready) => member.condition.clone(),
+            // A node whose data differs still votes, and can take over.
+            Reported::Known(Condition::Ready | Condition::Diverged) => member.condition.clone(),
             other => other.clone(),
         }
     }

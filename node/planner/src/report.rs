@@ -52,6 +52,10 @@ pub struct NodeReport {
     pub databases_in_use: u32,
     /// The value of `durability_health`.
     pub condition: Reported,
+    /// `durability_comparison`. Empty if the node's release does not compare copies.
+    pub comparison: String,
+    /// `durability_differing_keys`.
+    pub differing_keys: usize,
     /// `durability_clock_error_ms`.
     pub clock_error_ms: i64,
     /// The error with which the node rejects writes for lack of memory, replicas or a working disk.

@@ -5,6 +5,7 @@
 //! interface: fields can be added, but not renamed.
 
 mod conditions;
+mod copies;
 mod hosts;
 mod nodes;
 mod shards;
@@ -264,6 +265,8 @@ impl Status {
 
 /// The kind of problem of a shard that serves only reads.
 pub const WRITES_REJECTED: &str = "writes_rejected";
+/// The kind of the problem whose node answers `HOLDFAST DIFFERENCES`.
+pub const COPIES_DIFFER: &str = "copies_differ";
 
 impl Verdict {
     fn of<'a>(problems: impl Iterator<Item = &'a Problem>) -> Verdict {

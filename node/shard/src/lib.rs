@@ -6,6 +6,7 @@
 //! - [`replica`] tracks what this node has executed, how much of that is committed, and whether its
 //!   in-memory state is valid.
 //! - [`apply`] applies a committed entry to the engine and the slot state.
+//! - [`comparison`] finds the keys in which the members' data differs.
 //! - [`unit`] splits effects that are too large for one entry.
 //! - [`fields`] defines the auxiliary fields of a snapshot.
 //! - [`state`] holds replicated state other than keys and slots, and the metadata of entries.
@@ -16,6 +17,7 @@
 //! Each entry selects its own database, so it can be applied without the preceding entries.
 
 pub mod apply;
+pub mod comparison;
 pub mod entry;
 pub mod fields;
 pub mod finalized;

@@ -346,3 +346,152 @@ pub struct PastRecord {
     #[prost(bytes = "bytes", tag = "2")]
     pub record: ::prost::bytes::Bytes,
 }
+/// A request from one data node of a shard to another. It is never logged.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberRequest {
+    #[prost(oneof = "member_request::Body", tags = "1, 2")]
+    pub body: ::core::option::Option<member_request::Body>,
+}
+/// Nested message and enum types in `MemberRequest`.
+pub mod member_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Body {
+        /// The reply is a `ProbeReply`.
+        #[prost(message, tag = "1")]
+        Probe(super::Probe),
+        /// Asks the primary for a new snapshot. The reply consists of empty chunks while the snapshot is
+        /// written, a `SnapshotHead`, and the file.
+        #[prost(bool, tag = "2")]
+        Snapshot(bool),
+    }
+}
+/// Identifies a log entry.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EntryRef {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub leader: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotHead {
+    /// The last entry that the snapshot covers.
+    #[prost(message, optional, tag = "1")]
+    pub last: ::core::option::Option<EntryRef>,
+    #[prost(uint64, tag = "2")]
+    pub len: u64,
+    /// CRC-32C of the file.
+    #[prost(uint32, tag = "3")]
+    pub checksum: u32,
+}
+/// The primary's digest of a range of its data. node/data/engine/src/compare.rs defines ranges.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Probe {
+    /// The digest reflects the log up to this entry, which ends at `position` in the effect stream.
+    #[prost(message, optional, tag = "1")]
+    pub entry: ::core::option::Option<EntryRef>,
+    #[prost(uint64, tag = "2")]
+    pub position: u64,
+    /// Identifies the version of the digests and the order of the keys.
+    #[prost(fixed64, tag = "3")]
+    pub key_order: u64,
+    /// Identifies the order of the members of sets and hashes, if the digest depends on it.
+    #[prost(fixed64, optional, tag = "4")]
+    pub member_order: ::core::option::Option<u64>,
+    /// Cursors: the key (16 bytes), the section (8) and the index (16), in big-endian order.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub from: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub to: ::prost::bytes::Bytes,
+    /// The Unix time in milliseconds that decides what has expired.
+    #[prost(uint64, tag = "7")]
+    pub now_ms: u64,
+    /// The sum of the keys' digests. If it is absent, `keys` lists them.
+    #[prost(fixed64, optional, tag = "8")]
+    pub sum: ::core::option::Option<u64>,
+    #[prost(message, repeated, tag = "9")]
+    pub keys: ::prost::alloc::vec::Vec<ProbedKey>,
+    /// The range belongs to a key that is known to differ, and is not part of the current pass.
+    #[prost(bool, tag = "10")]
+    pub is_recheck: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbedKey {
+    /// The cursor before the key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cursor: ::prost::bytes::Bytes,
+    /// The start of its name.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub name: ::prost::bytes::Bytes,
+    #[prost(fixed64, tag = "3")]
+    pub digest: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProbeReply {
+    #[prost(enumeration = "probe_reply::Outcome", tag = "1")]
+    pub outcome: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub reached: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "3")]
+    pub differing: ::prost::alloc::vec::Vec<ProbedKey>,
+    /// A cursor in a key that the replica knows to differ, or empty.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub suspect: ::prost::bytes::Bytes,
+    #[prost(fixed64, optional, tag = "5")]
+    pub member_order: ::core::option::Option<u64>,
+}
+/// Nested message and enum types in `ProbeReply`.
+pub mod probe_reply {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Outcome {
+        /// The replica was not at the probe's entry.
+        Missed = 0,
+        /// The range is equal, except for the keys in `differing`.
+        Compared = 1,
+        /// The sums differ, or the replica's budget ended at `reached`.
+        Unclear = 2,
+        /// The replica has another `key_order`.
+        Incompatible = 3,
+        /// The replica has `raft-compare-copies no`.
+        Disabled = 4,
+    }
+    impl Outcome {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Missed => "MISSED",
+                Self::Compared => "COMPARED",
+                Self::Unclear => "UNCLEAR",
+                Self::Incompatible => "INCOMPATIBLE",
+                Self::Disabled => "DISABLED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "MISSED" => Some(Self::Missed),
+                "COMPARED" => Some(Self::Compared),
+                "UNCLEAR" => Some(Self::Unclear),
+                "INCOMPATIBLE" => Some(Self::Incompatible),
+                "DISABLED" => Some(Self::Disabled),
+                _ => None,
+            }
+        }
+    }
+}

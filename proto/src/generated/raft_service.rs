@@ -341,6 +341,31 @@ pub mod raft_service_client {
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "FetchKeys"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Passes a request to a data node's application. Not supported by release 1.0.
+        pub async fn call_app(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AppRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::FetchChunk>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/CallApp",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "CallApp"));
+            self.inner.server_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -420,6 +445,17 @@ pub mod raft_service_server {
             &self,
             request: tonic::Request<super::FetchRequest>,
         ) -> std::result::Result<tonic::Response<Self::FetchKeysStream>, tonic::Status>;
+        /// Server streaming response type for the CallApp method.
+        type CallAppStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::FetchChunk, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Passes a request to a data node's application. Not supported by release 1.0.
+        async fn call_app(
+            &self,
+            request: tonic::Request<super::AppRequest>,
+        ) -> std::result::Result<tonic::Response<Self::CallAppStream>, tonic::Status>;
     }
     /// Log replication does not use these RPCs: it sends AppendRequest and AppendReply as frames on a
     /// dedicated connection.
@@ -970,6 +1006,52 @@ pub mod raft_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FetchKeysSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/holdfast.raft.v1.RaftService/CallApp" => {
+                    #[allow(non_camel_case_types)]
+                    struct CallAppSvc<T: RaftService>(pub Arc<T>);
+                    impl<
+                        T: RaftService,
+                    > tonic::server::ServerStreamingService<super::AppRequest>
+                    for CallAppSvc<T> {
+                        type Response = super::FetchChunk;
+                        type ResponseStream = T::CallAppStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AppRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RaftService>::call_app(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CallAppSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

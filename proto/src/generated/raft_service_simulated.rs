@@ -270,6 +270,28 @@ pub mod raft_service_client {
             );
             self.inner.server_streaming(request.into_request(), path, codec).await
         }
+        pub async fn call_app(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AppRequest>,
+        ) -> Result<
+            tonic::Response<tonic::codec::Streaming<super::FetchChunk>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
+            let codec = ();
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/CallApp",
+            );
+            self.inner.server_streaming(request.into_request(), path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -332,6 +354,13 @@ pub mod raft_service_server {
             &self,
             request: tonic::Request<super::FetchRequest>,
         ) -> Result<tonic::Response<Self::FetchKeysStream>, tonic::Status>;
+        type CallAppStream: Stream<Item = Result<super::FetchChunk, tonic::Status>>
+            + Send
+            + 'static;
+        async fn call_app(
+            &self,
+            request: tonic::Request<super::AppRequest>,
+        ) -> Result<tonic::Response<Self::CallAppStream>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct RaftServiceServer<T: RaftService, F> {
@@ -621,6 +650,27 @@ pub mod raft_service_server {
                             });
                         let response: tonic::Response<_> = (*inner)
                             .fetch_keys(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|stream| {
+                                    stream
+                                        .map(|res| res.map(|msg| Box::new(msg) as BoxMessage))
+                                        .boxed()
+                                }),
+                        )
+                    })
+                }
+                "/holdfast.raft.v1.RaftService/CallApp" => {
+                    let inner = self.inner.clone();
+                    Box::pin(async move {
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::AppRequest>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .call_app(request)
                             .await?;
                         Ok(
                             response

@@ -666,6 +666,14 @@ impl Group {
         self.core.fetch_keys(member, name, request).await
     }
 
+    /// Returns a client for the application of `member`, which runs on node `name`.
+    ///
+    /// # Errors
+    /// May fail if the node's address is unknown.
+    pub fn caller(&self, member: MemberId, name: NodeId) -> std::io::Result<crate::Caller> {
+        crate::Caller::new(self.core.context.clone(), member, name)
+    }
+
     /// Schedules a snapshot, followed by log compaction.
     pub fn request_snapshot(&self) {
         self.core

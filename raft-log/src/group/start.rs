@@ -285,6 +285,7 @@ impl Group {
         });
         let shared: Arc<Mutex<SharedState>> = Arc::default();
         let on_applied = Box::new(backlog_counter(shared.clone()));
+        let call_handler = app.call_handler();
         let (key_source, retention_source) = (app.key_source(), app.retention_source());
         let machine = StateMachine::new(
             app,
@@ -314,6 +315,7 @@ impl Group {
             applied,
             snapshots,
             key_source,
+            call_handler,
             retention_source,
             context,
             leadership,

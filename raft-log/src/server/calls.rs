@@ -222,6 +222,22 @@ impl RaftService for Service {
         chunks.ok_or_else(|| Status::unimplemented("this member stores no keys"))
     }
 
+    type CallAppStream = crate::fetch::ChunkStream;
+
+    async fn call_app(
+        &self,
+        request: Request<wire::AppRequest>,
+    ) -> Result<Response<Self::CallAppStream>, Status> {
+        let proven = shard_of(&request);
+        let wire::AppRequest { route, body } = request.into_inner();
+        let (core, from) = self.member(proven, route.as_ref()).await?;
+        let handler = core.call_handler.as_ref();
+        let handler = handler.ok_or_else(|| Status::unimplemented("this member stores no keys"))?;
+        Ok(Response::new(crate::fetch::chunk_stream(handler(
+            from, body,
+        ))))
+    }
+
     async fn which_start(
         &self,
         request: Request<wire::Route>,

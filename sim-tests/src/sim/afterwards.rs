@@ -44,7 +44,7 @@ pub async fn check(world: &World, clients: &Clients, layout: &Layout) {
         }
         if wrong.is_empty() {
             world.note(format_args!("copies are equal, and all nodes agree"));
-            return;
+            return super::divergence::inject(world, clients, layout).await;
         }
         if last {
             wrong.into_iter().for_each(|w| {

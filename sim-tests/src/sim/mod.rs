@@ -5,6 +5,7 @@ mod boot;
 mod by_hand;
 pub mod cluster_client;
 mod copies;
+mod divergence;
 mod driver;
 mod expiries;
 pub mod files;

@@ -1,5 +1,6 @@
 //! Periodically samples every executor during a run and checks the invariants.
 
+use super::divergence::false_alarm;
 use super::readers::digests::{Digest, Digests};
 use crate::check::invariants::{Invariants, Judgement, Sighting};
 use crate::history::Fnv;
@@ -120,7 +121,7 @@ impl Watch {
         };
         let mut inner = self.inner.lock().unwrap_or_else(|e| e.into_inner());
         let Judgement { broken, look_again } = inner.0.saw(sighting);
-        for what in broken {
+        for what in broken.into_iter().chain(false_alarm(machine, executor)) {
             // A violation recurs in many samples, so report each kind only once.
             let kind: String = what.chars().filter(|c| !c.is_ascii_digit()).collect();
             if inner.1.insert(kind) {

@@ -92,6 +92,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the witness cannot write the log of {{ $value }} of its shards"
+      # Nothing repairs this automatically, and a failover changes what clients read.
+      - alert: HoldfastCopiesDiffer
+        expr: holdfast_durability_differing_keys > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: its data differs from another copy; 'holdfast status' names the keys"
       # The node repairs the file, but the disk may be failing.
       - alert: HoldfastFileWasDamaged
         expr: holdfast_durability_damaged_files > 0

@@ -14,15 +14,23 @@ enum Contents {
     Pem,
 }
 
-/// Returns whether ACL `rules` name a command that the previous release lacks.
-pub fn names_new_command(rules: &[u8]) -> bool {
+const NEW_COMMANDS: [&str; 3] = [
+    "holdfast|differences",
+    "holdfast|finalize",
+    "holdfast|resync",
+];
+
+/// Returns a command that ACL `rules` name and the previous release lacks.
+pub fn new_command_in(rules: &[u8]) -> Option<&'static str> {
     let mut words = rules.split(u8::is_ascii_whitespace);
-    words.any(|word| {
+    words.find_map(|word| {
         let word = String::from_utf8_lossy(word);
         let name = word
             .trim_matches(['(', ')', '"', '\''])
-            .strip_prefix(['+', '-']);
-        name.is_some_and(|it| it.eq_ignore_ascii_case("holdfast|finalize"))
+            .strip_prefix(['+', '-'])?;
+        NEW_COMMANDS
+            .into_iter()
+            .find(|it| it.eq_ignore_ascii_case(name))
     })
 }
 
@@ -35,8 +43,8 @@ fn edit_of_line(contents: Contents, line: &[u8]) -> Option<String> {
             Some("remove the comment".into())
         }
         Contents::Directives if MARKED.iter().any(is) => Some(format!("prepend '{MARK}'")),
-        Contents::Directives | Contents::Users if is(&"user") && names_new_command(line) => {
-            Some("remove the rule for 'holdfast|finalize'".into())
+        Contents::Directives | Contents::Users if is(&"user") => {
+            new_command_in(line).map(|name| format!("remove the rule for '{name}'"))
         }
         _ => None,
     }
@@ -94,7 +102,7 @@ impl Config {
         let in_arguments = self.command_line.iter().filter_map(|argument| {
             let option = argument.strip_prefix("--").unwrap_or_default();
             let name = MARKED.iter().copied().find(|it| option.starts_with(it));
-            let rule = names_new_command(argument.as_bytes()).then_some("holdfast|finalize");
+            let rule = new_command_in(argument.as_bytes());
             Some(format!("command line: remove '{}'", name.or(rule)?))
         });
         in_files.chain(in_arguments).collect()

@@ -349,6 +349,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "raft-log-max-replay": int(0, 86400000) => "400", OWN;
     acts  "raft-log-undo-seconds": int(0, 604800) => "3600", OWN;
     idle("the shard's log is replicated over the cluster bus port, which is set by 'cluster-port'") "raft-port": int(0, 65535) => "0", IMMUTABLE | HIDDEN | OWN;
+    acts  "raft-compare-copies": Bool => "yes", OWN;
     acts  "raft-scrub-rate": memory(0, BYTES) => "8388608", OWN;
     acts  "raft-segment-bytes": memory(RAFT_SEGMENT_MIN, 4294967296) => "67108864", IMMUTABLE | OWN;
     idle("the RDB file of a full synchronization is kept on disk") "rdb-del-sync-files": Bool => "no";

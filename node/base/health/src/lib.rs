@@ -39,6 +39,9 @@ conditions! {
     Ready = 0, "ready", "is ready";
     /// The node is ready, but has a damaged file that it has not replaced yet.
     Damaged = 5, "damaged", "has a damaged file";
+    /// The node serves, but its data differs from another data node's. This is not reported to the
+    /// log: either copy may be the right one, so both must remain able to lead.
+    Diverged = 7, "diverged", "has data that differs from another copy";
     /// The node is ready, but queries would wait for an index build if it became the primary.
     Indexing = 10, "indexing", "is building an index";
     /// The node is replacing a member that is still a voter.

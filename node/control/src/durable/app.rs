@@ -6,6 +6,7 @@ use super::exec::payload_bytes;
 use super::feed::{self, Readers};
 use super::journal::GroupCell;
 use super::load::{self, OPEN_RETRY};
+use super::resync::Resync;
 use super::snapshot::SnapshotStep;
 use crate::blocking::run_blocking;
 use holdfast_engine::Engine;
@@ -19,8 +20,8 @@ use holdfast_executor::requests::{
 use holdfast_ids::{MemberId, ShardId};
 use holdfast_raft_log::disk::{Disk, is_full};
 use holdfast_raft_log::{
-    App, Committed, Group, KeySource, Leadership, RetentionSource, SnapshotInfo, SnapshotTask,
-    SnapshotWriter, StartError, Written,
+    App, CallHandler, Committed, Group, KeySource, Leadership, RetentionSource, SnapshotInfo,
+    SnapshotTask, SnapshotWriter, StartError, Written,
 };
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
@@ -98,6 +99,13 @@ impl PendingBatch {
         }
     }
 
+    /// Keeps further entries out of the in-flight batch.
+    pub(super) fn close(&self) {
+        if let Some(batch) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+            batch.bytes = APPLY_BYTES;
+        }
+    }
+
     /// Takes the in-flight batch, after which no entries can be appended to it.
     fn take(&self) -> VecDeque<Committed> {
         let pending_batch = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -132,6 +140,7 @@ pub struct Shard {
     /// be appended to it until then.
     pub pending_batch: PendingBatch,
     pub readers: Readers,
+    pub resync: Resync,
 }
 
 fn elsewhere() -> io::Error {
@@ -339,6 +348,29 @@ impl Shard {
         self.roll_back().await.map(drop)
     }
 
+    /// Reloads a replica's data from its snapshot and log. The node stops if the reload fails.
+    pub(super) async fn reload_replica(&self, group: &Group) -> io::Result<()> {
+        let mut turn = self.take_turn().await?;
+        let last = self.read(|executor| {
+            let journal = executor.quorum().filter(|_| !executor.core.leads())?;
+            journal
+                .replica()
+                .last_applied()
+                .filter(|_| journal.readable())
+        });
+        // A node that is elected from now on cannot serve before the turn ends.
+        let last = last
+            .await?
+            .filter(|_| group.status().leader != Some(self.me));
+        let last = last.ok_or_else(|| io::Error::other("the primary has changed"))?;
+        let reloaded = self.reload(group, last.index + 1).await;
+        if let Err(error) = &reloaded {
+            *turn = PendingApply::Failed(error.to_string().into());
+            self.needs_settling.notify_one();
+        }
+        reloaded.map(drop)
+    }
+
     /// Creates an empty engine to load data into.
     pub(super) async fn empty_engine(&self) -> io::Result<Engine> {
         self.run_now(NewEngine).await
@@ -471,6 +503,9 @@ impl App for ShardApp {
     }
 
     async fn begin_snapshot(&mut self, path: PathBuf) -> io::Result<SnapshotTask> {
+        if let Some(task) = self.shard.resync.intercept(&path) {
+            return Ok(task);
+        }
         let begun = self.shard.run(BeginShardSnapshot).await?;
         begun.ok_or_else(|| {
             io::Error::other("nothing new to snapshot, or a snapshot is in progress")
@@ -493,6 +528,10 @@ impl App for ShardApp {
 
     fn key_source(&self) -> Option<KeySource> {
         Some(super::patches::source(&self.shard))
+    }
+
+    fn call_handler(&self) -> Option<CallHandler> {
+        Some(super::member_calls::handler(&self.shard))
     }
 
     fn retention_source(&self) -> Option<RetentionSource> {
@@ -526,6 +565,7 @@ mod tests {
             needs_settling: Arc::default(),
             pending_batch: PendingBatch::default(),
             readers: Readers::default(),
+            resync: Resync::default(),
         }
     }
 

@@ -54,7 +54,7 @@ impl Shard {
 
     /// Loads the latest snapshot and replays the committed entries below index `end`. Returns the
     /// index of the next entry to apply.
-    async fn reload(&self, group: &Group, end: u64) -> io::Result<u64> {
+    pub(super) async fn reload(&self, group: &Group, end: u64) -> io::Result<u64> {
         let empty = Box::new(self.empty_engine().await?);
         free(Some(self.run(|group| DropState(group, empty)).await?)).await?;
         'snapshot: loop {

@@ -112,6 +112,9 @@ impl Control {
                 proxy::list_nodes(&self.env.executor, bus, token);
             }
             [_, _] if is(&["holdfast", "finalize"]) => self.upgrade.request(token),
+            [_, _] if is(&["holdfast", "resync"]) => {
+                self.handover.on_resync(self.shards.member.as_ref(), token);
+            }
             _ if is(&["migrate"]) => self.start_migrate(token, argv, client.db),
             _ if is(&["failover"]) => self
                 .handover

@@ -1,7 +1,9 @@
 //! Transfers leadership of this node's shard to another node, for `FAILOVER` and before shutdown.
 
+use crate::durable::resync;
 use crate::leadership::transfer::{self, INDEX_LIMIT};
-use crate::reply::reply;
+use crate::membership::member::Member;
+use crate::reply::{encode, reply};
 use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle};
 use holdfast_executor::requests::EndHandOver;
 use holdfast_ids::NodeId;
@@ -116,28 +118,45 @@ impl Handover {
         });
     }
 
+    /// Transfers leadership to a replica that can serve. Returns `None` if there is no replica.
+    async fn step_down(&self, group: Option<&Group>) -> Option<Result<(), String>> {
+        let group = group?;
+        let result = match until_replica_can_serve(group).await {
+            Ok(()) => {
+                transfer::hand_over_to_successor(&self.executor, &self.turn, group)
+                    .await?
+                    .1
+            }
+            Err((node, condition)) => Err(ChangeError::Busy(format!("node {node} {condition}"))),
+        };
+        Some(result.map_err(|error| format!("ERR The replica does not take over: {error}")))
+    }
+
     /// Handles `FAILOVER`: transfers leadership while this node keeps running.
     pub fn on_failover(&self, group: Option<Group>, token: DeferredToken) {
-        let Handover { executor, turn, .. } = self.clone();
+        let this = self.clone();
         tokio::spawn(async move {
-            let handing_over = async {
-                let group = group?;
-                match until_replica_can_serve(&group).await {
-                    Ok(()) => transfer::hand_over_to_successor(&executor, &turn, &group).await,
-                    Err((node, condition)) => {
-                        let why = format!("node {node} {condition}");
-                        Some((node, Err(ChangeError::Busy(why))))
-                    }
+            let alone = || Err("ERR FAILOVER requires connected replicas.".into());
+            let result = this.step_down(group.as_ref()).await.unwrap_or_else(alone);
+            reply(&this.executor, token, encode(result));
+        });
+    }
+
+    /// Handles `HOLDFAST RESYNC`, for which a primary must first become a replica.
+    pub fn on_resync(&self, member: Option<&Member>, token: DeferredToken) {
+        let this = self.clone();
+        let member = member.map(|it| (it.shard.clone(), it.group.clone()));
+        tokio::spawn(async move {
+            let result = async {
+                let (shard, group) = member.ok_or("ERR A change of shard is in progress")?;
+                if group.status().leader == Some(group.me()) {
+                    let stepped_down = this.step_down(Some(&group)).await;
+                    stepped_down.ok_or("ERR No other data node is connected")??;
                 }
+                let result = resync::run(&shard, &group).await;
+                result.map_err(|error| format!("ERR The resync failed: {error}"))
             };
-            let bytes = match handing_over.await {
-                Some((_, Ok(()))) => "+OK\r\n".to_owned(),
-                Some((_, Err(error))) => {
-                    format!("-ERR The replica does not take over: {error}\r\n")
-                }
-                None => "-ERR FAILOVER requires connected replicas.\r\n".to_owned(),
-            };
-            reply(&executor, token, bytes.into_bytes());
+            reply(&this.executor, token, encode(result.await));
         });
     }
 

@@ -63,6 +63,7 @@ pub mod call;
 pub mod catalog;
 pub mod changes;
 pub mod commands;
+pub mod compare;
 mod config;
 pub mod decimal;
 mod defrag;

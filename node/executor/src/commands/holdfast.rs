@@ -75,6 +75,14 @@ fn finalize(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
+fn resync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let error = "ERR Only a data node with 'durability quorum' can be resynchronized";
+    match ex.core.shard.journal.quorum() {
+        Some(_) => ex.core.defer(id, argv),
+        None => ex.core.reply_error(id, error),
+    }
+}
+
 fn tls_check(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     ex.core.defer(id, argv);
 }
@@ -159,6 +167,17 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
         .flags("admin noscript stale no_multi")
         .docs("9.0.0", "O(N)")
         .summary("Ends the period in which an upgrade can be rolled back."),
+    Row::command("differences", 2, health::copies::differences)
+        .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
+        .flags("admin noscript loading stale no_multi allow_busy")
+        .tips("nondeterministic_output")
+        .docs("9.0.0", "O(1)")
+        .summary("Lists the keys that are known to differ from another copy."),
+    Row::command("resync", 2, resync)
+        .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
+        .flags("admin noscript stale no_multi")
+        .docs("9.0.0", "O(N)")
+        .summary("Replaces this node's data with the primary's. A primary steps down first."),
     Row::command("leave", 3, leave)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
         .flags("admin noscript stale no_multi")

@@ -241,6 +241,7 @@ fn apply_until(
             }
         }
         entries.pop_front();
+        ex.copies.on_applied(&ex.core);
         ex.snapshot.settle_snapshot(&ex.core);
         ex.pubsub
             .deliver_applied(&mut ex.core, &mut ex.forwarding, &state.fx.take_events());

@@ -9,13 +9,16 @@ use crate::mailbox::requests;
 use holdfast_engine::repair::KeyNames;
 use holdfast_engine::{Engine, SnapshotId};
 use holdfast_feed::FeedError;
+use holdfast_ids::MemberId;
 use holdfast_raft_log::{Committed, Leadership};
+use holdfast_shard::comparison::wire::{Probe, ProbeReply};
+use holdfast_shard::comparison::{Sent, last_proposed};
 use holdfast_shard::history::ReaderNote;
 use holdfast_shard::replica::Replica;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 /// Yields the committed entries of a shard's log when the executor is ready to apply them.
 pub type Entries = Box<dyn FnOnce() -> VecDeque<Committed> + Send>;
@@ -130,4 +133,30 @@ requests! { ex:
     }
     StepPatch(id: SnapshotId) -> SnapshotStep { ex.snapshot.patches.step(&mut ex.core, id) }
     EndPatch(id: SnapshotId) -> () { ex.snapshot.patches.end(&mut ex.core, id) }
+
+    // The comparison of copies; see `health::copies`.
+
+    BeginProbe(group: GroupCell, peer: MemberId) -> Option<Result<(Sent, Duration), Duration>> {
+        let ex = super::of_group(ex, &group)?;
+        Some(ex.copies.probe(&ex.core, peer))
+    }
+    AnswerProbe(group: GroupCell, primary: MemberId, probe: Box<Probe>) -> Option<oneshot::Receiver<ProbeReply>> {
+        // A former primary may be in the middle of a script that writes.
+        let ex = super::of_group(ex, &group).filter(|ex| !ex.core.leads())?;
+        Some(ex.copies.on_probe(&ex.core, primary, *probe))
+    }
+    EndProbe(group: GroupCell, peer: MemberId, sent: Box<Sent>, reply: Option<ProbeReply>) -> Option<Duration> {
+        let ex = super::of_group(ex, &group)?;
+        Some(ex.copies.on_reply(&ex.core, peer, &sent, reply))
+    }
+    RetainCompared(group: GroupCell, peers: Vec<MemberId>) -> Option<()> {
+        super::of_group(ex, &group)?.copies.comparison.retain(&peers);
+        Some(())
+    }
+    /// Proposes an entry without effects if this node is the primary, and returns its index.
+    AppendMarker(group: GroupCell) -> Option<Option<u64>> {
+        // Unit 0 never exists.
+        super::of_group(ex, &group)?.core.shard.journal.abort_unit(0);
+        Some(last_proposed(super::replica(ex)?).map(|entry| entry.index))
+    }
 }

@@ -62,6 +62,7 @@ impl Executor {
                 persist.configure(&core.config);
                 persist
             },
+            copies: Default::default(),
             repair: None,
             snapshot: Default::default(),
             aof: AppendOnly::default(),

@@ -4,6 +4,7 @@
 //! such as loading and index builds, and covers nodes without a log. `/readyz`, `INFO` and `PING`
 //! all use it.
 
+pub mod copies;
 mod report;
 pub mod reporting;
 pub(crate) mod requests;
@@ -65,6 +66,8 @@ impl Executor {
         match local.max(in_shard).max(catches_up).max(data) {
             // A new member can vote before it knows where to forward commands.
             Condition::Ready if is_server && !self.forwarding.knows_primary() => Condition::Joining,
+            // This is not reported to the log either.
+            condition if self.copies.differs(&self.core) => condition.max(Condition::Diverged),
             condition => condition,
         }
     }

@@ -65,6 +65,8 @@ impl Executor {
             databases: u32::from(self.core.settings.databases),
             databases_in_use: databases_in_use(self),
             condition: self.condition().into(),
+            comparison: self.copies.state(&self.core).to_owned(),
+            differing_keys: self.copies.differing_keys(&self.core).len(),
             clock_error_ms: crate::health::clock_error_ms(&self.core),
             write_error: self.cannot_take(true, |_| true).map(str::to_owned),
             // A pause without an end belongs to a failover or a shutdown.

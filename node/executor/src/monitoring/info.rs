@@ -675,7 +675,7 @@ fn durability(ex: &Executor, out: &mut String) {
 }
 
 /// Writes the progress of background checksum verification (scrubbing) of this node's Raft logs,
-/// and whether a damaged log is being repaired.
+/// whether a damaged log is being repaired, and the results of the comparison of copies.
 fn damage(ex: &Executor, out: &mut String) {
     let mut logs = health::witness_logs(&ex.core);
     logs.extend(health::shard_status(ex));
@@ -690,6 +690,10 @@ fn damage(ex: &Executor, out: &mut String) {
         "durability_scrub_passes" = scrub.passes,
         "durability_damaged_files" = scrub.damaged_files,
         "durability_repairing" = u8::from(is_repairing),
+        "durability_comparison" = ex.copies.state(&ex.core),
+        "durability_compared_keys" = ex.copies.comparison.keys,
+        "durability_comparison_passes" = ex.copies.comparison.passes,
+        "durability_differing_keys" = ex.copies.differing_keys(&ex.core).len(),
     );
 }
 

@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use holdfast_engine::boxed::{BoxedType, Item, LoadItems, SaveItems};
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::{
     Call, CmdError, CmdResult, Content, DONE, DataType, Engine, EventClass, Mode, Ttl, ValueRef,
@@ -32,6 +33,8 @@ struct Json {
 
 /// Number of bytes of JSON text to serialize per step when saving a document.
 const PART: usize = 32 * 1024;
+/// The content of a document with a longer string is not compared between copies.
+const COMPARED_STRING_MAX: usize = 128 * 1024;
 
 impl Json {
     fn new(document: Option<Document>) -> Json {
@@ -69,6 +72,19 @@ impl Content for Json {
     fn discard(&mut self, elements: usize) -> bool {
         let document = self.document.as_mut();
         document.is_some_and(|document| !document.free_some(elements.max(1)))
+    }
+
+    fn list_items(&self, window: &mut Window) {
+        let document = self.document();
+        // A string is serialized in one piece, which must not take long.
+        if document.has_string_above(COMPARED_STRING_MAX) {
+            return window.item(|window| window.add(&[]));
+        }
+        window.items(document.text_len().div_ceil(PART), |window, part| {
+            let text = document.text_range(part * PART, PART);
+            window.add(&text);
+            window.charge(6 * text.len());
+        });
     }
 
     fn digest(&self, digest: &mut ValueDigest) {

@@ -209,7 +209,7 @@ fn write_large(out: &mut Vec<u8>, large: &Large, from: usize, enough: usize) -> 
             Part::Items { bytes, .. } => write_items(out, bytes, large.object, number == 0),
             Part::Child { name, large: child } => {
                 let inside = end - child.text;
-                if from <= at {
+                if from < inside {
                     out.push(if number == 0 {
                         open(large.object)
                     } else {
@@ -245,6 +245,32 @@ impl Node<'_> {
     }
 }
 
+fn has_string_above(large: &Large, max: usize) -> bool {
+    large.text > max
+        && large.parts.iter().any(|part| match part {
+            Part::Items { bytes, .. } => items_have_string_above(bytes, large.object, max),
+            Part::Child { name, large } => {
+                name.as_ref().is_some_and(|it| it.len() > max) || has_string_above(large, max)
+            }
+        })
+}
+
+fn items_have_string_above(mut bytes: &[u8], object: bool, max: usize) -> bool {
+    while bytes.len() > max {
+        let (name, start) = if object {
+            packed::name(bytes, 0)
+        } else {
+            (&[][..], 0)
+        };
+        let end = packed::read(bytes, start).1;
+        if name.len().max(end - start) > max {
+            return true;
+        }
+        bytes = &bytes[end..];
+    }
+    false
+}
+
 impl Document {
     /// Returns the length of the compact JSON text. For a large document, the length is cached.
     pub fn text_len(&self) -> usize {
@@ -276,6 +302,31 @@ impl Document {
             Piece::Large(large) => write_large(out, large, from, enough),
         };
         (stopped < self.text_len()).then_some(stopped)
+    }
+
+    /// Returns whether any string or name takes more than `max` bytes. Decodes only the chunks that
+    /// are longer than that.
+    pub fn has_string_above(&self, max: usize) -> bool {
+        match &self.root {
+            Piece::Packed(bytes) => items_have_string_above(bytes, false, max),
+            Piece::Large(large) => has_string_above(large, max),
+        }
+    }
+
+    /// Returns up to `len` bytes of the compact text, starting at any offset within it.
+    pub fn text_range(&self, from: usize, len: usize) -> Vec<u8> {
+        let Piece::Large(large) = &self.root else {
+            return self.to_text().into_iter().skip(from).take(len).collect();
+        };
+        let mut out = Vec::new();
+        // The output starts with the part that contains `from`.
+        let end = write_large(&mut out, large, from, len);
+        out.drain(..out.len().saturating_sub(end.saturating_sub(from)));
+        if out.len() < len && end < large.text {
+            write_large(&mut out, large, end, len);
+        }
+        out.truncate(len);
+        out
     }
 
     pub fn to_text(&self) -> Vec<u8> {

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use holdfast_engine::boxed::LoadItems;
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 
 /// Size of a chunk in bytes.
@@ -139,6 +140,12 @@ impl Chunks {
     /// Returns the contents of a chunk, or `None` if it is an unallocated zero chunk.
     pub fn filled(&self, number: usize) -> Option<&[u8]> {
         self.chunks[number].as_deref()
+    }
+
+    pub fn list_items(&self, window: &mut Window) {
+        window.items(self.count(), |window, number| {
+            window.add(self.chunk(number))
+        });
     }
 
     /// Returns the number of zero bytes.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::rows::{ModuleCategory, Row, counted_keys, key_at};
 use holdfast_engine::{Call, CmdError, CmdResult, Command, Content, DONE, Engine, EventClass};
@@ -137,6 +138,11 @@ impl Content for CountMin {
     fn discard(&mut self, elements: usize) -> bool {
         self.counters.discard(elements);
         self.counters.count() > 0
+    }
+
+    fn list_items(&self, window: &mut Window) {
+        window.item(|it| it.add_numbers(&[self.width, self.depth, self.count]));
+        self.counters.list_items(window);
     }
 
     fn digest(&self, digest: &mut ValueDigest) {

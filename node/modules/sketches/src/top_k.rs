@@ -5,6 +5,7 @@
 //! replicas that execute the same commands stay identical.
 
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::rows::{ModuleCategory, Row, key_at};
 use holdfast_engine::{Call, CmdError, CmdResult, Command, Content, DONE, Engine, EventClass, Rng};
@@ -221,6 +222,14 @@ impl Content for TopK {
         let left = self.heap.len().saturating_sub(elements);
         self.heap.truncate(left);
         self.buckets.count() > 0 || left > 0
+    }
+
+    fn list_items(&self, window: &mut Window) {
+        self.buckets.list_items(window);
+        window.items(self.heap.len(), |window, index| {
+            window.add(&self.heap[index].count.to_le_bytes());
+            window.add(&self.heap[index].item);
+        });
     }
 
     fn digest(&self, digest: &mut ValueDigest) {

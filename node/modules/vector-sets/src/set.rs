@@ -6,6 +6,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use holdfast_engine::Content;
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::types::chunked::Chunked;
 use holdfast_heap::{Mover, Relocate};
@@ -303,6 +304,18 @@ impl Content for VectorSet {
     }
 
     /// Excludes the links and levels, which differ between replicas.
+    fn list_items(&self, window: &mut Window) {
+        // Unlike the graph, the order of the elements follows from the writes, and files keep it.
+        window.items(self.len(), |window, index| {
+            let element = self.nth(index);
+            window.add(&element.name);
+            window.add(&element.attributes);
+            window.add(&self.coding.raw(&self.code(element)));
+            window.add(&float_bytes(&[element.length, element.range]));
+            window.charge(200 + self.coding.dims);
+        });
+    }
+
     fn digest(&self, digest: &mut ValueDigest) {
         let Coding { quantization, dims } = self.coding;
         for number in [quantization as usize, dims, self.m, self.matrix().len()] {

@@ -42,6 +42,11 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
             "is repairing a damaged file",
             "Keep the other nodes running. Check its disk, and replace the node if this recurs.",
         ),
+        Diverged => (
+            "has data that differs from another copy",
+            "Decide which copy is wrong (\"Copies differ\" in docs/recovery.md), and replace it: \
+             holdfast node resync HOST:PORT",
+        ),
         DiskFull => ("has a full disk", "Free disk space, or replace the node."),
         DiskHung => (
             "has a hung disk",
@@ -67,8 +72,8 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
 pub(super) fn blocks_writes(condition: Condition) -> bool {
     match condition {
         Busy | DiskError | Loading | NoQuorum | Repairing => true,
-        Ready | Damaged | Indexing | Replacing | Joining | Unlisted | Behind | Incomplete
-        | Starting | DiskFull | DiskHung | Removed | Stopping | Down => false,
+        Ready | Damaged | Diverged | Indexing | Replacing | Joining | Unlisted | Behind
+        | Incomplete | Starting | DiskFull | DiskHung | Removed | Stopping | Down => false,
     }
 }
 
@@ -77,7 +82,8 @@ pub(super) fn blocks_writes(condition: Condition) -> bool {
 pub(super) fn is_disk_fault(condition: Condition) -> bool {
     match condition {
         DiskError | DiskFull | DiskHung => true,
-        Ready | Damaged | Indexing | Replacing | Joining | Unlisted | Behind | Incomplete
-        | Starting | Busy | NoQuorum | Loading | Repairing | Removed | Stopping | Down => false,
+        Ready | Damaged | Diverged | Indexing | Replacing | Joining | Unlisted | Behind
+        | Incomplete | Starting | Busy | NoQuorum | Loading | Repairing | Removed | Stopping
+        | Down => false,
     }
 }

@@ -161,6 +161,7 @@ fn availability(view: &View<'_>, node: &NodeStatus) -> Option<Problem> {
             return None;
         }
         State::Unready(Known(Condition::NoQuorum)) if lacks_primary => return None,
+        State::Unready(Known(Condition::Diverged)) => return None,
         State::Unreachable if node.role == Role::Primary => return None,
         State::Unready(Known(Condition::Down)) => down(view, node),
         State::Unready(condition) => not_ready(explain(condition)),

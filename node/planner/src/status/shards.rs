@@ -57,6 +57,7 @@ pub(super) fn problems(view: &View<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for shard in &view.shards {
         let mut found = Vec::from_iter(outage(view, shard).or_else(|| redundancy(view, shard)));
+        found.extend(super::copies::problem(view, shard));
         found.extend(new_links(view, shard));
         found.extend(
             Domain::ALL

@@ -22,6 +22,8 @@ const COUNTERS: &[&str] = &[
     "client_output_buffer_limit_disconnections",
     "client_query_buffer_limit_disconnections",
     "dump_payload_sanitizations",
+    "durability_compared_keys",
+    "durability_comparison_passes",
     "durability_confirmed_reads",
     "durability_stale_reads",
     "durability_damaged_files",

@@ -19,6 +19,7 @@ mod change_stream;
 mod cli;
 mod clients;
 mod clocks;
+mod comparison;
 mod config;
 mod containers;
 mod damage;

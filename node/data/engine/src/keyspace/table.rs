@@ -199,6 +199,23 @@ impl Table {
         (low - 1, self.groups - low)
     }
 
+    /// Returns a key's place in the order of [`scan`](Self::scan), which resizing does not change.
+    pub fn scan_place(&self, hash: u64) -> u32 {
+        ((hash.wrapping_mul(self.salt) >> 32) as u32).reverse_bits()
+    }
+
+    /// Returns the entries of the scan step that contains `place`, and the place after that step.
+    pub fn entries_at(&self, place: u32) -> (impl Iterator<Item = &Entry> + Clone, u64) {
+        let (mask, split) = self.level();
+        let at = place.reverse_bits() as usize & mask;
+        let half = match at < split {
+            true => self.entries(at + mask + 1),
+            false => &[],
+        };
+        let last = place | !(mask as u32).reverse_bits();
+        (self.entries(at).iter().chain(half), u64::from(last) + 1)
+    }
+
     /// Returns a lower bound on the earliest key expiry, or [`NEVER`].
     pub fn due(&self) -> u64 {
         self.due.as_ref().map_or(NEVER, |due| due.least())

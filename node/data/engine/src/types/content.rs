@@ -2,6 +2,7 @@
 //! contribution to a digest (as in Valkey's `DEBUG DIGEST`).
 
 use super::{HashValue, ListValue, SetValue, ZsetValue};
+use crate::compare::Window;
 use crate::digest::ValueDigest;
 use holdfast_resp::number::format_shortest;
 
@@ -30,6 +31,12 @@ pub trait Content {
     /// Adds the content to `digest`. The result does not depend on the encoding or, for sets,
     /// hashes and sorted sets, on the internal order.
     fn digest(&self, digest: &mut ValueDigest);
+
+    /// Lists the content of a module value for the [comparison of copies](crate::compare). By
+    /// default, only the key's type and expiry are compared.
+    fn list_items(&self, window: &mut Window) {
+        window.item(|window| window.add(&[]));
+    }
 }
 
 impl Content for ListValue {

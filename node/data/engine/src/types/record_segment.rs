@@ -70,6 +70,14 @@ pub fn hash_with_secret(factors: [u64; 3]) {
     *CHOSEN.lock().unwrap_or_else(PoisonError::into_inner) = factors;
 }
 
+/// Identifies the factors, without fixing them if no hash has been computed yet.
+pub(crate) fn factors_fingerprint() -> u64 {
+    hash_by(
+        &FACTORS.get().copied().unwrap_or_else(chosen),
+        b"fingerprint",
+    )
+}
+
 #[cold]
 fn chosen() -> [u64; 3] {
     *CHOSEN.lock().unwrap_or_else(PoisonError::into_inner)
@@ -398,7 +406,7 @@ impl Segment {
 
     /// Calls `report` with the hash and record of each record whose hash is in `[from, to]`. `from`
     /// must map to this segment.
-    pub fn range(&self, from: u64, to: u64, mut report: impl FnMut(u64, Record<'_>)) {
+    pub fn range<'a>(&'a self, from: u64, to: u64, mut report: impl FnMut(u64, Record<'a>)) {
         let mask = self.tags.len() - 1;
         let first = self.home(from);
         // Every record whose home slot is in the range lies before the first free slot at or after

@@ -28,7 +28,7 @@ use crate::rng::Rng;
 /// Number of slots visited per scan step.
 const SCAN_SLOTS: u64 = 8;
 /// Number of low hash bits omitted from a cursor.
-const CURSOR_SHIFT: u32 = 16;
+pub(crate) const CURSOR_SHIFT: u32 = 16;
 /// Maximum number of hash bits used to select a segment. Records that share a longer prefix stay in
 /// one segment.
 const BITS_MAX: u32 = 30;
@@ -470,7 +470,7 @@ impl RecordTable {
 
     /// Reports the records in a few slots starting at `cursor`. Returns the next cursor, or 0 when
     /// done.
-    pub fn scan(&self, cursor: u64, mut report: impl FnMut(Record<'_>)) -> u64 {
+    pub fn scan<'a>(&'a self, cursor: u64, mut report: impl FnMut(Record<'a>)) -> u64 {
         let from = cursor << CURSOR_SHIFT;
         let segment = &self.segments[self.segment_of(from)];
         let shift = segment.slot_shift().max(CURSOR_SHIFT);

@@ -2,6 +2,7 @@
 
 mod attributes;
 mod common;
+mod comparison;
 mod corrupt_streams;
 mod hash_fields;
 mod long_strings;

@@ -3,6 +3,7 @@
 use std::any::Any;
 
 use holdfast_engine::boxed::{BoxedValue, SaveItems, TypeRow};
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::{Content, DataType, Type, Value, ValueMut, ValueRef};
 use holdfast_heap::{Mover, Relocate};
@@ -52,6 +53,13 @@ impl Content for Filter {
             self.layers.pop();
         }
         false
+    }
+
+    fn list_items(&self, window: &mut Window) {
+        for layer in &self.layers {
+            window.item(|it| it.add_numbers(&[layer.capacity, layer.items, layer.hashes.into()]));
+            layer.bytes.list_items(window);
+        }
     }
 
     fn digest(&self, digest: &mut ValueDigest) {

@@ -2,6 +2,7 @@
 
 use holdfast_engine::Content;
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 
 use super::{BYTES_MAX, Cuckoo, Layer};
@@ -34,6 +35,13 @@ impl Content for Cuckoo {
             self.layers.pop();
         }
         false
+    }
+
+    fn list_items(&self, window: &mut Window) {
+        window.item(|it| it.add(&self.head()));
+        for layer in &self.layers {
+            layer.bytes.list_items(window);
+        }
     }
 
     fn digest(&self, digest: &mut ValueDigest) {

@@ -11,6 +11,7 @@ use std::f64::consts::PI;
 
 use holdfast_engine::Content;
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 
 pub use commands::COMMANDS;
@@ -283,6 +284,14 @@ impl Content for Digest {
 
     fn discard(&mut self, _: usize) -> bool {
         false
+    }
+
+    fn list_items(&self, window: &mut Window) {
+        window.item(|it| it.add_numbers(&[self.compression, self.min, self.max].map(f64::to_bits)));
+        window.items(self.nodes.len(), |window, index| {
+            window.add(&self.nodes[index].mean.to_le_bytes());
+            window.add(&self.nodes[index].weight.to_le_bytes());
+        });
     }
 
     fn digest(&self, digest: &mut ValueDigest) {

@@ -8,6 +8,7 @@ mod drain;
 mod once;
 mod options;
 mod proposal;
+mod resync;
 mod task;
 mod watch;
 
@@ -31,6 +32,7 @@ pub fn run(command: Command, args: impl IntoIterator<Item = OsString>) -> ExitCo
         Request::Change(task) => once::run(&task, options),
         Request::Watch(path) => watch::run(&path, options),
         Request::Drain { new, old } => drain::run(&new, &old, options),
+        Request::Resync(name) => resync::run(&name, options),
         Request::OkToStop(names) => ok_to_stop(&names, options),
     })
 }

@@ -19,6 +19,7 @@ pub enum Request {
     Watch(PathBuf),
     Drain { new: PathBuf, old: PathBuf },
     OkToStop(Vec<String>),
+    Resync(String),
 }
 
 pub struct Options {
@@ -163,11 +164,13 @@ pub fn node_command() -> Command {
     let replace = "The new node must be running and empty. It may have the address of a lost node. \
                    The old node is removed once the new one has the data.";
     let remove = "A running node is emptied. Do not remove a node that is down but will return.";
+    let resync = "Repairs a shard whose copies differ. Name the node with the wrong data. If it is \
+                  the primary, a replica takes over first. The node keeps its vote.";
     let stop =
         "Exits with 0 if every shard keeps serving without these nodes, and otherwise with 1.";
     group(
         "node",
-        "Add, replace or remove a node, or check that it can stop",
+        "Add, replace, remove or resync a node, or check that it can stop",
     )
     .subcommands([
         change("add", "Add a replica or a witness", add).args([
@@ -190,6 +193,10 @@ pub fn node_command() -> Command {
         change("remove", "Remove a node from a cluster", remove)
             .arg(allow_eviction())
             .arg(name("The node")),
+        holdfast_args::command("resync", "Replace a node's data with another copy", resync)
+            .arg(name("The node whose data is discarded"))
+            .arg(flag("yes", "Do not ask for confirmation").short('y'))
+            .args(observer::args()),
         holdfast_args::command("ok-to-stop", "Check that nodes can be stopped now", stop)
             .arg(name("The nodes that would stop together").action(ArgAction::Append))
             .args(observer::args()),
@@ -237,13 +244,14 @@ pub fn parse(
     holdfast_args::parse(command, args, |matches| {
         let (subcommand, matches) = matches.subcommand().unwrap_or(("", matches));
         let request = request(&name, subcommand, matches);
-        let changes = !matches!(request, Request::OkToStop(_));
+        let asks = !matches!(request, Request::OkToStop(_));
+        let changes = asks && !matches!(request, Request::Resync(_));
         let timeout = changes.then(|| value(matches, "timeout")).flatten();
         let options = Options {
             observer: Observer::with_subjects(matches, urls(matches), env)?,
             seed: observer::seed(matches, env),
             dry_run: changes && matches.get_flag("dry-run"),
-            yes: changes && matches.get_flag("yes"),
+            yes: asks && matches.get_flag("yes"),
             force: changes && matches.get_flag("force"),
             allow_eviction: changes && matches.get_flag("allow-eviction"),
             keep_drained: name == "apply" && matches.get_flag("keep-drained"),
@@ -284,6 +292,7 @@ fn request(command: &str, subcommand: &str, matches: &ArgMatches) -> Request {
             new: required("with"),
         },
         ("node", "remove") => Task::RemoveNode(subject()),
+        ("node", "resync") => return Request::Resync(subject()),
         ("node", "ok-to-stop") => return Request::OkToStop(values(matches, "subject")),
         ("rebalance", _) => {
             let primaries = matches.get_flag("primaries");

@@ -1,5 +1,6 @@
 //! `holdfast status`: the health of a cluster or server on one screen.
 
+mod differences;
 mod render;
 
 use crate::common::command_line::environment;
@@ -123,6 +124,7 @@ impl Monitor {
             let names = members.map(|node| node.name.clone());
             self.remembered = names.filter(|it| split_address(it).is_some()).collect();
         }
+        differences::name_keys(&mut status, self.observer.login());
         if self.expects_backup {
             expect_backup(&mut status);
         }

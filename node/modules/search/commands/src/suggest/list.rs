@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use holdfast_engine::Content;
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 
 /// Maximum number of entries in a chunk. Larger chunks are split.
@@ -192,6 +193,19 @@ impl Content for Suggestions {
         let chunks = elements.div_ceil(CHUNK_MAX);
         (self.chunks).truncate(self.chunks.len().saturating_sub(chunks));
         !self.chunks.is_empty()
+    }
+
+    fn list_items(&self, window: &mut Window) {
+        let mut entries = self.chunks.iter().flat_map(|it| &it.entries);
+        let mut next = 0;
+        window.items(self.len, |window, index| {
+            if let Some(entry) = entries.nth(index - next) {
+                window.add(&entry.text);
+                window.add(&entry.score.to_le_bytes());
+                window.add(&entry.payload);
+            }
+            next = index + 1;
+        });
     }
 
     fn digest(&self, digest: &mut ValueDigest) {

@@ -1,0 +1,175 @@
+//! `HOLDFAST RESYNC`: replaces a replica's data with the primary's.
+//!
+//! 1. The primary writes a new snapshot. Its older files may not match its memory.
+//! 2. The replica stores that file in place of its own next snapshot.
+//! 3. The replica reloads its data, as in a rollback.
+//!
+//! The replica keeps its log and its vote throughout. A crash before step 2 is complete changes
+//! nothing, and after it, the restart performs step 3. The replica takes no snapshot of its own in
+//! the meantime, which would bring the old data back.
+
+use super::app::Shard;
+use bytes::Bytes;
+use holdfast_executor::requests::AppendMarker;
+use holdfast_raft_log::disk::OpenMode;
+use holdfast_raft_log::{Fetched, Group, Role, SnapshotTask, SnapshotWriter, Written};
+use holdfast_shard::comparison::wire::{self, Body, Message, SnapshotHead};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+
+const POLL: Duration = Duration::from_millis(100);
+/// Timeout of a step whose duration does not depend on the size of the data.
+const STEP_LIMIT: Duration = Duration::from_secs(30);
+/// Timeout for writing a snapshot.
+const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// The path of a snapshot that the log has asked for, and where it expects the result.
+type Order = (PathBuf, oneshot::Sender<Written>);
+
+/// Redirects the log's requests for a snapshot while a resync runs.
+#[derive(Clone, Default)]
+pub struct Resync(Arc<Mutex<Option<mpsc::Sender<Order>>>>);
+
+impl Resync {
+    fn orders(&self) -> MutexGuard<'_, Option<mpsc::Sender<Order>>> {
+        let mut orders = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        orders.take_if(|it| it.is_closed());
+        orders
+    }
+
+    /// Starts a resync, which lasts until the result is dropped.
+    fn begin(&self) -> io::Result<mpsc::Receiver<Order>> {
+        let (mut orders, (sender, receiver)) = (self.orders(), mpsc::channel(1));
+        if orders.is_some() {
+            return Err(io::Error::other("another resync is running"));
+        }
+        *orders = Some(sender);
+        Ok(receiver)
+    }
+
+    /// Returns the task that replaces this node's own snapshot, if a resync is running.
+    pub(super) fn intercept(&self, path: &Path) -> Option<SnapshotTask> {
+        let (sender, written) = oneshot::channel();
+        // A failure closes the channel, and so fails the task.
+        let _ = self.orders().as_ref()?.try_send((path.into(), sender));
+        let preempted = |_| io::Error::other("a resync has preempted it");
+        Some(Box::pin(async move { written.await.map_err(preempted) }))
+    }
+}
+
+async fn within<T>(limit: Duration, what: &str, step: impl Future<Output = T>) -> io::Result<T> {
+    let late = |_| io::Error::other(format!("timed out waiting for {what}"));
+    timeout(limit, step).await.map_err(late)
+}
+
+async fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> io::Result<T> {
+    let found = async {
+        loop {
+            match poll() {
+                Some(found) => return found,
+                None => sleep(POLL).await,
+            }
+        }
+    };
+    within(STEP_LIMIT, what, found).await
+}
+
+async fn next_chunk(stream: &mut Fetched) -> io::Result<Bytes> {
+    loop {
+        match within(STEP_LIMIT, "the primary", stream.chunk()).await?? {
+            Some(chunk) if chunk.is_empty() => {}
+            Some(chunk) => return Ok(chunk),
+            None => return Err(io::Error::other("the primary has ended the transfer")),
+        }
+    }
+}
+
+/// Replaces this node's data. Another data node must lead, or be about to.
+pub(crate) async fn run(shard: &Shard, group: &Group) -> io::Result<()> {
+    let mut orders = shard.resync.begin()?;
+    let primary = || {
+        let status = group.status();
+        let leader = status.leader.filter(|leader| *leader != shard.me)?;
+        (status.members.into_iter()).find(|it| it.node == leader && it.member.role == Role::Data)
+    };
+    let source = until("another node to be the primary", primary).await?;
+    let name = source.member.name;
+    warn!("Replacing this node's data with that of {name}, as requested");
+    let mut caller = group.caller(source.node, name)?;
+    let call = caller.call(wire::encode_request(Body::Snapshot(true)));
+    let mut stream = within(STEP_LIMIT, "the primary", call).await??;
+    let head = SnapshotHead::decode(next_chunk(&mut stream).await?).map_err(io::Error::other)?;
+    let last = head.last.as_ref().and_then(wire::decode_entry);
+    let last = last.ok_or_else(|| io::Error::other("the primary's reply is malformed"))?;
+
+    group.request_snapshot();
+    let order = within(SNAPSHOT_LIMIT, "an earlier snapshot", orders.recv()).await?;
+    let (path, done) = order.ok_or_else(|| io::Error::other("the log has stopped"))?;
+    let mut file = SnapshotWriter::create(&*shard.disk, &path).await?;
+    while file.written().0 < head.len {
+        file.append(next_chunk(&mut stream).await?).await?;
+    }
+    if file.written() != (head.len, head.checksum) {
+        return Err(io::Error::other("the primary's snapshot is damaged"));
+    }
+    let applied = || group.status().applied.filter(|index| *index >= last.index);
+    until("this node to catch up", applied).await?;
+    // If the log has stopped, the next step fails.
+    let _ = done.send(file.finish(last).await?);
+    let adopted = || group.latest_snapshot().filter(|it| it.path == path);
+    until("the log to adopt the snapshot", adopted).await?;
+    shard.reload_replica(group).await
+}
+
+/// Sends a new snapshot of this primary.
+pub(super) async fn serve(
+    shard: &Shard,
+    chunks: &mpsc::Sender<io::Result<Bytes>>,
+) -> io::Result<()> {
+    let send = |chunk: Vec<u8>| async move {
+        let sent = within(SNAPSHOT_LIMIT, "the replica", chunks.send(Ok(chunk.into()))).await?;
+        sent.map_err(|_| io::Error::other("the replica has disconnected"))
+    };
+    let group = shard
+        .group
+        .get()
+        .filter(|_| shard.resync.orders().is_none());
+    let group = group.ok_or_else(|| io::Error::other("the primary is loading its own data"))?;
+    let began = Instant::now();
+    // A snapshot must cover a new entry, on both nodes. A new primary cannot append one at once.
+    let index = loop {
+        match shard.run(AppendMarker).await? {
+            Some(index) => break index,
+            None if began.elapsed() < STEP_LIMIT => sleep(POLL).await,
+            None => return Err(io::Error::other("the primary has changed")),
+        }
+    };
+    let snapshot = loop {
+        match group.latest_snapshot().filter(|it| it.last.index >= index) {
+            Some(snapshot) => break snapshot,
+            None if began.elapsed() < SNAPSHOT_LIMIT && !group.is_stopping() => {}
+            None => return Err(io::Error::other("the primary cannot write a snapshot")),
+        }
+        group.request_snapshot_covering(index);
+        send(Vec::new()).await?;
+        sleep(POLL).await;
+    };
+    let head = SnapshotHead {
+        last: Some(wire::encode_entry(snapshot.last)),
+        len: snapshot.len,
+        checksum: snapshot.checksum().unwrap_or(0),
+    };
+    send(head.encode_to_vec()).await?;
+    let file = shard.disk.open(&snapshot.path, OpenMode::Read).await?;
+    for offset in (0..snapshot.len).step_by(CHUNK_BYTES) {
+        let len = (snapshot.len - offset).min(CHUNK_BYTES as u64);
+        send(file.read_at(offset, len as usize).await?).await?;
+    }
+    Ok(())
+}
