@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_engine::Content;
+use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 
 use crate::chunk::{Chunk, Encoding, SIZES, Sample};
@@ -347,6 +348,32 @@ impl Content for Series {
         let left = self.chunks.len().saturating_sub(elements.max(1));
         self.chunks.truncate(left);
         left > 0
+    }
+
+    /// Omits chunk boundaries and the samples before the retention period, which depend on them.
+    fn list_items(&self, window: &mut Window) {
+        window.item(|window| window.add_numbers(&[self.settings.retention]));
+        window.items(self.settings.labels.len(), |window, index| {
+            let (name, value) = &self.settings.labels[index];
+            window.add(name);
+            window.add(value);
+        });
+        // Start with the newest sample. In the other direction, a busy series would never end.
+        let Some(Ok(first)) = window.section().map(u64::try_from) else {
+            return;
+        };
+        self.read(0, !first, true, &mut |samples| {
+            for sample in samples.iter() {
+                if !window.enter((!sample.time).into()) {
+                    return false;
+                }
+                // The sign of a computed NaN can differ between copies.
+                let value = Some(sample.value).filter(|it| !it.is_nan());
+                window.add_numbers(&[value.map_or(u64::MAX, f64::to_bits)]);
+                window.charge(20);
+            }
+            true
+        });
     }
 
     fn digest(&self, digest: &mut ValueDigest) {
