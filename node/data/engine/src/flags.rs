@@ -182,6 +182,8 @@ bit_set! {
         DEBUGS_SCRIPTS = "debugs_scripts",
         /// [`Flags::ALLOW_BUSY`] applies only once the script has exceeded `busy-reply-threshold`.
         AWAITS_BUSY = "awaits_busy",
+        /// Uses the position of the effect stream, so pending effects are flushed first.
+        USES_POSITION = "uses_position",
         /// Returns the slot map, which shows that the client understands clusters.
         SLOT_MAP = "slot_map",
         /// Changes this node's slots or config epoch.

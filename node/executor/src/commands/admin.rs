@@ -291,7 +291,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &Group::Server.commands([
         .summary("Displays a picture and the server version."),
     Row::command("shutdown", -1, shutdown)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
-        .flags("admin noscript loading stale no_multi allow_busy awaits_busy")
+        .flags("admin noscript loading stale no_multi allow_busy awaits_busy uses_position")
         .args(
             "[({[(NOSAVE | SAVE)<save-selector>] [NOW@7.0.0] [FORCE@7.0.0] [SAFE@9.0.0] \
              [FAILOVER@9.0.0]}<save-selector-block> | ABORT@7.0.0)<abort-selector>]",

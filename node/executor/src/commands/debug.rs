@@ -626,7 +626,7 @@ fn protocol(ex: &mut Executor, id: ConnId, kind: &[u8]) {
 pub(super) const COMMANDS: &[ServerCommand] =
     &Group::Server.commands([Row::command("debug", -2, debug)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
-        .flags("admin noscript loading stale protected")
+        .flags("admin noscript loading stale protected uses_position")
         .docs("1.0.0", "")
         .summary("Provides commands for testing and debugging the server.")
         .syscmd()]);

@@ -29,6 +29,10 @@ const MEMORY_DIVISOR: u64 = 16;
 const BYTES_MIN: u64 = 48 << 20;
 /// More could not be worked off soon after a stall.
 const BYTES_MAX: u64 = 192 << 20;
+/// The budget is at most this fraction of the memory that the host has left, because waiting
+/// commands are copied to links and to the log.
+const SPARE_DIVISOR: u64 = 3;
+const SHORT_BYTES_MIN: u64 = 6 << 20;
 /// One connection is charged at most this fraction of the share, so that a huge command does not
 /// stop all others.
 const CONNECTION_DIVISOR: u64 = 4;
@@ -169,7 +173,9 @@ impl Core {
             0 => process_limit / 4 * 3,
             max => max,
         };
-        self.budget.bytes_max = (memory / MEMORY_DIVISOR).clamp(BYTES_MIN, BYTES_MAX);
+        let wanted = (memory / MEMORY_DIVISOR).clamp(BYTES_MIN, BYTES_MAX);
+        let spare = (self.host.memory_room()).saturating_add(self.budget.waiting.get());
+        self.budget.bytes_max = (spare / SPARE_DIVISOR).clamp(SHORT_BYTES_MIN, wanted);
         self.settle_accounts();
     }
 

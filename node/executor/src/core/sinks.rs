@@ -146,8 +146,8 @@ impl Core {
     }
 
     /// Asserts that the consumers have all effects, except those of a running transaction or
-    /// script. The pipeline ensures this before a request from another thread, an administrative
-    /// command, and a step of a failover or shutdown.
+    /// script. The pipeline ensures this before a request from another thread, a command that
+    /// `uses_position`, and a step of a failover or shutdown.
     #[track_caller]
     pub(crate) fn expect_flushed(&self) {
         debug_assert!(self.fx.is_empty() || self.fx.is_in_unit());

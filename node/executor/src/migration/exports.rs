@@ -11,6 +11,7 @@ use crate::executor::Executor;
 use crate::persistence::rdb::save::{is_full, keys_allowed_since};
 use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::{JobId, SlotRanges, SlotSet};
+use holdfast_resp::Memory;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
@@ -96,6 +97,7 @@ pub(crate) fn begin_export(
     let core = &mut ex.core;
     let keys: usize = slots.iter().map(|slot| core.engine.slot_count(slot)).sum();
     let stream = Stream::new(&core.budget.buffers);
+    stream.set_room(core.host.room());
     let set = slots.to_set();
     let filter = SlotFilter::Only(set.clone());
     let sink = Box::new(KeySink::new(stream.clone(), form, flow.clone()));
@@ -128,6 +130,7 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
     // others. Wait if any of their buffers is full.
     let is_behind = is_full(core);
 
+    export.stream.set_room(core.host.room());
     let mut done = export.snapshot.is_none();
     let waits = !done && (is_behind || export.stream.keys() >= allowed);
     let step_keys = if allowed == u64::MAX { STEP_KEYS } else { 1 };
@@ -163,6 +166,12 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
                 break;
             }
         }
+    }
+    if export.stream.lacks_key() {
+        end_export(ex, job);
+        let why = "the source lacks the memory to copy a large key";
+        ex.migrate.report(ExecEvent::ExportEnded(job, why));
+        return None;
     }
     if done || waits || export.stream.gathered() >= SEND_BYTES {
         core.stats.slots_out += export.send();

@@ -36,7 +36,9 @@ use holdfast_engine::{
 };
 use holdfast_ids::SlotSet;
 use holdfast_rdb::{DumpCodec, KeyChunk};
-use holdfast_resp::{Limits, Parse, Proto, ReplyWriter, RequestParser, format_i64, write};
+use holdfast_resp::{
+    Limits, Parse, Proto, ReplyWriter, RequestParser, UNCHECKED_BYTES, format_i64, write,
+};
 use std::any::Any;
 use std::cell::LazyCell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -98,6 +100,10 @@ struct Inner {
     /// Keys not yet written to `bytes`. All belong to `chunk_db`.
     chunk: KeyChunk,
     chunk_db: u16,
+    /// The node's free memory, if known.
+    room: Option<usize>,
+    /// Whether a key was left out because its copies would exceed `room`.
+    lacks_key: bool,
 }
 
 impl Inner {
@@ -195,6 +201,16 @@ impl Stream {
         self.lock().keys
     }
 
+    /// Sets the memory that is available for encoding a key.
+    pub(crate) fn set_room(&self, bytes: usize) {
+        self.lock().room = Some(bytes);
+    }
+
+    /// Returns whether a key did not fit into memory, so that the export must fail.
+    pub(crate) fn lacks_key(&self) -> bool {
+        self.lock().lacks_key
+    }
+
     /// Writes one effect to the stream.
     pub fn effect(&self, db: u16, argv: &[&[u8]]) {
         self.lock().put(db, argv);
@@ -266,6 +282,16 @@ fn restore(
 impl SnapshotSink for KeySink {
     fn key(&mut self, db: u16, _: u16, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
         let mut inner = self.stream.lock();
+        // The value is encoded in a buffer that doubles, and then copied to another such buffer.
+        let needed = 4 * value.full_bytes();
+        if needed > UNCHECKED_BYTES
+            && inner
+                .room
+                .is_some_and(|it| needed + 2 * inner.bytes.len() > it)
+        {
+            inner.lacks_key = true;
+            return;
+        }
         inner.keys += 1;
         match self.form {
             KeyForm::Chunks => inner.put_key(db, key, expire_at_ms, value),

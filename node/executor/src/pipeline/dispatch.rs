@@ -375,8 +375,7 @@ impl Executor {
                 _ => self.run_data_here(id, entry, command, argv, may_block),
             },
             Run::Server(f) => {
-                if entry.spec.flags.has(Flags::ADMIN) {
-                    // The command may change the role, or who consumes the effects.
+                if entry.spec.flags.has(Flags::USES_POSITION) {
                     self.flush_effects();
                 }
                 self.functions[f](self, id, argv);

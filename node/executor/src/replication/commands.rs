@@ -437,12 +437,12 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 pub(crate) const COMMANDS: &[ServerCommand] = &Group::Server.commands([
     Row::command("sync", 1, sync)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
-        .flags("admin noscript no_multi no_async_loading")
+        .flags("admin noscript no_multi no_async_loading uses_position")
         .docs("1.0.0", "")
         .summary("Starts a full synchronization for a legacy replica."),
     Row::command("psync", -3, sync)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
-        .flags("admin noscript no_multi no_async_loading")
+        .flags("admin noscript no_multi no_async_loading uses_position")
         .args("replicationid offset:int")
         .docs("2.8.0", "")
         .summary("Starts or resumes the replication stream for a replica."),
@@ -454,19 +454,19 @@ pub(crate) const COMMANDS: &[ServerCommand] = &Group::Server.commands([
         .syscmd(),
     Row::command("failover", -1, failover)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
-        .flags("admin noscript stale")
+        .flags("admin noscript stale uses_position")
         .args("[TO={host port:int [FORCE]}<target>] [ABORT] [TIMEOUT=milliseconds:int]")
         .docs("6.2.0", "O(1)")
         .summary("Transfers the primary role to a replica."),
     Row::command("replicaof", 3, replicaof)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
-        .flags("admin noscript stale no_async_loading")
+        .flags("admin noscript stale no_async_loading uses_position")
         .args("({host port:int}<host-port> | {NO ONE}<no-one>)<args>")
         .docs("5.0.0", "O(1)")
         .summary("Makes this server a replica of another one, or a primary."),
     Row::command("slaveof", 3, replicaof)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
-        .flags("admin noscript stale no_async_loading")
+        .flags("admin noscript stale no_async_loading uses_position")
         .args("({host port:int}<host-port> | {NO ONE}<no-one>)<args>")
         .docs("1.0.0", "O(1)")
         .summary("Makes this server a replica of another one, or a primary.")

@@ -321,3 +321,74 @@ fn tracked_keys_and_scripts_stay_within_the_memory() {
     assert!(!repeat("EVAL", " 0", 44).contains('-'));
     assert_eq!(t.ex.core.stats.evicted_scripts, 3);
 }
+
+#[test]
+fn consumer_gets_a_large_backlog_in_parts() {
+    let mut t = Test::new(true);
+    ask(&mut t, "XGROUP CREATE s g 0 MKSTREAM");
+    ask(&mut t, &"XADD s * field v\n".repeat(300));
+    t.ex.core.host = Box::new(Tight(10 * MIB));
+    let name = "c".repeat(10_000);
+    let mut count = |command: &str| ask(&mut t, command).matches("field").count();
+    let read = format!("XREADGROUP GROUP g {name} STREAMS s");
+    let first = count(&format!("{read} >"));
+    assert!((150..300).contains(&first), "{first}");
+    assert_eq!(count(&format!("{read} >")), 300 - first);
+    assert_eq!(count(&format!("{read} 0")), first);
+    assert_eq!(
+        count(&format!("XAUTOCLAIM s g {name} 0 0 COUNT 300")),
+        first
+    );
+    let claim = format!("XCLAIM s g {name} 0{}", " 1-1".repeat(300));
+    assert!(ask(&mut t, &claim).starts_with("-OOM "));
+}
+
+#[test]
+fn monitor_leaves_out_arguments_that_do_not_fit() {
+    let mut t = Test::new(false);
+    t.ex.core.host = Box::new(Tight(16 * MIB));
+    let monitor = run(&mut t, "MONITOR");
+    assert_eq!(
+        ask(&mut t, &format!("SET k {}", "x".repeat(2 * MIB))),
+        "+OK\n"
+    );
+    assert!(
+        t.read(monitor)
+            .ends_with("\"k\" \"... (1 more arguments)\"\n")
+    );
+}
+
+#[test]
+fn export_fails_if_a_key_cannot_be_copied() {
+    use crate::requests::{BeginExport, StepExport};
+    use holdfast_ids::{JobId, ShardId, SlotRanges};
+
+    for (room, fits) in [(5 * MIB, false), (16 * MIB, true)] {
+        let mut t = Test::new(true);
+        t.take_leadership(Some(holdfast_slot_migration::ShardSlots::new(ShardId(
+            [2; 20],
+        ))));
+        ask(&mut t, "SETRANGE k 2000000 x");
+        t.ex.core.host = Box::new(Tight(room));
+        let (job, form) = (JobId([1; 20]), crate::migration::stream::KeyForm::Chunks);
+        let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
+        t.request(BeginExport(
+            job,
+            SlotRanges::all(),
+            form,
+            out,
+            Default::default(),
+        ))
+        .expect("the node leads");
+        let mut steps = std::iter::from_fn(|| t.request(StepExport(job))).take(100_000);
+        assert_eq!(steps.any(|it| it.done), fits);
+    }
+}
+
+#[test]
+fn budget_for_waiting_work_fits_into_the_free_memory() {
+    let mut t = Test::new(true);
+    t.ex.core.host = Box::new(Tight(30 * MIB));
+    t.pass(1000);
+    assert!(t.ex.core.budget.waiting_bytes_max() < 10 * MIB as u64);
+}

@@ -14,6 +14,7 @@ use crate::rows::{Row, key_at};
 use crate::spec::{Command, Group};
 use crate::value::DataType;
 use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Mode};
+use holdfast_resp::UNCHECKED_BYTES;
 use holdfast_resp::format_i64;
 use smallvec::SmallVec;
 
@@ -430,6 +431,23 @@ fn pending_summary(call: &mut Call<'_>, group: &StreamGroup) {
     }
 }
 
+/// Returns the memory for delivering one entry: its pending state, and the copies of its effect,
+/// which repeats the `names` of the key, the group and the consumer.
+fn delivery_bytes(call: &Call<'_>, names: [&[u8]; 3]) -> usize {
+    let effect = 192 + names.iter().map(|it| it.len()).sum::<usize>();
+    128 + 5 * effect * usize::from(call.fx.enabled())
+}
+
+/// Lowers a number of deliveries to what fits into memory, but not to zero. An error would stop a
+/// consumer for good, whereas it gets the remaining entries with its next command.
+pub(super) fn deliverable(call: &Call<'_>, names: [&[u8]; 3], count: usize) -> usize {
+    let each = delivery_bytes(call, names);
+    match call.check_room(count.saturating_mul(each)) {
+        Ok(()) => count,
+        Err(_) => (call.spare_bytes().max(UNCHECKED_BYTES) / each).clamp(1, count),
+    }
+}
+
 /// Makes a delivered entry pending for its consumer, and propagates that.
 #[inline]
 pub(super) fn hand_over(
@@ -587,6 +605,7 @@ fn xclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         .unwrap_or(ids.len());
     let ids = ids.get(..ids_len).unwrap_or_default();
     let claim = Claim::parse(call, 5 + ids_len)?;
+    call.check_room(ids_len.saturating_mul(delivery_bytes(call, [key, name, consumer])))?;
     call.rewrite_as_nothing();
     let mut moved_on = claim.last_id > group.last_id;
     group.last_id = group.last_id.max(claim.last_id);
@@ -691,6 +710,7 @@ fn xautoclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         consumer.seen_ms = now_ms;
     }
     let (header, mut claimed, mut deleted) = (call.reply.len(), 0, Vec::new());
+    count = deliverable(call, [key, name, consumer], count as usize) as i64;
     let mut attempts = count.saturating_mul(ATTEMPTS);
     let (mut pos, mut cursor) = (group.pending().lower_bound(start), entries.cursor());
     while attempts > 0

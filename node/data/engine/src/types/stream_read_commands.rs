@@ -4,8 +4,8 @@ use super::StreamValue;
 use super::stream_entries::StreamEntries;
 use super::stream_group::{Pending, StreamGroup, UNKNOWN_READ};
 use super::stream_group_commands::{
-    hand_over, no_group_to_read, note_consumer_created, propagate_claim, propagate_consumer,
-    propagate_group_id,
+    deliverable, hand_over, no_group_to_read, note_consumer_created, propagate_claim,
+    propagate_consumer, propagate_group_id,
 };
 use super::stream_id::{StreamId, parse_strict};
 use super::stream_node::Entry;
@@ -356,7 +356,8 @@ enum Wanted {
 
 fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let as_redis = engine.config().names_redis;
-    let read = Read::parse(call, true, as_redis)?;
+    let mut read = Read::parse(call, true, as_redis)?;
+    let count = read.count;
     let (name, consumer) = read
         .group
         .ok_or(CmdError::Static("ERR Missing GROUP option for XREADGROUP"))?;
@@ -399,6 +400,12 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         if let Some(consumer) = group.consumer_mut(reader) {
             consumer.seen_ms = now_ms;
+        }
+        read.count = count;
+        let most = read.most().min(entries.len() + group.pending().len());
+        let fitting = deliverable(call, [key, name, consumer], most);
+        if fitting < most {
+            read.count = fitting;
         }
         let mut claimed = Vec::new();
         if let Some(min_idle_ms) = read.min_idle_ms
