@@ -344,12 +344,12 @@ pub const DIRECTIVES: &[Directive] = directives! {
          'cluster-announce-ip'") "raft-announce-ip": Str => "", IMMUTABLE | HIDDEN | OWN;
     idle("the shard's log is replicated over the cluster bus port, which is announced by \
          'cluster-announce-bus-port'") "raft-announce-port": int(0, 65535) => "0", IMMUTABLE | HIDDEN | OWN;
+    acts  "raft-compare-copies": Bool => "yes", OWN;
     acts  "raft-election-timeout": int(50, 60000) => "450", IMMUTABLE | OWN;
     acts  "raft-log-max-bytes": memory(RAFT_LOG_MIN, BYTES) => "1073741824", OWN;
     acts  "raft-log-max-replay": int(0, 86400000) => "400", OWN;
     acts  "raft-log-undo-seconds": int(0, 604800) => "3600", OWN;
     idle("the shard's log is replicated over the cluster bus port, which is set by 'cluster-port'") "raft-port": int(0, 65535) => "0", IMMUTABLE | HIDDEN | OWN;
-    acts  "raft-compare-copies": Bool => "yes", OWN;
     acts  "raft-scrub-rate": memory(0, BYTES) => "8388608", OWN;
     acts  "raft-segment-bytes": memory(RAFT_SEGMENT_MIN, 4294967296) => "67108864", IMMUTABLE | OWN;
     idle("the RDB file of a full synchronization is kept on disk") "rdb-del-sync-files": Bool => "no";

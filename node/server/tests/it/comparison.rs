@@ -1,5 +1,6 @@
 //! Tests the comparison of copies, and the repair with `holdfast node resync`.
 
+use crate::harness::client::words;
 use crate::harness::{Cluster, NodeRef};
 use crate::status::{expect, holdfast};
 
@@ -10,7 +11,7 @@ fn field(cluster: &Cluster, node: NodeRef, name: &str) -> String {
 
 #[test]
 fn a_diverged_counter_is_reported_until_the_wrong_copy_is_replaced() {
-    let cluster = &mut Cluster::steady();
+    let cluster = &mut Cluster::steady().common("raft-election-timeout 5000");
     let [good, bad, _] = cluster.add_durable_shard();
     let mut client = cluster.client(good);
     client.ok("SET other 1");
@@ -32,7 +33,7 @@ fn a_diverged_counter_is_reported_until_the_wrong_copy_is_replaced() {
     assert!(!cluster.log(good).contains("counter"));
     client.ok("ACL SETUSER monitor on nopass +@all ~other");
     client.ok("AUTH monitor any");
-    assert!(!client.ask("HOLDFAST DIFFERENCES").contains("counter"));
+    assert_eq!(words(&client.run("HOLDFAST DIFFERENCES")), "");
 
     // The wrong copy becomes the primary, so the repair must take the replica's data.
     cluster.client(bad).ok("CLUSTER FAILOVER");

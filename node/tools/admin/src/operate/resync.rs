@@ -21,6 +21,10 @@ pub fn run(name: &String, mut options: Options) -> Result<(), String> {
     let mut shards = cluster.shards_of(id);
     let shard = shards.find(|it| it.is_durable && it.data_members().any(|it| it.id == id));
     let shard = shard.ok_or_else(|| format!("{name} is not a data node of a durable shard"))?;
+    let mut reports = shard.data_members().filter_map(|it| cluster.report(&it.id));
+    if reports.any(|it| it.comparison.is_empty()) {
+        return Err("a data node of the shard runs an earlier release. Upgrade it first".into());
+    }
     let source = match shard.primary.as_deref() {
         None => return Err(format!("the shard of {name} has no primary")),
         Some(primary) if primary == id => "a replica, which becomes the primary",
