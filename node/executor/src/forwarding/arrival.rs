@@ -44,6 +44,8 @@ struct Closed {
     arrival: u64,
     /// Set once the connection has stalled, to the time until which it holds up later writes.
     until_ms: Option<u64>,
+    /// When it stalled. Later commands that are slow do not extend the time.
+    stalled_ms: u64,
     /// The slots of its latest commands, which stand in for those of its remaining input.
     slots: Vec<Option<u16>>,
 }
@@ -57,12 +59,16 @@ pub(super) struct Arrivals {
     pub is_disturbed: bool,
     /// The routing table's version and the shard's primary when `stranded` was collected.
     view: (u64, Option<Option<NodeId>>),
+    /// When `stranded` and `inherited` were collected.
+    collected_ms: u64,
     stranded: Vec<LaneId>,
     /// The lanes with held writes for which this node has become the primary.
     inherited: Vec<LaneId>,
     /// Whether this node has forwarded commands that it has inherited, or could inherit.
     may_inherit: bool,
     closed: Vec<Closed>,
+    /// By slot, the number of the latest write that has been answered.
+    answered: Vec<u64>,
 }
 
 impl Arrivals {
@@ -86,8 +92,11 @@ struct Pass {
     held: BTreeMap<Option<u16>, u64>,
     /// The nodes that took no commands. They get none in this pass, even if their links drain.
     stopped: Vec<Option<NodeId>>,
-    /// The number of the latest write that each node may be executing. Filled on demand.
-    in_flight: BTreeMap<Option<NodeId>, u64>,
+    /// The number of the latest write for each slot that its node may be executing. Filled on
+    /// demand.
+    in_flight: BTreeMap<Option<u16>, u64>,
+    /// Whether a closed connection holds up writes although the primary is reachable.
+    is_draining: bool,
 }
 
 impl Pass {
@@ -122,13 +131,19 @@ fn writes(lane: &Lane, from: usize) -> impl Iterator<Item = &Command> {
     commands.skip(from).filter(|it| it.writes())
 }
 
+/// Returns a lane, unless its client reads no replies and so could hold up the others forever.
+fn unless_unread(core: &Core, at: LaneId) -> Option<&Lane> {
+    let queue = core.conns.get(at.client)?.forward_queue()?;
+    at.get(core).filter(|_| !queue.is_owing)
+}
+
 /// Returns the commands of a lane that is in flight at a node other than their primary.
 fn stranded<'a>(
     core: &'a Core,
     migrate: &'a ExecMigrations,
     at: LaneId,
 ) -> impl Iterator<Item = &'a Command> {
-    let lane = at.get(core).filter(|it| it.sent > 0 && it.asked.is_none());
+    let lane = unless_unread(core, at).filter(|it| it.sent > 0 && it.asked.is_none());
     let node = lane.and_then(|it| it.session).map(|it| it.to);
     let commands = lane
         .into_iter()
@@ -139,7 +154,7 @@ fn stranded<'a>(
 
 /// Returns whether this node must execute a lane's next write, and has not received it yet.
 fn is_inherited(core: &Core, migrate: &ExecMigrations, at: LaneId) -> bool {
-    at.get(core).is_some_and(|lane| {
+    unless_unread(core, at).is_some_and(|lane| {
         let is_here = lane.sent > 0 && lane.session.is_some_and(|it| it.to.is_none());
         let next = writes(lane, 0).next().filter(|_| !is_here);
         next.is_some_and(|it| primary_of(core, migrate, it.slot) == Some(None))
@@ -172,6 +187,7 @@ impl Forwarding {
                 id,
                 arrival,
                 until_ms: None,
+                stalled_ms: u64::MAX,
                 slots: vec![None],
             });
         }
@@ -212,8 +228,20 @@ impl Forwarding {
         let version = core.shard.routing.as_ref().map_or(0, |it| it.version);
         let view = (version, known_primary(core));
         if std::mem::replace(&mut self.arrivals.view, view) == view {
+            // A lane can also be stuck behind its client's commands for a failed shard.
+            let limit_ms = core.settings.durability_timeout_ms;
+            if core
+                .now
+                .mono_ms()
+                .saturating_sub(self.arrivals.collected_ms)
+                > limit_ms
+            {
+                self.arrivals.stranded.clear();
+                self.arrivals.inherited.clear();
+            }
             return;
         }
+        self.arrivals.collected_ms = core.now.mono_ms();
         let open = self.sessions.values().copied();
         let is_stranded = |at: &LaneId| stranded(core, migrate, *at).next().is_some();
         self.arrivals.stranded = open.clone().filter(is_stranded).collect();
@@ -303,15 +331,19 @@ impl Forwarding {
             if queue.is_owing || queue.blocking_lane().is_some() {
                 return false;
             }
-            let firsts = queue.lanes.iter().filter_map(|it| it.commands.front());
+            let firsts = queue.lanes.iter().filter_map(|it| writes(it, 0).next());
             let limit_ms = closed.until_ms.map_or(IMPATIENT_MS, |_| STALL_MS);
-            if lacks_primary || firsts.clone().any(|it| now_ms >= it.since_ms + limit_ms) {
+            let is_stalled =
+                |it: &Command| it.since_ms <= closed.stalled_ms && now_ms >= it.since_ms + limit_ms;
+            if lacks_primary || firsts.clone().any(is_stalled) {
+                closed.stalled_ms = closed.stalled_ms.min(now_ms);
                 closed.until_ms = Some(now_ms + DRAIN_MS);
                 if is_cluster {
                     closed.slots = firsts.map(|it| it.slot).collect();
                 }
             }
             if closed.until_ms.is_some() {
+                pass.is_draining = !lacks_primary;
                 closed
                     .slots
                     .iter()
@@ -334,9 +366,17 @@ impl Forwarding {
         else {
             return false;
         };
-        let waits = next.writes() && pass.stopped.contains(&to)
-            || pass.delays(next)
-            || self.may_be_overtaken(core, at, to, pass);
+        let (is_stopped, is_delayed) = (pass.stopped.contains(&to), pass.delays(next));
+        let waits = is_stopped || is_delayed || self.may_be_overtaken(core, at, to, pass);
+        let now_ms = core.now.mono_ms();
+        if is_delayed
+            && !is_stopped
+            && pass.is_draining
+            && let Some(lane) = at.get_mut(core)
+        {
+            // The write would wait at the primary too, for example during a pause.
+            lane.unsent_since_ms = now_ms;
+        }
         if waits {
             self.await_turn(core, at, to);
         }
@@ -362,14 +402,15 @@ impl Forwarding {
             return false;
         };
         if self
-            .uplinks
-            .get(&to)
-            .is_some_and(|it| it.answered_write > first.arrival)
+            .arrivals
+            .answered
+            .get(usize::from(first.slot.unwrap_or(0)))
+            > Some(&first.arrival)
         {
             self.disconnect(core, at.client, Close::AfterReplies);
             return true;
         }
-        let latest = pass.in_flight.entry(to).or_insert_with(|| {
+        let latest = pass.in_flight.entry(first.slot).or_insert_with(|| {
             let lanes = self
                 .sessions
                 .range(sessions_of(to))
@@ -379,7 +420,7 @@ impl Forwarding {
                 lane.commands.iter().take(count).take_while(|it| !it.blocks)
             });
             started
-                .filter(|it| it.writes())
+                .filter(|it| it.writes() && it.slot == first.slot)
                 .map(|it| it.arrival)
                 .max()
                 .unwrap_or(0)
@@ -397,7 +438,7 @@ impl Forwarding {
     ) {
         // A client that is not listed again only waits for its own replies, as on a primary.
         let is_listed = queue_of(core, at.client).is_some_and(|it| it.is_listed);
-        let Some(lane) = at.get(core).filter(|_| is_listed) else {
+        let Some(lane) = unless_unread(core, at).filter(|_| is_listed) else {
             return;
         };
         let to = primary_of(core, migrate, lane.commands[lane.sent].slot);
@@ -415,12 +456,15 @@ impl Forwarding {
         }
     }
 
-    /// Records that node `from` has answered a lane's commands.
-    pub(super) fn note_answered(&mut self, core: &mut Core, at: LaneId, from: Option<NodeId>) {
-        if let Some(arrival) = at.get_mut(core).and_then(|it| it.answered_write.take())
-            && let Some(uplink) = self.uplinks.get_mut(&from)
-        {
-            uplink.answered_write = uplink.answered_write.max(arrival);
+    /// Records the writes that the latest replies of a lane have answered.
+    pub(super) fn note_answered(&mut self, core: &Core, at: LaneId) {
+        let answered = &mut self.arrivals.answered;
+        for &(slot, arrival) in at.get(core).into_iter().flat_map(|it| &it.answered_writes) {
+            let slot = usize::from(slot);
+            if answered.len() <= slot {
+                answered.resize((slot + 1).next_power_of_two(), 0);
+            }
+            answered[slot] = answered[slot].max(arrival);
         }
     }
 }

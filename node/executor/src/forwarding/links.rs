@@ -69,8 +69,6 @@ pub(super) struct Uplink {
     pub silence: Silence,
     pub screening: Option<Screening>,
     pub offer: Offer,
-    /// The latest write, in the order of arrival, that the other node has answered.
-    pub answered_write: u64,
     /// Version of the routing table that was last checked for the node's slots.
     table: Option<u64>,
     /// Whether the other node has owned slots at any time since the link was opened.
@@ -362,7 +360,6 @@ impl Forwarding {
             silence: Silence::default(),
             screening: None,
             offer: Offer::Wait,
-            answered_write: 0,
             table: None,
             had_slots: false,
             has_slots: false,

@@ -197,7 +197,7 @@ impl Forwarding {
         let me = core.shard.routing.as_deref().map(|routing| routing.me);
         let again_ms = core.now.mono_ms() + RESEND_DELAY_MS;
         if let Some(lane) = at.get_mut(core) {
-            lane.returned_by = lane.is_busy().then_some(from);
+            lane.returned_by = (lane.is_busy() && end.asked.is_none()).then_some(from);
             match end.asked.filter(|_| is_next && lane.is_busy()) {
                 Some(node) => lane.asked = Some((Some(node) != me).then_some(node)),
                 None => lane.again = Some((from, again_ms)),

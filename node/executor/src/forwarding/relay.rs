@@ -253,6 +253,9 @@ impl Forwarding {
         // The client's next read at this node must see the writes that these replies acknowledge.
         c.read_wait.received = 0;
         let (start, was_full) = (c.out.buf.len(), queue.is_full());
+        if let Some(lane) = queue.lanes.get_mut(at.index) {
+            lane.answered_writes.clear();
+        }
         let received = queue.receive(at.index, bytes, &mut c.out.buf, core.now.mono_ms());
         if let Err(why) = received.and_then(|()| queue.deliver(&mut c.out, c.proto, &mut c.db)) {
             let text = match why {
@@ -398,7 +401,7 @@ impl Forwarding {
         match frame.kind {
             Some(Kind::Recovered) => {
                 self.on_recovered(core, cache, at, rest);
-                self.note_answered(core, at, to);
+                self.note_answered(core, at);
             }
             _ if at.get(core).is_none_or(|it| it.session.is_none()) => {}
             Some(kind @ (Kind::Rewritten | Kind::Watched)) => {
@@ -416,7 +419,7 @@ impl Forwarding {
             }
             Some(Kind::Replies) => {
                 self.on_forwarded_replies(core, at, rest);
-                self.note_answered(core, at, to);
+                self.note_answered(core, at);
             }
             Some(Kind::UndeclaredRead) => note_stale(core, at.client, Some(rest)),
             Some(Kind::UndeclaredReads) => note_stale(core, at.client, None),

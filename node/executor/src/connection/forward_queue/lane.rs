@@ -9,6 +9,7 @@ use bytes::Bytes;
 use holdfast_acl::UserId;
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
+use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 
@@ -269,8 +270,8 @@ pub(crate) struct Lane {
     pub selecting: usize,
     /// The node that has ended the last session, until the lane sends again.
     pub returned_by: Option<Option<NodeId>>,
-    /// The [`Command::arrival`] of a write that has just been answered.
-    pub answered_write: Option<u64>,
+    /// The slots and arrival numbers of the writes that the latest replies have answered.
+    pub answered_writes: SmallVec<[(u16, u64); 1]>,
     /// The marks of the answered `WATCH` commands, until their `EXEC` is answered.
     pub marks: Marks,
     /// The node that executed the last write, if its reply did not wait for the quorum
@@ -423,7 +424,11 @@ impl Lane {
             self.advance_state(&mut command);
         }
         if command.writes() {
-            self.answered_write = Some(command.arrival);
+            let write = (command.slot.unwrap_or(0), command.arrival);
+            match self.answered_writes.last_mut() {
+                Some(last) if last.0 == write.0 => *last = write,
+                _ => self.answered_writes.push(write),
+            }
         }
         self.asked = None;
         if self.sent > 0 {
