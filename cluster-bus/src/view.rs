@@ -212,7 +212,7 @@ impl Bus {
     pub(crate) fn shard_is_led(&self) -> bool {
         let truth = self.shard_truth();
         match truth.map(|truth| truth.role) {
-            None => !self.config().quorum || self.has_heard_leader(),
+            None => !self.config().quorum || self.announced_leader().is_some(),
             // A leader without a quorum serves no clients.
             Some(ShardRole::Primary) => self.table().node(self.me_ix()).is_followed(),
             Some(ShardRole::Witness) => true,

@@ -223,6 +223,7 @@ impl Bus {
                 && node.votes()
                 && node.is_followed()
                 && node.heard_epoch != 0
+                && !node.has(flags::FAIL | flags::PFAIL)
                 && self.is_linked(node)
         };
         let leaders = self.table.iter().filter(leads);

@@ -12,6 +12,7 @@ use super::{Control, next_host_event};
 use crate::bus::{BusEvent, BusStartError};
 use crate::cluster::HostEvent;
 use crate::error::ControlError;
+use crate::forming::Forming;
 use crate::reply::{is_command, reply};
 use crate::startup::PendingMember;
 use bytes::Bytes;
@@ -154,6 +155,8 @@ impl Loading<'_> {
             env,
             shards,
             sentinel,
+            forming,
+            forwarding,
             ..
         } = &mut *self.control
         else {
@@ -166,6 +169,12 @@ impl Loading<'_> {
             host.node
                 .bus
                 .set_members(group.member_names().into_iter().collect());
+        }
+        if let Some(forwarding) = forwarding
+            .as_ref()
+            .filter(|_| is_tick && !env.settings.cluster)
+        {
+            forwarding.on_group(group.as_ref());
         }
         host.on_event(event, shards);
         let bus = &mut host.node.bus;
@@ -183,7 +192,11 @@ impl Loading<'_> {
         } else if !is_tick {
             return;
         }
-        if let Some(sentinel) = sentinel.as_mut().filter(|_| group.is_some()) {
+        let had_conflict = forming.as_ref().is_some_and(Forming::had_conflict);
+        if let Some(sentinel) = sentinel
+            .as_mut()
+            .filter(|_| group.is_some() && !had_conflict)
+        {
             sentinel.show(bus, group.as_ref(), false);
             sentinel.report(&env.executor);
         }

@@ -89,6 +89,11 @@ impl Census {
 }
 
 impl Forming {
+    /// Before the first census, returns whether a conflict was restored.
+    pub fn had_conflict(&self) -> bool {
+        !self.census.servers.is_empty()
+    }
+
     /// Restores a conflict that was detected before the restart, and records future ones.
     pub async fn restore_conflict(
         &mut self,

@@ -210,7 +210,7 @@ fn is_served_here(
     argv: &[&[u8]],
 ) -> bool {
     let reads_here = || {
-        let has_data = core.shard.journal.slots().is_some();
+        let has_data = core.shard.journal.slots().is_some() && !core.leaves_reads_to_primary();
         let reads = matches!(entry.run, Run::Data(_)) || entry.runs_scripts;
         has_data && reads && !may_write(entry, scripts.flags_of(core, entry, argv))
     };
