@@ -21,20 +21,36 @@ struct Search {
     found: Option<Box<[u8]>>,
 }
 
+/// Returns a random key and its expiry time.
+fn draw<'a>(engine: &'a Engine, call: &mut Call<'_>) -> Option<(&'a [u8], u64)> {
+    let db = engine.dbs.get(usize::from(call.db))?;
+    let entry = match &engine.hidden {
+        // Nearly all keys may be in hidden slots, so exclude those slots instead of retrying.
+        Some(hidden) => db.random_beside(hidden, call.rng),
+        None => db.random(call.rng),
+    }?;
+    Some((entry.key(), entry.expire_at_ms()))
+}
+
 impl Search {
     /// Returns `None` if no key has expired, so that the first sample succeeds.
     fn new(engine: &Engine, call: &mut Call<'_>) -> Option<Search> {
         let db = engine.dbs.get(usize::from(call.db))?;
         db.due_slot(0, call.now_ms)
             .filter(|_| call.mode.honors_expiry())?;
+        let now_ms = call.now_ms;
         let start = (call.rng.index(db.tables_len()), call.rng.next_u64());
+        let mut samples = (0..SAMPLES_MAX).map_while(|_| draw(engine, call));
+        let found = samples
+            .find(|(_, expiry_ms)| *expiry_ms >= now_ms)
+            .map(|(key, _)| key.into());
         Some(Search {
             db: usize::from(call.db),
-            now_ms: call.now_ms,
+            now_ms,
             start,
             next: start,
             has_wrapped: false,
-            found: None,
+            found,
         })
     }
 
@@ -98,16 +114,9 @@ pub(super) fn randomkey(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let mut expired = None;
     for _ in 0..SAMPLES_MAX {
-        let Some(db) = engine.dbs.get(usize::from(call.db)) else {
+        let Some(key) = draw(engine, call).map(|(key, _)| Box::<[u8]>::from(key)) else {
             break;
         };
-        let drawn = match &engine.hidden {
-            // Nearly all keys may be in hidden slots, so exclude those slots instead of retrying.
-            Some(hidden) => db.random_beside(hidden, call.rng),
-            None => db.random(call.rng),
-        };
-        let Some(entry) = drawn else { break };
-        let key: Box<[u8]> = entry.key().into();
         let place = engine.place(call, &key);
         if engine.live(call, place, &key).is_some() {
             call.reply_bulk(&key);
