@@ -87,6 +87,7 @@ pub fn select(
         let Asked::Is(values) = &condition.asked else {
             continue;
         };
+        call.check_room(values.len() * (condition.label.len() + 64))?;
         let terms: Vec<_> = values.iter().map(|it| term(condition.label, it)).collect();
         let max = rarest.as_ref().map_or(usize::MAX, |(count, _)| *count);
         let count = terms

@@ -256,6 +256,7 @@ fn reply_list(call: &mut Call<'_>, name: &[u8], items: &[&[u8]]) {
 /// samples. NaN marks an empty bucket and is ignored unless all values are NaN. The inputs are
 /// streamed in a k-way merge, so none has to be held in memory in full.
 pub fn reduce(
+    call: &Call<'_>,
     mut answers: Vec<impl Iterator<Item = Result<Sample, CmdError>>>,
     reducer: Kind,
     count: usize,
@@ -295,6 +296,9 @@ pub fn reduce(
             }
         }
         let value = fold.value().filter(|_| !is_empty).unwrap_or(f64::NAN);
+        if reduced.len() == reduced.capacity() {
+            call.check_room(2 * reduced.len() * size_of::<Sample>())?;
+        }
         reduced.push_back(Sample { time, value });
     }
     let mut reduced = Vec::from(reduced);
@@ -327,7 +331,7 @@ fn reply_groups(
             let latest = latest(engine, call, series, query);
             answers.push(query.iter(series, latest, &empty_left));
         }
-        let samples = reduce(answers, groups.reducer, count, is_reverse)?;
+        let samples = reduce(call, answers, groups.reducer, count, is_reverse)?;
         reply_group(call, (groups, shown), value, &keys, &samples);
     }
     DONE

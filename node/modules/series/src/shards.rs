@@ -160,6 +160,7 @@ fn merge_ranges(command: &Command, call: &mut Call<'_>, parts: &[&[u8]]) -> CmdR
     for (label, series) in all {
         let inputs = series.values().copied().map(decode_samples).collect();
         let samples = reduce(
+            call,
             inputs,
             groups.reducer,
             ranges.query.count,
