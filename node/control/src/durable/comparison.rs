@@ -15,8 +15,9 @@ use tracing::debug;
 /// With the messages, that stays under 1 % of a core, however many replicas there are.
 const PAUSE_FACTOR: u32 = 200;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Also the interval at which the role and the members are checked.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The interval at which the role and the members are checked.
+const POLL: Duration = Duration::from_secs(1);
 /// How long a replica may take to reach a probe's entry.
 const REPLY_LIMIT: Duration = Duration::from_secs(5);
 /// The pause after a connection has failed.
@@ -30,9 +31,9 @@ struct Peer {
 /// Probes the other data nodes in turn whenever this node is the primary.
 pub(crate) async fn run(shard: Shard, group: Group) {
     let mut peers = BTreeMap::<MemberId, Peer>::new();
-    let (mut known, mut pause) = (None, PAUSE_MAX);
+    let (mut known, mut pause) = (None, POLL);
     loop {
-        ticks::doze(std::mem::replace(&mut pause, PAUSE_MAX)).await;
+        ticks::doze(std::mem::replace(&mut pause, POLL)).await;
         let status = group.status();
         let is_peer = |it: &&MemberStatus| it.member.role == Role::Data && it.node != shard.me;
         let members = status.members.iter().filter(is_peer);

@@ -141,6 +141,10 @@ impl ZonePreference {
             let Ok(own) = executor.read_now(Executor::partial_report).await else {
                 return;
             };
+            // The operator chooses between copies that differ.
+            if own.differing_keys > 0 {
+                return;
+            }
             let Some(next) = choose(&peers, &credentials, &own).await else {
                 return;
             };

@@ -40,7 +40,7 @@ fn exact_replica(core: &Core) -> Option<&Replica> {
 }
 
 impl Copies {
-    /// Returns the next probe for `peer` and the time that it took, or else how long to wait.
+    /// Returns the next probe for `peer` and its CPU time, or else how long to wait.
     pub(crate) fn probe(
         &mut self,
         core: &Core,
@@ -51,9 +51,9 @@ impl Copies {
             return Err(DISABLED_POLL);
         }
         let data = (&core.engine, exact_replica(core).ok_or(Duration::ZERO)?);
-        let (now, began_ns) = (core.now, core.observer.now_ns());
+        let (now, began_us) = (core.now, core.host.thread_cpu_us());
         let sent = (self.comparison).probe(peer, data, now.mono_ms(), now.unix_ms());
-        let took = Duration::from_nanos(core.observer.now_ns().saturating_sub(began_ns));
+        let took = Duration::from_micros(core.host.thread_cpu_us().saturating_sub(began_us));
         Ok((sent.ok_or_else(|| self.pause(core, peer))?, took))
     }
 

@@ -303,7 +303,6 @@ impl Content for VectorSet {
         true
     }
 
-    /// Excludes the links and levels, which differ between replicas.
     fn list_items(&self, window: &mut Window) {
         // Unlike the graph, the order of the elements follows from the writes, and files keep it.
         window.items(self.len(), |window, index| {
@@ -316,6 +315,7 @@ impl Content for VectorSet {
         });
     }
 
+    /// Excludes the links and levels, which differ between replicas.
     fn digest(&self, digest: &mut ValueDigest) {
         let Coding { quantization, dims } = self.coding;
         for number in [quantization as usize, dims, self.m, self.matrix().len()] {

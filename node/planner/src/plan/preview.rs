@@ -89,6 +89,7 @@ pub fn check(
     steps: &[Step],
     accepted: &[ShardShape],
 ) -> Result<(), String> {
+    keeps_differing_copies(shape, cluster, steps)?;
     if cluster.is_server() && !shape.may_found {
         let after = Voters::of(shape.members().filter_map(|name| cluster.find(name)));
         let home =
@@ -137,6 +138,31 @@ pub fn check(
         }
     }
     Ok(())
+}
+
+/// Checks that a plan removes no node whose data differs from another copy.
+fn keeps_differing_copies(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> Result<(), String> {
+    let is_removed = |id: &str| match cluster.is_server() {
+        true => {
+            !shape.durable_nodes.is_empty()
+                && !(shape.members().filter_map(|it| cluster.find(it))).any(|it| it.id() == id)
+        }
+        false => steps
+            .iter()
+            .any(|it| matches!(it, Step::Reset { node } if node == id)),
+    };
+    let mut differing = cluster
+        .nodes
+        .values()
+        .filter(|node| node.reports(|it| it.differing_keys > 0));
+    match differing.find(|it| !shape.force && is_removed(it.id())) {
+        Some(node) => Err(format!(
+            "the data of {} differs from another copy, and may be the correct one. Repair that \
+             first, or pass --force",
+            node.name
+        )),
+        None => Ok(()),
+    }
 }
 
 fn weaker(subject: &str, loss: &str) -> String {

@@ -36,6 +36,14 @@ fn obstacle(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     let (text, remedy) = match view.cluster.primary_report(shard)?.comparison.as_str() {
         "" if !shard.data_members().any(|it| is_able(&it.id)) => return None,
         "" | "unsupported" => ("its copies", "Upgrade all its data nodes."),
+        "stalled" => (
+            "its copies",
+            "Check its replicas for lag and network errors.",
+        ),
+        "off" => (
+            "its copies",
+            "Set raft-compare-copies yes on all its data nodes.",
+        ),
         "incompatible" => (
             "its copies",
             "Give all its data nodes the same release and hash-seed.",

@@ -97,11 +97,14 @@ fn state(view: &View<'_>, node: &Node, shards: &[&Shard]) -> State {
             State::Unused
         }
         Known(Condition::Ready) if shards.is_empty() => unready(Condition::Joining),
-        Known(Condition::Ready) => match seen.find(|it| *it != Condition::Ready) {
-            Some(Known(Condition::Down)) => State::Isolated,
-            Some(condition) => State::Unready(condition),
-            None => State::Up,
-        },
+        Known(own @ (Condition::Ready | Condition::Diverged)) => {
+            match seen.find(|it| *it != Condition::Ready && *it != Condition::Diverged) {
+                Some(Known(Condition::Down)) => State::Isolated,
+                Some(condition) => State::Unready(condition),
+                None if *own == Condition::Diverged => unready(*own),
+                None => State::Up,
+            }
+        }
         condition => State::Unready(condition.clone()),
     }
 }

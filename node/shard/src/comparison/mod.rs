@@ -109,6 +109,7 @@ impl Comparison {
         let entry = last_proposed(replica).filter(|_| replica.pending_records().is_empty())?;
         let pair = self.pairs.entry(peer).or_default();
         let plan = pair.plan(now_ms, replica.position().0)?;
+        pair.probed_ms.get_or_insert(now_ms);
         let mut range = Range {
             from: plan.from,
             to: plan.to,

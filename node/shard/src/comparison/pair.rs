@@ -32,6 +32,8 @@ pub enum State {
     /// No range has been compared recently.
     #[default]
     Waiting,
+    /// Probes have been sent for a long time without a result.
+    Stalled,
     Off,
     /// The member's release has no comparison.
     Unsupported,
@@ -45,6 +47,7 @@ impl State {
             State::Running => "running",
             State::Partial => "partial",
             State::Waiting => "waiting",
+            State::Stalled => "stalled",
             State::Off => "off",
             State::Unsupported => "unsupported",
             State::Incompatible => "incompatible",
@@ -88,12 +91,15 @@ pub(super) struct Pair {
     was_recheck: bool,
     /// The latest result, and its time.
     result: (State, u64),
+    /// The time of the first probe since that result.
+    pub probed_ms: Option<u64>,
 }
 
 impl Pair {
     pub fn state(&self, now_ms: u64) -> State {
         match self.result {
             (state, at_ms) if now_ms < at_ms + STALE_MS => state,
+            _ if self.probed_ms.is_some_and(|it| now_ms >= it + STALE_MS) => State::Stalled,
             _ => State::Waiting,
         }
     }
@@ -180,6 +186,7 @@ impl Pair {
         probe: &Probe,
         now_ms: u64,
     ) -> bool {
+        self.probed_ms = None;
         self.result = match range.has_member_order {
             true => (State::Running, now_ms),
             false => (State::Partial, now_ms),

@@ -160,6 +160,9 @@ fn stream(stream: &StreamValue, window: &mut Window) {
         }
     }
     for (name, group) in stream.groups.iter() {
+        if window.has_ended() {
+            return;
+        }
         window.item(|window| {
             window.add(name);
             window.add(&group.last_id.to_bytes());

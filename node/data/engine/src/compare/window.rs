@@ -85,6 +85,11 @@ impl Window {
         is_wanted.then_some(self.from.max((self.section, 0)).1)
     }
 
+    /// Returns whether no later section is wanted.
+    pub(super) fn has_ended(&self) -> bool {
+        self.stop.is_some() || self.section >= self.to.0
+    }
+
     /// Starts an item. Returns `false` if the range ends before it.
     pub fn enter(&mut self, index: u128) -> bool {
         let offset = (self.section, index);
