@@ -170,6 +170,16 @@ fn a_shard_and_both_kinds_of_files_of_dcdc155c_open() {
 }
 
 #[test]
+fn a_shard_and_both_kinds_of_files_of_15342b8b_open() {
+    assert_the_shard_and_the_files_open("15342b8b");
+}
+
+#[test]
+fn a_durable_server_of_15342b8b_opens() {
+    open_durable_server("15342b8b", SERVER_OF_DCDC155C);
+}
+
+#[test]
 fn a_durable_server_of_f31677a_opens() {
     open_durable_server("f31677a", SERVER_OF_F31677A);
 }
