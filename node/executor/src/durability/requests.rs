@@ -1,6 +1,5 @@
 //! [Requests](crate::requests) of the control thread about the shard and its log.
 
-use crate::connection::Wait;
 use crate::durability::exec::AppliedBatch;
 use crate::durability::patch::Patch;
 use crate::durability::repair::RepairStep;
