@@ -32,7 +32,7 @@ struct Peer {
 pub(crate) async fn run(shard: Shard, group: Group) {
     let mut peers = BTreeMap::<MemberId, Peer>::new();
     let (mut known, mut pause) = (None, POLL);
-    loop {
+    while !group.is_stopping() {
         ticks::doze(std::mem::replace(&mut pause, POLL)).await;
         let status = group.status();
         let is_peer = |it: &&MemberStatus| it.member.role == Role::Data && it.node != shard.me;
