@@ -810,7 +810,7 @@ impl Wanted {
 struct KeyScan {
     slot: Option<u16>,
     crossslot: bool,
-    /// Whether the keys are shard channels.
+    /// Whether all keys are shard channels.
     channels: bool,
 }
 
@@ -818,7 +818,8 @@ impl KeyScan {
     fn add(&mut self, entry: &Entry, argv: &[&[u8]]) {
         // The error can be ignored: the command itself refuses arguments that match no key spec.
         let _ = entry.spec.each_key(argv, &mut |i, flags| {
-            self.channels |= flags.has(Key::NOT_KEY) && entry.spec.group == Group::PubSub;
+            let is_channel = flags.has(Key::NOT_KEY) && entry.spec.group == Group::PubSub;
+            self.channels = is_channel && (self.channels || self.slot.is_none());
             if let Some(key) = argv.get(i) {
                 self.add_slot(key_slot(key));
             }
