@@ -448,8 +448,9 @@ fn forwarding_refusal(ex: &mut Executor, id: ConnId, entry: &Entry) -> Option<Co
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
         let entry = table.find(&argv)?;
         // In a cluster, only commands about the connection mean the same on every node.
-let is_own = is_server || matches!(entry.spec.at_proxy, AtProxy::Local) && entry.spec.keys.is_empty();
-let is_taken = may_forward_in_transaction(entry, is_server)
+        let is_local = matches!(entry.spec.at_proxy, AtProxy::Local);
+        let is_own = is_server || is_local && entry.spec.keys.is_empty();
+        let is_taken = may_forward_in_transaction(entry, is_server)
             || may_split && is_own && may_be_delayed(entry, &argv, Some(at) > last_forwarded);
         match is_taken {
             true if denial_aborts => ex.forbids_queued(id, entry, &argv, &mut db),

@@ -804,3 +804,18 @@ fn rebuilding_replica_redirects_its_readers() {
     t.send(client, "CLIENT DURABILITY async\nREADONLY\nGET x\n");
     assert_eq!(t.read(client), "+OK\n+OK\n-MOVED 16287 10.0.0.1:7002\n");
 }
+
+#[test]
+fn a_shard_channel_does_not_keep_a_transaction_at_a_former_primary() {
+    let mut t = Test::new(true);
+    let client = t.connect();
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.shard.routing = Some(table(1));
+    t.send(client, "MULTI\nGET x\nSPUBLISH x m\n");
+    assert_eq!(t.read(client), "+OK\n+QUEUED\n+QUEUED\n");
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.ex.core.shard.routing = Some(table_of_replica());
+    t.send(client, "EXEC\n");
+    assert_eq!(t.read(client), "-MOVED 16287 10.0.0.1:7002\n");
+}
