@@ -53,6 +53,14 @@ async fn until_replica_can_serve(group: &Group) -> Result<(), (NodeId, Condition
             Some((Condition::Indexing, _)) if began.elapsed() < INDEX_LIMIT => {
                 sleep(SUCCESSOR_POLL).await;
             }
+            // This node cannot answer queries either.
+            Some((Condition::Indexing, _))
+                if status.voters().any(|it| {
+                    it.node == group.me() && status.condition_of(it) == Condition::Indexing
+                }) =>
+            {
+                return Ok(());
+            }
             Some((condition, node)) if began.elapsed() > SUCCESSOR_LIMIT => {
                 return Err((node, condition));
             }

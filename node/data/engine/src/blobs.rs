@@ -10,6 +10,8 @@ struct Blob {
     /// The buffer offset at which the string is inserted.
     at: usize,
     bytes: Arc<Vec<u8>>,
+    /// Whether the string was a key's value.
+    is_value: bool,
 }
 
 /// The blobs of one reply buffer, ordered by offset. No blob is empty, and each is followed in the
@@ -33,13 +35,35 @@ impl Blobs {
         debug_assert!(self.queue.back().is_none_or(|last| last.at < at));
         if !bytes.is_empty() {
             self.bytes += bytes.len();
-            self.queue.push_back(Blob { at, bytes });
+            self.queue.push_back(Blob {
+                at,
+                bytes,
+                is_value: false,
+            });
         }
     }
 
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
+    }
+
+    /// Like [`Blobs::push`], for a string that a key shares.
+    pub(crate) fn push_value(&mut self, at: usize, bytes: Arc<Vec<u8>>) {
+        self.push(at, bytes);
+        if let Some(blob) = self.queue.back_mut().filter(|it| it.at == at) {
+            blob.is_value = true;
+        }
+    }
+
+    /// Returns this owner's share of the strings' memory. A value with other references counts as
+    /// its key's.
+    pub fn share_bytes(&self) -> usize {
+        let share = |it: &Blob| match Arc::strong_count(&it.bytes) {
+            2.. if it.is_value => 0,
+            owners => it.bytes.capacity() / owners,
+        };
+        self.queue.iter().map(share).sum()
     }
 
     /// Returns the strings that have not been written completely.

@@ -315,7 +315,7 @@ impl<'a> Call<'a> {
         };
         self.reply.bulk_len(bytes.len());
         if !self.reply.is_cut() {
-            blobs.push(self.reply.len(), bytes);
+            blobs.push_value(self.reply.len(), bytes);
             self.reply.raw(b"\r\n");
         }
     }

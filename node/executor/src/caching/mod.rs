@@ -30,6 +30,8 @@ use holdfast_ids::{SLOTS, SlotSet};
 use holdfast_resp::{Memory, UNCHECKED_BYTES};
 use std::collections::BTreeMap;
 
+/// Approximate memory of a prefix in the index, without its bytes.
+const PREFIX_BYTES: usize = 256;
 /// Number of keys evicted per step when the table exceeds `tracking-table-max-keys`. The number
 /// grows after each step that was not enough.
 const EVICTIONS_PER_STEP: usize = 100;
@@ -131,7 +133,13 @@ impl Caching {
         let before = c.tracking.take();
         self.clients += usize::from(before.is_none());
         if let Some(prefixes) = &mut wanted.prefixes {
+            wanted.prefix_bytes = before.as_ref().map_or(0, |it| it.prefix_bytes);
+            let known = before.as_ref().and_then(|it| it.prefixes.as_ref());
             for prefix in prefixes.iter() {
+                if !known.is_some_and(|it| it.contains(prefix)) {
+                    wanted.prefix_bytes +=
+                        2 * holdfast_heap::block_bytes(prefix.len()) + PREFIX_BYTES;
+                }
                 self.prefixes.add(prefix, id);
             }
             // Merge into the existing set, which is usually the larger one.
@@ -421,10 +429,13 @@ impl Caching {
         }
     }
 
-    /// Whether the table exceeds `tracking-table-max-keys`.
+    /// Whether the table exceeds `tracking-table-max-keys`, or half of the free memory.
     pub(crate) fn tracks_too_much(&self, core: &Core) -> bool {
         let max = core.settings.tracked_keys_max;
-        self.has_overflowed || max > 0 && self.table.keys() > max
+        let bytes = self.table.bytes();
+        self.has_overflowed
+            || max > 0 && self.table.keys() > max
+            || bytes > UNCHECKED_BYTES && bytes > core.host.room() / 2
     }
 
     /// Evicts a batch of tracked keys if the table is over its limit. Each call that leaves it over

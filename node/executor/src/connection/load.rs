@@ -78,7 +78,7 @@ impl Connection {
     }
 
     /// Returns the memory that `maxmemory-clients` ignores: the cost of each kept argument, and the
-    /// keys that the client watches or is blocked on, whose names are also in an index.
+    /// client's watched keys, blocked keys and tracked prefixes, which are also in an index.
     fn overhead_bytes(&self) -> usize {
         let waiting = match &self.state {
             State::Blocked(it) => {
@@ -93,7 +93,8 @@ impl Connection {
             it.padding_bytes + (it.queue.capacity() - it.queue.len()) * size_of::<OwnedArgv>()
         });
         let watched = 2 * self.transaction.watched_bytes() + self.watched_keys() * WATCH_BYTES;
-        waiting + queued + watched + self.input.parser_bytes()
+        let prefixes = self.tracking.as_ref().map_or(0, |it| it.prefix_bytes);
+        waiting + queued + watched + prefixes + self.input.parser_bytes()
     }
 
     /// Returns the size of the commands and replies that wait for the server, or 0 if there are

@@ -1,7 +1,6 @@
 //! Encoded replies in transit to the thread that writes them to the socket.
 
 use holdfast_engine::Blobs;
-use std::sync::Arc;
 
 /// Encoded replies: a byte buffer, and long shared strings to be inserted at offsets in it.
 #[derive(Debug, Default)]
@@ -13,12 +12,10 @@ pub struct Replies {
 }
 
 impl Replies {
-    /// Returns the memory of the buffer, plus a share of each string that depends on how many
-    /// references it has.
+    /// Returns the memory of the buffer, plus its share of the strings.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
-        let share = |it: &Arc<Vec<u8>>| it.capacity() / Arc::strong_count(it);
-        self.buf.capacity() + self.blobs.strings().map(share).sum::<usize>()
+        self.buf.capacity() + self.blobs.share_bytes()
     }
 
     /// Creates unwritten replies from a buffer and its shared strings.

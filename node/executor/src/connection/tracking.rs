@@ -13,6 +13,8 @@ pub struct ClientTracking {
     /// In broadcast mode, the key prefixes to send invalidations for, whether or not the client has
     /// read the keys.
     pub prefixes: Option<BTreeSet<Box<[u8]>>>,
+    /// The memory of the prefixes, here and in the index of all clients.
+    pub prefix_bytes: usize,
     /// Only track reads that directly follow `CLIENT CACHING yes`.
     pub optin: bool,
     /// Do not track reads that directly follow `CLIENT CACHING no`.

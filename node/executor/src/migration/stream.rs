@@ -154,7 +154,10 @@ impl Inner {
             let db = format_i64(i64::from(db));
             (self.bytes).edit(|out| write::command(out, &[&b"SELECT"[..], db.as_bytes()]));
         }
-        self.bytes.edit(|out| write::command(out, argv));
+        self.bytes.edit(|out| {
+            out.reserve(command_len(argv) as usize);
+            write::command(out, argv);
+        });
         self.position += (self.bytes.len() - before) as u64;
     }
 }
@@ -282,8 +285,8 @@ fn restore(
 impl SnapshotSink for KeySink {
     fn key(&mut self, db: u16, _: u16, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
         let mut inner = self.stream.lock();
-        // The value is encoded in a buffer that doubles, and then copied to another such buffer.
-        let needed = 4 * value.full_bytes();
+        // The value is encoded in a buffer that doubles, and then copied to the stream.
+        let needed = 3 * value.full_bytes();
         if needed > UNCHECKED_BYTES
             && inner
                 .room

@@ -273,7 +273,8 @@ impl Cache {
             evicted += 1;
         }
         self.uses += 1;
-        self.additions += 1;
+        // A large script evicts several others.
+        self.additions += 1 + (body.len() / (KEPT_BYTES_MAX / KEPT_MAX)) as u64;
         self.evictable += usize::from(!pinned);
         self.body_bytes += body.len();
         let cached = Cached {

@@ -17,7 +17,10 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
         NoQuorum => ("does not reach a quorum", NETWORK),
         Loading => ("is loading its data", WAIT),
         Starting => ("has just started", WAIT),
-        Indexing => ("is building a search index", WAIT),
+        Indexing => (
+            "is building a search index",
+            "Wait for it, unless FT.INFO shows that it lacks memory.",
+        ),
         Replacing => ("replaces a node that still votes", WAIT),
         Stopping => ("is shutting down", "Start it again when it has exited."),
         Behind => (

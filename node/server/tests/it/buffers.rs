@@ -128,7 +128,7 @@ fn plain(directives: &[&str]) -> Cache {
 
 #[test]
 fn clients_are_not_data() {
-    let loads: [Load; 11] = [
+    let loads: [Load; 12] = [
         ("replies", |it| it.hold(&"GET page\n".repeat(1500))),
         ("input", |it| {
             it.hold(&format!(
@@ -156,6 +156,10 @@ fn clients_are_not_data() {
         ("tracked keys", |it| {
             let reads: Vec<_> = (0..6000).map(|n| format!("GET {n:01000}\n")).collect();
             it.hold(&format!("HELLO 3\nCLIENT TRACKING on\n{}", reads.concat()));
+        }),
+        ("tracked prefixes", |it| {
+            let add = |n| format!("CLIENT TRACKING on BCAST PREFIX {n:030000}\n");
+            it.hold(&(0..100).map(add).collect::<String>());
         }),
         ("scripts", |it| {
             (0..100).for_each(|n| drop(it.admin.run(&format!("EVAL return#'{n:030000}' 0"))));

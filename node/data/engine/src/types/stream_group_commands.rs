@@ -14,7 +14,6 @@ use crate::rows::{Row, key_at};
 use crate::spec::{Command, Group};
 use crate::value::DataType;
 use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Mode};
-use holdfast_resp::UNCHECKED_BYTES;
 use holdfast_resp::format_i64;
 use smallvec::SmallVec;
 
@@ -441,10 +440,9 @@ fn delivery_bytes(call: &Call<'_>, names: [&[u8]; 3]) -> usize {
 /// Lowers a number of deliveries to what fits into memory, but not to zero. An error would stop a
 /// consumer for good, whereas it gets the remaining entries with its next command.
 pub(super) fn deliverable(call: &Call<'_>, names: [&[u8]; 3], count: usize) -> usize {
-    let each = delivery_bytes(call, names);
-    match call.check_room(count.saturating_mul(each)) {
-        Ok(()) => count,
-        Err(_) => (call.spare_bytes().max(UNCHECKED_BYTES) / each).clamp(1, count),
+    match count <= 1 {
+        true => count,
+        false => (call.spare_bytes() / delivery_bytes(call, names)).clamp(1, count),
     }
 }
 

@@ -404,7 +404,8 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         read.count = count;
         let most = read.most().min(entries.len() + group.pending().len());
         let fitting = deliverable(call, [key, name, consumer], most);
-        if fitting < most {
+        let leaves_no_trace = read.no_ack && wanted == Wanted::New && read.min_idle_ms.is_none();
+        if fitting < most && !leaves_no_trace {
             read.count = fitting;
         }
         let mut claimed = Vec::new();

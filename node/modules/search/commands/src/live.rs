@@ -411,6 +411,10 @@ impl Live {
         let keeps_keys = self.index.schema().skip_initial_scan;
         let next = self.index.docs(DocId(0)).next().filter(|_| !keeps_keys);
         let next = next.map(|doc| self.index.key(doc).to_vec());
+        if next.is_none() && !keeps_keys && self.lacks_memory() {
+            // Documents remain that could not be indexed yet.
+            return None;
+        }
         self.lifetime.as_mut()?.deleting.clone_from(&next);
         Some(match next {
             Some(key) => vec![b"UNLINK".to_vec(), key],
