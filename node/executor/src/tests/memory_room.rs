@@ -316,10 +316,15 @@ fn tracked_keys_and_scripts_stay_within_the_memory() {
         (0..count).for_each(|n| t.send_bytes(id, &encode(&format!("{command} --{n}{text}{rest}"))));
         t.read(id)
     };
-    assert!(repeat("GET", "", 11).ends_with("_\n>2\n$10\ninvalidate\n_\n"));
+    assert_eq!(repeat("GET", "", 11).matches("invalidate\n*1").count(), 7);
     assert_eq!(repeat("SCRIPT LOAD", "", 11).matches("-OOM ").count(), 2);
     assert!(!repeat("EVAL", " 0", 44).contains('-'));
     assert_eq!(t.ex.core.stats.evicted_scripts, 3);
+    // Single keys cannot be invalidated while a script runs.
+    let script = "EVAL for\ti=1,11\tdo\tredis.call('GET',i..ARGV[1])end 0";
+    t.send_bytes(id, &encode(&format!("{script} {text}")));
+    t.finish_scripts();
+    assert!(t.read(id).ends_with(">2\n$10\ninvalidate\n_\n"));
 }
 
 #[test]

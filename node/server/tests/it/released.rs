@@ -147,6 +147,7 @@ const KEYS: [&str; 2] = ["722", "32e9daaa9346a544bf3cad46b9a8838d17bbbc87"];
 /// The same for the durable servers.
 const SERVER_OF_F31677A: [&str; 2] = ["169", "0c292e2fa002d5e74a25c0fb6cb79ebeed26ee3a"];
 const SERVER_OF_DCDC155C: [&str; 2] = ["170", "87a1ef3b9aff0cf311b51f802c6e3627e4641c90"];
+const SERVER_OF_15342B8B: [&str; 2] = ["170", "e0fd07f0d0c384a244606c080c47a03d51637f10"];
 
 fn assert_the_shard_and_the_files_open(release: &str) {
     let Some(release) = unpack(release) else {
@@ -176,7 +177,7 @@ fn a_shard_and_both_kinds_of_files_of_15342b8b_open() {
 
 #[test]
 fn a_durable_server_of_15342b8b_opens() {
-    open_durable_server("15342b8b", SERVER_OF_DCDC155C);
+    open_durable_server("15342b8b", SERVER_OF_15342B8B);
 }
 
 #[test]
