@@ -311,9 +311,9 @@ impl Forwarding {
         arrivals
             .inherited
             .retain(|at| is_inherited(core, migrate, *at));
-        if arrivals.awaited() < awaited
-            || arrivals.inherited.is_empty() && (!self.is_on || arrivals.closed.is_empty())
-        {
+        // A closed connection that has not stalled delays nothing, and may itself be parked.
+        let has_stalled = self.is_on && arrivals.closed.iter().any(|it| it.until_ms.is_some());
+        if arrivals.awaited() < awaited || arrivals.inherited.is_empty() && !has_stalled {
             core.wake(Wait::InheritedWrites);
         }
         pass
@@ -361,7 +361,9 @@ impl Forwarding {
         at: LaneId,
         pass: &mut Pass,
     ) -> bool {
-        let next = at.get(core).and_then(|it| it.commands.get(it.sent));
+        // A lane to a replica has no writes, and does not need the link to the primary.
+        let lane = at.get(core).filter(|it| !it.replica.is_at_replica());
+        let next = lane.and_then(|it| it.commands.get(it.sent));
         let Some((next, to)) = next.zip(next.and_then(|it| primary_of(core, migrate, it.slot)))
         else {
             return false;
