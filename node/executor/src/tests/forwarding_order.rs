@@ -1,5 +1,6 @@
 //! Tests of the order of forwarded commands: within a pipeline, and among the writes of all clients.
 
+use super::cluster_forwarding::{show_owners, third_of};
 use super::durable_server::{PROXY, Server};
 use crate::connection::ConnId;
 use crate::connection::forwarded_client::EndReason;
@@ -202,4 +203,59 @@ fn an_abandoned_write_is_dropped_only_if_it_was_overtaken() {
         server.wait(50);
         assert_eq!(peek(&mut server, "k"), expected);
     }
+}
+
+#[test]
+fn a_write_to_another_slot_does_not_overtake_an_abandoned_one() {
+    // The second node owns the slots of both keys.
+    for (key, expected) in [("k", "$1 b"), ("c", "$1 a")] {
+        let mut cluster = Server::of(&[("cluster-enabled", "yes"), ("cluster-pass-on", "yes")]);
+        show_owners(&mut cluster, 1, third_of, |_| {});
+        let client = cluster.connect(0);
+        cluster.say_at(1, "CLIENT PAUSE 5000 WRITE");
+        cluster.say(client, "APPEND k a");
+        cluster.stall(&[(1, 0)]);
+        cluster.wait(100);
+        let ex = &mut cluster.nodes[1].t.ex;
+        let session = ex.forwarding.all_forwarded_clients()[0];
+        end_forwarded_client(&mut ex.core, &mut ex.blocked, session, EndReason::Deposed);
+        cluster.say_at(1, "CLIENT UNPAUSE");
+        cluster.nodes[0].t.ex.on_input_over(client.1);
+        cluster.say_at(0, &format!("APPEND {key} b"));
+        cluster.stall(&[]);
+        cluster.wait(50);
+        assert_eq!(cluster.say_at(1, "GET k"), expected, "{key}");
+    }
+}
+
+#[test]
+fn a_client_that_reads_no_replies_delays_no_write() {
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.say_at(0, "SETRANGE big 500000 x");
+    server.send(client, "GET big\n");
+    server.wait(20);
+    server.stall(&[(1, 0)]);
+    server.send(client, "APPEND k a\n");
+    server.run();
+    server.elect(2);
+    assert_eq!(server.say_at(1, "APPEND k b"), ":1");
+}
+
+#[test]
+fn a_slow_abandoned_pipeline_delays_a_write_for_a_limited_time() {
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.commits = false;
+    server.say(client, &["INCR n; CLIENT SETNAME a"; 8].join("; "));
+    abandon(&mut server, client);
+    server.say_at(1, "SET k v");
+    server.wait(300);
+    assert_eq!(peek(&mut server, "k"), "$-1");
+    // The write waits for longer than `durability-timeout`, and must not fail.
+    for _ in 0..4 {
+        server.nodes[0].t.commit_all();
+        server.wait(300);
+    }
+    assert_eq!(peek(&mut server, "k"), "v");
 }
