@@ -12,7 +12,7 @@ use super::app::Shard;
 use bytes::Bytes;
 use holdfast_executor::requests::AppendMarker;
 use holdfast_raft_log::disk::OpenMode;
-use holdfast_raft_log::{Fetched, Group, Role, SnapshotTask, SnapshotWriter, Written};
+use holdfast_raft_log::{Caller, Fetched, Group, Role, SnapshotTask, SnapshotWriter, Written};
 use holdfast_shard::comparison::wire::{self, Body, Message, SnapshotHead};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -101,7 +101,49 @@ pub(crate) async fn run(shard: &Shard, group: &Group) -> io::Result<()> {
     let source = until("another node to be the primary", primary).await?;
     let name = source.member.name;
     warn!("Replacing this node's data with that of {name}, as requested");
-    let mut caller = group.caller(source.node, name)?;
+    let caller = group.caller(source.node, name)?;
+    let ((path, done), written) = tokio::select! {
+        biased;
+        why = interruption(group) => return Err(io::Error::other(why)),
+        received = receive(shard, group, caller, &mut orders) => received?,
+    };
+    if let Some(why) = obstacle(group) {
+        return Err(io::Error::other(why));
+    }
+    // If the log has stopped, the next step fails.
+    let _ = done.send(written);
+    let adopted = || group.latest_snapshot().filter(|it| it.path == path);
+    until("the log to adopt the snapshot", adopted).await?;
+    shard.reload_replica(group).await
+}
+
+/// Returns why this node must not adopt another's snapshot. A primary logs effects that follow from
+/// its memory, and a restart might fail to apply them to other data.
+fn obstacle(group: &Group) -> Option<&'static str> {
+    if group.is_stopping() {
+        return Some("the log has stopped");
+    }
+    (group.status().leader == Some(group.me())).then_some("this node has become the primary")
+}
+
+/// Waits until there is an [`obstacle`].
+async fn interruption(group: &Group) -> &'static str {
+    loop {
+        match obstacle(group) {
+            Some(why) => return why,
+            None => sleep(POLL).await,
+        }
+    }
+}
+
+/// Writes the primary's snapshot to the file that the log orders. The log deletes that file if the
+/// order is dropped.
+async fn receive(
+    shard: &Shard,
+    group: &Group,
+    mut caller: Caller,
+    orders: &mut mpsc::Receiver<Order>,
+) -> io::Result<(Order, Written)> {
     let call = caller.call(wire::encode_request(Body::Snapshot(true)));
     let mut stream = within(STEP_LIMIT, "the primary", call).await??;
     let head = SnapshotHead::decode(next_chunk(&mut stream).await?).map_err(io::Error::other)?;
@@ -120,11 +162,8 @@ pub(crate) async fn run(shard: &Shard, group: &Group) -> io::Result<()> {
     }
     let applied = || group.status().applied.filter(|index| *index >= last.index);
     until("this node to catch up", applied).await?;
-    // If the log has stopped, the next step fails.
-    let _ = done.send(file.finish(last).await?);
-    let adopted = || group.latest_snapshot().filter(|it| it.path == path);
-    until("the log to adopt the snapshot", adopted).await?;
-    shard.reload_replica(group).await
+    let written = file.finish(last).await?;
+    Ok(((path, done), written))
 }
 
 /// Sends a new snapshot of this primary.
