@@ -691,3 +691,11 @@ fn a_clock_error_is_reported_with_its_direction() {
         assert!(status.problems[0].message.contains(expected), "{expected}");
     }
 }
+
+#[test]
+fn a_stalled_comparison_is_noted() {
+    let world = cluster().with("a1", |it| it.comparison = "stalled".into());
+    let problems = Status::of(&world.observe()).problems;
+    let note = problems.iter().find(|it| it.kind == "copies_not_compared");
+    assert!(note.unwrap().remedy.contains("lag"));
+}

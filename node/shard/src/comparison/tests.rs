@@ -133,3 +133,24 @@ fn members_with_other_seeds_are_visibly_not_compared() {
     assert_eq!(shard.primary.state(B, shard.now_ms), State::Incompatible);
     assert_eq!(shard.primary.passes, 0);
 }
+
+#[test]
+fn missed_probes_stall_the_comparison_until_one_succeeds() {
+    let (mut shard, data) = (Shard::default(), engine(0, 9));
+    assert_eq!(shard.run(&data, &data), 0);
+    // The last result has expired by the first probe.
+    shard.now_ms += 600_000;
+    for expected in [State::Waiting, State::Waiting, State::Stalled] {
+        shard.now_ms += 60_000;
+        let (primary, now_ms) = (&mut shard.primary, shard.now_ms);
+        let sent = primary.probe(B, (&data, &log(A)), now_ms, 0).unwrap();
+        let mut reply = ProbeReply::default();
+        reply.set_outcome(Outcome::Missed);
+        primary.on_reply(B, &sent, Some(reply), now_ms);
+        assert_eq!(primary.state(B, now_ms), expected);
+    }
+    assert_eq!(shard.run(&data, &data), 0);
+    assert_eq!(shard.primary.state(B, shard.now_ms), State::Running);
+    let later_ms = shard.now_ms + 600_000;
+    assert_eq!(shard.primary.state(B, later_ms), State::Waiting);
+}

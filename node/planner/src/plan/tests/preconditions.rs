@@ -137,3 +137,42 @@ fn a_suspected_orphan_is_named_while_it_keeps_its_witness_from_being_forgotten()
         "{next:?}"
     );
 }
+
+/// Checks the plan that replaces `b1` with `b9`, while the nodes in `differing` report a key.
+fn check_replacement(world: &World, differing: [&str; 2], force: bool) -> Result<(), String> {
+    let mut world = world.clone();
+    for node in differing {
+        world = world.with(node, |it| {
+            it.condition = Condition::Diverged.into();
+            it.differing_keys = 1;
+        });
+    }
+    let cluster = world.observe();
+    let mut shape = edit::replace_node(&cluster, "b1:6379", "b9:6379").unwrap();
+    shape.force = force;
+    let plan = preview(&shape, &cluster);
+    assert_eq!(plan.end, Next::Done);
+    check(&shape, &cluster, &plan.steps, &[])
+}
+
+fn assert_differing_copy_is_kept(world: &World) {
+    let why = check_replacement(world, ["a1", "b1"], false).unwrap_err();
+    assert!(why.starts_with("the data of b1:6379 differs"), "{why}");
+    assert_eq!(check_replacement(world, ["a1", "b1"], true), Ok(()));
+    assert_eq!(check_replacement(world, ["a1", "c1"], false), Ok(()));
+}
+
+#[test]
+fn removing_a_differing_copy_from_a_cluster_needs_force() {
+    assert_differing_copy_is_kept(&World::cluster(&["a1 b1 c1"]).with_empty("b9"));
+}
+
+#[test]
+fn removing_a_differing_copy_from_a_server_needs_force() {
+    let list = ["a1", "b9", "c1"].map(address);
+    let world = World::cluster(&["a1 b1 c1"])
+        .with_empty("b9")
+        .with_all(|it| it.is_cluster = false)
+        .with("b9", |it| it.durable_nodes = list.to_vec());
+    assert_differing_copy_is_kept(&world);
+}
