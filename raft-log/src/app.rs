@@ -69,7 +69,7 @@ impl SnapshotWriter {
     /// Fails if the disk has less than `bytes` of free space. Call this before writing any data.
     /// Otherwise each attempt would fill the disk and block its other writers until the file is
     /// removed.
-    pub(crate) async fn check_free_space(&self, bytes: u64) -> io::Result<()> {
+    pub async fn check_free_space(&self, bytes: u64) -> io::Result<()> {
         check_free_space(&*self.file, bytes).await
     }
 

@@ -154,6 +154,7 @@ async fn receive(
     let order = within(SNAPSHOT_LIMIT, "an earlier snapshot", orders.recv()).await?;
     let (path, done) = order.ok_or_else(|| io::Error::other("the log has stopped"))?;
     let mut file = SnapshotWriter::create(&*shard.disk, &path).await?;
+    file.check_free_space(head.len).await?;
     while file.written().0 < head.len {
         file.append(next_chunk(&mut stream).await?).await?;
     }

@@ -140,16 +140,17 @@ pub fn check(
     Ok(())
 }
 
-/// Checks that a plan removes no node whose data differs from another copy.
+/// Checks that a plan removes no node whose data differs from another copy, and moves no slots
+/// from it.
 fn keeps_differing_copies(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> Result<(), String> {
     let is_removed = |id: &str| match cluster.is_server() {
         true => {
             !shape.durable_nodes.is_empty()
                 && !(shape.members().filter_map(|it| cluster.find(it))).any(|it| it.id() == id)
         }
-        false => steps
-            .iter()
-            .any(|it| matches!(it, Step::Reset { node } if node == id)),
+        false => steps.iter().any(
+            |it| matches!(it, Step::Reset { node } | Step::Move { from: node, .. } if node == id),
+        ),
     };
     let mut differing = cluster
         .nodes
