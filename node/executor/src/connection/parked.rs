@@ -25,6 +25,8 @@ pub(crate) enum Wait {
     Import,
     /// Earlier writes that this node has forwarded, and must now execute itself.
     InheritedWrites,
+    /// The retry of earlier writes that have been woken.
+    EarlierWrites,
     /// The next primary, after the client was blocked at this one.
     NextPrimary,
     /// The result of the client's query.
@@ -55,8 +57,8 @@ impl Wait {
         match self {
             Route | Commit | Pause | AppendOnlyFile | Script | Load | Snapshot | Index | Import
             | InheritedWrites => true,
-            NextPrimary | Query | Directory | Files | Settings | Replies | Peers | Feed
-            | ReadRound | SentinelGrace => false,
+            EarlierWrites | NextPrimary | Query | Directory | Files | Settings | Replies
+            | Peers | Feed | ReadRound | SentinelGrace => false,
         }
     }
 }

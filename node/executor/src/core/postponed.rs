@@ -18,6 +18,10 @@ pub(crate) struct Postponed {
     parked: BTreeMap<Wait, Queue>,
     /// Clients whose commands are due for a retry, with those commands' orders.
     woken: VecDeque<(u64, ConnId)>,
+    /// How many of the first entries of `woken` must be retried before a new write executes.
+    ahead: usize,
+    /// Whether woken clients are executing, including the rest of their input.
+    pub is_retrying: bool,
     /// The client whose command is being retried, and that command's order.
     retried: Option<(ConnId, u64)>,
     last_order: u64,
@@ -52,8 +56,25 @@ impl Postponed {
             let state = conns.get(*id).map(|c| &c.state);
             matches!(state, Some(State::Parked(parked)) if parked.order == *order)
         };
-        let mut woken = std::iter::from_fn(|| self.woken.pop_front());
+        let mut woken = std::iter::from_fn(|| {
+            self.ahead = self.ahead.saturating_sub(1);
+            self.woken.pop_front()
+        });
         woken.find(is_current).map(|(_, id)| id)
+    }
+
+    /// Returns whether a write would overtake woken ones. Their clients may have given up on them,
+    /// and sent newer values.
+    #[inline]
+    pub fn has_earlier_writes(&self) -> bool {
+        self.ahead > 0 && !self.is_retrying
+    }
+
+    fn wake_ahead(&mut self, queue: Queue) {
+        if !queue.is_empty() {
+            self.woken.extend(queue);
+            self.ahead = self.woken.len();
+        }
     }
 
     pub fn woken_len(&self) -> usize {
@@ -121,8 +142,14 @@ impl Core {
     /// Wakes the clients that wait for a [shared](Wait::is_shared) reason.
     pub(crate) fn wake(&mut self, wait: Wait) {
         debug_assert!(wait.is_shared());
-        let queue = self.postponed.parked.remove(&wait);
-        self.postponed.woken.extend(queue.into_iter().flatten());
+        let Some(queue) = self.postponed.parked.remove(&wait) else {
+            return;
+        };
+        match wait {
+            // These can be woken in every turn, and concern only some keys.
+            Wait::Index | Wait::Import => self.postponed.woken.extend(queue),
+            _ => self.postponed.wake_ahead(queue),
+        }
     }
 
     /// Wakes the clients of all shared reasons, after the node's role, slots or quorum have
@@ -130,8 +157,7 @@ impl Core {
     pub(crate) fn reroute_parked(&mut self) {
         let queues = std::mem::take(&mut self.postponed.parked);
         self.postponed
-            .woken
-            .extend(Queue::from_iter(queues.into_values().flatten()));
+            .wake_ahead(Queue::from_iter(queues.into_values().flatten()));
     }
 
     /// Wakes a client if it is parked for `wait`.

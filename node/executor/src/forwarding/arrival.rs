@@ -161,14 +161,14 @@ fn is_inherited(core: &Core, migrate: &ExecMigrations, at: LaneId) -> bool {
     })
 }
 
-/// Returns whether a connection has commands that wait for its own earlier ones.
+/// Returns whether a connection may have writes that wait for its own earlier commands.
 fn has_backlog(c: &Connection) -> bool {
     let mut lanes = c.forward_queue().into_iter().flat_map(|it| &it.lanes);
     c.close == Close::Open
-        && (matches!(c.state, State::Parked(_))
+        && (matches!(&c.state, State::Parked(it) if !it.argv[0].eq_ignore_ascii_case(b"quit"))
             || !c.input.is_empty()
             || !c.input.is_over()
-            || lanes.any(|it| it.sent < it.commands.len()))
+            || lanes.any(|it| writes(it, it.sent).next().is_some()))
 }
 
 impl Forwarding {
@@ -331,7 +331,7 @@ impl Forwarding {
             if queue.is_owing || queue.blocking_lane().is_some() {
                 return false;
             }
-            let firsts = queue.lanes.iter().filter_map(|it| writes(it, 0).next());
+            let firsts = queue.lanes.iter().filter_map(|it| it.commands.front());
             let limit_ms = closed.until_ms.map_or(IMPATIENT_MS, |_| STALL_MS);
             let is_stalled =
                 |it: &Command| it.since_ms <= closed.stalled_ms && now_ms >= it.since_ms + limit_ms;

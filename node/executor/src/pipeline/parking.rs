@@ -92,6 +92,12 @@ impl Executor {
 
     /// Retries a bounded number of parked commands. The rest are retried in later turns.
     pub(crate) fn retry_some(&mut self) {
+        let was_retrying = std::mem::replace(&mut self.core.postponed.is_retrying, true);
+        self.retry_batch();
+        self.core.postponed.is_retrying = was_retrying;
+    }
+
+    fn retry_batch(&mut self) {
         if !self.core.may_resume() {
             return;
         }
@@ -293,6 +299,28 @@ mod tests {
         assert_eq!(t.read(first), "");
         t.send(admin, "CLIENT UNPAUSE\n");
         assert_eq!([t.read(first), t.read(second)], [":1\n", ":2\n"]);
+    }
+
+    #[test]
+    fn a_new_write_follows_those_that_a_pause_has_delayed() {
+        for is_expired in [true, false] {
+            let mut t = Test::new(false);
+            let late = t.connect();
+            t.send(late, "CLIENT PAUSE 100 WRITE\n");
+            for _ in 0..3 * super::RETRIES_PER_TURN {
+                let client = t.connect();
+                t.send(client, "SET k old\n");
+            }
+            if is_expired {
+                t.now.mono_us += 200_000;
+                t.send(late, "SET k new\n");
+            } else {
+                t.send(late, "CLIENT UNPAUSE\nSET k new\n");
+            }
+            (0..4).for_each(|_| t.pass(0));
+            t.send(late, "GET k\n");
+            assert!(t.read(late).ends_with("+OK\n$3\nnew\n"));
+        }
     }
 
     #[test]

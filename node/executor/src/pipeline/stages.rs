@@ -139,6 +139,7 @@ impl Executor {
             self.check_subscriber(attempt)?;
         }
         if self.core.pause.is_some()
+            || self.core.postponed.has_earlier_writes()
             || self.core.budget.is_file_behind
             || self.aof.awaits_base(&self.core)
         {
@@ -368,15 +369,25 @@ impl Executor {
     }
 
     /// Stage 9: delays the command during a pause, or while the append-only file lags or lacks its
-    /// base file. Rejects it if writing that file has failed.
+    /// base file. Rejects it if writing that file has failed. A write also lets woken ones go first.
     #[cold]
     fn check_pause(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
         let Attempt { id, entry, argv } = attempt;
+        self.core.check_pause();
         if self.is_paused(id, entry, argv) {
             return self.end_parked(attempt, Wait::Pause);
         }
-        let is_behind = self.core.budget.is_file_behind
-            && self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE));
+        let may_write = self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE));
+        // A large write whose arguments are in the log must execute now.
+        if may_write
+            && self.core.postponed.has_earlier_writes()
+            && self.large_writes.executing().is_none()
+        {
+            self.core.park(id, Wait::EarlierWrites, argv);
+            self.core.wake_client(id, Wait::EarlierWrites);
+            return Break(());
+        }
+        let is_behind = may_write && self.core.budget.is_file_behind;
         if !is_behind && !self.waits_for_base(id, entry, argv) {
             return Continue(());
         }

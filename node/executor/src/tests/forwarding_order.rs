@@ -259,3 +259,20 @@ fn a_slow_abandoned_pipeline_delays_a_write_for_a_limited_time() {
     }
     assert_eq!(peek(&mut server, "k"), "v");
 }
+
+#[test]
+fn a_write_waits_for_an_abandoned_one_behind_a_read() {
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.commits = false;
+    server.say_at(0, "SET k first");
+    server.say(client, "GET k; CLIENT SETNAME a; SET k old");
+    server.wait(100);
+    abandon(&mut server, client);
+    server.say_at(1, "SET k new");
+    for _ in 0..3 {
+        server.nodes[0].t.commit_all();
+        server.wait(30);
+    }
+    assert_eq!(peek(&mut server, "k"), "new");
+}
