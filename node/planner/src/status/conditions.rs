@@ -47,7 +47,8 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
         ),
         Diverged => (
             "has data that differs from another copy",
-            "Decide which copy is wrong (\"Copies differ\" in docs/recovery.md), and replace it: \
+            "Keep the nodes running, because one that falls far behind gets the primary's data. \
+             Decide which copy is wrong (\"Copies differ\" in docs/recovery.md), and replace it: \
              holdfast node resync HOST:PORT",
         ),
         DiskFull => ("has a full disk", "Free disk space, or replace the node."),

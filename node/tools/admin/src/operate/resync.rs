@@ -25,6 +25,19 @@ pub fn run(name: &String, mut options: Options) -> Result<(), String> {
     if reports.any(|it| it.comparison.is_empty()) {
         return Err("a data node of the shard runs an earlier release. Upgrade it first".into());
     }
+    let differs = |id: &str| cluster.report(id).map(|it| it.differing_keys > 0);
+    if shard.primary.as_deref() == Some(id)
+        && differs(id) == Some(true)
+        && let Some(alike) = shard
+            .data_members()
+            .find(|it| differs(&it.id) == Some(false))
+    {
+        let alike = cluster.name(&alike.id);
+        return Err(format!(
+            "{alike} could take over, and is not known to differ from {name}. Stop it until this \
+             repair has ended"
+        ));
+    }
     let source = match shard.primary.as_deref() {
         None => return Err(format!("the shard of {name} has no primary")),
         Some(primary) if primary == id => "a replica, which becomes the primary",
@@ -36,7 +49,9 @@ pub fn run(name: &String, mut options: Options) -> Result<(), String> {
     }
     let connection = connect(options.observer.login(), name, REPLY_TIMEOUT);
     let reply = connection.and_then(|mut it| it.query(&["HOLDFAST", "RESYNC"]));
-    reply.map_err(|error| format!("{name}: {error}"))?;
+    reply.map_err(|error| {
+        format!("the resync of {name} did not finish, and may be repeated: {error}")
+    })?;
     println!("{name} has the primary's data.");
     Ok(())
 }
