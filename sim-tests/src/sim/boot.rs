@@ -226,6 +226,8 @@ fn arguments(plan: &Plan, machine: &Machine, level: Level) -> Vec<String> {
             },
         ),
         ("enable-debug-command", "yes"),
+        // Simulated members do not exchange the shard's secret, which would give them one seed.
+        ("hash-seed", &plan.seed.to_string()),
         ("debug-format-level", &level.to_string()),
         ("witness", if witness { "yes" } else { "no" }),
         // Small limits, so that snapshots and log compaction happen many times per run.

@@ -15,7 +15,7 @@ const NARROWING: usize = 8;
 
 /// The pause after a pass. If nothing was written during the pass, the pause is `IDLE_FACTOR` times
 /// its duration, within these bounds.
-const REST_MS: u64 = if cfg!(madsim) { 200 } else { 4_000 };
+const REST_MS: u64 = if cfg!(madsim) { 500 } else { 4_000 };
 const REST_MS_MAX: u64 = 60_000;
 const IDLE_FACTOR: u64 = 4;
 /// The pause after a recheck that has confirmed a difference.
