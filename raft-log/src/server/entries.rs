@@ -4,11 +4,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::FutureExt;
 use futures_util::stream::{Stream, StreamExt};
 use holdfast_ids::ShardId;
 use holdfast_proto::raft as wire;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use prost::Message;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use super::sender::{check_may_acknowledge, check_vote, may_follow, superseded};
@@ -27,6 +30,8 @@ use crate::watch;
 
 /// Maximum number of unanswered requests in progress per append stream.
 const REQUESTS_MAX: usize = 64;
+/// Maximum size of those requests. A larger request is handled alone.
+const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 type Replies = Pin<Box<dyn Stream<Item = Result<wire::AppendReply, Status>> + Send>>;
 
@@ -102,7 +107,7 @@ impl Service {
             };
             let all = futures_util::stream::once(std::future::ready(Ok(first))).chain(requests);
             let all = until_stopped(core.stopped.subscribe(), all);
-            let replies = all.map(move |request: Result<wire::AppendRequest, Status>| {
+            let replies = within_bytes_max(all).map(move |(request, permit)| {
                 let rpc = request.and_then(|request| {
                     // Check on every request that the sender is still the member's latest known
                     // process. The member may have been started twice, and the other process may
@@ -114,7 +119,7 @@ impl Service {
                     let rpc = append_from_wire(request);
                     rpc.inspect_err(|e| core.complain(e)).map_err(bad)
                 });
-                append_durably(core.clone(), rpc)
+                append_durably(core.clone(), rpc).inspect(move |_| drop(permit))
             });
             Box::pin(in_order(replies)) as Replies
         });
@@ -136,6 +141,21 @@ fn until_stopped<T>(
     let error = std::iter::once_with(move || at_end.get().then(|| stopped("the group stopped")));
     let error = futures_util::stream::iter(error.flatten().map(Err));
     requests.take_until(stop).chain(error)
+}
+
+/// Pauses a stream while the requests whose permits are held have [`REQUEST_BYTES_MAX`]. A leader
+/// sends a lagging member's entries faster than its disk takes them.
+fn within_bytes_max<T: Message>(
+    requests: impl Stream<Item = Result<T, Status>>,
+) -> impl Stream<Item = (Result<T, Status>, OwnedSemaphorePermit)> {
+    let room = Arc::new(Semaphore::new(REQUEST_BYTES_MAX));
+    requests.then(move |request| {
+        let bytes = request.as_ref().map_or(0, Message::encoded_len);
+        let permit = room
+            .clone()
+            .acquire_many_owned(bytes.min(REQUEST_BYTES_MAX) as u32);
+        permit.map(|it| (request, it.expect("the semaphore is never closed")))
+    })
 }
 
 fn empty() -> Replies {
@@ -297,6 +317,16 @@ fn matched(upto: Option<&LogId>) -> wire::Matched {
 #[cfg(all(test, not(madsim)))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_requests_wait_for_earlier_ones() {
+        let requests = [100, 2 * REQUEST_BYTES_MAX].map(|len| Ok(vec![0_u8; len]));
+        let mut requests = Box::pin(within_bytes_max(futures_util::stream::iter(requests)));
+        let first = requests.next().now_or_never().expect("there is room");
+        assert!(requests.next().now_or_never().is_none());
+        drop(first);
+        assert!(requests.next().now_or_never().flatten().is_some());
+    }
 
     /// Requests must be handled in arrival order, even when many queue up during a disk stall and
     /// the next sync completes them all at once.
