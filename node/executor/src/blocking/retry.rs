@@ -18,6 +18,8 @@ use smallvec::SmallVec;
 
 /// Number of blocked clients served per step, which keeps a step well below a millisecond.
 const SERVED_PER_STEP: usize = 128;
+/// Output after which a step ends, so that it is sent or limited before more is added.
+const STEP_BYTES_MAX: usize = 2 << 20;
 
 /// Returns whether a `WAIT` or `WAITAOF` is satisfied, and the reply with the current counts.
 pub(crate) fn acks_received(ex: &Executor, wanted: AcksWanted) -> (bool, Vec<u8>) {
@@ -61,12 +63,17 @@ pub(crate) fn serve_ready(ex: &mut Executor) {
     if ex.scripts.is_paused() || !ex.core.may_resume() {
         return;
     }
+    let mut bytes = 0;
     for _ in 0..SERVED_PER_STEP {
         let Some(id) = ex.blocked.next_served(&mut ex.core) else {
             return;
         };
         if let Some(found) = ex.blocked.served_type(&ex.core) {
             try_serve(ex, id, found);
+            bytes += ex.core.conns.get(id).map_or(0, |c| c.out.buf.len());
+        }
+        if bytes > STEP_BYTES_MAX {
+            break;
         }
     }
     ex.blocked.hold_others();

@@ -143,7 +143,10 @@ impl Peers {
         (peer.is_responsive, peer.redial_ms) = (true, 0);
         match frame.kind {
             Some(Kind::Watch) => peer.takes_messages = frames::number(rest) == 1,
-            Some(Kind::Subscribers) => peer.counts.apply(rest)?,
+            Some(Kind::Subscribers) => {
+                peer.counts.charge_to(&core.budget.buffers);
+                peer.counts.apply(rest)?;
+            }
             Some(Kind::Keyspace) => peer.keyspace = Some(String::from_utf8_lossy(rest).into()),
             Some(Kind::Announced) => peer.announced = rest.first_chunk().copied().map(NodeId),
             Some(Kind::Monitored) => core.show_monitor_line(rest.to_vec()),

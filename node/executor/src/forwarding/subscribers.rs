@@ -8,6 +8,7 @@
 //! over many turns and interleaved with updates.
 
 use super::frames::{self, Invalid, NO_CLIENT};
+use crate::account::{Account, Charge};
 use crate::pubsub::{Channels, Kind};
 use bytes::{Buf, BufMut};
 use holdfast_engine::glob;
@@ -28,16 +29,23 @@ fn code_of(kind: Kind) -> usize {
     }
 }
 
+/// Approximate memory of a count, without its name.
+const ENTRY_BYTES: usize = 48;
+
 /// A channel or pattern, with its number of subscribers.
 pub(super) type Count = (Kind, Box<[u8]>, usize);
 
 /// How many subscribers each channel and pattern has at another node.
 #[derive(Debug, Default)]
-pub(crate) struct Counts([BTreeMap<Box<[u8]>, usize>; KINDS.len()]);
+pub(crate) struct Counts {
+    by_kind: [BTreeMap<Box<[u8]>, usize>; KINDS.len()],
+    bytes: usize,
+    charge: Charge,
+}
 
 impl Counts {
     pub fn of(&self, kind: Kind) -> &BTreeMap<Box<[u8]>, usize> {
-        &self.0[code_of(kind)]
+        &self.by_kind[code_of(kind)]
     }
 
     pub fn subscribers(&self, kind: Kind, name: &[u8]) -> usize {
@@ -77,15 +85,26 @@ impl Counts {
     }
 
     pub(super) fn set(&mut self, kind: Kind, name: Box<[u8]>, count: usize) {
-        let counts = &mut self.0[code_of(kind)];
-        match count {
+        let counts = &mut self.by_kind[code_of(kind)];
+        let bytes = holdfast_heap::block_bytes(name.len()) + ENTRY_BYTES;
+        let old = match count {
             0 => counts.remove(&name),
             _ => counts.insert(name, count),
         };
+        self.bytes += bytes * usize::from(count > 0);
+        self.bytes -= bytes * usize::from(old.is_some());
+        self.charge.resize(self.bytes);
+    }
+
+    /// Charges the memory of the counts to `account` from now on.
+    pub(super) fn charge_to(&mut self, account: &Account) {
+        self.charge.set(account, self.bytes);
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = Count> + use<> {
-        let all = KINDS.into_iter().zip(std::mem::take(&mut self.0));
+        self.bytes = 0;
+        self.charge.resize(0);
+        let all = KINDS.into_iter().zip(std::mem::take(&mut self.by_kind));
         all.flat_map(|(kind, counts)| counts.into_iter().map(move |(name, n)| (kind, name, n)))
     }
 }

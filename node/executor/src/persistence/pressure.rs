@@ -10,15 +10,20 @@ use crate::core::Core;
 pub(crate) const PENDING_BYTES_MAX: usize = 64 << 20;
 const PENDING_BYTES_MIN: usize = 8 << 20;
 const PENDING_SHARE: usize = 32;
+/// The limit when the host's memory is used up.
+const SHORT_BYTES_MIN: usize = 2 << 20;
 /// Maximum time that clients wait while the disk makes no progress.
 const STUCK_MS: u64 = 2000;
 
 /// Returns the buffered bytes above which writes wait.
 pub(crate) fn pending_limit(core: &Core) -> usize {
-    match core.settings.memory_bytes_max as usize {
+    let wanted = match core.settings.memory_bytes_max as usize {
         0 => PENDING_BYTES_MAX,
         max => (max / PENDING_SHARE).clamp(PENDING_BYTES_MIN, PENDING_BYTES_MAX),
-    }
+    };
+    // Buffers can have twice the capacity that they use.
+    let room = core.host.memory_room() as usize / 4;
+    wanted.min(room.max(SHORT_BYTES_MIN))
 }
 
 /// Returns whether this is a shard's replica that should stop applying entries for now.

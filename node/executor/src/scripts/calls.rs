@@ -58,7 +58,7 @@ impl Access<'_> {
             if flags.has(Flags::WRITE) {
                 run.memory_room = ex.core.host.memory_room();
             }
-        } else if flags.has(Flags::DENYOOM) && exhausts_memory(&ex.core, run) {
+        } else if flags.has(Flags::WRITE) && exhausts_memory(&ex.core, run) {
             return Err(Box::new(Refusal::State(CmdError::NO_MEMORY_TEXT)));
         }
         ex.scripts.has_written = run.has_written;

@@ -397,3 +397,28 @@ fn budget_for_waiting_work_fits_into_the_free_memory() {
     t.pass(1000);
     assert!(t.ex.core.budget.waiting_bytes_max() < 10 * MIB as u64);
 }
+
+#[test]
+fn large_replies_to_blocked_clients_are_built_in_steps() {
+    let mut t = Test::new(false);
+    let readers = [(); 30].map(|()| run(&mut t, "XREAD BLOCK 0 STREAMS s $"));
+    let served = |t: &Test| {
+        readers
+            .iter()
+            .filter(|id| !t.ex.core.conns[**id].out.is_empty())
+            .count()
+    };
+    run(&mut t, &format!("XADD s * f {}", "x".repeat(900_000)));
+    assert!((1..15).contains(&served(&t)));
+    (0..10).for_each(|_| t.pass(0));
+    assert_eq!(served(&t), readers.len());
+}
+
+#[test]
+fn element_that_cannot_be_copied_is_not_moved() {
+    let mut t = Test::new(false);
+    ask(&mut t, &format!("RPUSH a {}", "x".repeat(2 * MIB)));
+    t.ex.core.host = Box::new(Tight(5 * MIB));
+    assert!(ask(&mut t, "LMOVE a b LEFT LEFT").starts_with("-OOM "));
+    assert_eq!(ask(&mut t, "LLEN a\nLLEN b"), ":1\n:0\n");
+}

@@ -156,6 +156,7 @@ fn a_cache_leaves_room_for_waste_that_cannot_move() {
     let value = "x".repeat(3000);
     send(&mut client, (0..25_000).map(|n| format!("SET {n} {value}")));
     let used = number(&mut client, "memory", "used_memory");
+    let used = used - number(&mut client, "memory", "mem_not_counted_for_evict");
     assert!((44 * MIB..57 * MIB).contains(&used), "{used}");
     drop(subscriber);
     cluster.wait("the reserve to end", |_| reserved(&mut client) == 0);

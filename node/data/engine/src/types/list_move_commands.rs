@@ -89,8 +89,13 @@ fn move_element(engine: &mut Engine, call: &mut Call<'_>, from: End, to: End) ->
         call.reply_null();
         return DONE;
     };
-    let element = list.iter_from_end(from).next().map(|it| it.to_boxed());
-    let element = element.ok_or(CmdError::NO_SUCH_KEY)?;
+    let element = {
+        let mut elements = list.iter_from_end(from);
+        let element = elements.next().ok_or(CmdError::NO_SUCH_KEY)?;
+        // The element is copied here, to the destination, and to the reply.
+        call.check_room(3 * element.bytes(&mut None).len())?;
+        element.to_boxed()
+    };
     if source == destination {
         if let Some(list) = engine.write::<ListValue>(call, source)? {
             list.pop(from, 1, |element| element.write_bulk(&mut call.reply));

@@ -316,6 +316,7 @@ impl Forwarding {
                     proxies.lead.iter().for_each(|it| it.encode(out));
                 });
             }
+            proxy.counts.charge_to(&core.budget.buffers);
             for (kind, name, count) in proxy.updates.drain(..) {
                 proxy.counts.set(kind, name, count);
                 proxies.wants_events = None;
