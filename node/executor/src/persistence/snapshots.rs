@@ -226,7 +226,7 @@ pub(crate) fn save_now(ex: &mut Executor) -> Result<(), String> {
 pub(super) fn run_save(ex: &mut Executor, mut saving: Saving) -> Result<u64, String> {
     let delay = ex.core.config.int("rdb-key-save-delay");
     while saving.awaits_keys() {
-        let keys = if delay == 0 { 1024 } else { 1 };
+        let keys = if delay == 0 { 32 } else { 1 };
         let given = saving.step_now(&mut ex.core.engine, keys);
         if let Some(rewriting) = ex.aof.rewriting_mut() {
             rewriting.catch_up(&mut ex.core.engine);

@@ -23,6 +23,8 @@ use tokio::sync::{mpsc, oneshot};
 /// Queue capacity, both for the RDB sections (drafts) that wait for the writer thread and for the
 /// chunks of an incoming file.
 const QUEUE: usize = 8;
+/// A background save queues no further draft beyond this size.
+const QUEUE_BYTES: u64 = 2 << 20;
 /// Read size in bytes.
 const READ_BYTES: usize = 256 << 10;
 /// The size assumed for an incoming RDB file of unknown length. A file's size limits how much
@@ -105,7 +107,8 @@ fn pack(packer: &mut Packer, draft: Draft, mut charge: Charge) -> (Vec<u8>, Char
 type Chunk = (Vec<u8>, Option<Charge>);
 
 enum Message {
-    Draft(Draft, Charge),
+    /// The second charge counts towards [`QUEUE_BYTES`].
+    Draft(Draft, Charge, Charge),
     Finish,
 }
 
@@ -116,6 +119,7 @@ struct FileOut {
     /// The encoded bytes to send to replicas.
     bytes: Option<Receiver<Chunk>>,
     account: Account,
+    queued: Account,
     finishing: bool,
     outcome: Option<Result<(), String>>,
     is_given_up: GivenUp,
@@ -169,6 +173,7 @@ pub fn create(request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
         from,
         bytes: is_sent.then_some(bytes),
         account,
+        queued: Account::default(),
         finishing: false,
         outcome: None,
         is_given_up,
@@ -187,7 +192,7 @@ fn write(
     let mut taken = Taken::default();
     loop {
         match drafts.recv() {
-            Ok(Message::Draft(draft, charge)) => {
+            Ok(Message::Draft(draft, charge, _queued)) => {
                 let (bytes, _charge) = pack(&mut packer, draft, charge);
                 file.write_all(&bytes)?;
                 let len = bytes.len();
@@ -347,7 +352,7 @@ fn transmit(
     }
     loop {
         let (bytes, charge) = match drafts.recv() {
-            Ok(Message::Draft(draft, charge)) => pack(&mut packer, draft, charge),
+            Ok(Message::Draft(draft, charge, _queued)) => pack(&mut packer, draft, charge),
             Ok(Message::Finish) => break,
             Err(_) => return Ok(false),
         };
@@ -361,6 +366,11 @@ fn transmit(
 }
 
 impl FileOut {
+    fn message(&self, draft: Draft) -> Message {
+        let bytes = draft.len();
+        Message::Draft(draft, self.account.charge(bytes), self.queued.charge(bytes))
+    }
+
     /// Waits for the writer thread's result, which the thread always sends before it exits.
     fn take_outcome(&mut self) {
         self.to = None;
@@ -377,10 +387,12 @@ impl RdbOut for FileOut {
             // The save has already failed, so discard the draft.
             return Ok(());
         };
-        let charge = self.account.charge(draft.len());
-        match to.try_send(Message::Draft(draft, charge)) {
+        if self.queued.get() > QUEUE_BYTES {
+            return Err(draft);
+        }
+        match to.try_send(self.message(draft)) {
             Ok(()) => Ok(()),
-            Err(TrySendError::Full(Message::Draft(draft, _))) => Err(draft),
+            Err(TrySendError::Full(Message::Draft(draft, ..))) => Err(draft),
             Err(_) => {
                 self.take_outcome();
                 Ok(())
@@ -389,9 +401,8 @@ impl RdbOut for FileOut {
     }
 
     fn give(&mut self, draft: Draft) {
-        let charge = self.account.charge(draft.len());
         if let Some(to) = &self.to
-            && to.send(Message::Draft(draft, charge)).is_err()
+            && to.send(self.message(draft)).is_err()
         {
             self.take_outcome();
         }

@@ -175,7 +175,7 @@ impl Saving {
     }
 
     fn wait(&mut self, mut draft: Draft) {
-        if !self.waiting.is_empty() {
+        if !self.waiting.is_empty() || draft.len() > TURN_BYTES {
             draft.shrink_to_fit();
         }
         self.waiting_bytes += draft.len();
