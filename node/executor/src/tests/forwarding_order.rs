@@ -235,7 +235,7 @@ fn a_client_that_reads_no_replies_delays_no_write() {
     server.say_at(0, "SETRANGE big 500000 x");
     server.send(client, "GET big\n");
     server.wait(20);
-    server.stall(&[(1, 0)]);
+    server.stall(&[(0, 1), (1, 0)]);
     server.send(client, "APPEND k a\n");
     server.run();
     server.elect(2);

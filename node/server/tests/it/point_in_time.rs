@@ -228,6 +228,8 @@ fn one_restore_undoes_repeated_flushes_around_a_migration() {
     assert_eq!(values, ["live", "new", "1", "2", "3"]);
     assert_eq!(first.ask("GET c"), "1");
     second.ok("FT.DROPINDEX index");
+    // The entries of different shards are ordered by their milliseconds.
+    std::thread::sleep(std::time::Duration::from_millis(20));
     first.ok("FLUSHALL");
     let found = succeeds(&cluster, &format!("holdfast log find '*' --from {port}"));
     assert!(
