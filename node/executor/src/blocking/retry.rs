@@ -69,8 +69,10 @@ pub(crate) fn serve_ready(ex: &mut Executor) {
             return;
         };
         if let Some(found) = ex.blocked.served_type(&ex.core) {
+            let output = |ex: &Executor| ex.core.conns.get(id).map_or(0, |c| c.out.buf.len());
+            let before = output(ex);
             try_serve(ex, id, found);
-            bytes += ex.core.conns.get(id).map_or(0, |c| c.out.buf.len());
+            bytes += output(ex).saturating_sub(before);
         }
         if bytes > STEP_BYTES_MAX {
             break;

@@ -73,6 +73,8 @@ impl Postponed {
     fn wake_ahead(&mut self, queue: Queue) {
         if !queue.is_empty() {
             self.woken.extend(queue);
+            // Commands that were parked again are older than some that are still queued.
+            self.woken.make_contiguous().sort();
             self.ahead = self.woken.len();
         }
     }

@@ -7,7 +7,7 @@ use crate::connection::batch::Read;
 use crate::connection::large_argument::LargeArgument;
 use crate::connection::load::SMALL_BYTES;
 use crate::connection::output::FREE;
-use crate::connection::{AcceptInfo, Close, ConnId, Connection, State};
+use crate::connection::{AcceptInfo, Close, ConnId, Connection, Parked, State, Wait};
 use crate::core::Core;
 use crate::core::describe::client_for_log;
 use crate::executor::Executor;
@@ -113,6 +113,10 @@ impl Executor {
         let gives_up = match c.state {
             State::Blocked(_) => true,
             // A slot migration link keeps waiting, because it has no client that could retry.
+            State::Parked(Parked {
+                wait: Wait::EarlierWrites,
+                ..
+            }) => false,
             State::Parked(_) => writes_wait && !c.role.is_import_link(),
             _ => false,
         };

@@ -17,13 +17,13 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, oneshot};
 
 /// Queue capacity, both for the RDB sections (drafts) that wait for the writer thread and for the
 /// chunks of an incoming file.
 const QUEUE: usize = 8;
-/// A background save queues no further draft beyond this size.
+/// A save queues no further draft beyond this size.
 const QUEUE_BYTES: u64 = 2 << 20;
 /// Read size in bytes.
 const READ_BYTES: usize = 256 << 10;
@@ -401,6 +401,10 @@ impl RdbOut for FileOut {
     }
 
     fn give(&mut self, draft: Draft) {
+        // A writer that exits drops its queue.
+        while self.queued.get() > QUEUE_BYTES {
+            std::thread::sleep(Duration::from_micros(200));
+        }
         if let Some(to) = &self.to
             && to.send(self.message(draft)).is_err()
         {
