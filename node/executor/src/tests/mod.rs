@@ -6,6 +6,7 @@ mod append_only;
 mod as_valkey;
 mod caching;
 mod cluster_forwarding;
+mod comparison;
 mod copies;
 mod dual_channel;
 mod durable_server;

@@ -2,7 +2,6 @@
 
 mod attributes;
 mod common;
-mod comparison;
 mod corrupt_streams;
 mod hash_fields;
 mod long_strings;
