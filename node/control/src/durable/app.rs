@@ -478,10 +478,9 @@ impl ShardApp {
         }
         Ok(())
     }
-}
 
-impl App for ShardApp {
-    async fn apply(&mut self, mut entries: Vec<Committed>) -> io::Result<()> {
+    /// Hands entries to the executor. Until the log `is_loaded`, they are replayed in slices.
+    async fn deliver(&mut self, mut entries: Vec<Committed>, is_loaded: bool) -> io::Result<()> {
         self.adopt_hash_secret().await?;
         if self.shard.are_of_others(&entries) {
             entries = match self.shard.pending_batch.join(entries) {
@@ -494,12 +493,18 @@ impl App for ShardApp {
         // start a new term of leadership, which requires all earlier entries to be applied first.
         let is_proposal = |entry: &Committed| entry.payload.is_some();
         let bytes: usize = entries.iter().map(payload_bytes).sum();
-        let is_loaded = self.shard.group.get().is_some();
         if is_loaded && bytes <= APPLY_BYTES && entries.iter().all(is_proposal) {
             *turn = PendingApply::Batch(self.shard.hand_over(entries.into(), true).await?);
             return Ok(());
         }
         self.shard.apply_all(entries.into()).await
+    }
+}
+
+impl App for ShardApp {
+    async fn apply(&mut self, entries: Vec<Committed>) -> io::Result<()> {
+        let is_loaded = self.shard.group.get().is_some();
+        self.deliver(entries, is_loaded).await
     }
 
     async fn begin_snapshot(&mut self, path: PathBuf) -> io::Result<SnapshotTask> {
@@ -586,7 +591,7 @@ mod tests {
         let other = MemberId([3; 20]);
         let soon = Duration::from_secs(10);
         for index in 0..3 {
-            let applied = app.apply(vec![entry(index, other, 9)]);
+            let applied = app.deliver(vec![entry(index, other, 9)], true);
             let applied = tokio::time::timeout(soon, applied).await;
             assert!(matches!(applied, Ok(Ok(()))), "{applied:?}");
         }

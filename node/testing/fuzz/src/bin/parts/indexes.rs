@@ -119,8 +119,8 @@ fn restore(data: &[u8]) -> Option<Vec<u8>> {
     let (first, second) = records.split_at_checked(split.into())?;
     let mut index = Index::new(SCHEMAS[usize::from(schema) % SCHEMAS.len()].clone(), 1);
     let mut loader = index.graph_loader();
-    loader.read(first);
-    loader.read(second);
+    loader.read(first, &|| usize::MAX);
+    loader.read(second, &|| usize::MAX);
     if index.restore_graphs(&mut loader) == 0 {
         return None;
     }
