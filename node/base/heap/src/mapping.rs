@@ -8,19 +8,21 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
+use rustix::process::{Resource, getrlimit};
 
-use crate::region::{self, BYTES_MAX, GRANULE};
+use crate::region::{self, BYTES_MAX, GRANULE, PAGE};
 
-/// The unit in which the heap is mapped and unmapped.
-pub(crate) const UNIT: usize = 2 << 20;
+/// The largest unit in which the heap is mapped and unmapped.
+pub(crate) const UNIT_MAX: usize = 2 << 20;
+const UNITS_MAX: usize = BYTES_MAX / UNIT_MAX;
 /// Limits the separate mappings, of which Linux allows a process 65,530.
 const PIECES_MAX: usize = 8192;
 
 /// One bit per unit. It is not a field of [`Units`], so that it takes no room in the executable.
-static IS_MAPPED: [AtomicU64; BYTES_MAX / UNIT / 64] = [const { AtomicU64::new(0) }; _];
+static IS_MAPPED: [AtomicU64; UNITS_MAX / 64] = [const { AtomicU64::new(0) }; _];
 static MAPPED_BYTES: AtomicUsize = AtomicUsize::new(0);
 /// The number of granules in use, per unit.
-static USED: [AtomicU16; BYTES_MAX / UNIT] = [const { AtomicU16::new(0) }; _];
+static USED: [AtomicU16; UNITS_MAX] = [const { AtomicU16::new(0) }; _];
 static STRANDED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Returns possible starts of the range, from a quarter of the address space upwards. Linux puts
@@ -29,10 +31,10 @@ static STRANDED_BYTES: AtomicUsize = AtomicUsize::new(0);
 pub(crate) fn candidates() -> impl Iterator<Item = usize> {
     // SAFETY: the call takes no pointers. Its result is an address in the main thread's stack.
     let top = unsafe { libc::getauxval(libc::AT_RANDOM) } as usize;
-    let step = (top / 32).max(UNIT);
+    let step = (top / 32).max(UNIT_MAX);
     // The kernel has randomized the program's address.
     let random = ((&raw const MAPPED_BYTES).addr() << 9) % step;
-    (8..32).map(move |it| (it * step + random).next_multiple_of(UNIT))
+    (8..32).map(move |it| (it * step + random).next_multiple_of(UNIT_MAX))
 }
 
 /// Maps zeroed memory at exactly `at`, and exposes its provenance.
@@ -68,21 +70,34 @@ fn mapped_neighbors(unit: usize) -> usize {
     usize::from(is_mapped(unit.wrapping_sub(1))) + usize::from(is_mapped(unit + 1))
 }
 
+/// Returns the size of a unit. One block keeps its whole unit mapped, so if mapped memory is
+/// limited, units are as small as [`PIECES_MAX`] allows.
+fn unit_bytes() -> usize {
+    let limits = [Resource::As, Resource::Data].map(|it| getrlimit(it).current);
+    let limit = limits.into_iter().flatten().min().unwrap_or(u64::MAX);
+    let bytes = (limit / PIECES_MAX as u64).clamp(PAGE as u64, UNIT_MAX as u64);
+    (bytes as usize).next_power_of_two()
+}
+
 /// The right to map and unmap the heap. The pool has the only one. Ranges are offsets in the heap.
 pub(crate) struct Units {
+    /// The size of a unit, or 0 before the first one is mapped.
+    size: usize,
     /// The number of separate mappings.
     pieces: usize,
 }
 
 impl Units {
-    pub const NONE: Units = Units { pieces: 0 };
+    pub const NONE: Units = Units { size: 0, pieces: 0 };
 
     /// Records that the granules of `range` have been taken or put back.
     pub fn set_used(&mut self, range: Range<usize>, is_used: bool) {
-        let gaps = |used: usize| (UNIT - used) % UNIT;
+        let (size, mask) = (self.size, self.size - 1);
+        let gaps = |used: usize| (size - used) & mask;
         let (mut at, mut stranded) = (range.start, stranded_bytes());
         while at < range.end {
-            let (count, bytes) = (&USED[at / UNIT], (UNIT - at % UNIT).min(range.end - at));
+            let count = &USED[at >> size.trailing_zeros()];
+            let bytes = (size - (at & mask)).min(range.end - at);
             let old = usize::from(count.load(Relaxed)) * GRANULE;
             let new = if is_used { old + bytes } else { old - bytes };
             count.store((new / GRANULE) as u16, Relaxed);
@@ -94,14 +109,19 @@ impl Units {
 
     /// Maps all units that overlap `range`. After a failure, some of them may be mapped.
     pub fn map(&mut self, range: Range<usize>) -> Option<()> {
-        for unit in (range.start / UNIT..range.end.div_ceil(UNIT)).filter(|it| !is_mapped(*it)) {
-            map_at(region::address(unit * UNIT), UNIT)?;
+        if self.size == 0 {
+            self.size = unit_bytes();
+        }
+        let size = self.size;
+        let end = Some(range.end.div_ceil(size)).filter(|it| *it <= UNITS_MAX)?;
+        for unit in (range.start / size..end).filter(|it| !is_mapped(*it)) {
+            map_at(region::address(unit * size), size)?;
             // Otherwise a process would use huge pages before it can apply `disable-thp`.
-            if unit < 2 {
-                region::refuse_huge_pages(region::address(unit * UNIT), UNIT);
+            if unit * size < 2 * UNIT_MAX {
+                region::refuse_huge_pages(region::address(unit * size), size);
             }
             IS_MAPPED[unit / 64].fetch_or(1 << (unit % 64), Relaxed);
-            MAPPED_BYTES.fetch_add(UNIT, Relaxed);
+            MAPPED_BYTES.fetch_add(size, Relaxed);
             self.pieces = self.pieces + 1 - mapped_neighbors(unit);
         }
         Some(())
@@ -113,16 +133,17 @@ impl Units {
     ///
     /// Nothing may access `free` before it is mapped again.
     pub unsafe fn unmap(&mut self, range: Range<usize>, free: Range<usize>) {
-        let first = (range.start / UNIT).max(free.start.div_ceil(UNIT));
-        let end = range.end.div_ceil(UNIT).min(free.end / UNIT);
+        let size = self.size;
+        let first = (range.start / size).max(free.start.div_ceil(size));
+        let end = range.end.div_ceil(size).min(free.end / size);
         for unit in (first..end).filter(|it| is_mapped(*it)) {
             let pieces = self.pieces + mapped_neighbors(unit) - 1;
             // SAFETY: the unit lies within `free`.
             if pieces <= PIECES_MAX.max(self.pieces)
-                && unsafe { munmap(region::address(unit * UNIT).cast(), UNIT) }.is_ok()
+                && unsafe { munmap(region::address(unit * size).cast(), size) }.is_ok()
             {
                 IS_MAPPED[unit / 64].fetch_and(!(1 << (unit % 64)), Relaxed);
-                MAPPED_BYTES.fetch_sub(UNIT, Relaxed);
+                MAPPED_BYTES.fetch_sub(size, Relaxed);
                 self.pieces = pieces;
             }
         }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicPtr, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 
 use rustix::mm::{Advice, madvise};
 
-use crate::mapping::{self, UNIT};
+use crate::mapping::{self, UNIT_MAX};
 
 /// The unit in which memory is returned to the OS, unless its pages are larger.
 pub(crate) const GRANULE: usize = 1 << 12;
@@ -81,7 +81,7 @@ impl Region {
         let mut starts = mapping::candidates().map(with_exposed_provenance_mut::<u8>);
         let start = starts.find(|it| mapping::map_at(*it, PAGE).is_some())?;
         let [tags, pages, sizes] = table_bytes(BYTES_MAX);
-        let tables = (tags + pages + sizes).next_multiple_of(UNIT);
+        let tables = (tags + pages + sizes).next_multiple_of(UNIT_MAX);
         (self.tags, self.mapped[0]) = (start.cast(), PAGE);
         PAGES.store(start.wrapping_add(tags).cast(), Ordering::Relaxed);
         BASE.store(start.wrapping_add(tables), Ordering::Relaxed);

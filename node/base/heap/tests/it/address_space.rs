@@ -32,7 +32,7 @@ fn blocks_of_any_size_can_use_what_a_limit_leaves() {
         // As in the server, the C library must not reserve memory for the test's thread.
         test.env("MALLOC_ARENA_MAX", "1");
         let output = test
-            .arg("address_space::")
+            .arg("blocks_of_any_size_can_use")
             .env("IS_ONLY_TEST", "1")
             .output()
             .unwrap();
@@ -61,4 +61,23 @@ fn blocks_of_any_size_can_use_what_a_limit_leaves() {
     assert!((60 * MIB..80 * MIB).contains(&holdfast_heap::stranded_bytes()));
     drop(std::hint::black_box(blocks));
     assert!(holdfast_heap::stranded_bytes() < 16 * MIB);
+}
+
+#[test]
+fn gaps_between_blocks_do_not_count_against_a_limit() {
+    let _turn = alone();
+    if std::env::var_os("IS_ONLY_TEST").is_none() {
+        let output = std::process::Command::new("sh")
+            .args(["-c", "ulimit -d 262144 && exec \"$0\" gaps_between_blocks"])
+            .arg(std::env::current_exe().unwrap())
+            .env("IS_ONLY_TEST", "1")
+            .output()
+            .unwrap();
+        return assert!(output.status.success(), "{output:?}");
+    }
+    let mut blocks = Vec::from_iter((0..200).map(|_| Vec::<u8>::with_capacity(MIB)));
+    std::hint::black_box(&mut blocks);
+    blocks.iter_mut().for_each(|it| it.shrink_to(MIB / 8));
+    assert!(fill(4 * MIB) > 180 * MIB);
+    std::hint::black_box(blocks);
 }
