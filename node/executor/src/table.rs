@@ -1,7 +1,7 @@
 //! The command table. It holds the specification of every command, and refers to the server's own
 //! handlers by index.
 
-use holdfast_engine::{Command, CommandSpec, Engine, Flags, NameIndex};
+use holdfast_engine::{Command, CommandSpec, Engine, Flags, Key, NameIndex};
 use smallvec::SmallVec;
 
 /// How a command is executed.
@@ -42,6 +42,8 @@ pub struct Entry {
     pub special: Special,
     /// Whether the command runs a script or function, whose flags then apply.
     pub runs_scripts: bool,
+    /// Whether the command is a write that does more than delete data.
+    pub may_grow: bool,
     /// The argument index of the command's only key. `None` if it has no key or may have several.
     pub only_key: Option<u8>,
 }
@@ -50,6 +52,11 @@ impl Entry {
     pub(crate) fn selects_db(&self) -> bool {
         self.spec.flags.has(Flags::SELECTS_DB)
     }
+}
+
+fn may_grow(spec: &CommandSpec) -> bool {
+    let only_deletes = spec.keys.iter().all(|it| it.flags.has(Key::DELETE));
+    spec.flags.has(Flags::WRITE) && (spec.flags.has(Flags::DENYOOM) || !only_deletes)
 }
 
 /// All commands, indexed by name.
@@ -255,6 +262,7 @@ fn add(entries: &mut Vec<Entry>, spec: &'static CommandSpec, run: Run, parent: O
         subs: Vec::new(),
         parent,
         special: special(spec.flags),
+        may_grow: may_grow(spec),
         runs_scripts: spec.flags.has_any(Flags::RUNS_SCRIPT),
         only_key: spec.only_key().and_then(|at| u8::try_from(at).ok()),
     });

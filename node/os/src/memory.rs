@@ -18,6 +18,8 @@ static CEILING: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The ceiling for the footprint together with the gaps between blocks. Gaps count against
 /// `RLIMIT_AS` and `RLIMIT_DATA`, and new blocks may not fit into them.
 static MAPPED_CEILING: AtomicU64 = AtomicU64::new(u64::MAX);
+/// The part of the reserve that writes may use once they have started.
+static OVERDRAFT: AtomicU64 = AtomicU64::new(0);
 
 /// The sizes of the process, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -94,19 +96,34 @@ pub fn measure(used: u64) {
         .min(ceiling(writable_max, writable))
         .min(ceiling(mapped_max, mapped));
     CEILING.store(lowest, Relaxed);
-    // Gaps may take half of the reserve, so that deleting keys on a full node admits the writes
+    // Gaps may take a quarter of the reserve, so that deleting keys on a full node admits the writes
     // that refill them.
-    let with_gaps = |limit, usage| ceiling(limit, usage).saturating_add(reserve(limit) / 2);
+    let with_gaps = |limit, usage| ceiling(limit, usage).saturating_add(reserve(limit) / 4);
     let lowest = with_gaps(writable_max, writable).min(with_gaps(mapped_max, mapped));
     MAPPED_CEILING.store(lowest, Relaxed);
+    let limit = RESIDENT_MAX.load(Relaxed).min(writable_max).min(mapped_max);
+    OVERDRAFT.store(reserve(limit) / 4, Relaxed);
+}
+
+/// Returns how far the heap can grow until it has taken `overdraft` bytes of the reserve.
+#[inline]
+fn spare(overdraft: u64) -> u64 {
+    let gaps = holdfast_heap::stranded_bytes() as u64;
+    let ceiling = (CEILING.load(Relaxed)).min(MAPPED_CEILING.load(Relaxed).saturating_sub(gaps));
+    (ceiling.saturating_add(overdraft)).saturating_sub(holdfast_heap::footprint_bytes() as u64)
+}
+
+/// Returns how many bytes remain until the data must stop growing, even in the middle of a
+/// transaction. It exceeds [`room`] by a part of the reserve.
+#[inline]
+pub fn margin() -> u64 {
+    spare(OVERDRAFT.load(Relaxed))
 }
 
 /// Returns how many bytes one command may allocate. That is never all the spare memory, so that
 /// other clients can continue.
 #[inline]
 pub fn room() -> u64 {
-    let gaps = holdfast_heap::stranded_bytes() as u64;
-    let ceiling = (CEILING.load(Relaxed)).min(MAPPED_CEILING.load(Relaxed).saturating_sub(gaps));
-    let spare = ceiling.saturating_sub(holdfast_heap::footprint_bytes() as u64);
+    let spare = spare(0);
     spare - (spare / 2).min(16 * MIB)
 }

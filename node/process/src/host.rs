@@ -103,6 +103,10 @@ impl Host for StdHost {
         memory::room()
     }
 
+    fn memory_margin(&self) -> u64 {
+        memory::margin()
+    }
+
     fn memory_gauge(&self) -> MemoryGauge {
         MemoryGauge(Some(memory::room))
     }

@@ -105,6 +105,12 @@ pub trait Host: Send {
         u64::MAX
     }
 
+    /// Returns how many bytes remain until the data must stop growing, even in the middle of a
+    /// transaction. Cheap enough for every command.
+    fn memory_margin(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Returns a gauge that reads [`Host::memory_room`] without access to the host.
     fn memory_gauge(&self) -> MemoryGauge {
         MemoryGauge::default()

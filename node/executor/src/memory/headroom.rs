@@ -82,16 +82,25 @@ impl Headroom {
 fn close_largest_clients(core: &mut Core) {
     // `CLIENT NO-EVICT` does not apply, because the alternative is the end of the process.
     let is_client = |c: &&Connection| !c.role.is_replica() && !c.role.is_import_link();
-    let all = core.conns.iter().filter(is_client);
-    let mut large: Vec<(usize, ConnId)> = (all.map(|c| (c.footprint(), c.conn)))
-        .filter(|(bytes, id)| *bytes >= CLIENT_BYTES_MIN && !core.is_scripting(*id))
-        .collect();
-    large.sort_unstable_by_key(|(bytes, id)| (*bytes, id.index));
-    let mut total: usize = large.iter().map(|it| it.0).sum();
-    while total > CLIENTS_BYTES_MAX
-        && let Some((bytes, id)) = large.pop()
+    // Clients that do not read are ranked separately, because many of them can fill the memory
+    // while each is smaller than the pipeline of the client that publishes to them.
+    let mut groups: [(usize, Vec<(usize, ConnId)>); 2] = Default::default();
+    for c in core.conns.iter().filter(is_client) {
+        let bytes = c.footprint();
+        if bytes >= CLIENT_BYTES_MIN && !core.is_scripting(c.conn) {
+            let (total, clients) = &mut groups[usize::from(c.out.pending_bytes() >= bytes / 8)];
+            *total += bytes;
+            clients.push((bytes, c.conn));
+        }
+    }
+    for (_, clients) in &mut groups {
+        clients.sort_unstable();
+    }
+    while groups[0].0 + groups[1].0 > CLIENTS_BYTES_MAX
+        && let Some((total, clients)) = groups.iter_mut().max_by_key(|it| it.0)
+        && let Some((bytes, id)) = clients.pop()
     {
-        total -= bytes;
+        *total -= bytes;
         core.evict_client(id, "the node is short of memory");
         let c = &mut core.conns[id];
         c.out.abandon();

@@ -6,6 +6,7 @@ pub(crate) mod defrag;
 pub(crate) mod eviction;
 mod headroom;
 mod index_allowance;
+pub(crate) mod margin;
 
 pub(crate) use buffers::{bytes_for_others, bytes_for_quorum, measure_buffers};
 pub(crate) use eviction::{

@@ -135,6 +135,9 @@ impl Executor {
         if is_restricted(self) {
             self.check_server(attempt, flags)?;
         }
+        if memory::margin::refuses(&self.core, id, entry) {
+            self.end_rejected(attempt, CmdError::NO_MEMORY_TEXT)?;
+        }
         if client.may_be_subscriber {
             self.check_subscriber(attempt)?;
         }

@@ -4,6 +4,7 @@ use crate::acl::refusal::{Caller, Refusal};
 use crate::connection::{Close, ConnId, State};
 use crate::core::Core;
 use crate::executor::Executor;
+use crate::memory::margin;
 use crate::scripts::running::write_lines;
 use crate::scripts::shard_scope::misses_shards;
 use crate::scripts::{Run, Scripts};
@@ -56,9 +57,15 @@ impl Access<'_> {
                 return Err(Box::new(Refusal::State(text)));
             }
             if flags.has(Flags::WRITE) {
+                // Even if this write only deletes, a later one may add data.
+                if (entry.may_grow || !run.allows_oom) && margin::is_short(&ex.core) {
+                    return Err(Box::new(Refusal::State(CmdError::NO_MEMORY_TEXT)));
+                }
                 run.memory_room = ex.core.host.memory_room();
             }
-        } else if flags.has(Flags::WRITE) && exhausts_memory(&ex.core, run) {
+        } else if flags.has(Flags::WRITE)
+            && (exhausts_memory(&ex.core, run) || margin::stops_script(&ex.core, entry))
+        {
             return Err(Box::new(Refusal::State(CmdError::NO_MEMORY_TEXT)));
         }
         ex.scripts.has_written = run.has_written;

@@ -422,3 +422,64 @@ fn element_that_cannot_be_copied_is_not_moved() {
     assert!(ask(&mut t, "LMOVE a b LEFT LEFT").starts_with("-OOM "));
     assert_eq!(ask(&mut t, "LLEN a\nLLEN b"), ":1\n:0\n");
 }
+
+#[test]
+fn shortage_spares_a_sender_among_smaller_clients_that_do_not_read() {
+    let mut t = Test::new(false);
+    ask(&mut t, "SETRANGE page 9999 x");
+    let readers = [30; 60].map(|n| run(&mut t, &"GET page\n".repeat(n)));
+    let sender = run(&mut t, &format!("MULTI\nSET k {}", "x".repeat(MIB)));
+    t.ex.core.host = Box::new(Tight(3 * MIB));
+    ask(&mut t, "PING");
+    assert!(readers.iter().any(|id| is_closed(&t, *id)));
+    assert!(!is_closed(&t, sender));
+}
+
+/// A host whose margin is 128 KiB smaller each time that it is asked.
+struct Overdrawn(AtomicU64);
+
+impl Host for Overdrawn {
+    fn sleep(&self, _: Duration) {}
+
+    fn memory(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn memory_margin(&self) -> u64 {
+        32_u64.saturating_sub(self.0.fetch_add(1, Ordering::Relaxed)) << 17
+    }
+
+    fn cpu_seconds(&self) -> (f64, f64) {
+        (0.0, 0.0)
+    }
+
+    fn seed(&self) -> u64 {
+        7
+    }
+}
+
+#[test]
+fn every_kind_of_growth_stops_at_the_margin() {
+    for commands in [
+        "SETBIT k 8000 1\n".repeat(40),
+        "EXPIRE k 100\n".repeat(40),
+        format!("MULTI\n{}EXEC\n", "EXPIRE k 100\n".repeat(10)).repeat(2),
+        "EVAL for\ti=1,40\tdo\tredis.call('EXPIRE','k',100)end 0".into(),
+        "EVAL redis.call('DEL','k');redis.call('SET','k',1) 0\n".repeat(40),
+    ] {
+        let mut t = Test::new(false);
+        ask(&mut t, "SET k v");
+        t.ex.core.host = Box::new(Overdrawn(AtomicU64::new(0)));
+        assert!(ask(&mut t, &commands).contains("-OOM "), "{commands}");
+        assert_eq!(ask(&mut t, "MULTI\nDEL k\nEXEC"), "+OK\n+QUEUED\n*1\n:1\n");
+    }
+}
+
+#[test]
+fn transaction_stops_growing_at_the_margin() {
+    let mut t = Test::new(false);
+    let id = run(&mut t, &format!("MULTI\n{}", "INCR n\n".repeat(40)));
+    t.ex.core.host = Box::new(Overdrawn(AtomicU64::new(0)));
+    t.send(id, "EXEC\n");
+    assert!(t.read(id).contains(":31\n-OOM "));
+}

@@ -6,10 +6,11 @@ use crate::connection::deferred_transaction::{Depends, InTurn};
 use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::core::Core;
 use crate::executor::Executor;
+use crate::memory::margin;
 use crate::table::{Entry, Run};
 use crate::transactions::watchers::{Watchers, watched_key_expired};
-use holdfast_engine::Flags;
 use holdfast_engine::commands::conditions::CHECK_EXEC;
+use holdfast_engine::{CmdError, Flags};
 use holdfast_resp::write;
 use smallvec::SmallVec;
 use std::collections::{BTreeSet, VecDeque};
@@ -171,6 +172,9 @@ fn execute_queued(ex: &mut Executor, id: ConnId, argv: &OwnedArgv) {
     match ex.core.table.find(&argv) {
         // The ACL rules may have changed since the command was queued.
         Some(entry) => match ex.permits(Caller::Exec, id, entry, &argv) {
+            Ok(()) if margin::stops_queued(&ex.core, entry) => {
+                ex.core.reply_error(id, CmdError::NO_MEMORY_TEXT);
+            }
             Ok(()) => ex.run(id, entry, &argv, false),
             Err(refusal) => {
                 ex.core.reply_error(id, &refusal.for_exec());

@@ -1,0 +1,59 @@
+//! Stops all growth of the data before the process's reserve of memory is used up.
+//!
+//! The ordinary `OOM` check applies to commands with the `denyoom` flag, once per batch,
+//! transaction or script. Data can grow past it, for example through `EXPIRE`, a pipeline of
+//! `SETBIT`, or a script that starts with a deletion. Every write is therefore also checked
+//! against [`Host::memory_margin`](crate::core::host::Host::memory_margin).
+
+use crate::connection::ConnId;
+use crate::core::Core;
+use crate::table::{Entry, Special};
+use holdfast_resp::UNCHECKED_BYTES;
+use smallvec::SmallVec;
+
+/// No write starts below this margin, so that small transactions and scripts never fail midway.
+const START_BYTES_MIN: u64 = 2 << 20;
+
+/// Returns the margin that remains once the pending effects have been copied to a log entry and to
+/// the replicas' links.
+#[inline]
+fn after_effects(core: &Core) -> u64 {
+    (core.host.memory_margin()).saturating_sub(2 * core.fx.bytes().len() as u64)
+}
+
+/// Returns whether nothing that may add data can start.
+#[inline]
+pub(crate) fn is_short(core: &Core) -> bool {
+    after_effects(core) < START_BYTES_MIN
+}
+
+/// Returns whether a client's command, or the transaction that it ends, must not start.
+#[inline]
+pub(crate) fn refuses(core: &Core, id: ConnId, entry: &Entry) -> bool {
+    (entry.may_grow || entry.special == Special::Exec)
+        && is_short(core)
+        && (entry.may_grow || queue_may_grow(core, id))
+}
+
+#[cold]
+fn queue_may_grow(core: &Core, id: ConnId) -> bool {
+    let multi = core.conns.get(id).and_then(|c| c.transaction.multi());
+    multi.into_iter().flat_map(|it| &it.queue).any(|argv| {
+        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|it| &it[..]).collect();
+        core.table.find(&argv).is_some_and(|it| it.may_grow)
+    })
+}
+
+/// Returns whether a command of a running transaction must fail. The room for the transaction's
+/// effects was checked at its start.
+#[inline]
+pub(crate) fn stops_queued(core: &Core, entry: &Entry) -> bool {
+    entry.may_grow && core.host.memory_margin() == 0
+}
+
+/// Returns whether a write of a running script must fail. Deletions need memory only for their
+/// effects.
+#[inline]
+pub(crate) fn stops_script(core: &Core, entry: &Entry) -> bool {
+    (entry.may_grow || core.fx.bytes().len() > UNCHECKED_BYTES) && after_effects(core) == 0
+}
