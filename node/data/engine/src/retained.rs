@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
+use crate::derived::MemoryGauge;
 use crate::engine::Engine;
 use crate::injected::injected;
 use crate::keyspace::entry::Entry;
@@ -28,6 +29,7 @@ pub(crate) struct OldValues {
     values: HashMap<Box<[u8]>, (Value, Option<u64>)>,
     /// Exceeds [`RETAINED_BYTES_MAX`] if a value did not fit.
     bytes: usize,
+    memory: MemoryGauge,
 }
 
 impl OldValues {
@@ -45,6 +47,9 @@ impl OldValues {
             return;
         }
         self.bytes += ENTRY_BYTES + key.len() + entry.value().memory();
+        if self.bytes > self.memory.room().max(holdfast_resp::UNCHECKED_BYTES) {
+            self.bytes = RETAINED_BYTES_MAX + 1;
+        }
         if self.bytes <= RETAINED_BYTES_MAX {
             let old = (entry.value().to_value(), entry.expiry());
             self.values.insert(key.into(), old);
@@ -92,12 +97,13 @@ impl Engine {
             covers: Arc::downgrade(&retention.0),
             values: HashMap::new(),
             bytes: 0,
+            memory: self.derived_memory(),
         });
         retention
     }
 
     /// Returns the memory of the old values of `retention`, or `None` if some are missing because
-    /// they exceed [`RETAINED_BYTES_MAX`].
+    /// they exceed [`RETAINED_BYTES_MAX`] or the free memory.
     pub fn retained_bytes(&self, retention: &Retention) -> Option<usize> {
         let bytes = self.retained.of(retention)?.bytes;
         (bytes <= RETAINED_BYTES_MAX).then_some(bytes)

@@ -147,6 +147,8 @@ pub(super) fn walk(
     let mut found = call.reply.part(&mut keys);
     let mut key_count = 0;
     let mut expired: Vec<Box<[u8]>> = Vec::new();
+    // Further expired keys are left to the background cycle.
+    let mut expired_room = holdfast_resp::UNCHECKED_BYTES;
     let mut looked_at = 0u64;
     let mut steps = options.count.saturating_mul(10);
     while let Some(db) = engine.dbs.get(usize::from(call.db)) {
@@ -175,7 +177,8 @@ pub(super) fn walk(
                 if is_live(entry, call) {
                     found.bulk(key);
                     key_count += 1;
-                } else {
+                } else if let Some(room) = expired_room.checked_sub(key.len() + 32) {
+                    expired_room = room;
                     expired.push(key.into());
                 }
             });

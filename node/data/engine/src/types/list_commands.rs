@@ -427,8 +427,12 @@ fn lpos(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         };
         let examined_max = if max_len == 0 { usize::MAX } else { max_len };
         let skipped = usize::try_from(rank.unsigned_abs() - 1).unwrap_or(usize::MAX);
-        let ranks = skipped..skipped.saturating_add(most);
+        let fitting = call.room() / (3 * size_of::<usize>());
+        let ranks = skipped..skipped.saturating_add(most.min(fitting + 1));
         found = indexes_of(list, element, from, examined_max, ranks);
+        if found.len() > fitting {
+            return Err(CmdError::NO_MEMORY);
+        }
     }
     match (count, found.first()) {
         (None, Some(at)) => call.reply_len(*at),

@@ -122,6 +122,16 @@ impl StreamGroup {
         self.assign(id, pending);
     }
 
+    /// Returns the memory that [`StreamGroup::pop_claimable`] needs to sort the pending entries.
+    pub(super) fn bytes_to_claim(&self) -> usize {
+        let is_sorted = self.order.as_ref().is_some_and(|it| it.queue.is_some());
+        if is_sorted {
+            0
+        } else {
+            self.pending.len() * 4 * size_of::<(i64, StreamId)>()
+        }
+    }
+
     /// Removes and returns the first entry in claim order if it was delivered by `latest_ms`. The
     /// entry stays pending, and [`StreamGroup::assign`] queues it again.
     pub(super) fn pop_claimable(&mut self, latest_ms: i64) -> Option<(StreamId, Pending)> {

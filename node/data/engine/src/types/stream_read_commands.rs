@@ -377,9 +377,16 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             },
         });
     }
+    let mut claim_bytes = 0;
     for key in read.keys {
         engine.touch_key(call, key);
+        if read.min_idle_ms.is_some()
+            && let Some(crate::ValueRef::Stream(stream)) = engine.peek_value(call, key)
+        {
+            claim_bytes += stream.groups.get(name).map_or(0, |it| it.bytes_to_claim());
+        }
     }
+    call.check_room(claim_bytes)?;
     // Do not replicate the command itself. Each state change is replicated as its own effect.
     call.rewrite_as_nothing();
     // The time until the next pending entry can be claimed.
