@@ -8,15 +8,20 @@ impl Executor {
     /// Closes a connection immediately if its output exceeds the hard limit. Returns whether it is
     /// being closed.
     pub fn check_output_limit(&mut self, id: ConnId) -> bool {
-        let Some(c) = self.core.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get(id) else {
             return false;
         };
         if c.close == Close::Now {
             return true;
         }
         let limit = limit_of(&self.core.settings, c);
-        // Unauthenticated clients get a much lower limit.
         let pending = c.out.pending_bytes();
+        if c.role.is_replica() && pending > self.core.replica_room() {
+            self.core
+                .evict_client(id, "this replica lags by more than fits into memory");
+            return true;
+        }
+        // Unauthenticated clients get a much lower limit.
         let unauthenticated = !c.auth.was_authenticated()
             && (pending > UNAUTHENTICATED_OUTPUT_BYTES_MAX
                 || self.core.switches.unauthenticated_get_nothing && pending > 0);

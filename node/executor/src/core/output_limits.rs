@@ -15,6 +15,11 @@ use holdfast_resp::{Memory, ReplyWriter, UNCHECKED_BYTES};
 /// The size of the largest piece that is appended without a [`ReplyWriter`].
 const PIECE_BYTES: usize = 512 * 1024;
 
+/// A replica may lag by this much however short memory is.
+const REPLICA_BYTES_MIN: usize = 8 << 20;
+/// Push messages up to this size are buffered however short memory is.
+pub(super) const PUSHED_BYTES_MIN: usize = 16 << 10;
+
 impl Memory for Box<dyn Host> {
     fn room(&self) -> usize {
         usize::try_from(self.memory_room()).unwrap_or(usize::MAX)
@@ -62,6 +67,22 @@ fn limited_len_max(settings: &Settings, c: &Connection) -> usize {
 }
 
 impl Core {
+    /// Returns how much output may wait for one replica, given the free memory.
+    pub(crate) fn replica_room(&self) -> usize {
+        self.host.room().max(REPLICA_BYTES_MIN)
+    }
+
+    /// Returns how much of the backlog may be kept for one replica.
+    pub(crate) fn replica_lag_max(&self) -> u64 {
+        let fitting = self
+            .replica_room()
+            .saturating_add(self.settings.backlog_bytes);
+        match self.settings.output_replica.hard_bytes {
+            0 => fitting as u64,
+            limit => limit.min(fitting) as u64,
+        }
+    }
+
     /// Closes a client whose reply has reached a limit. A script receives an error instead, and a
     /// client that suppresses the reply misses nothing.
     #[cold]

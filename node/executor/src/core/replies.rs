@@ -2,6 +2,7 @@
 //! deferring commands to the control thread.
 
 use super::Core;
+use super::output_limits::PUSHED_BYTES_MIN;
 use crate::connection::argv::keep_argv;
 use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
@@ -282,8 +283,16 @@ impl Core {
             return true;
         }
         c.out.make_room();
-        let start = c.out.buf.len();
+        let (start, capacity) = (c.out.buf.len(), c.out.buf.capacity());
         encode(&mut c.out.buf, &mut c.out.blobs, c.proto);
+        // One command can fill the buffers of any number of subscribers.
+        if c.out.buf.len() > capacity.max(PUSHED_BYTES_MIN) && self.host.memory_margin() == 0 {
+            self.evict_client(id, "its output does not fit into the node's memory");
+            if !self.is_scripting(id) {
+                self.conns[id].out.abandon();
+            }
+            return true;
+        }
         if needs == UNIT_END && !c.out.is_open() {
             self.holding.add_open(id);
         }

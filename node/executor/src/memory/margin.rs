@@ -8,6 +8,7 @@
 use crate::connection::ConnId;
 use crate::core::Core;
 use crate::table::{Entry, Special};
+use holdfast_engine::Flags;
 use holdfast_resp::UNCHECKED_BYTES;
 use smallvec::SmallVec;
 
@@ -30,30 +31,38 @@ pub(crate) fn is_short(core: &Core) -> bool {
 /// Returns whether a client's command, or the transaction that it ends, must not start.
 #[inline]
 pub(crate) fn refuses(core: &Core, id: ConnId, entry: &Entry) -> bool {
-    (entry.may_grow || entry.special == Special::Exec)
-        && is_short(core)
-        && (entry.may_grow || queue_may_grow(core, id))
+    match entry.special {
+        Special::Exec => is_short(core) && queue_needs_memory(core, id),
+        _ => entry.may_grow && is_short(core),
+    }
 }
 
 #[cold]
-fn queue_may_grow(core: &Core, id: ConnId) -> bool {
+fn queue_needs_memory(core: &Core, id: ConnId) -> bool {
     let multi = core.conns.get(id).and_then(|c| c.transaction.multi());
     multi.into_iter().flat_map(|it| &it.queue).any(|argv| {
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|it| &it[..]).collect();
-        core.table.find(&argv).is_some_and(|it| it.may_grow)
+        core.table
+            .find(&argv)
+            .is_some_and(|it| needs_memory(core, it))
     })
 }
 
-/// Returns whether a command of a running transaction must fail. The room for the transaction's
-/// effects was checked at its start.
+/// Returns whether a command of a running transaction must fail. Its effects count only once,
+/// because room for effects of the size of its input was checked at its start.
 #[inline]
 pub(crate) fn stops_queued(core: &Core, entry: &Entry) -> bool {
-    entry.may_grow && core.host.memory_margin() == 0
+    needs_memory(core, entry) && core.host.memory_margin() <= core.fx.bytes().len() as u64
 }
 
-/// Returns whether a write of a running script must fail. Deletions need memory only for their
-/// effects.
+/// Returns whether a write of a running script must fail.
 #[inline]
 pub(crate) fn stops_script(core: &Core, entry: &Entry) -> bool {
-    (entry.may_grow || core.fx.bytes().len() > UNCHECKED_BYTES) && after_effects(core) == 0
+    needs_memory(core, entry) && after_effects(core) == 0
+}
+
+/// Deletions need memory only for their effects.
+#[inline]
+fn needs_memory(core: &Core, entry: &Entry) -> bool {
+    entry.may_grow || entry.spec.flags.has(Flags::WRITE) && core.fx.bytes().len() > UNCHECKED_BYTES
 }

@@ -483,3 +483,26 @@ fn transaction_stops_growing_at_the_margin() {
     t.send(id, "EXEC\n");
     assert!(t.read(id).contains(":31\n-OOM "));
 }
+
+#[test]
+fn subscriber_is_closed_within_the_command_that_uses_up_the_margin() {
+    let mut t = Test::new(false);
+    let subscriber = run(&mut t, "SUBSCRIBE c");
+    t.ex.core.host = Box::new(Overdrawn(AtomicU64::new(32)));
+    ask(&mut t, "PUBLISH c short");
+    assert!(!is_closed(&t, subscriber));
+    ask(
+        &mut t,
+        &format!("PUBLISH c {}\n", "x".repeat(1000)).repeat(100),
+    );
+    assert!(is_closed(&t, subscriber));
+}
+
+#[test]
+fn positions_that_do_not_fit_are_not_collected() {
+    let mut t = Test::new(false);
+    ask(&mut t, &format!("RPUSH l{}", " 0".repeat(50_000)));
+    t.ex.core.host = Box::new(Tight(0));
+    assert!(ask(&mut t, "LPOS l 0 COUNT 0").starts_with("-OOM "));
+    assert_eq!(ask(&mut t, "LPOS l 0 COUNT 1"), "*1\n:0\n");
+}

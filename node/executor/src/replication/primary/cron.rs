@@ -46,7 +46,7 @@ impl Replicas {
         let now = core.now.mono_ms();
         let now_s = core.now.unix_us / 1_000_000;
         let timeout_s = core.config.size("repl-timeout") as u64;
-        let limit = core.settings.output_replica.hard_bytes as u64;
+        let limit = core.replica_lag_max();
         let end = core.shard.journal.position().0;
         let mut doomed = Vec::new();
         for (id, f) in &self.all {
@@ -58,7 +58,7 @@ impl Replicas {
             let late = f.must_send_heartbeats() && silent_s > timeout_s;
             // The backlog retained just for this replica counts against its output limit.
             let kept = f.kept_from().map_or(0, |from| end.saturating_sub(from));
-            let behind = limit > 0 && kept > limit;
+            let behind = kept > limit;
             if late || behind {
                 doomed.push((*id, behind));
             }

@@ -130,7 +130,7 @@ impl Replicas {
             return;
         }
         let now_ms = core.now.mono_ms();
-        let limit = core.settings.output_replica.hard_bytes as u64;
+        let limit = core.replica_lag_max();
         let end = core.shard.journal.position().0;
         let mut doomed = Vec::new();
         for (client, expected) in &mut self.expected {
@@ -141,7 +141,7 @@ impl Replicas {
             // Under `DEBUG PAUSE-AFTER-FORK`, do not apply the limit until the file is sent.
             // Valkey's main process would be stopped during the transfer, so its stream would not
             // grow.
-            let is_limited = limit > 0 && (expected.is_gone || !self.pauses);
+            let is_limited = expected.is_gone || !self.pauses;
             if is_limited && end.saturating_sub(expected.from) > limit {
                 core.stats.output_limit_disconnections += 1;
                 tracing::warn!(
