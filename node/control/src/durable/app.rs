@@ -414,9 +414,7 @@ impl Shard {
                     file.append(bytes.into()).await?;
                     return file.finish(last).await;
                 }
-                SnapshotStep::Aborted => {
-                    return Err(io::Error::other("the snapshot's state was replaced"));
-                }
+                SnapshotStep::Aborted(why) => return Err(io::Error::other(why)),
             }
         }
     }

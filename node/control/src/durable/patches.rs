@@ -184,7 +184,7 @@ async fn send(executor: &ExecutorHandle, id: SnapshotId, chunks: &Chunks) -> io:
                 sleep(SETTLE_POLL).await;
                 continue;
             }
-            SnapshotStep::Aborted => return Err(io::Error::other("its data was replaced")),
+            SnapshotStep::Aborted(why) => return Err(io::Error::other(why)),
         };
         while !bytes.is_empty() {
             let chunk = bytes.split_to(bytes.len().min(CHUNK_BYTES));

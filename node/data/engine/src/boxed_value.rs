@@ -68,4 +68,10 @@ pub trait SaveItems {
     fn begin_string(&mut self, len: usize);
 
     fn piece(&mut self, bytes: &[u8]);
+
+    /// Returns whether there is memory to build and write a part of `len` bytes. If not, the save
+    /// has failed, and the value must write nothing more.
+    fn admits(&mut self, _len: usize) -> bool {
+        true
+    }
 }

@@ -116,7 +116,7 @@ pub trait Derived: Any + Relocate + Send {
 pub static DERIVED: [fn() -> Box<dyn Derived>];
 
 /// Reads how much memory the host has left, on any thread. The default gauge has no limit.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct MemoryGauge(pub Option<fn() -> u64>);
 
 impl MemoryGauge {

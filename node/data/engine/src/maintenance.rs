@@ -361,16 +361,24 @@ impl Engine {
     }
 
     /// Starts a point-in-time snapshot of the keys in `slots`.
-    pub fn snapshot_begin(&mut self, slots: SlotFilter, sink: Box<dyn SnapshotSink>) -> SnapshotId {
-        self.snapshots.begin(slots, sink, &mut self.dbs)
+    pub fn snapshot_begin(
+        &mut self,
+        slots: SlotFilter,
+        mut sink: Box<dyn SnapshotSink>,
+    ) -> SnapshotId {
+        sink.limit_memory(self.derived_memory());
+        let id = self.snapshots.begin(slots, sink, &mut self.dbs);
+        self.hurry_hot_keys();
+        id
     }
 
     /// Starts a snapshot of only the keys in `names`. Its cost does not depend on the other keys.
     pub fn snapshot_begin_keys(
         &mut self,
         names: KeyNames,
-        sink: Box<dyn SnapshotSink>,
+        mut sink: Box<dyn SnapshotSink>,
     ) -> SnapshotId {
+        sink.limit_memory(self.derived_memory());
         self.snapshots
             .begin_keys(names, self.config.cluster, sink, &mut self.dbs)
     }
@@ -393,7 +401,11 @@ impl Engine {
         let place = place(self.hasher, self.config.cluster, None, key);
         let space = self.dbs.get(usize::from(db));
         let entry = space.and_then(|space| space.find(place, key));
-        entry.is_some_and(|entry| self.snapshots.hurry(db, place.slot, place.hash, entry))
+        let room = self.derived_memory().room();
+        entry.is_some_and(|entry| {
+            self.snapshots
+                .hurry(db, place.slot, place.hash, entry, room)
+        })
     }
 
     /// Returns whether snapshots have finished capturing a large value since the last call.

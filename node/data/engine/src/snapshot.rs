@@ -18,11 +18,13 @@
 
 mod large;
 mod named;
+mod overflow;
 
 use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::derived::MemoryGauge;
 use crate::keyspace::Db;
 use crate::keyspace::entry::Entry;
 use crate::keyspace::hash::KeyHasher;
@@ -33,6 +35,7 @@ use crate::slots::SlotFilter;
 use crate::value::{StrRef, Value, ValueRef};
 pub(crate) use large::is_huge;
 use large::{Given, Large, Place};
+use overflow::Overflows;
 
 /// Receives the keys of a snapshot.
 pub trait SnapshotSink: Send {
@@ -89,6 +92,14 @@ pub trait SnapshotSink: Send {
     /// Only further snapshot steps deliver that rest, so these bytes must not cause backpressure.
     fn aside_bytes(&self) -> usize {
         0
+    }
+
+    /// Receives the gauge that limits the sink's buffers, before the first key.
+    fn limit_memory(&mut self, _memory: MemoryGauge) {}
+
+    /// Returns whether the sink has dropped data for lack of memory, which ends its snapshot.
+    fn has_overflowed(&self) -> bool {
+        false
     }
 
     /// Allows downcasting to the concrete sink after
@@ -184,6 +195,7 @@ pub(crate) struct Snapshots {
     /// Whether a large value was completely captured since the last `take_gave_large`.
     gave_large: bool,
     databases: Databases,
+    overflows: Overflows,
 }
 
 /// Maps client-visible database numbers to stable numbers. A database's stable number is its
@@ -259,6 +271,9 @@ impl Snapshots {
             let (running, epoch) = (&mut self.running, self.epoch);
             large::finish(&mut self.large, running, epoch, db, slot, entry);
             give(running, epoch, epoch, db, slot, entry);
+            if self.end_overflowed() {
+                self.overflows.blame(db, entry);
+            }
         }
     }
 
@@ -269,9 +284,9 @@ impl Snapshots {
     }
 
     /// If the entry is huge and a running snapshot still needs it, queues it to be captured next
-    /// and returns `true`.
-    pub fn hurry(&mut self, db: u16, slot: u16, hash: u64, entry: &Entry) -> bool {
-        if entry.is_at(self.epoch) || !large::is_huge(entry.value()) {
+    /// and returns `true`. `room` is the free memory.
+    pub fn hurry(&mut self, db: u16, slot: u16, hash: u64, entry: &Entry, room: usize) -> bool {
+        if entry.is_at(self.epoch) || !large::delays_writes(entry.value(), room) {
             return false;
         }
         let version = entry.version(self.epoch);
@@ -297,6 +312,7 @@ impl Snapshots {
     /// Captures one chunk of the next queued large value. Returns whether any large values remain.
     pub fn give_piece(&mut self, dbs: &mut [Db]) -> bool {
         self.large_step(dbs);
+        self.end_overflowed();
         !self.large.is_empty()
     }
 
@@ -443,7 +459,7 @@ impl Snapshots {
                 break;
             };
             let Some(item) = work.front_mut() else {
-                return SnapshotProgress::Done;
+                break;
             };
             match item {
                 Work::Named(_) => budget -= self.named_step(at, dbs),
@@ -517,9 +533,11 @@ impl Snapshots {
                 }
             }
         }
-        match self.running.get(at) {
+        self.end_overflowed();
+        match self.running.iter().find(|s| s.id == id) {
             Some(s) if s.work.is_empty() && self.large.is_empty() => SnapshotProgress::Done,
-            _ => SnapshotProgress::More,
+            Some(_) => SnapshotProgress::More,
+            None => SnapshotProgress::Unknown,
         }
     }
 

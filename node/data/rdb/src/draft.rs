@@ -6,9 +6,13 @@
 
 use crate::encode::push_length;
 use crate::format::Checksum;
+use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::lzf::Compressor;
 
 const RETAINED_CAPACITY_MAX: usize = 256 << 10;
+
+/// A string up to this length is copied without regard to the free memory.
+const UNCHECKED_BYTES: usize = 2 << 20;
 
 /// Strings up to this length are not worth compressing.
 const PLAIN_BYTES_MAX: usize = 20;
@@ -21,6 +25,9 @@ pub struct Draft {
     /// The offset and length in `bytes` of each compressible string.
     strings: Vec<(usize, usize)>,
     compress: bool,
+    pub(crate) memory: MemoryGauge,
+    /// Whether data was left out for lack of memory.
+    pub(crate) is_cut: bool,
 }
 
 impl Draft {
@@ -54,8 +61,27 @@ impl Draft {
         push_length(&mut self.bytes, n);
     }
 
+    /// Returns whether `copies` copies of `len` bytes fit into memory.
+    pub(crate) fn fits(&self, copies: usize, len: usize) -> bool {
+        len <= UNCHECKED_BYTES
+            || copies * len <= self.memory.room().saturating_add(4 * UNCHECKED_BYTES)
+    }
+
+    /// Like [`Draft::fits`], and cuts the draft if they do not.
+    pub(crate) fn admits(&mut self, copies: usize, len: usize) -> bool {
+        self.is_cut |= !self.fits(copies, len);
+        !self.is_cut
+    }
+
     pub(crate) fn string(&mut self, s: &[u8]) {
-        if self.compress && s.len() > PLAIN_BYTES_MAX {
+        if s.len() > UNCHECKED_BYTES {
+            if !self.admits(1, s.len()) {
+                return;
+            }
+            // What follows the string must not double the buffer.
+            self.bytes.reserve_exact(s.len() + UNCHECKED_BYTES);
+        }
+        if self.compress && s.len() > PLAIN_BYTES_MAX && self.fits(3, s.len()) {
             self.strings.push((self.bytes.len(), s.len()));
         } else {
             self.length(s.len() as u64);
@@ -108,7 +134,7 @@ impl Draft {
         let next = Draft {
             bytes: Vec::with_capacity(self.bytes.len().min(RETAINED_CAPACITY_MAX) * 9 / 8),
             strings: Vec::with_capacity(self.strings.len().min(RETAINED_CAPACITY_MAX) * 9 / 8),
-            compress: self.compress,
+            ..*self
         };
         std::mem::replace(self, next)
     }

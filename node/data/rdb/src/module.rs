@@ -89,6 +89,11 @@ impl SaveItems for Items<'_> {
     fn piece(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
+
+    fn admits(&mut self, len: usize) -> bool {
+        // The value's buffer and the draft both grow by doubling.
+        self.0.admits(4, len)
+    }
 }
 
 /// The kind of item that was skipped.

@@ -2,6 +2,7 @@
 
 use crate::format::RdbVersion;
 use crate::writer::RdbWriter;
+use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::{Eviction, SnapshotSink, ValueRef};
 use std::any::Any;
 
@@ -57,7 +58,9 @@ impl SnapshotSink for RdbSink {
         value: ValueRef<'_>,
     ) {
         self.keys += 1;
-        self.writer.key(u32::from(db), key, expire_at_ms, value);
+        if self.writer.check_memory(self.waiting_bytes) {
+            self.writer.key(u32::from(db), key, expire_at_ms, value);
+        }
     }
 
     fn piece(
@@ -70,6 +73,9 @@ impl SnapshotSink for RdbSink {
         from: usize,
     ) -> Option<usize> {
         self.keys += u64::from(from == 0);
+        if !self.writer.check_memory(self.waiting_bytes) {
+            return None;
+        }
         self.writer
             .key_piece(u32::from(db), key, expire_at_ms, value, from)
     }
@@ -78,6 +84,14 @@ impl SnapshotSink for RdbSink {
         if let Some((policy, now_ms)) = &self.access {
             self.writer.note_access(policy.note(access, *now_ms));
         }
+    }
+
+    fn limit_memory(&mut self, memory: MemoryGauge) {
+        self.writer.limit_memory(memory);
+    }
+
+    fn has_overflowed(&self) -> bool {
+        self.writer.has_overflowed()
     }
 
     fn pending_bytes(&self) -> usize {

@@ -111,7 +111,11 @@ pub(crate) fn piece(
             return Some(n);
         }
         out.string(&first.to_bytes());
+        if !out.admits(2, node.byte_len()) {
+            return None;
+        }
         listpack.clear();
+        listpack.reserve_exact(node.byte_len());
         node.write_listpack(&mut listpack);
         out.string(&listpack);
     }

@@ -8,6 +8,7 @@ use crate::draft::{Draft, Packer};
 use crate::encode::{self, Dialect};
 use crate::format::{RdbVersion, kind, op};
 use holdfast_engine::catalog::Kind;
+use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::types::stream_idempotency::Retention;
 use holdfast_engine::{AccessNote, ValueRef};
@@ -16,6 +17,10 @@ use std::collections::VecDeque;
 /// Buffered output is split into drafts of about this size. This bounds the work of packing one
 /// draft and avoids copying large buffers as they grow.
 const DRAFT_BYTES: usize = 1 << 20;
+/// Output up to this size is buffered even if memory is short, so that a full node can save.
+const SHORT_PENDING_BYTES: usize = 10 << 20;
+/// Memory is short below this much room, which is before clients' writes are refused.
+const SHORT_ROOM_BYTES: usize = 3 << 20;
 
 /// Writes an RDB file into a buffer, which the caller can drain at any time with
 /// [`RdbWriter::take`].
@@ -128,10 +133,32 @@ impl RdbWriter {
     /// Writes one key. `expire_at_ms` is its expiry as Unix time in milliseconds.
     pub fn key(&mut self, db: u32, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
         self.begin_key(db, key, expire_at_ms, value);
-        let dialect = self.dialect;
-        encode::value(self.target(), value, dialect);
+        let (dialect, mut from) = (self.dialect, 0);
+        while let Some(next) = encode::piece(self.target(), value, from, dialect)
+            && self.check_memory(0)
+        {
+            from = next;
+        }
         // End the draft now if the value has filled it.
         self.target();
+    }
+
+    /// Limits the buffered output. The caller must then check [`RdbWriter::has_overflowed`].
+    pub(crate) fn limit_memory(&mut self, memory: MemoryGauge) {
+        (self.out.memory, self.aside.memory) = (memory, memory);
+    }
+
+    /// Returns whether more output may be buffered, next to `taken_bytes` that are still in memory.
+    /// If not, the writer has overflowed.
+    pub(crate) fn check_memory(&mut self, taken_bytes: usize) -> bool {
+        self.out.is_cut |= self.out.memory.room() < SHORT_ROOM_BYTES
+            && self.pending_bytes() + taken_bytes > SHORT_PENDING_BYTES;
+        !self.has_overflowed()
+    }
+
+    /// Returns whether the file is incomplete for lack of memory.
+    pub(crate) fn has_overflowed(&self) -> bool {
+        self.out.is_cut || self.aside.is_cut
     }
 
     /// Sets the LRU or LFU data for the next key.
@@ -163,6 +190,9 @@ impl RdbWriter {
         }
         let out = begin_draft(&mut self.ahead, &mut self.out);
         let next = encode::piece(out, value, from, self.dialect);
+        if self.has_overflowed() {
+            return None;
+        }
         self.open = next.is_some();
         if !self.open {
             let aside = self.aside.take();

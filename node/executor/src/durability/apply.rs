@@ -9,6 +9,7 @@ use crate::durability::large_writes::{on_parts_logged, restart_large_writes};
 use crate::executor::Executor;
 use crate::journal::quorum::{GroupCell, QuorumJournal};
 use crate::migration::exec::PauseId;
+use crate::persistence::pressure::{holds_all_writes, holds_log};
 use crate::{blocking, forwarding, migration, persistence, replication};
 use holdfast_engine::{ApplyState, Engine, EngineConfig};
 use holdfast_ids::ShardRole;
@@ -172,6 +173,22 @@ pub(crate) fn end_script_of_replica(ex: &mut Executor, leadership: Leadership) -
 
 /// Applies committed entries in order.
 pub(crate) fn apply_committed(ex: &mut Executor, entries: VecDeque<Committed>) -> AppliedBatch {
+    let follows = |it: &Leadership| {
+        matches!(
+            it,
+            Leadership::Follower {
+                leader: Some(_),
+                ..
+            }
+        )
+    };
+    if holds_all_writes(&ex.core) && replica(ex).is_some_and(|it| follows(it.leadership())) {
+        return AppliedBatch {
+            rest: entries,
+            is_disk_behind: true,
+            ..AppliedBatch::default()
+        };
+    }
     apply_until(ex, entries, None)
 }
 
@@ -260,7 +277,7 @@ fn apply_until(
     if batch.has_diverged || end_ns.is_some() {
         batch.rest = entries;
     }
-    batch.is_disk_behind = crate::persistence::pressure::holds_log(&ex.core);
+    batch.is_disk_behind = holds_log(&ex.core);
     let took_ns = ex.core.observer.now_ns().saturating_sub(began_ns);
     ex.snapshot.cost.add_replay(took_ns);
     if batch.records.iter().any(|record| record.outcome.is_ok()) {

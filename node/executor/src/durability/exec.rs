@@ -25,7 +25,10 @@ pub struct AppliedBatch {
 impl AppliedBatch {
     /// Returns whether the whole batch was applied and needs no follow-up.
     pub fn is_plain(&self) -> bool {
-        self.records.is_empty() && !self.has_diverged && self.fault.is_none()
+        self.records.is_empty()
+            && self.rest.is_empty()
+            && !self.has_diverged
+            && self.fault.is_none()
     }
 }
 

@@ -157,14 +157,14 @@ impl PatchExports {
     pub(crate) fn step(&mut self, core: &mut Core, id: SnapshotId) -> SnapshotStep {
         let (Some(export), Some(writer)) = (self.0.get(&id), shard_writer(&mut core.engine, id))
         else {
-            return SnapshotStep::Aborted;
+            return SnapshotStep::Aborted(core.engine.snapshot_failure(id));
         };
         if writer.ready_bytes() > 0 {
             return SnapshotStep::Bytes(core.budget.buffers.adopt(writer.take_part()));
         }
         let progress = core.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS);
         let Some(writer) = shard_writer(&mut core.engine, id) else {
-            return SnapshotStep::Aborted;
+            return SnapshotStep::Aborted(core.engine.snapshot_failure(id));
         };
         if progress == SnapshotProgress::More || writer.ready_bytes() > 0 {
             return SnapshotStep::Bytes(core.budget.buffers.adopt(writer.take_part()));

@@ -104,8 +104,8 @@ pub enum SnapshotStep {
     Waits,
     /// The final bytes of the file, and the last entry that the snapshot covers.
     Done(Buffer, EntryId),
-    /// The in-memory state turned out to contain uncommitted writes, or was replaced.
-    Aborted,
+    /// The snapshot cannot be completed, for this reason.
+    Aborted(&'static str),
 }
 
 /// Returns the RDB writer of the shard snapshot.
@@ -324,9 +324,12 @@ impl Snapshots {
     /// Takes the snapshot's next output. If `may_step` is set, visits more keys first.
     pub(crate) fn step(&mut self, core: &mut Core, may_step: bool) -> SnapshotStep {
         let Some(snapshot) = &mut self.running else {
-            return SnapshotStep::Aborted;
+            return SnapshotStep::Aborted("the dataset was replaced");
         };
         let id = snapshot.id;
+        if core.engine.snapshot_sink(id).is_none() {
+            return SnapshotStep::Aborted(core.engine.snapshot_failure(id));
+        }
         snapshot.pressure.on_taken();
         // All running snapshots share one scan of the keyspace, so a step also queues keys for the
         // others. Those for slot migrations drain more slowly than a disk, so do not step while
@@ -340,7 +343,9 @@ impl Snapshots {
             match progress {
                 SnapshotProgress::More => {}
                 SnapshotProgress::Done => snapshot.finished = true,
-                SnapshotProgress::Unknown => return SnapshotStep::Aborted,
+                SnapshotProgress::Unknown => {
+                    return SnapshotStep::Aborted(core.engine.snapshot_failure(id));
+                }
             }
         }
         // When a client overwrites a key that has not been saved yet, the old value is added to the
@@ -366,7 +371,7 @@ impl Snapshots {
             .snapshot_finish(id)
             .map(|sink| sink.into_any().downcast::<RdbSink>());
         let Some(Ok(mut sink)) = sink else {
-            return SnapshotStep::Aborted;
+            return SnapshotStep::Aborted(core.engine.snapshot_failure(id));
         };
         sink.writer
             .aux(AUX_POSITION, position.to_string().as_bytes());

@@ -9,6 +9,7 @@ use crate::connection::Wait;
 use crate::connection::argv::keep_argv;
 use crate::core::Core;
 use crate::executor::Executor;
+use crate::persistence::pressure::{holds_all_writes, lacks_memory};
 use crate::persistence::rdb::save::Saving;
 use crate::table::{Entry, Special};
 use holdfast_engine::Flags;
@@ -61,7 +62,7 @@ pub(crate) fn waits_for_snapshot(
     {
         return false;
     }
-    let mut waits = false;
+    let mut waits = holds_all_writes(&ex.core);
     if entry.special == Special::Exec {
         for (db, key) in ex.named_keys(id, entry, argv).keys {
             waits |= ex.core.engine.snapshot_lacks_huge(db, &key);
@@ -90,14 +91,14 @@ pub(crate) fn gives_huge_values(ex: &Executor) -> bool {
     })
 }
 
-/// Whether the disk queues have capacity. Replica links are ignored, because a slow one would
-/// delay the commands for minutes.
+/// Whether the disk queues have capacity. Replica links matter only if memory is short, because a
+/// slow one would delay the commands for minutes.
 fn has_room(ex: &Executor) -> bool {
     let savings = [ex.persist.saving(), ex.aof.rewriting()];
     let savings = savings.into_iter().flatten().map(Saving::waiting_bytes);
     let shard = ex.snapshot.waiting_bytes();
     let mut waiting = savings.chain(shard);
-    waiting.all(|bytes| bytes <= WAITING_BYTES_MAX)
+    waiting.all(|bytes| bytes <= WAITING_BYTES_MAX) && !lacks_memory(&ex.core)
 }
 
 /// Writes more of the huge values that delayed commands are waiting for to the running

@@ -28,7 +28,20 @@ pub(crate) fn pending_limit(core: &Core) -> usize {
 
 /// Returns whether this is a shard's replica that should stop applying entries for now.
 pub(crate) fn holds_log(core: &Core) -> bool {
-    core.engine.snapshot_writable_bytes() > pending_limit(core) && core.shard.gated && !core.leads()
+    (core.engine.snapshot_writable_bytes() > pending_limit(core) || holds_all_writes(core))
+        && core.shard.gated
+        && !core.leads()
+}
+
+/// Returns whether even a primary's writes must wait, so that a snapshot fits into memory. They do
+/// not wait for a snapshot that a slow peer holds up.
+pub(crate) fn holds_all_writes(core: &Core) -> bool {
+    core.engine.snapshot_lacks_hot() && core.engine.snapshots_pending() <= PENDING_BYTES_MAX
+}
+
+/// Returns whether snapshots have buffered more than the memory that is still free.
+pub(crate) fn lacks_memory(core: &Core) -> bool {
+    core.engine.snapshots_pending() > (core.host.memory_room() as usize).max(SHORT_BYTES_MIN)
 }
 
 /// The backpressure state of one snapshot.

@@ -12,6 +12,7 @@ use crate::migration::exec::Flow;
 use crate::migration::stream::KeyForm;
 use crate::persistence::rdb::save::is_full;
 use crate::replication::replica::Stage;
+use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::{SlotFilter, SnapshotProgress, StrValue, Value, key_slot};
 use holdfast_ids::{JobId, MemberId, ShardId, SlotRanges};
 use holdfast_raft_log::{Committed, EntryId, Leadership as LogLeadership, LeadershipId};
@@ -752,4 +753,80 @@ fn an_entry_that_fails_during_a_repair_reloads_the_snapshot() {
     assert!(done.has_diverged && done.fault.is_none());
     let step = t.ex.repair.unwrap().next_step(&mut t.ex.core.engine, 1);
     assert!(matches!(step, RepairStep::Reload(_)), "{step:?}");
+}
+
+/// Steps the shard's snapshot until it ends. Returns its size, or why it has failed.
+fn finish_shard_snapshot(t: &mut Test) -> Result<usize, &'static str> {
+    let mut len = 0;
+    loop {
+        match crate::durability::step_shard_snapshot(&mut t.ex) {
+            SnapshotStep::Bytes(bytes) => len += bytes.len(),
+            SnapshotStep::Done(..) => return Ok(len),
+            SnapshotStep::Aborted(why) => return Err(why),
+            SnapshotStep::Waits => panic!("nothing is uncommitted"),
+        }
+    }
+}
+
+#[test]
+fn a_replica_without_memory_for_an_old_value_holds_its_log_at_the_next_snapshot() {
+    let mut t = shard_leader(&[]);
+    let (leader, term) = (MemberId([2; 20]), 2);
+    let follower = LogLeadership::Follower {
+        leader: Some(holdfast_ids::NodeId(leader.0)),
+        term,
+    };
+    crate::durability::take_leadership(&mut t.ex, follower);
+    let value = Value::Str(StrValue::new(&vec![b'v'; 12 << 20]));
+    assert!(t.ex.core.engine.load_key(0, b"k", None, value));
+    t.ex.core.engine.limit_derived(MemoryGauge(Some(|| 0)));
+    let applies = |t: &mut Test, index: u64| {
+        let mut effects = Vec::new();
+        write::command(&mut effects, &["SETRANGE", "k", "0", "w"]);
+        let entry = Entry::new(
+            (index - 1) * effects.len() as u64,
+            Body::Effects(effects.into()),
+        );
+        let payload = entry.encode(Level::FIRST).ok();
+        let entry = Committed {
+            index,
+            term,
+            leader,
+            payload,
+        };
+        crate::durability::apply_committed(&mut t.ex, [entry].into()).is_plain()
+    };
+    assert_eq!(crate::durability::begin_shard_snapshot(&mut t.ex), Some(()));
+    assert!(applies(&mut t, 1));
+    assert!(finish_shard_snapshot(&mut t).is_err_and(|why| why.contains("memory")));
+    t.ex.snapshot.abort_shard_snapshot(&mut t.ex.core);
+
+    assert_eq!(crate::durability::begin_shard_snapshot(&mut t.ex), Some(()));
+    assert!(!applies(&mut t, 2));
+    assert!(finish_shard_snapshot(&mut t).is_ok_and(|len| len > 12 << 20));
+    assert!(applies(&mut t, 2));
+}
+
+#[test]
+fn a_save_fails_if_an_element_cannot_be_copied() {
+    for command in [
+        &["RPUSH", "k"][..],
+        &["XADD", "k", "*", "f"],
+        &["JSON.SET", "k", "$"],
+    ] {
+        let mut t = Test::new(false);
+        t.ex.core.host = Box::new(SlowHost::default());
+        t.ex.persist.enable();
+        let (id, mut bytes) = (t.connect(), Vec::new());
+        write::command(
+            &mut bytes,
+            &[command, &[&format!("[\"{}\"]", "x".repeat(9 << 20))]].concat(),
+        );
+        t.send_bytes(id, &bytes);
+        t.send(id, "SAVE\n");
+        assert!(t.read(id).ends_with("+OK\n"));
+        t.ex.core.engine.limit_derived(MemoryGauge(Some(|| 0)));
+        t.send(id, "SAVE\n");
+        assert!(t.read(id).starts_with("-ERR"));
+    }
 }

@@ -112,6 +112,9 @@ impl BoxedType for Json {
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         let document = self.document();
         if from == 0 {
+            if !out.admits(document.longest_part()) {
+                return None;
+            }
             out.begin_string(document.text_len());
         }
         let mut text = Vec::with_capacity(PART + 8192);

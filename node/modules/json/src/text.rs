@@ -245,6 +245,14 @@ impl Node<'_> {
     }
 }
 
+fn longest_part(large: &Large) -> usize {
+    let lengths = large.parts.iter().map(|part| match part {
+        Part::Items { .. } => part.text(),
+        Part::Child { large, .. } => part.text() - large.text + longest_part(large),
+    });
+    lengths.max().unwrap_or(0)
+}
+
 fn has_string_above(large: &Large, max: usize) -> bool {
     large.text > max
         && large.parts.iter().any(|part| match part {
@@ -287,6 +295,14 @@ impl Document {
             // A packed byte expands to at most six bytes of text.
             Piece::Packed(bytes) if bytes.len() <= PIECE => 6 * bytes.len(),
             _ => self.text_len(),
+        }
+    }
+
+    /// Returns about the length of the longest text that [`Document::write_part`] cannot split.
+    pub fn longest_part(&self) -> usize {
+        match &self.root {
+            Piece::Packed(bytes) => bytes.len(),
+            Piece::Large(large) => longest_part(large),
         }
     }
 

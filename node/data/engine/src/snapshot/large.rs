@@ -29,6 +29,14 @@ pub(crate) fn is_huge(value: ValueRef<'_>) -> bool {
     exceeds(value, HUGE_ELEMENTS, HUGE_BYTES)
 }
 
+/// Like [`is_huge`], but includes all large values if `room` bytes of memory do not hold many.
+pub(super) fn delays_writes(value: ValueRef<'_>, room: usize) -> bool {
+    match room < 2 * HUGE_BYTES {
+        true => is_large(value),
+        false => is_huge(value),
+    }
+}
+
 fn exceeds(value: ValueRef<'_>, elements: usize, bytes: usize) -> bool {
     match value {
         ValueRef::Str(s) => s.len() > bytes,

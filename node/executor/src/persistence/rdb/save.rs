@@ -117,6 +117,9 @@ impl Saving {
         let mut unseen = 0;
         self.hand_over();
         if self.stage == Stage::Snapshot {
+            if engine.snapshot_sink(self.id).is_none() {
+                self.refused = Some(engine.snapshot_failure(self.id).into());
+            }
             self.cut_draft(engine);
             self.hand_over();
         }
@@ -263,7 +266,7 @@ impl Saving {
 
     /// Whether the snapshot still has keys to serialize.
     pub(crate) fn awaits_keys(&self) -> bool {
-        self.stage == Stage::Snapshot
+        self.stage == Stage::Snapshot && self.refused.is_none()
     }
 
     /// Runs one step and blocks until the writer has accepted its output. Returns the number of
@@ -277,6 +280,9 @@ impl Saving {
 
     /// Blocks until the file is complete. Returns the change count that it covers.
     pub(crate) fn finish_now(&mut self) -> Result<u64, String> {
+        if let Some(reason) = &self.refused {
+            return Err(reason.clone());
+        }
         self.out.finish();
         self.out.wait().map(|()| self.changes)
     }
@@ -550,7 +556,7 @@ fn save_step(engine: &mut Engine, saving: &mut Saving, keys: usize) -> usize {
     saving.early_bytes += before.saturating_sub(saving.seen_bytes) as u64;
     let progress = engine.snapshot_step(saving.id, keys);
     if progress == SnapshotProgress::Unknown {
-        saving.refused = Some("the dataset was replaced".into());
+        saving.refused = Some(engine.snapshot_failure(saving.id).into());
         return 0;
     }
     if progress == SnapshotProgress::Done {

@@ -18,6 +18,7 @@ use crate::journal::MIB;
 use crate::persistence::aof::{UNAPPLIED_NOTE, unsynced_bytes};
 use crate::persistence::command_stream::large_arguments::LargeArguments;
 use crate::persistence::command_stream::{FileEnd, FileStream, Incoming, Stop};
+use crate::persistence::pressure::holds_all_writes;
 use crate::persistence::rdb::aux_fields::parse_unapplied;
 use crate::replication::replica::cluster::{hand_to_cluster, owned};
 use crate::replication::replica::failed_writes::FAILED_IN_FILE;
@@ -204,6 +205,7 @@ pub(crate) fn apply_stream(ex: &mut Executor, link: u64, bytes: &[u8]) -> Option
     ex.core.stats.streamed_in += bytes.len() as u64;
     let waits = ex.scripts.is_paused()
         || ex.is_paused_by_clients()
+        || holds_all_writes(&ex.core)
         || ex.core.settings.mode.is_durable() && !has_room_in_log(&ex.core);
     let result = stream.execute(bytes, |stream, data| match waits {
         true => Ok(0),

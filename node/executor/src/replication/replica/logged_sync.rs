@@ -13,6 +13,7 @@ use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::migration;
 use crate::migration::slots::{has_jobs, has_pending_records};
+use crate::persistence::pressure::holds_all_writes;
 use crate::persistence::rdb::aux_fields::StreamStart;
 use crate::replication::role::show_role;
 use holdfast_ids::{SLOTS, SlotRanges};
@@ -343,6 +344,7 @@ pub(super) fn place_in_stream(ex: &mut Executor, is_asked_for: bool) -> StreamAt
         is_asked_for,
         is_held: ex.scripts.is_paused()
             || ex.is_paused_by_clients()
+            || holds_all_writes(&ex.core)
             || match ex.core.settings.mode.is_durable() {
                 true => !has_room_in_log(&ex.core),
                 false => ex.aof.holds_stream(&ex.core),

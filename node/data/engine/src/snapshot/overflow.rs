@@ -1,0 +1,80 @@
+//! Ends a snapshot whose buffers do not fit into memory, and lets the next one succeed.
+//!
+//! A change that cannot wait, such as a log entry at a replica, makes a snapshot buffer the whole
+//! old value. If that overflows a sink, the key is *hot*: it would probably end the next snapshot
+//! too. Later snapshots therefore capture hot keys first, and all writes wait until they have.
+
+use std::collections::VecDeque;
+
+use super::{SnapshotId, Snapshots, large};
+use crate::engine::Engine;
+use crate::keyspace::entry::Entry;
+
+/// The number of hot keys, and of ended snapshots, that are remembered.
+const REMEMBERED_MAX: usize = 64;
+
+#[derive(Default)]
+pub(super) struct Overflows {
+    /// Each with the stable number of its database.
+    hot_keys: VecDeque<(u16, Box<[u8]>)>,
+    ended: VecDeque<SnapshotId>,
+}
+
+fn remember<T>(list: &mut VecDeque<T>, item: T) {
+    list.push_front(item);
+    list.truncate(REMEMBERED_MAX);
+}
+
+impl Overflows {
+    /// Records that a change to `entry` has overflowed a sink.
+    #[cold]
+    pub fn blame(&mut self, db: u16, entry: &Entry) {
+        if large::is_large(entry.value()) && !self.is_hot(db, entry.key()) {
+            remember(&mut self.hot_keys, (db, entry.key().into()));
+        }
+    }
+
+    fn is_hot(&self, db: u16, key: &[u8]) -> bool {
+        self.hot_keys.iter().any(|it| it.0 == db && *it.1 == *key)
+    }
+}
+
+impl Snapshots {
+    /// Ends the snapshots that have dropped data, so that nobody can finish them. Returns whether
+    /// there were any.
+    pub(super) fn end_overflowed(&mut self) -> bool {
+        let before = self.running.len();
+        while let Some(id) =
+            (self.running.iter()).find_map(|s| s.sink.has_overflowed().then_some(s.id))
+        {
+            self.end(id);
+            remember(&mut self.overflows.ended, id);
+        }
+        self.running.len() < before
+    }
+}
+
+impl Engine {
+    /// Queues the hot keys for a snapshot that has just begun.
+    pub(crate) fn hurry_hot_keys(&mut self) {
+        for (db, key) in self.snapshots.overflows.hot_keys.clone() {
+            self.snapshot_lacks_huge(self.snapshots.databases.current(db), &key);
+        }
+    }
+
+    /// Returns whether all writes should wait, because a snapshot for the disk is capturing values
+    /// that did not fit into memory when they last changed under a snapshot.
+    pub fn snapshot_lacks_hot(&self) -> bool {
+        let all = &self.snapshots;
+        (all.large.iter()).any(|it| all.overflows.is_hot(it.db, &it.key))
+            && all.running.iter().any(|s| s.sink.is_for_disk())
+    }
+
+    /// Returns why a snapshot that its owner has not ended no longer exists.
+    pub fn snapshot_failure(&self, id: SnapshotId) -> &'static str {
+        match self.snapshots.overflows.ended.contains(&id) {
+            true => "the node lacks the memory to buffer the snapshot",
+            false => "the dataset was replaced",
+        }
+    }
+}
