@@ -2,6 +2,8 @@
 //! deferred to the control thread, which owns the cluster bus and shard state.
 
 use crate::connection::ConnId;
+use crate::core::Core;
+use crate::core::current_keys::CurrentKeys;
 use crate::core::routing::Open;
 use crate::executor::Executor;
 use crate::migration::exec::keeps_aside;
@@ -54,25 +56,11 @@ fn cluster_keyslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 ///
 /// The routing table alone is not enough, because it forgets the import once the source node has
 /// been removed from the cluster. The slot state recorded in the Raft log is therefore checked too.
-fn is_manual_import(ex: &Executor, slot: u16) -> bool {
-    let routing = ex.core.shard.routing.as_deref();
-    let by_log = ex.core.shard.served.open(slot) == Some(Open::In);
+fn is_manual_import(core: &Core, slot: u16) -> bool {
+    let routing = core.shard.routing.as_deref();
+    let by_log = core.shard.served.open(slot) == Some(Open::In);
     let is_open = by_log || routing.is_some_and(|it| it.importing.contains_key(&slot));
     is_open && routing.is_some_and(|it| it.is_elsewhere(slot))
-}
-
-/// Like `Core::may_show_keys`, but also fails on a former primary that is still listed as one.
-/// `valkey-cli --cluster fix` would trust its outdated keys and migration states, and could close a
-/// slot whose keys have already moved.
-fn may_show_slot(ex: &mut Executor, id: ConnId) -> bool {
-    let routing = ex.core.shard.routing.as_deref();
-    let is_listed = routing.is_some_and(|it| it.shard_primaries.iter().any(|of| of.1 == it.me));
-    if is_listed && ex.core.follows_log() {
-        let error = "CLUSTERDOWN This node is listed as a primary, but does not lead its shard";
-        ex.core.reply_error(id, error);
-        return false;
-    }
-    ex.core.may_show_keys(id)
 }
 
 fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -85,22 +73,21 @@ fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let Some(slot) = slot_of(slot) else {
         return ex.core.reply_error(id, "ERR Invalid slot");
     };
-    if !may_show_slot(ex, id) {
-        return;
-    }
-    let db = ex.core.conns[id].db;
-    // Without Raft (`durability async`), the count includes keys that are still being imported, as
-    // in Valkey.
-    let count = match ex.core.settings.mode.is_durable() {
-        // Report zero keys for a slot that is being imported manually. `valkey-cli --cluster fix`
-        // assigns a half-migrated slot to the node that reports the most keys. If it chose this
-        // node, it would ignore the keys that have not moved yet. With zero, it continues the
-        // migration instead.
-        true if is_manual_import(ex, slot) && !injected("coming_keys_counted") => 0,
-        true => ex.core.engine.slot_count_in(db, slot),
-        false => ex.core.engine.slot_len_in(db, slot),
-    };
-    write::int(ex.core.out(id), count as i64);
+    CurrentKeys::reply(ex, id, |core| {
+        let db = core.conns[id].db;
+        // Without Raft (`durability async`), the count includes keys that are still being imported, as
+        // in Valkey.
+        let count = match core.settings.mode.is_durable() {
+            // Report zero keys for a slot that is being imported manually. `valkey-cli --cluster fix`
+            // assigns a half-migrated slot to the node that reports the most keys. If it chose this
+            // node, it would ignore the keys that have not moved yet. With zero, it continues the
+            // migration instead.
+            true if is_manual_import(core, slot) && !injected("coming_keys_counted") => 0,
+            true => core.engine.slot_count_in(db, slot),
+            false => core.engine.slot_len_in(db, slot),
+        };
+        write::int(core.out(id), count as i64);
+    });
 }
 
 fn cluster_getkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -115,14 +102,13 @@ fn cluster_getkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .core
             .reply_error(id, "ERR Invalid slot or number of keys");
     };
-    if !may_show_slot(ex, id) {
-        return;
-    }
-    let keys = ex.core.engine.slot_keys(ex.core.conns[id].db, slot, count);
-    write::array(ex.core.out(id), keys.len());
-    for key in keys {
-        write::bulk(ex.core.out(id), &key);
-    }
+    CurrentKeys::reply(ex, id, |core| {
+        let keys = core.engine.slot_keys(core.conns[id].db, slot, count);
+        write::array(core.out(id), keys.len());
+        for key in keys {
+            write::bulk(core.out(id), &key);
+        }
+    });
 }
 
 fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -152,13 +138,11 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         let db = ex.core.conns[id].db;
         ex.core.fx.propagate(db, argv);
     }
-    if gone > 0 {
-        ex.core.note_written();
-    } else if !ex.core.may_show_keys(id) {
-        // Nothing was deleted, so `OK` would tell the client that the slot is empty. That needs the
-        // same checks as a read, because a newer leader may have keys in the slot.
-        return;
+    if gone == 0 {
+        // `OK` tells the client that the slot is empty.
+        return CurrentKeys::reply(ex, id, |core| write::ok(core.out(id)));
     }
+    ex.core.note_written();
     write::ok(ex.core.out(id));
 }
 

@@ -4,6 +4,7 @@
 use crate::connection::ConnId;
 use crate::core::Core;
 use crate::core::control::{ReportTo, ToControl};
+use crate::core::current_keys::CurrentKeys;
 use crate::executor::Executor;
 use crate::forwarding::proxy::vouchers;
 use crate::health;
@@ -99,9 +100,10 @@ fn slot_sizes(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             return core.reply_error(id, &error);
         }
     };
-    if !core.shard.journal.is_whole() {
-        return core.reply_error(id, LOADING);
-    }
+    let Ok(mut keys) = CurrentKeys::for_read(ex) else {
+        return ex.core.reply_error(id, LOADING);
+    };
+    let core = keys.core();
     let databases = (0..=u16::MAX).take(core.engine.databases_len());
     let databases: Vec<u16> = databases.filter(|db| core.engine.dbsize(*db) > 0).collect();
     let samples = SAMPLE_KEYS.div_ceil(databases.len().max(1));

@@ -127,16 +127,21 @@ impl Core {
     ///
     /// Replies with an error and returns `false` if the dataset may not be read.
     pub(crate) fn may_show_keys(&mut self, id: ConnId) -> bool {
-        if !self.may_read(id) {
-            return false;
+        let may_read = self.may_read(id);
+        if may_read {
+            self.note_keyspace_read();
         }
+        may_read
+    }
+
+    /// Records that the current command depends on every write so far.
+    pub(crate) fn note_keyspace_read(&mut self) {
         if self.shard.gated && !self.follows_log() {
             self.current.note_read(match self.shard.gate.is_empty() {
                 true => JournalPos(0),
                 false => JournalPos(self.shard.journal.position().0 + self.fx.len() as u64),
             });
         }
-        true
     }
 
     /// Must be called before a command reveals function libraries. Makes the reply wait until the

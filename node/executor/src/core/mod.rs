@@ -4,6 +4,7 @@ pub(crate) mod budget;
 mod commits;
 pub mod control;
 pub(crate) mod current;
+pub(crate) mod current_keys;
 mod dependence;
 pub(crate) mod describe;
 pub(crate) mod engine;

@@ -7,8 +7,10 @@
 //! In a durable shard, the shard's log decides which slots are served here. The executor passes
 //! that in as [`Query::standing`], and the table only supplies redirection targets.
 
+use super::current_keys::CurrentKeys;
 use crate::texts::{NO_QUORUM, NO_QUORUM_READ};
 use holdfast_cluster_bus::{NO_OWNER, Reach, SlotClaims};
+use holdfast_engine::Mode;
 use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole, SlotSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -182,11 +184,49 @@ pub struct Query {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeyPresence {
     /// Number of keys that exist. In a durable shard, expired keys count until they are deleted.
-    pub existing: usize,
+    existing: usize,
     /// Number of keys that do not exist.
-    pub missing: usize,
+    missing: usize,
     /// Whether the command has at least two distinct keys.
-    pub several: bool,
+    several: bool,
+}
+
+impl KeyPresence {
+    /// Keys that may be on both sides of a migration, which yields `TRYAGAIN`.
+    pub(crate) const DIVIDED: KeyPresence = KeyPresence {
+        existing: 1,
+        missing: 1,
+        several: true,
+    };
+
+    /// Looks up keys by database and name. Nothing else can lead to `ASK`.
+    ///
+    /// # Errors
+    /// A replica lacks a key of a command that `may_write`.
+    pub(crate) fn of(
+        mut current: CurrentKeys<'_>,
+        keys: &[(u16, Vec<u8>)],
+        may_write: bool,
+    ) -> Result<KeyPresence, &'static str> {
+        let core = current.core();
+        // On the leader, count an expired key as present until its deletion is logged, because it
+        // could reappear on a new leader whose clock is behind. The command then executes here and
+        // deletes it.
+        let mode = match core.leads() {
+            true => Mode::Apply,
+            false => Mode::Replica,
+        };
+        let is_there = |(db, key): &&(u16, Vec<u8>)| core.key_info(*db, key, mode).is_some();
+        let existing = keys.iter().filter(is_there).count();
+        if may_write && existing < keys.len() {
+            current.on_primary()?;
+        }
+        Ok(KeyPresence {
+            existing,
+            missing: keys.len() - existing,
+            several: keys.iter().any(|(_, k)| *k != keys[0].1),
+        })
+    }
 }
 
 /// The routing decision for a command.

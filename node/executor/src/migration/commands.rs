@@ -1,6 +1,7 @@
 //! The `MIGRATE` command. It is validated here and executed by the control thread.
 
 use crate::connection::ConnId;
+use crate::core::current_keys::CurrentKeys;
 use crate::executor::Executor;
 use crate::migration::migrate_keys::Migrate;
 use crate::rows::*;
@@ -15,10 +16,7 @@ fn migrate(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let mut keys = Vec::new();
     migrate_keys(argv, &mut |at, _| keys.push(argv[at]));
     if ex.core.is_executing_transaction() && !keys.iter().any(|key| ex.core.key_exists(db, key)) {
-        if ex.core.may_show_keys(id) {
-            write::simple(ex.core.out(id), "NOKEY");
-        }
-        return;
+        return CurrentKeys::reply(ex, id, |core| write::simple(core.out(id), "NOKEY"));
     }
     if ex.core.is_executing_transaction() {
         return ex

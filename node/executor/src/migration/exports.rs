@@ -6,6 +6,7 @@ use super::stream::{KeyForm, KeySink, Stream, tap_from};
 use crate::account::Buffer;
 use crate::connection::Connection;
 use crate::core::Core;
+use crate::core::current_keys::CurrentKeys;
 use crate::core::sinks::{Piece, Sink, SinkContext};
 use crate::executor::Executor;
 use crate::persistence::rdb::save::{is_full, keys_allowed_since};
@@ -93,9 +94,10 @@ pub(crate) fn begin_export(
     if !ex.migrate.may_move(&ex.core) {
         return None;
     }
+    let current = CurrentKeys::for_write(ex).ok()?;
+    let keys = slots.iter().map(|slot| current.count(slot)).sum();
     let link = ex.shown_export();
     let core = &mut ex.core;
-    let keys: usize = slots.iter().map(|slot| core.engine.slot_count(slot)).sum();
     let stream = Stream::new(&core.budget.buffers);
     stream.set_room(core.host.room());
     let set = slots.to_set();
@@ -119,7 +121,7 @@ pub(crate) fn begin_export(
     ex.migrate.exports.insert(job, export);
     ex.migrate.tapped_db = core.fx.selected_db().unwrap_or(0);
     ex.migrate.update_consumers(&mut ex.core);
-    Some(keys as u64)
+    Some(keys)
 }
 
 /// Advances an export job's snapshot by one step. Returns `None` if the job has no snapshot.

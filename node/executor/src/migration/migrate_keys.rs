@@ -7,6 +7,7 @@ use crate::connection::State;
 use crate::connection::output::HeldKind;
 use crate::core::Core;
 use crate::core::control::DeferredToken;
+use crate::core::current_keys::CurrentKeys;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::texts::NOT_AN_INTEGER;
@@ -207,7 +208,12 @@ fn execute_own(core: &mut Core, db: u16, mode: Mode, argv: &[&[u8]]) -> Option<R
 }
 
 /// Serializes those of `keys` that exist, and returns them with their slots.
-fn dump_keys(core: &mut Core, db: u16, keys: &[Vec<u8>]) -> (Vec<Dumped>, Vec<(u16, u16)>) {
+fn dump_keys(
+    mut current: CurrentKeys<'_>,
+    db: u16,
+    keys: &[Vec<u8>],
+) -> (Vec<Dumped>, Vec<(u16, u16)>) {
+    let core = current.core();
     let mut out = Vec::new();
     let mut slots = Vec::new();
     for key in keys {
@@ -272,7 +278,8 @@ pub(crate) fn collect_keys(
     if bytes > ex.core.host.room().max(UNCHECKED_BYTES) {
         return Err(MigrateFailure::NoMemory);
     }
-    let (out, slots) = dump_keys(&mut ex.core, db, keys);
+    let current = CurrentKeys::for_write(ex).map_err(|_| MigrateFailure::NotLeading)?;
+    let (out, slots) = dump_keys(current, db, keys);
     if let Ok(slots) = SlotRanges::new(&slots) {
         pause_slots(ex, PauseId::Command(token), &slots);
     }

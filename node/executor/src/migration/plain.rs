@@ -8,9 +8,9 @@
 use super::exec::{ExecEvent, ExecMigrations, PauseId, drop_migrations};
 use super::imports::begin_import;
 use super::keys::owns;
-use super::slots::first_with_keys;
 use crate::connection::ConnId;
 use crate::core::Core;
+use crate::core::current_keys::CurrentKeys;
 use crate::core::role::NodeRole;
 use crate::executor::Executor;
 use holdfast_config::NodeMode;
@@ -221,7 +221,7 @@ pub(crate) fn begin_plain_import(
         // stream must not grow.
         return Err("A failover is in progress".into());
     }
-    if let Some(slot) = first_with_keys(&ex.core, slots) {
+    if let Some(slot) = CurrentKeys::for_read(ex)?.first_used(slots) {
         return Err(SlotError::HasKeys(slot).to_string());
     }
     if !begin_import(ex, conn, job, slots) {

@@ -5,6 +5,7 @@ use super::exec::{ExecEvent, PauseId, ShardStillNeeded, migrate_on_leadership};
 use super::pauses::{Leaving, pause_slots, resume_slots};
 use crate::blocking;
 use crate::core::Core;
+use crate::core::current_keys::CurrentKeys;
 use crate::executor::Executor;
 use crate::journal::quorum::QuorumJournal;
 use holdfast_ids::{JobId, SETTLED, SlotRanges};
@@ -211,7 +212,7 @@ pub(crate) fn rerun_blocked_elsewhere(ex: &mut Executor) {
 /// has keys in one of the slots, because the record would delete what may be the only copies.
 pub(crate) fn propose_stage(ex: &mut Executor, record: SlotRecord) -> Option<SlotError> {
     if let SlotRecord::Stage { slots, .. } = &record
-        && let Some(slot) = first_with_keys(&ex.core, slots)
+        && let Some(slot) = CurrentKeys::for_write(ex).ok()?.first_used(slots)
     {
         // If the log's slot state also rejects the import, report that error. `HoldsKeys` is
         // only for keys that the log does not account for, because those are the ones that an
@@ -279,7 +280,9 @@ pub(crate) fn propose_hand_off_if_empty(
     record: SlotRecord,
     slots: &SlotRanges,
 ) -> Result<(), String> {
-    if let Some(slot) = first_with_keys(&ex.core, slots) {
+    const NOT_SERVING: &str = "This node does not serve its shard";
+    let keys = CurrentKeys::for_write(ex).map_err(|_| NOT_SERVING)?;
+    if let Some(slot) = keys.first_used(slots) {
         return Err(format!(
             "Can't assign hashslot {slot} to a different node while I still hold keys for this hash slot."
         ));
@@ -289,7 +292,7 @@ pub(crate) fn propose_hand_off_if_empty(
         return Ok(());
     }
     resume_slots(ex, PauseId::Job(job));
-    Err("This node does not serve its shard".into())
+    Err(NOT_SERVING.into())
 }
 
 /// Returns an error text if commands may not change the shard's slots now, because the shard is
@@ -327,9 +330,4 @@ pub(crate) fn has_pending_records(core: &Core) -> bool {
 /// Returns whether a job is moving slots to or from the shard.
 pub(crate) fn has_jobs(slots: &ShardSlots) -> bool {
     !slots.stagings().is_empty() || !slots.claims().is_empty() || !slots.exports().is_empty()
-}
-
-/// Returns the first of `slots` that has keys on this node.
-pub(super) fn first_with_keys(core: &Core, slots: &SlotRanges) -> Option<u16> {
-    slots.iter().find(|slot| core.engine.slot_count(*slot) > 0)
 }

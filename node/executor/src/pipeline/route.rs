@@ -7,11 +7,11 @@ use crate::change_stream::request::Name;
 use crate::connection::forwarded_client::EndReason;
 use crate::connection::{ConnId, Wait};
 use crate::core::Core;
+use crate::core::current_keys::CurrentKeys;
 use crate::core::format_levels::{self, modules, redis8};
 use crate::core::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::executor::Executor;
 use crate::forwarding::placement::{Place, Step, watched_slot};
-use crate::journal::JournalPos;
 use crate::migration::exec::ExecMigrations;
 use crate::migration::exec::PauseId;
 use crate::replication::replica::Upstream;
@@ -413,8 +413,29 @@ impl Executor {
             // command accesses two databases and it is unknown which of them have been migrated.
             return Err(Elsewhere::Route(Route::TryAgain));
         }
-        let presence = || self.presence(id, entry, argv);
+        let mut refusal = None;
+        let presence = || {
+            let presence = self.presence(id, entry, argv, wanted);
+            refusal = presence.err();
+            presence.unwrap_or_default()
+        };
         let mut route = gone_to.unwrap_or_else(|| routing.route(&query, presence));
+        match refusal.filter(|_| route == Route::Here) {
+            // A later stage delays or rejects the command while a file is loading.
+            Some(_) if self.persist.load_forbids(false, |_| false) => {}
+            // Only the primary can tell where a script that may write belongs.
+            Some(READ_ONLY) if query.readonly && !query.write => {
+                route = routing.route(
+                    &Query {
+                        write: true,
+                        ..query
+                    },
+                    || KeyPresence::DIVIDED,
+                );
+            }
+            Some(text) => return Err(Elsewhere::Refused(text)),
+            None => {}
+        }
         let ours = match &route {
             Route::Moved(_, to) => routing.shard.contains(&to.node),
             // The routing table may not know yet that this shard owns the slot.
@@ -445,15 +466,7 @@ impl Executor {
                 // `ASK` and `TRYAGAIN` reveal that keys have left this shard, so the reply must
                 // wait for the same leadership check as a read. If there is a newer leader, the
                 // shard may have the keys again, and the client would be sent to the wrong node.
-                self.core
-                    .current
-                    .note_read(match self.core.shard.gate.is_empty() {
-                        true => JournalPos(0),
-                        // The removal of the keys may also be uncommitted.
-                        false => JournalPos(
-                            self.core.shard.journal.position().0 + self.core.fx.len() as u64,
-                        ),
-                    });
+                self.core.note_keyspace_read();
             }
             return Err(Elsewhere::Route(route));
         }
@@ -482,39 +495,26 @@ impl Executor {
 
     /// Counts the existing and missing keys of a command, or of the transaction that it ends. The
     /// keys of a queued command are checked at `EXEC`.
-    fn presence(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> KeyPresence {
-        // The change stream is not a key that could have been migrated. During a load, a missing
-        // key may still be in the file, so the command must get `LOADING` instead of `ASK`.
+    fn presence(
+        &mut self,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+        wanted: &Wanted,
+    ) -> Result<KeyPresence, &'static str> {
+        // The change stream is not a key that could have been migrated.
         if is_only_queued(&self.core, id, entry)
-            || self.persist.load_forbids(false, |_| false)
             || change_stream_of(&self.core, entry, argv).is_some()
         {
-            return KeyPresence::default();
+            return Ok(KeyPresence::default());
         }
         let NamedKeys { keys, leaves_db } = self.named_keys(id, entry, argv);
+        let current = CurrentKeys::for_read(self)?;
         if leaves_db {
-            // It is unknown whether the key in the other database has been migrated. Report the
-            // keys as partly present, which yields `TRYAGAIN`.
-            return KeyPresence {
-                existing: 1,
-                missing: 1,
-                several: true,
-            };
+            // It is unknown whether the key in the other database has been migrated.
+            return Ok(KeyPresence::DIVIDED);
         }
-        // On the leader, count an expired key as present until its deletion is logged, because it
-        // could reappear on a new leader whose clock is behind. The command then executes here and
-        // deletes it.
-        let mode = match self.core.leads() {
-            true => Mode::Apply,
-            false => Mode::Replica,
-        };
-        let is_there = |(db, key): &&(u16, Vec<u8>)| self.core.key_info(*db, key, mode).is_some();
-        let existing = keys.iter().filter(is_there).count();
-        KeyPresence {
-            existing,
-            missing: keys.len() - existing,
-            several: keys.iter().any(|(_, k)| *k != keys[0].1),
-        }
+        KeyPresence::of(current, &keys, wanted.may_write)
     }
 
     /// Returns the keys of a command, or of the transaction that it ends.

@@ -3,6 +3,7 @@
 
 use crate::connection::Wait;
 use crate::core::control::DeferredToken;
+use crate::core::current_keys::CurrentKeys;
 use crate::core::{Core, Pause};
 use crate::executor::Executor;
 use crate::migration;
@@ -188,7 +189,8 @@ pub(crate) fn send_setslot(ex: &mut Executor, argv: &[Bytes]) -> Option<(u64, us
 /// between this count and the reassignment would be stranded here.
 pub(crate) fn pause_and_count_keys(ex: &mut Executor, slot: u16, client: DeferredToken) -> u64 {
     migration::pause_slots(ex, PauseId::Command(client), &SlotRanges::single(slot));
-    ex.core.keys_in_slot(slot)
+    // An unknown count must not look like an empty slot.
+    CurrentKeys::for_read(ex).map_or(1, |keys| keys.count(slot))
 }
 
 /// Returns whether `CLUSTER FLUSHSLOT` can be replicated as a single command, as in Valkey,

@@ -260,3 +260,38 @@ fn former_plain_primary_redirects_writers_and_readers_while_loading() {
     t.pass(0);
     assert_eq!(t.read(client), "-MOVED 7629 10.0.0.1:7001\n".repeat(2));
 }
+
+/// The script would create the key on the target, although the primary may have it.
+#[test]
+fn a_replica_sends_no_ask_for_a_script_that_may_write() {
+    let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
+    let mut t = Test::with(true, &directives);
+    let client = t.connect();
+    t.ex.on_role(ShardRole::Replica, 2);
+    let [me, primary, target] = [1, 2, 3].map(|n| NodeId([n; 20]));
+    let mut routing = Routing::new(me, vec![end(primary)], (0..16384).map(|slot| (slot, 0)));
+    (routing.state_ok, routing.role, routing.primary) = (true, ShardRole::Replica, Some(primary));
+    routing.migrating.insert(7629, end(target));
+    t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+    t.send(client, "READONLY\nGET k\nEVAL return 1 k\n");
+    assert_eq!(
+        t.read(client),
+        "+OK\n-ASK 7629 10.0.0.1:7001\n-MOVED 7629 10.0.0.1:7001\n"
+    );
+}
+
+/// The control thread's requests do not pass the checks of a client's command.
+#[test]
+fn a_slot_does_not_look_empty_to_a_migration_while_loading() {
+    let mut t = in_cluster();
+    let file = Box::new(File([Loaded::Accepted].into()));
+    t.ex.persist
+        .begin_loading(&t.ex.core, &t.ex.aof, Some(file), Purpose::Start);
+    let conn = t.connect();
+    let token = DeferredToken { conn, seq: 1 };
+    assert!(crate::migration::collect_keys(&mut t.ex, token, 0, &[b"k".to_vec()]).is_err());
+    assert_eq!(
+        crate::replication::pause_and_count_keys(&mut t.ex, 7629, token),
+        1
+    );
+}

@@ -1,0 +1,81 @@
+//! The proof that a key that is missing from memory does not exist in the shard.
+//!
+//! Clients and tools act on a missing key: they create it on a migration's target, or give its slot
+//! away. Whatever reports one therefore needs a [`CurrentKeys`], whose conditions are all here.
+
+use super::Core;
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use crate::texts::{LOADING, READ_ONLY};
+use holdfast_ids::SlotRanges;
+
+const DEPOSED: &str = "CLUSTERDOWN This node is listed as a primary, but does not lead its shard";
+
+/// A loaded keyspace that is as current as this node claims. It borrows the executor's state, so it
+/// cannot outlive a change of the role or the data.
+pub(crate) struct CurrentKeys<'a>(&'a mut Core);
+
+impl<'a> CurrentKeys<'a> {
+    /// For an answer that may lag if the node is known to be a replica.
+    ///
+    /// # Errors
+    /// Returns the error reply if the data is incomplete, or if this is a former primary that is
+    /// still listed as one. `valkey-cli --cluster fix` would trust its outdated keys.
+    pub fn for_read(ex: &'a mut Executor) -> Result<Self, &'static str> {
+        let shard = &ex.core.shard;
+        let routing = shard.routing.as_deref().filter(|_| ex.core.follows_log());
+        if routing.is_some_and(|it| it.shard_primaries.iter().any(|of| of.1 == it.me)) {
+            return Err(DEPOSED);
+        }
+        if let Some(text) = shard.journal.refusal(false) {
+            return Err(text);
+        }
+        let is_loaded = shard.journal.is_whole()
+            && !ex.persist.load_forbids(false, |_| false)
+            && !ex.upstream.primary().is_some_and(|it| it.is_partial());
+        is_loaded
+            .then_some(CurrentKeys(&mut ex.core))
+            .ok_or(LOADING)
+    }
+
+    /// For an answer that decides where writes go. A leader may have been replaced unnoticed, so the
+    /// result must pass through its log, check its lease, or wait like a read.
+    ///
+    /// # Errors
+    /// Like [`CurrentKeys::for_read`], and fails on any replica.
+    pub fn for_write(ex: &'a mut Executor) -> Result<Self, &'static str> {
+        Self::for_read(ex)?.on_primary()
+    }
+
+    pub(super) fn on_primary(self) -> Result<Self, &'static str> {
+        match self.0.role().is_replica() {
+            true => Err(READ_ONLY),
+            false => Ok(self),
+        }
+    }
+
+    /// Lets `answer` reply to a client from the keys, or replies with the reason why it cannot. The
+    /// answer waits until all deletions are committed and the leadership is confirmed.
+    pub fn reply(ex: &mut Executor, id: ConnId, answer: impl FnOnce(&mut Core)) {
+        match CurrentKeys::for_read(ex) {
+            Ok(keys) => {
+                keys.0.note_keyspace_read();
+                answer(keys.0);
+            }
+            Err(text) => ex.core.reply_error(id, text),
+        }
+    }
+
+    pub fn core(&mut self) -> &mut Core {
+        self.0
+    }
+
+    pub fn count(&self, slot: u16) -> u64 {
+        self.0.engine.slot_count(slot) as u64
+    }
+
+    /// Returns the first of `slots` that has keys.
+    pub fn first_used(&self, slots: &SlotRanges) -> Option<u16> {
+        slots.iter().find(|slot| self.count(*slot) > 0)
+    }
+}
