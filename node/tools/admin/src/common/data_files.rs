@@ -23,10 +23,10 @@ const ARCHIVE_SIGNATURES: [&[u8]; 6] = [
     b"\x04\x22\x4d\x18",
     b"PK\x03\x04",
 ];
-/// The first bytes of executables, of cached search graphs, and of the `.DS_Store` and `._*` files
-/// of macOS.
-const UNRELATED_SIGNATURES: [&[u8]; 4] =
-    [b"\x7fELF", b"HFGRAPH", b"\0\0\0\x01Bud1", b"\0\x05\x16\x07"];
+/// The first bytes of the `._NAME` file in which macOS stores the attributes of `NAME`.
+const APPLE_DOUBLE: [u8; 4] = *b"\0\x05\x16\x07";
+/// The first bytes of executables, of cached search graphs, and of the metadata files of macOS.
+const UNRELATED_SIGNATURES: [&[u8]; 4] = [b"\x7fELF", b"HFGRAPH", b"\0\0\0\x01Bud1", &APPLE_DOUBLE];
 /// The extensions of backups and of archives that may contain one.
 const BACKUP_EXTENSIONS: [&str; 16] = [
     "rdb", "gpg", "age", "enc", "zstd", "gzip", "gz", "bz2", "xz", "zst", "lz4", "zip", "tar",
@@ -243,17 +243,49 @@ pub fn rdb_created_s(path: &Path) -> Option<u64> {
     }
 }
 
-/// Returns the entries of a directory, sorted by name.
+/// Returns whether a file only holds the attributes of another, whose extension it shares.
+fn is_apple_double(path: &Path) -> bool {
+    let mut start = [0; APPLE_DOUBLE.len()];
+    path.file_name()
+        .is_some_and(|it| it.as_bytes().starts_with(b"._"))
+        && path.is_file()
+        && fs::File::open(path).is_ok_and(|mut it| it.read_exact(&mut start).is_ok())
+        && start == APPLE_DOUBLE
+}
+
+/// Returns the entries of a directory, sorted by name, without the `._*` files of macOS.
 ///
 /// # Errors
 /// Fails if the directory cannot be read.
 pub fn entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
     let paths = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
     let mut paths: Vec<PathBuf> = paths.map_err(|e| format!("{}: {e}", dir.display()))?;
+    paths.retain(|it| !is_apple_double(it));
     paths.sort();
     Ok(paths)
 }
 
 pub fn has_suffix(path: &Path, suffix: &str) -> bool {
     path.as_os_str().as_bytes().ends_with(suffix.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metadata_of_macos_is_recognized_by_name_and_content() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name| dir.path().join(name);
+        fs::create_dir(path("__MACOSX")).unwrap();
+        for name in ["._a.rdb", "._a.aof.manifest", "__MACOSX/._a.rdb", "b.rdb"] {
+            fs::write(path(name), APPLE_DOUBLE).unwrap();
+        }
+        fs::write(path("._c.rdb"), "REDIS0011").unwrap();
+        let found = others(dir.path(), &[]).unwrap().into_iter();
+        assert_eq!(
+            Vec::from_iter(found.map(|it| it.path)),
+            ["._c.rdb", "b.rdb"].map(path)
+        );
+    }
 }
