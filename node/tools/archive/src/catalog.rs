@@ -99,6 +99,9 @@ pub struct Chain {
     pub(crate) moves: Moves,
     #[serde(default)]
     pub timeline: Timeline,
+    /// The log index of each snapshot, and the timeline's measured time when it was added.
+    #[serde(default)]
+    pub(crate) added_ms: Vec<(u64, u64)>,
     /// How often this process has read the shard's log to its end since the newest chain started.
     #[serde(skip)]
     pub(crate) complete_reads: u32,

@@ -1,4 +1,8 @@
-//! Prepares a catalog for selecting positions by time, whatever the shards' clocks did.
+//! Decides whether a time selects one position in each log.
+//!
+//! A restore stops each shard before its first commit after the target time. It is refused if the
+//! recorded times disagree around the target, because a clock repeated or skipped it. The error
+//! names the candidate positions.
 
 use crate::{Archive, Backup, Catalog, Chain, Error, Jump, Kind, Mark, Timeline, format_time};
 use holdfast_ids::ShardId;
@@ -9,9 +13,10 @@ use std::ops::RangeInclusive;
 const INTERVALS_AROUND: usize = 2;
 
 impl Chain {
-    /// Returns the time of a snapshot. See [`Timeline::ordered_ms`].
+    /// Returns the time of a snapshot. See [`Timeline::effective_ms`].
     pub fn time_of(&self, mark: &Mark) -> u64 {
-        self.timeline.ordered_ms(mark.position.index, mark.time_ms)
+        self.timeline
+            .effective_ms(mark.position.index, mark.time_ms)
     }
 
     /// Returns whether the chain can be cut at a time.
@@ -19,7 +24,7 @@ impl Chain {
         self.snapshot_at(time_ms).is_some() && time_ms <= self.end.time_ms
     }
 
-    fn marks(&self) -> impl Iterator<Item = &Mark> {
+    pub(crate) fn marks(&self) -> impl Iterator<Item = &Mark> {
         self.snapshots.iter().map(|it| &it.mark).chain([&self.end])
     }
 
@@ -30,7 +35,11 @@ impl Chain {
             for mark in self.marks() {
                 timeline.on_mark(mark.position.index, mark.time_ms);
             }
+            timeline.measured_ms = self.timeline.measured_ms;
             self.timeline = timeline;
+        }
+        if self.timeline.measured_ms.is_none() {
+            self.estimate_ages();
         }
     }
 }
@@ -58,30 +67,12 @@ impl Catalog {
         })
     }
 
-    /// Returns the start of a backup, whose stored value may be from a clock that was wrong.
-    pub(crate) fn start_ms(&self, backup: &Backup) -> u64 {
-        let chains = || self.chains_in(backup);
-        if chains().all(|it| it.timeline.is_steady()) {
-            return backup.from_ms;
-        }
-        let earliest_ms = chains().fold(backup.from_ms, |ms, it| it.timeline.earliest_ms(ms));
-        let starts = chains().filter_map(|it| Some((it, &it.snapshots.first()?.mark)));
-        let starts = starts.filter(|(_, mark)| self.serves_keys(mark));
-        let starts_ms = starts.map(|(chain, mark)| chain.time_of(mark));
-        starts_ms.fold(earliest_ms, u64::max)
-    }
-
-    /// Corrects the times that come from a wrong clock. The result is not stored, because a later
-    /// jump can show that another clock was the wrong one.
-    pub(crate) fn correct_times(&mut self) {
-        for at in 0..self.backups.len() {
-            let backup = &self.backups[at];
-            let limit_ms = backup.from_ms.max(backup.until_ms);
-            self.backups[at].from_ms = self.start_ms(backup).min(limit_ms);
-        }
+    /// Keeps a cluster's entries from counting as its former server's after a clock was set back.
+    pub(crate) fn limit_server_time(&mut self) {
         if let Some(server) = &mut self.server {
             for chain in self.chains.iter().filter(|it| it.shard == server.shard) {
-                server.until_ms = chain.timeline.earliest_ms(server.until_ms);
+                let earlier_ms = chain.timeline.set_back_from(server.until_ms);
+                server.until_ms = earlier_ms.unwrap_or(server.until_ms);
             }
         }
     }
@@ -108,9 +99,9 @@ impl Archive {
             found.extend(self.scan(chain, &times_ms)?.map(|it| (chain.id, it)));
         }
         for (id, timeline) in found {
-            self.catalog.chain_mut(id).timeline = timeline;
+            self.catalog.chain_mut(id).timeline.refine(timeline);
         }
-        self.catalog.correct_times();
+        self.catalog.limit_server_time();
         Ok(())
     }
 
@@ -150,7 +141,6 @@ impl Archive {
             }
         }
         timeline.on_mark(chain.end.position.index, chain.end.time_ms);
-        timeline.include(&chain.timeline);
         Ok(Some(timeline))
     }
 }

@@ -220,7 +220,10 @@ impl Catalog {
         // Chains that have no time in common although all are current have different clocks. The
         // first read may have begun before the newest chain did.
         let are_current = self.chains_in(&backup).all(|it| it.complete_reads > 1);
-        let is_valid = self.start_ms(&backup) <= backup.until_ms || backup.is_exact && are_current;
+        let starts_ms =
+            (self.chains_in(&backup)).filter_map(|it| it.timeline.set_back_from(backup.from_ms));
+        let is_valid = starts_ms.fold(backup.from_ms, u64::min) <= backup.until_ms
+            || backup.is_exact && are_current;
         self.backups.extend(is_valid.then_some(backup));
         is_valid
     }

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod candidates;
 mod catalog;
 mod clocks;
 mod coverage;
@@ -36,6 +37,7 @@ mod timeline;
 mod upload;
 mod writer;
 
+pub use candidates::Candidate;
 pub use catalog::{Backup, Catalog, Chain, ChainState, FormerServer, Kind, Mark, Object, Snapshot};
 pub use error::Error;
 pub use key::Key;

@@ -80,7 +80,7 @@ impl Archive {
         // A writer that orders backups by time may have left the newest state out of them.
         catalog.extend_backup();
         catalog.drop_unused_chains(|_| false);
-        catalog.correct_times();
+        catalog.limit_server_time();
         Ok(Archive {
             objects: Objects {
                 store,

@@ -1,11 +1,14 @@
 //! Removes old backups and snapshots from a catalog. The writer then deletes their objects.
 //!
-//! Only the oldest parts by position are removed. Their age is the sum of the intervals since then,
-//! without the time that a clock has skipped. A jump while no archiver was running looks like a
-//! pause between two backups, so the longest such pause does not count either.
+//! Only the oldest parts by position are removed. Within a chain, only the time that an archiver has
+//! measured counts towards an age. Nothing measures the pause between two backups, and a jump of the
+//! clocks looks the same, so the longest such pause does not count.
 
-use crate::timeline::{TOLERANCE_MS, TRUSTED_MS_MAX};
+use crate::timeline::TOLERANCE_MS;
 use crate::{Backup, Catalog, Chain, ChainState, Kind, Snapshot};
+
+/// A shorter pause always counts.
+const TRUSTED_MS_MAX: u64 = 60_000;
 
 /// What to keep. A backup stays if either rule selects it, and the newest one always stays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,8 +58,7 @@ impl Catalog {
         let chains = self
             .chains_in(backup)
             .filter(|_| backup.kind == Kind::Continuous);
-        let unreliable = chains.map(|it| it.timeline.unreliable_ms(0, u64::MAX));
-        unreliable.max().unwrap_or(0)
+        chains.map(Chain::unmeasured_ms).max().unwrap_or(0)
     }
 
     /// Returns how long before the end of the newest backup each one ended, at least.
@@ -114,8 +116,8 @@ impl Catalog {
         let id = chain.id;
         let users = self.backups.iter().enumerate();
         let users = users.filter(|(_, it)| it.kind == Kind::Continuous && it.chains.contains(&id));
-        let users = Vec::from_iter(users.map(|(at, it)| (at, self.start_ms(it))));
-        let Some(needed_ms) = users.iter().map(|it| horizons_ms[it.0]).min() else {
+        let users = Vec::from_iter(users.map(|(at, _)| at));
+        let Some(needed_ms) = users.iter().map(|it| horizons_ms[*it]).min() else {
             return;
         };
         // The shards that took over its slots have clocks of their own.
@@ -128,40 +130,94 @@ impl Catalog {
         // The horizon comes from the other chains, whose clocks may have jumped since this one ended.
         let unreliable = users
             .iter()
-            .map(|it| self.unreliable_ms(&self.backups[it.0]));
-        let unreliable_ms = unreliable.max().unwrap_or(0);
-        if chain.state == ChainState::Closed && end_ms.saturating_add(unreliable_ms) < needed_ms {
-            for (user, from_ms) in users {
-                self.backups[user].from_ms = from_ms.max(chain.end.time_ms + 1);
-                self.backups[user].chains.retain(|it| *it != id);
-            }
-        } else if let Some(start_ms) = self.chains[at].drop_before(needed_ms) {
-            for (user, from_ms) in users {
-                self.backups[user].from_ms = from_ms.max(start_ms);
-            }
+            .map(|it| self.unreliable_ms(&self.backups[*it]));
+        let is_closed = chain.state == ChainState::Closed;
+        let is_removed =
+            is_closed && end_ms.saturating_add(unreliable.max().unwrap_or(0)) < needed_ms;
+        let start_ms = match is_removed {
+            true => Some(chain.end.time_ms + 1),
+            false => self.chains[at].drop_before(needed_ms),
+        };
+        let Some(start_ms) = start_ms else {
+            return;
+        };
+        for user in users {
+            self.backups[user]
+                .chains
+                .retain(|it| !is_removed || *it != id);
+            self.backups[user].from_ms = self.start_ms(&self.backups[user]).max(start_ms);
         }
+    }
+
+    /// Returns the start of a backup. One after its end is from a wrong clock, and must not outlive
+    /// the snapshot that had it.
+    fn start_ms(&self, backup: &Backup) -> u64 {
+        if backup.from_ms <= backup.until_ms {
+            return backup.from_ms;
+        }
+        let starts = self.chains_in(backup).filter_map(|it| it.marks().next());
+        let starts = starts.filter(|it| self.serves_keys(it));
+        starts.map(|it| it.time_ms).max().unwrap_or(0)
     }
 }
 
 impl Chain {
-    /// Drops what precedes the last snapshot at `time_ms`. Returns the new start, if it changed.
-    fn drop_before(&mut self, time_ms: u64) -> Option<u64> {
-        let marks = self.snapshots.iter().map(|it| &it.mark).chain([&self.end]);
-        let mut previous = 0;
-        let points = marks.map(|mark| {
-            let first = std::mem::replace(&mut previous, mark.position.index);
-            (mark.time_ms, self.timeline.unreliable_ms(first, previous))
+    /// Returns the measured time since a snapshot was added.
+    fn age_ms(&self, snapshot: &Snapshot) -> u64 {
+        let found = (self.added_ms).binary_search_by_key(&snapshot.mark.position.index, |it| it.0);
+        let now_ms = self.timeline.measured_ms.unwrap_or(0);
+        found.map_or(0, |at| now_ms.saturating_sub(self.added_ms[at].1))
+    }
+
+    /// Returns how much of the chain's range may not have passed.
+    fn unmeasured_ms(&self) -> u64 {
+        let excess_ms = self.snapshots.first().map_or(0, |first| {
+            let shown_ms = self.end.time_ms.saturating_sub(first.mark.time_ms);
+            shown_ms.saturating_sub(self.age_ms(first))
+        });
+        excess_ms.max(self.timeline.jumped_ms(0, u64::MAX))
+    }
+
+    /// Dates the snapshots of a writer that kept no measured time, like a series of backups.
+    pub(crate) fn estimate_ages(&mut self) {
+        let pause = self
+            .timeline
+            .longest_gap()
+            .filter(|it| it.0 > TRUSTED_MS_MAX);
+        let mut last = 0;
+        let points = self.marks().map(|mark| {
+            let first = std::mem::replace(&mut last, mark.position.index);
+            let pause_ms = pause
+                .filter(|it| (first..=last).contains(&it.1))
+                .map_or(0, |it| it.0);
+            (
+                mark.time_ms,
+                self.timeline
+                    .jumped_ms(first, last)
+                    .saturating_add(pause_ms),
+            )
         });
         let ages_ms = ages_ms(&Vec::from_iter(points));
+        let indexes = self.snapshots.iter().map(|it| it.mark.position.index);
+        self.added_ms = Vec::from_iter(indexes.zip(ages_ms.iter().map(|it| ages_ms[0] - it)));
+        self.timeline.measured_ms = Some(ages_ms[0]);
+    }
+
+    /// Drops what precedes the last snapshot at `time_ms`. Returns the new start, if it changed.
+    fn drop_before(&mut self, time_ms: u64) -> Option<u64> {
         // A chain that ends before that time may be behind only by its clock.
         let keep_ms = self.end.time_ms.checked_sub(time_ms)?;
-        let old = ages_ms[..self.snapshots.len()].partition_point(|it| *it >= keep_ms);
-        let dropped = old.checked_sub(1).filter(|count| *count > 0)?;
+        let last_old = self
+            .snapshots
+            .iter()
+            .rposition(|it| self.age_ms(it) >= keep_ms);
+        let dropped = last_old.filter(|count| *count > 0)?;
         self.snapshots.drain(..dropped);
         if let Some((&first, _)) = self.writers.range(..=self.segments().start).next_back() {
             self.writers = self.writers.split_off(&first);
         }
         let start = &self.snapshots[0].mark;
+        self.added_ms.retain(|it| it.0 >= start.position.index);
         self.timeline
             .drop_before(start.position.index, start.time_ms);
         Some(self.time_of(start))

@@ -160,7 +160,7 @@ impl Writer {
         let mut timeline = Timeline::default();
         timeline.on_tag(start.position.tag);
         timeline.on_mark(start.position.index, start.time_ms);
-        timeline.since = Some(start.position.index);
+        (timeline.since, timeline.measured_ms) = (Some(start.position.index), Some(0));
         self.edit(|catalog| {
             timeline.keyless_until = timeline.since.filter(|_| !catalog.serves_keys(&start));
             catalog
@@ -180,6 +180,7 @@ impl Writer {
                 moves: Moves::default(),
                 fault: None,
                 timeline,
+                added_ms: Vec::new(),
                 complete_reads: 0,
             });
             catalog.last_chain_id
@@ -264,6 +265,9 @@ impl Writer {
             let previous = chain.snapshots.last().map(|it| it.mark.position.index);
             assert!(previous < Some(index) && index <= chain.end.position.index);
             chain.snapshots.push(snapshot);
+            chain
+                .added_ms
+                .push((index, chain.timeline.on_snapshot(index)));
             chain.fault = None;
             if previous.is_none() && serves_keys && chain.state == ChainState::Following {
                 catalog.record_gap();
@@ -516,7 +520,7 @@ pub(crate) fn advance(chain: &mut Chain, batch: &Batch, read: ReadTime) {
     }
     // Without a progress marker, more records with the same time can follow.
     let last_ms = batch.records.iter().rev().find_map(|it| it.time_ms);
-    let reached_ms = chain.time_of(&chain.end);
+    let reached_ms = chain.end.time_ms.min(timeline.time_ms);
     let partial_ms = last_ms.map_or(chain.end.time_ms, |ms| reached_ms.max(ms - 1));
     chain.end.time_ms = batch.complete_ms.unwrap_or(partial_ms);
     chain.end.position = batch.next;

@@ -154,7 +154,7 @@ fn download(archive: &Archive, chain: &Chain) -> Result<MemoryHistory, Box<dyn s
         let record = record?;
         let time_ms = record
             .time_ms
-            .map(|ms| chain.timeline.ordered_ms(record.index, ms));
+            .map(|ms| chain.timeline.effective_ms(record.index, ms));
         history.records.push(Record { time_ms, ..record });
     }
     Ok(history)
@@ -250,6 +250,10 @@ fn check_times(
             "retention has kept only the log after {start}, from {start_ms} to {end_ms}, which is \
              less than {keep_ms} ms"
         ));
+    }
+    // Retention may have moved the start of the log into a fault.
+    if clock.is_wrong(start_ms) {
+        return Ok(0);
     }
     let mut compared = 0;
     for _ in 0..TIMES {

@@ -163,6 +163,7 @@ fn read(objects: Objects) -> Result<(), Error> {
     );
     for chain in &catalog.chains {
         chain.timeline.later_shift_ms(0);
+        archive.candidates(chain, 20_000)?;
         for snapshot in &chain.snapshots {
             archive.snapshot(snapshot)?.verify()?;
             for record in archive.records(chain, snapshot) {
@@ -170,7 +171,7 @@ fn read(objects: Objects) -> Result<(), Error> {
                 assert!(record.index > snapshot.mark.position.index);
                 chain
                     .timeline
-                    .ordered_ms(record.index, record.time_ms.unwrap_or(0));
+                    .effective_ms(record.index, record.time_ms.unwrap_or(0));
             }
         }
     }

@@ -134,9 +134,7 @@ fn read_chain(
         for record in damage::records(archive, chain, start) {
             let fault = match record {
                 Ok(record) if record.time_ms > Some(until_ms) => break,
-                Ok(mut record) => {
-                    let repair = |ms| chain.timeline.repaired_ms(record.index, ms);
-                    record.time_ms = record.time_ms.map(repair);
+                Ok(record) => {
                     search.add(&mut cursor, &record)?;
                     continue;
                 }

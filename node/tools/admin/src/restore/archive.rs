@@ -8,7 +8,7 @@ use super::point::{Backups, Log, Plan, Point};
 use super::scratch::ScratchFile;
 use super::selection::Selection;
 use super::source::Source;
-use super::{clocks, flushes, is_due, report};
+use super::{clocks, flushes, is_due, other_flushes, report};
 use crate::common::archive::{foreign_files, open_after};
 use crate::common::screen::Screen;
 use holdfast_archive::{Location, format_time};
@@ -184,6 +184,7 @@ pub fn replay(
         let flushed = flushed_data(&shards, selects, time_ms, &workspace, &mut output);
         let (flushed, keys) = output.finish(flushed).map_err(explain)?;
         flushes::report(&flushed, keys, screen);
+        other_flushes::warn(plan, screen);
         return Ok((keys, Vec::new()));
     }
     let shards = Vec::from_iter(logs.zip(plan.shards.iter().map(|(_, cut)| *cut)));

@@ -28,6 +28,13 @@ pub fn plan<'a>(backups: &'a Backups, positions: &[Position]) -> Result<Plan<'a>
     for ((.., is_cluster), (log, positions)) in groups {
         let time_ms = time_of_flush(&log, positions[positions.len() - 1])?;
         plan.time_ms = plan.time_ms.max(time_ms.unwrap_or(log.chain.end.time_ms));
+        let first_ms = match positions[..] {
+            [first, _, ..] if is_cluster => time_of_flush(&log, first)?,
+            _ => None,
+        };
+        let times_ms = first_ms.into_iter().chain(time_ms);
+        plan.flush_times_ms
+            .extend(times_ms.map(|ms| (log.chain.shard, ms)));
         plan.shards.push((log, Cut::Before(positions[0])));
         plan.flushes.push(Flushes {
             positions,

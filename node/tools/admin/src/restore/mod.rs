@@ -22,6 +22,7 @@ mod flushes;
 mod inventory;
 mod migrations;
 mod options;
+mod other_flushes;
 mod point;
 mod pool;
 mod primaries;

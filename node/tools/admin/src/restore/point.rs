@@ -3,7 +3,7 @@
 use crate::common::age::now_ms;
 use crate::common::archive::AHEAD_MS_MAX;
 use crate::common::damage;
-use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, SnapshotReader, Timeline};
+use holdfast_archive::{Archive, Backup, Catalog, Chain, Kind, Snapshot, SnapshotReader};
 use holdfast_feed::Position;
 use holdfast_ids::ShardId;
 use holdfast_replay::{Base, Cut, Error, Flushes, History, Records, base_for, time_of};
@@ -92,27 +92,13 @@ pub struct Log<'a> {
     bases: Vec<Base>,
     /// The snapshot of each base.
     snapshots: Vec<&'a Snapshot>,
-    correct: Correction,
 }
 
-/// Corrects the time of the entry at an index.
-type Correction = fn(&Timeline, u64, u64) -> u64;
-
 impl<'a> Log<'a> {
-    /// Returns a log to cut by position.
     pub fn new(backups: &'a Backups, chain: &'a Chain) -> Log<'a> {
-        Log::with(backups, chain, Timeline::repaired_ms)
-    }
-
-    /// Returns a log whose times are in order.
-    fn ordered(backups: &'a Backups, chain: &'a Chain) -> Log<'a> {
-        Log::with(backups, chain, Timeline::ordered_ms)
-    }
-
-    fn with(backups: &'a Backups, chain: &'a Chain, correct: Correction) -> Log<'a> {
         let base = |it: &Snapshot| Base {
             position: it.mark.position,
-            time_ms: correct(&chain.timeline, it.mark.position.index, it.mark.time_ms),
+            time_ms: chain.time_of(&it.mark),
             slots: it.mark.slots.clone(),
             emptied: it.emptied.clone(),
         };
@@ -122,7 +108,6 @@ impl<'a> Log<'a> {
             chain,
             bases,
             snapshots: chain.snapshots.iter().collect(),
-            correct,
         }
     }
 
@@ -188,8 +173,8 @@ impl History for Log<'_> {
         let records = damage::records(&self.backups.archive, self.chain, self.snapshots[base]);
         Box::new(records.map(|record| {
             let mut record = record.map_err(|it| self.record_failed(&it))?;
-            let correct = |ms| (self.correct)(&self.chain.timeline, record.index, ms);
-            record.time_ms = record.time_ms.map(correct);
+            let effective = |ms| self.chain.timeline.effective_ms(record.index, ms);
+            record.time_ms = record.time_ms.map(effective);
             Ok(record)
         }))
     }
@@ -219,6 +204,8 @@ pub struct Plan<'a> {
     pub shards: Vec<(Log<'a>, Cut)>,
     /// For [`Point::Flushed`], the flushes in each of `shards`, whose cut precedes them.
     pub flushes: Vec<Flushes>,
+    /// When the first and the last of each of `flushes` happened.
+    pub flush_times_ms: Vec<(ShardId, u64)>,
     pub time_ms: u64,
     pub is_cluster: bool,
     /// Whether the backup has only an RDB file per shard, and no log.
@@ -263,8 +250,10 @@ impl<'a> Plan<'a> {
             (Ok(chains), _) => (chains.clone(), Cut::Time(time_ms)),
             (Err(_), Some(backup)) => (catalog.chains_at_end(backup), Cut::End),
             (Err(error), None) => {
-                let doubt =
-                    doubt.map_or(String::new(), |it| format!(". The reason may be that {it}"));
+                let doubt = doubt.map_or(String::new(), |it| {
+                    let choices = super::clocks::choices(&backups.archive, time_ms);
+                    format!(". The reason may be that {it}.\n{choices}")
+                });
                 return Err(Error::Input(format!("{error}{doubt}")));
             }
         };
@@ -279,7 +268,7 @@ impl<'a> Plan<'a> {
         Ok(Plan {
             shards: chains
                 .into_iter()
-                .map(|it| (Log::ordered(backups, it), cut))
+                .map(|it| (Log::new(backups, it), cut))
                 .collect(),
             time_ms,
             is_cluster,
@@ -353,7 +342,7 @@ fn before_in<'a>(
         }
         match earliest_ms {
             Some(time_ms) if chain.has_time(time_ms) => {
-                shards.push((Log::ordered(backups, chain), Cut::Time(time_ms)))
+                shards.push((Log::new(backups, chain), Cut::Time(time_ms)))
             }
             None if !chain.end.slots.owned().is_empty() => {
                 return Err(Error::Cut(format!(

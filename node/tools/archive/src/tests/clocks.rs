@@ -75,20 +75,25 @@ fn downgrade(dir: &Directory, change: impl FnOnce(&mut Catalog)) {
     store.put(names::MANIFEST, manifest.encode()).unwrap();
 }
 
+fn candidates(archive: &Archive, at: i64) -> Vec<u64> {
+    let found = archive.candidates(&archive.catalog().chains[0], ms(at));
+    Vec::from_iter(found.unwrap().iter().map(|it| it.position.index))
+}
+
 #[test]
 fn a_backup_advances_after_its_clock_is_set_back() {
     let dir = Directory::new();
     let writer = dir.writer();
     server(&writer, 3600).tick(11, 3600).tick(12, 0).tick(20, 0);
-    assert_eq!(dir.ranges(&writer), [(ms(12), ms(20))]);
+    assert_eq!(dir.ranges(&writer), [(ms(3610), ms(20))]);
     downgrade(&dir, |it| {
         (it.backups[0].until_ms, it.backups[0].is_exact) = (ms(3611), false);
     });
     let mut archive = dir.archive();
     assert!(archive.catalog().latest().unwrap().is_exact);
     archive.find_jumps(ms(15)..=ms(15)).unwrap();
-    assert_eq!(archive.catalog().at(ms(15)).unwrap().len(), 1);
-    assert_eq!(archive.catalog().doubt(ms(15)), None);
+    assert!(archive.catalog().doubt(ms(15)).is_some());
+    assert_eq!(candidates(&archive, 15), [11, 12]);
 }
 
 #[test]
@@ -99,6 +104,7 @@ fn jumps_before_a_shard_has_slots_leave_no_doubt() {
     let new = Shard::skewed(&writer, ChainState::Following, 2, &[], 10, 0);
     new.tick(11, 3600).tick(1000, 3600).tick(1001, 0);
     assert_eq!(dir.archive().catalog().doubt(ms(1005)), None);
+    assert_eq!(new.chain().timeline.effective_ms(11, ms(3611)), ms(1001));
     // This record's time is its index, so the clock has been set back by years.
     new.own(1002, LOW, 1).tick(1003, 0);
     assert!(dir.archive().catalog().jumps().count() > 0);
@@ -116,8 +122,8 @@ fn jumps_are_found_in_a_log_whose_writer_did_not_record_them() {
     archive.find_jumps(ms(25)..=ms(25)).unwrap();
     let catalog = archive.catalog();
     assert!(catalog.doubt(ms(21)).unwrap().contains("clock"));
-    assert_eq!(catalog.doubt(ms(25)), None);
-    assert_eq!(catalog.chains[0].timeline.ordered_ms(21, ms(3621)), ms(22));
+    assert_eq!(catalog.doubt(ms(15)), None);
+    assert_eq!(candidates(&archive, 35), [20, 21, 30]);
 }
 
 #[test]
@@ -268,6 +274,34 @@ fn a_stored_period_that_ends_before_it_starts_is_readable() {
         "is_open": false, "is_logged": false,
     }]);
     let timeline: Timeline = serde_json::from_value(stored).unwrap();
-    assert_eq!(timeline.repaired_ms(2, 7), 5);
+    assert_eq!(timeline.jumped_ms(0, 9), 0);
     assert_eq!(timeline.later_shift_ms(0), None);
+}
+
+#[test]
+fn no_time_counts_while_the_archiver_is_stopped() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let chain = server(&writer, 0).tick(20, 0).snapshot().1;
+    writer.close().unwrap();
+    for (at, offset) in [(21, 50), (22, YEAR), (23, 3 * YEAR)] {
+        let writer = dir.writer();
+        let shard = Shard(&writer, chain).tick(at, offset);
+        writer.retain(keep(30_000), u64::MAX, || false).unwrap();
+        assert_eq!(shard.snapshots(), [10, 20], "{offset}");
+        writer.close().unwrap();
+    }
+}
+
+#[test]
+fn the_snapshots_of_an_earlier_release_expire() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let shard = server(&writer, 0).tick(20, 0).snapshot();
+    let chain = shard.tick(50, 0).snapshot().tick(60, 0).1;
+    writer.close().unwrap();
+    downgrade(&dir, |it| it.chains[0].added_ms.clear());
+    let writer = dir.writer();
+    writer.retain(keep(30_000), u64::MAX, || false).unwrap();
+    assert_eq!(Shard(&writer, chain).snapshots(), [20, 50]);
 }

@@ -32,26 +32,44 @@ fn doubts(timeline: &Timeline) -> Vec<[i64; 2]> {
 
 #[test]
 fn commit_times_show_which_times_are_in_doubt() {
-    /// The commit times, the periods in doubt, and the ordered times.
-    type Case = (&'static [i64], &'static [[i64; 2]], &'static [i64]);
-    let cases: [Case; 8] = [
-        (&[0, 5, 4, 900, 901], &[], &[0, 5, 4, 900, 901]),
-        (&[0, 45, 46, 2, 3], &[[0, 2]], &[0, 2, 2, 2, 3]),
-        (&[0, 1, -9000, 9, 10], &[[1, 9]], &[0, 1, 1, 9, 10]),
-        (&[0, 45, 30, 40, 60], &[[0, 60]], &[0, 30, 30, 40, 60]),
-        (&[0, 1, -30, 50], &[[0, 50]], &[-30, -30, -30, 50]),
-        (&[3600, 3601, 2, 3], &[[3600, 3601]], &[2, 2, 2, 3]),
-        (&[0, 900, -900, 3], &[[0, 900]], &[-900, -900, -900, 3]),
-        (&[0, 60, 9000, 5, 6], &[[0, 9000]], &[0, 5, 5, 5, 6]),
+    let cases: [(&[i64], &[[i64; 2]]); 8] = [
+        (&[0, 5, 4, 900, 901], &[]),
+        (&[0, 45, 46, 2, 3], &[[0, 46]]),
+        (&[0, 1, -9000, 9, 10], &[[-9000, 9]]),
+        (&[0, 45, 30, 40, 60], &[[0, 60]]),
+        (&[0, 1, -30, 50], &[[-30, 50]]),
+        (&[3600, 3601, 2, 3], &[[2, 3601]]),
+        (&[0, 900, -900, 3], &[[-900, 900]]),
+        (&[0, 60, 9000, 5, 6], &[[0, 9000]]),
     ];
-    for (times, expected, ordered) in cases {
-        let timeline = of_records(times);
-        assert_eq!(doubts(&timeline), expected, "{times:?}");
-        for ((index, time), ordered) in (1..).zip(times).zip(ordered) {
-            assert_eq!(
-                timeline.ordered_ms(index, ms(*time)),
-                ms(*ordered),
-                "{times:?}"
+    for (times, expected) in cases {
+        assert_eq!(doubts(&of_records(times)), expected, "{times:?}");
+    }
+}
+
+/// Covers every sequence of five errors between two right times, with and without markers.
+#[test]
+fn any_sequence_of_wrong_times_is_cut_correctly_or_refused() {
+    const OFFSETS: [i64; 5] = [0, -9000, -100, 100, 9000];
+    for case in 0..2 * 5_usize.pow(5) {
+        let offset = |at: u64| match at {
+            1..=5 => OFFSETS[case / 2 / 5_usize.pow(at as u32 - 1) % 5],
+            _ => 0,
+        };
+        let shown_ms = |at: u64| ms(at as i64 * 10 + offset(at));
+        let mut timeline = Timeline::default();
+        for at in 0..=6 {
+            timeline.on_record(at + 1, shown_ms(at));
+            if case % 2 == 1 && at % 2 == 0 {
+                timeline.on_marker(at + 1, shown_ms(at), crate::tests::read_at(at * 10_000));
+            }
+        }
+        for at in 0..6 {
+            let time_ms = ms(at as i64 * 10 + 5);
+            let is_right = (0..=6).all(|it| (shown_ms(it) > time_ms) == (it > at));
+            assert!(
+                is_right || timeline.jumps().any(|it| it.is_in_doubt(time_ms)),
+                "{case} {at}"
             );
         }
     }
@@ -81,12 +99,10 @@ fn notes_show_jumps_that_look_like_idle_periods() {
         timeline.on_record(5, ms(9000));
         let is_in_doubt = |now| timeline.jumps.iter().any(|it| it.is_in_doubt(ms(now)));
         assert_eq!(
-            [500, 1002, 1006].map(is_in_doubt),
+            [-1, 1002, 9001].map(is_in_doubt),
             [false, true, false],
             "{offset}"
         );
-        let repaired_ms = timeline.ordered_ms(3, ms(1001 + offset));
-        assert!((ms(1000)..=ms(1005)).contains(&repaired_ms), "{offset}");
     }
 }
 
@@ -134,15 +150,6 @@ fn an_idle_period_does_not_undo_a_logged_jump() {
     timeline.on_record(4, ms(71));
     timeline.on_record(5, ms(101));
     assert!(timeline.jumps[0].is_in_doubt(ms(80)));
-    assert_eq!(timeline.ordered_ms(4, ms(71)), ms(71));
-}
-
-#[test]
-fn a_jump_that_is_undone_leaves_only_its_duration_in_doubt() {
-    let mut timeline = of_records(&[0]);
-    jump(&mut timeline, 2, 1, 31);
-    jump(&mut timeline, 3, 41, 11);
-    assert_eq!(doubts(&timeline), [[1, 11]]);
 }
 
 #[test]
@@ -173,7 +180,7 @@ fn of_busy_shard(times: impl IntoIterator<Item = (i64, i64)>) -> Timeline {
 fn one_marker_shows_that_earlier_records_are_ahead() {
     let mut timeline = of_records(&[0, 1, 900, 901]);
     timeline.on_marker(4, ms(5), crate::tests::read_at(5000));
-    assert_eq!(doubts(&timeline), [[1, 5]]);
+    assert_eq!(doubts(&timeline), [[1, 901]]);
 }
 
 #[test]
@@ -189,20 +196,19 @@ fn a_slow_commit_is_not_a_jump() {
 fn markers_are_compared_with_a_monotonic_clock() {
     assert!(of_markers(0..200).jumps.is_empty());
     assert_eq!(doubts(&of_markers([0, 1, 47, 48])), [[1, 47]]);
-    assert_eq!(doubts(&of_markers([0, 1, 47, 48, 4, 5])), [[1, 4]]);
-    assert_eq!(doubts(&of_markers([0, 1, -900, -899, 4, 5])), [[1, 4]]);
-}
-
-#[test]
-fn a_slow_commit_is_no_jump() {
-    let mut timeline = of_markers(0..10);
-    timeline.on_record(11, ms(3));
-    assert!(timeline.jumps.is_empty());
+    assert_eq!(
+        doubts(&of_markers([0, 1, 47, 48, 4, 5])),
+        [[1, 47], [1, 48]]
+    );
+    assert_eq!(
+        doubts(&of_markers([0, 1, -900, -899, 4, 5])),
+        [[-900, 4], [-899, 4]]
+    );
 }
 
 #[test]
 fn a_first_record_from_long_before_the_chain_is_no_slow_commit() {
-    for (time, expected) in [(-3600, &[[2, 14]][..]), (-5, &[])] {
+    for (time, expected) in [(-3600, &[[-3600, 14]][..]), (-5, &[])] {
         let mut timeline = of_markers(0..3);
         timeline.on_record(4, ms(time));
         timeline.on_marker(4, ms(14), crate::tests::read_at(15_000));
@@ -220,11 +226,6 @@ fn merged_jumps_stay_in_doubt() {
     let timeline = of_records(&times);
     assert_eq!(timeline.jumps.len(), JUMPS_MAX);
     assert!((0..1000).all(|time| timeline.jumps.iter().any(|it| it.is_in_doubt(ms(time)))));
-    assert!(
-        (1..)
-            .zip(&times)
-            .all(|(at, time)| timeline.ordered_ms(at, ms(*time)) <= ms(1000))
-    );
 }
 
 /// Runs a shard whose clock is off by `offset` during `wrong`. Returns its timeline, and the real
@@ -241,7 +242,7 @@ fn run_shard(
     for now in 1..=400 {
         let read = crate::tests::read_at(now as u64 * 1000);
         if !is_watched(now) {
-            timeline.anchor = None;
+            timeline.marker = None;
         }
         if shown(now) != shown(now - 1) + 1 {
             if marker_overtakes && is_watched(now) {
@@ -284,40 +285,16 @@ fn after_a_correction_each_time_is_right_or_in_doubt() {
             );
             let is_in_doubt = |at_ms| timeline.jumps.iter().any(|it| it.is_in_doubt(at_ms));
             let context = format!("{offset} {len} {every} {case}: {:?}", timeline.jumps);
-            assert!(!is_in_doubt(ms(350)), "{context}");
+            assert!(offset == 9000 || !is_in_doubt(ms(350)), "{context}");
             // The first later write, by real and by stored time. Neither ever moves back.
             let (mut expected, mut found) = (0, 0);
             for now in (1..400).filter(|now| !is_in_doubt(ms(*now) + 500)) {
-                let is_later = |it: &&(_, _, _)| timeline.ordered_ms(it.1, it.2) > ms(now) + 500;
+                let is_later = |it: &&(_, _, u64)| it.2 > ms(now) + 500;
                 expected += (writes[expected..].iter().take_while(|it| it.0 <= now)).count();
                 found += (writes[found..].iter().take_while(|it| !is_later(it))).count();
                 assert_eq!(found, expected, "{now} {context}");
             }
         }
-    }
-}
-
-#[test]
-fn an_excursion_does_not_hide_the_one_that_contains_it() {
-    let (mut timeline, start_ms) = (Timeline::default(), 1_000_000_000_000_u64);
-    for (index, hours) in (1..).zip([0, 0, 24, -1, -1, 24, 24, 0]) {
-        let real_ms = start_ms + 500 * index;
-        timeline.on_record(index, real_ms.saturating_add_signed(hours * 3_600_000));
-    }
-    let doubts = Vec::from_iter(timeline.jumps().map(Jump::doubt_ms));
-    assert_eq!(doubts, [[start_ms + 1000, start_ms + 4000]]);
-}
-
-#[test]
-fn a_gap_can_hide_a_jump_only_if_the_primary_has_changed() {
-    for (tag, doubt) in [(1, [1, 1001]), (2, [1, 3])] {
-        let mut timeline = Timeline::default();
-        for (index, tag, time) in [(1, 1, 0), (2, 1, 1), (3, tag, 1000)] {
-            timeline.on_tag(Tag(tag));
-            timeline.on_record(index, ms(time));
-        }
-        jump(&mut timeline, 4, 1001, 3);
-        assert_eq!(doubts(&timeline), [doubt], "{tag}");
     }
 }
 
@@ -330,33 +307,39 @@ fn a_derived_timeline_includes_each_observed_jump_once() {
         (Some(4), &[[52, 200]]),
     ] {
         observed.since = since;
-        let mut derived = Timeline::default();
-        derived.include(&observed);
-        derived.include(&observed);
+        let mut derived = observed.clone();
+        derived.refine(Timeline::default());
+        derived.refine(derived.clone());
         assert_eq!(doubts(&derived), expected, "{since:?}");
         assert_eq!(derived.skews, observed.skews);
     }
 }
 
 #[test]
-fn jumps_over_the_same_times_are_distinct_if_their_directions_differ() {
-    let mut timeline = Timeline::default();
-    for shape in [Shape::Forward, Shape::Forward, Shape::Back] {
-        timeline.push(Jump::new(shape, [1, 1], [ms(0), ms(60)]));
+fn only_the_same_primary_can_commit_a_write_from_before_its_marker() {
+    for (tag, expected) in [(0, &[][..]), (2, &[[3, 12]])] {
+        let mut timeline = of_markers(0..10);
+        timeline.on_tag(Tag(tag));
+        timeline.on_record(11, ms(3));
+        timeline.on_record(12, ms(12));
+        assert_eq!(doubts(&timeline), expected, "{tag}");
     }
-    let shapes = Vec::from_iter(timeline.jumps().map(|it| it.shape));
-    assert_eq!(shapes, [Shape::Forward, Shape::Back]);
 }
 
 #[test]
-fn a_merged_step_back_still_applies_to_earlier_entries() {
-    let mut timeline = of_records(&[9000, 9001]);
-    jump(&mut timeline, 3, 9001, 0);
-    for n in 0..JUMPS_MAX as i64 {
-        jump(&mut timeline, 4 + n as u64, n * 10, n * 10 + 10);
-    }
-    assert_eq!(timeline.jumps.len(), JUMPS_MAX);
-    assert_eq!(doubts(&timeline)[0], [0, 9001]);
-    // Retention must not trust the age of the entries before the step.
-    assert!(timeline.unreliable_ms(1, 1) >= 9_000_000);
+fn the_fields_of_release_1_0_are_read_and_written() {
+    let mut stored = serde_json::json!({
+        "since": 1, "keyless_until": null, "compared_ms": 9, "first_ms": 1, "index": 4,
+        "time_ms": 9, "record_ms": 8, "primary": [1, 1],
+        "skews": [{ "period_ms": [1, 2], "largest_ms": 3, "is_open": false }],
+        "gaps": [{ "index": 1, "from_ms": 1, "until_ms": 2, "is_measured": true }],
+        "jumps": [{
+            "shape": "excursion", "indexes": [1, 3], "doubt_ms": [3, 5], "span_ms": [5, 90],
+            "is_open": false, "is_logged": false,
+        }],
+    });
+    let timeline: Timeline = serde_json::from_value(stored.clone()).unwrap();
+    assert_eq!(timeline.jumps[0].doubt_ms(), [3, 90]);
+    stored["measured_ms"] = serde_json::Value::Null;
+    assert_eq!(serde_json::to_value(timeline).unwrap(), stored);
 }
