@@ -144,15 +144,15 @@ fn a_restore_is_right_or_says_that_a_clock_makes_it_uncertain() {
         (
             ahead,
             [
-                (Some(25), true, "abc"),
-                (Some(15), false, ""),
+                (Some(5), true, ""),
+                (Some(25), false, ""),
                 (None, true, "abcd"),
             ],
         ),
         (
             behind,
             [
-                (Some(15), true, "a"),
+                (Some(15), false, ""),
                 (Some(25), false, ""),
                 (Some(35), true, "abcd"),
             ],
@@ -161,7 +161,7 @@ fn a_restore_is_right_or_says_that_a_clock_makes_it_uncertain() {
             started_ahead,
             [
                 (None, true, "abc"),
-                (Some(15), true, "ab"),
+                (Some(15), false, ""),
                 (Some(5), false, ""),
             ],
         ),
@@ -190,7 +190,7 @@ fn a_restore_is_right_or_says_that_a_clock_makes_it_uncertain() {
         }
         if times == set_back {
             let found = fixture.restore(&archive, Some(45), "--damaged");
-            assert_eq!(found, (false, true, "abc".into()));
+            assert_eq!(found, (false, true, "a".into()));
             let (success, output) = holdfast("backup verify", &archive);
             assert!(
                 success && output.contains("was set back") && !output.contains("OK"),

@@ -192,6 +192,7 @@ fn a_restore_knows_of_a_jump_that_no_archiver_has_watched() {
     let mut archiver = archive.follow(cluster.port(node), "");
     archiver.wait_for("can be restored from");
     archiver.stop();
+    let first = info(&mut client).last;
 
     // Each step returns a time between its write and the next step.
     let mut step = |hours, write| {
@@ -209,8 +210,11 @@ fn a_restore_knows_of_a_jump_that_no_archiver_has_watched() {
     archiver.catch_up(cluster.client(node));
 
     let restore = format!("restore --to {} --until", cluster.port(target));
-    archive.fails(&format!("{restore} {during}"), "was wrong for a while");
-    archive.ok(&format!("{restore} {after}"));
+    archive.fails(&format!("{restore} {during}"), "jumped forward");
+    let records = records_after(&mut client, first);
+    let candidate = format!("--before {} ", records[records.len() - 2].end(first.shard));
+    archive.fails(&format!("{restore} {after}"), &candidate);
+    archive.ok(&restore.replace("--until", &candidate));
     assert_eq!(cluster.client(target).ask("GET key"), "after");
     assert_eq!(cluster.client(target).ask("GET ahead"), "1");
 }
