@@ -33,8 +33,15 @@ pub(crate) fn is_short(core: &Core) -> bool {
 pub(crate) fn refuses(core: &Core, id: ConnId, entry: &Entry) -> bool {
     match entry.special {
         Special::Exec => is_short(core) && queue_needs_memory(core, id),
-        _ => entry.may_grow && is_short(core),
+        _ if entry.may_grow => is_short(core),
+        // Messages pile up for a stalled node or proxy. Data alone leaves some margin for them.
+        _ => publishes(entry) && core.host.memory_margin() == 0,
     }
+}
+
+#[inline]
+fn publishes(entry: &Entry) -> bool {
+    entry.spec.flags.has(Flags::PUBSUB) && entry.spec.flags.has(Flags::MAY_REPLICATE)
 }
 
 #[cold]

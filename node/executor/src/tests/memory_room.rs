@@ -489,12 +489,11 @@ fn subscriber_is_closed_within_the_command_that_uses_up_the_margin() {
     let mut t = Test::new(false);
     let subscriber = run(&mut t, "SUBSCRIBE c");
     t.ex.core.host = Box::new(Overdrawn(AtomicU64::new(32)));
-    ask(&mut t, "PUBLISH c short");
+    assert!(ask(&mut t, "PUBLISH c m").starts_with("-OOM "));
+    let script = "EVAL for\ti=1,ARGV[1]do\tredis.call('PUBLISH','c',i)end 0";
+    ask(&mut t, &format!("{script} 1"));
     assert!(!is_closed(&t, subscriber));
-    ask(
-        &mut t,
-        &format!("PUBLISH c {}\n", "x".repeat(1000)).repeat(100),
-    );
+    ask(&mut t, &format!("{script} 3000"));
     assert!(is_closed(&t, subscriber));
 }
 
