@@ -14,11 +14,7 @@ enum Contents {
     Pem,
 }
 
-const NEW_COMMANDS: [&str; 3] = [
-    "holdfast|differences",
-    "holdfast|finalize",
-    "holdfast|resync",
-];
+const NEW_COMMANDS: [&str; 1] = ["holdfast|finalize"];
 
 /// Returns a command that ACL `rules` name and the previous release lacks.
 pub fn new_command_in(rules: &[u8]) -> Option<&'static str> {

@@ -164,3 +164,20 @@ fn rules_name_a_new_command_only_after_finalization() {
         assert_eq!(node.change(command), "+OK\r\n");
     }
 }
+
+#[test]
+fn rules_never_name_a_command_that_release_1_0_lacks() {
+    let mut node = Node::start("--aclfile", "", "");
+    node.t.ex.core.finalized.set();
+    std::fs::write(&node.file, "user ops +holdfast|resync").unwrap();
+    for command in [
+        "ACL SETUSER ops +@all -holdfast|resync",
+        "ACL SETUSER ops \"(~* +HOLDFAST|Differences)\"",
+        "ACL LOAD",
+    ] {
+        assert!(
+            node.change(command).contains("Unknown command"),
+            "{command}"
+        );
+    }
+}
