@@ -143,6 +143,14 @@ async fn with_writes_paused(
     }
     // If the executor has stopped, there are no writes to resume.
     let _ = executor.run(ResumeSlots(PauseId::HandOver)).await;
+    // Either copy may be the correct one, so the transfer is not refused.
+    let differs = executor.read_now(|it| !it.copies.differing_keys(&it.core).is_empty());
+    if result.is_ok() && matches!(differs.await, Ok(true)) {
+        warn!(
+            "The primary has changed while the shard's copies differ, so clients may now read \
+             other values. See \"Copies differ\" in docs/recovery.md"
+        );
+    }
     result
 }
 

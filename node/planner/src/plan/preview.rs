@@ -140,8 +140,8 @@ pub fn check(
     Ok(())
 }
 
-/// Checks that a plan removes no node whose data differs from another copy, and moves no slots
-/// from it.
+/// Checks that a plan removes no node whose data differs from another copy, moves no slots from
+/// it, and does not replace it as the primary.
 fn keeps_differing_copies(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> Result<(), String> {
     let is_removed = |id: &str| match cluster.is_server() {
         true => {
@@ -152,11 +152,14 @@ fn keeps_differing_copies(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> R
             |it| matches!(it, Step::Reset { node } | Step::Move { from: node, .. } if node == id),
         ),
     };
+    let is_demoted = |id: &str| {
+        (steps.iter()).any(|it| matches!(it, Step::Promote { primary, .. } if primary == id))
+    };
     let mut differing = cluster
         .nodes
         .values()
         .filter(|node| node.reports(|it| it.differing_keys > 0));
-    match differing.find(|it| !shape.force && is_removed(it.id())) {
+    match differing.find(|it| !shape.force && (is_removed(it.id()) || is_demoted(it.id()))) {
         Some(node) => Err(format!(
             "the data of {} differs from another copy, and may be the correct one. Repair that \
              first, or pass --force",

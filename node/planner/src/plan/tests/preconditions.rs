@@ -156,6 +156,15 @@ fn check_replacement(world: &World, differing: [&str; 2], force: bool) -> Result
 }
 
 fn assert_differing_copy_is_kept(world: &World) {
+    let cluster = world
+        .clone()
+        .with("a1", |it| it.differing_keys = 1)
+        .observe();
+    let shape = edit::replace_node(&cluster, "b1:6379", "b9:6379").unwrap();
+    let [primary, node] = ["a1", "b1"].map(String::from);
+    let why = check(&shape, &cluster, &[Step::Promote { node, primary }], &[]).unwrap_err();
+    assert!(why.starts_with("the data of a1:6379 differs"), "{why}");
+
     let why = check_replacement(world, ["a1", "b1"], false).unwrap_err();
     assert!(why.starts_with("the data of b1:6379 differs"), "{why}");
     assert_eq!(check_replacement(world, ["a1", "b1"], true), Ok(()));
