@@ -16,6 +16,7 @@ use crate::connection::{Close, ConnId, Connection, State, Wait};
 use crate::core::Core;
 use crate::core::budget::STALL_MS;
 use crate::executor::Executor;
+use crate::forwarding;
 
 /// Interval between reviews of the closed connections.
 const REVIEW_MS: u64 = 20;
@@ -83,11 +84,40 @@ impl Overload {
 impl Executor {
     /// Records that the peer has closed its side, which may be long before its input is read.
     pub fn on_hang_up(&mut self, id: ConnId) {
-        self.forwarding.note_closed(&mut self.core, id);
         if let Some(c) = self.core.conns.get_mut(id) {
             c.load.has_hung_up = true;
             self.core.dirty.note_change(c);
         }
+        forwarding::claim_keys(self, id);
+    }
+
+    /// Handles a socket that the driver has closed. Writing a reply fails if the client has sent its
+    /// commands and left. A primary has executed them all by then, so a forwarder continues too.
+    pub fn on_socket_closed(&mut self, id: ConnId) {
+        let continues = self.core.conns.get(id).is_some_and(|c| {
+            let lanes = c.forward_queue().map_or(&[][..], |it| &it.lanes);
+            let has_unsent = lanes.iter().any(|it| it.sent < it.commands.len());
+            // An element must not be popped for a client that is gone.
+            c.waits_since_ms.is_none()
+                && !lanes.iter().flat_map(|it| &it.commands).any(|it| it.blocks)
+                && (has_unsent && c.close == Close::Open || forwarding::has_backlog(&self.core, c))
+        });
+        if !continues || self.on_input_over(id) {
+            return self.on_closed(id);
+        }
+        self.detach(id);
+    }
+
+    /// Lets a connection continue without its socket. Returns whether it had one.
+    fn detach(&mut self, id: ConnId) -> bool {
+        let Some(c) = self.core.conns.get_mut(id).filter(|c| has_socket(c)) else {
+            return false;
+        };
+        (c.load.is_detached, c.info.fd) = (true, -1);
+        c.out.write_here(Replies::default());
+        self.core.dirty.add(c);
+        self.overload.detached += 1;
+        true
     }
 
     /// Returns a connection whose socket the driver must close, without calling
@@ -95,11 +125,7 @@ impl Executor {
     pub fn next_detached(&mut self) -> Option<ConnId> {
         loop {
             let id = self.overload.detaching.pop()?;
-            if let Some(c) = self.core.conns.get_mut(id) {
-                (c.load.is_detached, c.info.fd) = (true, -1);
-                c.out.write_here(Replies::default());
-                self.core.dirty.add(c);
-                self.overload.detached += 1;
+            if self.detach(id) {
                 return Some(id);
             }
         }

@@ -106,12 +106,12 @@ pub(crate) struct Awaited {
 }
 
 impl Awaited {
-    /// Returns whether the reply only has to be copied to the client.
+    /// Returns whether the reply, and the output behind it, only have to be copied to the client.
     fn is_verbatim(&self) -> bool {
         matches!(self.target, Target::Client)
             && !self.is_watch
             && !self.selects
-            && self.behind.is_none()
+            && self.behind.as_ref().is_none_or(|it| it.blobs.is_empty())
     }
 }
 
@@ -191,8 +191,6 @@ pub(crate) struct ForwardQueue {
     pub(crate) undecided: Option<usize>,
     /// A command in `order`, or one that it has overlapped with, changes users or settings.
     pub(crate) administers: bool,
-    /// The place of the connection's end in the order of arrival.
-    pub(crate) closed_at: Option<u64>,
     /// Whether keys may be watched after the last queued command.
     watches: bool,
     /// The watched keys and their databases. In a cluster, all of the keys are in `watched_slot`.
@@ -351,7 +349,7 @@ impl ForwardQueue {
     pub(crate) fn receive(
         &mut self,
         index: usize,
-        bytes: &[u8],
+        mut bytes: &[u8],
         out: &mut Vec<u8>,
         now_ms: u64,
     ) -> Result<(), Broken> {
@@ -363,6 +361,11 @@ impl ForwardQueue {
                 && let Some(len) = complete_len(&bytes[end..])
             {
                 end += len;
+                if let Some(behind) = &first.behind {
+                    out.extend_from_slice(&bytes[..end]);
+                    out.extend_from_slice(&behind.buf);
+                    (bytes, end) = (&bytes[end..], 0);
+                }
                 self.command_bytes -= first.len;
                 self.barriers -= usize::from(first.is_barrier);
                 self.order.pop_front();
@@ -522,12 +525,20 @@ impl ForwardQueue {
         self.order.front().is_some_and(|it| it.may_publish)
     }
 
-    /// Queues local output to follow all outstanding replies.
-    pub(crate) fn append_after_replies(&mut self, output: Replies) {
-        if let Some(last) = self.order.back_mut() {
-            last.len += output.len();
-            self.command_bytes += output.len();
-            last.behind.get_or_insert_default().append(output);
+    /// Moves the output after offset `start` behind all outstanding replies.
+    pub(crate) fn append_after_replies(&mut self, out: &mut Output, start: usize) {
+        let len = out.bytes_since(start);
+        let Some(last) = self.order.back_mut().filter(|_| len > 0) else {
+            return;
+        };
+        last.len += len;
+        self.command_bytes += len;
+        let behind = last.behind.get_or_insert_default();
+        if out.blobs.is_empty() {
+            behind.buf.extend_from_slice(&out.buf[start..]);
+            out.truncate(start);
+        } else {
+            behind.append(out.take_since(start));
         }
     }
 

@@ -47,6 +47,8 @@ pub(crate) struct Load {
     pub commands: u64,
     /// The socket is closed. The commands still execute, and their replies are discarded.
     pub is_detached: bool,
+    /// The memory of the claims on the keys in the remaining input.
+    pub claim_bytes: usize,
 }
 
 /// Returns the memory of a parser's list of `argc` arguments.
@@ -94,7 +96,7 @@ impl Connection {
         });
         let watched = 2 * self.transaction.watched_bytes() + self.watched_keys() * WATCH_BYTES;
         let prefixes = self.tracking.as_ref().map_or(0, |it| it.prefix_bytes);
-        waiting + queued + watched + prefixes + self.input.parser_bytes()
+        waiting + queued + watched + prefixes + self.input.parser_bytes() + self.load.claim_bytes
     }
 
     /// Returns the size of the commands and replies that wait for the server, or 0 if there are
@@ -117,6 +119,7 @@ impl Connection {
             + self.argv_bytes()
             + self.transaction.queued_bytes()
             + self.forwarded_client().map_or(0, |it| it.prelude_bytes)
+            + self.load.claim_bytes
             + self.out.held_bytes()
             + queue.map_or(0, |it| it.unanswered_bytes())
     }

@@ -25,6 +25,8 @@ pub(crate) enum Wait {
     Import,
     /// Earlier writes that this node has forwarded, and must now execute itself.
     InheritedWrites,
+    /// A closed connection's earlier write to the same key.
+    Claim,
     /// The retry of earlier writes that have been woken.
     EarlierWrites,
     /// The next primary, after the client was blocked at this one.
@@ -58,7 +60,7 @@ impl Wait {
             Route | Commit | Pause | AppendOnlyFile | Script | Load | Snapshot | Index | Import
             | InheritedWrites => true,
             EarlierWrites | NextPrimary | Query | Directory | Files | Settings | Replies
-            | Peers | Feed | ReadRound | SentinelGrace => false,
+            | Peers | Feed | ReadRound | SentinelGrace | Claim => false,
         }
     }
 }

@@ -4,7 +4,6 @@ use super::forward_queue::lane::Effect;
 use super::forward_queue::{ForwardQueue, LOST, STALE_KEYS_MAX};
 use super::forwarded_client::{Asked, ForwardedClient, WINDOW_BYTES};
 use super::output::Output;
-use super::replies::Replies;
 use super::script_reads::ScriptReads;
 use super::{ConnId, Connection, Connections};
 use crate::journal::JournalPos;
@@ -109,16 +108,8 @@ impl Connection {
     /// If forwarded commands are outstanding, moves the local output written after offset `start`
     /// so that it follows their replies.
     pub(crate) fn hold_until_replies(&mut self, start: usize) {
-        if self.awaits_primary() && self.out.bytes_since(start) > 0 {
-            let output = self.out.take_since(start);
-            self.queue_after_replies(output);
-        }
-    }
-
-    /// Queues local output to follow all outstanding replies.
-    pub(crate) fn queue_after_replies(&mut self, output: Replies) {
-        if let Some(queue) = self.forward_queue_mut() {
-            queue.append_after_replies(output);
+        if let Some(Side::Client(queue)) = self.forwarding.as_deref_mut() {
+            queue.append_after_replies(&mut self.out, start);
         }
     }
 

@@ -5,8 +5,9 @@
 //! write waits while an earlier one for its slot is *held*:
 //!
 //! - unsent, for example during a recovery, a resend delay or another suspect's turn;
-//! - *stranded* at a node that no longer serves the slot, and may return it;
-//! - or still in the input of a connection that was closed during a stall.
+//! - or *stranded* at a node that no longer serves the slot, and may return it.
+//!
+//! [`super::claims`] covers the writes that are still in the input of a closed connection.
 //!
 //! A durable server counts as one slot. A blocking command and those after it hold nothing up,
 //! because they may be waiting for a later write.
@@ -18,37 +19,18 @@ use super::frames::Offer;
 use super::links::{Forwarding, known_primary, primary_of, sessions_of};
 use super::relay::{LaneId, lanes_of, queue_of};
 use crate::acl::Access;
-use crate::connection::forward_queue::ForwardQueue;
 use crate::connection::forward_queue::lane::{Command, Lane};
-use crate::connection::side::Side;
-use crate::connection::{Close, ConnId, Connection, State, Wait};
+use crate::connection::{Close, Wait};
 use crate::core::Core;
-use crate::core::budget::STALL_MS;
 use crate::migration::exec::ExecMigrations;
 use crate::scripts::Cache;
 use holdfast_ids::NodeId;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-/// A closed connection whose command has waited this long may have been given up. Until then, it is
+/// A closed connection whose returned write is this old may have been given up. Until then, it is
 /// taken for a client that half-closes after its last command.
 const IMPATIENT_MS: u64 = 50;
-/// How long the remaining input of such a connection may delay other clients after the stall.
-const DRAIN_MS: u64 = 1000;
-
-/// A closed connection with commands that have not been sent.
-#[derive(Debug)]
-struct Closed {
-    id: ConnId,
-    /// The number of the connection's end.
-    arrival: u64,
-    /// Set once the connection has stalled, to the time until which it holds up later writes.
-    until_ms: Option<u64>,
-    /// When it stalled. Later commands that are slow do not extend the time.
-    stalled_ms: u64,
-    /// The slots of its latest commands, which stand in for those of its remaining input.
-    slots: Vec<Option<u16>>,
-}
 
 /// The order of arrival, and what is held in it.
 #[derive(Debug, Default)]
@@ -66,22 +48,16 @@ pub(super) struct Arrivals {
     inherited: Vec<LaneId>,
     /// Whether this node has forwarded commands that it has inherited, or could inherit.
     may_inherit: bool,
-    closed: Vec<Closed>,
     /// By slot, the number of the latest write that has been answered.
     answered: Vec<u64>,
 }
 
 impl Arrivals {
-    /// Returns the number of lanes and connections for which local writes may be waiting.
-    fn awaited(&self) -> usize {
-        self.inherited.len() + self.closed.len()
-    }
-
-    /// Numbers a client's next command. The input of a closed connection arrived before its end.
+    /// Numbers a command.
     #[inline]
-    pub fn number(&mut self, queue: &ForwardQueue) -> u64 {
+    pub fn number(&mut self) -> u64 {
         self.latest += 1;
-        queue.closed_at.unwrap_or(self.latest)
+        self.latest
     }
 }
 
@@ -95,8 +71,6 @@ struct Pass {
     /// The number of the latest write for each slot that its node may be executing. Filled on
     /// demand.
     in_flight: BTreeMap<Option<u16>, u64>,
-    /// Whether a closed connection holds up writes although the primary is reachable.
-    is_draining: bool,
 }
 
 impl Pass {
@@ -161,38 +135,7 @@ fn is_inherited(core: &Core, migrate: &ExecMigrations, at: LaneId) -> bool {
     })
 }
 
-/// Returns whether a connection may have writes that wait for its own earlier commands.
-fn has_backlog(c: &Connection) -> bool {
-    let mut lanes = c.forward_queue().into_iter().flat_map(|it| &it.lanes);
-    c.close == Close::Open
-        && (matches!(&c.state, State::Parked(it) if !it.argv[0].eq_ignore_ascii_case(b"quit"))
-            || !c.input.is_empty()
-            || !c.input.is_over()
-            || lanes.any(|it| writes(it, it.sent).next().is_some()))
-}
-
 impl Forwarding {
-    /// Records that a client has closed its side, so that nothing more arrives from it.
-    pub(crate) fn note_closed(&mut self, core: &mut Core, id: ConnId) {
-        let is_proxy = core.settings.is_proxy;
-        if let Some(c) = core.conns.get_mut(id)
-            && (c.awaits_primary() || is_proxy && matches!(c.state, State::Parked(_)))
-            && let Side::Client(queue) = &mut **(c.forwarding)
-                .get_or_insert_with(|| Box::new(Side::Client(ForwardQueue::default())))
-            && queue.closed_at.is_none()
-        {
-            let arrival = self.arrivals.number(queue);
-            queue.closed_at = Some(arrival);
-            self.arrivals.closed.push(Closed {
-                id,
-                arrival,
-                until_ms: None,
-                stalled_ms: u64::MAX,
-                slots: vec![None],
-            });
-        }
-    }
-
     /// Returns whether [`Self::delays_local_write`] may return `true`.
     #[inline]
     pub(super) fn may_inherit(&self) -> bool {
@@ -201,26 +144,10 @@ impl Forwarding {
 
     /// Returns whether a write must be parked, because this node has just become the primary for
     /// earlier writes that it holds.
-    pub(super) fn delays_local_write(
-        &mut self,
-        core: &Core,
-        migrate: &ExecMigrations,
-        id: ConnId,
-    ) -> bool {
+    pub(super) fn delays_local_write(&mut self, core: &Core, migrate: &ExecMigrations) -> bool {
         self.follow_primaries(core, migrate);
-        // The inherited writes may in turn be waiting for the rest of a closed connection.
-        let arrival = core.conns[id]
-            .forward_queue()
-            .and_then(|it| it.closed_at)
-            .unwrap_or(u64::MAX);
         let mut lanes = self.arrivals.inherited.iter().filter_map(|at| at.get(core));
-        let mut closed = self.arrivals.closed.iter();
-        self.is_on && closed.any(|it| it.until_ms.is_some() && it.arrival < arrival)
-            || lanes.any(|lane| {
-                writes(lane, 0)
-                    .next()
-                    .is_some_and(|it| it.arrival < arrival)
-            })
+        lanes.any(|lane| writes(lane, 0).next().is_some())
     }
 
     /// Collects the stranded and the inherited lanes if any slot may have a new primary.
@@ -257,6 +184,10 @@ impl Forwarding {
         access: &Access,
         migrate: &ExecMigrations,
     ) {
+        if self.claims.is_active() {
+            self.arrivals.is_disturbed = true;
+            self.release_claims(core, migrate);
+        }
         let mut pass = self.begin_pass(core, migrate);
         // Usually all commands are from this turn, and the clients are listed in their order.
         let is_sorted = !std::mem::take(&mut self.arrivals.is_disturbed) && pass.held.is_empty();
@@ -291,66 +222,26 @@ impl Forwarding {
             }
         }
         let forwards = !self.sessions.is_empty() || !self.listed.is_empty();
-        self.arrivals.may_inherit = self.arrivals.awaited() > 0
+        self.arrivals.may_inherit = !self.arrivals.inherited.is_empty()
             || forwards && !core.settings.is_proxy && !(self.is_on && core.leads());
     }
 
     /// Starts a pass with the held writes that no listed client may have.
     fn begin_pass(&mut self, core: &mut Core, migrate: &ExecMigrations) -> Pass {
         let mut pass = Pass::default();
-        let awaited = self.arrivals.awaited();
         self.follow_primaries(core, migrate);
         self.arrivals.stranded.retain(|at| {
             pass.hold_all(core, stranded(core, migrate, *at).filter(|it| it.writes()));
             stranded(core, migrate, *at).next().is_some()
         });
-        if !self.arrivals.closed.is_empty() {
-            self.hold_closed(core, &mut pass);
-        }
         let arrivals = &mut self.arrivals;
         arrivals
             .inherited
             .retain(|at| is_inherited(core, migrate, *at));
-        // A closed connection that has not stalled delays nothing, and may itself be parked.
-        let has_stalled = self.is_on && arrivals.closed.iter().any(|it| it.until_ms.is_some());
-        if arrivals.awaited() < awaited || arrivals.inherited.is_empty() && !has_stalled {
+        if arrivals.inherited.is_empty() {
             core.wake(Wait::InheritedWrites);
         }
         pass
-    }
-
-    fn hold_closed(&mut self, core: &Core, pass: &mut Pass) {
-        let (now_ms, is_cluster) = (core.now.mono_ms(), core.settings.mode.is_cluster());
-        let lacks_primary = self.lacks_primary(core);
-        self.arrivals.closed.retain_mut(|closed| {
-            let c = core.conns.get(closed.id).filter(|c| has_backlog(c));
-            let Some(queue) = c.and_then(Connection::forward_queue) else {
-                return false;
-            };
-            // A client that is blocked, or reads no replies, could hold up the others forever.
-            if queue.is_owing || queue.blocking_lane().is_some() {
-                return false;
-            }
-            let firsts = queue.lanes.iter().filter_map(|it| it.commands.front());
-            let limit_ms = closed.until_ms.map_or(IMPATIENT_MS, |_| STALL_MS);
-            let is_stalled =
-                |it: &Command| it.since_ms <= closed.stalled_ms && now_ms >= it.since_ms + limit_ms;
-            if lacks_primary || firsts.clone().any(is_stalled) {
-                closed.stalled_ms = closed.stalled_ms.min(now_ms);
-                closed.until_ms = Some(now_ms + DRAIN_MS);
-                if is_cluster {
-                    closed.slots = firsts.map(|it| it.slot).collect();
-                }
-            }
-            if closed.until_ms.is_some() {
-                pass.is_draining = !lacks_primary;
-                closed
-                    .slots
-                    .iter()
-                    .for_each(|slot| pass.hold(*slot, closed.arrival));
-            }
-            closed.until_ms.is_none_or(|it| now_ms < it)
-        });
     }
 
     /// Returns whether the commands of other clients keep a lane from sending its next one.
@@ -368,17 +259,9 @@ impl Forwarding {
         else {
             return false;
         };
-        let (is_stopped, is_delayed) = (pass.stopped.contains(&to), pass.delays(next));
-        let waits = is_stopped || is_delayed || self.may_be_overtaken(core, at, to, pass);
-        let now_ms = core.now.mono_ms();
-        if is_delayed
-            && !is_stopped
-            && pass.is_draining
-            && let Some(lane) = at.get_mut(core)
-        {
-            // The write would wait at the primary too, for example during a pause.
-            lane.unsent_since_ms = now_ms;
-        }
+        let waits = pass.stopped.contains(&to)
+            || pass.delays(next)
+            || self.may_be_overtaken(core, at, to, pass);
         if waits {
             self.await_turn(core, at, to);
         }
@@ -438,6 +321,12 @@ impl Forwarding {
         at: LaneId,
         pass: &mut Pass,
     ) {
+        let is_abandoned = unless_unread(core, at).is_some_and(|it| {
+            core.conns[at.client].is_peer_closed() && writes(it, it.sent).next().is_some()
+        });
+        if is_abandoned {
+            self.list_sender(core, at.client);
+        }
         // A client that is not listed again only waits for its own replies, as on a primary.
         let is_listed = queue_of(core, at.client).is_some_and(|it| it.is_listed);
         let Some(lane) = unless_unread(core, at).filter(|_| is_listed) else {

@@ -185,7 +185,7 @@ fn execute_here(ex: &mut Executor, id: ConnId, entry: &Entry, argv: &[&[u8]]) ->
     if ex.forwarding.may_inherit()
         && ex.large_writes.executing().is_none()
         && ex.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE))
-        && ex.forwarding.delays_local_write(&ex.core, &ex.migrate, id)
+        && ex.forwarding.delays_local_write(&ex.core, &ex.migrate)
     {
         ex.core.park(id, Wait::InheritedWrites, argv);
         return Step::Done;

@@ -79,7 +79,7 @@ impl Forwarding {
         let command = Command {
             len,
             since_ms: now_ms,
-            arrival: self.arrivals.number(passed),
+            arrival: self.arrivals.number(),
             effect,
             is_light: is_light(entry, argv),
             slot: heading.and_then(|it| it.slot),

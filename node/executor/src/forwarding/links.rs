@@ -2,6 +2,7 @@
 //! gets a client's commands.
 
 use super::arrival::Arrivals;
+use super::claims::Claims;
 use super::frames::{self, Kind, NO_CLIENT, Offer};
 use super::messages::{Links, ToLinks};
 use super::peers::{Peers, Watcher};
@@ -206,6 +207,7 @@ pub(crate) struct Forwarding {
     /// Clients that have something to send.
     pub(super) listed: Vec<ConnId>,
     pub(super) arrivals: Arrivals,
+    pub(crate) claims: Claims,
     /// The ticket that last started the history for [watches](super::watches), and where.
     pub(super) history_start: Option<(TicketId, JournalPos)>,
     /// The lanes with an open session or a recovery request, by destination and session number.
@@ -248,6 +250,7 @@ impl Forwarding {
             || !self.uplinks.is_empty()
             || !self.listed.is_empty()
             || self.may_inherit()
+            || self.claims.is_active()
             || !self.barred.is_empty()
             || self.replica_reads.is_active()
     }
@@ -522,6 +525,7 @@ impl Forwarding {
         }
         let is_replaced = |uplink: &Uplink| uplink.replaced_since_ms.is_some();
         let polls = !self.listed.is_empty()
+            || self.claims.has_waiters()
             || self.uplinks.values().any(is_replaced)
             || self.has_incomplete_feed();
         let is_held_up = |port: &Port| !port.held_up.is_empty();

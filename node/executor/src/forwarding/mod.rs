@@ -42,6 +42,7 @@
 //! boundaries.
 
 mod arrival;
+mod claims;
 mod destination;
 mod dispatch;
 mod fast_path;
@@ -77,6 +78,7 @@ mod subscribers;
 mod suspects;
 mod watches;
 
+pub(crate) use claims::{await_claims, claim_keys, has_backlog};
 pub(crate) use dispatch::{
     end_forwarded_client, end_forwarded_clients, forward, forward_in_cluster,
 };

@@ -197,7 +197,6 @@ impl Forwarding {
     /// Notifies the primary that a local client has closed its sending side, which matters if the
     /// client is blocked there.
     pub(crate) fn report_input_over(&mut self, core: &mut Core, id: ConnId) {
-        self.note_closed(core, id);
         if core.conns.get(id).is_some_and(Connection::awaits_primary) {
             self.list_sender(core, id);
         }

@@ -317,7 +317,7 @@ impl Forwarding {
             is_light: encoder.shared.is_empty() && is_light(entry, argv) || blocks,
             shared: encoder.shared.into(),
             since_ms,
-            arrival: self.arrivals.number(passed),
+            arrival: self.arrivals.number(),
             prelude: Prelude::default(),
             report: Report::Unchanged,
             effect: traits.effect,

@@ -15,7 +15,7 @@ use crate::pipeline::parse_ahead::{
     AHEAD_MAX, Ahead, Begun, GROUP_MAX, GROUP_READS_MAX, Group, Keys, Parsed, STEPS, Share, before,
 };
 use crate::scripts::running::on_script_reply;
-use crate::{acl, clients, durability, migration, transactions};
+use crate::{acl, clients, durability, forwarding, migration, transactions};
 use holdfast_acl::UserId;
 use holdfast_engine::Prefetch;
 use holdfast_resp::{Limits, Parse, RequestParser, write};
@@ -126,6 +126,7 @@ impl Executor {
             c.close_when(Close::AfterReplies);
             self.blocked.unblock_quietly(&mut self.core, id);
         }
+        forwarding::claim_keys(self, id);
         self.forwarding.report_input_over(&mut self.core, id);
         self.is_over(id)
     }
@@ -210,6 +211,7 @@ impl Executor {
         for Begun { read, parsed } in group.begun.drain(..) {
             let data = &buffer[read.from..read.to];
             self.on_read(read.conn, data, &mut group.ahead, parsed);
+            forwarding::claim_keys(self, read.conn);
             self.core.account_for_input(read.conn);
         }
         if durability::is_batch_ample(self) {
@@ -384,6 +386,7 @@ impl Executor {
                     batch.charges = None;
                     self.on_requests(*id, batch);
                     batch.free_large_input();
+                    forwarding::claim_keys(self, *id);
                     self.core.account_for_input(*id);
                 }
                 if durability::is_batch_ample(self) {
@@ -590,6 +593,7 @@ impl Executor {
         }
         self.core.mark_dirty(id);
         self.core.bound_buffered(id);
+        forwarding::claim_keys(self, id);
         self.core.account_for_input(id);
     }
 

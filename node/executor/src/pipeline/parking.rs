@@ -128,6 +128,10 @@ impl Executor {
             if !self.retry(id) {
                 continue;
             }
+            if let Some(len) = self.forwarding.claims.waited_bytes(&self.core, id) {
+                self.resume_within(id, len);
+                self.forwarding.claims.end_wait(id);
+            }
             self.resume(id);
             // Avoid reading the clock in the common case of a single retry.
             if self.core.postponed.has_retries() {

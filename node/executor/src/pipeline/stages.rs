@@ -17,6 +17,7 @@
 //!    configuration files wait here too (`await_files`).
 //! 3. **Forward** (`forward`). After 2, so that only permitted commands leave the node. Before all
 //!    checks of this node's state, which is irrelevant to a command that another node executes.
+//!    A write first waits for those that closed connections have left for its keys (`await_claims`).
 //! 4. **Wait for a suspended script** (`check_script`). Before any stage that reads or changes
 //!    keys, because the script must appear atomic. `LOADING` takes precedence over `BUSY`.
 //! 5. **Route** (`route`). A read at a replica first waits until the data is current
@@ -263,10 +264,13 @@ impl Executor {
     /// Stage 3: forwards the command if another node must execute it.
     #[inline(always)]
     fn forward(&mut self, attempt: Attempt<'_>, client: Client) -> ControlFlow<(), Step> {
+        let Attempt { id, entry, argv } = attempt;
+        if self.forwarding.claims.is_active() {
+            forwarding::await_claims(self, id, entry, argv)?;
+        }
         if !client.is_forwarding {
             return Continue(Step::Here);
         }
-        let Attempt { id, entry, argv } = attempt;
         match forwarding::forward(self, id, entry, argv) {
             Step::Done => Break(()),
             step => Continue(step),

@@ -34,7 +34,6 @@ fn peek(server: &mut Server, key: &str) -> String {
 }
 
 fn abandon(server: &mut Server, (node, id): (usize, ConnId)) {
-    server.wait(100);
     server.nodes[node].t.ex.on_input_over(id);
     server.run();
 }
@@ -243,21 +242,107 @@ fn a_client_that_reads_no_replies_delays_no_write() {
 }
 
 #[test]
-fn a_slow_abandoned_pipeline_delays_a_write_for_a_limited_time() {
+fn a_slow_abandoned_pipeline_delays_only_its_keys_for_a_limited_time() {
     let mut server = Server::new();
-    let client = server.connect(1);
+    let [client, later] = [(); 2].map(|()| server.connect(1));
     server.commits = false;
     server.say(client, &["INCR n; CLIENT SETNAME a"; 8].join("; "));
     abandon(&mut server, client);
     server.say_at(1, "SET k v");
-    server.wait(300);
-    assert_eq!(peek(&mut server, "k"), "$-1");
-    // The write waits for longer than `durability-timeout`, and must not fail.
-    for _ in 0..4 {
+    assert_eq!(peek(&mut server, "k"), "v");
+    server.say(later, "SET n 100");
+    for _ in 0..8 {
         server.nodes[0].t.commit_all();
         server.wait(300);
     }
-    assert_eq!(peek(&mut server, "k"), "v");
+    assert!(server.output(later).starts_with("-TRYAGAIN"));
+    assert_eq!(peek(&mut server, "n"), "8");
+}
+
+#[test]
+fn a_closed_connection_claims_the_keys_of_its_remaining_writes() {
+    let mut server = with_proxy();
+    let deep = "INCR n; ".repeat(1000) + "SET k old";
+    for (rest, later, expected) in [
+        ("RESET; APPEND k a", "APPEND k b", "ab"),
+        (
+            "RESET; MULTI; APPEND k a; EXEC",
+            "MULTI; APPEND k b; EXEC",
+            "ab",
+        ),
+        ("RESET; SET; EVAL x 9; MSET j 1 k old", "SET k new", "new"),
+        (
+            "RESET; EVAL server.call(ARGV[1],KEYS[1],1) 1 k SET",
+            "INCR k",
+            "2",
+        ),
+        ("RESET; FLUSHALL", "SET k new", "new"),
+        ("RESET; SET k old", "FLUSHDB", "$-1"),
+        (&deep, "SET k new", "new"),
+    ] {
+        for (node, hangs_up_first) in [(1, false), (PROXY, true)] {
+            server.say_at(0, "FLUSHALL");
+            let client = server.connect(node);
+            server.commits = false;
+            if hangs_up_first {
+                server.nodes[node].t.ex.on_hang_up(client.1);
+            }
+            server.say(client, &format!("INCR n; {rest}"));
+            if !hangs_up_first {
+                abandon(&mut server, client);
+            }
+            server.say_at(node, later);
+            server.commits = true;
+            server.wait(30);
+            assert_eq!(peek(&mut server, "k"), expected, "{node}: {rest}");
+        }
+    }
+}
+
+#[test]
+fn new_claims_delay_only_later_input() {
+    let mut server = Server::new();
+    let [first, live, second] = [(); 3].map(|()| server.connect(1));
+    server.commits = false;
+    server.say(first, "INCR n; RESET; APPEND k a");
+    abandon(&mut server, first);
+    server.say(live, "APPEND k b; APPEND k c");
+    server.say(second, &("INCR n; RESET; ".repeat(4) + "APPEND k d"));
+    abandon(&mut server, second);
+    server.say(live, "APPEND k e");
+    server.commits = true;
+    server.wait(50);
+    assert_eq!(peek(&mut server, "k"), "abcde");
+}
+
+#[test]
+fn clients_that_send_and_leave_lose_no_command_and_share_commits() {
+    let mut server = Server::new();
+    server.commits = false;
+    for _ in 0..100 {
+        let client = server.connect(1);
+        server.say(client, "INCR n; RESET; INCR n");
+        server.nodes[1].t.ex.on_socket_closed(client.1);
+    }
+    for _ in 0..25 {
+        server.nodes[0].t.commit_all();
+        server.wait(20);
+    }
+    assert_eq!(peek(&mut server, "n"), "200");
+    assert_eq!(server.nodes[1].t.ex.overload.detached(), 0);
+    assert!(!server.nodes[1].t.ex.forwarding.claims.is_active());
+}
+
+#[test]
+fn a_closed_client_that_reads_no_replies_loses_its_claims() {
+    let mut server = Server::new();
+    let [client, later] = [(); 2].map(|()| server.connect(1));
+    server.say_at(0, "SETRANGE big 5000000 x");
+    server.send(client, "GET big\nRESET\nSET k old\n");
+    abandon(&mut server, client);
+    assert_eq!(server.say(later, "SET k new"), "");
+    server.wait(1100);
+    assert_eq!(server.output(later), "+OK");
 }
 
 #[test]

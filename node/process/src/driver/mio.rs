@@ -541,7 +541,7 @@ impl MioDriver {
                 }
                 Event::Closed(conn) => {
                     self.remotes.remove(conn);
-                    self.executor.on_closed(conn);
+                    self.executor.on_socket_closed(conn);
                 }
                 // The connection was closed while in transit between threads.
                 Event::Released(wire) if !self.remotes.has(wire.conn) => drop(wire),
@@ -897,7 +897,7 @@ impl MioDriver {
 
     fn close(&mut self, index: u32) {
         if let Some(conn) = self.close_socket(index) {
-            self.executor.on_closed(conn);
+            self.executor.on_socket_closed(conn);
         }
     }
 
