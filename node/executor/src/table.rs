@@ -55,7 +55,8 @@ impl Entry {
 }
 
 fn may_grow(spec: &CommandSpec) -> bool {
-    let only_deletes = spec.keys.iter().all(|it| it.flags.has(Key::DELETE));
+    // `XACK` frees memory, although its key specification calls it an update.
+    let only_deletes = spec.name == "xack" || spec.keys.iter().all(|it| it.flags.has(Key::DELETE));
     spec.flags.has(Flags::WRITE) && (spec.flags.has(Flags::DENYOOM) || !only_deletes)
 }
 

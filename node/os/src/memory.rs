@@ -120,6 +120,11 @@ pub fn margin() -> u64 {
     spare(OVERDRAFT.load(Relaxed))
 }
 
+/// Returns the half of the reserve that neither gaps nor writes can take.
+pub fn snapshot_reserve() -> u64 {
+    2 * OVERDRAFT.load(Relaxed)
+}
+
 /// Returns how many bytes one command may allocate. That is never all the spare memory, so that
 /// other clients can continue.
 #[inline]

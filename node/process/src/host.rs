@@ -107,6 +107,10 @@ impl Host for StdHost {
         memory::margin()
     }
 
+    fn snapshot_reserve(&self) -> usize {
+        memory::snapshot_reserve() as usize
+    }
+
     fn memory_gauge(&self) -> MemoryGauge {
         MemoryGauge(Some(memory::room))
     }

@@ -398,10 +398,13 @@ impl Engine {
     /// captured its huge value. Capturing it all at once would take too long; see
     /// [`snapshot_give_piece`](Self::snapshot_give_piece).
     pub fn snapshot_lacks_huge(&mut self, db: u16, key: &[u8]) -> bool {
+        self.hurry_key(db, key, self.derived_memory().room())
+    }
+
+    pub(crate) fn hurry_key(&mut self, db: u16, key: &[u8], room: usize) -> bool {
         let place = place(self.hasher, self.config.cluster, None, key);
         let space = self.dbs.get(usize::from(db));
         let entry = space.and_then(|space| space.find(place, key));
-        let room = self.derived_memory().room();
         entry.is_some_and(|entry| {
             self.snapshots
                 .hurry(db, place.slot, place.hash, entry, room)

@@ -272,7 +272,7 @@ impl Snapshots {
             large::finish(&mut self.large, running, epoch, db, slot, entry);
             give(running, epoch, epoch, db, slot, entry);
             if self.end_overflowed() {
-                self.overflows.blame(db, entry);
+                self.overflows.blame(db, entry, epoch);
             }
         }
     }
@@ -434,7 +434,9 @@ impl Snapshots {
     /// Ends a snapshot, complete or not, and returns its sink.
     pub fn end(&mut self, id: SnapshotId) -> Option<Box<dyn SnapshotSink>> {
         let at = self.position(id)?;
-        let sink = self.running.remove(at).sink;
+        let mut sink = self.running.remove(at).sink;
+        // Nobody would notice if the sink dropped what its owner appends.
+        sink.limit_memory(MemoryGauge::default());
         self.note_running();
         if self.running.is_empty() {
             // No snapshot needs the queued values, and no further step would drain them.

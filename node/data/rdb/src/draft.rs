@@ -26,6 +26,7 @@ pub struct Draft {
     strings: Vec<(usize, usize)>,
     compress: bool,
     pub(crate) memory: MemoryGauge,
+    pub(crate) reserve: usize,
     /// Whether data was left out for lack of memory.
     pub(crate) is_cut: bool,
 }
@@ -63,8 +64,7 @@ impl Draft {
 
     /// Returns whether `copies` copies of `len` bytes fit into memory.
     pub(crate) fn fits(&self, copies: usize, len: usize) -> bool {
-        len <= UNCHECKED_BYTES
-            || copies * len <= self.memory.room().saturating_add(4 * UNCHECKED_BYTES)
+        len <= UNCHECKED_BYTES || copies * len <= self.memory.room().saturating_add(self.reserve)
     }
 
     /// Like [`Draft::fits`], and cuts the draft if they do not.

@@ -148,6 +148,11 @@ impl RdbWriter {
         (self.out.memory, self.aside.memory) = (memory, memory);
     }
 
+    /// Sets the memory beyond the gauge's room that the copies of one long element may take.
+    pub fn set_reserve(&mut self, bytes: usize) {
+        (self.out.reserve, self.aside.reserve) = (bytes, bytes);
+    }
+
     /// Returns whether more output may be buffered, next to `taken_bytes` that are still in memory.
     /// If not, the writer has overflowed.
     pub(crate) fn check_memory(&mut self, taken_bytes: usize) -> bool {
@@ -251,6 +256,10 @@ impl RdbWriter {
 
     /// Writes the end marker. Nothing may be written afterwards.
     pub fn finish(&mut self) {
+        assert!(
+            !self.has_overflowed(),
+            "an incomplete file must not be finished"
+        );
         if !self.finished {
             self.finished = true;
             self.out.push(op::EOF);

@@ -16,7 +16,7 @@ impl Executor {
         }
         let limit = limit_of(&self.core.settings, c);
         let pending = c.out.pending_bytes();
-        if c.role.is_replica() && pending > self.core.replica_room() {
+        if c.role.is_replica() && self.core.lacks_room_for_replica(c) {
             self.core
                 .evict_client(id, "this replica lags by more than fits into memory");
             return true;

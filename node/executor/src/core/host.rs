@@ -111,6 +111,11 @@ pub trait Host: Send {
         u64::MAX
     }
 
+    /// Returns how many bytes beyond [`Host::memory_room`] a snapshot may briefly use.
+    fn snapshot_reserve(&self) -> usize {
+        0
+    }
+
     /// Returns a gauge that reads [`Host::memory_room`] without access to the host.
     fn memory_gauge(&self) -> MemoryGauge {
         MemoryGauge::default()

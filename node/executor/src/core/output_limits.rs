@@ -68,8 +68,15 @@ fn limited_len_max(settings: &Settings, c: &Connection) -> usize {
 
 impl Core {
     /// Returns how much output may wait for one replica, given the free memory.
-    pub(crate) fn replica_room(&self) -> usize {
+    fn replica_room(&self) -> usize {
         self.host.room().max(REPLICA_BYTES_MIN)
+    }
+
+    /// Returns whether a replica's buffer could not double again. The large values that it shares
+    /// with the keyspace count only once memory is used up.
+    pub(crate) fn lacks_room_for_replica(&self, c: &Connection) -> bool {
+        c.out.pending_bytes() > REPLICA_BYTES_MIN
+            && self.host.room() < c.out.buf.len().max(REPLICA_BYTES_MIN / 2)
     }
 
     /// Returns how much of the backlog may be kept for one replica.

@@ -183,6 +183,7 @@ pub(crate) fn apply_committed(ex: &mut Executor, entries: VecDeque<Committed>) -
         )
     };
     if holds_all_writes(&ex.core) && replica(ex).is_some_and(|it| follows(it.leadership())) {
+        ex.huge_values.await_one(&ex.core);
         return AppliedBatch {
             rest: entries,
             is_disk_behind: true,

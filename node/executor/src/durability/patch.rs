@@ -137,6 +137,7 @@ impl PatchExports {
         for (kind, text) in core.engine.catalog.iter() {
             writer.definition(kind, text);
         }
+        sink.writer.set_reserve(core.host.snapshot_reserve());
         let id = core.engine.snapshot_begin_keys(names, Box::new(sink));
         self.0.insert(id, Export { mark, last: None });
         self.settle(core);

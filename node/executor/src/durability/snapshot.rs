@@ -233,6 +233,7 @@ impl Snapshots {
         let log_bytes = core.config.size("raft-log-max-bytes") as u64;
         let log_bytes = log_bytes.saturating_mul(SNAPSHOT_WAIT_LOGS);
         let more = log_bytes.max(data_bytes / SNAPSHOT_WAIT_PART);
+        sink.writer.set_reserve(core.host.snapshot_reserve());
         let id = core.engine.snapshot_begin(SlotFilter::All, Box::new(sink));
         self.running = Some(ShardSnapshot {
             id,

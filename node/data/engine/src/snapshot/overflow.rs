@@ -12,11 +12,13 @@ use crate::keyspace::entry::Entry;
 
 /// The number of hot keys, and of ended snapshots, that are remembered.
 const REMEMBERED_MAX: usize = 64;
+/// The number of snapshots for which a key stays hot.
+const HOT_SNAPSHOTS: u32 = 16;
 
 #[derive(Default)]
 pub(super) struct Overflows {
-    /// Each with the stable number of its database.
-    hot_keys: VecDeque<(u16, Box<[u8]>)>,
+    /// Each with the stable number of its database, and the epoch in which it became hot.
+    hot_keys: VecDeque<(u16, Box<[u8]>, u32)>,
     ended: VecDeque<SnapshotId>,
 }
 
@@ -28,9 +30,9 @@ fn remember<T>(list: &mut VecDeque<T>, item: T) {
 impl Overflows {
     /// Records that a change to `entry` has overflowed a sink.
     #[cold]
-    pub fn blame(&mut self, db: u16, entry: &Entry) {
+    pub fn blame(&mut self, db: u16, entry: &Entry, epoch: u32) {
         if large::is_large(entry.value()) && !self.is_hot(db, entry.key()) {
-            remember(&mut self.hot_keys, (db, entry.key().into()));
+            remember(&mut self.hot_keys, (db, entry.key().into(), epoch));
         }
     }
 
@@ -41,24 +43,26 @@ impl Overflows {
 
 impl Snapshots {
     /// Ends the snapshots that have dropped data, so that nobody can finish them. Returns whether
-    /// there were any.
+    /// one of them was for the disk.
     pub(super) fn end_overflowed(&mut self) -> bool {
-        let before = self.running.len();
+        let mut is_for_disk = false;
         while let Some(id) =
             (self.running.iter()).find_map(|s| s.sink.has_overflowed().then_some(s.id))
         {
-            self.end(id);
+            is_for_disk |= self.end(id).is_some_and(|it| it.is_for_disk());
             remember(&mut self.overflows.ended, id);
         }
-        self.running.len() < before
+        is_for_disk
     }
 }
 
 impl Engine {
     /// Queues the hot keys for a snapshot that has just begun.
     pub(crate) fn hurry_hot_keys(&mut self) {
-        for (db, key) in self.snapshots.overflows.hot_keys.clone() {
-            self.snapshot_lacks_huge(self.snapshots.databases.current(db), &key);
+        let (epoch, keys) = (self.snapshots.epoch, &mut self.snapshots.overflows.hot_keys);
+        keys.retain(|it| epoch - it.2 <= HOT_SNAPSHOTS);
+        for (db, key, _) in keys.clone() {
+            self.hurry_key(self.snapshots.databases.current(db), &key, 0);
         }
     }
 

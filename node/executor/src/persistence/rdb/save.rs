@@ -332,6 +332,7 @@ impl Persistence {
             _ => SlotFilter::All,
         };
         sink.access = Some((core.engine.config().eviction, core.now.unix_ms()));
+        sink.writer.set_reserve(core.host.snapshot_reserve());
         let id = core.engine.snapshot_begin(slots, Box::new(sink));
         self.figures.snapshots += 1;
         Saving {

@@ -203,6 +203,9 @@ pub(crate) fn apply_stream(ex: &mut Executor, link: u64, bytes: &[u8]) -> Option
     }
     let mut stream = ex.upstream.take_stream(&ex.core, link)?;
     ex.core.stats.streamed_in += bytes.len() as u64;
+    if holds_all_writes(&ex.core) {
+        ex.huge_values.await_one(&ex.core);
+    }
     let waits = ex.scripts.is_paused()
         || ex.is_paused_by_clients()
         || holds_all_writes(&ex.core)
