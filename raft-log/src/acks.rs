@@ -1,11 +1,9 @@
 //! Tracks when each member last acknowledged the leader's term. Leader leases are derived from
 //! these times.
 //!
-//! openraft's `last_quorum_acked` is not safe for leases. On an append stream, it credits a
-//! response to every in-flight request that ends at or before the same entry, including requests
-//! sent after the one being answered. A leader that was paused for seconds and then reads an old
-//! response would consider itself freshly confirmed. This module credits each response only to the
-//! request it answers, using a timestamp taken before that request was sent.
+//! openraft's `last_quorum_acked` is not safe for leases. Its clock excludes suspension, and it
+//! may credit a late response to the next heartbeat (`crate::heartbeats`). This module credits each
+//! response only to the request it answers, using a timestamp taken before that request was sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};

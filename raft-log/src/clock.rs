@@ -195,6 +195,14 @@ pub mod faults {
     pub struct AwakeInstant(Duration);
 
     impl openraft_rt::Instant for AwakeInstant {
+        fn checked_add(&self, time: Duration) -> Option<Self> {
+            self.0.checked_add(time).map(AwakeInstant)
+        }
+
+        fn checked_sub(&self, time: Duration) -> Option<Self> {
+            self.0.checked_sub(time).map(AwakeInstant)
+        }
+
         fn now() -> Self {
             AwakeInstant(of(madsim::plugin::node()).awake())
         }

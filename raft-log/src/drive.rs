@@ -37,9 +37,6 @@ use witness::witness;
 
 /// Polling interval for short-lived conditions.
 const POLL: Duration = Duration::from_millis(40);
-/// If persisting a vote takes longer than this, openraft's ticks are paused until the write
-/// completes.
-const SLOW_VOTE: Duration = Duration::from_secs(2);
 /// Number of election timeouts after which a leader that cannot serve transfers leadership.
 const UNAVAILABLE_ELECTION_TIMEOUTS: u32 = 4;
 
@@ -146,11 +143,7 @@ impl Core {
     }
 }
 
-/// Triggers the leader's heartbeats, and enables openraft's ticks only while a timeout could
-/// expire.
-///
-/// openraft's own ticker could do both, but it would wake the process sixty times per second, just
-/// to send a heartbeat every 80 ms and to check timeouts that every heartbeat resets.
+/// Triggers the leader's heartbeats. openraft's own timer would wake the process between ticks.
 async fn pace(core: Arc<Core>) {
     let mut heartbeats = Cadence::default();
     loop {
@@ -160,13 +153,6 @@ async fn pace(core: Arc<Core>) {
         }
         let (now, tick) = (core.clock.now(), core.config.tick());
         let leads = leader_term(&core, &core.metrics()).is_some();
-        // Pause openraft's ticks while a vote is slow to persist, which can take days on a full
-        // disk. openraft's core is blocked during that write, so ticks would fill its notification
-        // queue. After the write, the core sends to that queue itself, and would deadlock if it
-        // were full.
-        let waits = core.log.is_voting_for(SLOW_VOTE);
-        let is_timed = !leads && !waits && !core.has_recent_heartbeat(now);
-        core.raft.runtime_config().tick(is_timed);
         let left = ticks::until(now, tick);
         if leads
             && core.leases.speaks.load(Ordering::Relaxed)

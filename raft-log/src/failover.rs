@@ -140,7 +140,7 @@ impl Core {
     /// Returns a guard if this node may vote although openraft's timeout has not passed. Hold it
     /// until the vote has been submitted to openraft.
     pub fn release(&self) -> Option<Released<'_>> {
-        if self.config.early_election.is_zero() || self.log.is_voting_for(Duration::ZERO) {
+        if self.config.early_election.is_zero() || self.log.is_voting() {
             return None;
         }
         let promise = &self.candidacy.promise;

@@ -255,12 +255,19 @@ impl Core {
         let _ = self.pump.send(None);
         // openraft may be blocked waiting for a vote to be persisted.
         self.log.stop_waiting_for_space();
-        if let Err(e) = self.raft.shutdown().await {
-            tracing::warn!("raft did not shut down: {e}");
-        }
+        self.stop_raft().await;
         // Another group may reuse the directory soon.
         self.context.incarnations.close().await;
         self.snapshots.close().await;
         self.log.close().await;
+    }
+
+    /// Stops openraft and its append streams.
+    pub async fn stop_raft(&self) {
+        if let Err(e) = self.raft.shutdown().await {
+            tracing::warn!("raft did not shut down: {e}");
+        }
+        // openraft waits for each stream to end, and an idle one waits for more entries.
+        self.log.interrupt();
     }
 }

@@ -13,7 +13,7 @@ use futures_util::stream;
 use holdfast_ids::MemberId;
 use holdfast_proto::raft as wire;
 use openraft::errors::RPCError;
-use openraft::raft::StreamAppendError;
+use openraft::raft::AppendError;
 use tokio::sync::mpsc;
 
 use crate::acks::{InFlight, LONG};
@@ -46,10 +46,10 @@ impl QueuedHeartbeat {
 
 /// The in-flight heartbeats to one member.
 ///
-/// openraft waits for a response only until the next heartbeat is due. On a busy machine the
-/// response often takes longer, but is still valid. It counts towards the lease whenever it
-/// arrives, and is returned to openraft as the result of the next heartbeat. Otherwise a leader
-/// with healthy followers would conclude that it had lost them.
+/// openraft sends no heartbeat while it waits for a response, so that wait ends when the next one
+/// is due. On a busy machine the response often takes longer, but is still valid. It counts towards
+/// the lease whenever it arrives, and is returned to openraft as the result of the next heartbeat.
+/// Otherwise a leader with healthy followers would conclude that it had lost them.
 pub struct Heartbeats {
     context: Arc<Context>,
     callee: Callee,
@@ -96,7 +96,7 @@ impl Heartbeats {
                 // This heartbeat has no `prev`, so the conflict answers an earlier one. Report
                 // success instead: openraft already knows that the member is missing entries, and
                 // would terminate the process on a conflict for a heartbeat without `prev`.
-                Some((_, Ok(Err(StreamAppendError::Conflict(_))))) if !asks => return Ok(Ok(None)),
+                Some((_, Ok(Err(AppendError::Conflict { .. })))) if !asks => return Ok(Ok(None)),
                 // Ignore failures of earlier connections.
                 Some((line, Err(_))) if line != self.lines => {}
                 Some((_, answer)) => return answer,

@@ -23,7 +23,7 @@ use holdfast_proto::raft::raft_service_client::RaftServiceClient;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::type_config::alias::WatchReceiverOf;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
@@ -268,7 +268,7 @@ fn endpoint(uri: String, limit: Duration, pings: bool) -> Result<Endpoint, Strin
 }
 
 /// A member's response to one request of an append stream.
-pub type Answer = Result<StreamAppendResult<Types>, RPCError<Types>>;
+pub type Answer = Result<AppendResult<Types>, RPCError<Types>>;
 
 pub fn unreachable(what: impl ToString) -> Unreachable<Types> {
     Unreachable::from_string(what)
@@ -326,9 +326,7 @@ pub fn promise_of(reply: &wire::AppendReply) -> Option<Duration> {
 ///
 /// # Errors
 /// Fails if the reply is malformed.
-pub fn append_reply(
-    reply: wire::AppendReply,
-) -> Result<StreamAppendResult<Types>, RPCError<Types>> {
+pub fn append_reply(reply: wire::AppendReply) -> Result<AppendResult<Types>, RPCError<Types>> {
     use wire::append_reply::Result as Reply;
     let result = reply.result.ok_or(Malformed("an empty reply"));
     match result.map_err(malformed)? {
@@ -337,11 +335,14 @@ pub fn append_reply(
             let id = opt_log_id(Some(id)).map_err(malformed)?;
             let id = id.ok_or(Malformed("a conflict without id"));
             let id = id.map_err(malformed)?;
-            Ok(Err(StreamAppendError::Conflict(id)))
+            Ok(Err(AppendError::Conflict {
+                log_id: id,
+                hint: None,
+            }))
         }
         Reply::HigherVote(vote) => {
             let vote = vote_from_wire(Some(vote)).map_err(malformed)?;
-            Ok(Err(StreamAppendError::HigherVote(vote)))
+            Ok(Err(AppendError::HigherVote(vote)))
         }
     }
 }
@@ -354,7 +355,7 @@ impl Context {
         from: MemberId,
         sent: &InFlight,
         promise: Option<Duration>,
-        reply: &StreamAppendResult<Types>,
+        reply: &AppendResult<Types>,
     ) {
         if let Ok(upto) = reply {
             self.log.on_copied(upto.map(|id| id.index));
@@ -369,11 +370,11 @@ impl Context {
         };
         self.acks.note_length(&from, bytes);
         match reply {
-            Ok(_) | Err(StreamAppendError::Conflict(_)) => {
+            Ok(_) | Err(AppendError::Conflict { .. }) => {
                 let promise = promise.unwrap_or(self.election_max);
                 self.acks.note(from, leader_term, at, promise);
             }
-            Err(StreamAppendError::HigherVote(_)) => {}
+            Err(AppendError::HigherVote(_)) => {}
         }
     }
 }

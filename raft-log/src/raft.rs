@@ -21,9 +21,9 @@ pub type LeaderId = leader_id_adv::LeaderId<u64, MemberId>;
 pub type LogId = openraft::LogId<LeaderId>;
 pub type Vote = openraft::impls::Vote<LeaderId>;
 pub type Membership = openraft::Membership<MemberId, Member>;
-pub type StoredMembership = openraft::StoredMembership<LeaderId, MemberId, Member>;
-pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, MemberId, Member>;
-pub type Payload = openraft::EntryPayload<Proposal, MemberId, Member>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
+pub type Payload = openraft::EntryPayload<Proposal, Membership>;
 
 impl openraft::RaftTypeConfig for Types {
     type D = Proposal;
@@ -33,6 +33,8 @@ impl openraft::RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<MemberId, Member>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = crate::rt::Runtime;
@@ -148,10 +150,6 @@ impl RaftEntry for Entry {
         (&self.id.leader_id, self.id.index)
     }
 
-    fn set_log_id(&mut self, id: LogId) {
-        self.id = id;
-    }
-
     fn get_membership(&self) -> Option<Membership> {
         match &self.payload {
             Payload::Membership(membership) => Some(membership.clone()),
@@ -183,6 +181,14 @@ impl Entry {
 /// received from the leader, whose order was checked when they were proposed.
 pub fn normal(data: Bytes) -> Payload {
     Payload::normal(Proposal { data, fence: None })
+}
+
+/// Returns the vote of an elected leader and its followers.
+pub fn elected(leader_id: LeaderId) -> Vote {
+    Vote {
+        leader_id,
+        committed: true,
+    }
 }
 
 pub fn log_id(term: u64, node: MemberId, index: u64) -> LogId {
@@ -351,6 +357,9 @@ pub fn membership_from_wire(membership: wire::Membership) -> Result<Membership, 
     if configs.iter().flatten().any(|id| !members.contains_key(id)) {
         return Err(Malformed("a voter that is not a member"));
     }
+    if configs.iter().any(BTreeSet::is_empty) {
+        return Err(Malformed("an empty set of voters"));
+    }
     if configs.is_empty() && members.is_empty() {
         return Ok(Membership::default());
     }
@@ -437,6 +446,9 @@ mod tests {
         }
         let mut wire = membership_to_wire(&membership);
         wire.members.pop();
+        assert!(membership_from_wire(wire).is_err());
+        let mut wire = membership_to_wire(&membership);
+        wire.configs[0].nodes.clear();
         assert!(membership_from_wire(wire).is_err());
     }
 }

@@ -1,16 +1,18 @@
 //! The async runtime for openraft: tokio in production, madsim in the simulator.
 
+mod watch;
+
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft_rt::{AsyncRuntime, OptionalSend};
-use openraft_rt_sim::SimWatch;
 #[cfg(not(madsim))]
 use openraft_rt_tokio::TokioRuntime as Machine;
 #[cfg(madsim)]
 use sim::SimRuntime as Machine;
 use tokio::task::JoinHandle;
+use watch::FifoWatch;
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -50,9 +52,7 @@ impl<M: AsyncRuntime> AsyncRuntime for LongTimeouts<M> {
     type Timeout<R, T: Future<Output = R> + OptionalSend> = M::Timeout<R, T>;
     type ThreadLocalRng = M::ThreadLocalRng;
     type Mpsc = M::Mpsc;
-    // A watch channel with a single waiter list. tokio's notifies eight lists on every send, and
-    // openraft sends about a dozen times per log entry.
-    type Watch = SimWatch;
+    type Watch = FifoWatch;
     type Oneshot = M::Oneshot;
     type Mutex<T: OptionalSend + 'static> = M::Mutex<T>;
 
@@ -117,16 +117,15 @@ mod sim {
     use std::time::Duration;
 
     use openraft_rt::{AsyncRuntime, Instant as _, OptionalSend};
-    use openraft_rt_sim::SimWatch;
     use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
     use rand::SeedableRng;
     use rand::rngs::SmallRng;
 
-    use super::Boxed;
+    use super::{Boxed, FifoWatch};
     use crate::clock::faults::AwakeInstant;
 
     /// A runtime with madsim's tasks and clock. It uses tokio's channels where those wake in FIFO
-    /// order, and openraft's deterministic implementation otherwise (`watch`).
+    /// order.
     #[derive(Debug)]
     pub struct SimRuntime;
 
@@ -168,7 +167,7 @@ mod sim {
         type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
         type ThreadLocalRng = SmallRng;
         type Mpsc = TokioMpsc;
-        type Watch = SimWatch;
+        type Watch = FifoWatch;
         type Oneshot = TokioOneshot;
         type Mutex<T: OptionalSend + 'static> = TokioMutex<T>;
 

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use futures_util::stream::{Stream, StreamExt};
+use futures_util::stream::{Stream, TryStreamExt};
 use holdfast_ids::MemberId;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot};
@@ -18,10 +18,10 @@ use tokio::sync::Notify;
 use crate::app::DynApp;
 use crate::disk::is_full;
 use crate::log::{FULL_RETRY, LogStore};
-use crate::raft::{LeaderId, LogId, Payload, SnapshotMeta, StoredMembership, Types};
+use crate::raft::{LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Types};
 use crate::rt::lock;
 use crate::snapshots::{Snapshots, Stored};
-use crate::types::{Committed, Member, Role, SnapshotInfo};
+use crate::types::{Committed, Role, SnapshotInfo};
 use crate::watch;
 use restore::Restore;
 
@@ -245,23 +245,31 @@ impl RaftStateMachine<Types> for StateMachine {
         Ok((self.applied.last(), self.applied.membership()))
     }
 
-    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    /// `entries` lack their data (see `LogStore::entries_stream`), which is read here.
+    async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
         self.load().await?;
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while let Some(item) = entries.next().await {
-            let item = item?;
-            bytes += item.0.bytes();
-            batch.push(item);
-            if bytes >= APPLY_BYTES || batch.len() >= APPLY_ENTRIES {
-                self.apply_batch(&mut batch).await?;
-                bytes = 0;
-            }
+        let mut entries: Vec<_> = entries.try_collect().await?;
+        if self.role == Role::Witness {
+            return self.apply_batch(&mut entries).await;
         }
-        self.apply_batch(&mut batch).await
+        let mut entries = entries.into_iter();
+        while let Some(next) = entries.as_slice().first().map(|(entry, _)| entry.id) {
+            let end = next.index + entries.len().min(APPLY_ENTRIES) as u64;
+            let read = self.log.read(next.index, end, APPLY_BYTES).await?;
+            if read.first().is_none_or(|first| first.id != next) {
+                return Err(io::Error::other(format!(
+                    "log entry {} is missing",
+                    next.index
+                )));
+            }
+            let responders = entries.by_ref().map(|(_, responder)| responder);
+            let mut batch = read.into_iter().zip(responders).collect();
+            self.apply_batch(&mut batch).await?;
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
@@ -303,7 +311,7 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn get_current_snapshot(
         &mut self,
-    ) -> Result<Option<Snapshot<LeaderId, MemberId, Member, Stored>>, io::Error> {
+    ) -> Result<Option<Snapshot<LeaderId, Membership, Stored>>, io::Error> {
         Ok(self.snapshots.current().map(to_openraft))
     }
 }
@@ -313,7 +321,7 @@ fn file_of(snapshot: &Stored) -> io::Result<SnapshotInfo> {
     info.ok_or_else(|| io::Error::other("a marker cannot be installed as a snapshot"))
 }
 
-fn to_openraft(stored: Stored) -> Snapshot<LeaderId, MemberId, Member, Stored> {
+fn to_openraft(stored: Stored) -> Snapshot<LeaderId, Membership, Stored> {
     Snapshot {
         meta: stored.meta.clone(),
         snapshot: stored,
@@ -331,7 +339,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
     async fn build_snapshot(
         &mut self,
-    ) -> Result<Snapshot<LeaderId, MemberId, Member, Stored>, io::Error> {
+    ) -> Result<Snapshot<LeaderId, Membership, Stored>, io::Error> {
         match self.snapshots.current() {
             Some(stored) => Ok(to_openraft(stored)),
             None => Err(io::Error::other("there is no snapshot")),

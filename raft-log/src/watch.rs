@@ -122,6 +122,11 @@ impl<T: Clone> Receiver<T> {
         self.shared.lock().value.clone()
     }
 
+    /// Marks the current value as seen.
+    pub(crate) fn mark_seen(&mut self) {
+        self.seen = self.shared.lock().version;
+    }
+
     /// Waits for a value that this receiver has not seen, and returns the latest one. This method
     /// is cancel safe.
     ///

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use holdfast_ids::NodeId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::Fatal;
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use openraft_rt::Instant as _;
 use tokio::time::{sleep, timeout};
 
@@ -15,7 +16,7 @@ use crate::clock::{Moment, promised_now};
 use crate::group::{Core, Metrics, SharedState};
 use crate::lease::speaks;
 use crate::propose::Seat;
-use crate::raft::{Fence, LeaderId};
+use crate::raft::{Fence, LeaderId, Types};
 use crate::rt;
 use crate::types::{Leadership, LeadershipId, Role};
 
@@ -29,6 +30,8 @@ pub(super) async fn leadership(core: Arc<Core>) {
     let mut applied = core.applied.index.subscribe();
     let mut failed = core.log.watch_failed();
     let mut absent = NotServing::default();
+    let mut seen = standing.borrow_watched().clone();
+    let mut announced = None;
     loop {
         // A newly elected leader may serve only after its first log entry is applied. Until then,
         // also wake up on each applied entry.
@@ -38,8 +41,8 @@ pub(super) async fn leadership(core: Arc<Core>) {
         let tick = core.until_tick();
         tokio::select! {
             biased;
-            changed = standing.changed() => {
-                if changed.is_err() {
+            runs = role_changed(&mut standing, &seen) => {
+                if !runs {
                     note_end(&core, &metrics.borrow_watched());
                     break;
                 }
@@ -58,17 +61,48 @@ pub(super) async fn leadership(core: Arc<Core>) {
             // openraft would notice the log failure only on its next write, which may never happen.
             // Meanwhile, as leader, it would keep sending heartbeats and prevent an election.
             close(&core, 0, None);
-            let _ = core.raft.shutdown().await;
+            core.stop_raft().await;
             return;
         }
         core.note_sleep(tick, core.clock.now().since(began));
-        drop(standing.borrow_and_update());
+        seen = standing.borrow_and_update().clone();
         let now = core.metrics();
+        let term = leader_term(&core, &now);
+        core.update_election_timer(term.is_some());
+        if term > announced {
+            // A new leader does not wait for the next tick.
+            announced = term;
+            let raft = core.raft.clone();
+            rt::spawn(async move { drop(raft.trigger().heartbeat().await) });
+        }
         note_end(&core, &now);
         look(&core, &now);
         absent.look(&core, &now);
     }
     close(&core, 0, None);
+}
+
+/// Waits until the vote, the role or the membership differs from `seen`. These metrics also change
+/// with every message from a leader. Returns `false` if openraft has stopped.
+async fn role_changed(
+    metrics: &mut WatchReceiverOf<Types, RaftServerMetrics<Types>>,
+    seen: &RaftServerMetrics<Types>,
+) -> bool {
+    let role = |it: &RaftServerMetrics<Types>| {
+        let memberships = [&it.membership_config, &it.committed_membership_config];
+        (
+            it.vote,
+            it.state,
+            it.current_leader,
+            memberships.map(|it| *it.log_id()),
+        )
+    };
+    while metrics.changed().await.is_ok() {
+        if role(&metrics.borrow_watched()) != role(seen) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Tracks how long this node has been the elected leader without serving. Catching up can take
@@ -118,7 +152,6 @@ impl NotServing {
 /// not be applied. Otherwise the member would silently fall behind forever.
 fn note_end(core: &Core, metrics: &Metrics) {
     if let Err(fatal) = &metrics.running_state
-        && !matches!(fatal, Fatal::Stopped)
         && !core.stopping.load(Ordering::Relaxed)
     {
         core.log.fail(fatal.to_string());

@@ -24,11 +24,15 @@ struct State {
 }
 
 /// Proves that the promise has expired, and prevents a new one until it is dropped.
-pub struct Released<'a>(&'a Promise);
+pub struct Released<'a> {
+    promise: &'a Promise,
+    /// The leader to which the promise was made.
+    pub leader: LeaderId,
+}
 
 impl Drop for Released<'_> {
     fn drop(&mut self) {
-        self.0.lock().releases -= 1;
+        self.promise.lock().releases -= 1;
     }
 }
 
@@ -63,7 +67,10 @@ impl Promise {
             return None;
         }
         state.releases += 1;
-        Some(Released(self))
+        Some(Released {
+            promise: self,
+            leader,
+        })
     }
 }
 

@@ -34,9 +34,6 @@ use crate::watch;
 const PROPOSAL_MAX: u64 = 64 << 20;
 const _: () = assert!(PROPOSAL_MAX < MESSAGE_MAX as u64);
 
-/// Memory that openraft preallocates for its command queues at startup.
-const QUEUES_BYTES: u64 = 2_400_000;
-
 /// The settings of a group that can be changed while it runs.
 pub(crate) struct Tuning {
     /// Whether clients may read from this node, in which case it needs immediate commit
@@ -591,7 +588,7 @@ impl Group {
     /// Returns the log's approximate memory usage in bytes, which is mostly its cache of recent
     /// entries.
     pub fn cached_bytes(&self) -> u64 {
-        QUEUES_BYTES + self.core.log.cached_bytes()
+        self.core.log.cached_bytes()
     }
 
     /// Reports the application's part of this node's health. After the first call the application

@@ -64,8 +64,9 @@ fn config(config: &GroupConfig) -> Result<Config, StartError> {
         // Elections are enabled later, once this node may stand. They are never enabled on a
         // witness.
         enable_elect: false,
-        // openraft's quorum-loss probe counts only responses that arrive within a heartbeat
-        // interval. The `drive` module detects quorum loss instead, and also counts late responses.
+        // `drive` triggers the heartbeats.
+        enable_tick: false,
+        // The `drive` module detects quorum loss instead, and allows for CPU starvation.
         quorum_loss_probe_interval: None,
         removed_leader_step_down: StepDownPolicy::Never,
         broadcast_submitted_on_append: Some(true),
@@ -82,7 +83,7 @@ fn config(config: &GroupConfig) -> Result<Config, StartError> {
         // busy for minutes while it loads a snapshot.
         state_machine_channel_size: Some(APPLY_QUEUE),
         notification_channel_size: Some(CORE_QUEUE),
-        backoff: "20ms 40ms 80ms ...200ms".into(),
+        backoff: Some("20ms 40ms 80ms ...200ms".into()),
         ..Config::default()
     };
     raft.validate()

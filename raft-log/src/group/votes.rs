@@ -247,7 +247,6 @@ impl Core {
     }
 
     /// Updates the CPU starvation state after a sleep of at most `meant` actually took `took`.
-    /// Elections are disabled while the process is starved.
     pub fn note_sleep(&self, meant: Duration, took: Duration) {
         let starved = {
             let mut punctuality = lock(&self.candidacy.punctuality);
@@ -267,9 +266,23 @@ impl Core {
             }
         }
         self.candidacy.starved.store(starved, Ordering::Relaxed);
-        let may_stand = self.candidacy.may_stand() && !self.removed.get();
-        let stands = !starved && may_stand;
-        self.raft.runtime_config().elect(stands);
+    }
+
+    /// Runs openraft's election timer only while this node may stand and an election could be due.
+    ///
+    /// On a healthy follower, the timer would wake the process between ticks. On a leader, it would
+    /// start an election against a successor that is merely slow to take over.
+    pub fn update_election_timer(&self, leads: bool) {
+        let runs = !leads
+            && self.candidacy.may_stand()
+            && !self.candidacy.is_starved()
+            && !self.removed.get()
+            && !self.has_recent_heartbeat(self.clock.now());
+        let switches = self.raft.runtime_config();
+        // Every call to `elect` wakes openraft.
+        if switches.is_elect_enabled() != runs {
+            switches.elect(runs);
+        }
     }
 
     /// Called after responding to a vote request. A witness records candidates that it rejected

@@ -41,7 +41,7 @@ impl Cuts {
         // may commit a promotion that this log lacks, so learners count too.
         let committed = metrics.local_committed;
         let is_new = committed.is_none_or(|id| id.leader_id != metrics.vote.leader_id);
-        let learners = membership.learner_ids().filter(|_| is_new);
+        let learners = membership.non_write_voter_ids().filter(|_| is_new);
         let counted = membership.voter_ids().chain(learners).filter(keeps_data);
         let lowest = counted.chain(self.joining).map(matched).min()?;
         // A later leader may also replace uncommitted entries, even if every data node has them.

@@ -76,8 +76,8 @@ pub struct Mem {
     copied: Option<u64>,
     /// A deferred flush notification for openraft. A newer one supersedes it.
     deferred_flush: Option<IOFlushed<Types>>,
-    /// When the current vote write started, if one is in progress.
-    voting: Option<Instant>,
+    /// Whether a vote is being written.
+    voting: bool,
     /// When the last vote became durable.
     voted: Option<Instant>,
     failed: Option<String>,
@@ -351,7 +351,7 @@ impl LogStore {
                 defers_flush_notifications: false,
                 copied: None,
                 deferred_flush: None,
-                voting: None,
+                voting: false,
                 voted: None,
                 failed: None,
                 stalled: None,
@@ -780,13 +780,12 @@ impl LogStore {
     /// doing so less than `time` ago.
     pub fn has_just_voted(&self, time: Duration) -> bool {
         let mem = self.shared.lock();
-        mem.voting.is_some() || mem.voted.is_some_and(|at| at.elapsed() < time)
+        mem.voting || mem.voted.is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Returns whether a vote write has been in progress for at least `time`.
-    pub fn is_voting_for(&self, time: Duration) -> bool {
-        let voting = self.shared.lock().voting;
-        voting.is_some_and(|since| since.elapsed() >= time)
+    /// Returns whether a vote is being written.
+    pub fn is_voting(&self) -> bool {
+        self.shared.lock().voting
     }
 }
 

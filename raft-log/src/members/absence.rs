@@ -59,7 +59,7 @@ impl Core {
     pub(super) fn third_voter(&self, metrics: &Metrics, missed: &mut Missed) -> Option<MemberId> {
         let membership = metrics.membership_config.membership();
         let silent = membership
-            .learner_ids()
+            .non_write_voter_ids()
             .find(|id| !self.answers(metrics, id));
         let limit = self.config.absence_max;
         let absent = missed.learner.note(self.clock.now(), silent, limit)?;
@@ -75,7 +75,7 @@ impl Core {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         let absent = membership
-            .learner_ids()
+            .non_write_voter_ids()
             .find(|id| !self.answers(&metrics, id) && self.needs_third_voter(&metrics, id));
         match absent {
             Some(absent) => self.give_vote(absent, Draft::of(&metrics)?).await,

@@ -13,7 +13,7 @@ use super::STEP_TIMEOUT;
 use crate::error::ChangeError;
 use crate::group::{Core, SharedState, rand_u64};
 use crate::health::Condition;
-use crate::raft::{LeaderId, LogId, Vote};
+use crate::raft::{LeaderId, LogId, Vote, elected};
 use crate::slowness::{RETRY, SlowLeader};
 use crate::types::{Leadership, Role};
 
@@ -308,7 +308,7 @@ impl Core {
                 committed: false,
             };
             let mut request = VoteRequest::new(vote, self.log.last());
-            request.leadership_transfer = true;
+            request.leadership_transfer_from = Some(elected(leader_term));
             // The vote waits for the disk, which may hang.
             if let Ok(Err(_)) = timeout(STEP_TIMEOUT, self.raft.vote(request)).await {
                 return Err(ChangeError::Stopped);

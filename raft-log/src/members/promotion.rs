@@ -109,7 +109,7 @@ impl Core {
     /// Returns the caught-up learners, each with its promotion decision. Leader only.
     pub(super) fn seats(&self, metrics: &Metrics, since: &mut CaughtUp) -> Vec<(MemberId, Seat)> {
         let membership = metrics.membership_config.membership();
-        let learners = membership.learner_ids();
+        let learners = membership.non_write_voter_ids();
         let learners: Vec<MemberId> = learners.filter(|id| self.answers(metrics, id)).collect();
         since.0.retain(|id, _| learners.contains(id));
         let links = &self.context.links;

@@ -14,7 +14,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, Snapshot};
@@ -37,7 +37,7 @@ use crate::links::ConnectionKind;
 #[cfg(madsim)]
 use crate::links::Place;
 use crate::raft::{
-    Entry, LeaderId, Types, Vote, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
+    Entry, LeaderId, Membership, Types, Vote, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
     vote_to_wire,
 };
 use crate::rt::VOTE_TIMEOUT;
@@ -187,7 +187,7 @@ impl Peer {
             route: Some(self.route()),
             vote: Some(vote_to_wire(&rpc.vote)),
             last: rpc.last_log_id.as_ref().map(log_id_to_wire),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
             membership: self.context.membership_id().as_ref().map(log_id_to_wire),
         }
     }
@@ -212,7 +212,7 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let mut client = self.client()?;
         let under_way = InFlight::default();
         under_way.sent(rpc.vote.leader_id, self.context.clock.now(), 0);
@@ -222,7 +222,7 @@ impl RaftNetworkV2<Types> for Peer {
         let reply = append_reply(reply)?;
         self.context
             .on_append_reply(self.target, &under_way, promise, &reply);
-        Ok(reply.into())
+        Ok(reply)
     }
 
     fn stream_append<'s, S>(
@@ -377,7 +377,7 @@ impl RaftNetworkV2<Types> for Peer {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<LeaderId, MemberId, Member, Stored>,
+        snapshot: Snapshot<LeaderId, Membership, Stored>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {

@@ -16,8 +16,8 @@ use crate::group::votes::transfer_releases;
 use crate::incarnations::Shown;
 use crate::members::Standing;
 use crate::raft::{
-    LogId, Malformed, Types, log_id_to_wire, mark_from_wire, member_from_wire, member_to_wire,
-    membership_from_wire, opt_log_id, vote_from_wire, vote_to_wire,
+    LogId, Malformed, Types, elected, log_id_to_wire, mark_from_wire, member_from_wire,
+    member_to_wire, membership_from_wire, opt_log_id, vote_from_wire, vote_to_wire,
 };
 use crate::repair::REPAIRING;
 use crate::snapshots::meta_from_header;
@@ -262,24 +262,29 @@ impl Service {
         let request = request.into_inner();
         let (core, from) = self.member(proven, request.route.as_ref()).await?;
         let known = opt_log_id(request.membership.clone()).map_err(bad)?;
+        let is_transfer = request.leadership_transfer;
         let mut rpc = vote_request(request)?;
         check_vote(&core, from, &rpc.vote)?;
         if core.standing(&from, known) == Standing::Removed {
             return Err(Status::permission_denied("no longer a member of the shard"));
         }
         let last = rpc.last_log_id;
-        let is_rehearsal = pre_vote && rpc.leadership_transfer;
-        if rpc.leadership_transfer {
-            let lets_go = core
+        let is_rehearsal = pre_vote && is_transfer;
+        if is_transfer {
+            // The request does not name the leader that began the transfer. openraft ignores its
+            // promise only while it still follows the leader that is checked here.
+            let leader = core
                 .raft
-                .with_raft_state(move |state| transfer_releases(state.vote_ref().leader_id, last));
-            rpc.leadership_transfer = lets_go.await.map_err(stopped)?;
+                .with_raft_state(|state| state.vote_ref().leader_id);
+            let leader = leader.await.map_err(stopped)?;
+            rpc.leadership_transfer_from = transfer_releases(leader, last).then(|| elected(leader));
         }
-        if is_rehearsal && !rpc.leadership_transfer {
+        let is_authorized = rpc.leadership_transfer_from.is_some();
+        if is_rehearsal && !is_authorized {
             let why = "has seen a newer leader than the one transferring leadership";
             return Err(Status::unavailable(why));
         }
-        core.may_vote(rpc.leadership_transfer)
+        core.may_vote(is_authorized)
             .and(core.repair.may_vote_for(last))
             .map_err(Status::unavailable)?;
         if !pre_vote {
@@ -302,7 +307,10 @@ impl Service {
         // If the promise to a disconnected leader has expired, bypass openraft's longer one. It
         // offers that only for the votes of a transfer, so a pre-vote is decided here.
         let (released, candidate) = (core.release(), rpc.vote.leader_id);
-        rpc.leadership_transfer |= released.is_some() && !pre_vote;
+        if let Some(released) = &released {
+            rpc.leadership_transfer_from
+                .get_or_insert(elected(released.leader));
+        }
         let response = match pre_vote {
             true => core.raft.pre_vote(rpc).await,
             false => core.raft.vote(rpc).await,
@@ -332,9 +340,7 @@ fn shard_of<T>(_request: &Request<T>) -> Option<ShardId> {
 fn vote_request(request: wire::VoteRequest) -> Result<VoteRequest<Types>, Status> {
     let vote = vote_from_wire(request.vote).map_err(bad)?;
     let last = opt_log_id(request.last).map_err(bad)?;
-    let mut rpc = VoteRequest::new(vote, last);
-    rpc.leadership_transfer = request.leadership_transfer;
-    Ok(rpc)
+    Ok(VoteRequest::new(vote, last))
 }
 
 fn vote_reply(response: &VoteResponse<Types>) -> wire::VoteReply {

@@ -9,7 +9,7 @@ use futures_util::stream::{Stream, StreamExt};
 use holdfast_ids::ShardId;
 use holdfast_proto::raft as wire;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
@@ -61,7 +61,7 @@ impl Service {
         check_may_acknowledge(&core, &rpc.vote).await?;
         let came = core.clock.now();
         let result = append(&core, rpc).await?;
-        if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
             core.on_heartbeat_accepted(came);
             if has_quorum {
                 core.on_quorum_contact(came);
@@ -189,7 +189,7 @@ fn append_from_wire(
 /// Passes an append request or heartbeat to openraft, and returns whether this node follows the
 /// sender.
 ///
-/// openraft responds only once everything it has accepted is durable, so a slow disk could cost the
+/// openraft's response can wait behind a snapshot or a write to the log, which could cost the
 /// leader its lease. A delayed heartbeat is therefore acknowledged as soon as openraft has accepted
 /// the leader in memory, which makes this node refuse other candidates for a while. That state need
 /// not be durable, because a restarted node refuses to vote for at least as long.
@@ -201,18 +201,17 @@ fn append_from_wire(
 async fn append(
     core: &Core,
     rpc: AppendEntriesRequest<Types>,
-) -> Result<StreamAppendResult<Types>, Status> {
+) -> Result<AppendResult<Types>, Status> {
     check_history(core, &rpc).await?;
     renew_promise(core, &rpc)?;
     let received = promised_now();
     let (vote, prev) = (rpc.vote, rpc.prev_log_id);
-    let last = rpc.entries.last().map(|entry| entry.id).or(prev);
     let is_heartbeat = rpc.entries.is_empty();
     let mut response = std::pin::pin!(core.raft.append_entries(rpc));
     if is_heartbeat {
         let soon = core.config.heartbeat / 4;
         if let Ok(response) = tokio::time::timeout(soon, response.as_mut()).await {
-            return Ok(response.map_err(stopped)?.into_stream_result(prev, last));
+            return response.map_err(stopped);
         }
         let promised = core.raft.with_raft_state(move |state| {
             *state.vote_ref() == vote && state.vote_last_modified() >= Some(received)
@@ -223,8 +222,7 @@ async fn append(
             return Ok(Ok(prev));
         }
     }
-    let response = response.await.map_err(stopped)?;
-    Ok(response.into_stream_result(prev, last))
+    response.await.map_err(stopped)
 }
 
 /// Appends entries, and responds once they are durable.
@@ -237,10 +235,8 @@ async fn append_durably(
     may_follow(&core)?;
     check_history(&core, &rpc).await?;
     renew_promise(&core, &rpc)?;
-    let prev = rpc.prev_log_id;
-    let last = rpc.entries.last().map(|entry| entry.id).or(prev);
     let response = core.raft.append_entries(rpc).await.map_err(stopped)?;
-    Ok(append_reply(&core, response.into_stream_result(prev, last)))
+    Ok(append_reply(&core, response))
 }
 
 /// Stops this member if its leader has a later entry in place of a committed one. openraft assumes
@@ -292,12 +288,12 @@ fn in_order<F: Future>(calls: impl Stream<Item = F>) -> impl Stream<Item = F::Ou
 }
 
 /// Builds an append reply, including how long this node promises not to vote for another leader.
-fn append_reply(core: &Core, result: StreamAppendResult<Types>) -> wire::AppendReply {
+fn append_reply(core: &Core, result: AppendResult<Types>) -> wire::AppendReply {
     use wire::append_reply::Result as Reply;
     let result = match result {
         Ok(upto) => Reply::Matched(matched(upto.as_ref())),
-        Err(StreamAppendError::Conflict(id)) => Reply::Conflict(log_id_to_wire(&id)),
-        Err(StreamAppendError::HigherVote(vote)) => Reply::HigherVote(vote_to_wire(&vote)),
+        Err(AppendError::Conflict { log_id, .. }) => Reply::Conflict(log_id_to_wire(&log_id)),
+        Err(AppendError::HigherVote(vote)) => Reply::HigherVote(vote_to_wire(&vote)),
     };
     let promise = core.config.promise();
     wire::AppendReply {

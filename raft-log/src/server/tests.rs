@@ -128,7 +128,7 @@ async fn late_transfer_does_not_release_a_promise_to_a_later_leader() {
         let heard = if is_late { 2 } else { 1 };
         for request in [of_former, of_later].into_iter().take(heard) {
             let taken = core.raft.append_entries(request).await;
-            taken.expect("it follows");
+            taken.expect("it follows").expect("it accepts");
         }
         let has_entry = async {
             while core.membership().get_node(&me).is_none() {
@@ -212,7 +212,7 @@ async fn votes_honor_promises_across_restarts() {
                 leader_commit: None,
             };
             let taken = core.raft.append_entries(request).await;
-            taken.expect("it follows");
+            taken.expect("it follows").expect("it accepts");
         }
         let has_entry = async {
             while core.membership().get_node(&me).is_none() {
@@ -322,7 +322,7 @@ async fn voter_acknowledges_a_leader_only_after_persisting_its_vote() {
         leader_commit: None,
     };
     let taken = core.raft.append_entries(request).await;
-    taken.expect("it follows");
+    taken.expect("it follows").expect("it accepts");
     let limit = Duration::from_secs(10);
     let has_entry = async {
         while !core.votes() {
@@ -417,7 +417,7 @@ async fn a_vote_is_given_although_many_commits_are_applied_meanwhile() {
         })
     };
     let taken = append(None, (0..COMMITS).map(entry).collect(), None).await;
-    taken.expect("it follows");
+    taken.expect("it follows").expect("it accepts");
 
     let (begin, has_begun) = oneshot::channel();
     let (go_on, is_over) = oneshot::channel::<()>();
@@ -447,7 +447,7 @@ async fn a_vote_is_given_although_many_commits_are_applied_meanwhile() {
         committed: false,
     };
     let mut request = VoteRequest::new(vote, Some(last));
-    request.leadership_transfer = true;
+    request.leadership_transfer_from = Some(Vote::new_committed(1, leader));
     let mut voted = Box::pin(core.raft.vote(request));
     let early = tokio::time::timeout(Duration::from_millis(100), voted.as_mut()).await;
     assert!(early.is_err(), "the disk has yet to write it");
@@ -494,7 +494,7 @@ async fn witness_does_not_treat_a_caught_up_successor_as_lagging() {
         leader_commit: None,
     };
     let taken = core.raft.append_entries(request).await;
-    taken.expect("it follows");
+    taken.expect("it follows").expect("it accepts");
     let has_entry = async {
         while core.membership().get_node(&me).is_none() {
             tokio::time::sleep(Duration::from_millis(1)).await;

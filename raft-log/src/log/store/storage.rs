@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::{LogStore, READ_BYTES, gap_in};
 use crate::disk;
 use crate::log::writer::Command;
-use crate::raft::{Entry, LogId, Types, Vote};
+use crate::raft::{Entry, LogId, Payload, Types, Vote};
 
 /// Retry delay of a replication stream whose entries are in a damaged segment.
 const DAMAGE_RETRY: Duration = Duration::from_millis(250);
@@ -33,8 +33,18 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
+fn without_data(mut entry: Entry) -> Entry {
+    if entry.data().is_some() {
+        entry.payload = Payload::Blank;
+    }
+    entry
+}
+
 impl RaftLogReader<Types> for LogStore {
-    /// Reads in chunks, so that replaying a long log does not load all of it into memory.
+    /// Returns the entries to apply, without their data. The state machine reads that in batches.
+    ///
+    /// openraft collects the whole stream, and reads a thousand entries ahead regardless of their
+    /// size. With the data, that could take gigabytes while the `App` is busy.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -53,7 +63,10 @@ impl RaftLogReader<Types> for LogStore {
                 Err(e) => return Some((vec![Err(e)], (store, to))),
             };
             let next = chunk.last()?.id.index + 1;
-            Some((chunk.into_iter().map(Ok).collect(), (store, next)))
+            Some((
+                chunk.into_iter().map(without_data).map(Ok).collect(),
+                (store, next),
+            ))
         });
         Box::pin(futures_util::StreamExt::flat_map(pieces, stream::iter))
     }
@@ -131,7 +144,7 @@ impl RaftLogStorage<Types> for LogStore {
             let mut mem = self.shared.lock();
             let known = mem.state.vote.map(|known| known.leader_id);
             let is_known = known == Some(vote.leader_id) && mem.is_flushed();
-            mem.voting = (!is_known).then(Instant::now);
+            mem.voting = !is_known;
             is_known
         };
         let (done, wait) = oneshot::channel();
@@ -142,7 +155,7 @@ impl RaftLogStorage<Types> for LogStore {
         }
         let mut mem = self.shared.lock();
         mem.state.vote = Some(*vote);
-        if mem.voting.take().is_some() {
+        if std::mem::take(&mut mem.voting) {
             mem.voted = Some(Instant::now());
         }
         Ok(())

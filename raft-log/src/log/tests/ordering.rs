@@ -183,10 +183,10 @@ fn save_vote_waits_for_a_new_vote_but_not_for_its_commit() {
         let mut saved = Box::pin(log.save_vote(&next));
         assert!(tokio::time::timeout(soon, saved.as_mut()).await.is_err());
         assert!(seen.has_just_voted(none), "it is being written");
-        assert!(seen.is_voting_for(none) && !seen.is_voting_for(long));
+        assert!(seen.is_voting());
         disk.hold_syncs(false);
         saved.await.unwrap();
-        assert!(!seen.is_voting_for(none));
+        assert!(!seen.is_voting());
         log.close().await;
         let (mut log, _) = open(&disk).await.unwrap();
         assert_eq!(log.read_vote().await.unwrap(), Some(next));
@@ -404,5 +404,19 @@ fn cache_stays_near_its_limit_after_a_burst() {
         assert!(append(&mut log, (0..20).map(long).collect()).await);
         let cached = log.cached_bytes();
         assert!((40_000..60_000).contains(&cached), "{cached}");
+    });
+}
+
+/// openraft holds the entries that wait to be applied in memory, without a limit on their size.
+#[test]
+fn entries_that_wait_to_be_applied_have_no_data() {
+    use futures_util::TryStreamExt;
+
+    run(async {
+        let (mut log, _) = open(&MemDisk::new()).await.unwrap();
+        assert!(append(&mut log, (0..3).map(|at| entry(1, at)).collect()).await);
+        let read: Vec<_> = log.entries_stream(1..3).await.try_collect().await.unwrap();
+        assert!(read.iter().map(|entry| entry.id.index).eq(1..3));
+        assert!(read.iter().all(|entry| entry.data().is_none()));
     });
 }

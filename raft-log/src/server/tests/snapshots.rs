@@ -32,7 +32,7 @@ async fn snapshot_is_acknowledged_only_once_its_entries_are_durable() {
     let [first, second] = [0, 1].map(|index| log_id(1, leader, index));
     let request = committed(None, first, Payload::Membership(membership));
     let taken = core.raft.append_entries(request).await;
-    taken.expect("it follows");
+    taken.expect("it follows").expect("it accepts");
 
     disk.hold_syncs(true);
     let request = committed(Some(first), second, Payload::Blank);
@@ -60,7 +60,11 @@ async fn snapshot_is_acknowledged_only_once_its_entries_are_durable() {
     disk.hold_syncs(false);
     let confirmed = tokio::time::timeout(Duration::from_secs(10), confirmed).await;
     confirmed.expect("an answer").expect("it has all of it");
-    taken.await.expect("no panic").expect("it follows");
+    taken
+        .await
+        .expect("no panic")
+        .expect("it follows")
+        .expect("it accepts");
     group.stop().await;
     server.stop().await;
 }
@@ -91,7 +95,7 @@ async fn log_that_ends_before_the_snapshot_continues_after_it() {
             leader_commit: None,
         };
         let taken = core.raft.append_entries(request).await;
-        assert!(taken.expect("it follows").is_success());
+        assert!(taken.expect("it follows").is_ok());
         assert_eq!(core.log.last(), Some(id));
     };
     let nodes = BTreeMap::from(voters.map(|id| (id, Member::default())));
@@ -169,7 +173,7 @@ async fn voter_votes_while_a_snapshot_waits_for_the_app() {
         leader_commit: None,
     };
     let taken = core.raft.append_entries(request).await;
-    taken.expect("it follows");
+    taken.expect("it follows").expect("it accepts");
 
     let (go_on, is_over) = oneshot::channel::<()>();
     let work = core.raft.external_state_machine_request(move |_| {
@@ -194,7 +198,7 @@ async fn voter_votes_while_a_snapshot_waits_for_the_app() {
 
     let limit = Duration::from_secs(10);
     let mut request = VoteRequest::new(vote(2, next, false), Some(covered));
-    request.leadership_transfer = true;
+    request.leadership_transfer_from = Some(vote(1, leader, true));
     let answer = tokio::time::timeout(limit, core.raft.vote(request)).await;
     let answer = answer.expect("an answer").expect("it runs");
     assert!(answer.vote_granted);

@@ -201,3 +201,23 @@ fn a_lease_margin_over_half_the_election_timeout_is_rejected() {
         assert!(matches!(started, Err(StartError::Config(_))));
     });
 }
+
+/// An idle append stream that outlives its group would keep the log's files open.
+#[test]
+fn stopped_leader_releases_its_disk() {
+    run(async {
+        let cluster = Cluster::new(steady);
+        let (server, _door) = cluster.serve(0).await;
+        let (mut config, disk) = (config(0, Role::Data), Arc::new(MemDisk::new()));
+        config.election_max = LONG;
+        let group = Group::start(config, disk.clone(), NoApp, &server)
+            .await
+            .unwrap();
+        group.initialize().await.unwrap();
+        let _replica = cluster.join(1, Role::Data).await;
+        let _witness = cluster.join(2, Role::Witness).await;
+        group.stop().await;
+        drop(group);
+        until("its tasks end", LONG, || Arc::strong_count(&disk) == 1).await;
+    });
+}
