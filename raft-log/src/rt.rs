@@ -30,20 +30,13 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// The runtime that openraft uses.
-pub type Runtime = LongTimeouts<Machine>;
+pub type Runtime = Tuned<Machine>;
 
-/// The minimum time for which openraft waits for a member's response, and the timeout for a vote
-/// request.
-pub const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A runtime wrapper that extends openraft's timeouts, so that `crate::net` controls RPC timeouts.
-///
-/// openraft would wait only a third of an election timeout for a vote. A voter persists its vote
-/// before granting it, so with slower disks no election could succeed.
+/// A runtime with boxed tasks and a cheaper watch channel.
 #[derive(Debug)]
-pub struct LongTimeouts<M>(M);
+pub struct Tuned<M>(M);
 
-impl<M: AsyncRuntime> AsyncRuntime for LongTimeouts<M> {
+impl<M: AsyncRuntime> AsyncRuntime for Tuned<M> {
     type JoinError = M::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = M::JoinHandle<T>;
     type Sleep = M::Sleep;
@@ -73,13 +66,11 @@ impl<M: AsyncRuntime> AsyncRuntime for LongTimeouts<M> {
         M::sleep_until(deadline)
     }
 
-    /// Extends the timeout to at least [`VOTE_TIMEOUT`]. openraft uses this method only for RPC
-    /// responses and for its own shutdown.
     fn timeout<R, F>(duration: Duration, future: F) -> Self::Timeout<R, F>
     where
         F: Future<Output = R> + OptionalSend,
     {
-        M::timeout(duration.max(VOTE_TIMEOUT), future)
+        M::timeout(duration, future)
     }
 
     fn timeout_at<R, F>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F>
@@ -98,7 +89,7 @@ impl<M: AsyncRuntime> AsyncRuntime for LongTimeouts<M> {
     }
 
     fn new(threads: usize) -> Self {
-        LongTimeouts(M::new(threads))
+        Tuned(M::new(threads))
     }
 
     fn block_on<F, T>(&mut self, future: F) -> T

@@ -39,13 +39,6 @@ use crate::watch;
 
 /// Capacity of the queue of commits waiting for the `App`.
 const APPLY_QUEUE: u64 = 1 << 20;
-/// Capacity of the notification queue from openraft's tasks to its core. It is effectively
-/// unbounded, and memory is allocated only on demand.
-///
-/// The core also sends to this queue. It receives nothing while it waits for a vote to be
-/// persisted, and each applied commit adds a notification. If the queue filled up during that wait,
-/// the core would deadlock.
-const CORE_QUEUE: u64 = 1 << 28;
 
 fn config(config: &GroupConfig) -> Result<Config, StartError> {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -82,7 +75,6 @@ fn config(config: &GroupConfig) -> Result<Config, StartError> {
         // When this queue is full, openraft blocks and neither responds nor votes. The `App` can be
         // busy for minutes while it loads a snapshot.
         state_machine_channel_size: Some(APPLY_QUEUE),
-        notification_channel_size: Some(CORE_QUEUE),
         backoff: Some("20ms 40ms 80ms ...200ms".into()),
         ..Config::default()
     };

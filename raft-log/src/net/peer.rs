@@ -40,13 +40,11 @@ use crate::raft::{
     Entry, LeaderId, Membership, Types, Vote, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
     vote_to_wire,
 };
-use crate::rt::VOTE_TIMEOUT;
 use crate::snapshots::{Stored, header_of};
 use crate::types::{Member, Role};
 
-/// Delay before restarting a failed append stream. openraft retries immediately, and would spin for
-/// as long as a member is down.
-const STREAM_PAUSE: Duration = Duration::from_millis(50);
+/// The timeout for a vote request. openraft counts a vote however late it arrives.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of times that the response timeout is doubled. It doubles whenever an append
 /// stream times out.
 const TIMEOUT_DOUBLINGS_MAX: u32 = 4;
@@ -78,7 +76,6 @@ impl Factory {
         };
         Peer {
             leader: self.0.log.leader(),
-            unanswered: AtomicBool::new(false),
             silences: AtomicU32::new(0),
             unread: AtomicBool::new(member.role == Role::Witness),
             is_witness: member.role == Role::Witness,
@@ -113,8 +110,6 @@ pub struct Peer {
     context: Arc<Context>,
     /// The term for which openraft created this connection.
     leader: Option<LeaderId>,
-    /// Whether the last append stream received no response.
-    unanswered: AtomicBool,
     /// Number of consecutive append streams that timed out.
     silences: AtomicU32,
     /// Whether the member serves no client reads, according to its last response. Always true for a
@@ -234,9 +229,6 @@ impl RaftNetworkV2<Types> for Peer {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            if self.heartbeat.is_none() && self.unanswered.swap(true, Ordering::Relaxed) {
-                tokio::time::sleep(STREAM_PAUSE).await;
-            }
             let context: &Context = &self.context;
             let route = context.route(Some(&self.target));
             if let Some(heartbeats) = &mut self.heartbeat {
@@ -275,8 +267,7 @@ impl RaftNetworkV2<Types> for Peer {
             };
             self.under_way = InFlight::default();
             let (under_way, clock) = (&self.under_way, context.clock);
-            let (unread, unanswered) = (&self.unread, &self.unanswered);
-            let silences = &self.silences;
+            let (unread, silences) = (&self.unread, &self.silences);
             let (target, is_witness) = (self.target, self.is_witness);
             let witness = is_witness.then_some((context, &self.urgency));
             let readers = (unread, &context.read_index);
@@ -323,7 +314,6 @@ impl RaftNetworkV2<Types> for Peer {
                         let promise = promise_of(&reply);
                         let reply = append_reply(reply);
                         if let Ok(reply) = &reply {
-                            unanswered.store(false, Ordering::Relaxed);
                             silences.store(0, Ordering::Relaxed);
                             context.on_append_reply(target, under_way, promise, reply);
                         }

@@ -142,10 +142,6 @@ pub(super) async fn install(
         .install_full_snapshot(vote, snapshot)
         .await
         .map_err(stopped)?;
-    // The reply tells the leader that everything the snapshot covers is durable here. openraft
-    // skips the installation if the log already has those entries, but they may not have been
-    // synced yet.
-    core.log.settle().await.map_err(stopped)?;
     Ok(wire::SnapshotReply {
         vote: Some(vote_to_wire(&response.vote)),
     })
