@@ -506,12 +506,12 @@ impl Writer {
         }
     }
 
-    /// Publishes a durable batch to the store. Returns whether it contained a purge, and the
-    /// previous last durable index.
+    /// Publishes a durable batch to the store. Returns whether segments may have become obsolete,
+    /// and the previous last durable index.
     fn publish(&mut self, changes: Vec<Change>, flushed_seq: Option<u64>) -> (bool, Option<u64>) {
         let mut purged = false;
         let number = self.number;
-        let flushed = self.state.last;
+        let (flushed, purge_point) = (self.state.last, self.state.purged);
         let len = self.offset;
         let before = self.shared.flushed(flushed_seq, flushed, |mem| {
             if let Some(segment) = mem.segments.get_mut(&number) {
@@ -525,6 +525,11 @@ impl Writer {
                     Change::Truncate(after) => {
                         mem.index.truncate_from(after.map_or(0, |id| id.index + 1));
                         mem.truncations.pop_front();
+                        // A segment may be left with only purged entries.
+                        if let Some(upto) = purge_point {
+                            mem.index.purge_upto(upto.index);
+                            purged = true;
+                        }
                     }
                     Change::Purge(upto) => {
                         mem.index.purge_upto(upto.index);

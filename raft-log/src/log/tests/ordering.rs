@@ -420,3 +420,25 @@ fn entries_that_wait_to_be_applied_have_no_data() {
         assert!(read.iter().all(|entry| entry.data().is_none()));
     });
 }
+
+/// No further purge is due if the last live entries of a damaged segment are truncated.
+#[test]
+fn truncation_removes_a_damaged_segment_without_live_entries() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert!(append(&mut log, (0..3).map(|at| entry(1, at)).collect()).await);
+        log.note_damage(log.extents()[0].number, "damaged".into());
+        log.settle().await.unwrap();
+        let committed = entry(1, 1).id;
+        log.purge(committed).await.unwrap();
+        log.settle().await.unwrap();
+        assert!(log.damage().is_some());
+        log.truncate_after(Some(committed)).await.unwrap();
+        assert!(append(&mut log, vec![entry(2, 2)]).await);
+        log.close().await;
+        assert_eq!(log.damage(), None);
+        let (log, _) = open(&disk).await.unwrap();
+        assert_eq!(log.last(), Some(entry(2, 2).id));
+    });
+}
