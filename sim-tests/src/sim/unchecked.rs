@@ -58,6 +58,8 @@ const UNEXPECTED_ERRORS: [&str; 8] = [
     "WRONGPASS",
 ];
 
+const DEPARTED: &[u8] = b"CLUSTERDOWN This node was removed from its cluster";
+
 /// A script that executes a sequence of commands, each preceded by its argument count.
 const SCRIPT: &str = "local at = 1 \
     while ARGV[at] do \
@@ -81,6 +83,7 @@ struct Packet {
     echo: Option<Vec<u8>>,
     /// Set if a command may block: the time after which the client disconnects, in µs.
     time_limit_us: Option<u64>,
+    subscribes: bool,
 }
 
 impl Packet {
@@ -171,6 +174,9 @@ impl Client {
             match timeout(LOOK, conn.reply()).await {
                 // Ignore push messages.
                 Ok(Ok(Reply::Push(_))) => {}
+                // A removed node refuses `SUBSCRIBE` with an error in place of the push message,
+                // and then disconnects.
+                Ok(Ok(Reply::Error(error))) if packet.subscribes && error == DEPARTED => {}
                 Ok(Ok(reply)) => replies.push(reply),
                 Ok(Err(error)) => {
                     let garbage = error.get_ref().filter(|it| it.is::<InvalidReply>());
@@ -224,6 +230,7 @@ impl Client {
                 packet.add(words("CLIENT TRACKING ON"), true);
                 // `SUBSCRIBE` is confirmed by a push message, not a reply.
                 packet.add(words("SUBSCRIBE c"), false);
+                packet.subscribes = true;
             }
             _ => {}
         }
