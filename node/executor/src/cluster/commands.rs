@@ -146,7 +146,9 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         let db = ex.core.conns[id].db;
         ex.core.fx.propagate(db, argv);
     }
-    if gone == 0 {
+    // While loading and on a replica, only a file or the primary can have sent the command.
+    let is_replayed = ex.is_loading() || ex.core.role().is_copy();
+    if gone == 0 && !is_replayed {
         // `OK` tells the client that the slot is empty.
         return CurrentKeys::reply(ex, id, |core| write::ok(core.out(id)));
     }
