@@ -132,8 +132,9 @@ impl Catalog {
             .iter()
             .map(|it| self.unreliable_ms(&self.backups[*it]));
         let is_closed = chain.state == ChainState::Closed;
-        let is_removed =
-            is_closed && end_ms.saturating_add(unreliable.max().unwrap_or(0)) < needed_ms;
+        let unreliable_ms = unreliable.max().filter(|_| is_closed).unwrap_or(0);
+        let needed_ms = needed_ms.saturating_sub(unreliable_ms);
+        let is_removed = is_closed && end_ms < needed_ms;
         let start_ms = match is_removed {
             true => Some(chain.end.time_ms + 1),
             false => self.chains[at].drop_before(needed_ms),
