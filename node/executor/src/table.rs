@@ -209,11 +209,11 @@ impl Table {
     }
 }
 
-/// ACL rules refer to commands by their original names.
 /// The commands that release 1.0 lacks. It would ignore a user whose rules name one, or refuse to
 /// start, so only their container and their categories can grant them.
 const UNNAMED_IN_RULES: [&[u8]; 2] = [b"holdfast|differences", b"holdfast|resync"];
 
+/// ACL rules refer to commands by their original names.
 impl holdfast_acl::Commands for Table {
     fn id(&self, name: &[u8]) -> Option<u16> {
         if UNNAMED_IN_RULES
