@@ -297,10 +297,21 @@ impl Access {
         entry: &Entry,
         argv: &[&[u8]],
     ) -> bool {
-        core.conns.get(id).is_some_and(|c| {
-            let request = request(core, entry, argv, c.db);
-            self.users.check(c.auth.user(), &request).is_ok()
-        })
+        (core.conns.get(id))
+            .is_some_and(|c| self.permits_in(core, c.auth.user(), c.db, entry, argv))
+    }
+
+    /// Like [`Self::would_permit`], for a given user and database.
+    pub(crate) fn permits_in(
+        &self,
+        core: &Core,
+        user: UserId,
+        db: u16,
+        entry: &Entry,
+        argv: &[&[u8]],
+    ) -> bool {
+        let request = request(core, entry, argv, db);
+        self.users.check(user, &request).is_ok()
     }
 
     /// Records a denial in the ACL log and the statistics.

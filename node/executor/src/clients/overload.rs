@@ -4,7 +4,7 @@
 //! connection therefore loses only what others need, oldest first:
 //!
 //! 1. It stops counting towards `maxclients` at once.
-//! 2. If there are many, it loses its socket. Its commands still execute.
+//! 2. If there are many, it loses its socket. Its commands still execute, up to a blocking write.
 //! 3. If the [budget](crate::core::budget) runs short, it loses its unexecuted commands too.
 //!
 //! The end of a connection can also be hidden behind input that is not being read. The number of
@@ -17,6 +17,9 @@ use crate::core::Core;
 use crate::core::budget::STALL_MS;
 use crate::executor::Executor;
 use crate::forwarding;
+use crate::table::Entry;
+use holdfast_engine::Flags;
+use std::ops::ControlFlow;
 
 /// Interval between reviews of the closed connections.
 const REVIEW_MS: u64 = 20;
@@ -97,15 +100,32 @@ impl Executor {
         let continues = self.core.conns.get(id).is_some_and(|c| {
             let lanes = c.forward_queue().map_or(&[][..], |it| &it.lanes);
             let has_unsent = lanes.iter().any(|it| it.sent < it.commands.len());
-            // An element must not be popped for a client that is gone.
-            c.waits_since_ms.is_none()
-                && !lanes.iter().flat_map(|it| &it.commands).any(|it| it.blocks)
-                && (has_unsent && c.close == Close::Open || forwarding::has_backlog(&self.core, c))
+            let has_input = c.waits_since_ms.is_none() && forwarding::has_backlog(&self.core, c);
+            // Only the end of its session stops a blocking command that has been sent.
+            let mut sent = lanes.iter().flat_map(|it| it.commands.range(..it.sent));
+            !sent.any(|it| it.blocks) && (has_unsent && c.close == Close::Open || has_input)
         });
         if !continues || self.on_input_over(id) {
             return self.on_closed(id);
         }
         self.detach(id);
+    }
+
+    /// Ends a connection without a socket at a blocking write, whose element nobody would receive.
+    #[cold]
+    pub(crate) fn check_detached(
+        &mut self,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+    ) -> ControlFlow<()> {
+        let c = &self.core.conns[id];
+        let pops = entry.spec.flags.has(Flags::WRITE) && entry.spec.may_block(argv);
+        if pops && c.load.is_detached && !c.transaction.is_open() {
+            self.core.close_client(id, Close::AfterReplies);
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
     }
 
     /// Lets a connection continue without its socket. Returns whether it had one.
@@ -286,7 +306,7 @@ fn review_unread(ex: &mut Executor) {
     let first = core.budget.exhausted_from.unwrap_or(u64::MAX);
     let mut unread = Vec::new();
     for c in core.conns.iter_mut() {
-        // Neither the end of a reservation nor a hang-up on an I/O thread causes an event.
+        // The end of a reservation causes no event.
         if c.load.waiting.bytes() > 0 || c.load.admission == Admission::Queued {
             core.dirty.note_change(c);
         }

@@ -26,7 +26,7 @@ use crate::migration::exec::ExecMigrations;
 use crate::scripts::Cache;
 use holdfast_ids::NodeId;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 /// A closed connection whose returned write is this old may have been given up. Until then, it is
 /// taken for a client that half-closes after its last command.
@@ -71,6 +71,8 @@ struct Pass {
     /// The number of the latest write for each slot that its node may be executing. Filled on
     /// demand.
     in_flight: BTreeMap<Option<u16>, u64>,
+    /// The reachable nodes for which held writes only await the replies of their own lanes.
+    draining: BTreeSet<Option<NodeId>>,
 }
 
 impl Pass {
@@ -259,9 +261,17 @@ impl Forwarding {
         else {
             return false;
         };
-        let waits = pass.stopped.contains(&to)
-            || pass.delays(next)
-            || self.may_be_overtaken(core, at, to, pass);
+        let (is_stopped, is_delayed) = (pass.stopped.contains(&to), pass.delays(next));
+        let waits = is_stopped || is_delayed || self.may_be_overtaken(core, at, to, pass);
+        let now_ms = core.now.mono_ms();
+        if is_delayed
+            && !is_stopped
+            && pass.draining.contains(&to)
+            && let Some(lane) = at.get_mut(core)
+        {
+            // The write has a primary, which is busy with earlier ones.
+            lane.unsent_since_ms = now_ms;
+        }
         if waits {
             self.await_turn(core, at, to);
         }
@@ -341,6 +351,9 @@ impl Forwarding {
             && self
                 .uplink_buffers(to)
                 .is_some_and(|it| it.takes_commands());
+        if is_abandoned && lane.sent > 0 && lane.session.is_some_and(|it| it.to == to) {
+            pass.draining.insert(to);
+        }
         match is_open {
             true => pass.hold_all(core, writes(lane, lane.sent)),
             false => pass.stopped.push(to),

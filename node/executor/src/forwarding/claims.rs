@@ -30,6 +30,8 @@ const CHAIN_MAX: usize = 16;
 const LOGINS_MAX: usize = 2;
 /// The approximate memory of one claim.
 const CLAIM_BYTES: usize = 96;
+/// No further command is searched for keys in a turn after this much input.
+const SCAN_BYTES_PER_TURN: usize = if cfg!(test) { 4096 } else { 256 * 1024 };
 
 const CLAIMED: &str = "TRYAGAIN An earlier write of a closed connection is still pending. \
     The command was not executed";
@@ -40,8 +42,10 @@ type Key = u64;
 const EVERY_KEY: Key = 0;
 /// Claimed by every write, and awaited by commands such as `FLUSHALL`.
 const SOME_KEY: Key = 1;
+/// Claimed until all of a connection's input has been searched, and awaited by every write.
+const UNSCANNED: Key = 2;
 /// Stands in for the keys of other writes that name none.
-const UNNAMED: Key = 2;
+const UNNAMED: Key = 3;
 
 /// A key and the number of its claimant.
 type Claim = (Key, u64);
@@ -53,7 +57,9 @@ struct Claimant {
     number: u64,
     /// The offset up to which its input has been searched.
     scanned: Option<u64>,
+    /// The possible changes of user before that offset, and the database there.
     logins: usize,
+    db: u16,
     /// Its keys, by the offset at which their last writes end.
     keys: BTreeSet<(u64, Key)>,
 }
@@ -76,6 +82,10 @@ pub(crate) struct Claims {
     /// The offset at which each claim ends.
     index: BTreeMap<Claim, u64>,
     waiters: BTreeMap<ConnId, Waiter>,
+    /// The claimants of [`UNSCANNED`], by number.
+    unscanned: BTreeMap<u64, ConnId>,
+    /// The input that has been searched in this turn.
+    scanned_bytes: usize,
 }
 
 /// Calls `found` with the keys of a command if it may write. Returns whether it does.
@@ -135,6 +145,17 @@ pub(crate) fn claim_keys(ex: &mut Executor, id: ConnId) {
     }
 }
 
+/// Ends a turn by searching the input that earlier scans have left, in the order of closing.
+pub(super) fn continue_scans(ex: &mut Executor) {
+    while ex.forwarding.claims.scanned_bytes < SCAN_BYTES_PER_TURN
+        && let Some((number, id)) = ex.forwarding.claims.unscanned.pop_first()
+    {
+        ex.forwarding.claims.index.remove(&(UNSCANNED, number));
+        claim_keys(ex, id);
+    }
+    ex.forwarding.claims.scanned_bytes = 0;
+}
+
 #[cold]
 fn scan(ex: &mut Executor, id: ConnId) {
     let is_resuming = ex.core.postponed.is_unblocked(id);
@@ -152,39 +173,54 @@ fn scan(ex: &mut Executor, id: ConnId) {
         ..Claimant::default()
     });
     claims.next_number += 1;
+    let number = claimant.number;
+    let is_next = claims.unscanned.range(..number).next().is_none();
+    if !is_next || claims.scanned_bytes >= SCAN_BYTES_PER_TURN {
+        return claims.defer_scan(number, id);
+    }
     let is_known = c.auth.is_authenticated() || ex.access.needs_no_login();
     let (start, scanned) = (consumed(c), claimant.scanned);
+    if scanned < Some(start) {
+        claimant.db = c.db;
+    }
+    let mut claim = |key, end| {
+        if let Some(earlier) = claims.index.insert((key, number), end) {
+            claimant.keys.remove(&(earlier, key));
+        }
+        claimant.keys.insert((end, key));
+    };
+    let mut last_end = None;
     let mut add = |argv: &[&[u8]], end: u64| {
-        let Some(entry) = core.table.find(argv) else {
+        let entry = core.table.find(argv);
+        let Some(entry) = entry.filter(|it| it.spec.arity_ok(argv.len())) else {
             return;
         };
         claimant.logins += usize::from(entry.spec.flags.has(Flags::NO_AUTH));
-        if !is_known && !(1..=LOGINS_MAX).contains(&claimant.logins) {
-            return;
-        }
-        let mut claim = |key| {
+        claimant.db = core.selected_by(entry, argv).unwrap_or(claimant.db);
+        let is_permitted =
+            is_known && (ex.access).permits_in(core, c.auth.user(), claimant.db, entry, argv);
+        let may_be_permitted = claimant.logins > 0 && (is_known || claimant.logins <= LOGINS_MAX);
+        written_keys(entry, argv, |key| {
             // Only a user who may delete all keys can delay all writes.
-            if key == EVERY_KEY && !(is_known && ex.access.would_permit(core, id, entry, argv)) {
-                return;
+            if is_permitted || may_be_permitted && key != EVERY_KEY {
+                claim(key, end);
+                last_end = Some(end);
             }
-            if let Some(earlier) = claims.index.insert((key, claimant.number), end) {
-                claimant.keys.remove(&(earlier, key));
-            }
-            claimant.keys.insert((end, key));
-        };
-        if written_keys(entry, argv, &mut claim) {
-            claim(SOME_KEY);
-        }
+        });
     };
     if scanned < Some(start) {
+        claims.scanned_bytes += c.transaction.queued_bytes() + c.argv_bytes();
         queued(c).for_each(|argv| add(&borrowed(argv), start));
         if let State::Parked(parked) = &c.state {
             add(&borrowed(&parked.argv), start);
         }
     }
-    let mut at = scanned.unwrap_or(0).max(start);
-    let mut parser = RequestParser::new();
-    while let Some(rest) = c.input.bytes().get((at - start) as usize..) {
+    let from = scanned.unwrap_or(0).max(start);
+    let limit = from + SCAN_BYTES_PER_TURN.saturating_sub(claims.scanned_bytes) as u64;
+    let (mut at, mut parser) = (from, RequestParser::new());
+    while at < limit
+        && let Some(rest) = c.input.bytes().get((at - start) as usize..)
+    {
         match parser.parse(rest, &LIMITS) {
             Ok(Parse::Command { consumed }) => {
                 at += consumed as u64;
@@ -194,8 +230,15 @@ fn scan(ex: &mut Executor, id: ConnId) {
             Ok(Parse::Incomplete { .. }) | Err(_) => break,
         }
     }
+    if let Some(end) = last_end {
+        claim(SOME_KEY, end);
+    }
     claimant.scanned = Some(at);
     ex.core.conns[id].load.claim_bytes = claimant.keys.len() * CLAIM_BYTES;
+    claims.scanned_bytes += (at - from) as usize;
+    if at >= limit {
+        claims.defer_scan(number, id);
+    }
     // `CHAIN_MAX` applies from now on.
     if scanned.is_none()
         && (claims.waiters.get_mut(&id)).is_some_and(|it| it.awaits.take().is_some())
@@ -229,7 +272,8 @@ pub(crate) fn await_claims(
     let mut awaits = None;
     let mut check = |key| {
         let mut earlier = claims.index.range((key, 0)..(key, before));
-        if awaits.is_none() && !(is_closed && earlier.clone().nth(CHAIN_MAX).is_some()) {
+        let is_chained = is_closed && key != UNSCANNED;
+        if awaits.is_none() && !(is_chained && earlier.clone().nth(CHAIN_MAX).is_some()) {
             awaits = earlier.next_back().map(|it| *it.0);
         }
     };
@@ -243,6 +287,7 @@ pub(crate) fn await_claims(
     }
     if writes {
         check(EVERY_KEY);
+        check(UNSCANNED);
     }
     if awaits.is_none() {
         return Continue(());
@@ -276,6 +321,16 @@ impl Claims {
     #[inline]
     pub fn is_active(&self) -> bool {
         !self.claimants.is_empty() || self.has_waiters()
+    }
+
+    /// Returns whether [`continue_scans`] has work.
+    pub fn has_unscanned(&self) -> bool {
+        !self.unscanned.is_empty()
+    }
+
+    fn defer_scan(&mut self, number: u64, id: ConnId) {
+        self.unscanned.insert(number, id);
+        self.index.insert((UNSCANNED, number), u64::MAX);
     }
 
     pub fn has_waiters(&self) -> bool {
@@ -322,19 +377,20 @@ impl Forwarding {
     pub(super) fn release_claims(&mut self, core: &mut Core, migrate: &ExecMigrations) {
         let claims = &mut self.claims;
         let late = claims.waiters.values().filter(|it| it.is_late(core));
-        let overdue: BTreeSet<u64> = late.filter_map(|it| Some(it.awaits?.1)).collect();
+        let overdue_before = late.map(|it| it.before).max().unwrap_or(0);
         claims.claimants.retain(|id, claimant| {
-            let (c, is_late) = (core.conns.get(*id), overdue.contains(&claimant.number));
+            let (c, is_late) = (core.conns.get(*id), claimant.number < overdue_before);
             let offset = c.map_or(u64::MAX, |c| released_before(core, migrate, c, is_late));
             while let Some(&(_, key)) = claimant.keys.first().filter(|it| it.0 < offset) {
                 claimant.keys.pop_first();
                 claims.index.remove(&(key, claimant.number));
             }
+            let is_unscanned = claims.unscanned.contains_key(&claimant.number);
             let Some(c) = core.conns.get_mut(*id) else {
-                return false;
+                return is_unscanned;
             };
             c.load.claim_bytes = claimant.keys.len() * CLAIM_BYTES;
-            !claimant.keys.is_empty() || !c.input.is_over()
+            is_unscanned || !claimant.keys.is_empty() || !c.input.is_over()
         });
         let mut woken = Vec::new();
         claims.waiters.retain(|id, waiter| {

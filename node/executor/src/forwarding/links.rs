@@ -520,7 +520,7 @@ impl Forwarding {
     /// Returns the monotonic time at which the forwarding state next needs to be processed.
     pub(crate) fn deadline_ms(&self, core: &Core) -> Option<u64> {
         let now_ms = core.now.mono_ms();
-        if !self.own.is_empty() {
+        if !self.own.is_empty() || self.claims.has_unscanned() {
             return Some(now_ms);
         }
         let is_replaced = |uplink: &Uplink| uplink.replaced_since_ms.is_some();

@@ -68,6 +68,7 @@ pub(crate) fn send_over_links(ex: &mut Executor) {
     // events.
     let asks = ex.core.forwards_commands() && ex.pubsub.may_match_events();
     ex.forwarding.ask_for_events(asks);
+    super::claims::continue_scans(ex);
     (ex.forwarding).send_listed(&mut ex.core, &ex.scripts.cache, &ex.access, &ex.migrate);
     (ex.forwarding).answer_read_requests(&ex.core, ex.scripts.is_paused());
     if ex.forwarding.replica_reads.is_active() {

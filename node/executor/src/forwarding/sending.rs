@@ -429,9 +429,13 @@ impl Forwarding {
                 lane.replica.give_up();
             }
         }
+        if is_abandoned(core.conns.get(at.client)?, at.get(core)?, now_ms) {
+            at.get_mut(core)?.ends_at_pop = true;
+        }
         let lane = at.get(core)?;
         let (first, is_at_replica) = (lane.commands.front()?, lane.replica.is_at_replica());
-        if lane.sent == 0 && is_abandoned(&core.conns[at.client], lane, now_ms) {
+        let is_cut = |it: &Command| lane.ends_at_pop && it.blocks && it.writes();
+        if lane.sent == 0 && is_cut(first) {
             self.disconnect(core, at.client, Close::AfterReplies);
             return None;
         }
@@ -471,6 +475,7 @@ impl Forwarding {
         let mut last_slot = None;
         let is_for_node = |it: &&Command| {
             !is_held(it)
+                && !is_cut(it)
                 && is_due(it)
                 && (is_at_replica
                     || last_slot.replace(it.slot) == Some(it.slot)
@@ -655,11 +660,12 @@ fn has_all_databases(access: &Access, user: UserId) -> bool {
     })
 }
 
-/// Returns whether a queued command would pop an element that no client receives.
+/// Returns whether a blocking write would pop an element that no client receives.
 fn is_abandoned(c: &Connection, lane: &Lane, now_ms: u64) -> bool {
     let is_old_pop =
         |it: &Command| it.blocks && it.writes() && now_ms >= it.since_ms + ABANDONED_MS;
-    c.input.is_over() && lane.commands.iter().any(is_old_pop)
+    c.load.is_detached
+        || c.input.is_over() && lane.sent == 0 && lane.commands.iter().any(is_old_pop)
 }
 
 /// Returns whether a command may change data on the primary. For `FCALL`, the local function's flags

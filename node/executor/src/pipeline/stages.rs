@@ -18,6 +18,7 @@
 //! 3. **Forward** (`forward`). After 2, so that only permitted commands leave the node. Before all
 //!    checks of this node's state, which is irrelevant to a command that another node executes.
 //!    A write first waits for those that closed connections have left for its keys (`await_claims`).
+//!    A blocking write ends a client that has lost its socket (`check_detached`).
 //! 4. **Wait for a suspended script** (`check_script`). Before any stage that reads or changes
 //!    keys, because the script must appear atomic. `LOADING` takes precedence over `BUSY`.
 //! 5. **Route** (`route`). A read at a replica first waits until the data is current
@@ -265,6 +266,9 @@ impl Executor {
     #[inline(always)]
     fn forward(&mut self, attempt: Attempt<'_>, client: Client) -> ControlFlow<(), Step> {
         let Attempt { id, entry, argv } = attempt;
+        if self.overload.detached() > 0 {
+            self.check_detached(id, entry, argv)?;
+        }
         if self.forwarding.claims.is_active() {
             forwarding::await_claims(self, id, entry, argv)?;
         }

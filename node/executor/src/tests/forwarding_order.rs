@@ -334,12 +334,14 @@ fn clients_that_send_and_leave_lose_no_command_and_share_commits() {
 }
 
 #[test]
-fn a_closed_client_that_reads_no_replies_loses_its_claims() {
+fn closed_clients_that_read_no_replies_lose_their_claims_together() {
     let mut server = Server::new();
-    let [client, later] = [(); 2].map(|()| server.connect(1));
+    let [first, second, later] = [(); 3].map(|()| server.connect(1));
     server.say_at(0, "SETRANGE big 5000000 x");
-    server.send(client, "GET big\nRESET\nSET k old\n");
-    abandon(&mut server, client);
+    for client in [first, second] {
+        server.send(client, "GET big\nRESET\nSET k old\n");
+        abandon(&mut server, client);
+    }
     assert_eq!(server.say(later, "SET k new"), "");
     server.wait(1100);
     assert_eq!(server.output(later), "+OK");
@@ -360,4 +362,98 @@ fn a_write_waits_for_an_abandoned_one_behind_a_read() {
         server.wait(30);
     }
     assert_eq!(peek(&mut server, "k"), "new");
+}
+
+#[test]
+fn a_write_outlasts_an_abandoned_lane_that_makes_progress() {
+    let mut server = Server::new();
+    server.nodes[1].t.ex.forwarding.disable_preludes();
+    let [client, later] = [(); 2].map(|()| server.connect(1));
+    server.commits = false;
+    server.say(client, &["MULTI; INCR n; EXEC"; 8].join("; "));
+    abandon(&mut server, client);
+    server.say(later, "INCR n");
+    for _ in 0..12 {
+        server.nodes[0].t.commit_all();
+        server.wait(300);
+    }
+    assert_eq!(server.output(later), ":9");
+}
+
+#[test]
+fn a_client_without_a_socket_ends_at_its_first_blocking_write() {
+    let mut server = with_proxy();
+    for node in [1, PROXY] {
+        server.say_at(0, "FLUSHALL; RPUSH q job");
+        let client = server.connect(node);
+        server.commits = false;
+        server.say(client, "INCR n; RESET; INCR n; BLPOP q 0; INCR n");
+        server.nodes[node].t.ex.on_socket_closed(client.1);
+        server.commits = true;
+        server.wait(50);
+        assert_eq!(server.say_at(0, "GET n; LLEN q"), "$1 2 :1");
+        assert_eq!(server.nodes[node].t.ex.overload.detached(), 0);
+    }
+}
+
+#[test]
+fn only_the_writes_before_an_abandoned_pop_are_sent() {
+    for (primary, is_reset, between) in [
+        (1, true, ""),
+        (2, true, ""),
+        (1, true, "PING; "),
+        (2, true, "PING; "),
+        (1, true, "RESET; "),
+        (2, false, ""),
+    ] {
+        let mut server = Server::new();
+        let client = server.connect(1);
+        server.kill(0);
+        server.say(client, &format!("RPUSH q a; {between}BLPOP q 0; RPUSH q b"));
+        if is_reset {
+            server.nodes[1].t.ex.on_socket_closed(client.1);
+        } else {
+            abandon(&mut server, client);
+            server.wait(200);
+        }
+        server.elect(primary);
+        server.wait(50);
+        let list = server.say_at(1, "LRANGE q 0 -1");
+        assert_eq!(list, "*1 $1 a", "{primary}, {is_reset}, {between}");
+        assert_eq!(server.nodes[1].t.ex.overload.detached(), 0);
+    }
+}
+
+#[test]
+fn a_forbidden_write_claims_nothing() {
+    for (between, expected) in [("CLIENT SETNAME a", "new"), ("RESET", "$-1")] {
+        let mut server = Server::new();
+        server.say_at(0, "ACL SETUSER u on nopass +@all ~n");
+        server.say_at(1, "ACL SETUSER u on nopass +@all ~n");
+        let client = server.connect(1);
+        assert_eq!(server.say(client, "AUTH u p"), "+OK");
+        server.commits = false;
+        server.say(client, &format!("INCR n; {between}; SET k old"));
+        abandon(&mut server, client);
+        server.say_at(1, "SET k new");
+        assert_eq!(peek(&mut server, "k"), expected);
+    }
+}
+
+#[test]
+fn a_long_pipeline_is_searched_over_several_turns() {
+    let mut server = Server::new();
+    let [client, same, other] = [(); 3].map(|()| server.connect(1));
+    server.commits = false;
+    let pings = "PING; ".repeat(3000);
+    server.say(client, &format!("INCR n; RESET; {pings}APPEND k a"));
+    server.nodes[1].t.ex.on_input_over(client.1);
+    assert!(server.nodes[1].t.ex.forwarding.claims.has_unscanned());
+    server.send(same, "APPEND k b\n");
+    server.send(other, "SET j v\n");
+    server.wait(100);
+    assert_eq!(peek(&mut server, "j"), "v");
+    server.commits = true;
+    server.wait(50);
+    assert_eq!(peek(&mut server, "k"), "ab");
 }

@@ -211,8 +211,11 @@ impl IoThread {
                 if event.is_read_closed()
                     && let Some(Some(wire)) = self.wires.get_mut(index as usize)
                 {
-                    wire.peer_closed = true;
                     wire.flow.on_hang_up();
+                    if !std::mem::replace(&mut wire.peer_closed, true) {
+                        let conn = wire.conn;
+                        self.send(FromIo::HungUp(conn));
+                    }
                 }
                 if event.is_writable() {
                     self.write(index);

@@ -274,10 +274,18 @@ impl Remotes {
             while arrived.len() < full {
                 match t.from.pop() {
                     Some(FromIo::Requests(conn, batch)) => arrived.push((conn, batch)),
-                    Some(FromIo::InputOver(conn)) => events.push(Event::InputOver(conn)),
+                    // The writes in `arrived` must not overtake those of a closed connection.
+                    Some(FromIo::HungUp(conn)) => executor.on_hang_up(conn),
+                    Some(FromIo::InputOver(conn)) => {
+                        executor.on_hang_up(conn);
+                        events.push(Event::InputOver(conn));
+                    }
                     // This event is handled only after all batches in `arrived` have been executed,
                     // so the connection's last commands are not lost.
-                    Some(FromIo::Closed(conn)) => events.push(Event::Closed(conn)),
+                    Some(FromIo::Closed(conn)) => {
+                        executor.on_hang_up(conn);
+                        events.push(Event::Closed(conn));
+                    }
                     Some(FromIo::Look(conn)) => executor.core.mark_dirty(conn),
                     Some(FromIo::Released(wire)) => events.push(Event::Released(wire)),
                     None => break,

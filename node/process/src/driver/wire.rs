@@ -20,6 +20,8 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub enum FromIo {
     Requests(ConnId, Box<Batch>),
+    /// The peer has closed its sending side. Some of its input may be unread.
+    HungUp(ConnId),
     /// The peer has closed its sending side. All of its input has been sent to the executor.
     InputOver(ConnId),
     /// The peer disconnected, or the connection was closed on request.

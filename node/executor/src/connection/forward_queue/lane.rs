@@ -279,6 +279,8 @@ pub(crate) struct Lane {
     pub async_write_at: Option<Option<NodeId>>,
     /// The primary has been notified that the client will send no more input.
     pub is_input_over_sent: bool,
+    /// The client is gone, so its connection ends at the first unsent blocking write.
+    pub ends_at_pop: bool,
     /// When the unsent commands started waiting.
     pub unsent_since_ms: u64,
     /// When the number of in-flight commands last became nonzero.
