@@ -197,15 +197,25 @@ impl SlotSet {
 
     /// Iterates over the maximal inclusive ranges of consecutive slots, in ascending order.
     pub fn ranges(&self) -> impl Iterator<Item = (u16, u16)> + '_ {
-        let mut slots = self.iter().peekable();
+        let mut end = 0;
         std::iter::from_fn(move || {
-            let start = slots.next()?;
-            let mut end = start;
-            while slots.next_if_eq(&(end + 1)).is_some() {
-                end += 1;
-            }
-            Some((start, end))
+            let start = self.find(end, true)?;
+            end = self.find(start, false).unwrap_or(SLOTS);
+            Some((start, end - 1))
         })
+    }
+
+    /// Returns the first slot, starting at `from`, that is or is not a member.
+    fn find(&self, from: u16, is_member: bool) -> Option<u16> {
+        let mut mask = u64::MAX << (from % 64);
+        for (index, word) in self.words.iter().enumerate().skip(usize::from(from / 64)) {
+            let found = mask & if is_member { *word } else { !word };
+            if found != 0 {
+                return Some((index * 64) as u16 + found.trailing_zeros() as u16);
+            }
+            mask = u64::MAX;
+        }
+        None
     }
 
     /// Creates a set from inclusive ranges.
