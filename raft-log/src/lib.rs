@@ -140,6 +140,7 @@
 //! only up to the entries that every data voter has, which the leader reports with each append, or
 //! up to a snapshot that the leader sent it to store because a data node is absent.
 
+pub mod batch_sizes;
 pub mod disk;
 pub mod injected_bugs;
 

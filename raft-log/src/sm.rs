@@ -16,6 +16,7 @@ use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot};
 use tokio::sync::Notify;
 
 use crate::app::DynApp;
+use crate::batch_sizes::varied;
 use crate::disk::is_full;
 use crate::log::{FULL_RETRY, LogStore};
 use crate::raft::{LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Types};
@@ -257,7 +258,7 @@ impl RaftStateMachine<Types> for StateMachine {
         }
         let mut entries = entries.into_iter();
         while let Some(next) = entries.as_slice().first().map(|(entry, _)| entry.id) {
-            let end = next.index + entries.len().min(APPLY_ENTRIES) as u64;
+            let end = next.index + entries.len().min(varied(APPLY_ENTRIES, 1)) as u64;
             let read = self.log.read(next.index, end, APPLY_BYTES).await?;
             if read.first().is_none_or(|first| first.id != next) {
                 return Err(io::Error::other(format!(

@@ -3,12 +3,14 @@
 mod runner;
 
 use crate::plan::{Plan, Subject};
+use crate::rare_states::{self, Unreached};
 use crate::selection::{explore, sample, subject_of};
 use crate::watchdog;
 use runner::{Outcome, Run};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use tracing_subscriber::prelude::*;
 
 const HELP: &str = "\
 Usage: cargo sim [OPTION]...
@@ -252,7 +254,7 @@ pub fn main() -> ExitCode {
     if let Some(limit) = options.soak {
         let began = Instant::now();
         let seeds = (options.from..u64::MAX).take_while(|_| began.elapsed() < limit);
-        return many(seeds.map(run_of), options.jobs);
+        return many(seeds.map(run_of), &options);
     }
     let mut seeds: Vec<u64> = options.seeds().collect();
     if let Some(salt) = options.explore {
@@ -261,7 +263,7 @@ pub fn main() -> ExitCode {
     let mut runs: Vec<Run> = seeds.into_iter().map(run_of).collect();
     // Start the long runs first, so that no core is idle at the end.
     runs.sort_by_key(|run| !matches!(run.subject, Subject::Members | Subject::Shapes));
-    many(runs.into_iter(), options.jobs)
+    many(runs.into_iter(), &options)
 }
 
 fn name_of(subject: Subject) -> &'static str {
@@ -284,13 +286,16 @@ fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
         holdfast_control::cluster::inject(mistake);
         holdfast_engine::inject(mistake);
     }
-    if std::env::var_os("RUST_LOG").is_some() {
-        let _ = tracing_subscriber::fmt()
-            .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
+    let log = std::env::var_os("RUST_LOG").map(|_| {
+        tracing_subscriber::fmt::layer()
             .with_writer(std::io::stderr)
             .without_time()
-            .try_init();
-    }
+            .with_filter(tracing_subscriber::EnvFilter::from_default_env())
+    });
+    tracing_subscriber::registry()
+        .with(crate::sim::steps::layer())
+        .with(log)
+        .init();
     let plan = Plan::of(seed, subject);
     if options.plan {
         print!("{plan}");
@@ -336,12 +341,13 @@ fn exit_code(passed: bool) -> ExitCode {
     }
 }
 
-fn many<'a>(runs: impl Iterator<Item = Run<'a>>, jobs: usize) -> ExitCode {
+fn many<'a>(runs: impl Iterator<Item = Run<'a>>, options: &Options) -> ExitCode {
     let total = runs.size_hint().0;
     let began = Instant::now();
     let (mut done, mut simulated) = (0, 0.0);
     let mut failed = Vec::new();
-    runner::execute(runs, jobs, |end| {
+    let mut unreached = Unreached::all();
+    runner::execute(runs, options.jobs, |end| {
         done += 1;
         let line = end
             .output
@@ -349,6 +355,7 @@ fn many<'a>(runs: impl Iterator<Item = Run<'a>>, jobs: usize) -> ExitCode {
             .rev()
             .find(|l| l.starts_with("seed "))
             .unwrap_or("");
+        unreached.note(line);
         simulated += line
             .split("simulated ")
             .nth(1)
@@ -385,6 +392,11 @@ fn many<'a>(runs: impl Iterator<Item = Run<'a>>, jobs: usize) -> ExitCode {
     );
     for run in &failed {
         println!("replay: {}", run.replay());
+    }
+    let is_long = done >= rare_states::SEEDS_MIN && options.subject.is_none();
+    if is_long && !unreached.0.is_empty() {
+        println!("FAILED: no seed reached {}", unreached.0.join(", "));
+        return ExitCode::FAILURE;
     }
     exit_code(failed.is_empty())
 }

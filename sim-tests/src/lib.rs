@@ -14,6 +14,7 @@ pub mod codec;
 pub mod disk;
 pub mod history;
 pub mod plan;
+pub mod rare_states;
 pub mod record;
 pub mod rng;
 pub mod selection;

@@ -10,12 +10,14 @@ mod fault;
 mod forwarding;
 mod rot;
 mod settings;
+mod stress;
 mod upgrade;
 
 pub use change::{Change, PlannedChange};
-pub use fault::Fault;
+pub use fault::{Fault, Thread};
 pub use rot::{Rot, Target, When};
 pub use settings::Logins;
+pub use stress::Stress;
 pub use upgrade::{Upgrade, UpgradeStep};
 
 use crate::disk::Faults;
@@ -108,6 +110,7 @@ pub struct Plan {
     /// Under `durability async`: the time that a node takes to load its file at startup, in µs. For
     /// a shard that replicates an external server, the time per chunk of that server's file.
     pub load_us: u64,
+    pub stress: Stress,
 }
 
 impl Plan {
@@ -221,6 +224,7 @@ impl Plan {
             moves_by_hand: false,
             has_takeovers: false,
             load_us: 0,
+            stress: Stress::draw(subject, &mut root.derive("stress", 0)),
         };
         plan.skew_ms = (0..plan.nodes())
             .map(|_| rng.range(0, 400) as i64 - 200)
@@ -706,6 +710,7 @@ impl fmt::Display for Plan {
             self.sync_us,
             self.skew_ms
         )?;
+        writeln!(f, "  {:?}", self.stress)?;
         if let Some(Upgrade { from, steps }) = &self.upgrade {
             writeln!(f, "  the nodes begin at format level {from}: {steps:?}")?;
         }

@@ -39,6 +39,7 @@ use super::format::{self, Record, Salt, SegmentHead, State};
 use super::recover::{self, Opened, Owner};
 use super::store::Shared;
 use super::watermark::{Watermark, WatermarkFile};
+use crate::batch_sizes::varied;
 use crate::disk::{self, Disk, DiskFile, is_full};
 use crate::injected_bugs::injected;
 use crate::raft::{Entry, LogId, Types, Vote};
@@ -280,7 +281,7 @@ impl Writer {
                     break;
                 }
             }
-            next = if buf.remaining() < BATCH_BYTES {
+            next = if buf.remaining() < varied(BATCH_BYTES, 1024) {
                 self.commands.try_recv().ok()
             } else {
                 None
@@ -289,7 +290,7 @@ impl Writer {
         // If the batch did not drain the queue, the log may end with entries that a queued command
         // replaces. The commit id is then safe to record only if it is from the same leader as the
         // last entry, since a leader never replaces its own entries.
-        let is_whole = buf.remaining() < BATCH_BYTES;
+        let is_whole = buf.remaining() < varied(BATCH_BYTES, 1024);
         let last_leader = self.state.last.map(|last| last.leader_id);
         if let Some(id) = committed
             && self.state.committed != Some(id)

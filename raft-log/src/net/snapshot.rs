@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::batch_sizes::varied;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::snapshots::{File, Stored};
 
@@ -105,7 +106,7 @@ async fn next_chunk(mut sending: Sending) -> Option<(wire::SnapshotChunk, Sendin
             Part::Checksum(crc)
         }
         Step::Data { offset, crc } => {
-            let data = match sending.open.read_at(offset, CHUNK).await {
+            let data = match sending.open.read_at(offset, varied(CHUNK, 512)).await {
                 Ok(data) if !data.is_empty() => data,
                 // The stream ends without a checksum, so the receiver installs nothing.
                 Ok(_) => return None,

@@ -16,6 +16,7 @@ use tonic::Status;
 
 use super::sender::{check_may_acknowledge, check_vote, may_follow, superseded};
 use super::{Service, bad, stopped};
+use crate::batch_sizes::varied;
 use crate::clock::promised_now;
 use crate::frames::BoxedRequests;
 use crate::group::Core;
@@ -284,7 +285,7 @@ fn renew_promise(core: &Core, rpc: &AppendEntriesRequest<Types>) -> Result<(), S
 fn in_order<F: Future>(calls: impl Stream<Item = F>) -> impl Stream<Item = F::Output> {
     #[cfg(not(madsim))]
     let calls = calls.map(tokio::task::coop::unconstrained);
-    calls.buffered(REQUESTS_MAX)
+    calls.buffered(varied(REQUESTS_MAX, 1))
 }
 
 /// Builds an append reply, including how long this node promises not to vote for another leader.

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use super::File;
 use crate::background::on_thread;
+use crate::batch_sizes::varied;
 use crate::disk::{self, Disk, DiskFile, OpenMode};
 use crate::error::StartError;
 
@@ -32,7 +33,7 @@ impl File {
             }
             let (mut offset, mut crc) = (0, 0);
             loop {
-                let data = file.read_at(offset, VERIFY_CHUNK).await?;
+                let data = file.read_at(offset, varied(VERIFY_CHUNK, 512)).await?;
                 if data.is_empty() {
                     return Ok(offset == self.len && self.check(crc));
                 }

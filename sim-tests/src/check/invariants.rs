@@ -118,8 +118,10 @@ impl Invariants {
         let before = self.served.get(&now.shard);
         for (_, other) in self.served.iter().filter(|(shard, _)| **shard != now.shard) {
             let mut common = slots.iter().zip(&other.slots).map(|(a, b)| a & b);
-            // Fast path: there is usually no overlap, and a branch-free fold detects that quickly.
-            if common.clone().fold(0, |any, slots| any | slots) == 0 {
+            // Fast path: there is usually no overlap, which whole words show quickly.
+            let ((ours, rest), (theirs, _)) = (slots.as_chunks(), other.slots.as_chunks());
+            let word = |bytes: &[u8; 16]| u128::from_ne_bytes(*bytes);
+            if rest.is_empty() && ours.iter().zip(theirs).all(|(a, b)| word(a) & word(b) == 0) {
                 continue;
             }
             let Some(byte) = common.position(|slots| slots != 0) else {

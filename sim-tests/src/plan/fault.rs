@@ -4,6 +4,14 @@ use super::Rot;
 use crate::disk::Faults;
 use std::fmt;
 
+/// A part of a server that can fall behind the others.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Thread {
+    Executor,
+    /// The control plane's event loop, which includes the cluster bus but not the log.
+    Control,
+}
+
 /// A fault or an operator action. Nodes are identified by index.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Fault {
@@ -58,6 +66,13 @@ pub enum Fault {
     /// The process is suspended (`SIGSTOP`) and later resumed.
     Pause {
         node: usize,
+        /// Duration in µs.
+        us: u64,
+    },
+    /// One part of the process makes no progress, while the others continue.
+    Stall {
+        node: usize,
+        thread: Thread,
         /// Duration in µs.
         us: u64,
     },
@@ -191,6 +206,9 @@ impl fmt::Display for Fault {
                 )
             }
             Fault::Pause { node, us } => write!(f, "pause n{node} for {}ms", us / 1000),
+            Fault::Stall { node, thread, us } => {
+                write!(f, "stall n{node} {thread:?} for {}ms", us / 1000)
+            }
             Fault::Isolate { node, us } => write!(f, "isolate n{node} for {}ms", us / 1000),
             Fault::OneWay { from, to, us } => write!(f, "cut n{from}->n{to} for {}ms", us / 1000),
             Fault::Partition { side, us } => write!(f, "partition {side:?} for {}ms", us / 1000),

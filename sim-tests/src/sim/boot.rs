@@ -8,7 +8,7 @@ use super::memory::{self, Heap};
 use super::server_subject::SENTINEL_PORT;
 use super::watch::Watch;
 use super::world::Machine;
-use crate::plan::{Fault, Plan, Subject, Target};
+use crate::plan::{Fault, Plan, Subject, Target, Thread};
 use crate::record::Recorder;
 use crate::rng::Rng;
 use holdfast_control::clock::Clock;
@@ -145,7 +145,11 @@ async fn serve(
     clock: Clock,
 ) -> io::Result<()> {
     let listener = TcpListener::bind((machine.ip(), PORT)).await?;
-    let executor = super::driver::run(executor, inbox, listener, clock, &machine.heap).await?;
+    let driver = super::driver::run(executor, inbox, listener, clock, &machine.heap);
+    let executor = machine
+        .stalls
+        .run(Thread::Executor, Box::pin(driver))
+        .await?;
     match executor.fatal() {
         Some(reason) => Err(io::Error::other(reason)),
         None => Ok(()),
@@ -210,7 +214,14 @@ fn arguments(plan: &Plan, machine: &Machine, level: Level) -> Vec<String> {
         ),
         ("durable-nodes", &places.join(" ")),
         ("sentinel-port", &sentinel_port),
-        ("cluster-node-timeout", "2000"),
+        (
+            "cluster-node-timeout",
+            &plan.stress.node_timeout_ms.to_string(),
+        ),
+        (
+            "raft-election-timeout",
+            &plan.stress.election_ms.to_string(),
+        ),
         // Keep the blacklist short, because the simulated operator forgets members and rejoins them
         // within seconds.
         ("cluster-blacklist-ttl", "5"),
@@ -471,7 +482,8 @@ async fn run<W: Future<Output = ()>>(
         now_ms: Arc::new(move || clock.now().unix_ms()),
         tls: Default::default(),
     };
-    let controls = holdfast_control::run(parts, control_inbox);
+    let controls = Box::pin(holdfast_control::run(parts, control_inbox));
+    let controls = machine.stalls.run(Thread::Control, controls);
     let mut serving = pin!(serve(machine, executor, inbox, clock));
     tokio::select! {
         biased;

@@ -8,6 +8,7 @@ use super::memory::Heap;
 use holdfast_control::clock::Clock;
 use holdfast_executor::executor::{AcceptInfo, Close, ConnId, Executor, RunState};
 use holdfast_executor::mailbox::{ExecutorInbox, ToExecutor};
+use holdfast_raft_log::batch_sizes::varied;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
@@ -123,7 +124,7 @@ pub async fn run(
         executor.begin_turn(clock.now());
         let now_ms = executor.core.now.mono_ms();
         lag.release(&mut executor, now_ms);
-        let mut left = TURN_EVENTS_MAX;
+        let mut left = varied(TURN_EVENTS_MAX, 1);
         while let Some(m) = message.take() {
             lag.deliver(&mut executor, m, now_ms);
             left -= 1;
@@ -131,7 +132,7 @@ pub async fn run(
                 message = inbox.try_next();
             }
         }
-        let mut left = TURN_EVENTS_MAX;
+        let mut left = varied(TURN_EVENTS_MAX, 1);
         while let Some(e) = event.take() {
             on_event(&mut executor, &mut peers, e);
             left -= 1;
@@ -177,7 +178,7 @@ fn on_event(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, event: 
         }
         Event::Closed(conn) => {
             peers.remove(&conn);
-            executor.on_closed(conn);
+            executor.on_socket_closed(conn);
         }
     }
 }
@@ -200,7 +201,7 @@ fn hand_out(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, id: Con
     }
     let mut bytes = Vec::new();
     for part in c.out.ready() {
-        let room = CHUNK_BYTES - bytes.len();
+        let room = varied(CHUNK_BYTES, 61) - bytes.len();
         bytes.extend_from_slice(&part[..part.len().min(room)]);
     }
     let n = bytes.len();
@@ -260,7 +261,7 @@ async fn serve(mut stream: TcpStream, info: AcceptInfo, events: mpsc::Sender<Eve
         }
         Err(_) => return,
     };
-    let mut buffer = Vec::with_capacity(CHUNK_BYTES);
+    let mut buffer = Vec::with_capacity(varied(CHUNK_BYTES, 29));
     loop {
         tokio::select! {
             biased;

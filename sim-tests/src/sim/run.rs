@@ -1,6 +1,6 @@
 //! Runs one seed in the current process.
 
-use super::{log_subject, node_subject, plain_subject};
+use super::{log_subject, node_subject, plain_subject, steps};
 use crate::plan::{Plan, Subject};
 use crate::record::Recorder;
 use std::time::{Duration, Instant};
@@ -26,6 +26,9 @@ pub fn run(plan: Plan) -> Report {
     let wall = Instant::now();
     let record = Recorder::new();
     let (recorder, seed) = (record.clone(), plan.seed);
+    if plan.stress.has_small_batches {
+        holdfast_raft_log::batch_sizes::vary(seed);
+    }
     // Use a fresh thread so that per-thread random state, such as `HashMap` keys, is seeded inside
     // the simulation.
     let run = std::thread::Builder::new()
@@ -64,6 +67,9 @@ pub fn run(plan: Plan) -> Report {
             Duration::ZERO
         }
     };
+    for (state, count) in steps::reached() {
+        record.count(state, count);
+    }
     let (problems, undecided) = record.judge();
     Report {
         record,

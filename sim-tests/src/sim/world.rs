@@ -1,8 +1,9 @@
 //! The machines of a simulated cluster, and the injection of a plan's faults into them.
 
 use super::memory::Heap;
-use super::rot;
+use super::stalls::Stalls;
 use super::upgrades::Release;
+use super::{rot, strikes};
 use crate::disk::{Copy as DiskCopy, Faults, SimDisk};
 use crate::plan::{Fault, Plan, Rot, When};
 use crate::record::Recorder;
@@ -33,6 +34,7 @@ pub struct Machine {
     pub skew_ms: &'static AtomicI64,
     pub(super) heap: Arc<Heap>,
     pub(super) release: Arc<Release>,
+    pub(super) stalls: Arc<Stalls>,
     /// The executor of the most recently started server.
     executor: Arc<Mutex<Option<ExecutorHandle>>>,
 }
@@ -169,6 +171,7 @@ impl World {
                 skew_ms,
                 heap: Arc::new(Heap::new(record.clone())),
                 release: Arc::new(Release::new(level)),
+                stalls: Arc::default(),
                 executor: Arc::default(),
             };
             let (process, on) = (process.clone(), machine.clone());
@@ -260,6 +263,12 @@ impl World {
 
     pub fn machine(&self, index: usize) -> Machine {
         self.lock().nodes[index].machine.clone()
+    }
+
+    /// Returns the index of a machine, if it is one of the cluster's nodes.
+    pub fn node_of(&self, id: madsim::task::NodeId) -> Option<usize> {
+        let index = self.lock().nodes.iter().position(|it| it.handle.id() == id);
+        index.filter(|it| *it < self.plan.nodes())
     }
 
     /// Returns whether the machine's process is running. A paused process counts as running.
@@ -583,6 +592,10 @@ impl World {
                 // advance.
                 self.resume(node, us / 1000 % 4 != 1);
             }
+            Fault::Stall { node, thread, us } => {
+                let stalls = self.machine(node).stalls;
+                stalls.hold(thread, Duration::from_micros(us)).await;
+            }
             Fault::Isolate { node, us } => self.cut_off(&[node], us).await,
             Fault::Partition { side, us } => self.cut_off(&side, us).await,
             Fault::OneWay { from, to, us } => {
@@ -744,7 +757,7 @@ impl World {
     /// Injects the plan's faults on schedule, and returns when all have healed. Faults that need
     /// operator commands or knowledge of the leader are passed to `operator`.
     pub async fn play(&self, operator: impl AsyncFn(Fault)) {
-        let mut running = Vec::new();
+        let mut running = vec![madsim::task::spawn(strikes::run(self.clone()))];
         for (at_us, fault) in self.plan.faults.clone() {
             let wait = at_us.saturating_sub(self.plan_us());
             if wait > 0 {

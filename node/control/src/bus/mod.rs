@@ -42,6 +42,7 @@ use holdfast_executor::mailbox::Account;
 use holdfast_ids::{NodeId, ShardId, SlotSet};
 use holdfast_net::listen::is_absent;
 use holdfast_net::tls::Tls;
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::disk::{self, Disk};
 use holdfast_raft_log::{Clock, Moment, Transport, ticks};
 use link::{Access, Dispatcher, LinkTask, LongMessagePermits};
@@ -356,7 +357,7 @@ impl BusNode {
     /// Batching matters while a large cluster forms or partly fails, when each of hundreds of
     /// messages changes `nodes.conf` and the routing table.
     pub fn handle_batch(&mut self) {
-        for _ in 1..EVENTS_AT_ONCE {
+        for _ in 1..varied(EVENTS_AT_ONCE, 1) {
             match self.events.try_recv() {
                 Ok(BusEvent::Tick) => {
                     self.ticked = true;

@@ -18,6 +18,7 @@ use holdfast_executor::requests::{
     StepShardSnapshot,
 };
 use holdfast_ids::{MemberId, ShardId};
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::disk::{Disk, is_full};
 use holdfast_raft_log::{
     App, CallHandler, Committed, Group, KeySource, Leadership, RetentionSource, SnapshotInfo,
@@ -90,7 +91,7 @@ impl PendingBatch {
         let more: usize = entries.iter().map(payload_bytes).sum();
         let mut pending_batch = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match &mut *pending_batch {
-            Some(batch) if batch.bytes + more <= APPLY_BYTES => {
+            Some(batch) if batch.bytes + more <= varied(APPLY_BYTES, 64) => {
                 batch.entries.extend(entries);
                 batch.bytes += more;
                 Ok(())
@@ -311,8 +312,8 @@ impl Shard {
 
     async fn apply_all(&self, mut entries: VecDeque<Committed>) -> io::Result<()> {
         let bytes_max = match self.group.get() {
-            Some(_) => APPLY_BYTES,
-            None => REPLAY_BYTES,
+            Some(_) => varied(APPLY_BYTES, 64),
+            None => varied(REPLAY_BYTES, 256),
         };
         while !entries.is_empty() {
             let mut batch = VecDeque::new();
@@ -491,7 +492,7 @@ impl ShardApp {
         // start a new term of leadership, which requires all earlier entries to be applied first.
         let is_proposal = |entry: &Committed| entry.payload.is_some();
         let bytes: usize = entries.iter().map(payload_bytes).sum();
-        if is_loaded && bytes <= APPLY_BYTES && entries.iter().all(is_proposal) {
+        if is_loaded && bytes <= varied(APPLY_BYTES, 64) && entries.iter().all(is_proposal) {
             *turn = PendingApply::Batch(self.shard.hand_over(entries.into(), true).await?);
             return Ok(());
         }

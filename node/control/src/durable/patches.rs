@@ -9,6 +9,7 @@ use holdfast_engine::SnapshotId;
 use holdfast_executor::durability::patch::{Patch, PatchReader};
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{BeginPatch, EndPatch, ReloadTimeAtRisk, StepPatch};
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::{Group, KeyRequest, KeySource, Leadership, MemberStatus, Role};
 use std::io;
 use std::sync::Arc;
@@ -187,7 +188,7 @@ async fn send(executor: &ExecutorHandle, id: SnapshotId, chunks: &Chunks) -> io:
             SnapshotStep::Aborted(why) => return Err(io::Error::other(why)),
         };
         while !bytes.is_empty() {
-            let chunk = bytes.split_to(bytes.len().min(CHUNK_BYTES));
+            let chunk = bytes.split_to(bytes.len().min(varied(CHUNK_BYTES, 16)));
             let Ok(Ok(())) = timeout(WAIT_MAX, chunks.send(Ok(chunk))).await else {
                 return Err(io::ErrorKind::TimedOut.into());
             };

@@ -13,6 +13,7 @@ use holdfast_executor::forwarding::{FromLinks, LinkId, ToLinks};
 use holdfast_executor::mailbox::{Charge, ExecutorGone, ExecutorHandle, ToExecutor};
 use holdfast_executor::requests::SetLinks;
 use holdfast_ids::NodeId;
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::{Group, RaftServer, Transport, ticks};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -225,7 +226,7 @@ async fn read(
     executor: &ExecutorHandle,
     silence: Duration,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; READ];
+    let mut buffer = vec![0; varied(READ, 31)];
     let mut frames = Frames::default();
     let (mut looks, mut look) = (0, pin!(ticks::doze(silence / IDLE_CHECKS)));
     loop {

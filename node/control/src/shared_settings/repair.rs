@@ -3,6 +3,7 @@
 use super::Replicator;
 use super::exchange::{EXCHANGE_LIMIT, Exchanges, Session};
 use holdfast_ids::NodeId;
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::ticks;
 use std::collections::BTreeMap;
 use std::io;
@@ -64,7 +65,7 @@ impl Replicator {
                 .map(|node| (retries.get(&node).map(|it| it.at), node));
             let mut due: Vec<_> = due.filter(|(at, _)| *at <= Some(now)).collect();
             due.sort_unstable();
-            due.truncate(BATCH);
+            due.truncate(varied(BATCH, 1));
             let limit = view.timeout.max(EXCHANGE_LIMIT);
             for (_, node) in &due {
                 let delay = retries

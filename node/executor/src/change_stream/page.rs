@@ -3,6 +3,7 @@
 use crate::core::reader_memory::Charge;
 use bytes::Bytes;
 use holdfast_feed::Position;
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_resp::{Proto, format_i64, write};
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -59,7 +60,9 @@ impl Page {
     }
 
     pub(crate) fn is_full(&self, count: usize) -> bool {
-        self.entries >= count || self.body.len() >= PAGE_BYTES || self.unfinished.is_some()
+        self.entries >= count
+            || self.body.len() >= varied(PAGE_BYTES, 256)
+            || self.unfinished.is_some()
     }
 
     /// Adds an entry with those of `fields` that have a value. The caller adds `further` fields.
@@ -123,7 +126,7 @@ impl Page {
 impl Unfinished {
     /// Appends about [`STEP_BYTES`] to `out`, and returns whether that was all.
     fn encode(&mut self, out: &mut Vec<u8>) -> bool {
-        let limit = out.len() + STEP_BYTES;
+        let limit = out.len() + varied(STEP_BYTES, 64);
         while let Some(word) = self.words.get_mut(self.next) {
             let Some(room) = limit.checked_sub(out.len()).filter(|it| *it > 0) else {
                 return false;

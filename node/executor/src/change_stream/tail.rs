@@ -7,6 +7,7 @@ use crate::core::reader_memory::{Charge, Pool};
 use bytes::Bytes;
 use holdfast_feed::{Batch, Body, Position, Record, ShardSlots, Tag};
 use holdfast_raft_log::Committed;
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_shard::entry::{self, Entry};
 use holdfast_shard::replica::Replica;
 use std::collections::VecDeque;
@@ -55,7 +56,10 @@ impl Tail {
 
     /// Adds the entry that `replica` has just applied, if it is an ordinary write of modest size.
     pub fn add(&mut self, entry: &Committed, replica: &Replica) {
-        if let Some(payload) = entry.payload.as_ref().filter(|it| it.len() < TAIL_BYTES)
+        if let Some(payload) = entry
+            .payload
+            .as_ref()
+            .filter(|it| it.len() < varied(TAIL_BYTES, 256))
             && let Ok(decoded) = Entry::decode(payload.clone(), replica.knows())
             && let entry::Body::Effects(effects) = decoded.body
             && let Some(Position { index, tag, .. }) = applied_position(replica)
@@ -86,7 +90,7 @@ impl Tail {
                 (self.end, self.bytes) = (Some((position, Arc::new(slots.clone()))), 0);
             }
         }
-        while self.bytes > TAIL_BYTES
+        while self.bytes > varied(TAIL_BYTES, 256)
             && let Some(oldest) = self.records.pop_front()
         {
             self.bytes -= bytes_of(&oldest);

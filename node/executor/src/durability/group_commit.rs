@@ -6,6 +6,7 @@ use crate::core::RunState;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::migration::exec::ExecMigrations;
+use holdfast_raft_log::batch_sizes::varied;
 
 /// Maximum time for which effects are batched while an entry is in flight.
 const BATCH_MS: u64 = 4;
@@ -159,7 +160,7 @@ pub(crate) fn batches_effects(ex: &Executor) -> bool {
             0 => ex.group_commit.awaits_more(waiting, effects, now_ms),
             _ => now_ms < ex.group_commit.due_ms(batch_ms(&ex.core, &ex.migrate)),
         }
-        && effects < BATCH_BYTES_MAX
+        && effects < varied(BATCH_BYTES_MAX, 32)
         && !has_ample_batch(ex)
         && !ex.migrate.exports_slots()
         && ex.core.run_state == RunState::Running

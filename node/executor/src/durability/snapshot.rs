@@ -12,6 +12,7 @@ use crate::persistence::rdb::save::{is_full, write_sizes};
 use holdfast_engine::{Engine, Flags, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::SlotSet;
 use holdfast_raft_log::EntryId;
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_rdb::{RdbSink, RdbVersion, RdbWriter};
 use holdfast_shard::apply;
 use holdfast_shard::apply::AppliedRecord;
@@ -338,7 +339,7 @@ impl Snapshots {
         let steps = may_step && !snapshot.finished && !is_full(core);
         if steps {
             let began_ns = core.observer.now_ns();
-            let progress = core.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS);
+            let progress = core.engine.snapshot_step(id, varied(SNAPSHOT_STEP_KEYS, 1));
             let took_ns = core.observer.now_ns().saturating_sub(began_ns);
             self.cost.on_snapshot_step(took_ns);
             match progress {

@@ -40,6 +40,7 @@ use crate::connection::forwarded_client::{End, Origin, Session};
 use crate::connection::{ConnId, DurabilityChoice};
 use bytes::{Buf, BufMut, TryGetError};
 use holdfast_ids::NodeId;
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_resp::{Limits, Proto};
 use std::ops::Range;
 
@@ -193,7 +194,7 @@ pub fn put_number(out: &mut Vec<u8>, kind: Kind, session: Session, number: u64) 
 
 /// Appends a byte stream, split into as many frames as needed.
 pub fn put_stream(out: &mut Vec<u8>, kind: Kind, session: Session, bytes: &[u8]) {
-    for piece in bytes.chunks(PIECE_BYTES) {
+    for piece in bytes.chunks(varied(PIECE_BYTES, 16)) {
         put_bytes(out, kind, session, piece);
     }
 }

@@ -12,6 +12,7 @@ use crate::executor::Executor;
 use crate::persistence::rdb::save::{is_full, keys_allowed_since};
 use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::{JobId, SlotRanges, SlotSet};
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_resp::Memory;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -135,7 +136,11 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
     export.stream.set_room(core.host.room());
     let mut done = export.snapshot.is_none();
     let waits = !done && (is_behind || export.stream.keys() >= allowed);
-    let step_keys = if allowed == u64::MAX { STEP_KEYS } else { 1 };
+    let step_keys = if allowed == u64::MAX {
+        varied(STEP_KEYS, 1)
+    } else {
+        1
+    };
     let is_busy = export.commands_seen != core.stats.commands;
     export.commands_seen = core.stats.commands;
     if let Some(id) = export.snapshot.filter(|_| !waits) {
@@ -163,7 +168,7 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
             if done || step_keys == 1 || !has_keys {
                 break;
             }
-            let is_full = export.stream.gathered() >= STEP_BYTES;
+            let is_full = export.stream.gathered() >= varied(STEP_BYTES, 64);
             if is_full || core.host.thread_cpu_us() >= until_us {
                 break;
             }
@@ -175,7 +180,7 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
         ex.migrate.report(ExecEvent::ExportEnded(job, why));
         return None;
     }
-    if done || waits || export.stream.gathered() >= SEND_BYTES {
+    if done || waits || export.stream.gathered() >= varied(SEND_BYTES, 8) {
         core.stats.slots_out += export.send();
     }
     Some(ExportStep {

@@ -7,6 +7,7 @@ use crate::persistence::rdb::save::sink_of;
 use holdfast_engine::sha1::sha1;
 use holdfast_engine::{SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::{JobId, ShardId, SlotRanges, SlotSet};
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_rdb::RdbSink;
 use holdfast_shard::replica::RecordId;
 
@@ -123,7 +124,7 @@ pub(crate) fn begin_held_export(
 /// Returns the next bytes of an export and, with the last bytes, whether all keys were written.
 /// Returns `None` if the snapshot no longer exists.
 pub(crate) fn export_held_step(core: &mut Core, id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> {
-    let done = match core.engine.snapshot_step(id, STEP_KEYS) {
+    let done = match core.engine.snapshot_step(id, varied(STEP_KEYS, 1)) {
         SnapshotProgress::More => false,
         SnapshotProgress::Done => true,
         SnapshotProgress::Unknown => return None,

@@ -6,6 +6,7 @@ use super::slots::{has_pending_records, propose_record};
 use crate::core::Core;
 use crate::executor::Executor;
 use holdfast_ids::{SLOTS, SlotRanges, SlotSet};
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::parse_i64;
 use holdfast_slot_migration::SlotRecord;
@@ -36,9 +37,9 @@ pub(crate) fn drop_foreign(ex: &mut Executor, slots: &SlotRanges, from: u16) -> 
     let (mut gone, mut last) = (0, None);
     let is_due = |slot: &u16| *slot >= from && foreign.contains(*slot);
     for slot in slots.iter().filter(is_due) {
-        gone += delete_from_slot(&mut ex.core, slot, DROP_BATCH_KEYS - gone);
+        gone += delete_from_slot(&mut ex.core, slot, varied(DROP_BATCH_KEYS, 1) - gone);
         last = Some(slot);
-        if gone == DROP_BATCH_KEYS {
+        if gone == varied(DROP_BATCH_KEYS, 1) {
             break;
         }
     }
@@ -46,7 +47,7 @@ pub(crate) fn drop_foreign(ex: &mut Executor, slots: &SlotRanges, from: u16) -> 
         return DropStep::Done;
     };
     ex.note_background_writes();
-    let has_more = gone == DROP_BATCH_KEYS && ex.core.engine.slot_count(slot) > 0;
+    let has_more = gone == varied(DROP_BATCH_KEYS, 1) && ex.core.engine.slot_count(slot) > 0;
     let next = if has_more { slot } else { slot + 1 };
     // `SetStable` changes nothing here, since the slot is neither migrating nor importing. It
     // is proposed only so that the caller can wait for it: once it commits, so have the
@@ -71,7 +72,7 @@ fn delete_from_slot(core: &mut Core, slot: u16, count: usize) -> usize {
     for db in (0..=u16::MAX).take(core.engine.databases_len()) {
         let keys = core.engine.slot_keys(db, slot, count - gone);
         gone += keys.len();
-        for keys in keys.chunks(KEYS_PER_UNLINK) {
+        for keys in keys.chunks(varied(KEYS_PER_UNLINK, 1)) {
             let mut unlink: Vec<&[u8]> = vec![b"UNLINK"];
             unlink.extend(keys.iter().map(|key| &key[..]));
             core.execute_quietly(db, &unlink);

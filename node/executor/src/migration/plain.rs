@@ -15,6 +15,7 @@ use crate::core::role::NodeRole;
 use crate::executor::Executor;
 use holdfast_config::NodeMode;
 use holdfast_ids::{JobId, NodeId, SlotRanges};
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_slot_migration::{ImportNotice, SlotError};
 use std::collections::BTreeMap;
 
@@ -274,7 +275,10 @@ pub(crate) fn drop_plain_import(ex: &mut Executor, job: JobId, message: &str) ->
 fn drop_some_keys(ex: &mut Executor, slot: u16) {
     // A former primary may have used more databases than are configured here.
     for db in (0..=u16::MAX).take(ex.core.engine.databases_len()) {
-        let keys = ex.core.engine.all_slot_keys(db, slot, DROPPED_AT_ONCE);
+        let keys = ex
+            .core
+            .engine
+            .all_slot_keys(db, slot, varied(DROPPED_AT_ONCE, 1));
         if keys.is_empty() {
             continue;
         }

@@ -12,6 +12,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::{LogStore, READ_BYTES, gap_in};
+use crate::batch_sizes::varied;
 use crate::disk;
 use crate::log::writer::Command;
 use crate::raft::{Entry, LogId, Payload, Types, Vote};
@@ -58,7 +59,10 @@ impl RaftLogReader<Types> for LogStore {
             if at >= to {
                 return None;
             }
-            let chunk = match store.read(at, to, READ_BYTES).await {
+            let chunk = match store
+                .read(at, to, varied(READ_BYTES as usize, 1024) as u64)
+                .await
+            {
                 Ok(chunk) => chunk,
                 Err(e) => return Some((vec![Err(e)], (store, to))),
             };
@@ -88,7 +92,10 @@ impl RaftLogReader<Types> for LogStore {
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
         let is_committed = self.shared.committed().is_some_and(|id| id.index >= start);
-        let entries = match self.read(start, end, READ_BYTES).await {
+        let entries = match self
+            .read(start, end, varied(READ_BYTES as usize, 1024) as u64)
+            .await
+        {
             // The committed entries are in a damaged segment, which a snapshot is about to replace.
             // Return nothing for now. The member will receive that snapshot instead.
             Err(error) if disk::is_unreadable(&error) && is_committed => {

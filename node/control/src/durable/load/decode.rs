@@ -4,6 +4,7 @@ use super::{QUEUE, corrupt};
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{LoadBatch, Placer};
 use holdfast_raft_log::SnapshotInfo;
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::disk::DiskFile;
 use holdfast_rdb::{BatchSize, Event, RdbError, RdbReader};
 use std::io;
@@ -50,7 +51,7 @@ impl Decoder {
         let mut keys = LoadBatch::new(self.placer);
         let mut read = 0;
         while !reader.is_finished() {
-            let chunk = self.file.read_at(read, CHUNK).await?;
+            let chunk = self.file.read_at(read, varied(CHUNK, 64)).await?;
             if chunk.is_empty() {
                 break;
             }
