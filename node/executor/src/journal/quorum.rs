@@ -51,7 +51,7 @@ const WHOLE_BYTES_MAX: usize = 32 << 20;
 
 /// The entries that the log caches once they are durable, and its whole memory at that point.
 const CACHE_BYTES: u64 = 4 << 20;
-const RESTING_BYTES: u64 = 7 << 20;
+const RESTING_BYTES: u64 = 5 << 20;
 
 /// A replica that has been unresponsive for this long is omitted from the replica list.
 const REPLICA_GONE: Duration = Duration::from_secs(5);
