@@ -410,6 +410,20 @@ async fn replace_on_slow_disks(world: &World, doors: &NodeHandles) {
     }
 }
 
+/// Lets the group form before any fault, if the plan destroys data. Otherwise faults could keep it at
+/// two voters, which cannot survive that.
+async fn await_spare_voter(world: &World, doors: &NodeHandles) {
+    let destroys = |it: &(u64, Fault)| matches!(it.1, Fault::Lose { .. } | Fault::Rot(_));
+    if world.plan.faults.iter().any(destroys) {
+        while (doors.leader(world)).is_none_or(|(_, group)| group.status().spare_voters() == 0) {
+            sleep(Duration::from_millis(50)).await;
+        }
+        // The other members learn of the last voter a moment later.
+        sleep(Duration::from_millis(200)).await;
+        world.begin();
+    }
+}
+
 /// Executes the plan.
 pub async fn run(plan: Plan, record: Recorder) {
     let (doors, ledger) = (NodeHandles::default(), Ledger::default());
@@ -452,6 +466,7 @@ pub async fn run(plan: Plan, record: Recorder) {
             ))
         })
         .collect();
+    await_spare_voter(&world, &doors).await;
     world
         .play(async |fault| operate(&world, &doors, fault).await)
         .await;
