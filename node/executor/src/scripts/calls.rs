@@ -2,7 +2,6 @@
 
 use crate::acl::refusal::{Caller, Refusal};
 use crate::connection::{Close, ConnId, State};
-use crate::core::Core;
 use crate::executor::Executor;
 use crate::memory::margin;
 use crate::scripts::running::write_lines;
@@ -22,17 +21,6 @@ pub(crate) struct Access<'a> {
 
 /// Maximum length of one argument of a debugger command.
 const DEBUG_BYTES_MAX: usize = 1 << 20;
-
-/// A script that has used less memory than this since its first write may always continue.
-const SMALL_WRITES_BYTES: u64 = 4 << 20;
-
-/// Returns whether a script has used so much of the process's memory that further writes, and
-/// the copies of its effects, might not fit.
-fn exhausts_memory(core: &Core, run: &Run) -> bool {
-    let room = core.host.memory_room();
-    run.memory_room.saturating_sub(room) > SMALL_WRITES_BYTES
-        && room < run.memory_room / 4 + 2 * core.fx.len() as u64
-}
 
 impl Access<'_> {
     /// Checks whether the script may execute a command.
@@ -56,16 +44,12 @@ impl Access<'_> {
             if let Some(text) = ex.cannot_take(true, has) {
                 return Err(Box::new(Refusal::State(text)));
             }
-            if flags.has(Flags::WRITE) {
-                // Even if this write only deletes, a later one may add data.
-                if (entry.may_grow || !run.allows_oom) && margin::is_short(&ex.core) {
-                    return Err(Box::new(Refusal::State(CmdError::NO_MEMORY_TEXT)));
-                }
-                run.memory_room = ex.core.host.memory_room();
+            // Even if this write only deletes, a later one may add data.
+            let may_grow = entry.may_grow || flags.has(Flags::WRITE) && !run.allows_oom;
+            if may_grow && margin::is_short(&ex.core) {
+                return Err(Box::new(Refusal::State(CmdError::NO_MEMORY_TEXT)));
             }
-        } else if flags.has(Flags::WRITE)
-            && (exhausts_memory(&ex.core, run) || margin::stops_script(&ex.core, entry))
-        {
+        } else if margin::stops_script(&ex.core, entry) {
             return Err(Box::new(Refusal::State(CmdError::NO_MEMORY_TEXT)));
         }
         ex.scripts.has_written = run.has_written;

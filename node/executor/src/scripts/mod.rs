@@ -118,8 +118,6 @@ pub(crate) struct Run {
     pub slot: Option<u16>,
     /// Whether the script has called a write command.
     pub has_written: bool,
-    /// What the process could still allocate at the script's first write, in bytes.
-    pub memory_room: u64,
     /// Whether the script can be suspended.
     pub may_pause: bool,
     /// Whether the script has been killed. It then no longer waits for anything.

@@ -31,7 +31,6 @@ impl Run {
             crosses_slots: true,
             slot: None,
             has_written: false,
-            memory_room: 0,
             may_pause,
             is_killed: false,
             awaits: None,

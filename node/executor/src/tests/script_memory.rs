@@ -41,6 +41,10 @@ impl Host for Shrinking {
         64_u64.saturating_sub(self.0.fetch_add(1, Ordering::Relaxed)) << 20
     }
 
+    fn memory_margin(&self) -> u64 {
+        self.memory_room()
+    }
+
     fn sleep(&self, _: Duration) {}
 
     fn memory(&self) -> (u64, u64) {
@@ -71,7 +75,10 @@ fn only_large_scripts_fail_near_the_hosts_limit() {
             "FUNCTION LOAD \"#!lua name=l\\nlocal s = ('x'):rep(2e7)\"",
             "not enough memory",
         ),
-        ("EVAL \"return redis.call('del', 1, 2)\" 0", ":2"),
+        (
+            "EVAL \"#!lua flags=allow-oom\\nreturn redis.call('del', 1, 2)\" 0",
+            ":2",
+        ),
     ] {
         t.send(id, &format!("{command}\n"));
         let reply = t.read(id);
