@@ -167,7 +167,12 @@ impl Executor {
         // final and is sent as an error reply. An example is a write while the shard replicates
         // another server.
         let leads = self.core.leads();
-        let is_own = leads && matches!(elsewhere, Elsewhere::Refused(_));
+        let is_own = match elsewhere {
+            // A leader that has just restarted is about to serve.
+            Elsewhere::Refused(LOADING) => leads && self.upstream.primary().is_some(),
+            Elsewhere::Refused(_) => leads,
+            _ => false,
+        };
         let is_forwarded_client = self
             .core
             .conns
