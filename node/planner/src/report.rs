@@ -225,6 +225,8 @@ pub struct Usage {
     pub resident_bytes: u64,
     /// The memory of the container or else the machine, or 0 if unknown.
     pub memory_limit_bytes: u64,
+    /// How far the data can grow within that limit. `None` if it is unknown.
+    pub memory_room_bytes: Option<u64>,
     /// The part of `memory_bytes` that does not count against `maxmemory`, such as log buffers.
     pub uncounted_bytes: u64,
     /// An estimate of what `maxmemory-policy` allows the node to evict. `None` if it is unknown.

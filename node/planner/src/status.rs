@@ -163,7 +163,7 @@ pub struct NodeStatus {
     pub down_ms: Option<u64>,
     /// The number of committed entries that it lacks.
     pub lag: Option<u64>,
-    /// The used share of `maxmemory` as eviction counts it, or of the machine's memory if greater.
+    /// The used share of `maxmemory` as eviction counts it, or of the host's limit if greater.
     pub memory_percent: Option<u64>,
     pub disk_percent: Option<u64>,
     /// Empty if it does not answer.

@@ -60,6 +60,7 @@ fn describe_one(view: &View<'_>, node: &Node) -> NodeStatus {
         memory_percent: usage.filter(|_| role != Role::Witness).and_then(|it| {
             percent(it.counted_bytes(), it.maxmemory_bytes)
                 .max(percent(it.memory_bytes, it.system_memory_bytes))
+                .max(percent(it.memory_bytes, it.memory_limit_bytes))
         }),
         disk_percent: usage.and_then(|it| {
             let used = it.disk_bytes.saturating_sub(it.disk_available_bytes);
@@ -276,13 +277,17 @@ fn resources(node: &NodeStatus, report: &NodeReport) -> Vec<Problem> {
             "The system would kill the node first. Add memory, or run CONFIG SET maxmemory 75%",
         ));
     }
-    if limit > 0 && usage.resident_bytes > limit - limit / 10 {
+    // Without `maxmemory`, nothing else warns before the node refuses writes.
+    let room = (usage.memory_room_bytes).filter(|_| has_data && usage.maxmemory_bytes == 0);
+    if limit > 0 && usage.resident_bytes > limit - limit / 10
+        || room.is_some_and(|it| it < limit / 20)
+    {
         found.push(Warning.problem(
             "memory_near_limit",
             format!(
                 "{name} occupies {resident_mib} of the {limit_mib} MiB of its container or machine"
             ),
-            "The system kills the node at the limit. Add memory or lower maxmemory; MEMORY DOCTOR \
+            "The node refuses writes near the limit. Add memory or lower maxmemory; MEMORY DOCTOR \
              names other causes",
         ));
     }

@@ -225,7 +225,7 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     }
     let code = primary.write_error.as_ref()?.split(' ').next()?;
     let remedy = match code {
-        "OOM" => "Raise maxmemory, change maxmemory-policy, or delete keys.",
+        "OOM" => "Add memory or raise maxmemory, change maxmemory-policy, or delete keys.",
         "NOREPLICAS" => "Start or add data nodes, or lower min-replicas-to-write.",
         _ => "Check the primary's disk and its server log.",
     };

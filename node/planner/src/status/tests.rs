@@ -279,6 +279,11 @@ fn findings_that_a_node_reports() {
         "memory_near_limit",
     );
     check(
+        with(|it| (it.usage.memory_room_bytes, it.usage.memory_limit_bytes) = (Some(49), 1000)),
+        AtRisk,
+        "memory_near_limit",
+    );
+    check(
         with(|it| it.stale_passwords = vec!["requirepass".into()]),
         AtRisk,
         "stale_password",
