@@ -435,7 +435,7 @@ impl Snapshots {
     pub fn end(&mut self, id: SnapshotId) -> Option<Box<dyn SnapshotSink>> {
         let at = self.position(id)?;
         let mut sink = self.running.remove(at).sink;
-        // Nobody would notice if the sink dropped what its owner appends.
+        // What the owner appends must not be dropped, because no overflow check follows.
         sink.limit_memory(MemoryGauge::default());
         self.note_running();
         if self.running.is_empty() {

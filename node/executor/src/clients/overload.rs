@@ -111,7 +111,7 @@ impl Executor {
         self.detach(id);
     }
 
-    /// Ends a connection without a socket at a blocking write, whose element nobody would receive.
+    /// Ends a connection without a socket at a blocking write, whose element would be lost.
     #[cold]
     pub(crate) fn check_detached(
         &mut self,

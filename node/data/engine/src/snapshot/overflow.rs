@@ -42,7 +42,7 @@ impl Overflows {
 }
 
 impl Snapshots {
-    /// Ends the snapshots that have dropped data, so that nobody can finish them. Returns whether
+    /// Ends the snapshots that have dropped data, so that they cannot be finished. Returns whether
     /// one of them was for the disk.
     pub(super) fn end_overflowed(&mut self) -> bool {
         let mut is_for_disk = false;
