@@ -104,7 +104,7 @@ impl Executor {
     ///
     /// Returns whether no replies are pending, so that the connection can be closed immediately.
     pub fn on_input_over(&mut self, id: ConnId) -> bool {
-        let is_dropped = super::pause::drops_if_closed(&self.core, &self.aof, id);
+        let writes_wait = super::pause::writes_wait(&self.core, &self.aof);
         let Some(c) = self.core.conns.get_mut(id) else {
             return true;
         };
@@ -117,7 +117,7 @@ impl Executor {
                 wait: Wait::EarlierWrites,
                 ..
             }) => false,
-            State::Parked(_) => is_dropped && !c.role.is_import_link(),
+            State::Parked(_) => writes_wait && !c.role.is_import_link(),
             _ => false,
         };
         if gives_up {

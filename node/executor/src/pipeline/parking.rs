@@ -60,11 +60,11 @@ impl Executor {
             return;
         }
         self.core.park_owned(id, wait, argv);
-        let is_dropped = super::pause::drops_if_closed(&self.core, &self.aof, id);
+        let writes_wait = super::pause::writes_wait(&self.core, &self.aof);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        if c.input.is_over() && is_dropped && !c.role.is_import_link() {
+        if c.input.is_over() && writes_wait && !c.role.is_import_link() {
             // Close as `on_input_over` does. The input may have ended while the command was being
             // retried.
             c.close_when(Close::AfterReplies);

@@ -1,6 +1,6 @@
 //! Pauses: `CLIENT PAUSE`, and the write pause on slots that are being migrated.
 
-use crate::connection::{ConnId, State};
+use crate::connection::ConnId;
 use crate::core::Core;
 use crate::core::Pause;
 use crate::executor::Executor;
@@ -101,18 +101,10 @@ impl Executor {
     }
 }
 
-/// Whether a client's parked command is dropped if the client closes, because writes may be delayed
-/// for long. The pause of a handover is short, and drops only commands that could pop an element.
-pub(super) fn drops_if_closed(core: &Core, aof: &AppendOnly, id: ConnId) -> bool {
-    let may_block = || {
-        let last = core.conns.get(id).and_then(|c| match &c.state {
-            State::Parked(parked) => core.table.find(&[parked.argv.first()?]),
-            _ => None,
-        });
-        last.is_some_and(|it| it.spec.flags.has(Flags::BLOCKING))
-    };
+/// Whether writes are being delayed, possibly for longer than their clients will wait.
+pub(super) fn writes_wait(core: &Core, aof: &AppendOnly) -> bool {
     core.pause().is_some()
-        || core.shard.served.is_paused() && may_block()
+        || core.shard.served.is_paused()
         || aof.awaits_base(core)
         || core.shard.commits.holds_back()
 }

@@ -295,21 +295,3 @@ fn a_slot_does_not_look_empty_to_a_migration_while_loading() {
         1
     );
 }
-
-#[test]
-fn closing_during_a_handover_drops_only_blocking_commands() {
-    let mut t = in_cluster();
-    let slots = holdfast_ids::SlotRanges::single(7629);
-    crate::migration::pause_slots(&mut t.ex, PauseId::HandOver, &slots);
-    for command in ["RPUSH k v\n", "BLPOP k 0\n"] {
-        let client = t.connect();
-        t.send(client, command);
-        if t.ex.on_input_over(client) {
-            t.ex.on_closed(client);
-        }
-    }
-    assert_eq!(t.ex.core.keys_in_slot(7629), 0);
-    crate::migration::resume_slots(&mut t.ex, PauseId::HandOver);
-    t.pass(1);
-    assert_eq!(t.ex.core.keys_in_slot(7629), 1);
-}
