@@ -263,6 +263,10 @@ pub(crate) fn await_claims(
     if has_begun || c.is_forwarded_client() || c.transaction.is_open() && is_queued(entry) {
         return Continue(());
     }
+    // A claimant may itself be waiting for this `MIGRATE`.
+    if entry.spec.flags.has(Flags::ASKING) {
+        return Continue(());
+    }
     let (now_ms, is_closed) = (core.now.mono_ms(), c.is_peer_closed());
     let waiter = claims.waiters.get(&id);
     let is_late = waiter.is_some_and(|it| it.is_late(core));

@@ -112,6 +112,9 @@ impl Executor {
         self.core.dirty.note_change(c);
         let gives_up = match c.state {
             State::Blocked(_) => true,
+            State::Parked(Parked {
+                wait: Wait::Claim, ..
+            }) if c.waits_since_ms.is_some() => true,
             // A slot migration link keeps waiting, because it has no client that could retry.
             State::Parked(Parked {
                 wait: Wait::EarlierWrites,

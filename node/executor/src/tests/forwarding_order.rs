@@ -457,3 +457,17 @@ fn a_long_pipeline_is_searched_over_several_turns() {
     server.wait(50);
     assert_eq!(peek(&mut server, "k"), "ab");
 }
+
+#[test]
+fn a_pop_that_waits_for_a_claim_ends_with_its_client() {
+    let mut server = Server::new();
+    let (pusher, popper) = (server.connect(1), server.connect(1));
+    server.kill(0);
+    server.say(pusher, "INCR n; RESET; RPUSH q job");
+    abandon(&mut server, pusher);
+    server.say(popper, "BLPOP q 0");
+    abandon(&mut server, popper);
+    server.elect(1);
+    server.wait(50);
+    assert_eq!(server.say_at(1, "LLEN q"), ":1");
+}
