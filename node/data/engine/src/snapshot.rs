@@ -235,6 +235,7 @@ const HEAP_ENTRY_COST: usize = 6;
 const KEYS_PER_CHUNK: isize = 64;
 /// Number of copied string bytes that cost as much as one additional key.
 const BYTES_PER_KEY: usize = 4096;
+const KEYS_PER_MIB: isize = (1 << 20) / BYTES_PER_KEY as isize;
 
 impl Snapshots {
     /// Returns the current epoch, which is the version of new entries.
@@ -454,7 +455,11 @@ impl Snapshots {
         let hasher = dbs.first().map(Db::hasher);
         while budget > 0 {
             if !self.large.is_empty() {
+                let before = self.pending_bytes();
                 budget -= self.large_step(dbs);
+                // A chunk holds at least one element, however long that is.
+                budget -=
+                    (self.pending_bytes().saturating_sub(before) >> 20) as isize * KEYS_PER_MIB;
                 continue;
             }
             let Some(Running { work, filter, .. }) = self.running.get_mut(at) else {

@@ -157,7 +157,7 @@ impl RdbWriter {
     /// If not, the writer has overflowed.
     pub(crate) fn check_memory(&mut self, taken_bytes: usize) -> bool {
         self.out.is_cut |= self.out.memory.room() < SHORT_ROOM_BYTES
-            && self.pending_bytes() + taken_bytes > SHORT_PENDING_BYTES;
+            && self.pending_bytes() + taken_bytes > SHORT_PENDING_BYTES.max(self.out.reserve);
         !self.has_overflowed()
     }
 

@@ -114,8 +114,9 @@ pub(crate) fn foreign_slots(core: &Core, has_primary: bool) -> SlotSet {
 pub(crate) fn begin_held_export(
     core: &mut Core,
     slots: &SlotRanges,
-    sink: RdbSink,
+    mut sink: RdbSink,
 ) -> Option<SnapshotId> {
+    sink.writer.set_reserve(core.host.snapshot_reserve());
     let slots = SlotFilter::Only(slots.to_set());
     let is_whole = core.shard.journal.is_whole();
     is_whole.then(|| core.engine.snapshot_begin(slots, Box::new(sink)))

@@ -61,6 +61,8 @@ pub(crate) struct Figures {
     /// Unix time of the last successful save.
     pub last_save_s: u64,
     pub last_ok: bool,
+    /// Whether the last background save has failed for lack of memory, which deletions can cure.
+    pub lacked_memory: bool,
     /// Duration of the last background save.
     pub last_took_s: Option<u64>,
     pub saves: u64,
@@ -280,7 +282,8 @@ impl Persistence {
         if aof.last_write_failed().is_some() && has(Flags::WRITE) {
             return Some(NOT_LOGGED);
         }
-        (has(Flags::WRITE) && self.refuses_writes(&core.config)).then_some(NOT_SAVED)
+        let is_cure = self.figures.lacked_memory && !has(Flags::DENYOOM);
+        (has(Flags::WRITE) && !is_cure && self.refuses_writes(&core.config)).then_some(NOT_SAVED)
     }
 
     /// Must be called whenever an input of `Persistence::persistence_forbids` changes.

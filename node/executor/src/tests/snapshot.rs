@@ -828,5 +828,15 @@ fn a_save_fails_if_an_element_cannot_be_copied() {
         t.ex.core.engine.limit_derived(MemoryGauge(Some(|| 0)));
         t.send(id, "SAVE\n");
         assert!(t.read(id).starts_with("-ERR"));
+        t.send(id, "CONFIG SET save \"60 1\"\nBGSAVE\n");
+        while t.ex.persist.is_saving() {
+            t.pass(1);
+        }
+        t.send(id, "SET other v\nDEL k\n");
+        let replies = t.read(id);
+        assert!(
+            replies.contains("-MISCONF") && replies.ends_with(":1\n"),
+            "{replies}"
+        );
     }
 }

@@ -277,8 +277,9 @@ fn resources(node: &NodeStatus, report: &NodeReport) -> Vec<Problem> {
             "The system would kill the node first. Add memory, or run CONFIG SET maxmemory 75%",
         ));
     }
-    // Without `maxmemory`, nothing else warns before the node refuses writes.
-    let room = (usage.memory_room_bytes).filter(|_| has_data && usage.maxmemory_bytes == 0);
+    // Only a cache evicts before it runs out of room.
+    let room = (usage.memory_room_bytes)
+        .filter(|_| has_data && (usage.maxmemory_bytes == 0 || !report.is_cache()));
     if limit > 0 && usage.resident_bytes > limit - limit / 10
         || room.is_some_and(|it| it < limit / 20)
     {

@@ -31,8 +31,14 @@ impl Overflows {
     /// Records that a change to `entry` has overflowed a sink.
     #[cold]
     pub fn blame(&mut self, db: u16, entry: &Entry, epoch: u32) {
-        if large::is_large(entry.value()) && !self.is_hot(db, entry.key()) {
-            remember(&mut self.hot_keys, (db, entry.key().into(), epoch));
+        if large::is_large(entry.value()) {
+            self.add_hot(db, entry.key(), epoch);
+        }
+    }
+
+    fn add_hot(&mut self, db: u16, key: &[u8], epoch: u32) {
+        if !self.is_hot(db, key) {
+            remember(&mut self.hot_keys, (db, key.into(), epoch));
         }
     }
 
@@ -49,6 +55,14 @@ impl Snapshots {
         while let Some(id) =
             (self.running.iter()).find_map(|s| s.sink.has_overflowed().then_some(s.id))
         {
+            // Other values cannot be written while a large one is incomplete.
+            if self
+                .sink(id)
+                .is_some_and(|it| it.is_for_disk() && it.aside_bytes() > 0)
+                && let Some(open) = self.large.front()
+            {
+                self.overflows.add_hot(open.db, &open.key, self.epoch);
+            }
             is_for_disk |= self.end(id).is_some_and(|it| it.is_for_disk());
             remember(&mut self.overflows.ended, id);
         }
@@ -74,9 +88,14 @@ impl Engine {
             && all.running.iter().any(|s| s.sink.is_for_disk())
     }
 
+    /// Returns whether a recent snapshot has ended for lack of memory.
+    pub fn snapshot_has_overflowed(&self, id: SnapshotId) -> bool {
+        self.snapshots.overflows.ended.contains(&id)
+    }
+
     /// Returns why a snapshot that its owner has not ended no longer exists.
     pub fn snapshot_failure(&self, id: SnapshotId) -> &'static str {
-        match self.snapshots.overflows.ended.contains(&id) {
+        match self.snapshot_has_overflowed(id) {
             true => "the node lacks the memory to buffer the snapshot",
             false => "the dataset was replaced",
         }

@@ -374,6 +374,7 @@ impl Persistence {
         let (Some(outcome), changes) = (saving.outcome(), saving.changes) else {
             return;
         };
+        self.figures.lacked_memory = core.engine.snapshot_has_overflowed(saving.id);
         self.answer_client(outcome.as_ref().copied().map_err(String::as_str));
         self.cancel_background_save(core, aof);
         match outcome {
