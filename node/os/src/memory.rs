@@ -120,9 +120,9 @@ pub fn margin() -> u64 {
     spare(OVERDRAFT.load(Relaxed))
 }
 
-/// Returns the half of the reserve that neither gaps nor writes can take.
-pub fn snapshot_reserve() -> u64 {
-    2 * OVERDRAFT.load(Relaxed)
+/// Returns how many bytes a snapshot may briefly allocate, which includes half of the reserve.
+pub fn snapshot_room() -> u64 {
+    spare(2 * OVERDRAFT.load(Relaxed))
 }
 
 /// Returns how many bytes one command may allocate. That is never all the spare memory, so that

@@ -107,8 +107,8 @@ impl Host for StdHost {
         memory::margin()
     }
 
-    fn snapshot_reserve(&self) -> usize {
-        memory::snapshot_reserve() as usize
+    fn snapshot_reserve(&self) -> Option<MemoryGauge> {
+        Some(MemoryGauge(Some(memory::snapshot_room)))
     }
 
     fn memory_gauge(&self) -> MemoryGauge {

@@ -26,7 +26,7 @@ pub struct Draft {
     strings: Vec<(usize, usize)>,
     compress: bool,
     pub(crate) memory: MemoryGauge,
-    pub(crate) reserve: usize,
+    pub(crate) reserve: Option<MemoryGauge>,
     /// Whether data was left out for lack of memory.
     pub(crate) is_cut: bool,
 }
@@ -64,7 +64,12 @@ impl Draft {
 
     /// Returns whether `copies` copies of `len` bytes fit into memory.
     pub(crate) fn fits(&self, copies: usize, len: usize) -> bool {
-        len <= UNCHECKED_BYTES || copies * len <= self.memory.room().saturating_add(self.reserve)
+        len <= UNCHECKED_BYTES
+            || copies * len
+                <= self
+                    .memory
+                    .room()
+                    .max(self.reserve.map_or(0, MemoryGauge::room))
     }
 
     /// Like [`Draft::fits`], and cuts the draft if they do not.

@@ -148,16 +148,16 @@ impl RdbWriter {
         (self.out.memory, self.aside.memory) = (memory, memory);
     }
 
-    /// Sets the memory beyond the gauge's room that the copies of one long element may take.
-    pub fn set_reserve(&mut self, bytes: usize) {
-        (self.out.reserve, self.aside.reserve) = (bytes, bytes);
+    /// Sets a gauge with more room, which applies to the copies of one long element.
+    pub fn set_reserve(&mut self, memory: Option<MemoryGauge>) {
+        (self.out.reserve, self.aside.reserve) = (memory, memory);
     }
 
     /// Returns whether more output may be buffered, next to `taken_bytes` that are still in memory.
     /// If not, the writer has overflowed.
     pub(crate) fn check_memory(&mut self, taken_bytes: usize) -> bool {
         self.out.is_cut |= self.out.memory.room() < SHORT_ROOM_BYTES
-            && self.pending_bytes() + taken_bytes > SHORT_PENDING_BYTES.max(self.out.reserve);
+            && self.pending_bytes() + taken_bytes > SHORT_PENDING_BYTES;
         !self.has_overflowed()
     }
 

@@ -111,9 +111,9 @@ pub trait Host: Send {
         u64::MAX
     }
 
-    /// Returns how many bytes beyond [`Host::memory_room`] a snapshot may briefly use.
-    fn snapshot_reserve(&self) -> usize {
-        0
+    /// Returns a gauge that includes the part of the reserve that snapshots may briefly use.
+    fn snapshot_reserve(&self) -> Option<MemoryGauge> {
+        None
     }
 
     /// Returns a gauge that reads [`Host::memory_room`] without access to the host.

@@ -68,7 +68,7 @@ impl Executor {
             comparison: self.copies.state(&self.core).to_owned(),
             differing_keys: self.copies.differing_keys(&self.core).len(),
             clock_error_ms: crate::health::clock_error_ms(&self.core),
-            write_error: self.cannot_take(true, |_| true).map(str::to_owned),
+            write_error: self.cannot_take(true, false, |_| true).map(str::to_owned),
             // A pause without an end belongs to a failover or a shutdown.
             pause_ms: (self.core.pause().filter(|it| it.until_ms < u64::MAX))
                 .map_or(0, |it| it.until_ms - self.core.now.mono_ms()),

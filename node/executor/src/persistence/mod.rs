@@ -274,6 +274,7 @@ impl Persistence {
         core: &Core,
         aof: &AppendOnly,
         while_loading: bool,
+        only_deletes: bool,
         has: impl Fn(Flags) -> bool,
     ) -> Option<&'static str> {
         if self.load_forbids(while_loading, &has) {
@@ -282,7 +283,7 @@ impl Persistence {
         if aof.last_write_failed().is_some() && has(Flags::WRITE) {
             return Some(NOT_LOGGED);
         }
-        let is_cure = self.figures.lacked_memory && !has(Flags::DENYOOM);
+        let is_cure = self.figures.lacked_memory && only_deletes;
         (has(Flags::WRITE) && !is_cure && self.refuses_writes(&core.config)).then_some(NOT_SAVED)
     }
 

@@ -275,6 +275,7 @@ pub(crate) fn begin_background_save(ex: &mut Executor) -> Result<(), ()> {
     let saving = begin_save(ex, temporary).map_err(|e| {
         tracing::warn!("Can't save in background: {e}");
         ex.persist.figures.last_ok = false;
+        ex.persist.figures.lacked_memory = false;
         ex.persist.update_restrictions(&ex.core, &ex.aof);
     })?;
     ex.persist.saving = Some(saving);

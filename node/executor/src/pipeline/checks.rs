@@ -105,6 +105,7 @@ impl Executor {
     pub(crate) fn cannot_take(
         &self,
         while_loading: bool,
+        only_deletes: bool,
         has: impl Fn(Flags) -> bool,
     ) -> Option<&'static str> {
         if let Some(text) = self.memory.refusal(&self.core)
@@ -113,9 +114,13 @@ impl Executor {
             return Some(text);
         }
         if self.persist.restricts()
-            && let Some(text) =
-                self.persist
-                    .persistence_forbids(&self.core, &self.aof, while_loading, &has)
+            && let Some(text) = self.persist.persistence_forbids(
+                &self.core,
+                &self.aof,
+                while_loading,
+                only_deletes,
+                &has,
+            )
         {
             return Some(text);
         }

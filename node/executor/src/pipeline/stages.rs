@@ -364,7 +364,8 @@ impl Executor {
             self.core.park(id, Wait::Load, argv);
             return Break(());
         }
-        match self.cannot_take(while_loading, has) {
+        let only_deletes = entry.spec.flags.has(Flags::WRITE) && !entry.may_grow;
+        match self.cannot_take(while_loading, only_deletes, has) {
             Some(text) => self.end_rejected(attempt, text),
             None => Continue(()),
         }

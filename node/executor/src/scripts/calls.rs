@@ -41,7 +41,7 @@ impl Access<'_> {
                 false => Flags::WRITE.and(Flags::DENYOOM),
             };
             let has = |flag| flags.has(flag) && denied.has(flag);
-            if let Some(text) = ex.cannot_take(true, has) {
+            if let Some(text) = ex.cannot_take(true, false, has) {
                 return Err(Box::new(Refusal::State(text)));
             }
             // Even if this write only deletes, a later one may add data.

@@ -832,10 +832,10 @@ fn a_save_fails_if_an_element_cannot_be_copied() {
         while t.ex.persist.is_saving() {
             t.pass(1);
         }
-        t.send(id, "SET other v\nDEL k\n");
+        t.send(id, "SET other v\nEXPIRE k 9\nPING\nDEL k\n");
         let replies = t.read(id);
         assert!(
-            replies.contains("-MISCONF") && replies.ends_with(":1\n"),
+            replies.matches("-MISCONF").count() == 3 && replies.ends_with(":1\n"),
             "{replies}"
         );
     }

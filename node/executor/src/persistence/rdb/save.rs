@@ -440,7 +440,7 @@ impl Persistence {
         tracing::warn!("Background saving aborted: {why}");
         self.answer_client(Err(why));
         self.cancel_background_save(core, aof);
-        self.figures.last_ok = false;
+        (self.figures.last_ok, self.figures.lacked_memory) = (false, false);
     }
 
     /// Whether a background save is running.
