@@ -63,7 +63,6 @@ impl Host for Shrinking {
 #[test]
 fn only_large_scripts_fail_near_the_hosts_limit() {
     let mut t = Test::new(false);
-    t.ex.core.host = Box::new(Shrinking(AtomicU64::new(0)));
     let id = t.connect();
     for (command, part) in [
         (
@@ -75,11 +74,9 @@ fn only_large_scripts_fail_near_the_hosts_limit() {
             "FUNCTION LOAD \"#!lua name=l\\nlocal s = ('x'):rep(2e7)\"",
             "not enough memory",
         ),
-        (
-            "EVAL \"#!lua flags=allow-oom\\nreturn redis.call('del', 1, 2)\" 0",
-            ":2",
-        ),
+        ("EVAL \"return redis.call('del', 1, 2)\" 0", ":2"),
     ] {
+        t.ex.core.host = Box::new(Shrinking(AtomicU64::new(46)));
         t.send(id, &format!("{command}\n"));
         let reply = t.read(id);
         assert!(reply.contains(part), "{command}: {reply}");
