@@ -43,6 +43,8 @@ pub(super) struct Arrivals {
     view: (u64, Option<Option<NodeId>>),
     /// When `stranded` and `inherited` were collected.
     collected_ms: u64,
+    /// The number of the latest command at that time.
+    collected_latest: u64,
     stranded: Vec<LaneId>,
     /// The lanes with held writes for which this node has become the primary.
     inherited: Vec<LaneId>,
@@ -128,11 +130,11 @@ fn stranded<'a>(
     commands.filter(move |it| primary_of(core, migrate, it.slot).is_some_and(|to| Some(to) != node))
 }
 
-/// Returns whether this node must execute a lane's next write, and has not received it yet.
-fn is_inherited(core: &Core, migrate: &ExecMigrations, at: LaneId) -> bool {
+/// Returns whether this node must execute a lane's next write, and its number is at most `latest`.
+/// Only the reply proves that it has been executed, because it can be parked like any other.
+fn is_inherited(core: &Core, migrate: &ExecMigrations, at: LaneId, latest: u64) -> bool {
     unless_unread(core, at).is_some_and(|lane| {
-        let is_here = lane.sent > 0 && lane.session.is_some_and(|it| it.to.is_none());
-        let next = writes(lane, 0).next().filter(|_| !is_here);
+        let next = writes(lane, 0).next().filter(|it| it.arrival <= latest);
         next.is_some_and(|it| primary_of(core, migrate, it.slot) == Some(None))
     })
 }
@@ -175,7 +177,11 @@ impl Forwarding {
         let is_stranded = |at: &LaneId| stranded(core, migrate, *at).next().is_some();
         self.arrivals.stranded = open.clone().filter(is_stranded).collect();
         let all = open.chain(self.listed.iter().flat_map(|id| lanes_of(core, *id)));
-        self.arrivals.inherited = all.filter(|at| is_inherited(core, migrate, *at)).collect();
+        let latest = self.arrivals.latest;
+        self.arrivals.collected_latest = latest;
+        self.arrivals.inherited = all
+            .filter(|at| is_inherited(core, migrate, *at, latest))
+            .collect();
     }
 
     /// Sends the commands of the listed clients, as far as they need not wait.
@@ -239,7 +245,7 @@ impl Forwarding {
         let arrivals = &mut self.arrivals;
         arrivals
             .inherited
-            .retain(|at| is_inherited(core, migrate, *at));
+            .retain(|at| is_inherited(core, migrate, *at, arrivals.collected_latest));
         if arrivals.inherited.is_empty() {
             core.wake(Wait::InheritedWrites);
         }

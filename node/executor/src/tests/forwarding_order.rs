@@ -471,3 +471,19 @@ fn a_pop_that_waits_for_a_claim_ends_with_its_client() {
     server.wait(50);
     assert_eq!(server.say_at(1, "LLEN q"), ":1");
 }
+
+#[test]
+fn a_promoted_node_executes_no_new_write_before_the_inherited_ones_are_answered() {
+    let mut server = Server::new();
+    let (old, new) = (server.connect(1), server.connect(1));
+    server.kill(0);
+    server.say(old, "SET k old");
+    server.commits = false;
+    server.elect(1);
+    server.wait(20);
+    server.say(new, "MSET k new started 1");
+    assert!(!server.nodes[1].t.ex.core.key_exists(0, b"started"));
+    server.commits = true;
+    server.wait(20);
+    assert_eq!(server.say_at(1, "GET k"), "$3 new");
+}
