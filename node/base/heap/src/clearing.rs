@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use crate::class::{Class, Occupancy};
 use crate::region::{self, PAGE};
 use crate::slabs::{self, Slabs};
-use crate::{cache, shared};
+use crate::{cache, mapping, shared};
 
 /// Number of occupancy buckets. Pages in the last one are never evacuated, because too much would
 /// have to move for little gain.
@@ -158,11 +158,13 @@ impl Clearing {
         if self.stage != Stage::Releasing {
             (self.stage, self.next_page) = (Stage::Releasing, 0);
         }
+        // A trimmed page stays mapped, and no later round would evacuate it.
+        let trims = !mapping::is_limited();
         walk(slabs, &mut self.next_page, |class, _, number| {
             // SAFETY: the class owns the page.
             let trimmed = unsafe {
                 self.pinned_bytes += class.set_leaving(number, false);
-                class.trim(number)
+                if trims { class.trim(number) } else { None }
             };
             self.trimmed_bytes += trimmed.unwrap_or(0);
             trimmed.map_or(0, |_| COST_OF_TRIM)

@@ -79,6 +79,11 @@ fn unit_bytes() -> usize {
     (bytes as usize).next_power_of_two()
 }
 
+/// Returns whether mapped memory is so limited that the heap can run out of it.
+pub(crate) fn is_limited() -> bool {
+    unit_bytes() < UNIT_MAX
+}
+
 /// The right to map and unmap the heap. The pool has the only one. Ranges are offsets in the heap.
 pub(crate) struct Units {
     /// The size of a unit, or 0 before the first one is mapped.

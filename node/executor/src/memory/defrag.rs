@@ -163,12 +163,17 @@ impl Defrag {
         };
         run.effort = run.effort.max(limits.effort(percent));
         run.effort = run.effort.min(limits.effort(usize::MAX));
-        if max > 0 && excess > 0 && used + excess > max {
+        // The growth within which the run must end. Replayed and replicated writes cannot be refused
+        // at the host's limit, so it applies even without `maxmemory`.
+        let room = core.host.memory_room() as usize;
+        let by_host = (room / 2 < wasted).then_some(room / 4);
+        let by_max = (max > 0 && excess > 0 && used + excess > max).then_some(max / RUN_SHARE);
+        if let Some(growth) = by_host.into_iter().chain(by_max).min() {
             let databases = 0..core.engine.config().databases;
             let keys: usize = databases.map(|db| core.engine.dbsize(db)).sum();
             let steps = keys / KEYS_PER_STEP + used / BYTES_PER_STEP;
             let steps = steps.max(self.last_steps).max(run.steps);
-            run.owed_steps += 1 + steps * grown / (max / RUN_SHARE).max(GROWTH_BYTES);
+            run.owed_steps += 1 + steps * grown / growth.max(GROWTH_BYTES);
         }
     }
 
