@@ -123,6 +123,8 @@ pub(super) struct Port {
     pub has_preludes: bool,
     /// Bytes that the driver has yet to send.
     pub queued: Account,
+    /// The free memory at the end of the last turn.
+    memory_room: Option<u64>,
     /// Forwarded clients whose replies wait for link capacity.
     pub held_up: Vec<ConnId>,
     pub scripts: Sharing,
@@ -144,6 +146,12 @@ impl Port {
     /// Whether the link has capacity for more data.
     pub fn has_room(&self) -> bool {
         self.queued.get() < LINK_BYTES_MAX
+    }
+
+    /// Lowers a limit for the backlog of published messages to what fits into memory.
+    pub fn fitting(&self, bytes_max: u64) -> u64 {
+        let room = self.memory_room.unwrap_or(u64::MAX);
+        bytes_max.min(room.max(COMMAND_BACKLOG_BYTES_MAX))
     }
 
     /// Whether further commands may be queued.
@@ -445,9 +453,11 @@ impl Forwarding {
     }
 
     /// Schedules a flush for each forwarded client whose replies were waiting because its link was
-    /// full, if that link has capacity again.
+    /// full, if that link has capacity again. Also tells the links how much memory is free.
     pub fn wake_held_up(&mut self, core: &mut Core) {
+        let room = core.host.memory_room();
         for port in self.ports.values_mut() {
+            port.memory_room = Some(room);
             if !port.held_up.is_empty() && port.has_room() {
                 port.held_up.drain(..).for_each(|id| core.mark_dirty(id));
             }

@@ -63,7 +63,7 @@ impl<'a> Published<'a> {
 }
 
 fn is_congested(port: &Port) -> bool {
-    port.backlog() >= LINK_BYTES_MAX
+    port.backlog() >= port.fitting(LINK_BYTES_MAX)
 }
 
 /// Whether this is an inbound link whose other end has requested keyspace events.
@@ -107,7 +107,7 @@ impl OtherNodes for Forwarding {
         let mut is_dropped = false;
         for (link, port) in &mut self.ports {
             match is_wanted((link, port)) {
-                true if port.backlog() > EVENT_BYTES_MAX => is_dropped = true,
+                true if port.backlog() > port.fitting(EVENT_BYTES_MAX) => is_dropped = true,
                 true => frames::put_bytes(&mut port.out, Kind::Event, NO_CLIENT, &event.0),
                 false => {}
             }

@@ -47,7 +47,7 @@ struct Attached {
 
 impl Attached {
     fn keeps_up(&mut self, port: &Port) -> bool {
-        self.is_overrun |= port.backlog() > BACKLOG_BYTES_MAX + self.largest_bytes;
+        self.is_overrun |= port.backlog() > port.fitting(BACKLOG_BYTES_MAX) + self.largest_bytes;
         !self.is_overrun
     }
 
