@@ -237,7 +237,7 @@ fn log_memory_does_not_count_towards_maxmemory() {
     ];
     let [used, log, others] = names.map(&mut figure);
     assert!(used < 12 * MIB, "{used}");
-    assert!((4 * MIB..8 * MIB).contains(&log), "{log}");
+    assert!((3 * MIB..5 * MIB).contains(&log), "{log}");
     assert!(others >= log, "{others} of {log}");
 
     client.ok(&format!("CONFIG SET maxmemory {}", used - 2 * MIB));
