@@ -77,8 +77,14 @@ fn usage_after_joining(node: &NodeReport, member: &NodeReport) -> Usage {
 }
 
 fn limit(usage: &Usage) -> u64 {
-    let limits = [usage.maxmemory_bytes, usage.system_memory_bytes].into_iter();
+    let limits = [usage.maxmemory_bytes, host_bytes(usage)].into_iter();
     limits.filter(|it| *it > 0).min().unwrap_or(u64::MAX)
+}
+
+/// Returns the memory of a node's container or machine, or 0 if unknown.
+fn host_bytes(usage: &Usage) -> u64 {
+    let limits = [usage.system_memory_bytes, usage.memory_limit_bytes].into_iter();
+    limits.filter(|it| *it > 0).min().unwrap_or(0)
 }
 
 fn shortage(usage: &Usage, bytes: u64, may_evict: bool) -> Option<String> {
@@ -88,7 +94,7 @@ fn shortage(usage: &Usage, bytes: u64, may_evict: bool) -> Option<String> {
             format!("would need at least {needed} MiB, but {what} {limit} MiB. {remedy}")
         })
     };
-    let (max, machine) = (usage.maxmemory_bytes, usage.system_memory_bytes);
+    let (max, machine) = (usage.maxmemory_bytes, host_bytes(usage));
     if max == 0 || (1..max).contains(&machine) {
         let remedy = "Give it more memory, or delete keys";
         return exceeds(usage.memory_bytes, machine, "its machine has", remedy);
