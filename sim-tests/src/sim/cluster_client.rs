@@ -244,6 +244,8 @@ pub fn meaning(reply: &Reply) -> Meaning {
         ("MOVED", Some(to)) => Meaning::Moved(to),
         ("ASK", Some(to)) => Meaning::Ask(to),
         ("UNCERTAIN", _) => Meaning::Open,
+        // Strikes can break several links in a row. The `forwarding` subject accepts no errors.
+        ("ERR", _) if error.contains("The primary failed repeatedly") => Meaning::NotNow,
         (
             "TRYAGAIN" | "CLUSTERDOWN" | "LOADING" | "READONLY" | "MISCONF" | "NOREPLICAS"
             | "EXECABORT" | "MOVED" | "MASTERDOWN" | "OOM",
