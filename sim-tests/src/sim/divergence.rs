@@ -53,8 +53,15 @@ pub async fn inject(world: &World, clients: &Clients, layout: &Layout) {
     }
 }
 
-/// Returns whether a pass is short, and the key cannot be evicted.
+/// Returns whether the key belongs to this shard, a pass is short, and the key cannot be evicted.
 fn is_suitable(executor: &mut Executor) -> bool {
+    // With `cluster-pass-on`, another shard's node would accept the key too.
+    let slot = holdfast_engine::key_slot(KEY.as_bytes());
+    if executor.core.settings.mode.is_cluster()
+        && !(executor.quorum()).is_some_and(|it| it.replica().slots().owns(slot))
+    {
+        return false;
+    }
     let engine = &executor.core.engine;
     let mut bytes = 0;
     super::readers::digests::each_key(engine, |db, key| {
