@@ -73,7 +73,7 @@ pub struct ReadTime {
 struct Marker {
     index: u64,
     time_ms: u64,
-    asked_ms: u64,
+    read_ms: Range<u64>,
     /// If so, the time until the next marker is not all part of that snapshot's age.
     precedes_snapshot: bool,
 }
@@ -285,15 +285,23 @@ impl Timeline {
     }
 
     /// Reads a progress marker. The archiver's clocks say when it was read, so it also reveals a jump
-    /// forward that no primary has logged, as during a restart.
+    /// that no primary has logged, as during a restart.
     pub(crate) fn on_marker(&mut self, index: u64, time_ms: u64, read: ReadTime) {
         self.compare_clocks(time_ms, &read);
         self.on_mark(index, time_ms);
         if let Some(last) = self.marker.take() {
             let shown_ms = time_ms.saturating_sub(last.time_ms);
-            let most_ms = read.monotonic_ms.end.saturating_sub(last.asked_ms);
+            let most_ms = read.monotonic_ms.end.saturating_sub(last.read_ms.start);
+            let least_ms = read.monotonic_ms.start.saturating_sub(last.read_ms.end);
             if shown_ms > most_ms + TOLERANCE_MS + most_ms / DRIFT_RATIO {
                 self.push(Jump::new([last.index, index], last.time_ms, time_ms));
+            } else if shown_ms + TOLERANCE_MS + least_ms / DRIFT_RATIO < least_ms {
+                // The clock fell back by less than the time without markers.
+                let span = Jump::new([last.index, index], last.time_ms, last.time_ms + most_ms);
+                self.push(Jump {
+                    shape: Shape::Several,
+                    ..span
+                });
             } else {
                 self.gaps
                     .retain(|it| it.index < last.index || it.from_ms < last.time_ms);
@@ -306,7 +314,7 @@ impl Timeline {
         self.marker = Some(Marker {
             index,
             time_ms,
-            asked_ms: read.monotonic_ms.start,
+            read_ms: read.monotonic_ms,
             precedes_snapshot: false,
         });
     }

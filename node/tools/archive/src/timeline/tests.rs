@@ -343,3 +343,10 @@ fn the_fields_of_release_1_0_are_read_and_written() {
     stored["measured_ms"] = serde_json::Value::Null;
     assert_eq!(serde_json::to_value(timeline).unwrap(), stored);
 }
+
+#[test]
+fn a_clock_that_loses_time_during_an_outage_puts_the_outage_in_doubt() {
+    let mut timeline = of_markers([0]);
+    timeline.on_marker(2, ms(20), crate::tests::read_at(61_000));
+    assert_eq!(doubts(&timeline), [[0, 60]]);
+}
