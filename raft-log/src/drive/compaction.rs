@@ -99,6 +99,7 @@ pub(super) async fn cut(core: Arc<Core>) {
         };
         if let Err(e) = result {
             tracing::warn!(shard = %core.config.shard, "no snapshot: {e}");
+            core.compaction.failures.fetch_add(1, Ordering::Relaxed);
             let pause = began.elapsed().clamp(SNAPSHOT_RETRY, SNAPSHOT_RETRY_MAX);
             not_before = Instant::now() + pause;
         }

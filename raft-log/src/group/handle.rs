@@ -686,6 +686,11 @@ impl Group {
         wanted.fetch_max(index, Ordering::Relaxed);
     }
 
+    /// Returns how many snapshots and compactions have failed since the group started.
+    pub fn snapshot_failures(&self) -> u64 {
+        self.core.compaction.failures.load(Ordering::Relaxed)
+    }
+
     /// Stops the group. Flushed entries remain durable.
     pub async fn stop(&self) {
         self.core.stop().await;

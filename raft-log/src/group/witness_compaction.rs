@@ -70,6 +70,8 @@ pub(crate) struct Compaction {
     pub snapshot_wanted: AtomicBool,
     /// A reader is waiting for a snapshot that covers this index.
     pub cover_wanted: AtomicU64,
+    /// Number of failed snapshots and compactions.
+    pub failures: AtomicU64,
     /// Whether readers held back the last compaction.
     pub is_retaining: AtomicBool,
     /// Number of received snapshots that are waiting for the `App` to finish earlier work.

@@ -27,6 +27,8 @@ const POLL: Duration = Duration::from_millis(100);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 /// Timeout for writing a snapshot.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
+/// A snapshot that lacked memory for a changing key can succeed at its second attempt.
+const SNAPSHOT_ATTEMPTS: u64 = 2;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The path of a snapshot that the log has asked for, and where it expects the result.
@@ -190,11 +192,17 @@ pub(super) async fn serve(
             None => return Err(io::Error::other("the primary has changed")),
         }
     };
+    let failures_max = group.snapshot_failures() + SNAPSHOT_ATTEMPTS;
     let snapshot = loop {
+        let may_succeed = group.snapshot_failures() < failures_max && !group.is_stopping();
         match group.latest_snapshot().filter(|it| it.last.index >= index) {
             Some(snapshot) => break snapshot,
-            None if began.elapsed() < SNAPSHOT_LIMIT && !group.is_stopping() => {}
-            None => return Err(io::Error::other("the primary cannot write a snapshot")),
+            None if began.elapsed() < SNAPSHOT_LIMIT && may_succeed => {}
+            None => {
+                return Err(io::Error::other(
+                    "the primary cannot write a snapshot (see its log)",
+                ));
+            }
         }
         group.request_snapshot_covering(index);
         send(Vec::new()).await?;
