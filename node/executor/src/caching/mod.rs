@@ -357,11 +357,12 @@ impl Caching {
     }
 
     /// Invalidates all cached keys when this node loses contact with its durable shard, because it
-    /// no longer learns of changes.
+    /// no longer learns of changes. A loading node keeps forwarding reads, so it does this at every
+    /// call.
     pub(crate) fn watch_contact(&mut self, core: &mut Core) {
         let is_out_of_touch = core.has_quorum_stopped(false) || core.is_cut_off();
         let before = std::mem::replace(&mut self.is_out_of_touch, is_out_of_touch);
-        if is_out_of_touch && !before {
+        if is_out_of_touch && !before || core.leaves_reads_to_primary() {
             self.invalidate_unseen(core);
         }
     }

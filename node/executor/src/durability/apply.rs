@@ -223,7 +223,10 @@ fn apply_until(
             break;
         };
         let mut state = ApplyState::default();
-        state.fx.set_wanted_events(ex.core.fx.wanted_events());
+        // The replay at startup must not publish old events again.
+        if end_ns.is_none() {
+            state.fx.set_wanted_events(ex.core.fx.wanted_events());
+        }
         state.fx.set_track_ready(waits);
         let replica = journal.replica_mut();
         state.stale = (ex.repair.as_mut()).map(|it| std::mem::take(&mut it.stale));

@@ -205,8 +205,10 @@ fn in_server(entry: &Entry, argv: &[&[u8]], at: &Situation) -> Destination {
     }
     // The primary keeps a message in order with the client's forwarded commands. A subscriber
     // rather waits, because its own message could otherwise arrive after its next commands.
-    let publishes_there =
-        client.publishes_at_primary || client.awaits_replies && !client.is_subscriber;
+    // During an outage, no answered command's message is still on its way.
+    let publishes_there = client.publishes_at_primary
+        && (client.awaits_replies || !at.lacks_primary)
+        || client.awaits_replies && !client.is_subscriber;
     let leaves = match at.queued {
         Some(queued) => {
             let has_conditions = argv.len() > 1;

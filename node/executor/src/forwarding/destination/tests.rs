@@ -75,6 +75,8 @@ fn each_command_has_its_destination() {
         ("awaits multi", "get k, info", Unrouted),
         ("awaits multi watches", "discard, exec", Here),
         ("published", "publish c m", Primary),
+        ("published outage", "publish c m", Here),
+        ("published outage awaits", "publish c m", Primary),
         ("published", "publish c m; subscribe c; exec", Here),
         ("proxy", "get k, info, publish c m, time; exec", Primary),
         ("proxy awaits", INDEPENDENT, Here),
