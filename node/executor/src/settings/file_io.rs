@@ -151,6 +151,11 @@ impl Batch {
             }
         }
         discard_superseded_edits(ex, &self.superseded);
+        // An `ACL LOAD` that has waited for this batch must not undo an `ACL SAVE` of the meantime.
+        let io = &mut ex.shared_settings.io;
+        if let Some(write) = io.next.as_ref().and_then(|it| it.writes.get(&Target::Acl)) {
+            io.contents.acl = Some(Ok(write.text.clone()));
+        }
         written
     }
 
