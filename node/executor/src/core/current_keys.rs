@@ -1,7 +1,8 @@
 //! The proof that a key that is missing from memory does not exist in the shard.
 //!
 //! Clients and tools act on a missing key: they create it on a migration's target, or give its slot
-//! away. Whatever reports one therefore needs a [`CurrentKeys`], whose conditions are all here.
+//! away. Whatever reports one to them therefore needs a [`CurrentKeys`], whose conditions are all
+//! here. So are the checks that only ask what this node stores, which assume keys when in doubt.
 
 use super::Core;
 use crate::connection::ConnId;
@@ -77,5 +78,28 @@ impl<'a> CurrentKeys<'a> {
     /// Returns the first of `slots` that has keys.
     pub fn first_used(&self, slots: &SlotRanges) -> Option<u16> {
         slots.iter().find(|slot| self.count(*slot) > 0)
+    }
+}
+
+impl Core {
+    /// Returns whether all databases are known to be empty. Keys that are hidden from clients count
+    /// too, since they may be the only copies. Returns `false` while the dataset is being loaded or
+    /// rebuilt.
+    pub fn is_known_empty(&self) -> bool {
+        self.shard.journal.is_whole() && self.engine.is_empty()
+    }
+
+    /// Returns whether this node has, or may have, any keys or functions.
+    pub fn has_data(&self) -> bool {
+        !self.is_known_empty() || !self.engine.catalog.is_empty()
+    }
+
+    /// Returns the number of keys in a slot. While the dataset is incomplete, the count is unknown,
+    /// so this returns 1 to keep callers from treating the slot as empty.
+    pub fn keys_in_slot(&self, slot: u16) -> u64 {
+        match self.shard.journal.is_whole() {
+            true => self.engine.slot_count(slot) as u64,
+            false => 1,
+        }
     }
 }

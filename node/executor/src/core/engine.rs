@@ -132,27 +132,6 @@ impl Core {
         self.engine.key_info(&call, key)
     }
 
-    /// Returns whether all databases are known to be empty. Keys that are hidden from clients count
-    /// too, since they may be the only copies. Returns `false` while the dataset is being loaded or
-    /// rebuilt.
-    pub fn is_known_empty(&self) -> bool {
-        self.shard.journal.is_whole() && self.engine.is_empty()
-    }
-
-    /// Returns whether this node has, or may have, any keys or functions.
-    pub fn has_data(&self) -> bool {
-        !self.is_known_empty() || !self.engine.catalog.is_empty()
-    }
-
-    /// Returns the number of keys in a slot. While the dataset is incomplete, the count is unknown,
-    /// so this returns 1 to keep callers from treating the slot as empty.
-    pub fn keys_in_slot(&self, slot: u16) -> u64 {
-        match self.shard.journal.is_whole() {
-            true => self.engine.slot_count(slot) as u64,
-            false => 1,
-        }
-    }
-
     /// Returns the memory in use, in bytes: heap allocations plus the entries in the engine's own
     /// pages.
     pub fn used_memory(&self) -> u64 {
