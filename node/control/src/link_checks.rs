@@ -34,17 +34,23 @@ struct Proofs {
     needs_login: bool,
 }
 
+#[derive(Clone, Default)]
+struct Cause {
+    error: String,
+    is_login: bool,
+}
+
 /// The recent results for one peer.
 #[derive(Default)]
 struct History {
     /// The start of the latest check, if it failed.
     failed_at: Option<Instant>,
     /// If the latest two checks failed: the start of the first, and the error of the second.
-    failure: Option<(Instant, String)>,
+    failure: Option<(Instant, Cause)>,
 }
 
 impl History {
-    fn record(&mut self, began: Instant, result: Result<(), String>) {
+    fn record(&mut self, began: Instant, result: Result<(), Cause>) {
         let previous = std::mem::replace(&mut self.failed_at, result.is_err().then_some(began));
         self.failure = previous.zip(result.err());
     }
@@ -54,7 +60,7 @@ struct Peer {
     proofs: Proofs,
     /// The start of the running check, or else of the next one.
     starts_at: Instant,
-    running: Option<oneshot::Receiver<Result<(), String>>>,
+    running: Option<oneshot::Receiver<Result<(), Cause>>>,
     history: History,
 }
 
@@ -110,10 +116,11 @@ impl LinkChecks {
 
     pub fn failures(&self, now: Instant) -> Vec<LinkFailure> {
         let failures = self.peers.iter().filter_map(|(id, peer)| {
-            let (began, error) = peer.history.failure.clone()?;
+            let (began, Cause { error, is_login }) = peer.history.failure.clone()?;
             Some(LinkFailure {
                 peer: id.to_string(),
                 error,
+                is_login,
                 age_ms: (now - began).as_millis() as u64,
             })
         });
@@ -122,7 +129,7 @@ impl LinkChecks {
 }
 
 impl Peer {
-    fn finish(&mut self, id: NodeId, result: Result<(), String>, interval: Duration) {
+    fn finish(&mut self, id: NodeId, result: Result<(), Cause>, interval: Duration) {
         let pause = if result.is_ok() {
             interval
         } else {
@@ -132,7 +139,9 @@ impl Peer {
         self.history.record(self.starts_at, result);
         (self.starts_at, self.running) = (self.starts_at + pause, None);
         match (&self.history.failure, had_failed) {
-            (Some((_, error)), false) => warn!("Cannot open a new link to node {id}: {error}"),
+            (Some((_, Cause { error, .. })), false) => {
+                warn!("Cannot open a new link to node {id}: {error}")
+            }
             (None, true) => info!("New links to node {id} succeed again"),
             _ => {}
         }
@@ -163,12 +172,14 @@ fn members(server: &RaftServer, bus: &Bus, config: &Config) -> BTreeMap<NodeId, 
     peers
 }
 
-/// Returns the nodes that this plain replica may have to copy after a failover. The cluster port of
+/// Returns the nodes that this plain node may have to copy after a failover. The cluster port of
 /// Valkey takes no logins, and that of Holdfast none by certificate or of a user that may only
 /// replicate.
 fn plain_peers(server: &RaftServer, bus: &Bus, config: &Config) -> BTreeMap<NodeId, Proofs> {
     let me = bus.myself();
-    if !me.replica || config.get("tls-auth-clients-user") != "off" || !server.admits_own_user() {
+    // A primary without a password is reported as `missing_primaryauth`.
+    let logs_in = me.replica || !config.get("primaryauth").is_empty();
+    if !logs_in || config.get("tls-auth-clients-user") != "off" || !server.admits_own_user() {
         return BTreeMap::new();
     }
     let proofs = Proofs {
@@ -180,12 +191,13 @@ fn plain_peers(server: &RaftServer, bus: &Bus, config: &Config) -> BTreeMap<Node
     peers.map(|it| (it.id, proofs)).collect()
 }
 
-async fn check(server: RaftServer, node: NodeId, proofs: Proofs) -> Result<(), String> {
+async fn check(server: RaftServer, node: NodeId, proofs: Proofs) -> Result<(), Cause> {
+    let cause = |is_login| move |error| Cause { error, is_login };
     if let Some(group) = server.group(&proofs.shard) {
-        group.verify_link(node, TIMEOUT).await?;
+        (group.verify_link(node, TIMEOUT).await).map_err(cause(false))?;
     }
     if proofs.needs_login {
-        server.verify_login(proofs.shard, node, TIMEOUT).await?;
+        (server.verify_login(proofs.shard, node, TIMEOUT).await).map_err(cause(true))?;
     }
     Ok(())
 }
@@ -198,7 +210,7 @@ mod tests {
     fn two_failures_in_a_row_are_reported_until_the_next_success() {
         let (mut history, start) = (History::default(), Instant::now());
         let reported = (0..).zip("x.xxx.".chars()).map(|(second, outcome)| {
-            let result = (outcome == '.').then_some(()).ok_or_else(String::new);
+            let result = (outcome == '.').then_some(()).ok_or_else(Cause::default);
             history.record(start + Duration::from_secs(second), result);
             history.failure.as_ref().map(|it| (it.0 - start).as_secs())
         });

@@ -10,6 +10,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 const MIB: u64 = 1 << 20;
+/// Page tables take 8 bytes for each page of 4 KiB, and count against a cgroup's limit.
+const PAGE_TABLE_DIVISOR: u64 = 512;
 
 /// The limit on resident memory.
 static RESIDENT_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
@@ -65,9 +67,18 @@ pub fn limit() -> u64 {
     let cgroup = crate::cgroup::memory_limit(|path| {
         Some(String::from_utf8_lossy(&std::fs::read(path).ok()?).into())
     });
-    let resident = cgroup.unwrap_or(u64::MAX).min(physical + swap);
+    let cgroup = cgroup.unwrap_or(u64::MAX);
+    let for_system = (physical / 64 + 256 * MIB).min(physical / 8);
+    let resident = cgroup.min(physical + swap - for_system);
     RESIDENT_MAX.store(resident, Relaxed);
-    (resident.min(physical)).min(rlimit(Resource::Data).min(rlimit(Resource::As)))
+    let rlimit = rlimit(Resource::Data).min(rlimit(Resource::As));
+    cgroup.min(physical).min(rlimit)
+}
+
+/// Returns the limit on resident memory as of the last call of [`limit`]. It excludes the part of
+/// the machine's memory that the system itself needs.
+pub fn resident_limit() -> u64 {
+    RESIDENT_MAX.load(Relaxed)
 }
 
 /// Returns the part of a limit that is kept for the log, for snapshots and for small commands.
@@ -83,7 +94,7 @@ pub fn measure(used: u64) {
     let spare = holdfast_heap::spare_mapped_bytes() as u64;
     let [resident, writable, mapped] = sizes().map_or([0; 3], |it| {
         [
-            it.anonymous.saturating_sub(reusable),
+            it.anonymous.saturating_sub(reusable) + it.anonymous / PAGE_TABLE_DIVISOR,
             it.writable.saturating_sub(spare),
             it.mapped.saturating_sub(spare),
         ]

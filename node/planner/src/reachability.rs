@@ -12,6 +12,8 @@ pub(crate) struct BrokenLink<'a> {
     pub from: &'a str,
     pub to: &'a str,
     pub error: &'a str,
+    /// Whether the shard's replication needs the link, and not only forwarding.
+    pub replicates: bool,
 }
 
 impl BrokenLink<'_> {
@@ -45,6 +47,7 @@ pub(crate) fn broken_links<'a>(cluster: &'a Cluster, shard: &Shard) -> Vec<Broke
                     from: &report.me.id,
                     to: &failure.peer,
                     error: &failure.error,
+                    replicates: !(shard.is_durable && failure.is_login),
                 });
             }
         }

@@ -88,7 +88,7 @@ impl<'a> Voters<'a> {
     pub(crate) fn linked(mut self, broken: &[BrokenLink<'_>]) -> Voters<'a> {
         loop {
             let is_available = |id: &&str| self.available.iter().any(|it| it.id == *id);
-            let links = broken.iter().map(|it| [it.from, it.to]);
+            let links = (broken.iter().filter(|it| it.replicates)).map(|it| [it.from, it.to]);
             let ends = Vec::from_iter(links.filter(|it| it.iter().all(is_available)).flatten());
             let count = |id: &&&str| ends.iter().filter(|it| it == id).count();
             let Some(worst) = ends.iter().max_by_key(count) else {
@@ -235,7 +235,7 @@ pub fn ok_to_stop(cluster: &Cluster, nodes: &[&Node]) -> Result<(), String> {
         let left = Voters::current(cluster, shard).without(|it| stops(&it.id));
         if left.can_lose_and_write().is_some() {
             let mut broken = broken_links(cluster, shard);
-            broken.retain(|it| !stops(it.from) && !stops(it.to));
+            broken.retain(|it| it.replicates && !stops(it.from) && !stops(it.to));
             if left.linked(&broken).can_lose_and_write().is_some() {
                 continue;
             }

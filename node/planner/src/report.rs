@@ -90,6 +90,8 @@ pub struct NodeReport {
     pub permissions: BTreeMap<String, String>,
     /// Why the latest `CONFIG SET` of a TLS directive failed, if it did.
     pub tls_error: Option<String>,
+    /// Why the TLS files, which have changed since they were loaded, would not work.
+    pub tls_files_error: Option<String>,
     /// The directives that `CONFIG SET` has changed on this node, and that it has not saved.
     pub unsaved: Vec<String>,
     /// The directives whose password in the node's files no longer works.
@@ -111,6 +113,8 @@ pub struct LinkFailure {
     /// The ID of the other node.
     pub peer: String,
     pub error: String,
+    /// Whether only the login failed, which the members of a log do not need.
+    pub is_login: bool,
     /// Time since the start of the oldest attempt on which this finding depends.
     pub age_ms: u64,
 }

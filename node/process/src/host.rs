@@ -95,6 +95,10 @@ impl Host for StdHost {
         memory::limit()
     }
 
+    fn resident_limit(&self) -> u64 {
+        memory::resident_limit()
+    }
+
     fn measure_memory(&self, used: u64) {
         memory::measure(used);
     }
@@ -308,6 +312,10 @@ impl Host for StdHost {
 
     fn tls_info(&self) -> TlsInfo {
         self.tls.info()
+    }
+
+    fn tls_files_error(&self) -> Option<String> {
+        self.tls.files_error()
     }
 
     fn configure_log(&self, config: &Config) {

@@ -28,6 +28,8 @@ const STAGGER: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Allows for one retry by the system's resolver.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(7);
+/// Number of polls between two tests of a new connection.
+const POLLS_PER_CHECK: u64 = 10;
 /// Maximum number of listed nodes that one search tries in addition to the seeds.
 const LISTED_MAX: usize = 8;
 
@@ -174,6 +176,16 @@ async fn search(seeds: &[(String, u16)], dialer: &Dialer) -> Found {
     Err(worst)
 }
 
+/// Warns if only the open connection to a node works. That outlives an expired certificate or a
+/// changed password, but a failover needs new ones.
+async fn check_new_connection(host: String, port: u16, dialer: Dialer) {
+    let stream = None;
+    let found = Source { host, port, stream }.fetch(&dialer, false).await;
+    if let Err(Failure::Permanent(text) | Failure::Transient(text)) = found {
+        tracing::warn!("Cannot open a new connection, which a failover needs: {text}");
+    }
+}
+
 /// Passes a changed listing to the dialer and the executor.
 async fn adopt(
     listing: Listing,
@@ -206,7 +218,7 @@ pub(super) async fn run(
     dialer: &Dialer,
     executor: &ExecutorHandle,
 ) -> Result<(), String> {
-    let (mut source, mut problem) = (None::<Source>, None);
+    let (mut source, mut problem, mut polls) = (None::<Source>, None, 0_u64);
     loop {
         // A node that is cut off from the others does not learn their new addresses.
         let polled = match source.take().filter(|_| dialer.failure().is_none()) {
@@ -220,6 +232,11 @@ pub(super) async fn run(
         let mut pause = POLL_INTERVAL;
         problem = match found {
             Ok((replied, listing)) => {
+                polls += 1;
+                if polls.is_multiple_of(POLLS_PER_CHECK) {
+                    let host = replied.host.clone();
+                    spawn(check_new_connection(host, replied.port, dialer.clone()));
+                }
                 source = Some(replied);
                 // If the executor has exited, the next request fails too.
                 let _ = adopt(listing, dialer, executor).await;

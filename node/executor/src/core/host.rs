@@ -96,6 +96,11 @@ pub trait Host: Send {
         0
     }
 
+    /// Returns the limit on resident memory, without what the operating system needs.
+    fn resident_limit(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Compares the process with its memory limits, given its `used_memory`.
     fn measure_memory(&self, _used: u64) {}
 
@@ -357,6 +362,11 @@ pub trait Host: Send {
     /// Returns the data for `INFO tls`.
     fn tls_info(&self) -> TlsInfo {
         TlsInfo::default()
+    }
+
+    /// Returns why the TLS files, which have changed since they were loaded, would not work.
+    fn tls_files_error(&self) -> Option<String> {
+        None
     }
 
     /// Applies the logging configuration (`loglevel`, `log-format` and others).

@@ -87,6 +87,7 @@ impl Executor {
             settings: settings::comparable_settings(&self.core, &self.access),
             permissions: self.access.permission_digests(&self.core).clone(),
             tls_error: self.reporting.tls_error.clone(),
+            tls_files_error: self.core.host.tls_files_error(),
             unsaved: unsaved(self),
             stale_passwords: settings::stale_passwords(self),
             lacks_primaryauth: settings::lacks_primaryauth(self),

@@ -23,6 +23,8 @@ mod files;
 mod reload;
 #[cfg(not(madsim))]
 pub mod session;
+#[cfg(not(madsim))]
+mod unloaded;
 
 #[cfg(madsim)]
 mod stub;
@@ -53,6 +55,7 @@ pub use holdfast_certificate_info::{CertificateInfo, TlsInfo};
 mod handle {
     use super::context::{ConfigError, Contexts};
     use super::reload::{Reload, Stamps};
+    use super::unloaded::Unloaded;
     use super::{Link, TlsInfo};
     use holdfast_config::Config;
     use rustls::{ClientConfig, ServerConfig};
@@ -76,6 +79,7 @@ mod handle {
     pub(super) struct Shared {
         state: RwLock<State>,
         pub(super) reload: Mutex<Reload>,
+        pub(super) unloaded: Mutex<Unloaded>,
         /// The value of `bind-source-addr`. Stored here because all code that connects to other
         /// nodes has this handle.
         source: RwLock<String>,
@@ -194,6 +198,10 @@ mod handle {
         /// Returns the file fingerprints and the generation of the current configuration.
         pub(super) fn stamps(&self) -> (Stamps, u64) {
             self.with(|state| (state.stamps.clone(), state.generation))
+        }
+
+        pub(super) fn contexts(&self) -> Option<Arc<Contexts>> {
+            self.with(|state| state.contexts.clone())
         }
 
         fn with<T>(&self, look: impl FnOnce(&State) -> T) -> T {

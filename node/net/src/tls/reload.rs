@@ -7,7 +7,7 @@
 use super::handle::{Tls, warn_of_expiry};
 use holdfast_config::Config;
 use std::fs::{self, Metadata};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
@@ -56,6 +56,12 @@ impl Stamps {
             }
         }
         stamps
+    }
+
+    /// Returns whether one of the files is a pipe, whose contents can be read only once.
+    pub fn has_pipe(&self) -> bool {
+        let mut found = self.0.iter().flat_map(|it| fs::metadata(&it.0));
+        found.any(|it| it.file_type().is_fifo())
     }
 
     fn add(&mut self, config: &Config, name: &str) -> Option<PathBuf> {
@@ -110,14 +116,15 @@ impl Reload {
 impl Tls {
     /// Starts a background check of the configured files if one is due. Does not block.
     pub fn reload_if_due(&self, config: &Config, now_ms: u64) {
-        if Tls::is_wanted(config) && self.with_reload(|r| r.warns_again(now_ms)) {
+        if !Tls::is_wanted(config) {
+            return;
+        }
+        self.check_unloaded_if_due(config, now_ms);
+        if self.with_reload(|r| r.warns_again(now_ms)) {
             warn_of_expiry(&self.info());
         }
         let interval_ms = config.size("tls-auto-reload-interval") as u64 * 1000;
-        if interval_ms == 0
-            || !Tls::is_wanted(config)
-            || !self.with_reload(|r| r.begin(now_ms, interval_ms))
-        {
+        if interval_ms == 0 || !self.with_reload(|r| r.begin(now_ms, interval_ms)) {
             return;
         }
         // Capture the generation now: a `CONFIG SET` may run before the thread starts and make

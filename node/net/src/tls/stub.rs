@@ -23,6 +23,10 @@ impl Tls {
     /// Does nothing.
     pub fn reload_if_due(&self, _config: &holdfast_config::Config, _now_ms: u64) {}
 
+    pub fn files_error(&self) -> Option<String> {
+        None
+    }
+
     /// Does nothing.
     pub fn hold_writes(&self, _on: bool) {}
 

@@ -301,6 +301,13 @@ fn resources(node: &NodeStatus, report: &NodeReport) -> Vec<Problem> {
              its disk.",
         ));
     }
+    if let Some(error) = &report.tls_files_error {
+        found.push(Warning.problem(
+            "tls_files_unusable",
+            format!("the changed TLS files of {name} would not work after a restart: {error}"),
+            "Correct the files. All nodes must trust a new CA before one uses its certificates.",
+        ));
+    }
     if has_data && report.lacks_primaryauth {
         found.push(Note.problem(
             "missing_primaryauth",

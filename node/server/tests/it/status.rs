@@ -100,6 +100,16 @@ fn an_expired_certificate_is_reported_while_the_open_links_work() {
         expect(cluster, "status", a, code, text);
         cluster.client(a).ok("SET key 1");
     }
+    // A restart would load these.
+    authority.sign_until("node", 2001);
+    expect(cluster, "status", a, 1, "would not work after a restart");
+    let foreign = Authority::new();
+    for file in ["node.crt", "node.key"] {
+        std::fs::copy(foreign.path(file), authority.path(file)).expect("copied");
+    }
+    expect(cluster, "status", a, 1, "has the loaded files fails");
+    authority.sign("node");
+    expect(cluster, "status", a, 0, "HEALTHY");
 }
 
 #[test]
@@ -115,6 +125,14 @@ fn the_risks_of_a_plain_shard_are_reported() {
             .client(node)
             .ok("ACL SETUSER copy on >new +@all ~* &*");
     }
+    expect(cluster, "status", a, 0, "HEALTHY");
+
+    // The primary needs its password after a failover.
+    cluster
+        .client(a)
+        .ok("CONFIG SET primaryuser copy primaryauth old");
+    expect(cluster, "status", a, 1, "rejected the password");
+    cluster.client(a).ok("CONFIG SET primaryauth new");
     expect(cluster, "status", a, 0, "HEALTHY");
 
     cluster

@@ -8,6 +8,7 @@ fn cannot_link(from: &str, to: &str) -> World {
     let failure = LinkFailure {
         peer: to.into(),
         error: "no answer".into(),
+        is_login: false,
         age_ms: 3000,
     };
     cluster()
@@ -28,6 +29,14 @@ fn a_link_that_cannot_be_opened_is_a_risk() {
         ["a1", "b1", "w1", "a2"].map(may_stop),
         [false, true, true, true]
     );
+}
+
+#[test]
+fn a_failed_login_does_not_prevent_the_restart_that_corrects_it() {
+    let world = cannot_link("w1", "b1").with("w1", |it| it.link_failures[0].is_login = true);
+    check(world.clone(), AtRisk, "link_failed");
+    let cluster = world.observe();
+    assert!(ok_to_stop(&cluster, &[&cluster.nodes["a1"]]).is_ok());
 }
 
 #[test]
