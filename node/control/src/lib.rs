@@ -28,6 +28,7 @@ mod error;
 mod event_loop;
 mod forming;
 pub mod forwarding;
+mod host_memory;
 mod leadership;
 // Simulated links have no handshake to verify.
 #[cfg(not(madsim))]

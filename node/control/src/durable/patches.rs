@@ -52,8 +52,10 @@ pub(super) async fn fetch(
         };
         why = format!("cannot fetch their keys from {}: {error}", peer.member.name);
         peers.rotate_left(1);
-        if error.kind() == io::ErrorKind::Unsupported {
-            peers.pop();
+        match error.kind() {
+            io::ErrorKind::Unsupported => drop(peers.pop()),
+            io::ErrorKind::OutOfMemory => break,
+            _ => {}
         }
         sleep(POLL).await;
     }
@@ -133,7 +135,13 @@ async fn fetch_from(
     let reply = limit.group.fetch_keys(peer.node, peer.member.name, request);
     let mut reply = limit.wait_for(reply).await?;
     let mut reader = Box::new(PatchReader::new(shard.empty_engine().await?));
+    let mut received = 0;
     while let Some(chunk) = limit.wait_for(reply.chunk()).await? {
+        received += chunk.len() as u64;
+        // The table of a value that is being decoded may double at any time.
+        if 2 * received > crate::host_memory::room() {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
         let now_ms = (shard.now_ms)();
         let decode = move || {
             reader.feed(&chunk, now_ms).map_err(io::Error::other)?;

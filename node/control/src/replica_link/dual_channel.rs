@@ -248,7 +248,7 @@ impl Session {
 
     /// Buffers the incoming stream. Returns only if the connection fails.
     async fn buffer_stream(&mut self, main: &mut PeerStream) -> Step<()> {
-        let max = self.plan.ahead_bytes_max as u64;
+        let max = crate::host_memory::stream_bytes_max(self.plan.ahead_bytes_max as u64);
         // Part of the stream may have been read along with the `PSYNC` reply.
         self.plan.ahead.add(self.buf.len());
         loop {
@@ -256,7 +256,7 @@ impl Session {
                 let piece = std::mem::take(&mut self.buf);
                 self.ahead.push(piece);
             }
-            if max > 0 && self.plan.ahead.bytes() > max {
+            if self.plan.ahead.bytes() > max {
                 info!(
                     "Dual channel replication: Replication buffer limit reached ({max} bytes), stopping buffering. \
                      Further accumulation will occur on primary side."

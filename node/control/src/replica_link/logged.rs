@@ -71,6 +71,7 @@ impl Session {
         let mut ticks = interval(ACK_PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let bytes_max = kept_bytes_max(self.plan.ahead_bytes_max, self.file_bytes);
+        let bytes_max = crate::host_memory::stream_bytes_max(bytes_max);
         self.plan.ahead.begin();
         // Part of the stream may have been read along with the end of the file.
         self.plan.ahead.add(self.buf.len());
@@ -82,13 +83,13 @@ impl Session {
                 let piece = std::mem::take(&mut self.buf);
                 self.ahead.push(piece);
             }
-            let has_room = bytes_max == 0 || self.plan.ahead.bytes() <= bytes_max;
+            let has_room = self.plan.ahead.bytes() <= bytes_max;
             if std::mem::replace(&mut had_room, has_room) && !has_room {
                 warn!(
                     "Clients have written more than {bytes_max} bytes to the primary while its \
                      RDB file is being written to this shard's log, so buffering has stopped. If \
                      the full sync keeps repeating, raise the replica limit in \
-                     'client-output-buffer-limit' on all nodes of this shard"
+                     'client-output-buffer-limit' on all nodes of this shard, or add memory"
                 );
             }
             // Fill each chunk completely, even if the reads are small.

@@ -97,6 +97,9 @@ pub trait Derived: Any + Relocate + Send {
     /// Returns the titles and contents of this state's `INFO` sections.
     fn sections(&self) -> Vec<(&'static str, String)>;
 
+    /// Estimates the memory of results that clients have yet to fetch. This must be cheap.
+    fn result_bytes(&self) -> usize;
+
     /// Estimates the memory that this state holds for deleted keys.
     fn reusable_bytes(&self) -> usize;
 
@@ -322,6 +325,12 @@ impl Engine {
     /// Returns the [`Derived::sections`] of all states.
     pub fn derived_sections(&self) -> impl Iterator<Item = (&'static str, String)> {
         self.feed.derived.all.iter().flat_map(|it| it.sections())
+    }
+
+    /// Returns the sum of [`Derived::result_bytes`].
+    pub fn derived_result_bytes(&self) -> usize {
+        let all = self.feed.derived.all.iter();
+        all.map(|it| it.result_bytes()).sum()
     }
 
     /// Returns the sum of [`Derived::reusable_bytes`].

@@ -351,6 +351,11 @@ impl Engine {
         self.garbage.reaper = Some(reaper);
     }
 
+    /// Estimates the memory of flushed keys that are kept only for a snapshot.
+    pub fn pinned_bytes(&self) -> usize {
+        self.snapshots.pinned_bytes()
+    }
+
     /// Returns the number of values and flushed keys waiting to be freed.
     pub fn pending_free(&self) -> usize {
         let reaper = self.garbage.reaper.as_ref();

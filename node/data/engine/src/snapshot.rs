@@ -157,6 +157,27 @@ pub(crate) struct Flushed {
     latest: u32,
     db: u16,
     tables: Vec<(u16, Table)>,
+    /// Their estimated size, if a snapshot was running at the time of the flush.
+    bytes: usize,
+}
+
+/// Estimates the memory of tables from a sample of their entries.
+fn estimate_bytes(tables: &[(u16, Table)]) -> usize {
+    const SAMPLES: usize = 256;
+    // Measuring a collection takes longer the larger it is.
+    const SAMPLE_BYTES: usize = 16 << 20;
+    let tables = tables.iter().map(|it| &it.1);
+    let entries = (tables.clone()).flat_map(|it| (0..it.groups()).flat_map(|at| it.entries(at)));
+    let (mut count, mut bytes) = (0, 0);
+    for entry in entries.take(SAMPLES) {
+        count += 1;
+        bytes += entry.own_bytes() + entry.value().memory();
+        if bytes > SAMPLE_BYTES {
+            break;
+        }
+    }
+    let mean = bytes / count.max(1);
+    tables.map(|it| it.len() * mean + it.overhead_bytes()).sum()
 }
 
 /// Number of snapshots after which a version sweep starts. Entries store only 16 bits of their
@@ -604,6 +625,10 @@ impl Snapshots {
             id,
             latest: self.epoch,
             db: self.databases.lasting(db),
+            bytes: match self.running.is_empty() {
+                true => 0,
+                false => estimate_bytes(&tables),
+            },
             tables,
         });
     }
@@ -614,21 +639,24 @@ impl Snapshots {
         tables.map(|(_, table)| table.len()).sum()
     }
 
+    /// Estimates the memory of flushed keys that cannot be freed, because a snapshot needs them.
+    pub fn pinned_bytes(&self) -> usize {
+        let pinned = self.flushed.iter().filter(|it| self.needs_flushed(it.id));
+        pinned.map(|it| it.bytes).sum()
+    }
+
+    fn needs_flushed(&self, id: u64) -> bool {
+        let mut work = self.running.iter().flat_map(|it| &it.work);
+        work.any(|it| matches!(it, Work::Flushed { id: other, .. } if *other == id))
+            || (self.large.iter())
+                .any(|it| matches!(it.place, Place::Flushed(other, _) if other == id))
+    }
+
     /// Frees about `budget` entries of flushed tables that no snapshot needs. Large values are
     /// moved to `large` for lazy freeing. Returns whether work remains.
     pub fn free_step(&mut self, budget: usize, large: &mut Vec<Value>, slabs: &mut Slabs) -> bool {
         let mut budget = budget.max(1);
-        let (running, waiting) = (&self.running, &self.large);
-        let needed = |id: u64| {
-            let of = |l: &Large| matches!(l.place, Place::Flushed(other, _) if other == id);
-            waiting.iter().any(of)
-                || running.iter().any(|s| {
-                    s.work
-                        .iter()
-                        .any(|w| matches!(w, Work::Flushed { id: other, .. } if *other == id))
-                })
-        };
-        let Some(at) = self.flushed.iter().position(|f| !needed(f.id)) else {
+        let Some(at) = self.flushed.iter().position(|f| !self.needs_flushed(f.id)) else {
             return false;
         };
         while budget > 0 {

@@ -66,6 +66,17 @@ impl Record {
         Position::after(shard, self.index, self.tag)
     }
 
+    /// Returns the number of bytes that [`Record::encode`] appends.
+    pub(crate) fn encoded_len(&self) -> usize {
+        const HEAD_BYTES: usize = 30;
+        if let Body::Effects(effects) = &self.body {
+            return HEAD_BYTES + effects.len();
+        }
+        let mut out = Vec::new();
+        self.encode(&mut out);
+        out.len()
+    }
+
     /// Appends the record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut slots = Vec::new();

@@ -48,6 +48,9 @@ impl Batch {
         out.put_u8(self.has_more.into());
         out.put_u64_le(self.complete_ms.unwrap_or(0));
         out.put_u32_le(self.records.len() as u32);
+        // What follows a large record must not double the buffer.
+        let records: usize = self.records.iter().map(Record::encoded_len).sum();
+        out.reserve_exact(records + self.clocks.len() * 3 * size_of::<u64>());
         for record in &self.records {
             record.encode(&mut out);
         }

@@ -27,6 +27,8 @@ pub struct Draft {
     compress: bool,
     pub(crate) memory: MemoryGauge,
     pub(crate) reserve: Option<MemoryGauge>,
+    /// The length of the longest element that was admitted.
+    pub(crate) longest: usize,
     /// Whether data was left out for lack of memory.
     pub(crate) is_cut: bool,
 }
@@ -75,6 +77,7 @@ impl Draft {
     /// Like [`Draft::fits`], and cuts the draft if they do not.
     pub(crate) fn admits(&mut self, copies: usize, len: usize) -> bool {
         self.is_cut |= !self.fits(copies, len);
+        self.longest = self.longest.max(len);
         !self.is_cut
     }
 

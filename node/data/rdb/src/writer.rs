@@ -157,8 +157,16 @@ impl RdbWriter {
     /// If not, the writer has overflowed.
     pub(crate) fn check_memory(&mut self, taken_bytes: usize) -> bool {
         self.out.is_cut |= self.out.memory.room() < SHORT_ROOM_BYTES
-            && self.pending_bytes() + taken_bytes > SHORT_PENDING_BYTES;
+            && self.pending_bytes() + taken_bytes > SHORT_PENDING_BYTES + self.excused_bytes();
         !self.has_overflowed()
+    }
+
+    /// Returns the size of one long element, which may stay buffered as long as the reserve lasts.
+    fn excused_bytes(&self) -> usize {
+        match self.out.reserve.is_some_and(|it| it.room() > 0) {
+            true => self.out.longest.max(self.aside.longest),
+            false => 0,
+        }
     }
 
     /// Returns whether the file is incomplete for lack of memory.
@@ -205,6 +213,7 @@ impl RdbWriter {
                 self.out.append(aside);
             } else {
                 let before = std::mem::replace(&mut self.out, aside);
+                self.out.longest = self.out.longest.max(before.longest);
                 self.ahead.push_back(before);
                 self.ahead.append(&mut self.ahead_aside);
             }
@@ -328,4 +337,21 @@ fn begin_draft<'a>(ahead: &mut VecDeque<Draft>, last: &'a mut Draft) -> &'a mut 
 
 fn bytes_of(drafts: &VecDeque<Draft>) -> usize {
     drafts.iter().map(Draft::len).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_node_buffers_one_long_element_within_its_reserve() {
+        let mut writer = RdbWriter::new(RdbVersion::V80);
+        writer.limit_memory(MemoryGauge(Some(|| 0)));
+        writer.set_reserve(Some(MemoryGauge(Some(|| 20 << 20))));
+        let element = vec![0; SHORT_PENDING_BYTES + 1];
+        writer.out.string(&element);
+        assert!(writer.check_memory(0));
+        writer.out.string(&element);
+        assert!(!writer.check_memory(0));
+    }
 }

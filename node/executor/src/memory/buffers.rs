@@ -117,7 +117,7 @@ pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
     let links = 2 * ex.forwarding.unsent_bytes(0) as u64;
     (clients + links + effects + budget.bus.get()).saturating_sub(FIXED_BYTES)
         + budget.buffers.get()
-        + core.engine.snapshot_file_bytes() as u64
+        + (core.engine.snapshot_file_bytes() + core.engine.derived_result_bytes()) as u64
         + bytes_for_quorum(core)
 }
 

@@ -132,11 +132,15 @@ pub(crate) fn memory_limit(ex: &Executor) -> u64 {
 /// would otherwise be refused at the host's limit before it evicts.
 #[inline]
 fn reserved_bytes(ex: &Executor) -> u64 {
-    let usable = match ex.memory.process_limit() {
-        0 => u64::MAX,
-        limit => limit - (limit / 16 + (96 << 20)).min(limit / 4).min(1 << 30),
-    };
+    let usable = ex.memory.cache_bytes_max.unwrap_or(u64::MAX);
     ex.defrag.reserved_bytes() + ex.core.settings.memory_bytes_max.saturating_sub(usable)
+}
+
+/// Returns the most data that a cache keeps within the host's `limit`, which is 0 if unknown.
+pub(super) fn cache_bytes_max(limit: u64) -> Option<u64> {
+    let page_tables = limit / 512;
+    let spare = (limit / 16 + (96 << 20)).min(limit / 4);
+    (limit > 0).then(|| limit - spare.min((1 << 30) + page_tables))
 }
 
 /// Returns by how much the data and `more` bytes exceed the limit.
@@ -176,6 +180,10 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     ex.memory.index_allowance.refresh(&ex.core.engine);
     // Free already deleted data before evicting anything.
     let excess = free_deleted(ex, reserved + storing, FREE_FIRST);
+    if excess < pinned_bytes(ex) {
+        ex.memory.set_evicts_more(false);
+        return true;
+    }
     let begun = ex.core.used_memory();
     let mut freed = 0;
     let mut room = false;
@@ -215,6 +223,13 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     }
     ex.memory.set_evicts_more(found && !room);
     room || found
+}
+
+/// Estimates the flushed data that a snapshot keeps in memory, as far as the host has room for it.
+fn pinned_bytes(ex: &Executor) -> u64 {
+    (ex.core.engine.pinned_bytes() as u64)
+        .min(ex.core.settings.memory_bytes_max)
+        .min(ex.core.host.memory_room())
 }
 
 /// Frees flushed or lazily deleted data until `more` bytes fit. Returns the remaining excess.

@@ -79,6 +79,12 @@ impl Headroom {
     }
 }
 
+/// Returns whether `bytes` of imported keys can be decoded, stored and logged. An import fails before
+/// it affects this node's clients.
+pub(crate) fn admits_import(core: &Core, bytes: usize) -> bool {
+    core.host.memory_room() >= SHORT_BYTES + (3 * bytes + 2 * core.fx.bytes().len()) as u64
+}
+
 fn close_largest_clients(core: &mut Core) {
     // `CLIENT NO-EVICT` does not apply, because the alternative is the end of the process.
     let is_client = |c: &&Connection| !c.role.is_replica() && !c.role.is_import_link();

@@ -28,15 +28,26 @@ pub(crate) fn is_short(core: &Core) -> bool {
     after_effects(core) < START_BYTES_MIN
 }
 
+/// Returns whether a write with `bytes` of arguments can be stored and logged.
+pub(crate) fn admits(core: &Core, bytes: usize) -> bool {
+    after_effects(core) >= START_BYTES_MIN + 2 * bytes as u64
+}
+
 /// Returns whether a client's command, or the transaction that it ends, must not start.
 #[inline]
 pub(crate) fn refuses(core: &Core, id: ConnId, entry: &Entry) -> bool {
     match entry.special {
-        Special::Exec => is_short(core) && queue_needs_memory(core, id),
+        Special::Exec => is_short(core) && is_any_queued(core, id, |it| needs_memory(core, it)),
         _ if entry.may_grow => is_short(core),
         // Messages pile up for a stalled node or proxy. Data alone leaves some margin for them.
         _ => publishes(entry) && core.host.memory_margin() == 0,
     }
+}
+
+/// Returns whether a client's command, or the transaction that it ends, may add data.
+pub(crate) fn may_add_data(core: &Core, id: ConnId, entry: &Entry) -> bool {
+    let adds = |it: &Entry| it.may_grow || it.runs_scripts;
+    adds(entry) || entry.special == Special::Exec && is_any_queued(core, id, adds)
 }
 
 #[inline]
@@ -45,13 +56,11 @@ fn publishes(entry: &Entry) -> bool {
 }
 
 #[cold]
-fn queue_needs_memory(core: &Core, id: ConnId) -> bool {
+fn is_any_queued(core: &Core, id: ConnId, test: impl Fn(&Entry) -> bool) -> bool {
     let multi = core.conns.get(id).and_then(|c| c.transaction.multi());
     multi.into_iter().flat_map(|it| &it.queue).any(|argv| {
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|it| &it[..]).collect();
-        core.table
-            .find(&argv)
-            .is_some_and(|it| needs_memory(core, it))
+        core.table.find(&argv).is_some_and(&test)
     })
 }
 

@@ -4,7 +4,7 @@ mod buffers;
 pub(crate) mod commands;
 pub(crate) mod defrag;
 pub(crate) mod eviction;
-mod headroom;
+pub(crate) mod headroom;
 mod index_allowance;
 pub(crate) mod margin;
 
@@ -42,6 +42,8 @@ pub struct MemoryUse {
     peak: u64,
     /// The threshold for low-memory warnings when `maxmemory` is not set.
     watch: Watch,
+    /// The most data that a cache keeps within the host's limit, if that is known.
+    cache_bytes_max: Option<u64>,
     /// When the process's memory limit is read again, since a container can be resized.
     next_limit_ms: u64,
     /// Whether usage exceeded `maxmemory` at the last check by a command.
@@ -110,6 +112,7 @@ impl MemoryUse {
         if core.now.mono_ms() >= self.next_limit_ms {
             self.next_limit_ms = core.now.mono_ms() + LIMIT_MS;
             let limit = core.host.memory_limit();
+            self.cache_bytes_max = eviction::cache_bytes_max(limit.min(core.host.resident_limit()));
             if limit != self.watch.limit {
                 self.watch = Watch::new(limit);
             }

@@ -337,8 +337,9 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     let Some(job) = ex.migrate.data_of(&mut ex.core, conn, argv) else {
         return;
     };
-    // Imported keys cannot be evicted, so enforce `maxmemory` here. Otherwise all members would
-    // run out of memory together.
+    // Imported keys cannot be evicted, so enforce the memory limits here. Otherwise all members
+    // would run out of memory together.
+    let bytes = argv.iter().map(|it| it.len()).sum();
     let result = if ex.upstream.is_being_replaced() {
         // The replica that is taking over has been given the final offset, so the replication
         // stream must not grow.
@@ -348,13 +349,15 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     } else if let Some(code) = library_in(argv) {
         ex.scripts.import_library(&mut ex.core, &code);
         Ok(())
-    } else if memory::make_room_to_store(ex, conn, argv.iter().map(|it| it.len()).sum()) {
+    } else if !memory::make_room_to_store(ex, conn, bytes) {
+        Err("Ran out of memory (OOM): this node has reached its 'maxmemory'".into())
+    } else if memory::headroom::admits_import(&ex.core, bytes) {
         let before = ex.core.fx.len();
         let result = execute_import(ex, conn, argv);
         ex.migrate.moved_bytes += ex.core.fx.len() - before;
         result
     } else {
-        Err("Ran out of memory (OOM): this node has reached its 'maxmemory'".into())
+        Err("Ran out of memory (OOM): this node has reached the limit of its host".into())
     };
     let Some(import) = ex.migrate.imports.get_mut(&conn) else {
         return;

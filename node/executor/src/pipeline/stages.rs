@@ -134,10 +134,12 @@ impl Executor {
         let is_stale = is_replica && forwarding::await_round(self, id, entry, argv)?;
         let fans_out = self.route(attempt, client, step)?;
         self.free_memory(id)?;
-        if is_restricted(self) {
+        // The state of the node that executes a transaction decides, at its `EXEC`.
+        let only_queues = |ex: &Self| step == Step::Queue && client.in_multi && !ex.core.leads();
+        if is_restricted(self) && !only_queues(self) {
             self.check_server(attempt, flags)?;
         }
-        if memory::margin::refuses(&self.core, id, entry) {
+        if memory::margin::refuses(&self.core, id, entry) && !only_queues(self) {
             self.end_rejected(attempt, CmdError::NO_MEMORY_TEXT)?;
         }
         if client.may_be_subscriber {
@@ -364,7 +366,7 @@ impl Executor {
             self.core.park(id, Wait::Load, argv);
             return Break(());
         }
-        let only_deletes = entry.spec.flags.has(Flags::WRITE) && !entry.may_grow;
+        let only_deletes = !asks && !memory::margin::may_add_data(&self.core, id, entry);
         match self.cannot_take(while_loading, only_deletes, has) {
             Some(text) => self.end_rejected(attempt, text),
             None => Continue(()),

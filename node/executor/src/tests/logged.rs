@@ -641,6 +641,26 @@ fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
     }
 }
 
+#[test]
+fn a_shard_without_memory_stops_before_its_primarys_next_write() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    let full = Box::new(super::memory_room::Overdrawn(32.into()));
+    let roomy = std::mem::replace(&mut t.ex.core.host, full);
+    assert_eq!(
+        crate::replication::apply_stream(&mut t.ex, LINK, INCR),
+        None
+    );
+    assert_eq!(t.ex.upstream.executed_offset(&t.ex.core), 100);
+    t.ex.core.host = roomy;
+    t.ex.upstream.on_link_down(&mut t.ex.core, LINK);
+    assert!(crate::replication::continue_stream(&mut t.ex, LINK, None));
+    assert!(crate::replication::apply_stream(&mut t.ex, LINK, INCR).is_some());
+    assert!(t.ex.core.key_exists(0, b"k"));
+}
+
 /// A standalone shard logs its primary's `FLUSHSLOT` as deletions of keys, because the other
 /// members can apply only per-key commands.
 #[test]

@@ -13,7 +13,7 @@ use std::time::Duration;
 const MIB: usize = 1 << 20;
 
 /// A host that always has this many bytes left.
-struct Tight(usize);
+pub(super) struct Tight(pub usize);
 
 impl Host for Tight {
     fn sleep(&self, _: Duration) {}
@@ -436,7 +436,7 @@ fn shortage_spares_a_sender_among_smaller_clients_that_do_not_read() {
 }
 
 /// A host whose margin is 128 KiB smaller each time that it is asked.
-struct Overdrawn(AtomicU64);
+pub(super) struct Overdrawn(pub AtomicU64);
 
 impl Host for Overdrawn {
     fn sleep(&self, _: Duration) {}
@@ -504,4 +504,13 @@ fn positions_that_do_not_fit_are_not_collected() {
     t.ex.core.host = Box::new(Tight(0));
     assert!(ask(&mut t, "LPOS l 0 COUNT 0").starts_with("-OOM "));
     assert_eq!(ask(&mut t, "LPOS l 0 COUNT 1"), "*1\n:0\n");
+}
+
+#[test]
+fn a_full_forwarder_queues_a_transaction_for_its_primary() {
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.nodes[1].t.ex.core.host = Box::new(Overdrawn(32.into()));
+    let replies = server.ask(client, "MULTI\nINCR n\nEXEC\n");
+    assert_eq!(replies, "+OK\n+QUEUED\n*1\n:1\n");
 }

@@ -333,8 +333,20 @@ fn data_that_has_waited_is_not_taken_without_leadership() {
 
 #[test]
 fn import_fails_at_maxmemory() {
+    assert_import_fails_after(|t| {
+        let client = t.connect();
+        t.send(client, "SET other v\nCONFIG SET maxmemory 1\n");
+    });
+}
+
+#[test]
+fn import_fails_at_the_limit_of_the_host() {
+    assert_import_fails_after(|t| t.ex.core.host = Box::new(super::memory_room::Tight(1 << 20)));
+}
+
+fn assert_import_fails_after(fill: fn(&mut Test)) {
     let mut t = Test::new(true);
-    let (link, client) = (t.connect(), t.connect());
+    let link = t.connect();
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let slots = SlotRanges::single(key_slot(b"k"));
     assert!(crate::migration::begin_import(
@@ -345,7 +357,7 @@ fn import_fails_at_maxmemory() {
     ));
     t.send(link, "SET k v\n");
     assert!(t.ex.core.key_exists(0, b"k"));
-    t.send(client, "SET other v\nCONFIG SET maxmemory 1\n");
+    fill(&mut t);
     // Uncommitted data does not count towards `maxmemory`.
     t.commit_all();
     t.send(link, "SET k{k} v\n");

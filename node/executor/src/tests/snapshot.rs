@@ -832,7 +832,10 @@ fn a_save_fails_if_an_element_cannot_be_copied() {
         while t.ex.persist.is_saving() {
             t.pass(1);
         }
-        t.send(id, "SET other v\nEXPIRE k 9\nPING\nDEL k\n");
+        t.send(
+            id,
+            "SET other v\nEXPIRE k 9\nPING\nDEL j\nMULTI\nDEL k\nEXEC\n",
+        );
         let replies = t.read(id);
         assert!(
             replies.matches("-MISCONF").count() == 3 && replies.ends_with(":1\n"),

@@ -59,6 +59,7 @@ pub(super) fn check_memory(node: &Node, primary: &Node, may_evict: bool) -> Resu
     let filled = Usage {
         maxmemory_bytes: own.maxmemory_bytes,
         system_memory_bytes: own.system_memory_bytes,
+        memory_limit_bytes: own.memory_limit_bytes,
         evictable_bytes: from.usage.evictable_bytes.filter(|_| report.is_cache()),
         ..from.usage.clone()
     };

@@ -345,6 +345,7 @@ pub(super) fn apply(cluster: &mut Cluster, step: &Step) {
             report.databases = u32::MAX;
             let usage = &mut report.usage;
             (usage.maxmemory_bytes, usage.system_memory_bytes) = (0, 0);
+            usage.memory_limit_bytes = 0;
             for report in cluster.reports_mut() {
                 report.local_users.clear();
             }

@@ -737,7 +737,8 @@ fn a_restart_may_change_the_databases_but_not_hide_keys() {
 #[test]
 fn a_successor_needs_the_memory_and_users_of_its_primary() {
     type Change = fn(&mut crate::NodeReport);
-    let changes: [(Change, &str, bool); 4] = [
+    let changes: [(Change, &str, bool); 5] = [
+        (|it| it.usage.memory_limit_bytes = 40 << 20, "50 MiB", true),
         (|it| it.usage.maxmemory_bytes = 60 << 20, "", false),
         (|it| it.usage.maxmemory_bytes = 40 << 20, "50 MiB", true),
         (|it| drop(it.settings.remove("user shop")), "lacks", true),

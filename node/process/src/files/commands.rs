@@ -6,11 +6,46 @@
 
 use holdfast_engine::Value;
 use holdfast_engine::types::hash_value::NO_EXPIRY;
+use holdfast_executor::mailbox::{Account, Charge};
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::{format_double, write};
+use std::io;
 
 /// Maximum number of elements per command.
 const ELEMENTS: usize = 64;
+
+/// The memory for the buffers and for small keys.
+const FIXED_BYTES: usize = 2 << 20;
+/// The commands for a value take up to this many times its memory.
+const COPIES: usize = 3;
+
+/// Accounts for the memory in which the current thread decodes values and builds their commands.
+pub(super) struct Conversion {
+    balance: isize,
+    charge: Charge,
+}
+
+impl Conversion {
+    pub fn begin(account: &Account) -> Conversion {
+        Conversion {
+            balance: holdfast_heap::thread_balance(),
+            charge: account.charge(FIXED_BYTES),
+        }
+    }
+
+    /// Charges what has been decoded and its copies. Fails if the host has no room for those.
+    pub fn reserve(&mut self) -> io::Result<()> {
+        let held = usize::try_from(holdfast_heap::thread_balance().wrapping_sub(self.balance))
+            .unwrap_or(0);
+        if held > FIXED_BYTES && (COPIES * held) as u64 > holdfast_os::memory::snapshot_room() {
+            return Err(io::Error::other(
+                "the node lacks the memory to write a key with 'aof-use-rdb-preamble no'",
+            ));
+        }
+        self.charge.resize(FIXED_BYTES + (1 + COPIES) * held);
+        Ok(())
+    }
+}
 
 /// Appends the commands that create `key`, which must not exist yet.
 pub(super) fn make_key(

@@ -1,6 +1,6 @@
 //! RDB file I/O outside the simulator. Each file is read or written by its own thread.
 
-use super::commands::make_key;
+use super::commands::{Conversion, make_key};
 use holdfast_control::rdb_reader::read_from;
 use holdfast_control::sync_files::{DiskSpace, Kept, Pieces, SyncFiles};
 use holdfast_engine::types::TypeLimits;
@@ -210,7 +210,7 @@ fn write(
     file.write_all(&packer.seal())?;
     if request.as_commands {
         drop(file);
-        write_commands(&request.temporary, request.notes_time)?;
+        write_commands(&request.temporary, request.notes_time, &request.account)?;
         file = File::open(&request.temporary)?;
     }
     file.sync_all()?;
@@ -228,10 +228,10 @@ fn write(
 
 /// Replaces an RDB file with the equivalent commands. On failure the partial output is removed,
 /// because the disk may be full and the next attempt would need still more space.
-pub(super) fn write_commands(path: &Path, notes_time: bool) -> io::Result<()> {
+pub(super) fn write_commands(path: &Path, notes_time: bool, account: &Account) -> io::Result<()> {
     let other = path.with_extension("aof");
     let _unfinished = Unfinished::begin(&other);
-    let written = copy_as_commands(path, &other, notes_time);
+    let written = copy_as_commands(path, &other, notes_time, account);
     let replaced = written.and_then(|()| std::fs::rename(&other, path));
     if replaced.is_err() {
         // The file may not exist.
@@ -240,7 +240,12 @@ pub(super) fn write_commands(path: &Path, notes_time: bool) -> io::Result<()> {
     replaced
 }
 
-fn copy_as_commands(path: &Path, other: &Path, notes_time: bool) -> io::Result<()> {
+fn copy_as_commands(
+    path: &Path,
+    other: &Path,
+    notes_time: bool,
+    account: &Account,
+) -> io::Result<()> {
     let mut from = File::open(path)?;
     let mut to = BufWriter::with_capacity(READ_BYTES, create_for(other, path)?);
     if notes_time {
@@ -261,14 +266,16 @@ fn copy_as_commands(path: &Path, other: &Path, notes_time: bool) -> io::Result<(
     });
     let mut chunk = vec![0; READ_BYTES];
     let mut out = Vec::new();
-    let mut selected = None;
+    let (mut selected, mut memory) = (None, Conversion::begin(account));
     while !reader.is_finished() {
         let n = from.read(&mut chunk)?;
         if n == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+        memory.reserve()?;
         reader.feed(&chunk[..n]);
         while let Some(event) = reader.poll().map_err(io::Error::other)? {
+            memory.reserve()?;
             match event {
                 Event::Definition(kind, text) => write::command(&mut out, &kind.load(&text)),
                 Event::SlotImport { job, ranges } => {
@@ -299,6 +306,7 @@ fn copy_as_commands(path: &Path, other: &Path, notes_time: bool) -> io::Result<(
             }
             to.write_all(&out)?;
             out.clear();
+            out.shrink_to(READ_BYTES);
         }
     }
     to.into_inner().map_err(io::IntoInnerError::into_error)?;
@@ -689,7 +697,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("temp.rdb");
         std::fs::write(&path, b"VALKEY080").expect("written");
-        assert!(write_commands(&path, true).is_err(), "it is cut off");
+        assert!(
+            write_commands(&path, true, &Default::default()).is_err(),
+            "it is cut off"
+        );
         let files = std::fs::read_dir(dir.path()).expect("a folder");
         assert_eq!(files.count(), 1);
     }
@@ -707,7 +718,7 @@ mod tests {
         writer.key(0, b"k", None, value.as_ref());
         writer.finish();
         std::fs::write(&path, writer.take()).expect("written");
-        write_commands(&path, false).expect("a sound file");
+        write_commands(&path, false, &Default::default()).expect("a sound file");
 
         let (source, slots) = (None, SlotRanges::new(&ranges).expect("slots"));
         let notice = ImportNotice::Begun { job, source, slots };

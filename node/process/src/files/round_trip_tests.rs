@@ -473,7 +473,7 @@ fn as_commands(file: &[u8]) -> Vec<u8> {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("base.rdb");
     std::fs::write(&path, file).expect("written");
-    write_commands(&path, false).expect("a sound file");
+    write_commands(&path, false, &Default::default()).expect("a sound file");
     std::fs::read(&path).expect("read")
 }
 

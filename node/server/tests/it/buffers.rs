@@ -128,7 +128,7 @@ fn plain(directives: &[&str]) -> Cache {
 
 #[test]
 fn clients_are_not_data() {
-    let loads: [Load; 12] = [
+    let loads: [Load; 13] = [
         ("replies", |it| it.hold(&"GET page\n".repeat(1500))),
         ("input", |it| {
             it.hold(&format!(
@@ -163,6 +163,11 @@ fn clients_are_not_data() {
         }),
         ("scripts", |it| {
             (0..100).for_each(|n| drop(it.admin.run(&format!("EVAL return#'{n:030000}' 0"))));
+        }),
+        ("cursors", |it| {
+            it.admin.ok("FT.CREATE index SCHEMA n NUMERIC");
+            (0..200).for_each(|n| drop(it.admin.run(&format!("HSET {n} n 1 a 1 b {n:0300}"))));
+            it.hold(&"FT.AGGREGATE index * LOAD * WITHCURSOR COUNT 1\n".repeat(100));
         }),
         ("subscriptions", |it| it.hold_names("SUBSCRIBE")),
         ("watches", |it| it.hold_names("WATCH")),
@@ -202,6 +207,19 @@ fn files_replicas_and_garbage_are_not_data() {
         cache.admin.run("SETRANGE large 16000000 x");
         cache.check(load);
     }
+}
+
+#[test]
+fn flushed_keys_that_a_snapshot_needs_are_not_data() {
+    let mut cache = plain(&["rdb-key-save-delay 600000000"]);
+    let client = &mut cache.admin;
+    client.ok("DEBUG POPULATE 500 old 10000");
+    let limit = Cache::memory(client).1 + GAP_BYTES_MAX;
+    client.ok(&format!("CONFIG SET maxmemory {limit}"));
+    client.run("BGSAVE");
+    client.ok("FLUSHDB");
+    (0..300).for_each(|n| client.ok(&format!("SET {n} {n:010000}")));
+    assert_eq!(client.ask("DBSIZE"), "300");
 }
 
 #[test]

@@ -39,6 +39,17 @@ fn try_again(why: impl Display) -> FeedError {
     FeedError::TryAgain(why.to_string())
 }
 
+/// Fails unless a read may allocate `bytes`. Other reads and clients take memory meanwhile, so each
+/// step of a large read checks again.
+fn check_room(bytes: u64) -> Result<()> {
+    match bytes <= crate::host_memory::room() {
+        true => Ok(()),
+        false => Err(try_again(
+            "This node lacks the memory to read a large write from its log",
+        )),
+    }
+}
+
 fn unreadable(error: impl Display) -> FeedError {
     FeedError::Other(format!("Cannot read the log: {error}"))
 }
@@ -132,8 +143,7 @@ impl Feed {
             Request::Info => out = bulk(&self.info().await?.encode()),
             Request::Read(read) => {
                 let (batch, mut charge) = self.read(read).await?;
-                // The buffer grows to at most twice the size of the records.
-                charge.set(3 * charge.bytes());
+                charge.set(2 * charge.bytes());
                 // A record can have hundreds of megabytes.
                 let encode = move || Ok(Reply::Data(batch.encode(), charge));
                 return run_blocking(encode).await.map_err(unreadable);

@@ -4,7 +4,7 @@
 
 use super::admission::READING_BYTES;
 use super::positions::{STEP_BYTES, too_old};
-use super::{Feed, Result, unreadable};
+use super::{Feed, Result, check_room, unreadable};
 use crate::blocking::run_blocking;
 use bytes::Bytes;
 use holdfast_executor::core::reader_memory::Charge;
@@ -28,6 +28,7 @@ impl Feed {
         parts_len: Option<u64>,
     ) -> Result<(Bytes, Charge)> {
         let len = unit::len_of(&pieces);
+        check_room(len + parts_len.unwrap_or(len))?;
         let charge = self
             .pools
             .large
@@ -49,12 +50,15 @@ impl Feed {
             (end, window) = (from, WINDOW_MAX.min(2 * window));
         }
         parts.reverse();
+        check_room(len)?;
         // The work continues if the read is cancelled, so it owns the charge.
         let (effects, mut charge) =
             run_blocking(move || Ok((unit::assemble(&pieces, parts), charge)))
                 .await
                 .map_err(unreadable)?;
         charge.set(len as usize);
+        // The reply is another copy.
+        check_room(len)?;
         effects
             .map(|it| (it, charge))
             .filter(|_| parts_len.is_none_or(|len| len == found))
@@ -71,6 +75,7 @@ impl Feed {
     ) -> Result<(Vec<Bytes>, bool)> {
         let (mut parts, mut has_start) = (Vec::new(), false);
         while from <= to {
+            check_room(READING_BYTES as u64)?;
             for entry in self.entries(from, to, STEP_BYTES).await? {
                 from = entry.index + 1;
                 let mut is_earlier = (entry.term, entry.leader) != (last.term, last.leader);

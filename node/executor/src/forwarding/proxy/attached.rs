@@ -19,9 +19,9 @@ use std::collections::BTreeMap;
 /// A message that would take a feed link's backlog beyond this is dropped, and the proxy
 /// disconnects its subscribers.
 const MESSAGE_BYTES_MAX: u64 = 64 << 20;
-/// A feed link with this backlog is closed. The proxy then reconnects, invalidates its clients'
-/// caches, and disconnects all subscribers.
-const BACKLOG_BYTES_MAX: u64 = MESSAGE_BYTES_MAX + (16 << 20);
+/// A feed link whose backlog exceeds that by this much is closed. The proxy then reconnects,
+/// invalidates its clients' caches, and disconnects all subscribers.
+const EXCESS_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Default)]
 struct Attached {
@@ -46,8 +46,13 @@ struct Attached {
 }
 
 impl Attached {
+    fn message_bytes_max(&self, port: &Port) -> u64 {
+        port.fitting(MESSAGE_BYTES_MAX) + self.largest_bytes
+    }
+
     fn keeps_up(&mut self, port: &Port) -> bool {
-        self.is_overrun |= port.backlog() > port.fitting(BACKLOG_BYTES_MAX) + self.largest_bytes;
+        self.is_overrun |=
+            port.backlog() > self.message_bytes_max(port) + port.fitting(EXCESS_BYTES_MAX);
         !self.is_overrun
     }
 
@@ -251,7 +256,7 @@ impl Forwarding {
                 && proxy.keeps_up(port)
             {
                 proxy.largest_bytes = proxy.largest_bytes.max(bytes);
-                let fits = port.backlog() + bytes <= MESSAGE_BYTES_MAX + proxy.largest_bytes;
+                let fits = port.backlog() + bytes <= proxy.message_bytes_max(port);
                 let (of, message) = match fits && !is_dropped {
                     true => (Type::Published, it.message),
                     false => (Type::Dropped, &[][..]),

@@ -495,14 +495,17 @@ fn has_to_yield(core: &Core, scripts: &Scripts, stream: &mut Incoming, pass: &Pa
 }
 
 /// Returns the reason if this durable shard cannot execute the next command of the primary's
-/// stream. Either the command uses a database that the shard lacks, or a member runs an older
-/// version that does not support the value's type. In the second case, replication is retried
-/// until that member is upgraded.
+/// stream: it lacks the memory or the database, or a member runs an older version that does not
+/// support the value's type. Replication is retried until the cause is gone.
 fn not_for_shard(core: &Core, stream: &Incoming, argv: &[&[u8]]) -> Option<String> {
     if !core.settings.mode.is_durable() {
         return None;
     }
     let entry = core.table.find_logged(argv)?;
+    let bytes = argv.iter().map(|it| it.len()).sum();
+    if entry.may_grow && !stream.is_file && !crate::memory::margin::admits(core, bytes) {
+        return Some(super::logged::LACKS_MEMORY.into());
+    }
     if modules::brings_any(entry.spec, argv) && !core.shard.journal.logs_modules() {
         return Some(modules::NOT_YET.into());
     }

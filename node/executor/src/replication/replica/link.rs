@@ -262,7 +262,7 @@ pub(crate) fn plan_link(ex: &mut Executor, link: u64) -> Option<LinkPlan> {
     let load = match core.config.get("repl-diskless-load") {
         // The whole file is validated before any of it is written to the log.
         _ if is_logged => LoadMode::FromDisk,
-        "swapdb" => LoadMode::Beside,
+        "swapdb" if core.used_memory() < core.host.memory_room() => LoadMode::Beside,
         "flush-before-load" => LoadMode::Streaming,
         "on-empty-db" if core.engine.is_empty() => LoadMode::Streaming,
         _ => LoadMode::FromDisk,

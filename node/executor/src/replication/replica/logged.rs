@@ -246,10 +246,15 @@ pub(crate) fn awaits_outcome(core: &Core, record: RecordId) -> bool {
     replica.is_some_and(|it| it.serving().is_some() && it.pending_records().contains(&record))
 }
 
+/// All members would run out of memory together, so replication stops instead.
+pub(super) const LACKS_MEMORY: &str = "This shard lacks the memory for its primary's data";
+
 /// Returns whether the log can accept more data from the primary. It cannot while writes are paused
 /// for a leadership transfer.
 pub(crate) fn has_room_in_log(core: &Core) -> bool {
     let journal = core.shard.journal.quorum();
     let in_flight = journal.map_or(0, |journal| journal.replica().pending_bytes().0);
-    !core.shard.served.is_paused() && in_flight < IN_FLIGHT_BYTES_MAX
+    // Entries are copied to the disk and to each member.
+    let fitting = (core.host.memory_room() / 4).max(1);
+    !core.shard.served.is_paused() && in_flight < IN_FLIGHT_BYTES_MAX.min(fitting)
 }

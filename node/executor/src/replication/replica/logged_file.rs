@@ -2,6 +2,7 @@
 //! [`super::logged`].
 
 use super::Upstream;
+use super::logged::LACKS_MEMORY;
 use super::logged::has_room_in_log;
 use super::logged_sync::log_origin;
 use super::replay_script::keep_script_of_file;
@@ -105,6 +106,13 @@ pub(crate) fn log_file_piece(
     }
     if !log_long_keys(ex) || !has_room_in_log(&ex.core) {
         return Taken::Later(piece);
+    }
+    if matches!(piece, Loaded::Keys(_)) && crate::memory::margin::is_short(&ex.core) {
+        if ex.core.engine.pending_free() > 0 || !ex.core.fx.is_empty() {
+            return Taken::Later(piece);
+        }
+        tracing::error!("The primary's RDB file cannot be loaded: {LACKS_MEMORY}");
+        return fail(&ex.upstream, LACKS_MEMORY);
     }
     let refused = ex.upstream.unapplied.count;
     let Some(up) = ex.upstream.linked(link) else {
@@ -219,6 +227,14 @@ fn log_keys(core: &mut Core, batch: &mut LoadBatch) -> Result<Vec<LongKey>, Stri
         }
         if !takes_redis8 && redis8::is_in(value) {
             refusal = Some(redis8::NOT_YET);
+            return false;
+        }
+        let bytes = match value {
+            ValueRef::Str(text) => text.len(),
+            _ => value.memory(),
+        };
+        if bytes > LONG_BYTES && 2 * bytes as u64 > core.host.memory_margin() {
+            refusal = Some(LACKS_MEMORY);
             return false;
         }
         let expiry = i64::try_from(expire_at_ms.unwrap_or(0)).unwrap_or(i64::MAX);

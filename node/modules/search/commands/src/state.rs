@@ -357,6 +357,10 @@ impl Derived for State {
         crate::figures::sections(&all.map(|it| &it.live).collect::<Vec<_>>())
     }
 
+    fn result_bytes(&self) -> usize {
+        self.cursors.allocated_bytes()
+    }
+
     fn reusable_bytes(&self) -> usize {
         let all = self.indexes.0.values().flat_map(BTreeMap::values);
         let all = all.chain(&self.retired);

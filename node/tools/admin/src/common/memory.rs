@@ -12,6 +12,8 @@ pub struct Memory {
     pub dataset: u64,
     /// `maxmemory`, or 0 for no limit.
     pub limit: u64,
+    /// The memory of the container or machine, or 0 if it is unknown.
+    pub host_limit: u64,
     /// Whether `maxmemory-policy` evicts keys, as opposed to refusing writes.
     pub evicts: bool,
     /// Keys evicted since startup.
@@ -26,6 +28,7 @@ impl Memory {
             used: number("used_memory").saturating_sub(number("mem_not_counted_for_evict")),
             dataset: number("used_memory_dataset"),
             limit: number("maxmemory"),
+            host_limit: number("memory_limit"),
             evicts: policy.is_some_and(|policy| policy != "noeviction"),
             evicted_keys: number("evicted_keys"),
         }
@@ -42,7 +45,7 @@ impl Memory {
     /// If it cannot, returns a message that explains the consequence and the remedy.
     pub fn check_fits(&self, place: &Place, needed: u64) -> Result<(), String> {
         if self.limit == 0 || needed <= self.limit {
-            return Ok(());
+            return self.check_host(place, needed);
         }
         let consequence = match self.evicts {
             true => "evict keys",
@@ -54,5 +57,17 @@ impl Memory {
             bytes(needed),
             bytes(self.limit)
         ))
+    }
+
+    fn check_host(&self, place: &Place, needed: u64) -> Result<(), String> {
+        match self.host_limit == 0 || needed <= self.host_limit {
+            true => Ok(()),
+            false => Err(format!(
+                "{place} needs about {} for the data, but its container or machine has {}. Add \
+                 memory, or override with --ignore-maxmemory",
+                bytes(needed),
+                bytes(self.host_limit)
+            )),
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! `FT.AGGREGATE` cursors. A cursor holds the complete result of one aggregation, so all its pages
 //! reflect the same state of the data.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use holdfast_aggregate::{Output, Result, Row};
 use holdfast_engine::Rng;
@@ -41,12 +41,21 @@ pub(crate) struct Cursors {
     open: BTreeMap<u64, (Cursor, u64)>,
     /// A lower bound on the next expiry time.
     due_ms: u64,
-    ended: Vec<VecDeque<Row>>,
+    ended: Vec<Output>,
+    /// The [`allocated_bytes`] of the open cursors.
+    open_bytes: usize,
+}
+
+/// Estimates the memory of rows, including spare capacity and the allocator's rounding.
+fn allocated_bytes(output: &Output) -> usize {
+    let spare_rows = output.rows.capacity() - output.rows.len();
+    output.memory + output.memory / 4 + spare_rows * size_of::<Row>()
 }
 
 impl Cursors {
     /// Returns an unused id for a new cursor, or an error if the cursor would exceed a limit.
-    pub(super) fn reserve(&self, cursor: &Cursor, rng: &mut Rng) -> Result<u64> {
+    /// Cursors take at most as much memory as the `room` that they leave.
+    pub(super) fn reserve(&self, cursor: &Cursor, room: usize, rng: &mut Rng) -> Result<u64> {
         if self.count(cursor.db, &cursor.index) >= CURSORS_OF_INDEX_MAX {
             return Err("Too many cursors allocated for index".into());
         }
@@ -57,6 +66,8 @@ impl Cursors {
         if all.map(|it| it.pages.output.memory).sum::<usize>() > BYTES_MAX {
             return Err(format!("Cursors cannot hold more than {BYTES_MAX} bytes"));
         }
+        let bytes = self.open_bytes + allocated_bytes(&cursor.pages.output);
+        crate::query::check_room(bytes, room.max(holdfast_resp::UNCHECKED_BYTES))?;
         let mut id = 1 + rng.below(i32::MAX as u64 - CURSORS_MAX as u64);
         while self.open.contains_key(&id) {
             id += 1;
@@ -67,6 +78,7 @@ impl Cursors {
     pub(super) fn put(&mut self, id: u64, cursor: Cursor, now_ms: u64) {
         let expires_ms = now_ms.saturating_add(cursor.idle_ms_max);
         self.due_ms = self.due_ms.min(expires_ms);
+        self.open_bytes += allocated_bytes(&cursor.pages.output);
         self.open.insert(id, (cursor, expires_ms));
     }
 
@@ -75,13 +87,15 @@ impl Cursors {
     pub(super) fn take(&mut self, id: u64, user: &[u8], now_ms: u64) -> Option<Cursor> {
         (self.open.get(&id))
             .filter(|(cursor, expires_ms)| cursor.user == user && now_ms < *expires_ms)?;
-        Some(self.open.remove(&id)?.0)
+        let (cursor, _) = self.open.remove(&id)?;
+        self.open_bytes -= allocated_bytes(&cursor.pages.output);
+        Some(cursor)
     }
 
     /// Closes a cursor and queues its rows to be freed incrementally.
     pub(super) fn end(&mut self, cursor: Cursor) {
         if self.ended.len() < ENDED_MAX {
-            self.ended.push(cursor.pages.output.rows);
+            self.ended.push(cursor.pages.output);
         }
     }
 
@@ -89,16 +103,19 @@ impl Cursors {
         let ended = self.open.extract_if(.., |_, it| ends(&it.0, it.1));
         let ended: Vec<Cursor> = ended.map(|it| it.1.0).collect();
         let count = ended.len();
-        ended.into_iter().for_each(|it| self.end(it));
+        for cursor in ended {
+            self.open_bytes -= allocated_bytes(&cursor.pages.output);
+            self.end(cursor);
+        }
         count
     }
 
     /// Closes the cursors whose idle timeout has passed, and returns their number. Cheap if none is
     /// due.
     pub fn expire(&mut self, now_ms: u64) -> usize {
-        if let Some(rows) = self.ended.last_mut() {
-            rows.truncate(rows.len().saturating_sub(FREED_ROWS));
-            self.ended.pop_if(|it| it.is_empty());
+        if let Some(output) = self.ended.last_mut() {
+            (0..FREED_ROWS).for_each(|_| drop(output.take_row()));
+            self.ended.pop_if(|it| it.rows.is_empty());
         }
         if now_ms < self.due_ms {
             return 0;
@@ -115,6 +132,10 @@ impl Cursors {
     pub fn count(&self, db: u16, name: &[u8]) -> usize {
         let all = self.open.values();
         all.filter(|it| it.0.db == db && it.0.index == name).count()
+    }
+
+    pub fn allocated_bytes(&self) -> usize {
+        self.open_bytes + self.ended.iter().map(allocated_bytes).sum::<usize>()
     }
 
     pub fn len(&self) -> usize {

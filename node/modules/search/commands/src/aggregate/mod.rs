@@ -173,7 +173,7 @@ pub(crate) fn open_cursor(
     profile: &Profile,
 ) -> Result<()> {
     cursors.expire(call.now_ms);
-    let id = cursors.reserve(&cursor, call.rng)?;
+    let id = cursors.reserve(&cursor, call.reply.memory().room(), call.rng)?;
     reply_cursor(call, cursors, id, cursor, profile);
     Ok(())
 }

@@ -1,0 +1,22 @@
+//! Checks the control thread's large buffers against the memory that the host has left.
+
+/// The least that a full sync may buffer of its primary's stream.
+const STREAM_BYTES_MIN: u64 = 8 << 20;
+
+/// Returns how many bytes a short-lived buffer may take. Simulated hosts have no limit.
+pub(crate) fn room() -> u64 {
+    #[cfg(not(madsim))]
+    return holdfast_os::memory::snapshot_room();
+    #[cfg(madsim)]
+    u64::MAX
+}
+
+/// Lowers the `limit` on the stream that a full sync buffers, so that most memory remains for the
+/// data that it is about to load. A limit of 0 means none.
+pub(crate) fn stream_bytes_max(limit: u64) -> u64 {
+    let fitting = (room() / 8).max(STREAM_BYTES_MIN);
+    match limit {
+        0 => fitting,
+        limit => limit.min(fitting),
+    }
+}
