@@ -55,6 +55,7 @@ mod late_logins;
 mod link_auth;
 pub(crate) mod links;
 pub(crate) mod messages;
+mod outage;
 mod outcomes;
 mod peers;
 pub(crate) mod placement;

@@ -1,6 +1,7 @@
 //! Decides what becomes of the commands that a session has left unanswered, and of those that no
 //! primary accepts.
 
+use super::frames::Offer;
 use super::links::{Forwarding, next_destination};
 use super::relay::{LaneId, break_watches, lanes_of};
 use super::suspects::{STRIKES_MAX, count_loss, has_turn};
@@ -353,7 +354,12 @@ impl Forwarding {
             return;
         }
         let refusing = self.refusing_node(core, migrate, lane);
-        if !is_late && refusing.is_none() {
+        let uplink = next_destination(core, migrate, lane).and_then(|to| self.uplinks.get(&to));
+        let is_shed = !core.settings.mode.is_durable_server()
+            && uplink.is_none_or(|it| it.offer == Offer::Wait)
+            && self.outage.extend(now_ms)
+            && core.budget.is_exhausted();
+        if !is_late && !is_shed && refusing.is_none() {
             return;
         }
         let reach = core.conns[at.client].info.reach();

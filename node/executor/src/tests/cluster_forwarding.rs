@@ -697,3 +697,24 @@ fn a_command_at_a_former_primary_follows_its_slot_to_another_shard() {
         assert_eq!(early + &cluster.read(client), expected, "{lines}");
     }
 }
+
+#[test]
+fn commands_for_a_lost_shard_do_not_keep_the_budget() {
+    let mut cluster = cluster();
+    let core = &mut cluster.nodes[0].t.ex.core;
+    core.settings.durability_timeout_ms = 60_000;
+    core.host = Box::new(super::memory_room::Tight(12 << 20));
+    cluster.kill(1);
+    let mut set = Vec::new();
+    holdfast_resp::write::command(&mut set, &["SET", "k", &"x".repeat(900_000)]);
+    let clients = [(); 6].map(|()| cluster.connect(0));
+    for (_, id) in clients {
+        cluster.nodes[0].t.send_bytes(id, &set);
+    }
+    (0..40).for_each(|_| cluster.pass(100));
+    assert!(cluster.nodes[0].t.ex.core.budget.is_exhausted());
+    assert_eq!(cluster.read(clients[0]), "");
+    (0..20).for_each(|_| cluster.pass(100));
+    assert!(!cluster.nodes[0].t.ex.core.budget.is_exhausted());
+    assert!(cluster.read(clients[0]).starts_with('-'));
+}
