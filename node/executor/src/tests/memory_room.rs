@@ -514,3 +514,69 @@ fn a_full_forwarder_queues_a_transaction_for_its_primary() {
     let replies = server.ask(client, "MULTI\nINCR n\nEXEC\n");
     assert_eq!(replies, "+OK\n+QUEUED\n*1\n:1\n");
 }
+
+#[test]
+fn small_commands_that_copy_a_large_value_are_refused() {
+    let mut t = Test::with(true, &[("list-compress-depth", "1")]);
+    let long = "x".repeat(MIB);
+    let document = format!(r#"{{"a":{{"s":"{long}"}},"b":["{long}"],"c\\":1}}"#);
+    assert_eq!(ask(&mut t, &format!("JSON.SET j $ {document}")), "+OK\n");
+    ask(&mut t, &format!("RPUSH l {}\n", &long[..5000]).repeat(500));
+    let members = Vec::from_iter((0..2000).map(|n| format!(r#""{n}":1"#)));
+    t.ex.core.host = Box::new(Tight(5 * MIB));
+    for command in [
+        r#"JSON.MERGE j $['a','b'] {"v":2}"#,
+        &format!("JSON.MERGE j $ {{{}}}", members.join(",")),
+        r#"JSON.MERGE j $ {"c\\":2}"#,
+        r#"JSON.STRAPPEND j $.a.s "y""#,
+        "JSON.ARRPOP j $.b",
+        "DUMP l",
+    ] {
+        assert!(ask(&mut t, command).starts_with("-OOM"), "{command:.40}");
+    }
+    assert_eq!(ask(&mut t, r#"JSON.MERGE j $.a {"v":2}"#), "+OK\n");
+}
+
+#[test]
+fn a_full_node_trims_acknowledged_entries_in_several_calls() {
+    let mut t = Test::new(false);
+    ask(&mut t, &"XADD s * f v\n".repeat(12_000));
+    ask(
+        &mut t,
+        "XGROUP CREATE s g 0\nXREADGROUP GROUP g c COUNT 1 STREAMS s >\nXGROUP SETID s g $",
+    );
+    t.ex.core.host = Box::new(Tight(0));
+    let trim = "XTRIM s MAXLEN 0 ACKED\nXLEN s";
+    assert!(!ask(&mut t, trim).ends_with("\n:1\n"));
+    assert!(ask(&mut t, trim).ends_with("\n:1\n"));
+}
+
+#[test]
+fn a_large_chunk_of_samples_is_read_in_batches() {
+    let mut t = Test::new(false);
+    let samples: String = (1..=70_000).map(|time| format!(" s {time} 1")).collect();
+    ask(
+        &mut t,
+        &format!("TS.CREATE s CHUNK_SIZE 1048576\nTS.MADD{samples}"),
+    );
+    let times = |t: &mut Test, command: &str| -> Vec<u64> {
+        let reply = ask(t, command);
+        reply
+            .lines()
+            .filter_map(|it| it.strip_prefix(':')?.parse().ok())
+            .collect()
+    };
+    assert!(
+        times(&mut t, "TS.RANGE s 3 69990")
+            .into_iter()
+            .eq(3..=69_990)
+    );
+    assert!(
+        times(&mut t, "TS.REVRANGE s 3 69990")
+            .into_iter()
+            .rev()
+            .eq(3..=69_990)
+    );
+    t.ex.core.host = Box::new(Tight(5 * MIB));
+    assert_eq!(times(&mut t, "TS.RANGE s - + COUNT 1"), [1]);
+}

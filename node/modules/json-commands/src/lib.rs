@@ -69,6 +69,10 @@ impl Content for Json {
         size_of::<Self>() + self.document.as_ref().map_or(0, Document::memory)
     }
 
+    fn full_bytes(&self) -> usize {
+        (self.document.as_ref().map_or(0, Document::text_len)).max(self.memory())
+    }
+
     fn discard(&mut self, elements: usize) -> bool {
         let document = self.document.as_mut();
         document.is_some_and(|document| !document.free_some(elements.max(1)))

@@ -120,12 +120,54 @@ impl Chunk {
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = Sample> {
+    pub fn iter(&self) -> impl Iterator<Item = Sample> + Clone {
         let (packed, plain) = match self {
             Chunk::Packed(packed) => (Some(packed.iter()), &[][..]),
             Chunk::Plain { samples, .. } => (None, &samples[..]),
         };
         packed.into_iter().flatten().chain(plain.iter().copied())
+    }
+
+    /// Passes the samples in `from..=to` to `each` in batches of bounded size, for which `buffer` is
+    /// used. Returns `false` as soon as `each` does.
+    pub fn read_batches(
+        &self,
+        (from, to): (u64, u64),
+        is_reverse: bool,
+        buffer: &mut Vec<Sample>,
+        each: &mut dyn FnMut(&mut Vec<Sample>) -> bool,
+    ) -> bool {
+        const BATCH_LEN: usize = 1 << 15;
+        let mut pass = |fill: &mut dyn FnMut(&mut Vec<Sample>)| {
+            buffer.clear();
+            fill(buffer);
+            if is_reverse {
+                buffer.reverse();
+            }
+            buffer.is_empty() || each(buffer)
+        };
+        if self.len() <= BATCH_LEN {
+            return pass(&mut |out| self.read(from, to, out));
+        }
+        // Samples can only be decoded forwards, so remember the decoder at each batch's start.
+        let mut rest = self
+            .iter()
+            .skip_while(|it| it.time < from)
+            .take_while(|it| it.time <= to)
+            .peekable();
+        let mut starts = Vec::new();
+        while rest.peek().is_some() {
+            if is_reverse {
+                starts.push(rest.clone());
+                rest.nth(BATCH_LEN - 1);
+            } else if !pass(&mut |out| out.extend(rest.by_ref().take(BATCH_LEN))) {
+                return false;
+            }
+        }
+        starts
+            .iter_mut()
+            .rev()
+            .all(|start| pass(&mut |out| out.extend(start.take(BATCH_LEN))))
     }
 
     /// Appends the samples in `from..=to` to `out`.

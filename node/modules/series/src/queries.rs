@@ -308,6 +308,9 @@ pub fn reduce(
     Ok(reduced)
 }
 
+/// The memory for reading one series of a group, mostly a batch of its samples.
+const READER_BYTES: usize = 2048;
+
 fn reply_groups(
     engine: &Engine,
     call: &mut Call<'_>,
@@ -325,6 +328,7 @@ fn reply_groups(
     reply_pairs(call, all.len());
     let empty_left = Cell::new(EMPTY_MAX);
     for (value, keys) in all {
+        call.check_room(keys.len() * READER_BYTES)?;
         let mut answers = Vec::with_capacity(keys.len());
         for key in &keys {
             let series = seen(engine, call, key)?;

@@ -237,14 +237,9 @@ impl Series {
             } else {
                 first + step
             };
-            samples.clear();
-            if let Some(chunk) = self.chunks.get(at) {
-                chunk.read(from, to, &mut samples);
-            }
-            if is_reverse {
-                samples.reverse();
-            }
-            if !samples.is_empty() && !each(&mut samples) {
+            if let Some(chunk) = self.chunks.get(at)
+                && !chunk.read_batches((from, to), is_reverse, &mut samples, each)
+            {
                 return;
             }
         }

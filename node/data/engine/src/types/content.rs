@@ -18,7 +18,8 @@ pub trait Content {
     /// Returns the approximate memory usage in bytes, excluding the key's entry.
     fn memory(&self) -> usize;
 
-    /// Like [`memory`](Self::memory), but includes the parts that are allocated on first use.
+    /// Like [`memory`](Self::memory), but uncompressed, and with the parts that are allocated on
+    /// first use.
     fn full_bytes(&self) -> usize {
         self.memory()
     }
@@ -50,6 +51,13 @@ impl Content for ListValue {
 
     fn memory(&self) -> usize {
         self.memory()
+    }
+
+    fn full_bytes(&self) -> usize {
+        match self {
+            ListValue::Pack(_) => self.memory(),
+            ListValue::Quick(list) => list.nodes().map(super::list_node::Node::full_bytes).sum(),
+        }
     }
 
     fn discard(&mut self, elements: usize) -> bool {

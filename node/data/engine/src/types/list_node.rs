@@ -164,6 +164,14 @@ impl<'a> View<'a> {
 }
 
 impl Node {
+    /// Returns the size without compression.
+    pub(super) fn full_bytes(&self) -> usize {
+        match self {
+            Node::Compressed(it) => it.byte_len(),
+            _ => self.memory(),
+        }
+    }
+
     /// Creates a node holding one element.
     pub(super) fn of(s: &[u8], limit: &NodeLimit) -> Self {
         if limit.large_element(s.len()) {

@@ -16,6 +16,8 @@ pub(super) type Ids = SmallVec<[StreamId; 8]>;
 
 /// Maximum number of IDs in one effect.
 const EFFECT_IDS_MAX: usize = 1024;
+/// The memory for one ID in an effect, with its copies in the log and in the links.
+const LOGGED_ID_BYTES: usize = 128;
 
 /// The reply for an ID that was not found, was deleted, or is still needed by a group.
 const MISSING: i64 = -1;
@@ -241,10 +243,16 @@ fn select(
     let mut range = entries.range(StreamId::MIN, end.unwrap_or(StreamId::MAX));
     let (mut gone, mut has_kept) = (0, false);
     let (mut others, mut to_acknowledge) = (Ids::new(), Ids::new());
+    let effects_before = call.fx.bytes().len();
     // As in a plain trim, the limit applies to whole nodes, and the first node that is not entirely
     // surplus is the last one examined. A replica of Redis must stop where its primary did.
     'nodes: for (_, node) in entries.nodes() {
         if trim.limit > 0 && gone + node.live() as u64 > trim.limit {
+            break;
+        }
+        // The effects name each ID. A full node trims in several calls, which frees its memory.
+        let bytes = others.len() * LOGGED_ID_BYTES + call.fx.bytes().len() - effects_before;
+        if call.mode != crate::Mode::Apply && call.check_room(bytes).is_err() {
             break;
         }
         let without_node = len - gone - node.live() as u64;

@@ -127,6 +127,16 @@ fn path(document: &Document, place: &[u32]) -> (Vec<u8>, usize) {
     (path, place.len())
 }
 
+/// Returns the size of the enclosing value that the effect of an edit may have to set, or 0 if other
+/// servers can parse its path. `name` is that of a new member.
+pub fn whole_len(document: &Document, place: &[u32], name: &[u8]) -> usize {
+    let (_, steps) = path(document, place);
+    let whole = document
+        .at(&place[..steps])
+        .filter(|_| steps < place.len() || !is_portable_name(name));
+    whole.map_or(0, super::Node::text_len)
+}
+
 /// Escapes a name as a JSON Pointer token.
 fn in_pointer(name: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(name.len() + 8);

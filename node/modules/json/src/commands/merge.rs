@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::{Context, Dialect, Document, Edit, Editor, Node, Value};
+use super::{Context, Dialect, Document, Edit, Editor, Fault, Node, Value};
 use crate::builder::Builder;
 use crate::tree::List;
 
@@ -12,12 +12,19 @@ pub fn merge<'a>(
     editor: &mut Editor<'_, 'a>,
     places: &[Vec<u32>],
     patch: Node<'_>,
-) {
+) -> Result<(), Fault> {
     if let [place] = places {
         let value = editor.document().at(place).expect("places lead to values");
         let edits = edits(value, patch, place, context.dialect);
-        return make(editor, edits);
+        let located = edits.iter().map(|(place, edit)| match edit {
+            Edit::Add(name, _) => (&place[..], &name[..]),
+            _ => (&place[..], &b""[..]),
+        });
+        context.charge_rewrites(editor.document(), located)?;
+        make(editor, edits);
+        return Ok(());
     }
+    context.charge_copies(editor.document(), places, Some)?;
     let context = Context {
         has_copies: false,
         ..context.clone()
@@ -31,6 +38,7 @@ pub fn merge<'a>(
         make(&mut Editor::new(&context, &mut new), edits);
         (Some(Edit::Set(new.into())), ())
     });
+    Ok(())
 }
 
 type Edits<'a> = Vec<(Vec<u32>, Edit<'a>)>;

@@ -60,14 +60,53 @@ impl Context {
     ) -> (Selection<'a>, Result<(), Fault>) {
         let budget = (!self.is_foreign).then_some(&self.budget);
         let (selection, result) = select_within(budget, document.root(), path, purpose);
-        let places = selection.found.len() + selection.missing.len();
+        let found = selection.found.iter().map(|it| (&it.place[..], &b""[..]));
+        let missing = selection
+            .missing
+            .iter()
+            .map(|it| (&it[..], &selection.name[..]));
         if !matches!(purpose, Purpose::Read)
-            && edit::is_bulk(document, places)
-            && let Err(fault) = self.budget.allocate(document.text_len())
+            && let Err(fault) = self.charge_rewrites(document, found.chain(missing))
         {
             return (Selection::default(), Err(fault));
         }
         (selection, result)
+    }
+
+    /// Charges the enclosing values that edits rebuild or log whole. Each edit has a location, and
+    /// the name of the member that it adds, if any.
+    fn charge_rewrites<'p>(
+        &self,
+        document: &Document,
+        edits: impl Iterator<Item = (&'p [u32], &'p [u8])> + Clone,
+    ) -> Result<(), Fault> {
+        if edit::is_bulk(document, edits.clone().count()) {
+            return self.budget.allocate(document.text_len());
+        }
+        if !self.has_copies || self.budget.fits(document.text_len_about()) {
+            return Ok(());
+        }
+        let bytes: usize = edits
+            .map(|(place, name)| effect::whole_len(document, place, name))
+            .sum();
+        self.budget.allocate(bytes.min(document.text_len()))
+    }
+
+    /// Charges copies of the parts that `part` selects from the values at `places`.
+    fn charge_copies<'d>(
+        &self,
+        document: &'d Document,
+        places: &[Vec<u32>],
+        part: impl Fn(Node<'d>) -> Option<Node<'d>>,
+    ) -> Result<(), Fault> {
+        if self
+            .budget
+            .fits(document.text_len_about().saturating_mul(places.len()))
+        {
+            return Ok(());
+        }
+        let parts = places.iter().filter_map(|it| part(document.at(it)?));
+        self.budget.allocate(parts.map(Node::text_len).sum())
     }
 
     /// Returns the size up to which a reply may grow, and the error for a larger one.
@@ -499,21 +538,29 @@ fn int_or_null(value: Option<i64>) -> Reply {
     value.map_or(Reply::Null, Reply::Int)
 }
 
+/// Returns the element that a pop at `index` removes, and its position.
+fn popped(node: Node<'_>, index: i64) -> Option<(usize, Node<'_>)> {
+    let Value::Array(elements) = node.value() else {
+        return None;
+    };
+    let len = elements.len() as i64;
+    let at = match index {
+        ..0 => index.saturating_add(len),
+        _ => index.min(len - 1),
+    };
+    let at = at.max(0) as usize;
+    Some((at, elements.get(at)?))
+}
+
 /// Plans the removal of an array element, and replies with the element as rendered by `show`.
 fn pop<'a>(
     node: Node<'_>,
-    index: impl Fn(i64) -> i64,
+    index: i64,
     show: impl Fn(Node<'_>) -> Reply,
 ) -> (Option<Edit<'a>>, Reply) {
-    let Value::Array(elements) = node.value() else {
-        return (None, Reply::Null);
-    };
-    let len = elements.len();
-    let at = index(len as i64).max(0) as usize;
-    let Some(element) = elements.get(at) else {
-        return (None, Reply::Null);
-    };
-    (Some(Edit::Cut(at)), show(element))
+    popped(node, index).map_or((None, Reply::Null), |(at, it)| {
+        (Some(Edit::Cut(at)), show(it))
+    })
 }
 
 /// Plans trimming an array to the half-open range that `keep` computes from its length.

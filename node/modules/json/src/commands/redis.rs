@@ -132,6 +132,9 @@ fn append_string<'a>(
     };
     let growth = more.value.text_len().saturating_mul(found.places.len());
     context.check_size(document.as_ref(), growth, growth)?;
+    if let Some(document) = document {
+        context.charge_copies(document, &found.places, |it| string_len(it).and(Some(it)))?;
+    }
     let added = added.len() as i64;
     found.change(context, document, |node| match string_len(node) {
         Some(len) => (Some(Edit::Extend(more.clone())), Reply::Int(len + added)),
@@ -799,7 +802,7 @@ fn merge_patch<'a>(
         };
     }
     let mut editor = Editor::new(context, present);
-    merge(context, &mut editor, &targets.places, value.value.root());
+    merge(context, &mut editor, &targets.places, value.value.root())?;
     Ok(Outcome::edited(Reply::Simple("OK"), editor))
 }
 
@@ -962,11 +965,11 @@ fn pop<'a>(
         _ => expand(element, how, &Format::default(), &ReplyBudget::endless())
             .expect("there is room for all"),
     };
-    arrays(context, document, name, false)?.change(context, document, |node| {
-        let index = |len: i64| match index {
-            ..0 => index.saturating_add(len).max(0),
-            _ => index.min(len - 1),
-        };
-        super::pop(node, index, show)
-    })
+    let found = arrays(context, document, name, false)?;
+    if let Some(document) = document {
+        context.charge_copies(document, &found.places, |it| {
+            Some(super::popped(it, index)?.1)
+        })?;
+    }
+    found.change(context, document, |node| super::pop(node, index, show))
 }

@@ -407,7 +407,7 @@ fn merge_patch<'a>(
     };
     targets.check(context, Some(document), &patch, depth)?;
     let mut editor = Editor::new(context, document);
-    merge(context, &mut editor, &targets.places, patch.value.root());
+    merge(context, &mut editor, &targets.places, patch.value.root())?;
     editor.each(&targets.objects, |_, _| {
         (Some(Edit::Add(targets.name.clone(), patch.clone())), ())
     });
@@ -530,6 +530,7 @@ fn str_append<'a>(
     };
     let growth = more.value.text_len().saturating_mul(places.len());
     context.check_size(Some(document), growth, growth)?;
+    context.charge_copies(document, &places, |it| string_len(it).and(Some(it)))?;
     let added = added.len() as i64;
     let mut editor = Editor::new(context, document);
     let mut lengths = editor.each(&places, |_, node| match string_len(node) {
@@ -661,14 +662,9 @@ fn pop<'a>(
     index: i64,
 ) -> Result<Outcome<'a>, Fault> {
     let places = places(find(context, document, path, is_array, Fault::NotArray)?);
+    context.charge_copies(document, &places, |it| Some(super::popped(it, index)?.1))?;
     let mut editor = Editor::new(context, document);
-    let all = editor.each(&places, |_, node| {
-        let index = |len: i64| match index {
-            ..0 => index.saturating_add(len).max(0),
-            _ => index.min(len - 1),
-        };
-        super::pop(node, index, json)
-    });
+    let all = editor.each(&places, |_, node| super::pop(node, index, json));
     Ok(Outcome::edited(results(path, all), editor))
 }
 

@@ -102,6 +102,11 @@ impl Budget {
         self.room.get()
     }
 
+    /// Returns whether [`Budget::allocate`] would succeed.
+    pub(crate) fn fits(&self, bytes: usize) -> bool {
+        bytes.saturating_mul(COPIES) <= self.room()
+    }
+
     /// Charges the memory for building `bytes` of JSON, storing it, and logging its text.
     pub(crate) fn allocate(&self, bytes: usize) -> Result<(), Fault> {
         let left = self.room().checked_sub(bytes.saturating_mul(COPIES));

@@ -222,7 +222,15 @@ pub(crate) fn documents_of(
         }
         let keys = view.index.docs(DocId(0)).map(|doc| view.index.key(doc));
         let served = keys.filter(|key| view.engine().serves(key));
-        let mut keys: Vec<Vec<u8>> = served.take(limit).map(<[u8]>::to_vec).collect();
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        for key in served.take(limit) {
+            // Each key is also copied to an effect, to the log and to the links.
+            bytes += 5 * (key.len() + 32);
+            if call.mode != Mode::Apply {
+                call.check_room(bytes)?;
+            }
+            keys.push(key.to_vec());
+        }
         if limit == 0 || !keys.iter().all(|key| view.engine().user_may_use(key)) {
             view.require_all_keys()?;
         }
