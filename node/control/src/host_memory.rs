@@ -11,10 +11,10 @@ pub(crate) fn room() -> u64 {
     u64::MAX
 }
 
-/// Lowers the `limit` on the stream that a full sync buffers, so that most memory remains for the
-/// data that it is about to load. A limit of 0 means none.
-pub(crate) fn stream_bytes_max(limit: u64) -> u64 {
-    let fitting = (room() / 8).max(STREAM_BYTES_MIN);
+/// Lowers the `limit` on the stream of which a full sync has `buffered` some, so that most memory
+/// remains for the data that it loads. A limit of 0 means none.
+pub(crate) fn stream_bytes_max(limit: u64, buffered: u64) -> u64 {
+    let fitting = (room().saturating_add(buffered) / 4).max(STREAM_BYTES_MIN);
     match limit {
         0 => fitting,
         limit => limit.min(fitting),

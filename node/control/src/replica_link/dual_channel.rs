@@ -20,6 +20,9 @@ use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use tracing::{debug, info};
 
+/// How often a sync that has stopped buffering checks the free memory.
+const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(100);
+
 /// A buffer with more chunks than this is freed on a background thread.
 const INLINE_FREE_CHUNKS_MAX: usize = 16;
 
@@ -248,7 +251,7 @@ impl Session {
 
     /// Buffers the incoming stream. Returns only if the connection fails.
     async fn buffer_stream(&mut self, main: &mut PeerStream) -> Step<()> {
-        let max = crate::host_memory::stream_bytes_max(self.plan.ahead_bytes_max as u64);
+        let max = self.plan.ahead_bytes_max as u64;
         // Part of the stream may have been read along with the `PSYNC` reply.
         self.plan.ahead.add(self.buf.len());
         loop {
@@ -256,12 +259,17 @@ impl Session {
                 let piece = std::mem::take(&mut self.buf);
                 self.ahead.push(piece);
             }
-            if self.plan.ahead.bytes() > max {
+            if max > 0 && self.plan.ahead.bytes() > max {
                 info!(
                     "Dual channel replication: Replication buffer limit reached ({max} bytes), stopping buffering. \
                      Further accumulation will occur on primary side."
                 );
                 return std::future::pending().await;
+            }
+            // The room grows when the old data is freed.
+            let buffered = self.plan.ahead.bytes();
+            while buffered > crate::host_memory::stream_bytes_max(max, buffered) {
+                tokio::time::sleep(ROOM_POLL).await;
             }
             // Fill each chunk completely, even if the reads are small.
             if self.buf.capacity() < CHUNK_BYTES {

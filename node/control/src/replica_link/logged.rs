@@ -70,21 +70,21 @@ impl Session {
         write::command(&mut ack, &["REPLCONF", "ACK", "0"]);
         let mut ticks = interval(ACK_PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let bytes_max = kept_bytes_max(self.plan.ahead_bytes_max, self.file_bytes);
-        let bytes_max = crate::host_memory::stream_bytes_max(bytes_max);
+        let limit = kept_bytes_max(self.plan.ahead_bytes_max, self.file_bytes);
         self.plan.ahead.begin();
         // Part of the stream may have been read along with the end of the file.
         self.plan.ahead.add(self.buf.len());
         // Carry on if the connection is lost: the next connection resumes after the buffered data.
         let mut is_lost = false;
-        let mut had_room = true;
+        let mut has_warned = false;
         loop {
             if self.buf.len() >= CHUNK_BYTES {
                 let piece = std::mem::take(&mut self.buf);
                 self.ahead.push(piece);
             }
+            let bytes_max = crate::host_memory::stream_bytes_max(limit, self.plan.ahead.bytes());
             let has_room = self.plan.ahead.bytes() <= bytes_max;
-            if std::mem::replace(&mut had_room, has_room) && !has_room {
+            if !has_room && !std::mem::replace(&mut has_warned, true) {
                 warn!(
                     "Clients have written more than {bytes_max} bytes to the primary while its \
                      RDB file is being written to this shard's log, so buffering has stopped. If \

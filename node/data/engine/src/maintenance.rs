@@ -351,7 +351,7 @@ impl Engine {
         self.garbage.reaper = Some(reaper);
     }
 
-    /// Estimates the memory of flushed keys that are kept only for a snapshot.
+    /// Estimates the memory of flushed keys that a snapshot has kept from being freed.
     pub fn pinned_bytes(&self) -> usize {
         self.snapshots.pinned_bytes()
     }

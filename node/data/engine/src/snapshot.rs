@@ -157,17 +157,19 @@ pub(crate) struct Flushed {
     latest: u32,
     db: u16,
     tables: Vec<(u16, Table)>,
-    /// Their estimated size, if a snapshot was running at the time of the flush.
-    bytes: usize,
+    /// The number of keys in `tables`.
+    keys: usize,
+    /// Their mean size, or 0 if no snapshot was running at the time of the flush.
+    bytes_each: usize,
 }
 
-/// Estimates the memory of tables from a sample of their entries.
-fn estimate_bytes(tables: &[(u16, Table)]) -> usize {
+/// Estimates the memory of one key from a sample.
+fn mean_key_bytes(tables: &[(u16, Table)]) -> usize {
     const SAMPLES: usize = 256;
     // Measuring a collection takes longer the larger it is.
     const SAMPLE_BYTES: usize = 16 << 20;
     let tables = tables.iter().map(|it| &it.1);
-    let entries = (tables.clone()).flat_map(|it| (0..it.groups()).flat_map(|at| it.entries(at)));
+    let entries = tables.flat_map(|it| (0..it.groups()).flat_map(|at| it.entries(at)));
     let (mut count, mut bytes) = (0, 0);
     for entry in entries.take(SAMPLES) {
         count += 1;
@@ -176,8 +178,7 @@ fn estimate_bytes(tables: &[(u16, Table)]) -> usize {
             break;
         }
     }
-    let mean = bytes / count.max(1);
-    tables.map(|it| it.len() * mean + it.overhead_bytes()).sum()
+    size_of::<Entry>() + bytes / count.max(1)
 }
 
 /// Number of snapshots after which a version sweep starts. Entries store only 16 bits of their
@@ -625,9 +626,10 @@ impl Snapshots {
             id,
             latest: self.epoch,
             db: self.databases.lasting(db),
-            bytes: match self.running.is_empty() {
+            keys: tables.iter().map(|it| it.1.len()).sum(),
+            bytes_each: match self.running.is_empty() {
                 true => 0,
-                false => estimate_bytes(&tables),
+                false => mean_key_bytes(&tables),
             },
             tables,
         });
@@ -639,10 +641,9 @@ impl Snapshots {
         tables.map(|(_, table)| table.len()).sum()
     }
 
-    /// Estimates the memory of flushed keys that cannot be freed, because a snapshot needs them.
+    /// Estimates the memory of the keys that were flushed during a snapshot, and are not freed yet.
     pub fn pinned_bytes(&self) -> usize {
-        let pinned = self.flushed.iter().filter(|it| self.needs_flushed(it.id));
-        pinned.map(|it| it.bytes).sum()
+        self.flushed.iter().map(|it| it.keys * it.bytes_each).sum()
     }
 
     fn needs_flushed(&self, id: u64) -> bool {
@@ -667,6 +668,7 @@ impl Snapshots {
                 self.flushed.remove(at);
                 return !self.flushed.is_empty();
             };
+            let before = table.len();
             let more = table.pop_group(slabs, |slabs, mut entry| {
                 let cost = if entry.is_pointing() {
                     HEAP_ENTRY_COST
@@ -677,6 +679,7 @@ impl Snapshots {
                 entry.free(slabs);
                 budget = budget.saturating_sub(cost);
             });
+            flushed.keys -= before - table.len();
             if !more {
                 flushed.tables.pop();
             }

@@ -116,6 +116,11 @@ impl Asking {
         std::mem::take(&mut self.answers)
     }
 
+    /// Estimates the memory of the answers, which are held both as received and decoded.
+    pub fn allocated_bytes(&self) -> usize {
+        3 * self.memory.total
+    }
+
     pub fn has_answers(&self) -> bool {
         !self.answers.is_empty()
     }

@@ -146,7 +146,10 @@ pub(super) fn cache_bytes_max(limit: u64) -> Option<u64> {
 /// Returns by how much the data and `more` bytes exceed the limit.
 #[inline]
 fn excess_bytes(ex: &mut Executor, more: u64) -> u64 {
-    (data_bytes(ex).saturating_add(more)).saturating_sub(data_limit(ex))
+    match (data_bytes(ex).saturating_add(more)).saturating_sub(data_limit(ex)) {
+        0 => 0,
+        excess => excess.saturating_sub(pinned_bytes(ex)),
+    }
 }
 
 #[cold]
@@ -180,10 +183,6 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     ex.memory.index_allowance.refresh(&ex.core.engine);
     // Free already deleted data before evicting anything.
     let excess = free_deleted(ex, reserved + storing, FREE_FIRST);
-    if excess < pinned_bytes(ex) {
-        ex.memory.set_evicts_more(false);
-        return true;
-    }
     let begun = ex.core.used_memory();
     let mut freed = 0;
     let mut room = false;
@@ -227,9 +226,10 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
 
 /// Estimates the flushed data that a snapshot keeps in memory, as far as the host has room for it.
 fn pinned_bytes(ex: &Executor) -> u64 {
-    (ex.core.engine.pinned_bytes() as u64)
-        .min(ex.core.settings.memory_bytes_max)
-        .min(ex.core.host.memory_room())
+    match ex.core.engine.pinned_bytes() as u64 {
+        0 => 0,
+        bytes => (bytes.min(ex.core.settings.memory_bytes_max)).min(ex.core.host.memory_room()),
+    }
 }
 
 /// Frees flushed or lazily deleted data until `more` bytes fit. Returns the remaining excess.

@@ -128,7 +128,7 @@ fn plain(directives: &[&str]) -> Cache {
 
 #[test]
 fn clients_are_not_data() {
-    let loads: [Load; 13] = [
+    let loads: [Load; 14] = [
         ("replies", |it| it.hold(&"GET page\n".repeat(1500))),
         ("input", |it| {
             it.hold(&format!(
@@ -168,6 +168,11 @@ fn clients_are_not_data() {
             it.admin.ok("FT.CREATE index SCHEMA n NUMERIC");
             (0..200).for_each(|n| drop(it.admin.run(&format!("HSET {n} n 1 a 1 b {n:0300}"))));
             it.hold(&"FT.AGGREGATE index * LOAD * WITHCURSOR COUNT 1\n".repeat(100));
+        }),
+        ("the slow log", |it| {
+            it.admin
+                .ok("CONFIG SET slowlog-max-len 9999 slowlog-log-slower-than 0");
+            it.hold(&format!("EXISTS{}\n", format!(" {:0100}", 0).repeat(30)).repeat(2000));
         }),
         ("subscriptions", |it| it.hold_names("SUBSCRIBE")),
         ("watches", |it| it.hold_names("WATCH")),
@@ -219,7 +224,9 @@ fn flushed_keys_that_a_snapshot_needs_are_not_data() {
     client.run("BGSAVE");
     client.ok("FLUSHDB");
     (0..300).for_each(|n| client.ok(&format!("SET {n} {n:010000}")));
-    assert_eq!(client.ask("DBSIZE"), "300");
+    client.run("BGSAVE CANCEL");
+    client.ok("SET last v");
+    assert_eq!(client.ask("DBSIZE"), "301");
 }
 
 #[test]

@@ -48,6 +48,18 @@ pub struct LogEntry {
     pub name: Box<[u8]>,
 }
 
+impl LogEntry {
+    fn allocated_bytes(&self) -> usize {
+        let others = [
+            self.peer.capacity(),
+            self.name.len(),
+            size_of_val(&self.argv[..]),
+        ];
+        let lengths = self.argv.iter().map(|it| it.len()).chain(others);
+        2 * size_of::<LogEntry>() + lengths.map(holdfast_heap::block_bytes).sum::<usize>()
+    }
+}
+
 #[derive(Debug, Default)]
 struct Log {
     /// Newest first.
@@ -58,6 +70,7 @@ struct Log {
 #[derive(Debug, Default)]
 pub struct CommandLog {
     logs: [Log; 3],
+    bytes: usize,
 }
 
 impl CommandLog {
@@ -66,8 +79,13 @@ impl CommandLog {
         let log = &mut self.logs[kind as usize];
         let id = log.next_id;
         log.next_id += 1;
+        self.bytes += entry.allocated_bytes();
         log.entries.push_front(LogEntry { id, ..entry });
-        log.entries.truncate(limits.len);
+        self.shorten(kind, limits.len);
+    }
+
+    pub fn allocated_bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Returns the entries, newest first.
@@ -77,11 +95,14 @@ impl CommandLog {
 
     /// Truncates a log to its newest `len` entries.
     pub fn shorten(&mut self, kind: LogKind, len: usize) {
-        self.logs[kind as usize].entries.truncate(len);
+        let entries = &mut self.logs[kind as usize].entries;
+        for entry in entries.drain(len.min(entries.len())..) {
+            self.bytes -= entry.allocated_bytes();
+        }
     }
 
     pub fn reset(&mut self, kind: LogKind) {
-        self.logs[kind as usize].entries.clear();
+        self.shorten(kind, 0);
     }
 }
 

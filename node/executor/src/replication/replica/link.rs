@@ -263,6 +263,12 @@ pub(crate) fn plan_link(ex: &mut Executor, link: u64) -> Option<LinkPlan> {
         // The whole file is validated before any of it is written to the log.
         _ if is_logged => LoadMode::FromDisk,
         "swapdb" if core.used_memory() < core.host.memory_room() => LoadMode::Beside,
+        "swapdb" => {
+            tracing::warn!(
+                "A second dataset may not fit into memory: a full sync will use the disk"
+            );
+            LoadMode::FromDisk
+        }
         "flush-before-load" => LoadMode::Streaming,
         "on-empty-db" if core.engine.is_empty() => LoadMode::Streaming,
         _ => LoadMode::FromDisk,

@@ -229,10 +229,7 @@ fn log_keys(core: &mut Core, batch: &mut LoadBatch) -> Result<Vec<LongKey>, Stri
             refusal = Some(redis8::NOT_YET);
             return false;
         }
-        let bytes = match value {
-            ValueRef::Str(text) => text.len(),
-            _ => value.memory(),
-        };
+        let bytes = value.full_bytes();
         if bytes > LONG_BYTES && 2 * bytes as u64 > core.host.memory_margin() {
             refusal = Some(LACKS_MEMORY);
             return false;

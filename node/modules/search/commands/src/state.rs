@@ -358,7 +358,7 @@ impl Derived for State {
     }
 
     fn result_bytes(&self) -> usize {
-        self.cursors.allocated_bytes()
+        self.cursors.allocated_bytes() + self.paused.allocated_bytes()
     }
 
     fn reusable_bytes(&self) -> usize {

@@ -141,6 +141,10 @@ pub(crate) struct Remains {
 }
 
 impl Remains {
+    pub fn cursor_bytes(&self) -> usize {
+        self.cursor.as_ref().map_or(0, Cursor::allocated_bytes)
+    }
+
     /// Makes the changes, and writes the first page of the cursor if there is one.
     pub fn apply(
         self,

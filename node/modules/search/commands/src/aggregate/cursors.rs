@@ -26,6 +26,12 @@ pub(crate) struct Cursor {
     pub(super) pages: Pages,
 }
 
+impl Cursor {
+    pub fn allocated_bytes(&self) -> usize {
+        allocated_bytes(&self.pages.output)
+    }
+}
+
 /// Rows that have not been sent yet.
 pub(super) struct Pages {
     pub output: Output,
@@ -66,7 +72,7 @@ impl Cursors {
         if all.map(|it| it.pages.output.memory).sum::<usize>() > BYTES_MAX {
             return Err(format!("Cursors cannot hold more than {BYTES_MAX} bytes"));
         }
-        let bytes = self.open_bytes + allocated_bytes(&cursor.pages.output);
+        let bytes = self.open_bytes + cursor.allocated_bytes();
         crate::query::check_room(bytes, room.max(holdfast_resp::UNCHECKED_BYTES))?;
         let mut id = 1 + rng.below(i32::MAX as u64 - CURSORS_MAX as u64);
         while self.open.contains_key(&id) {
@@ -78,7 +84,7 @@ impl Cursors {
     pub(super) fn put(&mut self, id: u64, cursor: Cursor, now_ms: u64) {
         let expires_ms = now_ms.saturating_add(cursor.idle_ms_max);
         self.due_ms = self.due_ms.min(expires_ms);
-        self.open_bytes += allocated_bytes(&cursor.pages.output);
+        self.open_bytes += cursor.allocated_bytes();
         self.open.insert(id, (cursor, expires_ms));
     }
 
@@ -88,7 +94,7 @@ impl Cursors {
         (self.open.get(&id))
             .filter(|(cursor, expires_ms)| cursor.user == user && now_ms < *expires_ms)?;
         let (cursor, _) = self.open.remove(&id)?;
-        self.open_bytes -= allocated_bytes(&cursor.pages.output);
+        self.open_bytes -= cursor.allocated_bytes();
         Some(cursor)
     }
 
@@ -104,7 +110,7 @@ impl Cursors {
         let ended: Vec<Cursor> = ended.map(|it| it.1.0).collect();
         let count = ended.len();
         for cursor in ended {
-            self.open_bytes -= allocated_bytes(&cursor.pages.output);
+            self.open_bytes -= cursor.allocated_bytes();
             self.end(cursor);
         }
         count

@@ -346,7 +346,7 @@ impl Coordinator {
             Class::Search => query::parts::merge_hits(call, words, &bodies, &mut profile),
             Class::Spellcheck => query::parts::merge_misspelled(call, &bodies),
             Class::Aggregate => {
-                self.merge = Some(Merge::new(engine, call, words, pieces, profile)?);
+                self.merge = Some(Merge::new(call, words, pieces, profile));
                 Ok(())
             }
             Class::Hybrid => {

@@ -1,6 +1,8 @@
 //! Runs the pipeline of a distributed aggregation in slices on the coordinating node. It reads only
 //! the shards' responses, so it freezes no index.
 
+use std::sync::Arc;
+
 use holdfast_aggregate::Result;
 use holdfast_engine::task::{Scope, Slice, Task};
 use holdfast_engine::{Call, Engine};
@@ -14,31 +16,85 @@ use crate::shards::ShardResponse;
 use crate::state::State;
 
 const SLICE: Slice = Slice::of_ns(250_000);
+/// The rows and the reply take about this many times the size of the responses.
+const RESPONSE_COPIES: usize = 8;
 
 /// The reply or the cursor of an aggregation, and its profile.
 type Merged = (Result<(Vec<u8>, Option<Cursor>)>, Profile);
 
-pub(crate) struct Merge {
+pub(crate) enum Merge {
+    Waiting(Box<Input>),
+    Running(Box<Running>),
+}
+
+pub(crate) struct Input {
+    call: OwnedCall,
+    responses: Vec<ShardResponse>,
+    profile: Profile,
+}
+
+pub(crate) struct Running {
     task: Task<Merged>,
     /// Unused, but pooled together with the task's stack.
     scratch: Box<Scratch>,
+    _admission: Arc<usize>,
 }
 
 impl Merge {
     /// `words` are the arguments of `FT.AGGREGATE`, starting at the query string.
     pub fn new(
-        engine: &mut Engine,
         call: &mut Call<'_>,
         words: &[&[u8]],
         responses: Vec<ShardResponse>,
-        mut profile: Profile,
-    ) -> Result<Merge> {
+        profile: Profile,
+    ) -> Merge {
+        let call = OwnedCall::new(call, words);
+        Merge::Waiting(Box::new(Input {
+            call,
+            responses,
+            profile,
+        }))
+    }
+
+    /// Runs one slice, unless other merges must end first. Returns `None` if the reply has been
+    /// written.
+    pub fn advance(self, engine: &mut Engine, call: &mut Call<'_>) -> Result<Option<Merge>> {
+        let input = match self {
+            Merge::Running(running) => return running.advance(engine, call),
+            Merge::Waiting(input) => input,
+        };
+        let bytes = input
+            .responses
+            .iter()
+            .map(|it| RESPONSE_COPIES * it.body.len())
+            .sum();
+        match State::with(engine, |it, _| it.paused.admit_merge(bytes, call.room())) {
+            Some(admission) => {
+                Running::start(engine, call, *input, admission)?.advance(engine, call)
+            }
+            None => Ok(Some(Merge::Waiting(input))),
+        }
+    }
+}
+
+impl Running {
+    fn start(
+        engine: &mut Engine,
+        call: &Call<'_>,
+        input: Input,
+        admission: Arc<usize>,
+    ) -> Result<Box<Running>> {
         let (memory, settings) = State::with(engine, |it, _| {
             (it.paused.take_memory(), it.settings.clone())
         });
         let (stack, scratch) = memory?;
         let reply_bytes_max = crate::query::bytes_allowed(engine, call);
-        let (call, user) = (OwnedCall::new(call, words), engine.finding.user.clone());
+        let Input {
+            call,
+            responses,
+            mut profile,
+        } = input;
+        let user = engine.finding.user.clone();
         let task = Task::new(stack, engine.finding.clock, move |scope: &Scope<'_>| {
             let bodies: Vec<&[u8]> = responses.iter().map(|it| &it.body[..]).collect();
             let merging = Merging {
@@ -50,13 +106,20 @@ impl Merge {
             let (reply, cursor) = call.run(|call| merge_rows(merging, call, &bodies, &mut profile));
             (cursor.map(|it| (reply, it)), profile)
         });
-        Ok(Merge { task, scratch })
+        Ok(Box::new(Running {
+            task,
+            scratch,
+            _admission: admission,
+        }))
     }
 
-    /// Runs one slice. Returns `None` if the reply has been written.
-    pub fn advance(mut self, engine: &mut Engine, call: &mut Call<'_>) -> Result<Option<Merge>> {
+    fn advance(
+        mut self: Box<Self>,
+        engine: &mut Engine,
+        call: &mut Call<'_>,
+    ) -> Result<Option<Merge>> {
         let Some(((result, profile), stack)) = self.task.resume(engine, None, SLICE) else {
-            return Ok(Some(self));
+            return Ok(Some(Merge::Running(self)));
         };
         State::with(engine, |state, _| {
             state.paused.put_memory(stack, self.scratch);

@@ -81,6 +81,7 @@ pub(crate) fn start(engine: &mut Engine, call: &mut Call<'_>, body: impl Body) -
     };
     let name = view::resolve(engine, call, call.arg(1))?;
     State::with(engine, |state, engine| {
+        state.paused.free_stack(engine, call.room());
         let index = view::prepare(state, engine, call, &name)?;
         let (stack, scratch) = state.paused.take_memory().map_err(CmdError::Static)?;
         let context = Context {

@@ -1,7 +1,7 @@
 //! The paused queries of all indexes, which get slices in turn.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use holdfast_engine::Engine;
 use holdfast_engine::retained::{RETAINED_BYTES_MAX, Retention};
@@ -14,6 +14,8 @@ use crate::state::{Indexes, State};
 
 /// With this many paused queries, further queries wait. Each needs a stack and working memory.
 const PAUSED_MAX: usize = 8;
+/// With less free memory than this, a further task does not get a stack of its own.
+const TASK_ROOM_BYTES: usize = 32 << 20;
 /// When the old values or the pending keys of a frozen index reach this share of their limit,
 /// clients' writes to the index wait.
 const HOLDING_SHARE: f64 = 0.5;
@@ -57,11 +59,40 @@ pub(crate) struct Paused {
     /// Whether a query has ended since the executor last granted a slice.
     has_ended: bool,
     spare: Vec<(Stack, Box<Scratch>)>,
+    /// The estimated memory of each running merge.
+    merges: Vec<Weak<usize>>,
 }
 
 impl Paused {
     pub fn is_full(&self) -> bool {
         self.running.len() >= PAUSED_MAX
+    }
+
+    /// Estimates the memory of the running merges and of the uncollected replies.
+    pub fn allocated_bytes(&self) -> usize {
+        let merges = self.merges.iter().filter_map(|it| Some(*it.upgrade()?));
+        let answers = self.finished.values().map(|it| &it.answer);
+        let replies = answers
+            .map(|it| it.reply.as_ref().map_or(0, Vec::capacity) + it.remains.cursor_bytes());
+        merges.chain(replies).sum()
+    }
+
+    /// Admits a merge that needs about `bytes`, until the result is dropped. Returns `None` if it
+    /// must wait for others.
+    pub(super) fn admit_merge(&mut self, bytes: usize, room: usize) -> Option<Arc<usize>> {
+        self.merges.retain(|it| it.strong_count() > 0);
+        let fits = self.merges.len() < PAUSED_MAX
+            && self.allocated_bytes() + bytes + TASK_ROOM_BYTES <= room;
+        let share = (fits || self.merges.is_empty()).then(|| Arc::new(bytes))?;
+        self.merges.push(Arc::downgrade(&share));
+        Some(share)
+    }
+
+    /// Finishes the next query if there is no `room` for another stack.
+    pub(super) fn free_stack(&mut self, engine: &Engine, room: usize) {
+        if self.spare.is_empty() && room < TASK_ROOM_BYTES {
+            self.resume(0, engine, Slice::UNLIMITED);
+        }
     }
 
     pub(super) fn take_memory(&mut self) -> Result<(Stack, Box<Scratch>), &'static str> {
