@@ -210,7 +210,7 @@ pub(crate) struct Forwarding {
     pub(super) uplinks: BTreeMap<Option<NodeId>, Uplink>,
     barred: BTreeMap<NodeId, Barred>,
     primary_link: PrimaryLink,
-    pub(super) outage: super::outage::Outage,
+    pub(super) outages: super::outage::Outages,
     /// The error returned to clients while the server is not ready to serve them.
     pub(super) awaited: Option<Arc<str>>,
     /// Clients that have something to send.

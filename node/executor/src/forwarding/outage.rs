@@ -3,25 +3,28 @@
 //! Commands wait through a failover. Once a shard has been unavailable for longer than that, its
 //! unsent commands are refused whenever the budget for waiting work is exhausted.
 
+use holdfast_ids::NodeId;
+use std::collections::BTreeMap;
+
 /// A failover takes less than this.
 const FAILOVER_MS: u64 = 5000;
 /// An outage is over once no command has waited for this long.
 const QUIET_MS: u64 = 2000;
 
-/// The period during which commands have had no link to their shard.
+/// For each listed primary, when commands first and last had no link to it.
 #[derive(Debug, Default)]
-pub(super) struct Outage {
-    since_ms: u64,
-    until_ms: u64,
-}
+pub(super) struct Outages(BTreeMap<Option<NodeId>, (u64, u64)>);
 
-impl Outage {
-    /// Records such a command. Returns whether the period is longer than a failover.
-    pub fn extend(&mut self, now_ms: u64) -> bool {
-        if now_ms >= self.until_ms {
-            self.since_ms = now_ms;
-        }
-        self.until_ms = now_ms + QUIET_MS;
-        now_ms >= self.since_ms + FAILOVER_MS
+impl Outages {
+    /// Records such a command. Returns whether the outage is longer than a failover.
+    pub fn extend(&mut self, primary: Option<NodeId>, now_ms: u64) -> bool {
+        let (first_ms, last_ms) = self.0.entry(primary).or_insert((now_ms, now_ms));
+        *last_ms = now_ms;
+        now_ms >= *first_ms + FAILOVER_MS
+    }
+
+    pub fn forget_ended(&mut self, now_ms: u64) {
+        self.0
+            .retain(|_, (_, last_ms)| now_ms < *last_ms + QUIET_MS);
     }
 }

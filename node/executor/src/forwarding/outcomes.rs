@@ -327,6 +327,7 @@ impl Forwarding {
             false => limit_ms,
         };
         self.acknowledge_and_shrink(core);
+        self.outages.forget_ended(now_ms);
         self.listed.retain(|id| core.conns.get(*id).is_some());
         for id in self.listed.clone() {
             for at in lanes_of(core, id) {
@@ -355,9 +356,18 @@ impl Forwarding {
         }
         let refusing = self.refusing_node(core, migrate, lane);
         let uplink = next_destination(core, migrate, lane).and_then(|to| self.uplinks.get(&to));
+        let owner = || {
+            Some(
+                core.shard
+                    .routing
+                    .as_ref()?
+                    .owner(lane.commands.front()?.slot?)?
+                    .node,
+            )
+        };
         let is_shed = !core.settings.mode.is_durable_server()
             && uplink.is_none_or(|it| it.offer == Offer::Wait)
-            && self.outage.extend(now_ms)
+            && self.outages.extend(owner(), now_ms)
             && core.budget.is_exhausted();
         if !is_late && !is_shed && refusing.is_none() {
             return;
