@@ -138,6 +138,11 @@ impl Core {
         self.conns.get(id).is_none_or(is_small) || self.make_output_room(id, 0)
     }
 
+    /// Returns whether a reply of about `bytes` may be built. If not, the client is closed.
+    pub(crate) fn admits_reply(&mut self, id: ConnId, bytes: usize) -> bool {
+        bytes <= UNCHECKED_BYTES || self.make_output_room(id, bytes)
+    }
+
     /// Like [`Core::bound_output`], for a piece of any size.
     #[cold]
     pub(crate) fn make_output_room(&mut self, id: ConnId, bytes: usize) -> bool {

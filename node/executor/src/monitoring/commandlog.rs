@@ -31,9 +31,13 @@ fn show(ex: &mut Executor, id: ConnId, kind: LogKind, count: i64) {
     let entries = ex.core.observer.log.entries(kind);
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let count = count.min(entries.len());
+    let bytes = entries.take(count).map(|it| it.allocated_bytes()).sum();
+    if !ex.core.admits_reply(id, bytes) {
+        return;
+    }
     let out = &mut ex.core.conns[id].out.buf;
     write::array(out, count);
-    for entry in entries.take(count) {
+    for entry in ex.core.observer.log.entries(kind).take(count) {
         write::array(out, 6);
         write::int(out, entry.id as i64);
         write::int(out, entry.at_s as i64);

@@ -145,23 +145,31 @@ fn spublish(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     publish_any(ex, id, argv, true);
 }
 
-/// Returns the channels or patterns that have subscribers on any node and satisfy `is_wanted`.
-fn subscribed(ex: &Executor, kind: Kind, is_wanted: impl Fn(&[u8]) -> bool) -> BTreeSet<&[u8]> {
+/// Returns the channels or patterns of each node's subscribers, with repetitions.
+fn all_names(ex: &Executor, kind: Kind) -> impl Iterator<Item = &[u8]> {
     let elsewhere = ex
         .forwarding
         .peers
         .counts()
-        .flat_map(|it| it.of(kind).keys());
+        .flat_map(move |it| it.of(kind).keys());
     let all = ex.pubsub.of(kind).keys().chain(elsewhere);
     all.map(|name| &name[..])
-        .filter(|it| is_wanted(it))
-        .collect()
+}
+
+/// Returns the channels or patterns that have subscribers on any node and satisfy `is_wanted`.
+fn subscribed(ex: &Executor, kind: Kind, is_wanted: impl Fn(&[u8]) -> bool) -> BTreeSet<&[u8]> {
+    all_names(ex, kind).filter(|it| is_wanted(it)).collect()
 }
 
 fn list_channels(ex: &mut Executor, id: ConnId, pattern: Option<&&[u8]>, kind: Kind) {
-    let names = subscribed(ex, kind, |name| {
-        pattern.is_none_or(|p| glob::matches(p, name))
-    });
+    const FRAMING_BYTES: usize = 16;
+    let is_wanted = |name: &[u8]| pattern.is_none_or(|p| glob::matches(p, name));
+    let wanted = all_names(ex, kind).filter(|it| is_wanted(it));
+    let bytes = wanted.map(|it| it.len() + FRAMING_BYTES).sum();
+    if !ex.core.admits_reply(id, bytes) {
+        return;
+    }
+    let names = subscribed(ex, kind, is_wanted);
     let names: Vec<Box<[u8]>> = names.into_iter().map(Box::from).collect();
     let out = ex.core.out(id);
     write::array(out, names.len());

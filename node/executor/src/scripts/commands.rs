@@ -284,7 +284,15 @@ fn function_flush(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn function_dump(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if !ex.core.may_show_functions(id) {
+    let bytes = ex
+        .core
+        .engine
+        .catalog
+        .of(Library)
+        .iter()
+        .map(<[u8]>::len)
+        .sum();
+    if !ex.core.may_show_functions(id) || !ex.core.admits_reply(id, bytes) {
         return;
     }
     let codec = crate::core::engine::dump_codec(&ex.core.config, ex.core.engine.config().limits).0;

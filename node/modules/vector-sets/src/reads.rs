@@ -143,7 +143,7 @@ pub fn vrandmember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         (None, None) => call.reply_null(),
         (None, Some(_)) => call.reply_array(0),
         (Some(set), None) => reply_any(call, set),
-        (Some(set), Some((count, false))) => reply_distinct(call, set, count.min(set.len())),
+        (Some(set), Some((count, false))) => reply_distinct(call, set, count.min(set.len()))?,
         (Some(set), Some((count, true))) => {
             call.reply_array(count);
             for _ in 0..count {
@@ -162,7 +162,12 @@ fn reply_any(call: &mut Call<'_>, set: &VectorSet) {
 
 /// Replies with `count` distinct random elements, using a partial Fisher-Yates shuffle that records
 /// only the displaced indexes.
-fn reply_distinct(call: &mut Call<'_>, set: &VectorSet, count: usize) {
+fn reply_distinct(
+    call: &mut Call<'_>,
+    set: &VectorSet,
+    count: usize,
+) -> Result<(), holdfast_engine::CmdError> {
+    call.check_room(count * 2 * size_of::<(usize, usize)>())?;
     let mut moved: BTreeMap<usize, usize> = BTreeMap::new();
     call.reply_array(count);
     for first in 0..count {
@@ -171,6 +176,7 @@ fn reply_distinct(call: &mut Call<'_>, set: &VectorSet, count: usize) {
         let index = moved.insert(drawn, displaced).unwrap_or(drawn);
         call.reply_bulk(&set.nth(index).name);
     }
+    Ok(())
 }
 
 /// Parses a range bound: `-`, `+`, `[name` or `(name`.

@@ -87,6 +87,9 @@ fn target(call: &Call<'_>, set: &VectorSet) -> Result<(Code<'static>, usize), Cm
     Ok((set.coding.encode(&vector).ok_or(INVALID_VECTOR)?, next))
 }
 
+/// The working memory of a search for each result.
+const RESULT_BYTES: usize = 64;
+
 pub fn vsim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let earlier = engine.take_resumed::<SetSearch>();
     // A command that pauses counts as one access.
@@ -99,7 +102,9 @@ pub fn vsim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return DONE;
     };
     let (code, next) = target(call, set)?;
-    let search = SetSearch::new(call, set.coding, code, Options::parse(call, next)?);
+    let options = Options::parse(call, next)?;
+    call.check_room(options.count.min(set.len()) * RESULT_BYTES)?;
+    let search = SetSearch::new(call, set.coding, code, options);
     let Some((found, options)) = search.run(engine, earlier) else {
         return DONE;
     };

@@ -150,7 +150,11 @@ fn copy(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let ttl = engine.expiry(call, from).map_or(Ttl::Clear, Ttl::At);
     let source = engine.peek_value(call, from);
-    call.check_room(source.map_or(0, ValueRef::full_bytes))?;
+    call.check_room(source.map_or(0, |it| match it {
+        // A copy stays compressed.
+        ValueRef::List(_) => it.memory(),
+        _ => it.full_bytes(),
+    }))?;
     if let Some(value) = source.map(ValueRef::for_others) {
         in_db(call, db, |call| {
             let (old, new) = (engine.overwritten_type(call, to), value.ty());

@@ -49,7 +49,7 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
-    fn allocated_bytes(&self) -> usize {
+    pub fn allocated_bytes(&self) -> usize {
         let others = [
             self.peer.capacity(),
             self.name.len(),
@@ -98,6 +98,14 @@ impl CommandLog {
         let entries = &mut self.logs[kind as usize].entries;
         for entry in entries.drain(len.min(entries.len())..) {
             self.bytes -= entry.allocated_bytes();
+        }
+    }
+
+    /// Drops the oldest entry of a log if all logs take more than `bytes_max`.
+    pub fn limit_growth(&mut self, kind: LogKind, bytes_max: usize) {
+        if self.bytes > bytes_max {
+            let len = self.entries(kind).len();
+            self.shorten(kind, len.saturating_sub(1));
         }
     }
 

@@ -220,6 +220,10 @@ impl Core {
                     peer: c.map(|c| c.info.peer_name()).unwrap_or_default(),
                     name: c.map(|c| c.identity.name().into()).unwrap_or_default(),
                 };
+                let room = self.host.memory_room() as usize / 4;
+                self.observer
+                    .log
+                    .limit_growth(kind, room.max(holdfast_resp::UNCHECKED_BYTES));
                 self.observer.log.push(kind, limits, entry);
             }
             self.observer.log.shorten(kind, limits.len);

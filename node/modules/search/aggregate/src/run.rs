@@ -30,11 +30,25 @@ pub trait Documents {
 pub struct Budget {
     bytes_max: usize,
     used: usize,
+    room: Option<fn() -> u64>,
 }
 
 impl Budget {
+    /// Memory up to this size is always available.
+    const BYTES_MIN: usize = 1 << 20;
+
     pub fn new(bytes_max: usize) -> Self {
-        Budget { bytes_max, used: 0 }
+        Budget {
+            bytes_max,
+            used: 0,
+            room: None,
+        }
+    }
+
+    /// Also limits the query to a share of what the process can still allocate, which concurrent
+    /// queries reduce.
+    pub fn within(self, room: Option<fn() -> u64>) -> Self {
+        Budget { room, ..self }
     }
 
     pub fn spend(&mut self, bytes: usize) -> Result<()> {
@@ -49,12 +63,15 @@ impl Budget {
 
     /// Evaluates an expression, whose temporary values may be as large as the whole budget.
     fn evaluate(&self, expression: &Expression, inputs: &[usize], row: &Row) -> Result<Value> {
-        const BYTES_MIN: usize = 1 << 20;
         let property = |at: usize| row.cell(inputs[at]).cloned();
-        expression.evaluate_within(&property, self.bytes_max.max(BYTES_MIN))
+        expression.evaluate_within(&property, self.bytes_max.max(Self::BYTES_MIN))
     }
 
     fn check(&self, bytes: usize) -> Result<()> {
+        let total = self.used.saturating_add(bytes);
+        if total > Self::BYTES_MIN && self.room.is_some_and(|room| room() / 4 < total as u64) {
+            return Err("OOM The query needs more memory than the node has left".into());
+        }
         match bytes > self.bytes_max - self.used {
             true => Err(format!(
                 "The query needs more than {} bytes of memory",

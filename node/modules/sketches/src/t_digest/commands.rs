@@ -121,6 +121,13 @@ fn merge(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             "ERR T-Digest: too many centroids to merge at once",
         ));
     }
+    // The centroids are collected in a buffer that doubles, and then sorted.
+    call.check_room(
+        3 * sources
+            .iter()
+            .map(|it| size_of_val(&it.nodes[..]))
+            .sum::<usize>(),
+    )?;
     sum.add_all(&sources).map_err(|_| OVERFLOW)?;
     let compression = sum.compression;
     *engine.write_or_create(call, key, || Digest::new(compression))? = sum;

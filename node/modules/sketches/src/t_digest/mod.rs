@@ -132,6 +132,9 @@ impl Digest {
             }
         }
         self.nodes.truncate(last + 1);
+        if self.nodes.capacity() > 4 * self.nodes.len() {
+            self.nodes.shrink_to(2 * self.nodes.len());
+        }
         Ok(())
     }
 

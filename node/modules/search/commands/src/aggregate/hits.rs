@@ -46,7 +46,8 @@ impl Hits<'_> {
     }
 
     pub fn run(&self, plan: Plan, deadline: Deadline, rng: &mut Rng) -> Result<Output> {
-        let mut run = Run::new(plan, Budget::new(reply_bytes_max(self.view)));
+        let budget = Budget::new(reply_bytes_max(self.view)).within(self.view.memory.0);
+        let mut run = Run::new(plan, budget);
         let mut loader = self.loader(deadline, rng);
         for at in 0..self.docs.len() {
             if !run.wants_more() {

@@ -33,8 +33,11 @@ pub(crate) fn bytes_allowed(engine: &Engine, call: &Call<'_>) -> usize {
     engine.config().reply_bytes_max.min(call.room() / 6)
 }
 
+/// Like [`bytes_allowed`], but shrinks if other queries take memory meanwhile.
 pub(crate) fn reply_bytes_max(view: &View<'_>) -> usize {
-    view.reply_bytes_max.min(QUERY_BYTES_MAX)
+    view.reply_bytes_max
+        .min(QUERY_BYTES_MAX)
+        .min(view.room() / 4)
 }
 
 /// Fails unless `bytes` fit into `room`, which comes from [`View::room`].

@@ -185,6 +185,7 @@ impl<'a> Options<'a> {
             slop: self.slop,
             in_order: self.in_order,
             language: self.language,
+            room: view.memory.0,
             min_prefix: view.settings.min_prefix as usize,
             max_expansions: view.settings.max_expansions as usize,
             ..Search::default()
@@ -271,7 +272,11 @@ impl<'a> Options<'a> {
     pub fn reasons(&self, view: &mut View<'_>, query: &Query, hits: &[Hit]) -> Result<Vec<Reason>> {
         if !self.explains_scores {
             return Ok(Vec::new());
-        } else if self.compares_payloads {
+        }
+        // The explanation of a few terms.
+        const REASON_BYTES: usize = 2048;
+        super::check_room(hits.len() * REASON_BYTES, view.room())?;
+        if self.compares_payloads {
             let reason = |hit: &Hit| Reason {
                 text: match hit.score {
                     0.0 => "Payloads provided to scorer vary in length".into(),

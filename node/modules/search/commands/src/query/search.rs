@@ -72,11 +72,12 @@ pub(super) fn search(
     let hits = found.hits.get(request.offset..).unwrap_or_default();
     profile.step("Sorter", found.hits.len());
     let frame = request.frame(found.total, hits.len(), page.format);
-    let end_max = call.reply.len() + reply_bytes_max(view).min(view.output_bytes_max);
+    let start = call.reply.len();
     frame.open(call, profile);
     let reasons = request.options.reasons(view, &query, hits)?;
     for (at, hit) in hits.iter().enumerate() {
         deadline.check()?;
+        let end_max = start + reply_bytes_max(view).min(view.output_bytes_max);
         frame.open_result(call);
         page.reply_hit(view, call, &found, (hit, reasons.get(at)), end_max)?;
         frame.close_result(call);
@@ -226,12 +227,12 @@ impl<'a> Page<'a> {
         let size = |it: &(Option<Value>, usize)| {
             3 * size_of_val(it) + it.0.as_ref().map_or(0, Value::memory)
         };
-        let (mut top, mut kept_bytes, room) = (Top::new(end), 0, view.room());
+        let (mut top, mut kept_bytes) = (Top::new(end), 0);
         for (at, hit) in found.hits.iter().enumerate() {
             deadline.check()?;
             let entry = (self.sort_value(view, &found, hit)?, at);
             kept_bytes += size(&entry);
-            check_room(kept_bytes, room)?;
+            check_room(kept_bytes, view.room())?;
             top.offer(entry, order, |it| kept_bytes -= size(&it));
         }
         let sorted = top.take(order, drop).into_iter();

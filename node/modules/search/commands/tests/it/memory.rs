@@ -148,3 +148,16 @@ fn queries_that_multiply_their_documents_need_room() {
         }
     }
 }
+
+#[test]
+fn the_list_of_hits_stops_at_the_free_memory() {
+    let mut node = with_index("SCHEMA a NUMERIC");
+    settle(&mut node, PLENTY);
+    (0..33_000).for_each(|n| drop(node.run(&format!("HSET {n} a 1"))));
+    settle(&mut node, PLENTY);
+    let count = "FT.AGGREGATE i * GROUPBY 0 REDUCE COUNT 0";
+    assert!(node.run(count).contains("33000"));
+    ROOM_MIB.set(2);
+    assert!(node.run(count).contains("OOM The query"));
+    assert_eq!(node.run(COUNT), "[33000]");
+}

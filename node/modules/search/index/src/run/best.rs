@@ -103,6 +103,15 @@ impl<'a> Best<'a> {
             .is_none_or(|bar| Self::order(self.ascending, hit, bar).is_lt())
     }
 
+    /// Returns the size of the list if the next push doubles it, and otherwise 0.
+    #[inline]
+    pub(super) fn full_bytes(&self) -> usize {
+        match self.kept.len() == self.kept.capacity() {
+            true => size_of_val(&self.kept[..]),
+            false => 0,
+        }
+    }
+
     pub(super) fn push(&mut self, hit: Ranked<'a>) {
         self.kept.push(hit);
         if self.kept.len() / 2 > self.limit {

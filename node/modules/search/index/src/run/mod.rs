@@ -36,6 +36,9 @@ const STEPS: usize = if cfg!(madsim) { 4 } else { 512 };
 const SETS_SIZE: usize = 64 << 20;
 const SETS_SIZE_PER_DOC: usize = 128;
 
+/// Working memory up to this size is not checked against [`Search::room`].
+const UNCHECKED_BYTES: usize = 1 << 20;
+
 /// Limit on the total number of terms that a query expands to. Raised to `max_expansions` if that
 /// is larger.
 const TERMS_MAX: usize = 1 << 20;
@@ -137,8 +140,8 @@ pub(crate) struct Run<'a> {
     /// One list of `(document, vector distance)` per name in [`Query::distance_names`], sorted by
     /// document.
     distances: Vec<Distances>,
-    /// Steps left until the next timeout check. The next two fields are the remaining memory and
-    /// term budgets.
+    /// Steps left until the next timeout check. The next two fields are the memory of the sets and
+    /// the remaining term budget.
     steps: usize,
     sets_size: usize,
     terms: usize,
@@ -178,7 +181,7 @@ impl<'a> Run<'a> {
             positions: Positions::default(),
             distances: Vec::new(),
             steps: STEPS,
-            sets_size: SETS_SIZE + SETS_SIZE_PER_DOC * index.len(),
+            sets_size: 0,
             terms: TERMS_MAX.max(search.max_expansions),
             failure: None,
         }
@@ -205,12 +208,25 @@ impl<'a> Run<'a> {
 
     /// Charges `size` bytes to the memory budget. Returns whether the search may continue.
     fn reserve(&mut self, size: usize) -> bool {
-        match self.sets_size.checked_sub(size) {
-            Some(left) => self.sets_size = left,
-            None => {
-                (self.failure, self.steps) =
-                    (Some(Error::new("The query needs too much memory")), 0)
-            }
+        self.sets_size += size;
+        if self.sets_size > SETS_SIZE + SETS_SIZE_PER_DOC * self.index.len() {
+            (self.failure, self.steps) = (Some(Error::new("The query needs too much memory")), 0);
+        }
+        self.may_double(self.sets_size)
+    }
+
+    /// Fails the search unless the process has room for twice `size` more bytes. Returns whether the
+    /// search may continue.
+    #[inline]
+    fn may_double(&mut self, size: usize) -> bool {
+        if size > UNCHECKED_BYTES
+            && self
+                .search
+                .room
+                .is_some_and(|room| room() < 2 * size as u64)
+        {
+            let error = Error::new("OOM The query needs more memory than the node has left");
+            (self.failure, self.steps) = (Some(error), 0);
         }
         self.failure.is_none()
     }
@@ -359,7 +375,7 @@ impl<'a> Run<'a> {
             if order == Order::Score {
                 hit = Best::by_score(doc, hit.hit.score, meta.written);
             }
-            if best.admits(&hit) {
+            if best.admits(&hit) && run.may_double(best.full_bytes()) {
                 best.push(hit);
             }
         });

@@ -79,6 +79,8 @@ pub struct Search<'a> {
     /// Polled periodically. If it keeps returning `true`, the search fails with
     /// `Timeout limit was reached`. The caller may also pause the search here.
     pub timed_out: Option<&'a dyn Fn() -> bool>,
+    /// Returns how many bytes the process can still allocate.
+    pub room: Option<fn() -> u64>,
     /// Minimum length of a prefix, suffix or infix; shorter ones match nothing. Defaults to 2.
     pub min_prefix: usize,
     /// Maximum number of terms that one pattern or fuzzy word may match. Exceeding it is an error.
@@ -101,6 +103,7 @@ impl Default for Search<'_> {
             accept: None,
             hashes: None,
             timed_out: None,
+            room: None,
             min_prefix: 2,
             max_expansions: 100_000,
         }
