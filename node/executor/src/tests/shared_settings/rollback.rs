@@ -173,11 +173,8 @@ fn rules_never_name_a_command_that_release_1_0_lacks() {
     for command in [
         "ACL SETUSER ops +@all -holdfast|resync",
         "ACL SETUSER ops \"(~* +HOLDFAST|Differences)\"",
-        "ACL LOAD",
     ] {
-        assert!(
-            node.change(command).contains("Unknown command"),
-            "{command}"
-        );
+        assert!(node.change(command).contains("rollback"), "{command}");
     }
+    assert!(node.change("ACL LOAD").contains("Unknown command"));
 }
