@@ -44,7 +44,7 @@ impl Input {
     }
 
     /// Whether the client has closed its sending side.
-    pub(crate) fn is_over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.is_over
     }
 

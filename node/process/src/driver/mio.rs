@@ -9,6 +9,7 @@
 //! must not be read for now, because its commands are waiting, stays in `stalled`.
 
 use super::Clock;
+use super::catch_up::{CatchUp, has_unread, hung_up};
 use super::io_thread::Sleeper;
 use super::links::{Links, is_link};
 use super::listeners::{Listener, listeners};
@@ -108,6 +109,7 @@ pub struct MioDriver {
     links: Links,
     remotes: Remotes,
     remote_events: Vec<Event>,
+    catch_up: CatchUp,
     turns_unpolled: u32,
     /// The start time of the turn that preceded the most recent poll.
     polled_us: u64,
@@ -196,6 +198,7 @@ impl MioDriver {
                 waker: parts.waker,
             })),
             remote_events: Vec::new(),
+            catch_up: CatchUp::default(),
             turns_unpolled: 0,
             polled_us: 0,
             title: None,
@@ -247,17 +250,26 @@ impl MioDriver {
         let mut log = crate::logging::CatchUp::new();
         loop {
             events.clear();
+            let mut sleep = None;
             if self.must_poll() {
                 let timeout = self.timeout();
+                if !timeout.is_zero() && self.executor.takes_input() {
+                    sleep = Some((self.clock.now().mono_us, timeout.as_micros() as u64));
+                }
                 let polled = self.poll.poll(&mut events, Some(timeout));
                 self.remotes.get_up();
                 match polled {
                     Ok(()) => {}
+                    // The process may have been frozen, so this does not count as sleep.
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
                     Err(e) => return Err(e),
                 }
             }
             self.executor.begin_turn(self.clock.now());
+            if let Some((from_us, max_us)) = sleep {
+                let slept_us = self.executor.core.now.mono_us.saturating_sub(from_us);
+                self.catch_up.on_idle(slept_us.min(max_us));
+            }
             let mut woken = false;
             for event in &events {
                 match event.token().0 {
@@ -312,18 +324,30 @@ impl MioDriver {
                     self.listeners.clear();
                 }
             }
-            if self.accept_pending && self.executor.core.now.mono_ms() >= self.accept_not_before_ms
-            {
+            if self.can_accept() && self.catch_up.accepts() {
                 self.accept();
             }
             let executor = &mut self.executor;
             let tell = |news| executor.on_message(ToExecutor::Forwarding(news));
             (self.links).read_peers(self.poll.registry(), &mut self.buffer, tell);
-            self.read_all();
+            let is_caught_up = self.executor.takes_input() && {
+                (self.remotes).receive(
+                    &mut self.executor,
+                    &mut self.remote_events,
+                    self.catch_up.is_active(),
+                );
+                self.notice_stall();
+                !self.catch_up.is_active() || self.drain_closed()
+            };
+            if is_caught_up {
+                self.read_all();
+            }
             let executor = &mut self.executor;
             let tell = |news| executor.on_message(ToExecutor::Forwarding(news));
             (self.links).read(self.poll.registry(), &mut self.buffer, tell);
-            self.execute_remote();
+            if is_caught_up {
+                self.execute_remote();
+            }
             if self.executor.has_background_work() {
                 let (before, cpu_before) = (self.clock.now(), thread_cpu_us());
                 self.executor.end_turn();
@@ -378,8 +402,9 @@ impl MioDriver {
     /// Returns the poll timeout. Also marks this thread as about to sleep, so that from now on an
     /// I/O thread with new work wakes it.
     fn timeout(&mut self) -> Duration {
-        let come = self.remotes.exist() && self.remotes.lie_down();
-        if come && self.executor.takes_input() {
+        let come =
+            self.remotes.exist() && self.remotes.lie_down() || !self.remote_events.is_empty();
+        if (come || self.catch_up.is_active()) && self.executor.takes_input() {
             return Duration::ZERO;
         }
         let timeout = self.timeout_of_own();
@@ -415,6 +440,10 @@ impl MioDriver {
             s.listed = true;
             self.unread.push(index);
         }
+    }
+
+    fn can_accept(&self) -> bool {
+        self.accept_pending && self.executor.core.now.mono_ms() >= self.accept_not_before_ms
     }
 
     fn accept(&mut self) {
@@ -482,6 +511,9 @@ impl MioDriver {
                 return;
             }
         };
+        if self.catch_up.is_active() {
+            self.catch_up.unexamined.push(conn);
+        }
         if stream.is_handshaking() {
             let limit = HANDSHAKE_LIMIT.as_millis() as u64;
             self.handshakes
@@ -520,21 +552,93 @@ impl MioDriver {
         Ok(())
     }
 
+    /// Starts to [catch up](super::catch_up) if no input has been executed for long.
+    fn notice_stall(&mut self) {
+        if self.catch_up.begins(self.clock.now().mono_us) {
+            let own = self.sockets.iter().flatten().map(|it| it.conn);
+            let mut all: Vec<ConnId> = own.chain(self.remotes.all()).collect();
+            all.sort_by_cached_key(|it| self.executor.core.conns.get(*it).map(|c| c.id));
+            self.catch_up.unexamined = all;
+            self.accept_pending = true;
+            if self.can_accept() {
+                self.accept();
+            }
+        }
+    }
+
+    /// Executes the input of closed connections. Returns whether open ones may continue.
+    #[cold]
+    fn drain_closed(&mut self) -> bool {
+        let unexamined = self.catch_up.unexamined.drain(..);
+        for conn in hung_up(unexamined.filter_map(|it| self.executor.core.conns.get(it))) {
+            self.executor.on_hang_up(conn);
+            self.catch_up.closed.push_back(conn);
+        }
+        for conn in std::mem::take(&mut self.catch_up.drained) {
+            self.read_closed(conn);
+        }
+        let end_us = self.clock.now().mono_us + READING_US_MAX;
+        while let Some(&conn) = self.catch_up.closed.front()
+            && self.executor.takes_input()
+            && self.clock.now().mono_us < end_us
+        {
+            let is_reading = self.remotes.execute_one(&mut self.executor, conn);
+            let may_have_input = self.executor.wants_bytes(conn) && {
+                let c = &self.executor.core.conns[conn];
+                // TLS has a buffer of its own.
+                !c.input.is_over() && (is_reading || c.info.tls || has_unread(c.info.fd))
+            };
+            if may_have_input && self.remotes.has(conn) {
+                std::thread::yield_now();
+                break;
+            }
+            if !may_have_input || !self.read_closed(conn) {
+                self.catch_up.closed.pop_front();
+                self.catch_up.drained.push(conn);
+            }
+        }
+        if self.executor.takes_input() {
+            self.handle_remote_events();
+        }
+        self.catch_up.has_backlog &= self.can_accept();
+        self.catch_up.ends(self.clock.now().mono_us)
+    }
+
+    /// Reads a closed connection once, if this thread owns it, and executes its commands. Returns
+    /// whether it can be read again.
+    fn read_closed(&mut self, conn: ConnId) -> bool {
+        match self.sockets.get_mut(conn.index as usize) {
+            Some(Some(s)) if s.conn == conn && self.executor.takes_input() => {
+                (s.peer_closed, s.listed) = (true, true);
+            }
+            _ => return false,
+        }
+        self.unread.retain(|it| *it != conn.index);
+        self.stalled.retain(|it| *it != conn.index);
+        let has_more = self.read_one(conn.index, &mut 0);
+        self.unread.extend(has_more.then_some(conn.index));
+        self.executor.on_reads(&self.reads, &self.buffer);
+        self.reads.clear();
+        has_more
+    }
+
     /// Executes the commands that the I/O threads have read.
     fn execute_remote(&mut self) {
         if !self.remotes.exist() || !self.executor.takes_input() {
             return;
         }
-        let mut events = std::mem::take(&mut self.remote_events);
         let (clock, end_us) = (&self.clock, self.executor.core.now.mono_us + READING_US_MAX);
         let is_late = || clock.now().mono_us >= end_us;
-        let remotes = &mut self.remotes;
-        if !remotes.execute(&mut self.executor, &mut events, is_late) {
-            self.remote_events = events;
-            return;
+        if self.remotes.execute(&mut self.executor, is_late) {
+            self.handle_remote_events();
         }
-        for event in events.drain(..) {
+    }
+
+    /// Handles the events of the connections that have no unexecuted batch.
+    fn handle_remote_events(&mut self) {
+        for event in std::mem::take(&mut self.remote_events) {
             match event {
+                _ if self.remotes.has_arrived(event.conn()) => self.remote_events.push(event),
                 Event::InputOver(conn) => {
                     self.executor.on_input_over(conn);
                     self.executor.core.mark_dirty(conn);
@@ -553,7 +657,6 @@ impl MioDriver {
                 Event::Released(wire) => self.take_back(*wire),
             }
         }
-        self.remote_events = events;
     }
 
     fn may_use_io_thread(&self, conn: ConnId) -> bool {

@@ -1,5 +1,6 @@
 //! The drivers, which move bytes between sockets and the executor and supply the current time.
 
+mod catch_up;
 mod io_thread;
 mod links;
 pub mod listeners;

@@ -98,6 +98,15 @@ pub(super) enum Event {
     Released(Box<Wire>),
 }
 
+impl Event {
+    pub fn conn(&self) -> ConnId {
+        match self {
+            Event::InputOver(conn) | Event::Closed(conn) => *conn,
+            Event::Released(wire) => wire.conn,
+        }
+    }
+}
+
 impl Remotes {
     pub fn new(me: Arc<Sleeper>) -> Remotes {
         Remotes {
@@ -255,22 +264,22 @@ impl Remotes {
         self.threads.iter().any(|t| !t.unsent.is_empty())
     }
 
-    /// Executes the received batches and appends other messages to `events`. Once `is_late` returns
-    /// true, the remaining batches are left for the next turn.
-    ///
-    /// Returns whether all batches were executed. Only then may `events` be handled.
-    pub fn execute(
+    /// Collects the threads' batches, and appends their other messages to `events`. Unless
+    /// `is_catching_up`, it takes one turn's worth, and none while batches are left over.
+    pub fn receive(
         &mut self,
         executor: &mut Executor,
         events: &mut Vec<Event>,
-        is_late: impl Fn() -> bool,
-    ) -> bool {
-        let mut arrived = std::mem::take(&mut self.arrived);
-        // Receive new messages only if no batches are left over from the previous call, so that
-        // messages are handled in order.
-        let is_new = arrived.is_empty();
-        for t in self.threads.iter_mut().filter(|_| is_new) {
-            let full = arrived.len() + TURN_BATCHES;
+        is_catching_up: bool,
+    ) {
+        let arrived = &mut self.arrived;
+        let count = match is_catching_up {
+            true => QUEUE_CAPACITY,
+            false if arrived.is_empty() => TURN_BATCHES,
+            false => return,
+        };
+        for t in &mut self.threads {
+            let full = arrived.len() + count;
             while arrived.len() < full {
                 match t.from.pop() {
                     Some(FromIo::Requests(conn, batch)) => arrived.push((conn, batch)),
@@ -280,8 +289,8 @@ impl Remotes {
                         executor.on_hang_up(conn);
                         events.push(Event::InputOver(conn));
                     }
-                    // This event is handled only after all batches in `arrived` have been executed,
-                    // so the connection's last commands are not lost.
+                    // This event is handled only after the connection's batch has been executed,
+                    // so its last commands are not lost.
                     Some(FromIo::Closed(conn)) => {
                         executor.on_hang_up(conn);
                         events.push(Event::Closed(conn));
@@ -292,23 +301,55 @@ impl Remotes {
                 }
             }
         }
+    }
+
+    /// Executes the received batches. Once `is_late` returns true, the rest are left for the next
+    /// turn. Returns whether all were executed.
+    pub fn execute(&mut self, executor: &mut Executor, is_late: impl Fn() -> bool) -> bool {
+        let mut arrived = std::mem::take(&mut self.arrived);
         let mut done = 0;
         while done < arrived.len() && (done == 0 || !is_late()) {
             let end = arrived.len().min(done + READS_MAX);
             executor.on_batches(&mut arrived[done..end]);
             done = end;
         }
-        for (conn, mut batch) in arrived.drain(..done) {
-            // Drop the batch's references to its large arguments. An argument that was stored as a
-            // value is then owned by the keyspace alone.
-            batch.large.clear();
-            if let Some(remote) = self.get_mut(conn) {
-                remote.batch = Some(batch);
-                executor.core.mark_dirty(conn);
-            }
+        for executed in arrived.drain(..done) {
+            self.keep_batch(executor, executed);
         }
         self.arrived = arrived;
         self.arrived.is_empty()
+    }
+
+    /// Executes a connection's batch, if it has arrived. Returns whether an I/O thread may be
+    /// reading the connection.
+    pub fn execute_one(&mut self, executor: &mut Executor, conn: ConnId) -> bool {
+        if let Some(at) = self.arrived.iter().position(|it| it.0 == conn) {
+            let mut arrived = self.arrived.remove(at);
+            executor.on_batches(std::slice::from_mut(&mut arrived));
+            self.keep_batch(executor, arrived);
+        }
+        self.get_mut(conn).is_some_and(|it| it.batch.is_none())
+    }
+
+    /// Keeps an executed batch until [`Self::hand_over`] returns it.
+    fn keep_batch(&mut self, executor: &mut Executor, (conn, mut batch): (ConnId, Box<Batch>)) {
+        // Drop the batch's references to its large arguments. An argument that was stored as a
+        // value is then owned by the keyspace alone.
+        batch.large.clear();
+        if let Some(remote) = self.get_mut(conn) {
+            remote.batch = Some(batch);
+            executor.core.mark_dirty(conn);
+        }
+    }
+
+    /// Returns whether a connection has an unexecuted batch.
+    pub fn has_arrived(&self, conn: ConnId) -> bool {
+        self.arrived.iter().any(|it| it.0 == conn)
+    }
+
+    /// Returns the connections that the I/O threads own.
+    pub fn all(&self) -> impl Iterator<Item = ConnId> {
+        self.conns.iter().flatten().map(|it| it.conn)
     }
 
     fn get_mut(&mut self, conn: ConnId) -> Option<&mut Remote> {

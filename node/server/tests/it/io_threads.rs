@@ -325,3 +325,27 @@ fn prefetching_can_be_disabled() {
     assert_eq!(asked_for(), 0);
     assert_eq!(asked_for(), 8);
 }
+
+#[test]
+fn input_of_closed_connections_goes_first_after_a_freeze() {
+    for threads in [1, 3] {
+        let (cluster, node) = node_with(threads, &[]);
+        let (mut pooled, mut first) = (cluster.client(node), cluster.client(node));
+        pooled.ok("SELECT 0");
+        first.ok("SELECT 0");
+        cluster.pause(node, true);
+        pooled.send(&[b"PING"]).expect("sent");
+        first.send(&[b"APPEND", b"k", b"a"]).expect("sent");
+        drop(first);
+        for letter in b'b'..=b'y' {
+            let mut client = Client::connect(cluster.port(node)).expect("a connection");
+            client.send(&[b"APPEND", b"k", &[letter]]).expect("sent");
+        }
+        pooled.send(&[b"APPEND", b"k", b"z"]).expect("sent");
+        // A shorter freeze is not a stall.
+        std::thread::sleep(Duration::from_millis(200));
+        cluster.pause(node, false);
+        (0..2).for_each(|_| drop(pooled.receive().expect("a reply")));
+        assert_eq!(pooled.ask("GET k"), "abcdefghijklmnopqrstuvwxyz");
+    }
+}
