@@ -99,11 +99,14 @@ impl Executor {
     pub fn on_socket_closed(&mut self, id: ConnId) {
         let continues = self.core.conns.get(id).is_some_and(|c| {
             let lanes = c.forward_queue().map_or(&[][..], |it| &it.lanes);
-            let has_unsent = lanes.iter().any(|it| it.sent < it.commands.len());
-            let has_input = c.waits_since_ms.is_none() && forwarding::has_backlog(&self.core, c);
+            // A primary that hands over returns the writes that it has not executed.
+            let has_pending = (lanes.iter())
+                .any(|it| it.sent < it.commands.len() || it.commands.iter().any(|it| it.writes()));
+            let awaits_handover = !c.role.is_import_link() && matches!(&c.state, State::Parked(it) if matches!(it.wait, Wait::Route | Wait::EarlierWrites));
+            let has_input = c.waits_since_ms.is_none() && (awaits_handover || forwarding::has_backlog(&self.core, c));
             // Only the end of its session stops a blocking command that has been sent.
             let mut sent = lanes.iter().flat_map(|it| it.commands.range(..it.sent));
-            !sent.any(|it| it.blocks) && (has_unsent && c.close == Close::Open || has_input)
+            !sent.any(|it| it.blocks) && c.close == Close::Open && (has_pending || has_input)
         });
         if !continues || self.on_input_over(id) {
             return self.on_closed(id);
@@ -111,7 +114,7 @@ impl Executor {
         self.detach(id);
     }
 
-    /// Ends a connection without a socket at a blocking write, whose element would be lost.
+    /// Ends a connection whose client has left at a blocking write, whose element would be lost.
     #[cold]
     pub(crate) fn check_detached(
         &mut self,
@@ -121,7 +124,7 @@ impl Executor {
     ) -> ControlFlow<()> {
         let c = &self.core.conns[id];
         let pops = entry.spec.flags.has(Flags::WRITE) && entry.spec.may_block(argv);
-        if pops && c.load.is_detached && !c.transaction.is_open() {
+        if pops && (c.load.is_detached || c.load.ends_at_pop) && !c.transaction.is_open() {
             self.core.close_client(id, Close::AfterReplies);
             return ControlFlow::Break(());
         }

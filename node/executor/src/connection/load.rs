@@ -47,6 +47,8 @@ pub(crate) struct Load {
     pub commands: u64,
     /// The socket is closed. The commands still execute, and their replies are discarded.
     pub is_detached: bool,
+    /// The client closed while a handover delayed it, so a popped element would be lost.
+    pub ends_at_pop: bool,
     /// The memory of the claims on the keys in the remaining input.
     pub claim_bytes: usize,
 }

@@ -25,6 +25,8 @@ pub(crate) struct Postponed {
     /// The client whose command is being retried, and that command's order.
     retried: Option<(ConnId, u64)>,
     last_order: u64,
+    /// The last order of the commands that are taking their turns between long scripts.
+    script_round: u64,
     /// Clients that have received their reply and can continue with their buffered input.
     unblocked: Vec<ConnId>,
 }
@@ -70,11 +72,15 @@ impl Postponed {
         self.ahead > 0 && !self.is_retrying
     }
 
-    fn wake_ahead(&mut self, queue: Queue) {
+    /// Closed connections go first, up to order `last`. A retry also executes the rest of its
+    /// client's input, which an open connection may have received after those were given up.
+    fn wake_ahead(&mut self, conns: &Connections, queue: Queue, last: u64) {
         if !queue.is_empty() {
             self.woken.extend(queue);
             // Commands that were parked again are older than some that are still queued.
-            self.woken.make_contiguous().sort();
+            let is_open = |id| conns.get(id).is_some_and(|c| !c.is_peer_closed());
+            (self.woken.make_contiguous())
+                .sort_by_key(|&(order, id)| (order > last || is_open(id), order));
             self.ahead = self.woken.len();
         }
     }
@@ -150,7 +156,19 @@ impl Core {
         match wait {
             // These can be woken in every turn, and concern only some keys.
             Wait::Index | Wait::Import => self.postponed.woken.extend(queue),
-            _ => self.postponed.wake_ahead(queue),
+            // Clients that send long scripts and close must not starve the others.
+            Wait::Script => {
+                let it = &mut self.postponed;
+                let woken = it.woken.iter().map(|it| &it.0);
+                if woken
+                    .chain(queue.keys())
+                    .all(|order| *order > it.script_round)
+                {
+                    it.script_round = it.last_order;
+                }
+                it.wake_ahead(&self.conns, queue, it.script_round);
+            }
+            _ => self.postponed.wake_ahead(&self.conns, queue, u64::MAX),
         }
     }
 
@@ -158,8 +176,11 @@ impl Core {
     /// changed. Their commands may now be redirected or rejected.
     pub(crate) fn reroute_parked(&mut self) {
         let queues = std::mem::take(&mut self.postponed.parked);
-        self.postponed
-            .wake_ahead(Queue::from_iter(queues.into_values().flatten()));
+        self.postponed.wake_ahead(
+            &self.conns,
+            Queue::from_iter(queues.into_values().flatten()),
+            u64::MAX,
+        );
     }
 
     /// Wakes a client if it is parked for `wait`.

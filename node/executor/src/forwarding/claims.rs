@@ -89,7 +89,7 @@ pub(crate) struct Claims {
 }
 
 /// Calls `found` with the keys of a command if it may write. Returns whether it does.
-fn written_keys(entry: &Entry, argv: &[&[u8]], mut found: impl FnMut(Key)) -> bool {
+fn written_keys(core: &Core, entry: &Entry, argv: &[&[u8]], mut found: impl FnMut(Key)) -> bool {
     let spec = entry.spec;
     if !may_write(entry, spec.flags) || !spec.arity_ok(argv.len()) {
         return false;
@@ -103,7 +103,9 @@ fn written_keys(entry: &Entry, argv: &[&[u8]], mut found: impl FnMut(Key)) -> bo
         }
     });
     if !has_keys {
-        let covers_all = !spec.has_keys() && spec.acl_categories().has(Acl::KEYSPACE);
+        // In a cluster, a script without keys would make all shards wait for one.
+        let covers_all = entry.runs_scripts && !core.settings.mode.is_cluster()
+            || !spec.has_keys() && spec.acl_categories().has(Acl::KEYSPACE);
         found(if covers_all { EVERY_KEY } else { UNNAMED });
     }
     true
@@ -200,8 +202,16 @@ fn scan(ex: &mut Executor, id: ConnId) {
         let is_permitted =
             is_known && (ex.access).permits_in(core, c.auth.user(), claimant.db, entry, argv);
         let may_be_permitted = claimant.logins > 0 && (is_known || claimant.logins <= LOGINS_MAX);
-        written_keys(entry, argv, |key| {
+        let may_flush = || {
+            let argv = [&b"flushdb"[..]];
+            let permits = |it| (ex.access).permits_in(core, c.auth.user(), claimant.db, it, &argv);
+            is_permitted && core.table.find(&argv).is_some_and(permits)
+        };
+        written_keys(core, entry, argv, |mut key| {
             // Only a user who may delete all keys can delay all writes.
+            if key == EVERY_KEY && entry.runs_scripts && !may_flush() {
+                key = UNNAMED;
+            }
             if is_permitted || may_be_permitted && key != EVERY_KEY {
                 claim(key, end);
                 last_end = Some(end);
@@ -247,6 +257,20 @@ fn scan(ex: &mut Executor, id: ConnId) {
     }
 }
 
+/// Returns whether a command can wait for other clients' writes before it is forwarded.
+pub(crate) fn may_delay(ex: &mut Executor, id: ConnId, entry: &Entry) -> bool {
+    let c = &ex.core.conns[id];
+    let has_begun = c.in_turn.is_some()
+        || ex.large_writes.executing().is_some()
+        || (c.forward_queue()).is_some_and(|it| it.split.is_some() || it.withheld.is_some());
+    // A claimant may itself be waiting for this `MIGRATE`.
+    let is_migrated = entry.spec.flags.has(Flags::ASKING);
+    !(has_begun
+        || is_migrated
+        || c.is_forwarded_client()
+        || c.transaction.is_open() && is_queued(entry))
+}
+
 /// Parks a write while an earlier connection claims one of its keys. Rejects it after
 /// `durability-timeout`, if its client can notice that.
 #[cold]
@@ -256,17 +280,10 @@ pub(crate) fn await_claims(
     entry: &Entry,
     argv: &[&[u8]],
 ) -> ControlFlow<()> {
+    if !may_delay(ex, id, entry) {
+        return Continue(());
+    }
     let (core, c, claims) = (&ex.core, &ex.core.conns[id], &mut ex.forwarding.claims);
-    let has_begun = c.in_turn.is_some()
-        || ex.large_writes.executing().is_some()
-        || (c.forward_queue()).is_some_and(|it| it.split.is_some() || it.withheld.is_some());
-    if has_begun || c.is_forwarded_client() || c.transaction.is_open() && is_queued(entry) {
-        return Continue(());
-    }
-    // A claimant may itself be waiting for this `MIGRATE`.
-    if entry.spec.flags.has(Flags::ASKING) {
-        return Continue(());
-    }
     let (now_ms, is_closed) = (core.now.mono_ms(), c.is_peer_closed());
     let waiter = claims.waiters.get(&id);
     let is_late = waiter.is_some_and(|it| it.is_late(core));
@@ -282,11 +299,11 @@ pub(crate) fn await_claims(
         }
     };
     let mut check_written = |key| check(if key == EVERY_KEY { SOME_KEY } else { key });
-    let mut writes = written_keys(entry, argv, &mut check_written);
+    let mut writes = written_keys(core, entry, argv, &mut check_written);
     if entry.special == Special::Exec {
         for argv in queued(c).map(borrowed) {
             let entry = core.table.find(&argv);
-            writes |= entry.is_some_and(|it| written_keys(it, &argv, &mut check_written));
+            writes |= entry.is_some_and(|it| written_keys(core, it, &argv, &mut check_written));
         }
     }
     if writes {

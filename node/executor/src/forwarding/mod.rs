@@ -79,7 +79,7 @@ mod subscribers;
 mod suspects;
 mod watches;
 
-pub(crate) use claims::{await_claims, claim_keys, has_backlog};
+pub(crate) use claims::{await_claims, claim_keys, has_backlog, may_delay};
 pub(crate) use dispatch::{
     end_forwarded_client, end_forwarded_clients, forward, forward_in_cluster,
 };

@@ -100,11 +100,10 @@ impl Executor {
 
     /// Handles the end of a client's input. A half-close cannot be distinguished from a full close,
     /// so the client still gets its replies, unless it is waiting for a key, for the end of a
-    /// pause, or for a lagging quorum.
+    /// client pause, or for a lagging quorum.
     ///
     /// Returns whether no replies are pending, so that the connection can be closed immediately.
     pub fn on_input_over(&mut self, id: ConnId) -> bool {
-        let writes_wait = super::pause::writes_wait(&self.core, &self.aof);
         let Some(c) = self.core.conns.get_mut(id) else {
             return true;
         };
@@ -115,18 +114,12 @@ impl Executor {
             State::Parked(Parked {
                 wait: Wait::Claim, ..
             }) if c.waits_since_ms.is_some() => true,
-            // A slot migration link keeps waiting, because it has no client that could retry.
-            State::Parked(Parked {
-                wait: Wait::EarlierWrites,
-                ..
-            }) => false,
-            State::Parked(_) => writes_wait && !c.role.is_import_link(),
-            _ => false,
+            _ => super::pause::gives_up_parked(&mut self.core, &self.aof, id),
         };
         if gives_up {
             // A list element must not be popped for a client that is gone. Also, clients reconnect
             // during a pause, and their old connections must not use up the connection limit.
-            c.close_when(Close::AfterReplies);
+            self.core.conns[id].close_when(Close::AfterReplies);
             self.blocked.unblock_quietly(&mut self.core, id);
         }
         forwarding::claim_keys(self, id);

@@ -60,14 +60,12 @@ impl Executor {
             return;
         }
         self.core.park_owned(id, wait, argv);
-        let writes_wait = super::pause::writes_wait(&self.core, &self.aof);
-        let Some(c) = self.core.conns.get_mut(id) else {
-            return;
-        };
-        if c.input.is_over() && writes_wait && !c.role.is_import_link() {
+        if self.core.conns.get(id).is_some_and(|c| c.input.is_over())
+            && super::pause::gives_up_parked(&mut self.core, &self.aof, id)
+        {
             // Close as `on_input_over` does. The input may have ended while the command was being
             // retried.
-            c.close_when(Close::AfterReplies);
+            self.core.conns[id].close_when(Close::AfterReplies);
             self.core.mark_dirty(id);
         }
     }
@@ -133,6 +131,8 @@ impl Executor {
                 self.forwarding.claims.end_wait(id);
             }
             self.resume(id);
+            // This node may have become a forwarder since the client closed.
+            forwarding::claim_keys(self, id);
             // Avoid reading the clock in the common case of a single retry.
             if self.core.postponed.has_retries() {
                 let now_ns = self.core.observer.now_ns();
@@ -325,6 +325,20 @@ mod tests {
             t.send(late, "GET k\n");
             assert!(t.read(late).ends_with("+OK\n$3\nnew\n"));
         }
+    }
+
+    #[test]
+    fn closed_clients_pass_an_open_one_once_between_scripts() {
+        let mut t = Test::new(false);
+        let [open, first, second] = [(); 3].map(|()| t.connect());
+        t.ex.core.park(open, Wait::Script, &[b"INCR", b"n"]);
+        for closed in [first, second] {
+            t.ex.core.park(closed, Wait::Script, &[b"INCR", b"n"]);
+            t.ex.on_hang_up(closed);
+            t.ex.core.wake(Wait::Script);
+        }
+        t.ex.retry_woken();
+        assert_eq!(t.read(open), ":2\n");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Pauses: `CLIENT PAUSE`, and the write pause on slots that are being migrated.
 
-use crate::connection::ConnId;
+use crate::connection::{ConnId, State, Wait};
 use crate::core::Core;
 use crate::core::Pause;
 use crate::executor::Executor;
@@ -101,10 +101,30 @@ impl Executor {
     }
 }
 
-/// Whether writes are being delayed, possibly for longer than their clients will wait.
-pub(super) fn writes_wait(core: &Core, aof: &AppendOnly) -> bool {
-    core.pause().is_some()
-        || core.shard.served.is_paused()
-        || aof.awaits_base(core)
-        || core.shard.commits.holds_back()
+/// Decides the fate of a parked client whose input has ended. Returns whether its commands are
+/// dropped, because writes may be delayed for longer than clients wait.
+///
+/// The handover of a shard or of slots is short, so the commands execute after it, up to the first
+/// blocking write.
+pub(super) fn gives_up_parked(core: &mut Core, aof: &AppendOnly, id: ConnId) -> bool {
+    let c = &core.conns[id];
+    let State::Parked(parked) = &c.state else {
+        return false;
+    };
+    // A slot migration link keeps waiting, because it has no client that could retry.
+    if c.role.is_import_link() || parked.wait == Wait::EarlierWrites {
+        return false;
+    }
+    if core.pause().is_some() || aof.awaits_base(core) || core.shard.commits.holds_back() {
+        return true;
+    }
+    if !core.shard.served.is_paused() {
+        return false;
+    }
+    let argv: Vec<&[u8]> = parked.argv.iter().map(|it| &it[..]).collect();
+    let blocks = (core.table.find(&argv)).is_some_and(|it| it.spec.may_block(&argv));
+    // A Sentinel client closes, and repeats its commands at the new primary.
+    let may_repeat = !c.is_forwarded_client() && core.config.int("sentinel-port") != 0;
+    core.conns[id].load.ends_at_pop = true;
+    blocks || may_repeat
 }

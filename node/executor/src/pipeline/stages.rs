@@ -17,8 +17,9 @@
 //!    configuration files wait here too (`await_files`).
 //! 3. **Forward** (`forward`). After 2, so that only permitted commands leave the node. Before all
 //!    checks of this node's state, which is irrelevant to a command that another node executes.
-//!    A write first waits for those that closed connections have left for its keys (`await_claims`).
-//!    A blocking write ends a client that has lost its socket (`check_detached`).
+//!    A write first waits for woken ones (`await_woken`), and for those that closed connections
+//!    have left for its keys (`await_claims`). A blocking write ends a client that has left
+//!    (`check_detached`).
 //! 4. **Wait for a suspended script** (`check_script`). Before any stage that reads or changes
 //!    keys, because the script must appear atomic. `LOADING` takes precedence over `BUSY`.
 //! 5. **Route** (`route`). A read at a replica first waits until the data is current
@@ -268,8 +269,15 @@ impl Executor {
     #[inline(always)]
     fn forward(&mut self, attempt: Attempt<'_>, client: Client) -> ControlFlow<(), Step> {
         let Attempt { id, entry, argv } = attempt;
-        if self.overload.detached() > 0 {
+        if self.overload.detached() > 0 || self.core.postponed.is_retrying {
             self.check_detached(id, entry, argv)?;
+        }
+        // After a handover, the woken writes are forwarded too.
+        if self.core.postponed.has_earlier_writes()
+            && self.core.settings.mode.is_durable()
+            && forwarding::may_delay(self, id, entry)
+        {
+            self.await_woken(attempt)?;
         }
         if self.forwarding.claims.is_active() {
             forwarding::await_claims(self, id, entry, argv)?;
@@ -391,16 +399,8 @@ impl Executor {
         if self.is_paused(id, entry, argv) {
             return self.end_parked(attempt, Wait::Pause);
         }
+        self.await_woken(attempt)?;
         let may_write = self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE));
-        // A large write whose arguments are in the log must execute now.
-        if may_write
-            && self.core.postponed.has_earlier_writes()
-            && self.large_writes.executing().is_none()
-        {
-            self.core.park(id, Wait::EarlierWrites, argv);
-            self.core.wake_client(id, Wait::EarlierWrites);
-            return Break(());
-        }
         let is_behind = may_write && self.core.budget.is_file_behind;
         if !is_behind && !self.waits_for_base(id, entry, argv) {
             return Continue(());
@@ -409,6 +409,21 @@ impl Executor {
             true => self.end_rejected(attempt, NOT_LOGGED),
             false => self.end_parked(attempt, Wait::AppendOnlyFile),
         }
+    }
+
+    /// Stages 3 and 9: parks a write behind the woken ones.
+    #[cold]
+    fn await_woken(&mut self, Attempt { id, entry, argv }: Attempt<'_>) -> ControlFlow<()> {
+        // A large write whose arguments are in the log must execute now.
+        if self.core.postponed.has_earlier_writes()
+            && self.large_writes.executing().is_none()
+            && self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE))
+        {
+            self.core.park(id, Wait::EarlierWrites, argv);
+            self.core.wake_client(id, Wait::EarlierWrites);
+            return Break(());
+        }
+        Continue(())
     }
 
     /// Stage 11: delays the command until a snapshot has copied a huge value that it would change,

@@ -2,10 +2,12 @@
 
 use super::cluster_forwarding::{show_owners, third_of};
 use super::durable_server::{PROXY, Server};
-use crate::connection::ConnId;
 use crate::connection::forwarded_client::EndReason;
+use crate::connection::{ConnId, Wait};
 use crate::forwarding::end_forwarded_client;
-use holdfast_ids::SlotSet;
+use crate::migration::exec::PauseId;
+use crate::migration::{pause_slots, resume_slots};
+use holdfast_ids::{SlotRanges, SlotSet};
 
 /// Pipelines that leave `n` at 2 in database 0.
 const PIPELINES: [&str; 9] = [
@@ -276,6 +278,16 @@ fn a_closed_connection_claims_the_keys_of_its_remaining_writes() {
             "INCR k",
             "2",
         ),
+        (
+            "RESET; EVAL server.call(unpack(ARGV)) 0 SET k 1",
+            "INCR k",
+            "2",
+        ),
+        (
+            "RESET; SET k 1",
+            "EVAL server.call(unpack(ARGV)) 0 INCR k",
+            "2",
+        ),
         ("RESET; FLUSHALL", "SET k new", "new"),
         ("RESET; SET k old", "FLUSHDB", "$-1"),
         (&deep, "SET k new", "new"),
@@ -486,4 +498,79 @@ fn a_promoted_node_executes_no_new_write_before_the_inherited_ones_are_answered(
     server.commits = true;
     server.wait(20);
     assert_eq!(server.say_at(1, "GET k"), "$3 new");
+}
+
+fn begin_handover(server: &mut Server) {
+    pause_slots(
+        &mut server.nodes[0].t.ex,
+        PauseId::HandOver,
+        &SlotRanges::all(),
+    );
+}
+
+fn end_handover(server: &mut Server, primary: usize) {
+    if primary != 0 {
+        server.elect(primary);
+    }
+    resume_slots(&mut server.nodes[0].t.ex, PauseId::HandOver);
+}
+
+#[test]
+fn writes_that_are_left_during_a_handover_precede_later_ones() {
+    for (node, primary) in [(0, 0), (0, 1), (1, 0), (1, 1), (1, 2)] {
+        for (is_reset, between) in [
+            (false, "PING"),
+            (true, "PING"),
+            (false, "RESET"),
+            (true, "RESET"),
+        ] {
+            let mut server = Server::new();
+            let [pooled, client] = [(); 2].map(|()| server.connect(node));
+            begin_handover(&mut server);
+            server.say(pooled, "INCR n");
+            server.say(client, &format!("APPEND k a; {between}; APPEND k b"));
+            match is_reset {
+                true => server.nodes[node].t.ex.on_socket_closed(client.1),
+                false => abandon(&mut server, client),
+            }
+            server.say(pooled, "APPEND k c");
+            assert!(server.nodes[0].t.ex.core.postponed.has_parked(Wait::Route));
+            end_handover(&mut server, primary);
+            server.wait(50);
+            let case = format!("{node}, {primary}, {is_reset}, {between}");
+            assert_eq!(server.say_at(primary, "GET k"), "$3 abc", "{case}");
+            assert_eq!(server.nodes[node].t.ex.overload.detached(), 0, "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_client_that_leaves_during_a_handover_pops_nothing() {
+    for primary in [0, 1] {
+        let mut server = Server::new();
+        begin_handover(&mut server);
+        for pipeline in ["RPUSH q a; BLPOP q 0", "BLPOP q 0"] {
+            let client = server.connect(0);
+            server.say(client, pipeline);
+            abandon(&mut server, client);
+        }
+        end_handover(&mut server, primary);
+        server.wait(50);
+        assert_eq!(server.say_at(primary, "LLEN q"), ":1");
+    }
+}
+
+#[test]
+fn a_former_primary_forwards_its_parked_writes_before_new_ones() {
+    let mut server = Server::new();
+    let later = server.connect(0);
+    begin_handover(&mut server);
+    for _ in 0..1000 {
+        let client = server.connect(0);
+        server.send(client, "INCR n\n");
+    }
+    end_handover(&mut server, 1);
+    server.send(later, "INCR n\n");
+    server.wait(50);
+    assert_eq!(server.output(later), ":1001");
 }
