@@ -8,6 +8,8 @@
 //! key is parked. A claim ends when its command is in a lane, where [`super::arrival`] keeps the
 //! order. A write waits only for connections that closed before it arrived, so there is no cycle,
 //! and new claims cannot starve it.
+//!
+//! A primary does the same for a large write, which executes only when its arguments are logged.
 
 use super::frames::LIMITS;
 use super::links::{Forwarding, primary_of};
@@ -49,6 +51,12 @@ const UNNAMED: Key = 3;
 
 /// A key and the number of its claimant.
 type Claim = (Key, u64);
+
+/// Returns the lowest number of the claimants that concern a client. Forwarded clients have their
+/// own range, because a local claimant may be waiting for one on the loopback link.
+fn first_number(c: &Connection) -> u64 {
+    u64::from(c.is_forwarded_client()) << 63
+}
 
 /// A closed connection with remaining input. Offsets count all bytes that it has sent.
 #[derive(Debug, Default)]
@@ -124,15 +132,15 @@ fn consumed(c: &Connection) -> u64 {
     (c.activity.bytes_in()).saturating_sub(c.unexecuted_bytes() as u64)
 }
 
-/// Returns whether a client has commands that wait here, and that this node may forward.
+/// Returns whether a client has commands that wait here, and that later writes could overtake.
 pub(crate) fn has_backlog(core: &Core, c: &Connection) -> bool {
     let is_forwarder = c.forwarding.is_some() || core.settings.is_proxy || core.forwards_commands();
     c.close == Close::Open
-        && !c.is_forwarded_client()
         && match &c.state {
-            State::Parked(it) => {
-                is_forwarder || matches!(it.wait, Wait::Claim | Wait::InheritedWrites)
-            }
+            State::Logging(_) => true,
+            State::Parked(it) if it.wait == Wait::Claim => true,
+            _ if c.is_forwarded_client() => false,
+            State::Parked(it) => is_forwarder || it.wait == Wait::InheritedWrites,
             State::Blocked(_) => false,
             _ => is_forwarder && !c.input.is_empty(),
         }
@@ -171,7 +179,7 @@ fn scan(ex: &mut Executor, id: ConnId) {
     }
     let (core, c, claims) = (&ex.core, &ex.core.conns[id], &mut ex.forwarding.claims);
     let claimant = claims.claimants.entry(id).or_insert_with(|| Claimant {
-        number: claims.next_number,
+        number: first_number(c) + claims.next_number,
         ..Claimant::default()
     });
     claims.next_number += 1;
@@ -219,10 +227,19 @@ fn scan(ex: &mut Executor, id: ConnId) {
         });
     };
     if scanned < Some(start) {
-        claims.scanned_bytes += c.transaction.queued_bytes() + c.argv_bytes();
+        claims.scanned_bytes += c.transaction.queued_bytes();
         queued(c).for_each(|argv| add(&borrowed(argv), start));
-        if let State::Parked(parked) = &c.state {
-            add(&borrowed(&parked.argv), start);
+        match &c.state {
+            State::Parked(parked) => {
+                claims.scanned_bytes += c.argv_bytes();
+                add(&borrowed(&parked.argv), start);
+            }
+            State::Logging(held) => {
+                // The values are not searched.
+                claims.scanned_bytes += held.commands[0].len() * CLAIM_BYTES;
+                add(&borrowed(&held.commands[0]), start);
+            }
+            _ => {}
         }
     }
     let from = scanned.unwrap_or(0).max(start);
@@ -267,7 +284,7 @@ pub(crate) fn may_delay(ex: &mut Executor, id: ConnId, entry: &Entry) -> bool {
     let is_migrated = entry.spec.flags.has(Flags::ASKING);
     !(has_begun
         || is_migrated
-        || c.is_forwarded_client()
+        || c.forwarded_client().is_some_and(|it| it.part.is_some())
         || c.transaction.is_open() && is_queued(entry))
 }
 
@@ -289,10 +306,12 @@ pub(crate) fn await_claims(
     let is_late = waiter.is_some_and(|it| it.is_late(core));
     let before = (waiter.map(|it| it.before))
         .or_else(|| claims.claimants.get(&id).map(|it| it.number))
-        .unwrap_or(claims.next_number);
+        .unwrap_or(first_number(c) + claims.next_number);
     let mut awaits = None;
     let mut check = |key| {
-        let mut earlier = claims.index.range((key, 0)..(key, before));
+        let mut earlier = claims
+            .index
+            .range((key, first_number(c).min(before))..(key, before));
         let is_chained = is_closed && key != UNSCANNED;
         if awaits.is_none() && !(is_chained && earlier.clone().nth(CHAIN_MAX).is_some()) {
             awaits = earlier.next_back().map(|it| *it.0);
@@ -378,6 +397,7 @@ fn released_before(core: &Core, migrate: &ExecMigrations, c: &Connection, is_lat
     let queue = c.forward_queue();
     // A client that is blocked, or reads no replies, could keep its claims forever.
     let is_stuck = matches!(c.state, State::Blocked(_))
+        || c.is_forwarded_client() && c.is_full()
         || queue.is_some_and(|it| it.is_owing || it.blocking_lane().is_some());
     // Local writes do not pass through a lane, and would overtake those on the loopback link.
     let lanes = queue.into_iter().flat_map(|it| &it.lanes);

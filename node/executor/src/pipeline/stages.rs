@@ -275,6 +275,7 @@ impl Executor {
         // After a handover, the woken writes are forwarded too.
         if self.core.postponed.has_earlier_writes()
             && self.core.settings.mode.is_durable()
+            && !self.core.conns[id].is_forwarded_client()
             && forwarding::may_delay(self, id, entry)
         {
             self.await_woken(attempt)?;

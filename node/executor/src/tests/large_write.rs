@@ -399,3 +399,24 @@ fn leadership_loss_fails_a_large_write_without_executing_it() {
     );
     assert!(journal(&mut t).entries.is_empty());
 }
+
+#[test]
+fn an_abandoned_large_write_precedes_a_later_small_one() {
+    for node in [0, 1] {
+        let mut server = super::durable_server::Server::starting();
+        let journal = AnyJournal::Mock(Box::<UnitJournal>::default());
+        server.nodes[0].t.ex.set_journal(journal);
+        server.elect(0);
+        server.run();
+        let [first, later] = [(); 2].map(|()| server.connect(node));
+        server.send(first, &set("k", 1));
+        server.run();
+        server.nodes[node].t.ex.on_input_over(first.1);
+        server.say(later, "SET k new");
+        assert_eq!(server.say_at(node, "SET other 1"), "+OK");
+        assert!(commit_parts(&mut server.nodes[0].t) > 1 << 20);
+        server.wait(20);
+        assert_eq!(server.say_at(0, "STRLEN k"), ":3", "{node}");
+        assert_eq!(server.output(later), "+OK");
+    }
+}
