@@ -370,6 +370,7 @@ impl World {
 
     fn end_turn(&mut self) {
         self.t.ex.end_turn();
+        self.t.ex.take_dirty(&mut Vec::new());
         self.receive();
         while let Ok(message) = self.inbox.try_recv() {
             match message {
