@@ -79,8 +79,9 @@ impl Postponed {
             self.woken.extend(queue);
             // Commands that were parked again are older than some that are still queued.
             let is_open = |id| conns.get(id).is_some_and(|c| !c.is_peer_closed());
+            // I/O threads can change the keys during the sort.
             (self.woken.make_contiguous())
-                .sort_by_key(|&(order, id)| (order > last || is_open(id), order));
+                .sort_by_cached_key(|&(order, id)| (order > last || is_open(id), order));
             self.ahead = self.woken.len();
         }
     }

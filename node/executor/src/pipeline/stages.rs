@@ -269,7 +269,7 @@ impl Executor {
     #[inline(always)]
     fn forward(&mut self, attempt: Attempt<'_>, client: Client) -> ControlFlow<(), Step> {
         let Attempt { id, entry, argv } = attempt;
-        if self.overload.detached() > 0 || self.core.postponed.is_retrying {
+        if self.overload.detached() > 0 || entry.spec.flags.has(Flags::BLOCKING) {
             self.check_detached(id, entry, argv)?;
         }
         // After a handover, the woken writes are forwarded too.

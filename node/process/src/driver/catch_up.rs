@@ -13,8 +13,10 @@ use std::os::fd::RawFd;
 
 /// A client may give up if no input is executed for this long.
 const STALL_US: u64 = 50_000;
-/// Open connections wait at most this long, and are then served at least once.
+/// Open connections wait at most this long, and are then served for as long.
 const DURATION_US_MAX: u64 = 1_000_000;
+/// The least number of connections that are taken from the listen backlog at a time.
+const PORTION_MIN: usize = 64;
 
 /// Detects stalls, and lists the connections that go first.
 #[derive(Debug, Default)]
@@ -23,6 +25,8 @@ pub(super) struct CatchUp {
     served_us: u64,
     /// How long the driver has since slept for lack of input.
     idle_us: u64,
+    /// Stalls before this time are ignored.
+    not_before_us: u64,
     /// Set while open connections wait.
     since_us: Option<u64>,
     /// Whether the listen backlog may still have connections from the stall.
@@ -47,6 +51,12 @@ impl CatchUp {
         !self.is_active() || self.has_backlog && self.closed.is_empty()
     }
 
+    /// Returns how many connections to accept in this turn. This is not for TLS, whose clients send
+    /// no command before they are accepted.
+    pub fn portion(&self, configured: usize) -> usize {
+        configured.max(usize::from(self.is_active()) * PORTION_MIN)
+    }
+
     /// Records a sleep that input would have ended.
     pub fn on_idle(&mut self, slept_us: u64) {
         self.idle_us += slept_us;
@@ -56,7 +66,7 @@ impl CatchUp {
     pub fn begins(&mut self, now_us: u64) -> bool {
         let gap_us = now_us.saturating_sub(std::mem::replace(&mut self.served_us, now_us));
         let busy_us = gap_us.saturating_sub(std::mem::take(&mut self.idle_us));
-        let begins = busy_us >= STALL_US && !self.is_active();
+        let begins = busy_us >= STALL_US && !self.is_active() && now_us >= self.not_before_us;
         if begins {
             (self.since_us, self.has_backlog) = (Some(now_us), true);
         }
@@ -70,7 +80,8 @@ impl CatchUp {
         if is_overdue || !self.has_backlog && self.closed.is_empty() && self.drained.is_empty() {
             *self = CatchUp {
                 // The wait was itself a stall, but repeating an overdue one would starve clients.
-                served_us: if is_overdue { now_us } else { since_us },
+                served_us: since_us,
+                not_before_us: now_us + u64::from(is_overdue) * DURATION_US_MAX,
                 ..CatchUp::default()
             };
         }

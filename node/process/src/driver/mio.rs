@@ -324,7 +324,7 @@ impl MioDriver {
                     self.listeners.clear();
                 }
             }
-            if self.can_accept() && self.catch_up.accepts() {
+            if self.can_accept() && (self.catch_up.accepts() || !self.executor.takes_input()) {
                 self.accept();
             }
             let executor = &mut self.executor;
@@ -447,8 +447,9 @@ impl MioDriver {
     }
 
     fn accept(&mut self) {
-        let mut room = self.executor.core.settings.accepts_per_turn_max;
-        let mut tls_room = self.executor.core.settings.tls_accepts_per_turn_max;
+        let settings = &self.executor.core.settings;
+        let mut room = self.catch_up.portion(settings.accepts_per_turn_max);
+        let mut tls_room = settings.tls_accepts_per_turn_max;
         self.accept_not_before_ms = 0;
         let mut pending = false;
         for i in 0..self.listeners.len() {
@@ -569,11 +570,14 @@ impl MioDriver {
     /// Executes the input of closed connections. Returns whether open ones may continue.
     #[cold]
     fn drain_closed(&mut self) -> bool {
+        let has_accepted = !self.catch_up.unexamined.is_empty();
         let unexamined = self.catch_up.unexamined.drain(..);
         for conn in hung_up(unexamined.filter_map(|it| self.executor.core.conns.get(it))) {
             self.executor.on_hang_up(conn);
             self.catch_up.closed.push_back(conn);
         }
+        // The backlog is in order of arrival, so the clients after a portion of open ones wait too.
+        self.catch_up.has_backlog &= !(has_accepted && self.catch_up.closed.is_empty());
         for conn in std::mem::take(&mut self.catch_up.drained) {
             self.read_closed(conn);
         }
