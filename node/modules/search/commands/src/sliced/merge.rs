@@ -31,6 +31,8 @@ pub(crate) struct Input {
     call: OwnedCall,
     responses: Vec<ShardResponse>,
     profile: Profile,
+    /// The estimated memory.
+    bytes: Arc<usize>,
 }
 
 pub(crate) struct Running {
@@ -49,10 +51,13 @@ impl Merge {
         profile: Profile,
     ) -> Merge {
         let call = OwnedCall::new(call, words);
+        let bytes = responses.iter().map(|it| RESPONSE_COPIES * it.body.len());
+        let bytes = Arc::new(bytes.sum());
         Merge::Waiting(Box::new(Input {
             call,
             responses,
             profile,
+            bytes,
         }))
     }
 
@@ -63,27 +68,17 @@ impl Merge {
             Merge::Running(running) => return running.advance(engine, call),
             Merge::Waiting(input) => input,
         };
-        let bytes = input
-            .responses
-            .iter()
-            .map(|it| RESPONSE_COPIES * it.body.len())
-            .sum();
-        match State::with(engine, |it, _| it.paused.admit_merge(bytes, call.room())) {
-            Some(admission) => {
-                Running::start(engine, call, *input, admission)?.advance(engine, call)
-            }
-            None => Ok(Some(Merge::Waiting(input))),
+        match State::with(engine, |it, _| {
+            it.paused.admit_merge(&input.bytes, call.room())
+        }) {
+            true => Running::start(engine, call, *input)?.advance(engine, call),
+            false => Ok(Some(Merge::Waiting(input))),
         }
     }
 }
 
 impl Running {
-    fn start(
-        engine: &mut Engine,
-        call: &Call<'_>,
-        input: Input,
-        admission: Arc<usize>,
-    ) -> Result<Box<Running>> {
+    fn start(engine: &mut Engine, call: &Call<'_>, input: Input) -> Result<Box<Running>> {
         let (memory, settings) = State::with(engine, |it, _| {
             (it.paused.take_memory(), it.settings.clone())
         });
@@ -93,6 +88,7 @@ impl Running {
             call,
             responses,
             mut profile,
+            bytes,
         } = input;
         let user = engine.finding.user.clone();
         let task = Task::new(stack, engine.finding.clock, move |scope: &Scope<'_>| {
@@ -109,7 +105,7 @@ impl Running {
         Ok(Box::new(Running {
             task,
             scratch,
-            _admission: admission,
+            _admission: bytes,
         }))
     }
 

@@ -61,6 +61,8 @@ pub(crate) struct Paused {
     spare: Vec<(Stack, Box<Scratch>)>,
     /// The estimated memory of each running merge.
     merges: Vec<Weak<usize>>,
+    /// The merge that is admitted next, so that smaller ones cannot starve it.
+    next_merge: Weak<usize>,
 }
 
 impl Paused {
@@ -77,15 +79,25 @@ impl Paused {
         merges.chain(replies).sum()
     }
 
-    /// Admits a merge that needs about `bytes`, until the result is dropped. Returns `None` if it
-    /// must wait for others.
-    pub(super) fn admit_merge(&mut self, bytes: usize, room: usize) -> Option<Arc<usize>> {
+    /// Admits a merge that needs about `bytes`, until that is dropped. Returns `false` if it must
+    /// wait for others.
+    pub(super) fn admit_merge(&mut self, bytes: &Arc<usize>, room: usize) -> bool {
+        if self
+            .next_merge
+            .upgrade()
+            .is_some_and(|it| !Arc::ptr_eq(&it, bytes))
+        {
+            return false;
+        }
+        self.next_merge = Arc::downgrade(bytes);
         self.merges.retain(|it| it.strong_count() > 0);
-        let fits = self.merges.len() < PAUSED_MAX
-            && self.allocated_bytes() + bytes + TASK_ROOM_BYTES <= room;
-        let share = (fits || self.merges.is_empty()).then(|| Arc::new(bytes))?;
-        self.merges.push(Arc::downgrade(&share));
-        Some(share)
+        let fits = self.merges.is_empty()
+            || self.merges.len() < PAUSED_MAX
+                && self.allocated_bytes() + **bytes + TASK_ROOM_BYTES <= room;
+        if fits {
+            self.merges.push(std::mem::take(&mut self.next_merge));
+        }
+        fits
     }
 
     /// Finishes the next query if there is no `room` for another stack.
@@ -249,5 +261,22 @@ impl Tasks for State {
         if let Some(running) = self.paused.find(ticket) {
             running.task.cancel();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_merge_waits_for_earlier_ones_only() {
+        let (mut paused, room) = (Paused::default(), TASK_ROOM_BYTES + 10);
+        let [first, second, large, last] = [1, 1, 100, 1].map(Arc::new);
+        let admitted = [&first, &second, &large, &last].map(|it| paused.admit_merge(it, room));
+        assert_eq!(admitted, [true, true, false, false]);
+        drop((first, second));
+        assert!(!paused.admit_merge(&last, room) && paused.admit_merge(&large, room));
+        drop(large);
+        assert!(paused.admit_merge(&last, room));
     }
 }
