@@ -105,7 +105,7 @@ impl Executor {
 /// dropped, because writes may be delayed for longer than clients wait.
 ///
 /// The handover of a shard or of slots is short, so the commands execute after it, up to the first
-/// blocking write.
+/// blocking write, unless the client is then redirected.
 pub(super) fn gives_up_parked(core: &mut Core, aof: &AppendOnly, id: ConnId) -> bool {
     let c = &core.conns[id];
     let State::Parked(parked) = &c.state else {

@@ -31,6 +31,8 @@ pub(super) struct CatchUp {
     since_us: Option<u64>,
     /// Whether the listen backlog may still have connections from the stall.
     pub has_backlog: bool,
+    /// Whether any connection was closed.
+    pub has_found: bool,
     /// The connections that have not been examined yet, oldest first.
     pub unexamined: Vec<ConnId>,
     /// The closed connections that may have input, oldest first.
@@ -79,8 +81,8 @@ impl CatchUp {
         let is_overdue = now_us >= since_us + DURATION_US_MAX;
         if is_overdue || !self.has_backlog && self.closed.is_empty() && self.drained.is_empty() {
             *self = CatchUp {
-                // The wait was itself a stall, but repeating an overdue one would starve clients.
-                served_us: since_us,
+                // Draining was itself a stall, but repeating an overdue one would starve clients.
+                served_us: if self.has_found { since_us } else { now_us },
                 not_before_us: now_us + u64::from(is_overdue) * DURATION_US_MAX,
                 ..CatchUp::default()
             };

@@ -558,7 +558,11 @@ impl MioDriver {
         if self.catch_up.begins(self.clock.now().mono_us) {
             let own = self.sockets.iter().flatten().map(|it| it.conn);
             let mut all: Vec<ConnId> = own.chain(self.remotes.all()).collect();
-            all.sort_by_cached_key(|it| self.executor.core.conns.get(*it).map(|c| c.id));
+            // This thread's sockets are listed in the order in which their input arrived.
+            let ready: std::collections::HashMap<u32, usize> =
+                self.unread.iter().copied().zip(0..).collect();
+            let id = |it: &ConnId| self.executor.core.conns.get(*it).map(|c| c.id);
+            all.sort_by_cached_key(|it| (ready.get(&it.index), id(it)));
             self.catch_up.unexamined = all;
             self.accept_pending = true;
             if self.can_accept() {
@@ -575,6 +579,7 @@ impl MioDriver {
         for conn in hung_up(unexamined.filter_map(|it| self.executor.core.conns.get(it))) {
             self.executor.on_hang_up(conn);
             self.catch_up.closed.push_back(conn);
+            self.catch_up.has_found = true;
         }
         // The backlog is in order of arrival, so the clients after a portion of open ones wait too.
         self.catch_up.has_backlog &= !(has_accepted && self.catch_up.closed.is_empty());
