@@ -6,7 +6,13 @@ const STREAM_BYTES_MIN: u64 = 8 << 20;
 /// Returns how many bytes a short-lived buffer may take. Simulated hosts have no limit.
 pub(crate) fn room() -> u64 {
     #[cfg(not(madsim))]
-    return holdfast_os::memory::snapshot_room();
+    {
+        use holdfast_os::memory;
+        // A full node still serves moderate reads from its reserve. Larger ones must leave room for
+        // clients' writes.
+        const RESERVE_BYTES_MAX: u64 = 16 << 20;
+        memory::room().max(memory::snapshot_room().min(RESERVE_BYTES_MAX))
+    }
     #[cfg(madsim)]
     u64::MAX
 }

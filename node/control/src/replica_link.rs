@@ -431,6 +431,9 @@ impl Session {
             Length::Known(bytes) => Some(*bytes),
             Length::Mark(_) => None,
         };
+        if self.plan.cannot_swap {
+            warn!("A second dataset may not fit into memory, so 'swapdb' is not used");
+        }
         let to = match self.plan.load {
             LoadMode::FromDisk => "to disk",
             LoadMode::Streaming | LoadMode::Beside => "to parser",

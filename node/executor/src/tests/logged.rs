@@ -654,6 +654,8 @@ fn a_shard_without_memory_stops_before_its_primarys_next_write() {
         None
     );
     assert_eq!(t.ex.upstream.executed_offset(&t.ex.core), 100);
+    let full_sync = take(&mut t, Loaded::Accepted);
+    assert!(matches!(full_sync, Taken::End(_)), "the copy stays");
     t.ex.core.host = roomy;
     t.ex.upstream.on_link_down(&mut t.ex.core, LINK);
     assert!(crate::replication::continue_stream(&mut t.ex, LINK, None));

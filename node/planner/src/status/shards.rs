@@ -370,8 +370,8 @@ fn unfinished_work(view: &View<'_>, shard: &Shard) -> Vec<Problem> {
     if log.import_lacked_memory() && log.migrations.is_empty() {
         problems.push(Note.problem(
             "migration_failed",
-            format!("the latest migration to {subject} failed, because it reached maxmemory"),
-            "Raise maxmemory or delete keys before you try again.",
+            format!("the latest migration to {subject} failed, because it lacks memory"),
+            "Raise maxmemory, add memory or delete keys before you try again.",
         ));
     }
     if log.upstream.is_some() {

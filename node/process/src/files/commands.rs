@@ -37,10 +37,8 @@ impl Conversion {
     pub fn reserve(&mut self) -> io::Result<()> {
         let held = usize::try_from(holdfast_heap::thread_balance().wrapping_sub(self.balance))
             .unwrap_or(0);
-        if held > FIXED_BYTES && (COPIES * held) as u64 > holdfast_os::memory::snapshot_room() {
-            return Err(io::Error::other(
-                "the node lacks the memory to write a key with 'aof-use-rdb-preamble no'",
-            ));
+        if held > FIXED_BYTES && (COPIES * held) as u64 > holdfast_os::memory::room() {
+            return Err(io::ErrorKind::OutOfMemory.into());
         }
         self.charge.resize(FIXED_BYTES + (1 + COPIES) * held);
         Ok(())

@@ -210,7 +210,13 @@ fn write(
     file.write_all(&packer.seal())?;
     if request.as_commands {
         drop(file);
-        write_commands(&request.temporary, request.notes_time, &request.account)?;
+        match write_commands(&request.temporary, request.notes_time, &request.account) {
+            // Loaders recognize the format of a base by its content.
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => tracing::warn!(
+                "The AOF base is written as RDB, because a key's commands do not fit into memory"
+            ),
+            result => result?,
+        }
         file = File::open(&request.temporary)?;
     }
     file.sync_all()?;

@@ -70,6 +70,8 @@ pub struct LinkPlan {
     pub timeout_ms: Arc<AtomicU64>,
     /// How to load the primary's RDB file.
     pub load: LoadMode,
+    /// Whether `swapdb` is configured, but not used for lack of memory.
+    pub cannot_swap: bool,
     /// The final and the temporary path of the file.
     pub file: [PathBuf; 2],
     /// Options for reading the file.
@@ -259,16 +261,11 @@ pub(crate) fn plan_link(ex: &mut Executor, link: u64) -> Option<LinkPlan> {
     };
     up.asked = Some((stream.clone(), next));
     let text = |name: &str| Some(core.config.get(name).to_owned()).filter(|t| !t.is_empty());
-    let load = match core.config.get("repl-diskless-load") {
+    let wanted = core.config.get("repl-diskless-load");
+    let load = match wanted {
         // The whole file is validated before any of it is written to the log.
         _ if is_logged => LoadMode::FromDisk,
         "swapdb" if core.used_memory() < core.host.memory_room() => LoadMode::Beside,
-        "swapdb" => {
-            tracing::warn!(
-                "A second dataset may not fit into memory: a full sync will use the disk"
-            );
-            LoadMode::FromDisk
-        }
         "flush-before-load" => LoadMode::Streaming,
         "on-empty-db" if core.engine.is_empty() => LoadMode::Streaming,
         _ => LoadMode::FromDisk,
@@ -290,6 +287,7 @@ pub(crate) fn plan_link(ex: &mut Executor, link: u64) -> Option<LinkPlan> {
         ahead_bytes_max: core.settings.ahead_bytes_max,
         failure: up.failure.clone(),
         timeout_ms,
+        cannot_swap: wanted == "swapdb" && !is_logged && load != LoadMode::Beside,
         load,
         file: [file, temporary],
         request: LoadRequest {

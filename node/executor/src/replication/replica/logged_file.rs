@@ -2,6 +2,7 @@
 //! [`super::logged`].
 
 use super::Upstream;
+use super::failed_writes::BLOCKED;
 use super::logged::LACKS_MEMORY;
 use super::logged::has_room_in_log;
 use super::logged_sync::log_origin;
@@ -120,6 +121,10 @@ pub(crate) fn log_file_piece(
     };
     up.last_input_ms = ex.core.now.mono_ms();
     match piece {
+        Loaded::Accepted if has_outgrown(&ex.core, &up.reached) => {
+            tracing::error!("{LACKS_MEMORY}, so it keeps its incomplete copy");
+            return fail(&ex.upstream, LACKS_MEMORY);
+        }
         Loaded::Accepted => {
             tracing::info!("PRIMARY <-> REPLICA sync: Flushing old data");
             (up.stream, up.reached) = (Default::default(), Reached::Part);
@@ -193,6 +198,13 @@ pub(crate) fn log_file_piece(
         Loaded::Aux(..) | Loaded::Expect { .. } | Loaded::EmptyKey(_) | Loaded::SlotImport(..) => {}
     }
     Taken::Piece(None)
+}
+
+/// Returns whether the stream has stopped and memory is still nearly full. A full sync would then
+/// delete the copy, and fail as well.
+fn has_outgrown(core: &Core, reached: &Reached) -> bool {
+    matches!(reached, Reached::Place { refused, .. } if refused & BLOCKED != 0)
+        && core.host.memory_margin() <= core.used_memory() / 4
 }
 
 fn fail(upstream: &Upstream, reason: &str) -> Taken {
