@@ -33,6 +33,8 @@ use crate::watch;
 const REQUESTS_MAX: usize = 64;
 /// Maximum size of those requests. A larger request is handled alone.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
+/// A witness divides this size among its shards.
+const NODE_REQUEST_BYTES_MAX: usize = 2 * REQUEST_BYTES_MAX;
 
 type Replies = Pin<Box<dyn Stream<Item = Result<wire::AppendReply, Status>> + Send>>;
 
@@ -108,7 +110,9 @@ impl Service {
             };
             let all = futures_util::stream::once(std::future::ready(Ok(first))).chain(requests);
             let all = until_stopped(core.stopped.subscribe(), all);
-            let replies = within_bytes_max(all).map(move |(request, permit)| {
+            let share = NODE_REQUEST_BYTES_MAX / super::lock(&service.shared.groups).len().max(1);
+            let all = within_bytes_max(all, share.min(REQUEST_BYTES_MAX));
+            let replies = all.map(move |(request, permit)| {
                 let rpc = request.and_then(|request| {
                     // Check on every request that the sender is still the member's latest known
                     // process. The member may have been started twice, and the other process may
@@ -144,17 +148,16 @@ fn until_stopped<T>(
     requests.take_until(stop).chain(error)
 }
 
-/// Pauses a stream while the requests whose permits are held have [`REQUEST_BYTES_MAX`]. A leader
+/// Pauses a stream while the requests whose permits are held have `bytes_max`. A leader
 /// sends a lagging member's entries faster than its disk takes them.
 fn within_bytes_max<T: Message>(
     requests: impl Stream<Item = Result<T, Status>>,
+    bytes_max: usize,
 ) -> impl Stream<Item = (Result<T, Status>, OwnedSemaphorePermit)> {
-    let room = Arc::new(Semaphore::new(REQUEST_BYTES_MAX));
+    let room = Arc::new(Semaphore::new(bytes_max));
     requests.then(move |request| {
         let bytes = request.as_ref().map_or(0, Message::encoded_len);
-        let permit = room
-            .clone()
-            .acquire_many_owned(bytes.min(REQUEST_BYTES_MAX) as u32);
+        let permit = room.clone().acquire_many_owned(bytes.min(bytes_max) as u32);
         permit.map(|it| (request, it.expect("the semaphore is never closed")))
     })
 }
@@ -318,7 +321,10 @@ mod tests {
     #[test]
     fn large_requests_wait_for_earlier_ones() {
         let requests = [100, 2 * REQUEST_BYTES_MAX].map(|len| Ok(vec![0_u8; len]));
-        let mut requests = Box::pin(within_bytes_max(futures_util::stream::iter(requests)));
+        let mut requests = Box::pin(within_bytes_max(
+            futures_util::stream::iter(requests),
+            REQUEST_BYTES_MAX,
+        ));
         let first = requests.next().now_or_never().expect("there is room");
         assert!(requests.next().now_or_never().is_none());
         drop(first);

@@ -233,6 +233,11 @@ impl ForwardQueue {
         self.command_bytes + self.order.len() * (size_of::<Awaited>() + size_of::<Command>())
     }
 
+    /// Returns the size of the replies that wait for those of other shards.
+    pub(crate) fn early_bytes(&self) -> usize {
+        self.collected_bytes() + self.lanes.iter().map(|it| it.inbox.len()).sum::<usize>()
+    }
+
     /// Returns the memory of the commands and the undelivered replies.
     pub(crate) fn capacity(&self) -> usize {
         let lanes: usize = self.lanes.iter().map(Lane::capacity).sum();

@@ -12,6 +12,8 @@ pub const SMALL_BYTES: usize = 16 * 1024;
 const WAITING_BYTES_MIN: usize = 4 * 1024;
 /// Approximate memory of a TLS session.
 const TLS_BYTES: usize = 8 * 1024;
+/// The encrypted output that a TLS session keeps while its socket is full.
+const TLS_UNSENT_BYTES: usize = 64 * 1024;
 /// Approximate memory of a key's entry in the index of watching or blocked clients.
 const WATCH_BYTES: usize = 192;
 const BLOCKED_KEY_BYTES: usize = 320;
@@ -72,13 +74,18 @@ impl Connection {
                     + client.recording.as_ref().map_or(0, |it| it.kept.capacity())
             }
         };
-        let tls = if self.info.tls { TLS_BYTES } else { 0 };
+        let tls = if self.info.tls {
+            TLS_BYTES + self.out.pending_bytes().min(TLS_UNSENT_BYTES)
+        } else {
+            0
+        };
         self.own_memory() + self.out.index_bytes() + self.overhead_bytes() + forwarding + tls
     }
 
     /// Returns the most memory that closing this connection can free.
     pub(crate) fn footprint(&self) -> usize {
-        self.memory() + self.overhead_bytes() + self.subs.as_ref().map_or(0, |it| it.bytes)
+        let early = self.forward_queue().map_or(0, |it| it.early_bytes());
+        self.memory() + early + self.overhead_bytes() + self.subs.as_ref().map_or(0, |it| it.bytes)
     }
 
     /// Returns the memory that `maxmemory-clients` ignores: the cost of each kept argument, and the

@@ -11,6 +11,7 @@ use crate::connection::forward_queue::ForwardQueue;
 use crate::connection::forward_queue::inbox::Broken;
 use crate::connection::forward_queue::lane::{Lane, Marks, Opened};
 use crate::connection::forwarded_client::{End, LinkId, WINDOW_BYTES};
+use crate::connection::load::SMALL_BYTES;
 use crate::connection::output::HeldKind;
 use crate::connection::side::Side;
 use crate::connection::{Close, ConnId, Connection, ReplyMode, WAITING_QUERY_BYTES_MAX, Wait};
@@ -99,6 +100,16 @@ fn bound_replies(core: &mut Core, id: ConnId, bytes: usize) -> bool {
     let Some(c) = core.conns.get(id) else {
         return true;
     };
+    // Only flow control limits these, and for each client and shard.
+    if c.forward_queue().is_some_and(|it| {
+        it.lanes.len() > 1 && core.host.memory_margin() == 0 && it.early_bytes() > SMALL_BYTES
+    }) {
+        core.evict_client(
+            id,
+            "its replies wait for another shard, and memory is used up",
+        );
+        return false;
+    }
     let collected = c.forward_queue().map_or(0, ForwardQueue::collected_bytes);
     c.out.buf.len() + collected <= UNCHECKED_BYTES || core.make_output_room(id, collected + bytes)
 }

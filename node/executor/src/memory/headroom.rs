@@ -14,6 +14,10 @@ const ROOM_BYTES_MIN: u64 = 2 << 20;
 const SHORT_BYTES: u64 = 2 * ROOM_BYTES_MIN;
 /// Closing a client with smaller buffers is not worthwhile.
 const CLIENT_BYTES_MIN: usize = 64 * 1024;
+/// The same, once half of the reserve is used up.
+const CLIENT_BYTES_LAST_MIN: usize = 8 * 1024;
+/// This many connections are accepted however short memory is.
+const CONNECTIONS_MIN: usize = 128;
 /// Total size of the larger clients' buffers that is tolerated while memory is short.
 const CLIENTS_BYTES_MAX: usize = 8 << 20;
 /// While memory is short, the clients are scanned each time that usage has grown by this much.
@@ -85,15 +89,28 @@ pub(crate) fn admits_import(core: &Core, bytes: usize) -> bool {
     core.host.memory_room() >= SHORT_BYTES + (3 * bytes + 2 * core.fx.bytes().len()) as u64
 }
 
+/// Returns whether new connections are refused, because half of the reserve is used up.
+pub(crate) fn refuses_clients(core: &Core) -> bool {
+    core.conns.len() >= CONNECTIONS_MIN
+        && core
+            .host
+            .snapshot_reserve()
+            .is_some_and(|it| it.room() == 0)
+}
+
 fn close_largest_clients(core: &mut Core) {
     // `CLIENT NO-EVICT` does not apply, because the alternative is the end of the process.
     let is_client = |c: &&Connection| !c.role.is_replica() && !c.role.is_import_link();
     // Clients that do not read are ranked separately, because many of them can fill the memory
     // while each is smaller than the pipeline of the client that publishes to them.
     let mut groups: [(usize, Vec<(usize, ConnId)>); 2] = Default::default();
+    let bytes_min = match refuses_clients(core) {
+        true => CLIENT_BYTES_LAST_MIN,
+        false => CLIENT_BYTES_MIN,
+    };
     for c in core.conns.iter().filter(is_client) {
         let bytes = c.footprint();
-        if bytes >= CLIENT_BYTES_MIN && !core.is_scripting(c.conn) {
+        if bytes >= bytes_min && !core.is_scripting(c.conn) {
             let (total, clients) = &mut groups[usize::from(c.out.pending_bytes() >= bytes / 8)];
             *total += bytes;
             clients.push((bytes, c.conn));

@@ -31,7 +31,8 @@ impl Executor {
     /// # Errors
     /// If the connection is refused, returns the bytes to write before closing it.
     pub fn on_accept(&mut self, info: AcceptInfo) -> Result<ConnId, &'static [u8]> {
-        let is_full = clients::is_at_maxclients(self);
+        let is_full =
+            clients::is_at_maxclients(self) || crate::memory::headroom::refuses_clients(&self.core);
         if is_full || !self.core.host.has_spare_fds(info.fd) {
             self.core.stats.rejected_connections += 1;
             return Err(b"-ERR max number of clients reached\r\n");

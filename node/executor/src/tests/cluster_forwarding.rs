@@ -718,3 +718,16 @@ fn commands_for_a_lost_shard_do_not_keep_the_budget() {
     assert!(!cluster.nodes[0].t.ex.core.budget.is_exhausted());
     assert!(cluster.read(clients[0]).starts_with('-'));
 }
+
+#[test]
+fn replies_that_wait_for_another_shard_end_their_client_at_the_memory_limit() {
+    let mut cluster = cluster();
+    let [client, other] = [(); 2].map(|()| cluster.connect(0));
+    cluster.ask(other, "SETRANGE a 30000 x\n");
+    hold_answers(&mut cluster, 1);
+    assert_eq!(cluster.ask(client, "GET k\nGET a\n"), "");
+    cluster.nodes[0].t.ex.core.host = Box::new(super::memory_room::Overdrawn(32.into()));
+    cluster.ask(client, "GET a\n");
+    assert!(cluster.is_closed(client));
+    assert!(cluster.ask(other, "GET a\n").starts_with("$30001"));
+}

@@ -559,10 +559,15 @@ impl MioDriver {
             let own = self.sockets.iter().flatten().map(|it| it.conn);
             let mut all: Vec<ConnId> = own.chain(self.remotes.all()).collect();
             // This thread's sockets are listed in the order in which their input arrived.
-            let ready: std::collections::HashMap<u32, usize> =
-                self.unread.iter().copied().zip(0..).collect();
+            let ready: std::collections::HashMap<u32, usize> = self
+                .stalled
+                .iter()
+                .chain(&self.unread)
+                .copied()
+                .zip(0..)
+                .collect();
             let id = |it: &ConnId| self.executor.core.conns.get(*it).map(|c| c.id);
-            all.sort_by_cached_key(|it| (ready.get(&it.index), id(it)));
+            all.sort_by_cached_key(|it| (ready.get(&it.index).unwrap_or(&usize::MAX), id(it)));
             self.catch_up.unexamined = all;
             self.accept_pending = true;
             if self.can_accept() {

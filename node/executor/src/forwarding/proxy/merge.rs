@@ -109,10 +109,7 @@ pub(crate) fn merge_replies(
             write::verbatim(out, proto, b"txt", text.as_bytes());
         }
         Merge::Scan => {
-            match <[Reply; 2]>::try_from(parsed.flat_map(elements).collect::<Vec<_>>()) {
-                Ok([cursor, keys]) => scan(out, bytes(&cursor), elements(keys), range),
-                Err(_) => out.extend_from_slice(&replies[0]),
-            }
+            scan(out, &replies[0], range).unwrap_or_else(|| out.extend_from_slice(&replies[0]))
         }
     }
 }
@@ -185,12 +182,30 @@ pub(crate) fn newest_entries(
     Some(out)
 }
 
-fn scan(out: &mut Vec<u8>, cursor: &[u8], mut keys: Vec<Reply>, range: ScanRange) {
-    keys.retain(|key| key_slot(bytes(key)) <= range.last_slot);
+/// Translates a shard's page. Its keys are parsed one at a time, because there can be millions.
+fn scan(out: &mut Vec<u8>, page: &[u8], range: ScanRange) -> Option<()> {
+    let (_, rest) = aggregate(page).filter(|it| it.0 == 2)?;
+    let (cursor, len) = reply::parse(rest).ok()??;
+    let (_, mut rest) = aggregate(&rest[len..])?;
+    let (mut keys, mut count) = (Vec::with_capacity(rest.len()), 0);
+    while let Some((key, len)) = reply::parse(rest).ok()? {
+        if key_slot(bytes(&key)) <= range.last_slot {
+            keys.extend_from_slice(&rest[..len]);
+            count += 1;
+        }
+        rest = &rest[len..];
+    }
     write::array(out, 2);
-    write::bulk(out, range.cursor_for_client(cursor).to_string().as_bytes());
-    write::array(out, keys.len());
-    keys.iter().for_each(|key| write::bulk(out, bytes(key)));
+    write::bulk(
+        out,
+        range
+            .cursor_for_client(bytes(&cursor))
+            .to_string()
+            .as_bytes(),
+    );
+    write::array(out, count);
+    out.extend_from_slice(&keys);
+    Some(())
 }
 
 /// Adds the proxy's own [tracking counts](crate::caching::Caching::figures) to an `INFO` reply.

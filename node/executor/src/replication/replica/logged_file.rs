@@ -122,8 +122,10 @@ pub(crate) fn log_file_piece(
     up.last_input_ms = ex.core.now.mono_ms();
     match piece {
         Loaded::Accepted if has_outgrown(&ex.core, &up.reached) => {
-            tracing::error!("{LACKS_MEMORY}, so it keeps its incomplete copy");
-            return fail(&ex.upstream, LACKS_MEMORY);
+            let reason = "This shard is nearly out of memory, and keeps its incomplete copy. Add \
+                          memory, or run REPLICAOF NO-ONE FORCE and FLUSHALL to start again";
+            tracing::error!("{reason}");
+            return fail(&ex.upstream, reason);
         }
         Loaded::Accepted => {
             tracing::info!("PRIMARY <-> REPLICA sync: Flushing old data");
