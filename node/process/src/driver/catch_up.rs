@@ -75,6 +75,14 @@ impl CatchUp {
         begins
     }
 
+    /// Makes open connections wait for a closed one, although the executor has not stalled.
+    pub fn begin_for(&mut self, conn: ConnId, now_us: u64) {
+        if now_us >= self.not_before_us {
+            self.since_us = Some(now_us);
+            self.unexamined.push(conn);
+        }
+    }
+
     /// Returns whether open connections may continue.
     pub fn ends(&mut self, now_us: u64) -> bool {
         let since_us = self.since_us.unwrap_or(now_us);
@@ -107,9 +115,15 @@ pub(super) fn hung_up<'a>(conns: impl Iterator<Item = &'a Connection>) -> Vec<Co
     closed.map(|it| it.0).collect()
 }
 
-/// Returns whether the kernel holds input for a socket.
-pub(super) fn has_unread(fd: RawFd) -> bool {
+/// Returns whether the kernel holds a command of a connection.
+pub(super) fn has_unread(c: &Connection) -> bool {
+    const TLS_CLOSE_BYTES: usize = 31;
+    unread_bytes(c.info.fd) > usize::from(c.info.tls) * TLS_CLOSE_BYTES
+}
+
+pub(super) fn unread_bytes(fd: RawFd) -> usize {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: `FIONREAD` writes one `int`, and changes nothing else.
-    unsafe { libc::ioctl(fd, libc::FIONREAD, &raw mut bytes) == 0 && bytes > 0 }
+    // SAFETY: `FIONREAD` writes one `int`, and changes nothing else. A failure leaves it at 0.
+    unsafe { libc::ioctl(fd, libc::FIONREAD, &raw mut bytes) };
+    usize::try_from(bytes).unwrap_or(0)
 }

@@ -9,7 +9,8 @@
 //! must not be read for now, because its commands are waiting, stays in `stalled`.
 
 use super::Clock;
-use super::catch_up::{CatchUp, has_unread, hung_up};
+use super::catch_up::{CatchUp, has_unread, hung_up, unread_bytes};
+use super::hang_ups::HangUps;
 use super::io_thread::Sleeper;
 use super::links::{Links, is_link};
 use super::listeners::{Listener, listeners};
@@ -193,10 +194,13 @@ impl MioDriver {
             dirty: Vec::new(),
             handshakes: VecDeque::new(),
             links: parts.links,
-            remotes: Remotes::new(Arc::new(Sleeper {
-                wake_flag: WakeFlag::default(),
-                waker: parts.waker,
-            })),
+            remotes: Remotes::new(
+                Arc::new(Sleeper {
+                    wake_flag: WakeFlag::default(),
+                    waker: parts.waker,
+                }),
+                HangUps::new()?,
+            ),
             remote_events: Vec::new(),
             catch_up: CatchUp::default(),
             turns_unpolled: 0,
@@ -553,9 +557,11 @@ impl MioDriver {
         Ok(())
     }
 
-    /// Starts to [catch up](super::catch_up) if no input has been executed for long.
+    /// Starts to [catch up](super::catch_up) if no input has been executed for long, or if an I/O
+    /// thread has yet to read a closed connection's.
     fn notice_stall(&mut self) {
-        if self.catch_up.begins(self.clock.now().mono_us) {
+        let now_us = self.clock.now().mono_us;
+        if self.catch_up.begins(now_us) {
             let own = self.sockets.iter().flatten().map(|it| it.conn);
             let mut all: Vec<ConnId> = own.chain(self.remotes.all()).collect();
             // This thread's sockets are listed in the order in which their input arrived.
@@ -572,6 +578,12 @@ impl MioDriver {
             self.accept_pending = true;
             if self.can_accept() {
                 self.accept();
+            }
+        } else if !self.catch_up.is_active() {
+            for conn in self.remotes.take_closed() {
+                if self.executor.core.conns.get(conn).is_some_and(has_unread) {
+                    self.catch_up.begin_for(conn, now_us);
+                }
             }
         }
     }
@@ -600,7 +612,7 @@ impl MioDriver {
             let may_have_input = self.executor.wants_bytes(conn) && {
                 let c = &self.executor.core.conns[conn];
                 // TLS has a buffer of its own.
-                !c.input.is_over() && (is_reading || c.info.tls || has_unread(c.info.fd))
+                !c.input.is_over() && (is_reading || c.info.tls || unread_bytes(c.info.fd) > 0)
             };
             if may_have_input && self.remotes.has(conn) {
                 std::thread::yield_now();

@@ -1,6 +1,7 @@
 //! The drivers, which move bytes between sockets and the executor and supply the current time.
 
 mod catch_up;
+mod hang_ups;
 mod io_thread;
 mod links;
 pub mod listeners;

@@ -1,6 +1,7 @@
 //! The executor's side of the I/O threads: assigns connections to threads and exchanges messages
 //! with them.
 
+use super::hang_ups::HangUps;
 use super::io_thread::{IoThread, Seen, Sleeper};
 use super::stream::Stream;
 use super::wire::{Framing, FromIo, ToIo, Wire};
@@ -89,6 +90,7 @@ pub(super) struct Remotes {
     /// The batches received in the current turn. Between turns, those that the last turn had no
     /// time to execute.
     arrived: Vec<(ConnId, Box<Batch>)>,
+    hang_ups: HangUps,
 }
 
 /// A message from an I/O thread other than a batch of commands.
@@ -108,7 +110,7 @@ impl Event {
 }
 
 impl Remotes {
-    pub fn new(me: Arc<Sleeper>) -> Remotes {
+    pub fn new(me: Arc<Sleeper>, hang_ups: HangUps) -> Remotes {
         Remotes {
             me,
             threads: Vec::new(),
@@ -117,6 +119,7 @@ impl Remotes {
             conns: Vec::new(),
             stalled: Vec::new(),
             arrived: Vec::new(),
+            hang_ups,
         }
     }
 
@@ -191,6 +194,7 @@ impl Remotes {
         let flow = Arc::new(Flow::default());
         let mut raw = true;
         if let Some(c) = executor.core.conns.get_mut(conn) {
+            self.hang_ups.watch(conn, c.info.fd);
             c.out.write_elsewhere(flow.clone());
             raw = !(c.auth.is_authenticated() && c.input.is_empty());
         }
@@ -339,6 +343,14 @@ impl Remotes {
         if let Some(remote) = self.get_mut(conn) {
             remote.batch = Some(batch);
             executor.core.mark_dirty(conn);
+        }
+    }
+
+    /// Returns the connections that have been closed, if batches are about to execute.
+    pub fn take_closed(&self) -> Vec<ConnId> {
+        match self.arrived.is_empty() {
+            true => Vec::new(),
+            false => self.hang_ups.take(),
         }
     }
 
