@@ -10,7 +10,6 @@ use runner::{Outcome, Run};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use tracing_subscriber::prelude::*;
 
 const HELP: &str = "\
 Usage: cargo sim [OPTION]...
@@ -286,16 +285,7 @@ fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
         holdfast_control::cluster::inject(mistake);
         holdfast_engine::inject(mistake);
     }
-    let log = std::env::var_os("RUST_LOG").map(|_| {
-        tracing_subscriber::fmt::layer()
-            .with_writer(std::io::stderr)
-            .without_time()
-            .with_filter(tracing_subscriber::EnvFilter::from_default_env())
-    });
-    tracing_subscriber::registry()
-        .with(crate::sim::steps::layer())
-        .with(log)
-        .init();
+    crate::sim::steps::observe();
     let plan = Plan::of(seed, subject);
     if options.plan {
         print!("{plan}");

@@ -200,8 +200,11 @@ fn hand_out(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, id: Con
         return;
     }
     let mut bytes = Vec::new();
+    // Each chunk takes simulated time, so tiny ones would make a large reply time out.
+    let ready: usize = c.out.ready().map(<[u8]>::len).sum();
+    let limit = (ready / 4).clamp(varied(CHUNK_BYTES, 61), CHUNK_BYTES);
     for part in c.out.ready() {
-        let room = varied(CHUNK_BYTES, 61) - bytes.len();
+        let room = limit - bytes.len();
         bytes.extend_from_slice(&part[..part.len().min(room)]);
     }
     let n = bytes.len();

@@ -8,9 +8,9 @@ use std::sync::Mutex;
 use tokio::sync::mpsc;
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{EnvFilter, Targets};
 use tracing_subscriber::layer::{Context, Layer};
-use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::prelude::*;
 
 /// One occurrence of a step.
 pub struct Step {
@@ -54,9 +54,19 @@ impl<S: Subscriber> Layer<S> for Observer {
     }
 }
 
-/// Returns the layer that the process's subscriber needs for steps to be observed.
-pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
-    Observer.with_filter(Targets::new().with_target("holdfast", Level::DEBUG))
+/// Installs the process's subscriber, which also prints the events that `RUST_LOG` selects.
+pub fn observe() {
+    let steps = Targets::new().with_target("holdfast", Level::DEBUG);
+    let registry = tracing_subscriber::registry();
+    if std::env::var_os("RUST_LOG").is_none() {
+        // Only a global filter disables the spans that madsim enters for every poll.
+        return registry.with(Observer).with(steps).init();
+    }
+    let log = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        .without_time()
+        .with_filter(EnvFilter::from_default_env());
+    registry.with(Observer.with_filter(steps)).with(log).init();
 }
 
 /// Returns the steps from now on.

@@ -3,6 +3,7 @@
 
 use super::world::World;
 use crate::check::model::Op;
+use crate::plan::Subject;
 use crate::record::Outcome;
 use crate::rng::Rng;
 use madsim::time::sleep;
@@ -135,7 +136,9 @@ pub async fn client(
     mut rng: Rng,
 ) {
     let mut n = 0;
-    let think_us = *rng.pick(&[6_000, 15_000, 40_000]);
+    // Long runs test the operator's changes, and more requests would only cost time.
+    let is_long = matches!(world.plan.subject, Subject::Members | Subject::Shapes);
+    let think_us = *rng.pick(&[6_000, 15_000, 40_000]) * if is_long { 4 } else { 1 };
     let mut mood = AccessPattern::draw(&mut rng, objects);
     while !world.chaos_over() {
         n += 1;
