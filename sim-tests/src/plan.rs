@@ -172,6 +172,12 @@ impl Plan {
         }
     }
 
+    /// Returns whether the external server is a primary of the same cluster, whose slots the durable
+    /// shard takes over.
+    pub fn takes_over_slots(&self) -> bool {
+        self.subject == Subject::Following && Rng::new(self.seed).derive("takeover", 0).chance(0.3)
+    }
+
     /// Derives the plan for a seed.
     pub fn of(seed: u64, subject: Subject) -> Plan {
         let root = Rng::new(seed);
@@ -248,6 +254,7 @@ impl Plan {
         }
         if !matches!(subject, Subject::Members | Subject::Plain) {
             plan.draw_slow_disks(&mut root.derive("slow disks", 0));
+            plan.draw_gray_failure(&mut root.derive("gray failure", 0));
         }
         if subject == Subject::Following {
             plan.draw_outside(&mut root.derive("outside", 0));
@@ -369,6 +376,28 @@ impl Plan {
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
+    /// In some runs, a disk hangs or a process is throttled for long enough to be detected.
+    fn draw_gray_failure(&mut self, rng: &mut Rng) {
+        let (node, us) = (rng.index(self.nodes()), 10_000_000);
+        let faults = Faults {
+            stall: 1.0,
+            stall_us: us,
+            ..Faults::default()
+        };
+        let fault = match rng.below(10) {
+            0 => Fault::Disk {
+                node,
+                faults,
+                us: 100_000,
+            },
+            1 => Fault::Throttle { node, us: us / 2 },
+            _ => return,
+        };
+        self.faults
+            .push((rng.below(self.chaos_us.saturating_sub(us)), fault));
+        self.faults.sort_by_key(|(at, _)| *at);
+    }
+
     fn draw_changes(&mut self, rng: &mut Rng) {
         let mut known: Vec<Change> = Change::ALL
             .into_iter()
@@ -472,7 +501,7 @@ impl Plan {
         let takes_over = !self.elects && !self.has_outages;
         // Move slots manually only in runs without long faults. After a long fault, a key sent by
         // `MIGRATE` may arrive late and overwrite a newer value, as in Valkey.
-        self.moves_by_hand = takes_over && rng.chance(0.4);
+        self.moves_by_hand = takes_over && rng.chance(0.6);
         let kinds: &[u64] = match self.elects {
             true => &[0, 1, 2, 3, 4, 5, 6, 7, 9, 13, 15, 17],
             false if takes_over => &[0, 1, 2, 7, 15, 17],
@@ -801,7 +830,7 @@ mod tests {
                 }
             }
         }
-        assert_eq!(kinds.len(), 18, "{kinds:?}");
+        assert_eq!(kinds.len(), 19, "{kinds:?}");
     }
 
     #[test]

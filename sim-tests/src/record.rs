@@ -26,6 +26,7 @@ struct Inner {
     operations: Vec<Operation>,
     problems: Vec<String>,
     acked: u64,
+    is_disrupted: bool,
     counters: BTreeMap<&'static str, u64>,
 }
 
@@ -115,6 +116,16 @@ impl Recorder {
     /// Counts an acknowledged write that a different checker tracks.
     pub fn answered(&self) {
         self.lock().acked += 1;
+    }
+
+    /// Records that an operator starts to split the cluster, and to reassign slots by force.
+    pub fn begin_disruption(&self) {
+        self.lock().is_disrupted = true;
+    }
+
+    /// Returns whether the rules on who may serve a slot have ended for that reason.
+    pub fn is_disrupted(&self) -> bool {
+        self.lock().is_disrupted
     }
 
     /// Adds to a counter of the run's summary.

@@ -8,6 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::UNAVAILABLE_ELECTION_TIMEOUTS;
+use crate::batch_sizes::varied;
 use crate::group::{Core, SharedState};
 use crate::propose::{Pending, Responder};
 use crate::raft::{Fence, Proposal};
@@ -17,7 +18,7 @@ use crate::rt;
 /// `backlog_bytes_max` divided by this.
 const DISK_LAG_DIVISOR: u64 = 8;
 /// The upper bound of that lag. The entries stay in memory, of which a small node has little spare.
-const DISK_LAG_BYTES_MAX: u64 = 32 << 20;
+const DISK_LAG_BYTES_MAX: usize = 32 << 20;
 
 /// Submits proposals to openraft in order.
 pub(super) async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
@@ -61,7 +62,8 @@ pub(super) async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver
 async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
     let flushed = core.log.watch_flushed();
     let (mut last, mut since) = (flushed.get(), core.clock.now());
-    let lag_max = (core.config.backlog_bytes_max / DISK_LAG_DIVISOR).min(DISK_LAG_BYTES_MAX);
+    let lag_max = (core.config.backlog_bytes_max / DISK_LAG_DIVISOR)
+        .min(varied(DISK_LAG_BYTES_MAX, 256) as u64);
     while core.log.overdue_bytes() > lag_max
         && !fence.is_broken()
         && !core.stopping.load(Ordering::Relaxed)

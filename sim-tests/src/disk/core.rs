@@ -35,6 +35,8 @@ pub const SECTOR: u64 = 512;
 pub struct Faults {
     /// Probability that a sync fails; see the module documentation.
     pub fsync_error: f64,
+    /// Probability that any asynchronous operation fails without an effect.
+    pub io_error: f64,
     /// Disk capacity. A write that exceeds it stores what fits and then fails with `StorageFull`.
     pub capacity_bytes: Option<u64>,
     /// Whether every modification fails with `ReadOnlyFilesystem`.
@@ -67,6 +69,8 @@ pub struct DiskStats {
     pub syncs: u64,
     /// Syncs that failed because of an injected fault.
     pub failed_syncs: u64,
+    /// Operations that failed because of [`Faults::io_error`].
+    pub io_errors: u64,
 }
 
 /// Identifies a file's content independently of its name.
@@ -509,6 +513,18 @@ impl DiskCore {
             us += self.faults.stall_us;
         }
         us
+    }
+
+    /// Decides whether the next operation is executed.
+    ///
+    /// # Errors
+    /// Fails as often as [`Faults::io_error`] specifies.
+    pub fn admit(&mut self) -> io::Result<()> {
+        if self.faults.io_error > 0.0 && self.rng.chance(self.faults.io_error) {
+            self.stats.io_errors += 1;
+            return Err(io::Error::other("simulated I/O error"));
+        }
+        Ok(())
     }
 
     /// Simulates a power failure: unsynced data is randomly kept, lost or torn, and locks are

@@ -92,6 +92,7 @@ impl SimDisk {
         Box::pin(async move {
             disk.wait(kind).await;
             let mut core = disk.core();
+            core.admit()?;
             f(&mut core)
         })
     }

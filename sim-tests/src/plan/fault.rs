@@ -69,6 +69,12 @@ pub enum Fault {
         /// Duration in µs.
         us: u64,
     },
+    /// The process runs only in short bursts, as under a CPU quota.
+    Throttle {
+        node: usize,
+        /// Duration in µs.
+        us: u64,
+    },
     /// One part of the process makes no progress, while the others continue.
     Stall {
         node: usize,
@@ -206,6 +212,7 @@ impl fmt::Display for Fault {
                 )
             }
             Fault::Pause { node, us } => write!(f, "pause n{node} for {}ms", us / 1000),
+            Fault::Throttle { node, us } => write!(f, "throttle n{node} for {}ms", us / 1000),
             Fault::Stall { node, thread, us } => {
                 write!(f, "stall n{node} {thread:?} for {}ms", us / 1000)
             }
@@ -231,9 +238,10 @@ impl fmt::Display for Fault {
             }
             Fault::Disk { node, faults, us } => write!(
                 f,
-                "disk n{node} sync={:?}us fsync_error={:.3} capacity={:?} read_only={} stall={:.3}x{}ms for {}ms",
+                "disk n{node} sync={:?}us fsync_error={:.3} io_error={:.3} capacity={:?} read_only={} stall={:.3}x{}ms for {}ms",
                 faults.sync_us,
                 faults.fsync_error,
+                faults.io_error,
                 faults.capacity_bytes,
                 faults.read_only,
                 faults.stall,

@@ -41,6 +41,8 @@ pub struct Rot {
     pub when: When,
     /// Whether a whole sector is zeroed. Otherwise a single bit is flipped.
     pub zeroes_sector: bool,
+    /// Whether the whole file is deleted instead, if the node can do without it.
+    pub deletes: bool,
     /// Random number that selects the file, the offset and the bit.
     pub which: u64,
 }
@@ -48,6 +50,7 @@ pub struct Rot {
 impl fmt::Display for Rot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unit = if self.zeroes_sector { "sector" } else { "bit" };
+        let unit = if self.deletes { "file" } else { unit };
         let Rot { target, when, .. } = self;
         write!(f, "rot n{} {unit} {target:?} {when:?}", self.node)
     }
@@ -92,6 +95,7 @@ impl Plan {
                 // Zero a sector only if the process was killed. After a power failure, zeros at the
                 // end of a log are indistinguishable from a torn write.
                 zeroes_sector: when == When::Killed && rng.chance(0.5),
+                deletes: when == When::Killed && rng.chance(0.3),
                 which: rng.u64(),
             };
             self.faults.push((at_us, Fault::Rot(rot)));
@@ -137,6 +141,7 @@ impl Plan {
             target: Target::Tail,
             when: *rng.pick(&[When::Killed, When::Crashed]),
             zeroes_sector: false,
+            deletes: false,
             which: rng.u64(),
         };
         self.faults.push((at_us + us, Fault::Rot(rot)));

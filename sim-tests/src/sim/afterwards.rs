@@ -44,6 +44,7 @@ pub async fn check(world: &World, clients: &Clients, layout: &Layout) {
         }
         if wrong.is_empty() {
             world.note(format_args!("copies are equal, and all nodes agree"));
+            super::drills::run(world, clients, layout).await;
             return super::divergence::inject(world, clients, layout).await;
         }
         if last {
@@ -166,7 +167,7 @@ async fn remains(world: &World, clients: &Clients, layout: &Layout, wrong: &mut 
 }
 
 /// Extracts the job states from a `CLUSTER GETSLOTMIGRATIONS` reply.
-fn states(jobs: &Reply) -> Vec<String> {
+pub fn states(jobs: &Reply) -> Vec<String> {
     let items = |reply: &Reply| match reply {
         Reply::Array(items) => items.clone(),
         _ => Vec::new(),
@@ -178,7 +179,7 @@ fn states(jobs: &Reply) -> Vec<String> {
     pairs.map(|pair| pair[1].clone()).collect()
 }
 
-fn is_over(state: &str) -> bool {
+pub fn is_over(state: &str) -> bool {
     ["success", "failed", "cancelled"].contains(&state)
 }
 

@@ -189,12 +189,7 @@ fn arguments(plan: &Plan, machine: &Machine, level: Level) -> Vec<String> {
     let mut reads = Rng::new(plan.seed).derive("reads", 0);
     let reads = *reads.pick(&["lease", "lease", "lease", "quorum"]);
     let is_server = plan.is_server();
-    // Clients that must see no error need the default.
-    let durability_timeout = if plan.subject == Subject::Forwarding {
-        "4000"
-    } else {
-        "2000"
-    };
+    let durability_timeout = plan.stress.durability_timeout_ms.to_string();
     let sentinel_port = if is_server { SENTINEL_PORT } else { 0 }.to_string();
     let places = (1..=plan.nodes()).map(|n| format!("10.0.0.{n}:{PORT}"));
     let places: Vec<String> = places.filter(|_| is_server).collect();
@@ -226,7 +221,11 @@ fn arguments(plan: &Plan, machine: &Machine, level: Level) -> Vec<String> {
         // within seconds.
         ("cluster-blacklist-ttl", "5"),
         ("durability", "quorum"),
-        ("durability-timeout", durability_timeout),
+        ("durability-timeout", &durability_timeout),
+        (
+            "availability-zone",
+            &format!("z{}", machine.index / plan.shards),
+        ),
         ("durability-reads", reads),
         (
             "replica-serve-stale-data",
@@ -268,7 +267,10 @@ fn plain_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
         ("dir", "/data"),
         ("protected-mode", "no"),
         ("cluster-enabled", "yes"),
-        ("cluster-node-timeout", "1000"),
+        (
+            "cluster-node-timeout",
+            &plan.stress.node_timeout_ms.to_string(),
+        ),
         // Keep the blacklist short, because the simulated operator forgets nodes and re-adds them
         // within seconds.
         ("cluster-blacklist-ttl", "2"),
@@ -310,6 +312,10 @@ fn outside_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
         ("protected-mode", "no"),
         ("save", ""),
         ("repl-backlog-size", backlog),
+        (
+            "cluster-enabled",
+            if plan.takes_over_slots() { "yes" } else { "no" },
+        ),
         ("repl-timeout", "3"),
         ("repl-ping-replica-period", "1"),
     ]
@@ -326,8 +332,11 @@ pub async fn process(plan: Plan, record: Recorder, machine: Machine, since: Inst
     let index = machine.index;
     let words = arguments(&plan, &machine, machine.release.launch());
     let load = Duration::from_micros(plan.load_us);
+    let io_errors = || machine.disk.core().stats().io_errors;
+    let before = io_errors();
     let ended = run(&machine, &words, load, |handle| watch.over(index, handle)).await;
-    note_end(ended, &record, &machine, since, may_end(&plan));
+    let may_end = may_end(&plan) || io_errors() > before;
+    note_end(ended, &record, &machine, since, may_end);
 }
 
 /// Runs one process of a node under `durability async` from start to exit, and records an
@@ -371,6 +380,7 @@ async fn run_proxy(plan: &Plan, machine: &Machine) -> io::Result<()> {
     let config = config::from_args(arguments.as_flattened()).map_err(io::Error::other)?;
     let clock = Clock::skewed(machine.skew_ms);
     let (handle, inbox) = executor_queue(Wake::Channel);
+    machine.serves(handle.clone());
     let (out, control_inbox) = control_queue();
     let host = SimHost {
         files: None,

@@ -18,7 +18,7 @@ use super::moves::movable;
 use super::node_subject::OBJECTS;
 use super::workload::Kind;
 use super::world::{LONGEST_FAULT, World};
-use super::{expiries, operator};
+use super::{expiries, operator, strikes};
 use crate::plan::Subject;
 use crate::rng::Rng;
 use holdfast_engine::key_slot;
@@ -148,7 +148,11 @@ impl Operator {
         {
             words.extend(["AUTH2", user, password]);
         }
-        self.clients.tell(self.layout.addr(machine), &words).await
+        let reply = self.clients.tell(self.layout.addr(machine), &words).await;
+        if reply.as_deref() == Some("OK") {
+            strikes::after_command(&self.world, machine).await;
+        }
+        reply
     }
 
     /// Repeats `step` until it returns `true`. On timeout, records a problem and returns `false`.
@@ -189,6 +193,7 @@ impl Operator {
     /// Moves a slot, as `valkey-cli --cluster reshard` does.
     async fn reshard(&self, object: u32, shard: usize) -> bool {
         let what = format!("o{object} goes to shard {shard}");
+        self.world.favour(vec![object]);
         let step = async || self.bring(object, shard).await;
         self.complete(&what, step).await
     }

@@ -91,6 +91,9 @@ pub async fn form(world: &World, clients: &Clients) -> Option<Layout> {
     let addrs: Vec<SocketAddr> = (0..plan.nodes())
         .map(|n| SocketAddr::new(world.machine(n).ip(), PORT))
         .collect();
+    let outside = plan
+        .takes_over_slots()
+        .then(|| SocketAddr::new(world.machine(plan.nodes()).ip(), PORT));
     let mut ids = Vec::new();
     for addr in &addrs {
         ids.push(
@@ -117,7 +120,7 @@ pub async fn form(world: &World, clients: &Clients) -> Option<Layout> {
         said(
             world,
             clients,
-            *addr,
+            outside.unwrap_or(*addr),
             &["CLUSTER", "ADDSLOTSRANGE", &first, &last],
         )
         .await?;
@@ -161,6 +164,10 @@ pub async fn form(world: &World, clients: &Clients) -> Option<Layout> {
             own_epochs(world, clients, &addrs[..plan.shards]).await?;
         }
         _ => voting(world, clients, &addrs[..plan.shards]).await?,
+    }
+    if let Some(addr) = outside {
+        let (ip, port) = (addr.ip().to_string(), addr.port().to_string());
+        said(world, clients, addrs[0], &["CLUSTER", "MEET", &ip, &port]).await?;
     }
     for addr in &addrs {
         until(world, "cluster_state:ok", async || {

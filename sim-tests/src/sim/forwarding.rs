@@ -4,23 +4,25 @@
 //! clients retry. An error or a closed connection fails the run, unless the fault hit the client's
 //! own node.
 
+mod census;
 mod client;
 mod counters;
 mod impatient;
 mod queues;
 
-use super::afterwards;
 use super::cluster_client::Clients as Operators;
 use super::formation::{self, Layout};
 use super::operator::{self, field, leader_of};
 use super::world::World;
+use super::{afterwards, strikes};
 use crate::plan::Fault;
 use crate::rng::Rng;
 use client::Client;
 use madsim::task::spawn_local;
 use madsim::time::sleep;
 use queues::Queues;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -39,6 +41,8 @@ struct Run {
     excused_until_us: Vec<Cell<u64>>,
     busy_until_us: Cell<u64>,
     is_over: Cell<bool>,
+    /// When each writer sent the request that it is waiting for.
+    pending_us: RefCell<BTreeMap<usize, u64>>,
 }
 
 impl Run {
@@ -58,6 +62,14 @@ impl Run {
             }
         }
         sleep(Duration::from_micros(rng.below(15_000))).await;
+    }
+
+    /// Waits for the writers' current requests, so that no later fault can excuse a stalled one.
+    async fn until_answered(&self) {
+        let now_us = self.world.now_us();
+        while self.pending_us.borrow().values().any(|it| *it < now_us) {
+            sleep(Duration::from_millis(10)).await;
+        }
     }
 
     fn keep_clients_busy(&self) {
@@ -80,6 +92,7 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
         excused_until_us: vec![Cell::new(0); world.plan.machines()],
         busy_until_us: Cell::new(0),
         is_over: Cell::new(false),
+        pending_us: RefCell::default(),
     });
     let injector = Injector {
         run: &run,
@@ -95,11 +108,14 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
         Client::new(run.clone(), clients, machine, rng)
     };
     queues::create(client_at(proxy)).await;
+    census::create(client_at(proxy)).await;
     world.begin();
+    spawn_local(strikes::run(world.clone()));
     let machines = (0..=proxy).chain([proxy; 2]);
     let mut writers: Vec<_> = machines
         .map(|at| spawn_local(counters::write(client_at(at))))
         .collect();
+    writers.push(spawn_local(census::read(client_at(proxy))));
     let workers =
         queues::workers(proxy).map(|(queue, at)| spawn_local(queues::work(client_at(at), queue)));
     let mut rng = root.derive("impatient", 0);
@@ -115,8 +131,20 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
         }
         run.keep_clients_busy();
         sleep(Duration::from_micros(BUSY_US)).await;
-        injector.inject(fault.clone(), &leaders).await;
+        // The other clients of a failing primary soon wait, and miss its later states.
+        let visits = async {
+            loop {
+                sleep(Duration::from_micros(rng.below(BUSY_US))).await;
+                spawn_local(census::visit(client_at(*rng.pick(&leaders))));
+            }
+        };
+        tokio::select! {
+            biased;
+            () = injector.inject(fault.clone(), &leaders) => {}
+            () = visits => {}
+        }
         leaders = injector.until_ready().await;
+        run.until_answered().await;
     }
 
     run.is_over.set(true);
@@ -155,7 +183,8 @@ impl Injector<'_> {
                 down_us,
             },
             Fault::IsolateLeader { which, us } if which / 2 % 3 != 0 => {
-                return self.isolate_from_nodes(leader(which), us).await;
+                let isolation = self.isolate_from_nodes(leader(which), us);
+                return tokio::join!(biased; isolation, self.migrate_later(which, us / 2)).0;
             }
             Fault::IsolateLeader { which, us } => Fault::Isolate {
                 node: leader(which),
@@ -214,6 +243,16 @@ impl Injector<'_> {
         sleep(Duration::from_micros(us)).await;
     }
 
+    /// Changes the owner of a slot while a node may be unable to learn of it.
+    async fn migrate_later(&self, which: u64, after_us: u64) {
+        let (world, mut rng) = (&self.run.world, Rng::new(which));
+        if !world.plan.is_server() {
+            sleep(Duration::from_micros(after_us)).await;
+            let object = rng.below(OBJECTS.into()) as u32;
+            operator::migrate(world, self.operators, self.layout, object, rng.u64()).await;
+        }
+    }
+
     /// Starts a slot migration, and often returns a fault to inject into it.
     async fn migrate(&self, mut rng: Rng) -> Option<Fault> {
         let (world, object) = (&self.run.world, rng.below(OBJECTS.into()) as u32);
@@ -221,7 +260,12 @@ impl Injector<'_> {
         self.run.keep_clients_busy();
         sleep(Duration::from_micros(rng.below(80_000))).await;
         let (node, us) = (*rng.pick(&ends), rng.range(50, 1_500) * 1000);
-        match rng.below(5) {
+        match rng.below(6) {
+            4 => {
+                let shard = self.layout.shard_of(node) as u64;
+                operator::failover(world, self.operators, self.layout, shard).await;
+                None
+            }
             0 | 1 => Some(Fault::Crash { node, down_us: us }),
             2 => Some(Fault::Isolate { node, us }),
             // The proxy then asks for the outcome of commands whose slot has moved.

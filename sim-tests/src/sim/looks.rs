@@ -201,7 +201,7 @@ impl Looks {
     /// Checks that elections assign each epoch to only one node.
     fn note_epoch(&self, epoch: u64, machine: usize) {
         let mut seen = self.lock();
-        if !seen.has_begun {
+        if !seen.has_begun || self.record.is_disrupted() {
             return;
         }
         let machines = seen.epochs.entry(epoch).or_default();

@@ -1,16 +1,19 @@
 //! The simulation runs, which are only built with `--cfg madsim`.
 
+mod admin;
 mod afterwards;
 mod boot;
 mod by_hand;
 pub mod cluster_client;
 mod copies;
 mod divergence;
+mod drills;
 mod driver;
 mod expiries;
 pub mod files;
 pub mod formation;
 mod forwarding;
+mod listings;
 pub mod log_app;
 pub mod log_subject;
 mod logins;
@@ -25,6 +28,7 @@ mod readers;
 pub mod resp;
 mod rot;
 pub mod run;
+mod saved_views;
 mod search;
 mod server_subject;
 mod shapes;

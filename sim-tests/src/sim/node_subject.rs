@@ -9,8 +9,8 @@ use super::watch::Watch;
 use super::workload;
 use super::world::World;
 use super::{
-    by_hand, expiries, formation, forwarding, logins, members, memory, operator, readers,
-    server_subject, shapes, unchecked, upgrades,
+    admin, by_hand, expiries, formation, forwarding, listings, logins, members, memory, operator,
+    readers, server_subject, shapes, unchecked, upgrades,
 };
 use crate::plan::{Plan, Subject};
 use crate::record::Recorder;
@@ -56,11 +56,14 @@ pub async fn run(plan: Plan, record: Recorder) {
     apart(move || {
         let (world, watch, root) = shared.clone();
         async move {
+            world.outlast_first_starts().await;
+            admin::start(&world, &root);
             let scenario = play(world.clone(), root.clone());
             match world.plan.reads_log() {
-                true => readers::during(scenario, world, watch, root).await,
+                true => readers::during(scenario, world.clone(), watch, root.clone()).await,
                 false => scenario.await,
             }
+            admin::disrupt(&world, &root).await;
         }
     })
     .await;
@@ -111,6 +114,9 @@ async fn play(world: World, root: Rng) {
         return by_hand::move_in::play(world, clients, layout, root).await;
     }
     world.begin();
+    if world.plan.subject == Subject::Node {
+        listings::start(&world, &clients, &layout);
+    }
     let mut running = memory::start(&world, &clients, &root);
     for c in workload::clients(&world) {
         let rng = root.derive("client", c as u64);

@@ -3,6 +3,7 @@
 //! Clients append numbers to lists, sometimes followed by `WAIT` or `WAITAOF`.
 //! [`crate::check::lost`] checks which writes may be missing at the end.
 
+use super::admin;
 use super::afterwards::{self, slots};
 use super::boot;
 use super::by_hand;
@@ -119,6 +120,7 @@ async fn play(world: World, looks: Looks, root: Rng) {
         return;
     };
     world.begin();
+    admin::start(&world, &root);
     let movable = moves::movable(&world.plan);
     let Plan {
         moves_by_hand,
@@ -201,6 +203,8 @@ async fn play(world: World, looks: Looks, root: Rng) {
     for wrong in broken {
         world.record.problem(world.now_us(), wrong);
     }
+
+    admin::disrupt(&world, &root).await;
 }
 
 /// Returns the node that reports itself as the shard's primary, and the objects that it serves.

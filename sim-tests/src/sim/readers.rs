@@ -6,7 +6,7 @@
 mod archiver;
 mod bucket;
 pub mod digests;
-mod link;
+pub mod link;
 mod model;
 mod stored;
 mod subscriber;

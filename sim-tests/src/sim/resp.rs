@@ -165,3 +165,11 @@ pub fn text(reply: &Reply) -> String {
         },
     }
 }
+
+/// Returns the texts of all elements of a RESP2 reply, at any depth.
+pub fn words(reply: &Reply) -> Vec<String> {
+    match reply {
+        Reply::Array(items) => items.iter().flat_map(words).collect(),
+        other => vec![text(other)],
+    }
+}

@@ -12,6 +12,9 @@ const TAIL_BYTES: u64 = 160;
 /// Files without a checksum. A node cannot repair them, and may refuse to start.
 const UNCHECKED: [&str; 4] = ["node", "shard", "entering", "nodes.conf"];
 
+/// The small files whose loss a node must repair.
+const EXPENDABLE: [&str; 3] = ["node", "synced", "identity"];
+
 /// A corrupted file, with its contents before and after.
 pub struct Damaged {
     pub path: PathBuf,
@@ -78,7 +81,10 @@ pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
         false => rng.range(0, last),
     };
     let mut damaged = intact.clone();
-    if rot.zeroes_sector {
+    if rot.deletes && (kind != Target::SmallFile || EXPENDABLE.iter().any(|it| path.ends_with(it)))
+    {
+        disk.remove(path).ok()?;
+    } else if rot.zeroes_sector {
         let mut sectors = damaged.chunks_mut(SECTOR as usize);
         sectors.nth((offset / SECTOR) as usize)?.fill(0);
     } else {

@@ -19,16 +19,20 @@ use super::cluster_client::{Clients, PORT};
 use super::node_subject::OBJECTS;
 use super::world::{Medium, World};
 use super::{expiries, workload};
-use crate::plan::Fault;
+use crate::disk::Faults;
+use crate::plan::{Fault, SLOW_SYNC_US};
 use crate::rng::Rng;
 use desired::Desired;
+use holdfast_planner::Step;
 use madsim::task::{spawn, spawn_local};
 use madsim::time::{sleep, timeout};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// Time allowed for convergence after the fault phase, in µs.
 const CONVERGENCE_US: u64 = 90_000_000;
@@ -48,6 +52,8 @@ struct Run {
     abandoned: RefCell<BTreeSet<usize>>,
     /// The planner's latest decision.
     decision: RefCell<String>,
+    /// Receives the step that the planner sends next.
+    on_step: Cell<Option<oneshot::Sender<Step>>>,
 }
 
 /// Executes the plan.
@@ -60,6 +66,7 @@ pub async fn play(world: World, clients: Clients, root: Rng) {
         forgotten: RefCell::default(),
         abandoned: RefCell::default(),
         decision: RefCell::default(),
+        on_step: Cell::default(),
     });
     world.begin();
     for machine in world.plan.data_machines() {
@@ -126,14 +133,21 @@ impl Run {
         let mut reached = Desired::default();
         let mut desired = Desired::draw(plan, &mut rng);
         let mut halted = None;
+        // Each run has its own mix of mishaps.
+        let (interruptions, outages) = (*rng.pick(&[0.1, 0.35, 0.8]), *rng.pick(&[0.1, 0.2, 0.7]));
         loop {
             self.declare(&desired, &reached, &mut rng);
-            if rng.chance(0.35) {
-                let patience = Duration::from_millis(rng.range(20, 3_000));
-                let _ = timeout(patience, reconciler::run(self, &desired, &mut rng)).await;
+            if rng.chance(interruptions) {
+                let interruption =
+                    timeout(Duration::from_secs(6), self.some_step(Rng::new(rng.u64())));
+                tokio::select! {
+                    biased;
+                    _ = interruption => {}
+                    () = reconciler::run(self, &desired, &mut rng) => {}
+                }
                 let before = desired.machines();
                 let may_revert = halted.is_none() && !reached.shards.is_empty();
-                desired = match may_revert && rng.chance(0.4) {
+                desired = match may_revert && rng.chance(0.6) {
                     true => reached.clone(),
                     false => desired.edited(plan, &reached, &self.stable.borrow(), &mut rng),
                 };
@@ -154,25 +168,52 @@ impl Run {
             }
             // Every shard is complete now, so it can afford to lose one member.
             let victim = *rng.pick(&Vec::from_iter(reached.machines()));
-            match rng.below(6) {
-                0 | 1 => {
-                    self.stable.borrow_mut().remove(&victim);
-                    world.note(format_args!("n{victim} loses its disk"));
-                    world.bounce(victim, true, Medium::Empty, 0).await;
-                    if rng.chance(0.5) {
-                        continue;
-                    }
-                }
-                2 if desired.replace(plan, &reached, victim, &mut rng).is_some() => {
-                    world.note(format_args!("n{victim} is down until it has been replaced"));
-                    world.halt(&[victim]).await;
-                    halted = Some(victim);
+            if rng.chance(outages) && desired.abandon(plan, &reached, victim, &mut rng).is_some() {
+                world.note(format_args!("n{victim} is down until it has been removed"));
+                world.halt(&[victim]).await;
+                halted = Some(victim);
+                continue;
+            }
+            if rng.chance(0.3) {
+                self.stable.borrow_mut().remove(&victim);
+                world.note(format_args!("n{victim} loses its disk"));
+                world.bounce(victim, true, Medium::Empty, 0).await;
+                if rng.chance(0.5) {
                     continue;
                 }
-                _ => {}
             }
             desired = desired.edited(plan, &reached, &self.stable.borrow(), &mut rng);
         }
+    }
+
+    /// Returns while one of the planner's steps is in progress, preferably the first of its kind.
+    async fn some_step(&self, mut rng: Rng) {
+        let mut last = None;
+        loop {
+            let (sender, step) = oneshot::channel();
+            self.on_step.set(Some(sender));
+            let kind = step.await.ok().as_ref().map(discriminant);
+            if rng.chance(if kind == last { 0.05 } else { 0.4 }) {
+                break;
+            }
+            last = kind;
+        }
+        // Slow disks make the step outlast its planner.
+        for node in (0..self.world.plan.nodes()).filter(|_| rng.chance(0.5)) {
+            let faults = Faults {
+                sync_us: SLOW_SYNC_US,
+                ..Faults::default()
+            };
+            self.world.suffer_later(
+                0,
+                Fault::Disk {
+                    node,
+                    faults,
+                    us: 500_000,
+                },
+            );
+        }
+        sleep(Duration::from_millis(rng.range(20, 100))).await;
     }
 
     /// Records a new desired shape. Some of the machines that it adds start late.

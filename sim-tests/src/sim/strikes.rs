@@ -7,8 +7,9 @@
 use super::steps;
 use super::world::World;
 use crate::disk::Faults;
-use crate::plan::{Fault, Plan, Thread};
+use crate::plan::{Fault, Plan, Subject, Thread};
 use crate::rng::Rng;
+use madsim::task::spawn;
 use madsim::time::{sleep, timeout};
 use std::time::Duration;
 
@@ -35,20 +36,20 @@ pub async fn run(world: World) {
             continue;
         };
         next_us = world.plan_us() + GAP_US;
-        let node = match rng.chance(0.7) {
-            true => at,
-            false => rng.index(plan.nodes()),
-        };
-        let (after_ms, faults) = (*rng.pick(&[0, 0, 1, 3, 10]), draw(plan, node, &mut rng));
-        let world = world.clone();
-        running.push(madsim::task::spawn(async move {
-            if after_ms > 0 {
-                sleep(Duration::from_millis(after_ms)).await;
+        let after = Duration::from_millis(*rng.pick(&[0, 0, 1, 3, 10]));
+        let (world, mut rng) = (world.clone(), Rng::new(rng.u64()));
+        running.push(spawn(async move {
+            if !after.is_zero() {
+                sleep(after).await;
             }
-            world.record.count("strikes", 1);
-            for fault in faults {
-                world.note(format_args!("fault {fault}, at {} of n{at}", step.module));
-                world.suffer(fault).await;
+            let other = rng.index(world.plan.nodes());
+            let hit =
+                |node, purpose| strike(world.clone(), node, step.module, rng.derive(purpose, 0));
+            let (here, there) = (hit(at, "here"), hit(other, "there"));
+            match rng.below(10) {
+                0..6 => here.await,
+                6..8 => there.await,
+                _ => tokio::join!(biased; here, there).0,
             }
         }));
     }
@@ -58,27 +59,65 @@ pub async fn run(world: World) {
     }
 }
 
+/// Follows an operator's command to `node`, which is a step too. Sometimes strikes that node, and
+/// makes the operator slow to send the next command.
+pub async fn after_command(world: &World, node: usize) {
+    let mut rng = Rng::new(world.plan.seed).derive("commands", world.now_us());
+    let is_allowed = !world.is_calm() && !world.chaos_over();
+    if is_allowed && node < world.plan.nodes() && rng.chance(0.15) {
+        let delay = Duration::from_millis(rng.below(1_000));
+        spawn(strike(world.clone(), node, "a command", rng));
+        sleep(delay).await;
+    }
+}
+
+/// Injects random faults into `node`, and returns when they have healed.
+pub async fn strike(world: World, node: usize, step: &str, mut rng: Rng) {
+    world.record.count("strikes", 1);
+    for fault in draw(&world.plan, node, &mut rng) {
+        world.note(format_args!("fault {fault}, at {step}"));
+        world.suffer(fault).await;
+    }
+}
+
 /// Draws the consecutive faults of one strike.
 fn draw(plan: &Plan, node: usize, rng: &mut Rng) -> Vec<Fault> {
-    let us = rng.range(50, 1_500) * 1000;
-    let down_us = us;
-    // Stretches whatever the node does next, such as loading its data.
-    let faults = Faults {
-        sync_us: plan.sync_us,
-        stall: 1.0,
-        stall_us: rng.range(2, 20) * 1000,
-        ..Faults::default()
+    // Two subjects give guarantees that hold only for the first kinds, and only if they are short.
+    let (kinds, longest_ms) = match plan.subject {
+        Subject::Forwarding => (2, 100),
+        Subject::Plain if plan.has_outages => (2, 100),
+        Subject::Plain => (4, 300),
+        _ => (12, *rng.pick(&[1_500, 1_500, 4_000])),
     };
-    let slow_disk = Fault::Disk { node, faults, us };
+    let us = rng.range(50, longest_ms) * 1000;
+    let down_us = us.min(1_500_000);
+    let disk = |io_error, stall_us, us| {
+        let faults = Faults {
+            sync_us: plan.sync_us,
+            io_error,
+            stall: 1.0,
+            stall_us,
+            ..Faults::default()
+        };
+        Fault::Disk { node, faults, us }
+    };
+    // Stretches whatever the node does next, such as loading its data.
+    let slow_disk = disk(0.0, rng.range(2, 20) * 1000, down_us);
+    let failing_disk = disk(*rng.pick(&[0.01, 0.05, 0.3]), 0, down_us);
     let stall = |thread| Fault::Stall { node, thread, us };
-    match rng.below(8) {
-        0 => vec![Fault::Crash { node, down_us }],
-        1 => vec![Fault::Kill { node, down_us }, slow_disk],
-        2 => vec![slow_disk],
-        3 => vec![Fault::Pause { node, us }],
-        4 => vec![Fault::Isolate { node, us }],
-        5 => vec![Fault::Delay { node, us }],
-        6 => vec![stall(Thread::Executor)],
-        _ => vec![stall(Thread::Control)],
+    match rng.below(kinds) {
+        0 => vec![stall(Thread::Executor)],
+        1 => vec![stall(Thread::Control)],
+        2 => vec![Fault::Crash { node, down_us }],
+        3 => vec![Fault::Kill { node, down_us }, slow_disk],
+        4 => vec![slow_disk],
+        5 => vec![Fault::Kill { node, down_us }, failing_disk],
+        6 => vec![failing_disk],
+        // The disk hangs once.
+        7 => vec![disk(0.0, us, 100_000)],
+        8 => vec![Fault::Pause { node, us }],
+        9 => vec![Fault::Throttle { node, us }],
+        10 => vec![Fault::Isolate { node, us }],
+        _ => vec![Fault::Delay { node, us }],
     }
 }

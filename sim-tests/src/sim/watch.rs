@@ -112,6 +112,13 @@ impl Watch {
         let Some((mut sighting, is_exact)) = sighting(machine, executor) else {
             return (Known::default(), false);
         };
+        if let Some((_, slots)) = sighting
+            .serves
+            .as_mut()
+            .filter(|_| self.record.is_disrupted())
+        {
+            slots.fill(0);
+        }
         if is_exact && known.wants_digest(sighting.index) {
             sighting.digest = self.digest(executor, sighting.index);
         }

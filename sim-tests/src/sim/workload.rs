@@ -149,6 +149,7 @@ pub async fn client(
             AccessPattern::Watches(object) => object,
             AccessPattern::Mixed => favoured(&mut rng, objects),
         };
+        let object = (object + world.plan.stress.hot_object) % objects;
         let value = (client as u64 + 1) * 1_000_000 + n;
         let op = match is_reader(client) {
             true => Kind::of(object).read(),

@@ -3,7 +3,7 @@
 use super::memory::Heap;
 use super::stalls::Stalls;
 use super::upgrades::Release;
-use super::{rot, strikes};
+use super::{rot, saved_views, strikes};
 use crate::disk::{Copy as DiskCopy, Faults, SimDisk};
 use crate::plan::{Fault, Plan, Rot, When};
 use crate::record::Recorder;
@@ -157,6 +157,7 @@ impl World {
             let disk = SimDisk::new(root.derive("disk", index as u64));
             disk.core().set_faults(Faults {
                 sync_us: plan.sync_us,
+                io_error: plan.stress.first_io_error,
                 ..Faults::default()
             });
             // A simulator process runs a single seed, so these leaks are bounded.
@@ -216,6 +217,23 @@ impl World {
     /// Returns the microseconds since the run started.
     pub fn now_us(&self) -> u64 {
         self.start.elapsed().as_micros() as u64
+    }
+
+    /// Lets the first starts fail for a while, if the plan says so, and then repairs all disks.
+    pub async fn outlast_first_starts(&self) {
+        if self.plan.stress.first_io_error > 0.0 {
+            sleep(Duration::from_secs(5)).await;
+            (0..self.plan.machines()).for_each(|it| self.heal_disk(it));
+            sleep(Duration::from_secs(2)).await;
+        }
+    }
+
+    /// Ends the faults of a machine's disk.
+    pub fn heal_disk(&self, node: usize) {
+        self.machine(node).disk.core().set_faults(Faults {
+            sync_us: self.plan.sync_us,
+            ..Faults::default()
+        });
     }
 
     /// Starts the fault phase once the cluster has formed. The plan's times are relative to this
@@ -429,6 +447,14 @@ impl World {
             n.handle.id()
         };
         self.note(format_args!("started n{node}"));
+        let may_rot = self
+            .plan
+            .faults
+            .iter()
+            .any(|it| matches!(it.1, Fault::Rot(rot) if rot.node == node));
+        if !may_rot && let Some(what) = saved_views::change(&self.machine(node)) {
+            self.problem(what);
+        }
         Handle::current().restart(id);
     }
 
@@ -575,22 +601,14 @@ impl World {
                     }
                 }
             }
-            Fault::Pause { node, us } => {
-                let id = {
-                    let mut inner = self.lock();
-                    let n = &mut inner.nodes[node];
-                    if n.down > 0 || n.paused.is_some() {
-                        return true;
-                    }
-                    n.paused = Some(Instant::now());
-                    n.handle.id()
-                };
-                Handle::current().pause(id);
-                sleep(Duration::from_micros(us)).await;
-                // In three of four cases, treat the pause as a suspend of the whole machine instead
-                // of just the process. The clock that excludes suspended time then does not
-                // advance.
-                self.resume(node, us / 1000 % 4 != 1);
+            // In three of four cases, the whole machine is suspended instead of just the process.
+            // The clock that excludes suspended time then does not advance.
+            Fault::Pause { node, us } => self.pause(node, us, us / 1000 % 4 != 1).await,
+            Fault::Throttle { node, us } => {
+                for _ in 0..us / 100_000 {
+                    self.pause(node, 90_000, false).await;
+                    sleep(Duration::from_millis(10)).await;
+                }
             }
             Fault::Stall { node, thread, us } => {
                 let stalls = self.machine(node).stalls;
@@ -636,10 +654,7 @@ impl World {
                     .map(|left| disk.core().used_bytes() + left);
                 disk.core().set_faults(faults);
                 sleep(Duration::from_micros(us)).await;
-                disk.core().set_faults(Faults {
-                    sync_us: self.plan.sync_us,
-                    ..Faults::default()
-                });
+                self.heal_disk(node);
             }
             Fault::Rot(rot) => self.rot(rot).await,
             Fault::ClockDrift { node, ppm } => {
@@ -702,6 +717,21 @@ impl World {
             world.note(format_args!("fault {fault}"));
             world.suffer(fault).await;
         });
+    }
+
+    async fn pause(&self, node: usize, us: u64, suspended: bool) {
+        let id = {
+            let mut inner = self.lock();
+            let n = &mut inner.nodes[node];
+            if n.down > 0 || n.paused.is_some() {
+                return;
+            }
+            n.paused = Some(Instant::now());
+            n.handle.id()
+        };
+        Handle::current().pause(id);
+        sleep(Duration::from_micros(us)).await;
+        self.resume(node, suspended);
     }
 
     /// Resumes a paused process unless it was killed in the meantime. `suspended` means that the

@@ -75,7 +75,15 @@ impl Operator {
     /// and returns `false`.
     async fn move_in(self, mut rng: Rng) -> bool {
         // Let the clients write some data first.
-        sleep(Duration::from_millis(rng.range(500, 2_500))).await;
+        sleep(Duration::from_millis(rng.range(500, 2_500) >> rng.below(5))).await;
+        if self.world.plan.takes_over_slots() {
+            return self.take_over(rng).await;
+        }
+        // Some operators stop the writes first, and switch as soon as they can.
+        let is_offline = rng.chance(0.3);
+        if is_offline {
+            self.pause().await;
+        }
         let at = self.layout.addr(self.old());
         let (host, port) = (at.ip().to_string(), at.port().to_string());
         let follow = async || self.tell_leader(&["REPLICAOF", &host, &port]).await;
@@ -84,7 +92,9 @@ impl Operator {
         }
         let switch_us = self.world.plan.chaos_us * rng.range(50, 75) / 100;
         let left_us = switch_us.saturating_sub(self.world.plan_us());
-        sleep(Duration::from_micros(left_us)).await;
+        if !is_offline {
+            sleep(Duration::from_micros(left_us)).await;
+        }
         if rng.chance(0.8) {
             self.cut_off_leader(rng.range(3_000, 4_000) * 1000).await;
         }
@@ -127,6 +137,38 @@ impl Operator {
         }
         self.clients.use_outside(None);
         true
+    }
+
+    /// Like [`Operator::move_in`], but the shard itself pauses the old primary and takes its slots.
+    async fn take_over(self, mut rng: Rng) -> bool {
+        let follow = async || match self.tell(self.old(), &["CLUSTER", "MYID"]).await {
+            Some(id) => self.tell_leader(&["CLUSTER", "REPLICATE", &id]).await,
+            None => false,
+        };
+        if !self.complete("the shard follows", follow).await {
+            return false;
+        }
+        sleep(Duration::from_micros(
+            rng.below(self.world.plan.chaos_us / 2),
+        ))
+        .await;
+        let switch = async || {
+            if let Some(node) = leader(&self.clients, &self.layout).await {
+                if !self.world.chaos_over() && rng.chance(0.3) {
+                    let (side, us) = (vec![node, self.old()], rng.range(100, 3_000) * 1000);
+                    self.world
+                        .suffer_later(rng.below(40_000), Fault::Partition { side, us });
+                }
+                self.say(node, &["CLUSTER", "FAILOVER"]).await;
+            }
+            let nodes = self.tell(self.old(), &["CLUSTER", "NODES"]).await;
+            let has_lost =
+                |line: &str| line.contains("myself") && afterwards::slots(line).is_empty();
+            nodes.is_some_and(|it| it.lines().any(has_lost))
+        };
+        let is_complete = self.complete("the shard has the slots", switch).await;
+        self.clients.use_outside(None);
+        is_complete
     }
 
     /// Sends a command to the shard's leader. Returns whether it succeeded.

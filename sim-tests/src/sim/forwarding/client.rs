@@ -13,6 +13,9 @@ use std::time::Duration;
 /// The longest pause that a client accepts.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// A command that has not been executed must resume within this time once all nodes are ready.
+const RESUME_US: u64 = 1_000_000;
+
 pub struct Client {
     pub run: Rc<Run>,
     pub number: usize,
@@ -70,7 +73,12 @@ impl Client {
                 Some(replies)
             }
             Err(what) => {
-                match self.run.excused_until_us[self.machine].get() > self.healthy_us {
+                let until_us = self.run.excused_until_us[self.machine].get();
+                let has_stalled = self.run.pending_us.borrow().contains_key(&self.number)
+                    && (sent_us..world.now_us().saturating_sub(RESUME_US)).contains(&until_us)
+                    && what.starts_with('-')
+                    && !what.starts_with("-UNCERTAIN");
+                match until_us > self.healthy_us && !has_stalled {
                     true => world.note_of(self.number, format_args!("excused: {what}")),
                     false => self.problem(&what),
                 }

@@ -9,6 +9,16 @@ use super::client::Client;
 /// Increments a counter, and returns its value followed by `ARGV[2]` bytes of padding.
 const SCRIPT: &str = "return(server.call('INCRBY',KEYS[1],ARGV[1])..string.rep('x',ARGV[2]))";
 
+/// Commands without keys that a transaction may contain. A cluster allows only the first two.
+const KEYLESS: [&str; 6] = [
+    "TIME",
+    "PING",
+    "CLIENT SETNAME name",
+    "DBSIZE",
+    "INFO keyspace",
+    "PUBSUB NUMPAT",
+];
+
 #[derive(Clone)]
 struct Counter {
     key: String,
@@ -86,9 +96,15 @@ fn new_counters(client: &Client, generation: usize) -> Vec<Counter> {
 }
 
 /// Sends the commands and checks their replies.
-async fn call(client: &mut Client, steps: Vec<Step>) -> Option<Vec<String>> {
+pub async fn call(client: &mut Client, steps: Vec<Step>) -> Option<Vec<String>> {
     let lines: Vec<String> = steps.iter().map(|(line, _)| line.clone()).collect();
-    let replies = client.call(&lines).await?;
+    let run = client.run.clone();
+    run.pending_us
+        .borrow_mut()
+        .insert(client.number, run.world.now_us());
+    let replies = client.call(&lines).await;
+    run.pending_us.borrow_mut().remove(&client.number);
+    let replies = replies?;
     for ((line, expected), reply) in steps.into_iter().zip(&replies) {
         if let Some(expected) = expected.filter(|it| it != reply) {
             client.problem(&format!("{line} returned {reply:.60}, not {expected:.60}"));
@@ -104,7 +120,7 @@ async fn pipeline(client: &mut Client, counters: &mut [Counter]) -> Option<()> {
         let amount = client.rng.range(1, 1000);
         let counter = &mut counters[client.rng.index(OBJECTS as usize)];
         let key = counter.key.clone();
-        match client.rng.below(14) {
+        match client.rng.below(15) {
             0 | 1 => steps.push(counter.get()),
             2 => steps.extend(transaction(vec![
                 counter.get(),
@@ -138,6 +154,15 @@ async fn pipeline(client: &mut Client, counters: &mut [Counter]) -> Option<()> {
                 let (job, line) = client.run.queues.new_job(&mut client.rng);
                 jobs.push(job);
                 steps.push((line, None));
+            }
+            10 => {
+                let count = if client.run.world.plan.is_server() {
+                    KEYLESS.len()
+                } else {
+                    2
+                };
+                let keyless = (KEYLESS[client.rng.index(count)].into(), None);
+                steps.extend(transaction(vec![counter.add(amount), keyless]));
             }
             _ => steps.push(counter.add(amount)),
         }

@@ -54,6 +54,7 @@ impl Operator<'_> {
         self.world.halt(&all).await;
         let mut ends = Vec::new();
         for machine in machines {
+            self.world.heal_disk(machine);
             let end = end_of(&self.world.machine(machine).disk, &group).await;
             let reach = end.map(|end| (end.term, end.leader, end.index));
             ends.push((reach, machine));
@@ -106,6 +107,7 @@ impl Operator<'_> {
             ));
             disk.crash();
         }
+        self.world.heal_disk(machine);
         let on: Arc<dyn Disk> = Arc::new(disk);
         if let Err(why) = survivor::rebuild(&on, group).await {
             self.wrong(format!("n{machine} cannot be rebuilt from: {why}"));

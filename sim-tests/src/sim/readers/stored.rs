@@ -43,13 +43,19 @@ pub(super) fn check(
         keep_ms: Some(rng.range(1000, 10_000)),
         keep_last: 0,
     });
-    let mut clock = || Clock::new(epoch_ms + first_ms, last_ms - first_ms, &mut rng);
+    let mut clock = |records: &[Record]| {
+        let steps_ms = Vec::from_iter(records.iter().filter_map(|it| it.time_ms));
+        Clock::new(epoch_ms + first_ms, last_ms - first_ms, &steps_ms, &mut rng)
+    };
     let mut setting = Setting {
         location: bucket.location(),
         is_cluster: run.is_cluster(),
         sources,
-        clocks: sources.iter().map(|it| (it.end.shard, clock())).collect(),
-        own_clock: clock(),
+        clocks: sources
+            .iter()
+            .map(|it| (it.end.shard, clock(&it.history.records)))
+            .collect(),
+        own_clock: clock(&[]),
         epoch_ms,
         retention,
         retained_at_ms: BTreeMap::new(),
@@ -256,8 +262,12 @@ fn check_times(
         return Ok(0);
     }
     let mut compared = 0;
-    for _ in 0..TIMES {
-        let time_ms = start_ms + rng.below(last_ms.saturating_sub(start_ms) + 1);
+    let random = (0..TIMES).map(|_| rng.range(start_ms, last_ms));
+    for time_ms in random.chain(
+        clock
+            .edges_ms()
+            .filter(|it| (start_ms..=last_ms).contains(it)),
+    ) {
         if archive.catalog().doubt(time_ms).is_some() || !chain.has_time(time_ms) {
             continue;
         }

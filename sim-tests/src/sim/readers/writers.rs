@@ -26,11 +26,17 @@ pub struct Clock {
 }
 
 impl Clock {
-    pub fn new(start_ms: u64, len_ms: u64, rng: &mut Rng) -> Clock {
+    /// Half of the faults start at one of the `steps_ms`, preferably an early one.
+    pub fn new(start_ms: u64, len_ms: u64, steps_ms: &[u64], rng: &mut Rng) -> Clock {
         let faults = (0..rng.below(3)).map(|_| {
-            let from_ms = start_ms + rng.below(len_ms + 1);
+            let among = 1 << rng.below(8);
+            let step_ms = steps_ms.get(rng.index(among)).filter(|_| rng.chance(0.5));
+            let from_ms = step_ms.map_or(start_ms + rng.below(len_ms + 1), |it| *it);
             let offset_ms = OFFSET_MS_MIN * rng.pick(&[-9000, -24, -1, 1, 24, 9000]);
-            (from_ms..from_ms + rng.range(100, 4000), offset_ms)
+            (
+                from_ms..from_ms + (rng.range(100, 4000) >> rng.below(6)),
+                offset_ms,
+            )
         });
         Clock {
             faults: faults.collect(),
@@ -41,6 +47,13 @@ impl Clock {
         let fault = self.faults.iter().find(|it| it.0.contains(&real_ms));
         let shown_ms = real_ms.saturating_add_signed(fault.map_or(0, |it| it.1));
         shown_ms.max(1)
+    }
+
+    /// Returns the real times next to the faults.
+    pub fn edges_ms(&self) -> impl Iterator<Item = u64> {
+        self.faults
+            .iter()
+            .flat_map(|it| [it.0.start.saturating_sub(1), it.0.end])
     }
 
     pub fn is_wrong(&self, real_ms: u64) -> bool {

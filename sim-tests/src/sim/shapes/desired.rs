@@ -4,7 +4,6 @@ use crate::plan::Plan;
 use crate::rng::Rng;
 use std::collections::BTreeSet;
 use std::fmt;
-use std::ops::Range;
 
 /// The number of voters in every shard: two data nodes, and a witness or a third data node.
 pub const VOTERS: usize = 3;
@@ -12,6 +11,8 @@ pub const VOTERS: usize = 3;
 #[derive(Clone, Default, PartialEq)]
 pub struct Desired {
     pub shards: Vec<DesiredShard>,
+    /// The machines that left while they were down. New shards prefer them for their stale state.
+    pub stale: BTreeSet<usize>,
 }
 
 #[derive(Clone, Default, PartialEq)]
@@ -27,7 +28,11 @@ impl DesiredShard {
     }
 }
 
-fn pick(machines: Range<usize>, except: &BTreeSet<usize>, rng: &mut Rng) -> Option<usize> {
+fn pick(
+    machines: impl Iterator<Item = usize>,
+    except: &BTreeSet<usize>,
+    rng: &mut Rng,
+) -> Option<usize> {
     let candidates: Vec<usize> = machines.filter(|it| !except.contains(it)).collect();
     candidates.get(rng.index(candidates.len())).copied()
 }
@@ -109,11 +114,32 @@ impl Desired {
             shard.witness = pick(plan.witness_machines(), &leaving, rng);
         }
         while shard.machines().count() < VOTERS {
-            let node = pick(plan.data_machines(), &taken, rng)?;
+            let stale = plan.data_machines().filter(|it| self.stale.contains(it));
+            let node =
+                pick(stale, &taken, rng).or_else(|| pick(plan.data_machines(), &taken, rng))?;
             taken.insert(node);
             shard.nodes.push(node);
         }
         Some(shard)
+    }
+
+    /// Drops a machine that is down, by replacing it or by removing its shards. Returns `None` if
+    /// that is impossible.
+    pub fn abandon(
+        &mut self,
+        plan: &Plan,
+        reached: &Desired,
+        old: usize,
+        rng: &mut Rng,
+    ) -> Option<()> {
+        let is_spared = |shard: &DesiredShard| shard.machines().all(|it| it != old);
+        match self.shards.iter().any(is_spared) && rng.chance(0.3) {
+            true => self.shards.retain(is_spared),
+            false => self.replace(plan, reached, old, rng)?,
+        }
+        self.stale.retain(|it| !reached.machines().contains(it));
+        self.stale.insert(old);
+        Some(())
     }
 
     /// Replaces `old` in all its shards with an unused machine. Returns `None` if there is none.

@@ -73,6 +73,7 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
         };
         if run.decision.replace(decision.clone()) != decision {
             run.world.note(format_args!("planner: {decision}"));
+            super::safety::check_advice(run, &cluster);
             // The tool predicts a plan from whichever state it starts in. That must not panic.
             if last.is_none() {
                 preview(shape, &cluster);
@@ -187,6 +188,9 @@ async fn execute(run: &Run, step: &Step, cluster: &Cluster, rng: &mut Rng) {
     let addr = |id: &str| cluster.nodes[id].name.parse::<SocketAddr>().ok();
     if let Step::Forget { node, .. } = step {
         run.forgotten.borrow_mut().insert(node.clone());
+    }
+    if let Some(listener) = run.on_step.take() {
+        let _ = listener.send(step.clone());
     }
     let calls = step.calls(cluster);
     // Most steps take milliseconds, so the plan's faults rarely hit one.
