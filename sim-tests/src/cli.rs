@@ -19,12 +19,12 @@ Usage: cargo sim [OPTION]...
   --from N           first seed to run (default 1)
   --explore N        replace half of the seeds with others of the same subjects, which N selects
   --soak TIME        run seeds for this duration (90s, 30m, 8h)
-  --subject WHAT     log: one replicated log; node: the whole server (default: one seed in three is of the log)
+  --subject WHAT     log: one replicated log; node: the whole server (default: two seeds in seven are of the log)
                      members: a longer server run with shard membership changes (one in 21)
                      plain: the server under durability async, with elections, files and migrations (one in seven)
                      following: a durable shard that replicates and then replaces an external server (one in 17)
                      server: a durable server, with clients that are not cluster-aware (one in seven)
-                     shapes: the planner founds a cluster and takes it through random shapes (one in 21)
+                     shapes: the planner founds a cluster and takes it through random shapes (two in 21)
                      forwarding: clients of a proxy and of surviving nodes must not notice faults (one in 17)
   --jobs N           seeds to run in parallel (default: the number of CPUs)
   --planted          inject each known bug in turn, and count the seeds that catch it

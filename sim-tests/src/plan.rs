@@ -200,7 +200,7 @@ impl Plan {
             // longer.
             Subject::Log => rng.range(20, 60) * 1_000_000,
             Subject::Node | Subject::Forwarding => rng.range(8, 14) * 1_000_000,
-            Subject::Members => rng.range(30, 90) * 1_000_000,
+            Subject::Members => rng.range(25, 60) * 1_000_000,
             Subject::Plain => rng.range(10, 25) * 1_000_000,
             Subject::Following => rng.range(15, 25) * 1_000_000,
             Subject::Server => rng.range(10, 20) * 1_000_000,
@@ -376,7 +376,7 @@ impl Plan {
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
-    /// In some runs, a disk hangs or a process is throttled for long enough to be detected.
+    /// In some runs, a disk or an executor hangs, or a process is throttled, until it is detected.
     fn draw_gray_failure(&mut self, rng: &mut Rng) {
         let (node, us) = (rng.index(self.nodes()), 10_000_000);
         let faults = Faults {
@@ -391,6 +391,11 @@ impl Plan {
                 us: 100_000,
             },
             1 => Fault::Throttle { node, us: us / 2 },
+            2 => Fault::Stall {
+                node,
+                thread: Thread::Executor,
+                us: us / 2,
+            },
             _ => return,
         };
         self.faults
@@ -830,7 +835,7 @@ mod tests {
                 }
             }
         }
-        assert_eq!(kinds.len(), 19, "{kinds:?}");
+        assert_eq!(kinds.len(), 20, "{kinds:?}");
     }
 
     #[test]

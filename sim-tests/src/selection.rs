@@ -5,7 +5,9 @@ use crate::plan::Subject;
 
 /// Returns the kind of simulation that a seed runs unless `--subject` overrides it.
 pub fn subject_of(seed: u64) -> Subject {
-    if seed.is_multiple_of(3) {
+    if seed.is_multiple_of(21) {
+        Subject::Shapes
+    } else if seed.is_multiple_of(3) {
         Subject::Log
     } else if seed.is_multiple_of(14) {
         Subject::Shapes

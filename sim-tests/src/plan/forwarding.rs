@@ -42,9 +42,9 @@ impl Plan {
             let (node, machine) = (rng.index(self.nodes()), rng.index(self.machines()));
             let forwarder = *rng.pick(&[machine, self.nodes()]);
             let (which, us) = (rng.u64() >> 16, rng.range(50, 2_500) * 1000);
-            let fault = match rng.below(if self.is_server() { 12 } else { 17 }) {
+            let fault = match rng.below(if self.is_server() { 12 } else { 19 }) {
                 0..=2 => Fault::CrashLeader { which, down_us: us },
-                3 => Fault::IsolateLeader { which, us: 2 * us },
+                3 | 17 | 18 => Fault::IsolateLeader { which, us: 2 * us },
                 4 => Fault::Failover { which },
                 5 => Fault::Kill { node, down_us: us },
                 6 => Fault::Terminate { node, down_us: us },

@@ -182,7 +182,10 @@ async fn fill(
     }
     if line.contains("$blocked") {
         let mut other = Conn::open(world, addr, TIMEOUT).await.ok()?;
-        let pop = [argv(&["BRPOPLPUSH", "empty", "empty", "0"])];
+        let pop = [
+            argv(&["CLIENT", "SETNAME", "blocked"]),
+            argv(&["BRPOPLPUSH", "empty", "empty", "0"]),
+        ];
         spawn_local(async move { other.call(&pop, TIMEOUT).await });
         sleep(Duration::from_millis(rng.below(20))).await;
         let list = text(
@@ -191,7 +194,7 @@ async fn fill(
                 .await
                 .ok()?[0],
         );
-        let client = list.lines().rfind(|it| it.contains("cmd=brpoplpush"))?;
+        let client = list.lines().rfind(|it| it.contains(" name=blocked "))?;
         line = line.replace("$blocked", client.split(['=', ' ']).nth(1)?);
     }
     let key = key(rng.below(2) as u32, 0);

@@ -15,7 +15,7 @@ use super::formation::{self, Layout};
 use super::operator::{self, field, leader_of};
 use super::world::World;
 use super::{afterwards, strikes};
-use crate::plan::Fault;
+use crate::plan::{Fault, Thread};
 use crate::rng::Rng;
 use client::Client;
 use madsim::task::spawn_local;
@@ -184,7 +184,15 @@ impl Injector<'_> {
             },
             Fault::IsolateLeader { which, us } if which / 2 % 3 != 0 => {
                 let isolation = self.isolate_from_nodes(leader(which), us);
-                return tokio::join!(biased; isolation, self.migrate_later(which, us / 2)).0;
+                tokio::join!(biased; isolation, self.migrate_later(which, us / 2));
+                // One part of the node catches up later than the others.
+                let (node, mut rng) = (leader(which), Rng::new(us));
+                let (thread, us) = (
+                    *rng.pick(&[Thread::Control, Thread::Executor]),
+                    rng.below(1_000_000),
+                );
+                run.keep_clients_busy();
+                Fault::Stall { node, thread, us }
             }
             Fault::IsolateLeader { which, us } => Fault::Isolate {
                 node: leader(which),

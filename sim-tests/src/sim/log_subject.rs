@@ -6,7 +6,7 @@ use super::workload::{self, Service};
 use super::world::{Machine, World};
 use crate::check::model::Op;
 use crate::disk::Faults;
-use crate::plan::{Fault, Plan, SLOW_SYNC_US};
+use crate::plan::{Fault, Plan, SLOW_SYNC_US, Thread};
 use crate::record::{Outcome, Recorder};
 use crate::rng::Rng;
 use holdfast_ids::{MemberId, NodeId, ShardId};
@@ -149,6 +149,7 @@ fn config(plan: &Plan, machine: &Machine) -> GroupConfig {
     c.log_bytes_keep = c.log_bytes_max / rng.range(2, 6);
     c.cache_bytes = rng.range(1, 64) * 1024;
     c.scrub_pause = Duration::from_millis(rng.range(200, 4_000));
+    c.backlog_bytes_max = *rng.pick(&[c.backlog_bytes_max, 16 << 10]);
     c.early_election = c.election_max * 2 / 5;
     c
 }
@@ -237,7 +238,7 @@ async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Mach
             join(group.clone());
             Some(group)
         };
-        Server::run(
+        let app = Server::run(
             world.clone(),
             machine.clone(),
             me,
@@ -245,8 +246,8 @@ async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Mach
             events,
             start,
             incoming,
-        )
-        .await;
+        );
+        machine.stalls.run(Thread::Executor, Box::pin(app)).await;
     }
     server.stop().await;
 }

@@ -29,6 +29,9 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time allowed for the readers to catch up after the scenario, in µs.
 const CATCH_UP_US: u64 = 30_000_000;
 
+/// How often the reads are replayed with other faults, which is much cheaper than another run.
+const REPLAYS: u64 = 3;
+
 /// The state that the tasks of a run share.
 struct Run {
     world: World,
@@ -131,7 +134,8 @@ pub async fn during(scenario: impl Future<Output = ()>, world: World, watch: Wat
     let digests = watch.digests();
     let restores = archiver::check(&run, &archives, &digests, root.derive("restores", 0));
     let copies = model::check(&run, streams, &digests);
-    let stored = stored::check(&run, &archives, &digests, root.derive("bucket", 0));
+    let replay = |n| stored::check(&run, &archives, &digests, root.derive("bucket", n));
+    let stored = (0..REPLAYS).map(replay).sum();
     for (what, result) in [
         ("restores", restores),
         ("stored archive", stored),

@@ -17,7 +17,8 @@ pub fn change(machine: &Machine) -> Option<String> {
     };
     let saved = Bus::restore(BusConfig::default(), &before, 0, now).nodes_conf(now);
     let after = NodesConf::parse(&saved).unwrap_or_default();
-    let facts = |it: &ConfNode| (it.id, it.shard, it.replica_of, it.slots.clone());
+    // As in Valkey, a replica is loaded into the shard of its primary.
+    let facts = |it: &ConfNode| (it.id, it.replica_of.ok_or(it.shard), it.slots.clone());
     let changed = before
         .nodes
         .iter()

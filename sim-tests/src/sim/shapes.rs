@@ -28,7 +28,7 @@ use madsim::task::{spawn, spawn_local};
 use madsim::time::{sleep, timeout};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::mem::discriminant;
+
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -134,7 +134,7 @@ impl Run {
         let mut desired = Desired::draw(plan, &mut rng);
         let mut halted = None;
         // Each run has its own mix of mishaps.
-        let (interruptions, outages) = (*rng.pick(&[0.1, 0.35, 0.8]), *rng.pick(&[0.1, 0.2, 0.7]));
+        let (interruptions, outages) = (*rng.pick(&[0.2, 0.5, 0.9]), *rng.pick(&[0.1, 0.3, 0.7]));
         loop {
             self.declare(&desired, &reached, &mut rng);
             if rng.chance(interruptions) {
@@ -186,20 +186,20 @@ impl Run {
         }
     }
 
-    /// Returns while one of the planner's steps is in progress, preferably the first of its kind.
+    /// Returns while one of the planner's steps is in progress. Each run prefers some kinds.
     async fn some_step(&self, mut rng: Rng) {
-        let mut last = None;
         loop {
             let (sender, step) = oneshot::channel();
             self.on_step.set(Some(sender));
-            let kind = step.await.ok().as_ref().map(discriminant);
-            if rng.chance(if kind == last { 0.05 } else { 0.4 }) {
+            let step = format!("{:?}", step.await);
+            let kind = step.split(' ').next().unwrap_or_default();
+            let is_preferred = Rng::new(self.world.plan.seed).derive(kind, 0).chance(0.4);
+            if rng.chance(if is_preferred { 0.7 } else { 0.02 }) {
                 break;
             }
-            last = kind;
         }
         // Slow disks make the step outlast its planner.
-        for node in (0..self.world.plan.nodes()).filter(|_| rng.chance(0.5)) {
+        for node in (0..self.world.plan.nodes()).filter(|_| rng.chance(0.7)) {
             let faults = Faults {
                 sync_us: SLOW_SYNC_US,
                 ..Faults::default()

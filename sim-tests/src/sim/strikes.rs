@@ -63,8 +63,11 @@ pub async fn run(world: World) {
 /// makes the operator slow to send the next command.
 pub async fn after_command(world: &World, node: usize) {
     let mut rng = Rng::new(world.plan.seed).derive("commands", world.now_us());
+    let share = *Rng::new(world.plan.seed)
+        .derive("commands", 0)
+        .pick(&[0.05, 0.2, 0.6]);
     let is_allowed = !world.is_calm() && !world.chaos_over();
-    if is_allowed && node < world.plan.nodes() && rng.chance(0.15) {
+    if is_allowed && node < world.plan.nodes() && rng.chance(share) {
         let delay = Duration::from_millis(rng.below(1_000));
         spawn(strike(world.clone(), node, "a command", rng));
         sleep(delay).await;

@@ -92,9 +92,12 @@ impl Operator {
         }
         let switch_us = self.world.plan.chaos_us * rng.range(50, 75) / 100;
         let left_us = switch_us.saturating_sub(self.world.plan_us());
-        if !is_offline {
-            sleep(Duration::from_micros(left_us)).await;
-        }
+        let left_us = if is_offline {
+            rng.below(20_000)
+        } else {
+            left_us
+        };
+        sleep(Duration::from_micros(left_us)).await;
         if rng.chance(0.8) {
             self.cut_off_leader(rng.range(3_000, 4_000) * 1000).await;
         }
@@ -123,7 +126,7 @@ impl Operator {
             return false;
         }
         // The old server is no longer needed, so its failure must not lose any data.
-        let has_failed = rng.chance(0.5);
+        let has_failed = rng.chance(0.7);
         if has_failed {
             self.world.halt(&[self.old()]).await;
         }

@@ -271,6 +271,8 @@ impl Client {
 
     async fn attempt(&mut self, object: u32, op: &Op) -> Outcome {
         let mut sent = Vec::new();
+        // Some libraries wrap every pipeline in a transaction.
+        let is_wrapped = !matches!(op, Op::Txn(_)) && self.rng.chance(0.3);
         if is_swapped(object) && !is_reader(self.number) && self.rng.chance(0.1) {
             sent.push(argv(&["SWAPDB", SWAPPED[0], SWAPPED[1]]));
         }
@@ -297,6 +299,11 @@ impl Client {
                     sent.push(argv(&["EXEC"]));
                 }
             }
+            op if is_wrapped => {
+                sent.push(argv(&["MULTI"]));
+                sent.extend(commands(object, op));
+                sent.push(argv(&["EXEC"]));
+            }
             op => sent.extend(commands(object, op)),
         }
         let reply = match self.call(&sent, REPLY_TIMEOUT).await {
@@ -310,6 +317,7 @@ impl Client {
             (Op::Txn(_), Some(Reply::Array(items))) if has_only_oom_errors(&items) => {
                 Reply::Array(items.into_iter().skip(1).step_by(2).collect())
             }
+            (_, Some(Reply::Array(mut items))) if is_wrapped && items.len() == 2 => items.remove(1),
             (_, Some(reply)) => reply,
         };
         self.outcome(op, &reply, ret(object, op, &reply))

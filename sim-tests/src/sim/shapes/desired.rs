@@ -4,6 +4,7 @@ use crate::plan::Plan;
 use crate::rng::Rng;
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 
 /// The number of voters in every shard: two data nodes, and a witness or a third data node.
 pub const VOTERS: usize = 3;
@@ -11,7 +12,7 @@ pub const VOTERS: usize = 3;
 #[derive(Clone, Default, PartialEq)]
 pub struct Desired {
     pub shards: Vec<DesiredShard>,
-    /// The machines that left while they were down. New shards prefer them for their stale state.
+    /// The machines that left while they were down. They are preferably reused together.
     pub stale: BTreeSet<usize>,
 }
 
@@ -113,14 +114,30 @@ impl Desired {
             let leaving = &reached.machines() - &self.machines();
             shard.witness = pick(plan.witness_machines(), &leaving, rng);
         }
+        let stale = plan
+            .data_machines()
+            .filter(|it| self.stale.contains(it) && !taken.contains(it));
+        let is_stale = stale.count() + shard.machines().count() >= VOTERS;
         while shard.machines().count() < VOTERS {
-            let stale = plan.data_machines().filter(|it| self.stale.contains(it));
-            let node =
-                pick(stale, &taken, rng).or_else(|| pick(plan.data_machines(), &taken, rng))?;
+            let node = self.pick_machine(plan.data_machines(), &taken, is_stale, rng)?;
             taken.insert(node);
             shard.nodes.push(node);
         }
         Some(shard)
+    }
+
+    /// Picks a machine that is stale or not, as requested, or else any.
+    fn pick_machine(
+        &self,
+        pool: Range<usize>,
+        taken: &BTreeSet<usize>,
+        is_stale: bool,
+        rng: &mut Rng,
+    ) -> Option<usize> {
+        let preferred = pool
+            .clone()
+            .filter(|it| self.stale.contains(it) == is_stale);
+        pick(preferred, taken, rng).or_else(|| pick(pool, taken, rng))
     }
 
     /// Drops a machine that is down, by replacing it or by removing its shards. Returns `None` if
@@ -154,7 +171,12 @@ impl Desired {
             true => plan.data_machines(),
             false => plan.witness_machines(),
         };
-        let new = pick(pool, &(&self.machines() | &reached.machines()), rng)?;
+        let new = self.pick_machine(
+            pool,
+            &(&self.machines() | &reached.machines()),
+            rng.chance(0.2),
+            rng,
+        )?;
         for shard in &mut self.shards {
             let places = shard
                 .nodes

@@ -86,6 +86,9 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
         if matches!(next, Next::Done | Next::Wait(_)) {
             release_witness(run, shape, &cluster, rng).await;
         }
+        if let Next::Refuse(why) = &next {
+            reset_stranger(run, &cluster, why).await;
+        }
         match next {
             Next::Done if cluster.orphans.is_empty() => return,
             Next::Do(step) if !is_recent(&step) => {
@@ -119,6 +122,23 @@ async fn empty_orphans(run: &Run, cluster: &Cluster) {
             // A task of its own, so that killing the driver does not leave the machine down.
             let _ = spawn(async move { world.bounce(machine, true, Medium::Empty, 0).await }).await;
         }
+    }
+}
+
+/// Resets a refused node that knows other nodes only because an unfinished shape introduced them.
+async fn reset_stranger(run: &Run, cluster: &Cluster, refusal: &str) {
+    if refusal.ends_with("belong to different clusters")
+        && let Some(node) = refusal.split(' ').next().and_then(|it| cluster.find(it))
+        && let Some(report) = &node.report
+        && report
+            .peers
+            .iter()
+            .chain([&report.me])
+            .all(|it| it.slots.is_empty())
+        && let Some(machine) = node.name.parse().ok().and_then(|it| run.machine_at(it))
+        && run.abandoned.borrow().contains(&machine)
+    {
+        let _ = run.ask(machine, &["CLUSTER", "RESET", "HARD"]).await;
     }
 }
 
