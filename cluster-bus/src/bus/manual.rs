@@ -68,6 +68,8 @@ pub(super) struct Manual {
     may_start: bool,
     /// On a replica: the paused primary's final replication offset.
     goal: Option<u64>,
+    /// On a replica: whether the election was allowed because this node had reached `goal`.
+    has_caught_up: bool,
     /// On a primary: the replica that is to take over.
     candidate: Option<NodeId>,
     /// On a primary: whether writes are paused.
@@ -160,14 +162,19 @@ impl Bus {
         }
     }
 
-    /// On a replica: starts the election once it has caught up with the paused primary.
+    /// On a replica: starts the election once it has caught up with the paused primary, and
+    /// abandons it if more writes arrive. A primary forgets its pause when it restarts.
     pub(super) fn check_caught_up(&mut self) {
         let is_waiting = self.manual.is_under_way() && !self.manual.may_start;
         let is_at_end = self.manual.goal == Some(self.my().offset);
         let has_all = is_at_end || injected("takeover_without_end");
         if is_waiting && self.source.is_linked && has_all {
             info!("All primary replication stream processed, manual failover can start.");
+            self.manual.has_caught_up = true;
             self.start_manual_failover();
+        } else if self.manual.has_caught_up && !has_all {
+            warn!("Manual failover aborted: the primary is no longer paused.");
+            self.forget_failovers();
         }
     }
 

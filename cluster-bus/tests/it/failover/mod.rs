@@ -351,6 +351,25 @@ fn voters_that_have_just_started_are_asked_again() {
     assert!(world.paused.is_empty());
 }
 
+/// A restart ends the primary's write pause, so a late election would lose its latest writes.
+#[test]
+fn manual_failover_ends_if_the_primary_writes_again() {
+    let mut world = cluster(3, &[0], config);
+    for n in [1, 2] {
+        world.kill(n);
+        world.restart(n);
+    }
+    world.run(500);
+    let now = world.now;
+    world.buses[3].fail_over(Failover::Agreed, now).unwrap();
+    world.run(300);
+    world.kill(0);
+    world.restart(0);
+    world.offsets[0] += 1;
+    world.run(6000);
+    world.agreed(0, 0);
+}
+
 /// A replica that has missed its primary's recovery must not force an election. Taking over would
 /// lose all writes since the recovery.
 #[test]
