@@ -543,7 +543,11 @@ impl Plan {
             at += rng.range(gap_us / 4, gap_us * 2);
         }
         // Vary the load time, so that slot updates from peers arrive both during and after loading.
-        self.load_us = *rng.pick(&[0, 0, 300_000, 1_500_000, 3_000_000]);
+        self.load_us = *rng.pick(&[0, 0, 300_000, 1_500_000, 3_000_000, 3_000_000]);
+        if self.moves_by_hand && rng.chance(0.6) {
+            // A restarted primary routes no commands in its first two seconds.
+            self.load_us = 3_000_000;
+        }
         self.has_takeovers = self.elects && known.contains(&9) && rng.chance(0.3);
         if self.elects && rng.chance(0.6) {
             self.end_with_two_sides(rng);

@@ -25,12 +25,18 @@ use holdfast_raft_log::disk::Disk;
 use holdfast_rdb::DumpCodec;
 use holdfast_shard::entry::Level;
 use holdfast_shard::finalized::Finalized;
+use madsim::task::NodeId;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+
+/// The nodes whose control plane does not listen yet. Dropping a sender starts the executor.
+static STARTING: Mutex<BTreeMap<NodeId, oneshot::Sender<()>>> = Mutex::new(BTreeMap::new());
 
 /// The simulator's implementation of the executor's `Host` interface.
 struct SimHost {
@@ -475,7 +481,6 @@ async fn run<W: Future<Output = ()>>(
         heap: machine.heap.clone(),
     };
     let mut executor = executor(config.clone(), out, clock, host)?;
-    // Unlike a real process, this one accepts clients before the control plane has shared its flag.
     executor.core.finalized = Finalized::new(keeps_files);
     if keeps_files {
         machine.disk.core().keep_order();
@@ -484,7 +489,7 @@ async fn run<W: Future<Output = ()>>(
     }
     let watching = watch(handle.clone());
     let parts = holdfast_control::Parts {
-        on_listening: || (),
+        on_listening: || drop(STARTING.lock().unwrap().remove(&madsim::plugin::node())),
         config,
         executor: handle,
         disk,
@@ -494,7 +499,18 @@ async fn run<W: Future<Output = ()>>(
     };
     let controls = Box::pin(holdfast_control::run(parts, control_inbox));
     let controls = machine.stalls.run(Thread::Control, controls);
-    let mut serving = pin!(serve(machine, executor, inbox, clock));
+    let (starting, started) = oneshot::channel();
+    STARTING
+        .lock()
+        .unwrap()
+        .insert(madsim::plugin::node(), starting);
+    let mut serving = pin!(async {
+        // As in a real process, no client precedes a durable node's saved users and settings.
+        if !keeps_files {
+            let _ = started.await;
+        }
+        serve(machine, executor, inbox, clock).await
+    });
     tokio::select! {
         biased;
         ended = controls => match ended {

@@ -69,9 +69,9 @@ pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
         path = &files.iter().rfind(is_sibling)?.0;
     }
     let intact = content(disk, path)?;
-    // A node that has lost both copies of its identity must be replaced, so leave it one.
-    let copies = ["identity", "identity.copy"].map(|name| path.with_file_name(name));
-    if copies.contains(path) && content(disk, &copies[0]) != content(disk, &copies[1]) {
+    // A stopped node that has lost both copies of a file must be replaced, so leave it one.
+    let [original, copy] = ["", "copy"].map(|it| content(disk, &path.with_extension(it)));
+    if (copy.is_some() || path.ends_with("identity")) && original != copy {
         return None;
     }
     // Find the end of the actual data, ignoring the preallocated zeros at the end of a log segment.

@@ -26,8 +26,10 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
     let Some(layout) = formation::form_server(&world, &operators).await else {
         return;
     };
-    world.begin();
+
     let clients = Clients::new(world.clone(), root.derive("clients of a server", 0));
+    clients.label_databases().await;
+    world.begin();
     let mut running = memory::start(&world, &operators, &root);
     for c in workload::clients(&world) {
         let rng = root.derive("client", c as u64);

@@ -50,6 +50,8 @@ struct Run {
     forgotten: RefCell<BTreeSet<String>>,
     /// The machines that left a shape before it was reached, while one of them was being added.
     abandoned: RefCell<BTreeSet<usize>>,
+    /// The removed machines that stay down until a shape lists them again.
+    shelved: RefCell<BTreeSet<usize>>,
     /// The planner's latest decision.
     decision: RefCell<String>,
     /// Receives the step that the planner sends next.
@@ -67,6 +69,7 @@ pub async fn play(world: World, clients: Clients, root: Rng) {
         abandoned: RefCell::default(),
         decision: RefCell::default(),
         on_step: Cell::default(),
+        shelved: RefCell::default(),
     });
     world.begin();
     for machine in world.plan.data_machines() {
@@ -134,7 +137,7 @@ impl Run {
         let mut desired = Desired::draw(plan, &mut rng);
         let mut halted = None;
         // Each run has its own mix of mishaps.
-        let (interruptions, outages) = (*rng.pick(&[0.2, 0.5, 0.9]), *rng.pick(&[0.1, 0.3, 0.7]));
+        let (interruptions, outages) = (*rng.pick(&[0.2, 0.5, 0.9]), *rng.pick(&[0.1, 0.3, 0.8]));
         loop {
             self.declare(&desired, &reached, &mut rng);
             if rng.chance(interruptions) {
@@ -159,7 +162,10 @@ impl Run {
             }
             let verify = async || verify::shape(self, &desired).await;
             self.converge(&desired, &mut rng, verify).await?;
-            world.revive(halted.take().as_slice());
+            match rng.chance(outages) {
+                true => self.shelved.borrow_mut().extend(halted.take()),
+                false => world.revive(halted.take().as_slice()),
+            }
             self.stable.replace(desired.machines());
             reached = desired.clone();
             sleep(Duration::from_millis(rng.range(1, 1_000))).await;
@@ -168,7 +174,10 @@ impl Run {
             }
             // Every shard is complete now, so it can afford to lose one member.
             let victim = *rng.pick(&Vec::from_iter(reached.machines()));
-            if rng.chance(outages) && desired.abandon(plan, &reached, victim, &mut rng).is_some() {
+            if rng.chance(outages)
+                && !desired.can_reuse(plan)
+                && desired.abandon(plan, &reached, victim, &mut rng).is_some()
+            {
                 world.note(format_args!("n{victim} is down until it has been removed"));
                 world.halt(&[victim]).await;
                 halted = Some(victim);
@@ -222,7 +231,9 @@ impl Run {
         let machines = desired.machines();
         self.stable.borrow_mut().retain(|it| machines.contains(it));
         for &node in machines.difference(&reached.machines()) {
-            if rng.chance(0.2) {
+            if self.shelved.borrow_mut().remove(&node) {
+                self.world.revive(&[node]);
+            } else if rng.chance(0.2) {
                 let down_us = rng.range(200, 2_000) * 1000;
                 self.world.suffer_later(0, Fault::Kill { node, down_us });
             }

@@ -65,7 +65,7 @@ pub async fn after_command(world: &World, node: usize) {
     let mut rng = Rng::new(world.plan.seed).derive("commands", world.now_us());
     let share = *Rng::new(world.plan.seed)
         .derive("commands", 0)
-        .pick(&[0.05, 0.2, 0.6]);
+        .pick(&[0.05, 0.3, 0.6]);
     let is_allowed = !world.is_calm() && !world.chaos_over();
     if is_allowed && node < world.plan.nodes() && rng.chance(share) {
         let delay = Duration::from_millis(rng.below(1_000));

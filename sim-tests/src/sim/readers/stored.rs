@@ -7,7 +7,7 @@ use super::digests::{Digest, Digests};
 use super::writers::{Archiver, Clock, OFFSET_MS_MIN, Setting};
 use crate::rng::Rng;
 use holdfast_archive::{Archive, Chain, ChainState, Retention};
-use holdfast_feed::Record;
+use holdfast_feed::{Body, Record};
 use holdfast_replay::{Base, Cut, History, MemoryHistory, restore};
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -261,6 +261,13 @@ fn check_times(
     if clock.is_wrong(start_ms) {
         return Ok(0);
     }
+    // Until a shard of a cluster gets slots, a restore takes no keys from it, wherever it cuts.
+    let is_keyless = setting.is_cluster && real.bases[0].slots.owned().is_empty();
+    let first_slots = real
+        .records
+        .iter()
+        .find(|it| matches!(it.body, Body::Slots(_)));
+    let keyless_ms = is_keyless.then(|| first_slots.and_then(|it| it.time_ms).unwrap_or(u64::MAX));
     let mut compared = 0;
     let random = (0..TIMES).map(|_| rng.range(start_ms, last_ms));
     for time_ms in random.chain(
@@ -268,7 +275,10 @@ fn check_times(
             .edges_ms()
             .filter(|it| (start_ms..=last_ms).contains(it)),
     ) {
-        if archive.catalog().doubt(time_ms).is_some() || !chain.has_time(time_ms) {
+        if archive.catalog().doubt(time_ms).is_some()
+            || !chain.has_time(time_ms)
+            || Some(time_ms) <= keyless_ms
+        {
             continue;
         }
         let cut = |history: &MemoryHistory| {

@@ -23,6 +23,8 @@ pub const SENTINEL_PORT: u16 = 26379;
 const CONNECTING: Duration = Duration::from_millis(800);
 /// Number of databases that hold most keys.
 const DATABASES: u32 = 4;
+/// The key that holds the number of each of those databases.
+const LABEL: &str = "database";
 /// Two databases with identical contents, which are occasionally swapped.
 const SWAPPED: [&str; 2] = ["4", "5"];
 
@@ -104,6 +106,20 @@ impl Clients {
         }
     }
 
+    /// Stores the number of each database in it.
+    pub async fn label_databases(&self) {
+        for db in (0..DATABASES).map(|it| it.to_string()) {
+            let commands = [argv(&["SELECT", &db]), argv(&["SET", LABEL, &db])];
+            while !self
+                .call(0, &commands, REPLY_TIMEOUT)
+                .await
+                .is_ok_and(|it| it[1].is_ok())
+            {
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+
     fn idle(&self) -> MutexGuard<'_, BTreeMap<usize, Client>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -153,6 +169,9 @@ impl Service for Clients {
             Op::Incr(key) if client.rng.chance(0.3) => client.increment(object, *key).await,
             _ => client.attempt(object, op).await,
         };
+        if outcome == Outcome::Unknown {
+            client.check_database().await;
+        }
         self.idle().insert(number, client);
         outcome
     }
@@ -261,6 +280,26 @@ impl Client {
         if !is_refused && reply.as_bytes() != Some(word.as_bytes()) {
             let answer = text(&reply);
             self.blame(&format!("was answered {answer:.100} instead of {word}"));
+        }
+    }
+
+    /// If the connection has survived a failure, its commands must run in the database it reports.
+    async fn check_database(&mut self) {
+        let commands = [argv(&["CLIENT", "INFO"]), argv(&["GET", LABEL])];
+        while self.conn.is_some() && !self.world.chaos_over() {
+            if let Ok([info, label]) = self.call(&commands, REPLY_TIMEOUT).await.as_deref()
+                && matches!(meaning(label), Meaning::Answer)
+            {
+                let info = text(info);
+                let db = info
+                    .split(' ')
+                    .find_map(|it| it.strip_prefix("db=")?.parse().ok());
+                if db.is_some() && db.filter(|it| *it < u64::from(DATABASES)) != number(label) {
+                    self.blame(&format!("reads database {} instead of {db:?}", text(label)));
+                }
+                return;
+            }
+            sleep(Duration::from_millis(100)).await;
         }
     }
 

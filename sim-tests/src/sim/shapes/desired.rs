@@ -79,6 +79,7 @@ impl Desired {
         let index = rng.index(self.shards.len());
         let node = *rng.pick(&self.shards[index].nodes);
         match rng.below(12) {
+            _ if self.can_reuse(plan) && rng.chance(0.7) => self.add_shard(plan, reached, rng)?,
             0..=2 => self.add_shard(plan, reached, rng)?,
             3..=5 if self.shards.len() > 1 => drop(self.shards.remove(index)),
             6 | 7 => self.replace(plan, reached, node, rng)?,
@@ -124,6 +125,12 @@ impl Desired {
             shard.nodes.push(node);
         }
         Some(shard)
+    }
+
+    /// Returns whether there are enough stale machines for a shard.
+    pub fn can_reuse(&self, plan: &Plan) -> bool {
+        let unused = &self.stale - &self.machines();
+        unused.range(plan.data_machines()).count() >= VOTERS - 1
     }
 
     /// Picks a machine that is stale or not, as requested, or else any.
