@@ -18,6 +18,7 @@ pub struct Flow {
     reply_room: AtomicUsize,
     handshaking: AtomicBool,
     hung_up: AtomicBool,
+    holds_input: AtomicBool,
 }
 
 impl Flow {
@@ -48,6 +49,15 @@ impl Flow {
     /// Sets whether a TLS handshake is in progress.
     pub fn set_handshaking(&self, on: bool) {
         self.handshaking.store(on, Ordering::Relaxed);
+    }
+
+    /// Set before a read, and cleared when its commands have been executed, or if it has none.
+    pub fn set_holds_input(&self, holds: bool) {
+        self.holds_input.store(holds, Ordering::Release);
+    }
+
+    pub fn holds_input(&self) -> bool {
+        self.holds_input.load(Ordering::Acquire)
     }
 
     /// Records that the peer has closed its side.

@@ -75,10 +75,10 @@ impl CatchUp {
         begins
     }
 
-    /// Makes open connections wait for a closed one, although the executor has not stalled.
+    /// Makes open connections wait for a closed one, even if the executor has not stalled.
     pub fn begin_for(&mut self, conn: ConnId, now_us: u64) {
         if now_us >= self.not_before_us {
-            self.since_us = Some(now_us);
+            self.since_us.get_or_insert(now_us);
             self.unexamined.push(conn);
         }
     }

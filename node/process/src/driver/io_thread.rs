@@ -452,7 +452,11 @@ impl IoThread {
             return;
         }
         let ahead = wire.meter.charge_ahead(wire.gathered_capacity());
+        wire.flow.set_holds_input(true);
         let (read, room) = wire.read(&mut self.buffer);
+        if !matches!(read, Ok((1.., _))) {
+            wire.flow.set_holds_input(false);
+        }
         if ahead.is_some() {
             wire.charge_buffers();
         }
@@ -494,6 +498,7 @@ impl IoThread {
             tracing::warn!("Evicting client: its input does not fit into the node's memory");
             return self.close(index);
         } else {
+            wire.flow.set_holds_input(false);
             let (conn, grown) = (wire.conn, wire.has_grown());
             self.list(index);
             if grown {

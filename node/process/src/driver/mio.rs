@@ -292,6 +292,11 @@ impl MioDriver {
                         if event.is_read_closed() {
                             s.peer_closed = true;
                             self.executor.on_hang_up(s.conn);
+                            if self.catch_up.is_active()
+                                && self.executor.core.conns.get(s.conn).is_some_and(has_unread)
+                            {
+                                self.catch_up.unexamined.push(s.conn);
+                            }
                         }
                         let core = &mut self.executor.core;
                         let has_output = core.conns.get(s.conn).is_some_and(|c| !c.out.is_empty());
@@ -579,12 +584,9 @@ impl MioDriver {
             if self.can_accept() {
                 self.accept();
             }
-        } else if !self.catch_up.is_active() {
-            for conn in self.remotes.take_closed() {
-                if self.executor.core.conns.get(conn).is_some_and(has_unread) {
-                    self.catch_up.begin_for(conn, now_us);
-                }
-            }
+        }
+        for conn in self.remotes.take_closed(&self.executor) {
+            self.catch_up.begin_for(conn, now_us);
         }
     }
 

@@ -1,6 +1,7 @@
 //! The executor's side of the I/O threads: assigns connections to threads and exchanges messages
 //! with them.
 
+use super::catch_up::has_unread;
 use super::hang_ups::HangUps;
 use super::io_thread::{IoThread, Seen, Sleeper};
 use super::stream::Stream;
@@ -341,17 +342,26 @@ impl Remotes {
         // value is then owned by the keyspace alone.
         batch.large.clear();
         if let Some(remote) = self.get_mut(conn) {
+            remote.flow.set_holds_input(false);
             remote.batch = Some(batch);
             executor.core.mark_dirty(conn);
         }
     }
 
-    /// Returns the connections that have been closed, if batches are about to execute.
-    pub fn take_closed(&self) -> Vec<ConnId> {
-        match self.arrived.is_empty() {
-            true => Vec::new(),
-            false => self.hang_ups.take(),
+    /// If batches are about to execute, returns the newly closed connections that have commands
+    /// which the executor has not seen.
+    pub fn take_closed(&self, executor: &Executor) -> Vec<ConnId> {
+        if self.arrived.is_empty() {
+            return Vec::new();
         }
+        let mut closed = self.hang_ups.take();
+        closed.retain(|conn| {
+            let remote = self.conns.get(conn.index as usize).and_then(Option::as_ref);
+            // Input moves from the kernel to the thread, so the kernel is asked first.
+            (executor.core.conns.get(*conn))
+                .is_some_and(|c| has_unread(c) || remote.is_some_and(|it| it.flow.holds_input()))
+        });
+        closed
     }
 
     /// Returns whether a connection has an unexecuted batch.
