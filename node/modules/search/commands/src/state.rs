@@ -328,7 +328,10 @@ impl Derived for State {
                 return live.is_full() && !live.is_behind(now_ms);
             }
             live.retry();
-            live.is_full() || live.is_behind(now_ms) || self.paused.is_full()
+            live.is_full()
+                || live.is_behind(now_ms)
+                || self.paused.is_full()
+                || self.paused.lacks_stack(engine.derived_memory().room())
         })
     }
 

@@ -81,7 +81,9 @@ pub(crate) fn start(engine: &mut Engine, call: &mut Call<'_>, body: impl Body) -
     };
     let name = view::resolve(engine, call, call.arg(1))?;
     State::with(engine, |state, engine| {
-        state.paused.free_stack(engine, call.room());
+        state
+            .paused
+            .free_stack(engine, engine.derived_memory().room());
         let index = view::prepare(state, engine, call, &name)?;
         let (stack, scratch) = state.paused.take_memory().map_err(CmdError::Static)?;
         let context = Context {

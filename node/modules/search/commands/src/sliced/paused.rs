@@ -100,9 +100,14 @@ impl Paused {
         fits
     }
 
-    /// Finishes the next query if there is no `room` for another stack.
+    /// Returns whether a query must wait for the stack of another, for lack of `room`.
+    pub fn lacks_stack(&self, room: usize) -> bool {
+        self.spare.is_empty() && !self.running.is_empty() && room < TASK_ROOM_BYTES
+    }
+
+    /// Finishes the next query if a command that could not wait needs its stack.
     pub(super) fn free_stack(&mut self, engine: &Engine, room: usize) {
-        if self.spare.is_empty() && room < TASK_ROOM_BYTES {
+        if self.lacks_stack(room) {
             self.resume(0, engine, Slice::UNLIMITED);
         }
     }
