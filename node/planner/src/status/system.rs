@@ -25,7 +25,12 @@ pub(super) fn silence(cluster: &Cluster) -> Vec<Problem> {
         Some(address) if cluster.errors.len() == 1 => cluster.silence(address),
         _ => "no node answers".into(),
     };
-    let remedy = "Check the address, or try another node: holdfast status HOST:PORT";
+    let remedy = match text.contains("max number of clients") {
+        true => {
+            "Connected clients may still be served. Raise maxclients and the limit on open files."
+        }
+        false => "Check the address, or try another node: holdfast status HOST:PORT",
+    };
     vec![Critical.problem("no_answer", text, remedy)]
 }
 
