@@ -70,9 +70,10 @@ struct Pass {
     held: BTreeMap<Option<u16>, u64>,
     /// The nodes that took no commands. They get none in this pass, even if their links drain.
     stopped: Vec<Option<NodeId>>,
-    /// The number of the latest write for each slot that its node may be executing. Filled on
-    /// demand.
-    in_flight: BTreeMap<Option<u16>, u64>,
+    /// The number of the latest write that a node may be executing, by slot. Filled on demand.
+    in_flight: BTreeMap<Option<NodeId>, BTreeMap<Option<u16>, u64>>,
+    /// The number of each slot's earliest unanswered write of a closed connection. Filled on demand.
+    abandoned: Option<BTreeMap<Option<u16>, u64>>,
     /// The reachable nodes for which held writes only await the replies of their own lanes.
     draining: BTreeSet<Option<NodeId>>,
 }
@@ -92,6 +93,19 @@ impl Pass {
         writes
             .take(count)
             .for_each(|it| self.hold(it.slot, it.arrival));
+    }
+
+    /// Adds a lane to `abandoned`, if that is in use and the lane's connection is closed.
+    fn note_abandoned(&mut self, core: &Core, at: LaneId) {
+        if let Some(abandoned) = &mut self.abandoned
+            && let Some(lane) = unless_unread(core, at)
+            && core.conns[at.client].is_peer_closed()
+        {
+            for write in writes(lane, 0) {
+                let earliest = abandoned.entry(write.slot).or_insert(write.arrival);
+                *earliest = write.arrival.min(*earliest);
+            }
+        }
     }
 
     fn delays(&self, command: &Command) -> bool {
@@ -223,6 +237,9 @@ impl Forwarding {
                 let is_due = |it: &Command| it.arrival <= last && !pass.delays(it);
                 self.send_forwarded(core, (cache, access, migrate), at, is_due);
             }
+            if sent == 0 {
+                pass.note_abandoned(core, at);
+            }
             match at.get(core).filter(|it| it.sent < it.commands.len()) {
                 Some(lane) if lane.sent > sent => lanes.push(next_of(core, at)),
                 Some(_) => self.hold_unsent(core, migrate, at, &mut pass),
@@ -267,8 +284,11 @@ impl Forwarding {
         else {
             return false;
         };
-        let (is_stopped, is_delayed) = (pass.stopped.contains(&to), pass.delays(next));
-        let waits = is_stopped || is_delayed || self.may_be_overtaken(core, at, to, pass);
+        let is_stopped = pass.stopped.contains(&to);
+        let is_redirected = lane.is_some_and(|it| it.asked.is_some() && it.sent == 0);
+        let is_delayed =
+            pass.delays(next) || is_redirected && self.follows_abandoned(core, next, pass);
+        let waits = is_stopped || is_delayed || self.may_be_overtaken(core, migrate, at, pass);
         let now_ms = core.now.mono_ms();
         if is_delayed
             && !is_stopped
@@ -284,49 +304,75 @@ impl Forwarding {
         waits
     }
 
-    /// Returns whether `to` has returned a closed connection's write, and may have executed a later
-    /// one. Once that is answered, the connection's commands are dropped.
+    /// Returns whether a closed connection has an earlier, unanswered write for the slot of one that
+    /// an `ASK` has redirected. That write may still be at the source, and be redirected later.
+    fn follows_abandoned(&self, core: &Core, command: &Command, pass: &mut Pass) -> bool {
+        if !command.writes() {
+            return false;
+        }
+        if pass.abandoned.is_none() {
+            pass.abandoned = Some(BTreeMap::new());
+            self.sessions
+                .values()
+                .for_each(|at| pass.note_abandoned(core, *at));
+        }
+        let earliest = pass.abandoned.as_ref().and_then(|it| it.get(&command.slot));
+        earliest.is_some_and(|it| *it < command.arrival)
+    }
+
+    /// Returns whether a primary has returned a closed connection's writes, and may have executed a
+    /// later one for the same slot. Once that is answered, the connection's commands are dropped.
+    ///
+    /// The command that an `ASK` redirects is exempt, because later ones for its keys wait for it.
     fn may_be_overtaken(
         &mut self,
         core: &mut Core,
+        migrate: &ExecMigrations,
         at: LaneId,
-        to: Option<NodeId>,
         pass: &mut Pass,
     ) -> bool {
         let is_closed = core.conns[at.client].is_peer_closed();
-        let lane = at
-            .get(core)
-            .filter(|it| is_closed && it.returned_by == Some(to));
-        let first = lane.and_then(|it| writes(it, 0).next());
-        let Some(first) = first.filter(|it| core.now.mono_ms() >= it.since_ms + IMPATIENT_MS)
-        else {
+        let lane = at.get(core).filter(|it| is_closed && it.asked.is_none());
+        let Some((lane, from)) = lane.and_then(|it| Some((it, it.returned_by?))) else {
             return false;
         };
-        if self
-            .arrivals
-            .answered
-            .get(usize::from(first.slot.unwrap_or(0)))
-            > Some(&first.arrival)
-        {
+        let returned =
+            || writes(lane, 0).filter(|it| core.now.mono_ms() >= it.since_ms + IMPATIENT_MS);
+        let answered = |it: &Command| {
+            self.arrivals
+                .answered
+                .get(usize::from(it.slot.unwrap_or(0)))
+        };
+        if returned().any(|it| answered(it) > Some(&it.arrival)) {
             self.disconnect(core, at.client, Close::AfterReplies);
             return true;
         }
-        let latest = pass.in_flight.entry(first.slot).or_insert_with(|| {
-            let lanes = self
-                .sessions
-                .range(sessions_of(to))
-                .filter_map(|it| it.1.get(core));
-            let started = lanes.flat_map(|lane| {
-                let count = lane.recovery.as_ref().map_or(lane.sent, |it| it.begun);
-                lane.commands.iter().take(count).take_while(|it| !it.blocks)
-            });
-            started
-                .filter(|it| it.writes() && it.slot == first.slot)
-                .map(|it| it.arrival)
-                .max()
-                .unwrap_or(0)
-        });
-        *latest > first.arrival
+        let in_flight = pass
+            .in_flight
+            .entry(from)
+            .or_insert_with(|| self.latest_in_flight(core, from));
+        returned().any(|it| {
+            in_flight.get(&it.slot) > Some(&it.arrival)
+                && primary_of(core, migrate, it.slot) == Some(from)
+        })
+    }
+
+    /// Returns the number of the latest write for each slot that `node` may be executing.
+    fn latest_in_flight(&self, core: &Core, node: Option<NodeId>) -> BTreeMap<Option<u16>, u64> {
+        let mut latest = BTreeMap::new();
+        for lane in self
+            .sessions
+            .range(sessions_of(node))
+            .filter_map(|it| it.1.get(core))
+        {
+            let count = lane.recovery.as_ref().map_or(lane.sent, |it| it.begun);
+            let started = lane.commands.iter().take(count).take_while(|it| !it.blocks);
+            for write in started.filter(|it| it.writes()) {
+                let known = latest.entry(write.slot).or_insert(0);
+                *known = write.arrival.max(*known);
+            }
+        }
+        latest
     }
 
     /// Makes later writes wait for those that a lane could not send.

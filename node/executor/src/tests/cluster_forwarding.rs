@@ -723,6 +723,7 @@ fn commands_for_a_lost_shard_do_not_keep_the_budget() {
 fn replies_that_wait_for_another_shard_end_their_client_at_the_memory_limit() {
     let mut cluster = cluster();
     let [client, other] = [(); 2].map(|()| cluster.connect(0));
+    cluster.nodes[0].t.ex.core.settings.splits_commands = true;
     cluster.ask(other, "SETRANGE a 30000 x\n");
     hold_answers(&mut cluster, 1);
     assert_eq!(cluster.ask(client, "GET k\nGET a\n"), "");
@@ -730,4 +731,31 @@ fn replies_that_wait_for_another_shard_end_their_client_at_the_memory_limit() {
     cluster.ask(client, "GET a\n");
     assert!(cluster.is_closed(client));
     assert!(cluster.ask(other, "GET a\n").starts_with("$30001"));
+}
+
+#[test]
+fn an_abandoned_write_behind_a_redirected_one_does_not_overtake() {
+    // `c` is in another slot of the same node.
+    for (key, is_overtaken) in [("k", true), ("c", true), ("{k}absent", true), ("k", false)] {
+        let mut cluster = cluster();
+        let [gone, later] = [(); 2].map(|()| cluster.connect(0));
+        cluster.ask(later, "SET k 0\n");
+        open_slot(&mut cluster);
+        cluster.stall(&[(0, 1)]);
+        cluster.ask(gone, &format!("INCR {{k}}n\nSET {key} old\n"));
+        cluster.wait(100);
+        cluster.nodes[0].t.ex.on_input_over(gone.1);
+        if is_overtaken {
+            cluster.ask(later, &format!("SET {key} new\n"));
+        }
+        cluster.stall(&[]);
+        cluster.wait(300);
+        let replies = cluster.ask(later, &format!("GET {key}\n"));
+        let expected = if is_overtaken {
+            "+OK\n$3\nnew\n"
+        } else {
+            "$3\nold\n"
+        };
+        assert_eq!(replies, expected, "{key}");
+    }
 }

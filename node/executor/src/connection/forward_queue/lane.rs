@@ -268,7 +268,8 @@ pub(crate) struct Lane {
     pub last_db: Option<u16>,
     /// Number of commands that are transactions with `SELECT`.
     pub selecting: usize,
-    /// The node that has ended the last session, until the lane sends again.
+    /// The node that has ended the last session, until the lane sends a write that no `ASK` has
+    /// redirected.
     pub returned_by: Option<Option<NodeId>>,
     /// The slots and arrival numbers of the writes that the latest replies have answered.
     pub answered_writes: SmallVec<[(u16, u64); 1]>,
