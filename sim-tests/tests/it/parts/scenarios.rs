@@ -30,6 +30,7 @@ fn a_file_that_is_damaged_during_startup_is_repaired() {
     (plan.chaos_us, plan.sync_us) = (18_000_000, (1_000, 2_000));
     for n in 0..6 {
         let rot = Rot {
+            deletes: false,
             node: 1,
             target: [Target::Segment, Target::Snapshot][n as usize % 2],
             when: When::Starting { syncs: n + 1 },
