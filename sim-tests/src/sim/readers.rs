@@ -30,7 +30,7 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 const CATCH_UP_US: u64 = 30_000_000;
 
 /// How often the reads are replayed with other faults, which is much cheaper than another run.
-const REPLAYS: u64 = 3;
+const REPLAYS: u64 = 6;
 
 /// The state that the tasks of a run share.
 struct Run {

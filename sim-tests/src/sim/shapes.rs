@@ -195,15 +195,16 @@ impl Run {
         }
     }
 
-    /// Returns while one of the planner's steps is in progress. Each run prefers some kinds.
+    /// Returns while one of the planner's steps is in progress, preferably an irreversible one.
     async fn some_step(&self, mut rng: Rng) {
         loop {
             let (sender, step) = oneshot::channel();
             self.on_step.set(Some(sender));
-            let step = format!("{:?}", step.await);
-            let kind = step.split(' ').next().unwrap_or_default();
-            let is_preferred = Rng::new(self.world.plan.seed).derive(kind, 0).chance(0.4);
-            if rng.chance(if is_preferred { 0.7 } else { 0.02 }) {
+            let is_removal = matches!(
+                step.await,
+                Ok(Step::Reset { .. } | Step::Forget { .. } | Step::Leave { .. })
+            );
+            if rng.chance(if is_removal { 0.7 } else { 0.1 }) {
                 break;
             }
         }
@@ -218,7 +219,7 @@ impl Run {
                 Fault::Disk {
                     node,
                     faults,
-                    us: 500_000,
+                    us: 1_000_000,
                 },
             );
         }

@@ -7,7 +7,8 @@
 //! usual checkers detect lost or duplicated writes.
 
 use super::Operator;
-use crate::plan::Fault;
+use crate::disk::Faults;
+use crate::plan::{Fault, SLOW_SYNC_US};
 use crate::rng::Rng;
 use crate::sim::cluster_client::Clients;
 use crate::sim::formation::Layout;
@@ -80,7 +81,7 @@ impl Operator {
             return self.take_over(rng).await;
         }
         // Some operators stop the writes first, and switch as soon as they can.
-        let is_offline = rng.chance(0.3);
+        let is_offline = rng.chance(0.4);
         if is_offline {
             self.pause().await;
         }
@@ -92,13 +93,26 @@ impl Operator {
         }
         let switch_us = self.world.plan.chaos_us * rng.range(50, 75) / 100;
         let left_us = switch_us.saturating_sub(self.world.plan_us());
-        let left_us = if is_offline {
-            rng.below(20_000)
-        } else {
-            left_us
-        };
+        let left_us = if is_offline { 0 } else { left_us };
+        let ends_in_outage = rng.chance(if is_offline { 0.8 } else { 0.1 });
         sleep(Duration::from_micros(left_us)).await;
-        if rng.chance(0.8) {
+        if ends_in_outage {
+            // The power fails right after the shard's report, and slow disks leave much unsynced.
+            for node in 0..self.old() {
+                let faults = Faults {
+                    sync_us: SLOW_SYNC_US,
+                    ..Faults::default()
+                };
+                self.world.suffer_later(
+                    0,
+                    Fault::Disk {
+                        node,
+                        faults,
+                        us: 4_000_000,
+                    },
+                );
+            }
+        } else if rng.chance(0.8) {
             self.cut_off_leader(rng.range(3_000, 4_000) * 1000).await;
         }
         let mut end = u64::MAX;
@@ -126,7 +140,16 @@ impl Operator {
             return false;
         }
         // The old server is no longer needed, so its failure must not lose any data.
-        let has_failed = rng.chance(0.7);
+        let has_failed = ends_in_outage || rng.chance(0.7);
+        for node in (0..self.old()).filter(|_| ends_in_outage) {
+            self.world.suffer_later(
+                0,
+                Fault::Crash {
+                    node,
+                    down_us: 100_000,
+                },
+            );
+        }
         if has_failed {
             self.world.halt(&[self.old()]).await;
         }

@@ -29,12 +29,12 @@ impl Clock {
     /// Half of the faults start at one of the `steps_ms`, preferably an early one.
     pub fn new(start_ms: u64, len_ms: u64, steps_ms: &[u64], rng: &mut Rng) -> Clock {
         let faults = (0..rng.below(3)).map(|_| {
-            let among = 1 << rng.below(4);
+            let among = 1 << rng.below(3);
             let step_ms = steps_ms.get(rng.index(among)).filter(|_| rng.chance(0.5));
             let from_ms = step_ms.map_or(start_ms + rng.below(len_ms + 1), |it| *it);
             let offset_ms = OFFSET_MS_MIN * rng.pick(&[-9000, -24, -1, 1, 24, 9000]);
             (
-                from_ms..from_ms + (rng.range(100, 4000) >> rng.below(6)),
+                from_ms..from_ms + (rng.range(100, 4000) >> rng.below(11)).max(1),
                 offset_ms,
             )
         });
