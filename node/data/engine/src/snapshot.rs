@@ -171,17 +171,20 @@ fn mean_key_bytes(tables: &[(u16, Table)]) -> usize {
     let tables = tables.iter().map(|it| &it.1);
     let keys: usize = tables.clone().map(Table::len).sum();
     let entries = tables.flat_map(|it| (0..it.groups()).flat_map(|at| it.entries(at)));
-    let (mut count, mut bytes, mut last) = (0, 0, 0);
+    let (mut count, mut bytes, mut huge) = (0, 0, 0);
     for entry in entries.take(SAMPLES) {
         let size = entry.own_bytes() + entry.value().memory();
-        if bytes + size > SAMPLE_BYTES {
+        if size > SAMPLE_BYTES && huge == 0 {
             // This value may be the only huge one, so it counts once.
-            last = size;
-            break;
+            huge = size;
+            continue;
         }
         (count, bytes) = (count + 1, bytes + size);
+        if bytes > SAMPLE_BYTES {
+            break;
+        }
     }
-    size_of::<Entry>() + bytes / count.max(1) + last / keys.max(1)
+    size_of::<Entry>() + bytes / count.max(1) + huge / keys.max(1)
 }
 
 /// Number of snapshots after which a version sweep starts. Entries store only 16 bits of their

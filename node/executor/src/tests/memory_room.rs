@@ -522,6 +522,10 @@ fn small_commands_that_copy_a_large_value_are_refused() {
     let document = format!(r#"{{"a":{{"s":"{long}"}},"b":["{long}"],"c\\":1}}"#);
     assert_eq!(ask(&mut t, &format!("JSON.SET j $ {document}")), "+OK\n");
     ask(&mut t, &format!("RPUSH l {}\n", &long[..5000]).repeat(500));
+    ask(
+        &mut t,
+        &format!(r#"JSON.SET blob $ {{"a":1,"s":"{long}{long}{long}"}}"#),
+    );
     let members = Vec::from_iter((0..2000).map(|n| format!(r#""{n}":1"#)));
     t.ex.core.host = Box::new(Tight(5 * MIB));
     for command in [
@@ -530,11 +534,13 @@ fn small_commands_that_copy_a_large_value_are_refused() {
         r#"JSON.MERGE j $ {"c\\":2}"#,
         r#"JSON.STRAPPEND j $.a.s "y""#,
         "JSON.ARRPOP j $.b",
+        "JSON.SET blob $.x 1",
         "DUMP l",
     ] {
         assert!(ask(&mut t, command).starts_with("-OOM"), "{command:.40}");
     }
     assert_eq!(ask(&mut t, r#"JSON.MERGE j $.a {"v":2}"#), "+OK\n");
+    assert_eq!(ask(&mut t, "JSON.SET blob $ 1"), "+OK\n");
 }
 
 #[test]

@@ -24,7 +24,10 @@ pub fn merge<'a>(
         make(editor, edits);
         return Ok(());
     }
-    context.charge_copies(editor.document(), places, Some)?;
+    // The selection has already charged the whole document for a bulk edit.
+    if !super::edit::is_bulk(editor.document(), places.len()) {
+        context.charge_copies(editor.document(), places, Some)?;
+    }
     let context = Context {
         has_copies: false,
         ..context.clone()

@@ -80,10 +80,19 @@ impl Context {
         document: &Document,
         edits: impl Iterator<Item = (&'p [u32], &'p [u8])> + Clone,
     ) -> Result<(), Fault> {
-        if edit::is_bulk(document, edits.clone().count()) {
+        const UNCHECKED_STRING_BYTES: usize = 2 << 20;
+        let count = edits.clone().count();
+        if edit::is_bulk(document, count) {
             return self.budget.allocate(document.text_len());
         }
-        if !self.has_copies || self.budget.fits(document.text_len_about()) {
+        if count == 0 || self.budget.fits(document.text_len_about()) {
+            return Ok(());
+        }
+        // An edit can copy or move a neighbouring string, up to four times.
+        if document.has_string_above((self.budget.room() / 4).max(UNCHECKED_STRING_BYTES)) {
+            return Err(Fault::NoMemory);
+        }
+        if !self.has_copies {
             return Ok(());
         }
         let bytes: usize = edits

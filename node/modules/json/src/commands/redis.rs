@@ -733,8 +733,10 @@ pub fn targets(
                 Value::Object(members) => members.member(&name).is_none(),
                 _ => false,
             });
+            let objects = Vec::from_iter(objects.map(|object| object.place));
+            context.charge_rewrites(document, objects.iter().map(|it| (&it[..], &name[..])))?;
             Ok(Targets {
-                objects: objects.map(|object| object.place).collect(),
+                objects,
                 name,
                 ..Targets::default()
             })
