@@ -88,7 +88,7 @@ impl Executor {
     /// Records that the peer has closed its side, which may be long before its input is read.
     pub fn on_hang_up(&mut self, id: ConnId) {
         if let Some(c) = self.core.conns.get_mut(id) {
-            c.load.has_hung_up = true;
+            c.on_hang_up(self.core.now.mono_ms());
             self.core.dirty.note_change(c);
         }
         forwarding::claim_keys(self, id);

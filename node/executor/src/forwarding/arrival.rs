@@ -20,6 +20,7 @@ use super::links::{Forwarding, known_primary, primary_of, sessions_of};
 use super::relay::{LaneId, lanes_of, queue_of};
 use crate::acl::Access;
 use crate::connection::forward_queue::lane::{Command, Lane};
+use crate::connection::load::IMPATIENT_MS;
 use crate::connection::{Close, Wait};
 use crate::core::Core;
 use crate::migration::exec::ExecMigrations;
@@ -27,10 +28,6 @@ use crate::scripts::Cache;
 use holdfast_ids::NodeId;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
-
-/// A closed connection whose returned write is this old may have been given up. Until then, it is
-/// taken for a client that half-closes after its last command.
-const IMPATIENT_MS: u64 = 50;
 
 /// The order of arrival, and what is held in it.
 #[derive(Debug, Default)]
@@ -72,7 +69,7 @@ struct Pass {
     stopped: Vec<Option<NodeId>>,
     /// The number of the latest write that a node may be executing, by slot. Filled on demand.
     in_flight: BTreeMap<Option<NodeId>, BTreeMap<Option<u16>, u64>>,
-    /// The number of each slot's earliest unanswered write of a closed connection. Filled on demand.
+    /// The number of each slot's earliest unanswered write whose client timed out. Filled on demand.
     abandoned: Option<BTreeMap<Option<u16>, u64>>,
     /// The reachable nodes for which held writes only await the replies of their own lanes.
     draining: BTreeSet<Option<NodeId>>,
@@ -95,11 +92,11 @@ impl Pass {
             .for_each(|it| self.hold(it.slot, it.arrival));
     }
 
-    /// Adds a lane to `abandoned`, if that is in use and the lane's connection is closed.
+    /// Adds a lane to `abandoned`, if that is in use and the lane's client has timed out.
     fn note_abandoned(&mut self, core: &Core, at: LaneId) {
         if let Some(abandoned) = &mut self.abandoned
             && let Some(lane) = unless_unread(core, at)
-            && core.conns[at.client].is_peer_closed()
+            && core.conns[at.client].load.has_timed_out
         {
             for write in writes(lane, 0) {
                 let earliest = abandoned.entry(write.slot).or_insert(write.arrival);
@@ -304,7 +301,7 @@ impl Forwarding {
         waits
     }
 
-    /// Returns whether a closed connection has an earlier, unanswered write for the slot of one that
+    /// Returns whether a timed-out client has an earlier, unanswered write for the slot of one that
     /// an `ASK` has redirected. That write may still be at the source, and be redirected later.
     fn follows_abandoned(&self, core: &Core, command: &Command, pass: &mut Pass) -> bool {
         if !command.writes() {
@@ -336,8 +333,18 @@ impl Forwarding {
         let Some((lane, from)) = lane.and_then(|it| Some((it, it.returned_by?))) else {
             return false;
         };
-        let returned =
-            || writes(lane, 0).filter(|it| core.now.mono_ms() >= it.since_ms + IMPATIENT_MS);
+        // A close without a wait may also follow a freeze of this node. Usually it does not, so only
+        // the first write is examined.
+        let has_timed_out = core.conns[at.client].load.has_timed_out;
+        let is_old = |it: &Command| {
+            core.now.mono_ms() >= it.since_ms + IMPATIENT_MS
+                && primary_of(core, migrate, it.slot) == Some(from)
+        };
+        let count = match has_timed_out {
+            true => usize::MAX,
+            false => writes(lane, 0).next().is_some_and(is_old).into(),
+        };
+        let returned = || writes(lane, 0).take(count);
         let answered = |it: &Command| {
             self.arrivals
                 .answered

@@ -108,6 +108,7 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return true;
         };
+        c.on_hang_up(self.core.now.mono_ms());
         c.input.end();
         self.core.dirty.note_change(c);
         let gives_up = match c.state {

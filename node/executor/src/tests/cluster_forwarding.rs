@@ -759,3 +759,19 @@ fn an_abandoned_write_behind_a_redirected_one_does_not_overtake() {
         assert_eq!(replies, expected, "{key}");
     }
 }
+
+#[test]
+fn a_redirection_keeps_the_writes_of_a_client_that_sends_and_closes() {
+    let mut cluster = cluster();
+    let [gone, other] = [(); 2].map(|()| cluster.connect(0));
+    cluster.ask(other, "SET k 0\n");
+    open_slot(&mut cluster);
+    cluster.stall(&[(0, 1)]);
+    cluster.ask(gone, &"INCR {k}n\n".repeat(3));
+    cluster.nodes[0].t.ex.on_input_over(gone.1);
+    cluster.wait(100);
+    cluster.ask(other, "INCR k\n");
+    cluster.stall(&[]);
+    cluster.wait(300);
+    assert_eq!(cluster.ask(other, "GET {k}n\n"), ":1\n$1\n3\n");
+}
