@@ -25,6 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a step has to take effect before it is sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// The time after the last fault by which every real shard has a primary, in µs.
+const RECOVERY_US: u64 = 20_000_000;
+
 /// Returns when the planner is done. During the fault phase, the driver is repeatedly killed and
 /// restarted, and sometimes cannot reach a machine that the other nodes can.
 pub async fn run(run: &Run, desired: &Desired, rng: &mut Rng) {
@@ -114,6 +117,17 @@ async fn empty_orphans(run: &Run, cluster: &Cluster) {
     let suspect = advice.split_once("If it was removed while ");
     let suspect = suspect.and_then(|(_, rest)| rest.split(' ').next());
     let names = cluster.orphans.iter().map(String::as_str).chain(suspect);
+    // If the shape lists such a node again, it looks like the survivor of a lost majority.
+    let is_final = run
+        .world
+        .healed_us()
+        .is_some_and(|at| run.world.now_us() > at + RECOVERY_US);
+    let survivors = cluster.nodes.values().filter(|node| {
+        is_final
+            && advice.contains("A majority is lost")
+            && cluster.shards_of(node.id()).any(|it| it.primary.is_none())
+    });
+    let names = names.chain(survivors.map(|it| it.name.as_str()));
     for machine in names.filter_map(|it| run.machine_at(it.parse().ok()?)) {
         let id = run.ask(machine, &["CLUSTER", "MYID"]).await;
         if id.is_ok_and(|id| run.forgotten.borrow().contains(&id)) {
