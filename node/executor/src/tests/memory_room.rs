@@ -540,7 +540,8 @@ fn small_commands_that_copy_a_large_value_are_refused() {
         assert!(ask(&mut t, command).starts_with("-OOM"), "{command:.40}");
     }
     assert_eq!(ask(&mut t, r#"JSON.MERGE j $.a {"v":2}"#), "+OK\n");
-    assert_eq!(ask(&mut t, "JSON.SET blob $ 1"), "+OK\n");
+    ask(&mut t, "CONFIG SET extended-redis-compatibility yes");
+    assert_eq!(ask(&mut t, "JSON.DEL blob $"), ":1\n");
 }
 
 #[test]

@@ -656,8 +656,14 @@ fn del<'a>(
     let Some(document) = document else {
         return Ok(Reply::Int(0).into());
     };
-    let found = search(context, document, &path, Purpose::Change)?.into_iter();
-    let places: Vec<_> = found.map(|found| found.place).collect();
+    // Deleting the whole key needs no memory, so it must not be charged as an edit.
+    let places = match path.steps.is_empty() {
+        true => vec![Vec::new()],
+        false => {
+            let found = search(context, document, &path, Purpose::Change)?.into_iter();
+            found.map(|found| found.place).collect()
+        }
+    };
     if places.iter().any(Vec::is_empty) {
         return Ok(Outcome {
             reply: Reply::Int(1),
