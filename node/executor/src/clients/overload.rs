@@ -85,6 +85,14 @@ impl Overload {
 }
 
 impl Executor {
+    /// Records that a client has closed while this process read nothing, and may have timed out.
+    pub fn on_hang_up_in_stall(&mut self, id: ConnId) {
+        self.on_hang_up(id);
+        if let Some(c) = self.core.conns.get_mut(id) {
+            c.load.has_timed_out = true;
+        }
+    }
+
     /// Records that the peer has closed its side, which may be long before its input is read.
     pub fn on_hang_up(&mut self, id: ConnId) {
         if let Some(c) = self.core.conns.get_mut(id) {

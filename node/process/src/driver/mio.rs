@@ -596,7 +596,10 @@ impl MioDriver {
         let has_accepted = !self.catch_up.unexamined.is_empty();
         let unexamined = self.catch_up.unexamined.drain(..);
         for conn in hung_up(unexamined.filter_map(|it| self.executor.core.conns.get(it))) {
-            self.executor.on_hang_up(conn);
+            match self.catch_up.follows_stall && self.remotes.has_input(&self.executor, conn) {
+                true => self.executor.on_hang_up_in_stall(conn),
+                false => self.executor.on_hang_up(conn),
+            }
             self.catch_up.closed.push_back(conn);
             self.catch_up.has_found = true;
         }

@@ -355,13 +355,16 @@ impl Remotes {
             return Vec::new();
         }
         let mut closed = self.hang_ups.take();
-        closed.retain(|conn| {
-            let remote = self.conns.get(conn.index as usize).and_then(Option::as_ref);
-            // Input moves from the kernel to the thread, so the kernel is asked first.
-            (executor.core.conns.get(*conn))
-                .is_some_and(|c| has_unread(c) || remote.is_some_and(|it| it.flow.holds_input()))
-        });
+        closed.retain(|conn| self.has_input(executor, *conn));
         closed
+    }
+
+    /// Returns whether the kernel or an I/O thread holds commands of a connection.
+    pub fn has_input(&self, executor: &Executor, conn: ConnId) -> bool {
+        let remote = self.conns.get(conn.index as usize).and_then(Option::as_ref);
+        // Input moves from the kernel to the thread, so the kernel is asked first.
+        (executor.core.conns.get(conn))
+            .is_some_and(|c| has_unread(c) || remote.is_some_and(|it| it.flow.holds_input()))
     }
 
     /// Returns whether a connection has an unexecuted batch.
