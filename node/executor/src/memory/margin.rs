@@ -30,7 +30,7 @@ pub(crate) fn is_short(core: &Core) -> bool {
 
 /// Returns whether a write with `bytes` of arguments can be stored and logged.
 pub(crate) fn admits(core: &Core, bytes: usize) -> bool {
-    after_effects(core) >= START_BYTES_MIN + 2 * bytes as u64
+    after_effects(core) >= START_BYTES_MIN + 3 * bytes as u64
 }
 
 /// Returns whether a client's command, or the transaction that it ends, must not start.

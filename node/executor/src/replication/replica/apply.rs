@@ -327,7 +327,9 @@ fn execute_commands(
         {
             return Err(Stop::LacksScript);
         }
-        if let Some(reason) = not_for_shard(&ex.core, stream, &argv) {
+        // A transaction executes as a whole, so its earlier commands count too.
+        let bytes = pass.large.stream_len(pass.done..end);
+        if let Some(reason) = not_for_shard(&ex.core, stream, &argv, bytes) {
             return Err(Stop::NotForShard(reason));
         }
         stream.seen = end;
@@ -497,12 +499,11 @@ fn has_to_yield(core: &Core, scripts: &Scripts, stream: &mut Incoming, pass: &Pa
 /// Returns the reason if this durable shard cannot execute the next command of the primary's
 /// stream: it lacks the memory or the database, or a member runs an older version that does not
 /// support the value's type. Replication is retried until the cause is gone.
-fn not_for_shard(core: &Core, stream: &Incoming, argv: &[&[u8]]) -> Option<String> {
+fn not_for_shard(core: &Core, stream: &Incoming, argv: &[&[u8]], bytes: usize) -> Option<String> {
     if !core.settings.mode.is_durable() {
         return None;
     }
     let entry = core.table.find_logged(argv)?;
-    let bytes = argv.iter().map(|it| it.len()).sum();
     if entry.may_grow && !stream.is_file && !crate::memory::margin::admits(core, bytes) {
         return Some(super::logged::LACKS_MEMORY.into());
     }
