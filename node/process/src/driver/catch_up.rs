@@ -31,7 +31,7 @@ pub(super) struct CatchUp {
     since_us: Option<u64>,
     /// Whether the listen backlog may still have connections from the stall.
     pub has_backlog: bool,
-    /// Whether the executor itself has stalled.
+    /// Whether the unexamined connections may have waited through a stall of the executor.
     pub follows_stall: bool,
     /// Whether any connection was closed.
     pub has_found: bool,

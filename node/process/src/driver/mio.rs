@@ -632,6 +632,7 @@ impl MioDriver {
             self.handle_remote_events();
         }
         self.catch_up.has_backlog &= self.can_accept();
+        self.catch_up.follows_stall &= self.catch_up.has_backlog;
         self.catch_up.ends(self.clock.now().mono_us)
     }
 
