@@ -29,7 +29,7 @@ pub async fn read<T: FromStr>(disk: &dyn Disk, path: &Path) -> io::Result<Option
     })
 }
 
-/// Writes `name` to the file, unless the file already contains it.
+/// Writes `name` to the file, unless the file already contains it. It is durable either way.
 ///
 /// # Errors
 /// Returns any disk error.
@@ -38,7 +38,11 @@ where
     T: FromStr + Display + PartialEq + Copy,
 {
     if read(disk, path).await? == Some(name) {
-        return Ok(());
+        // An earlier attempt may have stopped between its rename and its sync.
+        return match path.parent() {
+            Some(dir) => disk.sync_dir(dir).await,
+            None => Ok(()),
+        };
     }
     if let Some(dir) = path.parent() {
         disk.create_dir_all(dir).await?;
