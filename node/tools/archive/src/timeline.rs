@@ -57,6 +57,9 @@ struct Gap {
     until_ms: u64,
     /// Only release 1.0 keeps a gap that a monotonic clock has measured.
     is_measured: bool,
+    /// The earliest real time of the record that ends it, if a marker may have overtaken that record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    floor_ms: Option<u64>,
 }
 
 /// When the archiver read a batch.
@@ -249,7 +252,14 @@ impl Timeline {
 
     /// Reads the time of the record at `index`.
     pub(crate) fn on_record(&mut self, index: u64, time_ms: u64) {
+        let from_ms = self.time_ms;
         self.read(index.saturating_sub(1), time_ms, self.floor_ms);
+        if let Some(gap) = self.gaps.last_mut()
+            && (gap.from_ms, gap.until_ms) == (from_ms, time_ms)
+            && self.floor_ms < from_ms
+        {
+            gap.floor_ms = Some(self.floor_ms.max(from_ms.saturating_sub(COMMIT_MS_MAX)));
+        }
         (self.index, self.floor_ms) = (index, self.floor_ms.max(time_ms));
     }
 
@@ -347,12 +357,14 @@ impl Timeline {
                 from_ms,
                 until_ms,
                 is_measured: false,
+                floor_ms: None,
             });
         }
         if self.gaps.len() > GAPS_MAX {
             let (old, next) = (self.gaps.remove(0), &mut self.gaps[0]);
             next.from_ms = next.from_ms.min(old.from_ms);
             next.until_ms = next.until_ms.max(old.until_ms);
+            next.floor_ms = next.floor_ms.into_iter().chain(old.floor_ms).min();
         }
     }
 
@@ -362,7 +374,9 @@ impl Timeline {
             let around =
                 (self.gaps).extract_if(.., |it| (it.from_ms..it.until_ms).contains(&low_ms));
             jump.doubt_ms = [
-                around.fold(low_ms, |ms, it| ms.min(it.from_ms)),
+                around.fold(low_ms, |ms, it| {
+                    ms.min(it.from_ms).min(it.floor_ms.unwrap_or(ms))
+                }),
                 self.time_ms,
             ];
             jump.span_ms[1] = self.time_ms;
