@@ -93,7 +93,14 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
             reset_stranger(run, &cluster, why).await;
         }
         match next {
-            Next::Done if cluster.orphans.is_empty() => return,
+            Next::Done if cluster.orphans.is_empty() => {
+                // A forgotten data node can rejoin under its old ID, and is no orphan then.
+                let names = shape.shards.iter().flat_map(|it| &it.nodes);
+                for node in names.filter_map(|it| cluster.find(it)) {
+                    run.forgotten.borrow_mut().remove(node.id());
+                }
+                return;
+            }
             Next::Do(step) if !is_recent(&step) => {
                 if was_founded && matches!(step, Step::Found { .. }) {
                     run.problem("the planner founds a second cluster".into());
