@@ -484,7 +484,8 @@ pub async fn run(plan: Plan, record: Recorder) {
             .iter()
             .filter(|(i, _)| *i < world.plan.data_nodes && !world.is_lost(*i))
             .all(|(_, g)| applied(g))
-            && (doors.groups().iter()).all(|(_, g)| !g.is_repairing() && !g.is_damaged())
+            && (doors.groups().iter())
+                .all(|(i, g)| world.is_lost(*i) || !g.is_repairing() && !g.is_damaged())
     };
     let deadline = world.now_us() + 20_000_000;
     while !level(&doors) {
