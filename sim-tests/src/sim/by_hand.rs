@@ -323,15 +323,18 @@ impl Operator {
     }
 
     /// Returns whether sending `CLUSTER FORGET id` to the node `told` could remove `id` from its
-    /// durable shard. This happens, by design, if `id` is marked as failed. The caller must avoid
-    /// it, because the forgotten nodes are expected to come back as members.
+    /// durable shard. This happens, by design, if `id` is marked as failed, or is disconnected and
+    /// fails while the command runs. The caller must avoid it, because the forgotten nodes are
+    /// expected to come back as members.
     async fn would_be_removed(&self, told: usize, id: &str) -> bool {
         if self.world.plan.subject == Subject::Plain {
             return false;
         }
         let nodes = self.tell(told, &["CLUSTER", "NODES"]).await;
-        let is_failed = |line: &str| line.starts_with(id) && line.contains("fail");
-        nodes.is_none_or(|nodes| nodes.lines().any(is_failed))
+        let is_down = |line: &str| {
+            line.starts_with(id) && (line.contains("fail") || line.contains("disconnected"))
+        };
+        nodes.is_none_or(|nodes| nodes.lines().any(is_down))
     }
 
     /// Like [`Operator::tell`], but also records the exchange in the history.
