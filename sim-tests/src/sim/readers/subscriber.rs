@@ -81,7 +81,10 @@ async fn extend(
         true => format!("__changes__:{shard}"),
         false => "__changes__".into(),
     };
-    for _ in 0..rng.range(1, 20) {
+    // With small batches, pauses would use up the time allowed for catching up.
+    let hurries = run.ended_us.get().is_some();
+    let reads = if hurries { 100 } else { rng.range(1, 20) };
+    for _ in 0..reads {
         let applied = link.applied(shard).await?;
         let (index, sequence) = stream.position().stream_id();
         let mut words = argv(&["XREAD", "COUNT", *rng.pick(&["1", "2", "5", "1000"])]);
@@ -104,7 +107,9 @@ async fn extend(
             stream.complete = stream.complete.max(next.index - 1);
             stream.events.push_back(event);
         }
-        sleep(Duration::from_millis(rng.below(100))).await;
+        if !hurries {
+            sleep(Duration::from_millis(rng.below(100))).await;
+        }
     }
     Ok(())
 }
