@@ -14,6 +14,11 @@ use std::time::Duration;
 const QUEUE: usize = 8;
 /// Read size in bytes.
 const READ_BYTES: usize = 256 << 10;
+/// Read size if memory is checked after each read. Decompression can expand it about 90 times.
+const CHECKED_READ_BYTES: usize = 16 << 10;
+/// Memory that is always granted to the keys of one batch.
+const UNCHECKED_BYTES: usize = 256 << 10;
+const LACKS_MEMORY: &str = "This shard lacks the memory for a key in its primary's RDB file";
 /// A batch is handed over once it reaches this many keys or input bytes.
 const BATCH: BatchSize = BatchSize {
     keys: 512,
@@ -192,7 +197,8 @@ impl Reading {
             let keys = request.key_delay_us.min(-1).unsigned_abs();
             size.keys = size.keys.min(usize::try_from(keys).unwrap_or(usize::MAX));
         }
-        let mut chunk = vec![0; READ_BYTES];
+        let mut chunk = vec![0; request.memory.map_or(READ_BYTES, |_| CHECKED_READ_BYTES)];
+        let mut balance = holdfast_heap::thread_balance();
         let mut batch = LoadBatch::new(request.placer);
         let mut db = 0;
         loop {
@@ -207,6 +213,15 @@ impl Reading {
             }
             reader.feed(&chunk[..n]);
             loop {
+                if let Some(memory) = request.memory {
+                    // Logging a key takes two further copies.
+                    let bytes_max = (memory.room() / 2).max(UNCHECKED_BYTES);
+                    let held = holdfast_heap::thread_balance().wrapping_sub(balance);
+                    if usize::try_from(held).is_ok_and(|it| it > bytes_max) {
+                        return Ok(Err(other(LACKS_MEMORY.into())));
+                    }
+                    reader.limit_strings(bytes_max);
+                }
                 let event = match reader.poll_batch(&mut batch, size) {
                     // A message per slot would cost more than growing a small table.
                     Ok(Some(Event::SlotInfo { keys: ..64, .. })) => continue,
@@ -215,12 +230,16 @@ impl Reading {
                     Ok(Some(Event::Aux { name, .. })) if name == b"slot-info" => continue,
                     Ok(Some(event)) => event,
                     Ok(None) => break,
+                    Err(e) if request.memory.is_some() && e.is_too_long() => {
+                        return Ok(Err(other(format!("{LACKS_MEMORY}: {}", e.reason))));
+                    }
                     Err(e) => {
                         self.hand_over(&mut batch)?;
                         return Ok(Err(failure(&e)));
                     }
                 };
                 self.hand_over(&mut batch)?;
+                balance = holdfast_heap::thread_balance();
                 match event {
                     Event::Batch => {
                         self.progress.store(reader.offset(), Ordering::Relaxed);

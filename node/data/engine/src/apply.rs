@@ -211,7 +211,12 @@ impl Engine {
             blobs: None,
             fx: it.fx,
         };
-        self.execute(command, &mut call)
+        let outcome = self.execute(command, &mut call);
+        // Only a script reads the reply.
+        match self.in_script && call.reply.is_cut() {
+            true => call.fail(0, &crate::CmdError::NO_MEMORY),
+            false => outcome,
+        }
     }
 
     /// Applies a sequence of complete commands, as produced by [`Effects::bytes`].

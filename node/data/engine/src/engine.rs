@@ -53,9 +53,10 @@ pub trait ValueCodec: Send {
     ///
     /// # Errors
     ///
-    /// Fails only if every node of this version would consider the content malformed.
-    fn load_applied(&self, payload: &[u8]) -> Result<Value, BadPayload> {
-        self.load(payload)
+    /// Fails only if the value does not fit into `room`, or if every node of this version would
+    /// consider the content malformed.
+    fn load_applied(&self, payload: &[u8], room: &dyn Fn() -> usize) -> Result<Value, BadPayload> {
+        self.load_within(payload, room)
     }
 
     /// Decodes a chunk of keys that another node encoded in a codec-specific format, and adds them

@@ -82,7 +82,7 @@ impl Engine {
         let [b"PING", hint] = argv else { return None };
         let value = match hint.strip_prefix(PREFIX)? {
             [] => None,
-            payload => Some(self.codec.load_applied(payload).ok()?),
+            payload => Some(self.codec.load_applied(payload, &|| usize::MAX).ok()?),
         };
         Some(Box::new(LoggedResult(value)))
     }

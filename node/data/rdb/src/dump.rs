@@ -235,8 +235,8 @@ impl ValueCodec for DumpCodec {
         self.decode_within(payload, room)
     }
 
-    fn load_applied(&self, payload: &[u8]) -> Result<Value, BadPayload> {
-        self.lenient().decode(payload)
+    fn load_applied(&self, payload: &[u8], room: &dyn Fn() -> usize) -> Result<Value, BadPayload> {
+        self.lenient().decode_within(payload, room)
     }
 
     fn load_keys(&self, db: u32, chunk: &[u8], batch: &mut LoadBatch) -> Result<(), BadPayload> {

@@ -84,6 +84,11 @@ pub struct RdbError {
 }
 
 impl RdbError {
+    /// Returns whether a string exceeded the maximum accepted length.
+    pub fn is_too_long(&self) -> bool {
+        self.reason.contains(crate::decode::TOO_LONG)
+    }
+
     /// Returns log lines for this error in Valkey's wording, including the offset.
     pub fn log_lines(&self) -> Vec<String> {
         let at = self.offset;
@@ -294,6 +299,11 @@ impl RdbReader {
             doing: "start",
             scratch: Default::default(),
         }
+    }
+
+    /// Changes the maximum accepted length of the strings that start from now on.
+    pub fn limit_strings(&mut self, bytes_max: usize) {
+        self.options.string_bytes_max = bytes_max.min(STRING_BYTES_MAX);
     }
 
     /// Appends the next bytes of the file to the input buffer.

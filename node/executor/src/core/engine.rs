@@ -45,8 +45,8 @@ impl ValueCodec for LoggedCodec {
         })
     }
 
-    fn load_applied(&self, payload: &[u8]) -> Result<Value, BadPayload> {
-        self.0.load_applied(payload)
+    fn load_applied(&self, payload: &[u8], room: &dyn Fn() -> usize) -> Result<Value, BadPayload> {
+        self.0.load_applied(payload, room)
     }
 
     fn load_keys(&self, db: u32, chunk: &[u8], batch: &mut LoadBatch) -> Result<(), BadPayload> {

@@ -3,6 +3,7 @@
 use crate::account::Account;
 use holdfast_config::Settings;
 use holdfast_engine::catalog::Kind;
+use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::derived::{CacheLoader, Saved};
 use holdfast_engine::{LoadBatch, Placer, TypeLimits};
 use holdfast_rdb::Draft;
@@ -193,6 +194,8 @@ pub struct LoadRequest {
     /// returned, and loading fails if it uses another database. If `None`, the caller must check
     /// each key's database itself.
     pub databases: Option<Databases>,
+    /// The memory within which the keys are decoded. Loading fails at a key that does not fit.
+    pub memory: Option<MemoryGauge>,
 }
 
 /// The number of databases that clients can select, for checking a primary's data against it.

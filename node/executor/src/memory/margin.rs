@@ -3,17 +3,49 @@
 //! The ordinary `OOM` check applies to commands with the `denyoom` flag, once per batch,
 //! transaction or script. Data can grow past it, for example through `EXPIRE`, a pipeline of
 //! `SETBIT`, or a script that starts with a deletion. Every write is therefore also checked
-//! against [`Host::memory_margin`](crate::core::host::Host::memory_margin).
+//! against [`Host::memory_margin`].
 
 use crate::connection::ConnId;
 use crate::core::Core;
+use crate::core::host::Host;
 use crate::table::{Entry, Special};
 use holdfast_engine::Flags;
-use holdfast_resp::UNCHECKED_BYTES;
+use holdfast_resp::{Memory, UNCHECKED_BYTES};
 use smallvec::SmallVec;
 
 /// No write starts below this margin, so that small transactions and scripts never fail midway.
 const START_BYTES_MIN: u64 = 2 << 20;
+
+/// The memory for a write that another server has already executed.
+pub(crate) enum ForeignRoom<'a> {
+    /// The write is about to enter this shard's log, so it would exhaust all members together.
+    Margin(&'a dyn Host),
+    /// This node only holds a copy, and cannot refuse the write.
+    Unlimited,
+}
+
+impl<'a> ForeignRoom<'a> {
+    pub(crate) fn new(host: &'a dyn Host, is_logged: bool) -> Self {
+        match is_logged {
+            true => ForeignRoom::Margin(host),
+            false => ForeignRoom::Unlimited,
+        }
+    }
+}
+
+impl Memory for ForeignRoom<'_> {
+    fn room(&self) -> usize {
+        match self {
+            ForeignRoom::Margin(host) => host.memory_margin().try_into().unwrap_or(usize::MAX),
+            ForeignRoom::Unlimited => usize::MAX,
+        }
+    }
+}
+
+/// Returns whether `reply` refuses a command for lack of memory.
+pub(crate) fn is_refusal(reply: &[u8]) -> bool {
+    reply.starts_with(b"-OOM ")
+}
 
 /// Returns the margin that remains once the pending effects have been copied to a log entry and to
 /// the replicas' links.
@@ -30,7 +62,10 @@ pub(crate) fn is_short(core: &Core) -> bool {
 
 /// Returns whether a write with `bytes` of arguments can be stored and logged.
 pub(crate) fn admits(core: &Core, bytes: usize) -> bool {
-    after_effects(core) >= START_BYTES_MIN + 3 * bytes as u64
+    after_effects(core)
+        >= (bytes as u64)
+            .saturating_mul(3)
+            .saturating_add(START_BYTES_MIN)
 }
 
 /// Returns whether a client's command, or the transaction that it ends, must not start.

@@ -27,6 +27,7 @@
 use super::exec::Flow;
 use crate::account::{Account, Buffer};
 use crate::core::format_levels::{modules, redis8};
+use crate::memory::margin::ForeignRoom;
 use crate::table::{Entry, Run, Table};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::fanout::{Offer, SPREAD};
@@ -398,6 +399,7 @@ pub struct Target<'a> {
     pub engine: &'a mut Engine,
     pub rng: &'a mut Rng,
     pub fx: &'a mut Effects,
+    pub(crate) memory: ForeignRoom<'a>,
     /// Wall-clock time.
     pub now_ms: u64,
     /// Whether all consumers of the effects support values of module types.
@@ -516,7 +518,7 @@ impl Target<'_> {
             proto: Proto::Resp2,
             now_ms: self.now_ms,
             rng: self.rng,
-            reply: ReplyWriter::unread(&mut reply),
+            reply: ReplyWriter::new(&mut reply, 0, &self.memory),
             fx: self.fx,
         };
         match self.engine.execute_foreign(command, foreign) {

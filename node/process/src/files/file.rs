@@ -639,6 +639,7 @@ mod tests {
                 relaxed: false,
                 key_delay_us: 0,
                 databases: Some(databases),
+                memory: None,
             };
             let mut input = open(request).expect("a thread");
             match (input.wait(), refusal) {

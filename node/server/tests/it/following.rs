@@ -8,7 +8,7 @@ use crate::tools;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const PLAIN: [&str; 3] = [
+pub const PLAIN: [&str; 3] = [
     "cluster-enabled no",
     "save \"\"",
     "repl-diskless-sync-delay 0",

@@ -219,3 +219,43 @@ fn an_index_that_does_not_fit_stops_no_node() {
     );
     cluster.wait("the build to finish", |_| words(&client.run(count)) == "2");
 }
+
+/// Each write fits into the primary, but not into the shard that replicates it.
+#[test]
+fn oversized_writes_of_an_external_primary_stop_only_the_replication() {
+    let mut cluster = Cluster::steady();
+    let [a, b, _] = cluster.add_durable_shard();
+    let plain = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(plain);
+    [a, b].into_iter().for_each(|it| cap(cluster.pid(it)));
+    let follow = format!("REPLICAOF 127.0.0.1 {}", cluster.port(plain));
+    let mut primary = cluster.client(plain);
+    let field = |cluster: &Cluster, name| cluster.client(a).info("replication", name);
+    for write in [
+        "SETRANGE k 200000000 x",
+        "EVAL redis.call('SET','k',string.rep(ARGV[1],17000)) 0 PAGE",
+        "EVAL for\ti=1,200\tdo\tredis.call('SETRANGE',i,1000000,'x')end 0",
+    ] {
+        primary.ok("FLUSHALL");
+        cluster.client(a).ok(&follow);
+        cluster.wait("the copy", |cluster| {
+            field(cluster, "master_link_status").as_deref() == Some("up")
+        });
+        send(&mut primary, &[write], 0).expect("a reply");
+        cluster.wait("the refusal", |cluster| {
+            field(cluster, "unapplied_writes").is_some_and(|it| it != "0")
+        });
+        cluster.client(a).ok("REPLICAOF NO-ONE FORCE");
+        cluster.client(a).ok("FLUSHALL");
+    }
+
+    primary.ok("FLUSHALL");
+    primary.run("SETRANGE k 200000000 x");
+    cluster.client(a).ok(&follow);
+    cluster.wait("the refusal of the file", |cluster| {
+        cluster.log(a).contains("lacks the memory for a key")
+    });
+    for node in [a, b] {
+        assert_eq!(words(&cluster.client(node).run("PING")), "PONG");
+    }
+}

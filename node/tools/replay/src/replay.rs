@@ -168,7 +168,7 @@ impl<'w> Replay<'w> {
         }
         if let Some((_, payload)) = effect.restored()
             && DumpCodec::is_of_module(payload)
-            && let Ok(value) = DumpCodec::default().load_applied(payload)
+            && let Ok(value) = DumpCodec::default().load_applied(payload, &|| usize::MAX)
         {
             hashes.extend(holdfast_series::linked_keys(value.as_ref()).map(hash_of));
         }

@@ -392,7 +392,7 @@ fn arrival(party: &Party<'_, '_>, record: &Record, effect: Effect<'_>) -> Option
 
 /// Adds the key of an arrival.
 fn store(effect: Effect<'_>, spool: &mut Spool<'_>) -> Result<(), Error> {
-    let value = DumpCodec::default().load_applied(effect.argv[3]);
+    let value = DumpCodec::default().load_applied(effect.argv[3], &|| usize::MAX);
     let value = value.map_err(|error| Error::Data(format!("{error:?}")))?;
     // An effect's expiry is absolute, or 0 if there is none.
     let expiry = parse_i64(effect.argv[2]).filter(|at_ms| *at_ms > 0);

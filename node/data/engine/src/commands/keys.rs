@@ -396,11 +396,12 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if ttl < 0 {
         return Err(CmdError::Static("ERR Invalid TTL value, must be >= 0"));
     }
+    let room = || call.spare_bytes();
     let value: Value = match call.mode {
-        Mode::Apply => engine.codec.load_applied(call.arg(3)),
-        Mode::Primary | Mode::Replica | Mode::Import => engine
-            .codec
-            .load_within(call.arg(3), &|| call.spare_bytes()),
+        Mode::Apply => engine.codec.load_applied(call.arg(3), &room),
+        Mode::Primary | Mode::Replica | Mode::Import => {
+            engine.codec.load_within(call.arg(3), &room)
+        }
     }
     .map_err(|error| match error {
         BadPayload::VersionOrChecksum => {

@@ -273,7 +273,10 @@ fn payloads_accepted_by_another_node_load_leniently() {
                 let taken = no_sum >= needs_no_sum && relaxed >= needs_relaxed;
                 let expect = if taken { Ok(b"text".to_vec()) } else { bad() };
                 assert_eq!(text(codec.load(payload)), expect);
-                assert_eq!(text(codec.load_applied(payload)), Ok(b"text".to_vec()));
+                assert_eq!(
+                    text(codec.load_applied(payload, &|| usize::MAX)),
+                    Ok(b"text".to_vec())
+                );
             }
         }
     }
@@ -283,6 +286,6 @@ fn payloads_accepted_by_another_node_load_leniently() {
         &payload(99, b"\x04text", 11),
         &Vec::new(),
     ] {
-        assert!(codec.load_applied(broken).is_err());
+        assert!(codec.load_applied(broken, &|| usize::MAX).is_err());
     }
 }

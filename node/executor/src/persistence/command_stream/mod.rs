@@ -33,6 +33,10 @@ pub(crate) struct Incoming {
     /// Number of bytes already parsed. They belong to a transaction whose `EXEC` has not arrived.
     pub seen: usize,
     pub in_transaction: bool,
+    /// The approximate size of the open transaction. Only a durable shard counts it.
+    pub queued_bytes: usize,
+    /// Whether the last command was refused for lack of memory, and can be repeated later.
+    pub lacks_memory: bool,
     /// Whether a transaction is being executed.
     pub in_unit: bool,
     /// Whether the append-only file gets the effects of the next command or transaction instead of

@@ -569,6 +569,7 @@ pub(crate) fn load_request(core: &Core) -> LoadRequest {
         relaxed: core.config.get("rdb-version-check") == "relaxed",
         key_delay_us: core.config.int("key-load-delay"),
         databases: None,
+        memory: None,
     }
 }
 

@@ -15,6 +15,7 @@ use crate::core::observer::SlotTraffic;
 use crate::core::sinks::Piece;
 use crate::executor::Executor;
 use crate::journal::MIB;
+use crate::memory::margin::{self, ForeignRoom};
 use crate::persistence::aof::{UNAPPLIED_NOTE, unsynced_bytes};
 use crate::persistence::command_stream::large_arguments::LargeArguments;
 use crate::persistence::command_stream::{FileEnd, FileStream, Incoming, Stop};
@@ -22,13 +23,13 @@ use crate::persistence::pressure::holds_all_writes;
 use crate::persistence::rdb::aux_fields::parse_unapplied;
 use crate::replication::replica::cluster::{hand_to_cluster, owned};
 use crate::replication::replica::failed_writes::FAILED_IN_FILE;
-use crate::replication::replica::logged::has_room_in_log;
+use crate::replication::replica::logged::{LACKS_MEMORY, has_room_in_log};
 use crate::scripts::Scripts;
 use crate::table::{Entry, Run};
 use crate::{migration, scripts};
 use holdfast_engine::spec::Channels;
 use holdfast_engine::{Flags, Foreign, Group, Outcome};
-use holdfast_resp::{Limits, Parse, Proto, ReplyWriter, RequestParser, parse_i64};
+use holdfast_resp::{Limits, Parse, Proto, ReplyWriter, RequestParser, UNCHECKED_BYTES, parse_i64};
 use smallvec::SmallVec;
 use std::ops::Range;
 
@@ -38,6 +39,9 @@ const LIMITS: Limits = Limits {
     bulk_bytes_max: usize::MAX >> 1,
     authenticated: true,
 };
+
+/// The approximate length of an argument's framing.
+const ARGUMENT_BYTES: usize = 8;
 
 /// How a command from the stream is written to the append-only file.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -327,9 +331,7 @@ fn execute_commands(
         {
             return Err(Stop::LacksScript);
         }
-        // A transaction executes as a whole, so its earlier commands count too.
-        let bytes = pass.large.stream_len(pass.done..end);
-        if let Some(reason) = not_for_shard(&ex.core, stream, &argv, bytes) {
+        if let Some(reason) = not_for_shard(&ex.core, stream, &argv) {
             return Err(Stop::NotForShard(reason));
         }
         stream.seen = end;
@@ -348,17 +350,25 @@ fn execute_commands(
             stream.in_transaction = true;
             continue;
         }
-        let is_finished = execute_unit(ex, stream, pass, &argv, logged);
+        let is_finished = execute_unit(ex, stream, pass, &argv, logged)?;
         if ex.fatal().is_some() {
             if stream.is_file {
                 // Fail the load, so that the rest is not cut off as a truncated command.
                 stream.refused.get_or_insert(FAILED_IN_FILE.into());
             }
-            break;
+            return Ok(());
         }
         ex.upstream.check_logged_failure(&ex.core)?;
         if !is_finished || has_to_yield(&ex.core, &ex.scripts, stream, pass) {
-            break;
+            return Ok(());
+        }
+    }
+    if ex.core.settings.mode.is_durable() && !stream.is_file {
+        // Do not receive the rest of a command or transaction that could not be logged.
+        let awaited = parser.awaited_bulk().map_or(0, |(_, len)| len);
+        let bytes = pass.large.stream_len(pass.done..data.len()).max(awaited);
+        if bytes > UNCHECKED_BYTES && !margin::admits(&ex.core, bytes) {
+            return Err(Stop::NotForShard(LACKS_MEMORY.into()));
         }
     }
     Ok(())
@@ -422,7 +432,7 @@ fn execute_unit(
     pass: &mut Pass<'_>,
     argv: &[&[u8]],
     logged: Logged,
-) -> bool {
+) -> Result<bool, Stop> {
     let (end, unit) = (stream.seen, pass.done..stream.seen);
     let len = pass.large.stream_len(unit.clone());
     if pass.logs_own {
@@ -456,7 +466,10 @@ fn execute_unit(
         .charge(std::mem::take(&mut stream.keys), used);
     if ex.scripts.is_paused() {
         (stream.seen, stream.replaying) = (pass.done, unit.len());
-        return false;
+        return Ok(false);
+    }
+    if std::mem::take(&mut stream.lacks_memory) {
+        return Err(Stop::NotForShard(LACKS_MEMORY.into()));
     }
     if by_effects {
         feed_effects_on(ex, &pass.large.whole(pass.data, unit), stream.db);
@@ -478,7 +491,7 @@ fn execute_unit(
     if serves {
         ex.flush_effects();
     }
-    true
+    Ok(true)
 }
 
 /// Returns whether the leader of a durable shard should stop here and execute the rest of this
@@ -499,13 +512,22 @@ fn has_to_yield(core: &Core, scripts: &Scripts, stream: &mut Incoming, pass: &Pa
 /// Returns the reason if this durable shard cannot execute the next command of the primary's
 /// stream: it lacks the memory or the database, or a member runs an older version that does not
 /// support the value's type. Replication is retried until the cause is gone.
-fn not_for_shard(core: &Core, stream: &Incoming, argv: &[&[u8]], bytes: usize) -> Option<String> {
+fn not_for_shard(core: &Core, stream: &mut Incoming, argv: &[&[u8]]) -> Option<String> {
     if !core.settings.mode.is_durable() {
         return None;
     }
     let entry = core.table.find_logged(argv)?;
-    if entry.may_grow && !stream.is_file && !crate::memory::margin::admits(core, bytes) {
-        return Some(super::logged::LACKS_MEMORY.into());
+    let mut bytes = argv.iter().map(|it| it.len() + ARGUMENT_BYTES).sum();
+    if stream.in_transaction {
+        // A transaction must not fail midway, so its earlier commands and their effects count too.
+        stream.queued_bytes += bytes;
+        bytes = 2 * stream.queued_bytes - bytes;
+    } else {
+        stream.queued_bytes = 0;
+    }
+    let may_grow = entry.may_grow || entry.runs_scripts;
+    if may_grow && !stream.is_file && !margin::admits(core, bytes) {
+        return Some(LACKS_MEMORY.into());
     }
     if modules::brings_any(entry.spec, argv) && !core.shard.journal.logs_modules() {
         return Some(modules::NOT_YET.into());
@@ -623,16 +645,24 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
                 true => ex.core.table.own_words(entry.id, argv),
                 false => None,
             };
+            let is_logged = ex.core.settings.mode.is_durable() && !stream.is_file;
+            let room = ForeignRoom::new(&*ex.core.host, is_logged);
+            let dirty = ex.core.fx.dirty();
             let foreign = Foreign {
                 argv: own_words.as_deref().unwrap_or(argv),
                 db: stream.db,
                 proto: Proto::Resp2,
                 now_ms: ex.core.now.unix_ms(),
                 rng: &mut ex.core.rng,
-                reply: ReplyWriter::unread(&mut stream.reply),
+                reply: ReplyWriter::new(&mut stream.reply, 0, &room),
                 fx: &mut ex.core.fx,
             };
             if ex.core.engine.execute_foreign(command, foreign) == Outcome::Failed {
+                let can_repeat = is_logged && !stream.in_unit && ex.core.fx.dirty() == dirty;
+                if can_repeat && margin::is_refusal(&stream.reply) {
+                    stream.lacks_memory = true;
+                    return;
+                }
                 let error = String::from_utf8_lossy(&stream.reply).into_owned();
                 report_failed_write(
                     ex,

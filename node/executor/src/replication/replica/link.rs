@@ -292,6 +292,7 @@ pub(crate) fn plan_link(ex: &mut Executor, link: u64) -> Option<LinkPlan> {
         file: [file, temporary],
         request: LoadRequest {
             databases: is_logged.then(|| Databases::of(&core.settings)),
+            memory: core.host.snapshot_reserve().filter(|_| is_logged),
             ..load_request(core)
         },
         is_logged,

@@ -18,16 +18,18 @@
 
 use super::apply::{end_streamed, is};
 use super::failed_writes::report_failed_write;
+use super::logged::LACKS_MEMORY;
 use crate::connection::ConnId;
 use crate::core::Core;
 use crate::core::format_levels::{modules, redis8};
 use crate::core::host::Now;
 use crate::executor::Executor;
+use crate::memory::margin::{self, ForeignRoom};
 use crate::persistence::aof::AppendOnly;
 use crate::scripts::{self, Kind, Program, Replayed, Scripts, sha_of};
 use crate::table::Run;
 use holdfast_engine::{Flags, Foreign};
-use holdfast_resp::{Proto, parse_i64, write};
+use holdfast_resp::{Proto, ReplyWriter, parse_i64, write};
 use holdfast_script::{Called, Interpreter, Interrupt, LogLevel, Progress, Script, Server, sha1};
 
 /// Commands whose replies Redis sorts before passing them to a script.
@@ -262,6 +264,14 @@ pub(super) fn feed_effects_on(ex: &mut Executor, bytes: &[u8], db: u16) {
     ex.feed_on_as(bytes, &effects);
 }
 
+impl Replay<'_> {
+    /// Records that the script cannot be reproduced, even if it catches the returned error.
+    fn refuse(&mut self, reason: &str) -> String {
+        self.state.refused.get_or_insert_with(|| reason.into());
+        reason.into()
+    }
+}
+
 impl Server for Replay<'_> {
     fn call(
         &mut self,
@@ -279,16 +289,12 @@ impl Server for Replay<'_> {
             return Err("Unknown command called from script".into());
         };
         if modules::brings_any(entry.spec, argv) && !ex.core.shard.journal.logs_modules() {
-            let refused = &mut self.state.refused;
-            refused.get_or_insert_with(|| modules::NOT_YET.into());
-            return Err(modules::NOT_YET.into());
+            return Err(self.refuse(modules::NOT_YET));
         }
         if !ex.core.shard.journal.logs_redis8()
             && redis8::brings_any(entry.spec, argv, ex.core.engine.config())
         {
-            let refused = &mut self.state.refused;
-            refused.get_or_insert_with(|| redis8::NOT_YET.into());
-            return Err(redis8::NOT_YET.into());
+            return Err(self.refuse(redis8::NOT_YET));
         }
         if !entry.spec.arity_ok(argv.len()) {
             return Err("Wrong number of args calling command from script".into());
@@ -312,19 +318,27 @@ impl Server for Replay<'_> {
                     true => table.own_words(entry.id, argv),
                     false => None,
                 };
+                let is_logged = ex.core.settings.mode.is_durable() && ex.core.fx.enabled();
+                if is_logged && margin::stops_script(&ex.core, entry) {
+                    return Err(self.refuse(LACKS_MEMORY));
+                }
+                let room = ForeignRoom::new(&*ex.core.host, is_logged);
                 let foreign = Foreign {
                     argv: own_words.as_deref().unwrap_or(argv),
                     db: self.state.db,
                     proto,
                     now_ms: ex.core.now.unix_ms(),
                     rng: &mut ex.core.rng,
-                    reply: reply.into(),
+                    reply: ReplyWriter::new(reply, usize::MAX, &room),
                     fx: &mut ex.core.fx,
                 };
                 ex.core.engine.set_in_script(true);
                 // The script handles any error reply.
                 ex.core.engine.execute_foreign(command, foreign);
                 ex.core.engine.set_in_script(false);
+                if margin::is_refusal(reply) {
+                    return Err(self.refuse(LACKS_MEMORY));
+                }
                 if SORTED.contains(&&entry.full_name[..])
                     && let Some(sorted) = sorted(reply)
                 {
