@@ -85,21 +85,14 @@ impl Overload {
 }
 
 impl Executor {
-    /// Records that a client has closed while this process read nothing, and may have timed out.
-    pub fn on_hang_up_in_stall(&mut self, id: ConnId) {
-        self.on_hang_up(id);
-        if let Some(c) = self.core.conns.get_mut(id) {
-            c.load.has_timed_out = true;
-        }
-    }
-
     /// Records that the peer has closed its side, which may be long before its input is read.
     pub fn on_hang_up(&mut self, id: ConnId) {
         if let Some(c) = self.core.conns.get_mut(id) {
-            c.on_hang_up(self.core.now.mono_ms());
+            c.load.has_hung_up = true;
             self.core.dirty.note_change(c);
         }
         forwarding::claim_keys(self, id);
+        self.forwarding.on_peer_closed(&mut self.core, id);
     }
 
     /// Handles a socket that the driver has closed. Writing a reply fails if the client has sent its

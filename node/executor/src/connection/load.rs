@@ -8,9 +8,6 @@ use crate::account::Charge;
 
 /// Input and replies below this size are never delayed by the budget.
 pub const SMALL_BYTES: usize = 16 * 1024;
-/// A client may give up a command after this time. One that closes sooner is taken for a client that
-/// does not wait for replies, or that half-closes after its last command.
-pub(crate) const IMPATIENT_MS: u64 = 50;
 /// The least that a waiting connection costs, which limits the number of closed ones.
 const WAITING_BYTES_MIN: usize = 4 * 1024;
 /// Approximate memory of a TLS session.
@@ -46,8 +43,6 @@ pub(crate) struct Load {
     pub has_blobs: bool,
     /// The peer has closed its side. Unread input may remain.
     pub has_hung_up: bool,
-    /// It did so after a command had waited for [`IMPATIENT_MS`].
-    pub has_timed_out: bool,
     /// The connection is in the budget's list of closed ones.
     pub is_listed: bool,
     /// The client's count of commands when that list was last reviewed.
@@ -58,6 +53,8 @@ pub(crate) struct Load {
     pub ends_at_pop: bool,
     /// The memory of the claims on the keys in the remaining input.
     pub claim_bytes: usize,
+    /// The same for the commands in its lanes.
+    pub lane_claim_bytes: usize,
 }
 
 /// Returns the memory of a parser's list of `argc` arguments.
@@ -110,7 +107,8 @@ impl Connection {
         });
         let watched = 2 * self.transaction.watched_bytes() + self.watched_keys() * WATCH_BYTES;
         let prefixes = self.tracking.as_ref().map_or(0, |it| it.prefix_bytes);
-        waiting + queued + watched + prefixes + self.input.parser_bytes() + self.load.claim_bytes
+        let claims = self.load.claim_bytes + self.load.lane_claim_bytes;
+        waiting + queued + watched + prefixes + self.input.parser_bytes() + claims
     }
 
     /// Returns the size of the commands and replies that wait for the server, or 0 if there are
@@ -134,6 +132,7 @@ impl Connection {
             + self.transaction.queued_bytes()
             + self.forwarded_client().map_or(0, |it| it.prelude_bytes)
             + self.load.claim_bytes
+            + self.load.lane_claim_bytes
             + self.out.held_bytes()
             + queue.map_or(0, |it| it.unanswered_bytes())
     }
@@ -150,18 +149,6 @@ impl Connection {
     /// Links of replicas and migrations have their own flow control, and others may wait for them.
     fn is_budgeted(&self) -> bool {
         self.close != Close::Now && !self.role.is_replica() && !self.role.is_import_link()
-    }
-
-    /// Records that the peer has closed its side.
-    pub(crate) fn on_hang_up(&mut self, now_ms: u64) {
-        if !std::mem::replace(&mut self.load.has_hung_up, true) {
-            let lanes = self.forward_queue().into_iter().flat_map(|it| &it.lanes);
-            let forwarded = lanes.filter_map(|it| Some(it.commands.front()?.since_ms));
-            let parked =
-                matches!(self.state, State::Parked(_)).then(|| self.activity.last_seen_ms());
-            let since_ms = forwarded.chain(parked).min();
-            self.load.has_timed_out = since_ms.is_some_and(|it| now_ms >= it + IMPATIENT_MS);
-        }
     }
 
     /// Returns whether the client has closed its socket, or only the sending side of it.

@@ -7,27 +7,24 @@
 //! - unsent, for example during a recovery, a resend delay or another suspect's turn;
 //! - or *stranded* at a node that no longer serves the slot, and may return it.
 //!
-//! [`super::claims`] covers the writes that are still in the input of a closed connection.
+//! [`super::claims`] and [`super::lane_claims`] also order the writes of closed connections, by key.
 //!
 //! A durable server counts as one slot. A blocking command and those after it hold nothing up,
 //! because they may be waiting for a later write.
-//!
-//! A primary can also return one write and execute the next. Their order is then lost, so the first
-//! is dropped if its connection is closed.
 
 use super::frames::Offer;
-use super::links::{Forwarding, known_primary, primary_of, sessions_of};
+use super::lane_claims::LaneClaims;
+use super::links::{Forwarding, known_primary, primary_of};
 use super::relay::{LaneId, lanes_of, queue_of};
 use crate::acl::Access;
 use crate::connection::forward_queue::lane::{Command, Lane};
-use crate::connection::load::IMPATIENT_MS;
-use crate::connection::{Close, Wait};
+use crate::connection::{ConnId, Wait};
 use crate::core::Core;
 use crate::migration::exec::ExecMigrations;
 use crate::scripts::Cache;
 use holdfast_ids::NodeId;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap};
 
 /// The order of arrival, and what is held in it.
 #[derive(Debug, Default)]
@@ -47,8 +44,7 @@ pub(super) struct Arrivals {
     inherited: Vec<LaneId>,
     /// Whether this node has forwarded commands that it has inherited, or could inherit.
     may_inherit: bool,
-    /// By slot, the number of the latest write that has been answered.
-    answered: Vec<u64>,
+    claims: LaneClaims,
 }
 
 impl Arrivals {
@@ -67,12 +63,8 @@ struct Pass {
     held: BTreeMap<Option<u16>, u64>,
     /// The nodes that took no commands. They get none in this pass, even if their links drain.
     stopped: Vec<Option<NodeId>>,
-    /// The number of the latest write that a node may be executing, by slot. Filled on demand.
-    in_flight: BTreeMap<Option<NodeId>, BTreeMap<Option<u16>, u64>>,
-    /// The number of each slot's earliest unanswered write whose client timed out. Filled on demand.
-    abandoned: Option<BTreeMap<Option<u16>, u64>>,
-    /// The reachable nodes for which held writes only await the replies of their own lanes.
-    draining: BTreeSet<Option<NodeId>>,
+    /// The clients that wait for a claim. They are listed after the pass, and so hold no slots.
+    claimed: Vec<ConnId>,
 }
 
 impl Pass {
@@ -92,19 +84,6 @@ impl Pass {
             .for_each(|it| self.hold(it.slot, it.arrival));
     }
 
-    /// Adds a lane to `abandoned`, if that is in use and the lane's client has timed out.
-    fn note_abandoned(&mut self, core: &Core, at: LaneId) {
-        if let Some(abandoned) = &mut self.abandoned
-            && let Some(lane) = unless_unread(core, at)
-            && core.conns[at.client].load.has_timed_out
-        {
-            for write in writes(lane, 0) {
-                let earliest = abandoned.entry(write.slot).or_insert(write.arrival);
-                *earliest = write.arrival.min(*earliest);
-            }
-        }
-    }
-
     fn delays(&self, command: &Command) -> bool {
         command.writes()
             && self
@@ -121,7 +100,7 @@ fn writes(lane: &Lane, from: usize) -> impl Iterator<Item = &Command> {
 }
 
 /// Returns a lane, unless its client reads no replies and so could hold up the others forever.
-fn unless_unread(core: &Core, at: LaneId) -> Option<&Lane> {
+pub(super) fn unless_unread(core: &Core, at: LaneId) -> Option<&Lane> {
     let queue = core.conns.get(at.client)?.forward_queue()?;
     at.get(core).filter(|_| !queue.is_owing)
 }
@@ -209,7 +188,9 @@ impl Forwarding {
         }
         let mut pass = self.begin_pass(core, migrate);
         // Usually all commands are from this turn, and the clients are listed in their order.
-        let is_sorted = !std::mem::take(&mut self.arrivals.is_disturbed) && pass.held.is_empty();
+        let is_sorted = !std::mem::take(&mut self.arrivals.is_disturbed)
+            && pass.held.is_empty()
+            && self.arrivals.claims.is_empty();
         let next_of = |core: &Core, at: LaneId| {
             let next = at.get(core).and_then(|it| it.commands.get(it.sent));
             Reverse((next.map_or(0, |it| it.arrival), at))
@@ -229,19 +210,19 @@ impl Forwarding {
             let last = lanes.peek().map_or(u64::MAX, |it| it.0.0);
             let sent = at.get(core).map_or(0, |it| it.sent);
             if !self.continue_recovery(core, access, migrate, at)
-                && !self.awaits_others(core, migrate, at, &mut pass)
+                && let Some(last) = self.last_due(core, migrate, at, last, &mut pass)
             {
                 let is_due = |it: &Command| it.arrival <= last && !pass.delays(it);
                 self.send_forwarded(core, (cache, access, migrate), at, is_due);
-            }
-            if sent == 0 {
-                pass.note_abandoned(core, at);
             }
             match at.get(core).filter(|it| it.sent < it.commands.len()) {
                 Some(lane) if lane.sent > sent => lanes.push(next_of(core, at)),
                 Some(_) => self.hold_unsent(core, migrate, at, &mut pass),
                 None => {}
             }
+        }
+        for id in pass.claimed {
+            self.list_sender(core, id);
         }
         let forwards = !self.sessions.is_empty() || !self.listed.is_empty();
         self.arrivals.may_inherit = !self.arrivals.inherited.is_empty()
@@ -257,6 +238,7 @@ impl Forwarding {
             stranded(core, migrate, *at).next().is_some()
         });
         let arrivals = &mut self.arrivals;
+        arrivals.claims.update(core, &self.listed);
         arrivals
             .inherited
             .retain(|at| is_inherited(core, migrate, *at, arrivals.collected_latest));
@@ -266,120 +248,43 @@ impl Forwarding {
         pass
     }
 
-    /// Returns whether the commands of other clients keep a lane from sending its next one.
-    fn awaits_others(
+    /// Returns the number up to which the commands of other clients let a lane send, which is at most
+    /// `last`. Returns `None` if the lane must wait.
+    fn last_due(
         &mut self,
         core: &mut Core,
         migrate: &ExecMigrations,
         at: LaneId,
+        last: u64,
         pass: &mut Pass,
-    ) -> bool {
+    ) -> Option<u64> {
         // A lane to a replica has no writes, and does not need the link to the primary.
         let lane = at.get(core).filter(|it| !it.replica.is_at_replica());
         let next = lane.and_then(|it| it.commands.get(it.sent));
         let Some((next, to)) = next.zip(next.and_then(|it| primary_of(core, migrate, it.slot)))
         else {
-            return false;
+            return Some(last);
         };
-        let is_stopped = pass.stopped.contains(&to);
-        let is_redirected = lane.is_some_and(|it| it.asked.is_some() && it.sent == 0);
-        let is_delayed =
-            pass.delays(next) || is_redirected && self.follows_abandoned(core, next, pass);
-        let waits = is_stopped || is_delayed || self.may_be_overtaken(core, migrate, at, pass);
-        let now_ms = core.now.mono_ms();
-        if is_delayed
-            && !is_stopped
-            && pass.draining.contains(&to)
-            && let Some(lane) = at.get_mut(core)
-        {
-            // The write has a primary, which is busy with earlier ones.
-            lane.unsent_since_ms = now_ms;
-        }
-        if waits {
+        if pass.stopped.contains(&to) || pass.delays(next) {
             self.await_turn(core, at, to);
+            return None;
         }
-        waits
-    }
-
-    /// Returns whether a timed-out client has an earlier, unanswered write for the slot of one that
-    /// an `ASK` has redirected. That write may still be at the source, and be redirected later.
-    fn follows_abandoned(&self, core: &Core, command: &Command, pass: &mut Pass) -> bool {
-        if !command.writes() {
-            return false;
-        }
-        if pass.abandoned.is_none() {
-            pass.abandoned = Some(BTreeMap::new());
-            self.sessions
-                .values()
-                .for_each(|at| pass.note_abandoned(core, *at));
-        }
-        let earliest = pass.abandoned.as_ref().and_then(|it| it.get(&command.slot));
-        earliest.is_some_and(|it| *it < command.arrival)
-    }
-
-    /// Returns whether a primary has returned a closed connection's writes, and may have executed a
-    /// later one for the same slot. Once that is answered, the connection's commands are dropped.
-    ///
-    /// The command that an `ASK` redirects is exempt, because later ones for its keys wait for it.
-    fn may_be_overtaken(
-        &mut self,
-        core: &mut Core,
-        migrate: &ExecMigrations,
-        at: LaneId,
-        pass: &mut Pass,
-    ) -> bool {
-        let is_closed = core.conns[at.client].is_peer_closed();
-        let lane = at.get(core).filter(|it| is_closed && it.asked.is_none());
-        let Some((lane, from)) = lane.and_then(|it| Some((it, it.returned_by?))) else {
-            return false;
+        let is_due = |it: &Command| it.arrival <= last && !pass.delays(it);
+        let Some((claimed, by)) = self.arrivals.claims.first_claimed(core, at, is_due) else {
+            return Some(last);
         };
-        // A close without a wait may also follow a freeze of this node. Usually it does not, so only
-        // the first write is examined.
-        let has_timed_out = core.conns[at.client].load.has_timed_out;
-        let is_old = |it: &Command| {
-            core.now.mono_ms() >= it.since_ms + IMPATIENT_MS
-                && primary_of(core, migrate, it.slot) == Some(from)
-        };
-        let count = match has_timed_out {
-            true => usize::MAX,
-            false => writes(lane, 0).next().is_some_and(is_old).into(),
-        };
-        let returned = || writes(lane, 0).take(count);
-        let answered = |it: &Command| {
-            self.arrivals
-                .answered
-                .get(usize::from(it.slot.unwrap_or(0)))
-        };
-        if returned().any(|it| answered(it) > Some(&it.arrival)) {
-            self.disconnect(core, at.client, Close::AfterReplies);
-            return true;
+        if claimed > next.arrival {
+            return Some(claimed - 1);
         }
-        let in_flight = pass
-            .in_flight
-            .entry(from)
-            .or_insert_with(|| self.latest_in_flight(core, from));
-        returned().any(|it| {
-            in_flight.get(&it.slot) > Some(&it.arrival)
-                && primary_of(core, migrate, it.slot) == Some(from)
-        })
-    }
-
-    /// Returns the number of the latest write for each slot that `node` may be executing.
-    fn latest_in_flight(&self, core: &Core, node: Option<NodeId>) -> BTreeMap<Option<u16>, u64> {
-        let mut latest = BTreeMap::new();
-        for lane in self
-            .sessions
-            .range(sessions_of(node))
-            .filter_map(|it| it.1.get(core))
-        {
-            let count = lane.recovery.as_ref().map_or(lane.sent, |it| it.begun);
-            let started = lane.commands.iter().take(count).take_while(|it| !it.blocks);
-            for write in started.filter(|it| it.writes()) {
-                let known = latest.entry(write.slot).or_insert(0);
-                *known = write.arrival.max(*known);
-            }
-        }
-        latest
+        pass.claimed.push(at.client);
+        // The write does not time out while the claimant makes progress.
+        let since_ms = by
+            .get(core)
+            .map(|it| it.sent_since_ms.max(it.unsent_since_ms))?;
+        let lane = at.get_mut(core)?;
+        lane.unsent_since_ms = lane.unsent_since_ms.max(since_ms);
+        // The primary may still have to learn that the client's input has ended.
+        (lane.sent > 0).then_some(claimed - 1)
     }
 
     /// Makes later writes wait for those that a lane could not send.
@@ -390,13 +295,7 @@ impl Forwarding {
         at: LaneId,
         pass: &mut Pass,
     ) {
-        let is_abandoned = unless_unread(core, at).is_some_and(|it| {
-            core.conns[at.client].is_peer_closed() && writes(it, it.sent).next().is_some()
-        });
-        if is_abandoned {
-            self.list_sender(core, at.client);
-        }
-        // A client that is not listed again only waits for its own replies, as on a primary.
+        // A client that is not listed again only waits for its own replies, or for a claim.
         let is_listed = queue_of(core, at.client).is_some_and(|it| it.is_listed);
         let Some(lane) = unless_unread(core, at).filter(|_| is_listed) else {
             return;
@@ -410,24 +309,9 @@ impl Forwarding {
             && self
                 .uplink_buffers(to)
                 .is_some_and(|it| it.takes_commands());
-        if is_abandoned && lane.sent > 0 && lane.session.is_some_and(|it| it.to == to) {
-            pass.draining.insert(to);
-        }
         match is_open {
             true => pass.hold_all(core, writes(lane, lane.sent)),
             false => pass.stopped.push(to),
-        }
-    }
-
-    /// Records the writes that the latest replies of a lane have answered.
-    pub(super) fn note_answered(&mut self, core: &Core, at: LaneId) {
-        let answered = &mut self.arrivals.answered;
-        for &(slot, arrival) in at.get(core).into_iter().flat_map(|it| &it.answered_writes) {
-            let slot = usize::from(slot);
-            if answered.len() <= slot {
-                answered.resize((slot + 1).next_power_of_two(), 0);
-            }
-            answered[slot] = answered[slot].max(arrival);
         }
     }
 }

@@ -5,8 +5,8 @@
 //! it never wanted replies. The rest must therefore be neither overtaken nor dropped.
 //!
 //! A closed connection *claims* the keys of its remaining writes, and a later write to a claimed
-//! key is parked. A claim ends when its command is in a lane, where [`super::arrival`] keeps the
-//! order. A write waits only for connections that closed before it arrived, so there is no cycle,
+//! key is parked. A claim ends when its command is in a lane, where [`super::lane_claims`] takes
+//! over. A write waits only for connections that closed before it arrived, so there is no cycle,
 //! and new claims cannot starve it.
 //!
 //! A primary does the same for a large write, which executes only when its arguments are logged.
@@ -27,11 +27,11 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 /// A closed connection waits for at most this many others per key. Each may need a commit of its
 /// own, so clients that send and close could otherwise arrive faster than they are served.
-const CHAIN_MAX: usize = 16;
+pub(super) const CHAIN_MAX: usize = 16;
 /// An unauthenticated client claims nothing after this many login attempts.
 const LOGINS_MAX: usize = 2;
 /// The approximate memory of one claim.
-const CLAIM_BYTES: usize = 96;
+pub(super) const CLAIM_BYTES: usize = 96;
 /// No further command is searched for keys in a turn after this much input.
 const SCAN_BYTES_PER_TURN: usize = if cfg!(test) { 4096 } else { 256 * 1024 };
 
@@ -39,9 +39,9 @@ const CLAIMED: &str = "TRYAGAIN An earlier write of a closed connection is still
     The command was not executed";
 
 /// The hash of a key in any database, or one of the constants below.
-type Key = u64;
+pub(super) type Key = u64;
 /// Claimed by commands such as `FLUSHALL`, and awaited by every write.
-const EVERY_KEY: Key = 0;
+pub(super) const EVERY_KEY: Key = 0;
 /// Claimed by every write, and awaited by commands such as `FLUSHALL`.
 const SOME_KEY: Key = 1;
 /// Claimed until all of a connection's input has been searched, and awaited by every write.
@@ -97,7 +97,12 @@ pub(crate) struct Claims {
 }
 
 /// Calls `found` with the keys of a command if it may write. Returns whether it does.
-fn written_keys(core: &Core, entry: &Entry, argv: &[&[u8]], mut found: impl FnMut(Key)) -> bool {
+pub(super) fn written_keys(
+    core: &Core,
+    entry: &Entry,
+    argv: &[&[u8]],
+    mut found: impl FnMut(Key),
+) -> bool {
     let spec = entry.spec;
     if !may_write(entry, spec.flags) || !spec.arity_ok(argv.len()) {
         return false;

@@ -51,6 +51,7 @@ pub(crate) mod frames;
 #[cfg(fuzzing)]
 pub mod fuzz;
 mod gather;
+mod lane_claims;
 mod late_logins;
 mod link_auth;
 pub(crate) mod links;

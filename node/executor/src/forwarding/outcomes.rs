@@ -194,19 +194,10 @@ impl Forwarding {
     pub(super) fn on_ended(&mut self, core: &mut Core, at: LaneId, from: Option<NodeId>, end: End) {
         // `end.asked` redirects the rejected command, so it applies only if that command is first.
         let is_next = at.get(core).is_some_and(|it| it.answered == end.begun);
-        // If the target of an `ASK` returns its command, the others are still those of the source.
-        let source = at.get(core).and_then(|it| it.asked.and(it.returned_by));
         self.on_session_over(core, at, Some(end));
         let me = core.shard.routing.as_deref().map(|routing| routing.me);
         let again_ms = core.now.mono_ms() + RESEND_DELAY_MS;
-        // A redirection is routine, and must not cost a client that sends and closes its writes.
-        let is_at_risk = end.asked.is_none()
-            || core
-                .conns
-                .get(at.client)
-                .is_some_and(|c| c.load.has_timed_out);
         if let Some(lane) = at.get_mut(core) {
-            lane.returned_by = (lane.is_busy() && is_at_risk).then_some(source.unwrap_or(from));
             match end.asked.filter(|_| is_next && lane.is_busy()) {
                 Some(node) => lane.asked = Some((Some(node) != me).then_some(node)),
                 None => lane.again = Some((from, again_ms)),

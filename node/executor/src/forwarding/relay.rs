@@ -205,9 +205,9 @@ impl Forwarding {
         self.ports.values().any(|port| !port.out.is_empty())
     }
 
-    /// Notifies the primary that a local client has closed its sending side, which matters if the
-    /// client is blocked there.
-    pub(crate) fn report_input_over(&mut self, core: &mut Core, id: ConnId) {
+    /// Lists a client that has closed its sending side. Its lanes then claim their keys, and report
+    /// the end of its input to the primary, where it may be blocked.
+    pub(crate) fn on_peer_closed(&mut self, core: &mut Core, id: ConnId) {
         if core.conns.get(id).is_some_and(Connection::awaits_primary) {
             self.list_sender(core, id);
         }
@@ -263,9 +263,6 @@ impl Forwarding {
         // The client's next read at this node must see the writes that these replies acknowledge.
         c.read_wait.received = 0;
         let (start, was_full) = (c.out.buf.len(), queue.is_full());
-        if let Some(lane) = queue.lanes.get_mut(at.index) {
-            lane.answered_writes.clear();
-        }
         let received = queue.receive(at.index, bytes, &mut c.out.buf, core.now.mono_ms());
         if let Err(why) = received.and_then(|()| queue.deliver(&mut c.out, c.proto, &mut c.db)) {
             let text = match why {
@@ -409,10 +406,7 @@ impl Forwarding {
             return;
         };
         match frame.kind {
-            Some(Kind::Recovered) => {
-                self.on_recovered(core, cache, at, rest);
-                self.note_answered(core, at);
-            }
+            Some(Kind::Recovered) => self.on_recovered(core, cache, at, rest),
             _ if at.get(core).is_none_or(|it| it.session.is_none()) => {}
             Some(kind @ (Kind::Rewritten | Kind::Watched)) => {
                 match (at.get_mut(core), rest.try_get_u64_le()) {
@@ -427,10 +421,7 @@ impl Forwarding {
                     lane.report(number, report);
                 }
             }
-            Some(Kind::Replies) => {
-                self.on_forwarded_replies(core, at, rest);
-                self.note_answered(core, at);
-            }
+            Some(Kind::Replies) => self.on_forwarded_replies(core, at, rest),
             Some(Kind::UndeclaredRead) => note_stale(core, at.client, Some(rest)),
             Some(Kind::UndeclaredReads) => note_stale(core, at.client, None),
             Some(Kind::Ended) => self.on_ended(core, at, to, End::decode(rest)),

@@ -590,12 +590,6 @@ impl Forwarding {
         if sends_first {
             lane.sent_since_ms = core.now.mono_ms();
         }
-        if lane.returned_by.is_some()
-            && lane.asked.is_none()
-            && lane.commands.range(lane.sent..upto).any(Command::writes)
-        {
-            lane.returned_by = None;
-        }
         acknowledge(&mut port.out, lane);
         write_commands(port, lane, cache, upto, opened, &mut c.last_write);
         let out = &mut port.out;

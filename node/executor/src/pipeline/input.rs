@@ -108,7 +108,7 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return true;
         };
-        c.on_hang_up(self.core.now.mono_ms());
+        c.load.has_hung_up = true;
         c.input.end();
         self.core.dirty.note_change(c);
         let gives_up = match c.state {
@@ -125,7 +125,7 @@ impl Executor {
             self.blocked.unblock_quietly(&mut self.core, id);
         }
         forwarding::claim_keys(self, id);
-        self.forwarding.report_input_over(&mut self.core, id);
+        self.forwarding.on_peer_closed(&mut self.core, id);
         self.is_over(id)
     }
 

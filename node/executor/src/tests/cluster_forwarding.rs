@@ -775,3 +775,23 @@ fn a_redirection_keeps_the_writes_of_a_client_that_sends_and_closes() {
     cluster.wait(300);
     assert_eq!(cluster.ask(other, "GET {k}n\n"), ":1\n$1\n3\n");
 }
+
+#[test]
+fn a_redirected_pipeline_of_a_closed_connection_completes_and_delays_only_its_keys() {
+    let mut cluster = cluster();
+    let [gone, other, same] = [(); 3].map(|()| cluster.connect(0));
+    // This opens the links to the source and the target.
+    cluster.ask(other, "SET k 0\nGET a\n");
+    open_slot(&mut cluster);
+    cluster.stall(&[(0, 1)]);
+    cluster.ask(gone, &"INCR {k}n\n".repeat(3));
+    cluster.wait(100);
+    cluster.nodes[0].t.ex.on_input_over(gone.1);
+    cluster.stall(&[(0, 2)]);
+    cluster.wait(100);
+    assert_eq!(cluster.ask(same, "INCR {k}n\n"), "");
+    assert_eq!(cluster.ask(other, "INCR k\n"), ":1\n");
+    cluster.stall(&[]);
+    cluster.wait(300);
+    assert_eq!(cluster.read(same), ":4\n");
+}

@@ -2,6 +2,7 @@
 
 use super::cluster_forwarding::{show_owners, third_of};
 use super::durable_server::{PROXY, Server};
+use crate::connection::argv::SHARED_BYTES_MIN;
 use crate::connection::forwarded_client::EndReason;
 use crate::connection::{ConnId, Wait};
 use crate::forwarding::end_forwarded_client;
@@ -186,13 +187,13 @@ fn a_write_waits_for_the_rest_of_an_abandoned_pipeline() {
 }
 
 #[test]
-fn an_abandoned_write_is_dropped_only_if_it_was_overtaken() {
-    for (is_overtaken, expected) in [(true, "b"), (false, "ab")] {
+fn a_write_waits_for_an_abandoned_one_that_the_primary_returns() {
+    for is_returned_late in [true, false] {
         let mut server = Server::new();
         let client = server.connect(1);
         server.say_at(0, "CLIENT PAUSE 5000 WRITE");
         server.say(client, "APPEND k a");
-        server.stall(if is_overtaken { &[(0, 1)] } else { &[] });
+        server.stall(if is_returned_late { &[(0, 1)] } else { &[] });
         server.wait(100);
         let ex = &mut server.nodes[0].t.ex;
         let session = ex.forwarding.all_forwarded_clients()[0];
@@ -202,14 +203,14 @@ fn an_abandoned_write_is_dropped_only_if_it_was_overtaken() {
         server.say_at(1, "APPEND k b");
         server.stall(&[]);
         server.wait(50);
-        assert_eq!(peek(&mut server, "k"), expected);
+        assert_eq!(peek(&mut server, "k"), "ab");
     }
 }
 
 #[test]
 fn a_write_to_another_slot_does_not_overtake_an_abandoned_one() {
     // The second node owns the slots of both keys.
-    for (key, expected) in [("k", "$1 b"), ("c", "$1 a")] {
+    for (key, expected) in [("k", "$2 ab"), ("c", "$1 a")] {
         let mut cluster = Server::of(&[("cluster-enabled", "yes"), ("cluster-pass-on", "yes")]);
         show_owners(&mut cluster, 1, third_of, |_| {});
         let client = cluster.connect(0);
@@ -573,4 +574,62 @@ fn a_former_primary_forwards_its_parked_writes_before_new_ones() {
     server.send(later, "INCR n\n");
     server.wait(50);
     assert_eq!(server.output(later), ":1001");
+}
+
+#[test]
+fn an_unanswered_write_of_a_closed_connection_delays_only_its_keys() {
+    let large = format!("MSET j {} k 1", "x".repeat(SHARED_BYTES_MIN));
+    let many = format!("MSET done 1{}", " j 1".repeat(600));
+    for (first, later, waits) in [
+        ("SET k 1", "MSET k 2 done 1", true),
+        ("SET k 1", "SET done 1", false),
+        (
+            "GET j; MULTI; SET j 1; SET k 1; EXEC",
+            "DEL k; SET done 1",
+            true,
+        ),
+        ("MULTI; GET done; SET k 1; EXEC", "SET done 1", false),
+        ("SET k 1", "FLUSHALL; SET done 1", true),
+        (&large, "MSET k 2 done 1", true),
+        (&large, "SET done 1", false),
+        ("SET k 1", &many, true),
+        (
+            "EVAL server.call(unpack(ARGV)) 0 SET k 1",
+            "SET done 1",
+            false,
+        ),
+    ] {
+        let mut server = Server::new();
+        let client = server.connect(1);
+        server.commits = false;
+        let mut bytes = Vec::new();
+        for line in first.split("; ") {
+            holdfast_resp::write::command(&mut bytes, &Vec::from_iter(line.split(' ')));
+        }
+        server.nodes[1].t.send_bytes(client.1, &bytes);
+        server.run();
+        server.nodes[1].t.ex.on_hang_up(client.1);
+        server.say_at(1, later);
+        assert_eq!(peek(&mut server, "done") != "1", waits, "{first:.40}");
+        server.commits = true;
+        server.wait(50);
+        assert_eq!(peek(&mut server, "done"), "1");
+    }
+}
+
+#[test]
+fn clients_that_write_one_key_and_leave_keep_their_order_and_share_commits() {
+    let mut server = Server::new();
+    server.commits = false;
+    let values = (0..100).map(|it| format!("{it},"));
+    for value in values.clone() {
+        let client = server.connect(1);
+        server.say(client, &format!("APPEND k {value}"));
+        abandon(&mut server, client);
+    }
+    for _ in 0..25 {
+        server.nodes[0].t.commit_all();
+        server.wait(20);
+    }
+    assert_eq!(peek(&mut server, "k"), String::from_iter(values));
 }

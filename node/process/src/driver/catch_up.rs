@@ -31,8 +31,6 @@ pub(super) struct CatchUp {
     since_us: Option<u64>,
     /// Whether the listen backlog may still have connections from the stall.
     pub has_backlog: bool,
-    /// Whether the unexamined connections may have waited through a stall of the executor.
-    pub follows_stall: bool,
     /// Whether any connection was closed.
     pub has_found: bool,
     /// The connections that have not been examined yet, oldest first.
@@ -73,7 +71,6 @@ impl CatchUp {
         let begins = busy_us >= STALL_US && !self.is_active() && now_us >= self.not_before_us;
         if begins {
             (self.since_us, self.has_backlog) = (Some(now_us), true);
-            self.follows_stall = true;
         }
         begins
     }

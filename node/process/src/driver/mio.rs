@@ -596,10 +596,7 @@ impl MioDriver {
         let has_accepted = !self.catch_up.unexamined.is_empty();
         let unexamined = self.catch_up.unexamined.drain(..);
         for conn in hung_up(unexamined.filter_map(|it| self.executor.core.conns.get(it))) {
-            match self.catch_up.follows_stall && self.remotes.has_input(&self.executor, conn) {
-                true => self.executor.on_hang_up_in_stall(conn),
-                false => self.executor.on_hang_up(conn),
-            }
+            self.executor.on_hang_up(conn);
             self.catch_up.closed.push_back(conn);
             self.catch_up.has_found = true;
         }
@@ -632,7 +629,6 @@ impl MioDriver {
             self.handle_remote_events();
         }
         self.catch_up.has_backlog &= self.can_accept();
-        self.catch_up.follows_stall &= self.catch_up.has_backlog;
         self.catch_up.ends(self.clock.now().mono_us)
     }
 

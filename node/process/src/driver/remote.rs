@@ -360,7 +360,7 @@ impl Remotes {
     }
 
     /// Returns whether the kernel or an I/O thread holds commands of a connection.
-    pub fn has_input(&self, executor: &Executor, conn: ConnId) -> bool {
+    fn has_input(&self, executor: &Executor, conn: ConnId) -> bool {
         let remote = self.conns.get(conn.index as usize).and_then(Option::as_ref);
         // Input moves from the kernel to the thread, so the kernel is asked first.
         (executor.core.conns.get(conn))

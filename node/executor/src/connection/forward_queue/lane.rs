@@ -9,7 +9,6 @@ use bytes::Bytes;
 use holdfast_acl::UserId;
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
-use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 
@@ -268,11 +267,6 @@ pub(crate) struct Lane {
     pub last_db: Option<u16>,
     /// Number of commands that are transactions with `SELECT`.
     pub selecting: usize,
-    /// The node that has ended the last session, until the lane sends a write that no `ASK` has
-    /// redirected.
-    pub returned_by: Option<Option<NodeId>>,
-    /// The slots and arrival numbers of the writes that the latest replies have answered.
-    pub answered_writes: SmallVec<[(u16, u64); 1]>,
     /// The marks of the answered `WATCH` commands, until their `EXEC` is answered.
     pub marks: Marks,
     /// The node that executed the last write, if its reply did not wait for the quorum
@@ -333,7 +327,6 @@ impl Lane {
     pub fn push(&mut self, command: Command, now_ms: u64) {
         if self.sent == self.commands.len() {
             self.unsent_since_ms = now_ms;
-            self.returned_by = None;
         }
         if let Some(slot) = command.slot {
             self.slots.push_back(slot);
@@ -343,10 +336,15 @@ impl Lane {
 
     /// Returns the encoding of each command.
     pub fn encoded(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
-        let mut rest = &self.bytes[self.start..];
-        self.commands
-            .iter()
-            .map_while(move |it| Some(it.put_together(rest.split_off(..it.len)?)))
+        self.stored(0, 0)
+            .map(|(it, stored)| it.put_together(stored))
+    }
+
+    /// Returns the commands from index `from`, each with the stored part of its encoding. `offset` is
+    /// the total length of the earlier ones.
+    pub fn stored(&self, from: usize, offset: usize) -> impl Iterator<Item = (&Command, &[u8])> {
+        let mut rest = &self.bytes[self.start + offset..];
+        (self.commands.range(from..)).map_while(move |it| Some((it, rest.split_off(..it.len)?)))
     }
 
     /// Returns the index of the session's command `number`, if it is in flight.
@@ -425,13 +423,6 @@ impl Lane {
         }
         if command.has_prelude() || command.is_watch() {
             self.advance_state(&mut command);
-        }
-        if command.writes() {
-            let write = (command.slot.unwrap_or(0), command.arrival);
-            match self.answered_writes.last_mut() {
-                Some(last) if last.0 == write.0 => *last = write,
-                _ => self.answered_writes.push(write),
-            }
         }
         self.asked = None;
         if self.sent > 0 {
