@@ -142,6 +142,9 @@ pub const NO_QUORUM: &str =
 /// Reply to a read that cannot be confirmed because the quorum is unreachable.
 pub const NO_QUORUM_READ: &str = "-CLUSTERDOWN The quorum of this shard does not answer\r\n";
 
+/// Why the pipeline of a client that has left ends at a blocking write.
+pub(crate) const POP_UNREAD: &str = "no client would receive a popped element";
+
 #[cfg(test)]
 mod tests {
     use super::*;

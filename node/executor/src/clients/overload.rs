@@ -18,6 +18,7 @@ use crate::core::budget::STALL_MS;
 use crate::executor::Executor;
 use crate::forwarding;
 use crate::table::Entry;
+use crate::texts::POP_UNREAD;
 use holdfast_engine::Flags;
 use std::ops::ControlFlow;
 
@@ -31,9 +32,8 @@ const WAIT_MS_MAX: u64 = 2000;
 const CLOSED_SOCKETS_MAX: usize = 64;
 /// The new connections that may remain unread during a stall.
 const UNREAD_MAX: usize = 256;
-/// Minimum interval between warnings.
-const WARN_MS: u64 = 60_000;
 
+const OVERLOADED: &str = "too many commands are waiting";
 const REFUSED: &[u8] = b"-TRYAGAIN Too many commands are waiting. The command was not executed\r\n";
 
 /// The state of the reviews. Times are monotonic.
@@ -41,7 +41,6 @@ const REFUSED: &[u8] = b"-TRYAGAIN Too many commands are waiting. The command wa
 pub(crate) struct Overload {
     next_review_ms: u64,
     next_scan_ms: u64,
-    next_warning_ms: u64,
     /// Until then, clients are assumed to be giving up, because abandoned commands were dropped.
     impatient_until_ms: u64,
     /// The count of rejected connections at the last review.
@@ -73,15 +72,6 @@ impl Overload {
             _ => u64::MAX,
         }
     }
-
-    fn warn(&mut self, now_ms: u64) {
-        if now_ms >= self.next_warning_ms {
-            self.next_warning_ms = now_ms + WARN_MS;
-            tracing::warn!(
-                "Too many commands are waiting: dropping the oldest closed or unread connections"
-            );
-        }
-    }
 }
 
 impl Executor {
@@ -98,17 +88,27 @@ impl Executor {
     /// Handles a socket that the driver has closed. Writing a reply fails if the client has sent its
     /// commands and left. A primary has executed them all by then, so a forwarder continues too.
     pub fn on_socket_closed(&mut self, id: ConnId) {
-        let continues = self.core.conns.get(id).is_some_and(|c| {
-            let lanes = c.forward_queue().map_or(&[][..], |it| &it.lanes);
-            // A primary that hands over returns the writes that it has not executed.
-            let has_pending = (lanes.iter())
-                .any(|it| it.sent < it.commands.len() || it.commands.iter().any(|it| it.writes()));
-            let awaits_handover = !c.role.is_import_link() && matches!(&c.state, State::Parked(it) if matches!(it.wait, Wait::Route | Wait::EarlierWrites));
-            let has_input = c.waits_since_ms.is_none() && (awaits_handover || forwarding::has_backlog(&self.core, c));
-            // Only the end of its session stops a blocking command that has been sent.
-            let mut sent = lanes.iter().flat_map(|it| it.commands.range(..it.sent));
-            !sent.any(|it| it.blocks) && c.close == Close::Open && (has_pending || has_input)
-        });
+        let Some(c) = self.core.conns.get(id).filter(|c| c.close == Close::Open) else {
+            return self.on_closed(id);
+        };
+        let lanes = c.forward_queue().map_or(&[][..], |it| &it.lanes);
+        // A primary that hands over returns the writes that it has not executed.
+        let has_pending = (lanes.iter())
+            .any(|it| it.sent < it.commands.len() || it.commands.iter().any(|it| it.writes()));
+        let wait = match &c.state {
+            State::Parked(it) if !c.role.is_import_link() => Some(it.wait),
+            _ => None,
+        };
+        let awaits_handover = matches!(wait, Some(Wait::Route | Wait::EarlierWrites));
+        let has_input = c.waits_since_ms.is_none()
+            && (awaits_handover || forwarding::has_backlog(&self.core, c));
+        // Only the end of its session stops a blocking command that has been sent.
+        let mut sent = lanes.iter().flat_map(|it| it.commands.range(..it.sent));
+        let continues = !sent.any(|it| it.blocks) && (has_pending || has_input);
+        if !continues && wait.is_some() {
+            self.core
+                .note_dropped(id, "a socket was reset while its command waited");
+        }
         if !continues || self.on_input_over(id) {
             return self.on_closed(id);
         }
@@ -126,6 +126,7 @@ impl Executor {
         let c = &self.core.conns[id];
         let pops = entry.spec.flags.has(Flags::WRITE) && entry.spec.may_block(argv);
         if pops && (c.load.is_detached || c.load.ends_at_pop) && !c.transaction.is_open() {
+            self.core.note_dropped(id, POP_UNREAD);
             self.core.close_client(id, Close::AfterReplies);
             return ControlFlow::Break(());
         }
@@ -294,7 +295,7 @@ fn review_closed(ex: &mut Executor) {
             excess = excess.saturating_sub(cost(c));
             if has_commands {
                 overload.impatient_until_ms = core.now.mono_ms() + WAIT_MS_MAX;
-                overload.warn(core.now.mono_ms());
+                core.note_dropped(id, OVERLOADED);
             }
             ex.forwarding.disconnect(core, id, Close::Now);
         } else if loses_socket && c.input.is_over() {
@@ -341,8 +342,8 @@ fn review_unread(ex: &mut Executor) {
         if stalled_ms(core, since_ms) < STALL_MS {
             continue;
         }
-        ex.overload.warn(now_ms);
-        if c.waiting_bytes() == 0 {
+        core.note_dropped(id, OVERLOADED);
+        if core.conns[id].waiting_bytes() == 0 {
             core.append_free(id, REFUSED);
             core.stats.count_error("TRYAGAIN");
             core.close_client(id, Close::AfterReplies);

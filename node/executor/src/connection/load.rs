@@ -51,6 +51,8 @@ pub(crate) struct Load {
     pub is_detached: bool,
     /// The client closed while a handover delayed it, so a popped element would be lost.
     pub ends_at_pop: bool,
+    /// The connection has been counted in `dropped_pipelines`.
+    pub has_dropped: bool,
     /// The memory of the claims on the keys in the remaining input.
     pub claim_bytes: usize,
     /// The same for the commands in its lanes.

@@ -45,6 +45,8 @@ const UNSETTLED_BYTES_MAX: u64 = 256 << 10;
 pub(crate) const MANY_ARGUMENTS: usize = 4096;
 /// Time without progress after which waiting work counts as stalled.
 pub(crate) const STALL_MS: u64 = 250;
+/// Minimum interval between warnings about dropped commands.
+const WARN_MS: u64 = 60_000;
 
 /// The accounts of all connections, and the limit on their waiting work.
 #[derive(Debug, Default)]
@@ -74,6 +76,8 @@ pub(crate) struct Budget {
     /// Whether admitted commands may have to wait, and so reserve their size.
     reserves: bool,
     settled_at_bytes: u64,
+    /// When dropped commands may next be logged.
+    next_warning_ms: u64,
 }
 
 impl Budget {
@@ -165,6 +169,23 @@ fn command_offset(c: &Connection) -> u64 {
 }
 
 impl Core {
+    /// Counts and logs that a connection loses commands, which its client may never notice.
+    #[cold]
+    pub(crate) fn note_dropped(&mut self, id: ConnId, reason: &str) {
+        let Some(c) = self.conns.get_mut(id).filter(|c| !c.load.has_dropped) else {
+            return;
+        };
+        c.load.has_dropped = true;
+        self.stats.dropped_pipelines += 1;
+        if self.now.mono_ms() >= self.budget.next_warning_ms {
+            self.budget.next_warning_ms = self.now.mono_ms() + WARN_MS;
+            tracing::warn!(
+                "Dropping commands of closed or unread connections, because {reason} ({} so far)",
+                self.stats.dropped_pipelines
+            );
+        }
+    }
+
     /// Sizes the budget. `process_limit` is the memory that the process may use, or 0 if unknown.
     pub(crate) fn size_budget(&mut self, process_limit: u64) {
         let memory = match self.settings.memory_bytes_max {

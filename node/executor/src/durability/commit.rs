@@ -103,11 +103,14 @@ pub(crate) fn fail_held_writes(ex: &mut Executor) {
     let durable = ex.core.shard.journal.durable();
     // Mark these writes as lost. A new leader will reuse their positions, and `WAIT` would
     // otherwise report them as replicated.
-    ex.core.conns.iter_mut().for_each(|c| {
-        if c.last_write > durable {
-            c.last_write = JournalPos(u64::MAX);
-        }
-    });
+    let mut closed = Vec::new();
+    for c in ex.core.conns.iter_mut().filter(|c| c.last_write > durable) {
+        c.last_write = JournalPos(u64::MAX);
+        closed.extend((c.is_peer_closed() && !c.is_forwarded_client()).then_some(c.conn));
+    }
+    for id in closed {
+        (ex.core).note_dropped(id, "this node was deposed before it could commit them");
+    }
     ex.pubsub.drop_lost(|needs, _| needs > durable);
     ex.core.holding.fail(&mut ex.core.conns, |out| {
         out.free_invalidations(|needs, _| needs > durable);

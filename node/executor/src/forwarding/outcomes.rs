@@ -184,7 +184,11 @@ impl Forwarding {
                 c.last_write = LOST;
             }
         }
-        if outcomes.len() < lane.commands.len() {
+        let has_more = outcomes.len() < lane.commands.len();
+        if c.is_peer_closed() && outcomes.iter().any(|it| matches!(it, Outcome::Refused(_))) {
+            core.note_dropped(at.client, "no primary has accepted them");
+        }
+        if has_more {
             self.list_sender(core, at.client);
         }
         self.deliver(core, at, &replies);

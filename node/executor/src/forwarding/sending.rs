@@ -25,6 +25,7 @@ use crate::journal::JournalPos;
 use crate::migration::exec::ExecMigrations;
 use crate::scripts::{Cache, Scripts, sha_of};
 use crate::table::{Entry, Special};
+use crate::texts::POP_UNREAD;
 use bytes::Bytes;
 use holdfast_acl::UserId;
 use holdfast_engine::fanout::SPREAD;
@@ -436,6 +437,7 @@ impl Forwarding {
         let (first, is_at_replica) = (lane.commands.front()?, lane.replica.is_at_replica());
         let is_cut = |it: &Command| lane.ends_at_pop && it.blocks && it.writes();
         if lane.sent == 0 && is_cut(first) {
+            core.note_dropped(at.client, POP_UNREAD);
             self.disconnect(core, at.client, Close::AfterReplies);
             return None;
         }

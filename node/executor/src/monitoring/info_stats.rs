@@ -33,6 +33,7 @@ pub(crate) fn stats(ex: &Executor, out: &mut String) {
         "instantaneous_output_repl_kbps" = Decimal(rates.streamed_out as f64 / 1024.0, 2, ""),
         "rejected_connections" = s.rejected_connections,
         "dropped_log_lines" = ex.core.host.dropped_log_lines(),
+        "dropped_pipelines" = s.dropped_pipelines,
         "sync_full" = ex.replicas.syncs.full,
         "sync_partial_ok" = ex.replicas.syncs.partial,
         "sync_partial_err" = ex.replicas.syncs.refused,

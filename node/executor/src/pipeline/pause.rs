@@ -116,6 +116,7 @@ pub(super) fn gives_up_parked(core: &mut Core, aof: &AppendOnly, id: ConnId) -> 
         return false;
     }
     if core.pause().is_some() || aof.awaits_base(core) || core.shard.commits.holds_back() {
+        core.note_dropped(id, "writes are paused or throttled");
         return true;
     }
     if !core.shard.served.is_paused() {
@@ -126,5 +127,8 @@ pub(super) fn gives_up_parked(core: &mut Core, aof: &AppendOnly, id: ConnId) -> 
     // A Sentinel client closes, and repeats its commands at the new primary.
     let may_repeat = !c.is_forwarded_client() && core.config.int("sentinel-port") != 0;
     core.conns[id].load.ends_at_pop = true;
+    if blocks || may_repeat {
+        core.note_dropped(id, "the primary is changing");
+    }
     blocks || may_repeat
 }

@@ -633,3 +633,15 @@ fn clients_that_write_one_key_and_leave_keep_their_order_and_share_commits() {
     }
     assert_eq!(peek(&mut server, "k"), String::from_iter(values));
 }
+
+#[test]
+fn a_deposed_primary_counts_the_closed_clients_whose_writes_it_discards() {
+    let mut server = Server::new();
+    let client = server.connect(0);
+    server.commits = false;
+    server.say_at(0, "INCR n");
+    server.say(client, "INCR n");
+    abandon(&mut server, client);
+    crate::durability::fail_held_writes(&mut server.nodes[0].t.ex);
+    assert_eq!(server.nodes[0].t.ex.core.stats.dropped_pipelines, 1);
+}

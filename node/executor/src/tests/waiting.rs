@@ -312,6 +312,7 @@ fn disconnect_during_a_pause_discards_the_command() {
     t.pass(0);
     t.send(a, "LLEN q\n");
     assert_eq!(t.read(a), ":1\n+OK\n+OK\n:1\n");
+    assert_eq!(t.ex.core.stats.dropped_pipelines, 1);
 }
 
 /// `WAIT` must not block a half-closed client. Nothing would ever end the wait, and the server

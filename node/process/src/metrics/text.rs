@@ -45,6 +45,7 @@ const COUNTERS: &[&str] = &[
     "eventloop_duration_cmd_sum",
     "eventloop_duration_sum",
     "dropped_log_lines",
+    "dropped_pipelines",
     "evicted_clients",
     "evicted_keys",
     "evicted_scripts",

@@ -92,6 +92,7 @@ pub struct Stats {
     pub output_limit_disconnections: u64,
     /// Clients evicted to enforce `maxmemory-clients`.
     pub evicted_clients: u64,
+    pub dropped_pipelines: u64,
     /// Error reply counts, by error code.
     pub errors: BTreeMap<String, u64>,
     pub error_replies: u64,

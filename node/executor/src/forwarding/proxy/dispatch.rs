@@ -42,6 +42,10 @@ impl Executor {
                 "dropped_log_lines",
                 self.core.host.dropped_log_lines() as usize,
             ),
+            (
+                "dropped_pipelines",
+                self.core.stats.dropped_pipelines as usize,
+            ),
             ("used_memory", self.core.host.used_memory() as usize),
         ];
         for (name, value) in proxy.flat_map(|it| it.figures(&self.core)).chain(own) {
