@@ -10,7 +10,7 @@ use super::listing::Listing;
 use crate::names::addresses_of;
 use holdfast_executor::forwarding::proxy::KnownNode;
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
-use holdfast_executor::requests::{SetDirectory, SetKnownNodes, SetProxyProblem};
+use holdfast_executor::requests::{SetDirectory, SetKnownNodes, SetProxyConnects, SetProxyProblem};
 use holdfast_raft_log::{Credentials, Links, Transport, spawn};
 use holdfast_resp::reply::Reply;
 use rand::seq::SliceRandom;
@@ -176,14 +176,16 @@ async fn search(seeds: &[(String, u16)], dialer: &Dialer) -> Found {
     Err(worst)
 }
 
-/// Warns if only the open connection to a node works. That outlives an expired certificate or a
-/// changed password, but a failover needs new ones.
-async fn check_new_connection(host: String, port: u16, dialer: Dialer) {
+/// Reports whether a new connection to a node works. The open one outlives an expired certificate or
+/// a changed password, but a failover needs new ones.
+async fn check_new_connection(host: String, port: u16, dialer: Dialer, executor: ExecutorHandle) {
     let stream = None;
     let found = Source { host, port, stream }.fetch(&dialer, false).await;
-    if let Err(Failure::Permanent(text) | Failure::Transient(text)) = found {
+    if let Err(Failure::Permanent(text) | Failure::Transient(text)) = &found {
         tracing::warn!("Cannot open a new connection, which a failover needs: {text}");
     }
+    // `run` notices if the executor has exited.
+    let _ = executor.run_now(SetProxyConnects(found.is_ok())).await;
 }
 
 /// Passes a changed listing to the dialer and the executor.
@@ -227,7 +229,11 @@ pub(super) async fn run(
         };
         let found = match polled {
             Some(found) => Ok(found),
-            None => search(seeds, dialer).await,
+            None => {
+                let found = search(seeds, dialer).await;
+                let _ = executor.run_now(SetProxyConnects(found.is_ok())).await;
+                found
+            }
         };
         let mut pause = POLL_INTERVAL;
         problem = match found {
@@ -235,7 +241,12 @@ pub(super) async fn run(
                 polls += 1;
                 if polls.is_multiple_of(POLLS_PER_CHECK) {
                     let host = replied.host.clone();
-                    spawn(check_new_connection(host, replied.port, dialer.clone()));
+                    spawn(check_new_connection(
+                        host,
+                        replied.port,
+                        dialer.clone(),
+                        executor.clone(),
+                    ));
                 }
                 source = Some(replied);
                 // If the executor has exited, the next request fails too.

@@ -14,5 +14,11 @@ requests! { ex:
             proxy.problem = problem;
         }
     }
+    /// Sets whether a proxy's latest attempt to open a new connection has succeeded.
+    SetProxyConnects(connects: bool) -> () {
+        if let Some(proxy) = ex.forwarding.proxy_mut() {
+            proxy.connects = connects;
+        }
+    }
     SetShardView(view: ShardView) -> () { ex.forwarding.shard = Some(view) }
 }

@@ -159,11 +159,13 @@ fn revoking_a_proxys_login_closes_its_links() {
     for revocation in revocations {
         for (name, _, proxy) in &proxies {
             proxy.wait_for("/metrics", "proxy_connected_nodes 3");
+            proxy.wait_for("/metrics", "proxy_new_connections_ok 1");
             check(&mut proxy.client(), &[("SET a 1", "OK")]);
             admin.run(&format!("ACL {}", revocation.replace('_', name)));
         }
         for (name, rules, proxy) in &proxies {
             proxy.wait_for("/metrics", "proxy_connected_nodes 0");
+            proxy.wait_for("/metrics", "proxy_new_connections_ok 0");
             admin.ok(&format!("ACL SETUSER {name} on >own {rules}"));
         }
     }

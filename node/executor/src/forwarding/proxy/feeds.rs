@@ -168,6 +168,8 @@ pub(crate) struct Proxy {
     pub routed_moves: u64,
     /// The control task's explanation of why it cannot reach nodes.
     pub problem: Option<String>,
+    /// Whether that task's latest attempt to open a new connection has succeeded.
+    pub connects: bool,
     /// During a shutdown, when to stop waiting for replies.
     pub exit_at_ms: Option<u64>,
 }
@@ -474,7 +476,7 @@ impl Proxy {
     }
 
     /// Returns the fields of `INFO proxy`.
-    pub fn figures(&self, core: &Core) -> [(&'static str, usize); 5] {
+    pub fn figures(&self, core: &Core) -> [(&'static str, usize); 6] {
         let now_ms = core.now.mono_ms();
         let connected = self.feeds().filter(|it| it.responds(now_ms));
         [
@@ -483,6 +485,7 @@ impl Proxy {
             ("connected_nodes", connected.count()),
             ("primaries", self.responsive_primaries(now_ms).count()),
             ("all_slots_served", self.reaches_all(now_ms).into()),
+            ("new_connections_ok", self.connects.into()),
         ]
     }
 
