@@ -27,7 +27,7 @@ pub(super) enum Destination {
     ByKeys,
     /// On the primary of a durable server. A proxy may choose a replica for a read.
     Primary,
-    /// Likewise in the shard with this slot or, without a slot, in this node's shard.
+    /// Like `Primary`, for the shard that owns this slot. `None` is this node's shard.
     Shard(Option<u16>),
     AllShards(Merge),
     /// On every node of a durable server, for its own clients.
@@ -41,7 +41,7 @@ pub(super) enum Destination {
 pub(super) enum Refusal {
     NoCluster,
     NoPrimary,
-    /// The text continues "is not available".
+    /// The text follows "is not available" in the error message.
     Unavailable(&'static str),
     /// The transaction's keys are watched on this node, which does not see the executing node's
     /// changes.
@@ -96,7 +96,7 @@ pub(super) struct ClientState {
     pub wrote: Option<Option<u16>>,
 }
 
-/// What holds for at least one command of a transaction.
+/// A summary of a transaction. Each flag is set if it applies to any of the queued commands.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Queued {
     needs_primary: bool,
@@ -161,7 +161,8 @@ fn at_proxy(
             return (is_keyless && !has_keys(entry, argv)).then_some(any_primary);
         }
         AtProxy::Local if subscribes && proxy.is_down => Destination::Nowhere(Refusal::NoPrimary),
-        // It must fail with `-BUSY` or wait, as it does there. A subscriber's reply differs.
+        // `PING` must fail with `-BUSY` or wait, as it does on the stalled primary. A subscriber's
+        // `PING` stays here, because its reply has another format.
         AtProxy::Local
             if proxy.is_stalled && spec.name == "ping" && !is_queued && !client.is_subscriber =>
         {
@@ -203,9 +204,10 @@ fn in_server(entry: &Entry, argv: &[&[u8]], at: &Situation) -> Destination {
     if at.leads && !client.awaits_replies && !client.watches_elsewhere {
         return here;
     }
-    // The primary keeps a message in order with the client's forwarded commands. A subscriber
-    // rather waits, because its own message could otherwise arrive after its next commands.
-    // During an outage, no answered command's message is still on its way.
+    // `PUBLISH` is forwarded if it could otherwise overtake the client's forwarded commands or the
+    // messages that they publish. Without a primary, only unanswered commands can still publish. A
+    // subscriber waits for its replies instead, so that it receives its own message before the
+    // replies to its next commands.
     let publishes_there = client.publishes_at_primary
         && (client.awaits_replies || !at.lacks_primary)
         || client.awaits_replies && !client.is_subscriber;
@@ -239,7 +241,8 @@ fn in_cluster(entry: &Entry, argv: &[&[u8]], at: &Situation, place: Place) -> De
         || is_exec && at.queued.is_none()
         || entry.special == Special::Subscriber
         || entry.spec.flags.has(Flags::ASKING);
-    // Routing leaves a shard message to a replica, even in a transaction that needs the primary.
+    // Routing lets a replica execute `SPUBLISH`. If the rest of the transaction needs the primary,
+    // the channel's slot selects it.
     let misplaced = at
         .queued
         .filter(|it| at.is_replica && (it.needs_primary || client.watches_elsewhere))
@@ -280,7 +283,8 @@ fn is_independent(entry: &Entry, argv: &[&[u8]], at: &Situation) -> bool {
     match &entry.full_name[..] {
         "multi" | "exec" | "discard" | "unwatch" | "select" | "echo" | "client|caching"
         | "client|id" | "client|getname" | "acl|whoami" => true,
-        // Clients use it to learn that no more pushes are due, or whether an outage is over.
+        // Clients take the reply as proof that all earlier pushes have arrived, or that an outage is
+        // over.
         "ping" => !client.awaits_pushes && !at.lacks_primary,
         // The reply to `ON` confirms the writes whose replies were suppressed.
         "client|reply" => !(client.is_reply_off && argv[2].eq_ignore_ascii_case(b"on")),

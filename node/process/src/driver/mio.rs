@@ -8,30 +8,29 @@
 //! Readiness is edge-triggered. A connection that was not drained stays in `unread`, and one that
 //! must not be read for now, because its commands are waiting, stays in `stalled`.
 
+mod accept;
+mod closed;
+mod threads;
+
 use super::Clock;
-use super::catch_up::{CatchUp, has_unread, hung_up, unread_bytes};
+use super::catch_up::{CatchUp, has_unread};
 use super::hang_ups::HangUps;
 use super::io_thread::Sleeper;
 use super::links::{Links, is_link};
 use super::listeners::{Listener, listeners};
 use super::remote::{Event, Remotes};
 use super::stream::Stream;
-use super::wire::{Framing, Wire};
 use super::yielding::Yielding;
 use holdfast_control::forwarding::Ends;
-use holdfast_executor::executor::{AcceptInfo, Close, ConnId, Executor, READS_MAX, Read, RunState};
+use holdfast_executor::executor::{Close, ConnId, Executor, READS_MAX, Read, RunState};
 use holdfast_executor::mailbox::{ExecutorHandle, ExecutorInbox, ToExecutor, Wake, executor_queue};
-use holdfast_net::tls::{HANDSHAKE_LIMIT, Tls};
+use holdfast_net::tls::Tls;
 use holdfast_os::proc_title::ProcTitle;
 use holdfast_os::resources::thread_cpu_us;
 use holdfast_queue::WakeFlag;
-use holdfast_resp::Limits;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use std::collections::VecDeque;
 use std::io;
-use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,12 +59,6 @@ const REREADING_US_MAX: u64 = 500;
 /// Maximum number of bytes written to one connection per turn, so that one huge reply does not
 /// delay other clients.
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Approximate limit on concurrent TLS handshakes. Beyond it, the oldest are aborted.
-const HANDSHAKES_MAX: usize = 1024;
-/// Length of the handshake list at which finished handshakes are purged from it.
-const HANDSHAKES_LISTED_MAX: usize = 4 * HANDSHAKES_MAX;
-/// How long accepting is paused after the process runs out of file descriptors.
-const ACCEPT_PAUSE_MS: u64 = 100;
 /// While I/O threads keep the executor busy, its own sockets are polled only once in this many
 /// turns.
 const TURNS_UNPOLLED_MAX: u32 = 16;
@@ -451,93 +444,6 @@ impl MioDriver {
         }
     }
 
-    fn can_accept(&self) -> bool {
-        self.accept_pending && self.executor.core.now.mono_ms() >= self.accept_not_before_ms
-    }
-
-    fn accept(&mut self) {
-        let settings = &self.executor.core.settings;
-        let mut room = self.catch_up.portion(settings.accepts_per_turn_max);
-        let mut tls_room = settings.tls_accepts_per_turn_max;
-        self.accept_not_before_ms = 0;
-        let mut pending = false;
-        for i in 0..self.listeners.len() {
-            let tls = matches!(self.listeners[i], Listener::Tls(..));
-            loop {
-                let room = if tls { &mut tls_room } else { &mut room };
-                if *room == 0 {
-                    pending = true;
-                    break;
-                }
-                *room -= 1;
-                let accepted = self.listeners[i].accept();
-                match accepted {
-                    Ok((stream, info)) => self.add(stream, info),
-                    Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                        // No client was waiting, so this attempt must not count against the accept
-                        // limit, which the listeners share. Otherwise empty attempts could use up
-                        // the limit, clients would seem to be still waiting, and the event loop
-                        // would spin.
-                        *room += 1;
-                        break;
-                    }
-                    Err(e)
-                        if matches!(
-                            e.kind(),
-                            io::ErrorKind::Interrupted | io::ErrorKind::ConnectionAborted
-                        ) => {}
-                    Err(e) => {
-                        tracing::warn!("Accepting client connection: {e}");
-                        self.accept_not_before_ms =
-                            self.executor.core.now.mono_ms() + ACCEPT_PAUSE_MS;
-                        return;
-                    }
-                }
-            }
-        }
-        self.accept_pending = pending;
-    }
-
-    /// Adds a client whose traffic the control thread relays from another node.
-    fn add_tunneled(&mut self, socket: UnixStream, peer: SocketAddr) {
-        let info = AcceptInfo {
-            peer: Some(peer),
-            fd: socket.as_raw_fd(),
-            ..AcceptInfo::default()
-        };
-        if !self.executor.is_draining() {
-            self.add(Stream::Unix(mio::net::UnixStream::from_std(socket)), info);
-        }
-    }
-
-    fn add(&mut self, mut stream: Stream, info: AcceptInfo) {
-        stream.set_options(self.executor.core.settings.tcp_keepalive_s);
-        let conn = match self.executor.on_accept(info) {
-            Ok(conn) => conn,
-            Err(text) => {
-                // Best effort: if the socket buffer is full, the rejected peer gets no error
-                // message.
-                let _ = stream.write(text);
-                return;
-            }
-        };
-        if self.catch_up.is_active() {
-            self.catch_up.unexamined.push(conn);
-        }
-        if stream.is_handshaking() {
-            let limit = HANDSHAKE_LIMIT.as_millis() as u64;
-            self.handshakes
-                .push_back((self.executor.core.now.mono_ms() + limit, conn));
-        }
-        if self.remotes.is_used() {
-            return self.remotes.adopt(&mut self.executor, conn, stream);
-        }
-        if let Err(e) = self.keep(conn, stream) {
-            tracing::warn!("Error registering a client connection: {e}");
-            self.executor.on_closed(conn);
-        }
-    }
-
     /// Registers a connection with this thread's epoll.
     fn keep(&mut self, conn: ConnId, mut stream: Stream) -> io::Result<()> {
         let token = Token(FIRST_CONNECTION + conn.index as usize);
@@ -560,194 +466,6 @@ impl MioDriver {
             polls_writes,
         });
         Ok(())
-    }
-
-    /// Starts to [catch up](super::catch_up) if no input has been executed for long, or if an I/O
-    /// thread has yet to read a closed connection's.
-    fn notice_stall(&mut self) {
-        let now_us = self.clock.now().mono_us;
-        if self.catch_up.begins(now_us) {
-            let own = self.sockets.iter().flatten().map(|it| it.conn);
-            let mut all: Vec<ConnId> = own.chain(self.remotes.all()).collect();
-            // This thread's sockets are listed in the order in which their input arrived.
-            let ready: std::collections::HashMap<u32, usize> = self
-                .stalled
-                .iter()
-                .chain(&self.unread)
-                .copied()
-                .zip(0..)
-                .collect();
-            let id = |it: &ConnId| self.executor.core.conns.get(*it).map(|c| c.id);
-            all.sort_by_cached_key(|it| (ready.get(&it.index).unwrap_or(&usize::MAX), id(it)));
-            self.catch_up.unexamined = all;
-            self.accept_pending = true;
-            if self.can_accept() {
-                self.accept();
-            }
-        }
-        for conn in self.remotes.take_closed(&self.executor) {
-            self.catch_up.begin_for(conn, now_us);
-        }
-    }
-
-    /// Executes the input of closed connections. Returns whether open ones may continue.
-    #[cold]
-    fn drain_closed(&mut self) -> bool {
-        let has_accepted = !self.catch_up.unexamined.is_empty();
-        let unexamined = self.catch_up.unexamined.drain(..);
-        for conn in hung_up(unexamined.filter_map(|it| self.executor.core.conns.get(it))) {
-            self.executor.on_hang_up(conn);
-            self.catch_up.closed.push_back(conn);
-            self.catch_up.has_found = true;
-        }
-        // The backlog is in order of arrival, so the clients after a portion of open ones wait too.
-        self.catch_up.has_backlog &= !(has_accepted && self.catch_up.closed.is_empty());
-        for conn in std::mem::take(&mut self.catch_up.drained) {
-            self.read_closed(conn);
-        }
-        let end_us = self.clock.now().mono_us + READING_US_MAX;
-        while let Some(&conn) = self.catch_up.closed.front()
-            && self.executor.takes_input()
-            && self.clock.now().mono_us < end_us
-        {
-            let is_reading = self.remotes.execute_one(&mut self.executor, conn);
-            let may_have_input = self.executor.wants_bytes(conn) && {
-                let c = &self.executor.core.conns[conn];
-                // TLS has a buffer of its own.
-                !c.input.is_over() && (is_reading || c.info.tls || unread_bytes(c.info.fd) > 0)
-            };
-            if may_have_input && self.remotes.has(conn) {
-                std::thread::yield_now();
-                break;
-            }
-            if !may_have_input || !self.read_closed(conn) {
-                self.catch_up.closed.pop_front();
-                self.catch_up.drained.push(conn);
-            }
-        }
-        if self.executor.takes_input() {
-            self.handle_remote_events();
-        }
-        self.catch_up.has_backlog &= self.can_accept();
-        self.catch_up.ends(self.clock.now().mono_us)
-    }
-
-    /// Reads a closed connection once, if this thread owns it, and executes its commands. Returns
-    /// whether it can be read again.
-    fn read_closed(&mut self, conn: ConnId) -> bool {
-        match self.sockets.get_mut(conn.index as usize) {
-            Some(Some(s)) if s.conn == conn && self.executor.takes_input() => {
-                (s.peer_closed, s.listed) = (true, true);
-            }
-            _ => return false,
-        }
-        self.unread.retain(|it| *it != conn.index);
-        self.stalled.retain(|it| *it != conn.index);
-        let has_more = self.read_one(conn.index, &mut 0);
-        self.unread.extend(has_more.then_some(conn.index));
-        self.executor.on_reads(&self.reads, &self.buffer);
-        self.reads.clear();
-        has_more
-    }
-
-    /// Executes the commands that the I/O threads have read.
-    fn execute_remote(&mut self) {
-        if !self.remotes.exist() || !self.executor.takes_input() {
-            return;
-        }
-        let (clock, end_us) = (&self.clock, self.executor.core.now.mono_us + READING_US_MAX);
-        let is_late = || clock.now().mono_us >= end_us;
-        if self.remotes.execute(&mut self.executor, is_late) {
-            self.handle_remote_events();
-        }
-    }
-
-    /// Handles the events of the connections that have no unexecuted batch.
-    fn handle_remote_events(&mut self) {
-        for event in std::mem::take(&mut self.remote_events) {
-            match event {
-                _ if self.remotes.has_arrived(event.conn()) => self.remote_events.push(event),
-                Event::InputOver(conn) => {
-                    self.executor.on_input_over(conn);
-                    self.executor.core.mark_dirty(conn);
-                }
-                Event::Closed(conn) => {
-                    self.remotes.remove(conn);
-                    self.executor.on_socket_closed(conn);
-                }
-                // The connection was closed while in transit between threads.
-                Event::Released(wire) if !self.remotes.has(wire.conn) => drop(wire),
-                Event::Released(wire)
-                    if self.remotes.is_used() && self.may_use_io_thread(wire.conn) =>
-                {
-                    self.remotes.adopt_again(&mut self.executor, wire);
-                }
-                Event::Released(wire) => self.take_back(*wire),
-            }
-        }
-    }
-
-    fn may_use_io_thread(&self, conn: ConnId) -> bool {
-        let c = self.executor.core.conns.get(conn);
-        c.is_none_or(|c| c.may_use_io_thread())
-    }
-
-    /// Takes over a connection that an I/O thread has released.
-    fn take_back(&mut self, wire: Wire) {
-        let conn = wire.conn;
-        self.remotes.remove(conn);
-        let (stream, unwritten, query) = wire.into_parts();
-        if let Some(c) = self.executor.core.conns.get_mut(conn) {
-            c.out.write_here(unwritten);
-        }
-        if let Err(e) = self.keep(conn, stream) {
-            tracing::warn!("Error registering a client connection: {e}");
-            return self.executor.on_closed(conn);
-        }
-        if !query.is_empty() {
-            self.executor.on_bytes(conn, &query);
-        }
-        self.executor.core.mark_dirty(conn);
-        self.want_read(conn.index);
-    }
-
-    /// Adjusts the number of I/O threads to `io-threads`, which includes this thread in its count.
-    fn set_io_threads(&mut self) {
-        let count = usize::try_from(self.executor.core.config.int("io-threads") - 1).unwrap_or(0);
-        let before = self.remotes.used();
-        if count == before {
-            return;
-        }
-        let framing = self.framing();
-        if let Err(e) = self.remotes.set_used(count, framing) {
-            tracing::warn!("Can't start I/O threads: {e}");
-        }
-        self.executor.io_threads = Some(self.remotes.stats());
-        self.remotes.recall();
-        if !self.remotes.is_used() {
-            return;
-        }
-        for slot in &mut self.sockets {
-            if let Some(mut socket) = slot.take() {
-                deregister(self.poll.registry(), &mut socket.stream);
-                self.remotes
-                    .adopt(&mut self.executor, socket.conn, socket.stream);
-            }
-        }
-        self.unread.clear();
-        self.stalled.clear();
-    }
-
-    /// Returns the parser settings and input limits for the I/O threads.
-    fn framing(&self) -> Framing {
-        Framing {
-            table: self.executor.core.table,
-            limits: Limits {
-                bulk_bytes_max: self.executor.core.settings.bulk_bytes_max,
-                authenticated: true,
-            },
-            query_bytes_max: self.executor.core.settings.query_buffer_bytes_max,
-        }
     }
 
     /// Alternates between reading a group of connections and executing their commands. Once the
@@ -970,46 +688,6 @@ impl MioDriver {
             }
         }
         self.remotes.write_all();
-    }
-
-    /// Aborts TLS handshakes that have timed out, and the oldest ones if there are too many.
-    fn end_handshakes(&mut self) {
-        let now = self.executor.core.now.mono_ms();
-        let mut too_many = false;
-        if self.handshakes.len() > HANDSHAKES_LISTED_MAX {
-            let sockets = &self.sockets;
-            let remotes = &self.remotes;
-            self.handshakes.retain(|(_, conn)| {
-                remotes.is_handshaking(*conn) || matches!(sockets.get(conn.index as usize), Some(Some(s)) if s.conn == *conn && s.stream.is_handshaking())
-            });
-            too_many = self.handshakes.len() > HANDSHAKES_MAX;
-        }
-        while let Some((deadline, conn)) = self.handshakes.front().copied() {
-            let index = conn.index;
-            let remote = self.remotes.is_handshaking(conn);
-            let waiting = match self.sockets.get_mut(index as usize) {
-                Some(Some(s)) if s.conn == conn && s.stream.is_handshaking() => Some(s),
-                _ => None,
-            };
-            let is_due = now >= deadline || too_many && self.handshakes.len() > HANDSHAKES_MAX;
-            if (remote || waiting.is_some()) && !is_due {
-                return;
-            }
-            if let Some(socket) = waiting {
-                let reason = match now < deadline {
-                    true => "too many TLS handshakes in progress",
-                    false => "the TLS handshake took too long",
-                };
-                socket.stream.log_failure(&reason);
-                self.close(index);
-            } else if remote {
-                if let Some(c) = self.executor.core.conns.get_mut(conn) {
-                    c.close_when(Close::Now);
-                }
-                self.executor.core.mark_dirty(conn);
-            }
-            self.handshakes.pop_front();
-        }
     }
 
     fn after_write(&mut self, id: ConnId, failed: bool) {
