@@ -1,7 +1,8 @@
 //! Moves the blocks of a data structure out of pages that are being evacuated, in bounded steps.
 //!
 //! A block moves by an ordinary allocation, copy and free, through `&mut` of its owner. Nothing can
-//! refer to it meanwhile. Blocks with several owners stay where they are.
+//! refer to it meanwhile. Blocks with several owners stay where they are, unless the traversal is
+//! meant to [unshare](Mover::unsharing) them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem::needs_drop;
@@ -44,6 +45,7 @@ macro_rules! relocate {
 #[derive(Debug, Default)]
 pub struct Mover {
     moves_all: bool,
+    unshares: bool,
     budget: usize,
     /// Where the last step stopped, innermost index first. Consumed on the way down.
     resume: Vec<usize>,
@@ -62,6 +64,21 @@ impl Mover {
             moves_all: true,
             ..Mover::default()
         }
+    }
+
+    /// Returns a mover that copies all shared blocks in one step. It turns a clone into a value that
+    /// takes as much memory as it will when it is loaded from a file.
+    pub fn unsharing() -> Mover {
+        Mover {
+            unshares: true,
+            budget: usize::MAX,
+            ..Mover::default()
+        }
+    }
+
+    /// Returns whether shared blocks are to be copied.
+    pub fn unshares(&self) -> bool {
+        self.unshares
     }
 
     /// Starts a step that examines about `budget` blocks. If the last one stopped, the caller must
@@ -207,8 +224,11 @@ impl Relocate for Box<str> {
     }
 }
 
-impl<T: Relocate> Relocate for Arc<T> {
+impl<T: Relocate + Clone> Relocate for Arc<T> {
     fn relocate(&mut self, mover: &mut Mover) {
+        if mover.unshares {
+            return Arc::make_mut(self).relocate(mover);
+        }
         if Arc::get_mut(self).is_some() && mover.selects(&**self) {
             // SAFETY: as in `Mover::move_box`.
             unsafe {
@@ -224,7 +244,11 @@ impl<T: Relocate> Relocate for Arc<T> {
 
 impl Relocate for Arc<[u8]> {
     fn relocate(&mut self, mover: &mut Mover) {
-        if Arc::strong_count(self) == 1 && mover.selects(&**self) {
+        let is_copied = match Arc::strong_count(self) {
+            1 => mover.selects(&**self),
+            _ => mover.unshares,
+        };
+        if is_copied {
             *self = Arc::from(&**self);
         }
     }

@@ -2,7 +2,6 @@
 
 use std::ops::Deref;
 
-use holdfast_heap::{Mover, Relocate};
 use holdfast_resp::number::IntText;
 use holdfast_resp::{format_i64, parse_i64};
 
@@ -10,6 +9,7 @@ use crate::boxed_value::BoxedValue;
 use crate::digest::ValueDigest;
 pub use crate::types::content::Content;
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue};
+use holdfast_heap::{Mover, Relocate};
 
 /// Defines `Type` from one row per data type: variant, name, Valkey type number, and whether
 /// clients can block on it.
@@ -239,10 +239,18 @@ impl Value {
 
 impl<'a> ValueRef<'a> {
     /// Returns a copy to be stored under another key. Module types can customize it.
+    ///
+    /// It shares no memory, because a snapshot of many such copies could otherwise not be loaded.
     pub(crate) fn for_others(self) -> Value {
         match self {
             ValueRef::Boxed(value) => {
-                Value::Boxed(value.for_others().unwrap_or_else(|| value.copy()))
+                let copy = value.for_others().unwrap_or_else(|| value.copy());
+                Value::Boxed(copy.relocated(&mut Mover::unsharing()))
+            }
+            ValueRef::Hash(hash) => {
+                let mut copy = hash.clone();
+                copy.relocate(&mut Mover::unsharing());
+                Value::Hash(copy)
             }
             value => value.to_value(),
         }

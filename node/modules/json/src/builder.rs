@@ -238,10 +238,10 @@ impl Builder {
         }
     }
 
-    /// Adds an entire document as a value, sharing its memory.
+    /// Adds an entire document as a value.
     pub fn document(&mut self, document: &Document) {
         self.begin_value();
-        self.finish(&document.root);
+        self.finish(&document.for_insertion().root);
     }
 
     /// Returns the finished document. Exactly one top-level value must have been added.

@@ -23,7 +23,7 @@ impl NewItem {
     pub fn member(name: &[u8], value: &Document) -> NewItem {
         NewItem {
             name: name.to_vec(),
-            value: value.clone(),
+            value: value.for_insertion(),
         }
     }
 }
@@ -473,7 +473,7 @@ impl Document {
         };
         let new = NewItem {
             name: name.unwrap_or_default(),
-            value: value.clone(),
+            value: value.for_insertion(),
         };
         self.splice(container, item..item + 1, &[new]);
     }

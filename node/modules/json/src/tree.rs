@@ -449,6 +449,21 @@ impl<'a> Iterator for Items<'a> {
 }
 
 impl Document {
+    /// Returns this value for insertion into a document. Only its first insertion shares its parts,
+    /// so that a document takes as much memory as it will when it is loaded from a file.
+    pub(crate) fn for_insertion(&self) -> Document {
+        match &self.root {
+            Piece::Large(it) if Arc::strong_count(it) > 1 => self.clone().unshared(),
+            _ => self.clone(),
+        }
+    }
+
+    /// Copies the parts that other documents share.
+    pub(crate) fn unshared(mut self) -> Document {
+        self.root.relocate(&mut Mover::unsharing());
+        self
+    }
+
     pub(crate) fn packed(bytes: &[u8]) -> Document {
         let root = Piece::Packed(bytes.into());
         Document { root }

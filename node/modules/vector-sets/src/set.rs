@@ -103,7 +103,7 @@ impl VectorSet {
     /// Moves an element's name, which it shares with `places`.
     fn relocate_name(&mut self, index: usize, mover: &mut Mover) {
         let name = &mut self.elements[index].name;
-        if mover.selects(&**name)
+        if (mover.unshares() || mover.selects(&**name))
             && let Some(place) = self.places.remove(name)
         {
             *name = Arc::from(&**name);

@@ -33,6 +33,8 @@ pub fn merge<'a>(
         ..context.clone()
     };
     editor.each(places, |_, value| {
+        let own = matches!(patch, Node::Large(_)).then(|| patch.to_document().unshared());
+        let patch = own.as_ref().map_or(patch, |it| it.root());
         let edits = edits(value, patch, &[], context.dialect);
         if edits.is_empty() {
             return (None, ());

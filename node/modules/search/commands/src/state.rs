@@ -400,8 +400,11 @@ impl Relocate for State {
         let len = self.indexes.0.values().map(BTreeMap::len).sum();
         mover.each(len, |mover, at| {
             let mut all = self.indexes.0.values_mut().flat_map(BTreeMap::values_mut);
-            if let Some(built) = all.nth(at) {
-                built.live.index.relocate(mover);
+            if let Some(index) = all
+                .nth(at)
+                .and_then(|it| std::sync::Arc::get_mut(&mut it.live.index))
+            {
+                index.relocate(mover);
             }
         });
     }
