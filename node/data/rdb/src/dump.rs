@@ -121,17 +121,21 @@ impl DumpCodec {
         out
     }
 
-    /// Decodes the libraries in a `FUNCTION DUMP` payload.
+    /// Decodes the libraries in a `FUNCTION DUMP` payload, up to `bytes_max` of code.
     ///
     /// # Errors
     /// Fails if the footer is invalid or the payload contains anything but libraries. The message
     /// is meant for the client.
-    pub fn decode_functions(&self, payload: &[u8]) -> Result<Vec<Vec<u8>>, BadPayload> {
+    pub fn decode_functions(
+        &self,
+        payload: &[u8],
+        bytes_max: usize,
+    ) -> Result<Vec<Vec<u8>>, BadPayload> {
         let body = self.without_footer(payload)?;
         let mut input = Input {
             bytes: body,
             at: 0,
-            string_max: STRING_BYTES_MAX,
+            string_max: bytes_max.min(STRING_BYTES_MAX),
         };
         let bad = |reason: &str| BadPayload::Malformed(reason.into());
         let mut libraries = Vec::new();
@@ -141,8 +145,17 @@ impl DumpCodec {
                 op::FUNCTION_PRE_GA => return Err(bad("Pre-GA function format not supported")),
                 _ => return Err(bad("given type is not a function")),
             }
-            let code = input.string();
-            libraries.push(code.map_err(|_| bad("Failed loading library data"))?);
+            let code = input
+                .string()
+                .map_err(|stop| match input.lacks_room(&stop) {
+                    true => BadPayload::NoMemory,
+                    false => bad("Failed loading library data"),
+                })?;
+            let left = input
+                .string_max
+                .checked_sub(code.len() + size_of_val(&code));
+            input.string_max = left.ok_or(BadPayload::NoMemory)?;
+            libraries.push(code);
         }
         Ok(libraries)
     }
@@ -208,17 +221,20 @@ impl DumpCodec {
                     return Err(bad(input.at, "trailing bytes after the value"));
                 }
                 Ok(Some(Decoded::Empty)) => return Err(bad(at, "collection without elements")),
-                // Unless the payload can expand that far, the length is corrupt.
-                Err(Stop::Bad(reason))
-                    if reason.contains(TOO_LONG)
-                        && input.string_max / EXPANSION_MAX < body.len()
-                        && input.string_max < STRING_BYTES_MAX =>
-                {
-                    return Err(BadPayload::NoMemory);
-                }
+                Err(stop) if input.lacks_room(&stop) => return Err(BadPayload::NoMemory),
                 Err(stop) => return Err(stopped(at, stop)),
             }
         }
+    }
+}
+
+impl Input<'_> {
+    /// Returns whether decoding has stopped at a string that does not fit into memory. Unless the
+    /// payload can expand that far, the length is corrupt instead.
+    fn lacks_room(&self, stop: &Stop) -> bool {
+        matches!(stop, Stop::Bad(reason) if reason.contains(TOO_LONG))
+            && self.string_max / EXPANSION_MAX < self.bytes.len()
+            && self.string_max < STRING_BYTES_MAX
     }
 }
 

@@ -30,6 +30,7 @@ mod strings;
 pub use api::{sha1, sha1_hex};
 pub use interpreter::{Interpreter, Options, Outcome, Progress, Script};
 pub use library::{FLAGS, Function, flag};
+pub use memory::NO_MEMORY;
 
 /// The server's decision about a script that has been running for a while.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -34,10 +34,19 @@ pub struct Function {
     pub(crate) place: i32,
 }
 
+impl Function {
+    /// Returns an estimate of the memory for the function's metadata and for finding it by name.
+    pub fn memory(&self) -> usize {
+        384 + 3 * self.name.len() + self.description.as_ref().map_or(0, Vec::len)
+    }
+}
+
 /// The state of a library that is being loaded.
 #[derive(Debug, Default)]
 pub(crate) struct Loading {
     pub functions: Vec<Function>,
+    /// The memory that `functions` will take outside Lua's heap.
+    pub bytes: usize,
     pub steps: u32,
     /// A callback that reports whether loading has timed out. The pointer is valid only during the
     /// load.
@@ -67,7 +76,10 @@ pub(crate) fn register(lua: Stack) -> Returned {
     function.place = shared.places.take();
     lua.set_element(REGISTRY, function.place);
     if let Some(loading) = &mut shared.loading {
+        loading.bytes += function.memory();
+        let bytes = loading.bytes;
         loading.functions.push(function);
+        lua.require(lua.has_room(bytes))?;
     }
     Ok(0)
 }

@@ -7,7 +7,7 @@ use crate::lua::{Raise, Stack, State};
 use crate::shared::Shared;
 use std::ffi::c_int;
 
-pub(crate) const NO_MEMORY: &str = "not enough memory";
+pub const NO_MEMORY: &str = "not enough memory";
 
 /// The room that a state below [`SMALL_STATE_BYTES`] always gets, so that small scripts can still
 /// read and delete keys on a full node.

@@ -74,9 +74,21 @@ fn run_evalsha(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool
     run_script(ex, id, argv, program, known.flags, is_read_only);
 }
 
+/// Brings the loaded functions up to date. On failure, replies with an error and returns `false`.
+fn load_functions(ex: &mut Executor, id: ConnId) -> bool {
+    let are_loaded = ex.scripts.follow_functions(&mut ex.core);
+    if !are_loaded {
+        let text = "OOM This node lacks the memory to load its function libraries";
+        ex.core.reply_error(id, text);
+    }
+    are_loaded
+}
+
 fn run_fcall(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     ex.core.feed_script(id, argv);
-    ex.scripts.follow_functions(&mut ex.core);
+    if !load_functions(ex, id) {
+        return;
+    }
     let Some(found) = ex.scripts.loaded.find(argv[1]).cloned() else {
         return ex.core.reply_error(id, "ERR Function not found");
     };
@@ -249,15 +261,18 @@ fn function_delete(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !may_change(ex, id) {
         return;
     }
-    ex.scripts.follow_functions(&mut ex.core);
-    if !ex.core.engine.catalog.remove(Library, argv[2]) {
+    // Libraries that do not fit into memory can still be deleted.
+    let are_loaded = ex.scripts.follow_functions(&mut ex.core);
+    let existed = ex.core.engine.catalog.remove(Library, argv[2]);
+    if are_loaded {
+        let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
+        ex.scripts.loaded.remove(&mut interpreter, argv[2]);
+        ex.scripts.give_back(Kind::Function, interpreter);
         ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
+    }
+    if !existed {
         return ex.core.reply_error(id, "ERR Library not found");
     }
-    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
-    ex.scripts.loaded.remove(&mut interpreter, argv[2]);
-    ex.scripts.give_back(Kind::Function, interpreter);
-    ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
     propagate(ex, &[b"FUNCTION", b"DELETE", argv[2]]);
     ex.core.note_functions_written();
     write::ok(ex.core.out(id));
@@ -319,7 +334,9 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     let codec = crate::core::engine::dump_codec(&ex.core.config, ex.core.engine.config().limits).0;
-    let all = match codec.decode_functions(argv[2]) {
+    // The code is also compiled, stored and logged.
+    let bytes_max = (ex.core.host.room() / 8).max(holdfast_resp::UNCHECKED_BYTES);
+    let all = match codec.decode_functions(argv[2], bytes_max) {
         Ok(all) => all,
         Err(BadPayload::VersionOrChecksum) => {
             return ex
@@ -335,7 +352,9 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             return ex.core.reply_error(id, &format!("ERR {reason}"));
         }
     };
-    ex.scripts.follow_functions(&mut ex.core);
+    if !load_functions(ex, id) {
+        return;
+    }
     let mut interpreter = ex.scripts.take_limited(Kind::Function, &mut ex.core);
     let loaded = &mut ex.scripts.loaded;
     let restored = loaded.restore(
@@ -388,9 +407,9 @@ fn function_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !ex.core.may_show_functions(id) {
         return;
     }
-    ex.scripts.follow_functions(&mut ex.core);
-    let c = &mut ex.core.conns[id];
-    let (out, proto) = (&mut c.out.buf, c.proto);
+    if !load_functions(ex, id) {
+        return;
+    }
     let fits = |name: &[u8]| {
         pattern.is_none_or(|pattern| holdfast_engine::glob::matches_nocase(pattern, name))
     };
@@ -400,6 +419,20 @@ fn function_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         .iter()
         .filter(|(name, _)| fits(name))
         .collect();
+    let functions = found.iter().flat_map(|(_, it)| *it);
+    let code = ex
+        .core
+        .engine
+        .catalog
+        .of(Library)
+        .iter()
+        .filter(|code| with_code && Library.name_of(code).is_some_and(|name| fits(&name)));
+    let bytes = (functions.map(|it| it.memory()).chain(code.map(<[u8]>::len))).sum();
+    if !ex.core.admits_reply(id, bytes) {
+        return;
+    }
+    let c = &mut ex.core.conns[id];
+    let (out, proto) = (&mut c.out.buf, c.proto);
     write::array(out, found.len());
     for (name, functions) in found {
         write::map(out, proto, if with_code { 4 } else { 3 });
@@ -446,7 +479,9 @@ fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         // The running function holds the interpreter, so the libraries cannot be refreshed.
         Some(_) => ex.scripts.loaded.counts(),
         None => {
-            ex.scripts.follow_functions(&mut ex.core);
+            if !load_functions(ex, id) {
+                return;
+            }
             ex.scripts.loaded.counts()
         }
     };

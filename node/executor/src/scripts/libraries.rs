@@ -3,7 +3,7 @@
 
 use holdfast_config::split_bytes;
 use holdfast_engine::catalog::{Definitions, Kind};
-use holdfast_script::{Function, Interpreter};
+use holdfast_script::{Function, Interpreter, NO_MEMORY};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -63,11 +63,15 @@ impl Loaded {
     }
 
     /// Reloads all libraries from the engine. Each was valid on the node that first loaded it. If
-    /// one fails to load here, its functions are unavailable and a warning is logged.
+    /// one fails to load here, its functions are unavailable and a warning is logged. If memory runs
+    /// out, none stays loaded, and they are not [current](Self::is_current).
     pub fn follow(&mut self, libraries: &Definitions, interpreter: &mut Interpreter) {
         self.clear(interpreter);
         for code in libraries.iter() {
             if let Err(text) = self.load(interpreter, code, true, &mut || false) {
+                if text.contains(NO_MEMORY) {
+                    return self.clear(interpreter);
+                }
                 let name = Kind::Library.name_of(code).unwrap_or_default();
                 let name = String::from_utf8_lossy(&name);
                 tracing::warn!("The functions of library '{name}' cannot be loaded: {text}");

@@ -25,7 +25,9 @@ impl Scripts {
         code: &[u8],
         replaces: bool,
     ) -> Result<Vec<u8>, String> {
-        self.follow_functions(core);
+        if !self.follow_functions(core) {
+            return Err(holdfast_script::NO_MEMORY.into());
+        }
         let mut interpreter = self.take_limited(Kind::Function, core);
         let loaded = self.loaded.load(
             &mut interpreter,

@@ -256,7 +256,7 @@ impl Scripts {
     }
 
     /// Like [`Scripts::take`], for a client's code, which must fit into the process's memory.
-    /// Replayed scripts and stored libraries have no such limit, because replicas would diverge.
+    /// Replayed scripts have no such limit, because replicas would diverge.
     pub fn take_limited(&mut self, kind: Kind, core: &mut Core) -> Interpreter {
         let mut interpreter = self.take(kind, &mut core.rng);
         interpreter.limit_memory(core.host.memory_room());

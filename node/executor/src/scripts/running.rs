@@ -256,22 +256,20 @@ impl Scripts {
         })
     }
 
-    /// Reloads the functions if the engine's libraries have changed.
-    pub(crate) fn follow_functions(&mut self, core: &mut Core) {
+    /// Reloads the functions if the engine's libraries have changed. Returns `false` if they do not
+    /// fit into memory.
+    #[must_use]
+    pub(crate) fn follow_functions(&mut self, core: &mut Core) -> bool {
         core.note_functions_read();
-        if self
-            .loaded
-            .is_current(core.engine.catalog.of(Definition::Library))
-        {
-            return;
+        let libraries = core.engine.catalog.of(Definition::Library);
+        if self.loaded.is_current(libraries) {
+            return true;
         }
         let mut interpreter = self.take(Kind::Function, &mut core.rng);
-        let loaded = &mut self.loaded;
-        loaded.follow(
-            core.engine.catalog.of(Definition::Library),
-            &mut interpreter,
-        );
+        interpreter.limit_memory(core.host.memory_margin());
+        self.loaded.follow(libraries, &mut interpreter);
         self.give_back(Kind::Function, interpreter);
+        self.loaded.is_current(libraries)
     }
 }
 
