@@ -25,7 +25,7 @@ use tokio::net::lookup_host;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
-use tracing::debug;
+use tracing::{debug, warn};
 
 /// Minimum spare buffer capacity for a read.
 const READ_BYTES_MIN: usize = 4 << 10;
@@ -364,6 +364,14 @@ async fn read<R: tokio::io::AsyncRead + Unpin>(
         }
         let mut room = READ_BYTES_MIN;
         if trusted.load(Ordering::Relaxed) {
+            // The buffer doubles, and the message is then copied.
+            if buffer.len() > holdfast_resp::UNCHECKED_BYTES
+                && let Ok(Some(len)) = frame_len(&buffer)
+                && (3 * len).saturating_sub(buffer.len()) as u64 > crate::host_memory::room()
+            {
+                warn!("This node lacks the memory for a bus message of {len} bytes");
+                return BusEvent::Closed(id);
+            }
             // Grow the buffer based on the bytes received, never on the length claimed by a header.
             room = buffer.len().clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         } else {

@@ -146,6 +146,7 @@ impl Peers {
             Some(Kind::Subscribers) => {
                 peer.counts.charge_to(&core.budget.buffers);
                 peer.counts.apply(rest)?;
+                peer.counts.check_room(core)?;
             }
             Some(Kind::Keyspace) => peer.keyspace = Some(String::from_utf8_lossy(rest).into()),
             Some(Kind::Announced) => peer.announced = rest.first_chunk().copied().map(NodeId),

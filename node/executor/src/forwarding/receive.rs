@@ -25,6 +25,10 @@ use holdfast_ids::{NodeId, SlotSet};
 use holdfast_resp::{Parse, RequestParser};
 use smallvec::SmallVec;
 
+/// Frames up to this size are received however short memory is. That covers commands, replies and
+/// one session's receipts.
+const UNCHECKED_FRAME_BYTES: usize = 5 << 20;
+
 impl Executor {
     /// Sets the channel to the link driver.
     pub fn set_links(&mut self, links: Links) {
@@ -85,7 +89,7 @@ pub(crate) fn send_over_links(ex: &mut Executor) {
 /// Sends the other nodes of a durable server what they need to appear as one server: cached
 /// scripts, subscriber counts, `INFO keyspace` and `MONITOR` lines.
 fn share_state(ex: &mut Executor, monitor_lines: &[Vec<u8>]) {
-    ex.forwarding.share_scripts(&mut ex.scripts.cache);
+    ex.forwarding.share_scripts(&ex.core, &mut ex.scripts.cache);
     ex.forwarding.maintain_peers(&ex.core);
     ex.forwarding.finish_gathers(&mut ex.core);
     let is_due = ex.cron.is_done() && ex.core.leads();
@@ -193,7 +197,7 @@ fn on_link_bytes(ex: &mut Executor, link: LinkId, mut bytes: Vec<u8>) {
         LinkId::Dialled(_) => on_answers(ex, link, &bytes),
         LinkId::Accepted(_) => on_requests_of(ex, link, &bytes),
     };
-    match read {
+    match read.and_then(|at| bound_partial_frame(ex, link, &bytes, at)) {
         Ok(read) => {
             if let Some(port) = ex.forwarding.ports.get_mut(&link)
                 && read < bytes.len()
@@ -205,7 +209,7 @@ fn on_link_bytes(ex: &mut Executor, link: LinkId, mut bytes: Vec<u8>) {
         Err(Invalid) => {
             // The link is already closed if a proxy's login was rejected.
             if ex.forwarding.has_port(link) {
-                tracing::warn!("Cannot parse a command forwarding message from another node");
+                tracing::warn!("Cannot process a command forwarding message from another node");
             }
             ex.forwarding.hang_up(link);
             on_link_lost(ex, link, false);
@@ -235,6 +239,7 @@ fn on_answers(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize, In
             }
             Some(Kind::ShareScripts) => ex.forwarding.on_share_scripts(link),
             Some(Kind::Script) => on_script(
+                &ex.core,
                 &mut ex.scripts,
                 link,
                 ex.forwarding.script_epoch(link),
@@ -341,11 +346,14 @@ fn on_requests_of(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize
             (Some(Kind::ReadIndex), _) if !link.is_restricted() => {
                 (ex.forwarding.read_requests).on_request(&ex.core, (link, frame.session), rest)?;
             }
-            (Some(Kind::Script), Some(_)) => on_script(&mut ex.scripts, link, None, rest)?,
+            (Some(Kind::Script), Some(_)) => {
+                on_script(&ex.core, &mut ex.scripts, link, None, rest)?
+            }
             // The remaining frame kinds apply only to a durable server. In a cluster, each node
             // has its own scripts, subscribers and clients.
             _ if !ex.core.settings.mode.is_durable_server() => {}
             (Some(Kind::Script), _) => on_script(
+                &ex.core,
                 &mut ex.scripts,
                 link,
                 ex.forwarding.script_epoch(link),
@@ -369,30 +377,45 @@ fn on_requests_of(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize
     if !reads.is_empty() {
         ex.on_reads(&reads, bytes);
     }
-    if let Some(frame) = frames::announced(bytes, at)?
-        && frame.kind == Some(Kind::Transaction)
-        && !admits_transaction(ex, link, &frame, bytes.len() - at)
-        && let Some(port) = ex.forwarding.ports.get_mut(&link)
-    {
-        port.skipped = frame.rest.end - bytes.len();
-        return Ok(bytes.len());
-    }
     Ok(at)
 }
 
-/// Applies the limits on a client's input to a transaction of which `received` bytes have arrived.
-/// Closes the client if they forbid it.
-fn admits_transaction(
+/// Checks that the incomplete frame at `at` fits into memory, and skips it or fails otherwise.
+/// Returns the number of bytes consumed.
+fn bound_partial_frame(
     ex: &mut Executor,
     link: LinkId,
-    frame: &frames::Frame,
-    received: usize,
-) -> bool {
-    let bytes = frame.rest.len();
-    // The frame is collected in a buffer that doubles, and then copied into the queue.
-    let growth = (3 * bytes).saturating_sub(received);
-    let client = ex.forwarding.forwarded_client(link, frame.session);
-    client.is_some_and(|id| ex.core.bound_input(id, bytes, growth))
+    bytes: &[u8],
+    at: usize,
+) -> Result<usize, Invalid> {
+    let Some(frame) = frames::announced(bytes, at)? else {
+        return Ok(at);
+    };
+    let len = frame.rest.len();
+    // The frame is collected in a buffer that doubles, and then copied.
+    let growth = (3 * len).saturating_sub(bytes.len() - at);
+    let fits = match frame.kind {
+        // The limits on a client's input apply, and close the client.
+        Some(Kind::Transaction) => {
+            let client = ex.forwarding.forwarded_client(link, frame.session);
+            client.is_some_and(|id| ex.core.bound_input(id, len, growth))
+        }
+        _ if len <= UNCHECKED_FRAME_BYTES || growth as u64 <= ex.core.host.memory_margin() => true,
+        kind => {
+            tracing::warn!("This node lacks the memory for a message of {len} bytes from another");
+            match kind {
+                Some(Kind::Published | Kind::Event | Kind::Monitored | Kind::Script) => false,
+                _ => return Err(Invalid),
+            }
+        }
+    };
+    match ex.forwarding.ports.get_mut(&link) {
+        Some(port) if !fits => {
+            port.skipped = frame.rest.end - bytes.len();
+            Ok(bytes.len())
+        }
+        _ => Ok(at),
+    }
 }
 
 /// Executes the consecutive commands and transactions of one session as one read, so that they

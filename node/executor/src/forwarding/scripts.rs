@@ -10,6 +10,9 @@
 //! 2. On a new link, a node sends all its scripts before any command. The new primary thus has them
 //!    before the next `EVALSHA`, even if it has just started.
 //!
+//! Scripts that do not fit into the memory of either end are left out. Their clients may get
+//! `NOSCRIPT` after a failover.
+//!
 //! A node or proxy may have missed a `SCRIPT FLUSH`. Both ends therefore send their [`Epochs`] ahead
 //! of their scripts (8 bytes each, little-endian), and discard the scripts that precede the latest
 //! flush. Release 1.0 ignores that frame, and its scripts count as current.
@@ -25,14 +28,14 @@
 //! ```
 
 use super::frames::{self, Invalid, Kind, NO_CLIENT};
-use super::links::Forwarding;
+use super::links::{Forwarding, LINK_BYTES_MAX};
 use crate::connection::forwarded_client::{LinkId, Session};
 use crate::core::Core;
 use crate::scripts::{Cache, Change, Epochs, Scripts, sha_of};
 use crate::table::{Entry, Table};
 use bytes::{Buf, BufMut};
 use holdfast_engine::Flags;
-use holdfast_resp::{Limits, Parse, RequestParser};
+use holdfast_resp::{Limits, Parse, RequestParser, UNCHECKED_BYTES};
 use holdfast_script::sha1;
 
 /// What the other end of a link has received of this node's scripts.
@@ -72,6 +75,22 @@ impl LinkEpochs {
     }
 }
 
+/// Returns the longest suffix of `scripts` that there is memory to copy to a link.
+fn last_that_fit<'a>(core: &Core, cache: &Cache, scripts: &'a [[u8; 20]]) -> &'a [[u8; 20]] {
+    const FRAME_BYTES: usize = 64;
+    // The link's buffer doubles as it grows.
+    let (mut bytes, bytes_max) = (0, core.host.memory_margin() / 4);
+    let Some(omitted) = scripts.iter().rposition(|sha| {
+        bytes += (FRAME_BYTES + cache.body(sha).map_or(0, <[u8]>::len)) as u64;
+        bytes > bytes_max.max(UNCHECKED_BYTES as u64)
+    }) else {
+        return scripts;
+    };
+    let count = omitted + 1;
+    tracing::warn!("This node lacks the memory to share {count} of its cached scripts");
+    &scripts[count..]
+}
+
 /// Writes a script frame. A script that is sent for a client's command is never pinned.
 pub(super) fn put_script(out: &mut Vec<u8>, session: Session, cache: &Cache, sha: &[u8; 20]) {
     // The script may have been evicted or flushed in the same turn.
@@ -86,26 +105,31 @@ pub(super) fn put_script(out: &mut Vec<u8>, session: Session, cache: &Cache, sha
 
 impl Forwarding {
     /// Sends the changes of the cache. Must precede the turn's commands and replies.
-    pub(crate) fn share_scripts(&mut self, cache: &mut Cache) {
+    pub(crate) fn share_scripts(&mut self, core: &Core, cache: &mut Cache) {
         let changes = cache.take_changes();
         for (link, port) in &mut self.ports {
             match port.scripts {
                 Sharing::Off => {}
                 Sharing::Current if changes.is_empty() => {}
-                _ if !port.has_room() => port.scripts = Sharing::Behind,
+                _ if port.backlog() >= port.fitting(LINK_BYTES_MAX) => {
+                    port.scripts = Sharing::Behind
+                }
                 Sharing::Behind => {
                     port.scripts = Sharing::Current;
                     port.script_epochs.send(&mut port.out, cache.epochs());
                     frames::put_number(&mut port.out, Kind::ShareScripts, NO_CLIENT, 0);
-                    for sha in cache.by_last_use() {
-                        port.script_epochs.send_script(&mut port.out, cache, &sha);
+                    let all: Vec<_> = cache.by_last_use().collect();
+                    for sha in last_that_fit(core, cache, &all) {
+                        port.script_epochs.send_script(&mut port.out, cache, sha);
                     }
                 }
                 Sharing::Current => {
                     for change in &changes {
                         match (change, link) {
                             (Change::Script(sha), _) => {
-                                port.script_epochs.send_script(&mut port.out, cache, sha)
+                                for sha in last_that_fit(core, cache, &[*sha]) {
+                                    port.script_epochs.send_script(&mut port.out, cache, sha);
+                                }
                             }
                             (Change::Flush, LinkId::Accepted(_)) => {
                                 frames::put_number(&mut port.out, Kind::FlushScripts, NO_CLIENT, 0);
@@ -203,6 +227,7 @@ fn cached_script<'a>(entry: &Entry, argv: &[&'a [u8]]) -> Option<(&'a [u8], bool
 
 /// Stores a script of another node. The primary relays it to the remaining nodes.
 pub(crate) fn on_script(
+    core: &Core,
     scripts: &mut Scripts,
     link: LinkId,
     epoch: Option<u64>,
@@ -217,7 +242,7 @@ pub(crate) fn on_script(
     let relays = matches!(link, LinkId::Accepted(_));
     let Epochs { flushed, current } = scripts.cache.epochs();
     let epoch = epoch.unwrap_or(current);
-    if epoch >= flushed {
+    if epoch >= flushed && core.host.memory_margin() > body.len() as u64 {
         (scripts.cache).store_from(epoch, *sha, body, *is_pinned == 1, relays);
     }
     Ok(())

@@ -9,6 +9,7 @@
 
 use super::frames::{self, Invalid, NO_CLIENT};
 use crate::account::{Account, Charge};
+use crate::core::Core;
 use crate::pubsub::{Channels, Kind};
 use bytes::{Buf, BufMut};
 use holdfast_engine::glob;
@@ -94,6 +95,17 @@ impl Counts {
         self.bytes += bytes * usize::from(count > 0);
         self.bytes -= bytes * usize::from(old.is_some());
         self.charge.resize(self.bytes);
+    }
+
+    /// Fails if the counts are large and memory has run out. Closing their link frees them.
+    pub(super) fn check_room(&self, core: &Core) -> Result<(), Invalid> {
+        if self.bytes > holdfast_resp::UNCHECKED_BYTES && core.host.memory_margin() == 0 {
+            tracing::warn!(
+                "This node lacks the memory for another node's or proxy's subscriptions"
+            );
+            return Err(Invalid);
+        }
+        Ok(())
     }
 
     /// Charges the memory of the counts to `account` from now on.

@@ -78,6 +78,8 @@ const OVERSIZED: &[&str] = &[
     "EVAL local\tt={};for\ti=1,TIMES\tdo\tt[i]=ARGV[1]end;return(t) 0 PAGE",
     "EVAL return(redis.call('SRANDMEMBER','set',-TIMES)) 0",
     "EVAL for\ti=1,TIMES\tdo\tredis.call('PUBLISH','c',ARGV[1])end 0 PAGE",
+    "FUNCTION LOAD #!lua\tname=l\nlocal\ts='PAGE';for\ti=1,8\tdo\ts=s..s\tend;for\ti=1,TIMES\tdo\t\
+     server.register_function{function_name='f'..i,description=s,callback=function()end}end",
     "EVAL return(#string.rep(ARGV[1],TIMES)) 0 PAGE",
 ];
 
@@ -258,4 +260,74 @@ fn oversized_writes_of_an_external_primary_stop_only_the_replication() {
     for node in [a, b] {
         assert_eq!(words(&cluster.client(node).run("PING")), "PONG");
     }
+}
+
+/// Copies that shared their memory would not fit when the snapshot is loaded.
+#[test]
+fn copies_take_their_own_memory() {
+    let mut cluster = Cluster::steady();
+    let node = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    let used = |client: &mut Client| {
+        let bytes = client.info("memory", "used_memory").expect("a field");
+        bytes.parse::<usize>().expect("a number")
+    };
+    let pages = format!("[{}0]", "\"PAGE\",".repeat(100));
+    let copy = "EVAL for\ti=1,20\tdo\tredis.call('COPY','k',i)end 0";
+    for (db, (setup, copy)) in [
+        (format!("JSON.SET k $ {pages}"), copy.into()),
+        (format!("HSET k f {pages}"), copy.into()),
+        (format!("VADD k VALUES 1 1 {pages}"), copy.into()),
+        (
+            format!("JSON.SET k $ {:?}", [0; 20]).replace(", ", ","),
+            format!("JSON.SET k $[*] {pages}"),
+        ),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        client.ok(&format!("SELECT {db}"));
+        send(&mut client, &[&setup], 0).expect("a reply");
+        let before = used(&mut client);
+        let reply = send(&mut client, &[&copy], 0).expect("a reply");
+        assert!(
+            used(&mut client) > before + 1500 * PAGE_BYTES,
+            "{db}: {reply}"
+        );
+    }
+}
+
+#[test]
+fn scripts_and_libraries_of_a_full_server_stop_no_node() {
+    let mut cluster = Cluster::steady();
+    let nodes = cluster.add_durable_server();
+    nodes[..2].iter().for_each(|it| cap(cluster.pid(*it)));
+    let mut client = cluster.client(nodes[0]);
+    let library = "FUNCTION LOAD #!lua\tname=l\nlocal\ts='PAGE';for\ti=1,10\tdo\ts=s..s\tend;\
+                   server.register_function('f',function()return#s\tend)";
+    assert_eq!(send(&mut client, &[library], 0).expect("a reply"), "l");
+    for nth in 0..240 {
+        client.run(&format!("SCRIPT LOAD --{nth}{}", "x".repeat(100_000)));
+    }
+    let mut keys = 0..;
+    keys.find(|key| words(&client.run(&format!("SETRANGE {key} 500000 x"))).contains("OOM"));
+
+    cluster.kill(nodes[2]);
+    cluster.start(nodes[2]);
+    cluster.wait("the witness's link", |it| {
+        it.log(nodes[0]).contains("of its cached scripts")
+    });
+    // The successor has not loaded the library yet.
+    cluster.kill(nodes[0]);
+    let mut client = cluster.client(nodes[1]);
+    cluster.wait("the successor to be full", |_| {
+        let key = keys.next().expect("a number");
+        words(&client.run(&format!("SETRANGE {key} 500000 x"))).contains("OOM")
+    });
+    assert!(words(&client.run("FCALL f 0")).contains("its function libraries"));
+    client.ok("FLUSHALL");
+    cluster.wait("the library", |_| {
+        words(&client.run("FCALL f 0")) == "12288000"
+    });
 }

@@ -230,10 +230,13 @@ impl Forwarding {
                 });
                 proxy.wishes = Wishes::decode(body);
             }
-            (Type::Subscribers, Some(proxy)) => match &mut proxy.reach {
-                Some(reach) => reach.updates.push(body.into()),
-                None => proxy.updates.extend(Counts::decode(body)?),
-            },
+            (Type::Subscribers, Some(proxy)) => {
+                proxy.counts.check_room(core)?;
+                match &mut proxy.reach {
+                    Some(reach) => reach.updates.push(body.into()),
+                    None => proxy.updates.extend(Counts::decode(body)?),
+                }
+            }
             (Type::Login, Some(Attached { reach: Some(_), .. })) => {
                 let login = port.login.as_mut().ok_or(Invalid)?;
                 login.on_login(core, access, body)?;
