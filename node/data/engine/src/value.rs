@@ -242,17 +242,21 @@ impl<'a> ValueRef<'a> {
     ///
     /// It shares no memory, because a snapshot of many such copies could otherwise not be loaded.
     pub(crate) fn for_others(self) -> Value {
+        fn unshared<T: Clone + Relocate>(value: &T) -> T {
+            let mut copy = value.clone();
+            copy.relocate(&mut Mover::unsharing());
+            copy
+        }
         match self {
             ValueRef::Boxed(value) => {
                 let copy = value.for_others().unwrap_or_else(|| value.copy());
                 Value::Boxed(copy.relocated(&mut Mover::unsharing()))
             }
-            ValueRef::Hash(hash) => {
-                let mut copy = hash.clone();
-                copy.relocate(&mut Mover::unsharing());
-                Value::Hash(copy)
+            ValueRef::Hash(hash) => Value::Hash(unshared(hash)),
+            ValueRef::Stream(stream) => Value::Stream(Box::new(unshared(stream))),
+            ValueRef::Str(_) | ValueRef::List(_) | ValueRef::Set(_) | ValueRef::Zset(_) => {
+                self.to_value()
             }
-            value => value.to_value(),
         }
     }
 

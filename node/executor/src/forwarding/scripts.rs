@@ -75,20 +75,24 @@ impl LinkEpochs {
     }
 }
 
-/// Returns the longest suffix of `scripts` that there is memory to copy to a link.
-fn last_that_fit<'a>(core: &Core, cache: &Cache, scripts: &'a [[u8; 20]]) -> &'a [[u8; 20]] {
+/// Returns the `scripts` that there is memory to copy to a link. Later ones take precedence.
+fn fitting(core: &Core, cache: &Cache, mut scripts: Vec<[u8; 20]>) -> Vec<[u8; 20]> {
     const FRAME_BYTES: usize = 64;
     // The link's buffer doubles as it grows.
-    let (mut bytes, bytes_max) = (0, core.host.memory_margin() / 4);
-    let Some(omitted) = scripts.iter().rposition(|sha| {
-        bytes += (FRAME_BYTES + cache.body(sha).map_or(0, <[u8]>::len)) as u64;
-        bytes > bytes_max.max(UNCHECKED_BYTES as u64)
-    }) else {
-        return scripts;
-    };
-    let count = omitted + 1;
-    tracing::warn!("This node lacks the memory to share {count} of its cached scripts");
-    &scripts[count..]
+    let mut left = (core.host.memory_margin() / 4).max(UNCHECKED_BYTES as u64);
+    let total = scripts.len();
+    scripts.reverse();
+    scripts.retain(|sha| {
+        let bytes = (FRAME_BYTES + cache.body(sha).map_or(0, <[u8]>::len)) as u64;
+        let rest = left.checked_sub(bytes);
+        left = rest.unwrap_or(left);
+        rest.is_some()
+    });
+    scripts.reverse();
+    if let count @ 1.. = total - scripts.len() {
+        tracing::warn!("This node lacks the memory to share {count} of its cached scripts");
+    }
+    scripts
 }
 
 /// Writes a script frame. A script that is sent for a client's command is never pinned.
@@ -119,7 +123,7 @@ impl Forwarding {
                     port.script_epochs.send(&mut port.out, cache.epochs());
                     frames::put_number(&mut port.out, Kind::ShareScripts, NO_CLIENT, 0);
                     let all: Vec<_> = cache.by_last_use().collect();
-                    for sha in last_that_fit(core, cache, &all) {
+                    for sha in &fitting(core, cache, all) {
                         port.script_epochs.send_script(&mut port.out, cache, sha);
                     }
                 }
@@ -127,7 +131,7 @@ impl Forwarding {
                     for change in &changes {
                         match (change, link) {
                             (Change::Script(sha), _) => {
-                                for sha in last_that_fit(core, cache, &[*sha]) {
+                                for sha in &fitting(core, cache, vec![*sha]) {
                                     port.script_epochs.send_script(&mut port.out, cache, sha);
                                 }
                             }

@@ -16,28 +16,28 @@ use smallvec::SmallVec;
 /// No write starts below this margin, so that small transactions and scripts never fail midway.
 const START_BYTES_MIN: u64 = 2 << 20;
 
-/// The memory for a write that another server has already executed.
-pub(crate) enum ForeignRoom<'a> {
-    /// The write is about to enter this shard's log, so it would exhaust all members together.
+/// The memory for a write or a function library that another server may already have accepted.
+pub(crate) enum Allowance<'a> {
+    /// It can still be refused, and would otherwise exhaust all members together.
     Margin(&'a dyn Host),
-    /// This node only holds a copy, and cannot refuse the write.
+    /// This node only holds a copy, and cannot refuse it.
     Unlimited,
 }
 
-impl<'a> ForeignRoom<'a> {
-    pub(crate) fn new(host: &'a dyn Host, is_logged: bool) -> Self {
-        match is_logged {
-            true => ForeignRoom::Margin(host),
-            false => ForeignRoom::Unlimited,
+impl<'a> Allowance<'a> {
+    pub(crate) fn new(host: &'a dyn Host, may_refuse: bool) -> Self {
+        match may_refuse {
+            true => Allowance::Margin(host),
+            false => Allowance::Unlimited,
         }
     }
 }
 
-impl Memory for ForeignRoom<'_> {
+impl Memory for Allowance<'_> {
     fn room(&self) -> usize {
         match self {
-            ForeignRoom::Margin(host) => host.memory_margin().try_into().unwrap_or(usize::MAX),
-            ForeignRoom::Unlimited => usize::MAX,
+            Allowance::Margin(host) => host.memory_margin().try_into().unwrap_or(usize::MAX),
+            Allowance::Unlimited => usize::MAX,
         }
     }
 }

@@ -27,7 +27,7 @@
 use super::exec::Flow;
 use crate::account::{Account, Buffer};
 use crate::core::format_levels::{modules, redis8};
-use crate::memory::margin::ForeignRoom;
+use crate::memory::margin::Allowance;
 use crate::table::{Entry, Run, Table};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::fanout::{Offer, SPREAD};
@@ -399,7 +399,7 @@ pub struct Target<'a> {
     pub engine: &'a mut Engine,
     pub rng: &'a mut Rng,
     pub fx: &'a mut Effects,
-    pub(crate) memory: ForeignRoom<'a>,
+    pub(crate) memory: Allowance<'a>,
     /// Wall-clock time.
     pub now_ms: u64,
     /// Whether all consumers of the effects support values of module types.

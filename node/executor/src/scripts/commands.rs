@@ -4,6 +4,7 @@ use super::start::run_script;
 use crate::connection::{Close, ConnId};
 use crate::core::format_levels;
 use crate::executor::Executor;
+use crate::memory::margin::Allowance;
 use crate::rows::*;
 use crate::scripts::loading::load_timeout_check;
 use crate::scripts::running::keys_of_script;
@@ -74,9 +75,16 @@ fn run_evalsha(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool
     run_script(ex, id, argv, program, known.flags, is_read_only);
 }
 
+/// Returns whether a command may fail for lack of memory. That of a plain primary or an append-only
+/// file, which runs without a client, has already been acknowledged.
+fn may_refuse(ex: &Executor, id: ConnId) -> bool {
+    id != ConnId::SCRIPT || ex.core.settings.mode.is_durable()
+}
+
 /// Brings the loaded functions up to date. On failure, replies with an error and returns `false`.
 fn load_functions(ex: &mut Executor, id: ConnId) -> bool {
-    let are_loaded = ex.scripts.follow_functions(&mut ex.core);
+    let may_refuse = may_refuse(ex, id);
+    let are_loaded = ex.scripts.follow_functions(&mut ex.core, may_refuse);
     if !are_loaded {
         let text = "OOM This node lacks the memory to load its function libraries";
         ex.core.reply_error(id, text);
@@ -242,7 +250,11 @@ fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     let replaces = !options.is_empty();
-    let name = match ex.scripts.load_library(&mut ex.core, code, replaces) {
+    let may_refuse = may_refuse(ex, id);
+    let name = match ex
+        .scripts
+        .load_library(&mut ex.core, code, replaces, may_refuse)
+    {
         Ok(name) => name,
         Err(text) => return ex.core.reply_error(id, &format!("ERR {text}")),
     };
@@ -262,7 +274,7 @@ fn function_delete(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     // Libraries that do not fit into memory can still be deleted.
-    let are_loaded = ex.scripts.follow_functions(&mut ex.core);
+    let are_loaded = ex.scripts.follow_functions(&mut ex.core, true);
     let existed = ex.core.engine.catalog.remove(Library, argv[2]);
     if are_loaded {
         let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
@@ -334,8 +346,10 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     let codec = crate::core::engine::dump_codec(&ex.core.config, ex.core.engine.config().limits).0;
+    let may_refuse = may_refuse(ex, id);
+    let room = Allowance::new(&*ex.core.host, may_refuse).room();
     // The code is also compiled, stored and logged.
-    let bytes_max = (ex.core.host.room() / 8).max(holdfast_resp::UNCHECKED_BYTES);
+    let bytes_max = (room / 8).max(holdfast_resp::UNCHECKED_BYTES);
     let all = match codec.decode_functions(argv[2], bytes_max) {
         Ok(all) => all,
         Err(BadPayload::VersionOrChecksum) => {
@@ -355,12 +369,13 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !load_functions(ex, id) {
         return;
     }
-    let mut interpreter = ex.scripts.take_limited(Kind::Function, &mut ex.core);
+    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
     let loaded = &mut ex.scripts.loaded;
     let restored = loaded.restore(
         &mut interpreter,
         &all,
         policy,
+        &Allowance::new(&*ex.core.host, may_refuse),
         &mut load_timeout_check(&ex.core.observer),
     );
     ex.scripts.give_back(Kind::Function, interpreter);

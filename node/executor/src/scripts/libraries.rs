@@ -3,6 +3,7 @@
 
 use holdfast_config::split_bytes;
 use holdfast_engine::catalog::{Definitions, Kind};
+use holdfast_resp::{Memory, UNCHECKED_BYTES};
 use holdfast_script::{Function, Interpreter, NO_MEMORY};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,6 +30,8 @@ pub(crate) struct Loaded {
     functions: BTreeMap<Vec<u8>, (Found, Arc<[u8]>)>,
     /// The change counter of the engine's libraries when they were loaded.
     changes: Option<u64>,
+    /// The change counter of libraries that did not fit, and the room that justifies another try.
+    too_large: Option<(u64, usize)>,
 }
 
 impl Loaded {
@@ -65,11 +68,27 @@ impl Loaded {
     /// Reloads all libraries from the engine. Each was valid on the node that first loaded it. If
     /// one fails to load here, its functions are unavailable and a warning is logged. If memory runs
     /// out, none stays loaded, and they are not [current](Self::is_current).
-    pub fn follow(&mut self, libraries: &Definitions, interpreter: &mut Interpreter) {
+    pub fn follow(
+        &mut self,
+        libraries: &Definitions,
+        interpreter: &mut Interpreter,
+        memory: &dyn Memory,
+    ) {
+        let (changes, room) = (libraries.changes(), memory.room());
+        if self
+            .too_large
+            .is_some_and(|it| it.0 == changes && room < it.1)
+        {
+            return;
+        }
         self.clear(interpreter);
         for code in libraries.iter() {
-            if let Err(text) = self.load(interpreter, code, true, &mut || false) {
-                if text.contains(NO_MEMORY) {
+            let loaded = limit(interpreter, memory)
+                .and_then(|()| self.load(interpreter, code, true, &mut || false));
+            if let Err(text) = loaded {
+                // Without a limit, the failure concerns only this library.
+                if text.contains(NO_MEMORY) && room < usize::MAX {
+                    self.too_large = Some((changes, room.saturating_add(UNCHECKED_BYTES)));
                     return self.clear(interpreter);
                 }
                 let name = Kind::Library.name_of(code).unwrap_or_default();
@@ -202,11 +221,13 @@ impl Loaded {
         interpreter: &mut Interpreter,
         all: &[Vec<u8>],
         policy: Policy,
+        memory: &dyn Memory,
         is_late: &mut dyn FnMut() -> bool,
     ) -> Result<(), String> {
         let mut new = Loaded::default();
         let mut load = || {
             for code in all {
+                limit(interpreter, memory)?;
                 new.load(interpreter, code, false, is_late)?;
             }
             let same = new
@@ -241,6 +262,14 @@ impl Loaded {
         }
         Ok(())
     }
+}
+
+/// Limits the loading of one library to the memory that is left, or fails if there is none.
+fn limit(interpreter: &mut Interpreter, memory: &dyn Memory) -> Result<(), String> {
+    let room = memory.room();
+    interpreter.lift_memory_limit();
+    interpreter.limit_memory(room as u64);
+    (room > 0).then_some(()).ok_or_else(|| NO_MEMORY.into())
 }
 
 fn is_name(name: &[u8]) -> bool {
@@ -291,6 +320,7 @@ impl Head {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::memory::margin::Allowance;
     use crate::scripts::{Kind, Scripts};
     use holdfast_engine::Rng;
 
@@ -363,7 +393,7 @@ mod tests {
             .expect("good");
         let new = [library("b", &["h"]), library("c", &["f"])];
         let mut restore = |loaded: &mut Loaded, new: &[Vec<u8>], policy| {
-            loaded.restore(&mut lua, new, policy, &mut || false)
+            loaded.restore(&mut lua, new, policy, &Allowance::Unlimited, &mut || false)
         };
         let error = "Library b already exists";
         assert_eq!(

@@ -18,17 +18,22 @@ impl Scripts {
     /// Loads a library, stores it in the engine, and returns its name. Propagates nothing.
     ///
     /// # Errors
-    /// Returns the error text if the library is invalid or has a name conflict.
+    /// Returns the error text if the library is invalid or has a name conflict. With `may_refuse`,
+    /// it must also fit into memory.
     pub(crate) fn load_library(
         &mut self,
         core: &mut Core,
         code: &[u8],
         replaces: bool,
+        may_refuse: bool,
     ) -> Result<Vec<u8>, String> {
-        if !self.follow_functions(core) {
+        if !self.follow_functions(core, may_refuse) {
             return Err(holdfast_script::NO_MEMORY.into());
         }
-        let mut interpreter = self.take_limited(Kind::Function, core);
+        let mut interpreter = match may_refuse {
+            true => self.take_limited(Kind::Function, core),
+            false => self.take(Kind::Function, &mut core.rng),
+        };
         let loaded = self.loaded.load(
             &mut interpreter,
             code,
@@ -54,7 +59,7 @@ impl Scripts {
             return;
         }
         let loaded = match journal.reaches(Level::FUNCTIONS) {
-            true => self.load_library(core, code, false),
+            true => self.load_library(core, code, false, true),
             false => Err("this shard has a member of an older version".into()),
         };
         match loaded {

@@ -7,6 +7,7 @@ use crate::connection::argv::keep_argv;
 use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::core::Core;
 use crate::core::output_limits::output_len_max;
+use crate::memory::margin::Allowance;
 use crate::table::Entry;
 use holdfast_engine::CmdError;
 use holdfast_engine::Flags;
@@ -257,17 +258,17 @@ impl Scripts {
     }
 
     /// Reloads the functions if the engine's libraries have changed. Returns `false` if they do not
-    /// fit into memory.
+    /// fit into memory, which is ignored unless `may_refuse` is set.
     #[must_use]
-    pub(crate) fn follow_functions(&mut self, core: &mut Core) -> bool {
+    pub(crate) fn follow_functions(&mut self, core: &mut Core, may_refuse: bool) -> bool {
         core.note_functions_read();
         let libraries = core.engine.catalog.of(Definition::Library);
         if self.loaded.is_current(libraries) {
             return true;
         }
         let mut interpreter = self.take(Kind::Function, &mut core.rng);
-        interpreter.limit_memory(core.host.memory_margin());
-        self.loaded.follow(libraries, &mut interpreter);
+        let room = Allowance::new(&*core.host, may_refuse);
+        self.loaded.follow(libraries, &mut interpreter, &room);
         self.give_back(Kind::Function, interpreter);
         self.loaded.is_current(libraries)
     }

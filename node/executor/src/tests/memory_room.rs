@@ -587,3 +587,26 @@ fn a_large_chunk_of_samples_is_read_in_batches() {
     t.ex.core.host = Box::new(Tight(5 * MIB));
     assert_eq!(times(&mut t, "TS.RANGE s - + COUNT 1"), [1]);
 }
+
+#[test]
+fn libraries_that_do_not_fit_are_refused_unless_already_acknowledged() {
+    let load = |name: &str| {
+        format!("#!lua name={name}\nserver.register_function('{name}', function() return 1 end)")
+    };
+    let mut t = Test::new(false);
+    let replay = |t: &mut Test, name| {
+        let mut bytes = Vec::new();
+        write::command(&mut bytes, &["FUNCTION", "LOAD", &load(name)]);
+        let mut file = crate::persistence::command_stream::FileStream::default();
+        assert!(crate::replication::execute_file(&mut t.ex, &mut file, &bytes).is_ok());
+    };
+    replay(&mut t, "a");
+    t.ex.scripts.forget_functions();
+    t.ex.core.host = Box::new(Overdrawn(32.into()));
+    assert!(ask(&mut t, "FUNCTION LIST").starts_with("-OOM"));
+    replay(&mut t, "b");
+    assert_eq!(
+        ask(&mut t, "FUNCTION LIST").matches("library_name").count(),
+        2
+    );
+}

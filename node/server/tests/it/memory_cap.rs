@@ -278,6 +278,7 @@ fn copies_take_their_own_memory() {
     for (db, (setup, copy)) in [
         (format!("JSON.SET k $ {pages}"), copy.into()),
         (format!("HSET k f {pages}"), copy.into()),
+        (format!("XADD k IDMP p {pages} * f v"), copy.into()),
         (format!("VADD k VALUES 1 1 {pages}"), copy.into()),
         (
             format!("JSON.SET k $ {:?}", [0; 20]).replace(", ", ","),

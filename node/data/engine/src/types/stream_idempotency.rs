@@ -7,6 +7,7 @@
 use super::limits::TypeLimits;
 use super::stream_id::StreamId;
 use crate::digest::ValueDigest;
+use holdfast_heap::{Mover, Relocate};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -297,5 +298,23 @@ impl Idempotency {
     }
 }
 
-// Tokens and names have several owners, so they cannot move. The retention bounds their number.
-holdfast_heap::relocate!(Idempotency {});
+impl Relocate for Idempotency {
+    fn relocate(&mut self, mover: &mut Mover) {
+        // Tokens and names have several owners, so they do not move. The retention bounds their
+        // number.
+        if !mover.unshares() {
+            return;
+        }
+        self.by_age.clear();
+        for mut it in std::mem::take(&mut self.producers).into_values() {
+            it.name.relocate(mover);
+            for (token, _) in &mut it.records {
+                token.bytes.relocate(mover);
+            }
+            it.ids = it.records.iter().cloned().collect();
+            self.by_age
+                .extend(it.oldest_ms().map(|ms| (ms, it.name.clone())));
+            self.producers.insert(it.name.clone(), it);
+        }
+    }
+}

@@ -257,7 +257,7 @@ fn target_matches_source_under_concurrent_writes() {
                 continue;
             }
             let mut it = Target {
-                memory: ForeignRoom::Unlimited,
+                memory: Allowance::Unlimited,
                 engine: &mut target.engine,
                 rng: &mut target.rng,
                 fx: &mut target.fx,
@@ -335,7 +335,7 @@ fn chunks_are_bounded_and_large_value_gets_own_chunk() {
 
 fn target_of(it: &mut Node, takes_redis8: bool) -> Target<'_> {
     Target {
-        memory: ForeignRoom::Unlimited,
+        memory: Allowance::Unlimited,
         engine: &mut it.engine,
         rng: &mut it.rng,
         fx: &mut it.fx,
@@ -406,7 +406,7 @@ fn a_chunk_with_a_key_of_another_slot_is_refused_whole() {
     chunk.push(b"{t}a", None, value.as_ref());
     chunk.push(b"other", None, value.as_ref());
     let mut target = Target {
-        memory: ForeignRoom::Unlimited,
+        memory: Allowance::Unlimited,
         engine: &mut it.engine,
         rng: &mut it.rng,
         fx: &mut it.fx,
@@ -428,7 +428,7 @@ fn target_refuses_unknown_databases_but_accepts_valid_commands() {
     let mut execute = |line: &str| {
         let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let mut target = Target {
-            memory: ForeignRoom::Unlimited,
+            memory: Allowance::Unlimited,
             engine: &mut it.engine,
             rng: &mut it.rng,
             fx: &mut it.fx,

@@ -15,7 +15,7 @@ use crate::core::observer::SlotTraffic;
 use crate::core::sinks::Piece;
 use crate::executor::Executor;
 use crate::journal::MIB;
-use crate::memory::margin::{self, ForeignRoom};
+use crate::memory::margin::{self, Allowance};
 use crate::persistence::aof::{UNAPPLIED_NOTE, unsynced_bytes};
 use crate::persistence::command_stream::large_arguments::LargeArguments;
 use crate::persistence::command_stream::{FileEnd, FileStream, Incoming, Stop};
@@ -646,7 +646,7 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
                 false => None,
             };
             let is_logged = ex.core.settings.mode.is_durable() && !stream.is_file;
-            let room = ForeignRoom::new(&*ex.core.host, is_logged);
+            let room = Allowance::new(&*ex.core.host, is_logged);
             let dirty = ex.core.fx.dirty();
             let foreign = Foreign {
                 argv: own_words.as_deref().unwrap_or(argv),

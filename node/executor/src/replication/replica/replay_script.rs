@@ -24,7 +24,7 @@ use crate::core::Core;
 use crate::core::format_levels::{modules, redis8};
 use crate::core::host::Now;
 use crate::executor::Executor;
-use crate::memory::margin::{self, ForeignRoom};
+use crate::memory::margin::{self, Allowance};
 use crate::persistence::aof::AppendOnly;
 use crate::scripts::{self, Kind, Program, Replayed, Scripts, sha_of};
 use crate::table::Run;
@@ -322,7 +322,7 @@ impl Server for Replay<'_> {
                 if is_logged && margin::stops_script(&ex.core, entry) {
                     return Err(self.refuse(LACKS_MEMORY));
                 }
-                let room = ForeignRoom::new(&*ex.core.host, is_logged);
+                let room = Allowance::new(&*ex.core.host, is_logged);
                 let foreign = Foreign {
                     argv: own_words.as_deref().unwrap_or(argv),
                     db: self.state.db,
