@@ -9,6 +9,7 @@ use crate::connection::ConnId;
 use crate::executor::{Executor, ServerFn};
 use holdfast_engine::Command;
 use holdfast_engine::rows::RowOf;
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{parse_i64, write};
 
 /// The handler of a container command. Subcommands are resolved before dispatch, so it only runs
@@ -62,8 +63,8 @@ pub(crate) fn reply_text(ex: &mut Executor, id: ConnId, text: &[u8]) {
 /// Replies with the error for a subcommand whose argument count passes the arity check but is still
 /// invalid.
 pub(crate) fn wrong_arguments(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let sub = String::from_utf8_lossy(argv.get(1).copied().unwrap_or_default()).into_owned();
-    let name = String::from_utf8_lossy(argv[0]).to_ascii_uppercase();
+    let sub = excerpt(argv.get(1).copied().unwrap_or_default()).into_owned();
+    let name = excerpt(argv[0]).to_ascii_uppercase();
     ex.core.reply_error(
         id,
         &format!(
@@ -74,9 +75,9 @@ pub(crate) fn wrong_arguments(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 /// Replies with the error for an unknown subcommand.
 pub(crate) fn unknown_subcommand(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let sub = String::from_utf8_lossy(argv.get(1).copied().unwrap_or_default()).into_owned();
+    let sub = excerpt(argv.get(1).copied().unwrap_or_default()).into_owned();
     let sub: String = sub.chars().take(128).collect();
-    let name = String::from_utf8_lossy(argv[0]).to_ascii_uppercase();
+    let name = excerpt(argv[0]).to_ascii_uppercase();
     ex.core.reply_error(
         id,
         &format!("ERR unknown subcommand '{sub}'. Try {name} HELP."),

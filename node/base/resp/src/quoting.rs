@@ -8,6 +8,15 @@ pub(crate) fn is_separator(byte: u8) -> bool {
     matches!(byte, 0 | b'\t'..=b'\r' | b' ')
 }
 
+/// The most bytes of a client's input that a message repeats.
+pub const EXCERPT_BYTES_MAX: usize = 64 << 10;
+
+/// Returns the start of a client's input, for an error or log message. A whole argument could take
+/// ten times its size before any limit on the reply applies.
+pub fn excerpt(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
+    String::from_utf8_lossy(&bytes[..bytes.len().min(EXCERPT_BYTES_MAX)])
+}
+
 /// Appends the argument at the start of `input` to `out`. Returns the input after its separator, or
 /// `None` if quotes are unbalanced.
 pub(crate) fn read_word<'a>(mut input: &'a [u8], out: &mut Vec<u8>) -> Option<&'a [u8]> {

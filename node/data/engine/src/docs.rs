@@ -16,6 +16,7 @@
 //! ""<name>        a token that would not parse as one is quoted
 //! ```
 
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{Proto, write};
 
 use crate::call::{Call, CmdError, CmdResult, DONE};
@@ -348,8 +349,8 @@ pub(crate) fn help(_: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 /// The handler of the engine's container commands, which runs when no subcommand matches.
 pub(crate) fn unknown_subcommand(_: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let container = String::from_utf8_lossy(call.arg(0)).to_ascii_uppercase();
-    let name = String::from_utf8_lossy(call.arg(1));
+    let container = excerpt(call.arg(0)).to_ascii_uppercase();
+    let name = excerpt(call.arg(1));
     Err(CmdError::text(format!(
         "ERR unknown subcommand '{name}'. Try {container} HELP."
     )))

@@ -49,7 +49,10 @@ impl CmdError {
 
     /// Creates an error with a custom message, which must start with the error code.
     pub fn text(text: impl Into<Vec<u8>>) -> CmdError {
-        CmdError::Text(text.into().into_boxed_slice())
+        let mut text = text.into();
+        // It may repeat a huge argument.
+        text.truncate(holdfast_resp::quoting::EXCERPT_BYTES_MAX);
+        CmdError::Text(text.into_boxed_slice())
     }
 
     /// Creates the arity error for the command with the full name `name`.

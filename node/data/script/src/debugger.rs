@@ -7,6 +7,7 @@ use crate::libs::json::format_g;
 use crate::lua::{REGISTRY, Raise, Returned, Stack, State, Type, enter, function};
 use crate::reply::push_error;
 use crate::shared::{Run, Shared};
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::quoting::quote;
 use mlua_sys as sys;
 use std::ffi::CStr;
@@ -147,7 +148,7 @@ impl Debugger {
         }
         for word in words {
             let Some(number) = holdfast_resp::parse_i64(word) else {
-                let word = String::from_utf8_lossy(word).into_owned();
+                let word = excerpt(word).into_owned();
                 self.say(format!("Invalid argument:'{word}'"));
                 continue;
             };

@@ -12,6 +12,7 @@ use crate::shared::{Run, Shared, allocate};
 use crate::{Call, Server};
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{Proto, ReplyWriter};
 use mlua_sys as sys;
 use std::ffi::{CStr, c_int};
@@ -268,7 +269,7 @@ impl Interpreter {
         let lua = self.lua;
         lua.compile(code, name).map_err(|Raise| {
             let text = lua.text(-1).unwrap_or_default();
-            let text = String::from_utf8_lossy(text).into_owned();
+            let text = excerpt(text).into_owned();
             lua.pop(1);
             text
         })
@@ -325,7 +326,7 @@ impl Interpreter {
             let error = ErrorInfo::of_top(lua);
             lua.set_top(0);
             self.forget_functions(&loading.functions);
-            let text = String::from_utf8_lossy(&error.text).into_owned();
+            let text = excerpt(&error.text).into_owned();
             return Err(format!("Error registering functions: {text}"));
         }
         Ok(loading.functions)

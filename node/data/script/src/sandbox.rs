@@ -12,6 +12,7 @@ use crate::lua::{
 };
 use crate::memory::QUOTE_COPIES;
 use crate::shared::Shared;
+use holdfast_resp::quoting::excerpt;
 use mlua_sys as sys;
 use std::ffi::{c_int, c_void};
 
@@ -83,7 +84,7 @@ pub(crate) fn refuse_missing(lua: Stack) {
 pub(crate) fn missing(lua: Stack) -> Returned {
     let name = lua.text(2).unwrap_or(b"?");
     lua.require(lua.may_buffer(name.len() * QUOTE_COPIES))?;
-    let name = String::from_utf8_lossy(name).into_owned();
+    let name = excerpt(name).into_owned();
     Err(lua.error(&format!(
         "Script attempted to access nonexistent global variable '{name}'"
     )))
@@ -314,7 +315,7 @@ fn collectgarbage(lua: Stack) -> Returned {
         b"setpause" | b"setstepmul" => 200.0,
         _ => {
             lua.require(lua.may_buffer(option.len() * QUOTE_COPIES))?;
-            let option = String::from_utf8_lossy(option).into_owned();
+            let option = excerpt(option).into_owned();
             return Err(lua.bad_argument(1, &format!("invalid option '{option}'")));
         }
     };
@@ -408,11 +409,7 @@ pub(crate) fn prepare_globals(lua: Stack, allows_insecure: bool) {
     let loaded = lua
         .compile(LOAD.to_bytes(), c"=load")
         .and_then(|()| lua.call(0, 1, 0));
-    assert!(
-        loaded.is_ok(),
-        "{:?}",
-        lua.text(-1).map(String::from_utf8_lossy)
-    );
+    assert!(loaded.is_ok(), "{:?}", lua.text(-1).map(excerpt));
     lua.set(-2, "load");
     lua.get(-1, "string");
     crate::strings::replace(lua);

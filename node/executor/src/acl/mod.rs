@@ -19,6 +19,7 @@ use holdfast_acl::{
 use holdfast_config::{Config, invisible_character, is_sensitive, plain_text, quote};
 use holdfast_engine::sha1::sha1;
 use holdfast_engine::{Flags, Key};
+use holdfast_resp::quoting::excerpt;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
@@ -65,7 +66,7 @@ impl Access {
             tracing::info!(
                 "The user '{}' is disabled (there is no 'on' modifier in the user description). Make sure this is not a \
                  configuration error.",
-                String::from_utf8_lossy(user.name())
+                excerpt(user.name())
             );
         }
         Ok(Access {
@@ -209,7 +210,7 @@ impl Access {
             });
         };
         let text = refusal.message(user, &entry.full_name);
-        let text = format!("NOPERM {}", String::from_utf8_lossy(&text));
+        let text = format!("NOPERM {}", excerpt(&text));
         let object = match refusal.at {
             0 => entry.full_name.as_bytes(),
             at => argv.get(at).copied().unwrap_or_default(),
@@ -428,7 +429,7 @@ impl Access {
     fn digest_users(&self, encode: impl Fn(&User) -> Vec<u8>) -> BTreeMap<String, String> {
         let digest = |user: &User| {
             let [a, b, c, ..] = sha1(&encode(user));
-            let name = String::from_utf8_lossy(user.name());
+            let name = excerpt(user.name());
             (format!("user {name}"), format!("{a:02x}{b:02x}{c:02x}"))
         };
         self.users.iter().map(digest).collect()
@@ -612,7 +613,7 @@ pub(crate) fn declaration_error(text: &str, word: &[u8], words: &[&[u8]]) -> Str
     let has_password = word.iter().any(|it| b"><#!".contains(it));
     match position.unwrap_or(0) {
         at if (at == 0 || is_permission) && !has_password => {
-            let word = String::from_utf8_lossy(word);
+            let word = excerpt(word);
             format!("Error in user declaration '{word}': {text}")
         }
         0 => format!("Error in user declaration: {text}"),

@@ -7,6 +7,7 @@ use crate::executor::Executor;
 use crate::rows::*;
 use crate::texts::NOT_AN_INTEGER;
 use holdfast_ids::ShardRole;
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{parse_i64, write};
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -99,7 +100,7 @@ fn check(
     if before.is_some_and(|b| wanted.optin && b.optout || wanted.optout && b.optin) {
         return Err("ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling it with a different mode.".into());
     }
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let text = |bytes: &[u8]| excerpt(bytes).into_owned();
     let existing = before.and_then(|b| b.prefixes.as_ref());
     let mut provided: BTreeSet<&[u8]> = BTreeSet::new();
     for prefix in prefixes {

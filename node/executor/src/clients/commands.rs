@@ -15,6 +15,7 @@ use crate::executor::Executor;
 use crate::rows::*;
 use crate::texts::NOT_AN_INTEGER;
 use crate::{blocking, replication};
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{Proto, parse_i64, write};
 
 fn client_id(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -44,14 +45,14 @@ fn client_setinfo(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         b"lib-name" => "lib-name",
         b"lib-ver" => "lib-ver",
         _ => {
-            let option = String::from_utf8_lossy(argv[2]).into_owned();
+            let option = excerpt(argv[2]).into_owned();
             return ex
                 .core
                 .reply_error(id, &format!("ERR Unrecognized option '{option}'"));
         }
     };
     if !valid_name(argv[3]) {
-        let option = String::from_utf8_lossy(argv[2]).into_owned();
+        let option = excerpt(argv[2]).into_owned();
         return ex.core.reply_error(
             id,
             &format!("ERR {option} cannot contain spaces, newlines or special characters."),

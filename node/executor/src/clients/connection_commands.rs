@@ -7,6 +7,7 @@ use crate::executor::Executor;
 use crate::rows::*;
 use crate::texts::{NO_CLUSTER, NOT_AN_INTEGER};
 use crate::{acl, settings, transactions};
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{Proto, parse_i64, write};
 
 fn ping(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -161,7 +162,7 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             name = Some(argv[i + 1]);
             i += 2;
         } else {
-            let option = String::from_utf8_lossy(argv[i]).into_owned();
+            let option = excerpt(argv[i]).into_owned();
             return ex
                 .core
                 .reply_error(id, &format!("ERR Syntax error in HELLO option '{option}'"));

@@ -47,7 +47,7 @@ fn kind_by_name(word: &[u8]) -> Option<&'static str> {
 }
 
 fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
+    holdfast_resp::quoting::excerpt(bytes).into_owned()
 }
 
 /// Parses a positive integer. `what` names the option in error messages.

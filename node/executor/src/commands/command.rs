@@ -5,6 +5,7 @@ use crate::executor::Executor;
 use crate::rows::*;
 use crate::table::Entry;
 use holdfast_engine::{Find, Flags, Key, KeySpec, boxed, docs, glob};
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{Proto, write};
 use std::iter;
 
@@ -77,7 +78,7 @@ fn command_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let keep: Box<dyn Fn(&Entry) -> bool> = match argv[2..] {
         [] => Box::new(|_| true),
         [by, kind, value] if by.eq_ignore_ascii_case(b"filterby") => {
-            let value = String::from_utf8_lossy(value).to_ascii_lowercase();
+            let value = excerpt(value).to_ascii_lowercase();
             if kind.eq_ignore_ascii_case(b"aclcat") {
                 Box::new(move |e| e.spec.acl_categories().category_names().any(|c| c == value))
             } else if kind.eq_ignore_ascii_case(b"pattern") {

@@ -6,6 +6,7 @@ use crate::core::describe::{modules, write_modules};
 use crate::executor::Executor;
 use crate::rows::*;
 use holdfast_config::{NO_MODULES, is_built_in};
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::write;
 
 fn module_list(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -14,7 +15,7 @@ fn module_list(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn module_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if is_built_in(&String::from_utf8_lossy(argv[2])) {
+    if is_built_in(&excerpt(argv[2])) {
         return write::ok(ex.core.out(id));
     }
     tracing::warn!("{NO_MODULES}");

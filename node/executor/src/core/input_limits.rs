@@ -64,8 +64,17 @@ pub(crate) fn bytes_to_execute(core: &Core, entry: &Entry, argv: &[&[u8]], queue
             usize::from(core.fx.enabled() || !core.engine.has_offers())
         }
         Group::Module => 4,
+        // These parse their arguments as text, which may expand each byte to three.
+        Group::Connection | Group::Server | Group::Cluster if !carries_data(entry) => 16,
         _ if spec.flags.has(Flags::WRITE) || entry.runs_scripts => 3,
+        Group::Scripting => 3,
         _ => 1,
     };
     copies * bytes + argv.len() * 32
+}
+
+/// Returns whether the large arguments of a server command are opaque data.
+fn carries_data(entry: &Entry) -> bool {
+    let name = entry.full_name.split('|').next();
+    entry.spec.flags.has(Flags::WRITE) || matches!(name, Some("echo" | "ping" | "holdfast"))
 }

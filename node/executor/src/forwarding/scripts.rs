@@ -206,7 +206,8 @@ impl Forwarding {
             return;
         }
         // A script that does not compile is not cached. The executing node reports the error.
-        let mut keep = |body: &[u8], pinned| drop(scripts.known(core, sha1(body), body, pinned));
+        let mut keep =
+            |body: &[u8], pinned| drop(scripts.known(core, sha1(body), body, pinned, true));
         match (cached_script(entry, argv), argv) {
             (Some((body, is_pinned)), _) => keep(body, is_pinned),
             // Mark the script as used, so that it is not evicted.

@@ -42,11 +42,6 @@ impl Memory for Allowance<'_> {
     }
 }
 
-/// Returns whether `reply` refuses a command for lack of memory.
-pub(crate) fn is_refusal(reply: &[u8]) -> bool {
-    reply.starts_with(b"-OOM ")
-}
-
 /// Returns the margin that remains once the pending effects have been copied to a log entry and to
 /// the replicas' links.
 #[inline]

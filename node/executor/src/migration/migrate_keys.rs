@@ -15,6 +15,7 @@ use holdfast_engine::{Call, Cause, Engine, Mode, Outcome, ValueRef, key_slot};
 use holdfast_feed::migrated::{self, Fingerprint};
 use holdfast_ids::SlotRanges;
 use holdfast_rdb::DumpCodec;
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::reply::Reply;
 use holdfast_resp::{Memory, Proto, UNCHECKED_BYTES, parse_i64, reply};
 use std::time::Duration;
@@ -73,7 +74,7 @@ impl Migrate {
     /// Returns the same error texts as Valkey.
     pub fn parse<A: AsRef<[u8]>>(argv: &[A]) -> Result<Migrate, String> {
         let arg = |i: usize| argv.get(i).map(AsRef::as_ref).unwrap_or_default();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let text = |bytes: &[u8]| excerpt(bytes).into_owned();
         let mut it = Migrate {
             host: text(arg(1)),
             keys: vec![arg(3).to_vec()],

@@ -14,6 +14,7 @@ use crate::rows::*;
 use crate::{health, memory, shutdown, transactions};
 use holdfast_engine::boxed;
 use holdfast_engine::catalog::Kind;
+use holdfast_resp::quoting::excerpt;
 use std::fmt::Write;
 use std::io;
 use std::path::PathBuf;
@@ -174,7 +175,7 @@ fn parts(ex: &Executor, wanted: &[String]) -> (String, Option<usize>) {
 fn info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let wanted: Vec<String> = argv[1..]
         .iter()
-        .map(|w| match String::from_utf8_lossy(w).to_ascii_lowercase() {
+        .map(|w| match excerpt(w).to_ascii_lowercase() {
             // Valkey also knows the `modules` section by the name `module_list`.
             w if w == "module_list" => "modules".to_owned(),
             w => w,

@@ -6,6 +6,7 @@ use crate::core::observer::histogram::Histogram;
 use crate::core::observer::latency::Series;
 use crate::executor::Executor;
 use crate::rows::*;
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{Proto, write};
 use std::fmt::Write;
 
@@ -64,7 +65,7 @@ fn latency_latest(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 fn latency_graph(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let now_s = ex.core.now.unix_us / 1_000_000;
     let Some((name, series)) = ex.core.observer.latency.event(argv[2]) else {
-        let name = String::from_utf8_lossy(argv[2]).into_owned();
+        let name = excerpt(argv[2]).into_owned();
         return ex
             .core
             .reply_error(id, &format!("ERR No samples available for event '{name}'"));

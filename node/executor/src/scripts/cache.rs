@@ -4,6 +4,7 @@
 //! another node is stored as text, and compiled on its first call here.
 
 use holdfast_config::split_bytes;
+use holdfast_resp::quoting::excerpt;
 use holdfast_script::{FLAGS, Interpreter, Script};
 use std::collections::BTreeMap;
 
@@ -248,7 +249,7 @@ impl Cache {
     ) -> Result<(Known, u64), String> {
         let head = Head::of(body)?;
         if !head.engine.eq_ignore_ascii_case(b"lua") {
-            let engine = String::from_utf8_lossy(&head.engine);
+            let engine = excerpt(&head.engine);
             return Err(format!("Could not find scripting engine '{engine}'"));
         }
         let script = interpreter
@@ -334,7 +335,7 @@ impl Head {
     /// # Errors
     /// Returns the error text if the line is malformed.
     pub fn of(body: &[u8]) -> Result<Head, String> {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let text = |bytes: &[u8]| excerpt(bytes).into_owned();
         if !body.starts_with(b"#!") {
             return Ok(Head {
                 engine: b"lua".to_vec(),
@@ -342,8 +343,7 @@ impl Head {
                 len: 0,
             });
         }
-        let len = body.iter().position(|c| *c == b'\n');
-        let len = len.ok_or("Invalid script shebang")?;
+        let len = super::shebang_len(body).ok_or("Invalid script shebang")?;
         let words = split_bytes(&body[..len]).unwrap_or_default();
         let Some((first, options)) = words.split_first() else {
             return Err("Invalid engine in script shebang".into());

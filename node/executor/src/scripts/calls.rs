@@ -10,6 +10,7 @@ use crate::scripts::{Run, Scripts};
 use crate::table::Entry;
 use crate::texts::unsupported_command;
 use holdfast_engine::{CmdError, Flags, Sinks};
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{Limits, Parse, Proto, RequestParser};
 use holdfast_script::{Called, Interrupt, LogLevel, Server};
 
@@ -86,7 +87,7 @@ impl Server for Access<'_> {
         let found = table.find(argv);
         let checked = match found {
             Some(entry) if !entry.subs.is_empty() && argv.len() > 1 => {
-                let (name, sub) = (&entry.full_name, String::from_utf8_lossy(argv[1]));
+                let (name, sub) = (&entry.full_name, excerpt(argv[1]));
                 let upper = name.to_ascii_uppercase();
                 Err(format!(
                     "-ERR unknown subcommand '{sub}'. Try {upper} HELP."

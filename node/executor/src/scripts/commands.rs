@@ -6,11 +6,12 @@ use crate::core::format_levels;
 use crate::executor::Executor;
 use crate::memory::margin::Allowance;
 use crate::rows::*;
-use crate::scripts::loading::load_timeout_check;
+use crate::scripts::loading::{load_timeout_check, may_refuse};
 use crate::scripts::running::keys_of_script;
 use crate::scripts::{Kind, Policy, Program, sha_of};
 use holdfast_engine::BadPayload;
 use holdfast_engine::catalog::Kind::Library;
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{Memory, UNCHECKED_BYTES, write};
 use holdfast_script::{FLAGS, sha1};
 use holdfast_shard::entry::Level;
@@ -42,17 +43,25 @@ fn run_eval(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     }
 }
 
+fn reply_load_error(ex: &mut Executor, id: ConnId, text: &str) {
+    let code = match text.ends_with(holdfast_script::NO_MEMORY) {
+        true => "OOM",
+        false => "ERR",
+    };
+    ex.core.reply_error(id, &format!("{code} {text}"));
+}
+
 fn run_body(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     if keys_of_script(&mut ex.core, id, argv, Kind::Script).is_none() {
         return;
     }
     let sha = sha1(argv[1]);
-    match ex.scripts.known(&mut ex.core, sha, argv[1], false) {
+    match ex.scripts.known(&mut ex.core, sha, argv[1], false, true) {
         Ok(known) => {
             let program = Program::Script(known.script, sha);
             run_script(ex, id, argv, program, known.flags, is_read_only);
         }
-        Err(text) => ex.core.reply_error(id, &format!("ERR {text}")),
+        Err(text) => reply_load_error(ex, id, &text),
     }
 }
 
@@ -75,15 +84,9 @@ fn run_evalsha(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool
     run_script(ex, id, argv, program, known.flags, is_read_only);
 }
 
-/// Returns whether a command may fail for lack of memory. That of a plain primary or an append-only
-/// file, which runs without a client, has already been acknowledged.
-fn may_refuse(ex: &Executor, id: ConnId) -> bool {
-    id != ConnId::SCRIPT || ex.core.settings.mode.is_durable()
-}
-
 /// Brings the loaded functions up to date. On failure, replies with an error and returns `false`.
 fn load_functions(ex: &mut Executor, id: ConnId) -> bool {
-    let may_refuse = may_refuse(ex, id);
+    let may_refuse = may_refuse(&ex.core, id);
     let are_loaded = ex.scripts.follow_functions(&mut ex.core, may_refuse);
     if !are_loaded {
         let text = "OOM This node lacks the memory to load its function libraries";
@@ -135,9 +138,9 @@ fn script_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if bytes > ex.core.host.room().max(UNCHECKED_BYTES) && !ex.scripts.cache.is_pinned(&sha) {
         return (ex.core).reply_error(id, holdfast_engine::CmdError::NO_MEMORY_TEXT);
     }
-    match ex.scripts.known(&mut ex.core, sha, argv[2], true) {
+    match ex.scripts.known(&mut ex.core, sha, argv[2], true, true) {
         Ok(_) => write::bulk(ex.core.out(id), to_hex(&sha).as_bytes()),
-        Err(text) => ex.core.reply_error(id, &format!("ERR {text}")),
+        Err(text) => reply_load_error(ex, id, &text),
     }
 }
 
@@ -194,7 +197,7 @@ fn script_debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .get(3)
             .is_some_and(|name| !name.eq_ignore_ascii_case(b"lua")) =>
         {
-            let name = String::from_utf8_lossy(argv[3]);
+            let name = excerpt(argv[3]);
             let text = format!("ERR No scripting engine found with name '{name}' to enable debug");
             ex.core.reply_error(id, &text);
         }
@@ -241,7 +244,7 @@ fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let (code, options) = (argv[argv.len() - 1], &argv[2..argv.len() - 1]);
     let unknown = |option: &&&[u8]| !option.eq_ignore_ascii_case(b"replace");
     if let Some(option) = options.iter().find(unknown) {
-        let option = String::from_utf8_lossy(option);
+        let option = excerpt(option);
         return ex
             .core
             .reply_error(id, &format!("ERR Unknown option given: {option}"));
@@ -250,13 +253,9 @@ fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     let replaces = !options.is_empty();
-    let may_refuse = may_refuse(ex, id);
-    let name = match ex
-        .scripts
-        .load_library(&mut ex.core, code, replaces, may_refuse)
-    {
+    let name = match ex.scripts.load_library(&mut ex.core, id, code, replaces) {
         Ok(name) => name,
-        Err(text) => return ex.core.reply_error(id, &format!("ERR {text}")),
+        Err(text) => return reply_load_error(ex, id, &text),
     };
     // Without Raft, propagate `REPLACE` only if the client gave it, as Valkey does. A writable
     // replica then keeps its own library of the same name. Under `durability quorum`, all members
@@ -346,7 +345,7 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     let codec = crate::core::engine::dump_codec(&ex.core.config, ex.core.engine.config().limits).0;
-    let may_refuse = may_refuse(ex, id);
+    let may_refuse = may_refuse(&ex.core, id);
     let room = Allowance::new(&*ex.core.host, may_refuse).room();
     // The code is also compiled, stored and logged.
     let bytes_max = (room / 8).max(holdfast_resp::UNCHECKED_BYTES);
@@ -376,11 +375,11 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         &all,
         policy,
         &Allowance::new(&*ex.core.host, may_refuse),
-        &mut load_timeout_check(&ex.core.observer),
+        &mut load_timeout_check(&ex.core.observer, id),
     );
     ex.scripts.give_back(Kind::Function, interpreter);
     if let Err(text) = restored {
-        return ex.core.reply_error(id, &format!("ERR {text}"));
+        return reply_load_error(ex, id, &text);
     }
     ex.core.fx.begin_unit();
     if policy == Policy::Flush {
@@ -413,7 +412,7 @@ fn function_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             };
             pattern = Some(*name);
         } else {
-            let word = String::from_utf8_lossy(word);
+            let word = excerpt(word);
             return ex
                 .core
                 .reply_error(id, &format!("ERR Unknown argument {word}"));

@@ -3,6 +3,7 @@
 
 use holdfast_config::split_bytes;
 use holdfast_engine::catalog::{Definitions, Kind};
+use holdfast_resp::quoting::excerpt;
 use holdfast_resp::{Memory, UNCHECKED_BYTES};
 use holdfast_script::{Function, Interpreter, NO_MEMORY};
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,7 +93,7 @@ impl Loaded {
                     return self.clear(interpreter);
                 }
                 let name = Kind::Library.name_of(code).unwrap_or_default();
-                let name = String::from_utf8_lossy(&name);
+                let name = excerpt(&name);
                 tracing::warn!("The functions of library '{name}' cannot be loaded: {text}");
             }
         }
@@ -125,11 +126,11 @@ impl Loaded {
             );
         }
         if !head.engine.eq_ignore_ascii_case(b"lua") {
-            let engine = String::from_utf8_lossy(&head.engine);
+            let engine = excerpt(&head.engine);
             return Err(format!("Engine '{engine}' not found"));
         }
         if !replaces && self.libraries.contains_key(&head.name) {
-            let name = String::from_utf8_lossy(&head.name);
+            let name = excerpt(&head.name);
             return Err(format!("Library '{name}' already exists"));
         }
         let functions = interpreter.load_library(&code[head.len..], is_late)?;
@@ -185,7 +186,7 @@ impl Loaded {
         for name in names {
             let placed = self.placed(name);
             if placed.is_some_and(|(_, library)| !goes(library)) {
-                let name = String::from_utf8_lossy(name);
+                let name = excerpt(name);
                 return Err(format!("Function {name} already exists"));
             }
         }
@@ -237,7 +238,7 @@ impl Loaded {
             if policy == Policy::Append
                 && let Some(name) = same
             {
-                let name = String::from_utf8_lossy(name);
+                let name = excerpt(name);
                 return Err(format!("Library {name} already exists"));
             }
             if policy == Policy::Flush {
@@ -292,7 +293,7 @@ impl Head {
         if !code.starts_with(b"#!") {
             return Err("Missing library metadata".into());
         }
-        let len = code.iter().position(|c| *c == b'\n').ok_or(INVALID)?;
+        let len = super::shebang_len(code).ok_or(INVALID)?;
         let words = split_bytes(&code[..len]).ok_or(INVALID)?;
         let (engine, words) = words.split_first().ok_or(INVALID)?;
         let mut name = None;
@@ -300,7 +301,7 @@ impl Head {
             let value = word.split_at_checked(5);
             let value = value.filter(|(key, _)| key.eq_ignore_ascii_case(b"name="));
             let Some((_, value)) = value else {
-                let word = String::from_utf8_lossy(word);
+                let word = excerpt(word);
                 return Err(format!("Invalid metadata value given: {word}"));
             };
             if name.replace(value.to_vec()).is_some() {

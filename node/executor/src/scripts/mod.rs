@@ -30,6 +30,7 @@ use crate::core::host::Now;
 use crate::table::Entry;
 use crate::texts::{BUSY_FUNCTION, BUSY_SCRIPT};
 use holdfast_engine::{Effects, Flags, Rng};
+use holdfast_resp::quoting::excerpt;
 use holdfast_script::{Interpreter, LogLevel, Options, Script};
 use holdfast_shard::fields::to_hex;
 use libraries::Loaded;
@@ -91,7 +92,7 @@ impl Program {
     pub fn name(&self) -> String {
         match self {
             Program::Script(_, sha) => to_hex(sha),
-            Program::Function(found) => String::from_utf8_lossy(&found.name).into_owned(),
+            Program::Function(found) => excerpt(&found.name).into_owned(),
         }
     }
 }
@@ -196,6 +197,15 @@ pub(crate) struct Scripts {
     pub has_written: bool,
     /// Overrides the time slice length in tests.
     pub slice_ns: Option<u64>,
+}
+
+/// Returns the length of a script's or library's first line, unless it is unterminated or has too
+/// many words to split.
+fn shebang_len(code: &[u8]) -> Option<usize> {
+    const SPACES_MAX: usize = 1 << 16;
+    let len = code.iter().position(|c| *c == b'\n')?;
+    let spaces = code[..len].iter().filter(|c| **c <= b' ').count();
+    (spaces <= SPACES_MAX).then_some(len)
 }
 
 impl Scripts {

@@ -12,7 +12,8 @@ use crate::table::Entry;
 use holdfast_engine::CmdError;
 use holdfast_engine::Flags;
 use holdfast_engine::catalog::Kind as Definition;
-use holdfast_resp::{Proto, ReplyWriter, write};
+use holdfast_resp::quoting::excerpt;
+use holdfast_resp::{Memory, Proto, ReplyWriter, UNCHECKED_BYTES, write};
 use holdfast_script::Interpreter;
 
 /// Writes the debugger's output lines as a reply.
@@ -91,7 +92,7 @@ impl Scripts {
         } else if outcome.has_new_error {
             let text = out.get(start + 1..).unwrap_or_default();
             let code = text.split(|c| *c == b' ' || *c == b'\r').next();
-            let code = String::from_utf8_lossy(code.unwrap_or_default()).into_owned();
+            let code = excerpt(code.unwrap_or_default()).into_owned();
             match &code[..] {
                 "ERR" => core.stats.count_error("ERR"),
                 made_up => core.stats.count_custom_error(made_up),
@@ -233,6 +234,7 @@ impl Scripts {
         sha: [u8; 20],
         body: &[u8],
         pinned: bool,
+        may_refuse: bool,
     ) -> Result<Known, String> {
         if pinned {
             self.cache.keep(&sha);
@@ -241,6 +243,9 @@ impl Scripts {
             return Ok(known);
         }
         let mut interpreter = self.take(Kind::Script, &mut core.rng);
+        if may_refuse {
+            interpreter.limit_memory(core.host.memory_margin());
+        }
         let cache = &mut self.cache;
         let added = cache.add(&mut interpreter, sha, body, pinned);
         self.give_back(Kind::Script, interpreter);
@@ -252,8 +257,10 @@ impl Scripts {
     /// Looks up a script for `EVALSHA`. A script received from another node is compiled now.
     pub(crate) fn by_sha(&mut self, core: &mut Core, sha: [u8; 20]) -> Option<Known> {
         self.cache.find(&sha).or_else(|| {
-            let body = self.cache.body(&sha)?.to_vec();
-            self.known(core, sha, &body, false).ok()
+            // A client that gets `NOSCRIPT` sends the text, and then learns that it does not fit.
+            let fits = |it: &&[u8]| it.len() <= core.host.room().max(UNCHECKED_BYTES);
+            let body = self.cache.body(&sha).filter(fits)?.to_vec();
+            self.known(core, sha, &body, false, true).ok()
         })
     }
 

@@ -332,3 +332,41 @@ fn scripts_and_libraries_of_a_full_server_stop_no_node() {
         words(&client.run("FCALL f 0")) == "12288000"
     });
 }
+
+#[test]
+fn parsing_or_quoting_a_huge_argument_stops_no_node() {
+    let mut cluster = Cluster::steady();
+    let node = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(node);
+    cap(cluster.pid(node));
+    let binary = vec![0xff; 18 << 20];
+    let engine = [b"#!", &binary[..], b" name=a\n"].concat();
+    let shebang = format!("#!lua{}\n", " a".repeat(4 << 20));
+    let code = format!("a=function() {}end ", "a=function()end ".repeat(1000)).repeat(900);
+    for (command, argument, error) in [
+        ("HELLO 2", &binary[..], "OOM"),
+        ("CLIENT LIST TYPE", &binary, "OOM"),
+        ("CLIENT", &binary, "unknown subcommand"),
+        ("SCAN 0 TYPE", &binary, "unknown type"),
+        ("EXPIRE k 1", &binary, "Unsupported option"),
+        ("FUNCTION LIST", &binary, "Unknown argument"),
+        ("FUNCTION LOAD", &engine, "not found"),
+        (
+            "FUNCTION LOAD",
+            shebang.as_bytes(),
+            "Invalid library metadata",
+        ),
+        ("SCRIPT LOAD", shebang.as_bytes(), "Invalid script shebang"),
+        ("SCRIPT LOAD", code.as_bytes(), "OOM Error compiling"),
+    ] {
+        let (mut client, mut bytes) = (cluster.client(node), Vec::new());
+        let argv = command.split(' ').map(str::as_bytes).chain([argument]);
+        encode(&mut bytes, &Vec::from_iter(argv));
+        client.socket().write_all(&bytes).expect(command);
+        let reply = words(&client.receive().expect(command));
+        assert!(
+            reply.contains(error) && reply.len() < 1 << 20,
+            "{command}: {reply:.200}"
+        );
+    }
+}

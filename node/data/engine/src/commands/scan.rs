@@ -13,6 +13,7 @@ use crate::slots::crc16;
 use crate::spec::{Command, Group};
 use crate::value::Type;
 use holdfast_ids::SLOTS;
+use holdfast_resp::quoting::excerpt;
 use std::ops::RangeInclusive;
 
 const SLOT_BITS: u32 = SLOTS.trailing_zeros();
@@ -67,7 +68,7 @@ impl<'a> ScanOptions<'a> {
             } else if call.arg_is(i, "TYPE") && more {
                 let ty = Type::named(call.arg(i + 1));
                 if ty.is_none() && !engine.config().names_redis {
-                    let name = String::from_utf8_lossy(call.arg(i + 1));
+                    let name = excerpt(call.arg(i + 1));
                     return Err(CmdError::text(format!("ERR unknown type name '{name}'")));
                 }
                 options.ty = Some(ty);

@@ -8,6 +8,7 @@ use crate::policy::{AtProxy, Repeat, Runs};
 use crate::rows::{Row, key_at, keys_from};
 use crate::spec::{Command, Group};
 use crate::value::{StrText, ValueRef};
+use holdfast_resp::quoting::excerpt;
 use smallvec::SmallVec;
 
 const NOT_HLL: CmdError =
@@ -276,7 +277,7 @@ fn pfdebug(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let changed = make_dense(engine, call, key)?;
         call.reply_int(i64::from(changed));
     } else {
-        let name = String::from_utf8_lossy(call.arg(1)).into_owned();
+        let name = excerpt(call.arg(1)).into_owned();
         return Err(CmdError::text(format!(
             "ERR Unknown PFDEBUG subcommand '{name}'"
         )));

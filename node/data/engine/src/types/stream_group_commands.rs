@@ -116,13 +116,15 @@ fn subcommand_syntax(call: &Call<'_>) -> CmdError {
 
 /// Builds the `NOGROUP` error for a missing key or group. The names are inserted verbatim.
 pub(super) fn no_group(key: &[u8], group: &[u8], behind: &str) -> CmdError {
-    let mut text = b"NOGROUP No such key '".to_vec();
-    text.extend_from_slice(key);
-    text.extend_from_slice(b"' or consumer group '");
-    text.extend_from_slice(group);
-    text.push(b'\'');
-    text.extend_from_slice(behind.as_bytes());
-    CmdError::text(text)
+    let parts = [
+        b"NOGROUP No such key '",
+        key,
+        b"' or consumer group '",
+        group,
+        b"'",
+        behind.as_bytes(),
+    ];
+    CmdError::text(parts.concat())
 }
 
 /// Builds the `NOGROUP` error of `XREADGROUP`.
@@ -132,12 +134,14 @@ pub(super) fn no_group_to_read(key: &[u8], group: &[u8]) -> CmdError {
 
 /// Builds the `NOGROUP` error of `XGROUP` and `XINFO`.
 pub(super) fn no_such_group(key: &[u8], group: &[u8]) -> CmdError {
-    let mut text = b"NOGROUP No such consumer group '".to_vec();
-    text.extend_from_slice(group);
-    text.extend_from_slice(b"' for key name '");
-    text.extend_from_slice(key);
-    text.push(b'\'');
-    CmdError::text(text)
+    let parts = [
+        b"NOGROUP No such consumer group '",
+        group,
+        b"' for key name '",
+        key,
+        b"'",
+    ];
+    CmdError::text(parts.concat())
 }
 
 const KEY_MUST_EXIST: CmdError = CmdError::Static(

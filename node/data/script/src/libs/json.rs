@@ -5,6 +5,7 @@ use crate::lua::{Function, Raise, Returned, Stack, Type, function};
 use crate::memory::{ELEMENT_BYTES, FIELD_BYTES, QUOTE_COPIES};
 use crate::shared::Shared;
 use holdfast_resp::format_i64;
+use holdfast_resp::quoting::excerpt;
 use std::ffi::c_int;
 use std::ptr::null_mut;
 
@@ -98,7 +99,7 @@ fn word_option(lua: Stack, at: c_int, now: usize, words: &[&str]) -> Result<usiz
             lua.require(lua.may_buffer(word.len() * QUOTE_COPIES))?;
             let found = words.iter().position(|known| known.as_bytes() == word);
             found.ok_or_else(|| {
-                let word = String::from_utf8_lossy(word).into_owned();
+                let word = excerpt(word).into_owned();
                 lua.bad_argument(at, &format!("invalid option '{word}'"))
             })?
         }

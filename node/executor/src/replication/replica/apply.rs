@@ -638,6 +638,15 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
         Err(error) => return report_failed_write(ex, stream.is_file, argv, &error),
     };
     ex.core.stats.commands += 1;
+    let is_logged = ex.core.settings.mode.is_durable() && !stream.is_file;
+    let dirty = ex.core.fx.dirty();
+    let fail = |ex: &mut Executor, stream: &mut Incoming, error: &str| {
+        let can_repeat = is_logged && !stream.in_unit && ex.core.fx.dirty() == dirty;
+        stream.lacks_memory = can_repeat && error.starts_with("OOM ");
+        if !stream.lacks_memory {
+            report_failed_write(ex, stream.is_file, argv, error);
+        }
+    };
     match entry.run {
         Run::Data(command) => {
             stream.reply.clear();
@@ -645,9 +654,7 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
                 true => ex.core.table.own_words(entry.id, argv),
                 false => None,
             };
-            let is_logged = ex.core.settings.mode.is_durable() && !stream.is_file;
             let room = Allowance::new(&*ex.core.host, is_logged);
-            let dirty = ex.core.fx.dirty();
             let foreign = Foreign {
                 argv: own_words.as_deref().unwrap_or(argv),
                 db: stream.db,
@@ -658,18 +665,8 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
                 fx: &mut ex.core.fx,
             };
             if ex.core.engine.execute_foreign(command, foreign) == Outcome::Failed {
-                let can_repeat = is_logged && !stream.in_unit && ex.core.fx.dirty() == dirty;
-                if can_repeat && margin::is_refusal(&stream.reply) {
-                    stream.lacks_memory = true;
-                    return;
-                }
                 let error = String::from_utf8_lossy(&stream.reply).into_owned();
-                report_failed_write(
-                    ex,
-                    stream.is_file,
-                    argv,
-                    error.trim_start_matches('-').trim_end(),
-                );
+                fail(ex, stream, error.trim_start_matches('-').trim_end());
             }
             ex.upstream.forget_flushed(command);
         }
@@ -741,12 +738,12 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
         Run::Server(_) if !changes(entry) || stream.is_file && is_message(entry) => {}
         Run::Server(f) => {
             if let Some(error) = scripts::run_without_client(ex, stream.db, ex.functions[f], argv) {
-                report_failed_write(ex, stream.is_file, argv, &error);
+                fail(ex, stream, &error);
             }
         }
     }
     stream.begun_ns = ex.core.observe_streamed(entry, stream.begun_ns);
-    if !stream.is_file {
+    if !stream.is_file && !stream.lacks_memory {
         if ex.core.observer.slots().is_some() {
             stream.keys = stream.keys.and(entry, argv);
         }

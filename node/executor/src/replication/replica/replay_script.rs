@@ -67,7 +67,8 @@ pub(super) fn keep_streamed_script(
     body: &[u8],
 ) -> Result<(Script, [u8; 20]), String> {
     let sha = sha1(body);
-    let known = scripts.known(core, sha, body, true)?;
+    let may_refuse = core.settings.mode.is_durable();
+    let known = scripts.known(core, sha, body, true, may_refuse)?;
     scripts.streamed.insert(sha);
     Ok((known.script, sha))
 }
@@ -336,7 +337,7 @@ impl Server for Replay<'_> {
                 // The script handles any error reply.
                 ex.core.engine.execute_foreign(command, foreign);
                 ex.core.engine.set_in_script(false);
-                if margin::is_refusal(reply) {
+                if reply.starts_with(b"-OOM ") {
                     return Err(self.refuse(LACKS_MEMORY));
                 }
                 if SORTED.contains(&&entry.full_name[..])

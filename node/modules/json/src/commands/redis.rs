@@ -2,6 +2,7 @@
 
 mod values;
 
+use holdfast_resp::quoting::excerpt;
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
@@ -128,7 +129,7 @@ fn append_string<'a>(
     }
     let (more, _) = context.parse(json)?;
     let Value::String(added) = more.value.root().value() else {
-        return Err(expected("string", &String::from_utf8_lossy(json)));
+        return Err(expected("string", &excerpt(json)));
     };
     let growth = more.value.text_len().saturating_mul(found.places.len());
     context.check_size(document.as_ref(), growth, growth)?;
@@ -274,15 +275,11 @@ fn fixed(path: &[u8]) -> Vec<u8> {
 }
 
 fn no_path(path: &[u8]) -> Fault {
-    format!(
-        "ERR Path '{}' does not exist",
-        String::from_utf8_lossy(path)
-    )
-    .into()
+    format!("ERR Path '{}' does not exist", excerpt(path)).into()
 }
 
 fn no_path_or(path: &[u8], or: &str) -> Fault {
-    let path = String::from_utf8_lossy(path);
+    let path = excerpt(path);
     format!("ERR Path '{path}' does not exist or {or}").into()
 }
 

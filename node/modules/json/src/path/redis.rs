@@ -4,6 +4,7 @@
 use super::{Dialect, Fault, MAX_NESTED, Operator, Path, Step, Term, Test};
 use crate::builder::Builder;
 use crate::tree::Document;
+use holdfast_resp::quoting::excerpt;
 
 /// Normalizes a path to start with `$`. Also returns whether it already did.
 pub fn whole(text: &[u8]) -> (Vec<u8>, bool) {
@@ -25,10 +26,7 @@ pub fn parse(text: &[u8]) -> Result<Path, Fault> {
     let steps = reader.steps().filter(|_| reader.at == whole.len());
     let Some(steps) = steps else {
         let (before, after) = whole.split_at(reader.at.min(whole.len()));
-        let (before, after) = (
-            String::from_utf8_lossy(before),
-            String::from_utf8_lossy(after),
-        );
+        let (before, after) = (excerpt(before), excerpt(after));
         let place = if after.is_empty() {
             format!("\"{before} <<<<----\"")
         } else {

@@ -1,5 +1,6 @@
 //! Extracts the values that a schema indexes from a hash or a JSON document.
 
+use holdfast_resp::quoting::excerpt;
 use std::borrow::Cow;
 use std::cell::Cell;
 
@@ -26,7 +27,7 @@ struct Place {
 
 impl Place {
     fn new(on: On, text: &[u8]) -> Result<Place, String> {
-        let shown = String::from_utf8_lossy(text);
+        let shown = excerpt(text);
         let invalid = |_| format!("Invalid JSONPath '{shown}'");
         let path = (on == On::Json).then(|| parse_path(text).map_err(invalid));
         Ok(Place {
