@@ -24,12 +24,17 @@ pub struct Connector {
     /// Weak to avoid a cycle: the context owns the clients, which own this connector.
     context: Weak<Context>,
     callee: Callee,
+    place: Option<Place>,
 }
 
 impl Connector {
-    pub fn new(context: &Arc<Context>, callee: Callee) -> Connector {
+    pub fn new(context: &Arc<Context>, callee: Callee, place: Option<Place>) -> Connector {
         let context = Arc::downgrade(context);
-        Connector { context, callee }
+        Connector {
+            context,
+            callee,
+            place,
+        }
     }
 }
 
@@ -37,7 +42,7 @@ impl Connector {
 /// fail, a rejection is reported in preference to an I/O error or timeout.
 async fn try_each_address<T, F>(
     links: &dyn Links,
-    name: &NodeId,
+    places: Vec<Place>,
     limit: Duration,
     talk: impl Fn(Transport) -> F,
 ) -> Result<T, Failure>
@@ -45,7 +50,7 @@ where
     F: Future<Output = Result<T, Failure>>,
 {
     let mut failure: Option<Failure> = None;
-    for place in links.places(name) {
+    for place in places {
         let Place { host, port } = &place;
         let at = format!("{host}:{port}");
         let attempt = async { talk(links.dial(place.clone()).await?).await };
@@ -74,17 +79,21 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, _uri: Uri) -> Self::Future {
-        let Connector { context, callee } = self.clone();
+        let Connector {
+            context,
+            callee,
+            place,
+        } = self.clone();
         Box::pin(async move {
             let context = context.upgrade();
             let context = context.ok_or_else(|| io::Error::other("this group has stopped"))?;
-            let stream = connect(&context, callee, ConnectionKind::Calls).await?;
+            let stream = connect(&context, callee, place, ConnectionKind::Calls).await?;
             Ok(TokioIo::new(stream))
         })
     }
 }
 
-/// Connects to a member.
+/// Connects to a member at `place`, or by default at its current addresses.
 ///
 /// # Errors
 /// Fails if the member is unreachable or rejects the connection, or if this node has not joined
@@ -93,6 +102,7 @@ impl tower_service::Service<Uri> for Connector {
 pub async fn connect(
     context: &Context,
     callee: Callee,
+    place: Option<Place>,
     kind: ConnectionKind,
 ) -> io::Result<Transport> {
     let secrets = context.secrets.get();
@@ -101,7 +111,8 @@ pub async fn connect(
     let (shard, to) = (context.shard, callee.id.unwrap_or_default());
     let talk = |stream| handshake::connect(stream, shard, to, secret, kind);
     let limit = context.time_limit(CONNECT_TIMEOUT_PER_ADDRESS);
-    let connected = try_each_address(&*context.links, &callee.name, limit, talk).await;
+    let places = place.map_or_else(|| context.links.places(&callee.name), |it| vec![it]);
+    let connected = try_each_address(&*context.links, places, limit, talk).await;
     connected.map_err(|failure| {
         tracing::debug!(node = %callee.name, "no connection to the member: {failure}");
         let kind = match failure {
@@ -118,7 +129,8 @@ pub async fn verify(context: &Context, callee: Callee, limit: Duration) -> Resul
     let to = callee.id.unwrap_or_default();
     let talk = |stream| handshake::verify(stream, context.shard, to, &secrets.present);
     let limit = context.time_limit(limit);
-    let verified = try_each_address(&*context.links, &callee.name, limit, talk).await;
+    let places = context.links.places(&callee.name);
+    let verified = try_each_address(&*context.links, places, limit, talk).await;
     verified.map_err(|failure| failure.to_string())
 }
 
@@ -140,7 +152,8 @@ pub async fn visit(
     let secrets = secrets.map_err(io::Error::other)?.map_err(refused)?;
     let any = MemberId::default();
     let talk = |stream| handshake::connect(stream, shard, any, &secrets.present, kind);
-    let connected = try_each_address(links, name, CONNECT_TIMEOUT_PER_ADDRESS, talk).await;
+    let connected =
+        try_each_address(links, links.places(name), CONNECT_TIMEOUT_PER_ADDRESS, talk).await;
     connected.map_err(|failure| match failure {
         Failure::Refused(why) => refused(why),
         Failure::Io(error) => error,
@@ -172,7 +185,7 @@ async fn enroll_with_any(
     let mut refusal = Refusal::WrongPassword;
     for credentials in logins {
         let join = |stream| handshake::join(stream, shard, credentials);
-        match try_each_address(links, name, limit, join).await {
+        match try_each_address(links, links.places(name), limit, join).await {
             Ok(secrets) => return Ok(Ok(secrets)),
             Err(Failure::Refused(Refusal::WrongPassword)) => {}
             // The peer may still be joining the shard itself, so this is worth retrying.
@@ -208,7 +221,7 @@ pub async fn query_lineage(context: &Context, name: &NodeId) -> Option<u64> {
     for secret in context.secrets.get()?.iter() {
         let talk =
             |mut stream| async move { handshake::query_lineage(&mut stream, shard, secret).await };
-        match try_each_address(links, name, limit, talk).await {
+        match try_each_address(links, links.places(name), limit, talk).await {
             Ok(line) => return Some(line),
             Err(Failure::Refused(Refusal::WrongSecret)) => {}
             Err(failure) => {

@@ -13,6 +13,7 @@
 //! If all members named in its log have been replaced, the node asks the nodes that the cluster
 //! lists for the shard.
 
+mod probe;
 pub(crate) mod round;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,9 +31,8 @@ use tonic::Code;
 use crate::clock::Moment;
 use crate::drive::is_alone;
 use crate::group::Core;
-use crate::incarnations::{Incarnation, Mark, OLD_COPY, REJECTED_LATE, Rejection, Shown};
+use crate::incarnations::{Mark, OLD_COPY, REJECTED_LATE, Rejection};
 use crate::injected_bugs::injected;
-use crate::net::within;
 use crate::raft::{
     LeaderId, LogId, Membership, StoredMembership, log_id_to_wire, mark_to_wire, member_from_wire,
     member_to_wire, membership_to_wire,
@@ -72,6 +72,7 @@ pub(crate) struct Introductions {
     heard: Mutex<StoredMembership>,
     /// The latest greeting from each member, with its time of arrival.
     greetings: Mutex<BTreeMap<MemberId, (Moment, Greeting)>>,
+    addresses: probe::Addresses,
 }
 
 impl Introductions {
@@ -143,6 +144,8 @@ pub async fn greet(core: Arc<Core>) {
             .map(|(id, member)| (*id, member.clone()))
             .collect();
         core.context.kept.retain(|id| due.contains_key(id));
+        let addresses = &core.introductions.addresses;
+        addresses.retain(|id| due.contains_key(id));
         due.retain(|id, _| *id != core.config.me && (again || !met.contains(id)));
         #[cfg(not(madsim))]
         if core.context.secrets.get().is_none() {
@@ -317,6 +320,7 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
     match answer {
         Ok(Ok(reply)) => {
             core.context.kept.keep_greeted(id, client);
+            core.note_address(id, name);
             let reply = reply.into_inner();
             core.on_clock_readings(id, sent, (reply.clock_ms, reply.agreed_ms));
             // The reply lists the ids of shard histories that were abandoned when an operator
@@ -404,56 +408,6 @@ impl Core {
         // from a leader that predates the current membership.
         let is_alone = is_alone(self, &metrics) && !self.repair.is_pending();
         is_alone && elected == Some(self.config.me) && Some(leader) > since
-    }
-
-    /// Handles a member's announcement of its incarnation (one run of its process). A new
-    /// incarnation is rejected if the previously known one is still running, because the new one
-    /// must then have been started from a copy of the member's directory.
-    ///
-    /// # Errors
-    /// Returns [`Rejection::Superseded`] if the incarnation is rejected.
-    pub async fn meet(
-        &self,
-        member: MemberId,
-        incarnation: Incarnation,
-        shown: Shown<'_>,
-    ) -> Result<(), Rejection> {
-        let incarnations = &self.context.incarnations;
-        // A rejection must not wait for the probe, which can outlast the sender's `Round`.
-        if let Some(before) = incarnations.before(&member, incarnation)
-            && incarnations.is_restart(&member, incarnation, shown)
-            && self.still_runs(member, before).await
-        {
-            return Err(Rejection::Superseded);
-        }
-        incarnations.meet(member, incarnation, shown).await
-    }
-
-    /// Returns whether the run of `member`'s process that `incarnation` identifies is still alive
-    /// and responding.
-    ///
-    /// After a normal restart the old process has exited, so the result is `false`. It may only be
-    /// delayed until the probe times out.
-    async fn still_runs(&self, member: MemberId, incarnation: Incarnation) -> bool {
-        let members = self.metrics().membership_config;
-        let Some(name) = members.membership().get_node(&member).map(|it| it.name) else {
-            return false;
-        };
-        let Ok(mut client) = self.context.kept_client(member, name) else {
-            return false;
-        };
-        let call = client.which_start(self.context.route(Some(&member)));
-        let answer = within(self.context.time_limit(PROBE_TIMEOUT), call).await;
-        match answer {
-            Ok(route) => {
-                self.context.kept.keep(member, client);
-                (route.incarnation, route.nonce) == (incarnation.count, incarnation.nonce)
-            }
-            Err(_) => {
-                self.context.kept.forget(&member);
-                false
-            }
-        }
     }
 
     /// Returns the members that have accepted this node's current process since it last started.

@@ -35,9 +35,7 @@ use crate::connector::{self, Connector};
 use crate::disk::Disk;
 use crate::frames::Line;
 use crate::incarnations::Incarnations;
-#[cfg(madsim)]
-use crate::links::Place;
-use crate::links::{ConnectionKind, Links, Transport};
+use crate::links::{ConnectionKind, Links, Place, Transport};
 use crate::log::LogStore;
 use crate::raft::{
     LogId, Malformed, Types, entry_to_wire, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
@@ -143,13 +141,23 @@ impl Context {
         pings: bool,
         callee: Callee,
     ) -> Result<RaftServiceClient<Channel>, String> {
+        self.client_at(pings, callee, None)
+    }
+
+    /// Returns a gRPC client that connects to `place`, or by default to the node's current address.
+    pub(crate) fn client_at(
+        self: &Arc<Self>,
+        pings: bool,
+        callee: Callee,
+        place: Option<Place>,
+    ) -> Result<RaftServiceClient<Channel>, String> {
         #[cfg(not(madsim))]
         let channel = endpoint("http://member".into(), self.connect_limit(), pings)?
-            .connect_with_connector_lazy(Connector::new(self, callee));
+            .connect_with_connector_lazy(Connector::new(self, callee, place));
         #[cfg(madsim)]
         let channel = {
-            let place = self
-                .place_of(&callee.name)
+            let place = place
+                .or_else(|| self.place_of(&callee.name))
                 .ok_or("the address of the node is unknown")?;
             let at = format!("http://{}:{}", place.host, place.port);
             endpoint(at, self.connect_limit(), pings)?.connect_lazy()
@@ -185,7 +193,7 @@ impl Context {
 
     #[cfg(not(madsim))]
     async fn connected(&self, callee: Callee, kind: ConnectionKind) -> io::Result<Transport> {
-        connector::connect(self, callee, kind).await
+        connector::connect(self, callee, None, kind).await
     }
 
     #[cfg(madsim)]

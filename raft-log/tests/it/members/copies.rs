@@ -124,6 +124,48 @@ fn fresh_copy_of_a_running_member_stops() {
     });
 }
 
+/// A copy announces its own address for the node, so new connections no longer reach the original.
+#[test]
+fn copy_that_has_taken_over_the_address_stops() {
+    run(async {
+        let cluster = Cluster::new(|config| {
+            steady(config);
+            config.position_save_interval = Duration::from_millis(100);
+        });
+        let a = cluster.one().await;
+        let b = cluster.join(1, Role::Data).await;
+        assert!(a.write("x").await);
+        until_reported(&b, 0, a.applied_end()).await;
+        until_reported(&a, 1, a.applied_end()).await;
+        let disk = Arc::new(MemDisk::new());
+        copy(&cluster.disk, &disk, "/node1".into()).await;
+        // Failed greetings make the leader drop its cached connection to the original.
+        let elsewhere = cluster.silence(3).await;
+        cluster.book.put(1, elsewhere.local_addr().unwrap());
+        for _ in 0..2 {
+            let dialed = tokio::time::timeout(LONG, elsewhere.accept()).await;
+            drop(dialed.unwrap());
+        }
+        drop(elsewhere);
+
+        let (server, _door) = cluster.serve(3).await;
+        let app = ListApp {
+            list: Arc::default(),
+            disk: disk.clone(),
+        };
+        let twin = Group::start(config(1, Role::Data), disk, app, &server);
+        let twin = twin.await.unwrap();
+        let has_stopped = |group: &Group| group.failed().get().is_some();
+        until("one stops", LONG, || {
+            has_stopped(&twin) || has_stopped(&b.group)
+        })
+        .await;
+        assert!(!has_stopped(&b.group));
+        cluster.heal(1);
+        assert!(a.write("y").await);
+    });
+}
+
 /// A running member must not be replaced by a node with the same name but a different member id, as
 /// results from copying its directory before it became a member.
 #[test]
