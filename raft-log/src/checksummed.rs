@@ -108,7 +108,7 @@ pub(crate) async fn load<T>(
 /// Fails only if the original cannot be replaced.
 pub async fn replace(disk: &dyn Disk, path: &Path, text: Bytes) -> io::Result<()> {
     let original = disk::replace(disk, path, text.clone());
-    join(original, replace_copy(disk, path, text)).await.0
+    with_copy(disk, path, text, original).await
 }
 
 /// Replaces a file with [`disk::replace_retrying_if_full`], and updates its backup copy.
@@ -117,16 +117,24 @@ pub async fn replace(disk: &dyn Disk, path: &Path, text: Bytes) -> io::Result<()
 /// Fails only if the original cannot be replaced.
 pub async fn replace_retrying_if_full(disk: &dyn Disk, path: &Path, text: Bytes) -> io::Result<()> {
     let original = disk::replace_retrying_if_full(disk, path, text.clone());
-    join(original, replace_copy(disk, path, text)).await.0
+    with_copy(disk, path, text, original).await
 }
 
-/// Replaces the backup copy. On failure, removes the stale copy, which [`mend`] recreates later.
-async fn replace_copy(disk: &dyn Disk, path: &Path, text: Bytes) {
+/// Replaces the backup copy while `original` replaces the file. If only the copy fails, it is stale
+/// and is removed, and [`mend`] recreates it later. If both fail, it may be the last intact version.
+async fn with_copy(
+    disk: &dyn Disk,
+    path: &Path,
+    text: Bytes,
+    original: impl Future<Output = io::Result<()>>,
+) -> io::Result<()> {
     let copy = copy_of(path);
-    if let Err(error) = disk::replace(disk, &copy, text).await {
+    let (replaced, copied) = join(original, disk::replace(disk, &copy, text)).await;
+    if let (Ok(()), Err(error)) = (&replaced, copied) {
         tracing::debug!("failed to write a backup copy: {error}");
         let _ = disk.remove(&copy).await;
     }
+    replaced
 }
 
 /// Durably removes a file and its backup copy.
@@ -182,4 +190,22 @@ pub async fn mend(disk: &dyn Disk, path: &Path, is_idle: bool) -> io::Result<Con
     };
     disk::replace(disk, target, text.into()).await?;
     Ok(condition)
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+    use crate::disk::MemDisk;
+
+    #[tokio::test]
+    async fn failed_replacement_keeps_the_copy_of_a_damaged_file() {
+        let (disk, path) = (MemDisk::new(), Path::new("/group/file"));
+        disk.create_dir_all(Path::new("/group")).await.unwrap();
+        let [old, new] = ["old\n", "new\n"].map(|it| Bytes::from(seal("title", it)));
+        replace(&disk, path, old.clone()).await.unwrap();
+        disk.set_content(path, vec![0; old.len()]);
+        disk.fail_syncs(true);
+        assert!(replace(&disk, path, new).await.is_err());
+        assert_eq!(read(&disk, path, FILE_MAX).await.unwrap(), old);
+    }
 }
