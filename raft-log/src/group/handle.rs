@@ -182,7 +182,10 @@ impl Group {
             Err(openraft::errors::RaftError::APIError(e)) => {
                 Err(ChangeError::Refused(e.to_string()))
             }
-            Err(openraft::errors::RaftError::Fatal(_)) => Err(ChangeError::Stopped),
+            Err(openraft::errors::RaftError::Fatal(_)) => {
+                let failure = core.log.watch_failed().get();
+                Err(failure.map_or(ChangeError::Stopped, ChangeError::Refused))
+            }
         }
     }
 

@@ -538,8 +538,7 @@ impl LogStore {
     pub async fn settle(&self) -> io::Result<()> {
         let (done, wait) = oneshot::channel();
         self.send(Command::Flush { done })?;
-        wait.await
-            .map_err(|_| io::Error::other("the log writer has exited"))
+        wait.await.map_err(|_| self.exit_error())
     }
 
     /// Returns whether the committed entry is durable. If so, nothing on disk conflicts with a
@@ -607,10 +606,14 @@ impl LogStore {
         }
     }
 
+    /// Returns the error for a request that the writer has dropped.
+    fn exit_error(&self) -> io::Error {
+        let cause = self.watch_failed().get().unwrap_or_else(|| "closed".into());
+        io::Error::other(format!("the log writer has exited: {cause}"))
+    }
+
     fn send(&self, command: Command) -> io::Result<()> {
-        self.commands
-            .send(command)
-            .map_err(|_| io::Error::other("the log writer has exited"))
+        self.commands.send(command).map_err(|_| self.exit_error())
     }
 
     /// Reads the available entries in `from..to`, up to about `max_bytes` but at least one.

@@ -59,6 +59,7 @@ pub async fn open(
         note_missing_watermark(disk, owner, has_peers).await?;
     }
     let opened = match Watermark::verify(&**disk, &owner.dir).await {
+        Err(error @ StartError::Disk(_)) => return Err(error),
         // The `synced` file, which records where the log should end, is invalid. That normally
         // counts as damage. A sole member has no peers to repair from, so it starts anyway if its
         // log ends with a complete record.

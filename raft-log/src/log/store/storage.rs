@@ -157,8 +157,7 @@ impl RaftLogStorage<Types> for LogStore {
         let (done, wait) = oneshot::channel();
         self.send(Command::Vote { vote: *vote, done })?;
         if !is_known {
-            wait.await
-                .map_err(|_| io::Error::other("the log writer has exited"))??;
+            wait.await.map_err(|_| self.exit_error())??;
         }
         let mut mem = self.shared.lock();
         mem.state.vote = Some(*vote);

@@ -368,6 +368,19 @@ fn a_damaged_small_file_is_restored_from_its_copy_at_a_start() {
 }
 
 #[test]
+fn an_unreadable_watermark_is_reported_as_a_disk_error() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let dir = Path::new("/node0");
+        cluster.disk.create_dir_all(dir).await.unwrap();
+        cluster.disk.set_content(&dir.join("synced"), vec![1]);
+        cluster.disk.deny(&dir.join("synced"));
+        let error = cluster.try_start(0, Role::Data).await.err();
+        assert!(matches!(error, Some(StartError::Disk(_))), "{error:?}");
+    });
+}
+
+#[test]
 fn the_scrub_restores_a_deleted_watermark() {
     run(async {
         let cluster = Cluster::new(scrub_often);
