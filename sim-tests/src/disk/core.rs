@@ -30,6 +30,9 @@ use std::path::{Path, PathBuf};
 /// The atomic write unit of the medium, in bytes.
 pub const SECTOR: u64 = 512;
 
+/// The message of an error that [`Faults::io_error`] causes.
+pub const INJECTED_ERROR: &str = "simulated I/O error";
+
 /// Disk fault settings. All faults are disabled by default.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Faults {
@@ -69,8 +72,6 @@ pub struct DiskStats {
     pub syncs: u64,
     /// Syncs that failed because of an injected fault.
     pub failed_syncs: u64,
-    /// Operations that failed because of [`Faults::io_error`].
-    pub io_errors: u64,
 }
 
 /// Identifies a file's content independently of its name.
@@ -521,8 +522,7 @@ impl DiskCore {
     /// Fails as often as [`Faults::io_error`] specifies.
     pub fn admit(&mut self) -> io::Result<()> {
         if self.faults.io_error > 0.0 && self.rng.chance(self.faults.io_error) {
-            self.stats.io_errors += 1;
-            return Err(io::Error::other("simulated I/O error"));
+            return Err(io::Error::other(INJECTED_ERROR));
         }
         Ok(())
     }

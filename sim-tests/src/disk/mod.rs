@@ -3,7 +3,9 @@
 mod core;
 mod sim;
 
-pub use self::core::{Copy, CrashReport, DiskCore, DiskStats, Faults, Inode, SECTOR};
+pub use self::core::{
+    Copy, CrashReport, DiskCore, DiskStats, Faults, INJECTED_ERROR, Inode, SECTOR,
+};
 pub use self::sim::SimDisk;
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use super::memory::{self, Heap};
 use super::server_subject::SENTINEL_PORT;
 use super::watch::Watch;
 use super::world::Machine;
+use crate::disk::INJECTED_ERROR;
 use crate::plan::{Fault, Plan, Subject, Target, Thread};
 use crate::record::Recorder;
 use crate::rng::Rng;
@@ -338,10 +339,9 @@ pub async fn process(plan: Plan, record: Recorder, machine: Machine, since: Inst
     let index = machine.index;
     let words = arguments(&plan, &machine, machine.release.launch());
     let load = Duration::from_micros(plan.load_us);
-    let io_errors = || machine.disk.core().stats().io_errors;
-    let before = io_errors();
     let ended = run(&machine, &words, load, |handle| watch.over(index, handle)).await;
-    let may_end = may_end(&plan) || io_errors() > before;
+    let is_injected = |error: &io::Error| error.to_string().contains(INJECTED_ERROR);
+    let may_end = may_end(&plan) || ended.as_ref().is_err_and(is_injected);
     note_end(ended, &record, &machine, since, may_end);
 }
 
