@@ -1,24 +1,23 @@
 //! Routine work that a healed system must complete promptly.
 //!
-//! The other liveness checks are so patient that a retry or a timeout can hide a broken path.
+//! The other liveness checks have long time limits, within which a fallback can hide a broken path.
 
 use super::afterwards::{is_over, states};
 use super::cluster_client::{Clients, key};
 use super::formation::Layout;
 use super::operator::{self, field};
+use super::readers::link::Link;
 use super::resp::{argv, text, words};
 use super::world::World;
 use crate::plan::Subject;
 use holdfast_engine::key_slot;
-
-use super::readers::link::Link;
 use holdfast_feed::{LogInfo, Request};
 use madsim::time::{sleep, timeout};
 use std::time::Duration;
 
-/// Shorter than the timeouts after which nodes take another path.
+/// Time limit for one attempt. It expires before the nodes' own retries and fallbacks start.
 const LIMIT: Duration = Duration::from_millis(900);
-/// A connection that a fault has broken may fail only when it is used.
+/// Attempts per drill. The first ones may fail on connections that an earlier fault has broken.
 const ATTEMPTS: usize = 12;
 const POLL: Duration = Duration::from_millis(50);
 const CLIENT: usize = 71;
@@ -47,7 +46,7 @@ pub async fn run(world: &World, clients: &Clients, layout: &Layout) {
         Subject::Server if !world.plan.is_upgraded() && world.plan.wrong_clock_ms.is_none() => {
             it.flush().await;
         }
-        // Requests to a lost node would use up the time.
+        // Requests to a lost node would exceed the time limit.
         Subject::Node if !(0..world.plan.nodes()).any(|it| world.is_lost(it)) => {
             it.require("delete an expired key", async || it.expire().await)
                 .await;
@@ -71,7 +70,7 @@ impl Drills<'_> {
         ));
     }
 
-    /// A key that nobody reads must disappear.
+    /// Active expiry must delete a key that is never read.
     async fn expire(&self) -> Option<()> {
         let (owner, key) = (self.clients.owner_of(OBJECT).await?, key(OBJECT, 1));
         self.clients
@@ -101,7 +100,7 @@ impl Drills<'_> {
         (own.skip_while(|it| it != "replication-offset").nth(1)? == offset).then_some(())
     }
 
-    /// Later snapshots must not displace the one from which a flush can be undone.
+    /// The last snapshot before a flush must be retained, so that the flush can be undone.
     async fn flush(&self) -> Option<()> {
         let leader = operator::leader(self.clients, self.layout).await?;
         let mut link = Link::open(self.world, leader).await.ok()?;

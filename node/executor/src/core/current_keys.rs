@@ -1,8 +1,8 @@
-//! The proof that a key that is missing from memory does not exist in the shard.
+//! Decides whether a key that is missing from memory can be reported as nonexistent.
 //!
 //! Clients and tools act on a missing key: they create it on a migration's target, or give its slot
-//! away. Whatever reports one to them therefore needs a [`CurrentKeys`], whose conditions are all
-//! here. So are the checks that only ask what this node stores, which assume keys when in doubt.
+//! away. Code that reports a missing key must therefore hold a [`CurrentKeys`]. The emptiness checks
+//! on [`Core`] need none, because they treat incomplete data as not empty.
 
 use super::Core;
 use crate::connection::ConnId;
@@ -12,12 +12,12 @@ use holdfast_ids::SlotRanges;
 
 const DEPOSED: &str = "CLUSTERDOWN This node is listed as a primary, but does not lead its shard";
 
-/// A loaded keyspace that is as current as this node claims. It borrows the executor's state, so it
-/// cannot outlive a change of the role or the data.
+/// Proof that the keyspace is fully loaded, and current for the node's advertised role. It borrows
+/// the executor's state, so it cannot outlive a change of the role or the data.
 pub(crate) struct CurrentKeys<'a>(&'a mut Core);
 
 impl<'a> CurrentKeys<'a> {
-    /// For an answer that may lag if the node is known to be a replica.
+    /// Returns the keys for a read. They may lag if the node is listed as a replica.
     ///
     /// # Errors
     /// Returns the error reply if the data is incomplete, or if this is a former primary that is
@@ -39,8 +39,8 @@ impl<'a> CurrentKeys<'a> {
             .ok_or(LOADING)
     }
 
-    /// For an answer that decides where writes go. A leader may have been replaced unnoticed, so the
-    /// result must pass through its log, check its lease, or wait like a read.
+    /// Returns the keys for deciding where writes go. This leader may already be deposed, so the
+    /// caller must commit the decision, check the lease, or hold the reply like that of a read.
     ///
     /// # Errors
     /// Like [`CurrentKeys::for_read`], and fails on any replica.
@@ -55,8 +55,8 @@ impl<'a> CurrentKeys<'a> {
         }
     }
 
-    /// Lets `answer` reply to a client from the keys, or replies with the reason why it cannot. The
-    /// answer waits until all deletions are committed and the leadership is confirmed.
+    /// Calls `answer` to reply to a client, or replies with an error if the keys are not current. The
+    /// reply is held until all deletions are committed and the leadership is confirmed.
     pub fn reply(ex: &mut Executor, id: ConnId, answer: impl FnOnce(&mut Core)) {
         match CurrentKeys::for_read(ex) {
             Ok(keys) => {
