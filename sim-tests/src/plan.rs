@@ -10,6 +10,7 @@ mod fault;
 mod forwarding;
 mod rot;
 mod settings;
+mod slowness;
 mod stress;
 mod upgrade;
 
@@ -255,6 +256,7 @@ impl Plan {
         if !matches!(subject, Subject::Members | Subject::Plain) {
             plan.draw_slow_disks(&mut root.derive("slow disks", 0));
             plan.draw_gray_failure(&mut root.derive("gray failure", 0));
+            plan.draw_hangs(&mut root.derive("hangs", 0));
         }
         if subject == Subject::Following {
             plan.draw_outside(&mut root.derive("outside", 0));
@@ -350,56 +352,6 @@ impl Plan {
             let (node, us) = (self.nodes(), rng.range(100, 4_000) * 1000);
             self.faults.push((at_us, Fault::Isolate { node, us }));
         }
-        self.faults.sort_by_key(|(at, _)| *at);
-    }
-
-    /// In some runs, makes one disk or all disks slow for a while.
-    fn draw_slow_disks(&mut self, rng: &mut Rng) {
-        self.ends_slowly = self.subject == Subject::Log && rng.chance(0.25);
-        if !rng.chance(0.25) {
-            return;
-        }
-        let at_us = rng.range(1_000, self.chaos_us / 1000 - 1_000) * 1000;
-        let us = rng.range(1_000, 4_000) * 1000;
-        let one = rng.index(self.nodes());
-        let nodes = match rng.chance(0.5) {
-            true => 0..self.nodes(),
-            false => one..one + 1,
-        };
-        for node in nodes {
-            let faults = Faults {
-                sync_us: SLOW_SYNC_US,
-                ..Faults::default()
-            };
-            self.faults.push((at_us, Fault::Disk { node, faults, us }));
-        }
-        self.faults.sort_by_key(|(at, _)| *at);
-    }
-
-    /// In some runs, a disk or an executor hangs, or a process is throttled, until it is detected.
-    fn draw_gray_failure(&mut self, rng: &mut Rng) {
-        let (node, us) = (rng.index(self.nodes()), 10_000_000);
-        let faults = Faults {
-            stall: 1.0,
-            stall_us: us,
-            ..Faults::default()
-        };
-        let fault = match rng.below(10) {
-            0 => Fault::Disk {
-                node,
-                faults,
-                us: 100_000,
-            },
-            1 => Fault::Throttle { node, us: us / 2 },
-            2 => Fault::Stall {
-                node,
-                thread: Thread::Executor,
-                us: us / 2,
-            },
-            _ => return,
-        };
-        self.faults
-            .push((rng.below(self.chaos_us.saturating_sub(us)), fault));
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
@@ -668,7 +620,7 @@ impl Plan {
                 };
                 match rng.below(3) {
                     0 => faults.fsync_error = 0.2,
-                    1 => faults.capacity_bytes = Some(rng.range(0, 200_000)),
+                    1 => faults.capacity_bytes = Some(200_000 >> rng.below(16)),
                     _ => (faults.stall, faults.stall_us) = (0.05, rng.range(20, 600) * 1000),
                 }
                 Fault::Disk { node, faults, us }

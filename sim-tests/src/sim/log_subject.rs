@@ -149,7 +149,7 @@ fn config(plan: &Plan, machine: &Machine) -> GroupConfig {
     c.log_bytes_keep = c.log_bytes_max / rng.range(2, 6);
     c.cache_bytes = rng.range(1, 64) * 1024;
     c.scrub_pause = Duration::from_millis(rng.range(200, 4_000));
-    c.backlog_bytes_max = *rng.pick(&[c.backlog_bytes_max, 16 << 10]);
+    c.backlog_bytes_max = *rng.pick(&[c.backlog_bytes_max, 16 << 10, 4 << 10]);
     c.early_election = c.election_max * 2 / 5;
     c
 }

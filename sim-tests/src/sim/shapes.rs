@@ -50,7 +50,7 @@ struct Run {
     forgotten: RefCell<BTreeSet<String>>,
     /// The machines that left a shape before it was reached, while one of them was being added.
     abandoned: RefCell<BTreeSet<usize>>,
-    /// The removed machines that stay down until a shape lists them again.
+    /// The removed machines that stay down until a shape lists them again, or until a later outage.
     shelved: RefCell<BTreeSet<usize>>,
     /// The planner's latest decision.
     decision: RefCell<String>,
@@ -136,6 +136,8 @@ impl Run {
         let mut reached = Desired::default();
         let mut desired = Desired::draw(plan, &mut rng);
         let mut halted = None;
+        // The machines that shared a shard with the last victim.
+        let mut neighbors = BTreeSet::new();
         // Each run has its own mix of mishaps.
         let (interruptions, outages) = (*rng.pick(&[0.2, 0.5, 0.9]), *rng.pick(&[0.1, 0.3, 0.8]));
         loop {
@@ -173,7 +175,13 @@ impl Run {
                 return Some(reached);
             }
             // Every shard is complete now, so it can afford to lose one member.
-            let victim = *rng.pick(&Vec::from_iter(reached.machines()));
+            // Failures cluster, so that one meets the remains of the previous one.
+            let mut candidates = &neighbors & &reached.machines();
+            if candidates.is_empty() || rng.chance(0.3) {
+                candidates = reached.machines();
+            }
+            let victim = *rng.pick(&Vec::from_iter(candidates));
+            neighbors = reached.neighbors(victim);
             if rng.chance(outages)
                 && !desired.can_reuse(plan)
                 && desired.abandon(plan, &reached, victim, &mut rng).is_some()
@@ -181,6 +189,9 @@ impl Run {
                 world.note(format_args!("n{victim} is down until it has been removed"));
                 world.halt(&[victim]).await;
                 halted = Some(victim);
+                if rng.chance(0.5) {
+                    world.revive(&Vec::from_iter(self.shelved.take()));
+                }
                 continue;
             }
             if rng.chance(0.3) {

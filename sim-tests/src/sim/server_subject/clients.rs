@@ -166,7 +166,7 @@ impl Service for Clients {
             }
         }
         let outcome = match op {
-            Op::Incr(key) if client.rng.chance(0.3) => client.increment(object, *key).await,
+            Op::Incr(key) if client.uses("watches") => client.increment(object, *key).await,
             _ => client.attempt(object, op).await,
         };
         if outcome == Outcome::Unknown {
@@ -178,6 +178,12 @@ impl Service for Clients {
 }
 
 impl Client {
+    /// Decides whether to use an optional feature. Each is rare in some runs and usual in others.
+    fn uses(&mut self, feature: &str) -> bool {
+        let mut of_run = Rng::new(self.world.plan.seed).derive(feature, 0);
+        self.rng.chance(*of_run.pick(&[0.1, 0.3, 0.9]))
+    }
+
     /// Chooses the address to connect to.
     async fn find(&mut self) -> Result<SocketAddr, NoReply> {
         let nodes = self.world.plan.nodes();
@@ -214,10 +220,10 @@ impl Client {
         let addr = self.find().await?;
         let mut conn = Conn::open(&self.world, addr, CONNECTING).await?;
         let mut greeting = Vec::new();
-        if self.rng.chance(0.3) {
+        if self.uses("RESP3") {
             greeting.push(argv(&["HELLO", "3"]));
         }
-        if self.rng.chance(0.3) {
+        if self.uses("explicit errors") {
             // This client receives an explicit error when a write's outcome is uncertain.
             greeting.push(argv(&["CLIENT", "DURABILITY", "quorum"]));
         }
@@ -311,7 +317,7 @@ impl Client {
     async fn attempt(&mut self, object: u32, op: &Op) -> Outcome {
         let mut sent = Vec::new();
         // Some libraries wrap every pipeline in a transaction.
-        let is_wrapped = !matches!(op, Op::Txn(_)) && self.rng.chance(0.3);
+        let is_wrapped = !matches!(op, Op::Txn(_)) && self.uses("transactions");
         if is_swapped(object) && !is_reader(self.number) && self.rng.chance(0.1) {
             sent.push(argv(&["SWAPDB", SWAPPED[0], SWAPPED[1]]));
         }

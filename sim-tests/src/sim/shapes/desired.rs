@@ -55,6 +55,13 @@ impl Desired {
             .collect()
     }
 
+    /// Returns the members of all shards that `machine` belongs to.
+    pub fn neighbors(&self, machine: usize) -> BTreeSet<usize> {
+        let is_own = |shard: &&DesiredShard| shard.machines().any(|it| it == machine);
+        let own = self.shards.iter().filter(is_own);
+        own.flat_map(DesiredShard::machines).collect()
+    }
+
     /// Returns this shape with one random change. `reached` is the cluster's last verified shape.
     /// At least one of the `stable` machines stays, or the result would describe another cluster.
     pub fn edited(
@@ -157,7 +164,7 @@ impl Desired {
         rng: &mut Rng,
     ) -> Option<()> {
         let is_spared = |shard: &DesiredShard| shard.machines().all(|it| it != old);
-        match self.shards.iter().any(is_spared) && rng.chance(0.3) {
+        match self.shards.iter().any(is_spared) && rng.chance(0.6) {
             true => self.shards.retain(is_spared),
             false => self.replace(plan, reached, old, rng)?,
         }

@@ -134,7 +134,15 @@ async fn empty_orphans(run: &Run, cluster: &Cluster) {
             && advice.contains("A majority is lost")
             && cluster.shards_of(node.id()).any(|it| it.primary.is_none())
     });
-    let names = names.chain(survivors.map(|it| it.name.as_str()));
+    // A node whose peers have all been replaced cannot be told from one of another cluster.
+    let is_gone = |id: &str| cluster.report(id).is_none() || run.forgotten.borrow().contains(id);
+    let strangers = cluster.nodes.values().filter(|node| {
+        is_final
+            && (advice.contains("must be empty") || advice.contains("different clusters"))
+            && advice.contains(&node.name)
+            && (node.report.iter().flat_map(|it| &it.peers)).all(|it| is_gone(&it.id))
+    });
+    let names = names.chain(survivors.chain(strangers).map(|it| it.name.as_str()));
     for machine in names.filter_map(|it| run.machine_at(it.parse().ok()?)) {
         let id = run.ask(machine, &["CLUSTER", "MYID"]).await;
         if id.is_ok_and(|id| run.forgotten.borrow().contains(&id)) {
