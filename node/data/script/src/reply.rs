@@ -368,7 +368,10 @@ fn write_table(lua: Stack, form: Form, out: &mut ReplyWriter<'_>) -> bool {
         return false;
     }
     if let Some(digits) = string("big_number") {
-        out.big_number(proto, &String::from_utf8_lossy(&digits));
+        match str::from_utf8(&digits) {
+            Ok(digits) => out.big_number(proto, digits),
+            Err(_) => out.big_number(proto, &holdfast_resp::quoting::excerpt(&digits)),
+        }
         return false;
     }
     lua.get(-1, "verbatim_string");

@@ -64,8 +64,6 @@ pub(crate) fn bytes_to_execute(core: &Core, entry: &Entry, argv: &[&[u8]], queue
             usize::from(core.fx.enabled() || !core.engine.has_offers())
         }
         Group::Module => 4,
-        // These parse their arguments as text, which may expand each byte to three.
-        Group::Connection | Group::Server | Group::Cluster if !carries_data(entry) => 16,
         _ if spec.flags.has(Flags::WRITE) || entry.runs_scripts => 3,
         Group::Scripting => 3,
         _ => 1,
@@ -73,8 +71,31 @@ pub(crate) fn bytes_to_execute(core: &Core, entry: &Entry, argv: &[&[u8]], queue
     copies * bytes + argv.len() * 32
 }
 
-/// Returns whether the large arguments of a server command are opaque data.
-fn carries_data(entry: &Entry) -> bool {
-    let name = entry.full_name.split('|').next();
-    entry.spec.flags.has(Flags::WRITE) || matches!(name, Some("echo" | "ping" | "holdfast"))
+/// Returns whether a command must be refused because parsing its arguments might exhaust the
+/// memory. Arguments count as text unless they are known to be stored or compared as they are.
+#[inline]
+pub(crate) fn cannot_parse(core: &Core, entry: &Entry, argv: &[&[u8]]) -> bool {
+    let is_text = match entry.spec.group {
+        Group::Module => !entry.spec.flags.has(Flags::DENYOOM),
+        Group::Connection | Group::Server | Group::Cluster => {
+            let name = entry.full_name.split('|').next();
+            !matches!(name, Some("echo" | "ping" | "holdfast" | "restore-asking"))
+        }
+        _ => false,
+    };
+    is_text && !fits_as_text(core, argv)
+}
+
+/// Returns whether there is memory to split `words` into tokens of one byte, and to quote them.
+pub(crate) fn fits_as_text(core: &Core, words: &[&[u8]]) -> bool {
+    /// The memory for a token, in a vector that has just doubled.
+    const TOKEN_BYTES: usize = 64;
+    /// Words up to this length are mostly keys, of which a command may have very many.
+    const SHORT_BYTES: usize = 64;
+    const COPIES: usize = 8;
+    /// The reserve covers this estimate, so that a full node still parses 100 KiB.
+    const GRANTED_BYTES: usize = 8 << 20;
+    let cost = |len: usize| COPIES * len + TOKEN_BYTES * (1 + len.saturating_sub(SHORT_BYTES));
+    let bytes: usize = words.iter().map(|it| cost(it.len())).sum();
+    bytes <= GRANTED_BYTES || bytes <= core.host.room()
 }

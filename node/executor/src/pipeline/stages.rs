@@ -55,7 +55,7 @@ use crate::connection::argv::keep_argv;
 use crate::connection::load::SMALL_BYTES;
 use crate::connection::{ConnId, ReplyMode, Wait};
 use crate::core::budget::MANY_ARGUMENTS;
-use crate::core::input_limits::bytes_to_execute;
+use crate::core::input_limits::{bytes_to_execute, cannot_parse};
 use crate::executor::Executor;
 use crate::forwarding::Gate;
 use crate::forwarding::placement::Step;
@@ -252,14 +252,16 @@ impl Executor {
         let bytes = queued + self.core.observer.request_bytes;
         let is_small = bytes <= UNCHECKED_BYTES && argv.len() < MANY_ARGUMENTS;
         // The primary has already executed its part of a split `EXEC`.
-        if is_small || c.forward_queue().is_some_and(|it| it.split.is_some()) {
+        if c.forward_queue().is_some_and(|it| it.split.is_some()) {
             return Continue(());
         }
-        if !self.core.bound_input(id, bytes, 0) {
+        if !is_small && !self.core.bound_input(id, bytes, 0) {
             return Break(());
         }
-        let needed = bytes_to_execute(&self.core, entry, argv, queued);
-        match needed > self.core.host.room().max(UNCHECKED_BYTES) {
+        let core = &self.core;
+        let fits = is_small
+            || bytes_to_execute(core, entry, argv, queued) <= core.host.room().max(UNCHECKED_BYTES);
+        match !fits || cannot_parse(core, entry, argv) {
             true => self.end_rejected(attempt, CmdError::NO_MEMORY_TEXT),
             false => Continue(()),
         }

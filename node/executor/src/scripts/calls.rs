@@ -2,6 +2,7 @@
 
 use crate::acl::refusal::{Caller, Refusal};
 use crate::connection::{Close, ConnId, State};
+use crate::core::input_limits::cannot_parse;
 use crate::executor::Executor;
 use crate::memory::margin;
 use crate::scripts::running::write_lines;
@@ -30,6 +31,9 @@ impl Access<'_> {
         let id = ConnId::SCRIPT;
         let is_read_only = run.is_read_only;
         ex.permits(Caller::Script { is_read_only }, id, entry, argv)?;
+        if cannot_parse(&ex.core, entry, argv) {
+            return Err(Box::new(Refusal::State(CmdError::NO_MEMORY_TEXT)));
+        }
         let flags = entry.spec.flags;
         // Check the server's state, such as `OOM`, only before the script's first write. After
         // that, the script is stopped midway only to save the process.

@@ -3,6 +3,7 @@
 use super::start::run_script;
 use crate::connection::{Close, ConnId};
 use crate::core::format_levels;
+use crate::core::input_limits::fits_as_text;
 use crate::executor::Executor;
 use crate::memory::margin::Allowance;
 use crate::rows::*;
@@ -54,6 +55,10 @@ fn reply_load_error(ex: &mut Executor, id: ConnId, text: &str) {
 fn run_body(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     if keys_of_script(&mut ex.core, id, argv, Kind::Script).is_none() {
         return;
+    }
+    // The debugger splits the script into lines.
+    if ex.core.conns[id].script_debug.is_on() && !fits_as_text(&ex.core, &argv[1..2]) {
+        return (ex.core).reply_error(id, holdfast_engine::CmdError::NO_MEMORY_TEXT);
     }
     let sha = sha1(argv[1]);
     match ex.scripts.known(&mut ex.core, sha, argv[1], false, true) {

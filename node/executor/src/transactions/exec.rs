@@ -5,6 +5,7 @@ use crate::connection::argv::shared_buffers;
 use crate::connection::deferred_transaction::{Depends, InTurn};
 use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::core::Core;
+use crate::core::input_limits::cannot_parse;
 use crate::executor::Executor;
 use crate::memory::margin;
 use crate::table::{Entry, Run};
@@ -172,7 +173,10 @@ fn execute_queued(ex: &mut Executor, id: ConnId, argv: &OwnedArgv) {
     match ex.core.table.find(&argv) {
         // The ACL rules may have changed since the command was queued.
         Some(entry) => match ex.permits(Caller::Exec, id, entry, &argv) {
-            Ok(()) if margin::stops_queued(&ex.core, entry) => {
+            Ok(())
+                if margin::stops_queued(&ex.core, entry)
+                    || cannot_parse(&ex.core, entry, &argv) =>
+            {
                 ex.core.reply_error(id, CmdError::NO_MEMORY_TEXT);
             }
             Ok(()) => ex.run(id, entry, &argv, false),

@@ -341,11 +341,21 @@ fn parsing_or_quoting_a_huge_argument_stops_no_node() {
     cap(cluster.pid(node));
     let binary = vec![0xff; 18 << 20];
     let engine = [b"#!", &binary[..], b" name=a\n"].concat();
+    let filter = format!("a=({})", ",".repeat(9 << 20));
+    let spaces = vec![b' '; (4 << 20) + 1];
     let shebang = format!("#!lua{}\n", " a".repeat(4 << 20));
     let code = format!("a=function() {}end ", "a=function()end ".repeat(1000)).repeat(900);
     for (command, argument, error) in [
         ("HELLO 2", &binary[..], "OOM"),
-        ("CLIENT LIST TYPE", &binary, "OOM"),
+        ("CONFIG SET save", &spaces, "OOM"),
+        ("TS.MGET FILTER", filter.as_bytes(), "OOM"),
+        (
+            "EVAL return(redis.call('TS.MGET','FILTER',ARGV[1])) 0",
+            filter.as_bytes(),
+            "OOM",
+        ),
+        ("FT.SUGDEL k", &binary, "OOM"),
+        ("EVAL return{big_number=ARGV[1]} 0", &binary, "\u{fffd}"),
         ("CLIENT", &binary, "unknown subcommand"),
         ("SCAN 0 TYPE", &binary, "unknown type"),
         ("EXPIRE k 1", &binary, "Unsupported option"),

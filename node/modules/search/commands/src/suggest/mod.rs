@@ -14,8 +14,12 @@ const TEXT_CHARS_MAX: usize = 255;
 const PREFIX_CHARS_MAX: usize = 99;
 const PREFIX_BYTES_MAX: usize = 199;
 
+/// Counts characters. An invalid sequence counts as one.
 fn chars(text: &[u8]) -> usize {
-    String::from_utf8_lossy(text).chars().count()
+    let chunks = text.utf8_chunks();
+    chunks
+        .map(|it| it.valid().chars().count() + it.invalid().len().min(1))
+        .sum()
 }
 
 fn sugadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
