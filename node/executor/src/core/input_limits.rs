@@ -75,11 +75,12 @@ pub(crate) fn bytes_to_execute(core: &Core, entry: &Entry, argv: &[&[u8]], queue
 /// memory. Arguments count as text unless they are known to be stored or compared as they are.
 #[inline]
 pub(crate) fn cannot_parse(core: &Core, entry: &Entry, argv: &[&[u8]]) -> bool {
+    let name = entry.spec.name;
     let is_text = match entry.spec.group {
+        Group::Module if name.starts_with("ft.") => name != "ft.add",
         Group::Module => !entry.spec.flags.has(Flags::DENYOOM),
         Group::Connection | Group::Server | Group::Cluster => {
-            let name = entry.full_name.split('|').next();
-            !matches!(name, Some("echo" | "ping" | "holdfast" | "restore-asking"))
+            !matches!(name, "echo" | "ping" | "restore-asking")
         }
         _ => false,
     };

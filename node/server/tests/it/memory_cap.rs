@@ -354,6 +354,7 @@ fn parsing_or_quoting_a_huge_argument_stops_no_node() {
             filter.as_bytes(),
             "OOM",
         ),
+        ("FT.CREATE i SCHEMA f TAG", &binary, "OOM"),
         ("FT.SUGDEL k", &binary, "OOM"),
         ("EVAL return{big_number=ARGV[1]} 0", &binary, "\u{fffd}"),
         ("CLIENT", &binary, "unknown subcommand"),

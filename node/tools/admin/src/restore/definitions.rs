@@ -12,7 +12,7 @@ use std::collections::HashMap;
 
 /// Batch size for search definitions. They can be numerous, since each dictionary word is one
 /// definition.
-const BATCH_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 64 << 10;
 
 #[derive(Default)]
 pub struct Definitions {

@@ -158,7 +158,11 @@ fn create_if_absent(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn alter_with(engine: &mut Engine, call: &mut Call<'_>, if_absent: bool) -> CmdResult {
+    // A definition may grow only about as large as one `FT.CREATE` could make it.
+    const ALTERED_COPIES: usize = 64;
     let name = named_index(engine, call).ok_or(UNKNOWN)?;
+    let body = Definitions::of(engine, call.db).get(&Name::index(&name));
+    call.check_room(ALTERED_COPIES * body.map_or(0, <[u8]>::len))?;
     let mut schema = State::with(engine, |state, _| {
         live(&mut state.indexes, call.db, &name).map(|it| it.index.schema().clone())
     })?;

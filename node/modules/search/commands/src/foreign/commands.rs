@@ -97,8 +97,11 @@ fn export_words<'a>(
 }
 
 fn export(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    // A definition is parsed twice, and split into words.
+    const COPIES: usize = 32;
     let (all, mut lines) = (Definitions::of(engine, call.db), Vec::new());
     for (name, body) in all.list(&Name::indexes()) {
+        call.check_room(COPIES * body.len())?;
         let unreadable = CmdError::Static("ERR An index has an unreadable definition");
         export_index(name, schema_in(body).ok_or(unreadable)?, &mut lines);
         export_words(
