@@ -368,8 +368,6 @@ pub fn abort_on_panic() {
 mod tests {
     use super::*;
 
-    /// Call sites cache whether they are enabled, so a level change in either direction must
-    /// invalidate the cache.
     #[test]
     fn fifo_opens_without_a_reader() {
         let dir = tempfile::tempdir().unwrap();
@@ -378,6 +376,8 @@ mod tests {
         assert!(LogFile::open(&path).is_ok());
     }
 
+    /// Call sites cache whether they are enabled, so a level change in either direction must
+    /// invalidate the cache.
     #[test]
     fn the_level_changes_at_any_time() {
         let logs = || tracing::enabled!(Level::DEBUG);

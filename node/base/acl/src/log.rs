@@ -63,6 +63,26 @@ pub struct Event {
     pub client: String,
 }
 
+impl Event {
+    /// Cuts the fields whose length a client chooses.
+    fn shorten(&mut self) {
+        const FIELD_BYTES_MAX: usize = 4096;
+        for field in [&mut self.object, &mut self.user] {
+            if let Some(start) = field.get(..FIELD_BYTES_MAX) {
+                *field = start.into();
+            }
+        }
+        self.client
+            .truncate(self.client.floor_char_boundary(FIELD_BYTES_MAX));
+        self.client.shrink_to_fit();
+    }
+
+    /// Returns the memory of a log entry for this event.
+    pub fn bytes(&self) -> usize {
+        size_of::<Entry>() + self.object.len() + self.user.len() + self.client.len()
+    }
+}
+
 /// A log entry, which groups one or more matching events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
@@ -83,11 +103,14 @@ pub struct Log {
     /// Ordered newest first.
     entries: VecDeque<Entry>,
     next: u64,
+    bytes: usize,
 }
 
 impl Log {
     /// Records an event, then truncates the log to `entries_max` entries.
-    pub fn add(&mut self, event: Event, now_ms: u64, entries_max: usize) {
+    pub fn add(&mut self, mut event: Event, now_ms: u64, entries_max: usize) {
+        event.shorten();
+        self.bytes += event.bytes();
         let same = |entry: &Entry| {
             let other = &entry.event;
             (event.why, event.context) == (other.why, other.context)
@@ -108,7 +131,16 @@ impl Log {
             created_ms: known.as_ref().map_or(now_ms, |old| old.created_ms),
             updated_ms: now_ms,
         });
-        self.entries.truncate(entries_max);
+        let surplus = self.entries.drain(entries_max.min(self.entries.len())..);
+        self.bytes -= surplus
+            .chain(known)
+            .map(|it| it.event.bytes())
+            .sum::<usize>();
+    }
+
+    /// Returns the memory of the entries.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Returns the entries, newest first.
@@ -117,6 +149,6 @@ impl Log {
     }
 
     pub fn clear(&mut self) {
-        self.entries.clear();
+        (self.entries, self.bytes) = Default::default();
     }
 }

@@ -16,7 +16,7 @@ use crate::rows::*;
 use crate::texts::NOT_AN_INTEGER;
 use crate::{blocking, replication};
 use holdfast_resp::quoting::excerpt;
-use holdfast_resp::{Proto, parse_i64, write};
+use holdfast_resp::{Proto, UNCHECKED_BYTES, parse_i64, write};
 
 fn client_id(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let n = ex.core.conns[id].id;
@@ -109,7 +109,12 @@ pub(crate) fn list_clients(
         .collect();
     clients.sort_by_key(|c| c.id);
     // A typical line has 350 bytes.
-    let mut text = String::with_capacity(clients.len() * 400);
+    let bytes: usize = clients.iter().map(|c| 400 + c.identity.bytes()).sum();
+    // The text may double, and is then copied. A full node lists its clients from its reserve.
+    if bytes > UNCHECKED_BYTES && 3 * bytes as u64 > ex.core.host.memory_margin() {
+        return Err(holdfast_engine::CmdError::NO_MEMORY_TEXT.into());
+    }
+    let mut text = String::with_capacity(bytes);
     for c in clients {
         describe(&mut text, &ex.core, &ex.access.users, c, id, argv, false);
         text.push('\n');

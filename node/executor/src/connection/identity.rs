@@ -10,6 +10,7 @@ pub(crate) struct Identity {
     renames: u32,
     /// The client library's name and version, set by `CLIENT SETINFO`.
     lib: BTreeMap<&'static str, Box<[u8]>>,
+    lib_bytes: usize,
     /// Connection time, in Unix milliseconds.
     created_ms: u64,
 }
@@ -20,6 +21,7 @@ impl Identity {
             name: Box::default(),
             renames: 0,
             lib: BTreeMap::new(),
+            lib_bytes: 0,
             created_ms: unix_ms,
         }
     }
@@ -46,6 +48,13 @@ impl Identity {
 
     pub fn set_lib(&mut self, attribute: &'static str, value: Box<[u8]>) {
         self.lib.insert(attribute, value);
+        self.lib_bytes = self.lib.values().map(|it| it.len()).sum();
+    }
+
+    /// The total length of the names that the client has set.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.name.len() + self.lib_bytes
     }
 
     /// Whole seconds since the client connected.

@@ -32,6 +32,7 @@ impl Connection {
         });
         let in_turn = self.in_turn.as_ref().map_or(0, |it| it.bytes());
         size_of::<Connection>()
+            + self.identity.bytes()
             + tracking
             + in_turn
             + self.argv_bytes()

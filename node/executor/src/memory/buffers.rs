@@ -115,7 +115,7 @@ pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
     let clients = budget.io.buffers.get() + ex.memory.buffers.shared_strings.bytes;
     // A link charges its output only at the end of the turn. Until then, its buffer doubles.
     let links = 2 * ex.forwarding.unsent_bytes(0) as u64;
-    let logs = core.observer.log.allocated_bytes() as u64;
+    let logs = (core.observer.log.allocated_bytes() + ex.access.log.bytes()) as u64;
     (clients + links + effects + logs + budget.bus.get()).saturating_sub(FIXED_BYTES)
         + budget.buffers.get()
         + (core.engine.snapshot_file_bytes() + core.engine.derived_result_bytes()) as u64

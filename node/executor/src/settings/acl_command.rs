@@ -227,10 +227,14 @@ fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         },
     };
     let now_ms = ex.core.now.unix_ms();
-    let c = &mut ex.core.conns[id];
-    let (out, proto) = (&mut c.out.buf, c.proto);
     let entries = ex.access.log.entries();
     let count = usize::try_from(count).unwrap_or(0).min(entries.len());
+    let sizes = ex.access.log.entries().map(|it| 2 * it.event.bytes());
+    if !ex.core.admits_reply(id, sizes.take(count).sum()) {
+        return;
+    }
+    let c = &mut ex.core.conns[id];
+    let (out, proto) = (&mut c.out.buf, c.proto);
     write::array(out, count);
     for entry in entries.take(count) {
         write_log_entry(out, proto, entry, now_ms);

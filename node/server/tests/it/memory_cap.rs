@@ -381,3 +381,34 @@ fn parsing_or_quoting_a_huge_argument_stops_no_node() {
         );
     }
 }
+
+#[test]
+fn names_denials_and_error_codes_evict_no_keys() {
+    let mut cluster = Cluster::steady();
+    let node = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    client.ok("SET k v");
+    client.ok("ACL SETUSER u on nopass +@all ~a");
+    let used = client.info("memory", "used_memory").expect("a field");
+    let limit = used.parse::<usize>().expect("a number") + (2 << 20);
+    client.ok(&format!(
+        "CONFIG SET maxmemory {limit} maxmemory-policy allkeys-lru"
+    ));
+    let mut others = Vec::new();
+    for command in [
+        "GET",
+        "CLIENT SETNAME",
+        "CLIENT SETINFO LIB-NAME",
+        "EVAL_RO return{err=ARGV[1]} 0",
+    ] {
+        for nth in 0..60 {
+            let mut other = cluster.client(node);
+            other.ok("AUTH u any");
+            other.run(&format!("{command} {nth}{}", "x".repeat(65_000)));
+            others.push(other);
+        }
+        client.ok("SET other v");
+        assert_eq!(client.ask("GET k"), "v", "{command}");
+    }
+}

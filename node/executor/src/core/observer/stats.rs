@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Limit on distinct error codes. Further custom codes from scripts are counted under
 /// `ERROR_OVERFLOW`.
 const ERROR_KINDS_MAX: usize = 128;
+const ERROR_CODE_BYTES_MAX: usize = 64;
 const ERROR_OVERFLOW: &str = "ERRORSTATS_OVERFLOW";
 
 /// Statistics for one command.
@@ -228,7 +229,7 @@ impl Stats {
 
     /// Counts a RESP-encoded error reply by its code.
     pub fn note_error(&mut self, encoded: &[u8]) {
-        let text = String::from_utf8_lossy(encoded.get(..64).unwrap_or(encoded));
+        let text = String::from_utf8_lossy(encoded.get(..ERROR_CODE_BYTES_MAX).unwrap_or(encoded));
         let code = text.trim_start_matches('-');
         self.count_error(code.split([' ', '\r']).next().unwrap_or_default());
     }
@@ -251,8 +252,10 @@ impl Stats {
         }
     }
 
-    /// Like [`Stats::count_error`], for client-defined codes, whose number must be bounded.
+    /// Like [`Stats::count_error`], for client-defined codes, whose number and length must be
+    /// bounded.
     pub fn count_custom_error(&mut self, code: &str) {
+        let code = &code[..code.floor_char_boundary(ERROR_CODE_BYTES_MAX)];
         let known = self.errors.len() < ERROR_KINDS_MAX || self.errors.contains_key(code);
         self.count_error(if known { code } else { ERROR_OVERFLOW });
     }
