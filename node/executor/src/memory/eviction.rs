@@ -195,6 +195,7 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
             break;
         }
         let now_ms = ex.core.now.unix_ms();
+        let buffered = ex.core.engine.snapshot_file_bytes();
         let allocated = || ex.core.host.used_memory();
         let (rng, fx) = (&mut ex.core.rng, &mut ex.core.fx);
         let Some(bytes) = ex.core.engine.evict_one(now_ms, rng, fx, allocated) else {
@@ -202,7 +203,9 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
             break;
         };
         freed += bytes;
-        ex.memory.buffers.note_drift(bytes);
+        // A victim that a snapshot still needs moves to its buffer, and frees nothing yet.
+        let moved = ex.core.engine.snapshot_file_bytes().abs_diff(buffered);
+        ex.memory.buffers.note_drift(bytes + moved as u64);
         if evicted.is_multiple_of(REFRESH_KEYS) {
             ex.memory.index_allowance.refresh(&ex.core.engine);
         }

@@ -412,3 +412,20 @@ fn names_denials_and_error_codes_evict_no_keys() {
         assert_eq!(client.ask("GET k"), "v", "{command}");
     }
 }
+
+#[test]
+fn eviction_during_a_snapshot_takes_only_what_a_write_needs() {
+    let mut cluster = Cluster::steady();
+    let node = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    client.ok("CONFIG SET maxmemory 48mb maxmemory-policy allkeys-lru rdb-key-save-delay 1000000");
+    for key in 0..70 {
+        if key == 60 {
+            client.run("BGSAVE");
+        }
+        client.run(&format!("SETRANGE {key} 1048576 x"));
+        let keys: usize = client.ask("DBSIZE").parse().expect("a number");
+        assert!(keys >= key.min(35), "{keys} keys after {key} writes");
+    }
+}
