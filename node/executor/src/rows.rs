@@ -56,6 +56,9 @@ pub(crate) fn timeout_ms(ex: &Executor, arg: &[u8]) -> Result<u64, &'static str>
 
 /// Replies with human-readable text, which is a verbatim string in RESP3.
 pub(crate) fn reply_text(ex: &mut Executor, id: ConnId, text: &[u8]) {
+    if !ex.core.admits_reply(id, text.len()) {
+        return;
+    }
     let c = &mut ex.core.conns[id];
     write::verbatim(&mut c.out.buf, c.proto, b"txt", text);
 }

@@ -623,24 +623,30 @@ impl Engine {
     /// Like [`slot_keys`](Self::slot_keys), but also lists a hidden slot.
     pub fn all_slot_keys(&self, db: u16, slot: u16, count: usize) -> Vec<Box<[u8]>> {
         let mut keys = Vec::new();
+        self.each_slot_key(db, slot, count, |key| keys.push(key.into()));
+        keys
+    }
+
+    /// Visits the keys that [`all_slot_keys`](Self::all_slot_keys) returns.
+    pub fn each_slot_key(&self, db: u16, slot: u16, count: usize, mut each: impl FnMut(&[u8])) {
         // In standalone mode, one table holds the keys of all slots.
         let is_split = self.config.cluster;
         let table = if is_split { usize::from(slot) } else { 0 };
         let Some(table) = self.dbs.get(usize::from(db)).and_then(|db| db.table(table)) else {
-            return keys;
+            return;
         };
-        let mut cursor = 0;
-        while keys.len() < count {
+        let (mut cursor, mut left) = (0, count);
+        while left > 0 {
             cursor = table.scan(cursor, &mut |entry| {
-                if keys.len() < count && (is_split || key_slot(entry.key()) == slot) {
-                    keys.push(entry.key().into());
+                if left > 0 && (is_split || key_slot(entry.key()) == slot) {
+                    left -= 1;
+                    each(entry.key());
                 }
             });
             if cursor == 0 {
                 break;
             }
         }
-        keys
     }
 
     /// Returns a digest of all data that matches Valkey's `DEBUG DIGEST`. Expired keys that have

@@ -28,7 +28,6 @@ use crate::journal::JournalPos;
 use holdfast_engine::{Changes, Command, CommandSpec, Flags, Key, key_slot};
 use holdfast_ids::{SLOTS, SlotSet};
 use holdfast_resp::{Memory, UNCHECKED_BYTES};
-use std::collections::BTreeMap;
 
 /// Approximate memory of a prefix in the index, without its bytes.
 const PREFIX_BYTES: usize = 256;
@@ -514,10 +513,7 @@ fn skips_own(core: &Core, tracking: &ClientTracking) -> bool {
 
 /// Encodes the changed keys, except those changed by the client `not`. Returns `None` if no key
 /// remains.
-fn changed_by_others(
-    keys: &BTreeMap<Box<[u8]>, Option<ConnId>>,
-    not: Option<ConnId>,
-) -> Option<Text<'static>> {
+fn changed_by_others(keys: &table::Changed, not: Option<ConnId>) -> Option<Text<'static>> {
     let others = keys.iter().filter(|(_, by)| not.is_none() || **by != not);
     let others: Vec<&[u8]> = others.map(|(key, _)| &**key).collect();
     (!others.is_empty()).then(|| encode_keys(&others))

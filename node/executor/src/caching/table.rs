@@ -8,6 +8,7 @@ use crate::account::{Account, Charge};
 use crate::connection::ConnId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Arc;
 
 type Key = Box<[u8]>;
 
@@ -240,7 +241,7 @@ impl KeyTable {
 }
 
 /// Changed keys, each with the client that changed it last, if any.
-pub(crate) type Changed = BTreeMap<Key, Option<ConnId>>;
+pub(crate) type Changed = BTreeMap<Arc<[u8]>, Option<ConnId>>;
 
 /// The clients that track a prefix, and its keys that changed since the last broadcast.
 #[derive(Debug, Default)]
@@ -288,7 +289,7 @@ impl PrefixTable {
     /// Records a change of `key` under every matching prefix. Uses ordered lookups instead of
     /// scanning all prefixes.
     pub fn on_change(&mut self, key: &[u8], by: Option<ConnId>) {
-        let mut upto = key;
+        let (mut upto, mut shared) = (key, None);
         loop {
             let at_most = (Bound::Unbounded, Bound::Included(upto));
             let Some((prefix, entry)) = self.prefixes.range_mut::<[u8], _>(at_most).next_back()
@@ -296,7 +297,8 @@ impl PrefixTable {
                 return;
             };
             if upto.starts_with(prefix) {
-                if entry.changed.insert(key.into(), by).is_none() && entry.changed.len() == 1 {
+                let name = shared.get_or_insert_with(|| Arc::<[u8]>::from(key)).clone();
+                if entry.changed.insert(name, by).is_none() && entry.changed.len() == 1 {
                     self.pending.insert(prefix.clone());
                 }
                 // Any other matching prefix is shorter.

@@ -80,7 +80,12 @@ fn client_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Ok(text) => text.into_bytes(),
         Err(text) => return ex.core.reply_error(id, &text),
     };
-    text.extend(gathered.unwrap_or_default().text);
+    let gathered = gathered.unwrap_or_default();
+    // The count is that of the nodes that could not list their clients.
+    if gathered.count > 0 {
+        return (ex.core).reply_error(id, "OOM Another node lacks the memory to list its clients");
+    }
+    text.extend(gathered.text);
     reply_text(ex, id, &text);
 }
 

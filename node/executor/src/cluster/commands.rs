@@ -105,9 +105,8 @@ fn cluster_getkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     CurrentKeys::reply(ex, id, |core| {
         let (engine, db) = (&core.engine, core.conns[id].db);
         // The names are copied to a list, and then to a reply that grows by doubling.
-        let sample = engine.slot_keys(db, slot, count.min(64));
-        let bytes: usize = sample.iter().map(|key| 3 * key.len() + 64).sum();
-        let needed = bytes / sample.len().max(1) * count.min(engine.slot_count_in(db, slot));
+        let mut needed = 0;
+        engine.each_slot_key(db, slot, count, |key| needed += 3 * key.len() + 64);
         if needed > (core.host.memory_room() as usize).max(holdfast_resp::UNCHECKED_BYTES) {
             return core.reply_error(id, holdfast_engine::CmdError::NO_MEMORY_TEXT);
         }

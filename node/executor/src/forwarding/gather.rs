@@ -157,6 +157,7 @@ pub(super) fn on_request(
     match argv[..] {
         [_, b"list", ..] => {
             let text = list_clients(ex, caller, &argv, false);
+            response.count = matches!(&text, Err(it) if it.starts_with("OOM ")).into();
             response.text = text.unwrap_or_default().into_bytes();
         }
         [_, b"kill", _, ..] => {

@@ -162,8 +162,11 @@ fn script_exists(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn script_show(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let body = sha_of(argv[2]).and_then(|sha| ex.scripts.cache.body(&sha));
-    match body.map(<[u8]>::to_vec) {
-        Some(body) => write::bulk(ex.core.out(id), &body),
+    if !ex.core.admits_reply(id, body.map_or(0, <[u8]>::len)) {
+        return;
+    }
+    match body {
+        Some(body) => write::bulk(ex.core.out(id), body),
         None => ex.core.reply_error(id, NO_SCRIPT),
     }
 }

@@ -82,6 +82,13 @@ fn write_selector(out: &mut Vec<u8>, selector: &Selector) {
 }
 
 fn getuser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let user = ex.access.users.find(argv[2]);
+    if !ex
+        .core
+        .admits_reply(id, user.map_or(0, |(_, it)| 2 * it.describe().len()))
+    {
+        return;
+    }
     let c = &mut ex.core.conns[id];
     let (out, proto) = (&mut c.out.buf, c.proto);
     let Some((_, user)) = ex.access.users.find(argv[2]) else {
@@ -110,6 +117,10 @@ fn getuser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn list(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
+    let lines = (ex.access.users.iter()).map(|it| it.name().len() + it.describe().len() + 32);
+    if !ex.core.admits_reply(id, lines.sum()) {
+        return;
+    }
     let out = &mut ex.core.conns[id].out.buf;
     let users = ex.access.users.iter();
     write::array(out, users.len());
@@ -120,6 +131,10 @@ fn list(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn users(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
+    let names = ex.access.users.iter().map(|it| it.name().len() + 16);
+    if !ex.core.admits_reply(id, names.sum()) {
+        return;
+    }
     let out = &mut ex.core.conns[id].out.buf;
     let users = ex.access.users.iter();
     write::array(out, users.len());
