@@ -221,7 +221,12 @@ impl Writer {
             chain.log_bytes += bytes;
         }
         let (shard, had_slots) = (chain.shard, has_had_slots(chain));
+        let jumps = Vec::from_iter(chain.timeline.jumps().cloned());
         advance(chain, batch, read);
+        // A catalog that is rebuilt from the segments would lack most jumps.
+        if chain.timeline.jumps().ne(&jumps) {
+            draft.revision += 1;
+        }
         // A server of one node gets its slots only when it becomes a cluster.
         if let Some(server) = &mut draft.catalog.server
             && server.shard == shard

@@ -94,3 +94,26 @@ fn a_writer_whose_manifest_is_damaged_asks_for_a_restart() {
     dir.writer().close().unwrap();
     assert_eq!(dir.faults(), [""; 0]);
 }
+
+#[test]
+fn a_rebuilt_catalog_keeps_the_jumps_of_the_clock() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let Chain { id, shard, end, .. } = Shard::follow(&writer, 1, ALL, 10).write(11).chain();
+    writer.commit().unwrap();
+    // Only the archiver's own clock shows that this time is wrong.
+    let batch = Batch {
+        slots: end.slots,
+        records: vec![record(900_000, Body::Effects("write".into()))],
+        next: Position::after(shard, 900_000, Tag(1)),
+        has_more: false,
+        complete_ms: Some(900_000),
+        clocks: Vec::new(),
+    };
+    writer.append(id, &batch, read_at(12)).unwrap();
+    writer.close().unwrap();
+    let jumps = || dir.archive().catalog().chains[0].timeline.jumps().count();
+    assert_eq!(jumps(), 1);
+    remove(&dir, &[names::MANIFEST]);
+    assert_eq!(jumps(), 1);
+}
