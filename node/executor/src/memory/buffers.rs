@@ -31,17 +31,21 @@ struct SharedStrings {
     slack_bytes: u64,
     /// The used memory at the last scan.
     used_bytes: u64,
+    /// The changes since then that may cancel out in the used memory.
+    drift_bytes: u64,
     next_scan_ms: u64,
 }
 
 impl SharedStrings {
-    fn refresh(&mut self, core: &Core) {
+    fn refresh(&mut self, core: &Core, drift_bytes: u64) {
         if core.budget.sharing.is_empty() {
             *self = SharedStrings::default();
             return;
         }
         let (used_bytes, now_ms) = (core.used_memory(), core.now.mono_ms());
-        if used_bytes.abs_diff(self.used_bytes) <= self.slack_bytes && now_ms < self.next_scan_ms {
+        self.drift_bytes = self.drift_bytes.saturating_add(drift_bytes);
+        let drift = (used_bytes.abs_diff(self.used_bytes)).saturating_add(self.drift_bytes);
+        if drift <= self.slack_bytes && now_ms < self.next_scan_ms {
             return;
         }
         let clients = (core.budget.sharing.iter()).filter_map(|id| core.conns.get(*id));
@@ -56,6 +60,7 @@ impl SharedStrings {
             bytes: unshared.sum::<u64>() + slack_bytes,
             slack_bytes,
             used_bytes,
+            drift_bytes: 0,
             next_scan_ms: now_ms + SCAN_MS,
         };
     }
@@ -98,7 +103,8 @@ pub(super) fn data_bytes(ex: &mut Executor) -> u64 {
 /// Brings [`bytes_for_others`] up to date.
 pub(crate) fn measure_buffers(ex: &mut Executor) {
     ex.core.settle_accounts();
-    ex.memory.buffers.shared_strings.refresh(&ex.core);
+    let last = &mut ex.memory.buffers;
+    last.shared_strings.refresh(&ex.core, last.drift_bytes);
     // Other threads allocate and free buffers meanwhile. Only memory that is in use both before and
     // after the accounts are read can be data.
     let (before, bytes) = (ex.core.used_memory(), bytes_for_others(ex));

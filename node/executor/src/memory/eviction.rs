@@ -18,6 +18,10 @@ const FREE_FIRST: (usize, usize) = (16, 64);
 /// Budget for freeing flushed data when nothing is left to evict.
 const FREE_LAST: (usize, usize) = (64, 1000);
 
+/// The assumed size of a victim while replies share strings. Evicting a shared one frees nothing,
+/// and only a scan of the replies shows that it has stopped being data.
+const SHARED_VICTIM_BYTES: u64 = 64 << 10;
+
 /// A write with more input than this is refused if that input cannot fit.
 const LARGE_INPUT_BYTES: u64 = 1 << 20;
 
@@ -187,6 +191,7 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     let mut freed = 0;
     let mut room = false;
     let mut found = true;
+    let unseen_bytes = SHARED_VICTIM_BYTES * u64::from(!ex.core.budget.sharing.is_empty());
     for evicted in 1..=keys.max(1) {
         // Stop once `excess` bytes have been freed, even if memory is still over the limit. With
         // long keys, invalidations for client-side caches can take as much as the evictions free.
@@ -205,7 +210,9 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
         freed += bytes;
         // A victim that a snapshot still needs moves to its buffer, and frees nothing yet.
         let moved = ex.core.engine.snapshot_file_bytes().abs_diff(buffered);
-        ex.memory.buffers.note_drift(bytes + moved as u64);
+        ex.memory
+            .buffers
+            .note_drift(bytes + moved as u64 + unseen_bytes);
         if evicted.is_multiple_of(REFRESH_KEYS) {
             ex.memory.index_allowance.refresh(&ex.core.engine);
         }

@@ -429,3 +429,25 @@ fn eviction_during_a_snapshot_takes_only_what_a_write_needs() {
         assert!(keys >= key.min(35), "{keys} keys after {key} writes");
     }
 }
+
+#[test]
+fn eviction_of_values_in_an_unread_reply_takes_only_what_a_write_needs() {
+    let mut cluster = Cluster::steady();
+    let node = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(node);
+    let [mut client, mut reader] = [(); 2].map(|()| cluster.client(node));
+    client.ok("CONFIG SET maxmemory 48mb maxmemory-policy allkeys-lru");
+    for key in 0..70 {
+        if key == 60 {
+            // The repeated key fills the socket.
+            let read = expand("MGET < 59 > < NTH >", 60);
+            reader.socket().write_all(&read).expect("a connection");
+            cluster.wait("the read", |_| {
+                client.info("commandstats", "cmdstat_mget").is_some()
+            });
+        }
+        client.run(&format!("SETRANGE {key} 1000000 x"));
+        let keys: usize = client.ask("DBSIZE").parse().expect("a number");
+        assert!(keys >= key.min(35), "{keys} keys after {key} writes");
+    }
+}
