@@ -162,6 +162,8 @@ struct Transfer {
 struct Departures {
     /// The time of the last one before the cut.
     before_cut_ms: Option<u64>,
+    /// Its log index and place, unless the key has returned before the cut.
+    away_since: Option<(u64, u32)>,
     /// The number of those after the cut that have not been paired.
     after_cut: u32,
     has_arrived: bool,
@@ -241,18 +243,54 @@ impl Pass {
                     self.unknown_ms
                         .extend(slots.map(|it| (party.route_out(it.0), u64::MAX)));
                 }
-                Body::Effects(effects) => each_departure(party, effects, |transfer, place| {
-                    if open.contains(transfer.route.slot) && self.includes(&transfer) {
-                        let departures = self.departures.entry(transfer).or_default();
-                        match party.is_after_cut(&record, place) {
-                            true => departures.after_cut += 1,
-                            false => departures.before_cut_ms = record.time_ms,
+                Body::Effects(effects) => {
+                    each_departure(party, effects, |transfer, place| {
+                        if open.contains(transfer.route.slot) && self.includes(&transfer) {
+                            let departures = self.departures.entry(transfer).or_default();
+                            match party.is_after_cut(&record, place) {
+                                true => departures.after_cut += 1,
+                                false => {
+                                    departures.before_cut_ms = record.time_ms;
+                                    departures.away_since = Some((record.index, place));
+                                }
+                            }
                         }
-                    }
-                })?,
+                    })?;
+                    self.note_returns(party, &record, effects)?;
+                }
             }
         }
         Ok(())
+    }
+
+    /// A key that has returned before the cut is not in transit, even if it is sent again later.
+    fn note_returns(
+        &mut self,
+        party: &Party<'_, '_>,
+        record: &Record,
+        effects: &[u8],
+    ) -> Result<(), Error> {
+        if self.departures.is_empty() {
+            return Ok(());
+        }
+        each_effect(effects, |effect| {
+            if !party.is_after_cut(record, effect.place)
+                && let Some(back) = arrival(party, record, effect)
+            {
+                let (route, key) = (party.route_out(back.route.slot), back.key);
+                let first = Transfer {
+                    route,
+                    key,
+                    fingerprint: Fingerprint::default(),
+                };
+                let all = self.departures.range_mut(first..);
+                for (_, it) in all.take_while(|(it, _)| (it.route, it.key) == (route, key)) {
+                    it.away_since
+                        .take_if(|at| *at < (record.index, effect.place));
+                }
+            }
+            Ok(())
+        })
     }
 
     fn read_arrivals(
@@ -310,7 +348,7 @@ impl Pass {
         let unknown_ms = self.unknown_ms.get(&transfer.route);
         match self.departures.get_mut(transfer) {
             Some(it) if it.after_cut > 0 => it.after_cut -= 1,
-            Some(it) if it.before_cut_ms.is_some() => store(effect, &mut transit.paired)?,
+            Some(it) if it.away_since.is_some() => store(effect, &mut transit.paired)?,
             None if unknown_ms.is_some_and(|it| time_ms <= Some(*it)) => {
                 let first = || (0, effect.argv[1].to_vec());
                 transit.summary.unpaired.get_or_insert_with(first).0 += 1;

@@ -230,6 +230,22 @@ fn a_retried_migration_adds_nothing_to_an_earlier_point() {
 }
 
 #[test]
+fn a_key_that_has_returned_is_no_longer_in_transit() {
+    let mut shards = cluster();
+    let [source, target] = &mut shards;
+    source.run("SET {m}1 same");
+    open(source, target);
+    migrate("{m}1", source, target);
+    migrate("{m}1", target, source);
+    source.run("DEL {m}1");
+    let cuts = shards.each_ref().map(|it| Cut::Before(it.position()));
+    let [source, target] = &mut shards;
+    source.run("SET {m}1 same");
+    send(b"RESTORE-ASKING", "{m}1", source, target);
+    assert_eq!(names(&restored(&shards, cuts).0), "stays {m}2 {m}3");
+}
+
+#[test]
 fn a_key_that_is_sent_repeatedly_or_back_survives_every_pair_of_cuts() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
