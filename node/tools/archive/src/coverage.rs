@@ -1,5 +1,6 @@
 //! Decides when the chains of several shards form a backup, and for which range of time.
 
+use crate::timeline::TOLERANCE_MS;
 use crate::{Backup, Catalog, Chain, ChainState, Kind, Mark, names};
 use holdfast_ids::{SLOTS, ShardId, SlotSet};
 use std::cmp::Ordering;
@@ -152,6 +153,20 @@ impl Catalog {
         }
     }
 
+    /// Returns the end of an open backup that cannot advance. A progress marker may have taken it
+    /// just past the start of a migration without a target, where no restore succeeds.
+    fn stalled_end_ms(&self, open: &Backup) -> u64 {
+        if self.slot_without_target(ChainState::Following).is_none() {
+            return open.until_ms;
+        }
+        let earliest_ms = open.from_ms.max(open.until_ms.saturating_sub(TOLERANCE_MS));
+        self.chains_in(open)
+            .filter(|it| it.end.slots.all_migrating().next().is_some())
+            .filter_map(|it| it.moves.migrating_ms.checked_sub(1))
+            .filter(|ms| *ms >= earliest_ms)
+            .fold(open.until_ms, u64::min)
+    }
+
     /// Returns the time from which no slot was in a shard whose history `chains` lack.
     fn covered_from_ms(&self, chains: &[&Chain]) -> Option<u64> {
         let starts = chains.iter().map(|it| start(it));
@@ -176,6 +191,7 @@ impl Catalog {
         self.backups[at].is_exact = false;
         let open = &self.backups[at];
         let Some(covered) = covered.filter(|it| it.until_ms >= self.earliest_end_ms(open)) else {
+            self.backups[at].until_ms = self.stalled_end_ms(open);
             return false;
         };
         if self.has_missed_shard(&covered, open) {

@@ -18,7 +18,7 @@ pub struct Moves {
     /// The start and end of each period with a key-by-key migration that did not change the owner.
     pub aborts_ms: Vec<[u64; 2]>,
     /// Since when some slot has been `MIGRATING`, or 0 if that precedes the chain.
-    migrating_ms: u64,
+    pub(crate) migrating_ms: u64,
 }
 
 impl Moves {

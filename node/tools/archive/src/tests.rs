@@ -569,6 +569,27 @@ fn a_backup_waits_for_the_target_of_a_key_by_key_migration() {
 }
 
 #[test]
+fn a_backup_ends_before_a_migration_that_a_marker_has_overtaken() {
+    let dir = Directory::new();
+    let writer = dir.writer();
+    let (slot, node) = (7, NodeId([9; 20]));
+    let source = Shard::follow(&writer, 1, ALL, 10).write(20);
+    let Chain { id, end, .. } = source.chain();
+    let marker = Batch {
+        slots: end.slots,
+        records: Vec::new(),
+        next: end.position,
+        has_more: false,
+        complete_ms: Some(30),
+        clocks: Vec::new(),
+    };
+    writer.append(id, &marker, read_at(30)).unwrap();
+    assert_eq!(dir.ranges(&writer), [(10, 30)]);
+    source.mark(30, SlotRecord::SetMigrating { slot, node });
+    assert_eq!(dir.ranges(&writer), [(10, 29)]);
+}
+
+#[test]
 fn a_shard_that_came_and_went_unseen_leaves_a_gap() {
     let dir = Directory::new();
     let writer = dir.writer();
