@@ -101,6 +101,9 @@ fn run_seed(seed: u64) -> Option<()> {
         if round == 0 {
             let preamble = if seed % 4 < 2 { "yes" } else { "no" };
             client.ok(&format!("CONFIG SET aof-use-rdb-preamble {preamble}"));
+            // Without the preamble, Redis 8.8's child crashes at a vector set, and the old files stay
+            // in use. Its crash report can hang, which would block the full syncs.
+            client.ok("CONFIG SET crash-log-enabled no");
             client.ask("BGREWRITEAOF");
         }
         for replica in [theirs, plain, durable] {
