@@ -15,7 +15,7 @@ use crate::{Effect, Error, History, Key, Summary, each_effect};
 use holdfast_engine::{ValueCodec, key_slot};
 use holdfast_feed::migrated::{self, Fingerprint};
 use holdfast_feed::{Body, Record, ShardSlots, SlotChange};
-use holdfast_ids::SlotSet;
+use holdfast_ids::{ShardId, SlotSet};
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::parse_i64;
 use std::cell::OnceCell;
@@ -157,13 +157,34 @@ struct Transfer {
     fingerprint: Fingerprint,
 }
 
+/// Where an effect is logged.
+#[derive(Clone, Copy)]
+struct Logged {
+    shard: ShardId,
+    db: u16,
+    /// The log index, and the place in its record.
+    at: (u64, u32),
+}
+
+impl Logged {
+    fn new(party: &Party<'_, '_>, record: &Record, db: u16, place: u32) -> Logged {
+        let (shard, at) = (party.shard.reached.position.shard, (record.index, place));
+        Logged { shard, db, at }
+    }
+
+    /// Returns whether `other` is later in the same database of the same shard.
+    fn precedes(self, other: Logged) -> bool {
+        (self.shard, self.db) == (other.shard, other.db) && self.at < other.at
+    }
+}
+
 /// A value can depart repeatedly if a migration is aborted and retried.
 #[derive(Default)]
 struct Departures {
     /// The time of the last one before the cut.
     before_cut_ms: Option<u64>,
-    /// Its log index and place, unless the key has returned before the cut.
-    away_since: Option<(u64, u32)>,
+    /// Where it is logged, unless the key has returned before the cut.
+    away_since: Option<Logged>,
     /// The number of those after the cut that have not been paired.
     after_cut: u32,
     has_arrived: bool,
@@ -244,14 +265,15 @@ impl Pass {
                         .extend(slots.map(|it| (party.route_out(it.0), u64::MAX)));
                 }
                 Body::Effects(effects) => {
-                    each_departure(party, effects, |transfer, place| {
+                    each_departure(party, effects, |transfer, db, place| {
                         if open.contains(transfer.route.slot) && self.includes(&transfer) {
                             let departures = self.departures.entry(transfer).or_default();
                             match party.is_after_cut(&record, place) {
                                 true => departures.after_cut += 1,
                                 false => {
                                     departures.before_cut_ms = record.time_ms;
-                                    departures.away_since = Some((record.index, place));
+                                    departures.away_since =
+                                        Some(Logged::new(party, &record, db, place));
                                 }
                             }
                         }
@@ -283,10 +305,10 @@ impl Pass {
                     key,
                     fingerprint: Fingerprint::default(),
                 };
+                let returned = Logged::new(party, record, effect.db, effect.place);
                 let all = self.departures.range_mut(first..);
                 for (_, it) in all.take_while(|(it, _)| (it.route, it.key) == (route, key)) {
-                    it.away_since
-                        .take_if(|at| *at < (record.index, effect.place));
+                    it.away_since.take_if(|at| at.precedes(returned));
                 }
             }
             Ok(())
@@ -389,29 +411,29 @@ fn close(open: &mut SlotSet, change: &SlotChange) {
     open.remove_all(&change.gained);
 }
 
-/// Calls `each` with every departure in a record's effects, and its place.
+/// Calls `each` with every departure in a record's effects, and its database and place.
 fn each_departure(
     party: &Party<'_, '_>,
     effects: &[u8],
-    mut each: impl FnMut(Transfer, u32),
+    mut each: impl FnMut(Transfer, u16, u32),
 ) -> Result<(), Error> {
     let mut deleted = Vec::new();
     each_effect(effects, |effect| {
         let fingerprints = migrated::parse(effect.argv).unwrap_or_default();
-        for ((slot, key), &fingerprint) in deleted.drain(..).zip(fingerprints) {
+        for ((db, slot, key), &fingerprint) in deleted.drain(..).zip(fingerprints) {
             let route = party.route_out(slot);
             let transfer = Transfer {
                 route,
                 key,
                 fingerprint,
             };
-            each(transfer, effect.place);
+            each(transfer, db, effect.place);
         }
         if effect.is("del") {
             deleted.extend(
                 effect.argv[1..]
                     .iter()
-                    .map(|it| (key_slot(it), hash_of(it))),
+                    .map(|it| (effect.db, key_slot(it), hash_of(it))),
             );
         }
         Ok(())
