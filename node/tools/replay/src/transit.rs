@@ -183,8 +183,10 @@ impl Logged {
 struct Departures {
     /// The time of the last one before the cut.
     before_cut_ms: Option<u64>,
-    /// Where it is logged, unless the key has returned before the cut.
+    /// Where it is logged.
     away_since: Option<Logged>,
+    /// The transfer that has sent the key back since, before the cut.
+    returned_by: Option<Transfer>,
     /// The number of those after the cut that have not been paired.
     after_cut: u32,
     has_arrived: bool,
@@ -274,6 +276,7 @@ impl Pass {
                                     departures.before_cut_ms = record.time_ms;
                                     departures.away_since =
                                         Some(Logged::new(party, &record, db, place));
+                                    departures.returned_by = None;
                                 }
                             }
                         }
@@ -308,7 +311,9 @@ impl Pass {
                 let returned = Logged::new(party, record, effect.db, effect.place);
                 let all = self.departures.range_mut(first..);
                 for (_, it) in all.take_while(|(it, _)| (it.route, it.key) == (route, key)) {
-                    it.away_since.take_if(|at| at.precedes(returned));
+                    if it.away_since.is_some_and(|at| at.precedes(returned)) {
+                        it.returned_by = Some(back);
+                    }
                 }
             }
             Ok(())
@@ -368,9 +373,14 @@ impl Pass {
         transit: &mut Transit<'_, '_>,
     ) -> Result<(), Error> {
         let unknown_ms = self.unknown_ms.get(&transfer.route);
+        // A copy that was sent back leaves the key where it is.
+        let back = self.departures.get(transfer).and_then(|it| it.returned_by);
+        let has_returned = back.is_some_and(|it| self.departures.contains_key(&it));
         match self.departures.get_mut(transfer) {
             Some(it) if it.after_cut > 0 => it.after_cut -= 1,
-            Some(it) if it.away_since.is_some() => store(effect, &mut transit.paired)?,
+            Some(it) if it.before_cut_ms.is_some() && !has_returned => {
+                store(effect, &mut transit.paired)?
+            }
             None if unknown_ms.is_some_and(|it| time_ms <= Some(*it)) => {
                 let first = || (0, effect.argv[1].to_vec());
                 transit.summary.unpaired.get_or_insert_with(first).0 += 1;

@@ -246,6 +246,18 @@ fn a_key_that_has_returned_is_no_longer_in_transit() {
 }
 
 #[test]
+fn a_key_stays_in_transit_if_only_a_copy_returns() {
+    let mut shards = cluster();
+    let [source, target] = &mut shards;
+    open(source, target);
+    let before = Cut::Before(target.position());
+    migrate("{m}1", source, target);
+    send(b"RESTORE-ASKING", "{m}1", target, source);
+    source.run("DEL {m}1");
+    assert_eq!(names(&restored(&shards, [Cut::End, before]).0), ALL);
+}
+
+#[test]
 fn a_key_that_is_sent_repeatedly_or_back_survives_every_pair_of_cuts() {
     let mut shards = cluster();
     let [source, target] = &mut shards;
