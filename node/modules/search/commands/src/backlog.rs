@@ -72,6 +72,14 @@ impl Expiring {
         }
     }
 
+    pub fn len(&self) -> usize {
+        self.by_time.len()
+    }
+
+    pub fn first_ms(&self) -> Option<u64> {
+        self.by_time.first().map(|it| it.0)
+    }
+
     /// Iterates over the keys with an expired field.
     pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
         let due = self.by_time.iter().take_while(move |it| it.0 < now_ms);

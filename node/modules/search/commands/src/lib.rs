@@ -9,7 +9,8 @@
 //! | file | contents |
 //! |---|---|
 //! | `definitions.rs` | indexes, aliases, synonyms and dictionaries in the catalog |
-//! | `state.rs` | all indexes of an engine, kept in sync with the catalog |
+//! | `state.rs`, `built.rs` | all indexes of an engine, kept in sync with the catalog |
+//! | `indexes.rs`, `prefixes.rs`, `roster.rs` | which indexes a write or a turn visits |
 //! | `live.rs`, `backlog.rs` | one index and its pending keys |
 //! | `shortage.rs` | documents for which the host has no memory |
 //! | `pace.rs`, `saved.rs` | backpressure; the records of the graph file |
@@ -25,15 +26,19 @@
 
 mod aggregate;
 mod backlog;
+mod built;
 mod commands;
 mod definitions;
 mod figures;
 mod foreign;
+mod indexes;
 mod lifetime;
 mod live;
 mod pace;
+mod prefixes;
 mod query;
 mod reader;
+mod roster;
 mod rows;
 mod saved;
 mod settings;

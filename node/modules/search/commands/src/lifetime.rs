@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 
 /// A longer gap between two checks restarts the timer: the node may have been a replica in the
 /// meantime, and so missed the queries.
-const PAUSE_MAX_MS: u64 = 5000;
+pub(crate) const PAUSE_MAX_MS: u64 = 5000;
 
 #[derive(Default)]
 pub(crate) struct Lifetime {
     span_ms: u64,
     /// The expiry time, or `None` if the index has been used since the last check.
     end_ms: Option<u64>,
-    checked_ms: u64,
+    pub checked_ms: u64,
     pub is_paused: bool,
     /// Whether the index has expired and its documents are being deleted.
     pub is_over: bool,
@@ -47,6 +47,11 @@ impl Lifetime {
 
     pub fn spares(&self, key: &[u8]) -> bool {
         self.spared.contains(key)
+    }
+
+    /// Returns the time before which a check has no effect.
+    pub fn due_ms(&self) -> u64 {
+        self.end_ms.filter(|_| !self.is_paused).unwrap_or(0)
     }
 
     pub fn left_ms(&self, now_ms: u64) -> u64 {

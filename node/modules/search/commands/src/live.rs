@@ -88,7 +88,7 @@ struct Overflow {
 
 /// An index together with the state that keeps it in sync with the keyspace.
 pub(crate) struct Live {
-    db: u16,
+    pub db: u16,
     /// Shared with the running queries, which keep it *frozen*.
     pub index: Arc<Index>,
     reader: Reader,
@@ -273,6 +273,9 @@ impl Live {
 
     /// Estimates the memory of the documents whose keys have changed since they were indexed.
     pub fn pending_memory(&self) -> usize {
+        if self.pending.len() == 0 {
+            return 0;
+        }
         let docs = self.index.len();
         let per_doc = self.index.memory().saturating_sub(self.vacant_memory()) / docs.max(1);
         per_doc * self.pending.len().min(docs)
@@ -357,8 +360,9 @@ impl Live {
             && !self.lacks_memory()
     }
 
+    /// Queues a changed key, which the index must cover.
     pub fn on_key(&mut self, key: &[u8]) {
-        if self.is_lost || !self.index.schema().covers(key) || self.is_fresh() {
+        if self.is_lost || self.is_fresh() {
             return;
         }
         if let Some(overflow) = &mut self.overflow {
@@ -396,8 +400,7 @@ impl Live {
     /// when none is left, drops the index.
     pub fn expired(&mut self, name: &[u8], engine: &Engine, now_ms: u64) -> Option<Vec<Vec<u8>>> {
         self.restart_unchecked_lifetime(now_ms);
-        // In a cluster, a single shard cannot decide that the index has expired.
-        if engine.config().cluster || !self.lifetime.as_mut()?.check(now_ms) {
+        if !self.lifetime.as_mut()?.check(now_ms) {
             return None;
         }
         if self.index.is_empty() {
@@ -437,14 +440,13 @@ impl Live {
         self.pace.is_full(self.pending.len()) && !self.is_frozen()
     }
 
-    /// Returns whether a write to `key` should wait for background steps. `None` is any key.
-    pub fn holds_write(&mut self, key: Option<&[u8]>) -> bool {
-        key.is_none_or(|key| self.index.schema().covers(key))
-            && match self.is_frozen() {
-                _ if self.is_expiring() => true,
-                true => !self.pace.admits_frozen(self.pending.len()),
-                false => !self.pace.admit(self.pending.len()),
-            }
+    /// Returns whether a write to a covered key should wait for background steps.
+    pub fn holds_write(&mut self) -> bool {
+        match self.is_frozen() {
+            _ if self.is_expiring() => true,
+            true => !self.pace.admits_frozen(self.pending.len()),
+            false => !self.pace.admit(self.pending.len()),
+        }
     }
 
     /// Returns whether the index has been built, but has since fallen far behind the writes or
@@ -470,6 +472,22 @@ impl Live {
     /// index is behind.
     pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
         self.expiring.due(now_ms).take(DUE_MAX + 1)
+    }
+
+    /// Returns a time up to which expired fields cannot put the index behind, if they ever can.
+    pub fn mass_expiry_ms(&self) -> Option<u64> {
+        self.expiring
+            .first_ms()
+            .filter(|_| self.expiring.len() > DUE_MAX)
+    }
+
+    /// Returns whether an index that is up to date has other work, or waits for something.
+    pub fn needs_steps(&mut self, now_ms: u64) -> bool {
+        self.is_frozen()
+            || self.lacks_memory()
+            || self.is_expiring()
+            || self.mass_expiry_ms().is_some_and(|it| it < now_ms)
+            || self.repair(&mut 0)
     }
 
     /// Estimates the fraction of keys indexed, from 0 to 1. Only a complete index reports 1.

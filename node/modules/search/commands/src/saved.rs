@@ -10,6 +10,7 @@ use holdfast_engine::Engine;
 use holdfast_engine::derived::{Cache, CacheLoader, CacheStatus, MemoryGauge, Saved};
 use holdfast_index::{GraphLoader, SaveCursor};
 
+use crate::built::Built;
 use crate::live::Live;
 use crate::shortage::BACKFILL_MARGIN_BYTES;
 use crate::state::State;
@@ -88,50 +89,52 @@ impl Cache for State {
 
     fn begin_load(&mut self) -> Option<Box<dyn CacheLoader>> {
         let mut loaders = Vec::new();
-        for (db, name, live) in self.indexes.named() {
-            if live.lookup == Lookup::Wanted {
-                live.lookup = Lookup::Running;
-                loaders.push((prefix(db, name), live.index.graph_loader(), live.memory));
-            }
-        }
+        self.indexes
+            .roster
+            .for_each_active(|Built { live, name, .. }| {
+                if live.lookup == Lookup::Wanted {
+                    live.lookup = Lookup::Running;
+                    loaders.push((
+                        prefix(live.db, name),
+                        live.index.graph_loader(),
+                        live.memory,
+                    ));
+                }
+            });
         (!loaders.is_empty()).then(|| Box::new(Loader(loaders)) as _)
     }
 
     fn end_load(&mut self, loader: Option<&mut dyn CacheLoader>) -> usize {
         let loader = loader.and_then(|it| (it as &mut dyn Any).downcast_mut::<Loader>());
         let loaders = loader.map_or(&mut [][..], |it| &mut it.0);
-        let waiting = self
-            .indexes
-            .named()
-            .filter(|it| it.2.lookup == Lookup::Running);
-        let restored = waiting.map(|(db, name, live)| {
-            let prefix = prefix(db, name);
-            let own = loaders.iter_mut().find(|it| it.0 == prefix);
-            live.restore(own.map(|it| &mut it.1))
-        });
-        restored.sum()
+        let mut restored = 0;
+        self.indexes
+            .roster
+            .for_each_active(|Built { live, name, .. }| {
+                if live.lookup == Lookup::Running {
+                    let prefix = prefix(live.db, name);
+                    let own = loaders.iter_mut().find(|it| it.0 == prefix);
+                    restored += live.restore(own.map(|it| &mut it.1));
+                }
+            });
+        restored
     }
 
     fn status(&mut self, engine: &Engine) -> Option<CacheStatus> {
         self.sync(engine);
-        let (mut items, mut changes) = (0, self.saving.past_changes);
-        for (.., live) in self.indexes.named() {
-            if live.lookup != Lookup::Done {
-                return None;
-            }
-            let counts = live.index.graph_counts();
-            changes += counts.insertions + counts.removals;
-            items += live.index.graph_len() as u64;
-        }
-        Some(CacheStatus { items, changes })
+        let roster = &self.indexes.roster;
+        let totals = roster.totals();
+        let is_loaded = roster.active().all(|it| it.live.lookup == Lookup::Done);
+        is_loaded.then_some(CacheStatus {
+            items: totals.vectors as u64,
+            changes: self.saving.past_changes + totals.graph_changes,
+        })
     }
 
     fn begin_save(&mut self) {
-        let large = self
-            .indexes
-            .named()
-            .filter(|it| it.2.index.graph_len() >= VECTORS_MIN);
-        let left = large.map(|(db, name, _)| (db, name.to_vec(), SaveCursor::default()));
+        let all = self.indexes.roster.all().iter();
+        let large = all.filter(|it| it.live.index.graph_len() >= VECTORS_MIN);
+        let left = large.map(|it| (it.live.db, it.name.clone(), SaveCursor::default()));
         self.saving.left = Some(left.collect());
     }
 

@@ -1,8 +1,6 @@
 //! The search state of an engine: all its indexes, kept in sync with the catalog and the keyspace.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use holdfast_engine::catalog::{Kind, Scoped};
+use holdfast_engine::catalog::Kind;
 use holdfast_engine::derived::{Cache, Derived, Request};
 use holdfast_engine::task::Tasks;
 use holdfast_engine::{CommandSpec, Engine};
@@ -10,9 +8,10 @@ use holdfast_heap::{Mover, Relocate};
 use holdfast_index::Scratch;
 
 use crate::aggregate::Cursors;
+use crate::built::Built;
 use crate::commands::indexes::early_deletions;
-use crate::definitions::{Definitions, Name, schema_in, split_part};
-use crate::live::Live;
+use crate::definitions::{Definitions, Name};
+use crate::indexes::Indexes;
 use crate::rows::{Class, needs_documents};
 use crate::saved::Saving;
 use crate::settings::Settings;
@@ -21,91 +20,7 @@ use crate::sliced::Paused;
 
 /// Work budget of one background step between commands.
 const STEP_US: usize = 100;
-/// The memory that the key queues of a database's indexes may take even if the host has no room.
-const QUEUES_BYTES: usize = 4 << 20;
 const LOGGED_NAME_BYTES: usize = 128;
-
-/// An index and the definitions it was built from.
-struct Built {
-    live: Live,
-    body: Vec<u8>,
-    synonyms: BTreeSet<Vec<u8>>,
-}
-
-impl Built {
-    /// Applies additive definition changes in place. Returns `false` if the index must be rebuilt
-    /// instead.
-    fn follow(&mut self, definitions: Definitions<'_>, name: &[u8], body: &[u8]) -> bool {
-        if self.body != body {
-            if !schema_in(body).is_some_and(|schema| self.live.extend(&schema)) {
-                return false;
-            }
-            self.body = body.to_vec();
-        }
-        let mut count = 0;
-        for (synonym, _) in definitions.list(&Name::synonyms(name)) {
-            count += 1;
-            self.add_synonym(synonym);
-        }
-        count == self.synonyms.len() && !self.live.is_lost()
-    }
-
-    /// Returns whether the index is valid and its definitions have not changed.
-    fn is_current(&self, definitions: Definitions<'_>, name: &[u8]) -> bool {
-        let synonyms = definitions.list(&Name::synonyms(name)).map(|it| it.0);
-        !self.live.is_lost()
-            && definitions.get(&Name::index(name)) == Some(&self.body[..])
-            && synonyms.eq(self.synonyms.iter().map(Vec::as_slice))
-    }
-
-    fn add_synonym(&mut self, synonym: &[u8]) {
-        if !self.synonyms.contains(synonym) {
-            self.synonyms.insert(synonym.to_vec());
-            if let Some((group, word)) = split_part(synonym) {
-                self.live.index_mut().add_synonyms(group, &[word]);
-            }
-        }
-    }
-}
-
-/// Indexes by database and name.
-#[derive(Default)]
-pub(crate) struct Indexes(BTreeMap<u16, BTreeMap<Vec<u8>, Built>>);
-
-impl Indexes {
-    pub fn get(&mut self, db: u16, name: &[u8]) -> Option<&mut Live> {
-        Some(&mut self.0.get_mut(&db)?.get_mut(name)?.live)
-    }
-
-    /// Handles one added or replaced definition. Returns `false` if it defines an index, which
-    /// requires a full sync.
-    fn note_put(&mut self, full_name: &[u8]) -> bool {
-        let Some((db, name)) = Scoped::split_name(full_name) else {
-            return false;
-        };
-        if let Some((index, synonym)) = Name::split_synonym(name)
-            && let Some(built) = self.0.get_mut(&db).and_then(|it| it.get_mut(index))
-        {
-            built.add_synonym(synonym);
-        }
-        !Name::is_index(name)
-    }
-
-    /// Iterates over all indexes, each with its database and name.
-    pub fn named(&mut self) -> impl Iterator<Item = (u16, &[u8], &mut Live)> {
-        self.0.iter_mut().flat_map(|(db, named)| {
-            named
-                .iter_mut()
-                .map(|(name, it)| (*db, &name[..], &mut it.live))
-        })
-    }
-
-    /// Iterates over the indexes of one database, or of all databases if `db` is `None`.
-    fn of(&mut self, db: Option<u16>) -> impl Iterator<Item = &mut Live> {
-        let dbs = self.0.range_mut(db.unwrap_or(0)..=db.unwrap_or(u16::MAX));
-        dbs.flat_map(|(_, named)| named.values_mut().map(|it| &mut it.live))
-    }
-}
 
 /// The engine's derived state for search.
 #[derive(Default)]
@@ -122,8 +37,6 @@ pub(crate) struct State {
     synced: Option<u64>,
     /// Dropped or replaced indexes that are waiting to be freed.
     retired: Vec<Built>,
-    /// The index at which the next step starts, for round-robin fairness.
-    next: usize,
     /// Describes the first index that lacked memory at the last step.
     shortage: Option<String>,
 }
@@ -147,7 +60,7 @@ impl State {
         }
         self.versions.clear();
         self.paused.discard(|db, name| {
-            let built = self.indexes.0.get(&db).and_then(|it| it.get(name));
+            let built = self.indexes.find(db, name);
             !built.is_some_and(|it| it.is_current(Definitions::of(engine, db), name))
         });
         let put = before.and_then(|changes| catalog.put_since(changes));
@@ -155,24 +68,26 @@ impl State {
             return;
         }
         let (retired, is_cached) = (self.retired.len(), self.saving.is_enabled);
-        let mut old = std::mem::take(&mut self.indexes).0;
+        let mut old = self.indexes.take_all().into_iter().peekable();
+        let mut dropped = Vec::new();
         for db in (0..=u16::MAX).take(engine.databases_len()) {
             let definitions = Definitions::of(engine, db);
             for (name, body) in definitions.list(&Name::indexes()) {
-                let mut built = old.get_mut(&db).and_then(|named| named.remove(name));
+                dropped.extend(std::iter::from_fn(|| {
+                    old.next_if(|it| it.id() < (db, name))
+                }));
+                let mut built = old.next_if(|it| it.id() == (db, name));
                 let outdated = built.take_if(|it| !it.follow(definitions, name, body));
                 self.retired.extend(outdated);
-                if let Some(built) = built.or_else(|| build(engine, db, name, body, is_cached)) {
-                    let named = self.indexes.0.entry(db).or_default();
-                    named.insert(name.to_vec(), built);
+                if let Some(built) = built.or_else(|| Built::new(engine, db, name, body, is_cached))
+                {
+                    self.indexes.push(built);
                 }
             }
         }
-        for (db, named) in old {
-            for (name, built) in named {
-                self.cursors.drop_index(db, &name);
-                self.retired.push(built);
-            }
+        for built in dropped.into_iter().chain(old) {
+            self.cursors.drop_index(built.live.db, &built.name);
+            self.retired.push(built);
         }
         for built in &self.retired[retired..] {
             self.saving.on_retired(&built.live);
@@ -180,47 +95,26 @@ impl State {
     }
 }
 
-/// Creates an empty index with a pending backfill. Returns `None` if the definition cannot be
-/// decoded.
-fn build(engine: &Engine, db: u16, name: &[u8], body: &[u8], is_cached: bool) -> Option<Built> {
-    let [seed, _] = engine.config().hash_seed;
-    let mut built = Built {
-        live: Live::new(db, schema_in(body)?, seed, engine.derived_memory())?,
-        body: body.to_vec(),
-        synonyms: BTreeSet::new(),
-    };
-    built.follow(Definitions::of(engine, db), name, body);
-    if is_cached {
-        built.live.expect_saved_graphs();
-    }
-    Some(built)
-}
-
 impl Derived for State {
     fn is_active(&self) -> bool {
-        !self.indexes.0.is_empty() || !self.retired.is_empty() || self.cursors.len() > 0
+        !self.indexes.roster.all().is_empty() || !self.retired.is_empty() || self.cursors.len() > 0
     }
 
     fn on_key(&mut self, db: u16, key: &[u8]) {
-        let count = self.indexes.0.get(&db).map_or(0, BTreeMap::len);
-        let allowed = QUEUES_BYTES / count.max(1);
-        for live in self.indexes.of(Some(db)) {
-            live.on_key(key);
-            live.limit_queues(allowed);
-            if live.is_lost() {
-                self.synced = None;
-            }
+        if self.indexes.on_key(db, key) {
+            self.synced = None;
         }
     }
 
     fn on_database(&mut self, db: Option<u16>) {
         self.paused.discard(|own, _| db.is_none_or(|it| it == own));
-        self.indexes.of(db).for_each(Live::lose);
-        self.synced = None;
+        if self.indexes.lose(db) {
+            self.synced = None;
+        }
     }
 
     fn after_command(&mut self, _: &Engine, _: u64) {
-        self.indexes.of(None).for_each(|it| it.pace.after_write());
+        self.indexes.after_write();
     }
 
     fn step(&mut self, engine: &mut Engine, now_ms: u64) -> bool {
@@ -229,33 +123,27 @@ impl Derived for State {
         if !self.retired.is_empty() {
             engine.free_elsewhere(std::mem::take(&mut self.retired));
         }
-        for live in self.indexes.of(None) {
-            live.pace.on_step();
-            live.restart_unchecked_lifetime(now_ms);
-            if live.is_lost() {
-                self.synced = None;
-            }
+        if self.indexes.begin_step(now_ms) {
+            self.synced = None;
         }
-        let (first, mut budget_us) = (self.next, STEP_US);
-        let mut advance = |(_, live): &mut (usize, &mut Live)| {
+        let mut budget_us = STEP_US;
+        let is_finished = self.indexes.roster.step(now_ms, |live| {
             // Unless the index is behind, do not reindex hashes with expired fields here. The next
             // query does that, because it must delete the fields before it omits them from its
             // results.
             let at_ms = if live.is_behind(now_ms) { now_ms } else { 0 };
-            !live.is_frozen() && !live.advance(engine, at_ms, &mut budget_us)
-        };
-        let mut unfinished_in = |from: usize, count: usize| {
-            let mut some = self.indexes.of(None).enumerate().skip(from).take(count);
-            some.find_map(|mut it| advance(&mut it).then_some(it.0))
-        };
-        let unfinished = unfinished_in(first, usize::MAX).or_else(|| unfinished_in(0, first));
-        self.next = unfinished.map_or(0, |at| at + 1);
-        let short = self.indexes.named().find(|it| it.2.lacks_memory());
-        self.shortage = short.map(|(db, name, _)| {
+            live.is_frozen() || live.advance(engine, at_ms, &mut budget_us)
+        });
+        let short = self
+            .indexes
+            .roster
+            .active()
+            .filter(|it| it.live.lacks_memory());
+        self.shortage = short.map(Built::id).min().map(|(db, name)| {
             let name = name[..name.len().min(LOGGED_NAME_BYTES)].escape_ascii();
             format!("search index '{name}' in database {db}")
         });
-        unfinished.is_some()
+        !is_finished
     }
 
     fn shortage(&self) -> Option<&str> {
@@ -264,22 +152,21 @@ impl Derived for State {
 
     fn tidy(&mut self) -> bool {
         let mut budget_us = STEP_US;
-        self.indexes.of(None).any(|it| it.repair(&mut budget_us))
+        let repair = |_, it: &mut Built| it.live.repair(&mut budget_us).then_some(());
+        self.indexes.roster.find_active(repair).is_some()
     }
 
     fn is_backlogged(&self) -> bool {
-        let mut all = self.indexes.0.values().flat_map(BTreeMap::values);
-        all.any(|it| it.live.is_full())
+        self.indexes.roster.active().any(|it| it.live.is_full())
     }
 
     fn holds_write(&mut self, db: u16, key: Option<&[u8]>) -> bool {
-        self.indexes.of(Some(db)).any(|it| it.holds_write(key))
+        self.indexes.holds_write(db, key)
     }
 
     fn holds_script(&mut self, db: u16) -> bool {
-        self.indexes
-            .of(Some(db))
-            .any(|it| it.lags() || it.is_expiring())
+        let mut active = self.indexes.roster.active().map(|it| &it.live);
+        active.any(|it| it.db == db && (it.lags() || it.is_expiring()))
     }
 
     fn target(&self, engine: &Engine, (_, argv): Request<'_>, db: u16) -> Option<Vec<u8>> {
@@ -336,19 +223,19 @@ impl Derived for State {
     }
 
     fn is_building(&self, now_ms: u64) -> bool {
-        let mut all = self.indexes.0.values().flat_map(BTreeMap::values);
-        all.any(|it| it.live.is_behind(now_ms))
+        let mut active = self.indexes.roster.active();
+        active.any(|it| it.live.is_behind(now_ms))
     }
 
     fn expired(&mut self, engine: &Engine, now_ms: u64) -> Option<(u16, Vec<Vec<u8>>)> {
         self.sync(engine);
-        self.indexes.0.iter_mut().find_map(|(db, named)| {
-            let mut all = named.iter_mut();
-            Some((
-                *db,
-                all.find_map(|(name, it)| it.live.expired(name, engine, now_ms))?,
-            ))
-        })
+        // In a cluster, a single shard cannot decide that an index has expired.
+        if engine.config().cluster {
+            return None;
+        }
+        let roster = &mut self.indexes.roster;
+        roster.check_lifetime_timers(now_ms);
+        roster.find_active(|_, it| Some((it.live.db, it.live.expired(&it.name, engine, now_ms)?)))
     }
 
     fn tasks(&mut self) -> Option<&mut dyn Tasks> {
@@ -356,7 +243,7 @@ impl Derived for State {
     }
 
     fn sections(&self) -> Vec<(&'static str, String)> {
-        let all = self.indexes.0.values().flat_map(BTreeMap::values);
+        let all = self.indexes.roster.all().iter();
         crate::figures::sections(&all.map(|it| &it.live).collect::<Vec<_>>())
     }
 
@@ -365,24 +252,18 @@ impl Derived for State {
     }
 
     fn reusable_bytes(&self) -> usize {
-        let all = self.indexes.0.values().flat_map(BTreeMap::values);
-        let all = all.chain(&self.retired);
-        all.map(|it| it.live.reusable_memory()).sum()
+        let retired = self.retired.iter().map(|it| it.live.reusable_memory());
+        self.indexes.roster.totals().reusable_bytes + retired.sum::<usize>()
     }
 
     fn pending_bytes(&self) -> usize {
-        let all = self.indexes.0.values().flat_map(BTreeMap::values);
-        all.map(|it| it.live.pending_memory()).sum()
+        let active = self.indexes.roster.active();
+        active.map(|it| it.live.pending_memory()).sum()
     }
 
     fn key_bytes(&self, db: u16, key: &[u8]) -> usize {
-        let all = self
-            .indexes
-            .0
-            .get(&db)
-            .into_iter()
-            .flat_map(BTreeMap::values);
-        all.map(|it| it.live.memory_of(key)).sum()
+        let covering = self.indexes.covering(db, key);
+        covering.map(|it| it.memory_of(key)).sum()
     }
 
     fn successor(&self) -> Box<dyn Derived> {
@@ -397,13 +278,9 @@ impl Derived for State {
 impl Relocate for State {
     fn relocate(&mut self, mover: &mut Mover) {
         // An index that a paused query shares stays in place.
-        let len = self.indexes.0.values().map(BTreeMap::len).sum();
-        mover.each(len, |mover, at| {
-            let mut all = self.indexes.0.values_mut().flat_map(BTreeMap::values_mut);
-            if let Some(index) = all
-                .nth(at)
-                .and_then(|it| std::sync::Arc::get_mut(&mut it.live.index))
-            {
+        let roster = &mut self.indexes.roster;
+        mover.each(roster.all().len(), |mover, at| {
+            if let Some(index) = std::sync::Arc::get_mut(&mut roster.activate(at).live.index) {
                 index.relocate(mover);
             }
         });

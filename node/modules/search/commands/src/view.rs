@@ -11,12 +11,13 @@ use holdfast_resp::UNCHECKED_BYTES;
 
 use crate::aggregate::{Cursor, Cursors, open_cursor};
 use crate::definitions::Definitions;
+use crate::indexes::Indexes;
 use crate::lifetime::Lifetime;
 use crate::live::Live;
 use crate::query::profile::Profile;
 use crate::settings::Settings;
 use crate::source::Source;
-use crate::state::{Indexes, State};
+use crate::state::State;
 
 /// Work budget for a query that cannot wait for an index to catch up. If the budget runs out, the
 /// query fails.

@@ -10,9 +10,10 @@ use holdfast_index::{DocId, Schema};
 
 use super::{UNKNOWN, UNKNOWN_CAPITAL, documents, named_index};
 use crate::definitions::{self, Definitions, Name, body_of, index_in, schema_in};
+use crate::indexes::Indexes;
 use crate::reader::Reader;
 use crate::rows::{DELETES_DOCUMENTS, READS_DOCUMENTS, Role, SEARCH, deletes_documents};
-use crate::state::{Indexes, State};
+use crate::state::State;
 use crate::view::{live, with_index};
 
 /// Maximum number of indexes per database. Every key write is checked against the prefixes of all

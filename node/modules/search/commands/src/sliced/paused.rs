@@ -9,8 +9,9 @@ use holdfast_engine::task::{Activity, Slice, Stack, Status, Tasks, Ticket};
 use holdfast_index::{Index, Scratch};
 
 use super::{Answer, QueryTask};
+use crate::indexes::Indexes;
 use crate::shards::ShardResponse;
-use crate::state::{Indexes, State};
+use crate::state::State;
 
 /// With this many paused queries, further queries wait. Each needs a stack and working memory.
 const PAUSED_MAX: usize = 8;
