@@ -37,6 +37,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Delay between successive candidates, to avoid a split vote.
 const STAGGER: Duration = Duration::from_millis(50);
 
+/// A member's place in the order of candidates.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Whether the member is not [preferred](crate::Links::is_preferred).
+    is_fallback: bool,
+    id: MemberId,
+}
+
 /// Stands for election whenever the leader's connections close and the leader stays silent.
 pub async fn succeed(core: Arc<Core>) {
     loop {
@@ -169,15 +177,45 @@ impl Core {
         id != self.config.me && client.which_start(route).await.is_err()
     }
 
-    /// Returns how many other members stand for election before this node once the leader is gone.
-    fn turn(&self) -> u32 {
+    /// Returns the rank of this node, and those of the data voters other than the last leader. The
+    /// lowest stands for election first.
+    fn ranks(&self) -> (Rank, Vec<Rank>) {
         let metrics = self.metrics();
         let members = metrics.membership_config.membership();
         let is_data =
             |id: &MemberId| (members.get_node(id)).is_some_and(|it| it.role == Role::Data);
-        let gone = metrics.current_leader;
-        let before = members.voter_ids().filter(|id| *id < self.config.me);
-        let before = before.filter(|id| is_data(id) && Some(*id) != gone).count();
-        u32::try_from(before).unwrap_or(0)
+        let rank = |id| Rank {
+            is_fallback: !self.is_preferred(members, &id),
+            id,
+        };
+        // After a restart, the last leader may be a candidate like any other.
+        let gone = self.contact.led_at().and(metrics.current_leader);
+        let candidates = members
+            .voter_ids()
+            .filter(|id| is_data(id) && Some(*id) != gone);
+        (rank(self.config.me), candidates.map(rank).collect())
+    }
+
+    /// Returns how many other members stand for election before this node once the leader is gone.
+    fn turn(&self) -> u32 {
+        let (own, all) = self.ranks();
+        u32::try_from(all.iter().filter(|it| **it < own).count()).unwrap_or(0)
+    }
+
+    /// Returns whether openraft's random election timeout must wait, because that of a preferred
+    /// member may not have expired yet.
+    pub fn yields_to_preferred(&self) -> bool {
+        let longest = self.config.election_max * 2;
+        let is_early = match self.contact.led_at() {
+            Some(at) => self.clock.now().since(at) < longest,
+            None => self
+                .candidacy
+                .mute_until
+                .is_some_and(|at| promised_now() < at + longest),
+        };
+        is_early && {
+            let (own, all) = self.ranks();
+            own.is_fallback && all.iter().any(|it| !it.is_fallback)
+        }
     }
 }

@@ -204,6 +204,12 @@ pub trait Links: Send + Sync {
         None
     }
 
+    /// Returns whether `node` should lead rather than the members for which this is `false`. It only
+    /// orders the candidates, so nodes may disagree.
+    fn is_preferred(&self, _node: &NodeId) -> bool {
+        false
+    }
+
     /// Returns whether a node is absent from the configured node list, or another node now has its
     /// address.
     fn is_displaced(&self, _node: &NodeId) -> bool {

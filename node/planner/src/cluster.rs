@@ -96,6 +96,11 @@ impl Node {
         self.report.as_ref().is_some_and(holds)
     }
 
+    /// Returns whether the node is in its `durability-preferred-zone`.
+    pub fn is_preferred(&self) -> bool {
+        !self.peer.zone.is_empty() && self.reports(|it| it.preferred_zone == self.peer.zone)
+    }
+
     pub fn has_hung_disk(&self) -> bool {
         self.reports(|it| it.condition == Condition::DiskHung)
     }

@@ -24,7 +24,9 @@ pub(super) async fn witness(core: Arc<Core>) {
         let metrics = core.metrics();
         if leader_term(&core, &metrics).is_some() {
             let meant = core.successor().map(|(member, _)| member);
-            let level = caught_up_data_nodes(&metrics, meant);
+            let mut level = caught_up_data_nodes(&metrics, meant);
+            let members = metrics.membership_config.membership();
+            level.sort_by_cached_key(|id| (Some(*id) != meant, !core.is_preferred(members, id)));
             if let Some(successor) = core.first_ready(&level).await {
                 tracing::info!(
                     shard = %core.config.shard, to = %core.name_of(&successor),

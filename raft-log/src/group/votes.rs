@@ -277,7 +277,8 @@ impl Core {
             && self.candidacy.may_stand()
             && !self.candidacy.is_starved()
             && !self.removed.get()
-            && !self.has_recent_heartbeat(self.clock.now());
+            && !self.has_recent_heartbeat(self.clock.now())
+            && !self.yields_to_preferred();
         let switches = self.raft.runtime_config();
         // Every call to `elect` wakes openraft.
         if switches.is_elect_enabled() != runs {

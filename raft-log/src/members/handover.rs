@@ -13,7 +13,7 @@ use super::STEP_TIMEOUT;
 use crate::error::ChangeError;
 use crate::group::{Core, SharedState, rand_u64};
 use crate::health::Condition;
-use crate::raft::{LeaderId, LogId, Vote, elected};
+use crate::raft::{LeaderId, Membership, Vote, elected};
 use crate::slowness::{RETRY, SlowLeader};
 use crate::types::{Leadership, Role};
 
@@ -27,8 +27,7 @@ impl Core {
         // A member that is loading can be elected, but cannot serve until it has finished.
         let now = self.clock.now();
         let condition = |id| self.context.health.lock().replied(&id, now);
-        possible.sort_by_cached_key(|(id, matched)| (condition(*id).map(Reverse), *matched));
-        let possible: Vec<MemberId> = possible.into_iter().rev().map(|(id, _)| id).collect();
+        possible.sort_by_cached_key(|id| Reverse(condition(*id).map(Reverse)));
         match &possible[..] {
             [] => None,
             [only] => Some(*only),
@@ -45,12 +44,10 @@ impl Core {
         if !leads || !self.context.health.lock().slowness.is_slow() {
             return None;
         }
-        let (membership, mut possible) = (self.membership(), self.possible_leaders());
-        possible.sort_by_key(|(_, matched)| Reverse(*matched));
+        let (membership, possible) = (self.membership(), self.possible_leaders());
         let (mut health, now) = (self.context.health.lock(), self.clock.now());
-        let reported = |(id, _): &(MemberId, _)| {
-            Some((membership.get_node(id)?.name, health.last_reply(id, now)?))
-        };
+        let reported =
+            |id: &MemberId| Some((membership.get_node(id)?.name, health.last_reply(id, now)?));
         let replicas: Vec<_> = possible.iter().filter_map(reported).collect();
         health.slowness.poll_handover(now, &replicas)
     }
@@ -68,13 +65,12 @@ impl Core {
             let others = voters.iter().filter(|id| **id != self.config.me);
             others.filter(|id| is_ready(id)).count() * 2 > voters.len()
         });
-        let fit = possible.iter().filter(|(id, _)| {
+        let next = possible.iter().find(|id| {
             elects
                 && health
                     .replied(id, now)
                     .is_some_and(Condition::can_take_over)
-        });
-        let (next, _) = fit.max_by_key(|(_, matched)| *matched)?;
+        })?;
         let successor = membership.get_node(next)?.name;
         health.hung_handover = Some(now);
         let late = None;
@@ -86,12 +82,18 @@ impl Core {
         let possible = self.possible_leaders();
         let count = possible.len() as u64;
         let any = rand_u64().checked_rem(count)?;
-        possible.get(any as usize).map(|(id, _)| *id)
+        possible.get(any as usize).copied()
     }
 
-    /// Returns the other responsive data voters, each with its last matched log id. A node with a
-    /// hung disk is omitted, because it could not persist its own vote.
-    fn possible_leaders(&self) -> Vec<(MemberId, Option<LogId>)> {
+    /// See [`Links::is_preferred`](crate::Links::is_preferred).
+    pub fn is_preferred(&self, membership: &Membership, id: &MemberId) -> bool {
+        let member = membership.get_node(id);
+        member.is_some_and(|it| self.context.links.is_preferred(&it.name))
+    }
+
+    /// Returns the other responsive data voters: preferred ones first, and then by the length of
+    /// their logs. A node with a hung disk is omitted, because it could not persist its own vote.
+    fn possible_leaders(&self) -> Vec<MemberId> {
         let metrics = self.metrics();
         let Some(replication) = &metrics.replication else {
             return Vec::new();
@@ -105,10 +107,12 @@ impl Core {
                 && self.answers(&metrics, id)
                 && self.context.health.lock().replied(id, now) != Some(Condition::DiskHung)
         };
-        let others = membership.voter_ids().filter(may_lead);
+        let mut others = Vec::from_iter(membership.voter_ids().filter(may_lead));
+        let matched = |id: &MemberId| replication.get(id).copied().flatten();
+        others.sort_by_cached_key(|id| {
+            Reverse((self.is_preferred(membership, id), matched(id), *id))
+        });
         others
-            .map(|id| (id, replication.get(&id).copied().flatten()))
-            .collect()
     }
 
     /// Returns the node name of the best member to transfer leadership to. See

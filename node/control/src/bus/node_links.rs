@@ -75,6 +75,10 @@ struct Known {
     /// For a durable server, the number of entries in `durable-nodes`.
     max_voters: Option<usize>,
     displaced: BTreeSet<NodeId>,
+    /// `durability-preferred-zone`.
+    preferred_zone: String,
+    /// The `availability-zone` of each node that has one.
+    zones: BTreeMap<NodeId, String>,
     replicator: Option<Weak<dyn SharedSettings>>,
     settings: Arc<View>,
     guard: Option<Arc<Guard>>,
@@ -163,6 +167,7 @@ impl NodeLinks {
             password: config.password_for_nodes().to_owned(),
         };
         known.default_password = config.get("requirepass").to_owned();
+        known.preferred_zone = config.get("durability-preferred-zone").to_owned();
         known.protected_mode = config.yes("protected-mode");
         known.min_voters = config.size("durability-min-voters");
         known.max_voters = Some(config.server_nodes().len()).filter(|nodes| *nodes > 0);
@@ -319,6 +324,10 @@ impl NodeLinks {
         let may_have_log = |node: &&NodeView| !node.witness && !bus.has_no_log(&node.id);
         let logged = nodes.iter().filter(may_have_log);
         let logged = logged.map(|node| (node.id, node.shard)).collect();
+        let zoned = nodes.iter().filter(|it| !it.availability_zone.is_empty());
+        let zones = zoned
+            .map(|it| (it.id, it.availability_zone.clone()))
+            .collect();
         let mut client_addresses = BTreeMap::new();
         // A node that has lost its address to another must not hide it.
         let (live, lost): (Vec<_>, Vec<_>) = nodes.iter().partition(|it| !it.failed && !it.suspect);
@@ -355,6 +364,7 @@ impl NodeLinks {
         known.client_addresses = client_addresses;
         known.shards = shards;
         known.logged = logged;
+        known.zones = zones;
     }
 }
 
@@ -435,6 +445,11 @@ impl Links for NodeLinks {
 
     fn max_voters(&self) -> Option<usize> {
         self.lock().max_voters
+    }
+
+    fn is_preferred(&self, node: &NodeId) -> bool {
+        let known = self.lock();
+        known.zones.get(node) == Some(&known.preferred_zone)
     }
 
     fn is_displaced(&self, node: &NodeId) -> bool {

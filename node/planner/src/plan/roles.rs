@@ -90,6 +90,7 @@ fn restart(shape: &Shape, cluster: &Cluster, node: &Node) -> Result<Next, String
     let led = cluster.shards.iter().find(leads).into_iter();
     let mut successors = Vec::from_iter(led.flat_map(|shard| cluster.successors(shard)));
     successors.retain(|it| it.id() != id);
+    successors.sort_by_key(|it| !it.is_preferred());
     // A durable server chooses the successor itself.
     for successor in &successors {
         if let Err(reason) = check_restart(shape, successor, node) {

@@ -114,6 +114,7 @@ pub struct AddressBook {
     places: Arc<Mutex<BTreeMap<NodeId, Place>>>,
     /// Nodes that are listed as belonging to the shard.
     pub known: Arc<Mutex<Vec<NodeId>>>,
+    pub preferred: Arc<Mutex<Option<NodeId>>>,
     /// Number of connection attempts.
     pub dials: Arc<AtomicUsize>,
     /// Simulated connection setup latency.
@@ -163,6 +164,10 @@ impl Links for AddressBook {
     #[cfg(madsim)]
     fn dial(&self, _place: Place) -> Dialing {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+    }
+
+    fn is_preferred(&self, node: &NodeId) -> bool {
+        *self.preferred.lock().unwrap() == Some(*node)
     }
 
     fn credentials(&self) -> Credentials {

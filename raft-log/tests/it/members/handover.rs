@@ -247,3 +247,27 @@ fn a_leader_waits_a_second_for_a_silent_successor() {
         }
     });
 }
+
+#[test]
+fn the_successor_is_the_preferred_member_unless_it_is_down() {
+    run(async {
+        let cluster = Cluster::new(steady);
+        let [a, b, _c] = cluster.three(Role::Data).await;
+        let until_chosen = async |n| {
+            let chosen = async {
+                while a.group.next_leader().await != Some(name(n)) {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            };
+            tokio::time::timeout(LONG, chosen)
+                .await
+                .expect("it is chosen");
+        };
+        for n in [1, 2, 1] {
+            *cluster.book.preferred.lock().unwrap() = Some(name(n));
+            until_chosen(n).await;
+        }
+        b.stop().await;
+        until_chosen(2).await;
+    });
+}
