@@ -7,6 +7,7 @@
 mod tests;
 
 use crate::cluster::{Cluster, Node, Shard};
+use crate::primaries::placement;
 use crate::redundancy::{Domain, Voters};
 use crate::report::{NodeReport, listed_address, split_address};
 use crate::shape::{Balance, Shape, ShardShape};
@@ -378,49 +379,21 @@ pub fn rebalance(cluster: &Cluster, balance: Balance, primaries: bool) -> Result
     let mut shape = cluster_shape(cluster)?;
     shape.balance = balance;
     if primaries {
-        set_primaries(&mut shape, &spread_primaries(cluster));
+        spread_primaries(&mut shape, cluster);
     }
     Ok(shape)
 }
 
-fn set_primaries(shape: &mut Shape, primaries: &[&Node]) {
+fn spread_primaries(shape: &mut Shape, cluster: &Cluster) {
+    let placement = placement(cluster);
     for shard in &mut shape.shards {
-        let primary = primaries.iter().find(|it| shard.lists(&it.name));
-        shard.primary = primary.map(|node| node.name.clone());
-    }
-}
-
-/// Chooses a primary for each shard: in the preferred zone if possible, and otherwise in the zone
-/// and on the host with the fewest other primaries. A primary moves only if that is an improvement.
-fn spread_primaries(cluster: &Cluster) -> Vec<&Node> {
-    let led = |shard| Some((shard, cluster.primary(shard)?));
-    let (shards, mut chosen): (Vec<_>, Vec<_>) = cluster.owners().filter_map(led).unzip();
-    let is_preferred = |node: &Node| {
-        !node.peer.zone.is_empty() && node.reports(|it| it.preferred_zone == node.peer.zone)
-    };
-    loop {
-        let improvement = shards.iter().enumerate().find_map(|(index, shard)| {
-            let cost = |node: &Node| {
-                let neighbors = |domain: Domain| {
-                    let others = chosen.iter().filter(|it| it.id() != chosen[index].id());
-                    others
-                        .filter(|it| domain.of(&it.peer) == domain.of(&node.peer))
-                        .count()
-                };
-                (!is_preferred(node), Domain::ALL.map(neighbors))
-            };
-            let best = cluster.successors(shard).min_by_key(|node| cost(node))?;
-            (cost(best) < cost(chosen[index])).then_some((index, best))
-        });
-        match improvement {
-            Some((index, node)) => chosen[index] = node,
-            None => return chosen,
-        }
+        let found = placement.iter().find(|(_, it)| shard.lists(&it.name));
+        shard.primary = found.map(|(_, node)| node.name.clone());
     }
 }
 
 /// Restarts all running durable nodes, primaries last. In a cluster, the primaries then get their
-/// role back.
+/// role back, unless they were placed unevenly.
 ///
 /// # Errors
 /// No node is durable.
@@ -435,7 +408,7 @@ pub fn restart(cluster: &Cluster) -> Result<Shape, String> {
             .restarts
             .push((report.me.id.clone(), report.run_id.clone()));
     }
-    set_primaries(&mut shape, &primaries);
+    spread_primaries(&mut shape, cluster);
     match shape.restarts.is_empty() {
         true => Err("no node runs with 'durability quorum'".into()),
         false => Ok(shape),

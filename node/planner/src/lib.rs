@@ -20,6 +20,7 @@ pub mod edit;
 pub mod lock;
 pub mod observation;
 pub mod plan;
+pub mod primaries;
 pub mod reachability;
 pub mod redundancy;
 mod remnants;

@@ -8,6 +8,7 @@ use super::{MigrationStatus, OperationStatus, Problem, View, list, percent};
 use crate::Condition;
 use crate::cluster::{Cluster, Node, Shard, is_denial, short_id};
 use crate::differences::{Difference, differences};
+use crate::primaries::placement;
 use crate::report::{NodeReport, format_range, slot_set};
 use holdfast_ids::SlotSet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,6 +108,7 @@ pub(super) fn problems(view: &View<'_>, operation: Option<&OperationStatus>) -> 
         Note.problem("interrupted", text, remedy)
     }));
     problems.extend(preferred_zone(view));
+    problems.extend(uneven_primaries(view));
     problems.extend(upgrade(view));
     problems.extend(open_bus(view));
     problems.extend(notes(view));
@@ -139,6 +141,33 @@ fn preferred_zone(view: &View<'_>) -> Option<Problem> {
             "preferred_zone_unknown",
             "durability-preferred-zone matches no data node, and has no effect",
             "Set it to the availability-zone of a data node.",
+        )
+    })
+}
+
+fn uneven_primaries(view: &View<'_>) -> Option<Problem> {
+    let cluster = view.cluster;
+    // The counts are about to change during a failover or an operation.
+    let is_steady =
+        cluster.running_operation().is_none() && cluster.owners().all(|it| it.primary.is_some());
+    if !view.is_cluster || !is_steady {
+        return None;
+    }
+    let mut moves = placement(cluster);
+    moves.retain(|(from, to)| from.id() != to.id());
+    let flaw = match moves
+        .iter()
+        .any(|(from, to)| to.is_preferred() && !from.is_preferred())
+    {
+        true => "outside the preferred zone",
+        false => "spread unevenly over zones or hosts",
+    };
+    let names = list(moves.iter().map(|(from, _)| &from.name));
+    (!moves.is_empty()).then(|| {
+        Note.problem(
+            "uneven_primaries",
+            format!("primaries are {flaw}: {names} should hand over"),
+            "Move them: holdfast rebalance --primaries",
         )
     })
 }

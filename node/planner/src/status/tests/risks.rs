@@ -86,3 +86,19 @@ fn the_maxmemory_of_data_nodes_adds_up_on_a_host() {
     assert!(status.is_settled());
     assert!(!Status::of(&sharing("a1 a2", 750).without("b1").observe()).is_settled());
 }
+
+#[test]
+fn uneven_primaries_are_noted_and_a_restart_spreads_them() {
+    let world = World::cluster(&["a1 b1 w1", "a2 b2 w1"]);
+    let cluster = world.observe();
+    check(world.clone(), Healthy, "uneven_primaries");
+    check(
+        world.with_all(|it| it.preferred_zone = "a".into()),
+        Healthy,
+        "",
+    );
+    let shape = crate::edit::restart(&cluster).expect("a shape");
+    let after = crate::plan::preview(&shape, &cluster).cluster;
+    let primaries = after.shards.iter().flat_map(|it| &it.primary);
+    assert_eq!(Vec::from_iter(primaries), ["b1", "a2"]);
+}

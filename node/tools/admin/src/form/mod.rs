@@ -55,10 +55,11 @@ fn form(options: Options) -> Result<(), String> {
     for name in ["cluster-databases", "tls-replication"] {
         check_equal(login, name, &nodes[..data.len()])?;
     }
-    let order = placement::arrange(&data, shards);
+    let mut order = placement::arrange(&data, shards);
     for remark in placement::remarks(&data, &witnesses, &order, shards) {
         screen.step(&remark);
     }
+    placement::spread_primaries(&data, &mut order, shards);
     let data = Vec::from_iter(order.iter().map(|&index| data[index].name.clone()));
     let witnesses = Vec::from_iter(witnesses.into_iter().map(|it| it.name));
     let shape = formation::shape(&data, &witnesses, shards);

@@ -8,8 +8,8 @@ use std::ffi::OsString;
 const DETAILS: &str = "\
 The nodes must be durable, running and empty. Name the primaries first, then their replicas in the \
 same order. Replicas are regrouped if that keeps a shard out of a single availability-zone or \
-host. Witnesses are detected, and vote in every shard. Run the same command again to resume after \
-an interruption.
+host. A replica leads instead if that spreads the primaries more evenly. Witnesses are detected, \
+and vote in every shard. Run the same command again to resume after an interruption.
 
 All nodes get the same login.";
 

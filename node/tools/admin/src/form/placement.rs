@@ -1,9 +1,10 @@
-//! Pairs replicas with primaries in other zones and on other hosts.
+//! Pairs replicas with primaries in other zones and on other hosts, and spreads the primaries.
 //!
 //! The node at position `i` of an order belongs to shard `i % shards`. The result depends only on
 //! the given order and the nodes' locations, so a resumed run arrives at the same shards.
 
 use holdfast_planner::cluster::Node;
+use holdfast_planner::primaries::spread_nodes;
 use holdfast_planner::redundancy::{Domain, Voters};
 use std::collections::BTreeSet;
 
@@ -57,6 +58,17 @@ pub fn arrange(data: &[Node], shards: usize) -> Vec<usize> {
         given
     } else {
         order
+    }
+}
+
+/// Moves the node that should lead each shard to the shard's first position, unless an earlier run
+/// has given the slots to the node that is there.
+pub fn spread_primaries(data: &[Node], order: &mut [usize], shards: usize) {
+    let nodes = Vec::from_iter((0..shards).map(|shard| members(data, order, shards, shard)));
+    for (shard, chosen) in spread_nodes(&nodes).into_iter().enumerate() {
+        if nodes[shard][0].peer.slots.is_empty() {
+            order.swap(shard, shard + chosen * shards);
+        }
     }
 }
 
@@ -130,6 +142,24 @@ mod tests {
             let count = |word| remarks.iter().filter(|it| it.starts_with(word)).count();
             let found = (count("regrouped") > 0, count("warning"));
             assert_eq!(found, (moves, warnings), "{given}: {remarks:?}");
+        }
+    }
+
+    #[test]
+    fn each_host_gets_as_many_primaries_also_in_a_resumed_run() {
+        let mut data = nodes("-1 -1 -1 -1 -2 -2 -2 -2 -3 -3 -3 -3");
+        let plan = |data: &[Node]| {
+            let mut order = arrange(data, 6);
+            spread_primaries(data, &mut order, 6);
+            order
+        };
+        let order = plan(&data);
+        let mut hosts = Vec::from_iter(order[..6].iter().map(|at| &*data[*at].peer.ip));
+        hosts.sort_unstable();
+        assert_eq!(hosts.concat(), "112233");
+        for at in &order[..6] {
+            data[*at].peer.slots = vec![(0, 0)];
+            assert_eq!(plan(&data), order);
         }
     }
 
