@@ -245,6 +245,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "durability-min-voters": int(0, 2147483647) => "1", OWN;
     acts  "durability-preferred-zone": Str => "", OWN;
     acts  "durability-reads": Enum(&["lease", "quorum"]) => "lease", OWN;
+    acts  "durability-spread-primaries": Bool => "no", OWN;
     acts  "durability-timeout": int(1, 3600000) => "4000", OWN;
     acts  "durable-nodes": Words => "", MULTI | OWN;
     moot  "dynamic-hz": Str => "yes";

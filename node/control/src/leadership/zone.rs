@@ -1,4 +1,5 @@
 //! `durability-preferred-zone`: a primary outside that zone hands over to a data voter in it.
+//! Any other primary makes the move that [`Spread`] has planned for it, under the same rules.
 //!
 //! Three rules prevent flapping. The voter must have been ready without interruption for two node
 //! timeouts. That delay doubles with each recent attempt. And the voter must be one that would
@@ -7,12 +8,13 @@
 //! The voter must also have the primary's databases and users, and room for its data.
 
 use super::handover::Handover;
+use super::spread::Spread;
 use crate::bus::BusNode;
 use crate::membership::Shards;
 use crate::peers::directory::{Directory, Peer};
 use crate::peers::{Credentials, call};
 use crate::settings::Env;
-use holdfast_cluster_bus::Bus;
+use holdfast_cluster_bus::{Bus, NodeView};
 use holdfast_executor::executor::Executor;
 use holdfast_ids::NodeId;
 use holdfast_planner::NodeReport;
@@ -30,12 +32,15 @@ const DELAY_TIMEOUTS: u64 = 2;
 const DOUBLINGS_MAX: u32 = 6;
 /// The delay returns to its initial value after this many current delays without an attempt.
 const CALM_DELAYS: u64 = 10;
+/// The time between the planned moves of two shards.
+const TURN_MS: u64 = 1000;
 
 /// Decides when to hand over. Times are monotonic.
 #[derive(Default)]
 pub(crate) struct ZonePreference {
     /// Since when each candidate has been ready.
     ready_since_ms: BTreeMap<NodeId, u64>,
+    spread: Spread,
     doublings: u32,
     attempted_ms: u64,
     /// Set by the task when it attempts a transfer.
@@ -96,37 +101,54 @@ async fn choose(peers: &[Peer], credentials: &Credentials, own: &NodeReport) -> 
         let node = peer.node;
         match check(peer, credentials, own.clone()).await {
             Ok(()) => return Some(node),
-            Err(why) => warn!("Not handing the shard over to {node} in the preferred zone: {why}"),
+            Err(why) => warn!("Not handing the shard over to {node}: {why}"),
         }
     }
     None
 }
 
-/// Returns the ready data voters in the preferred zone, if this node leads from outside it.
-fn preferred_successors(env: &Env, shards: &Shards, group: &Group, bus: &Bus) -> Vec<NodeId> {
-    let zone = env.config.get("durability-preferred-zone");
-    let is_outside = !zone.is_empty() && zone != env.config.get("availability-zone");
-    // A transfer would interrupt the replication from another server.
-    let may_move = is_outside && shards.leads() && shards.followed.is_none();
-    if !may_move {
-        return Vec::new();
-    }
+/// Returns the other data voters that could take over now.
+fn ready_successors(group: &Group, bus: &Bus) -> Vec<NodeView> {
     let status = group.status();
     let ready = status
         .voters()
         .filter(|it| status.condition_of(it).can_take_over());
     let nodes = ready.filter_map(|it| bus.node(&it.member.name));
-    let inside = nodes.filter(|it| !it.myself && it.availability_zone == zone);
-    inside.map(|it| it.id).collect()
+    nodes.filter(|it| !it.myself).collect()
 }
 
 impl ZonePreference {
-    /// Starts a transfer to the preferred zone if one is due. Called periodically.
+    /// Starts a transfer if one is due. Called periodically.
     pub fn on_tick(&mut self, env: &Env, shards: &Shards, node: &BusNode, handover: &Handover) {
         let Some(member) = &shards.member else { return };
-        let ready = preferred_successors(env, shards, &member.group, &node.bus);
+        let planned = self.spread.poll(&env.config, &node.bus, node.now().mono_ms);
+        let zone = env.config.get("durability-preferred-zone");
+        let is_outside = !zone.is_empty() && zone != env.config.get("availability-zone");
+        // A transfer would interrupt the replication from another server.
+        let may_move = shards.leads() && shards.followed.is_none();
+        let successors = match may_move && (is_outside || planned.is_some()) {
+            true => ready_successors(&member.group, &node.bus),
+            false => Vec::new(),
+        };
+        let inside = successors
+            .iter()
+            .filter(|it| is_outside && it.availability_zone == zone);
+        let mut ready = Vec::from_iter(inside.map(|it| it.id));
         let timeout_ms = node.bus.config().node_timeout_ms;
-        let delay_ms = timeout_ms.saturating_mul(DELAY_TIMEOUTS);
+        let mut delay_ms = timeout_ms.saturating_mul(DELAY_TIMEOUTS);
+        let mut reason = "is in the preferred zone";
+        if let Some(planned) = planned
+            && ready.is_empty()
+        {
+            ready.extend(
+                successors
+                    .iter()
+                    .map(|it| it.id)
+                    .find(|id| *id == planned.to),
+            );
+            delay_ms = delay_ms.saturating_add(planned.turn * TURN_MS);
+            reason = "evens out the primaries";
+        }
         let is_fit = |node| member.group.can_relieve(node);
         let due = self.poll(node.now().mono_ms, delay_ms, &ready, is_fit);
         if due.is_empty() {
@@ -134,6 +156,7 @@ impl ZonePreference {
         }
         let mut peers = Directory::of(&node.bus, node.now()).into_peers();
         peers.retain(|it| due.contains(&it.node));
+        peers.sort_by_key(|peer| planned.is_none_or(|it| it.to != peer.node));
         let credentials = env.settings.credentials.clone();
         let (group, has_attempted) = (member.group.clone(), self.has_attempted.clone());
         let (executor, handover) = (env.executor.clone(), handover.clone());
@@ -153,7 +176,7 @@ impl ZonePreference {
             }
             has_attempted.store(true, Ordering::Relaxed);
             match handover.transfer(&group, next).await {
-                Ok(()) => info!("Handed the shard over to {next}, which is in the preferred zone"),
+                Ok(()) => info!("Handed the shard over to {next}, which {reason}"),
                 Err(error) => warn!("Failed to hand the shard over to {next}: {error}"),
             }
         });

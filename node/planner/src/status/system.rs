@@ -167,7 +167,8 @@ fn uneven_primaries(view: &View<'_>) -> Option<Problem> {
         Note.problem(
             "uneven_primaries",
             format!("primaries are {flaw}: {names} should hand over"),
-            "Move them: holdfast rebalance --primaries",
+            "They move by themselves with 'durability-spread-primaries yes'. To move them now: \
+             holdfast rebalance --primaries",
         )
     })
 }

@@ -64,6 +64,7 @@ mod overload;
 mod persistence;
 mod plain_migration;
 mod point_in_time;
+mod primaries;
 mod proxy;
 mod proxy_logins;
 mod rebuild;
