@@ -317,6 +317,22 @@ fn systemd_unit_restarts_indefinitely() {
     assert!(rest.contains("\nRestart=on-failure\n"), "{rest}");
 }
 
+#[test]
+fn systemd_template_differs_from_the_unit_only_in_names() {
+    let [unit, template] = ["holdfast.service", "holdfast@.service"].map(|name| {
+        let text = std::fs::read_to_string(tools::workspace().join("deploy").join(name));
+        let text = text
+            .expect("the unit")
+            .replace("-%i", "")
+            .replace("%i", "holdfast");
+        let lines = text
+            .lines()
+            .filter(|it| !it.starts_with('#') && !it.starts_with("Description="));
+        Vec::from_iter(lines.map(str::to_owned))
+    });
+    assert_eq!(unit, template);
+}
+
 /// The server binary must run the CLI when invoked as `holdfast`, because the Debian package
 /// installs that name as a symlink to it.
 #[test]
