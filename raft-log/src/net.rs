@@ -8,12 +8,13 @@ mod connection_cache;
 mod pace;
 pub(crate) mod peer;
 mod read_index;
+mod redial;
 mod snapshot;
 
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,6 +42,7 @@ use crate::raft::{
     LogId, Malformed, Types, entry_to_wire, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
     vote_to_wire,
 };
+use crate::rt::lock;
 use crate::secret::SecretCell;
 pub use connection_cache::Kept;
 pub use peer::Factory;
@@ -85,6 +87,7 @@ pub struct Context {
     /// Snapshots that are being sent to members.
     pub needed: Needed,
     pub kept: Kept,
+    pub redial: Mutex<redial::Redial>,
     /// This node's incarnation (the current run of its process), and those known of other members.
     pub incarnations: Incarnations,
     /// openraft's metrics. Set once openraft has started.
@@ -167,13 +170,25 @@ impl Context {
             .max_encoding_message_size(MESSAGE_MAX))
     }
 
-    /// Opens a framed connection for entries or heartbeats.
+    /// Opens a framed connection for entries or heartbeats, subject to the [`redial`] delay.
     ///
     /// # Errors
     /// Fails if the node is unreachable or rejects the connection. Returns
     /// [`io::ErrorKind::Unsupported`] if it does not support this kind of connection.
     pub async fn line(&self, callee: Callee, kind: ConnectionKind) -> io::Result<Line> {
-        self.connect(callee, kind).await.map(Line::new)
+        let member = callee.id.unwrap_or_default();
+        if !lock(&self.redial).admit(member, self.clock.now()) {
+            return Err(io::Error::other("the member was unreachable a moment ago"));
+        }
+        let connected = self.connect(callee, kind).await;
+        if connected
+            .as_ref()
+            .err()
+            .is_none_or(|it| it.kind() == io::ErrorKind::Unsupported)
+        {
+            lock(&self.redial).on_contact(&member);
+        }
+        connected.map(Line::new)
     }
 
     /// Opens a connection to a node.

@@ -2,6 +2,7 @@
 
 use super::{Bus, Ix, Link, flags};
 use crate::api::{Action, Now};
+use crate::node::Node;
 use crate::wire::MessageType;
 use tracing::{info, warn};
 
@@ -14,6 +15,10 @@ const NEWS_TICKS: u64 = 8;
 const RANDOM_PING_SAMPLE: usize = 5;
 /// Connection attempts to an unreachable node per half node timeout.
 const CONNECTS_PER_HALF_TIMEOUT: u64 = 10;
+/// The delay between attempts to connect to a silent node is the length of its silence divided by
+/// this, up to the maximum.
+const SILENCE_PARTS: u64 = 16;
+const REDIAL_MAX_MS: u64 = 1000;
 /// The time between two calls of [`Bus::on_tick`], in milliseconds.
 pub const TICK_MS: u64 = 128;
 /// A tick that is later than this indicates that the process was stalled.
@@ -39,6 +44,16 @@ pub(super) struct Ticks {
     pub(super) suspects: usize,
     /// See [`Bus::withhold_gossip`].
     pub(super) withholds_gossip: bool,
+}
+
+/// Returns whether it is too early to dial a silent node again. A node that returns connects to
+/// this one, which ends the delay.
+fn backs_off(node: &Node, now: Now) -> bool {
+    let (Some(tried), Some(since)) = (node.conn.connect_tried, node.liveness.ping_sent) else {
+        return false;
+    };
+    node.conn.inbound.is_none()
+        && now.since(tried) < REDIAL_MAX_MS.min(now.since(since) / SILENCE_PARTS)
 }
 
 impl Bus {
@@ -168,7 +183,7 @@ impl Bus {
             }
             return;
         }
-        if self.debug_faults.no_reconnection {
+        if self.debug_faults.no_reconnection || backs_off(node, now) {
             return;
         }
         let recently = node.conn.connect_tried.is_some_and(|at| {

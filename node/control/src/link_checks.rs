@@ -103,7 +103,10 @@ impl LinkChecks {
         for (&id, peer) in &mut self.peers {
             match peer.running.as_mut().map(oneshot::Receiver::try_recv) {
                 Some(Ok(result)) => peer.finish(id, result, interval),
-                None if now >= peer.starts_at => {
+                None if peer.is_due(now, interval, || {
+                    bus.node(&id).is_some_and(|it| it.connected)
+                }) =>
+                {
                     let (sender, receiver) = oneshot::channel();
                     let check = check(self.server.clone(), id, peer.proofs);
                     tokio::spawn(async move { sender.send(check.await) });
@@ -129,6 +132,12 @@ impl LinkChecks {
 }
 
 impl Peer {
+    /// A peer that is down is checked less often, until the bus reaches it again.
+    fn is_due(&self, now: Instant, interval: Duration, is_linked: impl Fn() -> bool) -> bool {
+        now >= self.starts_at
+            && (self.history.failure.is_none() || now >= self.starts_at + interval || is_linked())
+    }
+
     fn finish(&mut self, id: NodeId, result: Result<(), Cause>, interval: Duration) {
         let pause = if result.is_ok() {
             interval

@@ -260,6 +260,7 @@ impl Group {
             secrets,
             needed: Needed::default(),
             kept: Kept::default(),
+            redial: Mutex::default(),
             incarnations,
             metrics: OnceLock::new(),
             shard: config.shard,

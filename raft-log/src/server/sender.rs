@@ -10,6 +10,7 @@ use super::{Service, bad};
 use crate::group::Core;
 use crate::incarnations::{Incarnation, Rejection, Shown};
 use crate::raft::{Malformed, Vote};
+use crate::rt::lock;
 
 /// Maximum accepted jump in the term. A forged maximal term would make further elections
 /// impossible.
@@ -115,6 +116,7 @@ impl Service {
                 "excluded when the shard was rebuilt",
             ));
         }
+        lock(&core.context.redial).on_contact(&from);
         Ok((core, from))
     }
 }

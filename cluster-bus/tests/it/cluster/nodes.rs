@@ -677,3 +677,18 @@ fn gossip_supplies_the_new_address_of_an_unreachable_node() {
     let moved = world.buses[0].node(&name(1)).unwrap();
     assert_eq!((moved.port, moved.bus_port), (7004, 17004));
 }
+
+#[test]
+fn a_dead_node_is_dialled_rarely_but_linked_as_soon_as_it_returns() {
+    let mut world = World::settled(2, config);
+    world.kill(1);
+    world.run(20_000);
+    world.log = Some(Vec::new());
+    world.run(10_000);
+    let actions = world.log.take().expect("a log");
+    let dials = actions.iter().filter(|it| it.starts_with("0 Connect"));
+    assert!((5..=10).contains(&dials.count()));
+    world.restart(1);
+    world.run(300);
+    assert!(world.buses[0].node(&name(1)).is_some_and(|it| it.connected));
+}
