@@ -18,6 +18,7 @@ use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{CheckPasswords, SetStarting};
 use holdfast_ids::NodeId;
 use holdfast_planner::report::{LinkFailure, LogReport, Peer};
+use holdfast_planner::shared_view::abridge;
 use holdfast_raft_log::{Group, RaftServer, spawn};
 use holdfast_resp::write;
 use std::io;
@@ -220,12 +221,14 @@ impl Reporter {
             report.usage.disk_bytes = disk.size_bytes.saturating_sub(disk.reserved_bytes);
             report.usage.disk_available_bytes = disk.available_bytes;
             match to {
-                ReportTo::Client(token) => {
+                ReportTo::Client(token, known) => {
+                    abridge(&mut report, known.as_deref());
                     let mut bytes = Vec::new();
                     write::bulk(&mut bytes, report.encode().as_bytes());
                     reply(&executor, token, bytes);
                 }
                 ReportTo::Thread(sender) => {
+                    abridge(&mut report, None);
                     let auth = credentials.for_other_thread();
                     // The receiver may have timed out.
                     let _ = sender.send(OwnReport { report, auth });

@@ -26,6 +26,7 @@ pub mod redundancy;
 mod remnants;
 pub mod report;
 pub mod shape;
+pub mod shared_view;
 pub mod status;
 pub mod step;
 

@@ -68,6 +68,8 @@ pub struct NodeReport {
     pub is_routing: bool,
     /// The other nodes on the cluster bus, except those whose handshake is incomplete.
     pub peers: Vec<Peer>,
+    /// Identifies the node's [view](crate::shared_view), if others can have the same.
+    pub view_digest: Option<String>,
     /// Why the node accepts bus messages without authentication, although it has a password.
     pub open_bus: Option<String>,
     /// The peers in the node's shards to which it cannot open a new link.
@@ -120,7 +122,7 @@ pub struct LinkFailure {
 }
 
 /// A node as the cluster bus describes it.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Peer {
     pub id: String,

@@ -20,14 +20,19 @@ const SLOTS_MAX: u16 = 256;
 /// Number of keys that are measured per slot. They are divided among its databases.
 const SAMPLE_KEYS: usize = 16;
 
-fn report(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
+fn report(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let known = match argv[2..] {
+        [] => None,
+        [option, digest] if option.eq_ignore_ascii_case(b"known") => Some(digest.to_vec()),
+        _ => return ex.core.reply_error(id, "ERR syntax error"),
+    };
     if let Some(report) = health::immediate_report(ex) {
         return write::bulk(ex.core.out(id), report.encode().as_bytes());
     }
     let token = ex.core.await_answer(id);
     ex.core
         .control
-        .send(ToControl::Report(ReportTo::Client(token)));
+        .send(ToControl::Report(ReportTo::Client(token, known)));
 }
 
 fn lock(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -139,9 +144,10 @@ pub(crate) const COMMANDS: &[ServerCommand] =
         .subcommands(SUBCOMMANDS)]);
 
 const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
-    Row::command("report", 2, report)
+    Row::command("report", -2, report)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
         .flags("admin noscript loading stale no_multi allow_busy")
+        .args("[KNOWN=view-digest]")
         .tips("nondeterministic_output")
         .docs("9.0.0", "O(N)")
         .summary("Describes this node, its shards and its peers as JSON."),

@@ -58,7 +58,8 @@ pub struct ClientInfo {
 /// The recipient of this node's report.
 #[derive(Debug)]
 pub enum ReportTo {
-    Client(DeferredToken),
+    /// With the digest of the list of nodes that the client already has.
+    Client(DeferredToken, Option<Vec<u8>>),
     Thread(oneshot::Sender<OwnReport>),
 }
 

@@ -77,6 +77,7 @@ impl Executor {
             }),
             is_routing: mode.is_cluster() && routing.is_some_and(|it| it.is_healthy),
             peers: Vec::new(),
+            view_digest: None,
             open_bus: None,
             link_failures: Vec::new(),
             is_replication_stopped: is_replication_stopped(self),

@@ -189,7 +189,7 @@ fn flaw(shard: &Voters<'_>, all: &Voters<'_>) -> Option<String> {
 /// Assumes that running migrations succeed, joining members catch up, and silent nodes stay away.
 fn finish_work_in_progress(cluster: &mut Cluster) {
     for node in cluster.nodes.values_mut() {
-        node.peer.silent_ms = None;
+        node.peer.silent_ms = Some(u64::MAX);
     }
     // A node that is joining a shard also reports that it is leaving its previous one.
     cluster.reports_mut().for_each(|it| it.is_leaving = false);

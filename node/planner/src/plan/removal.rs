@@ -233,7 +233,7 @@ pub(super) fn shared_witness<'a>(matched: &Matched<'a>, shard: &Shard) -> Option
 /// A node whose address belongs to another one does not come back.
 fn may_be_restarting(node: &Node) -> bool {
     let silent_ms = node.peer.silent_ms;
-    node.has_address() && silent_ms.is_some_and(|ms| ms < RESTART_GRACE_MS)
+    node.has_address() && silent_ms.map_or(node.peer.is_connected, |ms| ms < RESTART_GRACE_MS)
 }
 
 /// Checks that no node still needs the shard's primary to learn of a removal.

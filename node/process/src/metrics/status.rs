@@ -10,6 +10,7 @@ use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::SendReport;
 use holdfast_net::tls::{Link, Tls};
 use holdfast_planner::report::{Peer, split_address};
+use holdfast_planner::shared_view::SharedView;
 use holdfast_planner::status::Status;
 use holdfast_planner::{Cluster, NodeReport, Observation, Probe};
 use holdfast_resp::reply::Reply;
@@ -118,16 +119,20 @@ impl Gatherer {
     /// Queries the nodes that the observation leads to.
     async fn probe_all(&self, observation: &mut Observation, auth: Arc<PeerLogin>) {
         let deadline = Instant::now() + TOTAL_TIMEOUT;
+        let own = observation.report_at(&observation.seeds[0]);
+        let view = own.and_then(SharedView::of).map(Arc::new);
         let room = Arc::new(Semaphore::new(PROBES_MAX));
         while Instant::now() < deadline {
             let mut probes = JoinSet::new();
             for address in observation.pending() {
                 let (tls, auth, room) = (self.tls.clone(), auth.clone(), room.clone());
+                let view = view.clone();
                 probes.spawn(async move {
                     let _permit = room.acquire().await;
                     let (mut ip, limit) =
                         (String::new(), deadline.min(Instant::now() + NODE_TIMEOUT));
-                    let report = timeout_at(limit, probe(&address, &mut ip, &tls, &auth)).await;
+                    let probing = probe(&address, &mut ip, &tls, &auth, view.as_deref());
+                    let report = timeout_at(limit, probing).await;
                     let report = report.unwrap_or_else(|_| Err(TIMED_OUT.into()));
                     (address, Probe { ip, report })
                 });
@@ -155,6 +160,7 @@ async fn probe(
     ip: &mut String,
     tls: &Tls,
     auth: &PeerLogin,
+    view: Option<&SharedView>,
 ) -> Result<NodeReport, String> {
     let (host, port) = split_address(address).ok_or("invalid address")?;
     let resolved = tokio::net::lookup_host((host, port)).await;
@@ -172,7 +178,10 @@ async fn probe(
         }
     };
     let mut request = auth.command.clone();
-    write::command(&mut request, &["HOLDFAST", "REPORT"]);
+    match view {
+        Some(view) => write::command(&mut request, &view.request()),
+        None => write::command(&mut request, &["HOLDFAST", "REPORT"]),
+    }
     send(&mut stream, &request).await.map_err(without_code)?;
     let mut buf = Vec::new();
     if !auth.command.is_empty() {
@@ -185,9 +194,18 @@ async fn probe(
         .await
         .map_err(without_code)?
     {
+        Reply::Error(error) if view.is_some() && error.starts_with(b"ERR wrong number") => {
+            Box::pin(probe(address, ip, tls, auth, None)).await
+        }
         Reply::Error(error) => Err(public_error(&error).into()),
-        reply => NodeReport::decode(reply.as_bytes().unwrap_or_default())
-            .map_err(|_| "malformed report".into()),
+        reply => {
+            let report = NodeReport::decode(reply.as_bytes().unwrap_or_default());
+            let mut report = report.map_err(|_| "malformed report")?;
+            if let Some(view) = view {
+                view.complete(&mut report);
+            }
+            Ok(report)
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::harness::{Client, Cluster, NodeRef};
 use holdfast_planner::NodeReport;
 use holdfast_planner::lock::{LEASE_MS, Operation};
+use holdfast_planner::shared_view::SharedView;
 use std::time::{Duration, Instant};
 
 fn report(cluster: &Cluster, node: NodeRef) -> NodeReport {
@@ -225,4 +226,36 @@ fn a_migration_is_listed_until_it_ends_and_a_witness_leaves_single_shards() {
             .exists()
     );
     wait_report(&mut cluster, target, |it| it.logs[0].members.len() == 1);
+}
+
+#[test]
+fn a_report_omits_the_peers_only_if_the_tool_has_the_same_list() {
+    let (mut cluster, nodes) = Cluster::one_durable_shard();
+    let ask = |cluster: &Cluster, node, line: &str| {
+        NodeReport::decode(cluster.client(node).ask(line).as_bytes()).expect("a report")
+    };
+    let mut request = String::new();
+    cluster.wait("all nodes to share one view", |cluster| {
+        let Some(view) = SharedView::of(&report(cluster, nodes[0])) else {
+            return false;
+        };
+        request = view.request().join(" ");
+        nodes.iter().all(|node| {
+            let (mut short, mut whole) = (ask(cluster, *node, &request), report(cluster, *node));
+            let was_abridged = short.peers.is_empty();
+            view.complete(&mut short);
+            whole.peers.iter_mut().for_each(|it| it.silent_ms = None);
+            was_abridged && short.peers == whole.peers
+        })
+    });
+    assert_eq!(
+        ask(&cluster, nodes[0], "HOLDFAST REPORT KNOWN 0")
+            .peers
+            .len(),
+        2
+    );
+    cluster.kill(nodes[1]);
+    cluster.wait("a complete report", |it| {
+        ask(it, nodes[0], &request).peers.len() == 2
+    });
 }

@@ -18,6 +18,7 @@ use holdfast_args::{Arg, ArgMatches, option, value};
 use holdfast_client::{Address, ClientError, Connection, Endpoint, Target, options};
 use holdfast_planner::reachability::{TIMED_OUT, is_heard_by_peers};
 use holdfast_planner::report::join_address;
+use holdfast_planner::shared_view::SharedView;
 use holdfast_planner::{Cluster, NodeReport, Observation, Probe};
 use link::Link;
 use std::collections::BTreeMap;
@@ -124,6 +125,8 @@ pub struct Observer {
     prompt: Vec<String>,
     /// The addresses that had no report in the previous round.
     failed: Vec<String>,
+    /// The view in the latest report that had one.
+    view: Option<Arc<SharedView>>,
     /// Holds at most one answer per entry of `queries`.
     answers: Receiver<Answer>,
     sender: Sender<Answer>,
@@ -162,6 +165,7 @@ impl Observer {
             queries: BTreeMap::new(),
             prompt: Vec::new(),
             failed: Vec::new(),
+            view: None,
             answers,
             sender,
         }
@@ -214,6 +218,7 @@ impl Observer {
                 break cluster;
             }
             extensions += 1;
+            self.view = None;
             // New reports show whether the silent node has failed in the meantime.
             for address in std::mem::take(&mut self.prompt) {
                 self.start(address, &mut round);
@@ -335,12 +340,21 @@ impl Observer {
         let link = self.links.remove(&address);
         let login = self.logins.get(&address).unwrap_or(&self.login).clone();
         let (sender, needs_permission) = (self.sender.clone(), self.needs_permission);
+        // Only complete reports tell for how long a node has been silent.
+        let view = self.view.clone().filter(|_| self.failed.is_empty());
         let thread = std::thread::Builder::new().spawn(move || {
-            let result = link::query(link, &login, &place, needs_permission, |resolved| {
-                if let Ok(mut ip) = ip.lock() {
-                    *ip = resolved.to_string();
-                }
-            });
+            let result = link::query(
+                link,
+                &login,
+                &place,
+                needs_permission,
+                view.as_deref(),
+                |resolved| {
+                    if let Ok(mut ip) = ip.lock() {
+                        *ip = resolved.to_string();
+                    }
+                },
+            );
             // The observer may have been dropped.
             let _ = sender.send(Answer { address, result });
         });
@@ -376,6 +390,7 @@ impl Observer {
         let query = self.queries.remove(&address).expect("one answer per query");
         let report = result.and_then(|(link, report)| {
             self.check_identity(&address, &report, &round.seeds)?;
+            self.view = SharedView::of(&report).map(Arc::new).or(self.view.take());
             if self.links.len() < IDLE_LINKS_MAX {
                 self.links.insert(address.clone(), link);
             }

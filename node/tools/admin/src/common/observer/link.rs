@@ -4,6 +4,7 @@ use super::derived;
 use holdfast_client::{ClientError, Connection, Place, Stream, Target};
 use holdfast_ids::SLOTS;
 use holdfast_planner::NodeReport;
+use holdfast_planner::shared_view::SharedView;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
@@ -18,6 +19,8 @@ pub struct Link {
     pub resolved: Vec<SocketAddr>,
     /// Whether the node has rejected `HOLDFAST REPORT`.
     is_derived: bool,
+    /// Whether the node has rejected [`SharedView::request`].
+    rejects_view: bool,
 }
 
 /// Queries the node over `link`, or else over a new connection. Calls `on_ip` before it waits for
@@ -27,11 +30,13 @@ pub fn query(
     login: &Target,
     place: &Place,
     needs_permission: bool,
+    view: Option<&SharedView>,
     on_ip: impl Fn(IpAddr),
 ) -> Result<(Link, NodeReport), String> {
     let fetch = |mut link: Link| {
         on_ip(link.ip);
-        link.report(needs_permission).map(|report| (link, report))
+        link.report(needs_permission, view)
+            .map(|report| (link, report))
     };
     if let Some(Ok(found)) = link.map(fetch) {
         return Ok(found);
@@ -63,11 +68,16 @@ impl Link {
             ip: peer.ip(),
             resolved,
             is_derived: false,
+            rejects_view: false,
         })
     }
 
-    fn report(&mut self, needs_permission: bool) -> Result<NodeReport, ClientError> {
-        let mut report = self.fetch_report(needs_permission)?;
+    fn report(
+        &mut self,
+        needs_permission: bool,
+        view: Option<&SharedView>,
+    ) -> Result<NodeReport, ClientError> {
+        let mut report = self.fetch_report(needs_permission, view)?;
         if report.commit.is_none() {
             let info = match self.connection.text(&["INFO", "server"]) {
                 Err(ClientError::Refused(_)) => String::new(),
@@ -81,7 +91,24 @@ impl Link {
         Ok(report)
     }
 
-    fn fetch_report(&mut self, needs_permission: bool) -> Result<NodeReport, ClientError> {
+    fn fetch_report(
+        &mut self,
+        needs_permission: bool,
+        view: Option<&SharedView>,
+    ) -> Result<NodeReport, ClientError> {
+        let decode = |text: String| {
+            check_slots(NodeReport::decode(text.as_bytes()).map_err(ClientError::Garbled)?)
+        };
+        if let Some(view) = view.filter(|_| !self.rejects_view && !self.is_derived) {
+            match self.connection.text(&view.request()) {
+                Err(ClientError::Refused(_)) => self.rejects_view = true,
+                reply => {
+                    let mut report = decode(reply?)?;
+                    view.complete(&mut report);
+                    return Ok(report);
+                }
+            }
+        }
         if !self.is_derived {
             match self.connection.text(&["HOLDFAST", "REPORT"]) {
                 Err(ClientError::Refused(text))
@@ -90,10 +117,7 @@ impl Link {
                 {
                     self.is_derived = true;
                 }
-                reply => {
-                    let report = NodeReport::decode(reply?.as_bytes());
-                    return check_slots(report.map_err(ClientError::Garbled)?);
-                }
+                reply => return decode(reply?),
             }
         }
         check_slots(derived::fetch(&mut self.connection)?)
