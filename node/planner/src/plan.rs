@@ -29,7 +29,7 @@ mod users;
 use crate::{Cluster, Shape, Step};
 use matching::Matched;
 
-pub use preview::{Preview, check, preview};
+pub use preview::{Preview, apply as predict, check, preview};
 pub use takeover::check_takeover;
 pub use users::check_joining_users;
 

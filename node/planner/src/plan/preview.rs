@@ -295,7 +295,7 @@ fn start_shard(cluster: &mut Cluster, node: &str) {
 }
 
 /// Predicts the effect of a step.
-pub(super) fn apply(cluster: &mut Cluster, step: &Step) {
+pub fn apply(cluster: &mut Cluster, step: &Step) {
     match step {
         Step::Meet { node, others } => {
             for (a, b) in others

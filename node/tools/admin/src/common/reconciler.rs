@@ -8,6 +8,7 @@ use super::inspection::printable;
 use super::lease::Lease;
 use super::observer::{Observer, connect};
 use holdfast_client::{ClientError, Connection, NodeLine, Target};
+use holdfast_planner::plan::predict;
 use holdfast_planner::report::LogReport;
 use holdfast_planner::step::{Call, slot_count};
 use holdfast_planner::{Cluster, Condition, Next, Shape, Step};
@@ -249,6 +250,9 @@ impl Reconciler {
 /// is for nodes that are being started or formed, so it takes no lock and repeats steps until the
 /// timeout. An error of `next` is a reason to wait.
 ///
+/// An observation queries every node, so in the first pass each accepted step is only predicted.
+/// The result is always observed, and steps that had no effect are then repeated one by one.
+///
 /// # Errors
 /// `next` refuses, or `timeout` has passed since the latest new step.
 pub fn converge(
@@ -261,21 +265,32 @@ pub fn converge(
     let mut driver = Driver::new(timeout, Duration::ZERO);
     // Every node is needed, so a round that ends without a slow one would be wasted.
     observer.timeout = REPLY_TIMEOUT;
+    let mut is_first_pass = true;
     loop {
-        let cluster = observer.observe(seeds);
+        let mut cluster = observer.observe(seeds);
         let obstacle = match driver.accept(next(&cluster).unwrap_or_else(Next::Wait))? {
             Next::Done => return Ok(cluster),
-            Next::Do(step) => {
+            Next::Do(mut step) => loop {
                 let last = driver.attempts_of(&step);
-                let mut error = None;
                 // A node that has just started rejects commands for a moment.
-                if last.is_none_or(|it| it.error.is_some() || !it.is_recent()) {
-                    let count = last.map_or(1, |it| it.count + 1);
-                    error = send(observer.login(), &step, &cluster);
-                    driver.record(step.clone(), count, error.clone());
+                if last.is_some_and(|it| it.error.is_none() && it.is_recent()) {
+                    break silent_failure(&step, &cluster);
                 }
-                error.unwrap_or_else(|| silent_failure(&step, &cluster))
-            }
+                let count = last.map_or(1, |it| it.count + 1);
+                let error = send(observer.login(), &step, &cluster);
+                driver.record(step.clone(), count, error.clone());
+                if error.is_none() && is_first_pass {
+                    predict(&mut cluster, &step);
+                    match next(&cluster) {
+                        Ok(Next::Do(following)) => {
+                            step = following;
+                            continue;
+                        }
+                        outcome => is_first_pass = outcome != Ok(Next::Done),
+                    }
+                }
+                break error.unwrap_or_else(|| silent_failure(&step, &cluster));
+            },
             Next::Wait(reason) | Next::Refuse(reason) => reason,
         };
         if driver.is_stalled() {
