@@ -15,7 +15,7 @@ use holdfast_engine::{Call, CmdError, Mode};
 use holdfast_ids::NodeId;
 use holdfast_resp::ReplyWriter;
 use layout::{Layout, is_primary};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Retry delay for search definitions that have not reached all shards.
 const SHARE_AGAIN_MS: u64 = 1000;
@@ -40,6 +40,8 @@ struct Running {
 pub(crate) struct FanOuts {
     pub layout: Layout,
     running: BTreeMap<u64, Running>,
+    /// The `due_ms` and the number of each running fan-out.
+    due: BTreeSet<(u64, u64)>,
     begun: u64,
     /// The primaries that owned slots when the search index definitions were last sent to all
     /// shards.
@@ -58,7 +60,7 @@ impl FanOuts {
 
     /// Returns the monotonic time at which the running all-shard commands next need to be advanced.
     pub fn deadline_ms(&self, forwarding: &Forwarding) -> Option<u64> {
-        let due = self.running.values().map(|it| it.due_ms);
+        let due = self.due.first().map(|it| it.0).into_iter();
         let at_once = forwarding.asking.has_answers().then_some(0);
         due.chain(self.share_at_ms).chain(at_once).min()
     }
@@ -90,6 +92,7 @@ impl FanOuts {
             due_ms: 0,
         };
         self.running.insert(self.begun, running);
+        self.due.insert((0, self.begun));
     }
 
     /// Handles a new routing table.
@@ -100,6 +103,7 @@ impl FanOuts {
         let is_gone = |it: &NodeId| routing.endpoint(it).is_none() || routing.failed.contains(it);
         forwarding.stop_asking(is_gone, core.now.mono_ms());
         self.running.values_mut().for_each(|it| it.due_ms = 0);
+        self.due = self.running.keys().map(|number| (0, *number)).collect();
         if !core.engine.catalog.is_empty() {
             self.share_at_ms = Some(0);
         }
@@ -163,18 +167,20 @@ impl FanOuts {
                 );
             }
             if let Some(running) = self.running.get_mut(&number) {
-                (running.answers[at], running.due_ms) = (answer, 0);
+                running.answers[at] = answer;
+                running.reschedule(&mut self.due, number, 0);
             }
         }
-        let due = self.running.iter().filter(|(_, it)| it.due_ms <= now_ms);
+        let due = self.due.range(..=(now_ms, u64::MAX));
         let mut replies = Vec::new();
-        for number in due.map(|(number, _)| *number).collect::<Vec<_>>() {
+        for number in BTreeSet::from_iter(due.map(|(_, number)| *number)) {
             let Some(reply) = self.advance_one(core, forwarding, number) else {
                 continue;
             };
             let Some(ended) = self.running.remove(&number) else {
                 continue;
             };
+            self.due.remove(&(ended.due_ms, number));
             forwarding.cancel_fan_out(number, ended.sessions.into_iter());
             match ended.waiter {
                 Some(waiter) => replies.push((waiter, reply)),
@@ -230,7 +236,7 @@ impl FanOuts {
                     running.ask(forwarding, number, questions, routing.me, now_ms)
                 }
                 Next::Wait(until_ms) => {
-                    running.due_ms = until_ms;
+                    running.reschedule(&mut self.due, number, until_ms);
                     return None;
                 }
                 Next::Done => {
@@ -245,6 +251,11 @@ impl FanOuts {
 }
 
 impl Running {
+    fn reschedule(&mut self, due: &mut BTreeSet<(u64, u64)>, number: u64, at_ms: u64) {
+        due.remove(&(std::mem::replace(&mut self.due_ms, at_ms), number));
+        due.insert((at_ms, number));
+    }
+
     fn ask(
         &mut self,
         forwarding: &mut Forwarding,
