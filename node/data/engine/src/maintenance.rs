@@ -356,12 +356,18 @@ impl Engine {
         self.snapshots.pinned_bytes()
     }
 
+    /// Returns the memory of the old parts of collections that have changed during a snapshot.
+    pub fn frozen_bytes(&self) -> usize {
+        self.snapshots.frozen.meter.bytes()
+    }
+
     /// Returns the number of values and flushed keys waiting to be freed.
     pub fn pending_free(&self) -> usize {
         let reaper = self.garbage.reaper.as_ref();
         self.garbage.values.len()
             + usize::from(self.garbage.evicted.is_some())
             + self.snapshots.flushed_keys()
+            + self.snapshots.frozen.released.len()
             + reaper.map_or(0, |reaper| reaper.pending())
     }
 
@@ -372,6 +378,7 @@ impl Engine {
         mut sink: Box<dyn SnapshotSink>,
     ) -> SnapshotId {
         sink.limit_memory(self.derived_memory());
+        self.snapshots.frozen.gauge = self.derived_memory();
         let id = self.snapshots.begin(slots, sink, &mut self.dbs);
         self.hurry_hot_keys();
         id
@@ -384,6 +391,7 @@ impl Engine {
         mut sink: Box<dyn SnapshotSink>,
     ) -> SnapshotId {
         sink.limit_memory(self.derived_memory());
+        self.snapshots.frozen.gauge = self.derived_memory();
         self.snapshots
             .begin_keys(names, self.config.cluster, sink, &mut self.dbs)
     }
@@ -400,7 +408,7 @@ impl Engine {
     }
 
     /// Returns whether a write to this key should wait because a running snapshot has not yet
-    /// captured its huge value. Capturing it all at once would take too long; see
+    /// captured its huge value, and cannot freeze it. Capturing it at once would take too long; see
     /// [`snapshot_give_piece`](Self::snapshot_give_piece).
     pub fn snapshot_lacks_huge(&mut self, db: u16, key: &[u8]) -> bool {
         self.hurry_key(db, key, self.derived_memory().room())

@@ -16,11 +16,12 @@
 //! A flush hands the tables to the running snapshots, which iterate over them too. The tables are
 //! freed once no snapshot needs them.
 
+mod frozen;
 mod large;
 mod named;
 mod overflow;
+mod sink;
 
-use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -33,82 +34,12 @@ use crate::keyspace::table::Table;
 use crate::repair::KeyNames;
 use crate::slots::SlotFilter;
 use crate::value::{StrRef, Value, ValueRef};
+use frozen::FrozenMemory;
+pub use frozen::is_divisible;
 pub(crate) use large::is_huge;
 use large::{Given, Large, Place};
 use overflow::Overflows;
-
-/// Receives the keys of a snapshot.
-pub trait SnapshotSink: Send {
-    /// Receives a key with its value as of the snapshot's start. Each key is passed exactly once,
-    /// in no particular order. In a standalone engine, `slot` is 0.
-    fn key(
-        &mut self,
-        db: u16,
-        slot: u16,
-        key: &[u8],
-        expire_at_ms: Option<u64>,
-        value: ValueRef<'_>,
-    );
-
-    /// Receives one chunk of a large value. `from` is 0 at first and then the result of the
-    /// previous call, until that is `None`.
-    ///
-    /// Other complete keys may arrive between two chunks. The default implementation takes the
-    /// whole value at once.
-    fn piece(
-        &mut self,
-        db: u16,
-        slot: u16,
-        key: &[u8],
-        expire_at_ms: Option<u64>,
-        value: ValueRef<'_>,
-        from: usize,
-    ) -> Option<usize> {
-        debug_assert_eq!(from, 0);
-        self.key(db, slot, key, expire_at_ms, value);
-        None
-    }
-
-    /// Returns whether the consumer receives command effects interleaved with the keys. If so, any
-    /// key that a write command reads must be sent before that command's effects, because a replica
-    /// re-executes commands such as `ZUNIONSTORE` on its own data.
-    fn is_among_effects(&self) -> bool {
-        false
-    }
-
-    /// Returns whether the output goes to this node's disk, and not to a peer that may be slow.
-    fn is_for_disk(&self) -> bool {
-        false
-    }
-
-    /// Receives the access data of the next key, which [`Eviction::note`](crate::Eviction::note)
-    /// decodes.
-    fn accessed(&mut self, _access: u32) {}
-
-    /// Returns the bytes buffered in the sink, so that the caller can apply backpressure.
-    fn pending_bytes(&self) -> usize;
-
-    /// Returns the buffered bytes that cannot be drained until the rest of a large value arrives.
-    /// Only further snapshot steps deliver that rest, so these bytes must not cause backpressure.
-    fn aside_bytes(&self) -> usize {
-        0
-    }
-
-    /// Receives the gauge that limits the sink's buffers, before the first key.
-    fn limit_memory(&mut self, _memory: MemoryGauge) {}
-
-    /// Returns whether the sink has dropped data for lack of memory, which ends its snapshot.
-    fn has_overflowed(&self) -> bool {
-        false
-    }
-
-    /// Allows downcasting to the concrete sink after
-    /// [`Engine::snapshot_finish`](crate::Engine::snapshot_finish).
-    fn into_any(self: Box<Self>) -> Box<dyn Any>;
-
-    /// Allows downcasting to the concrete sink while the snapshot runs.
-    fn as_any_mut(&mut self) -> &mut dyn Any;
-}
+pub use sink::SnapshotSink;
 
 /// Identifies a running snapshot. IDs are unique across all engines in the process, because the
 /// holder may not yet know that the engine was replaced.
@@ -217,9 +148,10 @@ pub(crate) struct Snapshots {
     reads_matter: bool,
     flushed: Vec<Flushed>,
     flushed_count: u64,
-    /// Queue of large values that iteration has reached or that a write is waiting for. Only the
-    /// first can be partially captured.
+    /// Queue of large values that iteration has reached, that a write is waiting for, or that are
+    /// frozen. Only the first can be partially captured.
     large: VecDeque<Large>,
+    pub frozen: FrozenMemory,
     /// Whether a large value was completely captured since the last `take_gave_large`.
     gave_large: bool,
     databases: Databases,
@@ -295,15 +227,31 @@ impl Snapshots {
     /// is modified or removed.
     #[inline]
     pub fn secure(&mut self, db: u16, slot: u16, entry: &mut Entry) {
-        if !entry.is_at(self.epoch) {
-            let db = self.databases.lasting(db);
-            let (running, epoch) = (&mut self.running, self.epoch);
-            large::finish(&mut self.large, running, epoch, db, slot, entry);
-            give(running, epoch, epoch, db, slot, entry);
-            if self.end_overflowed() {
-                self.overflows.blame(db, entry, epoch);
-            }
+        if self.frozen.is_in_use() {
+            self.make_room_to_change(entry);
         }
+        if !entry.is_at(self.epoch) {
+            self.capture(self.databases.lasting(db), slot, entry);
+        }
+    }
+
+    #[inline(never)]
+    fn capture(&mut self, db: u16, slot: u16, entry: &mut Entry) {
+        if self.freeze(db, slot, entry) {
+            return;
+        }
+        let (running, epoch) = (&mut self.running, self.epoch);
+        large::finish(&mut self.large, running, epoch, db, slot, entry);
+        give(running, epoch, epoch, db, slot, entry);
+        if self.end_overflowed() {
+            self.overflows.blame(db, entry, epoch);
+        }
+    }
+
+    /// Returns whether a running snapshot still needs a live entry.
+    fn lacks(&self, slot: u16, entry: &Entry) -> bool {
+        let version = entry.version(self.epoch);
+        (self.running.iter()).any(|s| s.number > version && s.includes(slot, entry.key()))
     }
 
     /// Returns whether any snapshot is running.
@@ -312,16 +260,15 @@ impl Snapshots {
         !self.running.is_empty()
     }
 
-    /// If the entry is huge and a running snapshot still needs it, queues it to be captured next
-    /// and returns `true`. `room` is the free memory.
+    /// Returns whether a write to the entry should wait for queued values. Queues the entry to be
+    /// captured next if it is huge, still needed and cannot be frozen. `room` is the free memory.
     pub fn hurry(&mut self, db: u16, slot: u16, hash: u64, entry: &Entry, room: usize) -> bool {
-        if entry.is_at(self.epoch) || !large::delays_writes(entry.value(), room) {
-            return false;
-        }
-        let version = entry.version(self.epoch);
-        let lacks = |s: &Running| s.number > version && s.includes(slot, entry.key());
-        if !self.running.iter().any(lacks) {
-            return false;
+        let value = entry.value();
+        if !self.lacks(slot, entry)
+            || !large::delays_writes(value, room)
+            || self.frozen.admit(value, room).is_some()
+        {
+            return self.frozen.delays(value, room);
         }
         let (db, key) = (self.databases.lasting(db), entry.key());
         if !self.large.iter().any(|item| item.is_of(db, slot, key)) {
@@ -463,13 +410,19 @@ impl Snapshots {
     /// Ends a snapshot, complete or not, and returns its sink.
     pub fn end(&mut self, id: SnapshotId) -> Option<Box<dyn SnapshotSink>> {
         let at = self.position(id)?;
-        let mut sink = self.running.remove(at).sink;
+        let Running {
+            mut sink, number, ..
+        } = self.running.remove(at);
         // What the owner appends must not be dropped, because no overflow check follows.
         sink.limit_memory(MemoryGauge::default());
         self.note_running();
-        if self.running.is_empty() {
-            // No snapshot needs the queued values, and no further step would drain them.
-            self.large.clear();
+        for mut item in std::mem::take(&mut self.large) {
+            item.left.retain(|it| it.0 != number);
+            // Without snapshots, no further step would drain the queue.
+            match self.running.is_empty() || item.frozen.is_some() && item.left.is_empty() {
+                true => self.frozen.release(item),
+                false => self.large.push_back(item),
+            }
         }
         Some(sink)
     }
@@ -582,6 +535,7 @@ impl Snapshots {
             return 0;
         };
         let table = match first.place {
+            Place::Frozen => None,
             Place::Live => dbs
                 .get_mut(usize::from(self.databases.current(first.db)))
                 .and_then(|db| db.table_mut(usize::from(first.slot))),
@@ -594,14 +548,16 @@ impl Snapshots {
         let entry = table.and_then(|t| t.find_mut(first.hash, |e| *e.key() == *first.key));
         let text = entry.as_deref().map_or(0, string_cost);
         let given = match entry {
-            // The entry was already captured when it was modified or removed.
-            None => Given::All,
+            None => first.give_from(&mut self.running, None),
+            // The entry was captured when it was modified.
             Some(entry) if entry.is_at(self.epoch) => Given::All,
             Some(entry) => first.give_piece(&mut self.running, self.epoch, entry),
         };
-        if given == Given::All {
+        if given == Given::All
+            && let Some(item) = self.large.pop_front()
+        {
             self.gave_large = true;
-            self.large.pop_front();
+            self.frozen.release(item);
         }
         text.max(KEYS_PER_CHUNK)
     }
@@ -662,6 +618,7 @@ impl Snapshots {
     /// Frees about `budget` entries of flushed tables that no snapshot needs. Large values are
     /// moved to `large` for lazy freeing. Returns whether work remains.
     pub fn free_step(&mut self, budget: usize, large: &mut Vec<Value>, slabs: &mut Slabs) -> bool {
+        large.append(&mut self.frozen.released);
         let mut budget = budget.max(1);
         let Some(at) = self.flushed.iter().position(|f| !self.needs_flushed(f.id)) else {
             return false;

@@ -174,7 +174,7 @@ pub(crate) fn piece(
                 length(out, count as u64);
             }
             let start = out.len();
-            for (n, node) in q.nodes().enumerate().skip(from) {
+            for (n, node) in (from..).zip(q.nodes_from(from)) {
                 if out.len() - start > PIECE_BYTES {
                     return Some(n);
                 }

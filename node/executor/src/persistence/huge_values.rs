@@ -1,8 +1,8 @@
-//! Handles writes to huge values during a snapshot.
+//! Handles writes to huge values that a snapshot cannot freeze: strings, module values and, if memory
+//! is short, collections.
 //!
-//! A snapshot must copy each value before it changes. With millions of elements this takes seconds,
-//! which would block all clients. The command therefore waits while the value is copied in chunks,
-//! and other clients continue.
+//! A snapshot must copy such a value before it changes. This can take seconds, which would block all
+//! clients. The command therefore waits while the value is copied in chunks.
 
 use crate::connection::ConnId;
 use crate::connection::Wait;

@@ -2,12 +2,14 @@
 //!
 //! When iteration reaches a large entry, it only queues it. Each step passes one chunk of the first
 //! queued entry to all snapshots that need it, and the entry keeps its old version until the last
-//! chunk. A write to the entry in the meantime first captures the remainder synchronously, just as
-//! it captures any other entry. If the value is huge, the write should be delayed instead.
+//! chunk. A write in the meantime leaves a [frozen copy](super::frozen) in the queue. If that is not
+//! possible, it first captures the remainder synchronously, just as it captures any other entry. If
+//! the value is huge, the write should be delayed instead.
 
 use std::collections::VecDeque;
 
 use super::Running;
+use super::frozen::Frozen;
 use crate::keyspace::entry::Entry;
 use crate::value::ValueRef;
 
@@ -37,7 +39,7 @@ pub(super) fn delays_writes(value: ValueRef<'_>, room: usize) -> bool {
     }
 }
 
-fn exceeds(value: ValueRef<'_>, elements: usize, bytes: usize) -> bool {
+pub(super) fn exceeds(value: ValueRef<'_>, elements: usize, bytes: usize) -> bool {
     match value {
         ValueRef::Str(s) => s.len() > bytes,
         // `memory` is only called for values with few elements, where it is cheap.
@@ -51,6 +53,8 @@ pub(super) enum Place {
     Live,
     /// In a flushed table, identified by the flush ID and the table's index.
     Flushed(u64, usize),
+    /// The entry has changed, and [`Large::frozen`] has its old state.
+    Frozen,
 }
 
 /// An entry queued for chunked capture.
@@ -64,15 +68,12 @@ pub(super) struct Large {
     pub key: Box<[u8]>,
     /// The highest snapshot number that may include the entry.
     pub latest: u32,
-    begun: Option<Begun>,
-}
-
-#[derive(Debug)]
-struct Begun {
-    /// The entry's version after the last chunk: all snapshots up to this number then have it.
-    upto: u32,
+    pub frozen: Option<Frozen>,
+    /// Set once the capture has begun. It is the entry's version after the last chunk: all snapshots
+    /// up to this number then have it.
+    upto: Option<u32>,
     /// The snapshots that still need chunks, each with its resume position.
-    left: Vec<(u32, usize)>,
+    pub left: Vec<(u32, usize)>,
 }
 
 /// The result of capturing one chunk.
@@ -93,50 +94,78 @@ impl Large {
             hash,
             key: key.into(),
             latest,
-            begun: None,
+            frozen: None,
+            upto: None,
+            left: Vec::new(),
         }
+    }
+
+    /// Adds the snapshots that need the entry and have not been added before.
+    fn add_receivers(&mut self, running: &[Running], epoch: u32, entry: &Entry) {
+        let version = self.upto.replace(epoch).unwrap_or(entry.version(epoch));
+        let lacking = running.iter().filter(|s| {
+            s.number > version && s.number <= self.latest && s.includes(self.slot, &self.key)
+        });
+        self.left.extend(lacking.map(|s| (s.number, 0)));
+    }
+
+    /// Continues from a frozen copy of `entry`, which then counts as captured.
+    pub fn detach(
+        &mut self,
+        frozen: Frozen,
+        running: &mut [Running],
+        epoch: u32,
+        entry: &mut Entry,
+    ) {
+        self.add_receivers(running, epoch, entry);
+        for snapshot in running.iter_mut().filter(|s| self.is_for(s.number)) {
+            let db = snapshot.name(self.db);
+            snapshot.sink.on_frozen(db, self.slot, &self.key);
+        }
+        (self.place, self.frozen) = (Place::Frozen, Some(frozen));
+        entry.set_version(epoch);
+    }
+
+    /// Returns whether the snapshot with this number awaits further chunks.
+    pub fn is_for(&self, number: u32) -> bool {
+        self.left.iter().any(|it| it.0 == number)
     }
 
     /// Passes the next chunk to each snapshot that still needs the entry.
     pub fn give_piece(&mut self, running: &mut [Running], epoch: u32, entry: &mut Entry) -> Given {
-        let (slot, latest) = (self.slot, self.latest.min(epoch));
-        let begun = self.begun.get_or_insert_with(|| {
-            let version = entry.version(epoch);
-            let lacking = running.iter().filter(|s| {
-                s.number > version && s.number <= latest && s.includes(slot, entry.key())
-            });
-            Begun {
-                upto: epoch,
-                left: lacking.map(|s| (s.number, 0)).collect(),
-            }
-        });
-        let db = self.db;
-        begun.left.retain_mut(|(number, from)| {
-            // Drop snapshots that were aborted in the meantime.
-            let Some(snapshot) = running.iter_mut().find(|s| s.number == *number) else {
-                return false;
-            };
-            let db = snapshot.name(db);
-            let (key, expiry) = (entry.key(), entry.expiry());
-            if *from == 0 {
-                snapshot.sink.accessed(entry.access());
-            }
-            match snapshot
-                .sink
-                .piece(db, slot, key, expiry, entry.value(), *from)
-            {
-                Some(next) => {
-                    *from = next;
-                    true
-                }
-                None => false,
-            }
-        });
-        if !begun.left.is_empty() {
-            return Given::Part;
+        if self.upto.is_none() {
+            self.add_receivers(running, epoch, entry);
         }
-        entry.set_version(begun.upto);
-        Given::All
+        let given = self.give_from(running, Some(entry));
+        if let (Given::All, Some(upto)) = (given, self.upto) {
+            entry.set_version(upto);
+        }
+        given
+    }
+
+    /// Passes on the next chunk of the frozen copy or, if there is none, of `entry`.
+    pub fn give_from(&mut self, running: &mut [Running], entry: Option<&Entry>) -> Given {
+        let (value, expiry, access) = match (&self.frozen, entry) {
+            (Some(it), _) => (it.value.as_ref(), it.expiry, it.access),
+            (None, Some(it)) => (it.value(), it.expiry(), it.access()),
+            // The entry was captured when it was removed.
+            (None, None) => return Given::All,
+        };
+        self.left.retain_mut(|(number, from)| {
+            let snapshot = running.iter_mut().find(|s| s.number == *number);
+            let snapshot = snapshot.expect("a snapshot leaves the queue when it ends");
+            let (db, sink) = (snapshot.name(self.db), &mut snapshot.sink);
+            if *from == 0 {
+                sink.accessed(access);
+            }
+            let next = sink.piece(db, self.slot, &self.key, expiry, value, *from);
+            *from = next.unwrap_or(0);
+            next.is_some()
+        });
+        match self.left.is_empty() {
+            true => Given::All,
+            false => Given::Part,
+        }
     }
 
     /// Returns whether this item refers to the given live key.
@@ -157,7 +186,7 @@ pub(super) fn finish(
     let Some(first) = list.front_mut() else {
         return;
     };
-    if first.begun.is_some() && first.is_of(db, slot, entry.key()) {
+    if first.upto.is_some() && first.is_of(db, slot, entry.key()) {
         while first.give_piece(running, epoch, entry) == Given::Part {}
         list.pop_front();
     }

@@ -48,6 +48,25 @@ impl Overflows {
 }
 
 impl Snapshots {
+    /// Ends the snapshots that hold frozen copies, if a change to `entry` may have to copy more of
+    /// the shared parts than fit into memory.
+    #[cold]
+    pub(super) fn make_room_to_change(&mut self, entry: &Entry) {
+        if !self.frozen.is_too_short_for(entry.value()) {
+            return;
+        }
+        while let Some(item) = self.large.iter().find(|it| it.frozen.is_some())
+            && let Some(snapshot) = self.running.iter().find(|s| item.is_for(s.number))
+        {
+            if snapshot.sink.is_for_disk() {
+                self.overflows.add_hot(item.db, &item.key, self.epoch);
+            }
+            remember(&mut self.overflows.ended, snapshot.id);
+            self.end(snapshot.id);
+        }
+        self.frozen.released.clear();
+    }
+
     /// Ends the snapshots that have dropped data, so that they cannot be finished. Returns whether
     /// one of them was for the disk.
     pub(super) fn end_overflowed(&mut self) -> bool {
@@ -84,7 +103,8 @@ impl Engine {
     /// that did not fit into memory when they last changed under a snapshot.
     pub fn snapshot_lacks_hot(&self) -> bool {
         let all = &self.snapshots;
-        (all.large.iter()).any(|it| all.overflows.is_hot(it.db, &it.key))
+        !all.overflows.hot_keys.is_empty()
+            && (all.large.iter()).any(|it| all.overflows.is_hot(it.db, &it.key))
             && all.running.iter().any(|s| s.sink.is_for_disk())
     }
 

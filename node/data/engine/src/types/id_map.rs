@@ -5,6 +5,7 @@
 //! overhead per element is small. An operation moves at most one chunk of elements, plus the chunk
 //! headers if it adds or removes a chunk in the middle.
 
+use super::part::{HeapSize, Meter, Part};
 use super::stream_id::StreamId;
 use holdfast_heap::{Mover, Relocate};
 use std::collections::VecDeque;
@@ -15,12 +16,14 @@ const FULL: usize = 128;
 /// [`JOINED_MAX`].
 const SPARSE: usize = FULL / 4;
 const JOINED_MAX: usize = FULL * 3 / 4;
+/// A chunk of large values ends at about this size, because a write may have to copy it.
+const CHUNK_BYTES: usize = 1 << 20;
 
-type Chunk<V> = VecDeque<(StreamId, V)>;
+type Chunk<V> = Part<VecDeque<(StreamId, V)>>;
 
 /// An ordered map from stream IDs to values.
 #[derive(Clone, Debug)]
-pub struct IdMap<V> {
+pub struct IdMap<V: HeapSize> {
     chunks: VecDeque<Chunk<V>>,
     len: usize,
 }
@@ -32,7 +35,7 @@ pub struct Pos {
     at: usize,
 }
 
-impl<V> Default for IdMap<V> {
+impl<V: HeapSize> Default for IdMap<V> {
     fn default() -> Self {
         IdMap {
             chunks: VecDeque::new(),
@@ -41,7 +44,7 @@ impl<V> Default for IdMap<V> {
     }
 }
 
-impl<V> IdMap<V> {
+impl<V: HeapSize> IdMap<V> {
     /// Creates an empty map without allocating.
     pub fn new() -> Self {
         Self::default()
@@ -214,7 +217,10 @@ impl<V> IdMap<V> {
     }
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (StreamId, &V)> {
-        self.chunks.iter().flatten().map(|(id, v)| (*id, v))
+        self.chunks
+            .iter()
+            .flat_map(|c| c.iter())
+            .map(|(id, v)| (*id, v))
     }
 
     /// Appends an element. `id` must be greater than all existing IDs.
@@ -222,7 +228,8 @@ impl<V> IdMap<V> {
         debug_assert!(self.last().is_none_or(|(last, _)| last < id));
         self.len += 1;
         match self.chunks.back_mut() {
-            Some(chunk) if chunk.len() < FULL => {
+            Some(chunk) if chunk.len() < FULL && chunk.len() * value.heap_bytes() < CHUNK_BYTES => {
+                let chunk = &mut **chunk;
                 if chunk.len() == chunk.capacity() {
                     // Most maps are small, so grow by only 50%, and never beyond `FULL`.
                     let more = (chunk.len() / 2).clamp(1, FULL - chunk.len());
@@ -234,9 +241,9 @@ impl<V> IdMap<V> {
                 if self.chunks.is_empty() {
                     self.chunks.reserve_exact(1);
                 }
-                let mut chunk = Chunk::with_capacity(1);
+                let mut chunk = VecDeque::with_capacity(1);
                 chunk.push_back((id, value));
-                self.chunks.push_back(chunk);
+                self.chunks.push_back(chunk.into());
             }
         }
     }
@@ -256,7 +263,7 @@ impl<V> IdMap<V> {
         }
         if self.chunks.get(pos.chunk).is_some_and(|c| c.len() >= FULL) {
             let tail = self.chunks[pos.chunk].split_off(FULL / 2);
-            self.chunks.insert(pos.chunk + 1, tail);
+            self.chunks.insert(pos.chunk + 1, tail.into());
             if pos.at > FULL / 2 {
                 pos = Pos {
                     chunk: pos.chunk + 1,
@@ -293,7 +300,7 @@ impl<V> IdMap<V> {
     /// Merges a chunk with a neighbour if both are small enough. Skips the first chunk, which is
     /// usually being drained.
     fn join(&mut self, chunk: usize) {
-        let len = |at: usize| self.chunks.get(at).map(VecDeque::len);
+        let len = |at: usize| self.chunks.get(at).map(|c| c.len());
         let (Some(here), true) = (len(chunk), chunk > 0) else {
             return;
         };
@@ -323,14 +330,25 @@ impl<V> IdMap<V> {
         Some(first)
     }
 
-    /// Frees up to `elements` elements. Returns `true` if more remain.
+    pub(super) fn freeze(&mut self, meter: &Meter) -> Self {
+        IdMap {
+            chunks: self.chunks.iter_mut().map(|it| it.share(meter)).collect(),
+            len: self.len,
+        }
+    }
+
+    /// Frees up to `elements` elements or shared chunks. Returns `true` if more remain.
     pub fn discard(&mut self, elements: usize) -> bool {
         for _ in 0..elements {
             let Some(chunk) = self.chunks.back_mut() else {
                 return false;
             };
-            chunk.pop_back();
-            self.len = self.len.saturating_sub(1);
+            if chunk.is_shared() {
+                self.len -= std::mem::take(chunk).len();
+            } else {
+                chunk.pop_back();
+                self.len -= 1;
+            }
             if chunk.is_empty() {
                 self.chunks.pop_back();
             }
@@ -339,7 +357,7 @@ impl<V> IdMap<V> {
     }
 }
 
-impl<V: Relocate> Relocate for IdMap<V> {
+impl<V: HeapSize + Relocate> Relocate for IdMap<V> {
     fn relocate(&mut self, mover: &mut Mover) {
         self.chunks.relocate(mover);
     }

@@ -6,6 +6,7 @@
 use super::TypeLimits;
 use super::listpack::{Elem, Listpack};
 use super::packed::block_bytes;
+use super::part::HeapSize;
 use crate::lzf::{self, Compressor};
 use holdfast_heap::{Mover, Relocate};
 use std::borrow::Cow;
@@ -266,6 +267,18 @@ impl Node {
             Node::Plain(s) => block_bytes(s.len()),
             Node::Compressed(it) => block_bytes(it.0.len()),
         }
+    }
+}
+
+impl Default for Node {
+    fn default() -> Self {
+        Node::Plain(Box::default())
+    }
+}
+
+impl HeapSize for Node {
+    fn heap_bytes(&self) -> usize {
+        self.memory()
     }
 }
 

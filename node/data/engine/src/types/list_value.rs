@@ -11,6 +11,7 @@ use super::limits::TypeLimits;
 use super::list_node::{Node, NodeLimit, View};
 use super::listpack::{Elem, Listpack, Needle};
 use super::packed::{PackedBox, block_bytes};
+use super::part::{Meter, Part};
 use holdfast_heap::{Mover, Relocate};
 use memchr::memmem::Finder;
 use std::collections::VecDeque;
@@ -31,7 +32,7 @@ pub enum End {
 /// The large list encoding: a deque of nodes.
 #[derive(Debug, Clone, Default)]
 pub struct Quicklist {
-    nodes: VecDeque<Node>,
+    nodes: VecDeque<Part<Node>>,
     len: usize,
     /// Number of uncompressed nodes at each end. 0 disables compression.
     depth: usize,
@@ -53,7 +54,19 @@ impl Default for ListValue {
 impl Quicklist {
     /// Iterates over the nodes from head to tail.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Node> {
-        self.nodes.iter()
+        self.nodes_from(0)
+    }
+
+    /// Iterates over the nodes starting at `index`, which must not exceed their number.
+    pub fn nodes_from(&self, index: usize) -> impl ExactSizeIterator<Item = &Node> {
+        self.nodes.range(index..).map(|node| &**node)
+    }
+
+    pub(crate) fn freeze(&mut self, meter: &Meter) -> Self {
+        Quicklist {
+            nodes: self.nodes.iter_mut().map(|it| it.share(meter)).collect(),
+            ..*self
+        }
     }
 
     /// Returns the node that holds element `index` and the index within that node. `index` must be
@@ -97,8 +110,8 @@ impl Quicklist {
         }
         let (node, before) = (Node::of(s, limit), self.nodes.len());
         match end {
-            End::Left => self.nodes.push_front(node),
-            End::Right => self.nodes.push_back(node),
+            End::Left => self.nodes.push_front(node.into()),
+            End::Right => self.nodes.push_back(node.into()),
         }
         self.settle(0..0, before);
     }
@@ -124,7 +137,7 @@ impl Quicklist {
             && let Node::Pack(lp) = self.nodes[i].open()
         {
             let tail = lp.split_off(lp.seek(within).expect("index out of bounds the node"));
-            self.nodes.insert(i + 1, Node::Pack(tail));
+            self.nodes.insert(i + 1, Node::Pack(tail).into());
             i += 1;
         }
         // The insertion point is now just before node `i`. Prepend to that node, append to the
@@ -137,7 +150,7 @@ impl Quicklist {
         {
             lp.push_back(s);
         } else {
-            self.nodes.insert(i, Node::of(s, limit));
+            self.nodes.insert(i, Node::of(s, limit).into());
         }
     }
 
@@ -217,7 +230,7 @@ impl Quicklist {
         if n > 0 {
             self.depth = limits.list_compress_depth;
             self.len += n;
-            self.nodes.push_back(node);
+            self.nodes.push_back(node.into());
             self.settle(0..0, self.nodes.len() - 1);
         }
     }
@@ -477,7 +490,7 @@ impl ListValue {
         let ListValue::Quick(q) = self else {
             return None;
         };
-        Some((q.nodes.len(), q.nodes.iter().map(Node::byte_len).sum()))
+        Some((q.nodes.len(), q.nodes().map(Node::byte_len).sum()))
     }
 
     /// Returns the approximate memory usage in bytes.
@@ -485,7 +498,7 @@ impl ListValue {
         match self {
             ListValue::Pack(lp) => lp.memory(),
             ListValue::Quick(q) => {
-                q.nodes.iter().map(Node::memory).sum::<usize>()
+                q.nodes().map(Node::memory).sum::<usize>()
                     + block_bytes(q.nodes.capacity() * size_of::<Node>())
                     + block_bytes(size_of::<Quicklist>())
             }
@@ -563,7 +576,7 @@ impl Iter<'_> {
         };
         (self.node, self.open) = match self.list {
             ListValue::Pack(lp) => ((index == 0).then_some(View::Pack(lp)), None),
-            ListValue::Quick(q) => match q.nodes.get(index).map(Node::view) {
+            ListValue::Quick(q) => match q.nodes.get(index).map(|node| node.view()) {
                 Some(Ok(node)) => (Some(node), None),
                 Some(Err(copy)) => (None, Some(copy)),
                 None => (None, None),

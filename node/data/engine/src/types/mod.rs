@@ -25,6 +25,8 @@ pub mod list_value;
 pub mod listpack;
 pub mod packed;
 mod packed_table;
+pub mod part;
+mod part_vec;
 pub mod record_segment;
 pub mod record_table;
 pub mod set_commands;

@@ -20,6 +20,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use holdfast_heap::{Mover, Relocate};
 use smallvec::SmallVec;
 
+use super::part::{HeapSize, Meter, Part};
+use super::part_vec::PartVec;
 use crate::keyspace::due::NEVER;
 use crate::keyspace::slabs::prefetch;
 
@@ -171,6 +173,13 @@ impl Large {
     }
 }
 
+impl HeapSize for Large {
+    fn heap_bytes(&self) -> usize {
+        let (key, value) = self.key_and_value();
+        key.len() + value.len()
+    }
+}
+
 /// Offsets and lengths of a record's parts.
 #[derive(Clone, Copy)]
 struct Layout {
@@ -188,8 +197,8 @@ struct Layout {
 pub(super) struct Segment {
     tags: Box<[u8]>,
     slots: Box<[u32]>,
-    data: Vec<u8>,
-    large: Vec<Large>,
+    data: Part<Vec<u8>>,
+    large: PartVec<Large>,
     /// Bytes of removed records in `data`.
     dead: u32,
     count: u32,
@@ -249,8 +258,8 @@ impl Segment {
         Segment {
             tags: vec![0; slots].into(),
             slots: vec![0; slots].into(),
-            data: Vec::new(),
-            large: Vec::new(),
+            data: Part::default(),
+            large: PartVec::new(),
             dead: 0,
             count: 0,
             depth,
@@ -545,9 +554,6 @@ impl Segment {
                 let link = self.layout(moved.at as usize).key;
                 self.data[link..link + 4].copy_from_slice(&(index as u32).to_le_bytes());
             }
-            if self.large.len() * 4 < self.large.capacity() {
-                self.large.shrink_to(self.large.len() * 2);
-            }
         }
         self.data[at] |= REMOVED;
         self.dead += (l.end - at) as u32;
@@ -644,7 +650,7 @@ impl Segment {
                 }
                 at = l.end;
             }
-            self.data = data;
+            self.data = data.into();
             self.dead = 0;
         }
         if self.tags.len() == slots {
@@ -733,20 +739,26 @@ impl Segment {
     /// Frees up to `most` large records and returns the number freed. Afterwards the segment may
     /// only be discarded further or dropped.
     pub fn discard(&mut self, most: usize) -> usize {
-        let freed = most.min(self.large.len());
-        self.large.truncate(self.large.len() - freed);
-        freed
+        self.large.discard(most)
+    }
+
+    /// Returns a frozen copy, which supports only [`walk`](Self::walk).
+    pub fn freeze(&mut self, meter: &Meter) -> Self {
+        Segment {
+            tags: Box::default(),
+            slots: Box::default(),
+            data: self.data.share(meter),
+            large: self.large.freeze(meter),
+            ..*self
+        }
     }
 
     /// Returns the memory usage in bytes. Excludes spare capacity and removed records, which a copy
     /// of the value would not have.
     pub fn memory(&self) -> usize {
-        let large = self.large.iter().map(Large::key_and_value);
         self.tags.len() * 5 + self.data.len() - self.dead as usize
             + self.large.len() * size_of::<Large>()
-            + large
-                .map(|(key, value)| key.len() + value.len())
-                .sum::<usize>()
+            + self.large.iter().map(Large::heap_bytes).sum::<usize>()
     }
 }
 
@@ -775,47 +787,4 @@ impl Relocate for LargeBytes {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use std::collections::BTreeSet;
-
-    #[test]
-    fn secret_factors_prevent_crafted_collisions() {
-        // Craft colliding keys: each ends with a public hash factor. The hash XORs that word with
-        // the factor and multiplies by the resulting zero, which cancels the rest of the key.
-        let key = |n: u64| [n.to_le_bytes(), PUBLIC[1].to_le_bytes()].concat();
-        let hashes = |factors: &[u64; 3]| {
-            let all = (0..1000).map(|n| hash_by(factors, &key(n)));
-            all.collect::<BTreeSet<u64>>().len()
-        };
-        assert_eq!(hashes(&PUBLIC), 1);
-        let secret = [
-            0x243f_6a88_85a3_08d3,
-            0x1319_8a2e_0370_7344,
-            0xa409_3822_299f_31d0,
-        ];
-        assert_eq!(hashes(&secret), 1000);
-    }
-
-    #[test]
-    fn probing_in_groups_matches_probing_slot_by_slot() {
-        let mut rng = crate::rng::Rng::new(6);
-        for _ in 0..20_000 {
-            let mut segment = Segment::new(0, 0, SLOTS_MIN << rng.index(4));
-            let (len, gaps) = (segment.tags.len(), 2 + rng.index(30));
-            let tags = [1, 2, 0x7f, 0x80, 0x81, 0xff];
-            segment
-                .tags
-                .fill_with(|| tags[rng.index(6)] * u8::from(rng.index(gaps) > 0));
-            segment.tags[rng.index(len)] = 0;
-            let hash = rng.next_u64() << 8 | u64::from(tags[rng.index(6)]);
-            let is_wanted = |slot: usize| slot.is_multiple_of(3);
-            let mut slots = (segment.home(hash)..).map(|slot| slot % len);
-            let plain = slots.find_map(|slot| match segment.tags[slot] {
-                0 => Some(Err(slot)),
-                t => (t == tag(hash) && is_wanted(slot)).then_some(Ok(slot)),
-            });
-            assert_eq!(Some(segment.probe(hash, is_wanted)), plain);
-        }
-    }
-}
+mod tests;

@@ -21,6 +21,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::part::Meter;
 use super::record_segment::{INLINE_MAX, Record, Segment, record_hash};
 use crate::keyspace::due::NEVER;
 use crate::rng::Rng;
@@ -480,6 +481,21 @@ impl RecordTable {
             | ((1u64 << shift) - 1);
         segment.range(from, to, |_, record| report(record));
         (to >> CURSOR_SHIFT).wrapping_add(1) & (u64::MAX >> CURSOR_SHIFT)
+    }
+
+    /// Returns a frozen copy, which can only be iterated. Its records have the same positions.
+    pub(crate) fn freeze(&mut self, meter: &Meter) -> Self {
+        let (index, len) = (BTreeSet::new(), self.expiring_len());
+        RecordTable {
+            segments: self
+                .segments
+                .iter_mut()
+                .map(|it| it.freeze(meter))
+                .collect(),
+            directory: Vec::new(),
+            expiring: (len > 0).then(|| Box::new(Expiring { index, len })),
+            ..*self
+        }
     }
 
     /// Frees about `most` allocations. Returns `true` if more remain. Afterwards the table may only

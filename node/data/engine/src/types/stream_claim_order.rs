@@ -2,6 +2,7 @@
 //! in order of release, and then the others by delivery time.
 
 use super::id_map::IdMap;
+use super::part::{HeapSize, Meter};
 use super::stream_group::Pending;
 use super::stream_id::StreamId;
 use std::collections::BTreeSet;
@@ -71,6 +72,14 @@ impl ClaimOrder {
         }
     }
 
+    /// Returns a frozen copy of the list of released entries.
+    pub fn freeze(&mut self, meter: &Meter) -> Self {
+        ClaimOrder {
+            released: self.released.freeze(meter),
+            ..ClaimOrder::default()
+        }
+    }
+
     /// Frees up to `elements` elements of each list. Returns `true` if more remain.
     pub fn discard(&mut self, elements: usize) -> bool {
         let queue = self.queue.get_or_insert_default();
@@ -89,6 +98,8 @@ impl ClaimOrder {
             + queued * QUEUED_BYTES
     }
 }
+
+impl HeapSize for StreamId {}
 
 holdfast_heap::relocate!(ClaimOrder {
     released,

@@ -3,6 +3,7 @@
 
 use super::id_map::{IdMap, Pos};
 use super::limits::TypeLimits;
+use super::part::{HeapSize, Meter};
 use super::stream_group::UNKNOWN_READ;
 use super::stream_id::StreamId;
 use super::stream_node::{Entry, Fields, Node};
@@ -363,6 +364,13 @@ impl StreamEntries {
         Ok(())
     }
 
+    pub(super) fn freeze(&mut self, meter: &Meter) -> Self {
+        StreamEntries {
+            nodes: self.nodes.freeze(meter),
+            ..*self
+        }
+    }
+
     /// Frees up to `nodes` nodes. Returns `true` if more remain.
     pub(super) fn discard(&mut self, nodes: usize) -> bool {
         self.nodes.discard(nodes)
@@ -478,6 +486,12 @@ impl<'a> Iterator for RangeBack<'a> {
                 self.at = next.end();
             }
         }
+    }
+}
+
+impl HeapSize for Node {
+    fn heap_bytes(&self) -> usize {
+        self.own_bytes()
     }
 }
 

@@ -2,6 +2,7 @@
 //! acknowledged.
 
 use super::id_map::IdMap;
+use super::part::{HeapSize, Meter};
 use super::stream_claim_order::ClaimOrder;
 use super::stream_id::StreamId;
 
@@ -23,6 +24,8 @@ pub struct Pending {
     pub deliveries: u64,
     pub consumer: ConsumerId,
 }
+
+impl HeapSize for Pending {}
 
 impl Pending {
     /// Returns whether `XNACK` has left the entry without an owner.
@@ -369,6 +372,25 @@ impl StreamGroup {
         }
     }
 
+    pub(super) fn freeze(&mut self, meter: &Meter) -> Self {
+        let consumers = self.consumers.iter_mut().map(|it| {
+            let it = it.as_deref_mut()?;
+            let (name, pending) = (it.name.clone(), it.pending.freeze(meter));
+            Some(Box::new(Consumer {
+                name,
+                pending,
+                ..*it
+            }))
+        });
+        StreamGroup {
+            consumers: consumers.collect(),
+            pending: self.pending.freeze(meter),
+            by_name: self.by_name.clone(),
+            order: self.order.as_mut().map(|it| Box::new(it.freeze(meter))),
+            ..*self
+        }
+    }
+
     /// Frees up to `elements` pending entries and consumers. Returns `true` if more remain.
     pub(super) fn discard(&mut self, elements: usize) -> bool {
         self.by_name.clear();
@@ -379,7 +401,7 @@ impl StreamGroup {
         while left > 0 && !self.pending.is_empty() {
             let before = self.pending.len();
             self.pending.discard(left);
-            left -= before - self.pending.len();
+            left = left.saturating_sub(before - self.pending.len());
         }
         while left > 0 {
             match self.consumers.last_mut() {

@@ -1,6 +1,7 @@
 //! The value of a stream key: its entries, consumer groups and idempotency records.
 
 use super::content::Content;
+use super::part::Meter;
 use super::stream_entries::StreamEntries;
 use super::stream_group::StreamGroup;
 use super::stream_idempotency::Idempotency;
@@ -100,6 +101,17 @@ impl StreamValue {
             entries: StreamEntries::default(),
             groups: StreamGroups(vec![(Box::default(), group)]),
             idempotency: None,
+        }
+    }
+
+    /// Returns a frozen copy. Consumers and idempotency records are copied instead of shared.
+    pub(crate) fn freeze(&mut self, meter: &Meter) -> Self {
+        let groups = self.groups.iter_mut();
+        let groups = groups.map(|(name, it)| (name.into(), Box::new(it.freeze(meter))));
+        StreamValue {
+            entries: self.entries.freeze(meter),
+            groups: StreamGroups(groups.collect()),
+            idempotency: self.idempotency.clone(),
         }
     }
 

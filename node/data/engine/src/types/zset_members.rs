@@ -17,7 +17,8 @@
 //! a member that is present throughout a scan is reported at least once despite resizing. The hash
 //! seed is fixed for the lifetime of the process.
 
-use super::chunked::Chunked;
+use super::part::{Meter, Part};
+use super::part_vec::PartVec;
 use super::record_segment::record_hash;
 use crate::keyspace::slabs;
 use smallvec::SmallVec;
@@ -57,7 +58,7 @@ const PREFETCH_MEMBERS_MIN: usize = 4096;
 #[derive(Debug, Clone)]
 pub struct Members {
     /// The arena. Each chunk grows to at most `CHUNK` bytes.
-    chunks: Vec<Vec<u8>>,
+    chunks: Vec<Part<Vec<u8>>>,
     /// Numbers of the empty chunks available for reuse.
     free_chunks: Vec<u32>,
     /// Number of the chunk that new records are appended to, or 0 for none.
@@ -72,7 +73,7 @@ pub struct Members {
     /// `moved_to`.
     moving: std::ops::Range<usize>,
     moved_to: usize,
-    large: Chunked<Box<[u8]>>,
+    large: PartVec<Box<[u8]>>,
     free_large: Vec<u32>,
     large_bytes: usize,
     len: usize,
@@ -105,7 +106,7 @@ impl Members {
             dead: 0,
             moving: 0..0,
             moved_to: 0,
-            large: Chunked::default(),
+            large: PartVec::new(),
             free_large: Vec::new(),
             large_bytes: 0,
             len: 0,
@@ -382,12 +383,12 @@ impl Members {
                 Some(chunk) => chunk as usize,
                 None => {
                     assert!(self.chunks.len() < CHUNKS_MAX, "member arena is full");
-                    self.chunks.push(Vec::new());
+                    self.chunks.push(Part::default());
                     self.chunks.len()
                 }
             };
         }
-        let chunk = &mut self.chunks[self.filling - 1];
+        let chunk = &mut *self.chunks[self.filling - 1];
         let at = chunk.len();
         if chunk.capacity() < at + bytes {
             // Grow in small steps, so that small sets waste little memory.
@@ -562,11 +563,22 @@ impl Members {
         }
     }
 
+    /// Returns a frozen copy, in which members can be read by id but not looked up.
+    pub(super) fn freeze(&mut self, meter: &Meter) -> Self {
+        Members {
+            chunks: self.chunks.iter_mut().map(|it| it.share(meter)).collect(),
+            large: self.large.freeze(meter),
+            large_bytes: self.large_bytes,
+            len: self.len,
+            heads: Vec::new(),
+            ..Members::default()
+        }
+    }
+
     /// Frees up to `n` allocations. Returns `true` if more remain. Afterwards `self` may only be
     /// discarded further or dropped.
     pub fn discard(&mut self, n: usize) -> bool {
-        if !self.large.is_empty() {
-            self.large.truncate(self.large.len().saturating_sub(n));
+        if self.large.discard(n) > 0 {
             return true;
         }
         self.chunks.truncate(self.chunks.len().saturating_sub(n));
@@ -581,7 +593,7 @@ impl Members {
             + chunks
             + tables * 4
             + self.large_bytes
-            + self.large.capacity() * size_of::<Box<[u8]>>()
+            + self.large.len() * size_of::<Box<[u8]>>()
     }
 }
 

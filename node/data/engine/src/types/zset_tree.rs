@@ -4,6 +4,7 @@
 //! with each call. An inner node stores the minimum entry and the entry count of each child, which
 //! makes both lookup by rank and rank computation O(log n).
 
+use super::part::{HeapSize, Meter, Part};
 use crate::keyspace::slabs;
 use holdfast_heap::{Mover, Relocate};
 
@@ -29,7 +30,8 @@ pub struct Key {
 #[derive(Debug, Clone)]
 enum Node {
     Leaf(Vec<Key>),
-    Inner(Vec<Child>),
+    /// Only the parents of leaves are ever shared, together with those leaves.
+    Inner(Part<Vec<Child>>),
 }
 
 #[derive(Debug, Clone)]
@@ -177,6 +179,7 @@ impl Node {
                 Some(Node::Leaf(right))
             }
             Node::Inner(children) => {
+                let children = &mut **children;
                 let i = point(children, |c| before(&c.min)).saturating_sub(1);
                 let child = &mut children[i];
                 let split = child.node.insert(key, before, fetch);
@@ -191,7 +194,7 @@ impl Node {
                 // Treat a split of the first child as an insert at the front.
                 let at = if i == 0 { 0 } else { i + 1 };
                 let right = split_off(children, cut(at, INNER_MAX), INNER_STEP);
-                Some(Node::Inner(right))
+                Some(Node::Inner(right.into()))
             }
         }
     }
@@ -215,6 +218,10 @@ impl Node {
             *left = left.saturating_sub(1);
             return true;
         };
+        if children.is_shared() {
+            *left = left.saturating_sub(1);
+            return true;
+        }
         while *left > 0
             && let Some(last) = children.last_mut()
         {
@@ -228,9 +235,22 @@ impl Node {
     fn memory(&self) -> usize {
         match self {
             Node::Leaf(keys) => keys.capacity() * size_of::<Key>(),
+            Node::Inner(children) => children.heap_bytes(),
+        }
+    }
+
+    fn freeze(&mut self, meter: &Meter) -> Node {
+        match self {
+            Node::Leaf(keys) => Node::Leaf(keys.clone()),
+            Node::Inner(children) if matches!(children[0].node, Node::Leaf(_)) => {
+                Node::Inner(children.share(meter))
+            }
             Node::Inner(children) => {
-                children.capacity() * size_of::<Child>()
-                    + children.iter().map(|c| c.node.memory()).sum::<usize>()
+                let frozen = children.iter_mut().map(|child| Child {
+                    node: child.node.freeze(meter),
+                    ..*child
+                });
+                Node::Inner(Part::Owned(frozen.collect()))
             }
         }
     }
@@ -239,6 +259,7 @@ impl Node {
         match self {
             Node::Leaf(keys) => remove_at(keys, rank as usize, LEAF_STEP),
             Node::Inner(children) => {
+                let children = &mut **children;
                 let (i, rank) = locate(children, rank);
                 let child = &mut children[i];
                 let key = child.node.remove(rank);
@@ -268,6 +289,12 @@ impl Node {
     }
 }
 
+impl HeapSize for Child {
+    fn heap_bytes(&self) -> usize {
+        self.node.memory()
+    }
+}
+
 impl Child {
     fn merge(&mut self, right: Child) {
         self.count += right.count;
@@ -276,9 +303,9 @@ impl Child {
                 a.reserve_exact(b.len());
                 a.extend(b);
             }
-            (Node::Inner(a), Node::Inner(b)) => {
+            (Node::Inner(a), Node::Inner(mut b)) => {
                 a.reserve_exact(b.len());
-                a.extend(b);
+                a.append(&mut b);
             }
             _ => unreachable!("all leaves are at the same depth"),
         }
@@ -305,7 +332,7 @@ impl Tree {
             let fanout = cut(INNER_MAX, INNER_MAX);
             let parents = 0..level.len().div_ceil(fanout);
             let mut children = level.into_iter().map(Node::into_child);
-            let parent = |_| Node::Inner(children.by_ref().take(fanout).collect());
+            let parent = |_| Node::Inner(Part::Owned(children.by_ref().take(fanout).collect()));
             level = parents.map(parent).collect();
         }
         Tree {
@@ -327,7 +354,7 @@ impl Tree {
     pub fn insert(&mut self, key: Key, before: impl Fn(&Key) -> bool, fetch: impl Fn(u32)) {
         if let Some(right) = self.root.insert(key, &before, &fetch) {
             let left = std::mem::replace(&mut self.root, Node::Leaf(Vec::new()));
-            self.root = Node::Inner(vec![left.into_child(), right.into_child()]);
+            self.root = Node::Inner(vec![left.into_child(), right.into_child()].into());
         }
         self.len += 1;
     }
@@ -364,6 +391,13 @@ impl Tree {
     pub fn discard(&mut self, n: usize) -> bool {
         let mut left = n.max(1);
         !self.root.discard(&mut left)
+    }
+
+    pub(super) fn freeze(&mut self, meter: &Meter) -> Self {
+        Tree {
+            root: self.root.freeze(meter),
+            len: self.len,
+        }
     }
 
     /// Returns the memory used by the nodes, in bytes.

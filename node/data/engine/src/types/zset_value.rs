@@ -10,6 +10,7 @@ mod pack;
 use super::limits::TypeLimits;
 use super::listpack::{Elem, Listpack, MAX_BYTES};
 use super::packed::PackedBox;
+use super::part::Meter;
 use super::zset_members::{self, Members};
 use super::zset_tree::{Key, Tree};
 use holdfast_heap::{Mover, Relocate};
@@ -114,6 +115,14 @@ fn is_before(members: &Members, key: &Key, score: f64, member: &[u8]) -> bool {
 }
 
 impl Ordered {
+    /// Returns a frozen copy, which can only be read by rank.
+    pub(crate) fn freeze(&mut self, meter: &Meter) -> Self {
+        Ordered {
+            members: self.members.freeze(meter),
+            by_score: self.by_score.freeze(meter),
+        }
+    }
+
     /// Formats the member index statistics for `DEBUG HTSTATS-KEY`.
     pub fn describe_table(&self) -> String {
         self.members.describe()

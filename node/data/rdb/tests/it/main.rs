@@ -3,6 +3,7 @@
 mod attributes;
 mod common;
 mod corrupt_streams;
+mod frozen;
 mod hash_fields;
 mod long_strings;
 mod models;

@@ -9,8 +9,8 @@ use holdfast_example_type as _;
 use holdfast_rdb::{DumpCodec, Event, RdbReader, RdbSink, RdbVersion, RdbWriter};
 use holdfast_resp::Proto;
 
-struct Node {
-    engine: Engine,
+pub struct Node {
+    pub engine: Engine,
     fx: Effects,
     rng: Rng,
     db: u16,
@@ -21,7 +21,21 @@ fn engine() -> Engine {
 }
 
 impl Node {
-    fn run(&mut self, line: &str) {
+    pub fn new(seed: u64) -> Node {
+        Node {
+            engine: engine(),
+            fx: Effects::new(),
+            rng: Rng::new(seed),
+            db: 0,
+        }
+    }
+
+    pub fn run(&mut self, line: &str) {
+        let reply = self.reply(line);
+        assert!(!reply.starts_with(b"-"), "{line}: {reply:?}");
+    }
+
+    pub fn reply(&mut self, line: &str) -> Vec<u8> {
         let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let mut reply = Vec::new();
         let command = Engine::command(argv[0]).unwrap();
@@ -41,7 +55,7 @@ impl Node {
                 fx: &mut self.fx,
             },
         );
-        assert!(!reply.starts_with(b"-"), "{line}: {reply:?}");
+        reply
     }
 
     fn fill(&mut self, tag: &str, count: u64) {
@@ -56,19 +70,19 @@ impl Node {
         self.run(&format!("SET small{tag} {count}"));
     }
 
-    fn begin(&mut self, compress: bool) -> SnapshotId {
+    pub fn begin(&mut self, compress: bool) -> SnapshotId {
         let writer = RdbWriter::with_compression(RdbVersion::V80, compress);
         let sink = Box::new(RdbSink::of(writer));
         self.engine.snapshot_begin(SlotFilter::All, sink)
     }
 }
 
-fn sink(engine: &mut Engine, id: SnapshotId) -> &mut RdbSink {
+pub fn sink(engine: &mut Engine, id: SnapshotId) -> &mut RdbSink {
     let sink = engine.snapshot_sink(id).unwrap();
     sink.as_any_mut().downcast_mut().unwrap()
 }
 
-fn finish(engine: &mut Engine, id: SnapshotId, file: &mut Vec<u8>) {
+pub fn finish(engine: &mut Engine, id: SnapshotId, file: &mut Vec<u8>) {
     let sink = engine.snapshot_finish(id).unwrap().into_any();
     let mut sink = sink.downcast::<RdbSink>().unwrap();
     sink.writer.finish();
@@ -76,6 +90,10 @@ fn finish(engine: &mut Engine, id: SnapshotId, file: &mut Vec<u8>) {
 }
 
 fn digest_of(file: &[u8]) -> [u8; 20] {
+    load(file).digest()
+}
+
+pub fn load(file: &[u8]) -> Engine {
     let mut reader = RdbReader::default();
     let mut engine = engine();
     for chunk in file.chunks(10_000) {
@@ -94,18 +112,13 @@ fn digest_of(file: &[u8]) -> [u8; 20] {
         }
     }
     assert!(reader.is_finished());
-    engine.digest()
+    engine
 }
 
 #[test]
 fn huge_collections_snapshot_consistently_in_chunks() {
     for seed in 0..6 {
-        let mut node = Node {
-            engine: engine(),
-            fx: Effects::new(),
-            rng: Rng::new(seed),
-            db: 0,
-        };
+        let mut node = Node::new(seed);
         node.fill("a", 2500);
         node.fill("b", 400);
         node.db = 1;
@@ -174,12 +187,7 @@ fn huge_collections_snapshot_consistently_in_chunks() {
 /// step copies them.
 #[test]
 fn step_output_is_bounded_for_long_strings() {
-    let mut node = Node {
-        engine: engine(),
-        fx: Effects::new(),
-        rng: Rng::new(1),
-        db: 0,
-    };
+    let mut node = Node::new(1);
     for n in 0..600 {
         node.run(&format!("SETRANGE s{n} {} x", n % 10 * 12_000));
     }
@@ -197,12 +205,7 @@ fn step_output_is_bounded_for_long_strings() {
 /// Checks that the output of one snapshot step is bounded for collections with long elements.
 #[test]
 fn step_output_is_bounded_for_long_elements() {
-    let mut node = Node {
-        engine: engine(),
-        fx: Effects::new(),
-        rng: Rng::new(1),
-        db: 0,
-    };
+    let mut node = Node::new(1);
     for (key, count, bytes) in [("many", 200, 12_000), ("few", 40, 60_000)] {
         let long = "x".repeat(bytes);
         for n in 0..count {
@@ -266,12 +269,7 @@ fn lru_and_lfu_data_is_written() {
         ("volatile-lfu", often, (None, Some(9))),
         ("noeviction", idle, (None, None)),
     ] {
-        let mut node = Node {
-            engine: engine(),
-            fx: Effects::new(),
-            rng: Rng::new(1),
-            db: 0,
-        };
+        let mut node = Node::new(1);
         let policy = Eviction::named(policy).unwrap();
         node.engine.config_mut().eviction = policy;
         node.fill("a", 600);

@@ -1,0 +1,163 @@
+//! Lets a large collection change while snapshots still need its old content.
+//!
+//! The first change *freezes* the collection: a copy that [shares its parts](crate::types::part)
+//! takes its place in the [queue of large values](super::large). The copy has the same layout, so a
+//! capture that has begun continues at the same position. It lacks the indexes for lookups.
+//!
+//! One command can make a collection copy all of its parts, so the host must have room for that.
+//! Otherwise the collection is not frozen. If the room disappears later, writes to large collections
+//! wait, and one that cannot wait [ends the snapshots](super::overflow) that hold frozen copies.
+
+use super::Snapshots;
+use super::large::{Large, Place, exceeds, is_huge};
+use crate::derived::MemoryGauge;
+use crate::keyspace::entry::Entry;
+use crate::types::packed::PackedBox;
+use crate::types::part::Meter;
+use crate::types::{HashValue, ListValue, SetValue, ZsetValue};
+use crate::value::{Value, ValueMut, ValueRef};
+
+/// A collection within both limits takes about a millisecond to capture or load. The simulator's
+/// collections are small.
+const WHOLE_ELEMENTS_MAX: usize = if cfg!(madsim) { 128 } else { 4096 };
+const WHOLE_BYTES_MAX: usize = 1 << 20;
+/// Limit on the total size of the frozen collections that are not huge. Further ones are captured
+/// at once, which subjects their writers to backpressure.
+const MEDIUM_BYTES_MAX: usize = 32 << 20;
+/// Writes wait if less than this would be free after all shared parts were copied.
+const SPARE_BYTES: usize = 16 << 20;
+
+/// Returns whether a value is a collection that is too large for one step, in an encoding that
+/// consists of parts.
+pub fn is_divisible(value: ValueRef<'_>) -> bool {
+    matches!(
+        value,
+        ValueRef::List(ListValue::Quick(_))
+            | ValueRef::Set(SetValue::Table(_))
+            | ValueRef::Zset(ZsetValue::Ordered(_))
+            | ValueRef::Hash(HashValue::Table(_))
+            | ValueRef::Stream(_)
+    ) && exceeds(value, WHOLE_ELEMENTS_MAX, WHOLE_BYTES_MAX)
+}
+
+fn frozen_copy(value: ValueMut<'_>, meter: &Meter) -> Value {
+    match value {
+        ValueMut::List(ListValue::Quick(it)) => {
+            Value::List(ListValue::Quick(PackedBox::new(it.freeze(meter))))
+        }
+        ValueMut::Set(SetValue::Table(it)) => {
+            Value::Set(SetValue::Table(PackedBox::new(it.freeze(meter))))
+        }
+        ValueMut::Zset(ZsetValue::Ordered(it)) => {
+            Value::Zset(ZsetValue::Ordered(PackedBox::new(it.freeze(meter))))
+        }
+        ValueMut::Hash(HashValue::Table(it)) => {
+            Value::Hash(HashValue::Table(PackedBox::new(it.freeze(meter))))
+        }
+        ValueMut::Stream(it) => Value::Stream(Box::new(it.freeze(meter))),
+        _ => unreachable!("the value is divisible"),
+    }
+}
+
+/// An entry as it was before its first change.
+#[derive(Debug)]
+pub(super) struct Frozen {
+    pub value: Value,
+    pub expiry: Option<u64>,
+    pub access: u32,
+    size: Size,
+}
+
+/// The memory that collections had when they were frozen.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Size {
+    bytes: usize,
+    /// The share of those that are not huge.
+    medium_bytes: usize,
+}
+
+/// The memory of all frozen copies.
+#[derive(Default)]
+pub(crate) struct FrozenMemory {
+    pub gauge: MemoryGauge,
+    pub meter: Meter,
+    /// Copies that are no longer needed, and wait to be freed.
+    pub released: Vec<Value>,
+    total: Size,
+}
+
+impl FrozenMemory {
+    /// Returns the size of `value` if it may be frozen while `room` bytes are free.
+    pub(super) fn admit(&self, value: ValueRef<'_>, room: usize) -> Option<Size> {
+        let bytes = is_divisible(value).then(|| value.memory())?;
+        let medium_bytes = if is_huge(value) { 0 } else { bytes };
+        // The snapshots' buffers take up to a quarter of the room.
+        let fits = self.shared_bytes() + bytes + 2 * SPARE_BYTES <= room / 4 * 3
+            && self.total.medium_bytes + medium_bytes <= MEDIUM_BYTES_MAX;
+        fits.then_some(Size {
+            bytes,
+            medium_bytes,
+        })
+    }
+
+    /// Estimates what writes may still have to copy.
+    fn shared_bytes(&self) -> usize {
+        self.total.bytes.saturating_sub(self.meter.bytes())
+    }
+
+    #[inline]
+    pub(super) fn is_in_use(&self) -> bool {
+        self.total.bytes > 0
+    }
+
+    /// Returns whether a write to `value` should wait until the frozen copies are released.
+    pub(super) fn delays(&self, value: ValueRef<'_>, room: usize) -> bool {
+        self.is_in_use() && room < self.shared_bytes() + SPARE_BYTES && is_divisible(value)
+    }
+
+    /// Returns whether a write to `value` could exhaust the host's memory.
+    pub(super) fn is_too_short_for(&self, value: ValueRef<'_>) -> bool {
+        self.gauge.room() < self.shared_bytes() && is_divisible(value)
+    }
+
+    /// Must be called with each item that leaves the queue.
+    pub(super) fn release(&mut self, item: Large) {
+        if let Some(Frozen { value, size, .. }) = item.frozen {
+            self.total.bytes -= size.bytes;
+            self.total.medium_bytes -= size.medium_bytes;
+            self.released.push(value);
+        }
+    }
+}
+
+impl Snapshots {
+    /// Queues a frozen copy of an entry for the snapshots that need it. Returns `false` if there are
+    /// none, or if the entry must be captured at once. `db` is a stable number.
+    pub(super) fn freeze(&mut self, db: u16, slot: u16, entry: &mut Entry) -> bool {
+        if !self.lacks(slot, entry) {
+            return false;
+        }
+        let memory = &mut self.frozen;
+        let Some(size) = memory.admit(entry.value(), memory.gauge.room()) else {
+            return false;
+        };
+        memory.total.bytes += size.bytes;
+        memory.total.medium_bytes += size.medium_bytes;
+        let frozen = Frozen {
+            value: frozen_copy(entry.value_mut(), &memory.meter),
+            expiry: entry.expiry(),
+            access: entry.access(),
+            size,
+        };
+        let (key, queue) = (entry.key(), &mut self.large);
+        let at = match queue.front() {
+            Some(first) if first.is_of(db, slot, key) => 0,
+            _ => {
+                queue.push_back(Large::new(Place::Live, db, slot, 0, key, u32::MAX));
+                queue.len() - 1
+            }
+        };
+        queue[at].detach(frozen, &mut self.running, self.epoch, entry);
+        true
+    }
+}
