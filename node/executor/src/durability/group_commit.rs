@@ -163,6 +163,7 @@ pub(crate) fn batches_effects(ex: &Executor) -> bool {
         && effects < varied(BATCH_BYTES_MAX, 32)
         && !has_ample_batch(ex)
         && !ex.migrate.exports_slots()
+        && !ex.migrate.fills_entry()
         && ex.core.run_state == RunState::Running
 }
 

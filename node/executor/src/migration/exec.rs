@@ -163,6 +163,8 @@ pub struct ExecMigrations {
     pub(super) tapped_db: u16,
     /// How many bytes of the writes that are not yet in the journal come from slot imports.
     pub(crate) moved_bytes: usize,
+    /// The number of arguments in those imported writes.
+    pub(super) moved_words: usize,
     /// Imports under `durability async`.
     pub(crate) plain: PlainImports,
 }

@@ -67,10 +67,10 @@ impl Export {
 
     /// Sends the buffered data and returns its length.
     fn send(&self) -> u64 {
-        let mut bytes = self.stream.take();
-        let len = bytes.len() as u64;
+        let blocks = self.stream.take();
+        let len = blocks.iter().map(|it| it.len() as u64).sum();
         (self.flow.streamed).store(self.stream.position(), Ordering::Relaxed);
-        if !bytes.is_empty() {
+        for mut bytes in blocks {
             // Many buffers may be queued, and flow control limits only their length.
             bytes.edit(Vec::shrink_to_fit);
             // If the link is closed, its own task has already reported that.
@@ -147,7 +147,7 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
         let step_us = if is_busy { STEP_US_BUSY } else { STEP_US };
         let until_us = core.host.thread_cpu_us() + step_us;
         loop {
-            let before = export.stream.keys();
+            let before = export.stream.gathered();
             match core.engine.snapshot_step(id, step_keys) {
                 SnapshotProgress::More => {}
                 SnapshotProgress::Done => {
@@ -157,14 +157,15 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
                     done = true;
                 }
                 SnapshotProgress::Unknown => {
-                    (ex.migrate).abort_unfinished_exports(core, "the dataset was replaced");
+                    let why = core.engine.snapshot_failure(id);
+                    ex.migrate.abort_unfinished_exports(core, why);
                     ex.migrate.update_consumers(&mut ex.core);
                     return None;
                 }
             }
             // Stop after a step that found no keys. Such steps are cheap, but looping over many
             // of them would still delay clients.
-            let has_keys = export.stream.keys() > before;
+            let has_keys = export.stream.gathered() > before;
             if done || step_keys == 1 || !has_keys {
                 break;
             }
@@ -244,6 +245,11 @@ impl ExecMigrations {
         if export.form == KeyForm::Chunks && !export.ended && self.leadership.is_some() {
             export.stream.libraries(&core.engine);
         }
+        assert_eq!(
+            export.stream.deferred_bytes(),
+            0,
+            "the pause follows the last key"
+        );
         export.ended = true;
         core.stats.slots_out += export.send();
         export.stream.position()
@@ -259,7 +265,7 @@ impl Sink for ExecMigrations {
         if piece.stream.is_empty() {
             return;
         }
-        self.moved_bytes = 0;
+        (self.moved_bytes, self.moved_words) = (0, 0);
         if !self.migrates() {
             return;
         }

@@ -24,9 +24,13 @@ const WINDOW_BYTES_MAX: u64 = 8 << 20;
 /// below this range, and halves when it is above.
 const WINDOW_MS_MIN: u64 = 500;
 const WINDOW_MS_MAX: u64 = 1000;
-/// A chunk of keys of at least this size counts as bulk data. The rest of the stream mostly comes
-/// from the source's clients. It gets the whole window, because the source cannot slow it down.
+/// A chunk of keys of at least this size counts as bulk data, and so does a command with this many
+/// arguments. The rest of the stream mostly comes from the source's clients, and gets the whole window.
 const BULK_CHUNK_BYTES: usize = 4 << 10;
+const BULK_WORDS: usize = 256;
+/// A link's turn, and a log entry, end after this many imported arguments, which take a few
+/// milliseconds to execute.
+const SLICE_WORDS: usize = 8192;
 /// Bulk data waits while this much is uncommitted. It fits into the log's cache, so that entries
 /// are not read back from disk to be replicated and applied.
 const BULK_BYTES: u64 = 2 << 20;
@@ -60,8 +64,10 @@ pub(crate) struct Import {
     /// Monotonic time of the last progress report to the control thread.
     reported_ms: u64,
     window: Window,
-    /// Whether the link is stalled until more of its data is committed.
+    /// Whether the link is stalled until the next turn, or until more of its data is committed.
     waits: bool,
+    /// The number of arguments executed in this turn.
+    turn_words: usize,
     /// Whether the link's latest command is bulk data.
     is_bulk: bool,
 }
@@ -119,12 +125,12 @@ impl Window {
 
 impl Import {
     /// Whether the window is full, so that execution must wait for a commit.
-    fn is_ahead(&self, now_ms: u64) -> bool {
+    fn is_ahead(&self, core: &Core) -> bool {
         let limit = match self.is_bulk {
-            true => self.window.bulk_bytes(now_ms),
+            true => self.window.bulk_bytes(core.now.mono_ms()),
             false => self.window.bytes,
         };
-        self.executed - self.reported >= limit
+        core.shard.gated && self.executed - self.reported >= limit
     }
 }
 
@@ -183,15 +189,21 @@ impl ExecMigrations {
         found.map(|(conn, _)| *conn)
     }
 
-    /// Returns whether an import link must wait because too much of its data is uncommitted.
+    /// Returns whether the imported writes must become a log entry now, because replicas apply an
+    /// entry in one step.
+    pub(crate) fn fills_entry(&self) -> bool {
+        self.moved_words >= SLICE_WORDS
+    }
+
+    /// Returns whether an import link must wait, because it has had its turn or too much of its
+    /// data is uncommitted.
     pub(crate) fn holds_import(&mut self, core: &Core, conn: ConnId, argv: &[&[u8]]) -> bool {
-        if !core.shard.gated {
-            return false;
-        }
         let import = self.imports.get_mut(&conn);
         import.is_some_and(|import| {
-            import.is_bulk = matches!(argv, [KEYS_EFFECT, keys] if keys.len() >= BULK_CHUNK_BYTES);
-            import.waits = !import.closed && import.is_ahead(core.now.mono_ms());
+            import.is_bulk = argv.len() >= BULK_WORDS
+                || matches!(argv, [KEYS_EFFECT, keys] if keys.len() >= BULK_CHUNK_BYTES);
+            import.waits =
+                !import.closed && (import.turn_words >= SLICE_WORDS || import.is_ahead(core));
             import.waits
         })
     }
@@ -261,7 +273,8 @@ impl ExecMigrations {
             let link = core.conns.get(*conn);
             let seen_ms = link.map_or(0, |c| c.activity.last_seen_ms());
             let is_coming = import.waits || seen_ms > import.reported_ms;
-            if import.waits && !import.is_ahead(now_ms) {
+            import.turn_words = 0;
+            if import.waits && !import.is_ahead(core) {
                 // Enough data has committed for the link to continue. Clear the flag so that it is
                 // retried only once: if it has to wait again, that may be for another reason.
                 import.waits = false;
@@ -355,6 +368,7 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
         let before = ex.core.fx.len();
         let result = execute_import(ex, conn, argv);
         ex.migrate.moved_bytes += ex.core.fx.len() - before;
+        ex.migrate.moved_words += argv.len();
         result
     } else {
         Err("Ran out of memory (OOM): this node has reached the limit of its host".into())
@@ -369,6 +383,7 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     }
     let len = command_len(argv);
     import.executed += len;
+    import.turn_words += argv.len();
     ex.core.stats.slots_in += len;
 }
 

@@ -20,17 +20,26 @@
 //! A chunk goes into the target's log unchanged, and all members load its keys in bulk. Writing an
 //! effect first ends the current chunk, so that the effect follows the earlier keys.
 //!
+//! A large collection is instead sent as [ordinary commands](rebuild), in many steps. If a command
+//! uses it meanwhile, the rest comes from a frozen copy, and the effects on its slot are deferred
+//! until that has been sent. Keys may overtake those effects, which have not used them, and the
+//! order of effects on different slots does not matter.
+//!
 //! A target that accepts chunks also gets each database's definitions, after the keys:
 //! `PING DEFINITIONS database piece...`. Versions without search support ignore any `PING`.
 //! Between durable shards, the stream ends with one `PING LIBRARY piece...` per function library.
+
+mod blocks;
 
 use super::exec::Flow;
 use crate::account::{Account, Buffer};
 use crate::core::format_levels::{modules, redis8};
 use crate::memory::margin::Allowance;
 use crate::table::{Entry, Run, Table};
+use blocks::Blocks;
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::fanout::{Offer, SPREAD};
+use holdfast_engine::types::rebuild;
 use holdfast_engine::{
     Command, Effects, Engine, Flags, Foreign, KEYS_EFFECT, Outcome, Rng, ShowKey, SnapshotSink,
     Type, ValueRef, key_slot,
@@ -38,10 +47,11 @@ use holdfast_engine::{
 use holdfast_ids::SlotSet;
 use holdfast_rdb::{DumpCodec, KeyChunk};
 use holdfast_resp::{
-    Limits, Parse, Proto, ReplyWriter, RequestParser, UNCHECKED_BYTES, format_i64, write,
+    Limits, Parse, Proto, ReplyWriter, RequestParser, UNCHECKED_BYTES, format_i64,
 };
 use std::any::Any;
 use std::cell::LazyCell;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Returns the length of a command encoded in RESP.
@@ -57,6 +67,8 @@ pub fn command_len(argv: &[&[u8]]) -> u64 {
 /// Size at which a chunk is ended. Including its last key, a chunk then usually stays below the
 /// size at which a connection allocates a separate buffer for an argument.
 const CHUNK_BYTES: usize = 24 * 1024;
+/// This much is buffered even if memory is short, so that a full node can give away slots.
+const UNCHECKED_BUFFER_BYTES: usize = 10 << 20;
 
 /// The form of the keys in a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,14 +103,22 @@ pub(crate) fn library_in(argv: &[&[u8]]) -> Option<Vec<u8>> {
     Some(argv.strip_prefix(&LIBRARY)?.concat())
 }
 
+/// The effects on one slot that must follow its frozen keys.
+#[derive(Debug, Default)]
+struct Deferred {
+    /// The frozen keys that are not completely in the stream yet, each with its database.
+    keys: Vec<(u16, Box<[u8]>)>,
+    effects: Blocks,
+}
+
 #[derive(Debug, Default)]
 struct Inner {
-    bytes: Buffer,
-    position: u64,
+    account: Account,
+    ready: Blocks,
+    taken_bytes: u64,
+    deferred: BTreeMap<u16, Deferred>,
     keys: u64,
-    /// The database that the stream has selected.
-    db: Option<u16>,
-    /// Keys not yet written to `bytes`. All belong to `chunk_db`.
+    /// Keys not yet written to `ready`. All belong to `chunk_db`.
     chunk: KeyChunk,
     chunk_db: u16,
     /// The node's free memory, if known.
@@ -110,7 +130,7 @@ struct Inner {
 impl Inner {
     fn put(&mut self, db: u16, argv: &[&[u8]]) {
         self.end_chunk();
-        self.write(db, argv);
+        self.ready.write(&self.account, db, argv);
     }
 
     fn put_key(&mut self, db: u16, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
@@ -139,7 +159,8 @@ impl Inner {
         let mut chunk = std::mem::take(&mut self.chunk);
         let (first, rest) = chunk.as_bytes().split_at(first);
         for keys in [first, rest].into_iter().filter(|keys| !keys.is_empty()) {
-            self.write(self.chunk_db, &[KEYS_EFFECT, keys]);
+            self.ready
+                .write(&self.account, self.chunk_db, &[KEYS_EFFECT, keys]);
         }
         // The chunk is not charged, so it must not keep the capacity of a large key.
         if chunk.len() <= 2 * CHUNK_BYTES {
@@ -148,18 +169,28 @@ impl Inner {
         }
     }
 
-    fn write(&mut self, db: u16, argv: &[&[u8]]) {
-        let before = self.bytes.len();
-        if self.db != Some(db) {
-            self.db = Some(db);
-            let db = format_i64(i64::from(db));
-            (self.bytes).edit(|out| write::command(out, &[&b"SELECT"[..], db.as_bytes()]));
+    /// Returns whether the copies of `bytes` more bytes fit into memory. If not, the export fails.
+    fn admits(&mut self, bytes: usize) -> bool {
+        // A value is encoded in a buffer that doubles, and then copied to the stream.
+        let (needed, buffered) = (3 * bytes, self.ready.bytes());
+        self.lacks_key |= (needed > UNCHECKED_BYTES || buffered > UNCHECKED_BUFFER_BYTES)
+            && self.room.is_some_and(|it| needed + buffered > it);
+        !self.lacks_key
+    }
+
+    /// Records that a key is completely in the stream, and appends the effects that waited for it.
+    fn end_key(&mut self, db: u16, slot: u16, key: &[u8]) {
+        self.keys += 1;
+        let Some(deferred) = self.deferred.get_mut(&slot) else {
+            return;
+        };
+        deferred.keys.retain(|it| (it.0, &*it.1) != (db, key));
+        if deferred.keys.is_empty()
+            && let Some(deferred) = self.deferred.remove(&slot)
+        {
+            self.end_chunk();
+            self.ready.append(deferred.effects);
         }
-        self.bytes.edit(|out| {
-            out.reserve(command_len(argv) as usize);
-            write::command(out, argv);
-        });
-        self.position += (self.bytes.len() - before) as u64;
     }
 }
 
@@ -172,7 +203,7 @@ impl Stream {
     /// Creates a stream whose bytes are charged to `account` until they have been sent.
     pub fn new(account: &Account) -> Stream {
         let stream = Stream::default();
-        stream.lock().bytes = account.adopt(Vec::new());
+        stream.lock().account = account.clone();
         stream
     }
 
@@ -181,23 +212,33 @@ impl Stream {
     }
 
     /// Takes the buffered bytes.
-    pub fn take(&self) -> Buffer {
+    pub fn take(&self) -> Vec<Buffer> {
         let mut inner = self.lock();
         inner.end_chunk();
-        inner.bytes.take()
+        inner.taken_bytes += inner.ready.bytes() as u64;
+        inner.ready.take()
     }
 
     /// Returns the total number of bytes written to the stream.
     pub fn position(&self) -> u64 {
         let mut inner = self.lock();
         inner.end_chunk();
-        inner.position
+        inner.taken_bytes + inner.ready.bytes() as u64
     }
 
     /// Returns approximately how many bytes [`Stream::take`] would return.
     pub fn gathered(&self) -> usize {
         let inner = self.lock();
-        inner.bytes.len() + inner.chunk.len()
+        inner.ready.bytes() + inner.chunk.len()
+    }
+
+    /// Returns the size of the effects that wait for a frozen key. They have no position yet.
+    pub(crate) fn deferred_bytes(&self) -> usize {
+        self.lock()
+            .deferred
+            .values()
+            .map(|it| it.effects.bytes())
+            .sum()
     }
 
     /// Returns the number of snapshot keys written to the stream.
@@ -215,9 +256,13 @@ impl Stream {
         self.lock().lacks_key
     }
 
-    /// Writes one effect to the stream.
-    pub fn effect(&self, db: u16, argv: &[&[u8]]) {
-        self.lock().put(db, argv);
+    /// Writes one effect on `slot` to the stream.
+    pub fn effect(&self, db: u16, slot: u16, argv: &[&[u8]]) {
+        let inner = &mut *self.lock();
+        match inner.deferred.get_mut(&slot) {
+            Some(deferred) => deferred.effects.write(&inner.account, db, argv),
+            None => inner.put(db, argv),
+        }
     }
 
     /// Writes the engine's function libraries to the stream.
@@ -225,7 +270,7 @@ impl Stream {
         for code in engine.catalog.of(Kind::Library).iter() {
             let mut argv = LIBRARY.to_vec();
             argv.extend(code.chunks(CHUNK_BYTES));
-            self.effect(0, &argv);
+            self.lock().put(0, &argv);
         }
     }
 
@@ -237,7 +282,7 @@ impl Stream {
             // Split the encoded definitions over several arguments, because the target limits
             // argument length (`proto-max-bulk-len`).
             argv.extend(offer.chunks(CHUNK_BYTES));
-            self.effect(0, &argv);
+            self.lock().put(0, &argv);
         }
     }
 }
@@ -284,25 +329,60 @@ fn restore(
 }
 
 impl SnapshotSink for KeySink {
-    fn key(&mut self, db: u16, _: u16, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
+    fn key(
+        &mut self,
+        db: u16,
+        slot: u16,
+        key: &[u8],
+        expire_at_ms: Option<u64>,
+        value: ValueRef<'_>,
+    ) {
+        let mut from = 0;
+        while let Some(next) = self.piece(db, slot, key, expire_at_ms, value, from) {
+            from = next;
+        }
+    }
+
+    fn piece(
+        &mut self,
+        db: u16,
+        slot: u16,
+        key: &[u8],
+        expire_at_ms: Option<u64>,
+        value: ValueRef<'_>,
+        from: usize,
+    ) -> Option<usize> {
+        let (mut inner, whole) = (self.stream.lock(), (key, expire_at_ms, value));
+        let mut next = None;
+        if from > 0 || rebuild::is_suitable(key, value) {
+            next = rebuild::step(whole, from, &self.codec, &mut |argv| {
+                if inner.admits(argv.iter().map(|it| it.len()).sum()) {
+                    inner.put(db, argv);
+                }
+            });
+        } else if inner.admits(value.full_bytes()) {
+            match self.form {
+                KeyForm::Chunks => inner.put_key(db, key, expire_at_ms, value),
+                KeyForm::Single => restore(&self.codec, whole, |argv| inner.put(db, argv)),
+            }
+        }
+        if inner.lacks_key {
+            return None;
+        }
+        if next.is_none() {
+            inner.end_key(db, slot, key);
+        }
+        next
+    }
+
+    fn on_frozen(&mut self, db: u16, slot: u16, key: &[u8]) {
         let mut inner = self.stream.lock();
-        // The value is encoded in a buffer that doubles, and then copied to the stream.
-        let needed = 3 * value.full_bytes();
-        if needed > UNCHECKED_BYTES
-            && inner
-                .room
-                .is_some_and(|it| needed + 2 * inner.bytes.len() > it)
-        {
-            inner.lacks_key = true;
-            return;
-        }
-        inner.keys += 1;
-        match self.form {
-            KeyForm::Chunks => inner.put_key(db, key, expire_at_ms, value),
-            KeyForm::Single => restore(&self.codec, (key, expire_at_ms, value), |argv| {
-                inner.put(db, argv);
-            }),
-        }
+        inner
+            .deferred
+            .entry(slot)
+            .or_default()
+            .keys
+            .push((db, key.into()));
     }
 
     fn is_among_effects(&self) -> bool {
@@ -383,7 +463,7 @@ pub fn tap_from(
         let own_words = table.own_words(entry.id, &argv);
         let words = own_words.as_deref().unwrap_or(&argv);
         for (_, stream) in streams.iter().filter(|(slots, _)| slots.contains(slot)) {
-            stream.effect(*db, words);
+            stream.effect(*db, slot, words);
         }
     }
     seen

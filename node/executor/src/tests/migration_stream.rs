@@ -73,6 +73,20 @@ fn bulk_data_yields_to_writing_clients() {
 }
 
 #[test]
+fn a_large_collection_is_imported_and_logged_in_slices() {
+    let push = format!("RPUSH l{}\n", " e".repeat(10_000));
+    let stream = export(&push.repeat(5)).concat();
+    let (mut t, _) = leader(true);
+    t.journal().in_flight = 1;
+    let len = |t: &Test| t.ex.core.engine.stored(0, b"l").unwrap().0.elements();
+    import(&mut t, &[stream]);
+    assert!(len(&t) < 25_000);
+    (0..10).for_each(|_| t.pass(0));
+    assert_eq!(len(&t), 50_000);
+    assert!(t.entries().len() >= 4);
+}
+
+#[test]
 fn only_a_shard_without_slots_receives_the_libraries_that_it_lacks() {
     let load = |name: &str, result: u8| {
         let body = format!("redis.register_function('{name}', function() return {result} end)");

@@ -322,7 +322,8 @@ impl World {
             let stream = Stream::default();
             let sink = KeySink::new(stream.clone(), form, Arc::default());
             drop(filled(&mut self.node.engine, sink));
-            let mut moved = applied(&stream.take());
+            let blocks = Vec::from_iter(stream.take().iter().map(|it| it.to_vec()));
+            let mut moved = applied(&blocks.concat());
             let form = format!("a migration ({form:?})");
             assert_equal(&form, &expected, &data(&mut moved));
         }

@@ -27,6 +27,7 @@ pub mod packed;
 mod packed_table;
 pub mod part;
 mod part_vec;
+pub mod rebuild;
 pub mod record_segment;
 pub mod record_table;
 pub mod set_commands;

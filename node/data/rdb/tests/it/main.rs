@@ -9,6 +9,7 @@ mod long_strings;
 mod models;
 mod old_forms;
 mod pieces;
+mod rebuild;
 mod redis8_streams;
 mod redis_files;
 mod round_trip;

@@ -4,6 +4,7 @@ use super::*;
 use holdfast_engine::{
     ApplyState, Call, EngineConfig, Mode, SlotFilter, SnapshotProgress, StrValue, Value,
 };
+use holdfast_resp::write;
 
 struct Node {
     engine: Engine,
@@ -24,6 +25,10 @@ fn node(seed: u64) -> Node {
         rng: Rng::new(seed),
         fx,
     }
+}
+
+fn taken(stream: &Stream) -> Vec<u8> {
+    Vec::from_iter(stream.take().iter().map(|it| it.to_vec())).concat()
 }
 
 fn words(bytes: &[u8]) -> Vec<Vec<Vec<u8>>> {
@@ -186,6 +191,17 @@ fn progress_of_group(engine: &mut Engine) -> Option<String> {
     text.split_once("pending").map(|(_, rest)| rest.to_owned())
 }
 
+/// Replaces some of the keys that [`sensible`] uses with collections that take many steps.
+fn add_large_keys(it: &mut Node) {
+    let pairs: String = (0..4200).map(|n| format!(" {n} {n}")).collect();
+    let fills = ["ZADD {t}z1", "HSET {t}h1", "SADD {t}u1", "RPUSH {t}l1"];
+    execute_all(it, "DEL {t}z1 {t}h1 {t}u1 {t}l1");
+    fills
+        .iter()
+        .for_each(|fill| execute_all(it, &format!("{fill}{pairs}")));
+    (0..30).for_each(|n| execute_all(it, &format!("XADD {{t}}x1 * a {n:x<40000}")));
+}
+
 /// The target must end up with the source's data, even when effects are interleaved with the
 /// snapshot's keys and commands read keys that have not been sent yet.
 #[test]
@@ -238,20 +254,26 @@ fn target_matches_source_under_concurrent_writes() {
         for _ in 0..300 {
             run(&mut source, &mut rng);
         }
+        let has_large = seed % 8 == 0;
+        if has_large {
+            add_large_keys(&mut source);
+        }
         source.fx.take_bytes();
         let stream = Stream::default();
         let sink = Box::new(KeySink::new(stream.clone(), form, Arc::default()));
         let id = source.engine.snapshot_begin(SlotFilter::All, sink);
-        let mut done = false;
+        let (mut done, mut has_deferred) = (false, false);
         while !done {
             for _ in 0..rng.below(4) {
                 run(&mut source, &mut rng);
             }
             tap(&source.fx.take_bytes(), &[(&slots, &stream)]);
+            has_deferred |= stream.deferred_bytes() > 0;
             done = source.engine.snapshot_step(id, 1) == SnapshotProgress::Done;
         }
         source.engine.snapshot_finish(id);
-        for command in words(&stream.take()) {
+        assert_eq!(has_deferred, has_large, "seed {seed}");
+        for command in words(&taken(&stream)) {
             let argv: Vec<&[u8]> = command.iter().map(|w| &w[..]).collect();
             if argv[0] == b"SELECT" {
                 continue;
@@ -265,12 +287,12 @@ fn target_matches_source_under_concurrent_writes() {
                 takes_modules: true,
                 takes_redis8: true,
             };
-            let line = argv.join(&b' ').escape_ascii().to_string();
+            let line = || argv.join(&b' ').escape_ascii().to_string();
             let done = match argv[0] == KEYS_EFFECT {
                 true => it.load(0, &slots, argv[1], told),
                 false => it.execute(0, &slots, &argv),
             };
-            assert_eq!(done, Ok(()), "seed {seed}: {line}");
+            assert_eq!(done, Ok(()), "seed {seed}: {}", line());
         }
         let equal = source.engine.digest() == target.engine.digest();
         assert!(equal, "seed {seed}");
@@ -300,12 +322,12 @@ fn effect_or_database_change_ends_chunk() {
     let mut put = |db: u16, key: &[u8]| sink.key(db, 0, key, None, value.as_ref());
     put(0, b"a");
     put(0, b"b");
-    stream.effect(0, &[b"DEL", b"a"]);
+    stream.effect(0, 0, &[b"DEL", b"a"]);
     put(0, b"c");
     put(2, b"d");
     assert_eq!(stream.keys(), 4);
     let position = stream.position();
-    let bytes = stream.take();
+    let bytes = taken(&stream);
     assert_eq!(position, bytes.len() as u64);
     let text = words(&bytes).into_iter().map(|argv| argv.join(&b' '));
     let expect = [
@@ -320,6 +342,26 @@ fn effect_or_database_change_ends_chunk() {
 }
 
 #[test]
+fn effects_follow_all_frozen_keys_of_their_slot_and_keep_their_database() {
+    let stream = Stream::default();
+    let mut sink = KeySink::new(stream.clone(), KeyForm::Chunks, Arc::default());
+    let value = Value::Str(StrValue::new(b"v"));
+    sink.on_frozen(0, 7, b"a");
+    sink.on_frozen(1, 7, b"a");
+    stream.effect(1, 7, &[b"DEL", b"a"]);
+    sink.key(1, 7, b"a", None, value.as_ref());
+    stream.effect(0, 8, &[b"DEL", b"b"]);
+    sink.key(0, 7, b"a", None, value.as_ref());
+    stream.effect(0, 7, &[b"DEL", b"c"]);
+    let bytes = taken(&stream);
+    assert_eq!(stream.position(), bytes.len() as u64);
+    let text = Vec::from_iter(words(&bytes).iter().map(|argv| argv.join(&b' ')));
+    let key = "LOADKEYS \0\x01a\x01v";
+    let expect = format!("SELECT 1,{key},SELECT 0,DEL b,{key},SELECT 1,DEL a,SELECT 0,DEL c");
+    assert_eq!(text.join(&b','), expect.as_bytes());
+}
+
+#[test]
 fn chunks_are_bounded_and_large_value_gets_own_chunk() {
     let stream = Stream::default();
     let mut sink = KeySink::new(stream.clone(), KeyForm::Chunks, Arc::default());
@@ -327,7 +369,7 @@ fn chunks_are_bounded_and_large_value_gets_own_chunk() {
     for len in [CHUNK_BYTES / 2, CHUNK_BYTES / 2, 7, 3 * CHUNK_BYTES, 8] {
         sink.key(0, 0, b"k", None, text(len).as_ref());
     }
-    let commands = words(&stream.take());
+    let commands = words(&taken(&stream));
     let chunks = commands.iter().filter(|argv| argv[0] == KEYS_EFFECT);
     let about = chunks.map(|argv| (argv[1].len() * 2 + 1) / CHUNK_BYTES);
     assert_eq!(about.collect::<Vec<_>>(), [2, 0, 6, 0]);
@@ -347,12 +389,17 @@ fn target_of(it: &mut Node, takes_redis8: bool) -> Target<'_> {
 
 /// Returns a node that has executed commands, separated by commas, on the slot of `t`.
 fn node_after(lines: &str) -> Node {
-    let (mut it, slots) = (node(1), SlotSet::from_iter([key_slot(b"t")]));
+    let mut it = node(1);
+    execute_all(&mut it, lines);
+    it
+}
+
+fn execute_all(it: &mut Node, lines: &str) {
+    let slots = SlotSet::from_iter([key_slot(b"t")]);
     for line in lines.split(',') {
         let argv: Vec<_> = line.split(' ').map(str::as_bytes).collect();
-        target_of(&mut it, true).execute(0, &slots, &argv).unwrap();
+        target_of(it, true).execute(0, &slots, &argv).unwrap();
     }
-    it
 }
 
 #[test]
@@ -373,7 +420,7 @@ fn series_with_redis8_state_are_gated() {
         source.snapshot_finish(id);
         let mut it = node(2);
         let mut target = target_of(&mut it, false);
-        let refusal = words(&stream.take()).iter().find_map(|command| {
+        let refusal = words(&taken(&stream)).iter().find_map(|command| {
             let argv: Vec<&[u8]> = command.iter().map(|w| &w[..]).collect();
             match argv[0] {
                 b"SELECT" => None,
@@ -467,7 +514,7 @@ fn selected_database_carries_over_between_turns() {
         }
         tap_from(&mut db, &effects, &[(&slots, &stream)], Table::shared());
     }
-    let text = words(&stream.take())
+    let text = words(&taken(&stream))
         .into_iter()
         .map(|argv| argv.join(&b' '));
     let expect = [&b"SELECT 3"[..], b"SET foo 1", b"DEL foo"];
@@ -499,7 +546,7 @@ fn renamed_commands_are_sent_with_original_names() {
     }
     let seen = tap_from(&mut 0, &effects, &[(&slots, &stream)], &table);
     assert_eq!(seen, Seen::default());
-    let text = words(&stream.take())
+    let text = words(&taken(&stream))
         .into_iter()
         .map(|argv| argv.join(&b' '));
     let expect = [
@@ -548,7 +595,7 @@ fn the_tap_takes_the_effects_of_its_slots_and_counts_them() {
         let argv: Vec<&[u8]> = argv.iter().map(|a| a.as_bytes()).collect();
         len += command_len(&argv);
     }
-    assert_eq!(*stream.take(), expect);
+    assert_eq!(taken(&stream), expect);
     assert_eq!((position, len), (expect.len() as u64, expect.len() as u64));
 
     let mut effects = Vec::new();
