@@ -52,7 +52,7 @@ impl LinkEvent {
 }
 
 /// The link's send queue. It is unbounded because the job limits it: the snapshot pauses while too
-/// much is in flight, and the job fails if writes outpace the link.
+/// much is in flight, writers are slowed, and the job fails if the target stalls.
 pub type LinkOut = mpsc::UnboundedSender<Buffer>;
 
 /// State shared between a link's task and its handle.

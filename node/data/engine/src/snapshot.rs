@@ -241,6 +241,9 @@ impl Snapshots {
             return;
         }
         let (running, epoch) = (&mut self.running, self.epoch);
+        for snapshot in running.iter_mut().filter(|s| s.lacks(epoch, slot, entry)) {
+            snapshot.sink.on_early(entry.value());
+        }
         large::finish(&mut self.large, running, epoch, db, slot, entry);
         give(running, epoch, epoch, db, slot, entry);
         if self.end_overflowed() {
@@ -250,8 +253,9 @@ impl Snapshots {
 
     /// Returns whether a running snapshot still needs a live entry.
     fn lacks(&self, slot: u16, entry: &Entry) -> bool {
-        let version = entry.version(self.epoch);
-        (self.running.iter()).any(|s| s.number > version && s.includes(slot, entry.key()))
+        self.running
+            .iter()
+            .any(|s| s.lacks(self.epoch, slot, entry))
     }
 
     /// Returns whether any snapshot is running.
@@ -653,6 +657,10 @@ impl Snapshots {
 }
 
 impl Running {
+    fn lacks(&self, epoch: u32, slot: u16, entry: &Entry) -> bool {
+        self.number > entry.version(epoch) && self.includes(slot, entry.key())
+    }
+
     fn includes(&self, slot: u16, key: &[u8]) -> bool {
         self.filter.contains(slot) && self.only.as_ref().is_none_or(|only| only.contains(key))
     }

@@ -21,8 +21,10 @@ pub(crate) enum Wait {
     Snapshot,
     /// A search index that is not up to date.
     Index,
-    /// The commit of an import link's earlier data.
+    /// An import link's next turn, or the commit of its earlier data.
     Import,
+    /// The target of a slot migration, which the writes to its slots have outpaced.
+    Export,
     /// Earlier writes that this node has forwarded, and must now execute itself.
     InheritedWrites,
     /// A closed connection's earlier write to the same key.
@@ -58,7 +60,7 @@ impl Wait {
         use Wait::*;
         match self {
             Route | Commit | Pause | AppendOnlyFile | Script | Load | Snapshot | Index | Import
-            | InheritedWrites => true,
+            | Export | InheritedWrites => true,
             EarlierWrites | NextPrimary | Query | Directory | Files | Settings | Replies
             | Peers | Feed | ReadRound | SentinelGrace | Claim => false,
         }

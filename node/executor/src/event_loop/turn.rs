@@ -60,6 +60,7 @@ impl Executor {
         }
         if self.core.control.is_congested()
             || self.memory.evicts_more()
+            || self.migrate.throttles()
             || self.indexing.graphs.is_active()
         {
             at = at.min(self.core.now.mono_ms() + 1);
@@ -248,6 +249,7 @@ impl Executor {
         if !durability::batches_effects(self) {
             self.flush_effects();
         }
+        crate::migration::throttle_exports(self);
         self.migrate
             .migrate_end_turn(&mut self.core, |upto| self.replicas.is_on_replica(upto));
         self.notify_changes(None);

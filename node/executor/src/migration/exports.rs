@@ -3,8 +3,9 @@
 
 use super::exec::{ExecEvent, ExecMigrations, ExportStep, Flow};
 use super::stream::{KeyForm, KeySink, Stream, tap_from};
+use super::throttle::Throttle;
 use crate::account::Buffer;
-use crate::connection::Connection;
+use crate::connection::{Connection, Wait};
 use crate::core::Core;
 use crate::core::current_keys::CurrentKeys;
 use crate::core::sinks::{Piece, Sink, SinkContext};
@@ -39,7 +40,8 @@ pub(super) struct Export {
     /// The catalog's change counter when its definitions, such as search indexes, were last written
     /// to the stream.
     offered: Option<u64>,
-    snapshot: Option<SnapshotId>,
+    pub snapshot: Option<SnapshotId>,
+    pub throttle: Throttle,
     /// Monotonic start time.
     begun_us: u64,
     /// The server's command counter at the last snapshot step. If it has changed, clients are
@@ -112,6 +114,7 @@ pub(crate) fn begin_export(
         form,
         offered: None,
         snapshot,
+        throttle: Throttle::default(),
         begun_us: core.now.mono_us,
         commands_seen: core.stats.commands,
         out,
@@ -210,6 +213,7 @@ impl ExecMigrations {
             return false;
         };
         export.flow.ended.store(true, Ordering::Relaxed);
+        core.wake(Wait::Export);
         if let Some(id) = export.snapshot {
             core.engine.snapshot_abort(id);
         }

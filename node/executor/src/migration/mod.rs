@@ -3,6 +3,7 @@
 //! - [`exec`]: the state, and the events for the control thread.
 //! - [`exports`] and [`imports`]: the two ends of a job, whose data has the format in [`stream`].
 //! - [`plain`]: imports on a node without a replicated log.
+//! - [`throttle`]: slows writers that outpace an export.
 //! - [`pauses`]: delays commands while slots change hands.
 //! - [`slots`]: the log records that change a shard's slots.
 //! - [`held`]: hidden keys of slots that were given away or are in doubt.
@@ -21,6 +22,7 @@ pub mod plain;
 pub(crate) mod requests;
 pub mod slots;
 pub mod stream;
+mod throttle;
 
 pub(crate) use crate::migration::migrate_keys::{collect_keys, finish_migrate};
 pub(crate) use exec::migrate_on_leadership;
@@ -37,3 +39,4 @@ pub(crate) use slots::{
     end_shard, migrate_on_records, propose_by_command, propose_hand_off_if_empty, propose_record,
     propose_slots, propose_stage, rerun_blocked_elsewhere, settle_slots,
 };
+pub(crate) use throttle::{throttle_exports, waits_for_target};

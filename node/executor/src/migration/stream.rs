@@ -116,6 +116,7 @@ struct Inner {
     account: Account,
     ready: Blocks,
     taken_bytes: u64,
+    caused_bytes: u64,
     deferred: BTreeMap<u16, Deferred>,
     keys: u64,
     /// Keys not yet written to `ready`. All belong to `chunk_db`.
@@ -241,6 +242,11 @@ impl Stream {
             .sum()
     }
 
+    /// Returns what writes have added so far: their effects, and the keys that had to precede them.
+    pub(crate) fn caused_bytes(&self) -> u64 {
+        self.lock().caused_bytes
+    }
+
     /// Returns the number of snapshot keys written to the stream.
     pub fn keys(&self) -> u64 {
         self.lock().keys
@@ -259,6 +265,7 @@ impl Stream {
     /// Writes one effect on `slot` to the stream.
     pub fn effect(&self, db: u16, slot: u16, argv: &[&[u8]]) {
         let inner = &mut *self.lock();
+        inner.caused_bytes += command_len(argv);
         match inner.deferred.get_mut(&slot) {
             Some(deferred) => deferred.effects.write(&inner.account, db, argv),
             None => inner.put(db, argv),
@@ -373,6 +380,10 @@ impl SnapshotSink for KeySink {
             inner.end_key(db, slot, key);
         }
         next
+    }
+
+    fn on_early(&mut self, value: ValueRef<'_>) {
+        self.stream.lock().caused_bytes += value.full_bytes() as u64;
     }
 
     fn on_frozen(&mut self, db: u16, slot: u16, key: &[u8]) {

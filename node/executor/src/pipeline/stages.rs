@@ -430,11 +430,14 @@ impl Executor {
     }
 
     /// Stage 11: delays the command until a snapshot has copied a huge value that it would change,
-    /// a search index that it needs is ready, or its large arguments are in the Raft log.
+    /// a migration of its slot has caught up, a search index that it needs is ready, or its
+    /// large arguments are in the Raft log.
     #[inline(always)]
     fn wait_for_data(&mut self, Attempt { id, entry, argv }: Attempt<'_>) -> ControlFlow<()> {
         let waits = self.core.engine.has_snapshots()
             && persistence::waits_for_snapshot(self, id, entry, argv)
+            || self.migrate.throttles()
+                && crate::migration::waits_for_target(self, id, entry, argv)
             || self.core.engine.derives() && search::waits_for_derived(self, id, entry, argv)
             || self.core.shard.gated && durability::logs_first(self, id, entry, argv);
         match waits {

@@ -1,13 +1,14 @@
 //! Tests of what a slot migration sends, and of how fast its target accepts it.
 
 use super::Test;
-use crate::connection::ConnId;
-use crate::migration::exec::PauseId;
+use crate::connection::{ConnId, State};
+use crate::migration::exec::{Flow, PauseId};
 use crate::migration::stream::KeyForm;
 use holdfast_ids::{JobId, ShardId, SlotRanges};
 use holdfast_shard::entry::Level;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 const JOB: JobId = JobId([1; 20]);
 
@@ -84,6 +85,33 @@ fn a_large_collection_is_imported_and_logged_in_slices() {
     (0..10).for_each(|_| t.pass(0));
     assert_eq!(len(&t), 50_000);
     assert!(t.entries().len() >= 4);
+}
+
+#[test]
+fn writers_that_outpace_an_export_wait_until_it_progresses_stalls_or_ends() {
+    for relief in ["progress", "stall", "end"] {
+        let (mut t, writer) = leader(true);
+        let (other, flow) = (t.connect(), Arc::new(Flow::default()));
+        t.send(writer, "SETRANGE k 5000000 x\n");
+        let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
+        // Without cluster mode, the engine keeps all keys in slot 0.
+        let slots =
+            holdfast_ids::SlotSet::from_iter([0, holdfast_engine::key_slot(b"k")]).to_ranges();
+        crate::migration::begin_export(&mut t.ex, JOB, &slots, KeyForm::Chunks, out, flow.clone());
+        t.send(writer, "SET k 1\n");
+        t.send(writer, "SET k 2\n");
+        t.send(other, "GET k\nSET other 1\n");
+        t.commit_all();
+        let waits = |t: &Test, id: ConnId| matches!(t.ex.core.conns[id].state, State::Parked(_));
+        assert!(waits(&t, writer) && !waits(&t, other));
+        match relief {
+            "progress" => flow.executed.store(2 << 20, Ordering::Relaxed),
+            "stall" => t.pass(2000),
+            _ => crate::migration::end_export(&mut t.ex, JOB),
+        }
+        (0..2).for_each(|_| t.pass(0));
+        assert!(!waits(&t, writer), "{relief}");
+    }
 }
 
 #[test]

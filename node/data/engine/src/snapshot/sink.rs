@@ -37,6 +37,9 @@ pub trait SnapshotSink: Send {
         None
     }
 
+    /// Announces a value that is passed at once because a command uses it, regardless of backpressure.
+    fn on_early(&mut self, _value: ValueRef<'_>) {}
+
     /// Announces that commands will use a key before its last chunk has been passed. A sink that
     /// [is among effects](Self::is_among_effects) must hold their effects back until then.
     fn on_frozen(&mut self, _db: u16, _slot: u16, _key: &[u8]) {}

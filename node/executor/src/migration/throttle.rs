@@ -1,0 +1,170 @@
+//! Slows the writers to a migration's slots if they outpace the target, so that the job ends.
+//!
+//! While the job has a backlog, writers earn one byte for every two that the target executes. The
+//! other half of the link carries the keys and then drains the backlog. Waits are short, because
+//! they end with the target's next progress and not with the backlog.
+
+use super::exec::{ExecEvent, ExecMigrations};
+use super::exports::end_export;
+use crate::connection::argv::keep_argv;
+use crate::connection::{ConnId, Wait};
+use crate::executor::Executor;
+use crate::table::Entry;
+use holdfast_engine::{Flags, key_slot};
+use holdfast_raft_log::batch_sizes::varied;
+use holdfast_resp::Memory;
+use std::sync::atomic::Ordering;
+
+/// The most credit that writers can save, and the backlog that is tolerated during the snapshot.
+/// It is half of `Limits::window_bytes`, at which the snapshot would stop.
+const BURST_BYTES: usize = 4 << 20;
+/// The backlog that is tolerated afterwards, which is half of `Limits::pause_lag_bytes`.
+const FINAL_BYTES: usize = 128 << 10;
+/// Writers do not wait for a target that has made no progress for this long.
+const STALL_MS: u64 = 2000;
+/// A job with deferred effects fails after this many bytes of writes during a stall. Its limit on
+/// the bytes in flight does not cover them.
+const STALL_BYTES_MAX: u64 = 256 << 20;
+
+/// The counters of an export, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sample {
+    /// See [`Stream::caused_bytes`](super::stream::Stream::caused_bytes).
+    caused: u64,
+    executed: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Throttle {
+    last: Sample,
+    /// What writers have added beyond their share.
+    debt_bytes: u64,
+    /// When the target last made progress, or had no backlog.
+    progress_ms: Option<u64>,
+    /// What writers have added during the current stall.
+    stall_bytes: u64,
+    is_closed: bool,
+}
+
+impl Throttle {
+    /// `is_full` means that writers must wait whatever their credit, because memory is short.
+    fn update(&mut self, sample: Sample, has_backlog: bool, is_full: bool, now_ms: u64) {
+        let last = std::mem::replace(&mut self.last, sample);
+        let (caused, executed) = (sample.caused - last.caused, sample.executed - last.executed);
+        if executed > 0 || !has_backlog {
+            (self.progress_ms, self.stall_bytes) = (None, 0);
+        }
+        let is_stalled =
+            has_backlog && now_ms >= *self.progress_ms.get_or_insert(now_ms) + STALL_MS;
+        let burst = varied(BURST_BYTES, 256) as u64;
+        if is_stalled {
+            self.stall_bytes += caused;
+        } else if has_backlog {
+            self.debt_bytes += caused;
+        } else {
+            self.debt_bytes = self.debt_bytes.min(burst);
+        }
+        self.debt_bytes = self.debt_bytes.saturating_sub(executed / 2);
+        self.is_closed = has_backlog && !is_stalled && (is_full || self.debt_bytes > burst);
+    }
+}
+
+impl ExecMigrations {
+    /// Returns whether the writers to some slots must wait. The targets' progress does not wake the
+    /// executor, so it must poll meanwhile.
+    #[inline]
+    pub(crate) fn throttles(&self) -> bool {
+        self.exports_slots() && self.exports.values().any(|it| it.throttle.is_closed)
+    }
+}
+
+/// Decides for each export whether its writers wait during the next turn.
+pub(crate) fn throttle_exports(ex: &mut Executor) {
+    let mut failed = None;
+    for (job, export) in &mut ex.migrate.exports {
+        let (deferred, room) = (export.stream.deferred_bytes(), ex.core.host.room());
+        let tolerated = match export.snapshot {
+            Some(_) => varied(BURST_BYTES, 256),
+            None => FINAL_BYTES,
+        };
+        let has_backlog = export.flow.in_flight() as usize + deferred > tolerated;
+        let sample = Sample {
+            caused: export.stream.caused_bytes(),
+            executed: export.flow.executed.load(Ordering::Relaxed),
+        };
+        let (was_closed, throttle) = (export.throttle.is_closed, &mut export.throttle);
+        throttle.update(
+            sample,
+            has_backlog,
+            deferred > room / 8,
+            ex.core.now.mono_ms(),
+        );
+        if was_closed && !throttle.is_closed {
+            ex.core.wake(Wait::Export);
+        }
+        if deferred > 0 && throttle.stall_bytes > STALL_BYTES_MAX.min(room as u64) {
+            failed = Some(*job);
+        }
+    }
+    if let Some(job) = failed {
+        end_export(ex, job);
+        let why = "too many writes were buffered while a large key made no progress";
+        ex.migrate.report(ExecEvent::ExportEnded(job, why));
+    }
+}
+
+/// Parks a command if it may write to a throttled slot. Returns whether it was parked.
+#[cold]
+pub(crate) fn waits_for_target(
+    ex: &mut Executor,
+    id: ConnId,
+    entry: &'static Entry,
+    argv: &[&[u8]],
+) -> bool {
+    // A large write whose arguments are already in the log must execute now.
+    if !ex.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE))
+        || ex.large_writes.executing().is_some()
+    {
+        return false;
+    }
+    let named = ex.named_keys(id, entry, argv);
+    let mut closed = ex
+        .migrate
+        .exports
+        .values()
+        .filter(|it| it.throttle.is_closed);
+    let waits = closed.any(|it| {
+        named
+            .keys
+            .iter()
+            .any(|(_, key)| it.slots.contains(key_slot(key)))
+    });
+    if waits {
+        ex.park(id, Wait::Export, keep_argv(&ex.core.engine, argv));
+    }
+    waits
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_slot_migration::Limits;
+
+    #[test]
+    fn a_backlog_drains_in_short_waits_under_writers_that_outpace_the_target() {
+        let limits = Limits::default();
+        assert!(2 * BURST_BYTES as u64 <= limits.window_bytes);
+        assert!(2 * FINAL_BYTES as u64 <= limits.pause_lag_bytes);
+        let (mut throttle, mut sample) = (Throttle::default(), Sample::default());
+        let (mut now_ms, mut wrote_ms) = (0, 0);
+        while sample.executed < (50 << 20) + sample.caused {
+            if !throttle.is_closed {
+                (sample.caused, wrote_ms) = (sample.caused + 50_000, now_ms);
+            }
+            sample.executed += 10_000;
+            now_ms += 1;
+            throttle.update(sample, true, false, now_ms);
+            assert!(now_ms - wrote_ms <= 10 && now_ms < 12_000);
+        }
+    }
+}
