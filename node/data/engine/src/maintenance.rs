@@ -585,6 +585,11 @@ impl Engine {
         gone
     }
 
+    /// Returns whether `key` belongs to a [hidden slot](Self::set_hidden_slots).
+    pub fn hides_key(&self, key: &[u8]) -> bool {
+        self.hidden.is_some() && self.is_hidden(crate::key_slot(key))
+    }
+
     /// Hides slots from clients while they are being imported and are not yet owned. Their keys are
     /// excluded from counts, scans, sampling and active expiry. Access to named keys is prevented
     /// by routing, not here.

@@ -485,6 +485,10 @@ impl Channels {
         let is_sent = forwarding.sends_events();
         let mut channel = Vec::with_capacity(128);
         for (index, (db, event, key)) in events.iter().enumerate() {
+            // An import only repeats what its source has already reported.
+            if core.engine.hides_key(key) {
+                continue;
+            }
             let (db, event) = (format_i64(i64::from(db)), event.as_bytes());
             let mut publish = |to, word: &str, name: &[&[u8]], message: &[u8]| {
                 if !wanted.meets(to) {

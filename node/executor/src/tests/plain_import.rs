@@ -60,6 +60,16 @@ fn links_are_shown_among_the_clients() {
 }
 
 #[test]
+fn imported_writes_publish_no_keyspace_events() {
+    let (mut t, link, client) = importing();
+    t.send(client, "CONFIG SET notify-keyspace-events KA\n");
+    t.send(client, "PSUBSCRIBE *\n");
+    assert!(t.read(client).starts_with("+OK"));
+    t.send(link, "SADD {foo}s a\n");
+    assert_eq!(t.read(client), "");
+}
+
+#[test]
 fn the_bytes_of_slots_are_counted() {
     let (mut t, _, _) = importing();
     let set = b"*3\r\n$3\r\nSET\r\n$3\r\nfoo\r\n$1\r\n1\r\n";
