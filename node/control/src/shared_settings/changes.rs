@@ -103,7 +103,7 @@ impl Replicator {
         Ok(())
     }
 
-    fn time_limit(&self) -> Duration {
+    pub(super) fn time_limit(&self) -> Duration {
         self.links.settings_view().timeout.max(EXCHANGE_LIMIT)
     }
 

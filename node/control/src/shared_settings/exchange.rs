@@ -1,9 +1,9 @@
 //! Both sides of a connection over which two nodes merge their settings.
 
 use super::Replicator;
-use super::wire::{self, Kind};
+use super::wire::{Channel, Content, Kind};
 use holdfast_executor::requests::MergeSettings;
-use holdfast_executor::settings::Received;
+use holdfast_executor::settings::{Digest, Received, Snapshot};
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log::{Links, RaftServer, Transport, spawn};
 use std::io;
@@ -25,13 +25,17 @@ const FIRST_SAVE_LIMIT: Duration = Duration::from_millis(250);
 pub struct Session {
     pub node: NodeId,
     /// `None` if the node does not take part, because of its version or its configuration.
-    stream: Option<Transport>,
+    stream: Option<Channel>,
     /// The digest of the node's map in its last response.
-    digest: Option<[u8; 20]>,
+    digest: Option<Digest>,
     is_saved: bool,
 }
 
 impl Session {
+    fn has(&self, snapshot: &Snapshot) -> bool {
+        self.digest.is_some_and(|it| snapshot.matches(&it))
+    }
+
     pub fn abstains(&self) -> bool {
         self.stream.is_none()
     }
@@ -43,6 +47,10 @@ impl Session {
 }
 
 impl Replicator {
+    fn channel(&self, stream: Transport) -> Channel {
+        Channel::new(stream, self.progress().editions.clone())
+    }
+
     /// Connects to a node, and merges the settings in both directions. Members of a shard
     /// authenticate with its secret, so no change of users can separate them.
     pub(super) async fn open(self: Arc<Self>, node: NodeId) -> io::Result<Session> {
@@ -67,12 +75,12 @@ impl Replicator {
         };
         let mut session = Session {
             node,
-            stream,
+            stream: stream.map(|it| self.channel(it)),
             digest: None,
             is_saved: false,
         };
         self.call(&mut session, Kind::Sync).await?;
-        match session.digest == Some(self.feed.latest().map_digest()) {
+        match session.has(&self.feed.latest()) {
             true => Ok(session),
             false => self.push(session).await,
         }
@@ -80,7 +88,7 @@ impl Replicator {
 
     /// Sends this node's map, unless the other node has saved the same.
     pub(super) async fn push(self: Arc<Self>, mut session: Session) -> io::Result<Session> {
-        if !session.is_saved || session.digest != Some(self.feed.latest().map_digest()) {
+        if !session.is_saved || !session.has(&self.feed.latest()) {
             self.call(&mut session, Kind::Sync).await?;
         }
         Ok(session)
@@ -91,16 +99,11 @@ impl Replicator {
         let Some(stream) = &mut session.stream else {
             return Ok(());
         };
-        let me = self.links.settings_view().me;
-        wire::send(
-            stream,
-            kind,
-            me,
-            &self.feed.latest(),
-            session.digest.is_some(),
-        )
-        .await?;
-        let response = wire::receive(stream).await?;
+        let (me, snapshot) = (self.links.settings_view().me, self.feed.latest());
+        let content = session.digest.map_or(Content::Nothing, |_| Content::Map);
+        self.progress().editions.add(&snapshot.edition);
+        stream.send(kind, me, &snapshot, content).await?;
+        let response = stream.receive().await?;
         if response.sender != session.node {
             return Err(io::Error::other("another node has its address"));
         }
@@ -109,10 +112,13 @@ impl Replicator {
                 session.digest = Some(response.digest);
                 session.is_saved = response.kind == Kind::Saved;
                 if kind == Kind::Sync {
-                    self.progress()
+                    let known = self
+                        .progress()
                         .digests
                         .insert(session.node, response.digest);
-                    self.update_standing().await;
+                    if known.is_none() || !response.map.map.is_empty() {
+                        self.update_standing().await;
+                    }
                 }
                 self.merge(response.map).await
             }
@@ -146,10 +152,10 @@ impl Replicator {
         {
             let fetching = async {
                 let logins = self.links.logins();
-                let stream = Some(self.server.visit_for_settings(shard, node, &logins).await?);
+                let stream = self.server.visit_for_settings(shard, node, &logins).await?;
                 let mut session = Session {
                     node,
-                    stream,
+                    stream: Some(self.channel(stream)),
                     digest: None,
                     is_saved: false,
                 };
@@ -177,10 +183,11 @@ impl Replicator {
         }
     }
 
-    async fn respond(self: Arc<Self>, mut stream: Transport) -> io::Result<()> {
+    async fn respond(self: Arc<Self>, stream: Transport) -> io::Result<()> {
+        let mut channel = self.channel(stream);
         let mut save_limit = FIRST_SAVE_LIMIT;
         loop {
-            let request = wire::receive(&mut stream).await?;
+            let request = channel.receive().await?;
             let (view, sender) = (self.links.settings_view(), request.sender);
             let is_known = self.is_cluster() && view.others.contains(&sender)
                 || self.members(&view).contains(&sender);
@@ -203,9 +210,14 @@ impl Replicator {
                 }
                 _ => Kind::Stranger,
             };
-            let with_map = matches!(kind, Kind::Saved | Kind::Unsaved)
-                && snapshot.map_digest() != request.digest;
-            wire::send(&mut stream, kind, view.me, &snapshot, with_map).await?;
+            let content = match kind {
+                Kind::Abstains | Kind::Stranger => Content::Nothing,
+                _ if snapshot.matches(&request.digest) => Content::Nothing,
+                _ if request.kind == Kind::Fetch => Content::Map,
+                _ => Content::MapOrDigests,
+            };
+            self.progress().editions.add(&snapshot.edition);
+            channel.send(kind, view.me, &snapshot, content).await?;
         }
     }
 }

@@ -10,6 +10,8 @@ mod changes;
 mod exchange;
 mod file;
 mod repair;
+#[cfg(all(test, not(madsim)))]
+mod tests;
 mod wire;
 
 use crate::bus::node_links::{NodeLinks, SharedSettings, View};
@@ -18,7 +20,7 @@ use file::SettingsFile;
 use holdfast_executor::config::Config;
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{RefreshConfig, RestoreSettings, SetSettingsStanding};
-use holdfast_executor::settings::{Feed, Standing};
+use holdfast_executor::settings::{Digest, Feed, Standing};
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log::disk::Disk;
 use holdfast_raft_log::{Group, RaftServer, spawn};
@@ -37,7 +39,9 @@ struct Progress {
     is_started: bool,
     has_caught_up: bool,
     /// The digest of each node's map at the last exchange with it.
-    digests: BTreeMap<NodeId, [u8; 20]>,
+    digests: BTreeMap<NodeId, Digest>,
+    /// The editions whose digests other nodes have received.
+    editions: wire::Editions,
 }
 
 pub(crate) struct Replicator {
@@ -168,6 +172,10 @@ impl Replicator {
                 .executor
                 .run_now(SetSettingsStanding(standing.clone()))
                 .await;
+            if told.is_attached && !is_attached {
+                // Differences from these would lack the ages that the node has just discarded.
+                self.progress().editions = Default::default();
+            }
             *told = standing;
         }
         is_attached
@@ -180,7 +188,7 @@ impl Replicator {
         let saving = spawn(async move {
             let mut file = this.file.lock().await;
             this.await_files().await;
-            file.save(&this.feed).await
+            file.save(this.feed.latest()).await
         });
         saving.await.unwrap_or(false)
     }

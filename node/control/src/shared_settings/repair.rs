@@ -1,13 +1,18 @@
-//! Anti-entropy: exchanges settings with every node that is not known to have the same ones.
+//! Anti-entropy: passes settings on to the nodes that have missed a change.
+//!
+//! A node keeps its *neighbors* up to date: the members of its shards, and three other nodes in the
+//! ring of IDs. One of those is the next that responds, so a map goes around the ring. Nodes can
+//! disagree on which ones respond, so each also calls all its peers in turn, slowly.
 
 use super::Replicator;
 use super::exchange::{EXCHANGE_LIMIT, Exchanges, Session};
+use holdfast_executor::settings::Digest;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::ticks;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// How often the members of this node's logs are checked for changes.
@@ -17,10 +22,61 @@ const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The number of nodes that are contacted per tick.
 const BATCH: usize = 8;
+/// The interval at which a cluster node calls its next peer, and that while it lacks contact with
+/// some node.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
+const SURVEY_INTERVAL_SHORT: Duration = Duration::from_secs(3);
 
-struct Retry {
-    at: Instant,
+/// The latest exchange with a node whose map still differs.
+struct Attempt {
+    started: Instant,
     delay: Duration,
+    /// The digest of this node's map at the start.
+    digest: Digest,
+    /// Whether the node has taken part, once that is known.
+    result: Arc<OnceLock<bool>>,
+    follows_failure: bool,
+}
+
+impl Attempt {
+    fn result(&self, now: Instant) -> Option<bool> {
+        let is_late = now >= self.started + EXCHANGE_LIMIT;
+        self.result.get().copied().or(is_late.then_some(false))
+    }
+
+    fn is_failing(&self, now: Instant) -> bool {
+        self.result(now).map_or(self.follows_failure, |it| !it)
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        self.result(now).is_some() && now >= self.started + self.delay
+    }
+}
+
+/// Returns the nodes in the order of the ring, starting after `node`.
+fn ring_after(nodes: &BTreeSet<NodeId>, node: NodeId) -> impl Iterator<Item = NodeId> {
+    let higher = nodes.range(node..).filter(move |it| **it != node);
+    higher.chain(nodes.range(..=node)).copied()
+}
+
+/// Returns the peers at the distances 1, k and k², where k³ is their number. A map then reaches all
+/// of them within 3k steps. A peer that fails is followed by the next one.
+pub(super) fn neighbors(
+    me: NodeId,
+    peers: &BTreeSet<NodeId>,
+    is_failing: impl Fn(&NodeId) -> bool,
+) -> BTreeSet<NodeId> {
+    let (count, mut chosen) = (peers.len(), BTreeSet::new());
+    let k = (2..count).find(|k| k * k * k >= count).unwrap_or(2);
+    for distance in [1, k, k * k] {
+        for node in ring_after(peers, me).skip(distance.min(count).saturating_sub(1)) {
+            chosen.insert(node);
+            if !is_failing(&node) {
+                break;
+            }
+        }
+    }
+    chosen
 }
 
 impl Replicator {
@@ -43,47 +99,67 @@ impl Replicator {
         .await;
     }
 
-    /// Runs until the process ends. Nodes that agree exchange nothing: a map changes only while its
-    /// node runs or starts, and that node then contacts the others.
+    /// Starts an exchange. It records its own result, so a hung node delays no other.
+    fn attempt(self: &Arc<Self>, node: NodeId, previous: Option<&Attempt>) -> Attempt {
+        let (now, result) = (Instant::now(), Arc::new(OnceLock::new()));
+        let attempt = Attempt {
+            started: now,
+            delay: previous.map_or(RETRY_MIN, |it| (it.delay * 2).min(RETRY_MAX)),
+            digest: self.feed.latest().edition.digest,
+            result: result.clone(),
+            follows_failure: previous.is_some_and(|it| it.is_failing(now)),
+        };
+        let this = self.clone();
+        let exchange = async move {
+            let session = this.exchange(node).await;
+            result.get_or_init(|| session.as_ref().is_ok_and(|it| !it.abstains()));
+            session
+        };
+        Exchanges::start(self.time_limit(), std::iter::once(exchange));
+        attempt
+    }
+
+    /// Runs until the process ends.
     pub(super) async fn repair(self: Arc<Self>) {
-        let mut retries: BTreeMap<NodeId, Retry> = BTreeMap::new();
+        let mut attempts: BTreeMap<NodeId, Attempt> = BTreeMap::new();
+        let (mut surveyed, mut surveyed_at) = (None, Instant::now());
         loop {
             self.update_standing().await;
             self.save().await;
-            let (view, digest) = (self.links.settings_view(), self.feed.latest().map_digest());
-            let mut stale = self.peers(&view);
-            stale.retain(|node| {
-                view.is_enabled && self.progress().digests.get(node) != Some(&digest)
-            });
-            retries.retain(|node, _| stale.contains(node));
+            let (view, latest) = (self.links.settings_view(), self.feed.latest());
+            let (peers, now) = (self.peers(&view), Instant::now());
             if !view.is_enabled {
                 self.progress().digests.clear();
             }
-            let now = Instant::now();
-            let due = stale
-                .into_iter()
-                .map(|node| (retries.get(&node).map(|it| it.at), node));
-            let mut due: Vec<_> = due.filter(|(at, _)| *at <= Some(now)).collect();
-            due.sort_unstable();
+            let is_stale = |node: &NodeId| {
+                let digest = self.progress().digests.get(node).copied();
+                view.is_enabled && digest.is_none_or(|it| !latest.matches(&it))
+            };
+            attempts.retain(|node, it| {
+                let is_done = it.result(now) == Some(true) && it.digest != latest.edition.digest;
+                peers.contains(node) && is_stale(node) && !is_done
+            });
+            let is_failing =
+                |node: &NodeId| attempts.get(node).is_some_and(|it| it.is_failing(now));
+            let mut due =
+                Vec::from_iter(&neighbors(view.me, &peers, is_failing) | &self.members(&view));
+            due.retain(|node| is_stale(node) && attempts.get(node).is_none_or(|it| it.is_due(now)));
+            due.sort_by_key(|node| attempts.get(node).map(|it| it.started + it.delay));
             due.truncate(varied(BATCH, 1));
-            let limit = view.timeout.max(EXCHANGE_LIMIT);
-            for (_, node) in &due {
-                let delay = retries
-                    .get(node)
-                    .map_or(RETRY_MIN, |it| (it.delay * 2).min(RETRY_MAX));
-                retries.insert(
-                    *node,
-                    Retry {
-                        at: now + delay,
-                        delay,
-                    },
-                );
+            for node in &due {
+                attempts.insert(*node, self.attempt(*node, attempts.get(node)));
             }
-            // Each exchange records its own result, so a hung node delays no other.
-            Exchanges::start(
-                limit,
-                due.iter().map(|(_, node)| self.clone().exchange(*node)),
-            );
+            let interval = match view.others.len() == view.reachable.len() {
+                true => SURVEY_INTERVAL,
+                false => SURVEY_INTERVAL_SHORT,
+            };
+            if self.is_cluster() && view.is_enabled && now >= surveyed_at + interval {
+                surveyed = ring_after(&peers, surveyed.unwrap_or(view.me)).next();
+                surveyed_at = now;
+                if let Some(node) = surveyed {
+                    self.attempt(node, None);
+                }
+            }
             if due.is_empty() {
                 tokio::select! {
                     biased;

@@ -2,18 +2,34 @@
 //! the receiver responds with one, any number of times.
 //!
 //! ```text
-//! kind 1 | sender 20 | digest of its map 20 | length 4, big-endian | its map, or nothing
+//! kind 1 | sender 20 | digest of its map 20 | length 4, big-endian | body
+//!
+//! body   nothing
+//!        1 | digest of an edition that the receiver has 20 | the differences from that edition
+//!        2 | digests of the editions that the sender has, 20 each, newest first
 //! ```
+//!
+//! The receiver of differences rebuilds the sender's whole map, and verifies its digest.
+//!
+//! For release 1.0, a body is the whole map. Its digests identify it, and the first request has no
+//! body, so it receives nothing that it cannot read.
 
-use holdfast_executor::settings::{MAP_BYTES_MAX, Received, Snapshot};
+use holdfast_executor::settings::{Digest, Edition, MAP_BYTES_MAX, Received, Snapshot};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::Transport;
+use std::collections::VecDeque;
 use std::io;
 use std::time::Instant;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The limit for a message or the file. It leaves room for quoting, versions and deletions.
 pub const TEXT_BYTES_MAX: u64 = 16 * MAP_BYTES_MAX as u64;
+/// Limits on the editions that a node keeps, and on the changed entries that they keep in memory.
+const EDITIONS_MAX: usize = 64;
+const CHANGES_MAX: u64 = 4096;
+
+const DIFFERENCES: u8 = 1;
+const DIGESTS: u8 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -34,55 +50,149 @@ pub enum Kind {
 pub struct Message {
     pub kind: Kind,
     pub sender: NodeId,
-    pub digest: [u8; 20],
+    pub digest: Digest,
     pub map: Received,
 }
 
-pub async fn send(
-    stream: &mut Transport,
-    kind: Kind,
-    me: NodeId,
-    snapshot: &Snapshot,
-    with_map: bool,
-) -> io::Result<()> {
-    let map = with_map.then(|| snapshot.message(Instant::now()));
-    let map = map.unwrap_or_default();
-    let len = u32::try_from(map.len()).map_err(io::Error::other)?;
-    let parts = [
-        &[kind as u8][..],
-        &me.0,
-        &snapshot.map_digest(),
-        &len.to_be_bytes(),
-        map.as_bytes(),
-    ];
-    stream.write_all(&parts.concat()).await?;
-    stream.flush().await
+/// What a message says about the sender's map, in addition to its digest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Content {
+    Nothing,
+    Map,
+    /// The map if a common edition is known. Otherwise the receiver must choose one, and send its
+    /// own map first.
+    MapOrDigests,
 }
 
-pub async fn receive(stream: &mut Transport) -> io::Result<Message> {
-    use Kind::{Abstains, Fetch, Saved, Stranger, Sync, Unsaved};
-    let malformed = || io::Error::other("malformed message");
-    let code = stream.read_u8().await?;
-    let kinds = [Sync, Fetch, Saved, Unsaved, Abstains, Stranger];
-    let kind = kinds
-        .into_iter()
-        .find(|it| *it as u8 == code)
-        .ok_or_else(malformed)?;
-    let (mut sender, mut digest) = (NodeId::default(), [0; 20]);
-    stream.read_exact(&mut sender.0).await?;
-    stream.read_exact(&mut digest).await?;
-    let len = stream.read_u32().await?;
-    if u64::from(len) > TEXT_BYTES_MAX {
-        return Err(malformed());
+/// Recent editions from which differences can start, newest first.
+#[derive(Clone, Default)]
+pub struct Editions(VecDeque<Edition>);
+
+impl Editions {
+    /// Adds one of this node's editions.
+    pub fn add(&mut self, new: &Edition) {
+        self.0
+            .retain(|it| it.digest != new.digest && it.changes + CHANGES_MAX >= new.changes);
+        self.0.push_front(new.clone());
+        self.0.truncate(EDITIONS_MAX);
     }
-    let mut text = vec![0; len as usize];
-    stream.read_exact(&mut text).await?;
-    let text = String::from_utf8(text).map_err(|_| malformed())?;
-    let map = Received::decode(text.lines()).ok_or_else(malformed)?;
-    Ok(Message {
-        kind,
-        sender,
-        digest,
-        map,
-    })
+}
+
+/// One side of a connection.
+pub struct Channel<S = Transport> {
+    stream: S,
+    own: Editions,
+    /// The other node's map, as last received.
+    received: Edition,
+    /// The digests in the other node's last message.
+    offered: Vec<Digest>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
+    pub fn new(stream: S, own: Editions) -> Channel<S> {
+        Channel {
+            stream,
+            own,
+            received: Edition::default(),
+            offered: Vec::new(),
+        }
+    }
+
+    fn find(&self, digest: &Digest) -> Option<Edition> {
+        let empty = Edition::default();
+        let mut all = self.own.0.iter().chain([&self.received, &empty]);
+        all.find(|it| it.digest == *digest).cloned()
+    }
+
+    fn encode(&mut self, snapshot: &Snapshot, content: Content) -> (Digest, Vec<u8>) {
+        let now = Instant::now();
+        if self
+            .offered
+            .first()
+            .is_some_and(|it| !Edition::is_digest(it))
+        {
+            let map = (content != Content::Nothing).then(|| snapshot.message(now));
+            return (snapshot.whole_digest(), map.unwrap_or_default().into());
+        }
+        let base = match self.offered.first() == Some(&snapshot.edition.digest) {
+            true => Some(snapshot.edition.clone()),
+            false => self.offered.iter().find_map(|it| self.find(it)),
+        };
+        self.own.add(&snapshot.edition);
+        let body = match (content, base) {
+            (Content::Nothing, _) => Vec::new(),
+            (Content::MapOrDigests, None) => {
+                let digests = self.own.0.iter().flat_map(|it| it.digest);
+                [DIGESTS].into_iter().chain(digests).collect()
+            }
+            (_, base) => {
+                let base = base.unwrap_or_default();
+                let text = snapshot.message_since(&base, now);
+                [&[DIFFERENCES][..], &base.digest, text.as_bytes()].concat()
+            }
+        };
+        (snapshot.edition.digest, body)
+    }
+
+    fn decode(&mut self, digest: Digest, body: &[u8]) -> Option<Received> {
+        self.offered = vec![digest];
+        if !Edition::is_digest(&digest) {
+            return Received::decode(str::from_utf8(body).ok()?.lines());
+        }
+        match body {
+            [] => {}
+            [DIGESTS, rest @ ..] => self
+                .offered
+                .extend(rest.as_chunks::<20>().0.iter().take(EDITIONS_MAX)),
+            [DIFFERENCES, rest @ ..] => {
+                let (base, text) = rest.split_first_chunk()?;
+                let (edition, map) = self.find(base)?.patch(str::from_utf8(text).ok()?)?;
+                self.received = Some(edition).filter(|it| it.digest == digest)?;
+                return Some(map);
+            }
+            _ => return None,
+        }
+        Some(Received::default())
+    }
+
+    pub async fn send(
+        &mut self,
+        kind: Kind,
+        me: NodeId,
+        snapshot: &Snapshot,
+        content: Content,
+    ) -> io::Result<()> {
+        let (digest, body) = self.encode(snapshot, content);
+        let len = u32::try_from(body.len()).map_err(io::Error::other)?;
+        let parts = [&[kind as u8][..], &me.0, &digest, &len.to_be_bytes(), &body];
+        self.stream.write_all(&parts.concat()).await?;
+        self.stream.flush().await
+    }
+
+    pub async fn receive(&mut self) -> io::Result<Message> {
+        use Kind::{Abstains, Fetch, Saved, Stranger, Sync, Unsaved};
+        let malformed = || io::Error::other("malformed message");
+        let code = self.stream.read_u8().await?;
+        let kinds = [Sync, Fetch, Saved, Unsaved, Abstains, Stranger];
+        let kind = kinds
+            .into_iter()
+            .find(|it| *it as u8 == code)
+            .ok_or_else(malformed)?;
+        let (mut sender, mut digest) = (NodeId::default(), Digest::default());
+        self.stream.read_exact(&mut sender.0).await?;
+        self.stream.read_exact(&mut digest).await?;
+        let len = self.stream.read_u32().await?;
+        if u64::from(len) > TEXT_BYTES_MAX {
+            return Err(malformed());
+        }
+        let mut body = vec![0; len as usize];
+        self.stream.read_exact(&mut body).await?;
+        let map = self.decode(digest, &body).ok_or_else(malformed)?;
+        Ok(Message {
+            kind,
+            sender,
+            digest,
+            map,
+        })
+    }
 }

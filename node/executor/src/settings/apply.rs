@@ -63,7 +63,7 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
     }
     let new = &shared.state.map;
     let mut changed: BTreeMap<Vec<u8>, News> = BTreeMap::new();
-    for key in new.differences(&old) {
+    for key in &new.differences(&old) {
         let Subject::Revocation(name) = Subject::of(key) else {
             changed.entry(key.clone()).or_default().was_deleted |= is_far_behind;
             continue;
@@ -179,9 +179,18 @@ fn warn_of_lockout(ex: &mut Executor) {
             && (!needs_password || user.needs_no_password() || !user.passwords().is_empty())
             && may_run(&ex.core, user, 0, &[b"ACL", b"SETUSER"])
     };
-    let is_locked_out = acl::replicates_settings(ex)
-        && ex.shared_settings.state.changed_keys().next().is_some()
-        && !ex.access.users.iter().any(is_administrator);
+    let (users, mut found) = (&ex.access.users, None);
+    let is_at_risk =
+        acl::replicates_settings(ex) && ex.shared_settings.state.changed_keys().next().is_some();
+    if is_at_risk {
+        let former = users.find(&ex.shared_settings.administrator).map(|it| it.1);
+        found = former
+            .into_iter()
+            .chain(users.iter())
+            .find(|it| is_administrator(it));
+    }
+    ex.shared_settings.administrator = found.map(User::name).unwrap_or_default().into();
+    let is_locked_out = is_at_risk && found.is_none();
     if is_locked_out && !ex.shared_settings.is_locked_out {
         warn!(
             "No user can log in and run ACL SETUSER. Correct this on a connection that is still \
@@ -314,7 +323,7 @@ impl SharedSettings {
     /// Lets the map forget old deletions, if it has many.
     pub(super) fn compact_settings(&mut self, is_convenient: bool) {
         let map = &mut self.state.map;
-        if map.needs_compaction(is_convenient) {
+        if self.sizes.needs_compaction(map, is_convenient) {
             let old = map.clone();
             map.compact();
             self.keep_needed_tombstones(&old);
@@ -325,13 +334,9 @@ impl SharedSettings {
     fn keep_needed_tombstones(&mut self, old: &Map) {
         let shared = self;
         let (state, is_attached) = (&mut shared.state, shared.standing.is_attached);
-        let is_forgotten = |key: &&Vec<u8>| old.get(key).is_some() && state.map.get(key).is_none();
-        let keys = state
-            .files
-            .keys()
-            .filter(|_| is_attached)
-            .filter(is_forgotten);
-        for key in keys.cloned().collect::<Vec<_>>() {
+        let mut forgotten = old.differences(&state.map);
+        forgotten.retain(|key| is_attached && state.map.get(key).is_none());
+        for key in forgotten {
             match state.files.value(&key) {
                 Some(_) => state.map.renew_tombstone(&key),
                 None => state.files.remove(&key),

@@ -5,6 +5,7 @@ use super::apply::{apply_all_settings, publish_settings};
 use super::files::load_acl_file;
 use super::late_logins::note_author;
 use super::passwords::note_password;
+use super::sizes::Sizes;
 use super::transactions::finish_fetch;
 use crate::acl::Access;
 use crate::acl::refusal::Caller;
@@ -183,12 +184,13 @@ fn run_change(
     Ok(reply)
 }
 
-fn check_room(ex: &Executor, argv: &[&[u8]]) -> Result<(), String> {
+fn check_room(ex: &mut Executor, argv: &[&[u8]]) -> Result<(), String> {
     let added: usize = argv.iter().map(|word| word.len()).sum();
-    let state = &ex.shared_settings.state;
+    let SharedSettings { state, sizes, .. } = &mut ex.shared_settings;
     // The deletions among the early changes are never forgotten.
-    let early = state.early.bytes(true) + state.early.keys().map(Vec::len).sum::<usize>();
-    let shared = state.map.bytes(ex.core.finalized.get());
+    let early = Sizes::default().bytes(&state.early, true)
+        + state.early.keys().map(Vec::len).sum::<usize>();
+    let shared = sizes.bytes(&state.map, ex.core.finalized.get());
     match crate::acl::replicates_settings(ex) && shared + early + added > MAP_BYTES_MAX {
         true => Err(format!(
             "ERR Replicated users and settings are limited to {MAP_BYTES_MAX} bytes"

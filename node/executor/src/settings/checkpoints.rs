@@ -8,10 +8,10 @@
 //! revocations that it covers, also when a stale node sends them again. A change that wins without
 //! having seen an active checkpoint may have missed any of them, so the user loses all access.
 
-use super::map::{Entry, Map, Subject, user_key};
+use super::map::{Entry, Map, user_key};
 use super::revocations::{Revoked, keys_of, writer_id};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The most revocations between two checkpoints. A rotation makes two.
 const INTERVAL_MAX: usize = 256;
@@ -89,25 +89,15 @@ impl Map {
         self.drop_covered_of(name);
     }
 
-    /// Removes the revocations that active checkpoints replace.
-    pub(super) fn drop_covered(&mut self) {
-        let names = self
-            .0
-            .iter()
-            .filter_map(|(key, it)| match Subject::of(key) {
-                Subject::Revocation(name) if it.is_checkpoint() => Some(name.to_vec()),
-                _ => None,
-            });
-        for name in BTreeSet::from_iter(names) {
-            self.drop_covered_of(&name);
-        }
-    }
-
+    /// Removes the revocations of a user that active checkpoints replace.
     pub(super) fn drop_covered_of(&mut self, name: &[u8]) {
         let active = self
             .checkpoints(name)
             .filter(|it| self.is_active(name, it.0));
         let covered = highest(active.flat_map(|it| it.1));
+        if covered.is_empty() {
+            return;
+        }
         // Nodes and proxies that have missed the last deletion must still close connections.
         let deletion = self.deletions(name).into_iter().max();
         let old = self.revocations(name).filter(|(_, entry, _, revoked)| {

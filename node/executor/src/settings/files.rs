@@ -14,13 +14,14 @@ use crate::settings::SharedSettings;
 use crate::settings::apply::replicated_directive;
 use crate::settings::{Entry, Intent, Map, Parts, Reading, Rules, Subject, UserChange, values_of};
 use holdfast_acl::{Consequences, Users};
-use holdfast_config::Config;
+use holdfast_config::{Config, DIRECTIVES};
 use std::collections::{BTreeMap, BTreeSet};
 use tracing::{info, warn};
 
 const DEFAULT_USER: &[u8] = b"user default";
 
 /// What a restart would read.
+#[derive(Clone)]
 pub(crate) struct Files {
     pub config: Config,
     pub values: Map,
@@ -188,7 +189,7 @@ pub(super) fn load_acl_file(ex: &mut Executor, id: ConnId) -> Result<(), String>
     let loaded = read_users(&ex.core, &ex.core.config, &text, &mut users)?;
     let old = values_of(&ex.core.config, &ex.access.users);
     let new = values_of(&ex.core.config, &users);
-    for key in new.differences(&old) {
+    for key in &new.differences(&old) {
         check_reversible(&ex.core, new.value(key).map_or(&[][..], Vec::as_slice))?;
     }
     let (is_replicating, mut all) = (acl::replicates_settings(ex), Consequences::default());
@@ -359,12 +360,9 @@ impl SharedSettings {
             return BTreeMap::new();
         };
         let (old, new) = (&published.state, &self.state);
-        let keys = new
-            .map
-            .differences(&old.map)
-            .into_iter()
-            .chain(new.early.differences(&old.early));
-        let changed = keys.filter_map(|key| {
+        let mut keys = new.map.differences(&old.map);
+        keys.extend(new.early.differences(&old.early));
+        let changed = keys.iter().filter_map(|key| {
             let before = match old.change(key) {
                 Some(_) => old.value(key),
                 None => old.files.value(key).cloned(),
@@ -389,14 +387,33 @@ impl SharedSettings {
     }
 
     /// Returns what a restart would find in the files, as last read, or `None` on a plain node.
-    pub(super) fn read_files(&self, core: &Core) -> Option<Files> {
+    pub(super) fn read_files(&mut self, core: &Core) -> Option<Files> {
         self.feed.as_ref()?;
         let config = self.io.contents.config.clone()?;
+        let has_acl_file = !core.config.get("aclfile").is_empty();
+        let text = match has_acl_file {
+            true => self.io.contents.acl(core).ok()?,
+            false => Vec::new(),
+        };
+        // Each change of an existing user reads the files, which have rarely been edited.
+        if let Some((old, old_text)) = &self.parsed_files
+            && *old_text == text
+            && old.config.users() == config.users()
+            && old.config.default_passwords() == config.default_passwords()
+            && DIRECTIVES
+                .iter()
+                .all(|it| old.config.get(it.name) == config.get(it.name))
+        {
+            let values = old.values.clone();
+            return Some(Files { config, values });
+        }
         let mut users = Access::of(&config, core.table).ok()?.users;
-        if !core.config.get("aclfile").is_empty() {
-            read_users(core, &config, &self.io.contents.acl(core).ok()?, &mut users).ok()?;
+        if has_acl_file {
+            read_users(core, &config, &text, &mut users).ok()?;
         }
         let values = values_of(&config, &users);
-        Some(Files { config, values })
+        let files = Files { config, values };
+        self.parsed_files = Some((files.clone(), text));
+        Some(files)
     }
 }

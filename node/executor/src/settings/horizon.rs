@@ -15,14 +15,9 @@
 //! commands  DIGEST... | created 2 | forgotten 2 | low half of the entry's version 1
 //! ```
 
-use super::map::{Entry, HORIZON, Map, Subject, user_key};
-use super::revocations::{FIRST_VERSION, LEAP, Revoked};
+use super::map::{Entry, HORIZON, Map, Subject, user_key, users_of};
+use super::revocations::{FIRST_VERSION, LEAP, Revoked, keys_of};
 
-/// The size of the revocations above the floor at which it advances: about 2,000 deletions.
-const RECENT_BYTES_MAX: usize = 128 << 10;
-/// The limit while the horizon should not advance: until an upgrade is finalized, because the users
-/// that earlier releases create lie below it, and within one command.
-const RECENT_BYTES_HARD_MAX: usize = 8 * RECENT_BYTES_MAX;
 /// The distance of a new floor from the highest version. It keeps the changes of an absent node
 /// below the floor.
 const MARGIN: u64 = LEAP << 10;
@@ -95,35 +90,38 @@ impl Map {
             .map_or_else(|| self.horizon(), |it| it.lineage().forgotten)
     }
 
-    /// Removes the selected users and tombstones, with their revocations.
-    fn drop_users(&mut self, selects: impl Fn(&[u8], &Entry) -> bool) {
-        let mut keys = Vec::new();
-        for (key, entry) in &self.0 {
-            if let Subject::User(name) = Subject::of(key)
-                && name != b"default"
-                && selects(key, entry)
-            {
-                keys.push(key.clone());
-                keys.extend(self.revocations(name).map(|it| it.0.clone()));
-            }
-        }
-        for key in keys {
+    /// Removes a user or its tombstone, with its revocations, if its entry is selected.
+    fn drop_user(&mut self, name: &[u8], selects: impl Fn(&[u8], &Entry) -> bool) {
+        let key = user_key(name);
+        if name != b"default" && self.get(&key).is_some_and(|it| selects(&key, it)) {
             self.remove(&key);
+            for key in Vec::from_iter(self.revocations(name).map(|it| it.0.clone())) {
+                self.remove(&key);
+            }
         }
     }
 
-    /// Removes the users whose deletion `other` has forgotten.
-    fn drop_deleted(&mut self, other: &Map) {
+    /// Removes a user if `other` has forgotten its deletion.
+    fn drop_deleted(&mut self, name: &[u8], other: &Map) {
         if other.horizon().is_some() {
-            self.drop_users(|key, it| Some(it.lineage().created) <= other.forgotten(key));
+            self.drop_user(name, |key, it| {
+                Some(it.lineage().created) <= other.forgotten(key)
+            });
         }
     }
 
     /// Merges another node's map, including the deletions that either has forgotten.
     pub(crate) fn receive(&mut self, mut other: Map) {
-        let own = self.clone();
-        self.drop_deleted(&other);
-        other.drop_deleted(&own);
+        let (own, mut keys) = (self.clone(), self.differences(&other));
+        // Only a new horizon affects the users on which the maps agree.
+        if own.horizon() != other.horizon() {
+            keys.extend(own.keys().cloned());
+        }
+        let names = users_of(&keys);
+        for name in &names {
+            self.drop_deleted(name, &other);
+            other.drop_deleted(name, &own);
+        }
         let furthest = std::cmp::max_by_key(&own, &other, |it| it.horizon());
         let (horizon, entry) = (furthest.horizon(), furthest.get(HORIZON).cloned());
         self.merge(other);
@@ -132,35 +130,25 @@ impl Map {
             entry.version = self.floor();
             self.0.insert(HORIZON.into(), entry.into());
         }
-        self.drop_forgotten();
-        self.drop_covered();
-    }
-
-    /// Returns whether the map has enough recent revocations for [`Map::compact`].
-    pub(crate) fn needs_compaction(&self, is_convenient: bool) -> bool {
-        let floor = self.floor();
-        let recent = self.0.iter().filter(|(key, entry)| {
-            entry.version > floor && matches!(Subject::of(key), Subject::Revocation(_))
-        });
-        let sizes = recent.map(|(key, it)| key.len() + it.value.as_ref().map_or(0, Vec::len));
-        let limit = match is_convenient {
-            true => RECENT_BYTES_MAX,
-            false => RECENT_BYTES_HARD_MAX,
-        };
-        sizes.sum::<usize>() >= limit
+        for name in names {
+            self.drop_forgotten(name);
+            self.drop_covered_of(name);
+        }
     }
 
     /// Advances the floor and the horizon.
     pub(crate) fn compact(&mut self) {
         let (old, floor) = (self.clone(), self.floor());
-        let highest = self.0.values().map(|it| it.version).max().unwrap_or(floor);
+        let highest = self.0.iter().map(|it| it.1.version).max().unwrap_or(floor);
         let mut entry = Entry {
             version: highest.saturating_add(MARGIN),
             value: self.get(HORIZON).map(|_| floor.to_string().into()),
             ..Entry::default()
         };
         self.put(HORIZON.into(), entry.clone());
-        self.drop_forgotten();
+        for name in users_of(&Vec::from_iter(old.keys().cloned())) {
+            self.drop_forgotten(name);
+        }
         entry.commands = vec![old.forgotten_checksum(self, self)];
         self.0.insert(HORIZON.into(), entry.into());
     }
@@ -184,17 +172,17 @@ impl Map {
         }
     }
 
-    fn drop_forgotten(&mut self) {
+    fn drop_forgotten(&mut self, name: &[u8]) {
         let Some(horizon) = self.horizon() else {
             return;
         };
-        self.drop_users(|_, it| it.value.is_none() && it.version <= horizon);
+        self.drop_user(name, |_, it| it.value.is_none() && it.version <= horizon);
         // Earlier releases forget nothing, so they send a user with its predecessors' revocations.
-        let old = self.0.iter().filter(|(key, it)| {
-            it.version <= horizon
-                && matches!(Subject::of(key), Subject::Revocation(name)
-                if Some(it.version) <= self.forgotten(&user_key(name)))
-        });
+        let limit = self.forgotten(&user_key(name)).min(Some(horizon));
+        let old = self
+            .0
+            .range(keys_of(name))
+            .filter(|it| Some(it.1.version) <= limit);
         for key in old.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.0.remove(&key);
         }

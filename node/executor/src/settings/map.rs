@@ -9,15 +9,14 @@
 //!
 //! The age in milliseconds is not part of the entry. Releases without revocations ignore it.
 
+use super::tree::Tree;
 use holdfast_config::{quote, split_bytes};
 use holdfast_ids::NodeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The size beyond which commands may not add to the map. It is always saved and sent whole.
+/// The size beyond which commands may not add to the map. A new node receives it whole.
 pub const MAP_BYTES_MAX: usize = 4 << 20;
-/// The size up to which the revocations of existing users do not count towards [`MAP_BYTES_MAX`].
-const REVOCATION_BYTES_FREE: usize = 4 * MAP_BYTES_MAX;
 /// The length of the tag that ends the key of a revocation.
 pub(crate) const TAG_DIGITS: usize = 16;
 /// The key under which the map records which deletions it has forgotten.
@@ -58,6 +57,15 @@ pub fn user_key(name: &[u8]) -> Vec<u8> {
     [b"user ", name].concat()
 }
 
+/// Returns the names of the users that these keys concern.
+pub(super) fn users_of(keys: &[Vec<u8>]) -> BTreeSet<&[u8]> {
+    let names = keys.iter().filter_map(|key| match Subject::of(key) {
+        Subject::User(name) | Subject::Revocation(name) => Some(name),
+        Subject::Horizon | Subject::Node | Subject::Directive => None,
+    });
+    names.collect()
+}
+
 /// Returns the name under which a node logs in with its key. No ACL user has a space in its name.
 pub fn node_login(node: NodeId) -> String {
     format!("node {node}")
@@ -80,7 +88,7 @@ pub struct Entry {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Map(pub(crate) BTreeMap<Vec<u8>, Arc<Entry>>);
+pub struct Map(pub(crate) Tree<Arc<Entry>>);
 
 /// Another node's map.
 #[derive(Debug, Default)]
@@ -101,7 +109,7 @@ impl Entry {
 
 impl Map {
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.0.len() == 0
     }
 
     pub fn get(&self, key: &[u8]) -> Option<&Entry> {
@@ -109,7 +117,7 @@ impl Map {
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &Vec<u8>> {
-        self.0.keys()
+        self.0.iter().map(|it| it.0)
     }
 
     /// Returns the value of a key, unless it is absent or deleted.
@@ -119,26 +127,8 @@ impl Map {
 
     /// Returns the login and the key hash of each registered node.
     pub fn node_keys(&self) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
-        let from = self.0.range(b"node ".to_vec()..);
-        let nodes = from.take_while(|(key, _)| Subject::of(key) == Subject::Node);
+        let nodes = self.0.range(b"node ".into()..b"node!".into());
         nodes.filter_map(|(key, entry)| Some((key, entry.value.as_ref()?)))
-    }
-
-    /// Returns the size of the keys that are not deleted, and of their values. Revocations count
-    /// only beyond an allowance. Those of deleted users have their own limit. The allowance begins
-    /// when an upgrade is finalized, because earlier releases have none.
-    pub fn bytes(&self, is_finalized: bool) -> usize {
-        let (mut bytes, mut revoked) = (0, 0);
-        for (key, entry) in &self.0 {
-            let size = entry.value.as_ref().map_or(0, |it| key.len() + it.len());
-            match Subject::of(key) {
-                Subject::Revocation(name) => {
-                    revoked += self.value(&user_key(name)).map_or(0, |_| size)
-                }
-                _ => bytes += size,
-            }
-        }
-        bytes + revoked.saturating_sub(usize::from(is_finalized) * REVOCATION_BYTES_FREE)
     }
 
     /// Records a change. It supersedes the current entry even if this node's clock is behind.
@@ -152,29 +142,16 @@ impl Map {
 
     /// Takes the greater entry for each key, which is commutative, associative and idempotent.
     pub fn merge(&mut self, other: Map) {
-        for (key, entry) in other.0 {
-            if self.0.get(&key).is_none_or(|own| *own < entry) {
-                self.0.insert(key, entry);
+        for key in self.differences(&other) {
+            if let Some(entry) = other.0.get(&key).filter(|it| self.0.get(&key) < Some(it)) {
+                self.0.insert(key, entry.clone());
             }
         }
     }
 
     /// Returns the keys whose entries differ from those in `other`, or that only one map has.
-    pub fn differences<'a>(&'a self, other: &'a Map) -> Vec<&'a Vec<u8>> {
-        let (mut keys, mut others) = (Vec::new(), other.0.iter().peekable());
-        for (key, entry) in &self.0 {
-            while let Some((missing, _)) = others.next_if(|it| it.0 < key) {
-                keys.push(missing);
-            }
-            if others
-                .next_if(|it| it.0 == key)
-                .is_none_or(|it| it.1 != entry)
-            {
-                keys.push(key);
-            }
-        }
-        keys.extend(others.map(|it| it.0));
-        keys
+    pub fn differences(&self, other: &Map) -> Vec<Vec<u8>> {
+        self.0.differences(&other.0)
     }
 
     pub fn remove(&mut self, key: &[u8]) {
@@ -182,7 +159,9 @@ impl Map {
     }
 
     pub fn retain(&mut self, keeps: impl Fn(&[u8]) -> bool) {
-        self.0.retain(|key, _| keeps(key));
+        for key in self.clone().keys().filter(|key| !keeps(key)) {
+            self.remove(key);
+        }
     }
 
     /// Returns a copy in which each key starts with `prefix`.
@@ -195,9 +174,11 @@ impl Map {
 
     /// Removes the entries whose keys start with `prefix`, and returns them without it.
     pub(crate) fn take_prefixed(&mut self, prefix: &[u8]) -> Map {
-        let taken = self.0.extract_if(.., |key, _| key.starts_with(prefix));
+        let all = self.0.clone();
+        self.retain(|key| !key.starts_with(prefix));
+        let taken = all.iter().filter(|it| it.0.starts_with(prefix));
         Map(taken
-            .map(|(key, it)| (key[prefix.len()..].to_vec(), it))
+            .map(|(key, it)| (key[prefix.len()..].to_vec(), it.clone()))
             .collect())
     }
 
@@ -207,8 +188,20 @@ impl Map {
 
     /// Encodes the map with the age of each key that has one.
     pub(crate) fn encode_with(&self, age_ms: impl Fn(&[u8]) -> Option<u64>) -> String {
+        self.encode_keys(self.keys(), age_ms)
+    }
+
+    /// Like [`Map::encode_with`], for those of `keys` that the map has.
+    pub(super) fn encode_keys<'a>(
+        &self,
+        keys: impl IntoIterator<Item = &'a Vec<u8>>,
+        age_ms: impl Fn(&[u8]) -> Option<u64>,
+    ) -> String {
         let mut text = String::new();
-        for (key, entry) in &self.0 {
+        for (key, entry) in keys
+            .into_iter()
+            .filter_map(|key| Some((key, self.get(key)?)))
+        {
             let commands: Vec<String> = entry.commands.iter().map(u32::to_string).collect();
             let (age_ms, key, commands) = (age_ms(key), quote(key), quote(commands.join(" ")));
             let grace = u8::from(entry.has_grace);

@@ -15,7 +15,8 @@ impl Map {
     /// Returns the checksum of the revocations that this map has forgotten, including those that it
     /// forgets when `other` turns it into `merged`.
     pub(super) fn forgotten_checksum(&self, other: &Map, merged: &Map) -> u32 {
-        let digests = self.differences(merged).into_iter().filter_map(|key| {
+        let keys = self.differences(merged);
+        let digests = keys.iter().filter_map(|key| {
             let user = match Subject::of(key) {
                 Subject::Revocation(name) if name != b"default" => user_key(name),
                 _ => return None,

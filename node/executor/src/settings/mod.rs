@@ -26,10 +26,13 @@ mod revocations;
 mod rollback;
 mod rules;
 mod scope;
+mod sizes;
+mod snapshot;
 mod state;
 #[cfg(test)]
 mod tests;
 mod transactions;
+mod tree;
 
 pub(crate) use apply::{merge_settings, restore_settings, set_settings_standing};
 pub(crate) use changes::{execute_change, finish_change};
@@ -46,8 +49,10 @@ pub use map::{MAP_BYTES_MAX, Map, Received, node_login, user_key};
 pub(crate) use revocations::{Intent, Revoked, UserChange};
 pub(crate) use rules::Rules;
 pub(crate) use scope::{is_shared_change, shared_directives};
+pub use snapshot::{Digest, Edition, Snapshot};
+pub use state::State;
 pub(crate) use state::values_of;
-pub use state::{Snapshot, State};
+pub use tree::Tree;
 
 use crate::connection::OwnedArgv;
 use crate::connection::auth::Login;
@@ -188,12 +193,13 @@ pub(crate) struct SharedSettings {
     /// `None` unless this is a node of a durable server or durable cluster.
     pub feed: Option<Arc<Feed>>,
     pub state: State,
+    sizes: sizes::Sizes,
     pub standing: Standing,
     /// A random number that distinguishes this process's revocations from all others.
     pub writer: u64,
     /// The monotonic time in milliseconds at which each revocation was made, if that is known. It
     /// is negative if that was before this node's clock started.
-    pub revoked_at: BTreeMap<Vec<u8>, i64>,
+    pub revoked_at: Tree<i64>,
     /// For each user, the login with which it has last changed users or settings on this node, with
     /// the time of that change.
     pub authors: BTreeMap<UserId, Login>,
@@ -202,12 +208,16 @@ pub(crate) struct SharedSettings {
     pub confirming: BTreeMap<u64, (SavedOn, bool)>,
     /// Whether the node has logged that no user may change its users.
     pub is_locked_out: bool,
+    /// The user that was last found able to change users.
+    administrator: Vec<u8>,
     /// For the users with which nodes log in, the password that a client has presented last.
     /// `CONFIG REWRITE` needs it, because the map has only hashes.
     pub seen_passwords: BTreeMap<Vec<u8>, String>,
     /// The monotonic time before which reports do not read the configured passwords again.
     pub next_password_check_ms: u64,
     pub io: file_io::FileIo,
+    /// The latest result of `read_files`, and the ACL file from which it came.
+    parsed_files: Option<(files::Files, Vec<u8>)>,
 }
 
 impl SharedSettings {
@@ -230,23 +240,20 @@ impl SharedSettings {
         let Some(feed) = &self.feed else { return };
         let latest = feed.latest();
         if latest.state != self.state {
-            let (map, saved) = (&self.state.map, &mut self.state.revoked_unix_ms);
-            self.revoked_at.retain(|key, _| map.get(key).is_some());
-            saved.retain(|key, _| map.get(key).is_some() && !self.revoked_at.contains_key(key));
-            let ages = (self
-                .revoked_at
-                .keys()
-                .chain(self.state.revoked_unix_ms.keys()))
-            .filter_map(|key| {
-                let at_ms = self.time_of(key, now).filter(|it| *it != LONG_AGO)?;
-                Some((key.clone(), (now.mono_ms() as i64).abs_diff(at_ms)))
-            });
-            let snapshot = Snapshot::new(
-                latest.generation + 1,
-                self.state.clone(),
-                ages.collect(),
-                now.unix_ms(),
-            );
+            let timed = self.revoked_at.differences(&latest.revoked_at);
+            for key in &timed {
+                self.state.revoked_unix_ms.remove(key);
+            }
+            for key in timed
+                .iter()
+                .chain(&self.state.map.differences(&latest.state.map))
+            {
+                if self.state.map.get(key).is_none() {
+                    self.revoked_at.remove(key);
+                    self.state.revoked_unix_ms.remove(key);
+                }
+            }
+            let snapshot = latest.next(self.state.clone(), self.revoked_at.clone(), now);
             *lock(&feed.latest) = Arc::new(snapshot);
             feed.updated.notify_one();
         }

@@ -395,7 +395,9 @@ impl Map {
             commands: [change.commands, self.trailer(&key, version, is_continued)].concat(),
         };
         entries.push((key, Arc::new(entry)));
-        self.0.extend(entries);
+        for (key, entry) in entries {
+            self.0.insert(key, entry);
+        }
         let keys = revoked
             .iter()
             .map(|it| self.add_revocation(name, writer, &new, it));

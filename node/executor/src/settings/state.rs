@@ -14,12 +14,9 @@
 
 use super::Arrival;
 use super::map::{Entry, Map, Received, Subject, user_key};
+use super::tree::Tree;
 use holdfast_acl::Users;
 use holdfast_config::{Config, DIRECTIVES, is_replicated};
-use holdfast_engine::sha1::sha1;
-use std::collections::BTreeMap;
-use std::sync::OnceLock;
-use std::time::Instant;
 
 const OWN: &[u8] = b"own ";
 const PENDING: &[u8] = b"pending ";
@@ -44,7 +41,7 @@ pub struct State {
     /// The former early changes whose keys are now in `map`. Users are listed without their rules.
     pub settled: Map,
     /// The Unix times of the revocations that this node had before it started.
-    pub revoked_unix_ms: BTreeMap<Vec<u8>, u64>,
+    pub revoked_unix_ms: Tree<u64>,
 }
 
 impl State {
@@ -53,7 +50,7 @@ impl State {
         let node_key = lines.next()?.to_owned();
         let mut files = Map::decode(lines.by_ref().take_while(|line| !line.is_empty()))?;
         let own = files.take_prefixed(OWN);
-        files.0.extend(own.0);
+        files.0.overlay(&own.0);
         let mut early = files.take_prefixed(LOCAL);
         let is_early_local = !early.is_empty();
         early.merge(files.take_prefixed(PENDING));
@@ -64,21 +61,26 @@ impl State {
             files,
             previous_files: Map::default(),
             map,
-            revoked_unix_ms: ages,
+            revoked_unix_ms: ages.into_iter().collect(),
             early,
             is_early_local,
         })
     }
 
-    fn encode_files(&self) -> String {
+    /// Encodes what precedes the empty line.
+    pub(super) fn encode_own(&self) -> String {
         let mut files = self.files.clone();
-        for (key, previous) in &self.previous_files.0 {
-            let own = files.0.insert(key.clone(), previous.clone());
+        for (key, previous) in self.previous_files.0.iter() {
+            let own = files.0.get(key).cloned();
+            files.0.insert(key.clone(), previous.clone());
             files
                 .0
                 .insert([OWN, &key[..]].concat(), own.unwrap_or_default());
         }
-        files.encode()
+        let prefix = if self.is_early_local { LOCAL } else { PENDING };
+        let early = self.early.with_prefix(prefix).encode();
+        let settled = self.settled.with_prefix(SETTLED).encode();
+        format!("{}\n{}{early}{settled}", self.node_key, files.encode())
     }
 
     /// Returns the keys that commands have changed.
@@ -154,74 +156,4 @@ pub(crate) fn values_of(config: &Config, users: &Users) -> Map {
         values.put(key, Entry::unversioned(Some(value)));
     }
     values
-}
-
-/// An immutable copy of the state, which the control thread encodes on first use.
-#[derive(Default)]
-pub struct Snapshot {
-    /// Increases with each change. 0 until the saved state has been restored.
-    pub generation: u64,
-    pub state: State,
-    /// The ages of the revocations in milliseconds, and when they were measured.
-    ages: Option<(BTreeMap<Vec<u8>, u64>, Instant)>,
-    /// The Unix time of that measurement.
-    unix_ms: u64,
-    encoded: OnceLock<(String, [u8; 20])>,
-}
-
-impl Snapshot {
-    pub(crate) fn new(
-        generation: u64,
-        state: State,
-        ages: BTreeMap<Vec<u8>, u64>,
-        unix_ms: u64,
-    ) -> Snapshot {
-        Snapshot {
-            generation,
-            state,
-            ages: (!ages.is_empty()).then(|| (ages, Instant::now())),
-            unix_ms,
-            encoded: OnceLock::new(),
-        }
-    }
-
-    fn encoded(&self) -> &(String, [u8; 20]) {
-        self.encoded.get_or_init(|| {
-            let text = self.state.map.encode();
-            let digest = sha1(text.as_bytes());
-            (text, digest)
-        })
-    }
-
-    /// Encodes the map for another node, with the ages of its revocations at `now`.
-    pub fn message(&self, now: Instant) -> String {
-        let Some((ages, measured)) = &self.ages else {
-            return self.encoded().0.clone();
-        };
-        let since_ms = now.saturating_duration_since(*measured).as_millis() as u64;
-        let age_ms = |key: &[u8]| Some(ages.get(key)?.saturating_add(since_ms));
-        self.state.map.encode_with(age_ms)
-    }
-
-    pub fn map_digest(&self) -> [u8; 20] {
-        self.encoded().1
-    }
-
-    /// The inverse of [`State::decode`].
-    pub fn state_text(&self) -> String {
-        let (key, files) = (&self.state.node_key, self.state.encode_files());
-        let prefix = if self.state.is_early_local {
-            LOCAL
-        } else {
-            PENDING
-        };
-        let early = self.state.early.with_prefix(prefix).encode();
-        let settled = self.state.settled.with_prefix(SETTLED).encode();
-        let unix_ms = |key: &[u8]| match self.state.revoked_unix_ms.get(key) {
-            Some(saved_ms) => Some(*saved_ms),
-            None => self.unix_ms.checked_sub(*self.ages.as_ref()?.0.get(key)?),
-        };
-        let map = self.state.map.encode_with(unix_ms);
-        format!("{key}\n{files}{early}{settled}\n{map}")
-    }
 }

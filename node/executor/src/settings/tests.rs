@@ -1,5 +1,6 @@
 //! Tests of how changes of users merge, and of which changes a node's files make.
 
+use super::sizes::Sizes;
 use super::*;
 use proptest::prelude::*;
 
@@ -212,9 +213,10 @@ fn a_node_that_misses_any_number_of_deletions_brings_no_user_back() {
     run(&mut absent, "deleted-there", "delete", 1, 1);
     run(&mut map, "u", "delete", 0, 0);
     run(&mut map, "edited", "delete", 0, 0);
+    let mut sizes = Sizes::default();
     for serial in 0..12_000 {
         run(&mut map, &serial.to_string(), "delete", 0, serial);
-        if serial % 250 == 0 && map.needs_compaction(true) {
+        if serial % 250 == 0 && sizes.needs_compaction(&map, true) {
             map.compact();
         }
     }
@@ -448,9 +450,10 @@ fn excess_revocations_fill_the_map_until_their_user_is_deleted() {
     let mut map = after(&Map::default(), 0, "on");
     let entry = Entry::unversioned(Some(vec![0; 5 * MAP_BYTES_MAX]));
     map.put(b"revoked u 0123456789abcdef".into(), entry);
-    assert!(map.bytes(true) > MAP_BYTES_MAX);
+    let mut sizes = Sizes::default();
+    assert!(sizes.bytes(&map, true) > MAP_BYTES_MAX);
     map.put(KEY.into(), Entry::default());
-    assert_eq!(map.bytes(true), 0);
+    assert_eq!(sizes.bytes(&map, true), 0);
 }
 
 #[test]
@@ -492,10 +495,11 @@ fn only_edits_of_a_file_change_a_user() {
 fn revocations_count_towards_the_limit_until_an_upgrade_is_finalized() {
     let mut map = Map::default();
     run(&mut map, "u", "on >a", 1, 1);
-    let bytes = map.bytes(false);
+    let mut sizes = Sizes::default();
+    let bytes = sizes.bytes(&map, false);
     run(&mut map, "u", "resetpass >b", 1, 1);
-    assert_eq!(map.bytes(true), bytes);
-    assert!(map.bytes(false) > bytes);
+    assert_eq!(sizes.bytes(&map, true), bytes);
+    assert!(sizes.bytes(&map, false) > bytes);
 }
 
 #[test]

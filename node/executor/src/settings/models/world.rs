@@ -150,7 +150,7 @@ impl Merging {
     pub fn merged(&self, own: &Map, other: &Map) -> Map {
         let (mut map, other) = (own.clone(), other.clone());
         match self.removed {
-            Some(Rule::HighestWins) => map.0.extend(other.0),
+            Some(Rule::HighestWins) => map.0.overlay(&other.0),
             Some(Rule::Horizon) => map.merge(other),
             _ => map.receive(other),
         }
@@ -227,7 +227,7 @@ impl Merging {
         };
         match self.follows(Rule::RaiseVersion) {
             true => map.put(key, entry),
-            false => map.merge(Map([(key, entry.into())].into())),
+            false => map.merge(Map([(key, entry.into())].into_iter().collect())),
         }
     }
 
@@ -261,13 +261,15 @@ impl Merging {
             map.add_checkpoint(name, node as u64, 0);
         }
         map.remove(HORIZON);
-        map.0.extend(old.0.remove_entry(HORIZON));
+        if let Some(entry) = old.0.get(HORIZON) {
+            map.0.insert(HORIZON.into(), entry.clone());
+        }
         if !self.follows(Rule::Revocations) {
             map.retain(|key| !matches!(Subject::of(key), Subject::Revocation(_)));
         }
         if !self.follows(Rule::Stamps) {
             old.remove(&key);
-            map.0.extend(old.0);
+            map.0.overlay(&old.0);
         }
         access
     }
