@@ -9,12 +9,14 @@
 //! commands, keys, channels and databases. A command is allowed only if a single selector permits
 //! all of it.
 
+mod changes;
 mod log;
 mod password;
 mod selector;
 mod user;
 mod users;
 
+pub use changes::{Changes, Cursor};
 pub use log::{Context, Entry as LogEntry, Event, Log, Why};
 pub use password::PasswordHash;
 pub use selector::{Request, Selector};

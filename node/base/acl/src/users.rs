@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_engine::{Key, KeyFilter};
 
+use crate::changes::{Changes, Cursor, History};
 use crate::selector::covers_channel;
 use crate::{Commands, Request, RuleError, User};
 use crate::{Denied, PasswordHash, Refusal};
@@ -52,6 +53,9 @@ pub struct Consequences {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileError(pub String);
 
+/// The users of an ACL file by name, with the [deletions](DELETIONS) of that name.
+type Parsed = BTreeMap<Box<[u8]>, (User, Vec<u64>)>;
+
 /// The table of ACL users.
 #[derive(Clone, Debug)]
 pub struct Users {
@@ -63,8 +67,11 @@ pub struct Users {
     deletions: BTreeMap<Box<[u8]>, Vec<u64>>,
     /// Whether new users may use all channels (`acl-pubsub-default`).
     all_channels: bool,
-    /// Whether all users are unrestricted.
-    is_plain: bool,
+    /// The number of users that are not unrestricted.
+    restricted: usize,
+    /// The users that are enabled and need no password.
+    open: BTreeSet<UserId>,
+    history: History,
 }
 
 impl Users {
@@ -76,7 +83,9 @@ impl Users {
             next: 0,
             deletions: BTreeMap::new(),
             all_channels,
-            is_plain: true,
+            restricted: 0,
+            open: BTreeSet::new(),
+            history: History::default(),
         };
         users.add(default_user(commands));
         users
@@ -90,7 +99,7 @@ impl Users {
     /// Returns `true` if all users are unrestricted, so that permission checks can be skipped.
     #[inline]
     pub fn is_plain(&self) -> bool {
-        self.is_plain
+        self.restricted == 0
     }
 
     fn add(&mut self, user: User) -> UserId {
@@ -99,9 +108,39 @@ impl Users {
             UserId(self.next - 1)
         });
         self.names.insert(user.name().into(), id);
+        self.history.push(user.name());
+        self.remove(id);
+        self.restricted += usize::from(!user.is_unrestricted());
+        if user.is_enabled() && user.needs_no_password() {
+            self.open.insert(id);
+        }
         self.users.insert(id, user);
-        self.is_plain = self.users.values().all(User::is_unrestricted);
         id
+    }
+
+    fn remove(&mut self, id: UserId) {
+        let old = self.users.remove(&id);
+        self.restricted -= usize::from(old.is_some_and(|it| !it.is_unrestricted()));
+        self.open.remove(&id);
+    }
+
+    /// Returns the changes since the previous call with this cursor.
+    pub fn changes(&self, cursor: &mut Cursor) -> Changes<'_> {
+        let names = self.history.read(cursor);
+        Changes {
+            is_reset: names.is_none(),
+            names: names.unwrap_or_else(|| self.iter().map(User::name).collect()),
+        }
+    }
+
+    /// Makes all readers of [`Users::changes`] start again.
+    pub fn reset_cursors(&mut self) {
+        self.history.reset();
+    }
+
+    /// Returns the users that are enabled and need no password.
+    pub fn open(&self) -> impl Iterator<Item = &User> {
+        self.open.iter().map(|id| &self.users[id])
     }
 
     pub fn get(&self, id: UserId) -> Option<&User> {
@@ -138,7 +177,7 @@ impl Users {
     /// Returns a filter for the keys to which the user has `flags` access, or `None` if the user is
     /// unrestricted.
     pub fn permitted_keys(&self, id: UserId, flags: Key) -> Option<KeyFilter> {
-        if self.is_plain {
+        if self.is_plain() {
             return None;
         }
         match self.get(id).cloned() {
@@ -154,7 +193,7 @@ impl Users {
     /// Fails if the request is denied or the user has been deleted.
     #[inline]
     pub fn check(&self, id: UserId, request: &Request<'_>) -> Result<(), Refusal> {
-        if self.is_plain {
+        if self.is_plain() {
             return Ok(());
         }
         match self.get(id) {
@@ -277,8 +316,8 @@ impl Users {
         let id = self.names.get(name).copied();
         let id = id.filter(|id| *id != UserId::DEFAULT)?;
         self.names.remove(name);
-        self.users.remove(&id);
-        self.is_plain = self.users.values().all(User::is_unrestricted);
+        self.history.push(name);
+        self.remove(id);
         Some(id)
     }
 
@@ -289,6 +328,7 @@ impl Users {
             self.deletions.retain(|it, _| self.names.contains_key(it));
         }
         if !deletions.is_empty() {
+            self.history.push(name);
             self.deletions.insert(name.into(), deletions);
         }
     }
@@ -358,9 +398,38 @@ impl Users {
         file: &str,
         text: &[u8],
     ) -> Result<Consequences, FileError> {
+        let mut read = self.parse(commands, file, text)?;
+        read.entry(DEFAULT.into())
+            .or_insert_with(|| (default_user(commands), Vec::new()));
+        let absent = self.names.keys().filter(|name| !read.contains_key(*name));
+        let absent = Vec::from_iter(absent.cloned());
+        let mut all = self.adopt(read);
+        all.gone
+            .extend(absent.iter().filter_map(|name| self.delete(name)));
+        Ok(all)
+    }
+
+    /// Like [`Users::load`], but keeps the users that the text does not define.
+    ///
+    /// # Errors
+    /// Returns the errors found in the text.
+    pub fn update(
+        &mut self,
+        commands: &impl Commands,
+        file: &str,
+        text: &[u8],
+    ) -> Result<Consequences, FileError> {
+        Ok(self.adopt(self.parse(commands, file, text)?))
+    }
+
+    fn parse(
+        &self,
+        commands: &impl Commands,
+        file: &str,
+        text: &[u8],
+    ) -> Result<Parsed, FileError> {
         let mut errors = String::new();
-        let mut read: BTreeMap<Box<[u8]>, User> = BTreeMap::new();
-        let mut deletions = Vec::new();
+        let mut read = Parsed::new();
         for (at, line) in text.split(|c| *c == b'\n').enumerate() {
             let (line, at) = (line.trim_ascii(), at + 1);
             if line.is_empty() || line.starts_with(b"#") {
@@ -384,7 +453,6 @@ impl Users {
                 continue;
             }
             let (marks, rules) = split_deletions(rules);
-            deletions.push((*name, marks));
             let Ok(rules) = self.read_rules(commands, rules) else {
                 errors += &format!("{file}:{at}: Unmatched parenthesis in selector definition.");
                 continue;
@@ -406,58 +474,49 @@ impl Users {
                     Err(_) => {}
                 }
             }
-            read.insert((*name).into(), user);
+            read.insert((*name).into(), (user, marks));
         }
         if !errors.is_empty() {
             errors += "WARNING: ACL errors detected, no change to the previously active ACL rules was performed";
             return Err(FileError(errors));
         }
-        read.entry(DEFAULT.into())
-            .or_insert_with(|| default_user(commands));
+        Ok(read)
+    }
+
+    fn adopt(&mut self, read: Parsed) -> Consequences {
         let mut all = Consequences::default();
-        let before: Vec<Box<[u8]>> = self.names.keys().cloned().collect();
-        for name in before.iter().filter(|name| !read.contains_key(*name)) {
-            all.gone.extend(self.delete(name));
-        }
-        for (name, marks) in deletions {
-            let known = self.deletions.get(name).map_or(&[][..], Vec::as_slice);
-            let known: BTreeSet<&u64> = known.iter().collect();
+        for (name, (user, marks)) in read {
+            let known = BTreeSet::from_iter(self.deletions.get(&name).into_iter().flatten());
             if marks.iter().any(|it| !known.contains(it)) {
-                all.gone.extend(self.delete(name));
+                all.gone.extend(self.delete(&name));
             }
-            self.set_deletions(name, marks);
-        }
-        for user in read.into_values() {
-            let old = self.find(user.name()).map(|(_, old)| old);
-            let channels = old.and_then(|old| narrowed(old, &user));
+            let channels = self.find(&name).and_then(|(_, old)| narrowed(old, &user));
             let user = self.add(user);
+            self.set_deletions(&name, marks);
             all.narrowed
                 .extend(channels.map(|channels| Reach { user, channels }));
         }
-        Ok(all)
+        all
     }
 
     /// Formats all users as an ACL file.
     pub fn to_file(&self) -> Vec<u8> {
-        self.format(|_| None)
+        self.iter().flat_map(|user| line_of(user, &[])).collect()
     }
 
-    /// Formats all users for a copy of this table. If a user has been deleted and created again
-    /// since the previous text, [`Users::load`] deletes and creates it too.
-    pub fn describe(&self) -> Vec<u8> {
-        self.format(|name| self.deletions.get(name))
+    /// Formats a user for a copy of this table. If it has been deleted and created again since its
+    /// previous line, [`Users::update`] deletes and creates it too.
+    pub fn describe(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let marks = self.deletions.get(name).map_or(Vec::new(), |marks| {
+            let marks: Vec<String> = marks.iter().map(u64::to_string).collect();
+            [DELETIONS, marks.join(",").as_bytes(), b" reset "].concat()
+        });
+        Some(line_of(self.find(name)?.1, &marks))
     }
+}
 
-    fn format<'a>(&self, deletions: impl Fn(&[u8]) -> Option<&'a Vec<u64>>) -> Vec<u8> {
-        let line = |user: &User| {
-            let marks = deletions(user.name()).map_or(Vec::new(), |marks| {
-                let marks: Vec<String> = marks.iter().map(u64::to_string).collect();
-                [DELETIONS, marks.join(",").as_bytes(), b" reset "].concat()
-            });
-            [b"user ", user.name(), b" ", &marks, &user.describe(), b"\n"].concat()
-        };
-        self.iter().flat_map(line).collect()
-    }
+fn line_of(user: &User, marks: &[u8]) -> Vec<u8> {
+    [b"user ", user.name(), b" ", marks, &user.describe(), b"\n"].concat()
 }
 
 /// Formats a word of an ACL file for an error message. A tab or a parenthesis can join a password

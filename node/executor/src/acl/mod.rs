@@ -14,7 +14,8 @@ use crate::core::host::Host;
 use crate::core::logins::{Login, Logins, SharedLogins};
 use crate::table::{Entry, Table};
 use holdfast_acl::{
-    Consequences, Context, Denied, Event, Log, PasswordHash, Request, User, UserId, Users, Why,
+    Consequences, Context, Cursor, Denied, Event, Log, PasswordHash, Request, User, UserId, Users,
+    Why,
 };
 use holdfast_config::{Config, invisible_character, is_sensitive, plain_text, quote};
 use holdfast_engine::sha1::sha1;
@@ -37,10 +38,12 @@ pub struct Access {
     node_keys: BTreeMap<Vec<u8>, PasswordHash>,
     /// Former passwords of the default user, and the monotonic time until which they are valid.
     grace: Option<(Vec<PasswordHash>, u64)>,
-    /// Caches [`Access::user_digests`] until the users change.
+    /// Caches [`Access::user_digests`].
     digests: OnceCell<BTreeMap<String, String>>,
-    /// Caches [`Access::permission_digests`] until the users change.
+    /// Caches [`Access::permission_digests`].
     permissions: OnceCell<BTreeMap<String, String>>,
+    /// How far `logins` and the caches have followed the users.
+    published: Cursor,
     version: u64,
 }
 
@@ -78,6 +81,7 @@ impl Access {
             grace: None,
             digests: OnceCell::new(),
             permissions: OnceCell::new(),
+            published: Cursor::default(),
             version: 0,
         })
     }
@@ -162,6 +166,8 @@ impl Access {
     pub(crate) fn set_node_keys(&mut self, core: &Core, keys: BTreeMap<Vec<u8>, PasswordHash>) {
         if self.node_keys != keys {
             self.node_keys = keys;
+            // The logins include the keys, and the vouchers of all users depend on them.
+            self.users.reset_cursors();
             self.publish_logins(core);
         }
     }
@@ -359,6 +365,9 @@ impl Access {
         me: Option<ConnId>,
         consequences: &Consequences,
     ) {
+        if *consequences == Consequences::default() {
+            return self.publish_logins(core);
+        }
         let must_go = |c: &Connection| {
             consequences.gone.contains(&c.auth.user())
                 || consequences.narrowed.iter().any(|reach| {
@@ -403,10 +412,29 @@ impl Access {
 
     /// Publishes the credentials for joining nodes to the control thread.
     pub(crate) fn publish_logins(&mut self, core: &Core) {
-        self.digests.take();
-        self.permissions.take();
         self.version += 1;
-        self.logins.replace(self.logins(core));
+        let changes = self.users.changes(&mut self.published);
+        let logins = self.logins(core, changes.names.iter().copied());
+        if changes.is_reset {
+            self.digests.take();
+            self.permissions.take();
+            let users = logins
+                .into_iter()
+                .filter_map(|(name, it)| Some((name, it?)));
+            let nodes = (self.node_keys.iter())
+                .map(|(name, key)| (name.clone(), Login::Passwords(vec![*key.as_bytes()])));
+            return self.logins.replace(Logins(users.chain(nodes).collect()));
+        }
+        self.logins.update(logins);
+        for name in changes.names {
+            let user = self.users.find(name).map(|it| it.1);
+            if let Some(digests) = self.digests.get_mut() {
+                set_digest(digests, name, user.map(User::describe));
+            }
+            if let Some(digests) = self.permissions.get_mut() {
+                set_digest(digests, name, user.map(|it| it.permissions(core.table)));
+            }
+        }
     }
 
     /// Returns a number that changes whenever the users do.
@@ -427,12 +455,11 @@ impl Access {
     }
 
     fn digest_users(&self, encode: impl Fn(&User) -> Vec<u8>) -> BTreeMap<String, String> {
-        let digest = |user: &User| {
-            let [a, b, c, ..] = sha1(&encode(user));
-            let name = excerpt(user.name());
-            (format!("user {name}"), format!("{a:02x}{b:02x}{c:02x}"))
-        };
-        self.users.iter().map(digest).collect()
+        let mut digests = BTreeMap::new();
+        for user in self.users.iter() {
+            set_digest(&mut digests, user.name(), Some(encode(user)));
+        }
+        digests
     }
 
     /// Returns a handle to the current credentials for joining nodes.
@@ -440,11 +467,16 @@ impl Access {
         self.logins.clone()
     }
 
-    fn logins(&self, core: &Core) -> Logins {
+    /// Returns how a joining node can log in under each of these names.
+    fn logins<'a>(
+        &self,
+        core: &Core,
+        names: impl Iterator<Item = &'a [u8]>,
+    ) -> Vec<(Vec<u8>, Option<Login>)> {
         let argv: [&[u8]; 3] = [b"PSYNC", b"?", b"-1"];
         // Use the original command table, because `rename-command` does not affect other nodes.
         let Some(psync) = core.own_table.find(&argv) else {
-            return Logins::default();
+            return Vec::new();
         };
         let mut requests = vec![request(core, psync, &argv, 0)];
         // Without Raft, a joining node also needs permission for `CLUSTER SYNCSLOTS`, which stands
@@ -456,19 +488,14 @@ impl Access {
         requests.extend(syncslots.map(|entry| request(core, entry, &writing, 0)));
         let may =
             |user: &&User| user.is_enabled() && requests.iter().all(|it| user.check(it).is_ok());
-        let login = |user: &User| {
-            let login = match user.needs_no_password() {
-                true => Login::Free,
-                false => Login::Passwords(user.passwords().iter().map(|p| *p.as_bytes()).collect()),
-            };
-            (user.name().to_vec(), login)
+        let login = |user: &User| match user.needs_no_password() {
+            true => Login::Free,
+            false => Login::Passwords(user.passwords().iter().map(|p| *p.as_bytes()).collect()),
         };
-        let nodes = self
-            .node_keys
-            .iter()
-            .map(|(name, key)| (name.clone(), Login::Passwords(vec![*key.as_bytes()])));
-        let users = self.users.iter().filter(may).map(login);
-        Logins(users.chain(nodes).collect())
+        let user = |name| self.users.find(name).map(|it| it.1).filter(may);
+        names
+            .map(|name| (name.into(), user(name).map(login)))
+            .collect()
     }
 
     /// Loads the users from `aclfile`. See [`read_users`].
@@ -536,6 +563,14 @@ impl Access {
         };
         users.map(line).collect()
     }
+}
+
+fn set_digest(digests: &mut BTreeMap<String, String>, name: &[u8], rules: Option<Vec<u8>>) {
+    let key = format!("user {}", excerpt(name));
+    match rules.map(|it| sha1(&it)) {
+        Some([a, b, c, ..]) => digests.insert(key, format!("{a:02x}{b:02x}{c:02x}")),
+        None => digests.remove(&key),
+    };
 }
 
 /// The result of [`read_users`].

@@ -31,6 +31,17 @@ impl SharedLogins {
         *self.lock() = logins;
     }
 
+    /// Replaces or removes the credentials of some users, in one step.
+    pub(crate) fn update(&self, changed: Vec<(Vec<u8>, Option<Login>)>) {
+        let mut logins = self.lock();
+        for (name, login) in changed {
+            match login {
+                Some(login) => logins.0.insert(name, login),
+                None => logins.0.remove(&name),
+            };
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Logins> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

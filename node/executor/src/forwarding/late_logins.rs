@@ -11,7 +11,7 @@ use crate::executor::Executor;
 use crate::forwarding::frames::Invalid;
 use crate::forwarding::proxy::wire;
 use crate::settings;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Closes a forwarded client that has logged in late at its own node.
 pub(super) fn check_forwarded_login(ex: &mut Executor, id: ConnId) {
@@ -26,11 +26,16 @@ pub(super) fn check_forwarded_login(ex: &mut Executor, id: ConnId) {
     }
 }
 
-/// In a proxy, asks the primary on `link` about each distinct login of the clients.
-pub(super) fn request_reviews(ex: &mut Executor, link: LinkId) {
+/// In a proxy, asks the primary on `link` about each distinct login of the clients, or only
+/// about those of the users with these `names`.
+pub(super) fn request_reviews(ex: &mut Executor, link: LinkId, names: Option<BTreeSet<Vec<u8>>>) {
+    let id_of = |name: &Vec<u8>| Some(ex.access.users.find(name)?.0);
+    let users = names.map(|it| BTreeSet::from_iter(it.iter().filter_map(id_of)));
     let mut logins = BTreeMap::new();
     for c in ex.core.conns.iter() {
-        if let Some(login) = &c.auth.login {
+        if let Some(login) = &c.auth.login
+            && users.as_ref().is_none_or(|it| it.contains(&c.auth.user()))
+        {
             let password = login.password.as_ref().map(|it| it.as_bytes());
             logins.insert((c.auth.user(), password, login.was_open), login);
         }

@@ -4,7 +4,7 @@ use crate::acl::{Access, may_run};
 use crate::connection::ConnId;
 use crate::core::Core;
 use crate::executor::Executor;
-use holdfast_acl::{User, is_name};
+use holdfast_acl::{Cursor, User, is_name};
 use holdfast_raft_log::{Admission, PasswordHash, password_hash};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,8 +32,8 @@ impl Trust {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The [`Access::version`] from which `proxies` and `administrators` were derived.
-    version: Option<u64>,
+    /// How far `proxies` and `administrators` have followed the users.
+    cursor: Cursor,
     /// The users that may run a proxy.
     proxies: BTreeMap<Box<[u8]>, (Trust, Admission)>,
     /// The users that can give themselves any permission.
@@ -71,18 +71,26 @@ impl Gate {
         (core.config.get("primaryuser")).clone_into(&mut table.own_user);
         table.is_durable = core.settings.mode.is_durable();
         table.is_protected = core.settings.protected_mode;
-        if table.version.replace(access.version()) == Some(access.version()) {
-            return;
+        let changes = access.users.changes(&mut table.cursor);
+        if changes.is_reset {
+            table.proxies.clear();
+            table.administrators.clear();
         }
         let admission = |user: &User| match user.needs_no_password() {
             true => Admission::Open,
             false => Admission::Passwords(user.passwords().iter().map(|p| *p.as_bytes()).collect()),
         };
-        let users = || access.users.iter();
-        let proxy = |it: &User| Some((it.name().into(), (Trust::of(core, it)?, admission(it))));
-        table.proxies = users().filter_map(proxy).collect();
-        let administrators = users().filter(|it| may_run(core, it, 0, &[b"ACL", b"SETUSER"]));
-        table.administrators = administrators.map(|it| it.name().into()).collect();
+        for name in changes.names {
+            let user = access.users.find(name).map(|it| it.1);
+            match user.and_then(|it| Some((Trust::of(core, it)?, admission(it)))) {
+                Some(proxy) => table.proxies.insert(name.into(), proxy),
+                None => table.proxies.remove(name),
+            };
+            match user.is_some_and(|it| may_run(core, it, 0, &[b"ACL", b"SETUSER"])) {
+                true => table.administrators.insert(name.into()),
+                false => table.administrators.remove(name),
+            };
+        }
     }
 
     /// Returns the requirements for a restricted proxy to log in as `user`.

@@ -2,7 +2,7 @@
 
 use crate::common::{Table, set, shown};
 use holdfast_acl::{
-    Context, Denied, Event, Log, PasswordHash, RuleError, UserId, Users, Why, is_name,
+    Context, Cursor, Denied, Event, Log, PasswordHash, RuleError, UserId, Users, Why, is_name,
 };
 
 /// Returns which of the passwords `a`, `b` and the empty string authenticate user `u`.
@@ -52,7 +52,7 @@ fn password_rules_control_authentication() {
         }
         assert_eq!(accepted(&steps), expect, "{rules}, one by one");
         let mut loaded = Users::new(&table, false);
-        let file = users.describe();
+        let file = users.to_file();
         loaded.load(&table, "f", &file).expect("its own text");
         assert_eq!(accepted(&loaded), expect, "{rules}, loaded");
     }
@@ -291,11 +291,14 @@ fn a_copy_deletes_a_user_whose_name_was_used_again() {
     let table = Table::new();
     let [mut users, mut copy] = [(); 2].map(|()| Users::new(&table, false));
     set(&mut users, &table, "on >a").expect("valid rules");
-    copy.load(&table, "f", &users.describe()).expect("its text");
+    copy.update(&table, "f", &users.describe(b"u").unwrap())
+        .expect("its text");
     for (deletions, is_new) in [(vec![7], true), (vec![7], false), (vec![3, 7], true)] {
         let (id, _) = copy.find(b"u").expect("the user");
         users.set_deletions(b"u", deletions);
-        let loaded = copy.load(&table, "f", &users.describe()).expect("its text");
+        let loaded = copy
+            .update(&table, "f", &users.describe(b"u").unwrap())
+            .expect("its text");
         assert_eq!(loaded.gone, Vec::from_iter(is_new.then_some(id)));
         assert_eq!(copy.to_file(), users.to_file());
     }
@@ -331,4 +334,26 @@ fn deletions_are_remembered_for_all_users_and_a_bounded_number_of_other_names() 
     }
     users.set_deletions(b"w", vec![8]);
     assert_eq!(known(&users), [7, 0, 8]);
+}
+
+#[test]
+fn a_reader_gets_the_changed_users_or_starts_again() {
+    let (table, mut cursor) = (Table::new(), Cursor::default());
+    let mut users = Users::new(&table, false);
+    let mut read = |users: &Users| {
+        let changes = users.changes(&mut cursor);
+        (changes.is_reset, Vec::from_iter(changes.names).join(&b' '))
+    };
+    assert_eq!(read(&users), (true, "default".into()));
+    assert_eq!(read(&users), (false, "".into()));
+    set(&mut users, &table, "on nopass").expect("valid rules");
+    assert_eq!(read(&users), (false, "u".into()));
+    assert!(!users.is_plain() && users.open().count() == 2);
+    users.delete(b"u");
+    assert_eq!(read(&users), (false, "u".into()));
+    assert!(users.is_plain() && users.open().count() == 1);
+    for _ in 0..2000 {
+        set(&mut users, &table, "on").expect("valid rules");
+    }
+    assert_eq!(read(&users), (true, "default u".into()));
 }

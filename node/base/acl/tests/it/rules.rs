@@ -258,14 +258,14 @@ fn acl_file_loads_atomically() {
     let text = b"# Users\n\nuser a on +get ~x (+set ~y)\n\t#user b on\n  user default on nopass ~* &* +@all  \r\n";
     let consequences = users.load(&table, "f", text).expect("a good file");
     assert_eq!(consequences.gone, [old]);
-    let saved = users.describe();
+    let saved = users.to_file();
     assert_eq!(
         String::from_utf8_lossy(&saved),
         "user a on ~x resetchannels -@all +get (~y resetchannels -@all +set)\n\
          user default on nopass ~* &* +@all\n"
     );
     users.load(&table, "f", &saved).expect("its own text");
-    assert_eq!(users.describe(), saved);
+    assert_eq!(users.to_file(), saved);
 }
 
 /// An ACL file with any error must be rejected as a whole. Loading it would leave users partially
@@ -359,7 +359,7 @@ fn assert_round_trips(rules: &[impl AsRef<[u8]>]) {
     };
     let user = user.clone();
     let mut again = Users::new(&table, false);
-    let text = users.describe();
+    let text = users.to_file();
     again.load(&table, "f", &text).expect("what was shown");
     assert_eq!(again.find(b"u").map(|(_, user)| user), Some(&user));
 }

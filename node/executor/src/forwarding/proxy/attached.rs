@@ -3,6 +3,7 @@
 use super::logins::{ProxyLogin, UnnamedLogin};
 use super::reach::Reach;
 use super::renames;
+use super::users;
 use super::wire::{self, Lead, MIRRORED, Progress, Type, Wishes};
 use crate::acl::Access;
 use crate::caching::{Caching, ChangedKeys};
@@ -13,6 +14,7 @@ use crate::forwarding::links::{Forwarding, Port};
 use crate::forwarding::peers::MONITOR_BYTES_MAX;
 use crate::forwarding::subscribers::{Count, Counts};
 use crate::pubsub::remote::Published;
+use holdfast_acl::Cursor;
 use holdfast_engine::EventClass;
 use std::collections::BTreeMap;
 
@@ -41,6 +43,8 @@ struct Attached {
     sync: Option<u64>,
     /// Whether the proxy has received the state in [`Proxies`].
     is_current: bool,
+    /// How far the proxy has received the users.
+    users: Cursor,
     /// Set if the proxy is restricted.
     reach: Option<Reach>,
 }
@@ -167,17 +171,6 @@ impl Proxies {
     }
 }
 
-/// Removes the password hashes from the users of an ACL file.
-fn without_passwords(users: &[u8]) -> Vec<u8> {
-    let line = |line: &[u8]| {
-        // The first two words are `user` and the name.
-        let words = line.split(|it| *it == b' ').enumerate();
-        let kept = words.filter(|(at, word)| *at < 2 || !word.starts_with(b"#"));
-        kept.map(|it| it.1).collect::<Vec<_>>().join(&b' ')
-    };
-    (users.split_inclusive(|it| *it == b'\n').flat_map(line)).collect()
-}
-
 impl Forwarding {
     /// Whether a proxy has opened an incoming link.
     pub(crate) fn is_from_proxy(&self, link: LinkId) -> bool {
@@ -296,7 +289,7 @@ impl Forwarding {
                 wire::put_change(&mut port.out, Type::OwnChange, by.client, key);
             }
         }
-        let (progress, mut users) = (proxies.progress(core), None);
+        let progress = proxies.progress(core);
         for (link, proxy) in &mut proxies.links {
             let Some(port) = self.ports.get_mut(link) else {
                 continue;
@@ -309,13 +302,13 @@ impl Forwarding {
                 });
                 // A proxy acts on `Lead`, so it comes last.
                 if proxies.lead.is_some() {
-                    let users = users.get_or_insert_with(|| access.users.describe());
-                    match login.as_deref().filter(|_| link.is_restricted()) {
-                        None => wire::put(out, Type::Users, users),
-                        Some(login) => {
-                            wire::put(out, Type::Rules, &without_passwords(users));
-                            login.put_vouchers(core, access, out);
-                        }
+                    if is_new_lead || !proxy.wishes.takes_changed_users {
+                        proxy.users = Cursor::default();
+                    }
+                    let changes = access.users.changes(&mut proxy.users);
+                    users::put(out, &access.users, &changes, link.is_restricted());
+                    if let Some(login) = login.as_deref().filter(|_| link.is_restricted()) {
+                        login.put_vouchers(core, access, &changes, out);
                     }
                     wire::put(out, Type::Directives, proxies.directives.as_bytes());
                     renames::put(out, core, link.is_restricted());

@@ -5,6 +5,7 @@ use super::order::Order;
 use super::owners::{self, Claim};
 use super::renames::{self, Renames, Tables};
 use super::replicas::Replicas;
+use super::users;
 use super::vouchers;
 use super::wire::{self, Decision, Lead, Progress, Type, Wishes};
 use crate::connection::forwarded_client::LinkId;
@@ -69,7 +70,7 @@ impl Feed {
 /// The users and directives of a primary, in wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeSettings {
-    pub users: Vec<u8>,
+    pub users: users::Lines,
     /// Whether `users` lacks the passwords, because the proxy is [restricted](super::logins).
     pub is_restricted: bool,
     pub directives: String,
@@ -149,6 +150,8 @@ pub(crate) struct Proxy {
     last_contact_ms: u64,
     /// The settings in effect. `None` until the first contact with a primary.
     settings: Option<NodeSettings>,
+    /// The users that have changed since the clients' logins were reviewed. `None` stands for all.
+    pub unreviewed: Option<BTreeSet<Vec<u8>>>,
     waiters: BTreeMap<ConnId, Waiter>,
     /// The verdicts that have arrived in this turn, by the `sync` of their waiters.
     decisions: BTreeMap<u64, Decision>,
@@ -303,7 +306,15 @@ impl Proxy {
             Type::Sync => feed.answered = frames::number(body),
             Type::Users | Type::Rules => {
                 (feed.settings.users, feed.settings.is_restricted) =
-                    (body.into(), of == Type::Rules);
+                    (users::Lines::default(), of == Type::Rules);
+                users::read(&mut feed.settings.users, body);
+                self.unreviewed = None;
+            }
+            Type::ChangedUsers => {
+                let names = users::read(&mut feed.settings.users, body);
+                if let Some(unreviewed) = &mut self.unreviewed {
+                    unreviewed.extend(names);
+                }
             }
             Type::Voucher => {
                 drop((feed.renewed).insert(vouchers::user_of(body).into(), body.into()))
@@ -387,14 +398,19 @@ impl Proxy {
         true
     }
 
-    /// Chooses the primary for keyless commands. Returns its settings if they must be applied.
-    pub fn update_home(&mut self, now_ms: u64) -> Option<NodeSettings> {
+    /// Chooses the primary for keyless commands. If its settings must be applied, returns the
+    /// previous ones and these.
+    pub fn update_home(&mut self, now_ms: u64) -> Option<(Option<NodeSettings>, NodeSettings)> {
         let home = self.responsive_primaries(now_ms).next();
         let before = std::mem::replace(&mut self.home, home);
         let settings = &self.nodes.get(&home?.1)?.1.settings;
         self.last_contact_ms = now_ms;
-        let is_new = before != home && self.settings.as_ref() != Some(settings);
-        is_new.then(|| self.settings.insert(settings.clone()).clone())
+        if before == home {
+            return None;
+        }
+        // Equal settings are replaced too, because a clone is cheaper to compare.
+        let applied = self.settings.replace(settings.clone());
+        (applied.as_ref() != Some(settings)).then(|| (applied, settings.clone()))
     }
 
     /// Starts or continues a client's wait. Returns whether the need was met, or `None` if the
@@ -675,6 +691,7 @@ impl Forwarding {
             tracks_keys: tracks_keys || proxy.waiters.values().any(|it| it.need == Need::Tracking),
             monitors: core.observer.has_own_monitors(),
             proxy: proxy.id,
+            takes_changed_users: true,
         };
         let mut counts = Vec::new();
         for (kind, name) in changed {

@@ -15,7 +15,7 @@ use crate::forwarding::frames::Invalid;
 use crate::forwarding::link_auth::Trust;
 use crate::forwarding::links::Forwarding;
 use bytes::Buf;
-use holdfast_acl::{PasswordHash, User, UserId};
+use holdfast_acl::{Changes, PasswordHash, User, UserId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Limits on the vouchers that are kept for another attempt.
@@ -72,8 +72,7 @@ impl ProxyLogin {
     /// Returns the users as which a restricted proxy may act.
     pub fn users<'a>(&self, access: &'a Access) -> Vec<&'a User> {
         let proven = self.clients.iter().filter_map(|id| access.users.get(*id));
-        let free = access.users.iter().filter(|it| is_open(it));
-        proven.chain(free).collect()
+        proven.chain(access.users.open()).collect()
     }
 
     pub fn on_voucher(&mut self, access: &Access, voucher: &[u8]) {
@@ -122,11 +121,12 @@ impl ProxyLogin {
         vouchers::issue(core, access, users.get(self.user)?, users.get(user)?)
     }
 
-    /// Appends a new voucher for each user that has logged in, and the bare names of the others
-    /// that the proxy has presented.
-    pub fn put_vouchers(&self, core: &Core, access: &Access, out: &mut Vec<u8>) {
-        let all = self.clients.iter();
-        for voucher in all.filter_map(|user| self.voucher_for(core, access, *user)) {
+    /// Appends a new voucher for each changed user that has logged in, and the bare names of the
+    /// unproven users that the proxy has presented.
+    pub fn put_vouchers(&self, core: &Core, access: &Access, changes: &Changes, out: &mut Vec<u8>) {
+        let changed = changes.names.iter().filter_map(|it| access.users.find(it));
+        let proven = changed.filter(|it| self.clients.contains(&it.0));
+        for voucher in proven.filter_map(|it| self.voucher_for(core, access, it.0)) {
             wire::put(out, Type::Voucher, &voucher);
         }
         for name in self.unverified.keys() {

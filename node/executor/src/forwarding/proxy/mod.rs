@@ -36,6 +36,7 @@ mod renames;
 mod replicas;
 pub(super) mod shards;
 pub(crate) mod turn;
+mod users;
 pub(crate) mod vouchers;
 pub(crate) mod wire;
 

@@ -1,6 +1,5 @@
 //! The per-turn work of a [proxy](crate::forwarding::proxy), and of a node that proxies use.
 
-use crate::acl::Access;
 use crate::connection::forwarded_client::LinkId;
 use crate::connection::output::FREE;
 use crate::connection::{Close, ConnId, Connection};
@@ -13,10 +12,11 @@ use crate::forwarding::links::Forwarding;
 use crate::forwarding::proxy::denials;
 use crate::forwarding::proxy::feeds::{NodeSettings, Proxy, TICK_MS};
 use crate::forwarding::proxy::replicas::Replicas;
+use crate::forwarding::proxy::users;
 use crate::forwarding::proxy::wire::{self, MIRRORED, Type};
 use crate::pubsub::remote::Published;
 use crate::{acl, health};
-use holdfast_acl::{UserId, Users};
+use holdfast_acl::UserId;
 use holdfast_config::{NodeMode, Settings};
 use holdfast_ids::{NodeId, ShardRole};
 use std::sync::Arc;
@@ -135,10 +135,19 @@ fn proxy_turn(ex: &mut Executor) {
         health::explain_outage(ex);
     }
     let has_new_users = settings.is_some();
-    if let Some(settings) = settings {
+    if let Some((applied, settings)) = settings {
         let was_open = ex.access.needs_no_login();
         ex.forwarding.mirror_directives(&mut ex.core, &settings);
-        mirror_users(&mut ex.core, &mut ex.access, &settings.users);
+        // Rules name commands, so renaming them can change any user.
+        let applied = applied
+            .filter(|it| it.renames == settings.renames)
+            .map(|it| it.users);
+        users::mirror(
+            &mut ex.core,
+            &mut ex.access,
+            applied.as_ref(),
+            &settings.users,
+        );
         if is_first {
             admit_early_clients(ex);
             tracing::info!("Ready to forward commands");
@@ -153,8 +162,14 @@ fn proxy_turn(ex: &mut Executor) {
         review_client_logins(ex);
     }
     // A primary repeats its report when its users change.
-    if let Some(link) = home.filter(|_| has_changed || home != former_home) {
-        request_reviews(ex, link);
+    if has_changed || home != former_home {
+        let names = ex
+            .forwarding
+            .proxy_mut()
+            .and_then(|it| it.unreviewed.replace(Default::default()));
+        if let Some(link) = home {
+            request_reviews(ex, link, names.filter(|_| home == former_home));
+        }
     }
     if let Some(port) = home.and_then(|it| ex.forwarding.ports.get_mut(&it))
         && port.has_room()
@@ -182,28 +197,6 @@ fn close_subscribers(core: &mut Core) {
         );
     }
     (subscribers.into_iter()).for_each(|id| core.close_client(id, Close::Now));
-}
-
-/// Replaces the users with the primary's. A user whose rules this version cannot parse loses
-/// all access.
-fn mirror_users(core: &mut Core, access: &mut Access, users: &[u8]) {
-    let (table, mut text) = (core.table, Vec::new());
-    let mut trial = Users::new(table, false);
-    for line in users.split_inclusive(|byte| *byte == b'\n') {
-        match trial.load(table, "the primary's users", line) {
-            Ok(_) => text.extend_from_slice(line),
-            Err(error) => tracing::warn!("A user cannot use this proxy: {}", error.0),
-        }
-    }
-    // If the default user is missing, loading creates one that needs no password.
-    if !(text.split(|byte| *byte == b'\n')).any(|it| it.starts_with(b"user default ")) {
-        text.extend_from_slice(b"\nuser default off\n");
-    }
-    let users = &mut access.users;
-    let loaded = users.load(table, "", &text);
-    let loaded = loaded.or_else(|_| users.load(table, "", b"user default off"));
-    let consequences = loaded.unwrap_or_default();
-    (access).after_users_change(core, None, &consequences);
 }
 
 /// Closes the clients whose login a restricted proxy cannot prove, because its voucher has

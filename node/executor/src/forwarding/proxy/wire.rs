@@ -67,6 +67,9 @@ wire_enum! {
         Reads = 23,
         /// From a primary: its [`rename-command` directives](super::renames).
         Renames = 24,
+        /// From a primary, if the proxy's [`Wishes`] allow it: the [users](super::users) that have
+        /// changed since its last message about them.
+        ChangedUsers = 25,
     }
 }
 
@@ -166,20 +169,23 @@ pub(crate) fn put_review(out: &mut Vec<u8>, name: &[u8], login: &Login) {
 ///
 /// ```text
 /// 1 for changed keys (1 byte) | 1 for `MONITOR` lines (1 byte) | the proxy's ID (8 bytes)
+/// | 1 for `ChangedUsers` (1 byte)
 /// ```
 ///
-/// Earlier versions send only the first byte.
+/// Earlier versions send only the first field, or the first three.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wishes {
     pub tracks_keys: bool,
     pub monitors: bool,
     pub proxy: u64,
+    pub takes_changed_users: bool,
 }
 
 impl Wishes {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend([u8::from(self.tracks_keys), u8::from(self.monitors)]);
         out.put_u64_le(self.proxy);
+        out.push(self.takes_changed_users.into());
     }
 
     pub fn decode(mut body: &[u8]) -> Wishes {
@@ -187,6 +193,7 @@ impl Wishes {
             tracks_keys: body.try_get_u8().is_ok_and(|it| it == 1),
             monitors: body.try_get_u8().is_ok_and(|it| it == 1),
             proxy: frames::number(body),
+            takes_changed_users: body.get(8) == Some(&1),
         }
     }
 }
@@ -262,13 +269,15 @@ mod tests {
     #[test]
     fn wishes_extend_the_flag_of_earlier_versions() {
         let wishes = Wishes {
+            takes_changed_users: true,
             tracks_keys: true,
             monitors: true,
             proxy: 7,
         };
         let mut bytes = Vec::new();
         wishes.encode(&mut bytes);
-        assert_eq!(bytes, [1, 1, 7, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes, [1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 1]);
+        assert!(!Wishes::decode(&bytes[..10]).takes_changed_users);
         assert_eq!(Wishes::decode(&bytes), wishes);
         let earlier = Wishes::decode(&[1]);
         assert!(earlier.tracks_keys && !earlier.monitors);

@@ -77,6 +77,31 @@ impl Primary {
 }
 
 #[test]
+fn a_proxy_gets_only_the_changed_users_if_it_asks_for_that() {
+    let mut p = primary();
+    let [old, new] = [(); 2].map(|()| p.greet("px", "own"));
+    assert!(p.message(old, Type::Rules).is_some());
+    let ex = &mut p.t.ex;
+    (ex.access.users.set(ex.core.table, b"bob", &[b">b"])).unwrap();
+    ex.access.users.delete(b"other");
+    ex.access.publish_logins(&ex.core);
+    let wishes = wire::Wishes {
+        takes_changed_users: true,
+        ..Default::default()
+    };
+    p.deliver(new, |out| {
+        wire::put_with(out, Type::Attach, |out| wishes.encode(out))
+    });
+    let changed = p.message(new, Type::ChangedUsers).unwrap();
+    assert_eq!(
+        changed,
+        b"user bob off resetchannels -@all\ndeleted other\n"
+    );
+    let all = text(&p.message(old, Type::Rules).unwrap());
+    assert!(all.contains("user ann") && all.contains("user bob"));
+}
+
+#[test]
 fn a_restricted_proxy_acts_only_as_the_users_that_logged_in() {
     let mut p = primary();
     let link = p.greet("px", "own");
