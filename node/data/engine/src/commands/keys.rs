@@ -3,8 +3,9 @@
 use super::expire::has_passed;
 use super::random_key::randomkey;
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
+use crate::codec::BadPayload;
 use crate::docs::{help, unknown_subcommand};
-use crate::engine::{BadPayload, Engine, Ttl};
+use crate::engine::{Engine, Ttl};
 use crate::events::EventClass;
 use crate::evict::AccessNote;
 use crate::keyspace::entry::Entry;

@@ -1,7 +1,8 @@
 //! Inserts batches of keys into the engine.
 
 use super::{Content, LoadBatch, LoadCounts, LoadError, LoadKey, LoadMode, Placer, ShowKey};
-use crate::engine::{BadPayload, Engine};
+use crate::codec::BadPayload;
+use crate::engine::Engine;
 use crate::evict;
 use crate::injected::injected;
 use crate::keyspace::entry::Entry;

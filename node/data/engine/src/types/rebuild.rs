@@ -13,7 +13,7 @@ use super::record_table::RecordTable;
 use super::stream_group::StreamGroup;
 use super::stream_id::StreamId;
 use super::{HashValue, ListValue, SetValue, StreamValue};
-use crate::engine::ValueCodec;
+use crate::codec::ValueCodec;
 use crate::snapshot::is_divisible;
 use crate::value::ValueRef;
 
