@@ -308,6 +308,8 @@ impl Engine {
     }
 
     fn free_garbage(&mut self, budget: usize) -> bool {
+        let released = &mut self.snapshots.frozen.released;
+        self.garbage.values.append(released);
         if let Some(reaper) = &mut self.garbage.reaper {
             for _ in 0..budget.min(REAPED_AT_ONCE) {
                 let Some(value) = self.garbage.values.pop() else {
@@ -336,6 +338,7 @@ impl Engine {
         let large = &mut self.garbage.values;
         self.snapshots.free_step(budget, large, &mut self.slabs)
             || !large.is_empty()
+            || self.snapshots.thaw_step(&mut self.dbs)
             || self.snapshots.sweep_step(budget, &mut self.dbs)
     }
 
@@ -356,7 +359,8 @@ impl Engine {
         self.snapshots.pinned_bytes()
     }
 
-    /// Returns the memory of the old parts of collections that have changed during a snapshot.
+    /// Returns the additional memory of the collections that have changed during a snapshot.
+    #[inline]
     pub fn frozen_bytes(&self) -> usize {
         self.snapshots.frozen.meter.bytes()
     }

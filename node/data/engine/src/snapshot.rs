@@ -622,7 +622,6 @@ impl Snapshots {
     /// Frees about `budget` entries of flushed tables that no snapshot needs. Large values are
     /// moved to `large` for lazy freeing. Returns whether work remains.
     pub fn free_step(&mut self, budget: usize, large: &mut Vec<Value>, slabs: &mut Slabs) -> bool {
-        large.append(&mut self.frozen.released);
         let mut budget = budget.max(1);
         let Some(at) = self.flushed.iter().position(|f| !self.needs_flushed(f.id)) else {
             return false;

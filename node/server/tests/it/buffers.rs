@@ -230,6 +230,27 @@ fn flushed_keys_that_a_snapshot_needs_are_not_data() {
 }
 
 #[test]
+fn frozen_collections_are_not_data() {
+    let mut cache = plain(&["rdb-key-save-delay 600000000"]);
+    cache.repeat("RPUSH list");
+    let push = format!("RPUSH victim {}", "x".repeat(MIB as usize));
+    (0..10).for_each(|_| drop(cache.admin.run(&push)));
+    cache.admin.run("EXPIRE victim 1000");
+    cache.admin.ok("SET other v EX 9000");
+    cache.check(("the old parts of a list", |it| {
+        it.admin.run("BGSAVE");
+        (0..600).for_each(|n| it.admin.ok(&format!("LSET list {n} {n:010000}")));
+    }));
+    // Evicting one list is enough, although the snapshot keeps it in memory.
+    let client = &mut cache.admin;
+    let limit = Cache::memory(client).1 - 5 * MIB;
+    client.ok("CONFIG SET maxmemory-policy volatile-ttl maxmemory-samples 64");
+    client.ok(&format!("CONFIG SET maxmemory {limit}"));
+    client.ok("SET last v");
+    assert_eq!(client.info("stats", "evicted_keys").as_deref(), Some("1"));
+}
+
+#[test]
 fn logs_and_links_are_not_data() {
     let loads: [Load; 3] = [
         ("readers of the log", |it| {

@@ -7,13 +7,21 @@
 //! One command can make a collection copy all of its parts, so the host must have room for that.
 //! Otherwise the collection is not frozen. If the room disappears later, writes to large collections
 //! wait, and one that cannot wait [ends the snapshots](super::overflow) that hold frozen copies.
+//!
+//! Once the copies are freed, the collection is *thawed*: its remaining parts lose the indirection and
+//! the memory that sharing has added.
+
+use std::collections::VecDeque;
+
+use holdfast_heap::{Mover, Relocate};
 
 use super::Snapshots;
 use super::large::{Large, Place, exceeds, is_huge};
 use crate::derived::MemoryGauge;
 use crate::keyspace::entry::Entry;
+use crate::keyspace::{self, Db};
 use crate::types::packed::PackedBox;
-use crate::types::part::Meter;
+use crate::types::part::{Meter, SHARING_BYTES};
 use crate::types::{HashValue, ListValue, SetValue, ZsetValue};
 use crate::value::{Value, ValueMut, ValueRef};
 
@@ -26,6 +34,8 @@ const WHOLE_BYTES_MAX: usize = 1 << 20;
 const MEDIUM_BYTES_MAX: usize = 32 << 20;
 /// Writes wait if less than this would be free after all shared parts were copied.
 const SPARE_BYTES: usize = 16 << 20;
+/// Approximate number of allocations that one step of thawing visits.
+const THAW_ALLOCATIONS: usize = 1000;
 
 /// Returns whether a value is a collection that is too large for one step, in an encoding that
 /// consists of parts.
@@ -84,6 +94,10 @@ pub(crate) struct FrozenMemory {
     /// Copies that are no longer needed, and wait to be freed.
     pub released: Vec<Value>,
     total: Size,
+    /// The keys to thaw, each after its stable database number and its slot.
+    thawing: VecDeque<(u16, u16, Box<[u8]>)>,
+    /// The position in the first of them.
+    mover: Mover,
 }
 
 impl FrozenMemory {
@@ -91,8 +105,13 @@ impl FrozenMemory {
     pub(super) fn admit(&self, value: ValueRef<'_>, room: usize) -> Option<Size> {
         let bytes = is_divisible(value).then(|| value.memory())?;
         let medium_bytes = if is_huge(value) { 0 } else { bytes };
+        // Only a list can consist of tiny parts.
+        let sharing_bytes = match value {
+            ValueRef::List(ListValue::Quick(list)) => list.nodes().len() * SHARING_BYTES,
+            _ => 0,
+        };
         // The snapshots' buffers take up to a quarter of the room.
-        let fits = self.shared_bytes() + bytes + 2 * SPARE_BYTES <= room / 4 * 3
+        let fits = self.shared_bytes() + bytes + sharing_bytes + 2 * SPARE_BYTES <= room / 4 * 3
             && self.total.medium_bytes + medium_bytes <= MEDIUM_BYTES_MAX;
         fits.then_some(Size {
             bytes,
@@ -102,7 +121,7 @@ impl FrozenMemory {
 
     /// Estimates what writes may still have to copy.
     fn shared_bytes(&self) -> usize {
-        self.total.bytes.saturating_sub(self.meter.bytes())
+        self.total.bytes.saturating_sub(self.meter.old_bytes())
     }
 
     #[inline]
@@ -126,11 +145,42 @@ impl FrozenMemory {
             self.total.bytes -= size.bytes;
             self.total.medium_bytes -= size.medium_bytes;
             self.released.push(value);
+            self.thawing.push_back((item.db, item.slot, item.key));
         }
     }
 }
 
 impl Snapshots {
+    /// Thaws some parts, and returns whether it has done any work. A part that this misses, as in a
+    /// renamed key, is thawed by its next change or by defragmentation.
+    pub fn thaw_step(&mut self, dbs: &mut [Db]) -> bool {
+        let FrozenMemory {
+            meter,
+            thawing,
+            mover,
+            ..
+        } = &mut self.frozen;
+        let (Some((db, slot, key)), 0) = (thawing.front(), meter.frozen_parts()) else {
+            return false;
+        };
+        let db = &mut dbs[usize::from(self.databases.current(*db))];
+        let (slot, hash) = (*slot, db.hasher().hash(key));
+        let entry = db.find_mut(keyspace::Place { slot, hash }, key);
+        mover.begin_step(THAW_ALLOCATIONS);
+        match entry.map(Entry::value_mut) {
+            Some(ValueMut::List(it)) => it.relocate(mover),
+            Some(ValueMut::Set(it)) => it.relocate(mover),
+            Some(ValueMut::Zset(it)) => it.relocate(mover),
+            Some(ValueMut::Hash(it)) => it.relocate(mover),
+            Some(ValueMut::Stream(it)) => it.relocate(mover),
+            Some(ValueMut::Str | ValueMut::Boxed(_)) | None => {}
+        }
+        if !mover.has_stopped() {
+            thawing.pop_front();
+        }
+        true
+    }
+
     /// Queues a frozen copy of an entry for the snapshots that need it. Returns `false` if there are
     /// none, or if the entry must be captured at once. `db` is a stable number.
     pub(super) fn freeze(&mut self, db: u16, slot: u16, entry: &mut Entry) -> bool {

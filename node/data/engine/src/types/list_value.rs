@@ -29,6 +29,8 @@ pub enum End {
     Right,
 }
 
+const _: () = assert!(size_of::<Part<Node>>() == size_of::<Node>());
+
 /// The large list encoding: a deque of nodes.
 #[derive(Debug, Clone, Default)]
 pub struct Quicklist {

@@ -11,13 +11,40 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use holdfast_heap::{Mover, Relocate};
 
-/// Counts the bytes of the parts that only frozen copies keep alive.
+/// Approximate size of a [`Block`] with its reference counts, and of a frozen copy's handle to it.
+const BLOCK_BYTES: usize = 64;
+const HANDLE_BYTES: usize = 24;
+/// The memory that sharing one part takes.
+pub(crate) const SHARING_BYTES: usize = BLOCK_BYTES + HANDLE_BYTES;
+
+/// Measures the memory that freezing adds. Each block holds one clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Meter(Arc<AtomicUsize>);
+pub(crate) struct Meter(Arc<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    old_bytes: AtomicUsize,
+    frozen_handles: AtomicUsize,
+}
 
 impl Meter {
+    /// Returns the size of the parts that only frozen copies keep alive.
+    pub fn old_bytes(&self) -> usize {
+        self.0.old_bytes.load(Relaxed)
+    }
+
+    /// Returns the number of parts in all frozen copies that have not been freed yet.
+    pub fn frozen_parts(&self) -> usize {
+        self.0.frozen_handles.load(Relaxed)
+    }
+
+    /// Returns the size of the old parts plus the overhead of sharing.
+    #[inline]
     pub fn bytes(&self) -> usize {
-        self.0.load(Relaxed)
+        match Arc::strong_count(&self.0) - 1 {
+            0 => 0,
+            blocks => blocks * BLOCK_BYTES + self.frozen_parts() * HANDLE_BYTES + self.old_bytes(),
+        }
     }
 }
 
@@ -93,16 +120,17 @@ impl<T: HeapSize> Drop for Handle<T> {
         if self.is_live {
             let bytes = self.block.content.heap_bytes();
             self.block.charged_bytes.store(bytes, Relaxed);
-            self.block.meter.0.fetch_add(bytes, Relaxed);
+            self.block.meter.0.old_bytes.fetch_add(bytes, Relaxed);
+        } else {
+            self.block.meter.0.frozen_handles.fetch_sub(1, Relaxed);
         }
     }
 }
 
 impl<T> Drop for Block<T> {
     fn drop(&mut self) {
-        self.meter
-            .0
-            .fetch_sub(*self.charged_bytes.get_mut(), Relaxed);
+        let bytes = *self.charged_bytes.get_mut();
+        self.meter.0.old_bytes.fetch_sub(bytes, Relaxed);
     }
 }
 
@@ -110,8 +138,8 @@ impl<T: HeapSize + Default> Part<T> {
     /// Returns the same part for a frozen copy.
     pub fn share(&mut self, meter: &Meter) -> Self {
         let shared = |block, is_live| Part::Shared(Handle { block, is_live });
-        match self {
-            Part::Shared(handle) => shared(handle.block.clone(), false),
+        let block = match self {
+            Part::Shared(handle) => handle.block.clone(),
             Part::Owned(content) => {
                 let block = Arc::new(Block {
                     content: std::mem::take(content),
@@ -119,9 +147,11 @@ impl<T: HeapSize + Default> Part<T> {
                     charged_bytes: AtomicUsize::new(0),
                 });
                 *self = shared(block.clone(), true);
-                shared(block, false)
+                block
             }
-        }
+        };
+        block.meter.0.frozen_handles.fetch_add(1, Relaxed);
+        shared(block, false)
     }
 
     /// Returns whether mutable access would copy the content.
@@ -182,6 +212,7 @@ impl<T: HeapSize> Clone for Part<T> {
     }
 }
 
+/// Also makes a part owned again once no frozen copy shares it.
 impl<T: HeapSize + Default + Relocate> Relocate for Part<T> {
     fn relocate(&mut self, mover: &mut Mover) {
         if !self.is_shared() {

@@ -169,6 +169,7 @@ fn overlapping_snapshots_keep_their_state_under_random_writes() {
             assert!(saved_state(&mut node, id) == expected, "seed {seed}");
         }
         assert!(state(&mut node) == state(&mut model), "seed {seed}");
+        node.run("FLUSHALL");
         while node.engine.free_step(100) {}
         assert_eq!(node.engine.frozen_bytes(), 0, "seed {seed}");
     }
@@ -188,11 +189,28 @@ fn a_write_copies_only_the_parts_that_it_changes() {
         let id = node.begin(false);
         node.run(line);
         let part = node.engine.frozen_bytes();
+        // A copy that shared the parts would keep them alive as data.
+        node.run(&format!("COPY {key} copy"));
         node.run(&format!("DEL {key}"));
         while node.engine.free_step(100) {}
         let all = node.engine.frozen_bytes();
         assert!(part > 0 && part < all / 2, "{key}: {part} of {all}");
         assert_eq!(sink(&mut node.engine, id).keys(), 0, "{key}");
+    }
+}
+
+#[test]
+fn no_part_stays_shared_after_the_snapshot() {
+    for key in KEYS {
+        let mut node = filled(key, 0);
+        let id = node.begin(false);
+        node.run(&format!("EXPIRE {key} 9"));
+        let before = state(&mut node);
+        assert!(node.engine.frozen_bytes() > 0, "{key}");
+        saved_state(&mut node, id);
+        while node.engine.free_step(100) {}
+        assert_eq!(node.engine.frozen_bytes(), 0, "{key}");
+        assert!(state(&mut node) == before, "{key}");
     }
 }
 
@@ -213,5 +231,7 @@ fn shared_parts_are_copied_only_within_the_free_memory() {
     ROOM.set(0);
     node.run("SADD s c");
     assert!(node.engine.snapshot_has_overflowed(id) && !node.engine.has_snapshots());
+    assert_eq!(node.engine.pending_free(), 0);
+    while node.engine.free_step(100) {}
     assert_eq!(node.engine.frozen_bytes(), 0);
 }
