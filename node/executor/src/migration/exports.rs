@@ -238,6 +238,12 @@ impl ExecMigrations {
         !self.exports.is_empty()
     }
 
+    /// Returns the bytes that wait for the target of each export whose snapshot is running.
+    pub(crate) fn waiting_bytes(&self) -> impl Iterator<Item = usize> {
+        let running = self.exports.values().filter(|it| it.snapshot.is_some());
+        running.map(|it| it.stream.gathered() + it.flow.in_flight() as usize)
+    }
+
     /// Closes a job's stream to further data and returns its final position.
     pub(crate) fn seal(&mut self, core: &mut Core, job: JobId) -> u64 {
         let Some(export) = self.exports.get_mut(&job) else {

@@ -25,7 +25,7 @@ const DISK_TIMEOUT_MS: u64 = 2000;
 /// A command with larger arguments is not delayed, because parking it would copy them.
 const ARGUMENT_BYTES_MAX: usize = 1 << 20;
 
-/// Serialization pauses while more than this is queued for a disk.
+/// Serialization pauses while more than this is queued for a disk or a slot migration.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 
 /// Paces the copying of huge values to snapshots.
@@ -91,13 +91,13 @@ pub(crate) fn gives_huge_values(ex: &Executor) -> bool {
     })
 }
 
-/// Whether the disk queues have capacity. Replica links matter only if memory is short, because a
-/// slow one would delay the commands for minutes.
+/// Whether the queues of disks and migrations have capacity. Replica links matter only if memory is
+/// short, because a slow one would delay the commands for minutes.
 fn has_room(ex: &Executor) -> bool {
     let savings = [ex.persist.saving(), ex.aof.rewriting()];
     let savings = savings.into_iter().flatten().map(Saving::waiting_bytes);
     let shard = ex.snapshot.waiting_bytes();
-    let mut waiting = savings.chain(shard);
+    let mut waiting = savings.chain(shard).chain(ex.migrate.waiting_bytes());
     waiting.all(|bytes| bytes <= WAITING_BYTES_MAX) && !lacks_memory(&ex.core)
 }
 

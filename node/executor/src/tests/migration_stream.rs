@@ -88,6 +88,24 @@ fn a_large_collection_is_imported_and_logged_in_slices() {
 }
 
 #[test]
+fn a_collection_that_cannot_be_frozen_is_sent_at_the_pace_of_the_target() {
+    let (mut t, writer) = leader(true);
+    let element = vec![b'e'; 1 << 20];
+    for _ in 0..30 {
+        t.ex.core.execute_quietly(0, &[b"RPUSH", b"l", &element]);
+        t.pass(0);
+        t.commit_all();
+    }
+    let gauge = holdfast_engine::derived::MemoryGauge(Some(|| 40 << 20));
+    t.ex.core.engine.limit_derived(gauge);
+    let ((out, _sent), slots) = (tokio::sync::mpsc::unbounded_channel(), SlotRanges::all());
+    crate::migration::begin_export(&mut t.ex, JOB, &slots, KeyForm::Chunks, out, Arc::default());
+    t.send(writer, "LPUSH l x\n");
+    (0..30).for_each(|_| t.pass(0));
+    assert!(matches!(t.ex.core.conns[writer].state, State::Parked(_)));
+}
+
+#[test]
 fn writers_that_outpace_an_export_wait_until_it_progresses_stalls_or_ends() {
     for relief in ["progress", "stall", "end"] {
         let (mut t, writer) = leader(true);

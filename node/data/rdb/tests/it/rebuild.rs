@@ -27,6 +27,11 @@ fn short_steps_rebuild_an_equal_collection() {
                 .engine
                 .apply(&bytes, &mut ApplyState::default(), 1 << 40);
             assert!(applied.is_ok(), "seed {seed}: {applied:?}");
+            // The target may save and restart between any two steps.
+            if rng.below(4) == 0 {
+                let (partial, _) = target.engine.stored(0, key.as_bytes()).unwrap();
+                assert!(codec.decode(&codec.encode(partial)).is_ok(), "seed {seed}");
+            }
         }
         assert!(state(&mut source) == state(&mut target), "seed {seed}");
         let rest = |node: &mut Node| {
