@@ -40,9 +40,15 @@ pub trait ValueCodec: Send {
     ///
     /// # Errors
     ///
-    /// Fails if the chunk is malformed or the codec does not support chunks. The batch may then
-    /// contain some of the keys.
-    fn load_keys(&self, _db: u32, _chunk: &[u8], _batch: &mut LoadBatch) -> Result<(), BadPayload> {
+    /// Fails if the chunk is malformed or does not fit into `room`, or if the codec does not support
+    /// chunks. The batch may then contain some of the keys.
+    fn load_keys(
+        &self,
+        _db: u32,
+        _chunk: &[u8],
+        _batch: &mut LoadBatch,
+        _room: &dyn Fn() -> usize,
+    ) -> Result<(), BadPayload> {
         Err(BadPayload::Malformed(
             "this codec cannot load key chunks".into(),
         ))

@@ -231,7 +231,7 @@ impl DumpCodec {
 impl Input<'_> {
     /// Returns whether decoding has stopped at a string that does not fit into memory. Unless the
     /// payload can expand that far, the length is corrupt instead.
-    fn lacks_room(&self, stop: &Stop) -> bool {
+    pub(crate) fn lacks_room(&self, stop: &Stop) -> bool {
         matches!(stop, Stop::Bad(reason) if reason.contains(TOO_LONG))
             && self.string_max / EXPANSION_MAX < self.bytes.len()
             && self.string_max < STRING_BYTES_MAX
@@ -255,7 +255,13 @@ impl ValueCodec for DumpCodec {
         self.lenient().decode_within(payload, room)
     }
 
-    fn load_keys(&self, db: u32, chunk: &[u8], batch: &mut LoadBatch) -> Result<(), BadPayload> {
-        self.read_keys(db, chunk, batch)
+    fn load_keys(
+        &self,
+        db: u32,
+        chunk: &[u8],
+        batch: &mut LoadBatch,
+        room: &dyn Fn() -> usize,
+    ) -> Result<(), BadPayload> {
+        self.read_keys(db, chunk, batch, room)
     }
 }

@@ -8,7 +8,7 @@
 //! All keys in a chunk belong to one database, which the sender specifies separately. There is no
 //! checksum, because chunks travel over a connection or in log records, which have their own.
 
-use crate::decode::{Decoded, Decoder, Input, Stop, Text};
+use crate::decode::{Decoded, Decoder, Input, Stop, TOO_LONG, Text};
 use crate::draft::Draft;
 use crate::dump::DumpCodec;
 use crate::encode;
@@ -61,17 +61,27 @@ fn malformed(at: usize, stop: Stop) -> BadPayload {
     BadPayload::Malformed(format!("{reason} (at offset {at})"))
 }
 
+/// Limits the next step of decoding to `room` bytes. A string is decompressed, and then copied.
+fn limit(input: &mut Input<'_>, room: usize) -> Result<(), Stop> {
+    input.string_max = STRING_BYTES_MAX.min(room / 2);
+    match room {
+        0 => Err(TOO_LONG.into()),
+        _ => Ok(()),
+    }
+}
+
 impl DumpCodec {
     /// Decodes a [`KeyChunk`] and adds its keys to `batch` under database `db`.
     ///
     /// # Errors
-    /// Fails if a key is malformed or has an unknown type. Earlier keys may already have been
-    /// added.
+    /// Fails if a key is malformed, has an unknown type or does not fit into `room`. Earlier keys
+    /// may already have been added.
     pub fn read_keys(
         &self,
         db: u32,
         chunk: &[u8],
         batch: &mut LoadBatch,
+        room: &dyn Fn() -> usize,
     ) -> Result<(), BadPayload> {
         let mut input = Input {
             bytes: chunk,
@@ -81,8 +91,11 @@ impl DumpCodec {
         let mut scratch = Default::default();
         while input.at < chunk.len() {
             let at = input.at;
-            let read = self.read_key(db, &mut input, &mut scratch, batch);
-            read.map_err(|stop| malformed(at, stop))?;
+            let read = self.read_key(db, &mut input, &mut scratch, batch, room);
+            read.map_err(|stop| match input.lacks_room(&stop) {
+                true => BadPayload::NoMemory,
+                false => malformed(at, stop),
+            })?;
         }
         Ok(())
     }
@@ -93,7 +106,9 @@ impl DumpCodec {
         input: &mut Input<'_>,
         [key_scratch, scratch]: &mut [Vec<u8>; 2],
         batch: &mut LoadBatch,
+        room: &dyn Fn() -> usize,
     ) -> Result<(), Stop> {
+        limit(input, room())?;
         let mut kind = input.byte()?;
         let mut expire_at_ms = None;
         if kind == op::EXPIRETIME_MS {
@@ -126,7 +141,7 @@ impl DumpCodec {
         let mut decoder = Decoder::Start(kind);
         loop {
             match decoder.step(input, &self.limits)? {
-                None => {}
+                None => limit(input, room())?,
                 Some(Decoded::Value(value)) => {
                     batch.push(&head, value);
                     return Ok(());
@@ -177,20 +192,24 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_unknown_records_are_errors() {
+    fn truncated_unknown_or_oversized_records_are_errors() {
         let engine = Engine::new(EngineConfig::default(), Box::new(DumpCodec::default()));
         let mut batch = LoadBatch::new(engine.placer());
         let codec = DumpCodec::default();
-        let chunk = chunk();
+        let (chunk, room) = (chunk(), || usize::MAX);
         let bytes = chunk.as_bytes();
-        assert_eq!(codec.read_keys(0, bytes, &mut batch), Ok(()));
+        assert_eq!(codec.read_keys(0, bytes, &mut batch, &room), Ok(()));
         assert_eq!(batch.len(), 3);
         let mut whole = 0;
         for end in 0..bytes.len() {
-            whole += usize::from(codec.read_keys(0, &bytes[..end], &mut batch).is_ok());
+            whole += usize::from(codec.read_keys(0, &bytes[..end], &mut batch, &room).is_ok());
         }
         assert_eq!(whole, 3, "only in front of a key");
-        let unknown = codec.read_keys(0, b"\x63\x01k\x01v", &mut batch);
+        let unknown = codec.read_keys(0, b"\x63\x01k\x01v", &mut batch, &room);
         assert!(matches!(unknown, Err(BadPayload::Malformed(_))));
+        for room in [0, 8] {
+            let read = codec.read_keys(0, bytes, &mut batch, &|| room);
+            assert_eq!(read, Err(BadPayload::NoMemory));
+        }
     }
 }

@@ -49,8 +49,14 @@ impl ValueCodec for LoggedCodec {
         self.0.load_applied(payload, room)
     }
 
-    fn load_keys(&self, db: u32, chunk: &[u8], batch: &mut LoadBatch) -> Result<(), BadPayload> {
-        self.0.read_keys(db, chunk, batch)
+    fn load_keys(
+        &self,
+        db: u32,
+        chunk: &[u8],
+        batch: &mut LoadBatch,
+        room: &dyn Fn() -> usize,
+    ) -> Result<(), BadPayload> {
+        self.0.read_keys(db, chunk, batch, room)
     }
 }
 

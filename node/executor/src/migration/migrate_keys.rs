@@ -228,6 +228,7 @@ fn dump_keys(
             Some((value @ ValueRef::Boxed(boxed), _))
                 if boxed.links_keys() && core.settings.mode.is_cluster() =>
             {
+                drop(payload);
                 DumpCodec::default().encode(value)
             }
             _ => payload,
@@ -276,7 +277,9 @@ pub(crate) fn collect_keys(
     let values = keys.iter().filter_map(|key| ex.core.engine.stored(db, key));
     // Each value is drafted, packed and encoded as a command.
     let bytes: usize = values.map(|it| 3 * it.0.full_bytes()).sum();
-    if bytes > ex.core.host.room().max(UNCHECKED_BYTES) {
+    // A full node can still give away small keys, but many such commands must not exhaust it.
+    let small_bytes = ex.core.host.memory_margin().min(UNCHECKED_BYTES as u64);
+    if bytes > ex.core.host.room().max(small_bytes as usize) {
         return Err(MigrateFailure::NoMemory);
     }
     let current = CurrentKeys::for_write(ex).map_err(|_| MigrateFailure::NotLeading)?;

@@ -47,7 +47,7 @@ use holdfast_engine::{
 use holdfast_ids::SlotSet;
 use holdfast_rdb::{DumpCodec, KeyChunk};
 use holdfast_resp::{
-    Limits, Parse, Proto, ReplyWriter, RequestParser, UNCHECKED_BYTES, format_i64,
+    Limits, Memory, Parse, Proto, ReplyWriter, RequestParser, UNCHECKED_BYTES, format_i64,
 };
 use std::any::Any;
 use std::cell::LazyCell;
@@ -504,7 +504,7 @@ impl Target<'_> {
     ///
     /// # Errors
     /// Fails without loading anything if the chunk is malformed, has keys outside the job's slots,
-    /// or has a value that is not supported yet.
+    /// or has a value that is not supported yet or does not fit into memory.
     pub fn load(
         &mut self,
         db: u16,
@@ -533,8 +533,8 @@ impl Target<'_> {
             Type::Stream if refuses_streams => Err(redis8::NOT_YET.into()),
             _ => Ok(()),
         };
-        let now_ms = self.now_ms;
-        let loaded = self.engine.load_chunk(db, chunk, now_ms, judge, show)?;
+        let (now_ms, room) = (self.now_ms, || self.memory.room());
+        let loaded = (self.engine).load_chunk_within(db, chunk, now_ms, &room, judge, show)?;
         if told == Some(KeyForm::Chunks) {
             self.fx.propagate(db, &[KEYS_EFFECT, chunk]);
         }

@@ -146,13 +146,30 @@ impl Engine {
         judge: impl Fn(u16, Type) -> Result<(), String>,
         show: Option<ShowKey<'_>>,
     ) -> Result<u64, String> {
+        self.load_chunk_within(db, chunk, now_ms, &|| usize::MAX, judge, show)
+    }
+
+    /// Like [`load_chunk`](Self::load_chunk), but allocates no more than `room` reports at the time.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the values do not fit.
+    pub fn load_chunk_within(
+        &mut self,
+        db: u16,
+        chunk: &[u8],
+        now_ms: u64,
+        room: &dyn Fn() -> usize,
+        judge: impl Fn(u16, Type) -> Result<(), String>,
+        show: Option<ShowKey<'_>>,
+    ) -> Result<u64, String> {
         let placer = self.placer();
         let kept = self.chunk.take().filter(|batch| batch.placer == placer);
         let mut batch = kept.unwrap_or_else(|| LoadBatch::new(placer));
-        let read = self.codec.load_keys(u32::from(db), chunk, &mut batch);
+        let read = self.codec.load_keys(u32::from(db), chunk, &mut batch, room);
         let mut keys = batch.keys.iter();
         let result = match read {
-            Err(BadPayload::NoMemory) => Err("not enough memory".into()),
+            Err(BadPayload::NoMemory) => Err("Ran out of memory (OOM) for a key".into()),
             Err(BadPayload::Malformed(reason)) => Err(reason),
             Err(BadPayload::VersionOrChecksum) => Err("keys of another version".into()),
             Ok(()) => keys.try_for_each(|key| judge(key.slot, key.content.ty())),

@@ -229,7 +229,13 @@ impl ValueCodec for NamesCodec {
         Err(BadPayload::VersionOrChecksum)
     }
 
-    fn load_keys(&self, db: u32, chunk: &[u8], batch: &mut LoadBatch) -> Result<(), BadPayload> {
+    fn load_keys(
+        &self,
+        db: u32,
+        chunk: &[u8],
+        batch: &mut LoadBatch,
+        _: &dyn Fn() -> usize,
+    ) -> Result<(), BadPayload> {
         for key in chunk.split(|byte| *byte == b' ') {
             let head = LoadHead {
                 db,
