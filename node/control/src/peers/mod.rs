@@ -152,7 +152,9 @@ pub(crate) async fn connect_from_any(
     (tls, link): (&Tls, Link),
     limit: Duration,
 ) -> Result<PeerStream, String> {
-    shake_hands(TcpStream::connect((host, port)), (tls, link), limit).await
+    // The default handle has no source address.
+    let unbound: Tls = Default::default();
+    shake_hands(unbound.reach(host, port), (tls, link), limit).await
 }
 
 async fn shake_hands(
