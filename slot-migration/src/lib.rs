@@ -110,7 +110,7 @@ pub use limits::{Limits, Now};
 pub use manager::{
     Action, Answer, ClaimId, Migrations, Request, RequestId, StartError, followed_views,
 };
-pub use message::{LinkMessage, encode_command};
+pub use message::{LinkMessage, encode_command, encode_failure, parse_failure};
 pub use notice::ImportNotice;
 pub use plain::{PlainAction, PlainMigrations};
 pub use record::SlotRecord;

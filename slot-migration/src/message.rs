@@ -20,6 +20,7 @@
 //!                   REQUEST-PAUSE                                        snapshot executed
 //!                   REQUEST-FAILOVER [0 <target shard>]                  staged, committed
 //!                   ADOPTED                                              adopted, committed
+//!                   ACK 0 FAILED <reason>                                the link is about to close
 //! ```
 
 use holdfast_ids::ShardId;
@@ -95,6 +96,22 @@ impl LinkMessage {
             _ => return None,
         })
     }
+}
+
+/// Valkey reads this as a heartbeat. Release 1.0 closes the link, as the target is about to.
+const FAILURE: [&[u8]; 5] = [b"CLUSTER", b"SYNCSLOTS", b"ACK", b"0", b"FAILED"];
+const REASON_BYTES_MAX: usize = 512;
+
+/// Appends a target's notice of why it has refused the data.
+pub fn encode_failure(reason: &str, out: &mut Vec<u8>) {
+    let reason = &reason.as_bytes()[..reason.len().min(REASON_BYTES_MAX)];
+    encode_command(&[&FAILURE[..], &[reason]].concat(), out);
+}
+
+/// Returns the reason if the command is such a notice.
+pub fn parse_failure(argv: &[&[u8]]) -> Option<String> {
+    let reason = argv.strip_prefix(&FAILURE)?.first()?;
+    Some(String::from_utf8_lossy(reason).into_owned())
 }
 
 /// Appends `argv` as a RESP array of bulk strings.

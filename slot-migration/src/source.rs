@@ -137,6 +137,8 @@ pub struct SourceJob {
     state: SourceState,
     actions: VecDeque<SourceAction>,
     message: String,
+    /// Why the target is closing the link, if it has said so.
+    target_failure: Option<String>,
     created_s: u64,
     updated_s: u64,
     acked_s: u64,
@@ -180,6 +182,7 @@ impl SourceJob {
             state: SourceState::Preparing,
             actions: VecDeque::new(),
             message: String::new(),
+            target_failure: None,
             created_s: now.unix_s,
             updated_s: now.unix_s,
             acked_s: now.unix_s,
@@ -618,6 +621,12 @@ impl SourceJob {
         }
     }
 
+    /// Records why the target has refused the data. The job fails when the link closes, because the
+    /// target is not ready for another attempt before.
+    pub fn on_target_failure(&mut self, reason: String) {
+        self.target_failure = Some(reason);
+    }
+
     /// Handles a link that could not be opened or was lost.
     pub fn on_link_down(&mut self, reason: &str, now: Now) {
         self.link_open = false;
@@ -633,7 +642,11 @@ impl SourceJob {
                 self.deliver_at_ms = Some(at.min(now.mono_ms));
                 self.on_tick(now);
             }
-            _ => self.fail(LINK_LOST, now),
+            // Tools recognize the start of this message.
+            _ => match self.target_failure.take() {
+                Some(why) => self.fail(format!("{LINK_LOST} It reported: {why}"), now),
+                None => self.fail(LINK_LOST, now),
+            },
         }
         // `fail` emits no `CloseLink` for a closed link, but the write capture must still be
         // stopped.

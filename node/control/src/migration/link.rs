@@ -9,7 +9,7 @@ use holdfast_executor::mailbox::Buffer;
 use holdfast_executor::migration::stream::{KeyForm, TAKES_CHUNKS};
 use holdfast_resp::reply::Reply;
 use holdfast_resp::{Limits, Parse, RequestParser};
-use holdfast_slot_migration::{LinkMessage, Now, SourceJob};
+use holdfast_slot_migration::{LinkMessage, Now, SourceJob, parse_failure};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,6 +22,8 @@ const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 /// Stream chunks are coalesced into writes of about this size. Larger chunks are written without
 /// copying.
 const WRITE_BYTES: usize = 64 * 1024;
+/// How long the link is still read after a failed write, because the target may have sent the cause.
+const LAST_READ: Duration = Duration::from_millis(10);
 
 /// An event that a link reports to the control thread.
 #[derive(Debug)]
@@ -34,6 +36,8 @@ pub enum LinkEvent {
     Established(Result<(), String>),
     /// A message from the target.
     Message(LinkMessage),
+    /// Why the target is about to close the link.
+    Failure(String),
     /// The connection could not be opened, or has failed.
     Down(String),
 }
@@ -46,6 +50,7 @@ impl LinkEvent {
             LinkEvent::Connected => job.on_connected(now),
             LinkEvent::Established(reply) => job.on_establish_reply(reply, now),
             LinkEvent::Message(message) => job.on_message(message, now),
+            LinkEvent::Failure(reason) => job.on_target_failure(reason),
             LinkEvent::Down(reason) => job.on_link_down(&reason, now),
         }
     }
@@ -153,8 +158,9 @@ async fn run(
             match parser.parse(&buf, &limits) {
                 Ok(Parse::Command { consumed }) => {
                     let argv: Vec<&[u8]> = parser.args(&buf).collect();
-                    let message = message(&argv).ok_or("the target violated the protocol")?;
-                    event(LinkEvent::Message(message));
+                    let failure = parse_failure(&argv).map(LinkEvent::Failure);
+                    let parsed = failure.or_else(|| message(&argv).map(LinkEvent::Message));
+                    event(parsed.ok_or("the target violated the protocol")?);
                     buf.drain(..consumed);
                 }
                 Ok(Parse::Empty { consumed }) => drop(buf.drain(..consumed)),
@@ -188,7 +194,10 @@ async fn run(
                 }
                 bytes.extend_from_slice(&more);
             }
-            send(&mut write, &bytes).await?;
+            if let Err(error) = send(&mut write, &bytes).await {
+                tokio::time::sleep(LAST_READ).await;
+                return Err(error.into());
+            }
             let len = bytes.len() as u64;
             shared.written.fetch_add(len, Ordering::Relaxed);
         }

@@ -12,7 +12,7 @@ use crate::memory;
 use holdfast_engine::KEYS_EFFECT;
 use holdfast_ids::{JobId, SlotRanges, SlotSet};
 use holdfast_shard::entry::Level;
-use holdfast_slot_migration::LinkMessage;
+use holdfast_slot_migration::{LinkMessage, encode_failure};
 use std::collections::VecDeque;
 
 /// Maximum time that an import waits for a slow replica.
@@ -379,6 +379,9 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     if let Err(error) = result {
         import.closed = true;
         tracing::warn!("A command of slot migration {job} failed: {error}");
+        let mut notice = Vec::new();
+        encode_failure(&error, &mut notice);
+        ex.core.append_free(conn, &notice);
         return ex.migrate.report(ExecEvent::DataError(job, error));
     }
     let len = command_len(argv);

@@ -93,6 +93,26 @@ fn a_slot_moves_there_and_back_under_load() {
     }
 }
 
+#[test]
+fn the_source_reports_that_the_target_is_full() {
+    let (mut cluster, shards) = steady_shards(None);
+    let slot = slot_of(TAG.as_bytes());
+    let source = cluster.primary_of(slot);
+    let other = shards.iter().find(|shard| shard[0] != source);
+    let [target, _] = *other.expect("three shards");
+    wait_agreed(&mut cluster, slot, [source, target]);
+    let (mut client, id) = (cluster.client(source), cluster.id(target));
+    client.ok(&format!("SET {TAG} v"));
+    cluster.client(target).ok("CONFIG SET maxmemory 1");
+    client.ok(&format!(
+        "CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {id}"
+    ));
+    cluster.wait("the cause", |_| {
+        let shown = flat(&client.run("CLUSTER GETSLOTMIGRATIONS"));
+        shown.iter().any(|it| it.contains("'maxmemory'"))
+    });
+}
+
 /// A restarted node accepts no slots until it has received gossip from the other nodes. Writes are
 /// not blocked in the meantime.
 #[test]
