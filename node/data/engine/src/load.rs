@@ -129,6 +129,26 @@ impl LoadBatch {
         })
     }
 
+    /// Removes a collection that `test` accepts, given its name. Returns its database, name, expiry and
+    /// value.
+    pub fn take_if(
+        &mut self,
+        test: impl Fn(&[u8], ValueRef<'_>) -> bool,
+    ) -> Option<(u16, Vec<u8>, Option<u64>, Value)> {
+        let at = self.keys.iter().position(|it| match &it.content {
+            Content::Other(value) => test(self.name_of(it), value.as_ref()),
+            Content::Bytes(_) | Content::Int(_) => false,
+        })?;
+        let db = u16::try_from(self.keys[at].db).ok()?;
+        let key = self.keys.remove(at);
+        let name = self.name_of(&key).to_vec();
+        let Content::Other(value) = key.content else {
+            unreachable!("it was tested");
+        };
+        let expiry = (key.expire_at_ms != NEVER).then_some(key.expire_at_ms);
+        Some((db, name, expiry, value))
+    }
+
     fn name_of(&self, key: &LoadKey) -> &[u8] {
         &self.bytes[key.at as usize..(key.at + key.len) as usize]
     }

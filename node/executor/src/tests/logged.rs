@@ -186,6 +186,35 @@ fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
     assert!(in_flight < 10 << 20, "{in_flight}");
 }
 
+/// An element that is too long for one entry makes the rest fall back to one `RESTORE`.
+#[test]
+fn a_large_collection_of_a_file_is_logged_in_steps() {
+    for last_bytes in [1, 2 << 20] {
+        let mut source = Test::new(false);
+        ask(&mut source, &format!("RPUSH l {:01000}\n", 0).repeat(2000));
+        let (core, last) = (&mut source.ex.core, vec![b'e'; last_bytes]);
+        core.execute_quietly(0, &[b"RPUSH", b"l", &last]);
+        core.execute_quietly(0, &[b"EXPIRE", b"l", b"99"]);
+        let (value, expire_at_ms) = core.engine.stored(0, b"l").expect("a list");
+
+        let mut t = leader(Level::NEWEST);
+        ask(&mut t, "REPLICAOF primary 6379\n");
+        take(&mut t, Loaded::Accepted);
+        let mut batch = LoadBatch::new(t.ex.core.engine.placer());
+        let head = LoadHead {
+            db: 0,
+            key: b"l",
+            expire_at_ms,
+            access: None,
+        };
+        batch.push(&head, value.to_value());
+        take(&mut t, Loaded::Keys(batch));
+        let steps = (0..99).position(|_| matches!(take(&mut t, Loaded::End), Taken::End(_)));
+        assert!(steps >= Some(3), "{steps:?}");
+        assert_eq!(t.ex.core.engine.digest(), core.engine.digest());
+    }
+}
+
 /// When the log rejects a proposal, the leader starts a new period of leadership within the same
 /// Raft term. This discards the parts of a long value that were already logged. The value must then
 /// be logged again from the start, or the full sync would never finish.

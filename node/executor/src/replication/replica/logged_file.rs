@@ -16,6 +16,7 @@ use crate::journal::quorum::PART_BYTES;
 use crate::persistence::rdb::aux_fields::{
     SCRIPT_FIELD, StreamStart, UNAPPLIED_FIELD, parse_unapplied,
 };
+use crate::persistence::rdb::collections::{Collection, Progress};
 use crate::persistence::rdb::load::{SyncEnd, put_definition};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::{ApplyState, LoadBatch, LoggedArgument, ValueRef};
@@ -56,6 +57,8 @@ pub(crate) struct LongKey {
     unit: Option<u64>,
     /// How much of the encoded command has been logged.
     place: Place,
+    /// If set, the key is logged as short commands instead, and `command` has no payload.
+    collection: Option<Collection>,
 }
 
 impl LongKey {
@@ -68,6 +71,7 @@ impl LongKey {
             command: [command],
             unit: None,
             place: Place::default(),
+            collection: None,
         }
     }
 }
@@ -230,6 +234,12 @@ pub(super) fn empty_logged_data(ex: &mut Executor) {
 fn log_keys(core: &mut Core, batch: &mut LoadBatch) -> Result<Vec<LongKey>, String> {
     let codec = DumpCodec::default();
     let mut long = Vec::new();
+    while let Some(it) = Collection::take(core, batch) {
+        let ttl = format_i64(it.expire_at_ms.unwrap_or(0).try_into().unwrap_or(i64::MAX));
+        let mut key = LongKey::new(it.db, &it.key, ttl.as_bytes(), Vec::new());
+        key.collection = Some(it);
+        long.push(key);
+    }
     let takes_modules = core.shard.journal.logs_modules();
     let takes_redis8 = core.shard.journal.logs_redis8();
     let mut refusal = None;
@@ -268,6 +278,18 @@ fn log_long_keys(ex: &mut Executor) -> bool {
     while let Some(up) = ex.upstream.primary_conn.as_deref_mut()
         && let Some(mut key) = up.long.pop_front()
     {
+        if let Some(it) = key.collection.take_if(|_| has_room_in_log(&ex.core)) {
+            match it.advance(&mut ex.core) {
+                Progress::More(it) => key.collection = Some(it),
+                Progress::Whole(payload) => key.command[0][3] = payload,
+                Progress::Done => continue,
+            }
+        }
+        if key.collection.is_some() {
+            up.long.push_front(key);
+            ex.flush_effects();
+            return false;
+        }
         let Some(unit) = log_long_key(&mut ex.core, &mut key) else {
             up.long.push_front(key);
             return false;
