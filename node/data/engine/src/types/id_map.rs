@@ -375,7 +375,7 @@ mod tests {
         for spread in [40, 400, 4000] {
             let (mut map, mut model) = (IdMap::new(), BTreeMap::new());
             let mut top = 0;
-            for step in 0..30_000u32 {
+            for step in 0..30_000u64 {
                 let id = StreamId::new(rng.below(spread), rng.below(4));
                 match rng.index(8) {
                     0 | 1 => assert_eq!(map.insert(id, step), model.insert(id, step).is_none()),
