@@ -47,15 +47,16 @@ impl<T: HeapSize> PartVec<T> {
         }
     }
 
-    /// Frees `most` elements, rounded up to whole parts. Returns their number, at most `most`.
+    /// Frees up to `most` elements or shared parts, and returns their number.
     pub fn discard(&mut self, most: usize) -> usize {
-        let before = self.len();
-        (self.0).truncate(self.0.len().saturating_sub(most.div_ceil(PART_LEN)));
-        if self.0.is_empty() {
-            before.min(most)
-        } else {
-            most
+        for freed in 0..most {
+            match self.0.last_mut() {
+                None => return freed,
+                Some(last) if last.len() == 1 || last.is_shared() => _ = self.0.pop(),
+                Some(last) => _ = last.pop(),
+            }
         }
+        most
     }
 
     pub fn freeze(&mut self, meter: &Meter) -> Self {
