@@ -6,11 +6,12 @@ pub(crate) use holdfast_engine::rows::{counted_keys, key_at, keys_after, keys_fr
 pub(crate) use holdfast_engine::spec::{Channels, databases_at};
 
 use crate::connection::ConnId;
+use crate::core::output_limits::output_len_max;
 use crate::executor::{Executor, ServerFn};
-use holdfast_engine::Command;
 use holdfast_engine::rows::RowOf;
+use holdfast_engine::{CmdError, Command};
 use holdfast_resp::quoting::excerpt;
-use holdfast_resp::{parse_i64, write};
+use holdfast_resp::{Proto, ReplyWriter, parse_i64, write};
 
 /// The handler of a container command. Subcommands are resolved before dispatch, so it only runs
 /// for an unknown subcommand.
@@ -56,11 +57,30 @@ pub(crate) fn timeout_ms(ex: &Executor, arg: &[u8]) -> Result<u64, &'static str>
 
 /// Replies with human-readable text, which is a verbatim string in RESP3.
 pub(crate) fn reply_text(ex: &mut Executor, id: ConnId, text: &[u8]) {
-    if !ex.core.admits_reply(id, text.len()) {
-        return;
-    }
+    reply_bounded(ex, id, |_, out, proto| out.verbatim(proto, b"txt", text));
+}
+
+/// Writes a reply whose size depends on the node's state. At the client's limits, or if memory is
+/// short, the client is closed instead, and a script receives an error.
+pub(crate) fn reply_bounded(
+    ex: &mut Executor,
+    id: ConnId,
+    encode: impl FnOnce(&Executor, &mut ReplyWriter<'_>, Proto),
+) {
     let c = &mut ex.core.conns[id];
-    write::verbatim(&mut c.out.buf, c.proto, b"txt", text);
+    let (len_max, proto) = (output_len_max(&ex.core.settings, c), c.proto);
+    let mut buf = std::mem::take(&mut c.out.buf);
+    let start = buf.len();
+    let mut out = ReplyWriter::new(&mut buf, len_max, &ex.core.host);
+    encode(ex, &mut out, proto);
+    let is_cut = out.is_cut();
+    if is_cut {
+        out.fail(start, CmdError::REPLY_TOO_LONG.as_bytes());
+    }
+    *ex.core.out(id) = buf;
+    if is_cut {
+        ex.core.on_reply_cut(id);
+    }
 }
 
 /// Replies with the error for a subcommand whose argument count passes the arity check but is still

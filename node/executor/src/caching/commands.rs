@@ -184,38 +184,39 @@ fn client_getredir(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn client_trackinginfo(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let c = &mut ex.core.conns[id];
-    let (out, tracking) = (&mut c.out.buf, c.tracking.as_deref());
-    let words: Vec<&str> = match tracking {
-        None => vec!["off"],
-        Some(t) => [
-            (true, "on"),
-            (t.is_bcast(), "bcast"),
-            (t.optin, "optin"),
-            (t.optin && t.caching, "caching-yes"),
-            (t.optout, "optout"),
-            (t.optout && t.caching, "caching-no"),
-            (t.noloop, "noloop"),
-            (t.broken, "broken_redirect"),
-        ]
-        .into_iter()
-        .filter_map(|(is_so, word)| is_so.then_some(word))
-        .collect(),
-    };
-    write::map(out, c.proto, 3);
-    write::bulk(out, b"flags");
-    write::set(out, c.proto, words.len());
-    for word in words {
-        write::bulk(out, word.as_bytes());
-    }
-    write::bulk(out, b"redirect");
-    write::int(out, redirection(tracking));
-    write::bulk(out, b"prefixes");
-    let prefixes = tracking.and_then(|t| t.prefixes.as_ref());
-    write::array(out, prefixes.map_or(0, BTreeSet::len));
-    for prefix in prefixes.into_iter().flatten() {
-        write::bulk(out, prefix);
-    }
+    reply_bounded(ex, id, |ex, out, proto| {
+        let tracking = ex.core.conns[id].tracking.as_deref();
+        let words: Vec<&str> = match tracking {
+            None => vec!["off"],
+            Some(t) => [
+                (true, "on"),
+                (t.is_bcast(), "bcast"),
+                (t.optin, "optin"),
+                (t.optin && t.caching, "caching-yes"),
+                (t.optout, "optout"),
+                (t.optout && t.caching, "caching-no"),
+                (t.noloop, "noloop"),
+                (t.broken, "broken_redirect"),
+            ]
+            .into_iter()
+            .filter_map(|(is_so, word)| is_so.then_some(word))
+            .collect(),
+        };
+        out.map(proto, 3);
+        out.bulk(b"flags");
+        out.set(proto, words.len());
+        for word in words {
+            out.bulk(word.as_bytes());
+        }
+        out.bulk(b"redirect");
+        out.int(redirection(tracking));
+        out.bulk(b"prefixes");
+        let prefixes = tracking.and_then(|t| t.prefixes.as_ref());
+        out.array(prefixes.map_or(0, BTreeSet::len));
+        for prefix in prefixes.into_iter().flatten() {
+            out.bulk(prefix);
+        }
+    });
 }
 
 pub(crate) const TRACKING: Row = Row::command("tracking", -3, client_tracking)

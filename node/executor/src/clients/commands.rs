@@ -24,12 +24,14 @@ fn client_id(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn client_getname(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let c = &mut ex.core.conns[id];
-    if c.identity.name().is_empty() {
-        write::null(&mut c.out.buf, c.proto);
-    } else {
-        write::bulk(&mut c.out.buf, c.identity.name());
-    }
+    reply_bounded(ex, id, |ex, out, proto| {
+        let c = &ex.core.conns[id];
+        if c.identity.name().is_empty() {
+            out.null(proto);
+        } else {
+            out.bulk(c.identity.name());
+        }
+    });
 }
 
 fn client_setname(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {

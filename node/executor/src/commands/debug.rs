@@ -286,6 +286,19 @@ fn debug_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]])
                 }
             }
             let prefix = argv.get(3).copied().unwrap_or(b"key").to_vec();
+            let bytes = bytes.saturating_add((count as usize).saturating_mul(prefix.len()));
+            let copies = if ex.core.shard.journal.gates_replies() {
+                4
+            } else {
+                1
+            };
+            if bytes.saturating_add(size as usize).saturating_mul(copies) as u64
+                > ex.core.host.memory_room() / 5 * 4
+            {
+                return ex
+                    .core
+                    .reply_error(id, holdfast_engine::CmdError::NO_MEMORY_TEXT);
+            }
             populate(ex, id, &prefix, count as u64, size as usize);
             write::ok(ex.core.out(id));
         }

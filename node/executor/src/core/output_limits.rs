@@ -1,8 +1,8 @@
 //! Stops a client's output while it grows: at the client's limits, and before the process runs out
 //! of memory.
 //!
-//! Data commands and scripts write through a [`ReplyWriter`]. Everything else appends small pieces,
-//! and calls [`Core::bound_output`] in between.
+//! Data commands, scripts and `reply_bounded` write through a [`ReplyWriter`]. Everything else
+//! appends small pieces, and calls [`Core::bound_output`] in between.
 
 use super::Core;
 use super::host::Host;
@@ -134,13 +134,14 @@ impl Core {
     /// closed.
     #[inline]
     pub(crate) fn bound_output(&mut self, id: ConnId) -> bool {
-        let is_small = |c: &Connection| c.out.buf.len() <= UNCHECKED_BYTES;
-        self.conns.get(id).is_none_or(is_small) || self.make_output_room(id, 0)
+        self.admits_reply(id, 0)
     }
 
     /// Returns whether a reply of about `bytes` may be built. If not, the client is closed.
+    #[inline]
     pub(crate) fn admits_reply(&mut self, id: ConnId, bytes: usize) -> bool {
-        bytes <= UNCHECKED_BYTES || self.make_output_room(id, bytes)
+        let is_small = |c: &Connection| c.out.buf.len() + bytes <= UNCHECKED_BYTES;
+        self.conns.get(id).is_none_or(is_small) || self.make_output_room(id, bytes)
     }
 
     /// Like [`Core::bound_output`], for a piece of any size.

@@ -58,7 +58,8 @@ impl Core {
         }
     }
 
-    /// Returns the buffer to write a command's reply to.
+    /// Returns the buffer for a reply that is small, or no larger than its command. Other replies
+    /// need `reply_bounded`.
     ///
     /// # Panics
     /// Panics if the connection has been removed, which cannot happen while its command is
@@ -121,8 +122,7 @@ impl Core {
         needs: JournalPos,
         kind: HeldKind,
     ) {
-        let is_large = |c: &Connection| c.out.buf.len() + bytes.len() > UNCHECKED_BYTES;
-        if self.conns.get(id).is_some_and(is_large) && !self.make_output_room(id, bytes.len()) {
+        if !self.admits_reply(id, bytes.len()) {
             return;
         }
         let Some(c) = self.conns.get_mut(id).filter(|c| !c.out.is_cut) else {

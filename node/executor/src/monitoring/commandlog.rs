@@ -28,25 +28,22 @@ fn count_of(ex: &mut Executor, id: ConnId, word: &[u8]) -> Option<i64> {
 }
 
 fn show(ex: &mut Executor, id: ConnId, kind: LogKind, count: i64) {
-    let entries = ex.core.observer.log.entries(kind);
+    let len = ex.core.observer.log.entries(kind).len();
     let count = usize::try_from(count).unwrap_or(usize::MAX);
-    let count = count.min(entries.len());
-    let bytes = entries.take(count).map(|it| it.allocated_bytes()).sum();
-    if !ex.core.admits_reply(id, bytes) {
-        return;
-    }
-    let out = &mut ex.core.conns[id].out.buf;
-    write::array(out, count);
-    for entry in ex.core.observer.log.entries(kind).take(count) {
-        write::array(out, 6);
-        write::int(out, entry.id as i64);
-        write::int(out, entry.at_s as i64);
-        write::int(out, entry.value as i64);
-        write::array(out, entry.argv.len());
-        entry.argv.iter().for_each(|arg| write::bulk(out, arg));
-        write::bulk(out, entry.peer.as_bytes());
-        write::bulk(out, &entry.name);
-    }
+    let count = count.min(len);
+    reply_bounded(ex, id, |ex, out, _| {
+        out.array(count);
+        for entry in ex.core.observer.log.entries(kind).take(count) {
+            out.array(6);
+            out.int(entry.id as i64);
+            out.int(entry.at_s as i64);
+            out.int(entry.value as i64);
+            out.array(entry.argv.len());
+            entry.argv.iter().for_each(|arg| out.bulk(arg));
+            out.bulk(entry.peer.as_bytes());
+            out.bulk(&entry.name);
+        }
+    });
 }
 
 fn show_len(ex: &mut Executor, id: ConnId, kind: LogKind) {

@@ -17,6 +17,9 @@ use std::collections::BTreeSet;
 /// pattern name, and the client's current number of subscriptions.
 fn confirm(ex: &mut Executor, id: ConnId, word: &[u8], name: Option<&[u8]>, kind: Kind) {
     ex.core.current.note_push();
+    if !ex.core.admits_reply(id, name.map_or(0, <[u8]>::len)) {
+        return;
+    }
     let c = &mut ex.core.conns[id];
     let count = c.subs.as_ref().map_or(0, |s| match kind {
         Kind::Shard => s.shard_channels.len(),
@@ -46,24 +49,20 @@ fn add(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
 }
 
 fn remove(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
-    let all: Vec<Box<[u8]>>;
-    let names: Vec<&[u8]> = if names.is_empty() {
-        all = ex.core.conns[id]
-            .subs
-            .as_mut()
-            .map(|s| kind.of(s).iter().cloned().collect())
-            .unwrap_or_default();
-        all.iter().map(|n| &n[..]).collect()
-    } else {
-        names.to_vec()
-    };
-    if names.is_empty() {
-        return confirm(ex, id, kind.words().1, None, kind);
-    }
-    for name in names {
+    let first = |ex: &mut Executor| kind.of(ex.core.conns[id].subs.as_mut()?).first().cloned();
+    let leave = |ex: &mut Executor, name: &[u8]| {
         ex.pubsub.unsubscribe(&mut ex.core.conns[id], kind, name);
         confirm(ex, id, kind.words().1, Some(name), kind);
+    };
+    if names.is_empty() {
+        if first(ex).is_none() {
+            return confirm(ex, id, kind.words().1, None, kind);
+        }
+        while let Some(name) = first(ex) {
+            leave(ex, &name);
+        }
     }
+    names.iter().for_each(|name| leave(ex, name));
     if ex.core.conns[id]
         .subs
         .as_ref()
@@ -162,20 +161,14 @@ fn subscribed(ex: &Executor, kind: Kind, is_wanted: impl Fn(&[u8]) -> bool) -> B
 }
 
 fn list_channels(ex: &mut Executor, id: ConnId, pattern: Option<&&[u8]>, kind: Kind) {
-    const FRAMING_BYTES: usize = 16;
     let is_wanted = |name: &[u8]| pattern.is_none_or(|p| glob::matches(p, name));
-    let wanted = all_names(ex, kind).filter(|it| is_wanted(it));
-    let bytes = wanted.map(|it| it.len() + FRAMING_BYTES).sum();
-    if !ex.core.admits_reply(id, bytes) {
-        return;
-    }
-    let names = subscribed(ex, kind, is_wanted);
-    let names: Vec<Box<[u8]>> = names.into_iter().map(Box::from).collect();
-    let out = ex.core.out(id);
-    write::array(out, names.len());
-    for name in names {
-        write::bulk(out, &name);
-    }
+    reply_bounded(ex, id, |ex, out, _| {
+        let names = subscribed(ex, kind, is_wanted);
+        out.array(names.len());
+        for name in names {
+            out.bulk(name);
+        }
+    });
 }
 
 fn count_subscribers(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {

@@ -435,57 +435,41 @@ fn function_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let fits = |name: &[u8]| {
         pattern.is_none_or(|pattern| holdfast_engine::glob::matches_nocase(pattern, name))
     };
-    let found: Vec<_> = ex
-        .scripts
-        .loaded
-        .iter()
-        .filter(|(name, _)| fits(name))
-        .collect();
-    let functions = found.iter().flat_map(|(_, it)| *it);
-    let code = ex
-        .core
-        .engine
-        .catalog
-        .of(Library)
-        .iter()
-        .filter(|code| with_code && Library.name_of(code).is_some_and(|name| fits(&name)));
-    let bytes = (functions.map(|it| it.memory()).chain(code.map(<[u8]>::len))).sum();
-    if !ex.core.admits_reply(id, bytes) {
-        return;
-    }
-    let c = &mut ex.core.conns[id];
-    let (out, proto) = (&mut c.out.buf, c.proto);
-    write::array(out, found.len());
-    for (name, functions) in found {
-        write::map(out, proto, if with_code { 4 } else { 3 });
-        write::bulk(out, b"library_name");
-        write::bulk(out, name);
-        write::bulk(out, b"engine");
-        write::bulk(out, b"LUA");
-        write::bulk(out, b"functions");
-        write::array(out, functions.len());
-        for function in functions {
-            write::map(out, proto, 3);
-            write::bulk(out, b"name");
-            write::bulk(out, &function.name);
-            write::bulk(out, b"description");
-            match &function.description {
-                Some(text) => write::bulk(out, text),
-                None => write::null(out, proto),
+    reply_bounded(ex, id, |ex, out, proto| {
+        let loaded = ex.scripts.loaded.iter();
+        let found: Vec<_> = loaded.filter(|(name, _)| fits(name)).collect();
+        out.array(found.len());
+        for (name, functions) in found {
+            out.map(proto, if with_code { 4 } else { 3 });
+            out.bulk(b"library_name");
+            out.bulk(name);
+            out.bulk(b"engine");
+            out.bulk(b"LUA");
+            out.bulk(b"functions");
+            out.array(functions.len());
+            for function in functions {
+                out.map(proto, 3);
+                out.bulk(b"name");
+                out.bulk(&function.name);
+                out.bulk(b"description");
+                match &function.description {
+                    Some(text) => out.bulk(text),
+                    None => out.null(proto),
+                }
+                out.bulk(b"flags");
+                let flags = FLAGS.iter().enumerate();
+                let flags = flags.filter(|(i, _)| function.flags & 1 << i != 0);
+                out.set(proto, flags.clone().count());
+                flags.for_each(|(_, flag)| out.simple(flag));
             }
-            write::bulk(out, b"flags");
-            let flags = FLAGS.iter().enumerate();
-            let flags = flags.filter(|(i, _)| function.flags & 1 << i != 0);
-            write::set(out, proto, flags.clone().count());
-            flags.for_each(|(_, flag)| write::simple(out, flag));
+            if with_code {
+                let is_it = |code: &&[u8]| Library.name_of(code).as_deref() == Some(name);
+                out.bulk(b"library_code");
+                let code = ex.core.engine.catalog.of(Library).iter().find(is_it);
+                out.bulk(code.unwrap_or_default());
+            }
         }
-        if with_code {
-            let is_it = |code: &&[u8]| Library.name_of(code).as_deref() == Some(name);
-            write::bulk(out, b"library_code");
-            let code = ex.core.engine.catalog.of(Library).iter().find(is_it);
-            write::bulk(out, code.unwrap_or_default());
-        }
-    }
+    });
 }
 
 fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -507,38 +491,38 @@ fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             ex.scripts.loaded.counts()
         }
     };
-    let c = &mut ex.core.conns[id];
-    let (out, proto) = (&mut c.out.buf, c.proto);
-    write::map(out, proto, 2);
-    write::bulk(out, b"running_script");
-    match ex.scripts.paused() {
-        None => write::null(out, proto),
-        Some(paused) => {
-            let took_ns = ex
-                .core
-                .observer
-                .now_ns()
-                .saturating_sub(paused.run.begun_ns);
-            write::map(out, proto, 3);
-            write::bulk(out, b"name");
-            write::bulk(out, paused.run.program.name().as_bytes());
-            write::bulk(out, b"command");
-            let command = paused.measured.first().map(|m| &m.argv[..]);
-            let command = command.unwrap_or_default();
-            write::array(out, command.len());
-            command.iter().for_each(|arg| write::bulk(out, arg));
-            write::bulk(out, b"duration_ms");
-            write::int(out, (took_ns / 1_000_000) as i64);
+    reply_bounded(ex, id, |ex, out, proto| {
+        out.map(proto, 2);
+        out.bulk(b"running_script");
+        match ex.scripts.paused() {
+            None => out.null(proto),
+            Some(paused) => {
+                let took_ns = ex
+                    .core
+                    .observer
+                    .now_ns()
+                    .saturating_sub(paused.run.begun_ns);
+                out.map(proto, 3);
+                out.bulk(b"name");
+                out.bulk(paused.run.program.name().as_bytes());
+                out.bulk(b"command");
+                let command = paused.measured.first().map(|m| &m.argv[..]);
+                let command = command.unwrap_or_default();
+                out.array(command.len());
+                command.iter().for_each(|arg| out.bulk(arg));
+                out.bulk(b"duration_ms");
+                out.int((took_ns / 1_000_000) as i64);
+            }
         }
-    }
-    write::bulk(out, b"engines");
-    write::map(out, proto, 1);
-    write::bulk(out, b"LUA");
-    write::map(out, proto, 2);
-    for (name, count) in ["libraries_count", "functions_count"].iter().zip(counts) {
-        write::bulk(out, name.as_bytes());
-        write::int(out, count as i64);
-    }
+        out.bulk(b"engines");
+        out.map(proto, 1);
+        out.bulk(b"LUA");
+        out.map(proto, 2);
+        for (name, count) in ["libraries_count", "functions_count"].iter().zip(counts) {
+            out.bulk(name.as_bytes());
+            out.int(count as i64);
+        }
+    });
 }
 
 fn function_kill(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {

@@ -12,7 +12,7 @@ use crate::settings::{Verb, values_of};
 use crate::texts::NOT_AN_INTEGER;
 use holdfast_acl::{Commands as _, Context, LogEntry, Selector, Why};
 use holdfast_engine::Acl;
-use holdfast_resp::{Proto, parse_i64, write};
+use holdfast_resp::{Proto, ReplyWriter, parse_i64, write};
 
 /// Maximum and default password size of `ACL GENPASS`, in bits.
 const PASSWORD_BITS_MAX: i64 = 4096;
@@ -70,75 +70,62 @@ pub(crate) fn delete_users(ex: &mut Executor, id: ConnId, names: &[&[u8]]) -> Re
 }
 
 /// Writes the four fields of a selector, without the header of the enclosing map.
-fn write_selector(out: &mut Vec<u8>, selector: &Selector) {
-    write::bulk(out, b"commands");
-    write::bulk(out, selector.describe_commands().as_bytes());
-    write::bulk(out, b"keys");
-    write::bulk(out, &selector.describe_keys());
-    write::bulk(out, b"channels");
-    write::bulk(out, &selector.describe_channels());
-    write::bulk(out, b"databases");
-    write::bulk(out, selector.describe_databases().as_bytes());
+fn write_selector(out: &mut ReplyWriter<'_>, selector: &Selector) {
+    out.bulk(b"commands");
+    out.bulk(selector.describe_commands().as_bytes());
+    out.bulk(b"keys");
+    out.bulk(&selector.describe_keys());
+    out.bulk(b"channels");
+    out.bulk(&selector.describe_channels());
+    out.bulk(b"databases");
+    out.bulk(selector.describe_databases().as_bytes());
 }
 
 fn getuser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let user = ex.access.users.find(argv[2]);
-    if !ex
-        .core
-        .admits_reply(id, user.map_or(0, |(_, it)| 2 * it.describe().len()))
-    {
-        return;
-    }
-    let c = &mut ex.core.conns[id];
-    let (out, proto) = (&mut c.out.buf, c.proto);
-    let Some((_, user)) = ex.access.users.find(argv[2]) else {
-        return write::null(out, proto);
-    };
-    write::map(out, proto, 7);
-    write::bulk(out, b"flags");
-    let nopass = user.needs_no_password();
-    write::set(out, proto, 1 + usize::from(nopass));
-    write::bulk(out, if user.is_enabled() { b"on" } else { b"off" });
-    if nopass {
-        write::bulk(out, b"nopass");
-    }
-    write::bulk(out, b"passwords");
-    write::array(out, user.passwords().len());
-    for password in user.passwords() {
-        write::bulk(out, password.to_hex().as_bytes());
-    }
-    write_selector(out, user.root());
-    write::bulk(out, b"selectors");
-    write::array(out, user.selectors().len());
-    for selector in user.selectors() {
-        write::map(out, proto, 4);
-        write_selector(out, selector);
-    }
+    reply_bounded(ex, id, |ex, out, proto| {
+        let Some((_, user)) = ex.access.users.find(argv[2]) else {
+            return out.null(proto);
+        };
+        out.map(proto, 7);
+        out.bulk(b"flags");
+        let nopass = user.needs_no_password();
+        out.set(proto, 1 + usize::from(nopass));
+        out.bulk(if user.is_enabled() { b"on" } else { b"off" });
+        if nopass {
+            out.bulk(b"nopass");
+        }
+        out.bulk(b"passwords");
+        out.array(user.passwords().len());
+        for password in user.passwords() {
+            out.bulk(password.to_hex().as_bytes());
+        }
+        write_selector(out, user.root());
+        out.bulk(b"selectors");
+        out.array(user.selectors().len());
+        for selector in user.selectors() {
+            out.map(proto, 4);
+            write_selector(out, selector);
+        }
+    });
 }
 
 fn list(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let lines = (ex.access.users.iter()).map(|it| it.name().len() + it.describe().len() + 32);
-    if !ex.core.admits_reply(id, lines.sum()) {
-        return;
-    }
-    let out = &mut ex.core.conns[id].out.buf;
-    let users = ex.access.users.iter();
-    write::array(out, users.len());
-    for user in users {
-        let line = [b"user ", user.name(), b" ", &user.describe()].concat();
-        write::bulk(out, &line);
-    }
+    reply_bounded(ex, id, |ex, out, _| {
+        let users = ex.access.users.iter();
+        out.array(users.len());
+        for user in users {
+            let line = [b"user ", user.name(), b" ", &user.describe()].concat();
+            out.bulk(&line);
+        }
+    });
 }
 
 fn users(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let names = ex.access.users.iter().map(|it| it.name().len() + 16);
-    if !ex.core.admits_reply(id, names.sum()) {
-        return;
-    }
-    let out = &mut ex.core.conns[id].out.buf;
-    let users = ex.access.users.iter();
-    write::array(out, users.len());
-    users.for_each(|user| write::bulk(out, user.name()));
+    reply_bounded(ex, id, |ex, out, _| {
+        let users = ex.access.users.iter();
+        out.array(users.len());
+        users.for_each(|user| out.bulk(user.name()));
+    });
 }
 
 fn whoami(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -242,44 +229,40 @@ fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         },
     };
     let now_ms = ex.core.now.unix_ms();
-    let entries = ex.access.log.entries();
-    let count = usize::try_from(count).unwrap_or(0).min(entries.len());
-    let sizes = ex.access.log.entries().map(|it| 2 * it.event.bytes());
-    if !ex.core.admits_reply(id, sizes.take(count).sum()) {
-        return;
-    }
-    let c = &mut ex.core.conns[id];
-    let (out, proto) = (&mut c.out.buf, c.proto);
-    write::array(out, count);
-    for entry in entries.take(count) {
-        write_log_entry(out, proto, entry, now_ms);
-    }
+    let len = ex.access.log.entries().len();
+    let count = usize::try_from(count).unwrap_or(0).min(len);
+    reply_bounded(ex, id, |ex, out, proto| {
+        out.array(count);
+        for entry in ex.access.log.entries().take(count) {
+            write_log_entry(out, proto, entry, now_ms);
+        }
+    });
 }
 
-fn write_log_entry(out: &mut Vec<u8>, proto: Proto, entry: &LogEntry, now_ms: u64) {
+fn write_log_entry(out: &mut ReplyWriter<'_>, proto: Proto, entry: &LogEntry, now_ms: u64) {
     let event = &entry.event;
-    write::map(out, proto, 10);
-    write::bulk(out, b"count");
-    write::int(out, entry.count as i64);
-    write::bulk(out, b"reason");
-    write::bulk(out, event.why.name().as_bytes());
-    write::bulk(out, b"context");
-    write::bulk(out, event.context.name().as_bytes());
-    write::bulk(out, b"object");
-    write::bulk(out, &event.object);
-    write::bulk(out, b"username");
-    write::bulk(out, &event.user);
-    write::bulk(out, b"age-seconds");
+    out.map(proto, 10);
+    out.bulk(b"count");
+    out.int(entry.count as i64);
+    out.bulk(b"reason");
+    out.bulk(event.why.name().as_bytes());
+    out.bulk(b"context");
+    out.bulk(event.context.name().as_bytes());
+    out.bulk(b"object");
+    out.bulk(&event.object);
+    out.bulk(b"username");
+    out.bulk(&event.user);
+    out.bulk(b"age-seconds");
     let age_ms = now_ms.saturating_sub(entry.updated_ms);
-    write::double(out, proto, age_ms as f64 / 1000.0);
-    write::bulk(out, b"client-info");
-    write::bulk(out, event.client.as_bytes());
-    write::bulk(out, b"entry-id");
-    write::int(out, entry.id as i64);
-    write::bulk(out, b"timestamp-created");
-    write::int(out, entry.created_ms as i64);
-    write::bulk(out, b"timestamp-last-updated");
-    write::int(out, entry.updated_ms as i64);
+    out.double(proto, age_ms as f64 / 1000.0);
+    out.bulk(b"client-info");
+    out.bulk(event.client.as_bytes());
+    out.bulk(b"entry-id");
+    out.int(entry.id as i64);
+    out.bulk(b"timestamp-created");
+    out.int(entry.created_ms as i64);
+    out.bulk(b"timestamp-last-updated");
+    out.int(entry.updated_ms as i64);
 }
 
 fn dryrun(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {

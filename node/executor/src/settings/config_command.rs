@@ -44,12 +44,13 @@ fn config_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             _ => {}
         }
     }
-    let c = &mut ex.core.conns[id];
-    write::map(&mut c.out.buf, c.proto, found.len());
-    for (name, value) in found {
-        write::bulk(&mut c.out.buf, name.as_bytes());
-        write::bulk(&mut c.out.buf, value.as_bytes());
-    }
+    reply_bounded(ex, id, |_, out, proto| {
+        out.map(proto, found.len());
+        for (name, value) in found {
+            out.bulk(name.as_bytes());
+            out.bulk(value.as_bytes());
+        }
+    });
 }
 
 fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {

@@ -93,6 +93,32 @@ fn reply_stops_at_each_limit_and_its_writes_stay() {
 }
 
 #[test]
+fn listing_of_server_state_stops_at_the_limit() {
+    for (add, list) in [
+        (
+            "CLIENT TRACKING ON BCAST PREFIX NAME",
+            "CLIENT TRACKINGINFO",
+        ),
+        ("SUBSCRIBE NAME", "PUBSUB CHANNELS"),
+        ("SUBSCRIBE NAME", "UNSUBSCRIBE"),
+        ("ACL SETUSER NAME", "ACL LIST"),
+    ] {
+        let mut t = Test::new(false);
+        let id = run(&mut t, "HELLO 3");
+        for n in 0..100 {
+            t.send_bytes(id, &encode(&add.replace("NAME", &format!("{n:_<60000}"))));
+            t.read(id);
+        }
+        let limit = "CONFIG SET client-output-buffer-limit \"normal 2mb 0 0 pubsub 2mb 0 0\"\n";
+        t.send(id, limit);
+        assert_eq!(t.read(id), "+OK\n");
+        t.send_bytes(id, &encode(list));
+        assert!(is_closed(&t, id), "{list}");
+        assert!(t.ex.core.conns[id].out.room() < 5 * MIB, "{list}");
+    }
+}
+
+#[test]
 fn pop_whose_reply_is_cut_is_logged_whole() {
     let mut t = Test::with(true, &[("client-output-buffer-limit", "normal 2mb 0 0")]);
     ask(
