@@ -61,6 +61,7 @@ type Writer = Option<(Origin, LinkId)>;
 #[derive(Debug, Default)]
 pub(crate) struct ChangedKeys {
     pub keys: Vec<(Box<[u8]>, Writer)>,
+    bytes: usize,
     /// Whether keys that are not listed may have changed too.
     pub is_incomplete: bool,
     pub is_flushed: bool,
@@ -72,9 +73,15 @@ impl ChangedKeys {
         // An expiry is no client's own change.
         let expired = changes.expired().filter(|_| by.is_some());
         let all = changed.chain(expired.map(|(_, key)| (key, None)));
-        let all = all.take(CHANGED_KEYS_MAX - self.keys.len());
-        self.keys.extend(all.map(|(key, by)| (Box::from(key), by)));
-        self.is_incomplete |= self.keys.len() == CHANGED_KEYS_MAX || changes.slots().is_some();
+        for (key, by) in all {
+            self.bytes += key.len();
+            if self.keys.len() == CHANGED_KEYS_MAX || self.bytes > UNCHECKED_BYTES {
+                self.is_incomplete = true;
+                break;
+            }
+            self.keys.push((key.into(), by));
+        }
+        self.is_incomplete |= changes.slots().is_some();
         self.is_flushed |= !changes.databases().is_empty() || changes.is_replaced();
     }
 }
@@ -315,6 +322,9 @@ impl Caching {
     ) {
         if self.prefixes.len() > 0 {
             self.prefixes.on_change(key, by);
+            if self.prefixes.changed_bytes > UNCHECKED_BYTES {
+                self.broadcast(core);
+            }
         }
         let Some(readers) = self.table.take(key) else {
             return;

@@ -257,6 +257,8 @@ pub(crate) struct PrefixTable {
     prefixes: BTreeMap<Key, Prefix>,
     /// Prefixes that have changed keys.
     pending: BTreeSet<Key>,
+    /// Approximate memory of the changed keys.
+    pub changed_bytes: usize,
 }
 
 impl PrefixTable {
@@ -298,8 +300,11 @@ impl PrefixTable {
             };
             if upto.starts_with(prefix) {
                 let name = shared.get_or_insert_with(|| Arc::<[u8]>::from(key)).clone();
-                if entry.changed.insert(name, by).is_none() && entry.changed.len() == 1 {
-                    self.pending.insert(prefix.clone());
+                if entry.changed.insert(name, by).is_none() {
+                    self.changed_bytes += entry_bytes(key);
+                    if entry.changed.len() == 1 {
+                        self.pending.insert(prefix.clone());
+                    }
                 }
                 // Any other matching prefix is shorter.
                 match prefix.len().checked_sub(1) {
@@ -318,6 +323,7 @@ impl PrefixTable {
 
     /// Takes the pending changes: for each prefix, the clients to notify and the changed keys.
     pub fn take_changes(&mut self) -> Vec<(Vec<ConnId>, Changed)> {
+        self.changed_bytes = 0;
         let mut changes = Vec::new();
         for prefix in std::mem::take(&mut self.pending) {
             if let Some(entry) = self.prefixes.get_mut(&prefix) {

@@ -177,6 +177,13 @@ impl Cursor {
         page
     }
 
+    /// Returns the memory that a page needs for the arguments of a partly scanned command.
+    pub fn argument_bytes(&self) -> usize {
+        /// Spans in vectors that may double, and the framing of a field.
+        const ARGUMENT_BYTES: usize = 96;
+        ARGUMENT_BYTES * self.parser.argc() * usize::from(self.scan.parsed > 0)
+    }
+
     /// Returns a `progress` entry for the end of the batch, which the cursor must have reached.
     pub fn progress(&self) -> Page {
         let slots = self.slots.as_ref().map(|it| &*it.state);

@@ -280,6 +280,13 @@ pub(crate) fn serve_change_readers(ex: &mut Executor) {
         };
         let (cursor, mut page) = match stage {
             Stage::Scanning(mut cursor) => {
+                if cursor.argument_bytes()
+                    > (ex.core.host.memory_room() as usize).max(holdfast_resp::UNCHECKED_BYTES)
+                {
+                    ex.core
+                        .evict_client(id, "its next change does not fit into the node's memory");
+                    continue;
+                }
                 // Each reader gets a whole step, so that its reply is not needlessly short.
                 let mut left = STEP_COMMANDS;
                 let page = cursor.step(&view, reader.count, &mut left);

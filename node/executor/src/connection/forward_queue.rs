@@ -195,6 +195,7 @@ pub(crate) struct ForwardQueue {
     watches: bool,
     /// The watched keys and their databases. In a cluster, all of the keys are in `watched_slot`.
     pub(crate) watched: BTreeSet<(u16, Box<[u8]>)>,
+    pub(super) watched_bytes: usize,
     watched_slot: Option<u16>,
     /// The lane and the slot of the client's last forwarded write.
     wrote: Option<(usize, Option<u16>)>,
@@ -472,6 +473,7 @@ impl ForwardQueue {
     /// Clears all watches.
     pub(crate) fn unwatch(&mut self) {
         self.watched.clear();
+        self.watched_bytes = 0;
         self.watches = false;
         for lane in &mut self.lanes {
             lane.holds_watches = false;
@@ -480,8 +482,11 @@ impl ForwardQueue {
 
     /// Records a forwarded `WATCH`.
     pub(crate) fn watch(&mut self, lane: usize, db: u16, keys: &[&[u8]], slot: Option<u16>) {
-        self.watched
-            .extend(keys.iter().map(|key| (db, Box::from(*key))));
+        for key in keys {
+            if self.watched.insert((db, Box::from(*key))) {
+                self.watched_bytes += key.len();
+            }
+        }
         self.watched_slot = slot;
         self.watches = true;
         self.lanes[lane].holds_watches = true;

@@ -107,7 +107,9 @@ impl Connection {
         let queued = self.transaction.multi().map_or(0, |it| {
             it.padding_bytes + (it.queue.capacity() - it.queue.len()) * size_of::<OwnedArgv>()
         });
-        let watched = 2 * self.transaction.watched_bytes() + self.watched_keys() * WATCH_BYTES;
+        let watched = 2 * self.transaction.watched_bytes()
+            + self.watched_keys() * WATCH_BYTES
+            + self.forward_queue().map_or(0, |it| it.watched_bytes);
         let prefixes = self.tracking.as_ref().map_or(0, |it| it.prefix_bytes);
         let claims = self.load.claim_bytes + self.load.lane_claim_bytes;
         waiting + queued + watched + prefixes + self.input.parser_bytes() + claims

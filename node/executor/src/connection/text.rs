@@ -2,11 +2,14 @@
 //! of copied.
 
 use holdfast_engine::{Blobs, Engine};
+use holdfast_resp::UNCHECKED_BYTES;
 use std::borrow::Cow;
 use std::sync::Arc;
 
 /// Minimum length of a shared payload. For shorter ones, copying is at least as fast.
 const SHARED_BYTES_MIN: usize = 16 * 1024;
+/// The same, for a payload whose copies would take much memory together.
+const WIDELY_SHARED_BYTES_MIN: usize = 1024;
 
 /// A payload that is copied if short and reference-counted if long.
 #[derive(Debug)]
@@ -34,6 +37,20 @@ impl<'a> Text<'a> {
         }
     }
 
+    /// Returns a shared form of a short payload, if it has too many receivers to be copied.
+    #[inline]
+    pub fn shared_among(&self, receivers: usize) -> Option<Text<'static>> {
+        match self {
+            Text::Short(it)
+                if it.len() >= WIDELY_SHARED_BYTES_MIN
+                    && it.len() * receivers > UNCHECKED_BYTES =>
+            {
+                Some(Text::Long(Arc::new(it.to_vec())))
+            }
+            _ => None,
+        }
+    }
+
     pub fn len(&self) -> usize {
         match self {
             Text::Short(bytes) => bytes.len(),
@@ -44,7 +61,11 @@ impl<'a> Text<'a> {
     /// Appends the payload, followed by CRLF.
     pub fn write_line(&self, out: &mut Vec<u8>, blobs: &mut Blobs) {
         match self {
-            Text::Short(bytes) => out.extend_from_slice(bytes),
+            Text::Short(bytes) => {
+                // The line ending alone would otherwise double the buffer.
+                out.reserve(bytes.len() + 2);
+                out.extend_from_slice(bytes);
+            }
             Text::Long(bytes) => blobs.push(out.len(), bytes.clone()),
         }
         out.extend_from_slice(b"\r\n");
@@ -91,6 +112,22 @@ mod tests {
             assert_eq!(t.read(own), format!(":3\n>{message}"));
             let start = ">4\n$8\npmessage\n$2\nc*\n$1\nc\n$";
             assert_eq!(t.read(b), format!("{start}{len}\n{text}\n"));
+        }
+    }
+
+    #[test]
+    fn many_subscribers_share_a_shorter_message() {
+        let mut t = Test::new(false);
+        let [publisher, subscribers @ ..] = [(); 101].map(|()| t.connect());
+        for id in subscribers {
+            t.send(id, "SUBSCRIBE c\n");
+            t.read(id);
+        }
+        let text = "x".repeat(15_000);
+        t.send(publisher, &command(&["PUBLISH", "c", &text]));
+        for id in subscribers {
+            assert!(t.ex.core.conns[id].out.room() < text.len());
+            assert_eq!(t.read(id), command(&["message", "c", &text]));
         }
     }
 

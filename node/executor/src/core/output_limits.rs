@@ -17,8 +17,21 @@ const PIECE_BYTES: usize = 512 * 1024;
 
 /// A replica may lag by this much however short memory is.
 const REPLICA_BYTES_MIN: usize = 8 << 20;
-/// Push messages up to this size are buffered however short memory is.
+/// Push messages up to this size are buffered until half of the reserve is used up.
 pub(super) const PUSHED_BYTES_MIN: usize = 16 << 10;
+/// Push messages up to this size are buffered however short memory is.
+const PUSHED_BYTES_LAST_MIN: usize = 1 << 10;
+
+pub(super) const OUTPUT_TOO_LARGE: &str = "its output does not fit into the node's memory";
+
+/// Returns whether a client may keep push messages that have just grown to `bytes`. One command can
+/// fill the buffers of any number of receivers, so this cannot wait for the end of the command.
+#[inline]
+pub(super) fn fits_pushed(host: &dyn Host, bytes: usize) -> bool {
+    bytes <= PUSHED_BYTES_LAST_MIN
+        || host.memory_margin() > 0
+        || bytes <= PUSHED_BYTES_MIN && host.snapshot_reserve().is_none_or(|it| it.room() > 0)
+}
 
 impl Memory for Box<dyn Host> {
     fn room(&self) -> usize {
@@ -115,7 +128,7 @@ impl Core {
             Some((_, Limit::Clients)) => {
                 self.evict_client(id, "its output exceeds maxmemory-clients")
             }
-            None => self.evict_client(id, "its output does not fit into the node's memory"),
+            None => self.evict_client(id, OUTPUT_TOO_LARGE),
         }
     }
 

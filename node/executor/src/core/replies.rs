@@ -2,7 +2,7 @@
 //! deferring commands to the control thread.
 
 use super::Core;
-use super::output_limits::PUSHED_BYTES_MIN;
+use super::output_limits::{OUTPUT_TOO_LARGE, PUSHED_BYTES_MIN, fits_pushed};
 use crate::connection::argv::keep_argv;
 use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
@@ -248,6 +248,8 @@ impl Core {
             self.stats.output_limit_disconnections += 1;
             self.warn_output_limit(id);
             self.close_client(id, Close::Now);
+        } else if !fits_pushed(&*self.host, waiting) {
+            self.evict_client(id, OUTPUT_TOO_LARGE);
         }
     }
 
@@ -267,10 +269,16 @@ impl Core {
             // push messages, so drop this one.
             return true;
         }
+        if c.close == Close::Now {
+            return true;
+        }
         if self.current.client() == Some(id) {
             let mut kept = Replies::default();
             encode(&mut kept.buf, &mut kept.blobs, c.proto);
             self.current.keep_push(kept, needs, kind);
+            if !fits_pushed(&*self.host, PUSHED_BYTES_MIN) {
+                self.evict_client(id, OUTPUT_TOO_LARGE);
+            }
             return true;
         }
         if c.in_turn.as_ref().is_some_and(|it| it.has_run) || c.is_within_reply() {
@@ -279,15 +287,21 @@ impl Core {
             self.deliver_push(id, kept, needs, kind);
             return true;
         }
-        if c.close == Close::Now {
-            return true;
+        let memory = |c: &Connection| c.out.buf.capacity() + c.out.blobs.bytes();
+        let (start, before) = (c.out.buf.len(), memory(c));
+        if before == 0 && self.host.memory_room() > 0 {
+            c.out.make_room();
         }
-        c.out.make_room();
-        let (start, capacity) = (c.out.buf.len(), c.out.buf.capacity());
+        // The first shared payload is paid for by its sender.
+        let is_first = c.out.blobs.bytes() == 0;
         encode(&mut c.out.buf, &mut c.out.blobs, c.proto);
-        // One command can fill the buffers of any number of subscribers.
-        if c.out.buf.len() > capacity.max(PUSHED_BYTES_MIN) && self.host.memory_margin() == 0 {
-            self.evict_client(id, "its output does not fit into the node's memory");
+        let after = if is_first {
+            c.out.buf.capacity()
+        } else {
+            memory(c)
+        };
+        if after > before && !fits_pushed(&*self.host, after) {
+            self.evict_client(id, OUTPUT_TOO_LARGE);
             if !self.is_scripting(id) {
                 self.conns[id].out.abandon();
             }
@@ -330,8 +344,10 @@ impl Core {
             return self.queue_after_reply(id, message);
         }
         let start = c.out.buf.len();
-        c.out.put_back(message);
-        self.hold_reply(id, start, needs, kind);
+        if self.admits_reply(id, message.buf.len()) {
+            self.conns[id].out.put_back(message);
+            self.hold_reply(id, start, needs, kind);
+        }
     }
 
     /// Returns an error message if the client is in RESP2 subscriber mode and the command is not

@@ -13,6 +13,7 @@ use crate::connection::forward_queue::LOST;
 use crate::connection::forwarded_client::{
     Asked, End, ForwardedClient, LinkId, Recording, Session, WINDOW_BYTES,
 };
+use crate::connection::load::SMALL_BYTES;
 use crate::connection::side::Side;
 use crate::connection::{Close, ConnId, Connection};
 use crate::core::Core;
@@ -23,6 +24,8 @@ use holdfast_shard::receipts::SessionId;
 
 /// A login counts as this much earlier than it appears, because its message took time to arrive.
 const TRANSIT_MS: i64 = 500;
+/// Up to this size, replies take no more memory in a link than in their connection.
+const SHORT_REPLY_BYTES: usize = 512;
 
 impl Forwarding {
     /// Returns the connection that represents a forwarded client.
@@ -88,14 +91,21 @@ impl Forwarding {
         }
         // The last replies of a session are copied to the link at once. If they do not fit, the
         // forwarding node recovers them as it does after the loss of the link.
-        if end.is_some() && c.out.pending_bytes() > (core.host.room() / 4).max(UNCHECKED_BYTES) {
+        let last_bytes_max = || match core.host.memory_margin() {
+            0 => SMALL_BYTES,
+            _ => (core.host.room() / 4).max(UNCHECKED_BYTES),
+        };
+        if end.is_some() && c.out.pending_bytes() > last_bytes_max() {
             c.out.abandon();
         }
-        let has_room = port.has_room();
+        // Short replies do not wait for the long ones of other clients.
+        let link_room = match c.out.pending_bytes() <= SHORT_REPLY_BYTES && port.has_room() {
+            true => usize::MAX,
+            false => port.reply_room(core.host.memory_room()),
+        };
         let mut room = match end {
             Some(_) => usize::MAX,
-            None if has_room => WINDOW_BYTES.saturating_sub(client.unread),
-            None => 0,
+            None => WINDOW_BYTES.saturating_sub(client.unread).min(link_room),
         };
         let mut sent = 0;
         for part in c.out.ready() {
@@ -127,7 +137,7 @@ impl Forwarding {
         } else if may_resume {
             core.resume_later(id);
         }
-        if !has_room {
+        if sent >= link_room {
             port.held_up.push(id);
         }
         is_over

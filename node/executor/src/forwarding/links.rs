@@ -46,6 +46,8 @@ pub(super) const LINK_BYTES_MAX: u64 = 64 << 20;
 /// The lower limit for commands. They then wait in their connections, where they count towards the
 /// budget for waiting work and can still be dropped.
 const COMMAND_BACKLOG_BYTES_MAX: u64 = 8 << 20;
+/// A link queues this many bytes of replies however short memory is.
+const REPLY_BACKLOG_BYTES_MIN: u64 = 512 << 10;
 
 /// Delay before redialling a link that was lost or failed to connect.
 const REDIAL_MS: u64 = 50;
@@ -145,10 +147,17 @@ impl Port {
 
     /// Whether the link has capacity for more data.
     pub fn has_room(&self) -> bool {
-        self.queued.get() < LINK_BYTES_MAX
+        self.queued.get() < self.fitting(LINK_BYTES_MAX)
     }
 
-    /// Lowers a limit for the backlog of published messages to what fits into memory.
+    /// Returns how many more bytes of replies may be queued, given the current free memory. The
+    /// other replies wait in their connections, where they share large values with the keyspace.
+    pub fn reply_room(&self, memory_room: u64) -> usize {
+        let bytes_max = (memory_room / 4).clamp(REPLY_BACKLOG_BYTES_MIN, LINK_BYTES_MAX);
+        bytes_max.saturating_sub(self.backlog()) as usize
+    }
+
+    /// Lowers a limit for the backlog to what fits into memory.
     pub fn fitting(&self, bytes_max: u64) -> u64 {
         let room = self.memory_room.unwrap_or(u64::MAX);
         bytes_max.min(room.max(COMMAND_BACKLOG_BYTES_MAX))
@@ -459,7 +468,7 @@ impl Forwarding {
         let room = core.host.memory_room();
         for port in self.ports.values_mut() {
             port.memory_room = Some(room);
-            if !port.held_up.is_empty() && port.has_room() {
+            if !port.held_up.is_empty() && port.reply_room(room) > 0 {
                 port.held_up.drain(..).for_each(|id| core.mark_dirty(id));
             }
         }
@@ -538,10 +547,9 @@ impl Forwarding {
         let polls = !self.listed.is_empty()
             || self.claims.has_waiters()
             || self.uplinks.values().any(is_replaced)
-            || self.has_incomplete_feed();
-        let is_held_up = |port: &Port| !port.held_up.is_empty();
-        let reads = !self.owing.is_empty() || self.ports.values().any(is_held_up);
-        let poll_ms = match (polls, reads) {
+            || self.has_incomplete_feed()
+            || self.ports.values().any(|it| !it.held_up.is_empty());
+        let poll_ms = match (polls, !self.owing.is_empty()) {
             (true, _) => Some(now_ms + POLL_MS),
             (false, true) => Some(now_ms + READ_POLL_MS),
             (false, false) => None,

@@ -246,10 +246,14 @@ impl Forwarding {
         if core.settings.is_proxy {
             return;
         }
-        let changed = channels.take_changed(self.ports.values().any(|it| it.watcher.is_some()));
+        let is_watched = self.ports.values().any(|it| it.watcher.is_some());
+        let changed = channels.take_changed(is_watched, || {
+            core.host.memory_room() as usize / self.ports.len().max(1)
+        });
         let mut overrun = Vec::new();
         for (link, port) in &mut self.ports {
             let has_room = port.has_room();
+            let takes_lines = port.queued.get() < port.fitting(MONITOR_BYTES_MAX);
             let (out, queued) = (&mut port.out, port.queued.get());
             let Some(watcher) = &mut port.watcher else {
                 continue;
@@ -270,7 +274,7 @@ impl Forwarding {
             {
                 frames::put_bytes(out, Kind::Announced, NO_CLIENT, &primary.0);
             }
-            if watcher.wants_monitor && queued < MONITOR_BYTES_MAX {
+            if watcher.wants_monitor && takes_lines {
                 for line in lines {
                     frames::put_bytes(out, Kind::Monitored, NO_CLIENT, line);
                 }

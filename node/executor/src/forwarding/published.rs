@@ -151,6 +151,11 @@ impl Forwarding {
         self.ports.values().map(|port| port.out.len() + held).sum()
     }
 
+    /// Returns an upper bound for the number of links that copy a message.
+    pub(crate) fn message_links(&self) -> usize {
+        self.ports.len()
+    }
+
     /// Records in the core whether other nodes want events.
     pub(super) fn note_interest(&self, core: &mut Core) {
         core.interest.remote_subscribers = self.sends_events();

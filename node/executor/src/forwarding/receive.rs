@@ -22,7 +22,7 @@ use crate::pubsub::remote::Published;
 use crate::table::Entry;
 use holdfast_engine::Flags;
 use holdfast_ids::{NodeId, SlotSet};
-use holdfast_resp::{Parse, RequestParser};
+use holdfast_resp::{Parse, RequestParser, UNCHECKED_BYTES};
 use smallvec::SmallVec;
 
 /// Frames up to this size are received however short memory is. That covers commands, replies and
@@ -455,7 +455,7 @@ fn on_transaction<'a>(
 ) -> Result<&'a [u8], Invalid> {
     let mut parser = RequestParser::new();
     let mut queue: Vec<OwnedArgv> = Vec::new();
-    let (mut last, mut end) = (0, 0);
+    let (mut last, mut end, mut stored) = (0, 0, 0);
     while end < rest.len() {
         let Ok(Parse::Command { consumed }) = parser.parse(&rest[end..], &frames::LIMITS) else {
             return Err(Invalid);
@@ -466,6 +466,17 @@ fn on_transaction<'a>(
         if link.is_restricted() && ex.core.table.find(&argv).is_some_and(changes_user) {
             return Err(Invalid);
         }
+        // Short arguments take several times their encoded size. The queue may also double.
+        let sizes = argv
+            .iter()
+            .map(|it| holdfast_heap::block_bytes(it.len()) + 16);
+        stored += sizes.sum::<usize>();
+        let needed = 2 * queue.len() * size_of::<OwnedArgv>() + 32 * argv.len();
+        if stored > UNCHECKED_BYTES && ex.core.host.memory_margin() < needed as u64 {
+            ex.core
+                .evict_client(id, "its transaction does not fit into the node's memory");
+            return Ok(&[]);
+        }
         queue.push(argv.into_iter().map(Into::into).collect());
         last = end;
         end += consumed;
@@ -474,6 +485,7 @@ fn on_transaction<'a>(
     let multi = Multi {
         queue,
         bytes: last,
+        padding_bytes: stored.saturating_sub(last),
         ..Multi::default()
     };
     open_transaction(&mut ex.core, id, Box::new(multi));

@@ -105,11 +105,14 @@ pub(crate) fn sunsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
     // The message is copied for subscribers, for the links to other nodes and into the effects. A
     // script can publish any number before the first is sent.
-    let bytes = LOGGED_COPIES * (argv[1].len() + argv[2].len());
-    if (bytes > UNCHECKED_BYTES || id == ConnId::SCRIPT)
-        && bytes
-            + 2 * (ex.core.fx.bytes().len() + ex.forwarding.unsent_bytes(ex.pubsub.outgoing.bytes))
-            > ex.core.host.room()
+    let len = argv[1].len() + argv[2].len();
+    let needed = || {
+        let unsent = ex.forwarding.unsent_bytes(ex.pubsub.outgoing.bytes);
+        let copies = LOGGED_COPIES + ex.forwarding.message_links();
+        copies * len + 2 * (ex.core.fx.bytes().len() + unsent)
+    };
+    if (LOGGED_COPIES * len > UNCHECKED_BYTES || id == ConnId::SCRIPT)
+        && needed() > ex.core.host.room()
     {
         return ex.core.reply_error(id, CmdError::NO_MEMORY_TEXT);
     }

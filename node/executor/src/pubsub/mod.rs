@@ -33,7 +33,7 @@ const EVENT_BYTES_MAX: usize = OUTGOING_BYTES_MAX / 4;
 const OUTGOING_SPARE_MAX: usize = 1024;
 
 /// The kind of a subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Channel,
     Pattern,
@@ -65,6 +65,8 @@ impl<F: Fn(Kind, &[u8], ConnId) -> bool> Skips for F {}
 
 /// Approximate memory of a channel's entry and its set of subscribers, without its name.
 const CHANNEL_BYTES: usize = 160;
+/// This many bytes of dropped subscriptions are passed on per turn, however short memory is.
+const LEFT_BYTES_MIN: usize = 256 << 10;
 
 /// Subscribers by channel. The per-connection view is [`crate::connection::Subscriptions`].
 #[derive(Debug, Default)]
@@ -85,6 +87,9 @@ pub struct Channels {
     charge: Charge,
     /// Names whose subscriber count has changed. `Some` only while other nodes cache the counts.
     changed: Option<Vec<(Kind, Box<[u8]>)>>,
+    /// Further such names, which have lost a subscriber. One client can drop any number at once,
+    /// so they are passed on as memory allows.
+    left: BTreeSet<(Kind, Box<[u8]>)>,
 }
 
 impl Channels {
@@ -166,7 +171,10 @@ impl Channels {
             }
             self.charge
                 .resize(self.charge.bytes().saturating_sub(bytes));
-            self.note_changed(kind, name);
+            if self.changed.is_some() && self.left.insert((kind, name.into())) {
+                self.charge
+                    .resize(self.charge.bytes() + Self::left_bytes(name));
+            }
         }
     }
 
@@ -177,9 +185,28 @@ impl Channels {
     }
 
     /// Returns the names whose subscriber count has changed since the last call. `records` says
-    /// whether to keep recording until the next call.
-    pub(crate) fn take_changed(&mut self, records: bool) -> Vec<(Kind, Box<[u8]>)> {
-        std::mem::replace(&mut self.changed, records.then(Vec::new)).unwrap_or_default()
+    /// whether to keep recording until the next call, and `room` is the free memory per link.
+    pub(crate) fn take_changed(
+        &mut self,
+        records: bool,
+        room: impl Fn() -> usize,
+    ) -> Vec<(Kind, Box<[u8]>)> {
+        let mut changed =
+            std::mem::replace(&mut self.changed, records.then(Vec::new)).unwrap_or_default();
+        let mut bytes = 0;
+        while (bytes < LEFT_BYTES_MIN || bytes < room() / 8)
+            && let Some(it) = self.left.pop_first()
+        {
+            bytes += Self::left_bytes(&it.1);
+            changed.push(it);
+        }
+        self.charge
+            .resize(self.charge.bytes().saturating_sub(bytes));
+        changed
+    }
+
+    fn left_bytes(name: &[u8]) -> usize {
+        holdfast_heap::block_bytes(name.len()) + 2 * size_of::<(Kind, Box<[u8]>)>()
     }
 
     /// Enables the collection of keyspace events while there are subscribers.
@@ -597,12 +624,12 @@ impl Channels {
             return;
         };
         for (kind, names) in [
-            (Kind::Channel, &subs.channels),
-            (Kind::Pattern, &subs.patterns),
-            (Kind::Shard, &subs.shard_channels),
+            (Kind::Channel, subs.channels),
+            (Kind::Pattern, subs.patterns),
+            (Kind::Shard, subs.shard_channels),
         ] {
             for name in names {
-                self.remove_subscriber(id, kind, name);
+                self.remove_subscriber(id, kind, &name);
             }
         }
         self.note_interest(core);
@@ -707,6 +734,8 @@ fn push_to(
     if ids.len() > 1 {
         write_head(&mut head);
     }
+    let shared = message.shared_among(ids.len());
+    let message = shared.as_ref().unwrap_or(message);
     let push = |id: &&ConnId| {
         let encode = |out: &mut Vec<u8>, blobs: &mut Blobs, proto: Proto| {
             write::push(out, proto, parts.len() + 1);

@@ -1,6 +1,8 @@
 //! Sends generated commands with large results through a proxy to nodes with little memory and
 //! default settings. `PROPTEST_RNG_SEED` selects their sizes, order and wrapping.
 
+mod fan_out;
+
 use crate::harness::client::{encode, words};
 use crate::harness::{Client, Cluster};
 use crate::proxy::Proxy;

@@ -294,6 +294,7 @@ impl Forwarding {
             let Some(port) = self.ports.get_mut(link) else {
                 continue;
             };
+            let monitor_bytes_max = port.fitting(MONITOR_BYTES_MAX);
             let (backlog, out, login) = (port.backlog(), &mut port.out, &mut port.login);
             if !std::mem::replace(&mut proxy.is_current, true) || has_changed {
                 wire::put_with(out, Type::Reads, |out| {
@@ -334,7 +335,7 @@ impl Forwarding {
             if std::mem::replace(&mut proxy.is_stalled, is_stalled) != is_stalled {
                 wire::put(out, Type::Stalled, &[is_stalled.into()]);
             }
-            if proxy.monitors() && backlog < MONITOR_BYTES_MAX {
+            if proxy.monitors() && backlog < monitor_bytes_max {
                 (monitor_lines.iter()).for_each(|line| wire::put(out, Type::Monitored, line));
             }
             let is_due = proxy.sync.is_some() || proxy.progress.is_some() && !out.is_empty();

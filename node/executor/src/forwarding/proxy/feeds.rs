@@ -681,7 +681,8 @@ impl Forwarding {
         let Some(proxy) = self.peers.proxy.as_deref_mut() else {
             return;
         };
-        let (now_ms, changed) = (core.now.mono_ms(), channels.take_changed(true));
+        let room = || core.host.memory_room() as usize / self.ports.len().max(1);
+        let (now_ms, changed) = (core.now.mono_ms(), channels.take_changed(true, room));
         let syncs = (proxy.confirmed(core), proxy.sync + 1);
         if proxy.order.end_turn(core, &changed, syncs) || now_ms >= proxy.next_heartbeat_ms {
             proxy.next_heartbeat_ms = now_ms + HEARTBEAT_MS;

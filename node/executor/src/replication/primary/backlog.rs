@@ -43,6 +43,11 @@ impl Backlog {
         }
     }
 
+    /// Charges a part of the stream that waits to enter the backlog.
+    pub fn charge_beside(&self, bytes: usize) -> Charge {
+        self.charge.another(bytes)
+    }
+
     /// Returns the offset of the first available byte.
     pub fn start(&self) -> u64 {
         self.start

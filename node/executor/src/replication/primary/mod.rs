@@ -23,6 +23,7 @@ mod transfer;
 pub(crate) use cron::primary_cron;
 pub(crate) use transfer::Transfer;
 
+use crate::account::Charge;
 use crate::connection::{Close, ConnId};
 use crate::core::Core;
 use crate::core::sinks::{Piece, Sink, SinkContext};
@@ -156,7 +157,7 @@ pub struct Replicas {
     /// yet.
     is_new: bool,
     /// Under `durability quorum`, the uncommitted effects with the end position of each entry.
-    uncommitted: VecDeque<(JournalPos, Vec<u8>)>,
+    uncommitted: VecDeque<(JournalPos, Vec<u8>, Charge)>,
     id: String,
     /// The previous replication ID and the offset up to which it is valid.
     before: Option<StreamStart>,
@@ -428,7 +429,9 @@ impl Sink for Replicas {
         }
         match context.settings.mode.is_durable() {
             true => {
-                let effects = (piece.end, piece.stream.to_vec());
+                let bytes = holdfast_heap::block_bytes(piece.stream.len());
+                let charge = self.backlog.as_ref().map(|it| it.charge_beside(bytes));
+                let effects = (piece.end, piece.stream.to_vec(), charge.unwrap_or_default());
                 self.uncommitted.push_back(effects);
             }
             false => self.feed(piece, context),
@@ -436,12 +439,11 @@ impl Sink for Replicas {
     }
 
     fn on_durable(&mut self, upto: JournalPos, context: &mut SinkContext<'_>) {
-        let is_committed = |(end, _): &(JournalPos, Vec<u8>)| *end <= upto;
-        while self.uncommitted.front().is_some_and(is_committed) {
-            if let Some((end, bytes)) = self.uncommitted.pop_front() {
-                let piece = Piece::new(&bytes);
-                self.feed(&Piece { end, ..piece }, context);
-            }
+        while self.uncommitted.front().is_some_and(|it| it.0 <= upto)
+            && let Some((end, bytes, _charge)) = self.uncommitted.pop_front()
+        {
+            let piece = Piece::new(&bytes);
+            self.feed(&Piece { end, ..piece }, context);
         }
     }
 
