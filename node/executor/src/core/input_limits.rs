@@ -63,7 +63,8 @@ pub(crate) fn bytes_to_execute(core: &Core, entry: &Entry, argv: &[&[u8]], queue
         Group::String if argv.iter().skip(2).any(|it| it.len() >= bytes - bytes / 16) => {
             usize::from(core.fx.enabled() || !core.engine.has_offers())
         }
-        Group::Module => 4,
+        // Modules parse each argument into a value of its own.
+        Group::Module => return 4 * bytes + argv.len() * 192,
         _ if spec.flags.has(Flags::WRITE) || entry.runs_scripts => 3,
         Group::Scripting => 3,
         _ => 1,

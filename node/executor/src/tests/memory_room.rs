@@ -571,6 +571,34 @@ fn small_commands_that_copy_a_large_value_are_refused() {
 }
 
 #[test]
+fn reads_that_collect_many_elements_are_refused() {
+    let repeat =
+        |times: usize, call: &str| format!("EVAL for\ti=1,{times}\tdo\tredis.call({call})end 0");
+    let array = format!("JSON.SET k $ [{}1]", "1,".repeat(40_000));
+    let words = repeat(4000, "'FT.DICTADD','d',i") + "\nFT.CREATE i SCHEMA t TEXT";
+    for (setup, read) in [
+        (&array, "JSON.GET k $[?(@>5)]"),
+        (&array, "JSON.GET k $[39999:0:-9999]"),
+        (
+            &repeat(6000, "'TS.CREATE',i,'LABELS','a','b'"),
+            "TS.QUERYINDEX a=b",
+        ),
+        (&words, "FT.SPELLCHECK i word TERMS INCLUDE d"),
+        (
+            &repeat(17_000, "'FT.SUGADD','k',i,1"),
+            "FT.SUGGET k 1 MAX 20000",
+        ),
+    ] {
+        let mut t = Test::new(false);
+        ask(&mut t, setup);
+        assert!(!ask(&mut t, read).starts_with('-'), "{read}");
+        t.ex.core.host = Box::new(Tight(MIB));
+        let reply = ask(&mut t, read);
+        assert!(reply.contains("OOM "), "{read}: {reply:.100}");
+    }
+}
+
+#[test]
 fn a_full_node_trims_acknowledged_entries_in_several_calls() {
     let mut t = Test::new(false);
     ask(&mut t, &"XADD s * f v\n".repeat(12_000));

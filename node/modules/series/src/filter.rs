@@ -103,14 +103,22 @@ pub fn select(
             "ERR TSDB: please provide at least one matcher",
         ));
     };
-    let mut keys = Vec::new();
+    /// The memory per series of the key list, and of the groups that a query builds from it.
+    const SERIES_BYTES: usize = 192;
+    let (mut keys, mut bytes, room) = (Vec::new(), 0, call.room());
     for term in &terms {
         engine.each_with(call, term, &mut |key, value| {
             let series = Series::from_ref(value).filter(|_| engine.serves(key));
             if series.is_some_and(|it| conditions.iter().all(|condition| condition.is_met(it))) {
-                keys.push(key.into());
+                bytes += 2 * key.len() + SERIES_BYTES;
+                if bytes <= room {
+                    keys.push(key.into());
+                }
             }
         });
+    }
+    if bytes > room {
+        return Err(CmdError::NO_MEMORY);
     }
     keys.sort_unstable();
     keys.dedup();

@@ -101,6 +101,7 @@ fn merge_keys(_: &Command, call: &mut Call<'_>, parts: &[&[u8]]) -> CmdResult {
         let mut rest = after_header(part)?;
         while !rest.is_empty() {
             keys.push(take_bulk(&mut rest)?);
+            call.check_room(2 * size_of_val(&keys[..]))?;
         }
     }
     keys.sort_unstable();
@@ -122,6 +123,7 @@ fn merge_series(_: &Command, call: &mut Call<'_>, parts: &[&[u8]]) -> CmdResult 
             };
             take_value(&mut rest)?;
             entries.push((key, &start[..start.len() - rest.len()]));
+            call.check_room(2 * size_of_val(&entries[..]))?;
         }
     }
     entries.sort_unstable();
@@ -148,8 +150,12 @@ fn merge_ranges(command: &Command, call: &mut Call<'_>, parts: &[&[u8]]) -> CmdR
         return merge_series(command, call, parts);
     };
     let mut all: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    /// The memory of a series that has a group of its own.
+    const SERIES_BYTES: usize = 512;
+    let mut room = call.room();
     for mut rest in parts.iter().copied() {
         while !rest.is_empty() {
+            room = room.checked_sub(SERIES_BYTES).ok_or(CmdError::NO_MEMORY)?;
             let (key, label) = (take_bulk(&mut rest)?, take_bulk(&mut rest)?);
             all.entry(label)
                 .or_default()

@@ -103,7 +103,7 @@ pub fn vsim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     let (code, next) = target(call, set)?;
     let options = Options::parse(call, next)?;
-    call.check_room(options.count.min(set.len()) * RESULT_BYTES)?;
+    call.check_room(options.count.max(options.width).min(set.len()) * RESULT_BYTES)?;
     let search = SetSearch::new(call, set.coding, code, options);
     let Some((found, options)) = search.run(engine, earlier) else {
         return DONE;

@@ -453,3 +453,36 @@ fn eviction_of_values_in_an_unread_reply_takes_only_what_a_write_needs() {
         assert!(keys >= key.min(35), "{keys} keys after {key} writes");
     }
 }
+
+/// Replicas cannot refuse these commands, so they must not copy what they change.
+#[test]
+fn a_full_node_removes_renames_and_expires_large_values() {
+    let push = "EVAL for\ti=1,4000\tdo\tredis.call('RPUSH','k',ARGV[1],'x')end 0 PAGE";
+    let set = format!("HSET k f {}", "v".repeat(25 << 20));
+    for (setup, commands) in [
+        (push, [("LREM k -3999 x", "3999"), ("LINDEX k 1", "x")]),
+        (
+            "SETRANGE k 49999999 x",
+            [("RENAME k j", "OK"), ("STRLEN j", "50000000")],
+        ),
+        (
+            &set,
+            [
+                ("HEXPIRE k 9999 FIELDS 1 f", "1"),
+                ("HSTRLEN k f", "26214400"),
+            ],
+        ),
+    ] {
+        let (mut cluster, node) = fan_out::plain();
+        let [mut client, mut reader] = [(); 2].map(|()| cluster.client(node));
+        send(&mut client, &[setup], 0).expect("a reply");
+        fan_out::fill(&mut client, 8);
+        reader.socket().write_all(b"GET k\n").expect("sent");
+        cluster.wait("the read", |_| {
+            client.info("commandstats", "cmdstat_get").is_some()
+        });
+        for (command, reply) in commands {
+            assert_eq!(client.ask(command), reply, "{command}");
+        }
+    }
+}

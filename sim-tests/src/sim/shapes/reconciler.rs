@@ -134,7 +134,7 @@ async fn empty_orphans(run: &Run, cluster: &Cluster) {
             && advice.contains("A majority is lost")
             && cluster.shards_of(node.id()).any(|it| it.primary.is_none())
     });
-    // A node whose peers have all been replaced cannot be told from one of another cluster.
+    // A node whose peers have all been replaced cannot be distinguished from one of another cluster.
     let is_gone = |id: &str| cluster.report(id).is_none() || run.forgotten.borrow().contains(id);
     let strangers = cluster.nodes.values().filter(|node| {
         is_final

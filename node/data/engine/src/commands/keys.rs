@@ -67,9 +67,7 @@ fn rename_key(engine: &mut Engine, call: &mut Call<'_>, absent_only: bool) -> Cm
     if free {
         let [old, new] = [to, from].map(|key| engine.overwritten_type(call, key));
         engine.delete(call, to);
-        if let Some((value, ttl)) = engine.take(call.db, place, from) {
-            engine.set_value(call, to, value, ttl);
-        }
+        engine.move_key(call, (call.db, place, from), to);
         call.fx.touch(call.db, from);
         call.modified(to, 1);
         call.notify(EventClass::GENERIC, "rename_from", from);
@@ -200,12 +198,11 @@ fn move_(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_int(0);
         return DONE;
     }
-    if let Some((value, ttl)) = engine.take(call.db, place, key) {
-        in_db(call, db, |call| {
-            engine.set_value(call, key, value, ttl);
-            call.fx.touch(db, key);
-        });
-    }
+    let from = (call.db, place, key);
+    in_db(call, db, |call| {
+        engine.move_key(call, from, key);
+        call.fx.touch(db, key);
+    });
     call.modified(key, 1);
     call.notify(EventClass::GENERIC, "move_from", key);
     call.fx.notify(EventClass::GENERIC, "move_to", db, key);

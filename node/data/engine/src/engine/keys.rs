@@ -560,13 +560,43 @@ impl Engine {
 
     /// Removes a key, expired or not, and returns its value and expiry.
     pub(crate) fn take(&mut self, db: u16, place: Place, key: &[u8]) -> Option<(Value, Ttl)> {
+        let (entry, ttl) = self.take_entry(db, place, key)?;
+        Some((entry.into_value(&mut self.slabs), ttl))
+    }
+
+    /// Moves the value and expiry of a key in `db` to `to`, in the selected database. A long string
+    /// that replies still reference is not copied.
+    pub(crate) fn move_key(
+        &mut self,
+        call: &mut Call<'_>,
+        (db, place, key): (u16, Place, &[u8]),
+        to: &[u8],
+    ) {
+        let Some((mut entry, ttl)) = self.take_entry(db, place, key) else {
+            return;
+        };
+        let text = entry.share(holdfast_resp::UNCHECKED_BYTES);
+        if text.is_some() {
+            entry.set_str(b"", &mut self.slabs);
+        }
+        let value = entry.into_value(&mut self.slabs);
+        self.set_value(call, to, value, ttl);
+        if let Some(text) = text {
+            let place = self.place(call, to);
+            if let Some(mut entry) = self.live_for_change(call, place, to) {
+                entry.set_shared(text);
+            }
+        }
+    }
+
+    fn take_entry(&mut self, db: u16, place: Place, key: &[u8]) -> Option<(Entry, Ttl)> {
         let space = self.dbs.get_mut(usize::from(db))?;
         let mut entry = space.remove(place, key, &mut self.slabs)?;
         self.snapshots.secure(db, place.slot, &mut entry);
         self.retained.keep(db, &entry);
         self.uncommitted.note(key);
         let ttl = entry.expiry().map_or(Ttl::Clear, Ttl::At);
-        Some((entry.into_value(&mut self.slabs), ttl))
+        Some((entry, ttl))
     }
 
     /// Deletes a key without reporting the change. Returns whether it existed; an expired key

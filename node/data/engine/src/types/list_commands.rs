@@ -2,9 +2,8 @@
 
 use std::ops::Range;
 
+use super::ListValue;
 use super::list_value::End;
-use super::packed::PackedBox;
-use super::{ListValue, TypeLimits};
 use crate::rows::{Row, key_at};
 use crate::spec::{Command, Group};
 use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, args};
@@ -289,6 +288,8 @@ fn linsert(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn lrem(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    /// With more matches, rebuilding the list in a single pass is faster.
+    const REMOVED_SINGLY_MAX: usize = 16;
     let (key, element) = (call.arg(1), call.arg(3));
     let count = args::negatable_int(call, 2)?;
     let limits = engine.limits();
@@ -300,22 +301,35 @@ fn lrem(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         0 => usize::MAX,
         n => usize::try_from(n.unsigned_abs()).unwrap_or(usize::MAX),
     };
-    // Remove in descending index order, so that the remaining indexes stay valid.
     let from = if count < 0 { End::Right } else { End::Left };
-    let mut found = indexes_of(list, element, from, usize::MAX, 0..most);
-    if !found.is_empty()
+    let (mut few, mut found) = ([0; REMOVED_SINGLY_MAX], 0);
+    let (mut first, mut last) = (usize::MAX, 0);
+    list.search(element, from, usize::MAX, |index| {
+        few[found % REMOVED_SINGLY_MAX] = index;
+        (first, last, found) = (first.min(index), last.max(index), found + 1);
+        found < most
+    });
+    if found > 0
         && let Some(list) = engine.write::<ListValue>(call, key)?
     {
-        if from == End::Left {
-            found.reverse();
+        if let Some(indexes) = few.get_mut(..found) {
+            // Remove in descending order, so that the remaining indexes stay valid.
+            indexes.sort_unstable();
+            indexes
+                .iter()
+                .rev()
+                .for_each(|index| list.remove(*index, 1));
+        } else {
+            list.retain(&limits, |index, it| {
+                it != element || !(first..=last).contains(&index)
+            });
         }
-        remove_indexes(list, &found, &limits);
         list.shrink(&limits);
         let event = (EventClass::LIST, "lrem");
         let empty = list.is_empty();
-        engine.removed_from(call, key, event, empty, found.len() as u64);
+        engine.removed_from(call, key, event, empty, found as u64);
     }
-    call.reply_len(found.len());
+    call.reply_len(found);
     DONE
 }
 
@@ -337,35 +351,6 @@ fn indexes_of(
         rank < ranks.end
     });
     found
-}
-
-/// Removes the elements at `indexes`, which must be in descending order. If there are many, the
-/// list is rebuilt in a single pass.
-fn remove_indexes(list: &mut ListValue, indexes: &[usize], limits: &TypeLimits) {
-    const FEW: usize = 16;
-    if indexes.len() <= FEW {
-        for i in indexes {
-            list.remove(*i, 1);
-        }
-        return;
-    }
-    let mut doomed = indexes.iter().rev().copied().peekable();
-    // Keep the current encoding. The caller shrinks the list afterwards.
-    let mut kept = match list {
-        ListValue::Pack(_) => ListValue::new(),
-        ListValue::Quick(_) => ListValue::Quick(PackedBox::default()),
-    };
-    let (mut elements, mut i) = (list.iter(), 0);
-    while let Some(e) = elements.next() {
-        if doomed.next_if_eq(&i).is_none() {
-            let mut buf = None;
-            let bytes = e.bytes(&mut buf);
-            kept.prepare(bytes.len(), 1, limits);
-            kept.push(End::Right, bytes, limits);
-        }
-        i += 1;
-    }
-    *list = kept;
 }
 
 fn ltrim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {

@@ -444,6 +444,38 @@ impl ListValue {
         }
     }
 
+    /// Keeps the elements for which `keeps(index, element)` is true, in the current encoding. Frees
+    /// each old node before it reads the next, so that the list never exists twice.
+    pub fn retain(&mut self, limits: &TypeLimits, keeps: impl Fn(usize, &[u8]) -> bool) {
+        let mut kept = match self {
+            ListValue::Pack(_) => ListValue::new(),
+            ListValue::Quick(_) => ListValue::Quick(PackedBox::default()),
+        };
+        let mut index = 0;
+        while !self.is_empty() {
+            let mut step = self.len();
+            if let (ListValue::Quick(old), ListValue::Quick(new)) = (&mut *self, &mut kept) {
+                step = old.nodes[0].len();
+                if matches!(&*old.nodes[0], Node::Plain(it) if keeps(index, it)) {
+                    new.append_node(std::mem::take(&mut *old.nodes[0]), limits);
+                    old.remove(0, 1);
+                    index += 1;
+                    continue;
+                }
+            }
+            self.pop(End::Left, step, |element| {
+                let mut buf = None;
+                let bytes = element.bytes(&mut buf);
+                if keeps(index, bytes) {
+                    kept.prepare(bytes.len(), 1, limits);
+                    kept.push(End::Right, bytes, limits);
+                }
+                index += 1;
+            });
+        }
+        *self = kept;
+    }
+
     /// Iterates from head to tail.
     pub fn iter(&self) -> Iter<'_> {
         self.iter_from(0, false)

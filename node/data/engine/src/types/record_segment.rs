@@ -515,18 +515,7 @@ impl Segment {
         let flags = if expires { EXPIRES } else { 0 };
         let large = key.len() + value.len() > INLINE_MAX || self.data.len() > u32::MAX as usize / 2;
         if large {
-            self.reserve(16);
-            self.data.push(flags | LARGE);
-        } else {
-            self.reserve(key.len() + value.len() + 16);
-            push_varint(&mut self.data, key.len() << FLAG_BITS | usize::from(flags));
-        }
-        if expires {
-            self.data.extend_from_slice(&expire_at_ms.to_le_bytes());
-        }
-        if large {
-            let index = self.large.len() as u32;
-            self.data.extend_from_slice(&index.to_le_bytes());
+            self.append_link(self.large.len(), expire_at_ms);
             let bytes = match value.len() {
                 ..SHARED_MIN => LargeBytes::Joined([key, value].concat().into()),
                 _ => LargeBytes::Shared(Box::new((key.into(), Arc::new(value.to_vec())))),
@@ -537,11 +526,28 @@ impl Segment {
                 bytes,
             });
         } else {
+            self.reserve(key.len() + value.len() + 16);
+            push_varint(&mut self.data, key.len() << FLAG_BITS | usize::from(flags));
+            if expires {
+                self.data.extend_from_slice(&expire_at_ms.to_le_bytes());
+            }
             push_varint(&mut self.data, value.len());
             self.data.extend_from_slice(key);
             self.data.extend_from_slice(value);
         }
         at
+    }
+
+    /// Appends a link to the large record at `index`.
+    fn append_link(&mut self, index: usize, expire_at_ms: u64) {
+        self.reserve(16);
+        if expire_at_ms == NEVER {
+            self.data.push(LARGE);
+        } else {
+            self.data.push(LARGE | EXPIRES);
+            self.data.extend_from_slice(&expire_at_ms.to_le_bytes());
+        }
+        self.data.extend_from_slice(&(index as u32).to_le_bytes());
     }
 
     /// Marks a record as removed.
@@ -593,8 +599,20 @@ impl Segment {
             self.data[l.fields..l.fields + 8].copy_from_slice(&expire_at_ms.to_le_bytes());
             return;
         }
-        let value = self.record_of(&l).value.to_vec();
-        self.update(slot, &value, expire_at_ms);
+        if l.flags & LARGE == 0 {
+            let value = self.record_of(&l).value.to_vec();
+            return self.update(slot, &value, expire_at_ms);
+        }
+        // Replace only the link to a large record, which may not fit into memory twice.
+        let (old, index) = (self.slots[slot] as usize, self.large_index(&l));
+        self.data[old] |= REMOVED;
+        self.dead += (l.end - old) as u32;
+        let at = u32::try_from(self.data.len()).expect("a segment is below 4 GiB");
+        self.append_link(index, expire_at_ms);
+        (self.large[index].at, self.slots[slot]) = (at, at);
+        if self.wasteful() {
+            self.rebuild(self.tags.len());
+        }
     }
 
     fn wasteful(&self) -> bool {

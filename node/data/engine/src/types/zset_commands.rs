@@ -231,6 +231,12 @@ fn add(engine: &mut Engine, call: &mut Call<'_>, mut options: AddOptions) -> Cmd
                 return Err(CmdError::ZSET_TOO_LARGE);
             }
         }
+        if let ZsetValue::Ordered(it) = &*zset
+            && bytes > 0
+            && !zset.is_empty()
+        {
+            call.check_room(it.members.growth_bytes(scores.len()))?;
+        }
         zset.prepare(scores.len(), longest, &limits);
         let is_bulk = zset.is_empty() && zset.is_packed() && scores.len() >= BULK_MEMBERS_MIN;
         if is_bulk {

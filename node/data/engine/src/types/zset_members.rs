@@ -500,6 +500,15 @@ impl Members {
         None
     }
 
+    /// Returns the size of the table that adding `more` members would allocate.
+    #[inline]
+    pub fn growth_bytes(&self, more: usize) -> usize {
+        match self.len + more > self.heads.len() && !self.resizing() {
+            true => 2 * size_of_val(&self.heads[..]),
+            false => 0,
+        }
+    }
+
     fn begin_resize(&mut self, buckets: usize) {
         self.new_heads = vec![0; buckets];
         self.rehashed = 0;

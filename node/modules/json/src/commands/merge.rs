@@ -13,6 +13,9 @@ pub fn merge<'a>(
     places: &[Vec<u32>],
     patch: Node<'_>,
 ) -> Result<(), Fault> {
+    /// The size of an edit and its location, which the budget multiplies for their copies.
+    const EDIT_BYTES: usize = 48;
+    context.budget.allocate(EDIT_BYTES * edits_max(patch))?;
     if let [place] = places {
         let value = editor.document().at(place).expect("places lead to values");
         let edits = edits(value, patch, place, context.dialect);
@@ -44,6 +47,14 @@ pub fn merge<'a>(
         (Some(Edit::Set(new.into())), ())
     });
     Ok(())
+}
+
+/// Returns the number of edits that a patch can make to one value.
+fn edits_max(patch: Node<'_>) -> usize {
+    match patch.value() {
+        Value::Object(members) => members.iter().map(|(_, it)| edits_max(it).max(1)).sum(),
+        _ => 1,
+    }
 }
 
 type Edits<'a> = Vec<(Vec<u32>, Edit<'a>)>;

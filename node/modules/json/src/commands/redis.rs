@@ -975,6 +975,14 @@ fn pop<'a>(
         context.charge_copies(document, &found.places, |it| {
             Some(super::popped(it, index)?.1)
         })?;
+        if how != Expand::No {
+            // An expanded reply is much larger than its value, and cannot fail after the change.
+            let budget = ReplyBudget::new(context);
+            let arrays = found.places.iter().filter_map(|it| document.at(it));
+            for (_, element) in arrays.filter_map(|it| super::popped(it, index)) {
+                expand(element, how, &Format::default(), &budget)?;
+            }
+        }
     }
     found.change(context, document, |node| super::pop(node, index, show))
 }

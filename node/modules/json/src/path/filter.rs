@@ -15,6 +15,8 @@ use crate::tree::{Node, Value};
 pub(super) struct Shared<'a> {
     pub spent: Cost,
     pub limit: Cost,
+    /// The memory that the search may allocate, in bytes.
+    pub room: usize,
     /// The current recursion depth.
     pub calls: usize,
     /// The current total depth of all nested `..` descents.
@@ -66,6 +68,7 @@ impl<'a> Search<'a, '_> {
             let mut all = Vec::new();
             for (number, (_, item)) in items.iter().enumerate() {
                 if self.passes(item, test)? {
+                    self.check_room(all.len())?;
                     all.push((number, item));
                 }
             }
@@ -74,6 +77,7 @@ impl<'a> Search<'a, '_> {
         // valkey-json evaluates all `$` paths, even if there is nothing to compare them with.
         self.read_roots(test)?;
         if let Value::Array(elements) = node.value() {
+            self.check_room(elements.len())?;
             let elements: Vec<_> = elements.iter().map(|(_, element)| element).collect();
             let passing = self.choose(elements.len(), test, &|search, number, test| {
                 search.element_passes(elements[number], test)

@@ -109,6 +109,7 @@ fn evaluate<'a>(
 ) -> (Selection<'a>, Result<(), Fault>, Cost) {
     let mut shared = Shared::default();
     shared.limit = Budget::limit(budget, root.memory());
+    shared.room = budget.map_or(usize::MAX, Budget::room);
     let mut search = Search::new(path.dialect, root, &mut shared);
     (search.many, search.purpose) = (path.many, purpose);
     search.keeps_places |= purpose != Purpose::Read;
@@ -182,6 +183,17 @@ impl<'a, 's> Search<'a, 's> {
 
     pub fn valkey(&self) -> bool {
         self.dialect == Dialect::Valkey
+    }
+
+    /// Fails unless there is memory to collect `count` candidates for a match.
+    pub fn check_room(&self, count: usize) -> Result<(), Fault> {
+        const CANDIDATE_BYTES: usize = 128;
+        /// The process's reserve covers this many, so that a full node still filters.
+        const UNCHECKED_MAX: usize = 1 << 15;
+        match count <= UNCHECKED_MAX || count <= self.shared.room / CANDIDATE_BYTES {
+            true => Ok(()),
+            false => Err(Fault::NoMemory),
+        }
     }
 
     /// Charges `work` against the search's budget.
@@ -396,6 +408,7 @@ impl<'a, 's> Search<'a, 's> {
                 // A `start` past the last element selects no element itself, but strides still
                 // count from it.
                 let skipped = if start < len { 0 } else { stride - 1 };
+                self.check_room((last - first).max(0) as usize)?;
                 let chosen: Vec<_> = chosen.collect();
                 for (number, (_, element)) in chosen.into_iter().rev().skip(skipped).step_by(stride)
                 {

@@ -65,8 +65,8 @@ fn parse(engine: &Engine, call: &Call<'_>) -> Result<Request> {
     Ok(Request {
         dialect: chosen_dialect,
         distance,
-        included: words(engine, call.db, included),
-        excluded: words(engine, call.db, excluded),
+        included: words(engine, call, included),
+        excluded: words(engine, call, excluded),
     })
 }
 
@@ -85,14 +85,20 @@ fn misspelled(view: &View<'_>, call: &Call<'_>, request: Request) -> Result<Vec<
 }
 
 /// Returns the words of all the named dictionaries.
-fn words(engine: &Engine, db: u16, mut names: Vec<&[u8]>) -> Result<Vec<Vec<u8>>> {
+fn words(engine: &Engine, call: &Call<'_>, mut names: Vec<&[u8]>) -> Result<Vec<Vec<u8>>> {
+    /// The memory per word of this list, and of the set that the check builds from it.
+    const WORD_BYTES: usize = 192;
     names.sort_unstable();
     names.dedup();
-    let mut words = Vec::new();
+    let (mut words, mut bytes, room) = (Vec::new(), 0, call.room() / 2);
     for name in names {
         let before = words.len();
-        let listed = Definitions::of(engine, db).list(&Name::words(name));
-        words.extend(listed.map(|(word, _)| word.to_vec()));
+        let listed = Definitions::of(engine, call.db).list(&Name::words(name));
+        for (word, _) in listed {
+            bytes += 2 * word.len() + WORD_BYTES;
+            super::check_room(bytes, room)?;
+            words.push(word.to_vec());
+        }
         if words.len() == before {
             return Err(format!("Dict does not exist: {}", shown(name)));
         }

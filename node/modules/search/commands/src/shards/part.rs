@@ -80,11 +80,20 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let decides = is_owner && serving.owned.contains(0);
     let reads = matches!(note.task, Task::Read(_));
+    // The response to a read lists the keys that remain in a leaving slot.
+    let mut key_bytes = 0;
+    for (slot, _) in serving.leaving.iter().filter(|_| reads) {
+        engine.each_slot_key(call.db, *slot, usize::MAX, |it| {
+            key_bytes += 3 * it.len() + 64
+        });
+    }
+    let fits = call.check_room(key_bytes);
+    let listed_max = if reads && fits.is_ok() { usize::MAX } else { 0 };
     restrict(engine, call.db, &serving.owned, note.arriving);
     let has_slots = !serving.owned.is_empty();
-    let body = carry_out(engine, call, command, note.task, decides, has_slots);
+    let body = fits.and_then(|()| carry_out(engine, call, command, note.task, decides, has_slots));
     engine.finding.served = None;
-    let left = |slot| engine.slot_keys(call.db, slot, if reads { usize::MAX } else { 0 });
+    let left = |slot| engine.slot_keys(call.db, slot, listed_max);
     let leaving = serving.leaving.iter();
     let response = ShardResponse {
         leaving: leaving.map(|(it, to)| (*to, (*it, left(*it)))).collect(),

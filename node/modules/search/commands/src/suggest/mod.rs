@@ -122,7 +122,10 @@ fn sugget(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_null();
         return DONE;
     };
-    let mut found = complete::complete(list, prefix, options.fuzzy, options.count.unwrap_or(5));
+    const RESULT_BYTES: usize = 64;
+    let count = options.count.unwrap_or(5);
+    call.check_room(count.min(list.len()) * RESULT_BYTES)?;
+    let mut found = complete::complete(list, prefix, options.fuzzy, count);
     if let Some(&(best, _)) = found.first().filter(|it| options.trim && it.0 > 0.0) {
         found.retain(|it| it.0 >= best / 10.0);
     }
