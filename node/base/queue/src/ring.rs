@@ -108,6 +108,12 @@ impl<T> Producer<T> {
         Ok(())
     }
 
+    /// Returns the number of values that the consumer has yet to take.
+    pub fn pending(&self) -> usize {
+        self.put
+            .wrapping_sub(self.ring.taken.0.load(Ordering::Acquire))
+    }
+
     /// Returns a lower bound on the free capacity. It is 0 only if the queue is full.
     #[inline]
     pub fn room(&mut self) -> usize {

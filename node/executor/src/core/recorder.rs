@@ -5,8 +5,10 @@
 //! are appended as one entry.
 
 use super::Core;
+use super::host::Host;
 use crate::connection::forwarded_client::Ticket;
 use crate::connection::forwarded_client::{LinkId, Recording, Session};
+use crate::connection::load::SMALL_BYTES;
 use crate::connection::side::Side;
 use crate::connection::{ConnId, Connection, State};
 use crate::journal::JournalPos;
@@ -16,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum size of a session's replies that are neither acknowledged nor logged.
 pub(crate) const KEPT_BYTES_MAX: usize = 4 << 20;
+/// Copies of large replies leave this much memory free, so that they cause no client to be closed.
+const SPARED_BYTES: u64 = 16 << 20;
 /// Maximum size of the receipts in one entry.
 const ENTRY_BYTES_MAX: usize = 8 << 20;
 /// Pending changes of this size end the current entry. On a shard without writes, optional changes
@@ -139,7 +143,7 @@ impl Recorder {
 }
 
 /// Copies the reply that a forwarded client's current command has written since `start`.
-pub(super) fn keep_reply(c: &mut Connection, start: usize) {
+pub(super) fn keep_reply(c: &mut Connection, start: usize, host: &dyn Host) {
     let Some(Side::ForwardedClient(client)) = c.forwarding.as_deref_mut() else {
         return;
     };
@@ -156,7 +160,13 @@ pub(super) fn keep_reply(c: &mut Connection, start: usize) {
         &std::mem::take(&mut recording.published),
     );
     let reply = &c.out.buf[start..];
-    if kept.size() + size + published.len() > KEPT_BYTES_MAX {
+    let total = kept.size() + size + published.len();
+    // The reply is copied once, into a buffer that may double.
+    let lacks_room = || match size > SMALL_BYTES {
+        true => host.memory_room() < SPARED_BYTES + 3 * total as u64,
+        false => total > SMALL_BYTES && host.memory_margin() == 0,
+    };
+    if total > KEPT_BYTES_MAX || lacks_room() {
         kept.restart(client.begun);
     } else if size == reply.len() {
         kept.push(command, Receipt { reply, published });
@@ -248,7 +258,7 @@ impl Core {
                 && matches!(Skip::default().on_bytes(reply), Ok((_, true)))
         };
         if c.in_turn.is_none() && c.out.buf.get(start..).is_some_and(is_whole) {
-            keep_reply(c, start);
+            keep_reply(c, start, &*self.host);
             if let Some(client) = c.forwarded_client_mut()
                 && let Some(recording) = &mut client.recording
             {

@@ -180,7 +180,7 @@ impl Core {
             return;
         };
         if c.forwarding.is_some() {
-            super::recorder::keep_reply(c, start);
+            super::recorder::keep_reply(c, start, &*self.host);
         }
         c.out.hold(start, needs, kind, now, round);
         if self.budget.is_exhausted() {

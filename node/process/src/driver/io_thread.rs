@@ -430,8 +430,15 @@ impl IoThread {
     fn read_all(&mut self) {
         let mut list = std::mem::take(&mut self.ready);
         for (i, index) in list.iter().enumerate() {
-            if !self.unsent.is_empty() {
+            // The executor can execute or refuse only the input that it has taken.
+            let is_ahead =
+                holdfast_os::memory::margin() == 0 && self.to_executor.pending() >= WAKE_EVERY;
+            if is_ahead || !self.unsent.is_empty() {
                 self.ready.extend_from_slice(&list[i..]);
+                if is_ahead {
+                    self.wake_executor();
+                    std::thread::sleep(FULL_PAUSE);
+                }
                 return;
             }
             self.read(*index);

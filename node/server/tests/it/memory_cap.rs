@@ -482,7 +482,7 @@ fn a_full_node_removes_renames_and_expires_large_values() {
             client.info("commandstats", "cmdstat_get").is_some()
         });
         for (command, reply) in commands {
-            assert_eq!(client.ask(command), reply, "{command}");
+            assert_eq!(words(&client.run(command)), reply, "{command}");
         }
     }
 }

@@ -235,7 +235,10 @@ fn add(engine: &mut Engine, call: &mut Call<'_>, mut options: AddOptions) -> Cmd
             && bytes > 0
             && !zset.is_empty()
         {
-            call.check_room(it.members.growth_bytes(scores.len()))?;
+            let fits = call.check_room(it.members.growth_bytes(scores.len()));
+            if fits.is_err() && members.clone().any(|m| zset.score(m).is_none()) {
+                fits?;
+            }
         }
         zset.prepare(scores.len(), longest, &limits);
         let is_bulk = zset.is_empty() && zset.is_packed() && scores.len() >= BULK_MEMBERS_MIN;

@@ -82,7 +82,7 @@ fn dropping_many_subscriptions_at_once_stops_no_node() {
     let other = cluster.nodes().find(|it| *it != node).expect("a node");
     let mut other = cluster.client(other);
     cluster.wait("the other node to forget the channels", |_| {
-        other.ask("PUBSUB CHANNELS *:99").len() < 1000
+        words(&other.run("PUBSUB CHANNELS *:99")).len() < 1000
     });
     assert_eq!(admin.ask("INCR n"), "1");
 }
@@ -105,4 +105,24 @@ fn pushes_that_one_script_causes_stop_no_node() {
         send(&mut client, &[&script], 6000).expect(listen);
         assert_eq!(client.ask("STRLEN 0"), "1000000");
     }
+}
+
+#[test]
+fn io_threads_do_not_read_ahead_of_a_full_node() {
+    let mut cluster = Cluster::steady();
+    let threads = ["io-threads 3", "io-threads-always-active yes"];
+    let node = cluster.add_node(&[&crate::following::PLAIN[..], &threads].concat());
+    cluster.start(node);
+    limit(&mut cluster, node);
+    let mut admin = cluster.client(node);
+    fill(&mut admin, 0);
+    let mut clients = Vec::from_iter((0..400).map(|_| cluster.client(node)));
+    clients.iter_mut().for_each(|it| drop(it.run("PING")));
+    admin.socket().write_all(b"DEBUG SLEEP 1\n").expect("sent");
+    let command = expand(&format!("SET k {}", "x".repeat(100_000)), 0);
+    // Each client is either refused or closed.
+    clients.retain_mut(|it| it.socket().write_all(&command).is_ok());
+    clients.iter_mut().for_each(|it| drop(it.receive()));
+    admin.receive().expect("the node runs");
+    assert_eq!(admin.ask("STRLEN 0"), "1000000");
 }
