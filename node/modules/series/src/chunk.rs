@@ -198,10 +198,11 @@ impl Chunk {
     pub fn insert(&mut self, sample: Sample) -> bool {
         match self {
             Chunk::Packed(packed) => {
-                let rest = packed.split_off(sample.time);
-                let is_new = rest.first().is_none_or(|it| it.time != sample.time);
+                let copy = packed.clone();
+                let rest = packed.split_off(&copy, sample.time);
+                let is_new = rest.clone().next().is_none_or(|it| it.time != sample.time);
                 packed.push_growing(sample);
-                let behind = rest.into_iter().filter(|it| it.time != sample.time);
+                let behind = rest.filter(|it| it.time != sample.time);
                 behind.for_each(|it| packed.push_growing(it));
                 is_new
             }
@@ -227,7 +228,8 @@ impl Chunk {
         let before = self.len();
         match self {
             Chunk::Packed(packed) => {
-                let rest = packed.split_off(from).into_iter();
+                let copy = packed.clone();
+                let rest = packed.split_off(&copy, from);
                 let kept = rest.filter(|it| it.time > to);
                 kept.for_each(|it| packed.push_growing(it));
             }
@@ -246,7 +248,8 @@ impl Chunk {
             Chunk::Packed(packed) => {
                 let middle = packed.iter().nth(keep).map_or(u64::MAX, |it| it.time);
                 let mut second = Packed::new(size);
-                let rest = packed.split_off(middle).into_iter();
+                let copy = packed.clone();
+                let rest = packed.split_off(&copy, middle);
                 rest.for_each(|it| second.push_growing(it));
                 packed.trim();
                 second.trim();

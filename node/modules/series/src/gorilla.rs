@@ -211,21 +211,19 @@ impl Packed {
         }
     }
 
-    /// Keeps the samples before `time`, and returns the rest.
-    pub fn split_off(&mut self, time: u64) -> Vec<Sample> {
-        let mut iter = self.iter();
-        let mut before = (iter.at, iter.state, iter.left);
-        while let Some(sample) = iter.next() {
-            if sample.time >= time {
-                let mut rest = vec![sample];
-                rest.extend(iter);
-                let (at, state, left) = before;
-                self.cut(at, state, self.count - left);
-                return rest;
+    /// Keeps the samples before `time`, and returns the rest from `copy`, a clone of this chunk.
+    /// Decoding it at once could take 64 times the chunk's memory.
+    pub fn split_off<'a>(&mut self, copy: &'a Packed, time: u64) -> Iter<'a> {
+        let mut iter = copy.iter();
+        loop {
+            let rest = iter.clone();
+            match iter.next() {
+                Some(sample) if sample.time < time => continue,
+                Some(_) => self.cut(rest.at, rest.state, copy.count - rest.left),
+                None => {}
             }
-            before = (iter.at, iter.state, iter.left);
+            return rest;
         }
-        Vec::new()
     }
 
     fn cut(&mut self, len: usize, state: State, count: u32) {

@@ -68,7 +68,7 @@ impl Series {
         let mut series = Series::new(name, settings);
         let mut last = None;
         let is_next = |it: Sample| last.replace(it.time) < Some(it.time);
-        let is_ordered = chunks.iter().flat_map(Chunk::iter).all(is_next);
+        let is_ordered = chunks.iter().flat_map(|it| it.iter()).all(is_next);
         if is_ordered {
             chunks.into_iter().for_each(|chunk| series.append(chunk));
             return Some(series);
@@ -76,7 +76,7 @@ impl Series {
         if chunks.iter().map(Chunk::len).sum::<usize>() > UNORDERED_MAX {
             return None;
         }
-        let mut samples: Vec<_> = chunks.iter().flat_map(Chunk::iter).collect();
+        let mut samples: Vec<_> = chunks.iter().flat_map(|it| it.iter()).collect();
         samples.sort_by_key(|sample| sample.time);
         // For duplicate timestamps, the last sample wins.
         samples.dedup_by(|next, kept| {
@@ -277,17 +277,8 @@ impl Series {
     /// removed yet.
     pub fn len_too_old(&self) -> usize {
         let oldest = self.oldest();
-        let mut samples = Vec::new();
-        let mut count = 0;
-        for chunk in &self.chunks {
-            if chunk.first().is_none_or(|first| first.time >= oldest) {
-                break;
-            }
-            samples.clear();
-            chunk.read(0, oldest.saturating_sub(1), &mut samples);
-            count += samples.len();
-        }
-        count
+        let all = self.chunks.iter().flat_map(|it| it.iter());
+        all.take_while(|it| it.time < oldest).count()
     }
 
     /// Returns the memory usage as RedisTimeSeries reports it for a series with `rules` rules.
@@ -391,14 +382,9 @@ impl Content for Series {
             digest.mix(&rule.to);
             digest.mix(format!("{:?}", (rule.start, &rule.fold)).as_bytes());
         }
-        let mut samples = Vec::new();
-        for chunk in &self.chunks {
-            samples.clear();
-            chunk.read(0, u64::MAX, &mut samples);
-            for sample in &samples {
-                digest.mix(&sample.time.to_le_bytes());
-                digest.mix(&sample.value.to_bits().to_le_bytes());
-            }
+        for sample in self.chunks.iter().flat_map(|it| it.iter()) {
+            digest.mix(&sample.time.to_le_bytes());
+            digest.mix(&sample.value.to_bits().to_le_bytes());
         }
     }
 }

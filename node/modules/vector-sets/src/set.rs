@@ -213,7 +213,7 @@ impl VectorSet {
         if self.take(name).is_none() {
             return false;
         }
-        if self.len() <= COMPACTED_MAX && self.indexes.len() > 4 * self.len() + 16 {
+        if self.may_compact() && self.indexes.len() > 4 * self.len() + 16 {
             *self = self.compacted().expect("nodes of an equal graph");
         }
         true
@@ -234,9 +234,15 @@ impl VectorSet {
         Some(element)
     }
 
+    /// Returns whether the vectors are few enough to be copied, which a replica cannot refuse.
+    fn may_compact(&self) -> bool {
+        const COMPONENTS_MAX: usize = 1 << 20;
+        self.len() <= COMPACTED_MAX && self.len() * self.coding.dims <= COMPONENTS_MAX
+    }
+
     /// Moves the elements into a new set whose node ids have no gaps.
     fn compacted(&mut self) -> Result<VectorSet, &'static str> {
-        let mut new = VectorSet::new(self.coding, self.m, self.projection.clone());
+        let mut new = VectorSet::new(self.coding, self.m, self.projection.take());
         new.insertions = self.insertions;
         for index in 0..self.len() {
             let attributes = std::mem::take(&mut self.elements[index].attributes);

@@ -532,11 +532,14 @@ impl HashValue {
 
     /// Removes all expired fields and returns their number.
     pub(crate) fn drop_expired(&mut self, now_ms: u64) -> usize {
-        let gone = self.expired(now_ms);
-        for field in &gone {
-            self.remove(field, ALL_FIELDS);
+        /// Limits the names that are copied at a time.
+        const BATCH: usize = 1024;
+        let before = self.len();
+        while !self.take_expired(now_ms, BATCH).is_empty() {}
+        for field in self.expired(now_ms) {
+            self.remove(&field, ALL_FIELDS);
         }
-        gone.len()
+        before - self.len()
     }
 
     /// Returns `true` if any field has an expiry, even one that has passed.

@@ -1,6 +1,6 @@
 //! Tracks the keys that an index must reindex: changed keys, and hashes with expiring fields.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 pub(crate) type Key = Arc<[u8]>;
@@ -54,7 +54,8 @@ impl Pending {
 #[derive(Default)]
 pub(crate) struct Expiring {
     by_time: BTreeSet<(u64, Key)>,
-    by_key: HashMap<Key, u64>,
+    /// A hash table would double in one step, which a replica cannot refuse.
+    by_key: BTreeMap<Key, u64>,
 }
 
 impl Expiring {

@@ -271,6 +271,8 @@ impl<'a> Request<'a> {
             false,
         );
         let by_vector = options.find(view, &query, wanted, deadline)?;
+        let hits = by_text.hits.len() + by_vector.hits.len();
+        crate::query::check_room(FUSED_BYTES * hits, view.room())?;
         let similarity = |doc: DocId| match (by_vector.distance(doc, at)?, metric) {
             (distance, Metric::L2) => Some((doc, 1.0 / (1.0 + distance))),
             (distance, _) => Some((doc, 1.0 - distance / 2.0)),
@@ -286,6 +288,8 @@ impl<'a> Request<'a> {
     }
 }
 
+/// The memory that fusing takes per hit.
+const FUSED_BYTES: usize = 256;
 const VECTOR_PARAM: &str = "hybrid_vector_";
 const DISTANCE: &str = "hybrid_distance_";
 
@@ -448,11 +452,13 @@ pub(crate) fn merge_rankings(
 ) -> Result<()> {
     let request = Request::parse(words)?;
     let (mut schema, mut rankings, mut rows) = (&[][..], [Vec::new(), Vec::new()], BTreeMap::new());
+    let mut room = call.room();
     for body in bodies {
         let from = &mut Reader::new(body);
         schema = from.bytes()?;
         for ranking in &mut rankings {
-            for (key, score, row) in from.list(|it| Ok((it.bytes()?, it.float()?, it.bytes()?)))? {
+            for _ in 0..from.count_within(2 * FUSED_BYTES, &mut room)? {
+                let (key, score, row) = (from.bytes()?, from.float()?, from.bytes()?);
                 ranking.push((key, score));
                 rows.insert(key, row);
             }
@@ -473,6 +479,7 @@ pub(crate) fn merge_rankings(
     let rows = Rows {
         rows: fused.iter().map(|it| rows[it.0]).collect(),
         computed: Some(&value),
+        memory: engine.derived_memory(),
         deadline: request.options.deadline_by(&settings, scope),
     };
     let output = rows.run(plan, crate::query::bytes_allowed(engine, call), call.rng)?;

@@ -3,6 +3,7 @@
 //! shard sends only its top documents.
 
 use holdfast_aggregate::{Budget, Documents, Output, Plan, Result, Run, Source, Text, Value};
+use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::task::Scope;
 use holdfast_engine::{Call, Rng};
 use holdfast_index::Schema;
@@ -70,6 +71,7 @@ pub(super) struct Rows<'a> {
     /// Values computed on the coordinating node. If `None`, computed values are read from the rows.
     pub computed: Option<&'a dyn Fn(usize, usize) -> Option<Value>>,
     pub deadline: Deadline<'a>,
+    pub memory: MemoryGauge,
 }
 
 impl Rows<'_> {
@@ -84,7 +86,7 @@ impl Rows<'_> {
             rng,
         };
         let bytes_max = reply_bytes_max.min(QUERY_BYTES_MAX);
-        let mut run = Run::new(plan, Budget::new(bytes_max));
+        let mut run = Run::new(plan, Budget::new(bytes_max).within(self.memory.0));
         for at in 0..self.rows.len() {
             if !run.wants_more() {
                 break;
@@ -230,7 +232,7 @@ struct Sent<'a> {
 }
 
 impl<'a> Sent<'a> {
-    fn read(body: &'a [u8], scope: &Scope<'_>) -> Result<Sent<'a>> {
+    fn read(body: &'a [u8], on_row: &mut dyn FnMut() -> Result<()>) -> Result<Sent<'a>> {
         let from = &mut Reader::new(body);
         let mut sent = Sent {
             index: from.bytes()?,
@@ -242,7 +244,7 @@ impl<'a> Sent<'a> {
             rows: Vec::new(),
         };
         sent.rows = from.list(|it| {
-            scope.tick();
+            on_row()?;
             let distance = sent.nearest.map_or(Ok(0.0), |_| it.float())?;
             Ok((distance, it.bytes()?))
         })?;
@@ -256,6 +258,7 @@ pub(crate) struct Merging<'a> {
     pub settings: &'a Settings,
     pub user: &'a [u8],
     pub reply_bytes_max: usize,
+    pub memory: MemoryGauge,
 }
 
 /// Runs the pipeline on the shards' rows. The call's arguments start at the query string. Writes
@@ -269,9 +272,17 @@ pub(crate) fn merge_rows(
     let (scope, settings) = (merging.scope, merging.settings);
     let request = Request::parse(call.argv)?;
     request.check_profile(profile)?;
-    let mut all = Sent::read(bodies.first().ok_or(UNREADABLE)?, scope)?;
+    /// The memory of a row in the lists below, which double. An empty row is sent as one byte.
+    const ROW_BYTES: usize = 64;
+    let (memory, mut bytes) = (merging.memory, 0);
+    let on_row = &mut || {
+        scope.tick();
+        bytes += ROW_BYTES;
+        crate::query::check_room(bytes, memory.room().max(holdfast_resp::UNCHECKED_BYTES))
+    };
+    let mut all = Sent::read(bodies.first().ok_or(UNREADABLE)?, on_row)?;
     for body in &bodies[1..] {
-        let sent = Sent::read(body, scope)?;
+        let sent = Sent::read(body, on_row)?;
         all.left_out = all.left_out.saturating_add(sent.left_out);
         all.rows.extend(sent.rows);
     }
@@ -290,6 +301,7 @@ pub(crate) fn merge_rows(
             .map(|it| it.1)
             .collect(),
         computed: None,
+        memory,
         deadline: request.options.deadline_by(settings, scope),
     };
     let mut output = rows.run(plan, merging.reply_bytes_max, call.rng)?;

@@ -82,19 +82,20 @@ pub(crate) fn merge_hits(
 ) -> Result<()> {
     let request = Request::parse(words)?;
     let (mut format, mut nearest) = (Format::First, None);
-    let (mut total, mut hits) = (0_usize, Vec::new());
+    let (mut total, mut hits, mut room) = (0_usize, Vec::new(), call.room());
     for body in bodies {
         let from = &mut Reader::new(body);
         (format, nearest) = (from.format()?, from.option(Reader::count)?);
         total = total.saturating_add(from.count()?);
-        hits.extend(from.list(|it| {
-            Ok(Hit {
-                distance: it.float()?,
-                score: it.float()?,
-                sorted_by: it.option(Reader::value)?,
-                reply: it.bytes()?,
-            })
-        })?);
+        // The list doubles, and sorting copies half of it.
+        for _ in 0..from.count_within(4 * size_of::<Hit<'_>>(), &mut room)? {
+            hits.push(Hit {
+                distance: from.float()?,
+                score: from.float()?,
+                sorted_by: from.option(Reader::value)?,
+                reply: from.bytes()?,
+            });
+        }
     }
     if let Some(nearest) = nearest {
         hits.sort_by(|a, b| a.distance.total_cmp(&b.distance));

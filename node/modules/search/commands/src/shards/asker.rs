@@ -342,6 +342,12 @@ impl Coordinator {
             (words, profile) = (rest, Profile::since(clock, self.began_ns));
         }
         profile.warning = missing;
+        if matches!(class, Class::Tags | Class::Spellcheck) {
+            /// Short words take this many times their encoded size.
+            const EXPANSION: usize = 12;
+            let bytes: usize = bodies.iter().map(|it| it.len()).sum();
+            query::check_room(EXPANSION * bytes, call.room())?;
+        }
         match class {
             Class::Search => query::parts::merge_hits(call, words, &bodies, &mut profile),
             Class::Spellcheck => query::parts::merge_misspelled(call, &bodies),

@@ -1,6 +1,7 @@
 //! Tests of well-formed messages with values that no shard sends.
 
 use holdfast_aggregate::Result;
+use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::task::Scope;
 use holdfast_engine::{Call, Effects, Engine, EngineConfig, Mode, Rng};
 use holdfast_index::Schema;
@@ -55,9 +56,9 @@ fn deeply_nested_info_is_rejected() {
 }
 
 #[test]
-fn a_total_that_overflows_is_rejected() {
+fn a_total_that_overflows_or_does_not_fit_is_rejected() {
     let engine = Engine::new(EngineConfig::default(), Box::new(DumpCodec::default()));
-    let merge = |left_out| {
+    let merge = |left_out, rows| {
         let mut out = Writer::default();
         out.bytes(b"index");
         out.bytes(&body_of(&Schema::parse(&["SCHEMA", "t", "TEXT"]).unwrap()));
@@ -65,16 +66,18 @@ fn a_total_that_overflows_is_rejected() {
         out.format(Format::First);
         out.option(None, Writer::count);
         out.count(left_out);
-        out.count(1); // Rows
-        out.bytes(b"");
+        out.count(rows);
+        (0..rows).for_each(|_| out.bytes(b""));
         let merging = Merging {
             scope: &Scope::at_once(&engine),
             settings: &Settings::default(),
             user: b"",
             reply_bytes_max: 1 << 20,
+            memory: MemoryGauge(Some(|| 0)),
         };
         with_call(|call| merge_rows(merging, call, &[&out.0], &mut Profile::default()).map(drop))
     };
-    assert_eq!(merge(1), Ok(()));
-    assert_eq!(merge(usize::MAX), Err(UNREADABLE.into()));
+    assert_eq!(merge(1, 1), Ok(()));
+    assert!(merge(1, 20_000).is_err_and(|it| it.contains("OOM")));
+    assert_eq!(merge(usize::MAX, 1), Err(UNREADABLE.into()));
 }

@@ -165,6 +165,14 @@ impl<'a> Reader<'a> {
 
     /// Reads a list. Each item must consume at least one byte, so that a corrupt count cannot cause
     /// an unbounded loop.
+    /// Reads the length of a list, and deducts the memory of its decoded items from `room`.
+    pub fn count_within(&mut self, item_bytes: usize, room: &mut usize) -> Result<usize> {
+        let count = self.count()?;
+        crate::query::check_room(count.saturating_mul(item_bytes), *room)?;
+        *room -= count * item_bytes;
+        Ok(count)
+    }
+
     pub fn list<T>(&mut self, mut each: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         (0..self.count()?).map(|_| each(self)).collect()
     }

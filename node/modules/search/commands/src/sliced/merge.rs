@@ -90,7 +90,7 @@ impl Running {
             mut profile,
             bytes,
         } = input;
-        let user = engine.finding.user.clone();
+        let (user, memory) = (engine.finding.user.clone(), engine.derived_memory());
         let task = Task::new(stack, engine.finding.clock, move |scope: &Scope<'_>| {
             let bodies: Vec<&[u8]> = responses.iter().map(|it| &it.body[..]).collect();
             let merging = Merging {
@@ -98,6 +98,7 @@ impl Running {
                 settings: &settings,
                 user: &user,
                 reply_bytes_max,
+                memory,
             };
             let (reply, cursor) = call.run(|call| merge_rows(merging, call, &bodies, &mut profile));
             (cursor.map(|it| (reply, it)), profile)

@@ -245,7 +245,17 @@ impl<'a> Run<'a> {
 
     /// Allocates a set for about `expected` insertions. Returns `None` if the search has failed.
     fn set(&mut self, expected: usize, combine: Combine) -> Option<Set> {
-        let set = Set::new(expected, self.index.docs.ids().end(), combine);
+        let end = self.index.docs.ids().end();
+        // A set with a sixteenth of all documents has a score for each of them.
+        let scores = if combine == Combine::Ignore {
+            0
+        } else {
+            end.min(expected.saturating_mul(16))
+        };
+        if !self.may_double(size_of::<f64>() * scores / 2) {
+            return None;
+        }
+        let set = Set::new(expected, end, combine);
         (self.spend(expected) && self.reserve(set.memory())).then_some(set)
     }
 

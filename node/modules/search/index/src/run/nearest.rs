@@ -28,6 +28,8 @@ const STEP_IN_CODES: usize = 16;
 
 /// Number of documents sampled to estimate a filter's selectivity.
 const SAMPLE: usize = 128;
+/// The memory that a search of the graph takes per candidate.
+const CANDIDATE_BYTES: usize = 32;
 
 /// If a filter accepts at least this many sampled documents, it can be evaluated during the graph
 /// search instead of enumerating its matches first.
@@ -93,19 +95,23 @@ impl<'a> Run<'a> {
         }))
     }
 
+    /// Passes the distance of each document to `visit`, which returns the size of its results.
     fn measure(
         &mut self,
         quest: &VectorSearch<'_>,
         docs: impl IntoIterator<Item = u32>,
-        mut visit: impl FnMut(u32, f64),
+        mut visit: impl FnMut(u32, f64) -> usize,
     ) {
         let steps = 1 + quest.vectors.options.dims / 32;
         let (index, hashes) = (self.index, self.search.hashes);
-        for doc in docs.into_iter().take_while(|_| self.spend(steps)) {
+        for doc in docs {
+            if !self.spend(steps) {
+                break;
+            }
             let to_target = |vector: &[u8]| quest.target.distance(vector);
             let in_key = || hashes?.measure(index.docs.name(doc), quest.path, &to_target);
             if let Some(distance) = quest.vectors.distance(&quest.target, doc, in_key) {
-                visit(doc, distance);
+                self.may_double(visit(doc, distance));
             }
         }
     }
@@ -116,8 +122,10 @@ impl<'a> Run<'a> {
             return Ok(Node::nothing());
         };
         let mut found = Distances::new();
-        let mut keep =
-            |doc, distance| found.extend((distance <= radius).then_some((doc, distance)));
+        let mut keep = |doc, distance| {
+            found.extend((distance <= radius).then_some((doc, distance)));
+            size_of_val(&found[..])
+        };
         match self.surrounding(&quest, radius) {
             Some(docs) => self.measure(&quest, docs, &mut keep),
             None => self.measure(&quest, quest.vectors.docs().iter(0), &mut keep),
@@ -140,6 +148,7 @@ impl<'a> Run<'a> {
         let accept = self.polling(|_| true);
         while !quest.is_scan_quicker(quest.vectors.len() / 2, walk, STEP_IN_VECTORS)
             && self.spend(walk.width * 64)
+            && self.may_double(CANDIDATE_BYTES * walk.width.min(quest.vectors.len()))
         {
             let docs =
                 quest
@@ -147,7 +156,8 @@ impl<'a> Run<'a> {
                     .candidates(&mut self.scratch.graph, &quest.target, walk, &accept)?;
             let mut beyond = 0;
             self.measure(quest, docs.iter().copied(), |_, distance| {
-                beyond += usize::from(distance > outside)
+                beyond += usize::from(distance > outside);
+                0
             });
             if beyond * 4 >= docs.len() {
                 return Some(docs);
@@ -190,6 +200,7 @@ impl<'a> Run<'a> {
             if found.len() >= count * 2 + 256 {
                 trim(&mut found);
             }
+            size_of_val(&found[..])
         };
         match self.propose(&quest, count, filter)? {
             Some(docs) => self.measure(&quest, docs, keep),
@@ -248,12 +259,18 @@ impl<'a> Run<'a> {
             }
         }
         let mut matches = Vec::new();
-        self.each_match(&mut filter, |_, _, doc| matches.push(doc));
+        self.each_match(&mut filter, |run, _, doc| {
+            if run.may_double(size_of::<u32>() * matches.len()) {
+                matches.push(doc);
+            }
+        });
         if quest.is_exact(matches.len()) {
             return Ok(Some(matches));
         }
         if quest.is_scan_quicker(matches.len(), walk, STEP_IN_CODES) {
             self.spend(matches.len());
+            self.may_double(CANDIDATE_BYTES * walk.count.min(matches.len()));
+            self.outcome()?;
             let scratch = &mut self.scratch.graph;
             let near = (quest.vectors).shortlist(scratch, &quest.target, walk.count, &matches);
             // Documents with several vectors can crowd others out of the shortlist.
@@ -287,7 +304,9 @@ impl<'a> Run<'a> {
     ) -> Option<Vec<u32>> {
         let mut walk = quest.walk(count);
         let accept = self.polling(accept);
-        while self.spend(walk.width * 64) {
+        while self.spend(walk.width * 64)
+            && self.may_double(CANDIDATE_BYTES * walk.width.min(quest.vectors.len()))
+        {
             let docs =
                 quest
                     .vectors
