@@ -152,8 +152,12 @@ impl Forwarding {
     }
 
     /// Returns an upper bound for the number of links that copy a message.
-    pub(crate) fn message_links(&self) -> usize {
-        self.ports.len()
+    pub(crate) fn message_links(&self, channel: &[u8], sharded: bool) -> usize {
+        let proxies = self.peers.proxies.counts();
+        self.peers.nodes.len()
+            + proxies
+                .filter(|it| it.receivers(channel, sharded) > 0)
+                .count()
     }
 
     /// Records in the core whether other nodes want events.

@@ -9,7 +9,7 @@ use crate::connection::ConnId;
 use crate::core::Core;
 use crate::core::host::Host;
 use crate::table::{Entry, Special};
-use holdfast_engine::Flags;
+use holdfast_engine::{Flags, Group};
 use holdfast_resp::{Memory, UNCHECKED_BYTES};
 use smallvec::SmallVec;
 
@@ -70,7 +70,7 @@ pub(crate) fn refuses(core: &Core, id: ConnId, entry: &Entry) -> bool {
         Special::Exec => is_short(core) && is_any_queued(core, id, |it| needs_memory(core, it)),
         _ if entry.may_grow => is_short(core),
         // Messages pile up for a stalled node or proxy. Data alone leaves some margin for them.
-        _ => publishes(entry) && core.host.memory_margin() == 0,
+        _ => (publishes(entry) || decompresses(core, entry)) && core.host.memory_margin() == 0,
     }
 }
 
@@ -110,5 +110,16 @@ pub(crate) fn stops_script(core: &Core, entry: &Entry) -> bool {
 /// Deletions need memory only for their effects.
 #[inline]
 fn needs_memory(core: &Core, entry: &Entry) -> bool {
-    entry.may_grow || entry.spec.flags.has(Flags::WRITE) && core.fx.bytes().len() > UNCHECKED_BYTES
+    entry.may_grow
+        || entry.spec.flags.has(Flags::WRITE) && core.fx.bytes().len() > UNCHECKED_BYTES
+        || decompresses(core, entry) && core.host.memory_margin() == 0
+}
+
+/// Removing elements from a compressed list decompresses its new end, which can take more memory
+/// than the removal frees.
+#[inline]
+fn decompresses(core: &Core, entry: &Entry) -> bool {
+    matches!(entry.spec.group, Group::List)
+        && entry.spec.flags.has(Flags::WRITE)
+        && core.engine.config().limits.list_compress_depth > 0
 }

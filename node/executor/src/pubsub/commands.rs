@@ -108,7 +108,7 @@ fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
     let len = argv[1].len() + argv[2].len();
     let needed = || {
         let unsent = ex.forwarding.unsent_bytes(ex.pubsub.outgoing.bytes);
-        let copies = LOGGED_COPIES + ex.forwarding.message_links();
+        let copies = LOGGED_COPIES + ex.forwarding.message_links(argv[1], sharded);
         copies * len + 2 * (ex.core.fx.bytes().len() + unsent)
     };
     if (LOGGED_COPIES * len > UNCHECKED_BYTES || id == ConnId::SCRIPT)

@@ -502,6 +502,17 @@ fn every_kind_of_growth_stops_at_the_margin() {
 }
 
 #[test]
+fn only_pops_from_compressed_lists_stop_at_the_margin() {
+    for (depth, reply) in [("0", "$1\na\n"), ("1", "-OOM ")] {
+        let mut t = Test::with(false, &[("list-compress-depth", depth)]);
+        ask(&mut t, "RPUSH k a b");
+        t.ex.core.host = Box::new(Overdrawn(AtomicU64::new(32)));
+        assert!(ask(&mut t, "LPOP k").starts_with(reply), "{depth}");
+        assert_eq!(ask(&mut t, "DEL k"), ":1\n");
+    }
+}
+
+#[test]
 fn transaction_stops_growing_at_the_margin() {
     let mut t = Test::new(false);
     let id = run(&mut t, &format!("MULTI\n{}", "INCR n\n".repeat(40)));

@@ -163,8 +163,6 @@ impl<'a> Reader<'a> {
         Ok(self.rest.split_off(..len).ok_or(UNREADABLE)?)
     }
 
-    /// Reads a list. Each item must consume at least one byte, so that a corrupt count cannot cause
-    /// an unbounded loop.
     /// Reads the length of a list, and deducts the memory of its decoded items from `room`.
     pub fn count_within(&mut self, item_bytes: usize, room: &mut usize) -> Result<usize> {
         let count = self.count()?;
@@ -173,6 +171,8 @@ impl<'a> Reader<'a> {
         Ok(count)
     }
 
+    /// Reads a list. Each item must consume at least one byte, so that a corrupt count cannot cause
+    /// an unbounded loop.
     pub fn list<T>(&mut self, mut each: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         (0..self.count()?).map(|_| each(self)).collect()
     }
