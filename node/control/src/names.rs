@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Each lookup occupies a thread of the pool that also performs disk I/O.
-const LOOKUPS_MAX: usize = 16;
+/// Half of the process's limit, so that the names of peers can still be resolved.
+const LOOKUPS_MAX: usize = 8;
 /// Allows for one retry by the system's resolver, whose default timeout is five seconds.
 const TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Returns no addresses if the name does not resolve.
 #[cfg(not(madsim))]
 pub(crate) async fn addresses_of(host: &str) -> Vec<IpAddr> {
-    let found = tokio::net::lookup_host((host, 0)).await;
+    let found = holdfast_net::names::lookup_host((host, 0)).await;
     found.map_or_else(|_| Vec::new(), |all| all.map(|it| it.ip()).collect())
 }
 

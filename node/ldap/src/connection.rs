@@ -73,7 +73,9 @@ impl Connection {
     }
 
     pub async fn open(address: &Address, tls: Option<&TlsConnector>) -> io::Result<Connection> {
-        let socket = TcpStream::connect((&*address.host.to_str(), address.port)).await?;
+        let places =
+            Vec::from_iter(tokio::net::lookup_host((&*address.host.to_str(), address.port)).await?);
+        let socket = holdfast_net::names::connect_any(&places, TcpStream::connect).await?;
         socket.set_nodelay(true)?;
         let mut this = Connection::new(Box::new(socket));
         if address.transport == Transport::StartTls {

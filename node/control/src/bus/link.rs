@@ -9,6 +9,8 @@ use holdfast_executor::mailbox::Charge;
 use holdfast_ids::NodeId;
 #[cfg(not(madsim))]
 use holdfast_net::listen::{BACKLOG, listen_tcp};
+#[cfg(not(madsim))]
+use holdfast_net::names::lookup_host;
 use holdfast_net::tls::peer::set_low_latency;
 use holdfast_net::tls::{Link, Tls};
 use holdfast_raft_log::node_channel::{NodeFailure, Service};
@@ -20,8 +22,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-#[cfg(not(madsim))]
-use tokio::net::lookup_host;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;

@@ -3,6 +3,8 @@
 #[cfg(not(madsim))]
 use super::HANDSHAKE_LIMIT;
 use super::{Link, Tls};
+#[cfg(not(madsim))]
+use crate::names::{connect_any, lookup_host};
 use holdfast_raft_log::{Duplex, Transport};
 use std::fmt;
 use std::io;
@@ -11,18 +13,14 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 #[cfg(not(madsim))]
-use tokio::net::{TcpSocket, lookup_host};
+use tokio::net::TcpSocket;
+use tokio::net::TcpStream;
 
 #[cfg(madsim)]
 type Socket = holdfast_raft_log::connection_faults::FaultyStream;
 #[cfg(not(madsim))]
 type Socket = TcpStream;
-
-/// How long an address may be silent before the next one is tried as well.
-#[cfg(not(madsim))]
-const STAGGER: std::time::Duration = std::time::Duration::from_millis(250);
 
 /// Tunes a connection between nodes for latency by setting `TCP_NODELAY`.
 pub fn set_low_latency(stream: &TcpStream) {
@@ -94,25 +92,11 @@ impl Tls {
     /// Fails if no address is reachable.
     pub async fn reach_any(&self, places: &[SocketAddr]) -> io::Result<TcpStream> {
         let source = self.source();
-        let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        if let [only] = places {
-            return connect_from(source.as_deref(), *only).await;
-        }
-        let (mut untried, mut attempts) = (places.iter().copied(), tokio::task::JoinSet::new());
-        loop {
-            if let Some(to) = untried.next() {
-                let source = source.clone();
-                attempts.spawn(async move { connect_from(source.as_deref(), to).await });
-            }
-            match tokio::time::timeout(STAGGER, attempts.join_next()).await {
-                Ok(Some(ended)) => match ended? {
-                    Ok(stream) => return Ok(stream),
-                    Err(error) => failed = error,
-                },
-                Ok(None) => return Err(failed),
-                Err(_) => {}
-            }
-        }
+        let connect = move |to| {
+            let source = source.clone();
+            async move { connect_from(source.as_deref(), to).await }
+        };
+        connect_any(places, connect).await
     }
 
     /// Tests the TLS port of another node, with the certificates that links would use.

@@ -163,7 +163,7 @@ async fn probe(
     view: Option<&SharedView>,
 ) -> Result<NodeReport, String> {
     let (host, port) = split_address(address).ok_or("invalid address")?;
-    let resolved = tokio::net::lookup_host((host, port)).await;
+    let resolved = holdfast_net::names::lookup_host((host, port)).await;
     let resolved = resolved.ok().and_then(|mut it| it.next());
     *ip = resolved.ok_or("unknown host")?.ip().to_string();
     let tunnel = match &auth.tunnel {
