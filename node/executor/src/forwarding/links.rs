@@ -464,14 +464,20 @@ impl Forwarding {
 
     /// Schedules a flush for each forwarded client whose replies were waiting because its link was
     /// full, if that link has capacity again. Also tells the links how much memory is free.
-    pub fn wake_held_up(&mut self, core: &mut Core) {
+    /// Returns whether there was such a client.
+    pub fn wake_held_up(&mut self, core: &mut Core) -> bool {
+        let mut has_woken = false;
         let room = core.host.memory_room();
         for port in self.ports.values_mut() {
             port.memory_room = Some(room);
             if !port.held_up.is_empty() && port.reply_room(room) > 0 {
+                // The first client may already have had a part of its reply.
+                port.held_up.rotate_left(1);
+                has_woken = true;
                 port.held_up.drain(..).for_each(|id| core.mark_dirty(id));
             }
         }
+        has_woken
     }
 
     /// Dials the primary of a durable server before the link is needed.

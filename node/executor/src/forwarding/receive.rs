@@ -57,13 +57,21 @@ pub(crate) fn send_over_links(ex: &mut Executor) {
         ex.forwarding.advance_sentinel_grace(&mut ex.core);
     }
     (ex.core.observer).record_monitor_lines(ex.forwarding.is_monitored());
-    ex.forwarding.wake_held_up(&mut ex.core);
-    if ex.forwarding.forwarded_clients() > 0 {
-        let (dirty, conns) = (&mut ex.core.dirty, &mut ex.core.conns);
-        for id in dirty.take_some(conns, Connection::is_forwarded_client) {
-            if ex.forwarding.send_forwarded_client(&mut ex.core, id) {
-                drop_forwarded_client(ex, id);
-            }
+    let take_dirty = |ex: &mut Executor| match ex.forwarding.forwarded_clients() {
+        0 => Vec::new(),
+        _ => (ex.core.dirty).take_some(&mut ex.core.conns, Connection::is_forwarded_client),
+    };
+    // Replies that have waited for a link go before those of this turn.
+    let fresh = take_dirty(ex);
+    let has_woken = ex.forwarding.wake_held_up(&mut ex.core);
+    let woken = if has_woken {
+        take_dirty(ex)
+    } else {
+        Vec::new()
+    };
+    for id in woken.into_iter().chain(fresh) {
+        if ex.forwarding.send_forwarded_client(&mut ex.core, id) {
+            drop_forwarded_client(ex, id);
         }
     }
     maintain_links(ex);
