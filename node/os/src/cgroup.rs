@@ -2,6 +2,9 @@
 
 use std::path::{Component, Path, PathBuf};
 
+/// Above `memory.high`, the kernel throttles a process until it no longer answers.
+pub(crate) const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+
 /// Returns the lowest limit of the process's group and its ancestors. `read` returns the contents
 /// of a file. Without a limit, v2 yields `None`, and v1 a number larger than any machine's memory.
 pub fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
@@ -11,7 +14,7 @@ pub fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let mut limits = Vec::new();
     for (mount, group) in visible {
         for dir in group.ancestors().map(|it| mount.join(it)) {
-            let files = ["memory.max", "memory.limit_in_bytes"].into_iter();
+            let files = LIMIT_FILES.into_iter();
             limits.extend(files.filter_map(|file| read(&dir.join(file))));
         }
         // In v1, this also covers the ancestors that a container cannot see.
@@ -65,6 +68,12 @@ mod tests {
             let file = own.iter().chain(files).find(|it| Path::new(it.0) == path);
             file.map(|it| it.1.to_owned())
         })
+    }
+
+    #[test]
+    fn throttling_is_a_limit() {
+        let files = [("/cg/memory.max", "200"), ("/cg/memory.high", "100")];
+        assert_eq!(limit("0::/", "/", V2, &files), Some(100));
     }
 
     #[test]

@@ -18,7 +18,9 @@ pub fn describe() -> BTreeMap<String, u64> {
     let pools = RefCell::new(BTreeMap::from([(machine.to_owned(), physical)]));
     crate::cgroup::memory_limit(|path| {
         let text = String::from_utf8_lossy(&fs::read(path).ok()?).into_owned();
-        if (path.ends_with("memory.max") || path.ends_with("memory.limit_in_bytes"))
+        if crate::cgroup::LIMIT_FILES
+            .iter()
+            .any(|it| path.ends_with(it))
             && let Some(limit) = text.trim().parse().ok().filter(|it| *it < physical)
         {
             // Unlike its path, the inode of a group's file is the same in every namespace.
