@@ -1,6 +1,6 @@
 //! Finds indexes by name or by key, and passes each write to those that cover it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::built::Built;
 use crate::definitions::Name;
@@ -18,7 +18,7 @@ pub(crate) struct Indexes {
     pub roster: Roster,
     prefixes: BTreeMap<u16, Prefixes>,
     /// The indexes that have been asked to admit a write since the last write or step.
-    asked: Vec<usize>,
+    asked: BTreeSet<usize>,
     /// Whether a write to unknown keys has been requested since the last step. An idle index always
     /// admits it, and is asked only when one of its keys changes.
     has_unknown_keys: bool,
@@ -95,7 +95,7 @@ impl Indexes {
         let mut is_lost = false;
         for at in prefixes.covering(key) {
             if self.has_unknown_keys && self.roster.is_idle(at) {
-                self.asked.push(at);
+                self.asked.insert(at);
                 self.roster.activate(at).live.holds_write();
             }
             let live = &mut self.roster.activate(at).live;
@@ -111,12 +111,9 @@ impl Indexes {
         let Some(prefixes) = self.prefixes.get(&db) else {
             return false;
         };
-        if key.is_none() {
-            self.has_unknown_keys = true;
-            self.asked.clear();
-        }
+        self.has_unknown_keys |= key.is_none();
         let mut holds = |at, built: &mut Built| {
-            self.asked.push(at);
+            self.asked.insert(at);
             built.live.db == db && built.live.holds_write()
         };
         match key {
@@ -131,7 +128,7 @@ impl Indexes {
     }
 
     pub fn after_write(&mut self) {
-        for at in self.asked.drain(..) {
+        while let Some(at) = self.asked.pop_first() {
             self.roster.activate(at).live.pace.after_write();
         }
     }
@@ -175,7 +172,10 @@ mod tests {
                     .roster
                     .step(0, |it| it.advance(&engine, 0, &mut 1000))
             );
-            assert!(!indexes.holds_write(db, Some(key.as_bytes())));
+            for _ in 0..2 {
+                assert!(!indexes.holds_write(db, Some(key.as_bytes())));
+            }
+            assert_eq!(indexes.asked.len(), active, "{key}");
             indexes.on_key(db, key.as_bytes());
             indexes.after_write();
             assert_eq!(indexes.roster.active().count(), active, "{key}");

@@ -16,8 +16,7 @@ use crate::rows::{DELETES_DOCUMENTS, READS_DOCUMENTS, Role, SEARCH, deletes_docu
 use crate::state::State;
 use crate::view::{live, with_index};
 
-/// Maximum number of indexes per database. Every key write is checked against the prefixes of all
-/// of them.
+/// Maximum number of indexes per database. A write visits all that cover its key.
 const INDEXES_MAX: usize = 1000;
 /// Work budget for the synchronous first backfill step of a new index. It is enough to finish the
 /// index in a small database.
