@@ -75,9 +75,10 @@ impl LocalCluster {
         timeout: Duration,
         next: impl Fn(&LocalCluster, &Cluster) -> Result<Next, String>,
     ) -> Result<Cluster, String> {
-        let (mut observer, seeds, mut stop) = (self.observer(), self.addresses(), None);
+        let (mut observer, seeds, mut stop) = (self.observer(), self.addresses(), None::<String>);
         let result = converge(&mut observer, &seeds, awaited, timeout, |cluster| {
-            stop = self.check_all_running().err();
+            // An exit is reported only once, and a refusal of a predicted cluster is ignored.
+            stop = stop.take().or_else(|| self.check_all_running().err());
             stop.clone()
                 .map_or_else(|| next(self, cluster), |it| Ok(Next::Refuse(it)))
         });
