@@ -320,6 +320,7 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
     match answer {
         Ok(Ok(reply)) => {
             core.context.kept.keep_greeted(id, client);
+            lock(&core.context.redial).on_contact(&id);
             core.note_address(id, name);
             let reply = reply.into_inner();
             core.on_clock_readings(id, sent, (reply.clock_ms, reply.agreed_ms));

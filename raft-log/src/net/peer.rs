@@ -40,6 +40,7 @@ use crate::raft::{
     Entry, LeaderId, Membership, Types, Vote, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
     vote_to_wire,
 };
+use crate::rt::lock;
 use crate::snapshots::{Stored, header_of};
 use crate::types::{Member, Role};
 
@@ -342,6 +343,8 @@ impl RaftNetworkV2<Types> for Peer {
         let mut client = self.client_for_vote()?;
         let call = client.vote(self.vote_to_wire(&rpc));
         let reply = within(VOTE_TIMEOUT, call).await?;
+        // A new leader must reach its voters at once.
+        lock(&self.context.redial).on_contact(&self.target);
         self.context.kept.keep(self.target, client);
         Self::vote_reply(reply)
     }
