@@ -57,10 +57,10 @@ pub const SUPERSEDED: &str = "superseded";
 pub const OLD_COPY: &str = "this directory is an old copy of a member's directory, or another \
      process is running with a copy of it. It lacks votes and entries that the member has \
      acknowledged, and must not participate. If another data node of the shard is healthy, empty \
-     the directory and start again. In a cluster, then \
-     join as a new node with CLUSTER MEET and CLUSTER REPLICATE, and run CLUSTER \
-     FORGET for the old ID. If none is left, keep it: 'holdfast-server rebuild-shard' can rebuild \
-     the shard from it";
+     the directory and start again. In a cluster, then join as a new node with CLUSTER MEET and \
+     CLUSTER REPLICATE. The original has the same ID as this copy, so run CLUSTER FORGET for that ID \
+     only if the original is lost. If no data node is left, keep the directory: 'holdfast-server \
+     rebuild-shard' can rebuild the shard from it";
 /// Follows [`OLD_COPY`] if the copy was already able to vote.
 pub const REJECTED_LATE: &str = "This node was already participating when that was detected, so \
      acknowledged writes may have been lost";
