@@ -64,23 +64,30 @@ pub fn is_heard_by_peers(cluster: &Cluster, node: &Node) -> bool {
     node.peer.is_connected && views.all(|it| it.condition != Condition::Down)
 }
 
-/// Returns the shard's primary if it has not answered in time, although a quorum follows it.
-pub(crate) fn slow_primary<'a>(cluster: &'a Cluster, shard: &Shard) -> Option<&'a Node> {
+/// Returns whether the node with this name runs, but has refused the connection at `maxclients`.
+pub(crate) fn is_at_maxclients(cluster: &Cluster, name: &str) -> bool {
+    let error = cluster.errors.get(name);
+    error.is_some_and(|it| it.contains("max number of clients"))
+}
+
+/// Returns the shard's primary if it is too slow or has too many clients to answer, unless the
+/// other nodes show that it does not serve.
+pub(crate) fn overloaded_primary<'a>(cluster: &'a Cluster, shard: &Shard) -> Option<&'a Node> {
     if shard.primary.is_some() {
         return None;
     }
-    let ready = shard
-        .data_members()
-        .filter(|it| it.condition == Condition::Ready);
-    let node = ready.map(|it| &cluster.nodes[&it.id]).find(|it| {
-        let is_slow = cluster
-            .errors
-            .get(&it.name)
-            .is_some_and(|it| it == TIMED_OUT);
-        is_slow && it.peer.is_primary && is_heard_by_peers(cluster, it)
+    let is_full = |id: &str| is_at_maxclients(cluster, cluster.name(id));
+    let node = shard.data_members().find_map(|member| {
+        let node = &cluster.nodes[&member.id];
+        let is_slow = member.condition == Condition::Ready
+            && cluster
+                .errors
+                .get(&node.name)
+                .is_some_and(|it| it == TIMED_OUT);
+        let leads = || node.peer.is_primary && is_heard_by_peers(cluster, node);
+        ((is_slow || is_full(&member.id)) && leads()).then_some(node)
     })?;
-    let followers = shard
-        .voters()
-        .filter(|it| cluster.is_ready_voter(shard, &it.id));
+    let others = shard.voters().filter(|it| it.id != node.id());
+    let followers = others.filter(|it| cluster.is_ready_voter(shard, &it.id) || is_full(&it.id));
     (followers.count() >= shard.voters().count() / 2).then_some(node)
 }

@@ -7,7 +7,7 @@ use super::{NodeStatus, Problem, Role, State, View, list, percent};
 use crate::Condition;
 use crate::Reported::Known;
 use crate::cluster::{Node, Shard, is_denial};
-use crate::reachability::slow_primary;
+use crate::reachability::{is_at_maxclients, overloaded_primary};
 use crate::report::{NodeReport, split_address};
 
 /// The usage at which memory or a disk counts as nearly full.
@@ -19,6 +19,9 @@ const CLOCK_ERROR_MAX_MS: u64 = 500;
 
 pub(super) const LOGIN_REMEDY: &str = "Check --user and --password, or HOLDFAST_PASSWORD. The user must be allowed to run HOLDFAST \
      REPORT on every node.";
+
+pub(super) const MAXCLIENTS_REMEDY: &str =
+    "Connected clients may still be served. Raise maxclients and the limit on open files.";
 
 pub(super) fn describe(view: &View<'_>) -> Vec<NodeStatus> {
     let mut nodes = Vec::from_iter(view.cluster.nodes.values().map(|it| describe_one(view, it)));
@@ -81,11 +84,13 @@ fn state(view: &View<'_>, node: &Node, shards: &[&Shard]) -> State {
             it.member(id)
                 .is_some_and(|it| it.condition != Condition::Down)
         };
-        let is_followed = |it: &&Shard| slow_primary(cluster, it).is_some_and(|it| it.id() == id);
+        let is_followed =
+            |it: &&Shard| overloaded_primary(cluster, it).is_some_and(|it| it.id() == id);
         return match cluster.errors.get(&node.name) {
             Some(error) if is_denial(error) => State::Denied,
             Some(error) if error.starts_with("BUSY") => unready(Condition::Busy),
             Some(error) if error.starts_with("LOADING") => unready(Condition::Loading),
+            _ if is_at_maxclients(cluster, &node.name) => State::Unreachable,
             _ if node.peer.is_connected && led.any(is_counted) => State::Unreachable,
             _ if shards.iter().any(is_followed) => State::Unreachable,
             _ => unready(Condition::Down),
@@ -166,6 +171,11 @@ fn availability(view: &View<'_>, node: &NodeStatus) -> Option<Problem> {
         }
         State::Unready(Known(Condition::NoQuorum)) if lacks_primary => return None,
         State::Unready(Known(Condition::Diverged)) => return None,
+        State::Unreachable if is_at_maxclients(view.cluster, name) => Warning.problem(
+            "node_unreachable",
+            view.cluster.silence(name),
+            MAXCLIENTS_REMEDY,
+        ),
         State::Unreachable if node.role == Role::Primary => return None,
         State::Unready(Known(Condition::Down)) => down(view, node),
         State::Unready(condition) => not_ready(explain(condition)),

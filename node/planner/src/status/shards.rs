@@ -6,7 +6,7 @@ use super::{Problem, ShardStatus, Verdict, View, list};
 use crate::Condition;
 use crate::Reported::Known;
 use crate::cluster::{Shard, plain_shard_id};
-use crate::reachability::{broken_links, slow_primary};
+use crate::reachability::{broken_links, is_at_maxclients, overloaded_primary};
 use crate::redundancy::{Domain, Voters};
 use crate::report::Member;
 use holdfast_ids::SlotSet;
@@ -147,16 +147,17 @@ fn outage(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         let text = format!("{} {text}", view.subject(shard));
         return Some(severity.problem("login_rejected", text, super::nodes::LOGIN_REMEDY));
     }
-    if let Some(node) = slow_primary(cluster, shard) {
-        return Some(Warning.problem(
-            PRIMARY_UNREACHABLE,
-            format!(
-                "{} cannot be checked, because its primary {} does not answer in time",
-                view.subject(shard),
-                node.name
+    if let Some(node) = overloaded_primary(cluster, shard) {
+        let (subject, name) = (view.subject(shard), &node.name);
+        let (cause, remedy) = match is_at_maxclients(cluster, name) {
+            true => ("has too many clients", super::nodes::MAXCLIENTS_REMEDY),
+            false => (
+                "does not answer in time",
+                "A quorum still follows it. Check its load, and the network to its client port.",
             ),
-            "A quorum still follows it. Check its load, and the network to its client port.",
-        ));
+        };
+        let text = format!("{subject} cannot be checked, because its primary {name} {cause}");
+        return Some(Warning.problem(PRIMARY_UNREACHABLE, text, remedy));
     }
     if !shard.data_members().any(answers) {
         let remedy = recovery("A shard is lost");

@@ -2,13 +2,14 @@
 
 use super::Severity::{self, Critical, Note, Warning};
 use super::conditions::WAIT;
-use super::nodes::LOGIN_REMEDY;
+use super::nodes::{LOGIN_REMEDY, MAXCLIENTS_REMEDY};
 use super::unlisted::Unlisted;
 use super::{MigrationStatus, OperationStatus, Problem, View, list, percent};
 use crate::Condition;
 use crate::cluster::{Cluster, Node, Shard, is_denial, short_id};
 use crate::differences::{Difference, differences};
 use crate::primaries::placement;
+use crate::reachability::is_at_maxclients;
 use crate::report::{NodeReport, format_range, slot_set};
 use holdfast_ids::SlotSet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,16 +23,19 @@ pub(super) fn silence(cluster: &Cluster) -> Vec<Problem> {
         let text = format!("the state is unknown, because {address} rejects the login");
         return vec![Critical.problem("login_rejected", text, LOGIN_REMEDY)];
     }
+    if let Some(address) = cluster
+        .errors
+        .keys()
+        .find(|it| is_at_maxclients(cluster, it))
+    {
+        let text = format!("the state is unknown, because {}", cluster.silence(address));
+        return vec![Warning.problem("no_answer", text, MAXCLIENTS_REMEDY)];
+    }
     let text = match cluster.errors.keys().next() {
         Some(address) if cluster.errors.len() == 1 => cluster.silence(address),
         _ => "no node answers".into(),
     };
-    let remedy = match text.contains("max number of clients") {
-        true => {
-            "Connected clients may still be served. Raise maxclients and the limit on open files."
-        }
-        false => "Check the address, or try another node: holdfast status HOST:PORT",
-    };
+    let remedy = "Check the address, or try another node: holdfast status HOST:PORT";
     vec![Critical.problem("no_answer", text, remedy)]
 }
 

@@ -102,3 +102,28 @@ fn uneven_primaries_are_noted_and_a_restart_spreads_them() {
     let primaries = after.shards.iter().flat_map(|it| &it.primary);
     assert_eq!(Vec::from_iter(primaries), ["b1", "a2"]);
 }
+
+#[test]
+fn a_node_at_maxclients_is_a_risk_but_hides_no_outage() {
+    let full = |world, nodes: &str| {
+        let refuse = |world, node| failing(world, node, "ERR max number of clients reached");
+        nodes.split(' ').fold(world, refuse)
+    };
+    for nodes in ["a1", "b1", "a1 b1", "a1 b1 a2 b2 w1"] {
+        let status = Status::of(&full(cluster(), nodes).observe());
+        assert_eq!(status.verdict, AtRisk, "{nodes}: {:?}", status.problems);
+        assert!(
+            status
+                .problems
+                .iter()
+                .any(|it| it.remedy.contains("maxclients"))
+        );
+    }
+    let cut_off = cluster()
+        .without("w1")
+        .with("b1", |it| it.condition = Condition::NoQuorum.into());
+    assert_eq!(
+        Status::of(&full(cut_off, "a1").observe()).verdict,
+        NotServing
+    );
+}
