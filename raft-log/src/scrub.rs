@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use crate::background::on_thread;
 use crate::checksummed::{self, Condition};
 use crate::disk::{self, Disk, OpenMode};
 use crate::error::StartError;
@@ -180,10 +181,12 @@ impl Core {
     /// Restores damaged or deleted small files from their backup copies, or from memory if the copy
     /// is lost too.
     pub async fn restore_small_files(&self) {
-        let (disk, counters) = (&*self.context.disk, self.server.scrub_counters());
-        let restore = async {
-            for (name, text) in self.small_files_in_memory() {
-                let path = self.config.dir.join(name);
+        let (disk, server) = (self.context.disk.clone(), self.server.clone());
+        let dir = self.config.dir.clone();
+        let restore = |files: Vec<(&'static str, Bytes)>| async move {
+            let (disk, counters) = (&*disk, server.scrub_counters());
+            for (name, text) in files {
+                let path = dir.join(name);
                 if !checksummed::is_lost(disk, &path).await.unwrap_or(false) {
                     continue;
                 }
@@ -199,8 +202,10 @@ impl Core {
                 }
                 counters.count_damage();
             }
-            mend_small_files(disk, &self.config.dir, false, counters).await;
+            mend_small_files(disk, &dir, false, counters).await;
         };
+        // On the runtime, each of some fifty file operations would wake two threads.
+        let restore = async { on_thread("scrub", restore(self.small_files_in_memory())).await };
         self.context.incarnations.unless_closed(restore).await;
     }
 
