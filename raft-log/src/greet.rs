@@ -360,8 +360,9 @@ pub fn has_met_majority(
     own_vote: usize,
 ) -> bool {
     membership.get_joint_config().iter().all(|voters| {
-        let others: BTreeSet<MemberId> = voters.iter().copied().filter(|id| *id != me).collect();
-        others.intersection(met).count() + own_vote > (others.len() + own_vote) / 2
+        let others = || voters.iter().filter(|id| **id != me);
+        let accepting = others().filter(|id| met.contains(*id)).count();
+        accepting + own_vote > (others().count() + own_vote) / 2
     })
 }
 
@@ -407,8 +408,8 @@ impl Core {
         // Exclude two cases in which this node is not a stale copy. First, its log may be damaged,
         // and now end at a point where it was the only voter. Second, the message may be a late one
         // from a leader that predates the current membership.
-        let is_alone = is_alone(self, &metrics) && !self.repair.is_pending();
-        is_alone && elected == Some(self.config.me) && Some(leader) > since
+        let is_alone = || is_alone(self, &metrics) && !self.repair.is_pending();
+        elected == Some(self.config.me) && is_alone() && Some(leader) > since
     }
 
     /// Returns the members that have accepted this node's current process since it last started.
@@ -463,21 +464,23 @@ impl Core {
     /// demoted while offline needs this, because it receives the demotion entry only after it has
     /// been accepted. It is no longer a voter, so it does not count itself.
     pub fn is_introduced(&self) -> bool {
-        let met = self.met();
         let me = self.config.me;
         let votes = |membership: &Membership| membership.voter_ids().any(|id| id == me);
-        let is_known = |it: &Membership, own_vote: usize| has_met_majority(me, &met, it, own_vote);
-        let own = self.membership();
+        let is_known = |it: &Membership, own_vote: usize| {
+            has_met_majority(me, &lock(&self.introductions.met), it, own_vote)
+        };
+        let own = self.stored_membership();
+        let own = own.membership();
         // Do not trust a damaged log that lists only this node as a voter. It may have lost the
         // entries that added the others.
         let is_outdated = self.repair.is_pending() && own.voter_ids().all(|id| id == me);
-        if !is_outdated && is_known(&own, 1) {
+        if !is_outdated && is_known(own, 1) {
             return true;
         }
         let Some(newer) = self.newer_membership() else {
             return false;
         };
         let is_member = newer.get_node(&me).is_some();
-        is_member && (votes(&newer) || votes(&own)) && is_known(&newer, votes(&newer).into())
+        is_member && (votes(&newer) || votes(own)) && is_known(&newer, votes(&newer).into())
     }
 }

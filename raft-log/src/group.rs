@@ -27,7 +27,7 @@ use crate::members::{Changes, MemberRecords};
 use crate::net::{Context, known_level};
 use crate::promises::Promises;
 use crate::propose::{Pending, Seat};
-use crate::raft::{LeaderId, Malformed, Membership, Types};
+use crate::raft::{LeaderId, Malformed, Membership, StoredMembership, Types};
 use crate::rebuild::Excluded;
 use crate::repair::Repair;
 use crate::rt::lock;
@@ -164,11 +164,15 @@ impl Core {
 
     /// Returns the newest membership in the log, whether or not it is committed.
     pub fn membership(&self) -> Membership {
+        self.stored_membership().membership().clone()
+    }
+
+    /// Like [`Core::membership`], without a copy.
+    pub fn stored_membership(&self) -> Arc<StoredMembership> {
         self.raft
             .metrics()
             .borrow_watched()
             .membership_config
-            .membership()
             .clone()
     }
 

@@ -217,7 +217,9 @@ impl Core {
     /// Returns whether this node is a voter according to its own log.
     pub fn votes(&self) -> bool {
         let me = self.config.me;
-        self.membership().voter_ids().any(|voter| voter == me)
+        let stored = self.stored_membership();
+        let configs = stored.membership().get_joint_config();
+        configs.iter().any(|voters| voters.contains(&me))
     }
 
     /// Checks whether this node may respond to a vote request. `transfer` means that the leader has

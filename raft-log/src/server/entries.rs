@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 
 use futures_util::FutureExt;
 use futures_util::stream::{Stream, StreamExt};
@@ -213,6 +214,9 @@ async fn append(
     let is_heartbeat = rpc.entries.is_empty();
     let mut response = std::pin::pin!(core.raft.append_entries(rpc));
     if is_heartbeat {
+        if let Some(response) = after_one_turn(response.as_mut()).await {
+            return response.map_err(stopped);
+        }
         let soon = core.config.heartbeat / 4;
         if let Ok(response) = tokio::time::timeout(soon, response.as_mut()).await {
             return response.map_err(stopped);
@@ -227,6 +231,22 @@ async fn append(
         }
     }
     response.await.map_err(stopped)
+}
+
+/// Returns the result of `call` if it is ready once the tasks that it has woken have run. A timer
+/// that ends before the next tick would cost two system calls, and `yield_now` one.
+async fn after_one_turn<F: Future>(mut call: Pin<&mut F>) -> Option<F::Output> {
+    let mut has_yielded = false;
+    std::future::poll_fn(|cx| match call.as_mut().poll(cx) {
+        Poll::Ready(output) => Poll::Ready(Some(output)),
+        Poll::Pending if has_yielded => Poll::Ready(None),
+        Poll::Pending => {
+            has_yielded = true;
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        }
+    })
+    .await
 }
 
 /// Appends entries, and responds once they are durable.
@@ -329,6 +349,19 @@ mod tests {
         assert!(requests.next().now_or_never().is_none());
         drop(first);
         assert!(requests.next().now_or_never().flatten().is_some());
+    }
+
+    #[tokio::test]
+    async fn one_turn_suffices_only_for_a_task_that_does_not_wait() {
+        let results = tokio::spawn(async {
+            let quick = std::pin::pin!(tokio::spawn(async {}));
+            let stuck = std::pin::pin!(std::future::pending::<()>());
+            [
+                after_one_turn(quick).await.is_some(),
+                after_one_turn(stuck).await.is_some(),
+            ]
+        });
+        assert_eq!(results.await.expect("no panic"), [true, false]);
     }
 
     /// Requests must be handled in arrival order, even when many queue up during a disk stall and
