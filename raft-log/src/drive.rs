@@ -44,7 +44,6 @@ const UNAVAILABLE_ELECTION_TIMEOUTS: u32 = 4;
 pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
     rt::spawn(pump(core.clone(), proposals));
     rt::spawn(leadership(core.clone()));
-    rt::spawn(pace(core.clone()));
     rt::spawn(load(core.clone()));
     rt::spawn(greet(core.clone()));
     rt::spawn(confirm(core.clone()));
@@ -143,19 +142,18 @@ impl Core {
     }
 }
 
-/// Triggers the leader's heartbeats. openraft's own timer would wake the process between ticks.
+/// Triggers heartbeats until this node no longer leads. openraft's own timer would wake the process
+/// between ticks.
 async fn pace(core: Arc<Core>) {
     let mut heartbeats = Cadence::default();
     loop {
         sleep(core.until_tick()).await;
-        if core.stopping.load(Ordering::Relaxed) {
+        if core.stopping.load(Ordering::Relaxed) || leader_term(&core, &core.metrics()).is_none() {
             return;
         }
         let (now, tick) = (core.clock.now(), core.config.tick());
-        let leads = leader_term(&core, &core.metrics()).is_some();
         let left = ticks::until(now, tick);
-        if leads
-            && core.leases.speaks.load(Ordering::Relaxed)
+        if core.leases.speaks.load(Ordering::Relaxed)
             && heartbeats.is_due(now, left, tick, core.config.heartbeat)
             && core.raft.trigger().heartbeat().await.is_err()
         {

@@ -9,9 +9,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft_rt::Instant as _;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::{POLL, UNAVAILABLE_ELECTION_TIMEOUTS};
+use super::{POLL, UNAVAILABLE_ELECTION_TIMEOUTS, pace};
 use crate::clock::{Moment, promised_now};
 use crate::group::{Core, Metrics, SharedState};
 use crate::lease::speaks;
@@ -32,6 +33,7 @@ pub(super) async fn leadership(core: Arc<Core>) {
     let mut absent = NotServing::default();
     let mut seen = standing.borrow_watched().clone();
     let mut announced = None;
+    let mut pacing: Option<JoinHandle<()>> = None;
     loop {
         // A newly elected leader may serve only after its first log entry is applied. Until then,
         // also wake up on each applied entry.
@@ -69,6 +71,9 @@ pub(super) async fn leadership(core: Arc<Core>) {
         let now = core.metrics();
         let term = leader_term(&core, &now);
         core.update_election_timer(term.is_some());
+        if term.is_some() && pacing.as_ref().is_none_or(JoinHandle::is_finished) {
+            pacing = Some(rt::spawn(pace(core.clone())));
+        }
         if term > announced {
             // A new leader does not wait for the next tick.
             announced = term;
