@@ -11,11 +11,23 @@ use crate::journal::{Journal, JournalPos};
 #[derive(Debug, Default)]
 pub(crate) struct Holding {
     clients: Vec<ConnId>,
+    checked: Checked,
     /// Number of held replies replaced by an error since startup.
     failed: u64,
     rounds: Rounds,
     /// Clients with messages that wait for the running transaction or script to end.
     open: Vec<ConnId>,
+}
+
+/// The first entries of [`Holding::clients`], whose oldest replies were found to be waiting. They
+/// are not visited again until something happens that could release them.
+#[derive(Debug, Default)]
+struct Checked {
+    len: usize,
+    /// The durable position at that time.
+    durable: JournalPos,
+    /// The latest round that one of them waits for, or 0.
+    round: u64,
 }
 
 impl Holding {
@@ -39,12 +51,16 @@ impl Holding {
         if !c.holding {
             c.holding = true;
             self.clients.push(c.conn);
+        } else if c.out.held_len() == 1 {
+            // The reply that was checked may have been discarded.
+            self.checked = Checked::default();
         }
     }
 
     /// Calls `f` on the output of each client whose replies are being withheld. `f` replaces some
     /// of those replies with errors and returns how many.
     pub fn fail(&mut self, conns: &mut Connections, mut f: impl FnMut(&mut Output) -> usize) {
+        self.checked = Checked::default();
         for id in &self.clients {
             if let Some(c) = conns.get_mut(*id) {
                 self.failed += f(&mut c.out) as u64;
@@ -98,22 +114,30 @@ impl Holding {
         by_lease: bool,
         dirty: &mut Dirty,
     ) -> Vec<ConnId> {
-        if self.rounds.is_under_way() && journal.round_done() {
+        let is_confirmed = self.rounds.is_under_way() && journal.round_done();
+        if is_confirmed {
             self.rounds.complete();
         }
         self.begin_round(journal);
         let rounds = &self.rounds;
-        // The latest round that any read is waiting for.
-        let mut unconfirmed = 0_u64;
         let mut lease = None;
+        let mut has_lease = || by_lease && *lease.get_or_insert_with(|| journal.lease_valid());
+        if durable != self.checked.durable
+            || self.checked.round > 0 && (is_confirmed || has_lease())
+            // Closed connections must not accumulate during a stall.
+            || self.clients.len() > conns.len()
+        {
+            self.checked = Checked::default();
+        }
+        // The latest round that any read is waiting for.
+        let mut unconfirmed = self.checked.round;
         let mut resumable = Vec::new();
-        self.clients.retain(|id| {
+        let finished = self.clients.extract_if(self.checked.len.., |id| {
             let Some(c) = conns.get_mut(*id) else {
-                return false;
+                return true;
             };
             let may_read = |round| {
-                let may = by_lease && *lease.get_or_insert_with(|| journal.lease_valid())
-                    || rounds.is_done(round);
+                let may = has_lease() || rounds.is_done(round);
                 if !may {
                     unconfirmed = unconfirmed.max(round);
                 }
@@ -127,8 +151,14 @@ impl Holding {
                 resumable.push(*id);
             }
             c.holding = c.out.held_len() > 0;
-            c.holding
+            !c.holding
         });
+        finished.for_each(drop);
+        self.checked = Checked {
+            len: self.clients.len(),
+            durable,
+            round: unconfirmed,
+        };
         self.rounds.want(unconfirmed);
         self.begin_round(journal);
         resumable
@@ -148,6 +178,7 @@ impl Holding {
         now_ms: u64,
     ) {
         for id in self.open.drain(..) {
+            self.checked = Checked::default();
             if let Some(c) = conns.get_mut(id) {
                 c.out.settle(behind, now_ms);
                 if let Some(whole) = &mut c.in_turn {

@@ -269,3 +269,20 @@ fn a_write_counts_as_logged_once_it_is_synced() {
     t.pass(10);
     assert_eq!(t.read(client), "*2\n:1\n:0\n");
 }
+
+#[test]
+fn a_turn_visits_a_waiting_client_only_if_its_reply_may_be_ready() {
+    let (mut t, _disk) = node_on_slow_disk();
+    let id = client_with_many_replies(&mut t);
+    t.pass(0);
+    t.ex.core.conns[id].out.drop_held();
+    t.pass(0);
+    assert_eq!(t.ex.core.holding.len(), 1, "a visit would have removed it");
+
+    let c = &mut t.ex.core.conns[id];
+    c.out.buf.push(b'!');
+    c.out.hold(0, JournalPos(0), HeldKind::Write, 0, 0);
+    t.ex.core.holding.add(c);
+    t.pass(0);
+    assert_eq!(t.read(id), "!");
+}
