@@ -9,6 +9,7 @@ use super::peers::{Peers, Watcher};
 use super::proxy::logins::ProxyLogin;
 use super::published::Dropped;
 use super::read_index::ReadRequests;
+use super::redial::Redial;
 use super::relay::LaneId;
 use super::replica_reads::ReplicaReads;
 use super::scripts::{LinkEpochs, Sharing};
@@ -49,7 +50,7 @@ const COMMAND_BACKLOG_BYTES_MAX: u64 = 8 << 20;
 /// A link queues this many bytes of replies however short memory is.
 const REPLY_BACKLOG_BYTES_MIN: u64 = 512 << 10;
 
-/// Delay before redialling a link that was lost or failed to connect.
+/// Minimum delay before redialling a link that was lost or failed to connect.
 const REDIAL_MS: u64 = 50;
 /// Delay before redialling a node that refused the link.
 const REFUSED_MS: u64 = 1000;
@@ -218,6 +219,7 @@ pub(crate) struct Forwarding {
     /// Forwarding links by destination. `None` is this node.
     pub(super) uplinks: BTreeMap<Option<NodeId>, Uplink>,
     barred: BTreeMap<NodeId, Barred>,
+    redial: Redial,
     primary_link: PrimaryLink,
     pub(super) outages: super::outage::Outages,
     /// The error returned to clients while the server is not ready to serve them.
@@ -629,12 +631,15 @@ impl Forwarding {
         let until_ms = redial_at_ms(has_refused, core.now.mono_ms());
         self.replica_reads.on_lost(link, until_ms);
         if let Some(to) = self.end_of(link) {
-            self.uplinks.remove(&to);
-            let barred = Barred {
-                until_ms,
-                has_refused,
-            };
-            self.barred.extend(to.map(|node| (node, barred)));
+            let was_open = self.uplinks.remove(&to).is_some_and(|it| it.is_open);
+            if let Some(node) = to {
+                let backoff_ms = self.redial.on_lost(node, was_open, core.now.mono_ms());
+                let barred = Barred {
+                    until_ms: until_ms.max(backoff_ms),
+                    has_refused,
+                };
+                self.barred.insert(node, barred);
+            }
         }
         self.note_interest(core);
     }

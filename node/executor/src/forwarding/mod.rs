@@ -67,6 +67,7 @@ mod read_index;
 mod receipts;
 mod receive;
 mod recovery;
+mod redial;
 pub(crate) mod relay;
 mod replica_reads;
 pub(crate) mod requests;
