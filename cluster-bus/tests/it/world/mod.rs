@@ -63,11 +63,17 @@ pub fn config(n: usize) -> BusConfig {
 }
 
 pub fn name(n: usize) -> NodeId {
-    NodeId([n as u8 + 1; 20])
+    NodeId(id_bytes(n + 1))
 }
 
 pub fn shard(n: usize) -> ShardId {
-    ShardId([n as u8 + 0x81; 20])
+    ShardId(id_bytes(n + 0x81))
+}
+
+fn id_bytes(number: usize) -> [u8; 20] {
+    let mut bytes = [number as u8; 20];
+    bytes[19] ^= (number >> 8) as u8;
+    bytes
 }
 
 impl World {
@@ -248,6 +254,28 @@ impl World {
         self.packets = unread;
     }
 
+    /// Like [`World::settle`], but a node handles all queued messages before it acts, as a busy
+    /// server does.
+    pub fn settle_in_batches(&mut self) {
+        loop {
+            (0..self.buses.len()).for_each(|n| self.carry_out(n));
+            let packets = self.packets.drain(..);
+            let routed =
+                packets.filter_map(|(n, link, it)| Some((n, *self.ends.get(&(n, link))?, it)));
+            let mut routed = Vec::from_iter(routed);
+            if routed.is_empty() {
+                return;
+            }
+            routed.sort_by_key(|(_, (to, _), _)| *to);
+            for (n, (to, end), packet) in routed {
+                if self.reachable(n, to) {
+                    let now = self.time_of(to);
+                    let _ = self.buses[to].on_packet(end, &packet, now);
+                }
+            }
+        }
+    }
+
     fn carry_out(&mut self, n: usize) {
         if self.dead.contains(&n) {
             return;
@@ -361,9 +389,8 @@ impl World {
         self.dead.insert(n);
         let links: Vec<_> = self
             .ends
-            .keys()
-            .filter(|(node, _)| *node == n)
-            .copied()
+            .range((n, LinkId(0))..(n + 1, LinkId(0)))
+            .map(|(end, _)| *end)
             .collect();
         for (node, link) in links {
             self.hang_up(node, link);
