@@ -216,17 +216,15 @@ impl Bus {
         };
         let mut down = None;
         if self.cfg.require_full_coverage {
-            for slot in 0..SLOTS {
-                match self.table.owner(slot) {
-                    None => {
-                        down = Some(DownReason::NotCovered);
-                        break;
-                    }
-                    Some(owner) if self.table.node(owner).has(failed) => {
-                        down = Some(DownReason::OwnerFailed);
-                    }
-                    Some(_) => {}
+            let mut assigned = 0;
+            for (_, owner) in self.table.iter().filter(|(_, it)| it.slot_count > 0) {
+                assigned += owner.slot_count;
+                if owner.has(failed) {
+                    down = Some(DownReason::OwnerFailed);
                 }
+            }
+            if assigned < usize::from(SLOTS) {
+                down = Some(DownReason::NotCovered);
             }
         }
         if self.has_unsettled_slots() {
