@@ -121,24 +121,32 @@ impl SlotClaims {
     /// Every message from a leader repeats all of its claims, so merging known claims must be
     /// cheap.
     pub fn merge(&mut self, claims: &[SlotClaim]) -> bool {
-        let news: Vec<&SlotClaim> = claims.iter().filter(|new| !self.knows(new)).collect();
-        if news.is_empty() {
+        let is_news = |it: &&SlotClaim| it.first <= it.last && it.last < SLOTS && !self.knows(it);
+        let news: Vec<&SlotClaim> = claims.iter().filter(is_news).collect();
+        let spans = news.iter().map(|it| (it.first, it.last));
+        let Some((first, last)) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
             return false;
-        }
-        let mut newest: Vec<Option<&SlotClaim>> = vec![None; usize::from(SLOTS)];
+        };
+        let mut newest: Vec<Option<&SlotClaim>> = vec![None; usize::from(last - first) + 1];
         for claim in self.0.iter().chain(news) {
-            let slots = usize::from(claim.first)..=usize::from(claim.last);
-            for known in newest.get_mut(slots).into_iter().flatten() {
+            for slot in claim.first.max(first)..=claim.last.min(last) {
+                let known = &mut newest[usize::from(slot - first)];
                 if known.is_none_or(|known| claim.rank() > known.rank()) {
                     *known = Some(claim);
                 }
             }
         }
         let mut all = Vec::new();
-        for (slot, claim) in (0..).zip(&newest) {
+        for run in self.0.iter().filter(|it| it.first < first) {
+            push(&mut all, run.part(run.first, run.last.min(first - 1)));
+        }
+        for (slot, claim) in (first..).zip(&newest) {
             if let Some(claim) = claim {
                 push(&mut all, claim.part(slot, slot));
             }
+        }
+        for run in self.0.iter().filter(|it| it.last > last) {
+            push(&mut all, run.part(run.first.max(last + 1), run.last));
         }
         let changed = all != *self.0;
         self.0 = Arc::new(all);

@@ -5,7 +5,7 @@ use crate::api::Now;
 use crate::injected::injected;
 use crate::node::Node;
 use crate::wire::{Header, mflags};
-use holdfast_ids::{BITMAP_LEN, NodeId, SLOTS, ShardId, ShardRole, SlotSet};
+use holdfast_ids::{BITMAP_LEN, NodeId, ShardId, ShardRole, SlotSet};
 use std::collections::BTreeMap;
 use tracing::{debug, info, warn};
 
@@ -352,7 +352,15 @@ impl Bus {
         let mut outdated = false;
         let mut moved = false;
         let (leader, mut taken) = (self.my_leader(), false);
-        for slot in 0..SLOTS {
+        let open = self
+            .moves
+            .migrating
+            .keys()
+            .chain(self.moves.importing.keys());
+        let mut affected: SlotSet = open.copied().collect();
+        affected.extend(&claimed);
+        affected.extend(&self.table.node(claimant).slots);
+        for slot in affected.iter() {
             let owner = self.table.owner(slot);
             if !claimed.contains(slot) {
                 if owner == Some(claimant) {

@@ -127,12 +127,17 @@ impl Bus {
         if failed.slot_count > 0 || !self.table.node(sender).is_holdfast {
             return;
         }
-        let successor = self.table.iter().find(|(ix, node)| {
-            *ix != sender
-                && node.shard == failed.shard
-                && node.votes()
-                && !node.has(flags::FAIL | flags::PFAIL)
-        });
+        // A message can report hundreds of nodes, so avoid the search if possible.
+        let primary = failed.replica_of.map(|ix| (ix, self.table.node(ix)));
+        let successor = primary
+            .into_iter()
+            .chain(self.table.iter())
+            .find(|(ix, node)| {
+                *ix != sender
+                    && node.shard == failed.shard
+                    && node.votes()
+                    && !node.has(flags::FAIL | flags::PFAIL)
+            });
         let Some((successor, node)) = successor else {
             return;
         };
