@@ -26,6 +26,7 @@ MULTI; SPUBLISH $key 1; TYPE $key; EXEC";
 /// Changes that durable nodes share.
 pub const SETTINGS: &str = "\
 CONFIG SET durability-preferred-zone z0|z1|none
+CONFIG SET durability-spread-primaries yes|no
 CONFIG SET notify-keyspace-events KEA|Ex
 CONFIG SET durability-min-voters 1|2
 CONFIG SET slowlog-log-slower-than 0|10000
