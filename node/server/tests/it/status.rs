@@ -76,6 +76,18 @@ fn a_durable_server_is_observed_through_its_witness() {
 }
 
 #[test]
+fn a_primary_at_maxclients_is_only_a_risk() {
+    let (mut cluster, [_, _, witness]) = Cluster::one_durable_shard();
+    let primary = cluster.primary_of(0);
+    let mut client = cluster.client(primary);
+    client.ok("CONFIG SET maxclients 1");
+    for node in [primary, witness] {
+        expect(&mut cluster, "status", node, 1, "Raise maxclients");
+    }
+    client.ok("CONFIG SET maxclients 100");
+}
+
+#[test]
 fn an_expired_certificate_is_reported_while_the_open_links_work() {
     let authority = Authority::new();
     let tls = [

@@ -99,9 +99,16 @@ impl Link {
         let decode = |text: String| {
             check_slots(NodeReport::decode(text.as_bytes()).map_err(ClientError::Garbled)?)
         };
+        // After other errors, such as that of `maxclients`, the connection may be closed.
+        let is_unsupported = |error: &str| {
+            let mut starts = ["ERR wrong number", "ERR unknown", "NOPERM"].iter();
+            starts.any(|it| error.starts_with(it))
+        };
         if let Some(view) = view.filter(|_| !self.rejects_view && !self.is_derived) {
             match self.connection.text(&view.request()) {
-                Err(ClientError::Refused(_)) => self.rejects_view = true,
+                Err(ClientError::Refused(text)) if is_unsupported(&text) => {
+                    self.rejects_view = true
+                }
                 reply => {
                     let mut report = decode(reply?)?;
                     view.complete(&mut report);
