@@ -170,6 +170,7 @@ impl Replicator {
     async fn spread(self: &Arc<Self>, mut sessions: Vec<Session>) -> bool {
         let (view, limit) = (self.links.settings_view(), self.time_limit());
         let mut confirmed = BTreeSet::new();
+        self.progress().is_spreading = true;
         // Write this node's file while the others write theirs.
         let this = self.clone();
         spawn(async move { this.save().await });
@@ -180,6 +181,7 @@ impl Replicator {
             sessions = self.collect(exchanges).await.0;
             confirmed.extend(sessions.iter().filter(|it| it.confirms()).map(|it| it.node));
         }
+        self.progress().is_spreading = false;
         // The responses may have added keys, which this node needs after a restart.
         if let Ok(true) = timeout(limit, self.save()).await {
             confirmed.insert(view.me);

@@ -38,6 +38,8 @@ struct Progress {
     /// Whether this node's logs are open, so that their members are known.
     is_started: bool,
     has_caught_up: bool,
+    /// Whether this node is sending a change to all others, which a repair would duplicate.
+    is_spreading: bool,
     /// The digest of each node's map at the last exchange with it.
     digests: BTreeMap<NodeId, Digest>,
     /// The editions whose digests other nodes have received.

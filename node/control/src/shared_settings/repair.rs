@@ -1,6 +1,6 @@
 //! Anti-entropy: passes settings on to the nodes that have missed a change.
 //!
-//! A node keeps its *neighbors* up to date: the members of its shards, and three other nodes in the
+//! A node keeps its *neighbors* up to date: the members of its shards, and two other nodes in the
 //! ring of IDs. One of those is the next that responds, so a map goes around the ring. Nodes can
 //! disagree on which ones respond, so each also calls all its peers in turn, slowly.
 
@@ -30,6 +30,7 @@ const SURVEY_INTERVAL_SHORT: Duration = Duration::from_secs(3);
 /// The latest exchange with a node whose map still differs.
 struct Attempt {
     started: Instant,
+    deadline: Instant,
     delay: Duration,
     /// The digest of this node's map at the start.
     digest: Digest,
@@ -49,7 +50,9 @@ impl Attempt {
     }
 
     fn is_due(&self, now: Instant) -> bool {
-        self.result(now).is_some() && now >= self.started + self.delay
+        // Repeating a slow exchange of a large map would slow it further.
+        let has_ended = self.result.get().is_some() || now >= self.deadline;
+        has_ended && now >= self.started + self.delay
     }
 }
 
@@ -59,16 +62,16 @@ fn ring_after(nodes: &BTreeSet<NodeId>, node: NodeId) -> impl Iterator<Item = No
     higher.chain(nodes.range(..=node)).copied()
 }
 
-/// Returns the peers at the distances 1, k and k², where k³ is their number. A map then reaches all
-/// of them within 3k steps. A peer that fails is followed by the next one.
+/// Returns the peers at the distances 1 and k, where k² is their number. A map then reaches all
+/// of them within 2k steps. A peer that fails is followed by the next one.
 pub(super) fn neighbors(
     me: NodeId,
     peers: &BTreeSet<NodeId>,
     is_failing: impl Fn(&NodeId) -> bool,
 ) -> BTreeSet<NodeId> {
     let (count, mut chosen) = (peers.len(), BTreeSet::new());
-    let k = (2..count).find(|k| k * k * k >= count).unwrap_or(2);
-    for distance in [1, k, k * k] {
+    let k = (2..count).find(|k| k * k >= count).unwrap_or(2);
+    for distance in [1, k] {
         for node in ring_after(peers, me).skip(distance.min(count).saturating_sub(1)) {
             chosen.insert(node);
             if !is_failing(&node) {
@@ -104,6 +107,7 @@ impl Replicator {
         let (now, result) = (Instant::now(), Arc::new(OnceLock::new()));
         let attempt = Attempt {
             started: now,
+            deadline: now + self.time_limit().min(4 * RETRY_MAX),
             delay: previous.map_or(RETRY_MIN, |it| (it.delay * 2).min(RETRY_MAX)),
             digest: self.feed.latest().edition.digest,
             result: result.clone(),
@@ -144,6 +148,9 @@ impl Replicator {
             let mut due =
                 Vec::from_iter(&neighbors(view.me, &peers, is_failing) | &self.members(&view));
             due.retain(|node| is_stale(node) && attempts.get(node).is_none_or(|it| it.is_due(now)));
+            if self.progress().is_spreading {
+                due.clear();
+            }
             due.sort_by_key(|node| attempts.get(node).map(|it| it.started + it.delay));
             due.truncate(varied(BATCH, 1));
             for node in &due {

@@ -140,10 +140,10 @@ fn a_map_reaches_all_nodes_with_few_calls_although_some_fail() {
         let all = BTreeSet::from_iter((0..count).map(|it| NodeId([it; 20])));
         let is_failing = |node: &NodeId| node.0[0] % 3 == 1;
         let mut informed = BTreeSet::from([NodeId([0; 20])]);
-        for _ in 0..18 {
+        for _ in 0..30 {
             for node in informed.clone().into_iter().filter(|it| !is_failing(it)) {
                 let called = neighbors(node, &(&all - &BTreeSet::from([node])), is_failing);
-                assert!(called.len() <= 6);
+                assert!(called.len() <= 4);
                 informed.extend(called);
             }
         }

@@ -2,7 +2,7 @@
 //! their differences from an earlier copy.
 
 use super::LONG_AGO;
-use super::map::{Map, Received};
+use super::map::{Entry, Map, Received};
 use super::state::State;
 use super::tree::Tree;
 use crate::core::host::Now;
@@ -27,6 +27,29 @@ pub struct Edition {
     pub changes: u64,
 }
 
+fn hash_of(key: &[u8], entry: &Entry) -> PasswordHash {
+    let Entry {
+        version,
+        value,
+        has_grace,
+        commands,
+    } = entry;
+    let numbers = [*version, key.len() as u64, commands.len() as u64].map(u64::to_be_bytes);
+    let commands = Vec::from_iter(commands.iter().map(|it| it.to_be_bytes()));
+    let flags = [u8::from(*has_grace), u8::from(value.is_some())];
+    let value = value.as_deref().unwrap_or_default();
+    PasswordHash::of(
+        &[
+            numbers.as_flattened(),
+            &flags,
+            key,
+            commands.as_flattened(),
+            value,
+        ]
+        .concat(),
+    )
+}
+
 impl Default for Edition {
     fn default() -> Edition {
         let mut digest = Digest::default();
@@ -48,8 +71,10 @@ impl Edition {
     fn next(&self, map: Map) -> Edition {
         let (keys, mut digest) = (map.differences(&self.map), self.digest);
         for side in [&self.map, &map] {
-            for line in side.encode_keys(&keys, |_| None).lines() {
-                let hash = PasswordHash::of(line.as_bytes());
+            for hash in keys
+                .iter()
+                .filter_map(|key| Some(hash_of(key, side.get(key)?)))
+            {
                 let pairs = digest[DIGEST_TAG.len()..].iter_mut().zip(hash.as_bytes());
                 pairs.for_each(|(sum, byte)| *sum ^= byte);
             }
