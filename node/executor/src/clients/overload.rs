@@ -99,7 +99,8 @@ impl Executor {
             State::Parked(it) if !c.role.is_import_link() => Some(it.wait),
             _ => None,
         };
-        let awaits_handover = matches!(wait, Some(Wait::Route | Wait::EarlierWrites));
+        let awaits_handover =
+            matches!(wait, Some(Wait::Route | Wait::EarlierWrites | Wait::Export));
         let has_input = c.waits_since_ms.is_none()
             && (awaits_handover || forwarding::has_backlog(&self.core, c));
         // Only the end of its session stops a blocking command that has been sent.

@@ -103,12 +103,21 @@ pub(crate) fn throttle_exports(ex: &mut Executor) {
             ex.core.wake(Wait::Export);
         }
         if deferred > 0 && throttle.stall_bytes > STALL_BYTES_MAX.min(room as u64) {
-            failed = Some(*job);
+            let why = "too many writes were buffered while a large key made no progress";
+            failed = Some((*job, why));
+        }
+        // Commands add keys to the stream even while its window is full.
+        export.stream.set_room(room);
+        let queued = export.stream.gathered() + export.flow.in_flight() as usize;
+        if export.snapshot.is_some() && queued > room.max(4 * BURST_BYTES) {
+            failed = Some((
+                *job,
+                "the source lacks the memory to buffer data for a slow target",
+            ));
         }
     }
-    if let Some(job) = failed {
+    if let Some((job, why)) = failed {
         end_export(ex, job);
-        let why = "too many writes were buffered while a large key made no progress";
         ex.migrate.report(ExecEvent::ExportEnded(job, why));
     }
 }

@@ -55,7 +55,8 @@ impl Snapshots {
         if !self.frozen.is_too_short_for(entry.value()) {
             return;
         }
-        while let Some(item) = self.large.iter().find(|it| it.frozen.is_some())
+        while let Some(item) =
+            (self.large.iter()).find(|it| it.frozen.is_some() && !it.left.is_empty())
             && let Some(snapshot) = self.running.iter().find(|s| item.is_for(s.number))
         {
             if snapshot.sink.is_for_disk() {

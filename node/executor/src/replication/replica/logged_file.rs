@@ -109,15 +109,20 @@ pub(crate) fn log_file_piece(
     if ex.upstream.link(link).is_none() {
         return Taken::End(SyncEnd::GivenUp);
     }
-    if !log_long_keys(ex) || !has_room_in_log(&ex.core) {
-        return Taken::Later(piece);
-    }
-    if matches!(piece, Loaded::Keys(_)) && crate::memory::margin::is_short(&ex.core) {
-        if ex.core.engine.pending_free() > 0 || !ex.core.fx.is_empty() {
+    let is_ready = log_long_keys(ex) && has_room_in_log(&ex.core);
+    let next = ex.upstream.link(link).and_then(|up| up.long.front());
+    let adds_data = next.is_some_and(|it| it.collection.is_some())
+        || is_ready && matches!(piece, Loaded::Keys(_));
+    if adds_data && crate::memory::margin::is_short(&ex.core) {
+        if ex.core.engine.pending_free() > 0 || !ex.core.fx.is_empty() || !has_room_in_log(&ex.core)
+        {
             return Taken::Later(piece);
         }
         tracing::error!("The primary's RDB file cannot be loaded: {LACKS_MEMORY}");
         return fail(&ex.upstream, LACKS_MEMORY);
+    }
+    if !is_ready {
+        return Taken::Later(piece);
     }
     let refused = ex.upstream.unapplied.count;
     let Some(up) = ex.upstream.linked(link) else {
@@ -278,7 +283,8 @@ fn log_long_keys(ex: &mut Executor) -> bool {
     while let Some(up) = ex.upstream.primary_conn.as_deref_mut()
         && let Some(mut key) = up.long.pop_front()
     {
-        if let Some(it) = key.collection.take_if(|_| has_room_in_log(&ex.core)) {
+        let has_room = has_room_in_log(&ex.core) && !crate::memory::margin::is_short(&ex.core);
+        if let Some(it) = key.collection.take_if(|_| has_room) {
             match it.advance(&mut ex.core) {
                 Progress::More(it) => key.collection = Some(it),
                 Progress::Whole(payload) => key.command[0][3] = payload,
