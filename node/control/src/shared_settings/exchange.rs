@@ -213,7 +213,8 @@ impl Replicator {
             let content = match kind {
                 Kind::Abstains | Kind::Stranger => Content::Nothing,
                 _ if snapshot.matches(&request.digest) => Content::Nothing,
-                _ if request.kind == Kind::Fetch => Content::Map,
+                // A fetch has no second response, and a hung disk would delay it too long.
+                Kind::Unsaved => Content::Map,
                 _ => Content::MapOrDigests,
             };
             self.progress().editions.add(&snapshot.edition);
