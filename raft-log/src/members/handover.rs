@@ -110,7 +110,12 @@ impl Core {
         let mut others = Vec::from_iter(membership.voter_ids().filter(may_lead));
         let matched = |id: &MemberId| replication.get(id).copied().flatten();
         others.sort_by_cached_key(|id| {
-            Reverse((self.is_preferred(membership, id), matched(id), *id))
+            let is_near = self.is_near(&metrics, Self::matched(&metrics, id));
+            Reverse((
+                is_near && self.is_preferred(membership, id),
+                matched(id),
+                *id,
+            ))
         });
         others
     }
