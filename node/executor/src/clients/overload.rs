@@ -99,10 +99,20 @@ impl Executor {
             State::Parked(it) if !c.role.is_import_link() => Some(it.wait),
             _ => None,
         };
-        let awaits_handover =
-            matches!(wait, Some(Wait::Route | Wait::EarlierWrites | Wait::Export));
-        let has_input = c.waits_since_ms.is_none()
-            && (awaits_handover || forwarding::has_backlog(&self.core, c));
+        let waits_briefly = matches!(
+            wait,
+            Some(
+                Wait::Route
+                    | Wait::EarlierWrites
+                    | Wait::Script
+                    | Wait::Load
+                    | Wait::AppendOnlyFile
+            )
+        );
+        // A wait for an index starts this timer too.
+        let has_blocked = c.waits_since_ms.is_some()
+            && !matches!(&c.state, State::Parked(it) if !self.core.may_block(it));
+        let has_input = !has_blocked && (waits_briefly || forwarding::has_backlog(&self.core, c));
         // Only the end of its session stops a blocking command that has been sent.
         let mut sent = lanes.iter().flat_map(|it| it.commands.range(..it.sent));
         let continues = !sent.any(|it| it.blocks) && (has_pending || has_input);

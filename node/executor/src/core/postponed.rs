@@ -148,6 +148,12 @@ impl Core {
         }
     }
 
+    /// Returns whether a parked command may block once it executes.
+    pub(crate) fn may_block(&self, parked: &Parked) -> bool {
+        let argv: Vec<&[u8]> = parked.argv.iter().map(|it| &it[..]).collect();
+        (self.table.find(&argv)).is_some_and(|it| it.spec.may_block(&argv))
+    }
+
     /// Wakes the clients that wait for a [shared](Wait::is_shared) reason.
     pub(crate) fn wake(&mut self, wait: Wait) {
         debug_assert!(wait.is_shared());

@@ -9,7 +9,8 @@
 //! over. A write waits only for connections that closed before it arrived, so there is no cycle,
 //! and new claims cannot starve it.
 //!
-//! A primary does the same for a large write, which executes only when its arguments are logged.
+//! A primary does the same for a large write, which executes only when its arguments are logged,
+//! and for a client that waits while others continue, as for a query or a snapshot.
 
 use super::frames::LIMITS;
 use super::links::{Forwarding, primary_of};
@@ -28,6 +29,8 @@ use std::ops::ControlFlow::{self, Break, Continue};
 /// A closed connection waits for at most this many others per key. Each may need a commit of its
 /// own, so clients that send and close could otherwise arrive faster than they are served.
 pub(super) const CHAIN_MAX: usize = 16;
+/// The same for local writes, which need one turn each.
+const LOCAL_CHAIN_MAX: usize = 256;
 /// An unauthenticated client claims nothing after this many login attempts.
 const LOGINS_MAX: usize = 2;
 /// The approximate memory of one claim.
@@ -137,16 +140,42 @@ fn consumed(c: &Connection) -> u64 {
     (c.activity.bytes_in()).saturating_sub(c.unexecuted_bytes() as u64)
 }
 
+/// Returns whether a client's commands pass through a link.
+fn is_forwarded(core: &Core, c: &Connection) -> bool {
+    c.forwarding.is_some() || core.settings.is_proxy || core.forwards_commands()
+}
+
 /// Returns whether a client has commands that wait here, and that later writes could overtake.
 pub(crate) fn has_backlog(core: &Core, c: &Connection) -> bool {
-    let is_forwarder = c.forwarding.is_some() || core.settings.is_proxy || core.forwards_commands();
+    let is_forwarder = is_forwarded(core, c);
     c.close == Close::Open
         && match &c.state {
             State::Logging(_) => true,
             State::Parked(it) if it.wait == Wait::Claim => true,
             _ if c.is_forwarded_client() => false,
-            State::Parked(it) => is_forwarder || it.wait == Wait::InheritedWrites,
             State::Blocked(_) => false,
+            State::Parked(_) if is_forwarder => true,
+            _ if c.role.is_import_link() || c.role.is_replica() => false,
+            State::Parked(it) => match it.wait {
+                Wait::InheritedWrites => true,
+                // Later writes wait for the same reason, and closed connections are woken first.
+                Wait::Route
+                | Wait::Commit
+                | Wait::Pause
+                | Wait::AppendOnlyFile
+                | Wait::Script
+                | Wait::Load
+                | Wait::EarlierWrites => false,
+                // These clients repeat their commands at the next primary.
+                Wait::NextPrimary | Wait::SentinelGrace => false,
+                _ => {
+                    let entry = core.table.find(&borrowed(&it.argv));
+                    !c.input.is_empty()
+                        || c.transaction.is_open()
+                        || entry.is_some_and(|it| may_write(it, it.spec.flags))
+                }
+            },
+            State::Scripting | State::Deferred(_) => !c.input.is_empty(),
             _ => is_forwarder && !c.input.is_empty(),
         }
 }
@@ -154,10 +183,37 @@ pub(crate) fn has_backlog(core: &Core, c: &Connection) -> bool {
 /// Claims the keys in a client's remaining input, if it has closed. Called again after more input.
 #[inline]
 pub(crate) fn claim_keys(ex: &mut Executor, id: ConnId) {
-    let is_due = |c: &Connection| has_backlog(&ex.core, c) && c.is_peer_closed();
-    if ex.core.conns.get(id).is_some_and(is_due) {
+    let Some(c) = ex.core.conns.get(id) else {
+        return;
+    };
+    if has_backlog(&ex.core, c) && c.is_peer_closed() {
         scan(ex, id);
+    } else if matches!(c.state, State::Parked(_))
+        && !c.is_forwarded_client()
+        && c.close == Close::Open
+        && c.is_peer_closed()
+    {
+        // It needs no claims, but must not wait for connections that close later.
+        enter(
+            &mut ex.forwarding.claims.claimants,
+            &mut ex.forwarding.claims.next_number,
+            c,
+        );
     }
+}
+
+/// Gives a connection its place in the order of closing, unless it has one.
+fn enter<'a>(
+    claimants: &'a mut BTreeMap<ConnId, Claimant>,
+    next_number: &mut u64,
+    c: &Connection,
+) -> &'a mut Claimant {
+    let number = first_number(c) + *next_number;
+    *next_number += 1;
+    claimants.entry(c.conn).or_insert_with(|| Claimant {
+        number,
+        ..Claimant::default()
+    })
 }
 
 /// Ends a turn by searching the input that earlier scans have left, in the order of closing.
@@ -183,11 +239,7 @@ fn scan(ex: &mut Executor, id: ConnId) {
         c.input.intake().put_together();
     }
     let (core, c, claims) = (&ex.core, &ex.core.conns[id], &mut ex.forwarding.claims);
-    let claimant = claims.claimants.entry(id).or_insert_with(|| Claimant {
-        number: first_number(c) + claims.next_number,
-        ..Claimant::default()
-    });
-    claims.next_number += 1;
+    let claimant = enter(&mut claims.claimants, &mut claims.next_number, c);
     let number = claimant.number;
     let is_next = claims.unscanned.range(..number).next().is_none();
     if !is_next || claims.scanned_bytes >= SCAN_BYTES_PER_TURN {
@@ -312,13 +364,18 @@ pub(crate) fn await_claims(
     let before = (waiter.map(|it| it.before))
         .or_else(|| claims.claimants.get(&id).map(|it| it.number))
         .unwrap_or(first_number(c) + claims.next_number);
+    let chain_max = if is_forwarded(core, c) {
+        CHAIN_MAX
+    } else {
+        LOCAL_CHAIN_MAX
+    };
     let mut awaits = None;
     let mut check = |key| {
         let mut earlier = claims
             .index
             .range((key, first_number(c).min(before))..(key, before));
         let is_chained = is_closed && key != UNSCANNED;
-        if awaits.is_none() && !(is_chained && earlier.clone().nth(CHAIN_MAX).is_some()) {
+        if awaits.is_none() && !(is_chained && earlier.clone().nth(chain_max).is_some()) {
             awaits = earlier.next_back().map(|it| *it.0);
         }
     };
@@ -338,7 +395,7 @@ pub(crate) fn await_claims(
         return Continue(());
     }
     if is_late && !is_closed && c.reply == ReplyMode::On {
-        ex.reject(id, entry, CLAIMED);
+        ex.reject(id, entry, ex.scripts.busy_text().unwrap_or(CLAIMED));
         return Break(());
     }
     let waiter = Waiter {
@@ -436,7 +493,8 @@ impl Forwarding {
                 return is_unscanned;
             };
             c.load.claim_bytes = claimant.keys.len() * CLAIM_BYTES;
-            is_unscanned || !claimant.keys.is_empty() || !c.input.is_over()
+            let keeps_place = claimant.scanned.is_none() && matches!(c.state, State::Parked(_));
+            is_unscanned || !claimant.keys.is_empty() || !c.input.is_over() || keeps_place
         });
         let mut woken = Vec::new();
         claims.waiters.retain(|id, waiter| {

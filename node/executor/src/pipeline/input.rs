@@ -7,7 +7,7 @@ use crate::connection::batch::Read;
 use crate::connection::large_argument::LargeArgument;
 use crate::connection::load::SMALL_BYTES;
 use crate::connection::output::FREE;
-use crate::connection::{AcceptInfo, Close, ConnId, Connection, Parked, State, Wait};
+use crate::connection::{AcceptInfo, Close, ConnId, Connection, State, Wait};
 use crate::core::Core;
 use crate::core::describe::client_for_log;
 use crate::executor::Executor;
@@ -111,11 +111,9 @@ impl Executor {
         c.load.has_hung_up = true;
         c.input.end();
         self.core.dirty.note_change(c);
-        let gives_up = match c.state {
+        let gives_up = match &self.core.conns[id].state {
             State::Blocked(_) => true,
-            State::Parked(Parked {
-                wait: Wait::Claim, ..
-            }) if c.waits_since_ms.is_some() => true,
+            State::Parked(it) if it.wait == Wait::Claim && self.core.may_block(it) => true,
             _ => super::pause::gives_up_parked(&mut self.core, &self.aof, id),
         };
         if gives_up {

@@ -122,8 +122,7 @@ pub(super) fn gives_up_parked(core: &mut Core, aof: &AppendOnly, id: ConnId) -> 
     if !core.shard.served.is_paused() {
         return false;
     }
-    let argv: Vec<&[u8]> = parked.argv.iter().map(|it| &it[..]).collect();
-    let blocks = (core.table.find(&argv)).is_some_and(|it| it.spec.may_block(&argv));
+    let blocks = core.may_block(parked);
     // A Sentinel client closes, and repeats its commands at the new primary.
     let may_repeat = !c.is_forwarded_client() && core.config.int("sentinel-port") != 0;
     core.conns[id].load.ends_at_pop = true;

@@ -644,3 +644,31 @@ fn a_watch_waits_for_a_scripts_writes_or_is_broken() {
         assert_eq!(t.read(b), late);
     }
 }
+
+#[test]
+fn a_writer_does_not_wait_for_a_caller_that_closes_after_it() {
+    let (mut t, _) = stepwise();
+    let [caller, earlier, reader] = [(); 3].map(|()| t.connect());
+    eval(&mut t, caller, LONG, "0");
+    for (id, line) in [(earlier, "APPEND z old\n"), (caller, "APPEND z new\n")] {
+        t.send(id, line);
+        t.ex.on_socket_closed(id);
+    }
+    t.finish_scripts();
+    (0..5).for_each(|_| t.pass(0));
+    t.send(reader, "GET z\n");
+    assert_eq!(t.read(reader), "$6\noldnew\n");
+}
+
+#[test]
+fn writes_behind_an_abandoned_script_are_neither_dropped_nor_overtaken() {
+    let (mut t, _) = stepwise();
+    let (departed, other) = (t.connect(), t.connect());
+    eval(&mut t, departed, LONG, "0");
+    t.send(departed, "APPEND z old\n");
+    t.ex.on_socket_closed(departed);
+    t.send(other, "APPEND z new\n");
+    t.finish_scripts();
+    (0..5).for_each(|_| t.pass(0));
+    assert_eq!(t.read(other), ":6\n");
+}

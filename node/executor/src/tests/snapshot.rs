@@ -518,6 +518,22 @@ fn only_the_writer_of_a_huge_value_waits_for_the_snapshot() {
     assert_eq!(t.read(writer), ":25165824\n+PONG\n");
 }
 
+#[test]
+fn a_writer_that_leaves_while_it_waits_for_the_snapshot_loses_no_command() {
+    let mut t = Test::new(false);
+    t.ex.core.host = Box::new(SlowHost::default());
+    t.ex.persist.enable();
+    let value = Value::Str(StrValue::new(&vec![b'v'; 24 << 20]));
+    assert!(t.ex.core.engine.load_key(0, b"huge", None, value));
+    let writer = t.connect();
+    t.send(writer, "BGSAVE\n");
+    t.send(writer, "SETRANGE huge 0 w\nSET after 1\n");
+    t.ex.on_socket_closed(writer);
+    assert!(!t.ex.core.key_exists(0, b"after"));
+    (0..50).for_each(|_| t.pass(0));
+    assert!(t.ex.core.key_exists(0, b"after"));
+}
+
 /// Checks that a client that changes a huge value during a save waits only for that value. Many
 /// clients may each be changing a different one.
 #[test]
