@@ -30,6 +30,8 @@ const SCAN_MS: u64 = 100;
 const WAIT_MS_MAX: u64 = 2000;
 /// The closed connections that keep their sockets during a stall.
 const CLOSED_SOCKETS_MAX: usize = 64;
+/// The same among those that wait behind other queries, because each may take seconds.
+const CLOSED_QUERIES_MAX: usize = 4;
 /// The new connections that may remain unread during a stall.
 const UNREAD_MAX: usize = 256;
 
@@ -127,6 +129,7 @@ impl Executor {
     }
 
     /// Ends a connection whose client has left at a blocking write, whose element would be lost.
+    /// Skips its queries, whose results nobody can read.
     #[cold]
     pub(crate) fn check_detached(
         &mut self,
@@ -139,6 +142,13 @@ impl Executor {
         if pops && (c.load.is_detached || c.load.ends_at_pop) && !c.transaction.is_open() {
             self.core.note_dropped(id, POP_UNREAD);
             self.core.close_client(id, Close::AfterReplies);
+            return ControlFlow::Break(());
+        }
+        let is_query =
+            entry.spec.flags.has(Flags::READONLY) && crate::search::schedule::may_pause(entry.spec);
+        if is_query && c.load.is_detached && !c.transaction.is_open() {
+            self.queries.forget(&mut self.core, id);
+            self.reject(id, entry, "ERR The client has closed its connection");
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
@@ -295,6 +305,12 @@ fn review_closed(ex: &mut Executor) {
     for at in 0..core.budget.closed.len() {
         let (id, since_ms) = core.budget.closed[at];
         let (c, stalled_ms) = (&core.conns[id], stalled_ms(core, since_ms));
+        let awaits_query =
+            ex.queries.is_busy() && matches!(&c.state, State::Parked(it) if it.wait == Wait::Index);
+        let sockets_max = match awaits_query {
+            true => sockets_max.min(CLOSED_QUERIES_MAX),
+            false => sockets_max,
+        };
         let loses_socket = has_socket(c) && sockets > sockets_max && stalled_ms >= grace_ms;
         let loses_commands = stalled_ms >= STALL_MS
             && (excess > 0 || loses_socket && c.close == Close::Open && !c.input.is_over());

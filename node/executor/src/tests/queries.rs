@@ -440,10 +440,11 @@ fn randomkey_scans_for_a_live_key_in_slices() {
 #[test]
 fn writes_behind_an_abandoned_query_are_neither_dropped_nor_overtaken() {
     let (mut t, reader, other) = indexed(false);
-    t.pause(reader, &format!("{SUM}APPEND k old\n"));
+    t.pause(reader, &format!("{SUM}{SUM}{SUM}APPEND k old\n"));
     t.ex.on_socket_closed(reader);
     t.send(other, "APPEND k new\n");
     t.finish_queries();
     (0..5).for_each(|_| t.pass(0));
     assert_eq!(t.ask(other, "GET k\n"), ":6\n$6\noldnew\n");
+    assert!(t.ask(other, "INFO errorstats\n").contains("ERR:count=3"));
 }
