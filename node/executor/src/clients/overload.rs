@@ -30,7 +30,7 @@ const SCAN_MS: u64 = 100;
 const WAIT_MS_MAX: u64 = 2000;
 /// The closed connections that keep their sockets during a stall.
 const CLOSED_SOCKETS_MAX: usize = 64;
-/// The same among those that wait behind other queries, because each may take seconds.
+/// The same among those that wait for a query, because each may take seconds.
 const CLOSED_QUERIES_MAX: usize = 4;
 /// The new connections that may remain unread during a stall.
 const UNREAD_MAX: usize = 256;
@@ -144,9 +144,7 @@ impl Executor {
             self.core.close_client(id, Close::AfterReplies);
             return ControlFlow::Break(());
         }
-        let is_query =
-            entry.spec.flags.has(Flags::READONLY) && crate::search::schedule::may_pause(entry.spec);
-        if is_query && c.load.is_detached && !c.transaction.is_open() {
+        if is_query(entry) && c.load.is_detached && !c.transaction.is_open() {
             self.queries.forget(&mut self.core, id);
             self.reject(id, entry, "ERR The client has closed its connection");
             return ControlFlow::Break(());
@@ -276,6 +274,23 @@ fn excuse_uploads(core: &mut Core) {
     }
 }
 
+/// Returns whether a command is a read that may run for seconds.
+fn is_query(entry: &Entry) -> bool {
+    entry.spec.flags.has(Flags::READONLY) && crate::search::schedule::may_pause(entry.spec)
+}
+
+/// Returns whether a client waits for the result of a query, here or at other nodes.
+fn awaits_query(core: &Core, c: &Connection) -> bool {
+    let waits = match &c.state {
+        State::Parked(it) => matches!(it.wait, Wait::Index | Wait::Query),
+        State::Deferred(_) => true,
+        State::Ready => c.awaits_primary(),
+        _ => false,
+    };
+    let last = c.activity.last_command();
+    waits && last != u16::MAX && is_query(core.table.entry(last))
+}
+
 fn review_closed(ex: &mut Executor) {
     let free = ex.core.settings.maxclients.saturating_sub(sockets(ex));
     let (core, overload) = (&mut ex.core, &mut ex.overload);
@@ -290,6 +305,9 @@ fn review_closed(ex: &mut Executor) {
         })
     });
     let mut sockets = closed(core).filter(|c| has_socket(c)).count();
+    let mut queries = closed(core)
+        .filter(|c| has_socket(c) && awaits_query(core, c))
+        .count();
     // Rejections below `maxclients` mean that file descriptors have run out.
     let rejected = core.stats.rejected_connections;
     let (sockets_max, grace_ms) = match std::mem::replace(&mut overload.rejected, rejected) {
@@ -305,18 +323,25 @@ fn review_closed(ex: &mut Executor) {
     for at in 0..core.budget.closed.len() {
         let (id, since_ms) = core.budget.closed[at];
         let (c, stalled_ms) = (&core.conns[id], stalled_ms(core, since_ms));
-        let awaits_query =
-            ex.queries.is_busy() && matches!(&c.state, State::Parked(it) if it.wait == Wait::Index);
-        let sockets_max = match awaits_query {
-            true => sockets_max.min(CLOSED_QUERIES_MAX),
-            false => sockets_max,
-        };
-        let loses_socket = has_socket(c) && sockets > sockets_max && stalled_ms >= grace_ms;
+        let awaits_query = has_socket(c) && awaits_query(core, c);
+        let is_surplus = sockets > sockets_max || awaits_query && queries > CLOSED_QUERIES_MAX;
+        queries = queries.saturating_sub(awaits_query.into());
+        let loses_socket = has_socket(c) && is_surplus && stalled_ms >= grace_ms;
         let loses_commands = stalled_ms >= STALL_MS
             && (excess > 0 || loses_socket && c.close == Close::Open && !c.input.is_over());
-        let has_commands = c.awaits_primary()
-            || c.close == Close::Open
-                && !(matches!(c.state, State::Ready) && c.input.is_empty() && c.input.is_over());
+        let is_drained = c.input.is_empty() && c.input.is_over();
+        let lanes = c.forward_queue().map_or(&[][..], |it| &it.lanes);
+        // Closing the connection cancels a query on every route.
+        let only_queries = awaits_query
+            && is_drained
+            && c.in_turn.is_none()
+            && !lanes
+                .iter()
+                .flat_map(|it| &it.commands)
+                .any(|it| it.is_once());
+        let has_commands = !only_queries
+            && (c.awaits_primary()
+                || c.close == Close::Open && !(matches!(c.state, State::Ready) && is_drained));
         if loses_commands || loses_socket && !has_commands {
             sockets -= usize::from(has_socket(c));
             excess = excess.saturating_sub(cost(c));

@@ -94,6 +94,9 @@ impl Executor {
             if let State::Parked(parked) = &c.state {
                 self.core.postponed.remove(parked);
             }
+            if let State::Deferred(seq) = c.state {
+                self.fan_outs.forget((id, seq));
+            }
         }
         self.overload.forget(&mut self.core, id);
         self.core.conns.remove(id);

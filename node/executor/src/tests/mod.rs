@@ -328,6 +328,14 @@ impl Test {
         self.ex.end_turn();
     }
 
+    /// Runs `turns` turns of `ms` each, including the work that precedes the driver's writes.
+    pub fn drive(&mut self, turns: usize, ms: u64) {
+        for _ in 0..turns {
+            self.pass(ms);
+            self.ex.take_dirty(&mut Vec::new());
+        }
+    }
+
     /// Makes this node the leader of a shard with the given slots, or a follower if `None`.
     pub fn take_leadership(&mut self, slots: Option<ShardSlots>) {
         let role = match slots {

@@ -444,7 +444,21 @@ fn writes_behind_an_abandoned_query_are_neither_dropped_nor_overtaken() {
     t.ex.on_socket_closed(reader);
     t.send(other, "APPEND k new\n");
     t.finish_queries();
-    (0..5).for_each(|_| t.pass(0));
+    t.drive(5, 0);
     assert_eq!(t.ask(other, "GET k\n"), ":6\n$6\noldnew\n");
     assert!(t.ask(other, "INFO errorstats\n").contains("ERR:count=3"));
+}
+
+#[test]
+fn only_the_newest_closed_clients_keep_their_stalled_queries() {
+    let (mut t, ..) = indexed(false);
+    let clients = [(); 10].map(|()| t.connect());
+    for id in clients {
+        t.pause(id, SUM);
+        t.ex.on_input_over(id);
+    }
+    t.drive(8, 500);
+    let is_open = |id: &&ConnId| t.ex.core.conns[**id].close == crate::connection::Close::Open;
+    assert!(clients.iter().filter(is_open).eq(&clients[6..]));
+    assert_eq!(t.answer(clients[9]), sum(TOTAL));
 }

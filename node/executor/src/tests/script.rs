@@ -655,7 +655,7 @@ fn a_writer_does_not_wait_for_a_caller_that_closes_after_it() {
         t.ex.on_socket_closed(id);
     }
     t.finish_scripts();
-    (0..5).for_each(|_| t.pass(0));
+    t.drive(5, 0);
     t.send(reader, "GET z\n");
     assert_eq!(t.read(reader), "$6\noldnew\n");
 }
@@ -669,6 +669,6 @@ fn writes_behind_an_abandoned_script_are_neither_dropped_nor_overtaken() {
     t.ex.on_socket_closed(departed);
     t.send(other, "APPEND z new\n");
     t.finish_scripts();
-    (0..5).for_each(|_| t.pass(0));
+    t.drive(5, 0);
     assert_eq!(t.read(other), ":6\n");
 }

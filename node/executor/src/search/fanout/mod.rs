@@ -146,6 +146,14 @@ impl FanOuts {
         }
     }
 
+    /// Makes the fan-out of a departed client due, which cancels it unless it has written.
+    pub fn forget(&mut self, waiter: Waiter) {
+        let own = (self.running.iter_mut()).find(|(_, it)| it.waiter == Some(waiter));
+        if let Some((number, running)) = own {
+            running.reschedule(&mut self.due, *number, 0);
+        }
+    }
+
     /// Advances all fan-outs that are due. Returns the completed replies.
     pub fn advance(
         &mut self,
