@@ -327,10 +327,10 @@ impl Engine {
         self.feed.derived.all.iter().flat_map(|it| it.sections())
     }
 
-    /// Returns the sum of [`Derived::result_bytes`].
+    /// Returns the sum of [`Derived::result_bytes`], and the memory of other paused commands.
     pub fn derived_result_bytes(&self) -> usize {
         let all = self.feed.derived.all.iter();
-        all.map(|it| it.result_bytes()).sum()
+        all.map(|it| it.result_bytes()).sum::<usize>() + self.resumables.held_bytes()
     }
 
     /// Returns the sum of [`Derived::reusable_bytes`].

@@ -109,6 +109,12 @@ impl Engine {
         (bytes <= RETAINED_BYTES_MAX).then_some(bytes)
     }
 
+    /// Returns the number of old values that are kept, or `None` without a [`Retention`].
+    pub fn retained_values(&self) -> Option<usize> {
+        let counts = self.retained.0.iter().map(|it| it.values.len());
+        counts.reduce(usize::saturating_add)
+    }
+
     /// Frees the old values of dropped handles in the background.
     pub(crate) fn release_retained(&mut self) {
         let unused = self.retained.take_unused();

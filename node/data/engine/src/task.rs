@@ -83,6 +83,23 @@ pub trait Tasks {
     fn cancel(&mut self, ticket: Ticket);
 }
 
+/// The working memory of a paused command: what its slices have allocated and not freed.
+#[derive(Default)]
+struct Held(isize);
+
+impl Held {
+    fn measure<R>(&mut self, slice: impl FnOnce() -> R) -> R {
+        let before = holdfast_heap::thread_balance();
+        let result = slice();
+        self.0 += holdfast_heap::thread_balance().wrapping_sub(before);
+        result
+    }
+
+    fn bytes(&self) -> usize {
+        self.0.max(0) as usize
+    }
+}
+
 impl Engine {
     fn with_tasks<R>(&mut self, f: impl FnOnce(&mut dyn Tasks, &Engine) -> R) -> Option<R> {
         self.with_states(|all, engine| Some(f(all.iter_mut().find_map(|it| it.tasks())?, engine)))

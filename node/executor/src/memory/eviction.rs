@@ -180,9 +180,17 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
         tenacity @ 11..100 => EVICT_KEYS << ((tenacity - 10) / 8).min(12),
         _ => u32::MAX,
     };
-    // Paused queries hold working memory, and would keep the values of evicted documents.
-    if ex.queries.is_busy() {
-        ex.core.engine.finish_tasks();
+    // Paused queries would keep the values of evicted documents. Finishing them blocks all clients,
+    // so a cache first borrows spare memory.
+    if let Some(retained) = ex.core.engine.retained_values() {
+        let evicts = ex.core.config.get("maxmemory-policy") != "noeviction";
+        let slack = (ex.core.settings.memory_bytes_max / 8).min(ex.core.host.memory_room() / 2);
+        if evicts && ex.queries.is_busy() && excess_bytes(ex, reserved + storing) <= slack {
+            return true;
+        }
+        if evicts || retained > 0 {
+            ex.core.engine.finish_tasks();
+        }
     }
     ex.memory.index_allowance.refresh(&ex.core.engine);
     // Free already deleted data before evicting anything.

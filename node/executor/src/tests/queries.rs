@@ -206,6 +206,30 @@ fn a_query_finishes_before_keys_are_evicted() {
 }
 
 #[test]
+fn a_small_eviction_waits_for_a_query() {
+    for (policy, reply) in [("volatile-ttl", "+OK"), ("noeviction", "-OOM")] {
+        let (mut t, reader, other) = indexed(false);
+        for n in 0..2000 {
+            t.ask(other, &format!("SET {n} {n:0500} EX 100\n"));
+        }
+        t.pause(reader, SUM);
+        let max = t.ex.core.used_memory() * 92 / 100;
+        t.send(
+            other,
+            &format!("CONFIG SET maxmemory-policy {policy} maxmemory {max}\n"),
+        );
+        t.read(other);
+        t.send(other, "SET key 1\n");
+        assert!(t.read(other).starts_with(reply), "{policy}");
+        assert_eq!(t.read(reader), "", "{policy}");
+        assert_eq!(t.answer(reader), sum(TOTAL));
+        t.ask(other, "SET key 1\n");
+        let has_evicted = t.ex.core.engine.dbsize(0) < 2000 + DOCUMENTS;
+        assert_eq!(has_evicted, policy != "noeviction");
+    }
+}
+
+#[test]
 fn a_script_that_needs_the_index_finishes_paused_queries() {
     let (mut t, reader, other) = indexed(false);
     t.pause(reader, SUM);

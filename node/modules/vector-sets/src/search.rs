@@ -96,6 +96,7 @@ impl SetSearch {
     fn finish(&mut self, engine: &Engine) -> Option<Found> {
         let set = self.set(engine)?;
         let mut it = self.progress.take()?;
+        let has_paused = it.watch.is_some();
         let changed = it.watch.map(|it| it.take_changed()).unwrap_or_default();
         let found = it.search.finish(
             (set.graph(), &mut it.scratch),
@@ -103,7 +104,10 @@ impl SetSearch {
             acceptor(&self.options, set),
             (self.options.count.min(set.len()), &changed),
         );
-        SCRATCH.set(it.scratch);
+        // The buffers of a long search are large, and would count as data.
+        if !has_paused {
+            SCRATCH.set(it.scratch);
+        }
         found
     }
 }

@@ -328,3 +328,20 @@ fn memory_of_running_commands_is_not_data() {
         .expect("a reply");
     assert_eq!(client.ask("DBSIZE"), "2", "the append-only file");
 }
+
+#[test]
+fn paused_queries_are_not_data() {
+    let mut cache = plain(&[]);
+    cache.admin.ok("FT.CREATE i PREFIX 1 d SCHEMA n NUMERIC");
+    let fill =
+        "for i = 1, 2000 do redis.call('HSET', 'd' .. i, 'n', i, 't', ('x'):rep(5e3) .. i) end";
+    cache
+        .admin
+        .try_call(&[b"EVAL", fill.as_bytes(), b"0"])
+        .expect("a reply");
+    cache.admin.run("FT.SEARCH i * LIMIT 0 0");
+    cache.check(("a paused query", |it| {
+        let query = "FT.AGGREGATE i * LOAD 1 t APPLY upper(@t) AS u GROUPBY 1 @u GROUPBY 0 REDUCE COUNT 0\n";
+        it.hold(&query.repeat(2000));
+    }));
+}

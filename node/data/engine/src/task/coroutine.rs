@@ -158,6 +158,7 @@ pub struct Task<R: 'static> {
     clock: Clock,
     thread: ThreadId,
     is_cancelled: bool,
+    held: super::Held,
 }
 
 // SAFETY: only the thread that created the task accesses the contents of its stack.
@@ -176,6 +177,7 @@ impl<R> Task<R> {
             clock,
             thread: thread::current().id(),
             is_cancelled: false,
+            held: super::Held::default(),
         }
     }
 
@@ -204,8 +206,13 @@ impl<R> Task<R> {
             polls: slice.polls,
         };
         let coroutine = self.coroutine.as_mut().expect("an unfinished task");
-        let result = coroutine.resume(loan).as_return()?;
+        let result = self.held.measure(|| coroutine.resume(loan)).as_return()?;
         Some((result, Stack(self.coroutine.take()?.into_stack())))
+    }
+
+    /// Returns the working memory of the task, without its stack.
+    pub fn held_bytes(&self) -> usize {
+        self.held.bytes()
     }
 
     /// Makes all further polls return `false`. The task's result is then meaningless.

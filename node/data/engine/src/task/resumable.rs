@@ -6,7 +6,7 @@
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Slice, Status, Ticket};
+use super::{Held, Slice, Status, Ticket};
 use crate::engine::Engine;
 
 /// Only this many paused commands get slices and hold working memory. The others wait in order.
@@ -25,6 +25,7 @@ struct Paused {
     work: Box<dyn Resumable>,
     status: Status,
     took_ns: u64,
+    held: Held,
 }
 
 /// The paused commands of an engine, at most one per client.
@@ -35,6 +36,10 @@ pub(crate) struct Resumables {
 }
 
 impl Resumables {
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.all.values().map(|it| it.held.bytes()).sum()
+    }
+
     pub(super) fn status(&self, ticket: Ticket) -> Option<Status> {
         self.all.get(&ticket).map(|it| it.status)
     }
@@ -54,16 +59,18 @@ impl Engine {
             work.resume(self, &mut || true);
             return Some(work);
         };
-        if self.resume_for(&mut work, permit.first_slice) {
+        let mut held = Held::default();
+        if held.measure(|| self.resume_for(&mut work, permit.first_slice)) {
             return Some(work);
         }
         if self.resumables.running.len() >= ACTIVE_MAX {
-            work.reset();
+            held.measure(|| work.reset());
         }
         let paused = Paused {
             work: Box::new(work),
             status: Status::Running,
             took_ns: 0,
+            held,
         };
         self.resumables.all.insert(permit.ticket, paused);
         self.resumables.running.push_back(permit.ticket);
@@ -85,7 +92,7 @@ impl Engine {
             && let Some(mut paused) = self.resumables.all.remove(&ticket)
         {
             let began_ns = self.finding.clock.now_ns();
-            let has_ended = self.resume_for(&mut *paused.work, slice);
+            let has_ended = (paused.held).measure(|| self.resume_for(&mut *paused.work, slice));
             paused.took_ns += self.finding.clock.now_ns().saturating_sub(began_ns);
             let Resumables { all, running } = &mut self.resumables;
             if has_ended {

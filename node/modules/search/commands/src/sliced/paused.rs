@@ -71,13 +71,14 @@ impl Paused {
         self.running.len() >= PAUSED_MAX
     }
 
-    /// Estimates the memory of the running merges and of the uncollected replies.
+    /// Estimates the memory of the running queries and merges, and of the uncollected replies.
     pub fn allocated_bytes(&self) -> usize {
         let merges = self.merges.iter().filter_map(|it| Some(*it.upgrade()?));
         let answers = self.finished.values().map(|it| &it.answer);
         let replies = answers
             .map(|it| it.reply.as_ref().map_or(0, Vec::capacity) + it.remains.cursor_bytes());
-        merges.chain(replies).sum()
+        let tasks = self.running.iter().map(|it| it.task.held_bytes());
+        merges.chain(replies).chain(tasks).sum()
     }
 
     /// Admits a merge that needs about `bytes`, until that is dropped. Returns `false` if it must
