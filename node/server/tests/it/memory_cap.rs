@@ -304,7 +304,10 @@ fn copies_take_their_own_memory() {
 #[test]
 fn scripts_and_libraries_of_a_full_server_stop_no_node() {
     let mut cluster = Cluster::steady();
-    let nodes = cluster.add_durable_server();
+    let mut nodes = cluster.add_durable_server();
+    if cluster.primary() != nodes[0] {
+        nodes.swap(0, 1);
+    }
     nodes[..2].iter().for_each(|it| cap(cluster.pid(*it)));
     let mut client = cluster.client(nodes[0]);
     let library = "FUNCTION LOAD #!lua\tname=l\nlocal\ts='PAGE';for\ti=1,10\tdo\ts=s..s\tend;\
