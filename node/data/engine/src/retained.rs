@@ -30,6 +30,8 @@ pub(crate) struct OldValues {
     /// Exceeds [`RETAINED_BYTES_MAX`] if a value did not fit.
     bytes: usize,
     memory: MemoryGauge,
+    /// Whether the values would cause eviction while they wait to be freed.
+    is_excess: bool,
 }
 
 impl OldValues {
@@ -97,6 +99,7 @@ impl Engine {
             covers: Arc::downgrade(&retention.0),
             values: HashMap::new(),
             bytes: 0,
+            is_excess: false,
             memory: self.derived_memory(),
         });
         retention
@@ -115,9 +118,18 @@ impl Engine {
         counts.reduce(usize::saturating_add)
     }
 
+    /// Makes the engine free the old values at once when their handles are dropped.
+    pub fn mark_retained_as_excess(&mut self) {
+        self.retained
+            .0
+            .iter_mut()
+            .for_each(|it| it.is_excess = true);
+    }
+
     /// Frees the old values of dropped handles in the background.
     pub(crate) fn release_retained(&mut self) {
-        let unused = self.retained.take_unused();
+        let mut unused = self.retained.take_unused();
+        unused.retain(|it| !it.is_excess);
         if !unused.is_empty() {
             self.free_elsewhere(unused);
         }

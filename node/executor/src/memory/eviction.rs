@@ -183,9 +183,15 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     // Paused queries would keep the values of evicted documents. Finishing them blocks all clients,
     // so a cache first borrows spare memory.
     if let Some(retained) = ex.core.engine.retained_values() {
-        let evicts = ex.core.config.get("maxmemory-policy") != "noeviction";
+        let mut databases = (0..=u16::MAX).take(ex.core.engine.databases_len());
+        let evicts = match ex.core.config.get("maxmemory-policy") {
+            "noeviction" => false,
+            policy if policy.starts_with("allkeys") => true,
+            _ => databases.any(|db| ex.core.engine.expiries_len(db) > 0),
+        };
         let slack = (ex.core.settings.memory_bytes_max / 8).min(ex.core.host.memory_room() / 2);
         if evicts && ex.queries.is_busy() && excess_bytes(ex, reserved + storing) <= slack {
+            ex.core.engine.mark_retained_as_excess();
             return true;
         }
         if evicts || retained > 0 {

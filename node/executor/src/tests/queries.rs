@@ -207,10 +207,14 @@ fn a_query_finishes_before_keys_are_evicted() {
 
 #[test]
 fn a_small_eviction_waits_for_a_query() {
-    for (policy, reply) in [("volatile-ttl", "+OK"), ("noeviction", "-OOM")] {
+    for (policy, ttl, reply) in [
+        ("volatile-ttl", "EX 100", "+OK"),
+        ("volatile-lru", "", "-OOM"),
+        ("noeviction", "EX 100", "-OOM"),
+    ] {
         let (mut t, reader, other) = indexed(false);
         for n in 0..2000 {
-            t.ask(other, &format!("SET {n} {n:0500} EX 100\n"));
+            t.ask(other, &format!("SET {n} {n:0500} {ttl}\n"));
         }
         t.pause(reader, SUM);
         let max = t.ex.core.used_memory() * 92 / 100;
@@ -225,7 +229,7 @@ fn a_small_eviction_waits_for_a_query() {
         assert_eq!(t.answer(reader), sum(TOTAL));
         t.ask(other, "SET key 1\n");
         let has_evicted = t.ex.core.engine.dbsize(0) < 2000 + DOCUMENTS;
-        assert_eq!(has_evicted, policy != "noeviction");
+        assert_eq!(has_evicted, reply == "+OK");
     }
 }
 
