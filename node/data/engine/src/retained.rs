@@ -2,6 +2,7 @@
 //! read the state in which it started.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use crate::derived::MemoryGauge;
@@ -12,8 +13,8 @@ use crate::value::{Value, ValueRef};
 
 /// Limit on the memory of the values that are kept for one [`Retention`].
 pub const RETAINED_BYTES_MAX: usize = 128 << 20;
-/// Approximate memory of a table entry, without its key and value.
-const ENTRY_BYTES: usize = 96;
+/// The memory of an entry in a table that has just grown, without its key and value.
+const ENTRY_BYTES: usize = 3 * size_of::<(Box<[u8]>, Value, Option<u64>)>();
 
 type Covers = dyn Fn(&[u8]) -> bool + Send + Sync;
 
@@ -30,8 +31,27 @@ pub(crate) struct OldValues {
     /// Exceeds [`RETAINED_BYTES_MAX`] if a value did not fit.
     bytes: usize,
     memory: MemoryGauge,
-    /// Whether the values would cause eviction while they wait to be freed.
-    is_excess: bool,
+    /// Must be dropped after `values`.
+    charge: Charge,
+}
+
+/// A share of [`Retained::bytes`]. It lasts until the values are freed, possibly on another thread.
+struct Charge {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Charge {
+    fn add(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        self.total.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl OldValues {
@@ -48,37 +68,49 @@ impl OldValues {
         if !is_covered || self.values.contains_key(key) || injected("query_reads_new_values") {
             return;
         }
-        self.bytes += ENTRY_BYTES + key.len() + entry.value().memory();
+        let bytes = ENTRY_BYTES + key.len() + entry.value().memory();
+        self.bytes += bytes;
         if self.bytes > self.memory.room().max(holdfast_resp::UNCHECKED_BYTES) {
             self.bytes = RETAINED_BYTES_MAX + 1;
         }
         if self.bytes <= RETAINED_BYTES_MAX {
             let old = (entry.value().to_value(), entry.expiry());
             self.values.insert(key.into(), old);
+            // The allocator rounds sizes up.
+            self.charge.add(bytes + bytes / 8);
         }
     }
 }
 
 /// The old values of all retentions of an engine.
 #[derive(Default)]
-pub(crate) struct Retained(Vec<OldValues>);
+pub(crate) struct Retained {
+    all: Vec<OldValues>,
+    bytes: Arc<AtomicUsize>,
+}
 
 impl Retained {
+    /// Estimates the memory of all old values, including those that wait to be freed.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
     /// Must be called before an entry is modified or freed.
     #[inline]
     pub fn keep(&mut self, db: u16, entry: &Entry) {
-        for old in &mut self.0 {
+        for old in &mut self.all {
             old.keep(db, entry);
         }
     }
 
     pub fn of(&self, retention: &Retention) -> Option<&OldValues> {
-        let mut all = self.0.iter();
+        let mut all = self.all.iter();
         all.find(|it| std::ptr::addr_eq(it.covers.as_ptr(), Arc::as_ptr(&retention.0)))
     }
 
     fn take_unused(&mut self) -> Vec<OldValues> {
-        let unused = self.0.extract_if(.., |it| it.covers.strong_count() == 0);
+        let unused = self.all.extract_if(.., |it| it.covers.strong_count() == 0);
         unused.filter(|it| !it.values.is_empty()).collect()
     }
 }
@@ -94,12 +126,15 @@ impl Engine {
     ) -> Retention {
         self.release_retained();
         let retention = Retention(Arc::new(covers));
-        self.retained.0.push(OldValues {
+        self.retained.all.push(OldValues {
             db,
             covers: Arc::downgrade(&retention.0),
             values: HashMap::new(),
             bytes: 0,
-            is_excess: false,
+            charge: Charge {
+                total: self.retained.bytes.clone(),
+                bytes: 0,
+            },
             memory: self.derived_memory(),
         });
         retention
@@ -112,31 +147,17 @@ impl Engine {
         (bytes <= RETAINED_BYTES_MAX).then_some(bytes)
     }
 
-    /// Returns the number of old values that are kept, or `None` without a [`Retention`].
-    pub fn retained_values(&self) -> Option<usize> {
-        let counts = self.retained.0.iter().map(|it| it.values.len());
-        counts.reduce(usize::saturating_add)
-    }
-
-    /// Makes the engine free the old values at once when their handles are dropped.
-    pub fn mark_retained_as_excess(&mut self) {
-        self.retained
-            .0
-            .iter_mut()
-            .for_each(|it| it.is_excess = true);
+    /// Returns the memory of the old values that only snapshots and paused tasks need.
+    #[inline]
+    pub fn superseded_bytes(&self) -> usize {
+        self.frozen_bytes() + self.retained.bytes()
     }
 
     /// Frees the old values of dropped handles in the background.
     pub(crate) fn release_retained(&mut self) {
-        let mut unused = self.retained.take_unused();
-        unused.retain(|it| !it.is_excess);
+        let unused = self.retained.take_unused();
         if !unused.is_empty() {
             self.free_elsewhere(unused);
         }
-    }
-
-    /// Frees the old values of dropped handles immediately.
-    pub(crate) fn free_retained(&mut self) {
-        self.retained.take_unused();
     }
 }

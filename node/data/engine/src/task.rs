@@ -114,10 +114,10 @@ impl Engine {
         activity
     }
 
-    /// Runs all tasks to completion, and frees the values that were kept for them.
+    /// Runs all tasks to completion, and releases the values that were kept for them.
     pub fn finish_tasks(&mut self) {
         self.with_tasks(|tasks, engine| tasks.finish_all(engine));
-        self.free_retained();
+        self.release_retained();
     }
 
     pub fn task_status(&mut self, ticket: Ticket) -> Status {

@@ -73,8 +73,8 @@ pub(super) struct Buffers {
     /// The used memory and the turn at that time.
     used_bytes: u64,
     turn: u64,
-    /// Deleting a frozen collection turns data into such memory, without changing the total.
-    frozen_bytes: usize,
+    /// Deleting a value that is still being read turns data into such memory, at the same total.
+    superseded_bytes: usize,
     /// The changes since then that may cancel out in the used memory.
     drift_bytes: u64,
     shared_strings: SharedStrings,
@@ -94,7 +94,12 @@ pub(super) fn data_bytes(ex: &mut Executor) -> u64 {
     let (used, last) = (ex.core.used_memory(), &ex.memory.buffers);
     let drift = used
         .abs_diff(last.used_bytes)
-        .saturating_add(ex.core.engine.frozen_bytes().abs_diff(last.frozen_bytes) as u64)
+        .saturating_add(
+            ex.core
+                .engine
+                .superseded_bytes()
+                .abs_diff(last.superseded_bytes) as u64,
+        )
         .saturating_add(last.drift_bytes);
     if drift < DRIFT_BYTES_MAX && last.turn == ex.core.stats.turns {
         return used.saturating_sub(last.bytes);
@@ -112,7 +117,7 @@ pub(crate) fn measure_buffers(ex: &mut Executor) {
     // after the accounts are read can be data.
     let (before, bytes) = (ex.core.used_memory(), bytes_for_others(ex));
     let last = &mut ex.memory.buffers;
-    last.frozen_bytes = ex.core.engine.frozen_bytes();
+    last.superseded_bytes = ex.core.engine.superseded_bytes();
     last.used_bytes = before.min(ex.core.used_memory());
     (last.bytes, last.turn, last.drift_bytes) = (bytes, ex.core.stats.turns, 0);
 }
@@ -129,7 +134,7 @@ pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
     (clients + links + effects + logs + budget.bus.get()).saturating_sub(FIXED_BYTES)
         + budget.buffers.get()
         + (core.engine.snapshot_file_bytes() + core.engine.derived_result_bytes()) as u64
-        + core.engine.frozen_bytes() as u64
+        + core.engine.superseded_bytes() as u64
         + ex.forwarding.asking.allocated_bytes() as u64
         + bytes_for_quorum(core)
 }

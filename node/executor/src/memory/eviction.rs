@@ -180,24 +180,6 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
         tenacity @ 11..100 => EVICT_KEYS << ((tenacity - 10) / 8).min(12),
         _ => u32::MAX,
     };
-    // Paused queries would keep the values of evicted documents. Finishing them blocks all clients,
-    // so a cache first borrows spare memory.
-    if let Some(retained) = ex.core.engine.retained_values() {
-        let mut databases = (0..=u16::MAX).take(ex.core.engine.databases_len());
-        let evicts = match ex.core.config.get("maxmemory-policy") {
-            "noeviction" => false,
-            policy if policy.starts_with("allkeys") => true,
-            _ => databases.any(|db| ex.core.engine.expiries_len(db) > 0),
-        };
-        let slack = (ex.core.settings.memory_bytes_max / 8).min(ex.core.host.memory_room() / 2);
-        if evicts && ex.queries.is_busy() && excess_bytes(ex, reserved + storing) <= slack {
-            ex.core.engine.mark_retained_as_excess();
-            return true;
-        }
-        if evicts || retained > 0 {
-            ex.core.engine.finish_tasks();
-        }
-    }
     ex.memory.index_allowance.refresh(&ex.core.engine);
     // Free already deleted data before evicting anything.
     let excess = free_deleted(ex, reserved + storing, FREE_FIRST);

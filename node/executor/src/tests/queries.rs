@@ -196,17 +196,18 @@ fn a_query_starts_again_beyond_the_limit_on_old_values() {
 }
 
 #[test]
-fn a_query_finishes_before_keys_are_evicted() {
+fn a_paused_query_reads_evicted_documents() {
     let (mut t, reader, other) = indexed(false);
     t.pause(reader, SUM);
     let limit = "CONFIG SET maxmemory-policy allkeys-random maxmemory 1";
     t.send(other, &format!("{limit}\nSET key 1\n"));
     assert!(t.ex.core.engine.dbsize(0) < DOCUMENTS);
-    assert_eq!(t.read(reader), sum(TOTAL));
+    assert_eq!(t.read(reader), "");
+    assert_eq!(t.answer(reader), sum(TOTAL));
 }
 
 #[test]
-fn a_small_eviction_waits_for_a_query() {
+fn a_full_node_leaves_queries_paused() {
     for (policy, ttl, reply) in [
         ("volatile-ttl", "EX 100", "+OK"),
         ("volatile-lru", "", "-OOM"),
@@ -226,11 +227,23 @@ fn a_small_eviction_waits_for_a_query() {
         t.send(other, "SET key 1\n");
         assert!(t.read(other).starts_with(reply), "{policy}");
         assert_eq!(t.read(reader), "", "{policy}");
-        assert_eq!(t.answer(reader), sum(TOTAL));
-        t.ask(other, "SET key 1\n");
         let has_evicted = t.ex.core.engine.dbsize(0) < 2000 + DOCUMENTS;
         assert_eq!(has_evicted, reply == "+OK");
+        assert_eq!(t.answer(reader), sum(TOTAL));
     }
+}
+
+#[test]
+fn old_values_are_not_data_until_they_are_freed() {
+    let (mut t, reader, other) = indexed(false);
+    t.ask(other, &format!("HSET d1 pad {:050000}\n", 0));
+    t.pause(reader, SUM);
+    let before = crate::memory::bytes_for_others(&t.ex);
+    t.send(other, "DEL d1\n");
+    assert!(crate::memory::bytes_for_others(&t.ex) >= before + 50_000);
+    assert_eq!(t.answer(reader), sum(TOTAL));
+    while t.ex.core.engine.free_step(1000) {}
+    assert_eq!(t.ex.core.engine.superseded_bytes(), 0);
 }
 
 #[test]
