@@ -30,7 +30,7 @@ const BULK_CHUNK_BYTES: usize = 4 << 10;
 const BULK_WORDS: usize = 256;
 /// A link's turn, and a log entry, end after this many imported arguments, which take a few
 /// milliseconds to execute.
-const SLICE_WORDS: usize = 8192;
+const SLICE_WORDS: usize = 4096;
 /// Bulk data waits while this much is uncommitted. It fits into the log's cache, so that entries
 /// are not read back from disk to be replicated and applied.
 const BULK_BYTES: u64 = 2 << 20;

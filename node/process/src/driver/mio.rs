@@ -307,14 +307,9 @@ impl MioDriver {
                 let executor = &mut self.executor;
                 let tell = |news| executor.on_message(ToExecutor::Forwarding(news));
                 self.links.take_made(self.poll.registry(), tell);
-                // Handle at most one queue's worth of messages, so that senders cannot starve
-                // clients. During a replay, each answer brings another batch at once, so later
-                // messages wait for the next turn.
-                let messages = match self.executor.is_starting() {
-                    true => self.inbox.queued(),
-                    false => holdfast_executor::mailbox::TO_EXECUTOR_MAX,
-                };
-                for _ in 0..messages {
+                // Later messages wait for the next turn. A sender that follows each answer with
+                // another batch or step could otherwise starve the clients.
+                for _ in 0..self.inbox.queued() {
                     match self.inbox.try_next() {
                         Some(ToExecutor::Client(socket, peer)) => self.add_tunneled(socket, peer),
                         Some(message) => self.executor.on_message(message),

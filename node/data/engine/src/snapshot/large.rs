@@ -143,7 +143,7 @@ impl Large {
         given
     }
 
-    /// Passes on the next chunk of the frozen copy or, if there is none, of `entry`.
+    /// Captures the next chunk of the frozen copy or, if there is none, of `entry`.
     pub fn give_from(&mut self, running: &mut [Running], entry: Option<&Entry>) -> Given {
         let (value, expiry, access) = match (&self.frozen, entry) {
             (Some(it), _) => (it.value.as_ref(), it.expiry, it.access),

@@ -45,7 +45,9 @@ const STEP_HOLES: usize = 64;
 /// Minimum number of buckets.
 const BUCKETS_MIN: usize = 8;
 /// Number of buckets moved per change while resizing.
-const STEP_BUCKETS: usize = 8;
+const STEP_BUCKETS: usize = 4;
+/// While resizing, first records are prefetched this many buckets ahead, and second ones half as far.
+const REHASH_AHEAD: usize = 16;
 /// Maximum number of empty buckets skipped per change while resizing.
 const STEP_EMPTY: usize = 64;
 
@@ -336,7 +338,10 @@ impl Members {
 
     /// Prefetches buckets and their first records in stages, so that the cache misses overlap.
     fn prefetch_buckets(&self, hashes: impl Iterator<Item = usize>) {
-        let heads = hashes.map(|hash| &self.heads[hash & (self.heads.len() - 1)]);
+        let heads = hashes.map(|hash| match hash & (self.heads.len() - 1) {
+            moved if moved < self.rehashed => &self.new_heads[hash & (self.new_heads.len() - 1)],
+            bucket => &self.heads[bucket],
+        });
         let heads = heads.inspect(|head| slabs::prefetch(std::ptr::from_ref(*head).cast()));
         let heads: SmallVec<[&u32; BATCH]> = heads.collect();
         let firsts = heads.iter().map(|head| **head).filter(|id| *id != 0);
@@ -514,6 +519,20 @@ impl Members {
         self.rehashed = 0;
     }
 
+    fn prefetch_rehash(&self) {
+        let head = |ahead| {
+            self.heads
+                .get(self.rehashed + ahead)
+                .copied()
+                .filter(|id| *id != 0)
+        };
+        let second = head(REHASH_AHEAD / 2).map(|id| self.next(id));
+        let ids = [head(REHASH_AHEAD), second.filter(|id| *id != 0)];
+        ids.into_iter()
+            .flatten()
+            .for_each(|id| self.prefetch_record(id));
+    }
+
     /// Moves a few buckets if a resize is in progress.
     fn rehash_step(&mut self) {
         if !self.resizing() {
@@ -521,6 +540,7 @@ impl Members {
         }
         let (mut buckets, mut empty) = (STEP_BUCKETS, STEP_EMPTY);
         while self.rehashed < self.heads.len() && buckets > 0 && empty > 0 {
+            self.prefetch_rehash();
             let mut id = std::mem::take(&mut self.heads[self.rehashed]);
             self.rehashed += 1;
             if id == 0 {
