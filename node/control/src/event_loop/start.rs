@@ -191,7 +191,7 @@ impl Control {
                     .restore_conflict(disk.clone(), &settings.raft_dir)
                     .await?;
             }
-            self.sentinel = Sentinel::start(config, &settings.credentials.tls).await?;
+            self.sentinel = Sentinel::start(config, &settings.credentials.tls, executor).await?;
         }
         if settings.quorum {
             self.replicator =

@@ -33,6 +33,8 @@ pub struct Client {
 pub enum Next {
     Continue,
     Close,
+    /// Write the replies so far, then execute the remaining input.
+    Flush,
     /// Request a failover from the primary, then write the reply.
     FailOver,
 }
@@ -105,6 +107,13 @@ impl Client {
 
     pub fn login(&self) -> &Login {
         &self.login
+    }
+
+    /// Estimates the memory of what the client has stored.
+    pub fn memory_bytes(&self) -> usize {
+        let subscribed = self.channels.iter().chain(&self.patterns);
+        let all = subscribed.chain(&self.login).chain([&self.name]);
+        all.map(|it| it.capacity() + 3 * size_of_val(it)).sum()
     }
 
     /// Executes a command and appends its reply to `out`.

@@ -13,7 +13,8 @@ use crate::bus::guard::Guard;
 use commands::{Client, Next};
 use holdfast_cluster_bus::{Bus, Reach};
 use holdfast_executor::config::Config;
-use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
+use holdfast_executor::executor::Executor;
+use holdfast_executor::mailbox::{Account, Charge, ExecutorHandle, ToExecutor};
 use holdfast_executor::requests::NoteAnnounced;
 use holdfast_ids::NodeId;
 #[cfg(not(madsim))]
@@ -39,6 +40,16 @@ use view::{ClientRoute, Node, View};
 const CONNECTIONS_MAX: usize = 4096;
 /// Maximum size of a command in bytes.
 const COMMAND_MAX: usize = 64 << 10;
+/// Replies are written when they reach this size, and idle buffers shrink to it.
+const BUFFER_BYTES: usize = 1024;
+/// Approximate memory of a connection's task and TLS session.
+const TASK_BYTES: usize = 12 << 10;
+/// Every connection may hold this much more.
+const OWN_BYTES: usize = 8 << 10;
+/// The memory that all connections share beyond that.
+const SHARED_BYTES: u64 = 2 << 20;
+/// Connections beyond this number are refused while the host has less than [`SHARED_BYTES`] left.
+const CONNECTIONS_MIN: usize = 128;
 /// Timeout for a TLS handshake and for writing each reply.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `SENTINEL FAILOVER` waits for this node to learn of a primary.
@@ -64,6 +75,10 @@ struct Shared {
     tls: Tls,
     guard: Arc<OnceLock<Arc<Guard>>>,
     clients: Arc<AtomicU64>,
+    /// The use of [`SHARED_BYTES`].
+    excess: Account,
+    /// The node's memory that is not data.
+    buffers: Account,
 }
 
 impl Sentinel {
@@ -71,11 +86,16 @@ impl Sentinel {
     ///
     /// # Errors
     /// Fails if an address cannot be bound.
-    pub async fn start(config: &Config, tls: &Tls) -> io::Result<Option<Sentinel>> {
+    pub async fn start(
+        config: &Config,
+        tls: &Tls,
+        executor: &ExecutorHandle,
+    ) -> io::Result<Option<Sentinel>> {
         let port = u16::try_from(config.int("sentinel-port")).unwrap_or(0);
         if port == 0 {
             return Ok(None);
         }
+        let buffers = executor.read_now(Executor::buffer_account).await;
         let (view, shown) = watch::channel(Arc::default());
         let shared = Shared {
             names: config
@@ -87,6 +107,8 @@ impl Sentinel {
             tls: tls.clone(),
             guard: Arc::default(),
             clients: Arc::default(),
+            excess: Account::default(),
+            buffers: buffers.map_err(io::Error::other)?,
         };
         let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         for listener in listen(config.get("bind"), port).await? {
@@ -164,11 +186,16 @@ async fn accept(listener: TcpListener, shared: Shared, room: Arc<Semaphore>) {
                         .send(b"-ERR max number of clients reached\r\n");
                     continue;
                 }
+                let open = CONNECTIONS_MAX - room.available_permits();
+                if open >= CONNECTIONS_MIN && crate::host_memory::room() < SHARED_BYTES {
+                    continue;
+                }
                 let Ok(permit) = room.clone().try_acquire_owned() else {
                     continue;
                 };
                 let shared = shared.clone();
                 tokio::spawn(async move {
+                    let _charge = shared.buffers.charge(TASK_BYTES + OWN_BYTES);
                     if let Err(error) = shared.serve(stream).await {
                         tracing::debug!("'sentinel-port' client connection closed: {error}");
                     }
@@ -221,12 +248,12 @@ impl Shared {
         let id = self.clients.fetch_add(1, Ordering::Relaxed) + 1;
         let view = self.view.borrow_and_update().clone();
         let mut client = Client::new(id, way, self.names.clone(), view);
-        let (mut parser, mut input, mut out) = (RequestParser::new(), Vec::new(), Vec::new());
+        let (mut input, mut out, mut charges) = (Vec::new(), Vec::new(), Default::default());
         loop {
             let mut next = tokio::select! {
                 read = from.read_buf(&mut input) => match read? {
                     0 => Next::Close,
-                    _ => answer(&mut client, &mut parser, &mut input, &mut out),
+                    _ => answer(&mut client, &mut input, &mut out),
                 },
                 // The sender lives as long as the process, so `changed` does not fail.
                 Ok(()) = self.view.changed() => {
@@ -235,21 +262,44 @@ impl Shared {
                     Next::Continue
                 }
             };
-            while next == Next::FailOver {
-                match self.fail_over(&client).await {
-                    Ok(()) => write::ok(&mut out),
-                    Err(text) => write::error(&mut out, text.as_bytes()),
+            loop {
+                self.charge(&mut charges, &client, input.capacity() + out.capacity())?;
+                if next == Next::FailOver {
+                    match self.fail_over(&client).await {
+                        Ok(()) => write::ok(&mut out),
+                        Err(text) => write::error(&mut out, text.as_bytes()),
+                    }
                 }
-                next = answer(&mut client, &mut parser, &mut input, &mut out);
+                if !out.is_empty() {
+                    timeout(IO_TIMEOUT, to.write_all(&out)).await??;
+                    timeout(IO_TIMEOUT, to.flush()).await??;
+                    out.clear();
+                }
+                next = match next {
+                    Next::Continue => break,
+                    Next::Close => return to.shutdown().await,
+                    Next::Flush | Next::FailOver => answer(&mut client, &mut input, &mut out),
+                };
             }
-            if !out.is_empty() {
-                timeout(IO_TIMEOUT, to.write_all(&out)).await??;
-                timeout(IO_TIMEOUT, to.flush()).await??;
-                out.clear();
-            }
-            if next == Next::Close {
-                return to.shutdown().await;
-            }
+            out.shrink_to(BUFFER_BYTES);
+            input.shrink_to(BUFFER_BYTES.max(2 * input.len()));
+            self.charge(&mut charges, &client, input.capacity() + out.capacity())?;
+        }
+    }
+
+    /// Charges what a connection holds beyond [`OWN_BYTES`]. Fails if that has grown and does not fit.
+    fn charge(
+        &self,
+        charges: &mut [Charge; 2],
+        client: &Client,
+        buffered: usize,
+    ) -> io::Result<()> {
+        let bytes = (client.memory_bytes() + buffered).saturating_sub(OWN_BYTES);
+        let has_grown = bytes > charges[0].bytes();
+        *charges = [&self.excess, &self.buffers].map(|it| it.charge(bytes));
+        match has_grown && self.excess.get() > SHARED_BYTES {
+            true => Err(io::ErrorKind::OutOfMemory.into()),
+            false => Ok(()),
         }
     }
 
@@ -297,19 +347,19 @@ impl Shared {
     }
 }
 
-/// Executes the commands in `input`, stopping after one that closes the connection or has to wait.
-fn answer(
-    client: &mut Client,
-    parser: &mut RequestParser,
-    input: &mut Vec<u8>,
-    out: &mut Vec<u8>,
-) -> Next {
+/// Executes the commands in `input`, until one closes the connection, has to wait or fills `out`.
+fn answer(client: &mut Client, input: &mut Vec<u8>, out: &mut Vec<u8>) -> Next {
     let limits = Limits {
         bulk_bytes_max: COMMAND_MAX,
         authenticated: true,
     };
-    let mut used = 0;
+    // A parser that outlived the call would keep the memory of its longest command.
+    let (mut parser, mut used) = (RequestParser::new(), 0);
     loop {
+        if out.len() >= BUFFER_BYTES {
+            input.drain(..used);
+            return Next::Flush;
+        }
         let rest = &input[used..];
         used += match parser.parse(rest, &limits) {
             Ok(Parse::Incomplete { .. }) if rest.len() <= COMMAND_MAX => {

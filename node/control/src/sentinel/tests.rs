@@ -321,19 +321,54 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     String::from_utf8(read).expect("a text")
 }
 
-#[tokio::test]
-async fn handles_fragmented_commands_and_events() {
-    let (shown, seen) = watch::channel(Arc::new(view(1, &[2])));
+async fn start(seen: watch::Receiver<Arc<View>>, connections: usize) -> std::net::SocketAddr {
     let shared = Shared {
         guard: Arc::default(),
         names: ["mymaster".to_owned()].into(),
         view: seen,
         tls: Tls::default(),
         clients: Arc::default(),
+        excess: Account::default(),
+        buffers: Account::default(),
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let at = listener.local_addr().expect("its address");
-    tokio::spawn(accept(listener, shared, Arc::new(Semaphore::new(1))));
+    tokio::spawn(accept(
+        listener,
+        shared,
+        Arc::new(Semaphore::new(connections)),
+    ));
+    at
+}
+
+#[tokio::test]
+async fn connections_share_a_limit_on_memory() {
+    let (_shown, seen) = watch::channel(Arc::new(view(1, &[2])));
+    let (at, mut open) = (start(seen, 200).await, Vec::new());
+    for (command, kept) in [("PING a", 50..51), ("CLIENT SETNAME", 60..100)] {
+        for _ in 0..50 {
+            let mut stream = TcpStream::connect(at).await.expect("it listens");
+            let request = format!("{command} {:060000}\r\n", 0);
+            if stream.write_all(request.as_bytes()).await.is_ok() && stream.read_u8().await.is_ok()
+            {
+                open.push(stream);
+            }
+        }
+        assert!(kept.contains(&open.len()), "{command}: {}", open.len());
+    }
+    let mut stream = TcpStream::connect(at).await.expect("it listens");
+    let request = "INFO\r\n".repeat(100) + "PING\r\n";
+    stream
+        .write_all(request.as_bytes())
+        .await
+        .expect("it reads");
+    read_until(&mut stream, "+PONG\r\n").await;
+}
+
+#[tokio::test]
+async fn handles_fragmented_commands_and_events() {
+    let (shown, seen) = watch::channel(Arc::new(view(1, &[2])));
+    let at = start(seen, 1).await;
     let mut stream = TcpStream::connect(at).await.expect("it listens");
     for piece in [
         "PI",

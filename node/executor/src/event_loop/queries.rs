@@ -87,6 +87,11 @@ impl Executor {
         self.persist.is_loading()
     }
 
+    /// Returns the account for memory that is not data.
+    pub fn buffer_account(&self) -> crate::account::Account {
+        self.core.budget.buffers.clone()
+    }
+
     /// Returns whether the node is still reading its files and logs, or has failed to.
     pub fn is_starting(&self) -> bool {
         self.is_loading() || self.reporting.starting.is_some() || self.fatal().is_some()
